@@ -12,7 +12,8 @@ const globalSetup = ['scripts/testing/shared-temporal.ts']
 export default defineConfig({
   test: {
     setupFiles: ['scripts/testing/cpu-time.ts'],
-    // Node imports the TypeScript itself, as in production, and reuses its compile cache. `vi.mock` is therefore unavailable.
+    // Node imports the TypeScript itself, as in production, and reuses its compile cache. `vi.mock` is therefore
+    // unavailable.
     experimental: { viteModuleRunner: false, nodeLoader: false },
     // These end a test that hangs. A busy machine has taken more than two minutes for one that did not.
     testTimeout: 240_000,
@@ -27,14 +28,27 @@ export default defineConfig({
     projects: [
       { extends: true, test: { name: 'servers', include: ['test/**/*.test.ts'], exclude: [UNIT, WORKFLOWS, SLOW] } },
       // These two leave no state in their process, so several files share one process and its loaded modules.
-      { extends: true, test: { name: 'workflows', include: [WORKFLOWS], exclude: [SLOW], isolate: false, globalSetup } },
-      { extends: true, test: { name: 'unit', include: [UNIT], exclude: [SLOW], isolate: false, setupFiles: [PROPERTY_SEED] } },
       {
         extends: true,
-        test: { name: 'slow', include: [SLOW], exclude: [UNDER_LOAD], globalSetup, env: { [S3_PROGRAM_VARIABLE]: 'versitygw' } },
+        test: { name: 'workflows', include: [WORKFLOWS], exclude: [SLOW], isolate: false, globalSetup },
       },
-      // Their clients write for as long as the test runs. Beside other files they take three times as long, and slow those down.
-      // recovery-kit waits for three first backups at once, which takes too long with a fifth of the machine.
+      {
+        extends: true,
+        test: { name: 'unit', include: [UNIT], exclude: [SLOW], isolate: false, setupFiles: [PROPERTY_SEED] },
+      },
+      {
+        extends: true,
+        test: {
+          name: 'slow',
+          include: [SLOW],
+          exclude: [UNDER_LOAD],
+          globalSetup,
+          env: { [S3_PROGRAM_VARIABLE]: 'versitygw' },
+        },
+      },
+      // Their clients write for as long as the test runs. Beside other files they take three times as long, and slow
+      // those down. recovery-kit waits for three first backups at once, which takes too long with a fifth of the
+      // machine.
       { extends: true, test: { name: 'slow-load', include: [UNDER_LOAD], sequence: { groupOrder: 1 } } },
     ],
   },

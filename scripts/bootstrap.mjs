@@ -4,8 +4,8 @@
  *
  *   node scripts/bootstrap.mjs scripts/test.ts test/unit
  *
- * With `--brief` before the script, the script runs without its Node flags. If this process already is the project's Node, it then runs the
- * script itself, which saves a second start of Node.
+ * With `--brief` before the script, the script runs without its Node flags. If this process already is the project's
+ * Node, it then runs the script itself, which saves a second start of Node.
  */
 import { spawn } from 'node:child_process'
 import { existsSync, readFileSync, realpathSync, symlinkSync } from 'node:fs'
@@ -27,8 +27,10 @@ async function main() {
   const isBrief = process.argv[2] === '--brief'
   const [script, ...args] = process.argv.slice(isBrief ? 3 : 2)
   if (!script) fail('usage: node scripts/bootstrap.mjs [--brief] <script.ts> [arguments]')
-  if (Number(process.versions.node.split('.')[0]) < 20) fail(`Node 20 or later and npm are required; found Node ${process.versions.node}`)
-  if (!arePackagesCurrent()) await withLock(root, install, { onWait: () => say('another run is installing the packages: waiting for it') })
+  if (Number(process.versions.node.split('.')[0]) < 20)
+    fail(`Node 20 or later and npm are required; found Node ${process.versions.node}`)
+  if (!arePackagesCurrent())
+    await withLock(root, install, { onWait: () => say('another run is installing the packages: waiting for it') })
   if (!existsSync(join(bin, 'node'))) await withLock(root, linkNode)
   const path = resolve(root, script)
   process.env.PATH = [bin, process.env.PATH].join(delimiter)
@@ -44,22 +46,30 @@ async function runInProcess(/** @type {string} */ script, /** @type {string[]} *
   await import(pathToFileURL(script).href)
 }
 
-/** npm 10 removes this link when it skips the Node package of another platform, which has a program of the same name. */
+/**
+ * npm 10 removes this link when it skips the Node package of another platform, which has a program of the same name.
+ */
 async function linkNode() {
   const name = `node-${process.platform}-${process.arch}`
   if (!existsSync(join(root, 'node_modules', name)))
-    fail(`The package ${name} is missing. Holdfast runs on Linux (x86-64 or arm64); there, remove node_modules and try again`)
+    fail(
+      `The package ${name} is missing. Holdfast runs on Linux (x86-64 or arm64); there, remove node_modules and try again`,
+    )
   if (!existsSync(join(bin, 'node'))) symlinkSync(join('..', name, 'bin', 'node'), join(bin, 'node'))
 }
 
-/** True if node_modules matches package-lock.json. npm writes its own lock file there as the last step of an install. */
+/**
+ * True if node_modules matches package-lock.json. npm writes its own lock file there as the last step of an install.
+ */
 function arePackagesCurrent() {
   const locked = readLockedPackages(join(root, 'package-lock.json'))
   const present = readLockedPackages(join(root, 'node_modules', '.package-lock.json'))
   if (!locked || !present) return false
   const same = (/** @type {string} */ path) => present[path]?.version === locked[path]?.version
   // An optional package for another platform may be missing. Every installed package must have the locked version.
-  const needed = Object.keys(locked).filter((path) => path !== '' && !locked[path].optional && !locked[path].devOptional)
+  const needed = Object.keys(locked).filter(
+    (path) => path !== '' && !locked[path].optional && !locked[path].devOptional,
+  )
   return needed.every(same) && Object.keys(present).every((path) => !(path in locked) || same(path))
 }
 
@@ -78,10 +88,18 @@ async function install() {
   const started = Date.now()
   const seconds = () => Math.round((Date.now() - started) / 1000)
   const ticker = setInterval(() => say(`installing packages: ${seconds()} s`), 10_000)
-  const { code, output } = await npm(['ci', '--include=dev', '--include=optional', '--ignore-scripts', '--no-audit', '--no-fund'])
+  const { code, output } = await npm([
+    'ci',
+    '--include=dev',
+    '--include=optional',
+    '--ignore-scripts',
+    '--no-audit',
+    '--no-fund',
+  ])
   clearInterval(ticker)
   if (code !== 0) fail(`npm ci exited with ${code}:\n${output.trim().split('\n').slice(0, 40).join('\n')}`)
-  if (!arePackagesCurrent()) fail(`node_modules is incomplete after npm ci; remove node_modules and try again\n${output.trim()}`)
+  if (!arePackagesCurrent())
+    fail(`node_modules is incomplete after npm ci; remove node_modules and try again\n${output.trim()}`)
   say(`packages installed in ${seconds()} s`)
 }
 
@@ -91,7 +109,12 @@ async function npm(/** @type {string[]} */ args) {
     .split(delimiter)
     .filter((folder) => folder !== bin)
     .join(delimiter)
-  const child = spawn('npm', args, { cwd: root, detached: true, stdio: ['ignore', 'pipe', 'pipe'], env: { ...process.env, PATH: path } })
+  const child = spawn('npm', args, {
+    cwd: root,
+    detached: true,
+    stdio: ['ignore', 'pipe', 'pipe'],
+    env: { ...process.env, PATH: path },
+  })
   let output = ''
   for (const stream of [child.stdout, child.stderr])
     stream.on('data', (chunk) => {
@@ -127,7 +150,10 @@ function killGroup(/** @type {number | undefined} */ pid, /** @type {NodeJS.Sign
   }
 }
 
-/** Runs `program` in place of this process, using execve on Node 22.15 and later. Older versions spawn a child and exit with its status. */
+/**
+ * Runs `program` in place of this process, using execve on Node 22.15 and later. Older versions spawn a child and exit
+ * with its status.
+ */
 function execProgram(/** @type {string} */ program, /** @type {string[]} */ args) {
   const env = { ...process.env }
   const { execve } = /** @type {{ execve?: (file: string, args: string[], env: NodeJS.ProcessEnv) => never }} */ (

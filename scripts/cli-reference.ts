@@ -1,4 +1,7 @@
-/** Generates docs/cli.md from the command definitions: `node scripts/cli-reference.ts`. A test checks that the file is up to date. */
+/**
+ * Generates docs/cli.md from the command definitions: `node scripts/cli-reference.ts`. A test checks that the file is
+ * up to date.
+ */
 import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { EXIT_MEANINGS } from '../src/cli/global-options-and-errors.ts'
@@ -18,7 +21,9 @@ export function renderCliReference(): string {
     },
   })
   const families = [...new Set(program.commands.map((command) => command.helpGroup()))]
-  const exits = Object.entries(EXIT_MEANINGS).map(([name, meaning]) => `| ${EXIT[name as keyof typeof EXIT]} | ${meaning} |`)
+  const exits = Object.entries(EXIT_MEANINGS).map(
+    ([name, meaning]) => `| ${EXIT[name as keyof typeof EXIT]} | ${meaning} |`,
+  )
   return `# holdfast
 
 Generated from the command definitions by \`node scripts/cli-reference.ts\`. \`holdfast <command> --help\` prints the same text.
@@ -48,7 +53,9 @@ ${families.flatMap((family) => [`## ${family.replace(/:$/, '')}\n`, ...program.c
 /** Renders the Markdown section of a command. A command with subcommands gets one section per subcommand instead. */
 const renderSections = (command: Command, prefix = 'holdfast'): string[] => {
   const name = `${prefix} ${command.name()}`
-  return command.commands.length === 0 ? [renderSection(command, name)] : command.commands.flatMap((inner) => renderSections(inner, name))
+  return command.commands.length === 0
+    ? [renderSection(command, name)]
+    : command.commands.flatMap((inner) => renderSections(inner, name))
 }
 
 function renderSection(command: Command, name: string): string {
@@ -64,7 +71,9 @@ function renderOptionsTable(command: Command): string {
   const rows = command.options
     .filter(({ hidden }) => !hidden)
     .map(({ flags, description, argChoices, defaultValue, defaultValueDescription, mandatory }) => {
-      const defaultText = mandatory ? 'required' : (defaultValueDescription ?? (defaultValue ? `\`${defaultValue}\`` : ''))
+      const defaultText = mandatory
+        ? 'required'
+        : (defaultValueDescription ?? (defaultValue ? `\`${defaultValue}\`` : ''))
       return `| ${inlineCode(flags)} | ${defaultText} | ${escapeMarkdown([description, argChoices?.join(', ')].filter(Boolean).join(': '))} |\n`
     })
   return `| option | default | meaning |\n| --- | --- | --- |\n${rows.join('')}`

@@ -1,6 +1,6 @@
 /**
- * Adds to package-lock.json the optional packages for other platforms that the registry did not serve when the lockfile was written. `npm
- * ci` rejects a lockfile without them.
+ * Adds to package-lock.json the optional packages for other platforms that the registry did not serve when the lockfile
+ * was written. `npm ci` rejects a lockfile without them.
  *
  * Run `node scripts/complete-lock.ts` after every `npm install <package>`. A test fails if entries are missing.
  */
@@ -33,13 +33,19 @@ export function findMissingPackages(lock: PackageLock): Record<string, LockedPac
   for (const [path, entry] of Object.entries(lock.packages)) {
     for (const [name, version] of Object.entries(entry.optionalDependencies ?? {})) {
       if (!isLocked(lock, path, name))
-        missing[`node_modules/${name}`] = { version, ...sortFields({ ...pickDevFlags(entry), ...parsePlatform(name), optional: true }) }
+        missing[`node_modules/${name}`] = {
+          version,
+          ...sortFields({ ...pickDevFlags(entry), ...parsePlatform(name), optional: true }),
+        }
     }
   }
   return missing
 }
 
-/** Returns true if the lockfile has the dependency `name` of the package at `path`. Like Node, searches each enclosing `node_modules`. */
+/**
+ * Returns true if the lockfile has the dependency `name` of the package at `path`. Like Node, searches each enclosing
+ * `node_modules`.
+ */
 function isLocked(lock: PackageLock, path: string, name: string): boolean {
   for (let folder = path; ; folder = folder.slice(0, Math.max(0, folder.lastIndexOf('node_modules/') - 1))) {
     if (`${folder ? `${folder}/` : ''}node_modules/${name}` in lock.packages) return true
@@ -52,8 +58,8 @@ function pickDevFlags({ dev, devOptional }: LockedPackage): LockedPackage {
 }
 
 /**
- * Derives the lockfile fields `os`, `cpu` and `libc` from a package name such as `@swc/core-linux-arm-gnueabihf`. npm uses these fields to
- * skip packages that are built for another platform.
+ * Derives the lockfile fields `os`, `cpu` and `libc` from a package name such as `@swc/core-linux-arm-gnueabihf`. npm
+ * uses these fields to skip packages that are built for another platform.
  */
 function parsePlatform(name: string): LockedPackage {
   const words = name.split(/[-/]/)

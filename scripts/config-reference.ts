@@ -1,6 +1,6 @@
 /**
- * Generates docs/config.schema.json and docs/config.md from the schema. With `--check`, it writes nothing and fails if they are out of
- * date.
+ * Generates docs/config.schema.json and docs/config.md from the schema. With `--check`, it writes nothing and fails if
+ * they are out of date.
  */
 import { readFileSync, writeFileSync } from 'node:fs'
 import { buildConfigJsonSchema, type JsonSchemaNode, listVariants } from '../src/config/error-messages.ts'
@@ -57,7 +57,10 @@ interface ReferenceRow {
   meaning: string
 }
 
-/** Renders one table per top-level key. A key with several variants, such as the source drivers, gets one table per variant. */
+/**
+ * Renders one table per top-level key. A key with several variants, such as the source drivers, gets one table per
+ * variant.
+ */
 function renderSections(all: ReferenceRow[]): string[] {
   const tables = new Map<string, Map<string, string>>()
   for (const { path, kind, defaultText, meaning } of all) {
@@ -73,14 +76,16 @@ function renderSections(all: ReferenceRow[]): string[] {
 }
 
 /**
- * Avoids repetition: keys that all variants of a section share (all source drivers, for example) move into one table before the variants.
+ * Avoids repetition: keys that all variants of a section share (all source drivers, for example) move into one table
+ * before the variants.
  */
 function extractSharedRows(tables: Map<string, Map<string, string>>): Map<string, Map<string, string>> {
   const found = new Map<string, Map<string, string>>()
   for (const [section, table] of tables) {
     const part = section.replace(/ \(.*/, '')
     const kinds = [...tables].filter(([other]) => other.startsWith(`${part} (`)).map(([, rows]) => rows)
-    const isShared = (key: string, row: string) => part !== section && kinds.length > 1 && kinds.every((rows) => rows.get(key) === row)
+    const isShared = (key: string, row: string) =>
+      part !== section && kinds.length > 1 && kinds.every((rows) => rows.get(key) === row)
     for (const isSharedPass of [true, false])
       for (const [key, row] of table) {
         const targetSection = isShared(key, row) ? part : section
@@ -92,8 +97,8 @@ function extractSharedRows(tables: Map<string, Map<string, string>>): Map<string
 }
 
 /**
- * Returns the documentation table rows for a schema node and its nested keys. `group` names the nearest optional parent key, so that a row
- * can say "required in `group`".
+ * Returns the documentation table rows for a schema node and its nested keys. `group` names the nearest optional parent
+ * key, so that a row can say "required in `group`".
  */
 function collectRows(shape: JsonSchemaNode, path: string, required: boolean, group?: string): ReferenceRow[] {
   // The settings of a database repeat those of its source.
@@ -107,7 +112,9 @@ function collectRows(shape: JsonSchemaNode, path: string, required: boolean, gro
   const innerGroup = required || !path ? group : path.split('.').at(-1)
   const inside = Object.entries(shape.properties ?? {})
     .filter(([, { const: word }]) => word === undefined)
-    .flatMap(([key, value]) => collectRows(value, path ? `${path}.${key}` : key, shape.required?.includes(key) ?? false, innerGroup))
+    .flatMap(([key, value]) =>
+      collectRows(value, path ? `${path}.${key}` : key, shape.required?.includes(key) ?? false, innerGroup),
+    )
   const named =
     typeof shape.additionalProperties === 'object' && !isPlain(shape.additionalProperties)
       ? collectRows(shape.additionalProperties, `${path}.<${shape.propertyNames?.enum?.join('|') ?? 'name'}>`, true)
@@ -116,7 +123,10 @@ function collectRows(shape: JsonSchemaNode, path: string, required: boolean, gro
   return [...own, ...inside, ...named, ...items]
 }
 
-/** Merges the variants of a JSON Schema union into one object schema. A key is required only if every variant requires it. */
+/**
+ * Merges the variants of a JSON Schema union into one object schema. A key is required only if every variant requires
+ * it.
+ */
 function mergeVariants(variants: JsonSchemaNode[]): JsonSchemaNode {
   return {
     properties: Object.assign({}, ...variants.map(({ properties }) => properties)),
@@ -124,19 +134,33 @@ function mergeVariants(variants: JsonSchemaNode[]): JsonSchemaNode {
   }
 }
 
-/** Returns the label that identifies a variant of a union, like ` (type: s3)`, or an empty string if the variant has no constant key. */
+/**
+ * Returns the label that identifies a variant of a union, like ` (type: s3)`, or an empty string if the variant has no
+ * constant key.
+ */
 function discriminatorLabel(variant: JsonSchemaNode): string {
-  const constants = Object.entries(variant.properties ?? {}).filter(([, value]) => value.const !== undefined && value.default === undefined)
+  const constants = Object.entries(variant.properties ?? {}).filter(
+    ([, value]) => value.const !== undefined && value.default === undefined,
+  )
   return constants.length > 0 ? ` (${constants.map(([key, value]) => `${key}: ${value.const}`).join(', ')})` : ''
 }
 
 // A mapping that is documented through the rows of its nested keys needs no row of its own.
 function isGroup(shape: JsonSchemaNode): boolean {
-  return shape.properties !== undefined || (typeof shape.additionalProperties === 'object' && !isPlain(shape.additionalProperties))
+  return (
+    shape.properties !== undefined ||
+    (typeof shape.additionalProperties === 'object' && !isPlain(shape.additionalProperties))
+  )
 }
 
 function isPlain(shape: JsonSchemaNode): boolean {
-  return !(shape.properties ?? shape.oneOf ?? shape.anyOf ?? shape.items ?? (typeof shape.additionalProperties === 'object' || undefined))
+  return !(
+    shape.properties ??
+    shape.oneOf ??
+    shape.anyOf ??
+    shape.items ??
+    (typeof shape.additionalProperties === 'object' || undefined)
+  )
 }
 
 function buildRow(shape: JsonSchemaNode, path: string, required: boolean, group: string | undefined): ReferenceRow {
@@ -151,9 +175,12 @@ function describeType(shape: JsonSchemaNode): string {
   if (shape.enum) return shape.enum.map((word) => inlineCode(String(word))).join(', ')
   if (shape.const !== undefined) return inlineCode(String(shape.const))
   if (shape.items) return isPlain(shape.items) ? `list of ${describeType(shape.items)}` : 'list'
-  if (typeof shape.additionalProperties === 'object') return `map of names to ${describeType(shape.additionalProperties)}`
+  if (typeof shape.additionalProperties === 'object')
+    return `map of names to ${describeType(shape.additionalProperties)}`
   if (shape.pattern?.endsWith('(s|m|h|d)$')) return 'duration'
-  const range = [shape.minimum, shape.maximum].filter((end) => end !== undefined && Math.abs(end) < Number.MAX_SAFE_INTEGER)
+  const range = [shape.minimum, shape.maximum].filter(
+    (end) => end !== undefined && Math.abs(end) < Number.MAX_SAFE_INTEGER,
+  )
   const words: Record<string, string> = {
     string: shape.format === 'uri' ? 'URL' : 'text',
     integer: 'integer',
@@ -162,7 +189,8 @@ function describeType(shape: JsonSchemaNode): string {
   return (words[shape.type ?? ''] ?? shape.type ?? 'any') + (range.length === 2 ? ` ${range.join(' to ')}` : '')
 }
 
-const escapeMarkdown = (text: string): string => text.replaceAll('|', '\\|').replaceAll('<', '&lt;').replaceAll('\n', ' ')
+const escapeMarkdown = (text: string): string =>
+  text.replaceAll('|', '\\|').replaceAll('<', '&lt;').replaceAll('\n', ' ')
 const inlineCode = (text: string): string => `\`${text.replaceAll('|', '\\|')}\``
 
 if (process.argv[1] && import.meta.url === new URL(`file://${process.argv[1]}`).href) {

@@ -1,6 +1,6 @@
 /**
- * Generates docs/errors.md from the registry in src/core/errors.ts: `node scripts/errors-reference.ts`. A test checks that the file is up
- * to date.
+ * Generates docs/errors.md from the registry in src/core/errors.ts: `node scripts/errors-reference.ts`. A test checks
+ * that the file is up to date.
  */
 import { mkdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
@@ -11,9 +11,12 @@ import { ERRORS, EXIT, type ErrorEntry } from '../src/core/errors.ts'
 export function renderErrorsReference(): string {
   const codes = Object.entries<ErrorEntry>(ERRORS).sort(([a], [b]) => (a < b ? -1 : 1))
   const rows = codes.map(
-    ([code, entry]) => `| \`${code}\` | ${entry.retryable ? 'yes' : 'no'} | ${entry.exitCode} | ${escapeCell(entry.next)} |`,
+    ([code, entry]) =>
+      `| \`${code}\` | ${entry.retryable ? 'yes' : 'no'} | ${entry.exitCode} | ${escapeCell(entry.next)} |`,
   )
-  const exits = Object.entries(EXIT_MEANINGS).map(([name, meaning]) => `| ${EXIT[name as keyof typeof EXIT]} | ${meaning} |`)
+  const exits = Object.entries(EXIT_MEANINGS).map(
+    ([name, meaning]) => `| ${EXIT[name as keyof typeof EXIT]} | ${meaning} |`,
+  )
   return `# Errors
 
 Generated from \`src/core/errors.ts\` by \`node scripts/errors-reference.ts\`.

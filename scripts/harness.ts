@@ -1,4 +1,7 @@
-/** Installs the test servers, and runs the harness of `npm run crash` or `npm run mischief`. The first argument is its name. */
+/**
+ * Installs the test servers, and runs the harness of `npm run crash` or `npm run mischief`. The first argument is its
+ * name.
+ */
 import { join } from 'node:path'
 import { messageOf } from '../src/core/errors.ts'
 import { launch } from '../src/util/process/launch.ts'

@@ -1,4 +1,7 @@
-/** Checks the relative links of Markdown files, with GitHub's rules for anchors. Used by a unit test and by the build of the site. */
+/**
+ * Checks the relative links of Markdown files, with GitHub's rules for anchors. Used by a unit test and by the build of
+ * the site.
+ */
 import { existsSync, readFileSync } from 'node:fs'
 import { dirname, resolve } from 'node:path'
 
@@ -10,7 +13,10 @@ const ABSOLUTE_URL = /^[a-z][a-z\d+.-]*:/i
 
 const readProse = (file: string): string => readFileSync(file, 'utf8').replace(FENCED_BLOCK, '')
 
-/** Returns the anchors that GitHub gives to the headings of a file. A repeated heading gets the suffix `-1`, `-2` and so on. */
+/**
+ * Returns the anchors that GitHub gives to the headings of a file. A repeated heading gets the suffix `-1`, `-2` and so
+ * on.
+ */
 function listAnchors(file: string): Set<string> {
   const anchors = new Set<string>()
   for (const [, heading = ''] of readProse(file).matchAll(/^#{1,6} +(.*?) *$/gm)) {
@@ -26,7 +32,10 @@ function listAnchors(file: string): Set<string> {
   return anchors
 }
 
-/** Returns `FILE: LINK` for each relative link whose target is missing, or whose anchor is not a heading of the linked Markdown file. */
+/**
+ * Returns `FILE: LINK` for each relative link whose target is missing, or whose anchor is not a heading of the linked
+ * Markdown file.
+ */
 export function findDeadLinks(files: string[]): string[] {
   const anchorsByFile = new Map<string, Set<string>>()
   const isDead = (file: string, link: string): boolean => {

@@ -1,6 +1,6 @@
 /**
- * `npm run matrix`: runs the quickstart and a restore in place with every available PostgreSQL version, and writes the results into the
- * page docs/tested.md.
+ * `npm run matrix`: runs the quickstart and a restore in place with every available PostgreSQL version, and writes the
+ * results into the page docs/tested.md.
  *
  * It continues after a failure. `npm run matrix -- 17 18` tests only the given versions.
  */
@@ -62,8 +62,20 @@ async function testVersion(major: string): Promise<{ ok: boolean; row: string }>
     const binDir = major === systemMajor ? POSTGRES_BIN : await prepareBinDir(major, folder)
     const env = { PATH: [folder, binDir, process.env['PATH']].join(delimiter) }
     const file = join(folder, 'report.json')
-    const args = ['--in-place', '--pages', '--scale', '5', '--json', file, ...(major === systemMajor ? [] : ['--postgres', major])]
-    const quickstart = launch({ program: process.execPath, args: [QUICKSTART, ...args], env }, ['ignore', 'inherit', 'inherit'])
+    const args = [
+      '--in-place',
+      '--pages',
+      '--scale',
+      '5',
+      '--json',
+      file,
+      ...(major === systemMajor ? [] : ['--postgres', major]),
+    ]
+    const quickstart = launch({ program: process.execPath, args: [QUICKSTART, ...args], env }, [
+      'ignore',
+      'inherit',
+      'inherit',
+    ])
     const end = () => void terminate(quickstart, { graceMs: 60_000 })
     stop.signal.addEventListener('abort', end, { once: true })
     await quickstart.exited
@@ -94,8 +106,8 @@ async function install(major: string): Promise<void> {
 }
 
 /**
- * Returns the bin directory of a PostgreSQL major version. The system's pgBackRest may not support that version, so this function also
- * links the newest pgBackRest into `folder`. The caller must put `folder` first in PATH.
+ * Returns the bin directory of a PostgreSQL major version. The system's pgBackRest may not support that version, so
+ * this function also links the newest pgBackRest into `folder`. The caller must put `folder` first in PATH.
  */
 async function prepareBinDir(major: string, folder: string): Promise<string> {
   await symlink(await realpath(findProgram('pgbackrest-newest')), join(folder, 'pgbackrest'))

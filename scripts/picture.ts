@@ -1,5 +1,6 @@
 /**
- * Takes the README's screenshot of the web page, with sample data. A test fails if the page has changed since the last screenshot.
+ * Takes the README's screenshot of the web page, with sample data. A test fails if the page has changed since the last
+ * screenshot.
  *
  * Run `node scripts/picture.ts`. It needs Chromium (Debian: `apt-get install chromium fonts-inter`).
  */
@@ -14,14 +15,20 @@ import { findProgram } from './toolbox/find.ts'
 
 const ROOT = join(import.meta.dirname, '..')
 export const PICTURE = join(ROOT, 'docs/page.png')
-/** Stores a hash of the page's HTML and CSS from when the screenshot was taken. A test uses it to detect an outdated screenshot. */
+/**
+ * Stores a hash of the page's HTML and CSS from when the screenshot was taken. A test uses it to detect an outdated
+ * screenshot.
+ */
 export const FINGERPRINT_FILE = join(ROOT, 'docs/page.sha256')
 
 /** Returns the SHA-256 of the rendered page and its style sheet. */
 export async function fingerprint(): Promise<string> {
   const page = await serveInstallation(SAMPLE_INSTALLATIONS.typical)
   try {
-    const { body } = await page.server.inject({ url: '/', headers: { authorization: `Bearer ${await page.token('ana', 'operator')}` } })
+    const { body } = await page.server.inject({
+      url: '/',
+      headers: { authorization: `Bearer ${await page.token('ana', 'operator')}` },
+    })
     return hash('sha256', body + readStyleSheet())
   } finally {
     await page.close()

@@ -1,4 +1,7 @@
-/** Serves the status page with sample data, for screenshots and tests. By default it connects to neither Temporal nor a repository. */
+/**
+ * Serves the status page with sample data, for screenshots and tests. By default it connects to neither Temporal nor a
+ * repository.
+ */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -25,7 +28,9 @@ export interface SamplePage {
 }
 
 export interface SamplePageOptions {
-  /** Top-level sections of the configuration, in YAML. The server starts runs only for configured sources and groups. */
+  /**
+   * Top-level sections of the configuration, in YAML. The server starts runs only for configured sources and groups.
+   */
   config?: string
   client?: WebContext['client']
   catalog?: WebContext['services']['catalog']

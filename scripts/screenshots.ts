@@ -48,8 +48,13 @@ async function main([folder, ...selected]: string[]): Promise<void> {
       const page = await serveInstallation(SAMPLE_INSTALLATIONS[installation as keyof typeof VIEWS])
       try {
         const baseURL = await page.server.listen({ port: 0, host: '127.0.0.1' })
-        const tab = await browser.newPage({ baseURL, extraHTTPHeaders: { authorization: `Bearer ${await page.token('ana', 'admin')}` } })
-        for (const [view, path] of Object.entries(views).filter(([view]) => selected.length === 0 || selected.includes(view))) {
+        const tab = await browser.newPage({
+          baseURL,
+          extraHTTPHeaders: { authorization: `Bearer ${await page.token('ana', 'admin')}` },
+        })
+        for (const [view, path] of Object.entries(views).filter(
+          ([view]) => selected.length === 0 || selected.includes(view),
+        )) {
           await tab.goto(path)
           for (const width of [390, 1440])
             for (const colorScheme of ['light', 'dark'] as const) {

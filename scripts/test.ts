@@ -8,8 +8,8 @@
  * | `--all` | everything, or with `--shard N/M` the Nth of M parts |
  * | `--ci` | the static checks, the fast suite and a fixed list of slow files; then reruns the files that failed |
  *
- * Without `--all` and `--ci`, other arguments go to vitest: `npm run test:slow -- redis`. The last line is `N passed, N failed`. The exit
- * code is 0 if nothing failed.
+ * Without `--all` and `--ci`, other arguments go to vitest: `npm run test:slow -- redis`. The last line is
+ * `N passed, N failed`. The exit code is 0 if nothing failed.
  */
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../src/core/errors.ts'
@@ -72,7 +72,8 @@ async function installPrograms(): Promise<void> {
   if (mode !== 'slow') await ensureForFastTests(options)
   if (mode === 'fast') return
   await ensurePatroni()
-  if (mode === 'ci') return ensureToolbox({ ...options, only: PROGRAMS.filter(({ name }) => CI_PROGRAMS.includes(name)) })
+  if (mode === 'ci')
+    return ensureToolbox({ ...options, only: PROGRAMS.filter(({ name }) => CI_PROGRAMS.includes(name)) })
   const problems = await ensureForSlowTests(options)
   await ensureMoto()
   await ensureAzurite()
@@ -81,7 +82,12 @@ async function installPrograms(): Promise<void> {
 }
 
 function addSetupFailure(message: string): void {
-  results.push({ file: 'scripts/test.ts', passed: 0, failures: [{ test: '(setup)', error: firstLine(message) }], skipped: [] })
+  results.push({
+    file: 'scripts/test.ts',
+    passed: 0,
+    failures: [{ test: '(setup)', error: firstLine(message) }],
+    skipped: [],
+  })
 }
 
 function say(line: string): void {

@@ -14,8 +14,16 @@ const CALL_TIMEOUT_MS = 5_000
 /** How often a control worker checks that its internal workflows were not terminated. */
 export const RESTART_INTERVAL_MS = 30_000
 
-/** Runs `task` now and then periodically, until `signal` aborts. A failure is logged once, and retried after five seconds. */
-export async function repeat(name: string, everyMs: number, signal: AbortSignal, task: () => Promise<unknown>): Promise<void> {
+/**
+ * Runs `task` now and then periodically, until `signal` aborts. A failure is logged once, and retried after five
+ * seconds.
+ */
+export async function repeat(
+  name: string,
+  everyMs: number,
+  signal: AbortSignal,
+  task: () => Promise<unknown>,
+): Promise<void> {
   let lastError: string | undefined
   while (!signal.aborted) {
     const startedAt = performance.now()
@@ -31,7 +39,10 @@ export async function repeat(name: string, everyMs: number, signal: AbortSignal,
 export const withNewClient = <T>({ temporal }: Config, call: (client: Client) => Promise<T>): Promise<T> =>
   withShortConnection(temporal, CALL_TIMEOUT_MS, call)
 
-/** Keeps the workflow `livenessProbe` running until `signal` aborts. The first start replaces an old run, which is overdue after a stop. */
+/**
+ * Keeps the workflow `livenessProbe` running until `signal` aborts. The first start replaces an old run, which is
+ * overdue after a stop.
+ */
 export function keepLivenessProbe(config: Config, signal: AbortSignal): Promise<void> {
   let policy: 'TERMINATE_EXISTING' | 'USE_EXISTING' = 'TERMINATE_EXISTING'
   return repeat(`start ${LIVENESS_PROBE}`, RESTART_INTERVAL_MS, signal, async () => {
@@ -51,7 +62,10 @@ interface InspectedWorker {
 }
 
 /** Tells the status which programs a worker has, until `signal` aborts. */
-export function keepProgramsPublished({ client, getConfig, getRoles }: InspectedWorker, signal: AbortSignal): Promise<void> {
+export function keepProgramsPublished(
+  { client, getConfig, getRoles }: InspectedWorker,
+  signal: AbortSignal,
+): Promise<void> {
   return repeat('publish the list of its programs', PROGRAM_INTERVAL_MS, signal, async () => {
     const { data: isData, hosts } = getRoles()
     if (!isData && hosts.length === 0) return

@@ -1,6 +1,9 @@
 /** Lets a worker change its configuration without interrupting the runs in progress. */
 
-/** How long a run keeps its configuration after an activity. A run that waits longer, as for an approval, gets the current one. */
+/**
+ * How long a run keeps its configuration after an activity. A run that waits longer, as for an approval, gets the
+ * current one.
+ */
 const IDLE_MS = 30_000
 
 /** Identifies a workflow run. The workflow ID of a child run is `<parent ID>/<name>`. */
@@ -17,9 +20,9 @@ interface Lease<T> extends RunIdentity {
 }
 
 /**
- * Tracks generations: the objects that were built from one version of the configuration. A run and its children use the same generation
- * for consecutive activities, so that a backup is not written to one repository and published in another. A replaced generation is closed
- * when no run uses it any more.
+ * Tracks generations: the objects that were built from one version of the configuration. A run and its children use the
+ * same generation for consecutive activities, so that a backup is not written to one repository and published in
+ * another. A replaced generation is closed when no run uses it any more.
  */
 export class ConfigGenerations<T extends { close(): Promise<void> }> {
   #current: T
@@ -48,8 +51,8 @@ export class ConfigGenerations<T extends { close(): Promise<void> }> {
   }
 
   /**
-   * Executes one activity of a run. The run keeps its generation until `IDLE_MS` after the activity. For that long, its activities also get
-   * the same `scope`, which starts as an empty object.
+   * Executes one activity of a run. The run keeps its generation until `IDLE_MS` after the activity. For that long, its
+   * activities also get the same `scope`, which starts as an empty object.
    */
   async hold<R>(run: RunIdentity, activity: (scope: object) => Promise<R>): Promise<R> {
     const lease = this.#findLease(run) ?? { ...run, generation: this.#current, scope: {}, activeCount: 0 }
@@ -71,10 +74,13 @@ export class ConfigGenerations<T extends { close(): Promise<void> }> {
   }
 
   #findLease({ workflowId, runId }: RunIdentity): Lease<T> | undefined {
-    // Retention plans its own deletions, which must follow the current rules and not those from the start of a long backup.
+    // Retention plans its own deletions, which must follow the current rules and not those from the start of a long
+    // backup.
     const inherits = !workflowId.endsWith('/retention')
     // A workflow ID can be reused, so a child belongs to the newest run with the parent's ID.
-    return [...this.#leases].findLast((lease) => lease.runId === runId || (inherits && workflowId.startsWith(`${lease.workflowId}/`)))
+    return [...this.#leases].findLast(
+      (lease) => lease.runId === runId || (inherits && workflowId.startsWith(`${lease.workflowId}/`)),
+    )
   }
 
   #release(lease: Lease<T>): void {

@@ -9,17 +9,23 @@ import { listRecoveryPoints } from '../src/monitoring/status/list-points.ts'
 import { readNotices, writeNotice } from '../src/temporal/notices.ts'
 import { openServices } from './services.ts'
 
-/** Lists the databases of the server sources, and returns the current configuration. The status shows a failure to list them. */
+/**
+ * Lists the databases of the server sources, and returns the current configuration. The status shows a failure to list
+ * them.
+ */
 export async function runDiscovery(client: Client, previous: Config): Promise<Config> {
   const services = openServices({ ...previous, sources: listWrittenSources(previous) })
   const { config, problems } = await discoverDatabases(previous, services).finally(services.close)
   const notice = redact(problems.join('; '))
-  if (notice !== ((await readNotices(client)).discoveryFailed ?? '')) await writeNotice(client, 'discoveryFailed', notice)
+  if (notice !== ((await readNotices(client)).discoveryFailed ?? ''))
+    await writeNotice(client, 'discoveryFailed', notice)
   return config
 }
 
 /** Returns a function that queues the first backups of sources. See `createFirstBackupQueue`. */
-export function openFirstBackupQueue(options: Omit<FirstBackupOptions, 'hasRecoveryPoint'>): (sources?: string[]) => void {
+export function openFirstBackupQueue(
+  options: Omit<FirstBackupOptions, 'hasRecoveryPoint'>,
+): (sources?: string[]) => void {
   const hasRecoveryPoint = async (source: string) => {
     const config = options.getConfig()
     const services = openServices(config)

@@ -1,4 +1,7 @@
-/** The background tasks of a worker for failover groups: keeping `watchGroups` running, recording promotions, and fencing replaced primaries. */
+/**
+ * The background tasks of a worker for failover groups: keeping `watchGroups` running, recording promotions, and
+ * fencing replaced primaries.
+ */
 import { type Client, WorkflowExecutionAlreadyStartedError } from '@temporalio/client'
 import { getOtherSiteName, resolveNode, resolveSite } from '../activities/failover/resolve-site.ts'
 import { until } from '../src/util/concurrency/wait.ts'
@@ -38,8 +41,8 @@ interface WatchedSite {
 }
 
 /**
- * Starts the tasks. They do not use the worker's connection, because a host must fence its server even if Temporal is unreachable, and
- * because a connection that has lived through a partition recovers slowly.
+ * Starts the tasks. They do not use the worker's connection, because a host must fence its server even if Temporal is
+ * unreachable, and because a connection that has lived through a partition recovers slowly.
  *
  * @returns A function that stops the tasks. It waits for a fence in progress.
  */
@@ -49,21 +52,49 @@ export function startGroupWatch(config: Config, roles: { control: boolean; hosts
   const services = openServices(config)
   const withCatalog: WatchedSite['withCatalog'] = async (repository, use) => {
     const call = async () => ({ result: await use(await services.catalog(repository)) })
-    return (await until(call, { timeoutMs: REPOSITORY_TIMEOUT_MS, label: `the repository ${repository}`, signal: stopping.signal })).result
+    return (
+      await until(call, {
+        timeoutMs: REPOSITORY_TIMEOUT_MS,
+        label: `the repository ${repository}`,
+        signal: stopping.signal,
+      })
+    ).result
   }
   const tasks = groups.flatMap(([group, settings]) => {
-    const ofSources = listGroupSources(config, group).flatMap((source) => listSourceRepositories(getSourceConfig(config, source)))
+    const ofSources = listGroupSources(config, group).flatMap((source) =>
+      listSourceRepositories(getSourceConfig(config, source)),
+    )
     return listGroupServers(settings)
       .filter(({ host }) => roles.hosts.includes(host))
-      .map(({ site, host }) => ({ config, group, settings, site, host, repositories: [...new Set(ofSources)], withCatalog }))
+      .map(({ site, host }) => ({
+        config,
+        group,
+        settings,
+        site,
+        host,
+        repositories: [...new Set(ofSources)],
+        withCatalog,
+      }))
       .flatMap((watched) => [
-        repeat(`check whether ${watched.site} must be fenced`, PROBE_INTERVAL_MS, stopping.signal, () => guardSite(watched)),
-        repeat(`record the promotion of ${watched.site}`, PROBE_INTERVAL_MS, stopping.signal, createPromotionRecorder(watched)),
+        repeat(`check whether ${watched.site} must be fenced`, PROBE_INTERVAL_MS, stopping.signal, () =>
+          guardSite(watched),
+        ),
+        repeat(
+          `record the promotion of ${watched.site}`,
+          PROBE_INTERVAL_MS,
+          stopping.signal,
+          createPromotionRecorder(watched),
+        ),
       ])
   })
-  const options = { workflowId: WATCH_GROUPS, taskQueue: CONTROL_QUEUE, workflowIdConflictPolicy: 'USE_EXISTING' } as const
+  const options = {
+    workflowId: WATCH_GROUPS,
+    taskQueue: CONTROL_QUEUE,
+    workflowIdConflictPolicy: 'USE_EXISTING',
+  } as const
   const startWatch = () => withNewClient(config, ({ workflow }) => workflow.start(WATCH_GROUPS, options))
-  if (roles.control && groups.length > 0) tasks.push(repeat(`start ${WATCH_GROUPS}`, RESTART_INTERVAL_MS, stopping.signal, startWatch))
+  if (roles.control && groups.length > 0)
+    tasks.push(repeat(`start ${WATCH_GROUPS}`, RESTART_INTERVAL_MS, stopping.signal, startWatch))
   return async () => {
     stopping.abort()
     await Promise.all(tasks)
@@ -81,8 +112,17 @@ function formatServer({ sites }: FailoverGroupConfig, site: string): string {
   return `${sites[site]?.address}:${sites[site]?.port}`
 }
 
-/** Returns a task that signs the timeline on which the site accepts writes, whoever promoted it. It writes to each repository once. */
-function createPromotionRecorder({ group, settings, site, repositories, withCatalog }: WatchedSite): () => Promise<void> {
+/**
+ * Returns a task that signs the timeline on which the site accepts writes, whoever promoted it. It writes to each
+ * repository once.
+ */
+function createPromotionRecorder({
+  group,
+  settings,
+  site,
+  repositories,
+  withCatalog,
+}: WatchedSite): () => Promise<void> {
   const recorded = new Map<string, string>()
   return async () => {
     if (usesPatroni(settings)) return
@@ -99,9 +139,15 @@ function createPromotionRecorder({ group, settings, site, repositories, withCata
 }
 
 /** Merges the repositories that answer, because a record may have reached only some. */
-async function listPromotions({ group, settings, repositories, withCatalog }: WatchedSite, timeline: number): Promise<Promotion[]> {
-  const list = (repository: string) => withCatalog(repository, (catalog) => catalog.listPromotions(group, timeline)).catch(() => [])
-  return (await Promise.all(repositories.map(list))).flat().filter(({ site, server }) => server === formatServer(settings, site))
+async function listPromotions(
+  { group, settings, repositories, withCatalog }: WatchedSite,
+  timeline: number,
+): Promise<Promotion[]> {
+  const list = (repository: string) =>
+    withCatalog(repository, (catalog) => catalog.listPromotions(group, timeline)).catch(() => [])
+  return (await Promise.all(repositories.map(list)))
+    .flat()
+    .filter(({ site, server }) => server === formatServer(settings, site))
 }
 
 async function guardSite(watched: WatchedSite): Promise<void> {
@@ -109,7 +155,9 @@ async function guardSite(watched: WatchedSite): Promise<void> {
   const other = await resolveSite(settings, getOtherSiteName(settings, site))
   const local = await resolveNode(settings, site, host)
   await requireLocalSite(local, other)
-  await recordPrimaryProbe(local, other).catch((error: unknown) => log.debug({ error }, 'cannot record the probe of the primary'))
+  await recordPrimaryProbe(local, other).catch((error: unknown) =>
+    log.debug({ error }, 'cannot record the probe of the primary'),
+  )
   await fenceIfReplaced(local, {
     group,
     primary: other.name,

@@ -18,5 +18,6 @@ process.stdout.on('error', (error: NodeJS.ErrnoException) => {
   if (error.code === 'EPIPE') process.exit(0)
   throw error
 })
-if (args.length === 1 && args[0] === '--version') process.stdout.write(`${(await import('../src/core/version.ts')).VERSION}\n`)
+if (args.length === 1 && args[0] === '--version')
+  process.stdout.write(`${(await import('../src/core/version.ts')).VERSION}\n`)
 else process.exitCode = await (await import('./command-line.ts')).runCommand(args)

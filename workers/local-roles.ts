@@ -11,26 +11,35 @@ import { isCluster } from '../src/config/sections/sources.ts'
 import { resolvesToThisMachine } from '../src/util/network/local-address.ts'
 
 /**
- * Returns all roles that the configuration needs, except for the hosts of failover sites and nodes that are not shown to be on this machine, and the
- * other hosts of those sites. Calls `report` for each host that is left out.
+ * Returns all roles that the configuration needs, except for the hosts of failover sites and nodes that are not shown
+ * to be on this machine, and the other hosts of those sites. Calls `report` for each host that is left out.
  */
 export async function listLocalRoles(config: Config, report: (message: string) => void): Promise<WorkerRoles> {
   const roles = parseRoles(['data', ...listRequiredQueues(config).map(({ roles }) => roles)].join())
   const sites = await Promise.all(
     Object.values(config.failoverGroups).flatMap((group) =>
-      listGroupServers(group).map(async ({ site, host }) => ({ host, reason: await findReasonToSkip(group, site, host) })),
+      listGroupServers(group).map(async ({ site, host }) => ({
+        host,
+        reason: await findReasonToSkip(group, site, host),
+      })),
     ),
   )
   for (const { host, address } of Object.values(config.sources)
     .filter(isCluster)
     .flatMap(({ nodes }) => nodes ?? []))
-    sites.push({ host, reason: (await resolvesToThisMachine(address)) ? undefined : `this machine does not have its address, ${address}` })
+    sites.push({
+      host,
+      reason: (await resolvesToThisMachine(address)) ? undefined : `this machine does not have its address, ${address}`,
+    })
   const hosts = roles.hosts.filter((host) => {
     const own = sites.filter((site) => site.host === host)
     const region = getHostSite(config, host)
-    const deciding = own.length > 0 ? own : sites.filter((site) => region !== undefined && getHostSite(config, site.host) === region)
+    const deciding =
+      own.length > 0 ? own : sites.filter((site) => region !== undefined && getHostSite(config, site.host) === region)
     if (deciding.length === 0 || deciding.some(({ reason }) => reason === undefined)) return true
-    report(`Not serving the host ${host}: ${deciding[0]?.reason}\n  next: on that host, run: holdfast worker --roles host:${host}`)
+    report(
+      `Not serving the host ${host}: ${deciding[0]?.reason}\n  next: on that host, run: holdfast worker --roles host:${host}`,
+    )
     return false
   })
   return { ...roles, hosts }

@@ -1,6 +1,6 @@
 /**
- * Watches the parts of `holdfast up` that the workflow `notify` depends on: Temporal, the schedules and the disks. Notifications go out directly, and
- * their state is in memory.
+ * Watches the parts of `holdfast up` that the workflow `notify` depends on: Temporal, the schedules and the disks.
+ * Notifications go out directly, and their state is in memory.
  */
 import type { Config } from '../src/config/schema.ts'
 import type { IncidentThread } from '../src/contract/notify.ts'
@@ -37,8 +37,19 @@ interface SelfCheckOptions {
   now?(): number
 }
 
-/** Creates the self-check. The caller runs `check` periodically. `listProblems` returns the titles of the current problems. */
-export function createSelfCheck({ getConfig, temporal, isInService, hasSchedules, stateDir, report, now = Date.now }: SelfCheckOptions) {
+/**
+ * Creates the self-check. The caller runs `check` periodically. `listProblems` returns the titles of the current
+ * problems.
+ */
+export function createSelfCheck({
+  getConfig,
+  temporal,
+  isInService,
+  hasSchedules,
+  stateDir,
+  report,
+  now = Date.now,
+}: SelfCheckOptions) {
   const notify = createNotifier(report)
   let failures = 0
   let problems: string[] = []
@@ -60,7 +71,9 @@ export function createSelfCheck({ getConfig, temporal, isInService, hasSchedules
     const exit = temporal.takeFailure()
     if (isRestarting || failures >= FAILURES_UNTIL_ALARM)
       return [createIncident('temporal', TEMPORAL_PROBLEM, exit ?? problem ?? 'It has not received its schedules')]
-    return exit ? [{ ...createIncident('temporal', 'Temporal was restarted', exit), endedAt: new Date().toISOString() }] : []
+    return exit
+      ? [{ ...createIncident('temporal', 'Temporal was restarted', exit), endedAt: new Date().toISOString() }]
+      : []
   }
 
   async function checkSchedules(): Promise<Incident[]> {
@@ -68,12 +81,16 @@ export function createSelfCheck({ getConfig, temporal, isInService, hasSchedules
     // While Temporal fails, the last result stays. The check of Temporal reports the failure.
     const config = getConfig()
     if (failures === 0 && isInService())
-      missingSchedules = await withNewClient(config, (client) => listMissingSchedules(client, config)).catch(() => missingSchedules)
+      missingSchedules = await withNewClient(config, (client) => listMissingSchedules(client, config)).catch(
+        () => missingSchedules,
+      )
 
     // A reload creates its schedules a moment after the configuration has changed.
     checksWithoutSchedules = missingSchedules.length > 0 ? checksWithoutSchedules + 1 : 0
     if (checksWithoutSchedules < FAILURES_UNTIL_ALARM) return []
-    return [createIncident('schedules', SCHEDULE_PROBLEM, `Missing: ${formatShortList(missingSchedules)}`, 'holdfast apply')]
+    return [
+      createIncident('schedules', SCHEDULE_PROBLEM, `Missing: ${formatShortList(missingSchedules)}`, 'holdfast apply'),
+    ]
   }
 
   return {
@@ -89,26 +106,42 @@ export function createSelfCheck({ getConfig, temporal, isInService, hasSchedules
       const scheduleIncidents = await checkSchedules()
       problems = [...incidents, ...scheduleIncidents].flatMap(({ title, endedAt }) => (endedAt ? [] : title))
       // While its own schedule exists, the workflow `notify` reports the missing ones.
-      await notify(getConfig(), [...incidents, ...(missingSchedules.includes(NOTIFY_SCHEDULE_ID) ? scheduleIncidents : [])])
+      await notify(getConfig(), [
+        ...incidents,
+        ...(missingSchedules.includes(NOTIFY_SCHEDULE_ID) ? scheduleIncidents : []),
+      ])
     },
   }
 }
 
 function createIncident(topic: string, title: string, detail = '', command = 'holdfast doctor'): Incident {
-  const text = { summary: `${title}. ${detail}.`, impact: 'Backups and restores may fail, or not start.', commands: [command] }
+  const text = {
+    summary: `${title}. ${detail}.`,
+    impact: 'Backups and restores may fail, or not start.',
+    commands: [command],
+  }
   // Nothing else reports these incidents, so they skip the delay of their severity.
   return { id: `up/${topic}`, kind: 'schedule', state: title, title, text, isImmediate: true }
 }
 
-/** Returns a function that reports each change of the incidents, in the log and on the channels. A failed delivery is repeated by the next call. */
+/**
+ * Returns a function that reports each change of the incidents, in the log and on the channels. A failed delivery is
+ * repeated by the next call.
+ */
 function createNotifier(report: SelfCheckOptions['report']) {
   let threads: IncidentThread[] = []
   return async (config: Config, incidents: Incident[]): Promise<void> => {
     const at = new Date().toISOString()
     const open = threads.filter(({ endedAt }) => !endedAt)
-    for (const { id, text, endedAt } of incidents) if (endedAt || !open.some((thread) => thread.id === id)) report(text.summary)
-    for (const { id, title } of open) if (!incidents.some((incident) => incident.id === id)) report(`Resolved: ${title}`)
-    threads = updateThreads({ since: '', threads, ended: {} }, { at, incidents, isUnknown: () => false }, config.notifications).threads
+    for (const { id, text, endedAt } of incidents)
+      if (endedAt || !open.some((thread) => thread.id === id)) report(text.summary)
+    for (const { id, title } of open)
+      if (!incidents.some((incident) => incident.id === id)) report(`Resolved: ${title}`)
+    threads = updateThreads(
+      { since: '', threads, ended: {} },
+      { at, incidents, isUnknown: () => false },
+      config.notifications,
+    ).threads
     const deliveries = listDueMessages(threads, at, config.notifications).map(async (message) => {
       const delivered = threads.find(({ key }) => key === message.key)?.delivered ?? {}
       const isFirstAttempt = delivered[message.channel] === undefined

@@ -1,9 +1,22 @@
-/** Builds the services of a worker from the configuration: stores, catalogs, drivers, WAL archives and repository limits. */
+/**
+ * Builds the services of a worker from the configuration: stores, catalogs, drivers, WAL archives and repository
+ * limits.
+ */
 import { tmpdir } from 'node:os'
 import { resolve } from 'node:path'
 import type { Client } from '@temporalio/client'
-import { findPrimaryServer, resolveRepositoryHost, findNodeOnHost, getSourceConfigOnHost } from '../activities/backup/source-host.ts'
-import { getSourceConfig, type RepositoryDriver, type RepositoryLimits, type Services } from '../activities/runtime/services.ts'
+import {
+  findPrimaryServer,
+  resolveRepositoryHost,
+  findNodeOnHost,
+  getSourceConfigOnHost,
+} from '../activities/backup/source-host.ts'
+import {
+  getSourceConfig,
+  type RepositoryDriver,
+  type RepositoryLimits,
+  type Services,
+} from '../activities/runtime/services.ts'
 import { createCatalog } from '../src/repository/catalog/catalog.ts'
 import { witnessWrites } from '../src/repository/catalog/completeness.ts'
 import { createRecordWitness } from '../src/temporal/record-witness.ts'
@@ -47,15 +60,23 @@ export const createServices = (config: Config, client: Client): WiredServices =>
   mayHaveLostPauses: async () => mayHaveLostPauses(await readNotices(client)),
 })
 
-/** Creates the services of a drill that simulates the outage of a site. They know nothing of that site, and reach no live source. */
+/**
+ * Creates the services of a drill that simulates the outage of a site. They know nothing of that site, and reach no
+ * live source.
+ */
 export function createOutageServices({ config, client, limits }: Services, outage: SiteOutage): WiredServices {
   const refuse = async (source: string) => {
-    throw errors.notReady(`A drill without ${outage.site} may not connect to the live source ${source}`, { object: source })
+    throw errors.notReady(`A drill without ${outage.site} may not connect to the live source ${source}`, {
+      object: source,
+    })
   }
   return { ...createServices(removeSite(config, outage), client), limits, driver: refuse, liveConnection: refuse }
 }
 
-/** Creates the services for restores of a retired source. They reach the entries of `servers`, but not the source's former database. */
+/**
+ * Creates the services for restores of a retired source. They reach the entries of `servers`, but not the source's
+ * former database.
+ */
 export function createRetiredServices({ config, client, limits }: Services, retired: RetiredSource): WiredServices {
   const services = createServices(addRetiredSource(config, retired), client)
   const refuse = () => Promise.reject(retiredSourceError(retired))
@@ -63,19 +84,28 @@ export function createRetiredServices({ config, client, limits }: Services, reti
     ...services,
     limits,
     retiredSource: retired.source,
-    driver: (source, host, restore, repository) => (restore?.server ? services.driver(source, host, restore, repository) : refuse()),
-    liveConnection: (source, restore) => (source === retired.source ? refuse() : services.liveConnection(source, restore)),
+    driver: (source, host, restore, repository) =>
+      restore?.server ? services.driver(source, host, restore, repository) : refuse(),
+    liveConnection: (source, restore) =>
+      source === retired.source ? refuse() : services.liveConnection(source, restore),
   }
 }
 
-/** Services with the same configuration object share their catalog caches, as the worker and the web UI of `holdfast up` do. */
+/**
+ * Services with the same configuration object share their catalog caches, as the worker and the web UI of `holdfast up`
+ * do.
+ */
 const cachesByConfig = new WeakMap<Config, Map<string, CatalogCache>>()
 
-/** Creates the services for direct access to repositories. With `client`, Temporal learns of each record that they write or delete. */
+/**
+ * Creates the services for direct access to repositories. With `client`, Temporal learns of each record that they write
+ * or delete.
+ */
 export function openServices(config: Config, client?: Client): Omit<WiredServices, 'client'> {
   const stores = new Map<string, Promise<Store>>()
   const signers = new Map<string, Promise<Signer | undefined>>()
-  const caches = cachesByConfig.get(config) ?? new Map(Object.keys(config.repositories).map((name) => [name, createCatalogCache()]))
+  const caches =
+    cachesByConfig.get(config) ?? new Map(Object.keys(config.repositories).map((name) => [name, createCatalogCache()]))
   cachesByConfig.set(config, caches)
   const memoize = <T>(cache: Map<string, Promise<T>>, key: string, create: () => Promise<T>): Promise<T> => {
     const found = cache.get(key)
@@ -94,7 +124,8 @@ export function openServices(config: Config, client?: Client): Omit<WiredService
       const opened = await openStore(repository, getConfigEntry('repository', config.repositories, repository))
       return witnessWrites({ store: opened, ...identify(repository) })
     })
-  // Reading needs no private key, so an unusable key fails only the writes. A failure is not cached: the next call loads the key again.
+  // Reading needs no private key, so an unusable key fails only the writes. A failure is not cached: the next call
+  // loads the key again.
   const signingKey = () =>
     memoize(signers, config.signing.keyId, () => openSigner(config.signing)).then(
       (signer) => ({ signer }),
@@ -114,13 +145,22 @@ export function openServices(config: Config, client?: Client): Omit<WiredService
       }
       const key = await signingKey()
       const verifier = createVerifier(config.signing.publicKeys)
-      return createCatalog({ store: await store(repository), ...key, ...identify(repository), verifier, cache: caches.get(repository) })
+      return createCatalog({
+        store: await store(repository),
+        ...key,
+        ...identify(repository),
+        verifier,
+        cache: caches.get(repository),
+      })
     },
     driver: (...args) => createDriver(config, ...args),
     repositoryDriver: (...args) => createRepositoryDriver(config, ...args),
     async liveConnection(source, restore) {
       const login = await selectLogin(config, source, getSourceConfig(config, source), restore)
-      return selectServerIfUp(await resolveLiveConnection(config, source, login), restore ? 'primary' : 'prefer-primary')
+      return selectServerIfUp(
+        await resolveLiveConnection(config, source, login),
+        restore ? 'primary' : 'prefer-primary',
+      )
     },
     limits: createLimits(config.repositories),
     scratchRoot: (source) => source.scratchDir ?? tmpdir(),
@@ -131,11 +171,25 @@ export function openServices(config: Config, client?: Client): Omit<WiredService
   }
 }
 
-/** Opens the driver of a source. With nodes or a failover group, it connects to the server on `host`, or else to the current primary. */
-async function createDriver(config: Config, name: string, host?: string, restore?: RestoreAccess, repository?: string): Promise<Source> {
+/**
+ * Opens the driver of a source. With nodes or a failover group, it connects to the server on `host`, or else to the
+ * current primary.
+ */
+async function createDriver(
+  config: Config,
+  name: string,
+  host?: string,
+  restore?: RestoreAccess,
+  repository?: string,
+): Promise<Source> {
   if (restore?.server !== undefined) {
     const connection = await resolveServerConnection(config, restore.server)
-    return openConfiguredSource(config, name, { config: getSourceConfig(config, name), secret: resolveSecret }, connection)
+    return openConfiguredSource(
+      config,
+      name,
+      { config: getSourceConfig(config, name), secret: resolveSecret },
+      connection,
+    )
   }
   const server = findNodeOnHost(config, name, host) ?? (await findPrimaryServer(config, name))
   const login = await selectLogin(config, name, getSourceConfigOnHost(config, name, server?.host, repository), restore)
@@ -146,14 +200,19 @@ async function createDriver(config: Config, name: string, host?: string, restore
   return openConfiguredSource(config, name, login, await selectServerIfUp(connection, role))
 }
 
-const selectLogin = async ({ access }: Config, name: string, source: SourceConfig, restore?: RestoreAccess): Promise<SourceLogin> =>
+const selectLogin = async (
+  { access }: Config,
+  name: string,
+  source: SourceConfig,
+  restore?: RestoreAccess,
+): Promise<SourceLogin> =>
   restore
     ? applyRestoreLogin(access, source, { source: name, credentials: restore.credentials })
     : { config: source, secret: resolveSecret }
 
 /**
- * Opens a source's driver for operations that read only the backup repository, and so work while the source's server is down. The
- * configured connection string only supplies the role and database name.
+ * Opens a source's driver for operations that read only the backup repository, and so work while the source's server is
+ * down. The configured connection string only supplies the role and database name.
  */
 export async function createRepositoryDriver(
   config: Config,
@@ -192,7 +251,9 @@ function listOwnStorage(config: Config, host: string | undefined): OwnStorage {
   const sources = Object.values(config.sources)
   const nearby = sources.filter((source) => host === undefined || (source.host ?? host) === host)
   return {
-    repositories: repositories.flatMap((repository) => (repository.type === 'folder' ? [resolve(repository.path)] : [])),
+    repositories: repositories.flatMap((repository) =>
+      repository.type === 'folder' ? [resolve(repository.path)] : [],
+    ),
     scratchDirs: [...new Set(nearby.flatMap(({ scratchDir }) => (scratchDir ? [resolve(scratchDir)] : [])))],
     buckets: repositories.flatMap((repository) =>
       repository.type === 's3' ? [{ bucket: repository.bucket, prefix: repository.prefix }] : [],
@@ -201,7 +262,8 @@ function listOwnStorage(config: Config, host: string | undefined): OwnStorage {
   }
 }
 
-const resolveConfiguredConnection = ({ config, secret }: SourceLogin): Promise<string> => resolveConnection(getTraits(config), secret)
+const resolveConfiguredConnection = ({ config, secret }: SourceLogin): Promise<string> =>
+  resolveConnection(getTraits(config), secret)
 
 async function resolveLiveConnection(config: Config, name: string, login: SourceLogin): Promise<string> {
   const server = await findPrimaryServer(config, name)
@@ -210,13 +272,15 @@ async function resolveLiveConnection(config: Config, name: string, login: Source
 }
 
 /**
- * Extra slots, beyond a repository's `concurrentBackups` limit, for the safety backup that is taken before a restore overwrites live data.
- * Applications are down during that backup, so it must not queue behind other backups.
+ * Extra slots, beyond a repository's `concurrentBackups` limit, for the safety backup that is taken before a restore
+ * overwrites live data. Applications are down during that backup, so it must not queue behind other backups.
  */
 const SAFETY_BACKUP_SLOTS = 1
 
 /** Creates a lookup of each repository's bandwidth and concurrency limits, which all activities of a worker share. */
-export function createLimits(repositories: Readonly<Record<string, RepositoryConfig>>): (repository: string) => RepositoryLimits {
+export function createLimits(
+  repositories: Readonly<Record<string, RepositoryConfig>>,
+): (repository: string) => RepositoryLimits {
   const cache = new Map<string, RepositoryLimits>()
   return (name) => {
     const found = cache.get(name)
@@ -232,7 +296,10 @@ export function createLimits(repositories: Readonly<Record<string, RepositoryCon
 }
 
 /** Creates a function that returns the current bandwidth limit in bytes per second, or undefined if there is none. */
-export function createBandwidthSchedule({ limit, at, timezone }: BandwidthConfig, now = () => new Date()): () => number | undefined {
+export function createBandwidthSchedule(
+  { limit, at, timezone }: BandwidthConfig,
+  now = () => new Date(),
+): () => number | undefined {
   const clock = createLocalClock(timezone)
   const spans = at.map((entry) => ({ span: parseWeeklyWindow(entry.window), limit: parseSizeBytes(entry.limit) }))
   const otherwise = limit === undefined ? undefined : parseSizeBytes(limit)

@@ -5,7 +5,12 @@ import { createSemaphore } from '../src/util/concurrency/semaphore.ts'
 import { until } from '../src/util/concurrency/wait.ts'
 import type { Config } from '../src/config/schema.ts'
 import { messageOf } from '../src/core/errors.ts'
-import { describeTakeover, isNewerTakeover, selectNewestTakeover, type Takeover } from '../src/core/records/takeovers.ts'
+import {
+  describeTakeover,
+  isNewerTakeover,
+  selectNewestTakeover,
+  type Takeover,
+} from '../src/core/records/takeovers.ts'
 import { withShortConnection } from '../src/util/network/temporal-connection.ts'
 import { send } from '../src/monitoring/notify/send.ts'
 import { logger } from '../src/util/logging/logger.ts'
@@ -28,7 +33,10 @@ const log = logger('takeover')
 
 /** How often a worker asks both Temporal servers, and how long it waits for each. */
 const TEMPORAL_INTERVAL_MS = 5_000
-/** How often a worker reads the repositories. Remote ones may charge for requests. Deletions and notifications read them again first. */
+/**
+ * How often a worker reads the repositories. Remote ones may charge for requests. Deletions and notifications read them
+ * again first.
+ */
 const REPOSITORY_INTERVALS_MS = { folders: 10_000, remote: 300_000 }
 /** How long the idle Temporal server may fail before the status reports it. */
 const IDLE_FAILURE_MS = 60_000
@@ -82,7 +90,8 @@ export async function watchTakeovers(options: WatchOptions): Promise<void> {
     if (!temporal.standby) await checkServer(temporal)
     if (!isControl || !newest || signal.aborted) return
 
-    // The error makes the next attempt follow within seconds, so that the repository of a lost region gets the record when it returns.
+    // The error makes the next attempt follow within seconds, so that the repository of a lost region gets the record
+    // when it returns.
     const lacking = (await spreadTakeover(services, newest, recorded)).find(({ problem }) => problem !== undefined)
     if (lacking && temporal.standby) throw new Error(`${lacking.repository}: ${lacking.problem}`)
   }
@@ -96,14 +105,21 @@ export async function watchTakeovers(options: WatchOptions): Promise<void> {
       return checkRepositories(services).finally(() => void services.close().catch(() => {}))
     }),
     ...servers.map((server) =>
-      repeat(`follow the takeovers of ${server.address}`, TEMPORAL_INTERVAL_MS, signal, () => checkServer(server).finally(save)),
+      repeat(`follow the takeovers of ${server.address}`, TEMPORAL_INTERVAL_MS, signal, () =>
+        checkServer(server).finally(save),
+      ),
     ),
   ])
 }
 
-/** Returns true if this `holdfast up` made the takeover before it lost its state. That loss must not stop the backups. */
-const wasMadeByLostState = ({ createdAt, address, actor }: Takeover, server: Config['temporal'], stateCreatedAt = ''): boolean =>
-  createdAt < stateCreatedAt && address === server.address && actor.endsWith(`@${hostname()}`)
+/**
+ * Returns true if this `holdfast up` made the takeover before it lost its state. That loss must not stop the backups.
+ */
+const wasMadeByLostState = (
+  { createdAt, address, actor }: Takeover,
+  server: Config['temporal'],
+  stateCreatedAt = '',
+): boolean => createdAt < stateCreatedAt && address === server.address && actor.endsWith(`@${hostname()}`)
 
 /** Marks a namespace as replaced, and deletes its schedules. Idempotent. */
 async function stopControlPlane(server: Config['temporal'], takeover: Takeover, options: WatchOptions): Promise<void> {
@@ -117,7 +133,8 @@ async function stopControlPlane(server: Config['temporal'], takeover: Takeover, 
     const { stateCreatedAt } = await readNotices(client)
     // The server is still starting.
     if (isEmbedded && !stateCreatedAt) return
-    if (wasMadeByLostState(takeover, server, stateCreatedAt)) return void (await writeOwnership(client, { own: takeover }))
+    if (wasMadeByLostState(takeover, server, stateCreatedAt))
+      return void (await writeOwnership(client, { own: takeover }))
 
     const { replacedBy } = await writeOwnership(client, { replacedBy: takeover })
     if (!replacedBy) return
@@ -130,7 +147,8 @@ async function stopControlPlane(server: Config['temporal'], takeover: Takeover, 
 
 /** Sends the last message of a control plane to each channel for operators. Retries, and logs a failure. */
 async function announce(config: Config, summary: string): Promise<void> {
-  const impact = 'The new control plane takes the backups and sends the messages. Close any incident that the old one left open.'
+  const impact =
+    'The new control plane takes the backups and sends the messages. Close any incident that the old one left open.'
   const title = 'Another control plane has taken over'
   const text = { summary, impact, commands: ['holdfast status'] }
   const deliveries = listAnnouncements(config, { id: 'takeover', title, text }).map((message) => {
@@ -139,8 +157,8 @@ async function announce(config: Config, summary: string): Promise<void> {
         () => true,
         () => false,
       )
-    return until(isSent, { timeoutMs: STOP_TIMEOUT_MS, everyMs: 10_000, label: message.channel }).catch((error: unknown) =>
-      log.warn({ error: messageOf(error) }, 'cannot announce the takeover'),
+    return until(isSent, { timeoutMs: STOP_TIMEOUT_MS, everyMs: 10_000, label: message.channel }).catch(
+      (error: unknown) => log.warn({ error: messageOf(error) }, 'cannot announce the takeover'),
     )
   })
   await Promise.all(deliveries)

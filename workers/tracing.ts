@@ -1,4 +1,7 @@
-/** Exports OpenTelemetry traces of runs. The libraries are loaded only if the standard `OTEL_*` variables configure an endpoint. */
+/**
+ * Exports OpenTelemetry traces of runs. The libraries are loaded only if the standard `OTEL_*` variables configure an
+ * endpoint.
+ */
 import type { OpenTelemetrySinks } from '@temporalio/interceptors-opentelemetry'
 import type { InjectedSinks, WorkerOptions } from '@temporalio/worker'
 import { messageOf } from '../src/core/errors.ts'
@@ -26,19 +29,27 @@ export const isTraced = (env: NodeJS.ProcessEnv = process.env): boolean =>
 /** Sets up tracing, or returns undefined if it is disabled. */
 export async function openTracing(): Promise<Tracing | undefined> {
   if (!isTraced()) return undefined
-  const [temporal, { diag, DiagLogLevel }, { AsyncLocalStorageContextManager }, { OTLPTraceExporter }, { envDetectorSync, Resource }, sdk] =
-    await Promise.all([
-      import('@temporalio/interceptors-opentelemetry'),
-      import('@opentelemetry/api'),
-      import('@opentelemetry/context-async-hooks'),
-      import('@opentelemetry/exporter-trace-otlp-proto'),
-      import('@opentelemetry/resources'),
-      import('@opentelemetry/sdk-trace-base'),
-    ])
+  const [
+    temporal,
+    { diag, DiagLogLevel },
+    { AsyncLocalStorageContextManager },
+    { OTLPTraceExporter },
+    { envDetectorSync, Resource },
+    sdk,
+  ] = await Promise.all([
+    import('@temporalio/interceptors-opentelemetry'),
+    import('@opentelemetry/api'),
+    import('@opentelemetry/context-async-hooks'),
+    import('@opentelemetry/exporter-trace-otlp-proto'),
+    import('@opentelemetry/resources'),
+    import('@opentelemetry/sdk-trace-base'),
+  ])
   const log = logger('tracing')
   const warn = (message: string) => log.warn(message)
   diag.setLogger({ error: warn, warn, info: warn, debug: warn, verbose: warn }, DiagLogLevel.WARN)
-  const resource = new Resource({ 'service.name': 'holdfast', 'service.version': VERSION }).merge(envDetectorSync.detect())
+  const resource = new Resource({ 'service.name': 'holdfast', 'service.version': VERSION }).merge(
+    envDetectorSync.detect(),
+  )
   const spans = new sdk.BatchSpanProcessor(new OTLPTraceExporter())
   const provider = new sdk.BasicTracerProvider({ resource, spanProcessors: [spans] })
   // The context manager links the spans of an activity to its run.
@@ -51,7 +62,8 @@ export async function openTracing(): Promise<Tracing | undefined> {
         export: {
           fn({ workflowType, workflowId, runId }, workflowSpans) {
             // Passes only the ids, so that other workflow data, such as the last result, stays out of traces.
-            if (!UNTRACED_WORKFLOWS.has(workflowType)) exporter.export.fn({ workflowType, workflowId, runId } as never, workflowSpans)
+            if (!UNTRACED_WORKFLOWS.has(workflowType))
+              exporter.export.fn({ workflowType, workflowId, runId } as never, workflowSpans)
           },
         },
       },

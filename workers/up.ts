@@ -1,4 +1,7 @@
-/** Implements `holdfast up`: an embedded Temporal server, a worker with all local roles, the web UI and the schedules, in one process tree. */
+/**
+ * Implements `holdfast up`: an embedded Temporal server, a worker with all local roles, the web UI and the schedules,
+ * in one process tree.
+ */
 import { once } from 'node:events'
 import type { UpOptions } from '../src/cli/context.ts'
 import { createSemaphore, type Semaphore } from '../src/util/concurrency/semaphore.ts'
@@ -50,7 +53,8 @@ interface Shutdown {
 }
 
 /**
- * Runs until SIGINT or SIGTERM, and applies each change of the configuration file. Sends a failure to the notification channels.
+ * Runs until SIGINT or SIGTERM, and applies each change of the configuration file. Sends a failure to the notification
+ * channels.
  *
  * @throws BUSY if another `holdfast up` uses the state directory, or a port is in use.
  * @throws TEMPORAL_UNREACHABLE if the Temporal server does not start.
@@ -122,7 +126,9 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, shutdown
   signal.throwIfAborted()
   const installation = { config, temporal, worker, page, listProblems, configNotice: '' }
   shutdown.getConfig = getConfig
-  await (rejection ? recordRejection(installation, options, rejection) : recordAppliedConfig(installation, options, text))
+  await (rejection
+    ? recordRejection(installation, options, rejection)
+    : recordAppliedConfig(installation, options, text))
 
   // The file, the servers and a restart of Temporal all change the schedules, one change at a time.
   const changing = createSemaphore(1)
@@ -132,13 +138,17 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, shutdown
   const ready = Promise.withResolvers<void>()
   const stateChecked = Promise.withResolvers<void>()
 
-  /** Does everything that Temporal needs after a start. Any start may be on an empty state, so none relies on an earlier one. */
+  /**
+   * Does everything that Temporal needs after a start. Any start may be on an empty state, so none relies on an earlier
+   * one.
+   */
   async function bringIntoService(): Promise<void> {
     const start = temporal.getStartCount()
     await changing.run(() => publishConfig(installation, options))
     servedStart = start
 
-    // Not awaited, because an unreachable repository must not delay the start. Retention waits for the result, so a failure is repeated.
+    // Not awaited, because an unreachable repository must not delay the start. Retention waits for the result, so a
+    // failure is repeated.
     const checkState = async () => {
       await checkForLostState(installation, damage, report)
       damage = undefined
@@ -157,10 +167,18 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, shutdown
   await options.onReady({ config, pageUrl: page.url, stateFile, uiUrl, sandboxProblem })
   ready.resolve()
 
-  const checking = Promise.all([keepLivenessProbe(config, signal), repeat('check itself', SELF_CHECK_INTERVAL_MS, signal, check)])
+  const checking = Promise.all([
+    keepLivenessProbe(config, signal),
+    repeat('check itself', SELF_CHECK_INTERVAL_MS, signal, check),
+  ])
   cleanups.push(async () => void (await checking))
   // Not awaited, because a silent repository or server must not delay the shutdown.
-  void repeat('bring Temporal into service', RESTART_POLL_MS, signal, async () => temporal.isDown() || isInService() || bringIntoService())
+  void repeat(
+    'bring Temporal into service',
+    RESTART_POLL_MS,
+    signal,
+    async () => temporal.isDown() || isInService() || bringIntoService(),
+  )
   void removeOrphanedTempDirs()
   void keepProgramsPublished(worker, signal)
   void watchTakeovers({ getConfig, stateDir, isControl: true, isEmbedded: true, signal, report })
@@ -179,7 +197,10 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, shutdown
 }
 
 /** Writes the schedules and the notice about the configuration file to Temporal. Throws if Temporal does not answer. */
-async function publishConfig({ temporal: { client }, config, configNotice }: Installation, options: UpOptions): Promise<void> {
+async function publishConfig(
+  { temporal: { client }, config, configNotice }: Installation,
+  options: UpOptions,
+): Promise<void> {
   await writeNotice(client, 'configRejected', configNotice)
   if (!options.hasSchedules) return
   await reconcileSchedules(client, config, { dryRun: false }).catch((error: unknown) => {
@@ -189,7 +210,10 @@ async function publishConfig({ temporal: { client }, config, configNotice }: Ins
   })
 }
 
-/** Applies the new and dropped databases of the server sources to the running parts. Returns the sources that need a first backup. */
+/**
+ * Applies the new and dropped databases of the server sources to the running parts. Returns the sources that need a
+ * first backup.
+ */
 async function followDatabases(
   installation: Installation,
   options: UpOptions,
@@ -220,7 +244,10 @@ async function applyConfig(installation: Installation, config: Config, report: U
   installation.config = config
 }
 
-/** Applies the configuration file to the running parts, and reports the outcome. Returns false if the old configuration stays. */
+/**
+ * Applies the configuration file to the running parts, and reports the outcome. Returns false if the old configuration
+ * stays.
+ */
 async function reload(installation: Installation, options: UpOptions): Promise<boolean> {
   const { configFile, hasSchedules, report } = options
   const { temporal } = installation
@@ -240,13 +267,22 @@ async function reload(installation: Installation, options: UpOptions): Promise<b
     const schedules = hasSchedules ? `, ${plural(planSchedules(config).length, 'schedule')}` : ''
     report(`Reloaded ${configFile}: ${plural(Object.keys(config.sources).length, 'source')}${schedules}`)
   } catch (error) {
-    report(`Reloaded ${configFile}, but cannot update the schedules: ${toFailure(error).message}\n  next: holdfast apply`)
+    report(
+      `Reloaded ${configFile}, but cannot update the schedules: ${toFailure(error).message}\n  next: holdfast apply`,
+    )
   }
   return true
 }
 
-/** Keeps the text of the configuration for the next start, and clears an earlier rejection from the status. Never throws. */
-async function recordAppliedConfig(installation: Installation, { configFile, stateDir, report }: UpOptions, text: string): Promise<void> {
+/**
+ * Keeps the text of the configuration for the next start, and clears an earlier rejection from the status. Never
+ * throws.
+ */
+async function recordAppliedConfig(
+  installation: Installation,
+  { configFile, stateDir, report }: UpOptions,
+  text: string,
+): Promise<void> {
   await saveLastValid(configFile, stateDir, text).catch((error: unknown) =>
     report(`Cannot keep a copy of ${configFile}: ${messageOf(error)}`),
   )
@@ -276,10 +312,13 @@ function requireSameServer({ temporal: before }: Config, { temporal: after }: Co
 
 function refuseStandby({ temporal }: Config): void {
   if (!temporal.standby) return
-  throw errors.configInvalid('holdfast up cannot use temporal.standby, because other machines cannot reach its Temporal', {
-    object: 'temporal.standby',
-    next: 'run holdfast worker with two Temporal servers of your own (docs/two-regions.md). If the first one is lost: holdfast take-over',
-  })
+  throw errors.configInvalid(
+    'holdfast up cannot use temporal.standby, because other machines cannot reach its Temporal',
+    {
+      object: 'temporal.standby',
+      next: 'run holdfast worker with two Temporal servers of your own (docs/two-regions.md). If the first one is lost: holdfast take-over',
+    },
+  )
 }
 
 function describeFailure(consequence: string, error: unknown): string {
@@ -293,8 +332,8 @@ function openPageContext(config: Config, uiUrl: string | undefined) {
 }
 
 /**
- * Tells the user what is missing if Temporal started empty although backups may exist. The result is stored in Temporal, so each new state
- * is checked once, even if its first start was interrupted.
+ * Tells the user what is missing if Temporal started empty although backups may exist. The result is stored in
+ * Temporal, so each new state is checked once, even if its first start was interrupted.
  */
 async function checkForLostState(
   { config, temporal }: Installation,

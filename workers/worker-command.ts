@@ -9,7 +9,13 @@ import { selectTemporal } from '../src/temporal/control-plane.ts'
 import { DISCOVERY_INTERVAL_MS, loadInventories } from '../src/config/discovery/load-inventories.ts'
 import { syncDatabaseSchedules } from '../src/temporal/database-schedules.ts'
 import { requireOwnNamespace } from '../src/temporal/schedules.ts'
-import { ignoreOutputErrors, keepLivenessProbe, repeat, withNewClient, keepProgramsPublished } from './background-tasks.ts'
+import {
+  ignoreOutputErrors,
+  keepLivenessProbe,
+  repeat,
+  withNewClient,
+  keepProgramsPublished,
+} from './background-tasks.ts'
 import { openFirstBackupQueue, runDiscovery } from './database-watch.ts'
 import { watchTakeovers } from './takeover-watch.ts'
 import { installRuntime, parseRoles, type RunningWorker, startWorker } from './worker.ts'
@@ -17,7 +23,10 @@ import { removeOrphanedTempDirs } from '../src/util/filesystem/process-temp-dir.
 
 const log = logger('worker')
 
-/** Runs a worker until SIGINT or SIGTERM, then shuts it down gracefully. After a takeover, it serves the new control plane instead. */
+/**
+ * Runs a worker until SIGINT or SIGTERM, then shuts it down gracefully. After a takeover, it serves the new control
+ * plane instead.
+ */
 export async function serve(options: WorkerCommandOptions): Promise<void> {
   const written = await loadConfig(options.configFile)
   const isControl = parseRoles(options.roles).control
@@ -46,10 +55,15 @@ export async function serve(options: WorkerCommandOptions): Promise<void> {
 }
 
 /** Serves one Temporal server until a signal arrives or `moved` resolves. */
-async function serveTemporal(written: Config, { roles, onReady }: WorkerCommandOptions, moved: Promise<unknown>): Promise<void> {
+async function serveTemporal(
+  written: Config,
+  { roles, onReady }: WorkerCommandOptions,
+  moved: Promise<unknown>,
+): Promise<void> {
   const { control, data } = parseRoles(roles)
   const config = control || data ? await loadInventories(written) : written
-  // A host's worker does not wait for this, because it may have to fence its server. A Temporal that does not answer is reported below.
+  // A host's worker does not wait for this, because it may have to fence its server. A Temporal that does not answer is
+  // reported below.
   if (control || data)
     await withNewClient(config, (client) => requireOwnNamespace(client, config)).catch((error: unknown) => {
       if (hasErrorCode(error, 'CONFIG_INVALID')) throw error
@@ -74,7 +88,9 @@ async function serveTemporal(written: Config, { roles, onReady }: WorkerCommandO
   }
 }
 
-/** Keeps the sources of a worker up to date. A control worker also discovers the databases, and schedules their backups. */
+/**
+ * Keeps the sources of a worker up to date. A control worker also discovers the databases, and schedules their backups.
+ */
 function followDatabases(worker: RunningWorker, isControl: boolean, signal: AbortSignal): Promise<void> {
   const { client, getConfig } = worker
   const queueFirstBackups = openFirstBackupQueue({ client, getConfig, signal, report: (message) => log.info(message) })

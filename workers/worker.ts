@@ -1,10 +1,18 @@
-/** Starts and stops a worker process: one Temporal connection, and one Temporal worker for each task queue of its roles. */
+/**
+ * Starts and stops a worker process: one Temporal connection, and one Temporal worker for each task queue of its roles.
+ */
 import { randomBytes } from 'node:crypto'
 import { hostname } from 'node:os'
 import { isDeepStrictEqual } from 'node:util'
 import { Context } from '@temporalio/activity'
 import { Client } from '@temporalio/client'
-import { type ActivityInterceptorsFactory, DefaultLogger, Runtime, Worker, type WorkerOptions } from '@temporalio/worker'
+import {
+  type ActivityInterceptorsFactory,
+  DefaultLogger,
+  Runtime,
+  Worker,
+  type WorkerOptions,
+} from '@temporalio/worker'
 import { createImportActivities } from '../activities/backup/import.ts'
 import { createApplicationActivities } from '../activities/restore/applications.ts'
 import { createBackupActivities } from '../activities/backup/backup.ts'
@@ -40,7 +48,14 @@ import { createScratchGroupActivities } from '../activities/rehearsal/scratch-st
 import { WatchdogInterceptor } from '../activities/runtime/watchdog-interceptor.ts'
 import { viewConfigAsOf } from '../src/config/as-of.ts'
 import type { Config } from '../src/config/schema.ts'
-import { BULK_QUEUE, CONTROL_QUEUE, DATA_QUEUE, hostOfQueue, hostQueue, type LongActivityName } from '../src/contract/queues-and-roles.ts'
+import {
+  BULK_QUEUE,
+  CONTROL_QUEUE,
+  DATA_QUEUE,
+  hostOfQueue,
+  hostQueue,
+  type LongActivityName,
+} from '../src/contract/queues-and-roles.ts'
 import { splitRunContext } from '../src/contract/run-context.ts'
 import { errors } from '../src/core/errors.ts'
 import type { SiteOutage } from '../src/contract/drills.ts'
@@ -50,12 +65,26 @@ import { createSemaphore, type Semaphore } from '../src/util/concurrency/semapho
 import { loadInventories } from '../src/config/discovery/load-inventories.ts'
 import { explainHiddenObjects } from '../src/repository/undelete.ts'
 import { NO_SANDBOX_RISK, NO_SANDBOX_SUFFIX } from '../src/temporal/task-queues.ts'
-import { connectionSettings, missingNamespace, temporalUnreachableError } from '../src/util/network/temporal-connection.ts'
-import { findRetiredSource, RETIRED_SOURCE_WORKFLOWS, retiredSourceError } from '../src/config/discovery/retired-sources.ts'
+import {
+  connectionSettings,
+  missingNamespace,
+  temporalUnreachableError,
+} from '../src/util/network/temporal-connection.ts'
+import {
+  findRetiredSource,
+  RETIRED_SOURCE_WORKFLOWS,
+  retiredSourceError,
+} from '../src/config/discovery/retired-sources.ts'
 import { ConfigGenerations, type RunIdentity } from './config-generations.ts'
 import { connectWorker } from './connect-worker.ts'
 import { hasSite, startGroupWatch } from './group-watch.ts'
-import { createOutageServices, createRetiredServices, createServices, openServices, type WiredServices } from './services.ts'
+import {
+  createOutageServices,
+  createRetiredServices,
+  createServices,
+  openServices,
+  type WiredServices,
+} from './services.ts'
 import { openTracing, type Tracing } from './tracing.ts'
 import { loadWorkflowBundle } from './workflow-bundle.ts'
 import { createWarmStandbyActivities } from '../activities/restore/warm-standby.ts'
@@ -70,8 +99,8 @@ export interface RunningWorker {
   /** Resolves when the worker has stopped, and rejects if it failed. */
   ended: Promise<void>
   /**
-   * Applies a new configuration to the runs that start from now on, and also polls the task queues of any new roles. Runs in progress are
-   * not interrupted. The Temporal address and namespace cannot change.
+   * Applies a new configuration to the runs that start from now on, and also polls the task queues of any new roles.
+   * Runs in progress are not interrupted. The Temporal address and namespace cannot change.
    */
   reload(config: Config, roles: WorkerRoles): Promise<void>
   /** Reads the inventories of the server sources again, and applies them as `reload` does. */
@@ -93,11 +122,13 @@ const WORKER_SETTINGS = {
 } as const
 
 /**
- * Maximum number of concurrent long activities on the data queue and on each host queue. `restores` is the number of extra slots for
- * restores. Each activity buffers about 4 parts of an object in memory.
+ * Maximum number of concurrent long activities on the data queue and on each host queue. `restores` is the number of
+ * extra slots for restores. Each activity buffers about 4 parts of an object in memory.
  */
 const LONG_ACTIVITY_LIMITS = { data: 2, host: 4, restores: 2 }
-/** The number of tasks that a worker accepts from the bulk queue. Those without a slot report which runs they wait for. */
+/**
+ * The number of tasks that a worker accepts from the bulk queue. Those without a slot report which runs they wait for.
+ */
 const BULK_TASK_LIMIT = 8
 const LEFTOVER_INTERVAL_MS = 10_000
 /** Identifies this process among the pollers of a task queue. Containers repeat both process IDs and host names. */
@@ -125,25 +156,36 @@ export function parseRoles(text: string): WorkerRoles {
 /**
  * Connects to Temporal and starts polling the task queues of the given roles.
  *
- * @param abandoned - Fails the start if it resolves before the connection is open, so that the worker never polls a replaced server.
+ * @param abandoned - Fails the start if it resolves before the connection is open, so that the worker never polls a
+ *   replaced server.
  * @throws INPUT_INVALID if no role is given.
  */
-export async function startWorker(config: Config, roles: WorkerRoles, abandoned?: Promise<unknown>): Promise<RunningWorker> {
+export async function startWorker(
+  config: Config,
+  roles: WorkerRoles,
+  abandoned?: Promise<unknown>,
+): Promise<RunningWorker> {
   const settings = connectionSettings(config.temporal.address, config.temporal.standby)
-  // A worker must start even if the probe fails. Each later use of the sandbox then repeats the probe, and reports its error.
+  // A worker must start even if the probe fails. Each later use of the sandbox then repeats the probe, and reports its
+  // error.
   const sandboxProblem = await findSandboxProblem().catch(() => undefined)
   if (sandboxProblem) logger('worker').warn(sandboxProblem, `This worker has no sandbox. ${NO_SANDBOX_RISK}`)
   const identity = `${PROCESS_IDENTITY}${sandboxProblem ? NO_SANDBOX_SUFFIX : ''}`
   // Starts first, because an old primary must be fenced even if Temporal is unreachable.
   let stopGroupWatch = startGroupWatch(config, roles)
-  const connection = await connectWorker(settings, { abandoned, isPatient: hasSite(config, roles) }).catch(async (error: unknown) => {
-    await stopGroupWatch()
-    throw temporalUnreachableError(config.temporal.address, error, config.temporal.standby)
-  })
+  const connection = await connectWorker(settings, { abandoned, isPatient: hasSite(config, roles) }).catch(
+    async (error: unknown) => {
+      await stopGroupWatch()
+      throw temporalUnreachableError(config.temporal.address, error, config.temporal.standby)
+    },
+  )
   const client = new Client({ connection, namespace: config.temporal.namespace })
-  // Without this check, the SDK may first log a missing namespace as a network error. Creating the workers reports other failures.
+  // Without this check, the SDK may first log a missing namespace as a network error. Creating the workers reports
+  // other failures.
   const describeNamespace = () => connection.workflowService.describeNamespace({ namespace: config.temporal.namespace })
-  const namespaceError = await connection.withDeadline(Date.now() + 10_000, describeNamespace).then(() => undefined, missingNamespace)
+  const namespaceError = await connection
+    .withDeadline(Date.now() + 10_000, describeNamespace)
+    .then(() => undefined, missingNamespace)
   if (namespaceError) {
     await Promise.all([stopGroupWatch(), connection.close()])
     throw namespaceError
@@ -228,8 +270,15 @@ export async function startWorker(config: Config, roles: WorkerRoles, abandoned?
   }
 }
 
-/** Returns the two functions that replace the configuration of a worker, and its current roles. They call `apply` one at a time. */
-function createReloader(generations: ConfigGenerations<Generation>, initialRoles: WorkerRoles, apply: RunningWorker['reload']) {
+/**
+ * Returns the two functions that replace the configuration of a worker, and its current roles. They call `apply` one at
+ * a time.
+ */
+function createReloader(
+  generations: ConfigGenerations<Generation>,
+  initialRoles: WorkerRoles,
+  apply: RunningWorker['reload'],
+) {
   const reloading = createSemaphore(1)
   let roles = initialRoles
   const reload: RunningWorker['reload'] = (config, nextRoles) =>
@@ -251,11 +300,19 @@ interface TaskQueue {
   role: 'control' | 'data' | 'host'
   /** The concurrency limit of its long activities. */
   slots?: Semaphore
-  /** The identity with which the worker polls. On the data queue it ends with a name of the worker, so that clients can find its own queue. */
+  /**
+   * The identity with which the worker polls. On the data queue it ends with a name of the worker, so that clients can
+   * find its own queue.
+   */
   identity?: string
 }
 
-function listQueues({ control, data, hosts }: WorkerRoles, { disks }: Generation, dataSlots: Semaphore, processName: string): TaskQueue[] {
+function listQueues(
+  { control, data, hosts }: WorkerRoles,
+  { disks }: Generation,
+  dataSlots: Semaphore,
+  processName: string,
+): TaskQueue[] {
   const createSlots = () => createSemaphore(LONG_ACTIVITY_LIMITS.host, LONG_ACTIVITY_LIMITS.restores)
   const queues: TaskQueue[] = hosts.map((host) => ({ name: hostQueue(host), role: 'host', slots: createSlots() }))
   if (control) queues.push({ name: CONTROL_QUEUE, role: 'control' })
@@ -267,14 +324,18 @@ function listQueues({ control, data, hosts }: WorkerRoles, { disks }: Generation
     queues.push(...identities.map((identity) => ({ name: DATA_QUEUE, identity, ...shared })))
     queues.push(...[BULK_QUEUE, ...names.map(hostQueue)].map((name) => ({ name, ...shared })))
   }
-  if (queues.length === 0) throw errors.inputInvalid('A worker needs at least one role', { next: 'holdfast worker --roles control,data' })
+  if (queues.length === 0)
+    throw errors.inputInvalid('A worker needs at least one role', { next: 'holdfast worker --roles control,data' })
   return queues
 }
 
 type Generation = ReturnType<typeof createGeneration>
 type ActivitiesByName = Record<string, (input: never) => Promise<unknown>>
 
-/** Creates the activities for one version of the configuration. A drill that simulates the outage of a site gets its own. */
+/**
+ * Creates the activities for one version of the configuration. A drill that simulates the outage of a site gets its
+ * own.
+ */
 function createGeneration(services: WiredServices, disks: ReadonlyMap<string, ScratchDisk>) {
   const audit = createAuditActivities(services)
   const usual = createActivities(services, audit)
@@ -285,7 +346,11 @@ function createGeneration(services: WiredServices, disks: ReadonlyMap<string, Sc
     /** The caller must close the services that it gets for `asOf`. */
     select(outage: SiteOutage | undefined, asOf?: string) {
       // The view is not compared with the records that Temporal expects, which describe the present.
-      if (asOf) return createActivities({ ...openServices(viewConfigAsOf(services.config, asOf)), client: services.client }, audit)
+      if (asOf)
+        return createActivities(
+          { ...openServices(viewConfigAsOf(services.config, asOf)), client: services.client },
+          audit,
+        )
       if (!outage) return usual
       const key = JSON.stringify(outage)
       // The audit record is not part of the recovery, and belongs in every repository.
@@ -298,10 +363,12 @@ function createGeneration(services: WiredServices, disks: ReadonlyMap<string, Sc
       const key = `retired/${source}`
       const { retired } = variants.has(key) ? {} : await findRetiredSource(services, services.config, source)
       if (retired && !retired.isDump) throw retiredSourceError(retired)
-      if (retired && !variants.has(key)) variants.set(key, createActivities(createRetiredServices(services, retired), audit))
+      if (retired && !variants.has(key))
+        variants.set(key, createActivities(createRetiredServices(services, retired), audit))
       return variants.get(key)
     },
-    close: async () => void (await Promise.all([usual, ...variants.values()].map((created) => created.services.close()))),
+    close: async () =>
+      void (await Promise.all([usual, ...variants.values()].map((created) => created.services.close()))),
   }
 }
 
@@ -321,8 +388,8 @@ function createActivities(services: WiredServices, audit: AuditActivities) {
     ...createSetActivities(services),
     ...createWarmStandbyActivities(services),
   } satisfies Record<LongActivityName, unknown>
-  // The watchdog does not interrupt activities that change a live system: commits, copy-backs, migrations, application control and
-  // failovers.
+  // The watchdog does not interrupt activities that change a live system: commits, copy-backs, migrations, application
+  // control and failovers.
   const watched = new Set(Object.keys({ ...interruptible, ...audit }))
   watched.delete('commitRestore' satisfies keyof typeof interruptible)
   const watchdog = new WatchdogInterceptor(config.sources, watched)
@@ -348,9 +415,13 @@ function createActivities(services: WiredServices, audit: AuditActivities) {
   return { services, activities, watchdog }
 }
 
-const identifyRun = ({ info }: Context): RunIdentity => info.workflowExecution ?? { workflowId: info.activityId, runId: info.activityId }
+const identifyRun = ({ info }: Context): RunIdentity =>
+  info.workflowExecution ?? { workflowId: info.activityId, runId: info.activityId }
 
-/** Returns the source of the current activity, if its workflow accepts a retired source. The audit record needs no source. */
+/**
+ * Returns the source of the current activity, if its workflow accepts a retired source. The audit record needs no
+ * source.
+ */
 function findRestoredSource(type: string, input: { source?: string } | undefined): string | undefined {
   const { workflowType = '' } = Context.current().info
   return RETIRED_SOURCE_WORKFLOWS.includes(workflowType) && type !== 'writeAuditRecord' ? input?.source : undefined
@@ -367,10 +438,13 @@ async function buildQueueOptions(
     const { input, outage, asOf } = splitRunContext(argument)
     const generation = generations.get(identifyRun(Context.current()))
     const source = outage || asOf ? undefined : findRestoredSource(type, input)
-    const { services, activities } = (source && (await generation.selectRetired(source))) || generation.select(outage, asOf)
+    const { services, activities } =
+      (source && (await generation.selectRetired(source))) || generation.select(outage, asOf)
     const activity = async () => activities[role][type]?.(input)
     try {
-      return await (role === 'data' ? runOnScratchDisk(generation.services, generation.disks, input, activity) : activity())
+      return await (role === 'data'
+        ? runOnScratchDisk(generation.services, generation.disks, input, activity)
+        : activity())
     } catch (error) {
       const explained = await explainHiddenObjects(error, () => suggestUndeleteOnce(services.config))
       throw limitRetriesOnSilence(services.config, type, input, explained)
@@ -380,19 +454,26 @@ async function buildQueueOptions(
   }
   const options = {
     taskQueue: name,
-    // The SDK refuses a second worker on a task queue unless the build IDs differ. Without versioning, they do not affect routing.
+    // The SDK refuses a second worker on a task queue unless the build IDs differ. Without versioning, they do not
+    // affect routing.
     ...(identity && {
       identity,
-      workerDeploymentOptions: { version: { deploymentName: name, buildId: identity }, useWorkerVersioning: false as const },
+      workerDeploymentOptions: {
+        version: { deploymentName: name, buildId: identity },
+        useWorkerVersioning: false as const,
+      },
     }),
-    activities: Object.fromEntries(Object.keys(generations.current.activities[role]).map((type) => [type, delegate(type)])),
+    activities: Object.fromEntries(
+      Object.keys(generations.current.activities[role]).map((type) => [type, delegate(type)]),
+    ),
     interceptors: { activity: listInterceptors(tracing, generations, refreshSources, slots) },
     ...(name === BULK_QUEUE && { maxConcurrentActivityTaskExecutions: BULK_TASK_LIMIT }),
   }
   // Few pollers, because each open poll of a suspended worker can receive a task that then has to time out.
   if (role !== 'control') return { ...options, maxConcurrentActivityTaskPolls: 2 }
   const workflowBundle = await loadWorkflowBundle()
-  // Workflow tasks wait on the sticky queue of a killed worker until this timeout. The default of ten seconds is too long for a failover.
+  // Workflow tasks wait on the sticky queue of a killed worker until this timeout. The default of ten seconds is too
+  // long for a failover.
   return { ...options, workflowBundle, sinks: tracing?.sinks, stickyQueueScheduleToStartTimeout: '1s' }
 }
 
@@ -404,7 +485,8 @@ function listInterceptors(
 ): ActivityInterceptorsFactory[] {
   return [
     ...(tracing?.activity ?? []),
-    // Another worker may have discovered the database of this activity just now. This must precede the choice of the run's generation.
+    // Another worker may have discovered the database of this activity just now. This must precede the choice of the
+    // run's generation.
     () => ({
       inbound: {
         async execute(input, next) {
@@ -416,12 +498,15 @@ function listInterceptors(
       },
     }),
     (context) => ({
-      inbound: { execute: (input, next) => generations.hold(identifyRun(context), (scope) => runScope.run(scope, next, input)) },
+      inbound: {
+        execute: (input, next) => generations.hold(identifyRun(context), (scope) => runScope.run(scope, next, input)),
+      },
     }),
     () => ({ inbound: new HeartbeatInterceptor() }),
     () => ({ inbound: new ErrorInterceptor() }),
     ...(semaphore ? [() => ({ inbound: new ConcurrencyLimitInterceptor(semaphore) })] : []),
-    // The watchdog runs inside the concurrency limit, so waiting for a slot is not a stall, and an abandoned attempt frees its slot.
+    // The watchdog runs inside the concurrency limit, so waiting for a slot is not a stall, and an abandoned attempt
+    // frees its slot.
     (context) => ({ inbound: generations.get(identifyRun(context)).watchdog }),
     () => ({ inbound: new StaleAttemptInterceptor() }),
   ]
@@ -430,8 +515,9 @@ function listInterceptors(
 const SDK_LOG_LEVELS = { TRACE: 'trace', DEBUG: 'debug', INFO: 'info', WARN: 'warn', ERROR: 'error' } as const
 
 /**
- * Sends the Temporal SDK's messages to Holdfast's structured log, which redacts secrets and honors HOLDFAST_LOG_LEVEL. Call it before the
- * process creates a worker or connection. The SDK handles no signals, so the caller must stop the worker.
+ * Sends the Temporal SDK's messages to Holdfast's structured log, which redacts secrets and honors HOLDFAST_LOG_LEVEL.
+ * Call it before the process creates a worker or connection. The SDK handles no signals, so the caller must stop the
+ * worker.
  */
 export function installRuntime(): void {
   const log = logger('temporal')
@@ -440,5 +526,9 @@ export function installRuntime(): void {
     const isExpected = message.startsWith('No workflows registered')
     log[isExpected ? 'debug' : SDK_LOG_LEVELS[level]]({ ...meta }, message)
   })
-  Runtime.install({ logger: sdkLogger, shutdownSignals: [], telemetryOptions: { logging: { filter: 'WARN', forward: {} } } })
+  Runtime.install({
+    logger: sdkLogger,
+    shutdownSignals: [],
+    telemetryOptions: { logging: { filter: 'WARN', forward: {} } },
+  })
 }

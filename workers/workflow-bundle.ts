@@ -7,7 +7,10 @@ import { isTraced } from './tracing.ts'
 
 const IS_COMPILED = import.meta.url.endsWith('.js')
 
-/** Returns the path of a bundle in a release. Tracing needs a bundle of its own, because it adds interceptors to the workflows. */
+/**
+ * Returns the path of a bundle in a release. Tracing needs a bundle of its own, because it adds interceptors to the
+ * workflows.
+ */
 export const prebuiltBundlePath = (traced: boolean): string =>
   fileURLToPath(new URL(`../dist/workflows${traced ? '-traced' : ''}.cjs`, import.meta.url))
 
@@ -23,7 +26,8 @@ export async function loadWorkflowBundle(): Promise<WorkflowBundleOption> {
 }
 
 /**
- * Returns a workflow bundle as source code. Runs the bundler in a child process, so that its memory (about 170 MB) is freed afterwards.
+ * Returns a workflow bundle as source code. Runs the bundler in a child process, so that its memory (about 170 MB) is
+ * freed afterwards.
  *
  * @param file - The workflow entry file. Defaults to Holdfast's own workflows.
  */

@@ -5,7 +5,8 @@ import { control, dataWorker } from './lib/activity-options.ts'
 import { parseInput, runChild } from './lib/define-workflow.ts'
 
 /**
- * Runs a backup if the source's driver reports that a backup is due. The check itself writes no audit record, so it can be scheduled often.
+ * Runs a backup if the source's driver reports that a backup is due. The check itself writes no audit record, so it can
+ * be scheduled often.
  */
 export async function backupWhenDue(rawInput: unknown): Promise<WorkflowResult<'backupWhenDue'>> {
   const { source, kind } = parseInput('backupWhenDue', rawInput)

@@ -21,8 +21,8 @@ import { type Run, type StepOptions, unlessEmpty } from './lib/run-state.ts'
 import { listPruned } from './retention.ts'
 
 /**
- * Maps each urgent kind of backup to the operation whose queue priority it uses. Applications may be stopped while a backup before a
- * restore or migration runs. After a failover, the new PostgreSQL timeline has no base backup yet.
+ * Maps each urgent kind of backup to the operation whose queue priority it uses. Applications may be stopped while a
+ * backup before a restore or migration runs. After a failover, the new PostgreSQL timeline has no base backup yet.
  */
 const PRIORITY_BY_KIND: Partial<Record<PointKind, OperationKind>> = {
   pre_restore: 'restore',
@@ -30,13 +30,16 @@ const PRIORITY_BY_KIND: Partial<Record<PointKind, OperationKind>> = {
   post_failover: 'restore',
 }
 
-/** Errors after which a backup goes to the next repository. The last two result from a missing folder or an unmounted disk. */
+/**
+ * Errors after which a backup goes to the next repository. The last two result from a missing folder or an unmounted
+ * disk.
+ */
 const UNAVAILABLE_REPOSITORY_CODES = ['STORE_UNREACHABLE', 'STORE_DENIED', 'NOT_FOUND', 'REPOSITORY_MISMATCH']
 
 /**
- * Backs up a source as one recovery point, or as one for each pgBackRest repository. If the source's own repository is unavailable, the
- * backup goes to a replica repository. That fallback, and any failure after a recovery point is published, make the run degraded instead of
- * failed.
+ * Backs up a source as one recovery point, or as one for each pgBackRest repository. If the source's own repository is
+ * unavailable, the backup goes to a replica repository. That fallback, and any failure after a recovery point is
+ * published, make the run degraded instead of failed.
  *
  * @throws BUSY if another run holds the source. A scheduled backup waits instead.
  * @throws WINDOW_CLOSED if a scheduled backup does not finish within its backup window.
@@ -46,7 +49,8 @@ export const backup = defineWorkflow('backup', {
   async execute(input, run) {
     const { source, kind } = input
     const wait = input.wait ?? isScheduledRun()
-    // A repair often takes several steps. The next one must not wait for the closing backup of the last, and takes its own.
+    // A repair often takes several steps. The next one must not wait for the closing backup of the last, and takes its
+    // own.
     const isClosingBackup = kind === 'post_restore'
     const lock = {
       resources: [`source/${source}`],
@@ -73,7 +77,11 @@ export const backup = defineWorkflow('backup', {
     const depth = input.verify ?? ((resolved.autoVerify || isVerificationDue) && !isSafetyBackup ? 'full' : undefined)
     const verification = depth && (await verify(run, points, depth))
     // Replication reads the source's own repository.
-    const { replicas, pruned } = await replicate(run, point, isAwaited(kind) || point.repository ? [] : resolved.replicas)
+    const { replicas, pruned } = await replicate(
+      run,
+      point,
+      isAwaited(kind) || point.repository ? [] : resolved.replicas,
+    )
     // A verification or a new replica can change the retention plan.
     const mayPrune = isRetentionDue !== false || verification !== undefined || replicas.length > 0
     // Copies in a replica repository are pruned only by the replication, which first brings their holds up to date.
@@ -88,22 +96,42 @@ export const backup = defineWorkflow('backup', {
     ]
     const { seconds, warnings } = run
     const notes = [...new Set(run.notes)]
-    return { ...point, storedIn, verification, replicas: unlessEmpty(replicas), pruned: unlessEmpty(pruned), seconds, warnings, notes }
+    return {
+      ...point,
+      storedIn,
+      verification,
+      replicas: unlessEmpty(replicas),
+      pruned: unlessEmpty(pruned),
+      seconds,
+      warnings,
+      notes,
+    }
   },
 })
 
-type PublishedPoint = Omit<BackupResult, 'seconds' | 'warnings' | 'storedIn'> & { isRetentionDue?: boolean; isVerificationDue?: boolean }
-
-/** Returns true if a schedule started this run. Children do not inherit that, so a parent passes it to its backups as `wait`. */
-export const isScheduledRun = (): boolean => workflowInfo().searchAttributes['TemporalScheduledById'] !== undefined
-
-/** Returns true if a restore or migration waits for a backup of this kind. Such a backup is stored in only one repository. */
-const isAwaited = (kind: PointKind): boolean => kind === 'pre_restore' || kind === 'pre_migration'
-
-const nameChild = (child: string, repository: string | undefined): string => (repository ? `${repository}/${child}` : child)
+type PublishedPoint = Omit<BackupResult, 'seconds' | 'warnings' | 'storedIn'> & {
+  isRetentionDue?: boolean
+  isVerificationDue?: boolean
+}
 
 /**
- * Creates a recovery point in the first repository that is available, and in all further ones if each takes its own backups.
+ * Returns true if a schedule started this run. Children do not inherit that, so a parent passes it to its backups as
+ * `wait`.
+ */
+export const isScheduledRun = (): boolean => workflowInfo().searchAttributes['TemporalScheduledById'] !== undefined
+
+/**
+ * Returns true if a restore or migration waits for a backup of this kind. Such a backup is stored in only one
+ * repository.
+ */
+const isAwaited = (kind: PointKind): boolean => kind === 'pre_restore' || kind === 'pre_migration'
+
+const nameChild = (child: string, repository: string | undefined): string =>
+  repository ? `${repository}/${child}` : child
+
+/**
+ * Creates a recovery point in the first repository that is available, and in all further ones if each takes its own
+ * backups.
  *
  * @throws The errors of all repositories, with the code of the first, if none has received a backup.
  */
@@ -138,8 +166,16 @@ async function backUpToRepositories(run: Run, input: ParsedInput<'backup'>) {
 
 const MAX_LEADER_CHANGES = 2
 
-/** Creates a recovery point. If that fails and another node leads the cluster by then, starts again there, and updates `resolved.host`. */
-async function backUpOnLeader(run: Run, input: ParsedInput<'backup'>, resolved: ResolvedSource, hasAlternative: boolean) {
+/**
+ * Creates a recovery point. If that fails and another node leads the cluster by then, starts again there, and updates
+ * `resolved.host`.
+ */
+async function backUpOnLeader(
+  run: Run,
+  input: ParsedInput<'backup'>,
+  resolved: ResolvedSource,
+  hasAlternative: boolean,
+) {
   for (let changes = 0; ; changes += 1) {
     try {
       return await run.withRollback(() => backUpOrDiscard(run, input, resolved, hasAlternative))
@@ -167,15 +203,23 @@ function combineFailures(failures: RepositoryFailure[]): unknown {
 const formatLocation = (repository: string | undefined): string => (repository ? ` in ${repository}` : '')
 
 /**
- * Creates a recovery point, and discards its partial data if the backup fails. A failed cleanup does not change the run's error, because
- * later backups remove the leftovers.
+ * Creates a recovery point, and discards its partial data if the backup fails. A failed cleanup does not change the
+ * run's error, because later backups remove the leftovers.
  */
-async function backUpOrDiscard(run: Run, input: ParsedInput<'backup'>, resolved: ResolvedSource, hasAlternative: boolean) {
+async function backUpOrDiscard(
+  run: Run,
+  input: ParsedInput<'backup'>,
+  resolved: ResolvedSource,
+  hasAlternative: boolean,
+) {
   try {
-    return await withWorkerFallback(run, resolved.host, (placement) => createRecoveryPoint(run, input, resolved, placement, hasAlternative))
+    return await withWorkerFallback(run, resolved.host, (placement) =>
+      createRecoveryPoint(run, input, resolved, placement, hasAlternative),
+    )
   } catch (error) {
     const failures = (await run.rollBack()).map(({ name, message }) => `${name} failed: ${message}`)
-    if (failures.length > 0) run.setStep(['backup', input.repository], 'failed', [rootFailure(error).message, ...failures].join('; '))
+    if (failures.length > 0)
+      run.setStep(['backup', input.repository], 'failed', [rootFailure(error).message, ...failures].join('; '))
     throw error
   }
 }
@@ -189,11 +233,15 @@ async function createRecoveryPoint(
 ): Promise<PublishedPoint> {
   const { source, kind, repository } = input
   const { workflowId, runId } = workflowInfo()
-  const workersOn = (name: string | undefined) => backupWorkers(name, PRIORITY_BY_KIND[kind] ?? 'backup', hasAlternative)
+  const workersOn = (name: string | undefined) =>
+    backupWorkers(name, PRIORITY_BY_KIND[kind] ?? 'backup', hasAlternative)
   const { control, worker: sourceWorker, cleanup, controlCleanup } = workersOn(host)
   const step = <T>(id: StepId, ...args: [() => Promise<T>, StepOptions<T>?]) => run.step([id, repository], ...args)
 
-  const { id } = await control.reserveId({ source, repository, kind, at: new Date().toISOString() }, `${source} ${kind}`)
+  const { id } = await control.reserveId(
+    { source, repository, kind, at: new Date().toISOString() },
+    `${source} ${kind}`,
+  )
   const point = { source, id, repository }
   // Rollback runs in reverse order: `discard` first prevents publishing, and then the engine's backup is removed.
   if (host !== undefined) run.onRollback('discardBackup', () => cleanup.discardBackup(point, id))
@@ -202,7 +250,8 @@ async function createRecoveryPoint(
   const preflight = await step('preflight', () => sourceWorker.preflight({ source, kind, repository }, source))
 
   const summary = `${driver} ${id}`
-  if (staged) run.onRollback('removeSnapshot', () => workersOn(placement.host).cleanup.removeSnapshot({ source, id }, id))
+  if (staged)
+    run.onRollback('removeSnapshot', () => workersOn(placement.host).cleanup.removeSnapshot({ source, id }, id))
   const { snapshot, host: snapshotHost = host } = staged
     ? await step('snapshot', () => sourceWorker.snapshot({ source, id, kind }, summary))
     : {}
@@ -212,7 +261,11 @@ async function createRecoveryPoint(
   const transfer = staged ? 'upload' : 'dump'
   const stored = await step(
     transfer,
-    () => worker[transfer]({ ...point, kind, versions: preflight.versions, estimateBytes: preflight.estimateBytes, snapshot }, summary),
+    () =>
+      worker[transfer](
+        { ...point, kind, versions: preflight.versions, estimateBytes: preflight.estimateBytes, snapshot },
+        summary,
+      ),
     {
       describe: ({ storedBytes }) => `${formatBytes(storedBytes)} stored`,
     },
@@ -239,23 +292,43 @@ async function createRecoveryPoint(
   if (staged)
     await step('removeSnapshot', () =>
       worker.removeSnapshot({ source, id }, id).catch((error: unknown) => {
-        // Another worker can remove a snapshot from the source's server. The lost worker removes its own files when it returns.
+        // Another worker can remove a snapshot from the source's server. The lost worker removes its own files when it
+        // returns.
         if (!isWorkerLost(error)) throw error
         return sourceWorker.removeSnapshot({ source, id }, id)
       }),
     ).catch(tolerate(({ message }) => run.warn('leftover', `Cannot remove the temporary files of ${id}: ${message}`)))
-  return { ...point, driver, kind, sizeBytes, storedBytes, omissions, parents: unlessEmpty(parents), isRetentionDue, isVerificationDue }
+  return {
+    ...point,
+    driver,
+    kind,
+    sizeBytes,
+    storedBytes,
+    omissions,
+    parents: unlessEmpty(parents),
+    isRetentionDue,
+    isVerificationDue,
+  }
 }
 
 /** Returns undefined if no verification failed, but the worker was unable to check a recovery point. */
-async function verify(run: Run, points: PublishedPoint[], depth: VerificationDepth): Promise<BackupResult['verification']> {
+async function verify(
+  run: Run,
+  points: PublishedPoint[],
+  depth: VerificationDepth,
+): Promise<BackupResult['verification']> {
   run.phase('verification')
   let ok = true
   let isComplete = true
   for (const { source, id, repository } of points) {
     const result = await run
       .step(['verification', repository], () =>
-        runChild('verifyRestore', nameChild('verification', repository), { source, recoveryPoint: id, depth, repository }),
+        runChild('verifyRestore', nameChild('verification', repository), {
+          source,
+          recoveryPoint: id,
+          depth,
+          repository,
+        }),
       )
       .catch(
         tolerate(({ code, message }) => {
@@ -273,7 +346,8 @@ async function verify(run: Run, points: PublishedPoint[], depth: VerificationDep
 }
 
 /**
- * Replicates a source to each of the given repositories after a backup. A failure becomes a warning, and the next replication catches up.
+ * Replicates a source to each of the given repositories after a backup. A failure becomes a warning, and the next
+ * replication catches up.
  */
 async function replicate(run: Run, { source, id }: PublishedPoint, repositories: string[] = []) {
   const replicas: string[] = []
@@ -302,7 +376,9 @@ async function applyRetention(run: Run, source: string, repository: string | und
   run.phase('retention')
   try {
     const prune = () =>
-      CancellationScope.nonCancellable(() => runChild('retention', nameChild('retention', repository), { source, repository }))
+      CancellationScope.nonCancellable(() =>
+        runChild('retention', nameChild('retention', repository), { source, repository }),
+      )
     const reports = await run.step(step, prune)
     run.notes.push(...reports.flatMap(({ suspended }) => suspended ?? []))
     return listPruned(reports)
@@ -331,12 +407,17 @@ async function withinBackupWindow<T>(run: Run, source: string, body: () => Promi
   }
 }
 
-/** Waits until a backup window is open. Returns the ISO time by which the backup must finish, or undefined if it has no deadline. */
+/**
+ * Waits until a backup window is open. Returns the ISO time by which the backup must finish, or undefined if it has no
+ * deadline.
+ */
 async function waitForBackupWindow(run: Run, source: string): Promise<string | undefined> {
   while (true) {
     const { opensAt, closesAt } = await lookup.checkBackupWindow({ source, at: new Date().toISOString() })
     if (opensAt === undefined) return closesAt
     run.phase('window')
-    await run.step('window', () => sleep(Math.max(1, Date.parse(opensAt) - Date.now())), { detail: `opens at ${opensAt}` })
+    await run.step('window', () => sleep(Math.max(1, Date.parse(opensAt) - Date.now())), {
+      detail: `opens at ${opensAt}`,
+    })
   }
 }

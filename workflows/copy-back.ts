@@ -9,8 +9,9 @@ import { withLocks } from './lib/with-locks.ts'
 import { takeClosingBackup } from './restore-steps/closing-backup.ts'
 
 /**
- * Copies tables from a restored instance into the live database. Runs on the instance's host, and waits for the lock of the source. A
- * copy-back only adds rows and tables, so it waits for a confirmation only if `review` is set. A backup of the repaired data ends the run.
+ * Copies tables from a restored instance into the live database. Runs on the instance's host, and waits for the lock of
+ * the source. A copy-back only adds rows and tables, so it waits for a confirmation only if `review` is set. A backup
+ * of the repaired data ends the run.
  */
 export const copyBack = defineWorkflow('copyBack', {
   kind: 'copy back',
@@ -21,14 +22,20 @@ export const copyBack = defineWorkflow('copyBack', {
     if (input.review && input.into === undefined)
       await awaitConfirmation(run, input, () => worker.previewCopyBack(input, tables.join(', ')))
     // The lock prevents a concurrent restore in place from replacing the database.
-    const lock = { resources: [`source/${source}`], operation: 'restore' as const, wait: true, description: `copy-back to ${source}` }
+    const lock = {
+      resources: [`source/${source}`],
+      operation: 'restore' as const,
+      wait: true,
+      description: `copy-back to ${source}`,
+    }
     const result = await withLocks(run, lock, () => {
       run.phase('copy back')
       return run.step('copyBack', () => worker.copyBack(input, tables.join(', ')))
     })
     run.addWarnings(result.warnings)
 
-    const closingBackup = result.isRepair && (await takeClosingBackup(run, source, `after the copy-back of ${formatShortList(tables)}`))
+    const closingBackup =
+      result.isRepair && (await takeClosingBackup(run, source, `after the copy-back of ${formatShortList(tables)}`))
     return { ...result, closingBackup, notes: unlessEmpty(run.notes), warnings: run.warnings }
   },
 })

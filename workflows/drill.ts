@@ -36,20 +36,29 @@ interface DrillJob {
   report: DrillIdentity & Partial<DrillFindings>
 }
 
-type ScopeRunner<Settings> = (run: Run, drill: Settings, request: DrillJob['request'], job: DrillJob) => Promise<DrillFindings>
+type ScopeRunner<Settings> = (
+  run: Run,
+  drill: Settings,
+  request: DrillJob['request'],
+  job: DrillJob,
+) => Promise<DrillFindings>
 
-/** The implementation of each scope. It throws only before it changes anything, and cleans up even after a cancellation. */
+/**
+ * The implementation of each scope. It throws only before it changes anything, and cleans up even after a cancellation.
+ */
 const SCOPES: { [Scope in DrillScope]: ScopeRunner<Extract<DrillConfig, { scope: Scope }>> } = {
   restore: runRestoreDrill,
   'warm-standby': runWarmStandbyDrill,
   rehearsal: runRehearsalDrill,
-  failover: (run, drill, request, { report }) => runFailoverDrill(run, drill, { ...request, isUnattended: report.dueAt !== undefined }),
-  tabletop: (run, drill, _, { resolved, announce }) => runTabletopDrill(run, drill, { questions: resolved.questions, announce }),
+  failover: (run, drill, request, { report }) =>
+    runFailoverDrill(run, drill, { ...request, isUnattended: report.dueAt !== undefined }),
+  tabletop: (run, drill, _, { resolved, announce }) =>
+    runTabletopDrill(run, drill, { questions: resolved.questions, announce }),
 }
 
 /**
- * Runs a drill. The result has the verdict `passed`, `failed` or `interrupted`. A refused or cancelled drill throws. In all these cases,
- * the audit record has the drill's identity, and any findings.
+ * Runs a drill. The result has the verdict `passed`, `failed` or `interrupted`. A refused or cancelled drill throws. In
+ * all these cases, the audit record has the drill's identity, and any findings.
  *
  * @throws NOT_FOUND if the drill or its subject is not configured. No audit record is written then.
  */
@@ -57,7 +66,10 @@ export async function drill(rawInput: WorkflowInput<'drill'>): Promise<WorkflowR
   const { requestedBy, reason, dueAt: requestedAt, ...selection } = parseInput('drill', rawInput)
   const resolved = await control.resolveDrill(selection)
   const { settings, subject } = resolved
-  const { dueAt, isTakenOver } = (await findScheduledDrill(selection.drill)) ?? { dueAt: requestedAt, isTakenOver: false }
+  const { dueAt, isTakenOver } = (await findScheduledDrill(selection.drill)) ?? {
+    dueAt: requestedAt,
+    isTakenOver: false,
+  }
   const labels = 'source' in settings && settings.source ? { source: subject } : { group: subject }
   const run = new Run({ ...labels, kind: settings.scope })
   if (isTakenOver) {
@@ -96,7 +108,9 @@ async function runAndAnnounce(job: DrillJob): Promise<object> {
       run.view.log.push({ at: new Date().toISOString(), actor, authentication, action: 'cancel', reason })
       report.cancelledBy ??= `${actor}: ${reason}`
       scope.cancel()
-      return run.view.phase === 'notice' ? 'the drill is cancelled' : 'the drill is cancelled, and ends when it has cleaned up'
+      return run.view.phase === 'notice'
+        ? 'the drill is cancelled'
+        : 'the drill is cancelled, and ends when it has cleaned up'
     },
   )
   let failure: unknown
@@ -113,9 +127,13 @@ async function runAndAnnounce(job: DrillJob): Promise<object> {
   hasEnded = true
   if (report.cancelledBy !== undefined) {
     report.verdict = 'cancelled'
-    failure = workflowFailure('ABORTED', `Cancelled by ${report.cancelledBy}${report.cleanup ? `. ${report.cleanup.detail}` : ''}`, {
-      next: `holdfast report ${workflowInfo().runId}`,
-    })
+    failure = workflowFailure(
+      'ABORTED',
+      `Cancelled by ${report.cancelledBy}${report.cleanup ? `. ${report.cleanup.detail}` : ''}`,
+      {
+        next: `holdfast report ${workflowInfo().runId}`,
+      },
+    )
   }
   await CancellationScope.nonCancellable(() => announceEnd(job, failure))
   if (failure !== undefined) throw failure
@@ -143,16 +161,24 @@ async function runWhenDue(job: DrillJob): Promise<DrillFindings> {
   const runScope = SCOPES[settings.scope] as ScopeRunner<DrillConfig>
   const findings = await runScope(run, settings, job.request, job).catch((error: unknown) => {
     const { code, reason, details } = rootFailure(error)
-    throw outage && code === 'NOT_FOUND' ? workflowFailure(code, `Cannot recover without ${outage.site}: ${reason}`, details) : error
+    throw outage && code === 'NOT_FOUND'
+      ? workflowFailure(code, `Cannot recover without ${outage.site}: ${reason}`, details)
+      : error
   })
-  const summary = outage ? `${findings.summary} The recovery used no repository, host or server of ${outage.site}.` : findings.summary
+  const summary = outage
+    ? `${findings.summary} The recovery used no repository, host or server of ${outage.site}.`
+    : findings.summary
   return { ...findings, summary, skipped: [...untested, ...findings.skipped] }
 }
 
-/** Tells the people who received a notice or a question how the drill has ended. The cancellation of a scheduled drill is always sent. */
+/**
+ * Tells the people who received a notice or a question how the drill has ended. The cancellation of a scheduled drill
+ * is always sent.
+ */
 async function announceEnd({ report, resolved: { settings }, announce }: DrillJob, failure: unknown): Promise<void> {
   const { verdict, dueAt, summary = '' } = report
-  const isAnnounced = settings.scope === 'tabletop' || (dueAt !== undefined && (settings.notice !== undefined || verdict === 'cancelled'))
+  const isAnnounced =
+    settings.scope === 'tabletop' || (dueAt !== undefined && (settings.notice !== undefined || verdict === 'cancelled'))
   if (!isAnnounced) return
   await announce({
     summary: `Result: ${verdict}. ${failure === undefined ? summary : rootFailure(failure).reason}`,

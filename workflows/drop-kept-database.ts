@@ -5,8 +5,8 @@ import { defineWorkflow } from './lib/define-workflow.ts'
 import { workflowFailure } from './lib/failure.ts'
 
 /**
- * Drops a kept database. Without `confirm`, waits for a confirmation first. Needs no lock, because a database counts as kept only after
- * its restore has ended.
+ * Drops a kept database. Without `confirm`, waits for a confirmation first. Needs no lock, because a database counts as
+ * kept only after its restore has ended.
  *
  * @throws CONFIRM_MISMATCH if `confirm` is not the fingerprint of the preview: the name and the OID of the database.
  * @throws NOT_FOUND if no restore of this source kept the database.
@@ -20,9 +20,13 @@ export const dropKeptDatabase = defineWorkflow('dropKeptDatabase', {
     const preview = () => worker.previewDatabaseDrop(request, database)
     const { fingerprint = '' } = await (confirm ? run.step('preview', preview) : awaitConfirmation(run, input, preview))
     if (confirm && confirm !== fingerprint)
-      throw workflowFailure('CONFIRM_MISMATCH', `Cannot drop ${database}: the confirmation names another database, ${confirm}`, {
-        object: database,
-      })
+      throw workflowFailure(
+        'CONFIRM_MISMATCH',
+        `Cannot drop ${database}: the confirmation names another database, ${confirm}`,
+        {
+          object: database,
+        },
+      )
     run.phase('commit')
     run.passPointOfNoReturn()
     await run.step('dropDatabase', () => worker.dropKeptDatabase({ ...request, fingerprint }, database))

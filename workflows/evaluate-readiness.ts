@@ -5,7 +5,8 @@ import { control } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 
 /**
- * Checks whether a failover group is ready, by planning a switchover without executing it. The result has `ready: true` if all checks pass.
+ * Checks whether a failover group is ready, by planning a switchover without executing it. The result has `ready: true`
+ * if all checks pass.
  */
 export const evaluateReadiness = defineWorkflow('evaluateReadiness', {
   kind: 'readiness',

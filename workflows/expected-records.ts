@@ -4,7 +4,10 @@ import { applyChange, type ExpectedRecords, MAX_EXPECTED_RECORDS } from '../src/
 
 const CHANGES_PER_RUN = 50
 
-/** Collects changes, and compacts them regularly. Clients compute the state from the history, so reading it needs no worker. */
+/**
+ * Collects changes, and compacts them regularly. Clients compute the state from the history, so reading it needs no
+ * worker.
+ */
 export async function expectedRecords(records: ExpectedRecords): Promise<void> {
   let changes = 0
   setHandler(defineSignal<[ExpectedRecords]>('change'), (change) => {

@@ -12,33 +12,66 @@ import { control } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 
 /**
- * Returns a failover group to its configured primary site. First exports the writes that exist only on that site, and rebuilds the site as
- * a standby. Then runs a planned switchover without data loss, makes the demoted site a standby, and takes a backup.
+ * Returns a failover group to its configured primary site. First exports the writes that exist only on that site, and
+ * rebuilds the site as a standby. Then runs a planned switchover without data loss, makes the demoted site a standby,
+ * and takes a backup.
  */
 export const failback = defineWorkflow('failback', {
   kind: 'failback',
   async execute({ group, requestedBy, reason, scenario }, run) {
     const operator = createOperatorControl(run)
     const steps = createStepRunner(run, operator)
-    const { source, sources, slot, sites, objectives, from } = await control.describeGroup({ group, scenario, locatesPrimary: true })
+    const { source, sources, slot, sites, objectives, from } = await control.describeGroup({
+      group,
+      scenario,
+      locatesPrimary: true,
+    })
 
     const buildPlan = () => probeAndPlan(group, sites, 'failback', { from })
-    const { job, ...report } = await withSwitchLocks(run, { type: 'failback', group, sources }, buildPlan, async (rebuildPlan) => {
-      const request = { group, sites, from: rebuildPlan.from, mode: 'planned', acceptLoss: false, requestedBy, reason } as const
-      const rebuilt = await rebuildSite({ run, steps, plan: rebuildPlan })
-      run.phase('readiness')
-      const firstPlan = await buildReadyPlan(request)
-      run.phase('approval')
-      const plan = await awaitApprovedPlan(run, operator, request, firstPlan)
-      const job = { ...request, run, operator, steps, plan, objectives }
-      const result = await switchOver(job, createPhaseTimer(run))
-      return { job, group, from: plan.from, to: plan.to, ...rebuilt, switch: result, streaming: result.isStandbyStreaming, slot }
-    })
+    const { job, ...report } = await withSwitchLocks(
+      run,
+      { type: 'failback', group, sources },
+      buildPlan,
+      async (rebuildPlan) => {
+        const request = {
+          group,
+          sites,
+          from: rebuildPlan.from,
+          mode: 'planned',
+          acceptLoss: false,
+          requestedBy,
+          reason,
+        } as const
+        const rebuilt = await rebuildSite({ run, steps, plan: rebuildPlan })
+        run.phase('readiness')
+        const firstPlan = await buildReadyPlan(request)
+        run.phase('approval')
+        const plan = await awaitApprovedPlan(run, operator, request, firstPlan)
+        const job = { ...request, run, operator, steps, plan, objectives }
+        const result = await switchOver(job, createPhaseTimer(run))
+        return {
+          job,
+          group,
+          from: plan.from,
+          to: plan.to,
+          ...rebuilt,
+          switch: result,
+          streaming: result.isStandbyStreaming,
+          slot,
+        }
+      },
+    )
 
     await openOldSite(job, report.switch.dnsCacheExpiresAt)
     const backup = (await protectNewPrimary(job, source))?.backup
     run.phase('ended')
     run.degradeIf(!report.lostWrites.known || !report.switch.fenceVerified)
-    return { ...report, backup, seconds: run.seconds, approvals: run.view.plan?.approvals ?? [], guaranteesLost: steps.guaranteesLost }
+    return {
+      ...report,
+      backup,
+      seconds: run.seconds,
+      approvals: run.view.plan?.approvals ?? [],
+      guaranteesLost: steps.guaranteesLost,
+    }
   },
 })

@@ -11,8 +11,9 @@ import { control } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 
 /**
- * Fences the primary, promotes the standby and redirects clients. A new primary without a standby is then backed up. The outcome is
- * degraded if a step was skipped, or if operators accepted missing WAL or had to confirm the fence manually.
+ * Fences the primary, promotes the standby and redirects clients. A new primary without a standby is then backed up.
+ * The outcome is degraded if a step was skipped, or if operators accepted missing WAL or had to confirm the fence
+ * manually.
  *
  * @throws NOT_READY or LAG_TOO_LARGE if the plan is refused, or if the primary has moved since the run started.
  * @throws BUSY if the lock of the group cannot be taken.
@@ -30,16 +31,21 @@ export const failover = defineWorkflow('failover', {
       run.phase('readiness')
       return buildReadyPlan(request)
     }
-    const { job, result } = await withSwitchLocks(run, { type: 'failover', group, sources }, buildPlan, async (firstPlan) => {
-      clock.mark('detect')
-      run.phase('approval')
-      const plan = await awaitApprovedPlan(run, operator, request, firstPlan)
-      clock.mark('approval')
-      if (mode === 'unplanned') clock.startUnplannedOutage([firstPlan, plan])
-      for (const name of skipSteps ?? []) steps.waive(['named', name], `left out at the request of ${requestedBy}`)
-      const job = { ...request, run, operator, steps, plan, objectives }
-      return { job, result: await switchOver(job, clock) }
-    })
+    const { job, result } = await withSwitchLocks(
+      run,
+      { type: 'failover', group, sources },
+      buildPlan,
+      async (firstPlan) => {
+        clock.mark('detect')
+        run.phase('approval')
+        const plan = await awaitApprovedPlan(run, operator, request, firstPlan)
+        clock.mark('approval')
+        if (mode === 'unplanned') clock.startUnplannedOutage([firstPlan, plan])
+        for (const name of skipSteps ?? []) steps.waive(['named', name], `left out at the request of ${requestedBy}`)
+        const job = { ...request, run, operator, steps, plan, objectives }
+        return { job, result: await switchOver(job, clock) }
+      },
+    )
 
     await openOldSite(job, result.dnsCacheExpiresAt)
     const protection = await protectNewPrimary(job)

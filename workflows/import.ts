@@ -8,14 +8,19 @@ import { withWorkerFallback } from './lib/retry-on-worker.ts'
 import type { Run } from './lib/run-state.ts'
 
 /**
- * Imports backups that were taken without Holdfast, and keeps their original timestamps. The originals are not changed. One run imports a
- * limited number of backups. The run ends as degraded (completed with problems) if more backups remain or some are damaged.
+ * Imports backups that were taken without Holdfast, and keeps their original timestamps. The originals are not changed.
+ * One run imports a limited number of backups. The run ends as degraded (completed with problems) if more backups
+ * remain or some are damaged.
  *
  * @throws BUSY if another run has locked the source.
  */
 export const importBackups = defineWorkflow('importBackups', {
   kind: 'import',
-  lock: ({ source }) => ({ resources: [`source/${source}`], operation: 'backup', description: `import into ${source}` }),
+  lock: ({ source }) => ({
+    resources: [`source/${source}`],
+    operation: 'backup',
+    description: `import into ${source}`,
+  }),
   async execute({ source, from, dryRun }, run) {
     run.phase('scan')
     const { host, worker } = await findRepositoryWorker(source, 'replicate')
@@ -47,7 +52,12 @@ export const importBackups = defineWorkflow('importBackups', {
   },
 })
 
-async function importBackup(run: Run, worker: DataWorker, source: string, backup: ImportScan['backups'][number]): Promise<string> {
+async function importBackup(
+  run: Run,
+  worker: DataWorker,
+  source: string,
+  backup: ImportScan['backups'][number],
+): Promise<string> {
   const { kind, createdAt, tags, description, schemaVersion, from } = backup
   const { workflowId, runId } = workflowInfo()
   const { id } = await control.reserveId({ source, kind, at: createdAt })

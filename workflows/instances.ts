@@ -38,7 +38,9 @@ export const keepInstance = defineWorkflow('keepInstance', {
   },
 })
 
-/** Collects the restored instances from the given task queues. Internal: it changes nothing, and is not shown as a run. */
+/**
+ * Collects the restored instances from the given task queues. Internal: it changes nothing, and is not shown as a run.
+ */
 export async function listInstances({ queues }: { queues: string[] }): Promise<InstanceListing> {
   const problems: string[] = []
   const listings = queues.map((queue) => {

@@ -10,13 +10,14 @@ import { retrievePoints } from './lib/await-retrieval.ts'
 import type { Run } from './lib/run-state.ts'
 
 /**
- * Rotates the encryption keys of one or all sources, so that the currently configured age recipients can decrypt every recovery point. With
- * `retrieve`, also retrieves recovery points from archive storage classes if necessary.
+ * Rotates the encryption keys of one or all sources, so that the currently configured age recipients can decrypt every
+ * recovery point. With `retrieve`, also retrieves recovery points from archive storage classes if necessary.
  */
 export const rotateKeys = defineWorkflow('rotateKeys', {
   kind: 'keys',
   async execute({ source, dryRun, retrieve }, run) {
-    const describe = ({ rotated, points }: RotationReport) => `${rotated} of ${points} ${dryRun ? 'would be rotated' : 'rotated'}`
+    const describe = ({ rotated, points }: RotationReport) =>
+      `${rotated} of ${points} ${dryRun ? 'would be rotated' : 'rotated'}`
     const rotate = (sources: string[], retrieve: boolean) =>
       forEachSource(run, sources, (source) => rotateSource(run, { source, dryRun, retrieve }), describe)
 
@@ -38,14 +39,21 @@ export const checkKeys = defineWorkflow('checkKeys', {
         worker.checkKeys({ source }, `oldest recovery point of ${source}`),
       )
     const describe = ({ replicas = [], ...own }: KeyCheck) =>
-      [describeKeyCheck(own), ...replicas.map((replica) => `${replica.repository}: ${describeKeyCheck(replica)}`)].join('; ')
+      [describeKeyCheck(own), ...replicas.map((replica) => `${replica.repository}: ${describeKeyCheck(replica)}`)].join(
+        '; ',
+      )
     return { sources: await forEachSource(run, source ? [source] : await control.listSources(), check, describe) }
   },
 })
 
-async function rotateSource(run: Run, request: { source: string; dryRun: boolean; retrieve: boolean }): Promise<RotationReport> {
+async function rotateSource(
+  run: Run,
+  request: { source: string; dryRun: boolean; retrieve: boolean },
+): Promise<RotationReport> {
   const { source } = request
-  const report = await onKeyWorker(run, source, `key rotation of ${source}`, (worker) => worker.rotateKeys(request, `keys of ${source}`))
+  const report = await onKeyWorker(run, source, `key rotation of ${source}`, (worker) =>
+    worker.rotateKeys(request, `keys of ${source}`),
+  )
   const [first] = report.problems
   if (!first) return report
   const point = first.repository === undefined ? first.id : `${first.id} in ${first.repository}`
@@ -54,10 +62,13 @@ async function rotateSource(run: Run, request: { source: string; dryRun: boolean
 }
 
 /**
- * Merges a source's key rotation report with the report for the same source in `later`, if any. `later` covers the recovery points that
- * could be rotated only after their retrieval from cold storage.
+ * Merges a source's key rotation report with the report for the same source in `later`, if any. `later` covers the
+ * recovery points that could be rotated only after their retrieval from cold storage.
  */
-function mergeRotationReports({ toRetrieve: _, ...first }: RotationReport, later: readonly RotationReport[]): RotationReport {
+function mergeRotationReports(
+  { toRetrieve: _, ...first }: RotationReport,
+  later: readonly RotationReport[],
+): RotationReport {
   const second = later.find(({ source }) => source === first.source)
   return second ? { ...second, rotated: first.rotated + second.rotated, ids: [...first.ids, ...second.ids] } : first
 }
@@ -68,18 +79,31 @@ function describeKeyCheck({ point, archived }: DecryptionCheck): string {
 }
 
 /**
- * Runs a key operation while holding the lock on a source's recovery points. Uses the worker that runs restores, because that worker is the
- * most likely to have the age identity (the private key).
+ * Runs a key operation while holding the lock on a source's recovery points. Uses the worker that runs restores,
+ * because that worker is the most likely to have the age identity (the private key).
  */
-function onKeyWorker<T>(run: Run, source: string, description: string, action: (worker: DataWorker) => Promise<T>): Promise<T> {
+function onKeyWorker<T>(
+  run: Run,
+  source: string,
+  description: string,
+  action: (worker: DataWorker) => Promise<T>,
+): Promise<T> {
   return withLocks(run, { resources: [`points/${source}`], operation: 'verify', wait: true, description }, async () => {
     const { worker } = await findRepositoryWorker(source, 'verify')
     return action(worker)
   })
 }
 
-/** Runs `action` for each source and returns the results. Continues after a failure, and throws one error for all failures at the end. */
-async function forEachSource<T>(run: Run, sources: string[], action: (source: string) => Promise<T>, describe: (result: T) => string) {
+/**
+ * Runs `action` for each source and returns the results. Continues after a failure, and throws one error for all
+ * failures at the end.
+ */
+async function forEachSource<T>(
+  run: Run,
+  sources: string[],
+  action: (source: string) => Promise<T>,
+  describe: (result: T) => string,
+) {
   const results: T[] = []
   const failures: unknown[] = []
   for (const source of sources) {

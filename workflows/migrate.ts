@@ -12,7 +12,8 @@ import type { Run } from './lib/run-state.ts'
  * Takes a backup, then runs the migration and its check. If either fails, restores the backup in place.
  *
  * @throws VERIFY_FAILED if the backup fails its verification. The migration is not started.
- * @throws MIGRATION_FAILED if the migration or its check fails. `details.restored` tells whether the rollback succeeded.
+ * @throws MIGRATION_FAILED if the migration or its check fails. `details.restored` tells whether the rollback
+ *   succeeded.
  * @throws PREEMPTED if a failover interrupts the migration. The source is not restored.
  */
 export const migrate = defineWorkflow('migrate', {
@@ -30,7 +31,12 @@ export const migrate = defineWorkflow('migrate', {
     const { checked, host: plannedOn } = await plan()
 
     run.phase('backup')
-    const backup = await runChild('backup', 'backup', { source, kind: 'pre_migration', description, schemaVersion: from })
+    const backup = await runChild('backup', 'backup', {
+      source,
+      kind: 'pre_migration',
+      description,
+      schemaVersion: from,
+    })
     const { id: recoveryPoint, verification } = backup
     if (verification?.ok === false) {
       const message = `Cannot migrate ${source}: the verification of ${recoveryPoint} failed, so a failed migration could not be rolled back`
@@ -39,16 +45,22 @@ export const migrate = defineWorkflow('migrate', {
     run.addWarnings([...backup.warnings, ...omissionWarnings(backup.omissions)])
 
     run.phase('migration')
-    // Only the worker that runs the migration can stop its processes. It is chosen now, because the backup may have taken hours.
+    // Only the worker that runs the migration can stop its processes. It is chosen now, because the backup may have
+    // taken hours.
     const migrationHost = plannedOn === undefined ? host : (await plan()).host
     const worker = dataWorker(migrationHost, 'migrate')
-    const withAttempts = (maximumAttempts: number) => dataWorker(migrationHost, 'migrate', { retry: { maximumAttempts } })
+    const withAttempts = (maximumAttempts: number) =>
+      dataWorker(migrationHost, 'migrate', { retry: { maximumAttempts } })
     try {
-      const { output } = await run.step('runMigration', () => withAttempts(1).runMigration(migration, name), { detail: name })
+      const { output } = await run.step('runMigration', () => withAttempts(1).runMigration(migration, name), {
+        detail: name,
+      })
       if (checked) await run.step('checkMigration', () => withAttempts(2).checkMigration(migration, name))
       return { ...migration, recoveryPoint, verification, output, seconds: run.seconds, warnings: run.warnings }
     } catch (error) {
-      throw await CancellationScope.nonCancellable(() => rollBackMigration(run, worker, { ...input, recoveryPoint }, error))
+      throw await CancellationScope.nonCancellable(() =>
+        rollBackMigration(run, worker, { ...input, recoveryPoint }, error),
+      )
     }
   },
 })
@@ -78,7 +90,14 @@ async function rollBackMigration(
     await worker.endMigration()
     const { fingerprint: confirm } = await worker.liveFingerprint({ source })
     // No safety backup: a half-migrated database may not even open, and some drivers keep the replaced data anyway.
-    await runChild('restore', 'restore', { source, recoveryPoint, inPlace: true, confirm, requestedBy, safetyBackup: false })
+    await runChild('restore', 'restore', {
+      source,
+      recoveryPoint,
+      inPlace: true,
+      confirm,
+      requestedBy,
+      safetyBackup: false,
+    })
   }
   run.phase('restore')
   run.passPointOfNoReturn()

@@ -1,4 +1,6 @@
-/** The workflow that sends notifications about incidents. A schedule starts it every minute, unless it is still running. */
+/**
+ * The workflow that sends notifications about incidents. A schedule starts it every minute, unless it is still running.
+ */
 import { condition, defineSignal, setHandler, workflowInfo } from '@temporalio/workflow'
 import {
   type BackupPing,
@@ -13,24 +15,27 @@ import { defineWorkflow } from './lib/define-workflow.ts'
 import { tolerate } from './lib/failure.ts'
 import type { Run } from './lib/run-state.ts'
 
-/** The activities that deliver messages and pings. Their timeouts keep a check under a minute. The next run retries failed messages. */
+/**
+ * The activities that deliver messages and pings. Their timeouts keep a check under a minute. The next run retries
+ * failed messages.
+ */
 const { sendMessage, ping } = controlWith({
   startToCloseTimeout: '15s',
   scheduleToCloseTimeout: '40s',
   retry: { initialInterval: '2s', backoffCoefficient: 2, maximumAttempts: 3 },
 })
 /**
- * Maximum time that one run spends sending to one notification channel. The next run sends the remaining messages. The limit is needed
- * because runs cannot overlap.
+ * Maximum time that one run spends sending to one notification channel. The next run sends the remaining messages. The
+ * limit is needed because runs cannot overlap.
  */
 const SEND_BUDGET_MS = 30_000
 
 /**
  * Sends the notifications and monitoring pings that are due. Returns the notification state, which the next run reads.
  *
- * While there is nothing to send, the run repeats its check for `repeatFor`, so that quiet minutes do not fill Temporal's list of runs. It
- * ends as soon as it has sent something, because only the result of a completed run prevents duplicate messages. The signal `checkNow`
- * causes one more check at once.
+ * While there is nothing to send, the run repeats its check for `repeatFor`, so that quiet minutes do not fill
+ * Temporal's list of runs. It ends as soon as it has sent something, because only the result of a completed run
+ * prevents duplicate messages. The signal `checkNow` causes one more check at once.
  */
 export const notify = defineWorkflow('notify', {
   kind: 'notify',
@@ -58,7 +63,10 @@ export const notify = defineWorkflow('notify', {
 async function checkAndSend(run: Run, before: NotifyState | null): Promise<{ state: NotifyState; isQuiet: boolean }> {
   const { state, messages, pings, heartbeat } = await control.detectIncidents(before)
   const channels = [...Map.groupBy(messages, ({ channel }) => channel).values()]
-  const deliveries = [...channels.map((queue) => sendToChannel(state, queue)), ...pings.map((due) => sendSourcePing(state, due))]
+  const deliveries = [
+    ...channels.map((queue) => sendToChannel(state, queue)),
+    ...pings.map((due) => sendSourcePing(state, due)),
+  ]
   const deliveryFailures = (await Promise.all(deliveries)).flat()
   for (const { to, title, error } of deliveryFailures) run.setStep(['notify', `${to}: ${title}`], 'failed', error)
   if (heartbeat) {
@@ -67,10 +75,16 @@ async function checkAndSend(run: Run, before: NotifyState | null): Promise<{ sta
     deliveryFailures.push(...(await tryDelivery('heartbeat', signal, () => ping({ signal }, `heartbeat: ${signal}`))))
   }
   run.degradeIf(deliveryFailures.length > 0)
-  return { state: { ...state, deliveryFailures }, isQuiet: messages.length + pings.length + deliveryFailures.length === 0 }
+  return {
+    state: { ...state, deliveryFailures },
+    isQuiet: messages.length + pings.length + deliveryFailures.length === 0,
+  }
 }
 
-/** Sends the messages of one channel in order, because later messages refer to earlier ones. Stops if the channel does not respond. */
+/**
+ * Sends the messages of one channel in order, because later messages refer to earlier ones. Stops if the channel does
+ * not respond.
+ */
 async function sendToChannel(watch: NotifyState, messages: readonly NotificationMessage[]): Promise<DeliveryFailure[]> {
   const started = Date.now()
   const unsent: DeliveryFailure[] = []

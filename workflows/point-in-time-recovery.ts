@@ -6,8 +6,9 @@ import { executeRestore } from './restore-steps/execute.ts'
 import { toNewInstanceRequest } from './restore-steps/request.ts'
 
 /**
- * Restores a base backup to a new instance and replays WAL up to the target. The report shows where replay stopped, and the commands that
- * copy tables back. For a source without WAL, a target time selects the newest backup at or before it.
+ * Restores a base backup to a new instance and replays WAL up to the target. The report shows where replay stopped, and
+ * the commands that copy tables back. For a source without WAL, a target time selects the newest backup at or before
+ * it.
  */
 export const pointInTimeRecovery = defineWorkflow('pointInTimeRecovery', {
   kind: 'pitr',
@@ -21,7 +22,14 @@ export const pointInTimeRecovery = defineWorkflow('pointInTimeRecovery', {
       stoppedAt = { time: report.dataTime, paused: false },
       ...instance
     } = report as typeof report & Pick<RecoveryReport, 'connection'>
-    const recovery = { base, target, stoppedAt, tables: report.tables ?? [], seconds: run.seconds, walSwitched: point.walSwitched === true }
+    const recovery = {
+      base,
+      target,
+      stoppedAt,
+      tables: report.tables ?? [],
+      seconds: run.seconds,
+      walSwitched: point.walSwitched === true,
+    }
     return { ...instance, ...recovery, notes: unlessEmpty(run.notes), warnings: run.warnings }
   },
 })

@@ -4,8 +4,8 @@ import type { WalInspections, WindowQuery } from '../src/contract/recovery-windo
 import { dataWorker } from './lib/activity-options.ts'
 
 /**
- * Asks all hosts at once, so that a silent host delays nothing. Returns an empty object if no host answers. Internal: it changes nothing,
- * and is not shown as a run.
+ * Asks all hosts at once, so that a silent host delays nothing. Returns an empty object if no host answers. Internal:
+ * it changes nothing, and is not shown as a run.
  */
 export async function readWindows({ hosts, ...query }: WindowQuery & { hosts: string[] }): Promise<WalInspections> {
   const found: WalInspections = {}
@@ -14,7 +14,8 @@ export async function readWindows({ hosts, ...query }: WindowQuery & { hosts: st
     dataWorker(host, undefined, { scheduleToCloseTimeout: '10s', retry: { maximumAttempts: 1 } })
       .inspectWindows(query, query.source)
       .then((answer) => {
-        for (const [name, inspection] of Object.entries(answer)) if (!found[name]?.wal?.windows.length) found[name] = inspection
+        for (const [name, inspection] of Object.entries(answer))
+          if (!found[name]?.wal?.windows.length) found[name] = inspection
       })
       // The caller reports that no host answered.
       .catch(() => {})

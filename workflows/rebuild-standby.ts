@@ -18,8 +18,8 @@ const DATA_KIND_LABELS = { nothing: 'no data', standby: 'a standby', own: 'data 
 const RESTART_TIMEOUT_MS = 30_000
 
 /**
- * Makes the non-primary site a streaming standby, while the primary keeps serving clients. Use it after a restore in place, a lost disk,
- * missing WAL, or a failover to the configured primary site.
+ * Makes the non-primary site a streaming standby, while the primary keeps serving clients. Use it after a restore in
+ * place, a lost disk, missing WAL, or a failover to the configured primary site.
  */
 export const rebuildStandby = defineWorkflow('rebuildStandby', {
   kind: 'rebuildStandby',
@@ -27,7 +27,11 @@ export const rebuildStandby = defineWorkflow('rebuildStandby', {
     // A child run never waits for an operator. Its parent reports the failure.
     const steps = createStepRunner(run, workflowInfo().parent ? undefined : createOperatorControl(run))
     const { sites } = await control.describeGroup({ group })
-    const lock = { resources: [`group/${group}`], operation: 'rebuild' as const, description: `rebuild of the standby of ${group}` }
+    const lock = {
+      resources: [`group/${group}`],
+      operation: 'rebuild' as const,
+      description: `rebuild of the standby of ${group}`,
+    }
     return withLocks(run, lock, async () => {
       run.phase('readiness')
       const plan = await probeAndPlan(group, sites, 'rebuild')
@@ -51,8 +55,8 @@ type RebuildOutcome = Pick<StandbyReport, 'method' | 'methodReason' | 'lostWrite
 /**
  * Rebuilds the standby site, unless the standby is healthy or only needs a restart.
  *
- * @param discardOldData - If true, skips the check for writes that exist only on the standby, and deletes the standby's data without
- *   exporting such writes.
+ * @param discardOldData - If true, skips the check for writes that exist only on the standby, and deletes the standby's
+ *   data without exporting such writes.
  */
 async function rebuildIfNeeded(job: GroupJob, discardOldData: boolean): Promise<RebuildOutcome> {
   const { run, steps, plan } = job
@@ -62,13 +66,15 @@ async function rebuildIfNeeded(job: GroupJob, discardOldData: boolean): Promise<
       siteWorker(host).fenceStandby({ group, site, epoch }, `${site}, epoch ${epoch}`),
     )
   const fence = async () => {
-    // The fence fails if the site has become a primary. An automatic retry could then fence that primary while it restarts.
+    // The fence fails if the site has become a primary. An automatic retry could then fence that primary while it
+    // restarts.
     await steps.required(['fence', site], fenceStandby, undefined, { needsOperator: true })
     // Only after the stop, which invalidates the evidence that the standby confirms every commit.
     await liftSynchronous(job, primary, fromHost)
   }
   if (checks.every(({ ok }) => ok)) {
-    if (plan.synchronous?.isLifted) await steps.required(['awaitStreaming', site], () => awaitStreaming(job, { site, primary }, fromHost))
+    if (plan.synchronous?.isLifted)
+      await steps.required(['awaitStreaming', site], () => awaitStreaming(job, { site, primary }, fromHost))
     return finishWithoutRebuild(job, 'none')
   }
   const unreachable = checks.find(({ id, ok }) => !ok && id === 'host-answers')
@@ -96,7 +102,10 @@ async function rebuildIfNeeded(job: GroupJob, discardOldData: boolean): Promise<
   return rebuildSite(job, { isDisposable: kind !== 'own' })
 }
 
-/** Starts a stopped standby, and returns true if it resumes streaming. A successful restart avoids a rebuild, which can take hours. */
+/**
+ * Starts a stopped standby, and returns true if it resumes streaming. A successful restart avoids a rebuild, which can
+ * take hours.
+ */
 function tryRestartStandby(job: GroupJob): Promise<boolean> {
   const { group, from: primary, fromHost, to: site, toHost, epoch } = job.plan
   const restart = async () => {
@@ -108,7 +117,9 @@ function tryRestartStandby(job: GroupJob): Promise<boolean> {
   return job.run.step(['start', site], restart, { describe: () => 'streaming' }).catch(tolerate(() => false))
 }
 
-/** Ends the workflow for a standby that needs no rebuild. Deletes any old data directory left by an interrupted rebuild. */
+/**
+ * Ends the workflow for a standby that needs no rebuild. Deletes any old data directory left by an interrupted rebuild.
+ */
 async function finishWithoutRebuild(job: GroupJob, method: 'none' | 'restart'): Promise<RebuildOutcome> {
   const { from: primary, to: site, toHost } = job.plan
   await recordEvidence(job.plan, site, toHost)

@@ -17,10 +17,11 @@ import { withLocks } from './lib/with-locks.ts'
 import { holdApplications } from './restore-steps/protect-source.ts'
 
 /**
- * Restores all sources of a recovery set (a group of sources that were backed up together) in dependency order. Needs only the
- * configuration, the keys and the repositories.
+ * Restores all sources of a recovery set (a group of sources that were backed up together) in dependency order. Needs
+ * only the configuration, the keys and the repositories.
  *
- * @throws CONFIRM_MISMATCH if `confirm` is wrong. Without `confirm`, the run lists the systems to overwrite and waits for a confirmation.
+ * @throws CONFIRM_MISMATCH if `confirm` is wrong. Without `confirm`, the run lists the systems to overwrite and waits
+ *   for a confirmation.
  * @throws SET_INCOMPLETE if a required source could not be restored.
  */
 export const recoverSite = defineWorkflow('recoverSite', {
@@ -40,7 +41,12 @@ export const recoverSite = defineWorkflow('recoverSite', {
       }
     }
     const confirm = input.confirm || (await awaitConfirmation(run, input, preview)).fingerprint
-    const lock = { resources: [`set/${set}`], operation: 'restore' as const, wait: true, description: `recovery of the set ${set}` }
+    const lock = {
+      resources: [`set/${set}`],
+      operation: 'restore' as const,
+      wait: true,
+      description: `recovery of the set ${set}`,
+    }
     return withLocks(run, lock, () => restoreSet(run, { ...input, confirm }, record))
   },
 })
@@ -107,10 +113,20 @@ async function restoreSet(run: Run, input: ParsedInput<'recoverSite'>, record: S
   run.warn('not-restored', ...problems)
   for (const member of members) run.addWarnings(attributeWarnings(member.source, member.warnings))
   const measurement = measureSetRestore(run, objectives, members)
-  return { set, recoverySet: record.id, members, measurement, seconds: (Date.now() - started) / 1000, warnings: run.warnings }
+  return {
+    set,
+    recoverySet: record.id,
+    members,
+    measurement,
+    seconds: (Date.now() - started) / 1000,
+    warnings: run.warnings,
+  }
 }
 
-/** Identifies the systems that restoring a recovery set would overwrite. `digest` is the fingerprint of the set and all these systems. */
+/**
+ * Identifies the systems that restoring a recovery set would overwrite. `digest` is the fingerprint of the set and all
+ * these systems.
+ */
 async function identifyTargets({ set, scenario }: ParsedInput<'recoverSite'>, record: SetLookupResult) {
   const plan = await control.planSet({ set, restored: true, scenario })
   const findPlanned = (source: string) => plan.members.find(({ name }) => name === source)
@@ -121,10 +137,13 @@ async function identifyTargets({ set, scenario }: ParsedInput<'recoverSite'>, re
 }
 
 /**
- * Returns the fingerprint of the live system that restoring `source` will overwrite. The operator enters this identifier to confirm the
- * restore. Throws if the system is unreachable.
+ * Returns the fingerprint of the live system that restoring `source` will overwrite. The operator enters this
+ * identifier to confirm the restore. Throws if the system is unreachable.
  */
-async function identifyTarget(source: string, planned: PlannedSetMember | undefined): Promise<{ source: string; fingerprint: string }> {
+async function identifyTarget(
+  source: string,
+  planned: PlannedSetMember | undefined,
+): Promise<{ source: string; fingerprint: string }> {
   try {
     return { source, fingerprint: await dataWorker(planned?.host, 'restore').readTargetFingerprint({ source }, source) }
   } catch (error) {
@@ -132,7 +151,10 @@ async function identifyTarget(source: string, planned: PlannedSetMember | undefi
   }
 }
 
-/** Restores one source of a recovery set. Skips the source if it has no recovery point or depends on a source that was not restored. */
+/**
+ * Restores one source of a recovery set. Skips the source if it has no recovery point or depends on a source that was
+ * not restored.
+ */
 async function restoreMember(
   run: Run,
   { source, id, alternatives = [], after, problem }: SetMember,
@@ -149,14 +171,16 @@ async function restoreMember(
 
   const started = Date.now()
   const restoreFrom = (recoveryPoint: string, [next, ...others]: string[]): Promise<WorkflowResult<'restore'>> =>
-    runChild('restore', recoveryPoint === id ? source : `${source}/${recoveryPoint}`, { source, recoveryPoint, ...input }).catch(
-      (error) => {
-        const { code, reason } = rootFailure(error)
-        if (next === undefined || !FALLBACK_ERROR_CODES.includes(code)) throw error
-        run.warn('point-choice', `${source}: ${next} is used instead of ${recoveryPoint}: ${reason}`)
-        return restoreFrom(next, others)
-      },
-    )
+    runChild('restore', recoveryPoint === id ? source : `${source}/${recoveryPoint}`, {
+      source,
+      recoveryPoint,
+      ...input,
+    }).catch((error) => {
+      const { code, reason } = rootFailure(error)
+      if (next === undefined || !FALLBACK_ERROR_CODES.includes(code)) throw error
+      run.warn('point-choice', `${source}: ${next} is used instead of ${recoveryPoint}: ${reason}`)
+      return restoreFrom(next, others)
+    })
   const restore = async () => {
     const report = await restoreFrom(id, alternatives)
     const warnings = [...(report.warnings ?? []), ...(input.inPlace ? [] : await keepNewInstance(report))]
@@ -168,7 +192,10 @@ async function restoreMember(
   return { source, recoveryPoint: id, seconds: (Date.now() - started) / 1000, ...outcome }
 }
 
-/** Stops the new instance of a source from expiring, because it replaces the lost system. Returns the warnings for the operator. */
+/**
+ * Stops the new instance of a source from expiring, because it replaces the lost system. Returns the warnings for the
+ * operator.
+ */
 async function keepNewInstance(report: RestoreReport): Promise<Warning[]> {
   const { source, instance, host } = report
   const warnings = toWarnings('dependents', describeNewInstance(report))
@@ -186,6 +213,9 @@ async function keepNewInstance(report: RestoreReport): Promise<Warning[]> {
   return warnings
 }
 
-/** Builds the warning for a source that was restored to a new instance. The instance is isolated until an operator makes it the primary. */
+/**
+ * Builds the warning for a source that was restored to a new instance. The instance is isolated until an operator makes
+ * it the primary.
+ */
 const describeNewInstance = ({ instance, host, connection }: RestoreReport): string =>
   `restored to the new instance ${instance}${host === undefined ? '' : ` on ${host}`} (${connection}). Make it the new primary by hand: docs/total-loss.md`

@@ -11,7 +11,10 @@ const REHEARSED = { evaluateReadiness, failover, failback }
 /** The workflow types that can run on a scratch group. */
 export type RehearsedWorkflow = keyof typeof REHEARSED
 
-/** Internal. The separate workflow type keeps these runs out of status, metrics and notifications, which select runs by type. */
+/**
+ * Internal. The separate workflow type keeps these runs out of status, metrics and notifications, which select runs by
+ * type.
+ */
 export function rehearseSwitch({
   scratch,
   type,

@@ -22,14 +22,16 @@ interface ReplicationJob {
   worker: DataWorker
   source: string
   retrieve: boolean
-  /** The replication results so far, by target repository name. Repeated replication to a repository updates its entry. */
+  /**
+   * The replication results so far, by target repository name. Repeated replication to a repository updates its entry.
+   */
   summaries: Map<string, ReplicationSummary>
 }
 
 /**
- * Copies the selected recovery points to each replica repository that lacks them. Then verifies the new replicas and applies each
- * repository's retention rules. Backups that went to a replica repository during an outage are copied to the source's own repository.
- * The outcome is degraded if only some repositories or recovery points fail.
+ * Copies the selected recovery points to each replica repository that lacks them. Then verifies the new replicas and
+ * applies each repository's retention rules. Backups that went to a replica repository during an outage are copied to
+ * the source's own repository. The outcome is degraded if only some repositories or recovery points fail.
  */
 export const replicate = defineWorkflow('replicate', {
   kind: 'replicate',
@@ -47,7 +49,11 @@ export const replicate = defineWorkflow('replicate', {
       return []
     }
     const replicateWithLock = (target: ReplicaTarget, wait: boolean) => {
-      const lock = { resources: [`replicas/${source}/${target.to}`], wait, description: `replication of ${source} to ${target.to}` }
+      const lock = {
+        resources: [`replicas/${source}/${target.to}`],
+        wait,
+        description: `replication of ${source} to ${target.to}`,
+      }
       return withLocks(run, { ...lock, operation: 'replicate' }, () => replicateTo(job, target)).catch((error) =>
         recordFailure(target, error),
       )
@@ -75,18 +81,24 @@ export const replicate = defineWorkflow('replicate', {
     for (const target of unfinished) {
       const { length } = await replicateWithLock(target, true)
       const hint = `To retrieve and replicate them: holdfast point replicate ${source} --retrieve`
-      if (length > 0) warnAboutReplica(run, target.to, `${length} recovery points are in an archive storage class. ${hint}`)
+      if (length > 0)
+        warnAboutReplica(run, target.to, `${length} recovery points are in an archive storage class. ${hint}`)
     }
     return report()
   },
 })
 
 /**
- * Copies backups to one target repository. Skips backups in cold storage, which must be retrieved before they can be read.
+ * Copies backups to one target repository. Skips backups in cold storage, which must be retrieved before they can be
+ * read.
  *
- * @returns The backups that the caller must retrieve from cold storage. Empty unless the job's `retrieve` option is set.
+ * @returns The backups that the caller must retrieve from cold storage. Empty unless the job's `retrieve` option is
+ *   set.
  */
-async function replicateTo({ run, worker, source, retrieve, summaries }: ReplicationJob, target: ReplicaTarget): Promise<ArchivedPoint[]> {
+async function replicateTo(
+  { run, worker, source, retrieve, summaries }: ReplicationJob,
+  target: ReplicaTarget,
+): Promise<ArchivedPoint[]> {
   const { to } = target
   const warn = (...messages: (string | undefined)[]) => warnAboutReplica(run, to, ...messages)
   const warnOnFailure = (prefix: string) => tolerate(({ message }) => warn(`${prefix}: ${message}`))
@@ -102,7 +114,15 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
     toReturn = [],
     newerRecord,
   } = await worker.planReplication({ source, to, retrieve }, to)
-  const summary: ReplicationSummary = { to, replicated: [], bytes: 0, verified: 0, ...summaries.get(to), skipped, unlistedSkips }
+  const summary: ReplicationSummary = {
+    to,
+    replicated: [],
+    bytes: 0,
+    verified: 0,
+    ...summaries.get(to),
+    skipped,
+    unlistedSkips,
+  }
   summaries.set(to, summary)
 
   for (const id of toReturn) {
@@ -117,7 +137,9 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
   const copied: string[] = []
   for (const point of points) {
     const { id } = point
-    const sent = await worker.replicatePoint({ source, to, ...point }, `${id} to ${to}`).catch(warnOnFailure(`Cannot replicate ${id}`))
+    const sent = await worker
+      .replicatePoint({ source, to, ...point }, `${id} to ${to}`)
+      .catch(warnOnFailure(`Cannot replicate ${id}`))
     if (!sent) continue
     copied.push(id)
     summary.replicated.push(id)
@@ -129,7 +151,9 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
   // The WAL follows the recovery points, because they determine which segments the replica needs.
   const logs =
     target.wal &&
-    (await worker.replicateWalArchives({ source, to }, `WAL of ${source} to ${to}`).catch(warnOnFailure('Cannot replicate the WAL')))
+    (await worker
+      .replicateWalArchives({ source, to }, `WAL of ${source} to ${to}`)
+      .catch(warnOnFailure('Cannot replicate the WAL')))
   if (logs) {
     const archives = logs.map(({ problems: _, ...log }) => log).filter(({ segments }) => segments > 0)
     summary.walArchives = [...(summary.walArchives ?? []), ...archives]
@@ -151,7 +175,10 @@ async function replicateTo({ run, worker, source, retrieve, summaries }: Replica
     warn(describeMissingRecord(verification))
     summary.verified += 1
   }
-  if (remaining > 0) warn(`${remaining} more wait for the next run. To replicate them now: holdfast point replicate ${source} --to ${to}`)
+  if (remaining > 0)
+    warn(
+      `${remaining} more wait for the next run. To replicate them now: holdfast point replicate ${source} --to ${to}`,
+    )
 
   // An unreadable record may protect recovery points that the replica has.
   if (newerRecord) warn(`the replica may be incomplete, and is not pruned until you upgrade Holdfast. ${newerRecord}`)

@@ -1,5 +1,12 @@
 /** The workflow that implements the lock of one resource. */
-import { condition, continueAsNew, getExternalWorkflowHandle, setCurrentDetails, setHandler, workflowInfo } from '@temporalio/workflow'
+import {
+  condition,
+  continueAsNew,
+  getExternalWorkflowHandle,
+  setCurrentDetails,
+  setHandler,
+  workflowInfo,
+} from '@temporalio/workflow'
 import {
   acquireSignal,
   declinePreemptionSignal,
@@ -24,20 +31,20 @@ import {
 } from './lib/lock-state.ts'
 
 /**
- * The activity that checks whether a run is still open. It is retried without limit, because a failure of the lock workflow would let a
- * second run acquire a held lock.
+ * The activity that checks whether a run is still open. It is retried without limit, because a failure of the lock
+ * workflow would let a second run acquire a held lock.
  */
 const { isRunOpen } = controlWith({ retry: { initialInterval: '500ms', maximumInterval: '2s' } })
 /**
- * The initial and maximum interval for polling whether the lock holder is still running. The backoff keeps the workflow history small. The
- * maximum limits how long a failover waits for the lock of a finished run.
+ * The initial and maximum interval for polling whether the lock holder is still running. The backoff keeps the workflow
+ * history small. The maximum limits how long a failover waits for the lock of a finished run.
  */
 const HOLDER_POLL_MS = { first: 2_000, max: 10_000 }
 
 /**
- * Grants a resource to one run at a time, by the rules of {@link applyLockEvent}. Requests arrive by signal-with-start, and answers are
- * sent as signals. Ends when no run holds or waits for the lock. The lock of an application also stores its holds, and stays open
- * while any exist.
+ * Grants a resource to one run at a time, by the rules of {@link applyLockEvent}. Requests arrive by signal-with-start,
+ * and answers are sent as signals. Ends when no run holds or waits for the lock. The lock of an application also stores
+ * its holds, and stays open while any exist.
  */
 export async function resourceLock(initialState: LockState, initialHolds = NO_HOLDS): Promise<void> {
   let state = initialState
@@ -70,7 +77,8 @@ export async function resourceLock(initialState: LockState, initialHolds = NO_HO
   while (hasEvent() || state.holder || holds.runs.length > 0) {
     const event = inbox.shift()
     if (event) {
-      if (event.type === 'acquire' && state.holder && !isReentrant(event.run, state.holder)) await releaseIfEnded(state.holder)
+      if (event.type === 'acquire' && state.holder && !isReentrant(event.run, state.holder))
+        await releaseIfEnded(state.holder)
       await apply(event)
     } else if (!state.holder || state.waiting.length === 0) await condition(hasEvent)
     else if (!(await condition(hasEvent, Math.max(1, Math.min(getTakeoverTime(state) - Date.now(), pollMs))))) {
@@ -80,7 +88,9 @@ export async function resourceLock(initialState: LockState, initialHolds = NO_HO
 
     const { holder, waiting } = state
     setCurrentDetails(
-      holder ? `held by ${holder.description} since ${new Date(holder.since).toISOString()}; ${waiting.length} waiting` : 'free',
+      holder
+        ? `held by ${holder.description} since ${new Date(holder.since).toISOString()}; ${waiting.length} waiting`
+        : 'free',
     )
     if (workflowInfo().continueAsNewSuggested && !hasEvent()) await continueAsNew<typeof resourceLock>(state, holds)
   }

@@ -26,14 +26,16 @@ import { selectPoint } from './restore-steps/select-and-check.ts'
 /**
  * Checks a backup (recovery point) and restores it, either to a new instance or in place, over the live data.
  *
- * Without `confirm`, a restore in place first shows a preview and waits for a confirmation. It then stops the applications that use the
- * data, backs up the live data, and prepares the restored data. Its last major step, the commit step, replaces the live data. A failure
- * before that step is rolled back. A failover does not interrupt that step. A backup of the repaired data ends the run.
+ * Without `confirm`, a restore in place first shows a preview and waits for a confirmation. It then stops the
+ * applications that use the data, backs up the live data, and prepares the restored data. Its last major step, the
+ * commit step, replaces the live data. A failure before that step is rolled back. A failover does not interrupt that
+ * step. A backup of the repaired data ends the run.
  *
- * A restore to a server needs no confirmation if the database is missing. Unless that database is the source's own, it is a copy: the
- * source and its applications are left alone.
+ * A restore to a server needs no confirmation if the database is missing. Unless that database is the source's own, it
+ * is a copy: the source and its applications are left alone.
  *
- * @throws CONFIRM_MISMATCH if, for a restore in place, `confirm` is not the identifier (fingerprint) of the system to be overwritten.
+ * @throws CONFIRM_MISMATCH if, for a restore in place, `confirm` is not the identifier (fingerprint) of the system to
+ *   be overwritten.
  * @throws INTEGRITY if no repository has an intact copy of the recovery point.
  */
 export const restore = defineWorkflow('restore', {
@@ -53,10 +55,14 @@ export const restore = defineWorkflow('restore', {
   },
 })
 
-/** Converts the input to a request. For a named server, finds out whether the database exists, and whether it is the source's own. */
+/**
+ * Converts the input to a request. For a named server, finds out whether the database exists, and whether it is the
+ * source's own.
+ */
 async function resolveDestination(run: Run, input: ParsedInput<'restore'>): Promise<RestoreRequest> {
   const { source, server, into = '' } = input
-  if (server === undefined) return input.inPlace ? { ...input, destination: { kind: 'in-place' } } : toNewInstanceRequest(input)
+  if (server === undefined)
+    return input.inPlace ? { ...input, destination: { kind: 'in-place' } } : toNewInstanceRequest(input)
 
   const { host } = await control.resolveSource({ source, repositoryOnly: true, server })
   const found = await dataWorker(host, 'restore').inspectDestination({ source, server, into }, server)
@@ -74,8 +80,15 @@ async function resolveDestination(run: Run, input: ParsedInput<'restore'>): Prom
   }
 }
 
-/** Waits until a person confirms a restore. Returns the request with the recovery point and the fingerprint that the person saw. */
-async function confirmRestore(run: Run, input: ParsedInput<'restore'>, request: RestoreRequest): Promise<RestoreRequest> {
+/**
+ * Waits until a person confirms a restore. Returns the request with the recovery point and the fingerprint that the
+ * person saw.
+ */
+async function confirmRestore(
+  run: Run,
+  input: ParsedInput<'restore'>,
+  request: RestoreRequest,
+): Promise<RestoreRequest> {
   const { safetyBackup } = request
   let selected: PointLocation | undefined
   const preview = async (recoveryPoint = request.recoveryPoint): Promise<Preview> => {
@@ -87,12 +100,20 @@ async function confirmRestore(run: Run, input: ParsedInput<'restore'>, request: 
 
     const { id } = selected
     const { result } = await withReplicaFallback(run, selected, (repository) =>
-      dataWorker(job.host, 'restore').previewRestore({ ...toActivityInput(job.request, { id, repository }), safetyBackup, isRefresh }, id),
+      dataWorker(job.host, 'restore').previewRestore(
+        { ...toActivityInput(job.request, { id, repository }), safetyBackup, isRefresh },
+        id,
+      ),
     )
     return { ...result, notes: [...run.warnings.map(formatWarning), ...run.notes, ...(result.notes ?? [])] }
   }
   const { fingerprint, atRisk } = await awaitConfirmation(run, input, () => withRetrieval(run, preview))
-  return { ...request, recoveryPoint: selected?.id ?? request.recoveryPoint, confirm: fingerprint, confirmedPreview: { atRisk } }
+  return {
+    ...request,
+    recoveryPoint: selected?.id ?? request.recoveryPoint,
+    confirm: fingerprint,
+    confirmedPreview: { atRisk },
+  }
 }
 
 /** Adds the command that shows a new preview to an error about a wrong confirmation. Returns other errors unchanged. */

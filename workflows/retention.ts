@@ -1,8 +1,16 @@
-/** The workflow that prunes recovery points, host snapshots and WAL, and moves recovery points to other storage classes. */
+/**
+ * The workflow that prunes recovery points, host snapshots and WAL, and moves recovery points to other storage classes.
+ */
 import { isCancellation, workflowInfo } from '@temporalio/workflow'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { PruneSummary, RetentionReport } from '../src/contract/results.ts'
-import { addBatch, countDeleted, countEntries, RETENTION_SAMPLE_SIZE, sampleReport } from '../src/contract/retention-report.ts'
+import {
+  addBatch,
+  countDeleted,
+  countEntries,
+  RETENTION_SAMPLE_SIZE,
+  sampleReport,
+} from '../src/contract/retention-report.ts'
 import { isRetentionDegraded } from '../src/core/retention/retention-policy.ts'
 import { control, type DataWorker, dataWorker, findRepositoryWorker } from './lib/activity-options.ts'
 import { getStartedBy, writeAuditRecord } from './lib/audit.ts'
@@ -12,14 +20,20 @@ import { withLocks } from './lib/with-locks.ts'
 import { type Run, unlessEmpty } from './lib/run-state.ts'
 import type { WalPruneReport } from '../src/core/wal/wal-retention.ts'
 
-/** The number of entries that the reports of all sources share in each list, which keeps the result below Temporal's limit of 2 MB. */
+/**
+ * The number of entries that the reports of all sources share in each list, which keeps the result below Temporal's
+ * limit of 2 MB.
+ */
 const MAX_LISTED_PER_RUN = 2000
-/** The size of the history, in bytes, above which a run leaves further batches to the next one. Temporal ends a run at 50 MB. */
+/**
+ * The size of the history, in bytes, above which a run leaves further batches to the next one. Temporal ends a run at
+ * 50 MB.
+ */
 const MAX_HISTORY_BYTES = 20e6
 
 /**
- * Applies the retention rules to one or all sources. Deletes in batches, and only the recovery points that the plan of the batch lists.
- * Returns one report per source. Writes an audit record for each deletion instead of one for the run.
+ * Applies the retention rules to one or all sources. Deletes in batches, and only the recovery points that the plan of
+ * the batch lists. Returns one report per source. Writes an audit record for each deletion instead of one for the run.
  */
 export const retention = defineWorkflow('retention', {
   isAudited: false,
@@ -30,11 +44,15 @@ export const retention = defineWorkflow('retention', {
     const sampleSize = Math.min(RETENTION_SAMPLE_SIZE, Math.ceil(MAX_LISTED_PER_RUN / sources.length))
     for (const source of sources) {
       const prune = () =>
-        withLocks(run, { resources: [`points/${source}`], operation: 'retention', description: `retention of ${source}` }, () =>
-          pruneSource(run, source, input),
+        withLocks(
+          run,
+          { resources: [`points/${source}`], operation: 'retention', description: `retention of ${source}` },
+          () => pruneSource(run, source, input),
         )
       try {
-        const report = await run.step(['named', source], prune, { describe: (report) => describeReport(report, input.dryRun) })
+        const report = await run.step(['named', source], prune, {
+          describe: (report) => describeReport(report, input.dryRun),
+        })
         run.degradeIf(isRetentionDegraded(report))
         reports.push(sampleReport(report, sampleSize))
       } catch (error) {
@@ -48,10 +66,13 @@ export const retention = defineWorkflow('retention', {
   },
 })
 
-/** Plans and applies the retention rules of one source. Each step writes its audit record before the next step starts. */
+/**
+ * Plans and applies the retention rules of one source. Each step writes its audit record before the next step starts.
+ */
 async function pruneSource(run: Run, source: string, input: ParsedInput<'retention'>): Promise<RetentionReport> {
   const { dryRun, acceptGap, requestedBy = getStartedBy(), reason } = input
-  if (acceptGap && !dryRun) await control.acceptGap({ source, repository: input.repository, actor: requestedBy ?? 'unknown' })
+  if (acceptGap && !dryRun)
+    await control.acceptGap({ source, repository: input.repository, actor: requestedBy ?? 'unknown' })
   const plan = await control.planRetention({ source, repository: input.repository, dryRun })
   const { repository, ownRepository, pruneHost, pitrWindow, keepSnapshots, walRetention = [], transitions = [] } = plan
   const pruner = pruneHost === undefined ? undefined : dataWorker(pruneHost, 'retention')
@@ -61,9 +82,16 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
   const { worker: sourceWorker } = await findRepositoryWorker(source, 'retention')
   const worker = pruner ?? sourceWorker
   const record = async (report: object) => {
-    const problem = await writeAuditRecord(run, { workflow: 'retention', source, requestedBy, reason }, 'success', report)
+    const problem = await writeAuditRecord(
+      run,
+      { workflow: 'retention', source, requestedBy, reason },
+      'success',
+      report,
+    )
     if (problem !== undefined)
-      throw workflowFailure('STORE_UNREACHABLE', `Cannot record what was deleted from ${source}: ${problem}`, { object: source })
+      throw workflowFailure('STORE_UNREACHABLE', `Cannot record what was deleted from ${source}: ${problem}`, {
+        object: source,
+      })
   }
 
   const report = dryRun ? plan : await deleteInBatches(worker, plan, record)
@@ -74,7 +102,8 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
       { source, repository, ownRepository, transitions, hasMore },
       `${countEntries(plan, 'transitions')} recovery points of ${source} to other storage classes`,
     )
-    if (report.transitioned.objects > 0) await record({ source, repository, transitions, transitioned: report.transitioned })
+    if (report.transitioned.objects > 0)
+      await record({ source, repository, transitions, transitioned: report.transitioned })
   }
 
   if (keepSnapshots !== undefined) {
@@ -95,7 +124,10 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
       `WAL of ${archive} older than ${keep}`,
     )
     if (!dryRun && log.last !== undefined) {
-      Object.assign(log, await worker.deleteWal({ ...request, ownRepository, last: log.last }, `${log.segments} segments of ${archive}`))
+      Object.assign(
+        log,
+        await worker.deleteWal({ ...request, ownRepository, last: log.last }, `${log.segments} segments of ${archive}`),
+      )
       await record({ source, repository, log })
     }
     logs.push(log)
@@ -111,7 +143,10 @@ async function pruneSource(run: Run, source: string, input: ParsedInput<'retenti
   return { ...report, walArchives: unlessEmpty(logs) }
 }
 
-/** Deletes the recovery points of a plan, and plans and deletes the following batches. Writes one audit record for each batch. */
+/**
+ * Deletes the recovery points of a plan, and plans and deletes the following batches. Writes one audit record for each
+ * batch.
+ */
 async function deleteInBatches(
   worker: DataWorker,
   plan: RetentionReport,
@@ -126,15 +161,23 @@ async function deleteInBatches(
   }
   let report = await deleteBatch(plan)
   while (report.postponed && workflowInfo().historySize < MAX_HISTORY_BYTES)
-    report = addBatch(report, await deleteBatch(await control.planRetention({ source, repository, after: report.postponed.after })))
+    report = addBatch(
+      report,
+      await deleteBatch(await control.planRetention({ source, repository, after: report.postponed.after })),
+    )
   return report
 }
 
 /**
- * Lists the recovery points that a retention run deleted. Omits planned deletions that were skipped because the recovery point was locked,
- * on hold or needed by another backup.
+ * Lists the recovery points that a retention run deleted. Omits planned deletions that were skipped because the
+ * recovery point was locked, on hold or needed by another backup.
  */
-function listDeleted({ delete: planned, locked, held, withDependents = [] }: RetentionReport): RetentionReport['delete'] {
+function listDeleted({
+  delete: planned,
+  locked,
+  held,
+  withDependents = [],
+}: RetentionReport): RetentionReport['delete'] {
   const skippedIds = new Set([...locked, ...held, ...withDependents.map(({ id }) => id)])
   return planned.filter(({ id }) => !skippedIds.has(id))
 }
@@ -159,7 +202,11 @@ function describeReport(report: RetentionReport, dryRun: boolean): string {
     )
   }
   if (archive)
-    parts.push(archive.skipReason === undefined ? `${archive.segments} WAL segments ${deleted}` : `no WAL pruned: ${archive.skipReason}`)
+    parts.push(
+      archive.skipReason === undefined
+        ? `${archive.segments} WAL segments ${deleted}`
+        : `no WAL pruned: ${archive.skipReason}`,
+    )
   for (const log of walArchives) {
     if (log.skipReason !== undefined) parts.push(`${log.archive} not pruned: ${log.skipReason}`)
     else if (log.locked !== undefined) parts.push(`${log.archive} pruned only up to ${log.locked}, which is locked`)
@@ -174,8 +221,13 @@ export function listPruned(reports: readonly RetentionReport[]): PruneSummary[] 
     const { repository, archive, walArchives = [] } = report
     const recoveryPoints = listDeleted(report).map(({ id, reason }) => ({ id, reason }))
     // If an object lock stopped the deletion of WAL, the number of deleted segments is unknown.
-    const segments = walArchives.reduce((sum, log) => sum + (log.locked === undefined ? log.segments : 0), archive?.segments ?? 0)
+    const segments = walArchives.reduce(
+      (sum, log) => sum + (log.locked === undefined ? log.segments : 0),
+      archive?.segments ?? 0,
+    )
     const unlisted = countDeleted(report) - recoveryPoints.length
-    return countDeleted(report) + segments > 0 ? [{ repository, recoveryPoints, unlisted: unlisted || undefined, segments }] : []
+    return countDeleted(report) + segments > 0
+      ? [{ repository, recoveryPoints, unlisted: unlisted || undefined, segments }]
+      : []
   })
 }

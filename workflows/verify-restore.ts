@@ -13,8 +13,8 @@ import { requireReadable, withLocksAndRetrieval } from './lib/await-retrieval.ts
 import { type Run, unlessEmpty } from './lib/run-state.ts'
 
 /**
- * Verifies a recovery point and records the result. At the depths `restore` and `full`, the recovery point is restored to an isolated
- * scratch instance. That instance is removed afterwards unless `keep` is set.
+ * Verifies a recovery point and records the result. At the depths `restore` and `full`, the recovery point is restored
+ * to an isolated scratch instance. That instance is removed afterwards unless `keep` is set.
  *
  * @throws VERIFY_FAILED if a check fails.
  */
@@ -26,7 +26,13 @@ export const verifyRestore = defineWorkflow('verifyRestore', {
     const beforeWait = () => requireNamedPoint(input)
     const result = await withLocksAndRetrieval(
       run,
-      { resources: [`points/${source}`], operation: 'verify', wait: true, description: `verification of ${source}`, beforeWait },
+      {
+        resources: [`points/${source}`],
+        operation: 'verify',
+        wait: true,
+        description: `verification of ${source}`,
+        beforeWait,
+      },
       (recoveryPoint = input.recoveryPoint) => verifyPoint(run, { ...input, recoveryPoint }),
     )
     if (!result.ok) throw verificationError(source, result)
@@ -37,7 +43,8 @@ export const verifyRestore = defineWorkflow('verifyRestore', {
 async function verifyPoint(run: Run, input: ParsedInput<'verifyRestore'>): Promise<VerificationResult> {
   const { source, recoveryPoint, depth, isReadBack, keep, retrieve } = input
   const { workflowId, runId } = workflowInfo()
-  // Depth `list` reads no data and also works on archived objects. Other depths prefer a readable recovery point, unless `retrieve` is set.
+  // Depth `list` reads no data and also works on archived objects. Other depths prefer a readable recovery point,
+  // unless `retrieve` is set.
   const readsData = depth !== 'list'
   const { worker, ...resolved } = await findRepositoryWorker(source, 'verify')
   const query = { source, recoveryPoint, repository: input.repository, readable: readsData && !retrieve }
@@ -49,34 +56,43 @@ async function verifyPoint(run: Run, input: ParsedInput<'verifyRestore'>): Promi
   const owner = keep ? getStartedBy() : undefined
   const verifyIn = async (repository: string | undefined) => {
     const verifyAt = (depth: VerificationDepth) =>
-      worker.verifyPoint({ source, id, repository, depth, isReadBack, keep, workflowId, runId, owner }, `${id} ${depth}`)
+      worker.verifyPoint(
+        { source, id, repository, depth, isReadBack, keep, workflowId, runId, owner },
+        `${id} ${depth}`,
+      )
     try {
       return await verifyAt(depth)
     } catch (error) {
-      // A restore that fails on damaged or missing objects records nothing. A verification at depth `read` records the affected objects.
+      // A restore that fails on damaged or missing objects records nothing. A verification at depth `read` records the
+      // affected objects.
       if (isRestoreDepth(depth) && ['INTEGRITY', 'NOT_FOUND'].includes(rootFailure(error).code)) await verifyAt('read')
       throw error
     }
   }
   const point = { source, id, repository: selected.repository, isFixed: input.repository !== undefined }
-  const { result, repository } = await run.step('verifyPoint', () => withReplicaFallback(run, point, verifyIn, findRepositoryDamage), {
-    detail: id,
-  })
+  const { result, repository } = await run.step(
+    'verifyPoint',
+    () => withReplicaFallback(run, point, verifyIn, findRepositoryDamage),
+    {
+      detail: id,
+    },
+  )
   run.setStep('verifyPoint', result.ok ? 'done' : 'failed', `${result.passed} of ${result.checks} checks`)
   run.warn('not-recorded', describeMissingRecord(result))
   return { ...result, repository, warnings: unlessEmpty(run.warnings) }
 }
 
 /**
- * Describes the damage that a verification found in the stored objects, so that the caller can try a replica repository. Returns undefined
- * if the verification passed or included a test restore. A failed test restore indicates a bad backup, whose replicas would fail too.
+ * Describes the damage that a verification found in the stored objects, so that the caller can try a replica
+ * repository. Returns undefined if the verification passed or included a test restore. A failed test restore indicates
+ * a bad backup, whose replicas would fail too.
  */
 const findRepositoryDamage = ({ ok, depth, failures }: VerificationResult): string | undefined =>
   ok || isRestoreDepth(depth) ? undefined : failures.join('; ')
 
 /**
- * Builds the VERIFY_FAILED error for a verification. The message starts with the warnings from the test restore, which name the objects
- * that were not restored. The failed checks follow, because they may only say that a digest differs.
+ * Builds the VERIFY_FAILED error for a verification. The message starts with the warnings from the test restore, which
+ * name the objects that were not restored. The failed checks follow, because they may only say that a digest differs.
  */
 function verificationError(source: string, verification: VerificationResult) {
   const { id, failures, notes = [], connection, instance, changedTables } = verification

@@ -3,8 +3,8 @@ import { control, dataWorker } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 
 /**
- * Archives the current WAL segment, which bounds the data loss of a mostly idle source. Then copies missed WAL between the pgBackRest
- * repositories of the source. The outcome is degraded if one of them may still lack WAL.
+ * Archives the current WAL segment, which bounds the data loss of a mostly idle source. Then copies missed WAL between
+ * the pgBackRest repositories of the source. The outcome is degraded if one of them may still lack WAL.
  */
 export const walSwitch = defineWorkflow('walSwitch', {
   kind: 'wal-switch',

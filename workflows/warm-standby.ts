@@ -1,6 +1,10 @@
 /** The workflows that keep a warm standby equal to the newest backup, and that promote it. */
 import { CancellationScope, upsertMemo } from '@temporalio/workflow'
-import { type PromotionSteps, checkPromotionConfirmation, runPromotionSequence } from '../src/contract/promotion-sequence.ts'
+import {
+  type PromotionSteps,
+  checkPromotionConfirmation,
+  runPromotionSequence,
+} from '../src/contract/promotion-sequence.ts'
 import type { WarmStandbyState } from '../src/contract/warm-standby.ts'
 import type { RecoveryMeasurement } from '../src/core/measurement.ts'
 import { toWarnings } from '../src/core/warnings.ts'
@@ -21,12 +25,23 @@ const MAX_DIFFERENCES_IN_MEMO = 10
 function showState(state: WarmStandbyState): void {
   const { server, database, recoveryPoint, dataTime, promotionSeconds, isPromoted, differenceCount } = state
   const differences = state.differences?.slice(0, MAX_DIFFERENCES_IN_MEMO)
-  upsertMemo({ warmStandby: { server, database, recoveryPoint, dataTime, promotionSeconds, isPromoted, differences, differenceCount } })
+  upsertMemo({
+    warmStandby: {
+      server,
+      database,
+      recoveryPoint,
+      dataTime,
+      promotionSeconds,
+      isPromoted,
+      differences,
+      differenceCount,
+    },
+  })
 }
 
 /**
- * Brings the warm standby of a source to the newest backup that is not held back. Each backup starts this workflow, and does not wait for
- * it. It takes no lock that a backup, a verification or retention needs.
+ * Brings the warm standby of a source to the newest backup that is not held back. Each backup starts this workflow, and
+ * does not wait for it. It takes no lock that a backup, a verification or retention needs.
  *
  * @throws SOURCE_UNFIT if the standby was promoted, or its server cannot hold the database.
  * @throws PREEMPTED if a promotion begins.
@@ -43,9 +58,14 @@ export const updateWarmStandby = defineWorkflow('updateWarmStandby', {
   async execute(input, run) {
     run.phase('standby')
     const { host } = await lookup.resolveWarmStandby({ source: input.source })
-    const result = await run.step('updateWarmStandby', () => dataWorker(host, 'verify').updateWarmStandby(input, input.source), {
-      describe: ({ recoveryPoint, reason }) => (reason ? `${recoveryPoint}, rebuilt because ${reason}` : recoveryPoint),
-    })
+    const result = await run.step(
+      'updateWarmStandby',
+      () => dataWorker(host, 'verify').updateWarmStandby(input, input.source),
+      {
+        describe: ({ recoveryPoint, reason }) =>
+          reason ? `${recoveryPoint}, rebuilt because ${reason}` : recoveryPoint,
+      },
+    )
     showState(result)
     run.addWarnings(result.warnings)
     return { ...result, outcome: run.outcome }
@@ -53,8 +73,9 @@ export const updateWarmStandby = defineWorkflow('updateWarmStandby', {
 })
 
 /**
- * Promotes the warm standby of a source: shows the loss and waits for a confirmation, applies newer backups, creates the remaining
- * objects, opens the database, and runs the user's steps. It does not fence the source. A run that failed can be started again.
+ * Promotes the warm standby of a source: shows the loss and waits for a confirmation, applies newer backups, creates
+ * the remaining objects, opens the database, and runs the user's steps. It does not fence the source. A run that failed
+ * can be started again.
  *
  * @throws CONFIRM_MISMATCH if `confirm` names another source or recovery point.
  * @throws NOT_FOUND if the source has no standby.
@@ -114,7 +135,9 @@ export const promoteWarmStandby = defineWorkflow('promoteWarmStandby', {
         await new PlanSteps({ run, operator, steps: runner, plan: direction, mode: 'unplanned' }).run('after')
 
         // Nothing fences the source, so it can receive writes until the steps have moved the applications.
-        const end = maySourceAcceptWrites ? { at: new Date().toISOString(), event: 'the end of the promotion' } : undefined
+        const end = maySourceAcceptWrites
+          ? { at: new Date().toISOString(), event: 'the end of the promotion' }
+          : undefined
         measurement = measureRestore(run, objectives, measureRestoreLoss(run, dataTime, end))
         measurement.rto.basis = 'from the request until the database was open and the steps had run'
         return toWarnings('step-failed', ...runner.guaranteesLost)

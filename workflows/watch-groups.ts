@@ -15,7 +15,9 @@ export const watchGroups = (): Promise<void> => probeGroups()
 
 const UNTIL_DONE = { scheduleToStartTimeout: undefined, retry: { maximumInterval: '30s' } } as const
 
-/** Ends the alarm about a fence that the old primary's host has completed, and writes the audit record of that fence. */
+/**
+ * Ends the alarm about a fence that the old primary's host has completed, and writes the audit record of that fence.
+ */
 export async function recordFence(fence: CompletedFence): Promise<CompletedFence> {
   const { group, primary, primaryHost, epoch } = fence
   await Promise.all([

@@ -1,4 +1,7 @@
-/** Activities that take a backup: preflight, snapshot and upload. Each may be retried while a stale attempt is still running. */
+/**
+ * Activities that take a backup: preflight, snapshot and upload. Each may be retried while a stale attempt is still
+ * running.
+ */
 import { Context } from '@temporalio/activity'
 import {
   type ChosenBase,
@@ -9,12 +12,24 @@ import {
 import { parsePointKey, reservationKey } from '../../src/repository/catalog/layout.ts'
 import { type StagedBackup, writeStagedBackup } from '../../src/repository/catalog/pending-backup.ts'
 import { listRecipients } from '../../src/repository/key-files.ts'
-import { getConfigEntry, listReplicaTargets, listSourceRepositories, listStanzaCatalogs, findWarmStandby } from '../../src/config/lookup.ts'
+import {
+  getConfigEntry,
+  listReplicaTargets,
+  listSourceRepositories,
+  listStanzaCatalogs,
+  findWarmStandby,
+} from '../../src/config/lookup.ts'
 import { createSemaphore, type Semaphore } from '../../src/util/concurrency/semaphore.ts'
 import { isCluster, type SourceConfig } from '../../src/config/schema.ts'
 import { findGroupOfPhysicalSource, findSourceGroup } from '../../src/config/sites.ts'
 import type { WalCatchUp } from '../../src/contract/results.ts'
-import { canUseBase, estimateNextBackup, listChainIds, planDelta, usesDeltas } from '../../src/core/points/delta-policy.ts'
+import {
+  canUseBase,
+  estimateNextBackup,
+  listChainIds,
+  planDelta,
+  usesDeltas,
+} from '../../src/core/points/delta-policy.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { PointKind } from '../../src/core/points/ids.ts'
 import { listStoredObjects, type Manifest, type PointSummary } from '../../src/core/records/schemas.ts'
@@ -31,9 +46,21 @@ import { createArtifactSource } from '../../src/repository/stream/artifact-sourc
 import { measureTransfer } from '../runtime/estimate-completion.ts'
 import { type AttemptContext, reportProgress, withContext, withProgress } from '../runtime/heartbeat-context.ts'
 import { getSlotRequest } from '../runtime/concurrency-limit.ts'
-import { awaitLiveHost, findPrimarySite, getSourceConfigOnHost, resolveRepositoryHost, resolveRestoreHost } from './source-host.ts'
+import {
+  awaitLiveHost,
+  findPrimarySite,
+  getSourceConfigOnHost,
+  resolveRepositoryHost,
+  resolveRestoreHost,
+} from './source-host.ts'
 import { countStoredBytes, createPublishActivities } from './publish.ts'
-import { openSourceRepository, type RecoveryPointRef, resolveRepositoryName, type Services, getSourceConfig } from '../runtime/services.ts'
+import {
+  openSourceRepository,
+  type RecoveryPointRef,
+  resolveRepositoryName,
+  type Services,
+  getSourceConfig,
+} from '../runtime/services.ts'
 import { recordDamage } from '../verify/record-result.ts'
 import { resolveSite } from '../failover/resolve-site.ts'
 import { resolveObjectives } from '../../src/config/objectives.ts'
@@ -47,7 +74,10 @@ export interface ResolvedSource {
   driver: string
   format?: BackupFormat
   host?: string
-  /** The failover group (primary and standby) that the source belongs to. Set only if `resolveSource` was called with `inPlace`. */
+  /**
+   * The failover group (primary and standby) that the source belongs to. Set only if `resolveSource` was called with
+   * `inPlace`.
+   */
   group?: string
   /** The hosts of the Patroni cluster that `host` belongs to. Set only if `resolveSource` was called with `inPlace`. */
   patroniHosts?: string[]
@@ -57,7 +87,10 @@ export interface ResolvedSource {
   staged?: boolean
   autoVerify?: boolean
   hasWarmStandby?: true
-  /** The repositories that receive a replica after each backup. Repositories with their own replication schedule are excluded. */
+  /**
+   * The repositories that receive a replica after each backup. Repositories with their own replication schedule are
+   * excluded.
+   */
   replicas?: string[]
   /** The source's own repository, followed by its replica repositories. */
   repositories?: string[]
@@ -88,11 +121,11 @@ export function createBackupActivities(services: Services) {
   const { config } = services
   return {
     /**
-     * Returns a source's driver and the host whose worker must run the source's activities. For a failover group (a primary and its
-     * standby), this is the host of the current primary.
+     * Returns a source's driver and the host whose worker must run the source's activities. For a failover group (a
+     * primary and its standby), this is the host of the current primary.
      *
-     * To get a host even while no primary is running, set `repositoryOnly` if the activities use only the repository, or `inPlace` if they
-     * overwrite the database.
+     * To get a host even while no primary is running, set `repositoryOnly` if the activities use only the repository,
+     * or `inPlace` if they overwrite the database.
      */
     async resolveSource(input: {
       source: string
@@ -108,39 +141,71 @@ export function createBackupActivities(services: Services) {
       const objectives = resolveObjectives(config, configured.objectives, input.scenario)
       const targets = listReplicaTargets(configured)
       const isBackedUpSeparately = targets.some(({ pgbackrestConfig }) => pgbackrestConfig)
-      const common = { driver, format: getFormat(configured), repositories: listSourceRepositories(configured), isBackedUpSeparately }
-      const serverHost = input.server === undefined ? undefined : getConfigEntry('server', config.servers, input.server).host
-      const lacksReplay = (repositoryOnly || inPlace) && !(await loadDriver(configured)).pointInTime?.plan ? (true as const) : undefined
-      if (repositoryOnly) return { ...common, objectives, lacksReplay, host: serverHost ?? (await resolveRepositoryHost(config, source)) }
+      const common = {
+        driver,
+        format: getFormat(configured),
+        repositories: listSourceRepositories(configured),
+        isBackedUpSeparately,
+      }
+      const serverHost =
+        input.server === undefined ? undefined : getConfigEntry('server', config.servers, input.server).host
+      const lacksReplay =
+        (repositoryOnly || inPlace) && !(await loadDriver(configured)).pointInTime?.plan ? (true as const) : undefined
+      if (repositoryOnly)
+        return { ...common, objectives, lacksReplay, host: serverHost ?? (await resolveRepositoryHost(config, source)) }
       const host = await (inPlace ? resolveRestoreHost : awaitLiveHost)(config, source)
       const onHost = getSourceConfigOnHost(config, source, host)
       const { nodes, patroni } = isCluster(onHost) ? onHost : {}
       if (inPlace) {
         const group = findGroupOfPhysicalSource(config, source)?.[0]
-        return { ...common, objectives, lacksReplay, host, group, patroniHosts: patroni && nodes?.map((node) => node.host) }
+        return {
+          ...common,
+          objectives,
+          lacksReplay,
+          host,
+          group,
+          patroniHosts: patroni && nodes?.map((node) => node.host),
+        }
       }
       const replicas = targets.flatMap(({ to, schedule }) => (schedule || isBackedUpSeparately ? [] : [to]))
       const hasWarmStandby = findWarmStandby(configured) && true
-      return { ...common, host, hasNodes: nodes && true, staged: await hasSnapshots(configured), autoVerify, hasWarmStandby, replicas }
+      return {
+        ...common,
+        host,
+        hasNodes: nodes && true,
+        staged: await hasSnapshots(configured),
+        autoVerify,
+        hasWarmStandby,
+        replicas,
+      }
     },
 
     /**
-     * Evaluates the backup windows at the ISO time `at`. Returns `opensAt` if the backup must wait, `closesAt` if it has a deadline, and
-     * otherwise an empty object.
+     * Evaluates the backup windows at the ISO time `at`. Returns `opensAt` if the backup must wait, `closesAt` if it
+     * has a deadline, and otherwise an empty object.
      *
      * @throws WINDOW_CLOSED if no window opens within eight days.
      */
-    async checkBackupWindow({ source, at }: { source: string; at: string }): Promise<{ opensAt?: string; closesAt?: string }> {
+    async checkBackupWindow({
+      source,
+      at,
+    }: {
+      source: string
+      at: string
+    }): Promise<{ opensAt?: string; closesAt?: string }> {
       const { windows } = getSourceConfig(config, source)
       if (!windows) return {}
       const state = getWindowState(parseWindows(windows), new Date(at))
       const until = state.until?.toISOString()
       if (state.open) return windows.cancelOnClose ? { closesAt: until } : {}
       if (until !== undefined) return { opensAt: until }
-      throw errors.windowClosed(`Cannot back up ${source}: none of its backup windows opens within the next eight days`, {
-        object: source,
-        next: `correct sources.${source}.windows in holdfast.yaml`,
-      })
+      throw errors.windowClosed(
+        `Cannot back up ${source}: none of its backup windows opens within the next eight days`,
+        {
+          object: source,
+          next: `correct sources.${source}.windows in holdfast.yaml`,
+        },
+      )
     },
 
     /** Reserves a recovery point id. Idempotent: the same run gets the same id. */
@@ -156,18 +221,29 @@ export function createBackupActivities(services: Services) {
       repository?: string
     }): Promise<{ id: string }> {
       const { catalog } = await openSourceRepository(services, source, repository)
-      return { id: await catalog.reserveId(source, kind, new Date(at), Context.current().info.workflowExecution?.runId) }
+      return {
+        id: await catalog.reserveId(source, kind, new Date(at), Context.current().info.workflowExecution?.runId),
+      }
     },
 
     preflight: withContext((input: PreflightInput, context) =>
       limitPreflights(services, input, () => runPreflight(services, context, input)),
     ),
 
-    /** Tells the database engine to write a snapshot or dump file. A retry with the same id reuses the existing snapshot. */
-    async snapshot({ source, id, kind }: RecoveryPointRef & { kind: PointKind }): Promise<{ snapshot: SnapshotHandle; host?: string }> {
+    /**
+     * Tells the database engine to write a snapshot or dump file. A retry with the same id reuses the existing
+     * snapshot.
+     */
+    async snapshot({
+      source,
+      id,
+      kind,
+    }: RecoveryPointRef & { kind: PointKind }): Promise<{ snapshot: SnapshotHandle; host?: string }> {
       const { snapshots, kind: driver } = await services.driver(source)
       if (!snapshots) throw errors.unexpected(`the driver ${driver} does not support snapshots`, { object: source })
-      return { snapshot: await withProgress((context) => snapshots.create(context, { id, kind, attempt: context.attempt })) }
+      return {
+        snapshot: await withProgress((context) => snapshots.create(context, { id, kind, attempt: context.attempt })),
+      }
     },
 
     removeSnapshot: withContext((point: RecoveryPointRef, context) => removeSnapshot(services, context, point)),
@@ -191,7 +267,10 @@ export function createBackupActivities(services: Services) {
 
 const DUE_CHECK_CACHE_MS = 3_600_000
 
-/** Creates the activity `isDue`. It runs every minute, so it reads the repository only hourly and to confirm that a backup is due. */
+/**
+ * Creates the activity `isDue`. It runs every minute, so it reads the repository only hourly and to confirm that a
+ * backup is due.
+ */
 function createDueCheck(services: Services) {
   const newestBySource = new Map<string, { manifest?: Manifest; readAt: number }>()
   return async ({ source }: { source: string }): Promise<BackupDueResult> => {
@@ -204,10 +283,15 @@ function createDueCheck(services: Services) {
     const cached = newestBySource.get(source)
     const result = cached && Date.now() - cached.readAt < DUE_CHECK_CACHE_MS ? await ask(cached.manifest) : undefined
     if (result?.due === false) return result
-    const { found: manifest } = await readWithReplicaFallback(services, services.config, { source }, async ({ catalog }) => {
-      const [newest] = (await catalog.listPoints(source)).sort(newestFirst)
-      return newest && catalog.findManifest(source, newest.id)
-    })
+    const { found: manifest } = await readWithReplicaFallback(
+      services,
+      services.config,
+      { source },
+      async ({ catalog }) => {
+        const [newest] = (await catalog.listPoints(source)).sort(newestFirst)
+        return newest && catalog.findManifest(source, newest.id)
+      },
+    )
     newestBySource.set(source, { manifest, readAt: Date.now() })
     return ask(manifest)
   }
@@ -216,7 +300,10 @@ function createDueCheck(services: Services) {
 const PREFLIGHTS_PER_SERVER = 4
 const preflightSlots = new Map<string, Semaphore>()
 
-/** After an outage, the schedules of all databases of a server source start at once. Their preflights must not use up its connections. */
+/**
+ * After an outage, the schedules of all databases of a server source start at once. Their preflights must not use up
+ * its connections.
+ */
 function limitPreflights<T>({ config }: Services, { source }: PreflightInput, preflight: () => Promise<T>): Promise<T> {
   const server = config.discovered?.get(source)?.server
   if (server === undefined) return preflight()
@@ -230,26 +317,43 @@ function limitPreflights<T>({ config }: Services, { source }: PreflightInput, pr
 }
 
 /**
- * Checks the source and the repository quota before a backup. In the result, `warnings` and `quotaWarning` make the run degraded; `notes`
- * do not.
+ * Checks the source and the repository quota before a backup. In the result, `warnings` and `quotaWarning` make the run
+ * degraded; `notes` do not.
  *
  * @throws SOURCE_UNFIT if a required check fails.
  * @throws REPOSITORY_FULL if the backup would exceed the quota.
  */
-async function runPreflight(services: Services, context: AttemptContext, { source, kind = 'manual', repository }: PreflightInput) {
+async function runPreflight(
+  services: Services,
+  context: AttemptContext,
+  { source, kind = 'manual', repository }: PreflightInput,
+) {
   const driver = await services.driver(source, context.host, undefined, repository)
   const { checks, estimateBytes, versions } = await driver.preflight(context)
   const failed = checks.filter(({ ok }) => !ok)
-  const blocking = failed.filter(({ required, allowsSafetyBackup }) => required && !(allowsSafetyBackup && kind === 'pre_restore'))
+  const blocking = failed.filter(
+    ({ required, allowsSafetyBackup }) => required && !(allowsSafetyBackup && kind === 'pre_restore'),
+  )
   if (blocking.length > 0)
-    throw errors.sourceUnfit(`Cannot back up ${source}: ${blocking.map(({ name, detail }) => `${name}: ${detail}`).join('; ')}`, {
-      object: source,
-      next: blocking[0]?.next,
-    })
+    throw errors.sourceUnfit(
+      `Cannot back up ${source}: ${blocking.map(({ name, detail }) => `${name}: ${detail}`).join('; ')}`,
+      {
+        object: source,
+        next: blocking[0]?.next,
+      },
+    )
   const describe = (report?: 'note') =>
-    failed.filter((check) => check.report === report).map(({ name, detail, next }) => `${name}: ${detail}${next ? `. Next: ${next}` : ''}`)
+    failed
+      .filter((check) => check.report === report)
+      .map(({ name, detail, next }) => `${name}: ${detail}${next ? `. Next: ${next}` : ''}`)
   const quotaWarning = await checkQuota(services, { source, kind, estimateBytes }, driver, repository)
-  return { estimateBytes, versions, warnings: toWarnings('check-failed', ...describe()), notes: describe('note'), quotaWarning }
+  return {
+    estimateBytes,
+    versions,
+    warnings: toWarnings('check-failed', ...describe()),
+    notes: describe('note'),
+    quotaWarning,
+  }
 }
 
 /**
@@ -273,7 +377,9 @@ export async function checkQuota(
     if (!driver || !usesDeltas(driver.increments)) return undefined
     const own = points.filter(({ source }) => source === request.source)
     const { keyId } = services.config.signing
-    const { chain } = canUseBase(request.kind, driver.increments) ? planDelta(own, deltas, keyId, Date.now(), request.kind) : {}
+    const { chain } = canUseBase(request.kind, driver.increments)
+      ? planDelta(own, deltas, keyId, Date.now(), request.kind)
+      : {}
     return estimateNextBackup(own, listChainIds(chain?.at(-1)))
   }
   const check = (points: PointSummary[]) =>
@@ -290,7 +396,10 @@ export async function checkQuota(
   }
 }
 
-/** Takes a backup with the source's driver. If the driver supports it, the backup reuses objects of an earlier recovery point. */
+/**
+ * Takes a backup with the source's driver. If the driver supports it, the backup reuses objects of an earlier recovery
+ * point.
+ */
 async function takeBackup(services: Services, context: AttemptContext, input: BackupStepInput) {
   const { source, id, repository, kind, versions, estimateBytes = 0, snapshot } = input
   const { encryption } = services.config
@@ -300,14 +409,37 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
   const startedAt = new Date().toISOString()
   return stageBackup(services, context, input, async (createSink) => {
     const settings = getSourceConfig(services.config, source).deltas
-    const planned = { source, id, kind, driver, settings, recipients: listRecipients(encryption), estimateBytes, signal }
+    const planned = {
+      source,
+      id,
+      kind,
+      driver,
+      settings,
+      recipients: listRecipients(encryption),
+      estimateBytes,
+      signal,
+    }
     const { base, deltaNumber, deltas, note, warning, damage } = await selectBasePoint(catalog, store, planned)
-    if (damage) await recordDamage(catalog, damage, { source, depth: 'read', workflowId: context.workflowId, runId: context.runId })
+    if (damage)
+      await recordDamage(catalog, damage, {
+        source,
+        depth: 'read',
+        workflowId: context.workflowId,
+        runId: context.runId,
+      })
     const sink = createSink({ base, deltas })
-    const ownCatalogs = listStanzaCatalogs(services.config, source, repository).filter((shared) => shared.source === source)
+    const ownCatalogs = listStanzaCatalogs(services.config, source, repository).filter(
+      (shared) => shared.source === source,
+    )
     const recordedLabels = await listLabels(services, ownCatalogs)
-    const abandoned = recordedLabels.length > 0 ? (await catalog.listEarlierPoints(source, id)).filter(isAbandonedPoint) : []
-    const artifacts = createArtifactSource({ store, identityFile: encryption.identityFile, findHeaders: catalog.headers(), signal })
+    const abandoned =
+      recordedLabels.length > 0 ? (await catalog.listEarlierPoints(source, id)).filter(isAbandonedPoint) : []
+    const artifacts = createArtifactSource({
+      store,
+      identityFile: encryption.identityFile,
+      findHeaders: catalog.headers(),
+      signal,
+    })
     const previousCheckpoint = checkpoint && { checkpoint, source: artifacts }
     const readPrevious = async (filter = (_: PointSummary) => true) => {
       const [previous] = (await catalog.listEarlierPoints(source, id)).filter(filter).toSorted(newestFirst)
@@ -331,7 +463,8 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
       sink,
     )
 
-    // A delta that shares nothing with its chain does not depend on it. It gets no index, because that would refer to the chain.
+    // A delta that shares nothing with its chain does not depend on it. It gets no index, because that would refer to
+    // the chain.
     const isShared = listStoredObjects(output).some(({ key }) => parsePointKey(key)?.id !== id)
     const isLarge = driver.increments === 'requested-deltas' || output.sizeBytes >= MIN_DELTA_SOURCE_BYTES
     return {
@@ -347,8 +480,8 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
 }
 
 /**
- * Uploads a backup by calling `write` under the repository's concurrency limit. Stores the result in a staging record, from which the
- * `publish` activity later builds the manifest.
+ * Uploads a backup by calling `write` under the repository's concurrency limit. Stores the result in a staging record,
+ * from which the `publish` activity later builds the manifest.
  */
 export async function stageBackup(
   services: Services,
@@ -365,7 +498,9 @@ export async function stageBackup(
   const uploaded = new Map<string, number>()
   const createSink = ({ base, deltas }: ChosenBase = {}) => {
     // An earlier backup is the best estimate, because the compressed size is unknown in advance.
-    const countUpload = measureTransfer(async () => estimateNextBackup(await catalog.listEarlierPoints(source, id), listChainIds(base)))
+    const countUpload = measureTransfer(async () =>
+      estimateNextBackup(await catalog.listEarlierPoints(source, id), listChainIds(base)),
+    )
     return createArtifactSink({
       store,
       deltas,
@@ -387,9 +522,19 @@ export async function stageBackup(
     const staged = await write(createSink)
     const digest = await writeStagedBackup(store, { source, id, attempt }, staged)
     const { sizeBytes, fileCount, warnings, omissions = [], note } = staged
-    return { attempt, digest, sizeBytes, storedBytes: countStoredBytes(id, staged), fileCount, warnings, omissions, note }
+    return {
+      attempt,
+      digest,
+      sizeBytes,
+      storedBytes: countStoredBytes(id, staged),
+      fileCount,
+      warnings,
+      omissions,
+      note,
+    }
   }
-  const onWait = (behind: string[]) => onProgress({ phase: `waiting for other backups to the repository ${repository}`, behind })
+  const onWait = (behind: string[]) =>
+    onProgress({ phase: `waiting for other backups to the repository ${repository}`, behind })
   const staging = slots ? slots.run(writeAndStage, { ...getSlotRequest(Context.current()), onWait }) : writeAndStage()
   // A stale attempt may get here long after its workflow has ended. It must then delete its own data.
   const result = await staging.catch(async (error: unknown) => {
@@ -408,9 +553,9 @@ export async function stageBackup(
 }
 
 /**
- * Deletes the pgBackRest backup or database snapshot that this activity attempt created, if the workflow has already given up on the
- * backup. Call this function at the end of the attempt. A timed-out attempt can keep running and create data after the workflow's own
- * cleanup.
+ * Deletes the pgBackRest backup or database snapshot that this activity attempt created, if the workflow has already
+ * given up on the backup. Call this function at the end of the attempt. A timed-out attempt can keep running and create
+ * data after the workflow's own cleanup.
  */
 async function discardIfAbandoned(services: Services, context: AttemptContext, point: RecoveryPointRef): Promise<void> {
   const { source, id, repository } = point
@@ -420,7 +565,10 @@ async function discardIfAbandoned(services: Services, context: AttemptContext, p
   if (await hasSnapshots(getSourceConfig(services.config, source))) await removeSnapshot(services, context, point)
 }
 
-/** Removes a backup from an external repository such as pgBackRest's, unless the backup was published as a recovery point. */
+/**
+ * Removes a backup from an external repository such as pgBackRest's, unless the backup was published as a recovery
+ * point.
+ */
 async function discardUnpublished(
   services: Services,
   context: AttemptContext,
@@ -432,38 +580,53 @@ async function discardUnpublished(
     await externalRepository?.discard(context, id, await listStanzaLabels(services, source, repository))
 }
 
-async function removeSnapshot(services: Services, context: AttemptContext, { source, id }: RecoveryPointRef): Promise<void> {
+async function removeSnapshot(
+  services: Services,
+  context: AttemptContext,
+  { source, id }: RecoveryPointRef,
+): Promise<void> {
   await (await services.driver(source)).snapshots?.remove(context, id)
 }
 
 /** Lists the pgBackRest labels of the recovery points in these catalogs. */
 async function listLabels(services: Services, catalogs: { source: string; repository: string }[]): Promise<string[]> {
-  const listings = catalogs.map(async ({ source, repository }) => (await services.catalog(repository)).listPoints(source))
+  const listings = catalogs.map(async ({ source, repository }) =>
+    (await services.catalog(repository)).listPoints(source),
+  )
   return (await Promise.all(listings)).flat().flatMap(({ label }) => label ?? [])
 }
 
-/** Lists the pgBackRest backup labels recorded by this source and by all other sources that use the same pgBackRest stanza. */
+/**
+ * Lists the pgBackRest backup labels recorded by this source and by all other sources that use the same pgBackRest
+ * stanza.
+ */
 export const listStanzaLabels = (services: Services, source: string, repository?: string): Promise<string[]> =>
   listLabels(services, listStanzaCatalogs(services.config, source, repository))
 
 /** Archives the current WAL segment of a source, and copies missed WAL between its pgBackRest repositories. */
-async function switchWal(services: Services, source: string): Promise<{ segment: string; repositories?: WalCatchUp[] }> {
+async function switchWal(
+  services: Services,
+  source: string,
+): Promise<{ segment: string; repositories?: WalCatchUp[] }> {
   const { config } = services
   const { pointInTime, kind } = await services.driver(source)
   if (!pointInTime?.switchWal) {
     const archived = Object.keys(config.sources).filter((name) => isCluster(getSourceConfig(config, name)))
     throw errors.inputInvalid(`Cannot switch the WAL of ${source}: its driver ${kind} has no WAL archive`, {
       object: source,
-      next: archived.length > 0 ? `choose one of ${archived.join(', ')}` : 'add a source with the driver postgres-physical',
+      next:
+        archived.length > 0 ? `choose one of ${archived.join(', ')}` : 'add a source with the driver postgres-physical',
     })
   }
   const group = findSourceGroup(config, source)
   // Writes a timestamped row into the segment that is about to be archived. A failover reads it to bound the data loss.
-  if (group?.database.canary) await writeCanary(await resolveSite(group, await findPrimarySite(group)), { epoch: 0, note: 'wal switch' })
+  if (group?.database.canary)
+    await writeCanary(await resolveSite(group, await findPrimarySite(group)), { epoch: 0, note: 'wal switch' })
   const segment = await pointInTime.switchWal()
   const repositories = await withProgress(async (context) => pointInTime.catchUpWal?.(context, segment))
   return repositories?.length ? { segment, repositories } : { segment }
 }
 
 /** True if the driver first creates a file or snapshot, which a separate activity then uploads. */
-const hasSnapshots = async (source: SourceConfig): Promise<boolean> => (await loadDriver(source)).snapshots !== undefined
+const hasSnapshots = async (source: SourceConfig): Promise<boolean> =>
+  (await loadDriver(source)).snapshots !== undefined

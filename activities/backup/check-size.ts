@@ -1,16 +1,27 @@
 /** Compares the size of a new backup, and the rows of its tables, with the earlier backups of its source. */
 import type { Manifest, PointSummary, TableWatch } from '../../src/core/records/schemas.ts'
 import { listRepairs } from '../../src/core/points/repairs.ts'
-import { checkShrink, listComparableBackups, type MeasuredPoint, type TableFindings } from '../../src/core/retention/shrink.ts'
+import {
+  checkShrink,
+  listComparableBackups,
+  type MeasuredPoint,
+  type TableFindings,
+} from '../../src/core/retention/shrink.ts'
 import { countRootRows } from '../../src/core/points/table-history.ts'
-import { findAcceptedSize, isRoutineDecline, selectBaseline, watchTables } from '../../src/core/retention/table-shrinks.ts'
+import {
+  findAcceptedSize,
+  isRoutineDecline,
+  selectBaseline,
+  watchTables,
+} from '../../src/core/retention/table-shrinks.ts'
 import { ignoreErrorCodes } from '../../src/core/errors.ts'
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 
 type NewBackup = MeasuredPoint & Pick<Manifest, 'source' | 'content'>
 
 /**
- * Returns the fields of a new manifest that record a loss of data. Reads the previous manifest, and two more if something has shrunk.
+ * Returns the fields of a new manifest that record a loss of data. Reads the previous manifest, and two more if
+ * something has shrunk.
  *
  * @param points - The published recovery points of the source.
  * @param threshold - A loss of more than this fraction (0 to 1) is a shrink. If undefined, no new shrink is detected.
@@ -28,10 +39,18 @@ export async function checkSize(
     const manifest = await catalog
       .findManifest(source, pointId)
       .catch(ignoreErrorCodes('INTEGRITY', 'SIGNATURE_INVALID', 'UPGRADE_REQUIRED'))
-    return manifest?.content && { id: pointId, at: manifest.createdAt, rows: countRootRows(manifest.content), watch: manifest.tableWatch }
+    return (
+      manifest?.content && {
+        id: pointId,
+        at: manifest.createdAt,
+        rows: countRootRows(manifest.content),
+        watch: manifest.tableWatch,
+      }
+    )
   }
   const earlier = listComparableBackups(backup, points).filter(({ counts }) => counts?.['rows'] !== undefined)
-  const previous = content && threshold !== undefined && kind !== 'pre_restore' ? await readCounts(earlier[0]?.id) : undefined
+  const previous =
+    content && threshold !== undefined && kind !== 'pre_restore' ? await readCounts(earlier[0]?.id) : undefined
   if (!content || !previous || threshold === undefined) return checkShrink(backup, points, threshold)
 
   const rows = countRootRows(content)

@@ -15,8 +15,14 @@ const MAX_BACKUPS_PER_RUN = 200
 /** Maximum number of skipped entries that the result lists. */
 const MAX_SKIPPED_LISTED = 50
 
-/** The backups that an import found. `skippedCount` and `damagedCount` are totals, even if the list `skipped` is truncated. */
-export type ImportScan = Omit<ImportResult, 'source' | 'dryRun' | 'imported'> & { backups: ImportableBackup[]; host?: string }
+/**
+ * The backups that an import found. `skippedCount` and `damagedCount` are totals, even if the list `skipped` is
+ * truncated.
+ */
+export type ImportScan = Omit<ImportResult, 'source' | 'dryRun' | 'imported'> & {
+  backups: ImportableBackup[]
+  host?: string
+}
 
 /** Creates the activities of the import workflow. */
 export function createImportActivities(services: Services) {
@@ -36,8 +42,8 @@ export function createImportActivities(services: Services) {
   /**
    * Lists the backups that Holdfast has already recorded, so that an import can skip them.
    *
-   * @returns Two sets. `own` has the pgBackRest backup labels of this source. `known` has the labels of all sources that share this
-   *   source's pgBackRest stanza, plus the original locations of earlier imports.
+   * @returns Two sets. `own` has the pgBackRest backup labels of this source. `known` has the labels of all sources
+   *   that share this source's pgBackRest stanza, plus the original locations of earlier imports.
    */
   const listKnownBackups = async (source: string): Promise<{ known: Set<string>; own: Set<string> }> => {
     const { catalog } = await openSourceRepository(services, source)
@@ -45,46 +51,54 @@ export function createImportActivities(services: Services) {
     const imported = points.filter(({ tags }) => tags.includes(IMPORTED_TAG))
     const manifests = await mapConcurrently(imported, ({ id }) => catalog.findManifest(source, id))
     return {
-      known: new Set([...manifests.flatMap((manifest) => manifest?.imported?.origin ?? []), ...(await listStanzaLabels(services, source))]),
+      known: new Set([
+        ...manifests.flatMap((manifest) => manifest?.imported?.origin ?? []),
+        ...(await listStanzaLabels(services, source)),
+      ]),
       own: new Set(points.flatMap(({ label }) => label ?? [])),
     }
   }
 
   return {
     /** Scans the given locations for backups to import. Read-only. */
-    findBackups: withContext(async ({ source, from }: { source: string; from: string[] }, context): Promise<ImportScan> => {
-      const importer = await getImporter(source, context.host)
-      const paths = await mapConcurrently(from, (path) => resolvePath(source, path))
-      const { known, own } = await listKnownBackups(source)
-      const { backups, alreadyImported, skipped } = await importer.scan(context, paths, known, own)
-      return {
-        backups: backups.slice(0, MAX_BACKUPS_PER_RUN),
-        remaining: Math.max(0, backups.length - MAX_BACKUPS_PER_RUN),
-        alreadyImported,
-        // Damaged backups come first, so that they survive the truncation.
-        skipped: skipped.toSorted((a, b) => Number(b.damaged) - Number(a.damaged)).slice(0, MAX_SKIPPED_LISTED),
-        skippedCount: skipped.length,
-        damagedCount: skipped.filter(({ damaged }) => damaged).length,
-      }
-    }),
+    findBackups: withContext(
+      async ({ source, from }: { source: string; from: string[] }, context): Promise<ImportScan> => {
+        const importer = await getImporter(source, context.host)
+        const paths = await mapConcurrently(from, (path) => resolvePath(source, path))
+        const { known, own } = await listKnownBackups(source)
+        const { backups, alreadyImported, skipped } = await importer.scan(context, paths, known, own)
+        return {
+          backups: backups.slice(0, MAX_BACKUPS_PER_RUN),
+          remaining: Math.max(0, backups.length - MAX_BACKUPS_PER_RUN),
+          alreadyImported,
+          // Damaged backups come first, so that they survive the truncation.
+          skipped: skipped.toSorted((a, b) => Number(b.damaged) - Number(a.damaged)).slice(0, MAX_SKIPPED_LISTED),
+          skippedCount: skipped.length,
+          damagedCount: skipped.filter(({ damaged }) => damaged).length,
+        }
+      },
+    ),
 
     /**
      * Stores an existing backup as an unpublished recovery point with the backup's original timestamps.
      *
      * @throws REPOSITORY_FULL if the backup would exceed the quota.
      */
-    importBackup: withContext(async ({ source, id, backup }: RecoveryPointRef & { backup: ImportableBackup }, context) => {
-      const { kind, sizeBytes: estimateBytes, createdAt: startedAt, completedAt, from, origin } = backup
-      const importer = await getImporter(source, context.host)
-      const allowed = { ...backup, from: await resolvePath(source, from) }
-      // pgBackRest's backups use no space in the repository.
-      if (!usesPgbackrest(getSourceConfig(services.config, source))) await checkQuota(services, { source, kind, estimateBytes })
-      return stageBackup(services, context, { source, id }, async (createSink) => {
-        const sink = createSink()
-        const output = await importer.import(context, allowed, id, sink)
-        return { ...output, startedAt, completedAt, imported: { from, origin } }
-      })
-    }),
+    importBackup: withContext(
+      async ({ source, id, backup }: RecoveryPointRef & { backup: ImportableBackup }, context) => {
+        const { kind, sizeBytes: estimateBytes, createdAt: startedAt, completedAt, from, origin } = backup
+        const importer = await getImporter(source, context.host)
+        const allowed = { ...backup, from: await resolvePath(source, from) }
+        // pgBackRest's backups use no space in the repository.
+        if (!usesPgbackrest(getSourceConfig(services.config, source)))
+          await checkQuota(services, { source, kind, estimateBytes })
+        return stageBackup(services, context, { source, id }, async (createSink) => {
+          const sink = createSink()
+          const output = await importer.import(context, allowed, id, sink)
+          return { ...output, startedAt, completedAt, imported: { from, origin } }
+        })
+      },
+    ),
   }
 }
 

@@ -9,7 +9,12 @@ import { errors } from '../../src/core/errors.ts'
 import type { PointKind } from '../../src/core/points/ids.ts'
 import { listStoredObjects, type Manifest, type PointSummary, type Shrink } from '../../src/core/records/schemas.ts'
 import { listRepairsToCarry } from '../../src/core/points/repairs.ts'
-import { describeTableShrinks, findUnacceptedShrink, listOtherTableShrinks, parseShrinkThreshold } from '../../src/core/retention/shrink.ts'
+import {
+  describeTableShrinks,
+  findUnacceptedShrink,
+  listOtherTableShrinks,
+  parseShrinkThreshold,
+} from '../../src/core/retention/shrink.ts'
 import { checkSize } from './check-size.ts'
 import { readTakeoverNumber } from '../../src/temporal/notices.ts'
 import { VERSION } from '../../src/core/version.ts'
@@ -21,8 +26,8 @@ import { describeFork } from '../../src/core/points/forked-history.ts'
 import { toWarnings, type Warning } from '../../src/core/warnings.ts'
 
 /**
- * Identifies a staging record, which describes an uploaded but unpublished backup. `digest` is the record's hash, and reveals if another
- * client of the repository has altered the record.
+ * Identifies a staging record, which describes an uploaded but unpublished backup. `digest` is the record's hash, and
+ * reveals if another client of the repository has altered the record.
  */
 interface StagingRecordRef extends RecoveryPointRef {
   attempt: number
@@ -49,7 +54,10 @@ interface Publication {
   shrinkNotes?: string[]
   /** False if retention would have nothing to do now. */
   isRetentionDue?: boolean
-  /** True if a schedule took the first backup of a source, which would otherwise be unverified until the next scheduled verification. */
+  /**
+   * True if a schedule took the first backup of a source, which would otherwise be unverified until the next scheduled
+   * verification.
+   */
   isVerificationDue?: boolean
   lockWarning?: string
   /** Set if the new recovery point is, or may be, outside the current history of its source. */
@@ -62,7 +70,8 @@ export function createPublishActivities(services: Services) {
   const open = ({ source, repository }: RecoveryPointRef) => openSourceRepository(services, source, repository)
   return {
     /**
-     * Publishes a recovery point: compares the stored objects with their sizes and checksums, and then writes the manifest. Idempotent.
+     * Publishes a recovery point: compares the stored objects with their sizes and checksums, and then writes the
+     * manifest. Idempotent.
      *
      * @throws INTEGRITY if an object is missing or differs.
      */
@@ -82,7 +91,8 @@ export function createPublishActivities(services: Services) {
       const configured = getSourceConfig(config, source)
       const { driver, shrinkThreshold } = configured
       const dependsOn = staged.reference?.dependsOn ?? []
-      // Another worker may have deleted a parent since the cached listing, and no later check covers pgBackRest backups.
+      // Another worker may have deleted a parent since the cached listing, and no later check covers pgBackRest
+      // backups.
       const points = await (dependsOn.length > 0 ? catalog.listPoints(source) : catalog.listEarlierPoints(source, id))
       const counts = countItems(staged)
       // An imported backup says nothing about the current size of the source.
@@ -115,7 +125,9 @@ export function createPublishActivities(services: Services) {
         counts,
         ...guard,
         repairs: listRepairsToCarry(points),
-        gap: staged.imported ? undefined : advanceGap(points, staged.startedAt, findBackupInterval(configured, input.repository)),
+        gap: staged.imported
+          ? undefined
+          : advanceGap(points, staged.startedAt, findBackupInterval(configured, input.repository)),
         artifacts: staged.artifacts,
         chunkIndex: staged.chunkIndex,
         reference: staged.reference,
@@ -139,7 +151,8 @@ export function createPublishActivities(services: Services) {
         await recordPageViolation(catalog, violation, points, { workflowId: input.workflowId, runId: input.runId })
       const options = { requireCurrent: () => requireCurrentAttempt(), isAbandoned: () => isActivityAbandoned() }
       const all = await catalog.publishBackup(manifest, options)
-      const isVerificationDue = all.length === 1 && all[0]?.isScheduled && findVerificationInterval(configured) !== undefined
+      const isVerificationDue =
+        all.length === 1 && all[0]?.isScheduled && findVerificationInterval(configured) !== undefined
       return {
         ...describePublished(all, id),
         parents,
@@ -162,39 +175,54 @@ export function createPublishActivities(services: Services) {
 function describePublished(points: readonly PointSummary[], id: string): Publication {
   const point = points.find((candidate) => candidate.id === id)
   const fork = point && point.kind !== 'pre_restore' ? describeFork(point) : undefined
-  const forkWarning = fork && `${fork}. Check that the source connects to the current primary: holdfast point list ${point?.source}`
+  const forkWarning =
+    fork && `${fork}. Check that the source connects to the current primary: holdfast point list ${point?.source}`
   const shrunken = listOtherTableShrinks(points).filter((shrink) => shrink.id === id)
   const shrinkNotes = point && describeTableShrinks(point.source, shrunken)
   return { id, parents: point?.parents, shrink: findUnacceptedShrink(points), shrinkNotes, forkWarning }
 }
 
-/** Returns the stored size of a backup in bytes: the size that an engine such as pgBackRest reported, or else the sum of its own objects. */
+/**
+ * Returns the stored size of a backup in bytes: the size that an engine such as pgBackRest reported, or else the sum of
+ * its own objects.
+ */
 export const countStoredBytes = (id: string, { storedBytes, artifacts, chunkIndex }: StagedBackup): number =>
   storedBytes ??
-  artifacts.reduce((sum, own) => sum + (parsePointKey(own.key)?.id === id ? own.storedBytes : 0), chunkIndex?.storedBytes ?? 0)
+  artifacts.reduce(
+    (sum, own) => sum + (parsePointKey(own.key)?.id === id ? own.storedBytes : 0),
+    chunkIndex?.storedBytes ?? 0,
+  )
 
 /**
- * Returns the item counts of a backup by unit, as reported by the driver. Adds the total number of rows if the backup has table statistics.
+ * Returns the item counts of a backup by unit, as reported by the driver. Adds the total number of rows if the backup
+ * has table statistics.
  */
 function countItems({ counts, content }: StagedBackup): Record<string, number> {
   const rows = content && Object.values(content.tables).reduce((sum, table) => sum + table.rows, 0)
   return Object.fromEntries(
-    Object.entries({ rows, ...counts }).flatMap(([unit, count]) => (count !== undefined && Number.isFinite(count) ? [[unit, count]] : [])),
+    Object.entries({ rows, ...counts }).flatMap(([unit, count]) =>
+      count !== undefined && Number.isFinite(count) ? [[unit, count]] : [],
+    ),
   )
 }
 
 /**
- * Returns the recovery point IDs of the pgBackRest backups that a new backup depends on. `needs` lists the labels of those backups.
+ * Returns the recovery point IDs of the pgBackRest backups that a new backup depends on. `needs` lists the labels of
+ * those backups.
  *
- * @throws INTEGRITY if one of those backups has no recovery point, because nothing would protect that backup from retention.
+ * @throws INTEGRITY if one of those backups has no recovery point, because nothing would protect that backup from
+ *   retention.
  */
 function resolveParentIds(source: string, needs: readonly string[], points: readonly PointSummary[]): string[] {
   return needs.map((label) => {
     const point = points.find((candidate) => candidate.label === label)
     if (point) return point.id
-    throw errors.integrity(`Cannot publish this backup: it depends on the backup ${label}, which has no recovery point of ${source}`, {
-      object: label,
-      next: `holdfast backup ${source} --kind full`,
-    })
+    throw errors.integrity(
+      `Cannot publish this backup: it depends on the backup ${label}, which has no recovery point of ${source}`,
+      {
+        object: label,
+        next: `holdfast backup ${source} --kind full`,
+      },
+    )
   })
 }

@@ -43,11 +43,15 @@ interface SetPlan {
  * - `storedIn`: the repositories that have the backup, as in its result.
  * - `problem`: the error message, if the backup failed.
  */
-export type SetMemberBackup = Pick<SetMember, 'source' | 'barrier' | 'id' | 'problem'> & Partial<Pick<BackupResult, 'storedIn'>>
+export type SetMemberBackup = Pick<SetMember, 'source' | 'barrier' | 'id' | 'problem'> &
+  Partial<Pick<BackupResult, 'storedIn'>>
 
 interface SetBackupResults {
   set: string
-  /** The ISO time of the recovery set (a group of sources backed up together). It is taken before any of the backups start. */
+  /**
+   * The ISO time of the recovery set (a group of sources backed up together). It is taken before any of the backups
+   * start.
+   */
   at: string
   taken: SetMemberBackup[]
   workflowId: string
@@ -55,8 +59,8 @@ interface SetBackupResults {
 }
 
 /**
- * The result of looking up a recovery set (a group of sources backed up together). `warnings` lists unreadable repositories and records,
- * which may hold a newer recovery set.
+ * The result of looking up a recovery set (a group of sources backed up together). `warnings` lists unreadable
+ * repositories and records, which may hold a newer recovery set.
  */
 export type SetLookupResult = SetRecord & { warnings?: Warning[] }
 
@@ -65,15 +69,24 @@ export function createSetActivities(services: Services) {
   const { config } = services
   return {
     /**
-     * Lists the sources of a recovery set (a group of sources backed up together), each with a host. The host is where the source is backed
-     * up or, if `restored` is true, where the source is restored.
+     * Lists the sources of a recovery set (a group of sources backed up together), each with a host. The host is where
+     * the source is backed up or, if `restored` is true, where the source is restored.
      */
-    async planSet({ set, restored, scenario }: { set: string; restored?: boolean; scenario?: string }): Promise<SetPlan> {
+    async planSet({
+      set,
+      restored,
+      scenario,
+    }: {
+      set: string
+      restored?: boolean
+      scenario?: string
+    }): Promise<SetPlan> {
       const members = listSetMembers(config, set)
       const objectives = resolveSetObjectives(config, members, scenario)
       const planned = members.map(async ({ name, required, after }) => {
         const host = await (restored ? resolveRestoreHost : resolveLiveHost)(config, name)
-        // Replays all archived WAL, because after a total loss the archive is the only source of writes newer than the set.
+        // Replays all archived WAL, because after a total loss the archive is the only source of writes newer than the
+        // set.
         const archived = isCluster(getSourceConfig(config, name))
         const applications = listSourceDependents(config, name)?.applications
         return { name, required, after, host, applications, endOfLog: archived ? (true as const) : undefined }
@@ -82,17 +95,20 @@ export function createSetActivities(services: Services) {
     },
 
     /**
-     * Returns the current time and a driver-specific position in a source's write history, such as a WAL position. A backup that starts
-     * later contains all writes up to this position.
+     * Returns the current time and a driver-specific position in a source's write history, such as a WAL position. A
+     * backup that starts later contains all writes up to this position.
      */
-    markBarrier: withContext(async ({ source, label }: { source: string; label: string }, context): Promise<Record<string, string>> => {
-      const driver = await services.driver(source)
-      return { time: new Date().toISOString(), ...(await driver.mark(context, label)) }
-    }),
+    markBarrier: withContext(
+      async ({ source, label }: { source: string; label: string }, context): Promise<Record<string, string>> => {
+        const driver = await services.driver(source)
+        return { time: new Date().toISOString(), ...(await driver.mark(context, label)) }
+      },
+    ),
 
     /**
-     * Completes the backup of a recovery set (a group of sources backed up together). Evaluates the set's configured checks against the new
-     * backups, and writes a record that lists those backups to each repository that has one of them.
+     * Completes the backup of a recovery set (a group of sources backed up together). Evaluates the set's configured
+     * checks against the new backups, and writes a record that lists those backups to each repository that has one of
+     * them.
      */
     async recordSet({ set, at, taken, workflowId, runId }: SetBackupResults) {
       const points = new Map<string, Manifest>()
@@ -105,7 +121,15 @@ export function createSetActivities(services: Services) {
         const { storedIn = [], ...found }: Partial<SetMemberBackup> = taken.find(({ source }) => source === name) ?? {}
         const { repository } = storedIn[0] ?? getSourceConfig(config, name)
         const ids = storedIn.flatMap(({ id }) => (id === found.id ? [] : id))
-        return { barrier: {}, ...found, ...(ids.length > 0 && { alternatives: ids }), source: name, repository, required, after }
+        return {
+          barrier: {},
+          ...found,
+          ...(ids.length > 0 && { alternatives: ids }),
+          source: name,
+          repository,
+          required,
+          after,
+        }
       })
       const record: SetRecord = {
         format: 'holdfast/v1',
@@ -137,16 +161,23 @@ export function createSetActivities(services: Services) {
     }),
 
     /**
-     * Returns the code that an operator must enter to confirm the restore of a recovery set (a group of sources backed up together). The
-     * code is valid only for this recovery set and these target systems.
+     * Returns the code that an operator must enter to confirm the restore of a recovery set (a group of sources backed
+     * up together). The code is valid only for this recovery set and these target systems.
      */
-    async computeConfirmationDigest({ recoverySet, targets }: { recoverySet: string; targets: { source: string; fingerprint: string }[] }) {
+    async computeConfirmationDigest({
+      recoverySet,
+      targets,
+    }: {
+      recoverySet: string
+      targets: { source: string; fingerprint: string }[]
+    }) {
       const serialized = JSON.stringify([recoverySet, targets.map(({ source, fingerprint }) => [source, fingerprint])])
       return { digest: createHash('sha256').update(serialized).digest('hex').slice(0, 16) }
     },
 
     /**
-     * Returns the set with the id `recoverySet`, or by default the newest complete set. Searches replica repositories too.
+     * Returns the set with the id `recoverySet`, or by default the newest complete set. Searches replica repositories
+     * too.
      *
      * @throws NOT_FOUND if no repository has the set.
      */
@@ -160,10 +191,20 @@ export type SetActivities = ReturnType<typeof createSetActivities>
 
 const getSetConfig = (config: Config, set: string) => getConfigEntry('set', config.sets, set)
 
-/** Returns the objectives of a scenario. Unless the scenario sets an RTO, a set must be restored within the longest RTO of its sources. */
-export function resolveSetObjectives(config: Config, members: readonly { name: string }[], scenario?: string): RecoveryObjectives {
+/**
+ * Returns the objectives of a scenario. Unless the scenario sets an RTO, a set must be restored within the longest RTO
+ * of its sources.
+ */
+export function resolveSetObjectives(
+  config: Config,
+  members: readonly { name: string }[],
+  scenario?: string,
+): RecoveryObjectives {
   const limits = members.flatMap(
     ({ name }) => resolveObjectives(config, getSourceConfig(config, name).objectives, scenario).rtoSeconds ?? [],
   )
-  return { ...resolveObjectives(config, undefined, scenario), rtoSeconds: limits.length > 0 ? Math.max(...limits) : undefined }
+  return {
+    ...resolveObjectives(config, undefined, scenario),
+    rtoSeconds: limits.length > 0 ? Math.max(...limits) : undefined,
+  }
 }

@@ -1,9 +1,23 @@
-/** Decides which host runs the activities of a source. A source in a failover group, or with nodes, moves with its primary. */
+/**
+ * Decides which host runs the activities of a source. A source in a failover group, or with nodes, moves with its
+ * primary.
+ */
 import { until } from '../../src/util/concurrency/wait.ts'
 import { listReplicaTargets } from '../../src/config/lookup.ts'
 import { listGroupServers, listSiteServers, pointToServer } from '../../src/config/nodes.ts'
-import { type Config, type FailoverGroupConfig, isCluster, type SourceConfig, usesPgbackrest } from '../../src/config/schema.ts'
-import { findGroupOfPhysicalSource, findGroupOfSource, findSourceGroup, listSourceNodes } from '../../src/config/sites.ts'
+import {
+  type Config,
+  type FailoverGroupConfig,
+  isCluster,
+  type SourceConfig,
+  usesPgbackrest,
+} from '../../src/config/schema.ts'
+import {
+  findGroupOfPhysicalSource,
+  findGroupOfSource,
+  findSourceGroup,
+  listSourceNodes,
+} from '../../src/config/sites.ts'
 import { errors, HoldfastError, messageOf } from '../../src/core/errors.ts'
 import type { PhysicalSourceConfig } from '../../src/drivers/postgres-physical/config.ts'
 import { getTraits } from '../../src/drivers/registry.ts'
@@ -47,17 +61,23 @@ async function probeServers(config: Config, name: string): Promise<ServerProbe[]
   if (group) return Promise.all(probeGroup(group))
   const probes = listSourceNodes(config, name).map(async (node) => {
     const options = { signal: AbortSignal.timeout(NODE_TIMEOUT_MS) }
-    const read = async () => withClient(await connectToNode(config, name, node.host), options, (client) => readNodeRole(client, '-'))
+    const read = async () =>
+      withClient(await connectToNode(config, name, node.host), options, (client) => readNodeRole(client, '-'))
     return { ...node, name: node.host, ...(await read().catch(toFailedProbe)) }
   })
   return Promise.all(probes)
 }
 
-/** @throws SOURCE_UNREACHABLE unless exactly one server accepts writes. It is retryable while a cluster may be electing its leader. */
+/**
+ * @throws SOURCE_UNREACHABLE unless exactly one server accepts writes. It is retryable while a cluster may be electing
+ *   its leader.
+ */
 function requireOnePrimary(probes: ServerProbe[], groupName = '<group>'): ServerProbe {
   const [primary, second] = probes.filter(({ role }) => role === 'primary')
   if (primary && !second) return primary
-  const summary = probes.map(({ name, role, error }) => `${name}: ${role === 'primary' ? 'accepts writes' : (error ?? role)}`).join('; ')
+  const summary = probes
+    .map(({ name, role, error }) => `${name}: ${role === 'primary' ? 'accepts writes' : (error ?? role)}`)
+    .join('; ')
   const isGroup = probes.some(({ site }) => site !== undefined)
   if (primary)
     throw errors.sourceUnreachable(`${isGroup ? 'both sites' : 'several nodes'} accept writes: ${summary}`, {
@@ -86,8 +106,8 @@ export const findPrimarySite = async (group: FailoverGroupConfig): Promise<strin
   requireOnePrimary(await Promise.all(probeGroup(group))).site ?? ''
 
 /**
- * Returns the site that is the primary, or was until it failed. The first answer decides, so that a lost site causes no delay. Returns
- * undefined if neither a primary nor a standby answers within two seconds.
+ * Returns the site that is the primary, or was until it failed. The first answer decides, so that a lost site causes no
+ * delay. Returns undefined if neither a primary nor a standby answers within two seconds.
  */
 export function inferPrimarySite(group: FailoverGroupConfig): Promise<string | undefined> {
   return new Promise((resolve) => {
@@ -121,8 +141,8 @@ export async function connectToNode(config: Config, name: string, host: string):
 const followsPrimary = (config: Config, name: string): boolean => listSourceNodes(config, name).length > 0
 
 /**
- * Returns the host that must run activities that connect to the source, or undefined if any worker can run them. For a pgBackRest source in
- * a failover group, and for a source with nodes, this is the host of the current primary.
+ * Returns the host that must run activities that connect to the source, or undefined if any worker can run them. For a
+ * pgBackRest source in a failover group, and for a source with nodes, this is the host of the current primary.
  *
  * @throws SOURCE_UNREACHABLE if such a source does not have exactly one primary.
  */
@@ -139,13 +159,16 @@ export async function awaitLiveHost(config: Config, name: string): Promise<strin
     throw errors.sourceUnreachable(error.message, { next: error.next, retryable: false })
   }
   const resolve = () => resolveLiveHost(config, name).then((host) => ({ host }), retryIfElecting)
-  return (await until(resolve, { timeoutMs: ELECTION_TIMEOUT_MS + 30_000, everyMs: 1_000, label: `a leader of ${name}` })).host
+  return (
+    await until(resolve, { timeoutMs: ELECTION_TIMEOUT_MS + 30_000, everyMs: 1_000, label: `a leader of ${name}` })
+  ).host
 }
 
 /**
  * Returns the host whose data a restore in place will replace. In order of preference:
  * 1. The running primary.
- * 2. In a failover group, the site without a leader, if the other site is a running standby. Otherwise the configured primary site.
+ * 2. In a failover group, the site without a leader, if the other site is a running standby. Otherwise the configured
+ *    primary site.
  * 3. Among nodes, the first that does not answer, because it may be the damaged leader. Otherwise the first.
  *
  * @throws SOURCE_UNREACHABLE if two servers accept writes.
@@ -162,22 +185,28 @@ export async function resolveRestoreHost(config: Config, name: string): Promise<
 }
 
 /**
- * Returns the host for activities that use only a source's repository and not its database. Prefers the primary with the newest timeline.
- * Without one, falls back to a reachable server, preferably on the configured host, so that restores work during an outage. If no server
- * answers, prefers a host that refuses the connection to a silent one, which may be lost.
+ * Returns the host for activities that use only a source's repository and not its database. Prefers the primary with
+ * the newest timeline. Without one, falls back to a reachable server, preferably on the configured host, so that
+ * restores work during an outage. If no server answers, prefers a host that refuses the connection to a silent one,
+ * which may be lost.
  */
 export async function resolveRepositoryHost(config: Config, name: string): Promise<string | undefined> {
   const { host } = getSourceConfig(config, name)
   if (!followsPrimary(config, name)) return host
   const probes = await probeServers(config, name)
-  const [primary] = probes.filter(({ role }) => role === 'primary').sort((a, b) => (b.timeline ?? 0) - (a.timeline ?? 0))
+  const [primary] = probes
+    .filter(({ role }) => role === 'primary')
+    .sort((a, b) => (b.timeline ?? 0) - (a.timeline ?? 0))
   const answering = probes.filter(({ error }) => error === undefined)
   const refusing = probes.filter(({ error = '' }) => /ECONNREFUSED|the database system is/.test(error))
   const candidates = answering.length > 0 ? answering : refusing
   return (primary ?? candidates.find((probe) => probe.host === host) ?? candidates[0])?.host ?? host
 }
 
-/** Returns the server of a physical source that runs on `host`: a site of its failover group, or a node. Undefined if there is none. */
+/**
+ * Returns the server of a physical source that runs on `host`: a site of its failover group, or a node. Undefined if
+ * there is none.
+ */
 export const findNodeOnHost = (config: Config, name: string, host: string | undefined): NodeConfig | undefined =>
   listSourceNodes(config, name).find((node) => node.host === host)
 
@@ -198,13 +227,18 @@ export async function requireLocalSourceSite(config: Config, name: string, host:
 }
 
 /**
- * Returns the configuration of a source as it applies on `host`. If `host` runs a node of the source or a server of its failover group,
- * the result has that server's paths, and its service commands or its Patroni cluster.
+ * Returns the configuration of a source as it applies on `host`. If `host` runs a node of the source or a server of its
+ * failover group, the result has that server's paths, and its service commands or its Patroni cluster.
  *
- * @param repository - Selects the pgBackRest repository that the driver uses. If it is a replica, it changes places with the source's own
- *   repository in the result. Other drivers ignore it.
+ * @param repository - Selects the pgBackRest repository that the driver uses. If it is a replica, it changes places
+ *   with the source's own repository in the result. Other drivers ignore it.
  */
-export function getSourceConfigOnHost(config: Config, name: string, host: string | undefined, repository?: string): SourceConfig {
+export function getSourceConfigOnHost(
+  config: Config,
+  name: string,
+  host: string | undefined,
+  repository?: string,
+): SourceConfig {
   const configured = getSourceConfig(config, name)
   const source = isCluster(configured) ? applyServerSettings(config, name, configured, host) : configured
   if (!usesPgbackrest(source)) return source
@@ -216,7 +250,12 @@ export function getSourceConfigOnHost(config: Config, name: string, host: string
   return { ...source, repository: selected.to, pgbackrestConfig: selected.pgbackrestConfig, replicas }
 }
 
-function applyServerSettings(config: Config, name: string, source: PhysicalSourceConfig, host: string | undefined): PhysicalSourceConfig {
+function applyServerSettings(
+  config: Config,
+  name: string,
+  source: PhysicalSourceConfig,
+  host: string | undefined,
+): PhysicalSourceConfig {
   const node = findNodeOnHost(config, name, host)
   if (!node) return source
   const { dataDir = source.dataDir, pgbackrestConfig } = node
@@ -225,6 +264,7 @@ function applyServerSettings(config: Config, name: string, source: PhysicalSourc
   if (!server) return onNode
   const { osUser = source.osUser, binDir, configDir, patroni, supervisor } = server
   const site = group?.sites[server.site]
-  if (site && patroni) return { ...onNode, osUser, binDir, configDir, patroni, nodes: listSiteServers(site), service: undefined }
+  if (site && patroni)
+    return { ...onNode, osUser, binDir, configDir, patroni, nodes: listSiteServers(site), service: undefined }
   return { ...onNode, osUser, binDir, service: { stop: supervisor.stop, start: supervisor.start } }
 }

@@ -51,7 +51,8 @@ export function createDrillActivities(services: Services) {
     async resolveDrill({ drill: name, ...request }: DrillSelection): Promise<ResolvedDrill> {
       const settings = name === undefined ? buildSettings(config, request) : getDrillConfig(config, name)
       const { channels: all, pageUrl } = config.notifications
-      const channels = settings.channels ?? Object.entries(all).flatMap(([key, channel]) => (canAnnounceDrills(channel) ? key : []))
+      const channels =
+        settings.channels ?? Object.entries(all).flatMap(([key, channel]) => (canAnnounceDrills(channel) ? key : []))
       const scenario = settings.scope === 'tabletop' ? config.scenarios[settings.scenario] : undefined
       const questions = (scenario?.questions ?? []).map(({ ask, to }) => ({
         ask,
@@ -59,17 +60,31 @@ export function createDrillActivities(services: Services) {
         channels: to.flatMap((person) => scenario?.people?.[person] ?? []),
       }))
       const planHash = hashDrillPlan(config, settings)
-      return { settings, subject: getDrillSubject(settings), planHash, channels, pageUrl, questions, ...describeCoverage(config, settings) }
+      return {
+        settings,
+        subject: getDrillSubject(settings),
+        planHash,
+        channels,
+        pageUrl,
+        questions,
+        ...describeCoverage(config, settings),
+      }
     },
 
     /** See {@link requireTestableScenario}. */
     checkScenario: async (drill: DrillConfig) => requireTestableScenario(config, drill),
 
     /**
-     * Returns the due time of the drill that a schedule started at `scheduledAt`. `isTakenOver` is true if a person has already postponed or
-     * cancelled that drill, which started another run for it.
+     * Returns the due time of the drill that a schedule started at `scheduledAt`. `isTakenOver` is true if a person has
+     * already postponed or cancelled that drill, which started another run for it.
      */
-    async findDueDrill({ drill, scheduledAt }: { drill: string; scheduledAt: string }): Promise<{ dueAt: string; isTakenOver: boolean }> {
+    async findDueDrill({
+      drill,
+      scheduledAt,
+    }: {
+      drill: string
+      scheduledAt: string
+    }): Promise<{ dueAt: string; isTakenOver: boolean }> {
       const dueAt = new Date(computeDueTime(getDrillConfig(config, drill), Date.parse(scheduledAt))).toISOString()
       const workflowId = getTakeoverRunId(drill, dueAt)
       if (await isRunOpen(services.client, workflowId)) return { dueAt, isTakenOver: true }

@@ -1,6 +1,12 @@
 /** Decides whether a drill can test its scenario, and lists the parts of the scenario that it does not test. */
 import { getDrillSubject } from '../../src/config/drill-plan.ts'
-import { getHostSite, getSourceConfig, listSourceArchives, listSourceRepositories, getWarmStandby } from '../../src/config/lookup.ts'
+import {
+  getHostSite,
+  getSourceConfig,
+  listSourceArchives,
+  listSourceRepositories,
+  getWarmStandby,
+} from '../../src/config/lookup.ts'
 import type { Config, DrillConfig } from '../../src/config/schema.ts'
 import { listSiteNames } from '../../src/config/sites.ts'
 import { removeSite } from '../../src/config/without-site.ts'
@@ -28,7 +34,11 @@ export function describeCoverage(config: Config, drill: DrillConfig): ScenarioCo
   const { scope, scenario } = drill
   const lose = scenario && config.scenarios[scenario]?.lose
   const outage = lose && lose !== NO_SITE ? { site: lose, host: 'host' in drill ? drill.host : undefined } : undefined
-  if (scope === 'tabletop' || (['restore', 'warm-standby'].includes(scope) && !outage && listSiteNames(config).length === 0)) return {}
+  if (
+    scope === 'tabletop' ||
+    (['restore', 'warm-standby'].includes(scope) && !outage && listSiteNames(config).length === 0)
+  )
+    return {}
   const restored = scope === 'warm-standby' ? [drill.source] : listRestoredSources(config, drill)
   const others = Object.keys(config.sources).filter((name) => !restored.includes(name))
   const untested = [
@@ -44,8 +54,8 @@ export function describeCoverage(config: Config, drill: DrillConfig): ScenarioCo
 /**
  * Refuses a drill that could pass without testing its scenario.
  *
- * @throws NOT_READY if the scenario does not say which site is lost, or if the drill needs a repository, host or server that is in the
- * lost site or names no site.
+ * @throws NOT_READY if the scenario does not say which site is lost, or if the drill needs a repository, host or server
+ * that is in the lost site or names no site.
  */
 export function requireTestableScenario(config: Config, drill: DrillConfig): void {
   const { scenario = '' } = drill
@@ -60,8 +70,10 @@ export function requireTestableScenario(config: Config, drill: DrillConfig): voi
 
 function requireSurvivors(config: Config, drill: DrillConfig, outage: SiteOutage): void {
   const { site, host } = outage
-  const refuse = (problem: string, next: string) => errors.notReady(`Cannot recover without ${site}: ${problem}`, { object: site, next })
-  const explainHost = (name: string) => `the host ${name} ${getHostSite(config, name) ? `is in ${site}` : 'has no site under hosts'}`
+  const refuse = (problem: string, next: string) =>
+    errors.notReady(`Cannot recover without ${site}: ${problem}`, { object: site, next })
+  const explainHost = (name: string) =>
+    `the host ${name} ${getHostSite(config, name) ? `is in ${site}` : 'has no site under hosts'}`
   const chooseHost = 'set host of the drill to a host in another site, and name its site under hosts'
   const remaining = removeSite(config, outage)
   if (drill.scope === 'failover')
@@ -72,7 +84,10 @@ function requireSurvivors(config: Config, drill: DrillConfig, outage: SiteOutage
   if (host !== undefined && (getHostSite(config, host) ?? site) === site) throw refuse(explainHost(host), chooseHost)
   const standbyHost = drill.scope === 'warm-standby' ? getWarmStandby(config, drill.source).server.host : undefined
   if (standbyHost !== undefined && (getHostSite(config, standbyHost) ?? site) === site)
-    throw refuse(explainHost(standbyHost), "set host of the standby's server to a host in another site, and name its site under hosts")
+    throw refuse(
+      explainHost(standbyHost),
+      "set host of the standby's server to a host in another site, and name its site under hosts",
+    )
   if (drill.scope === 'rehearsal' && Object.keys(remaining.failoverGroups[drill.group]?.sites ?? {}).length === 0)
     throw refuse(`both servers of ${drill.group} are there`, 'move the standby to another site')
   for (const name of listRestoredSources(config, drill)) {
@@ -81,7 +96,10 @@ function requireSurvivors(config: Config, drill: DrillConfig, outage: SiteOutage
     const replicate = `set the site of each repository, and add a repository in another site to sources.${name}.replicas`
     const locate = (repository: string) => `${repository} (${config.repositories[repository]?.site ?? 'no site'})`
     if (!remaining.sources[name])
-      throw refuse(`the backups of ${name} are only in ${listSourceRepositories(source).map(locate).join(', ')}`, replicate)
+      throw refuse(
+        `the backups of ${name} are only in ${listSourceRepositories(source).map(locate).join(', ')}`,
+        replicate,
+      )
     if (archive && !remaining.archives[archive]) throw refuse(`no other site has the WAL archive ${archive}`, replicate)
     if (drill.scope === 'restore' && source.host && !remaining.sources[name].host)
       throw refuse(`${name} is restored on its own host, but ${explainHost(source.host)}`, chooseHost)

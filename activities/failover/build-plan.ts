@@ -1,4 +1,7 @@
-/** Builds the plan of a failover, failback or standby rebuild: direction, readiness checks, replication lag and DNS state. */
+/**
+ * Builds the plan of a failover, failback or standby rebuild: direction, readiness checks, replication lag and DNS
+ * state.
+ */
 import { blake3 } from '@napi-rs/blake-hash'
 import { getHostSite } from '../../src/config/lookup.ts'
 import type { Config, FailoverGroupConfig, TrafficConfig } from '../../src/config/schema.ts'
@@ -21,7 +24,11 @@ import { checkServerHealth } from '../../src/failover/checks/archiver-and-slots.
 import { findSiteArchive } from '../../src/failover/checks/wal-commands.ts'
 import { checkStandbySettings } from '../../src/failover/checks/standby-settings.ts'
 import { type Site, siteConnectionString } from '../../src/failover/site.ts'
-import { checkMissingSlots, decideFailover, type FailoverDecision } from '../../src/failover/direction-and-preconditions.ts'
+import {
+  checkMissingSlots,
+  decideFailover,
+  type FailoverDecision,
+} from '../../src/failover/direction-and-preconditions.ts'
 import { checkReplicationClients } from '../../src/failover/fence/replication-clients.ts'
 import { createDnsProvider } from '../../src/failover/dns/provider.ts'
 import { describeSteps, planSteps } from '../../src/failover/steps/registry.ts'
@@ -41,7 +48,10 @@ import { usesPatroni } from '../../src/config/nodes.ts'
 
 /** Limits the search for unlogged tables, which connects to every database, possibly during an outage. */
 const UNLOGGED_TABLES_TIMEOUT_MS = 5_000
-/** Limits the DNS checks of an unplanned failover, because a name server may be in the lost site. They never block the failover. */
+/**
+ * Limits the DNS checks of an unplanned failover, because a name server may be in the lost site. They never block the
+ * failover.
+ */
 const UNPLANNED_DNS_TIMEOUT_MS = 5_000
 
 /** The state of each site, by site name. */
@@ -60,15 +70,21 @@ export interface PlanRequest {
   observed?: GroupObservation
 }
 
-/** Builds the failover plan that operators approve, without changing either site. Approvals refer to the plan by its `hash`. */
+/**
+ * Builds the failover plan that operators approve, without changing either site. Approvals refer to the plan by its
+ * `hash`.
+ */
 export async function buildPlan(config: Config, request: PlanRequest, signal: AbortSignal): Promise<FailoverPlan> {
   const { group: name, mode, facts, skipSteps = [] } = request
   const group = getFailoverGroup(config, name)
   const unreachable = Object.keys(facts).filter((site) => !facts[site]?.reachable)
   const ports = request.ports ?? (await probePorts(group, unreachable, signal))
   // A rebuild does not change DNS. A failed DNS check must not cause a healthy standby to be rebuilt.
-  const dnsSignal = mode === 'unplanned' ? AbortSignal.any([signal, AbortSignal.timeout(UNPLANNED_DNS_TIMEOUT_MS)]) : signal
-  const inspectingRecords = Promise.all(mode === 'rebuild' ? [] : group.traffic.map((traffic) => inspectTraffic(traffic, dnsSignal)))
+  const dnsSignal =
+    mode === 'unplanned' ? AbortSignal.any([signal, AbortSignal.timeout(UNPLANNED_DNS_TIMEOUT_MS)]) : signal
+  const inspectingRecords = Promise.all(
+    mode === 'rebuild' ? [] : group.traffic.map((traffic) => inspectTraffic(traffic, dnsSignal)),
+  )
   const decision = decideFailover({
     group: name,
     mode,
@@ -81,22 +97,33 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
   const standby = await resolveNode(group, to, facts[to]?.cluster?.host, signal)
   const measured = await measureLag(facts[from]?.role === 'primary' ? primary : undefined, standby)
   const sites = { group: name, mode, from, to, facts }
-  const lag = addProof(summarizeLag(measured, facts, decision, createWalCommands(config, group, primary) !== undefined), sites)
+  const lag = addProof(
+    summarizeLag(measured, facts, decision, createWalCommands(config, group, primary) !== undefined),
+    sites,
+  )
 
   const checks = [...decision.checks]
   const isSwitch = mode === 'planned' || mode === 'unplanned'
-  if (isSwitch) checks.push(...checkMissingSlots({ from, to, facts, own: group.database.slot }), ...checkSynchronous(sites))
+  if (isSwitch)
+    checks.push(...checkMissingSlots({ from, to, facts, own: group.database.slot }), ...checkSynchronous(sites))
   if (isSwitch && measured.known) checks.push(...(await checkReplicationClients(primary, standby)))
   const readable = [primary, standby].find((site) => facts[site.name]?.role !== 'down')
   if (isSwitch && readable) checks.push(...(await checkUnloggedTables(readable, to)))
   // Skipped in an unplanned failover, where these checks would prolong the outage without changing the decision.
   if (mode === 'planned') checks.push(...(await checkRunningServers(config, group, [primary, standby], facts)))
   if ((mode === 'planned' || mode === 'rebuild') && !measured.streaming)
-    checks.push({ id: 'standby-streams', name: 'standby streams', ok: false, blocking: true, detail: `${to} does not stream from ${from}` })
+    checks.push({
+      id: 'standby-streams',
+      name: 'standby streams',
+      ok: false,
+      blocking: true,
+      detail: `${to} does not stream from ${from}`,
+    })
   const settings = mode === 'failback' ? [] : checkStandbySettings(name, from, to, facts)
   checks.push(...settings)
   const replayProblem = explainHeldReplay(measured, settings)
-  // Blocks a planned switchover: clients would have no service while the standby fails to catch up with the fenced primary.
+  // Blocks a planned switchover: clients would have no service while the standby fails to catch up with the fenced
+  // primary.
   if (isSwitch && replayProblem)
     checks.push({
       id: 'standby-replays',
@@ -107,7 +134,8 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
     })
   const records = await inspectingRecords
   checks.push(...records.flatMap((record) => record.checks))
-  if (mode === 'planned' && group.clientConnection) checks.push(await checkClientConnection(group.clientConnection, signal))
+  if (mode === 'planned' && group.clientConnection)
+    checks.push(await checkClientConnection(group.clientConnection, signal))
   const steps = isSwitch ? planSteps({ config, group, from, to, mode }, skipSteps) : []
   if (mode === 'unplanned' && unreachable.includes(from))
     for (const step of steps) step.isInLostSite = step.host !== undefined && getHostSite(config, step.host) === from
@@ -151,25 +179,43 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
 
 function describeClusters(group: FailoverGroupConfig, facts: FactsBySite): Pick<FailoverPlan, 'nodes' | 'silentHosts'> {
   if (!usesPatroni(group)) return {}
-  const clusters = Object.entries(group.sites).flatMap(([site, { nodes }]) => (nodes ? [[site, nodes.map(({ host }) => host)]] : []))
-  return { nodes: Object.fromEntries(clusters), silentHosts: Object.values(facts).flatMap(({ cluster }) => cluster?.silentHosts ?? []) }
+  const clusters = Object.entries(group.sites).flatMap(([site, { nodes }]) =>
+    nodes ? [[site, nodes.map(({ host }) => host)]] : [],
+  )
+  return {
+    nodes: Object.fromEntries(clusters),
+    silentHosts: Object.values(facts).flatMap(({ cluster }) => cluster?.silentHosts ?? []),
+  }
 }
 
-/** Explains why the standby does not replay. Advises resuming only if its settings are known to be high enough: otherwise it would shut down. */
+/**
+ * Explains why the standby does not replay. Advises resuming only if its settings are known to be high enough:
+ * otherwise it would shut down.
+ */
 function explainHeldReplay({ isPaused, applyDelay }: ReplicationLag, [settings]: ReadinessCheck[]): string | undefined {
   if (isPaused && settings?.ok) return 'its replay is paused: select pg_wal_replay_resume();'
   if (isPaused)
     return `its replay is paused. Do not resume it while a setting ${settings ? 'is' : 'may be'} too low, because the server would shut down`
-  return applyDelay && `its replay is delayed by ${applyDelay}: alter system set recovery_min_apply_delay = 0; select pg_reload_conf();`
+  return (
+    applyDelay &&
+    `its replay is delayed by ${applyDelay}: alter system set recovery_min_apply_delay = 0; select pg_reload_conf();`
+  )
 }
 
-/** Names the unlogged tables, whose rows are not replicated. A standby can list them too, because their definitions are replicated. */
+/**
+ * Names the unlogged tables, whose rows are not replicated. A standby can list them too, because their definitions are
+ * replicated.
+ */
 async function checkUnloggedTables(site: Site, to: string): Promise<ReadinessCheck[]> {
-  const names = await listPhysicalOmissions(siteConnectionString(site), AbortSignal.timeout(UNLOGGED_TABLES_TIMEOUT_MS)).then(
+  const names = await listPhysicalOmissions(
+    siteConnectionString(site),
+    AbortSignal.timeout(UNLOGGED_TABLES_TIMEOUT_MS),
+  ).then(
     (omissions) => omissions.map(omittedNames),
     (error: unknown) => [`cannot list them: ${messageOf(error)}`],
   )
-  const describe = (tables: string) => `their rows are not replicated, so they are empty on ${to} after the switch: ${tables}`
+  const describe = (tables: string) =>
+    `their rows are not replicated, so they are empty on ${to} after the switch: ${tables}`
   return names.map((tables) => ({
     id: 'unlogged-tables',
     name: 'unlogged tables',
@@ -187,7 +233,9 @@ async function checkRunningServers(
   facts: FactsBySite,
 ): Promise<FailoverPlan['checks']> {
   const running = sites.filter(({ name }) => ['primary', 'standby'].includes(facts[name]?.role ?? 'down'))
-  const results = (await Promise.all(running.map((site) => checkServerHealth(site, findSiteArchive(config, group, site))))).flat()
+  const results = (
+    await Promise.all(running.map((site) => checkServerHealth(site, findSiteArchive(config, group, site))))
+  ).flat()
   return results.map(({ name, ok, detail, next }) => ({
     id: 'server-health',
     name,
@@ -198,10 +246,14 @@ async function checkRunningServers(
 }
 
 /**
- * Adds the address of each server that answers although its Holdfast worker is unreachable. In that case, the worker's outage does not
- * justify a failover.
+ * Adds the address of each server that answers although its Holdfast worker is unreachable. In that case, the worker's
+ * outage does not justify a failover.
  */
-function addListenAddresses({ sites }: FailoverGroupConfig, facts: FactsBySite, ports: Record<string, PortState>): FactsBySite {
+function addListenAddresses(
+  { sites }: FailoverGroupConfig,
+  facts: FactsBySite,
+  ports: Record<string, PortState>,
+): FactsBySite {
   const isSeenByStandby = Object.values(facts).some(({ peer }) => peer?.port === 'answers')
   const entries = Object.entries(facts).map(([name, own]) => {
     const isListening = !own.reachable && (ports[name] === 'answers' || isSeenByStandby)
@@ -211,10 +263,16 @@ function addListenAddresses({ sites }: FailoverGroupConfig, facts: FactsBySite, 
 }
 
 /**
- * Summarizes the replication lag for a failover plan. If the primary is down, the lag cannot be measured. The summary still has `known:
- * true` if the standby can recover the old primary's remaining WAL through the WAL archive, because no data is then lost.
+ * Summarizes the replication lag for a failover plan. If the primary is down, the lag cannot be measured. The summary
+ * still has `known: true` if the standby can recover the old primary's remaining WAL through the WAL archive, because
+ * no data is then lost.
  */
-function summarizeLag(lag: ReplicationLag, facts: FactsBySite, { from, to }: FailoverDecision, archived: boolean): FailoverPlan['lag'] {
+function summarizeLag(
+  lag: ReplicationLag,
+  facts: FactsBySite,
+  { from, to }: FailoverDecision,
+  archived: boolean,
+): FailoverPlan['lag'] {
   const { receivedLsn, replayedLsn, primaryLsn, bytes = 0, seconds: age } = lag
   const positions = { receivedLsn, replayedLsn, primaryLsn }
   if (lag.known) {
@@ -225,18 +283,28 @@ function summarizeLag(lag: ReplicationLag, facts: FactsBySite, { from, to }: Fai
   const standby = facts[to]
   const drainable = archived && old?.reachable && old.walReadable && old.role === 'down'
   if (drainable && standby?.role === 'standby' && standby.timeline === old.timeline)
-    return { ...positions, known: true, text: 'the old primary is down, but its WAL can be read, and is archived first' }
+    return {
+      ...positions,
+      known: true,
+      text: 'the old primary is down, but its WAL can be read, and is archived first',
+    }
   return { ...positions, known: false, text: `unknown lag: ${lag.reason ?? 'no answer'}` }
 }
 
-/** In an unplanned failover of a synchronous group, adds the proof that no commit is lost, or the reason why there is none. */
+/**
+ * In an unplanned failover of a synchronous group, adds the proof that no commit is lost, or the reason why there is
+ * none.
+ */
 function addProof(lag: FailoverPlan['lag'], sites: SynchronousInput): FailoverPlan['lag'] {
   if (sites.mode !== 'unplanned' || !planSynchronous(sites)) return lag
   const { isConfirmed, text } = assessCommitLoss(sites)
   return isConfirmed ? { ...lag, known: true, isConfirmed, text } : { ...lag, text: `${lag.text}. ${text}` }
 }
 
-/** Estimates when DNS caches forget the site that the last failover left, from the test write that followed its DNS change. */
+/**
+ * Estimates when DNS caches forget the site that the last failover left, from the test write that followed its DNS
+ * change.
+ */
 async function estimateDnsExpiry({ traffic }: FailoverGroupConfig, primary: Site): Promise<string | undefined> {
   const write = traffic.length === 0 ? undefined : await readCanary(primary, FIRST_WRITE_NOTE).catch(() => undefined)
   if (!write) return undefined
@@ -245,11 +313,17 @@ async function estimateDnsExpiry({ traffic }: FailoverGroupConfig, primary: Site
 }
 
 /**
- * Reads the DNS record that the failover will update, and checks that the update is possible. Problems are returned as non-blocking checks,
- * because an unreachable name server must not delay the shutdown of the old primary.
+ * Reads the DNS record that the failover will update, and checks that the update is possible. Problems are returned as
+ * non-blocking checks, because an unreachable name server must not delay the shutdown of the old primary.
  */
 async function inspectTraffic(config: TrafficConfig, signal: AbortSignal) {
-  const check = (name: string, detail: string) => ({ id: 'traffic', name: `traffic: ${name}`, ok: false, blocking: false, detail })
+  const check = (name: string, detail: string) => ({
+    id: 'traffic',
+    name: `traffic: ${name}`,
+    ok: false,
+    blocking: false,
+    detail,
+  })
   try {
     const traffic = await createDnsProvider(config)
     const failed = (await traffic.precheck({ signal })).filter(({ ok }) => !ok)

@@ -36,10 +36,14 @@ export function createFailoverActivities(services: Services) {
     /** Only a readiness check reads the repositories, because a failover must not wait for them. */
     planSwitch: withContext(async (request: PlanRequest & { isReadinessCheck?: boolean }, { signal }) => {
       // The probes only date the outage, so a failure to read them must not stop a failover.
-      const observations = request.mode === 'unplanned' ? await readGroupObservations(services.client).catch(() => undefined) : undefined
+      const observations =
+        request.mode === 'unplanned' ? await readGroupObservations(services.client).catch(() => undefined) : undefined
       const plan = await buildPlan(config, { ...request, observed: observations?.[request.group] }, signal)
       if (!request.isReadinessCheck) return plan
-      const checks = await checkSiteLoss({ config, services, client: async () => services.client }, listGroupSources(config, request.group))
+      const checks = await checkSiteLoss(
+        { config, services, client: async () => services.client },
+        listGroupSources(config, request.group),
+      )
       return { ...plan, checks: [...plan.checks, ...checks], text: [...plan.text, ...listFindings(checks)] }
     }),
 
@@ -48,8 +52,19 @@ export function createFailoverActivities(services: Services) {
       return probePorts(group, Object.keys(group.sites), signal)
     }),
 
-    /** Returns the settings of a group. With `locatesPrimary`, `from` is the site that a switch would leave now, if that is known. */
-    async describeGroup({ group, scenario, locatesPrimary }: { group: string; scenario?: string; locatesPrimary?: boolean }) {
+    /**
+     * Returns the settings of a group. With `locatesPrimary`, `from` is the site that a switch would leave now, if that
+     * is known.
+     */
+    async describeGroup({
+      group,
+      scenario,
+      locatesPrimary,
+    }: {
+      group: string
+      scenario?: string
+      locatesPrimary?: boolean
+    }) {
       const { source, database, primary, sites, objectives } = getFailoverGroup(config, group)
       // All sources that follow the primary. Their backups are blocked during a failover.
       const sources = listGroupSources(config, group)
@@ -69,27 +84,29 @@ export function createFailoverActivities(services: Services) {
     },
 
     /**
-     * Points the group's DNS records at the site `to`. `previous` holds the record values from the time of planning. A record that has
-     * changed since then is not overwritten.
+     * Points the group's DNS records at the site `to`. `previous` holds the record values from the time of planning. A
+     * record that has changed since then is not overwritten.
      */
-    updateDns: withContext(async ({ group, to, previous }: { group: string; to: string; previous: unknown[] }, { signal }) => {
-      const { traffic, sites } = getFailoverGroup(config, group)
-      const destination = { site: to, address: sites[to]?.address ?? '' }
-      const summary: TrafficSummary = { changed: false, confirmedBy: [], dnsCacheExpiresAt: '', previous: [] }
-      for (const [index, record] of traffic.entries()) {
-        const expected = (previous[index] as DnsRecordState | null) ?? undefined
-        const report = await (await createDnsProvider(record)).move(destination, { signal, previous: expected })
-        summary.changed ||= report.changed
-        summary.confirmedBy.push(...report.confirmedBy)
-        summary.previous.push(report.previous)
-        summary.dnsCacheExpiresAt = [summary.dnsCacheExpiresAt, report.dnsCacheExpiresAt].sort().at(-1) ?? ''
-      }
-      return summary
-    }),
+    updateDns: withContext(
+      async ({ group, to, previous }: { group: string; to: string; previous: unknown[] }, { signal }) => {
+        const { traffic, sites } = getFailoverGroup(config, group)
+        const destination = { site: to, address: sites[to]?.address ?? '' }
+        const summary: TrafficSummary = { changed: false, confirmedBy: [], dnsCacheExpiresAt: '', previous: [] }
+        for (const [index, record] of traffic.entries()) {
+          const expected = (previous[index] as DnsRecordState | null) ?? undefined
+          const report = await (await createDnsProvider(record)).move(destination, { signal, previous: expected })
+          summary.changed ||= report.changed
+          summary.confirmedBy.push(...report.confirmedBy)
+          summary.previous.push(report.previous)
+          summary.dnsCacheExpiresAt = [summary.dnsCacheExpiresAt, report.dnsCacheExpiresAt].sort().at(-1) ?? ''
+        }
+        return summary
+      },
+    ),
 
     /**
-     * Powers off or isolates an unreachable host with the configured command, and confirms the effect with the configured `verify`
-     * command.
+     * Powers off or isolates an unreachable host with the configured command, and confirms the effect with the
+     * configured `verify` command.
      *
      * @throws FENCE_UNVERIFIED if the site has no such command.
      */
@@ -118,28 +135,40 @@ export function createFailoverActivities(services: Services) {
       const fence = findFenceCommand(getFailoverGroup(config, group), site)
       if (!fence) return
       if (!fence.release)
-        throw errors.fenceUnverified(`Cannot end the isolation of the host of ${site}: its fence has no release command`, {
-          object: site,
-          next: `undo the effect of ${fence.isolate[0]} manually`,
-        })
+        throw errors.fenceUnverified(
+          `Cannot end the isolation of the host of ${site}: its fence has no release command`,
+          {
+            object: site,
+            next: `undo the effect of ${fence.isolate[0]} manually`,
+          },
+        )
       await releaseCommandFence({ ...fence, signal })
     }),
   }
 }
 
-/** The longest wait for DNS caches before the write through `clientConnection`. It must fit into the timeout of the activity. */
+/**
+ * The longest wait for DNS caches before the write through `clientConnection`. It must fit into the timeout of the
+ * activity.
+ */
 const MAX_CLIENT_WAIT_SECONDS = 80
 
 /**
- * Commits a test write on the new primary, and another through `clientConnection` if that is set. Then runs the group's checks.
+ * Commits a test write on the new primary, and another through `clientConnection` if that is set. Then runs the group's
+ * checks.
  *
  * @throws CHECK_FAILED if a check fails.
  */
-async function firstWrite({ group, site, signal }: SiteJob, input: SiteRef & { epoch: number }): Promise<FirstWriteSummary> {
+async function firstWrite(
+  { group, site, signal }: SiteJob,
+  input: SiteRef & { epoch: number },
+): Promise<FirstWriteSummary> {
   let { at } = await writeCanaryAsClient(site, { epoch: input.epoch, note: FIRST_WRITE_NOTE })
   if (group.clientConnection) {
     const timeoutMs = Math.min(MAX_CLIENT_WAIT_SECONDS, 20 + Math.max(0, ...group.traffic.map(({ ttl }) => ttl))) * 1000
-    at = (await writeCanaryThrough(await resolveSecret(group.clientConnection), site, input.epoch, { timeoutMs, signal })).at
+    at = (
+      await writeCanaryThrough(await resolveSecret(group.clientConnection), site, input.epoch, { timeoutMs, signal })
+    ).at
   }
   const checks = await runServiceChecks(group.checks, { connection: siteConnectionString(site) }, signal)
   const failures = checks.filter(({ ok }) => !ok).map(({ name, detail }) => `${name}: ${detail}`)
@@ -148,15 +177,19 @@ async function firstWrite({ group, site, signal }: SiteJob, input: SiteRef & { e
 }
 
 /**
- * Returns any evidence that a supposedly failed site is still running. This activity runs on both the standby's host and the control
- * worker, so that the site is probed from two networks.
+ * Returns any evidence that a supposedly failed site is still running. This activity runs on both the standby's host
+ * and the control worker, so that the site is probed from two networks.
  */
-export async function signsOfLife({ site, getSite }: SiteJob, { standby, brief = false }: { standby: string; brief?: boolean }) {
+export async function signsOfLife(
+  { site, getSite }: SiteJob,
+  { standby, brief = false }: { standby: string; brief?: boolean },
+) {
   return { signs: await findSignsOfLife(site, await getSite(standby), { brief }) }
 }
 
 /** Returns true if the site's server answers over the network as a writable primary. */
-export const isAcceptingWrites = async ({ site }: SiteJob): Promise<boolean> => (await probeSite(site)).state === 'primary'
+export const isAcceptingWrites = async ({ site }: SiteJob): Promise<boolean> =>
+  (await probeSite(site)).state === 'primary'
 
 /**
  * Confirms that the old primary shows no sign of life.

@@ -1,6 +1,6 @@
 /**
- * Failover activities that run on a site's host: inspect, fence, drain and promote. All are idempotent. Activities that change a site's
- * role take the fencing epoch, which locks out stale runs.
+ * Failover activities that run on a site's host: inspect, fence, drain and promote. All are idempotent. Activities that
+ * change a site's role take the fencing epoch, which locks out stale runs.
  */
 import { join } from 'node:path'
 import type { FenceSummary, PromoteSummary, SiteFacts } from '../../src/contract/failover.ts'
@@ -29,7 +29,15 @@ import { readSlotFiles } from '../../src/failover/lag-and-slots.ts'
 import { revokePromotion, unfenceSite } from '../../src/failover/promote/abort.ts'
 import { openToClients } from '../../src/failover/rebuild/close-to-clients.ts'
 import { inspectSynchronous, liftStandbyNames, recordEvidence } from '../../src/failover/synchronous/state.ts'
-import { inspectSite, listNodes, querySite, readNodeRole, type Site, siteConnectionString, withSite } from '../../src/failover/site.ts'
+import {
+  inspectSite,
+  listNodes,
+  querySite,
+  readNodeRole,
+  type Site,
+  siteConnectionString,
+  withSite,
+} from '../../src/failover/site.ts'
 import { isAccessiblePath } from '../../src/util/filesystem/missing-files.ts'
 import { isAcceptingWrites, requireSiteDown, signsOfLife } from './dns-and-probes.ts'
 import { createPlanStepActivities } from './plan-steps.ts'
@@ -66,8 +74,8 @@ interface PromotionOptions {
 }
 
 /**
- * Time without new WAL after which replay counts as finished. The value must exceed the standby's `wal_retrieve_retry_interval`, but should
- * be small, because the wait prolongs the outage.
+ * Time without new WAL after which replay counts as finished. The value must exceed the standby's
+ * `wal_retrieve_retry_interval`, but should be small, because the wait prolongs the outage.
  */
 const REPLAY_IDLE_MS = 1_500
 
@@ -76,7 +84,17 @@ const ARCHIVE_BACKLOG_TIMEOUT_MS = 60_000
 
 const HOST_STEPS = {
   async inspect({ group, site, getSite }: SiteJob, { probesPeer }: { probesPeer?: boolean }): Promise<SiteFacts> {
-    const { running, role, isFenced, epoch, answer: reason, timeline, lsn, walLevel, promotedEpoch } = await inspectSite(site)
+    const {
+      running,
+      role,
+      isFenced,
+      epoch,
+      answer: reason,
+      timeline,
+      lsn,
+      walLevel,
+      promotedEpoch,
+    } = await inspectSite(site)
     const walReadable = await isAccessiblePath(join(site.dataDir, 'pg_wal'))
     const slots = await readSlotFiles(site.dataDir)
     const [settings, clusterManager, more, peer] = await Promise.all([
@@ -84,14 +102,19 @@ const HOST_STEPS = {
       findClusterManager(site, role !== 'down'),
       // Patroni manages synchronous replication inside its site, and the other site is never synchronous.
       isPatroni(site) ? inspectNode(site, role, probesPeer) : inspectSynchronous(site, role),
-      probesPeer && role === 'standby' ? probePrimary(await getSite(getOtherSiteName(group, site.name)), site) : undefined,
+      probesPeer && role === 'standby'
+        ? probePrimary(await getSite(getOtherSiteName(group, site.name)), site)
+        : undefined,
     ])
     const server = { running, role, isFenced, epoch, reason, timeline, lsn, walLevel, promotedEpoch, slots }
     if (peer) peer.lastProbeAt = await readLastPrimaryProbe(site)
     return { ...server, reachable: true, walReadable, settings, clusterManager, peer, ...more }
   },
 
-  /** Prepares a running primary for a quick shutdown. Returns the number of unarchived WAL segments, and whether streaming has stopped. */
+  /**
+   * Prepares a running primary for a quick shutdown. Returns the number of unarchived WAL segments, and whether
+   * streaming has stopped.
+   */
   async prepareStop({ group, site, getSite }: SiteJob): Promise<{ waiting: number; isStandbyCutOff: boolean }> {
     const { waiting, lsn } = await prepareSwitchover(site, ARCHIVE_BACKLOG_TIMEOUT_MS)
     const standby = await getSite(getOtherSiteName(group, site.name))
@@ -100,12 +123,21 @@ const HOST_STEPS = {
     return { waiting, isStandbyCutOff: !(await mayHaveReceived(standby, lsn)) }
   },
 
-  async fenceOldPrimary(job: SiteJob, { epoch, ...input }: { epoch: number; mode: 'planned' | 'unplanned' }): Promise<FenceSummary> {
+  async fenceOldPrimary(
+    job: SiteJob,
+    { epoch, ...input }: { epoch: number; mode: 'planned' | 'unplanned' },
+  ): Promise<FenceSummary> {
     // Only the leader of a Patroni cluster has to stop cleanly.
     const isReplica = job.site.patroni && (await hasStandbySignal(job.site))
     const mode = isReplica ? 'unplanned' : input.mode
     const standby = mode === 'planned' ? await job.getSite(getOtherSiteName(job.group, job.site.name)) : undefined
-    const report = await fenceSite(job.site, { epoch, mode, standby, timeoutMs: getStopTimeoutMs(job.group), onStep: job.reportPhase })
+    const report = await fenceSite(job.site, {
+      epoch,
+      mode,
+      standby,
+      timeoutMs: getStopTimeoutMs(job.group),
+      onStep: job.reportPhase,
+    })
     return {
       verified: report.verified,
       method: 'stop-instance',
@@ -121,20 +153,37 @@ const HOST_STEPS = {
     }
   },
 
-  /** Copies the unarchived WAL segments of the old primary to the WAL archive, after the failover has stopped it from accepting writes. */
-  async drainArchive({ services, group, site }: SiteJob, options: DrainOptions & { rejoined?: { oldestUnarchived?: string } }) {
+  /**
+   * Copies the unarchived WAL segments of the old primary to the WAL archive, after the failover has stopped it from
+   * accepting writes.
+   */
+  async drainArchive(
+    { services, group, site }: SiteJob,
+    options: DrainOptions & { rejoined?: { oldestUnarchived?: string } },
+  ) {
     const push = createWalCommands(services.config, group, site)?.push ?? (await readArchiveCommand(site))
     if (!push) return { reachable: false, segments: 0, detail: 'the failover group has no archive' }
     if (options.rejoined) {
       const { length } = await archiveAfterRejoin(site, push, options.rejoined.oldestUnarchived)
       return { reachable: true, segments: length, detail: `${length} WAL segments archived` }
     }
-    const { reachable, segments, lastRecord, reason = 'its WAL cannot be read' } = await drainArchive(site, push, options)
-    return { reachable, segments: segments.length, lastRecord, detail: reachable ? `${segments.length} WAL segments archived` : reason }
+    const {
+      reachable,
+      segments,
+      lastRecord,
+      reason = 'its WAL cannot be read',
+    } = await drainArchive(site, push, options)
+    return {
+      reachable,
+      segments: segments.length,
+      lastRecord,
+      detail: reachable ? `${segments.length} WAL segments archived` : reason,
+    }
   },
 
   /**
-   * Waits until the standby has replayed the old primary's WAL. Without a target position, waits until no more WAL arrives.
+   * Waits until the standby has replayed the old primary's WAL. Without a target position, waits until no more WAL
+   * arrives.
    *
    * @throws LAG_TOO_LARGE if the replay does not reach the target position in time, unless `mayMiss` applies.
    */
@@ -142,10 +191,13 @@ const HOST_STEPS = {
     if (mustReach) return { replayedLsn: await awaitReplayPast(site, mustReach, timeoutMs), reached: true }
     const { replayedLsn, reached } = await awaitReplayEnd(site, { quietMs: REPLAY_IDLE_MS, timeoutMs, mustPass })
     if (reached || mayMiss) return { replayedLsn, reached }
-    throw errors.lagTooLarge(`site ${site.name} has replayed the WAL up to ${replayedLsn}, but the old primary wrote past ${mustPass}`, {
-      object: site.name,
-      next: 'check restore_command and the server log of the standby, then run: holdfast run retry-step <run> <step> --reason <text>. Or accept the loss of the missing writes: holdfast run skip-step <run> <step> --reason <text>',
-    })
+    throw errors.lagTooLarge(
+      `site ${site.name} has replayed the WAL up to ${replayedLsn}, but the old primary wrote past ${mustPass}`,
+      {
+        object: site.name,
+        next: 'check restore_command and the server log of the standby, then run: holdfast run retry-step <run> <step> --reason <text>. Or accept the loss of the missing writes: holdfast run skip-step <run> <step> --reason <text>',
+      },
+    )
   },
 
   async promoteReplica(
@@ -160,12 +212,18 @@ const HOST_STEPS = {
     // The site is still closed if the previous switch was recent, or its run was terminated.
     await openToClients(site, epoch)
     const oldPrimary = getOtherSiteName(group, site.name)
-    // The workflow recorded the point of no return before it scheduled this activity. A manual confirmation may be outdated by now, so the
-    // old primary is probed again.
+    // The workflow recorded the point of no return before it scheduled this activity. A manual confirmation may be
+    // outdated by now, so the old primary is probed again.
     const recordNoReturn = async () => {
       if (attested) await requireSiteDown(await getSite(oldPrimary), site)
     }
-    const report = await promoteStandby(site, { epoch, mustReach, recordNoReturn, pendingFence, canary: site.database.canary })
+    const report = await promoteStandby(site, {
+      epoch,
+      mustReach,
+      recordNoReturn,
+      pendingFence,
+      canary: site.database.canary,
+    })
     const { timeline, forkLsn, alreadyPromoted, isArchiveSkipped, seconds } = report
     return {
       timeline,
@@ -178,18 +236,27 @@ const HOST_STEPS = {
     }
   },
 
-  /** Archives the WAL segments that the promoted site received from the old primary, if they are missing from the archive. */
+  /**
+   * Archives the WAL segments that the promoted site received from the old primary, if they are missing from the
+   * archive.
+   */
   async archiveInherited({ services, group, site }: SiteJob): Promise<{ segments: number }> {
     const archive = createWalCommands(services.config, group, site)
     return { segments: archive ? (await archiveInheritedWal(site, archive)).length : 0 }
   },
 
-  /** Cancels any pending promotion of the site, and rejects later requests with a lower `epoch`. Reports if it was already promoted. */
+  /**
+   * Cancels any pending promotion of the site, and rejects later requests with a lower `epoch`. Reports if it was
+   * already promoted.
+   */
   async revokePromotion({ site }: SiteJob, { epoch }: { epoch: number }): Promise<{ promoted: boolean }> {
     return { promoted: (await revokePromotion(site, epoch)).promoted }
   },
 
-  async unfence({ site, requireCurrent }: SiteJob, { epoch, awaitsLeader }: { epoch: number; awaitsLeader?: boolean }): Promise<void> {
+  async unfence(
+    { site, requireCurrent }: SiteJob,
+    { epoch, awaitsLeader }: { epoch: number; awaitsLeader?: boolean },
+  ): Promise<void> {
     // A task that was sent during a partition may arrive after a later run has promoted the other site.
     await requireCurrent()
     await unfenceSite(site, epoch, { awaitsLeader })
@@ -202,7 +269,8 @@ const HOST_STEPS = {
 
   liftSynchronous: async ({ site }: SiteJob) => ({ names: await liftStandbyNames(site) }),
 
-  recordEvidence: async ({ group, site, getSite }: SiteJob) => recordEvidence(site, await getSite(getOtherSiteName(group, site.name))),
+  recordEvidence: async ({ group, site, getSite }: SiteJob) =>
+    recordEvidence(site, await getSite(getOtherSiteName(group, site.name))),
 
   openToClients: ({ site }: SiteJob, { epoch }: { epoch: number }) => openToClients(site, epoch),
 }
@@ -213,13 +281,17 @@ const hasStandbySignal = ({ dataDir }: Site): Promise<boolean> => isAccessiblePa
 async function inspectNode(node: PatroniSite, role: SiteFacts['role'], isUrgent = false): Promise<Partial<SiteFacts>> {
   // Patroni creates the slots of its members on every new leader.
   const ofMembers = role === 'primary' && !isUrgent ? await listMemberSlots(listNodes(node)) : undefined
-  const slots = (await readSlotFiles(node.dataDir)).filter(({ name, kind }) => (ofMembers ? !ofMembers.includes(name) : kind === 'logical'))
+  const slots = (await readSlotFiles(node.dataDir)).filter(({ name, kind }) =>
+    ofMembers ? !ofMembers.includes(name) : kind === 'logical',
+  )
   if (role === 'down') return { slots, isReplica: await hasStandbySignal(node) }
 
   const { slot } = node.database
   const isReplica = (await withSite(node, (client) => readNodeRole(client, slot))).role === 'replica'
   const needsNoControl = isUrgent && (isReplica || role === 'primary')
-  const patroniProblems = needsNoControl ? [] : await listPatroniProblems(node, { isPrimary: role === 'primary', isUrgent })
+  const patroniProblems = needsNoControl
+    ? []
+    : await listPatroniProblems(node, { isPrimary: role === 'primary', isUrgent })
   const reason = `no node of its Patroni cluster accepts writes, or streams through the slot ${slot}`
   return { slots, isReplica, patroniProblems, ...(isReplica && { role: 'down', reason }) }
 }

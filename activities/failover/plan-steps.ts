@@ -1,4 +1,7 @@
-/** Activities that check, run and undo the user's own steps. Their input names a step, so that its settings stay out of the history. */
+/**
+ * Activities that check, run and undo the user's own steps. Their input names a step, so that its settings stay out of
+ * the history.
+ */
 import type { StepConfig } from '../../src/config/schema.ts'
 import type { FailoverPlan } from '../../src/contract/failover.ts'
 import { errors, HoldfastError, messageOf } from '../../src/core/errors.ts'
@@ -28,21 +31,32 @@ export function createPlanStepActivities({ config }: Pick<Services, 'config'>) {
   ) =>
     withContext(async (input: Input, { signal, requireCurrent }) => {
       const { name, from, to, mode } = input
-      const group = input.isWarmStandby ? getStandbySwitch(config, input.group).group : getFailoverGroup(config, input.group)
+      const group = input.isWarmStandby
+        ? getStandbySwitch(config, input.group).group
+        : getFailoverGroup(config, input.group)
       const step = listSteps(group).find((entry) => entry.step.name === name)?.step
-      if (!step) throw errors.notFound(`${input.group} has no step "${name}"`, { next: 'give every worker the same holdfast.yaml' })
+      if (!step)
+        throw errors.notFound(`${input.group} has no step "${name}"`, {
+          next: 'give every worker the same holdfast.yaml',
+        })
       const timeoutMs = limits?.[mode] ?? parseDurationMs(step.timeout)
       const timeout = AbortSignal.timeout(timeoutMs)
       const job = { config, group, from, to, mode, requireCurrent, signal: AbortSignal.any([signal, timeout]) }
       return action(getStepType(step), step, job, input).catch((error: unknown) => {
         if (!timeout.aborted) throw error
-        throw errors.processTimeout(`The step ${name} did not finish within ${timeoutMs / 1000} s`, { object: name, retryable: false })
+        throw errors.processTimeout(`The step ${name} did not finish within ${timeoutMs / 1000} s`, {
+          object: name,
+          retryable: false,
+        })
       })
     })
 
   const precheck = define((type, step, job) => type.precheck(step, job), PRECHECK_TIMEOUT_MS)
   return {
-    /** Runs the precheck of a step. A failure blocks a planned switch. Only a missing program blocks an unplanned failover. */
+    /**
+     * Runs the precheck of a step. A failure blocks a planned switch. Only a missing program blocks an unplanned
+     * failover.
+     */
     async checkPlanStep(input: PlanStepRef): Promise<Omit<FailoverPlan['checks'][number], 'id' | 'name'>> {
       try {
         return { ok: true, blocking: false, detail: await precheck(input) }
@@ -54,9 +68,12 @@ export function createPlanStepActivities({ config }: Pick<Services, 'config'>) {
     },
     inspectPlanStep: define(async (type, step, job) => type.inspect?.(step, job)),
     runPlanStep: define((type, step, job) => type.run(step, job)),
-    undoPlanStep: define((type, step, job, { state }: PlanStepRef & { state?: unknown }) => type.undo(step, job, state)),
-    releasePlanStep: define(async (type, step, job, times: PlanStepRef & { releaseAt: number; dnsCacheExpiresAt: number }) =>
-      type.release?.(step, job, times),
+    undoPlanStep: define((type, step, job, { state }: PlanStepRef & { state?: unknown }) =>
+      type.undo(step, job, state),
+    ),
+    releasePlanStep: define(
+      async (type, step, job, times: PlanStepRef & { releaseAt: number; dnsCacheExpiresAt: number }) =>
+        type.release?.(step, job, times),
     ),
   }
 }

@@ -1,4 +1,7 @@
-/** Activities that turn a fenced site into a standby. Writes that exist only on that site are exported before its data changes. */
+/**
+ * Activities that turn a fenced site into a standby. Writes that exist only on that site are exported before its data
+ * changes.
+ */
 import { join } from 'node:path'
 import { listRecipients } from '../../src/repository/key-files.ts'
 import type { LostWrites, RebuildMethod } from '../../src/contract/failover.ts'
@@ -79,23 +82,25 @@ const REBUILD_STEPS = {
   },
 
   /**
-   * Classifies the data of a stopped site before it is rebuilt as a standby. `kind` is `nothing` if the site has no data, `standby` if all
-   * its data came from the primary, and `own` if it may have writes that the primary lacks.
+   * Classifies the data of a stopped site before it is rebuilt as a standby. `kind` is `nothing` if the site has no
+   * data, `standby` if all its data came from the primary, and `own` if it may have writes that the primary lacks.
    */
   async classifySiteData({ site, getSite }: SiteJob, { primary }: { primary: string }) {
     return { kind: await classifySiteData(site, await getSite(primary)) }
   },
 
   /**
-   * Checks whether this site's WAL history has diverged from the primary's, so that the site can no longer follow the primary. This happens
-   * when the primary is restored from a backup.
+   * Checks whether this site's WAL history has diverged from the primary's, so that the site can no longer follow the
+   * primary. This happens when the primary is restored from a backup.
    */
   async checkDivergence({ site, getSite }: SiteJob, { primary }: { primary: string }) {
     return { hasDiverged: await hasDiverged(site, await getSite(primary)) }
   },
 
   /** Returns the reason why the site does not stream from the primary, if it can be found. */
-  diagnoseStreaming: async ({ site }: SiteJob): Promise<{ cause?: string }> => ({ cause: await diagnoseStreaming(site) }),
+  diagnoseStreaming: async ({ site }: SiteJob): Promise<{ cause?: string }> => ({
+    cause: await diagnoseStreaming(site),
+  }),
 
   async exportLostWrites(job: SiteJob, { primary }: RebuildInput): Promise<LostWrites> {
     const { services, group, site, getSite, reportPhase: onProgress } = job
@@ -105,7 +110,9 @@ const REBUILD_STEPS = {
     const warning = await archivePendingWal(site, archive, fork)
     const sink = await createLostWritesSink(job, fork.lsn)
     const lost = toLostWrites(await exportLostWrites({ old: site, fork, sink, archiveGet: archive?.get, onProgress }))
-    return warning === undefined ? lost : { ...lost, warnings: [...(lost.warnings ?? []), ...toWarnings('wal-missing', warning)] }
+    return warning === undefined
+      ? lost
+      : { ...lost, warnings: [...(lost.warnings ?? []), ...toWarnings('wal-missing', warning)] }
   },
 
   async rewindOldPrimary(job: SiteJob, input: RebuildInput): Promise<RebuildResult> {
@@ -121,13 +128,19 @@ const REBUILD_STEPS = {
     return { method: 'reclone', kept: await findOldDataDir(job.site) }
   },
 
-  /** Raises the settings of a stopped standby that are lower than the primary's, or demotes its Patroni, so that it can start again. */
+  /**
+   * Raises the settings of a stopped standby that are lower than the primary's, or demotes its Patroni, so that it can
+   * start again.
+   */
   async raiseStandbySettings({ site, getSite }: SiteJob, { primary, epoch }: RebuildInput): Promise<void> {
     await prepareStandbyStart(site, await getSite(primary), epoch)
   },
 
   /** Starts a node of a standby cluster whose leader streams already. */
-  async joinCluster({ site, getSite, reportPhase }: SiteJob, { primary, epoch }: RebuildInput): Promise<{ isCopied: boolean }> {
+  async joinCluster(
+    { site, getSite, reportPhase }: SiteJob,
+    { primary, epoch }: RebuildInput,
+  ): Promise<{ isCopied: boolean }> {
     return { isCopied: isPatroni(site) && (await joinCluster(site, await getSite(primary), epoch, reportPhase)) }
   },
 
@@ -138,10 +151,12 @@ const REBUILD_STEPS = {
   },
 
   /**
-   * Deletes the old data directory of a rebuilt site. If the export of lost writes was incomplete, keeps the directory and returns its
-   * path.
+   * Deletes the old data directory of a rebuilt site. If the export of lost writes was incomplete, keeps the directory
+   * and returns its path.
    */
-  removeOldData: async ({ site }: SiteJob): Promise<{ kept?: string }> => ({ kept: await removeOldDataIfExported(site) }),
+  removeOldData: async ({ site }: SiteJob): Promise<{ kept?: string }> => ({
+    kept: await removeOldDataIfExported(site),
+  }),
 }
 
 /** The steps that run on the primary's host. */
@@ -166,17 +181,20 @@ export const createRebuildActivities = (services: SiteServices) => ({
   ...createLocalSiteActivities(services, PRIMARY_STEPS, 'primary'),
 })
 
-async function prepareRebuild({ site, getSite, reportPhase }: SiteJob, { epoch, isDisposable, ...input }: RebuildInput) {
+async function prepareRebuild(
+  { site, getSite, reportPhase }: SiteJob,
+  { epoch, isDisposable, ...input }: RebuildInput,
+) {
   const primary = await getSite(input.primary)
   return { site, primary, fork: await tryFindDivergence(site, primary), epoch, onProgress: reportPhase, isDisposable }
 }
 
 /**
- * Returns the WAL position at which `site` diverged from the primary. The site's writes after this position must be exported before a
- * rebuild.
+ * Returns the WAL position at which `site` diverged from the primary. The site's writes after this position must be
+ * exported before a rebuild.
  *
- * If the site is already a standby, such writes can exist only in a copy of the old data directory that an earlier rebuild left behind.
- * Returns undefined if the standby has no such copy, or if the copy was fully exported.
+ * If the site is already a standby, such writes can exist only in a copy of the old data directory that an earlier
+ * rebuild left behind. Returns undefined if the standby has no such copy, or if the copy was fully exported.
  */
 async function findExportStart(site: Site, primary: Site): Promise<DivergencePoint | undefined> {
   if ((await inspectSite(site)).role !== 'standby') return findDivergence(site, primary)
@@ -185,10 +203,14 @@ async function findExportStart(site: Site, primary: Site): Promise<DivergencePoi
 }
 
 /**
- * Archives a stopped site's unarchived WAL segments before a rebuild deletes them. A host that was unreachable during the failover may have
- * such segments. Returns a warning if archiving fails.
+ * Archives a stopped site's unarchived WAL segments before a rebuild deletes them. A host that was unreachable during
+ * the failover may have such segments. Returns a warning if archiving fails.
  */
-async function archivePendingWal(site: Site, archive: SiteWalCommands | undefined, fork: DivergencePoint): Promise<string | undefined> {
+async function archivePendingWal(
+  site: Site,
+  archive: SiteWalCommands | undefined,
+  fork: DivergencePoint,
+): Promise<string | undefined> {
   if ((await listSitePids(site)).length > 0) return undefined
   const push = archive?.push ?? (await readArchiveCommand(site).catch(() => undefined))
   if (!push) return undefined
@@ -201,7 +223,11 @@ async function archivePendingWal(site: Site, archive: SiteWalCommands | undefine
 function toLostWrites(report: LostWritesReport): LostWrites {
   if (report.unknown) return { known: false, reason: report.reason, ...EMPTY_EXPORT }
   const { transactions, files, bytes, warnings } = report
-  const tables = report.tables.map(({ database, name, rows, deletes }) => ({ name: `${database}.${name}`, rows, deletes }))
+  const tables = report.tables.map(({ database, name, rows, deletes }) => ({
+    name: `${database}.${name}`,
+    rows,
+    deletes,
+  }))
   return { known: true, transactions, tables, exported: files, bytes, warnings }
 }
 
@@ -211,8 +237,9 @@ async function findOldDataDir(site: Site): Promise<string | undefined> {
 }
 
 /**
- * Creates the writer that stores lost writes: rows that the old primary committed but the new primary never received. The rows are
- * encrypted and stored in the repository of the failover group's source, separately from its recovery points.
+ * Creates the writer that stores lost writes: rows that the old primary committed but the new primary never received.
+ * The rows are encrypted and stored in the repository of the failover group's source, separately from its recovery
+ * points.
  */
 async function createLostWritesSink({ services, group, signal, onProgress }: SiteJob, lsn: string) {
   const { config } = services

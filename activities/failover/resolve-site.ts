@@ -1,11 +1,18 @@
-/** Resolves the configuration of a failover site into the form that `src/failover` needs, including secrets and WAL archive commands. */
+/**
+ * Resolves the configuration of a failover site into the form that `src/failover` needs, including secrets and WAL
+ * archive commands.
+ */
 import { dirname } from 'node:path'
 import type { Config, FailoverGroupConfig } from '../../src/config/schema.ts'
 import { resolveSecret } from '../../src/util/settings/secrets.ts'
 import { parseDurationMs } from '../../src/core/format.ts'
 import { errors } from '../../src/core/errors.ts'
 import { createPgbackrestClient } from '../../src/drivers/postgres-physical/pgbackrest/client.ts'
-import { fetchFromAny, pushToAll, withRestoreCommand } from '../../src/drivers/postgres-physical/pgbackrest/wal-transfer.ts'
+import {
+  fetchFromAny,
+  pushToAll,
+  withRestoreCommand,
+} from '../../src/drivers/postgres-physical/pgbackrest/wal-transfer.ts'
 import { findSiteArchive } from '../../src/failover/checks/wal-commands.ts'
 import { giveToPostgres } from '../../src/postgres/instance/isolated-instance.ts'
 import { withControlFileDir } from '../../src/failover/control-data.ts'
@@ -28,7 +35,9 @@ export function getFailoverGroup(config: Config, name: string): FailoverGroupCon
   if (group) return group
   const known = Object.keys(config.failoverGroups)
   const next =
-    known.length > 0 ? `choose one of ${known.join(', ')}` : 'add one to failoverGroups in holdfast.yaml: docs/failover.md shows how'
+    known.length > 0
+      ? `choose one of ${known.join(', ')}`
+      : 'add one to failoverGroups in holdfast.yaml: docs/failover.md shows how'
   throw errors.notFound(
     `There is no failover group "${name}"; ${known.length > 0 ? `the configuration has ${known.join(', ')}` : 'failoverGroups is empty'}`,
     { object: name, next, details: { isUnknownName: true } },
@@ -36,15 +45,24 @@ export function getFailoverGroup(config: Config, name: string): FailoverGroupCon
 }
 
 /**
- * Returns a site with its passwords and program directory resolved. For a Patroni cluster, asks the nodes which of them leads.
+ * Returns a site with its passwords and program directory resolved. For a Patroni cluster, asks the nodes which of them
+ * leads.
  *
  * @throws NOT_FOUND if the group has no such site.
  */
 export const resolveSite = async (group: FailoverGroupConfig, name: string, signal?: AbortSignal): Promise<Site> =>
   findLeader(await resolveNode(group, name, undefined, signal))
 
-/** Like {@link resolveSite}, without any connection. For a Patroni cluster, returns the node on `host`, or else the first node. */
-export async function resolveNode(group: FailoverGroupConfig, name: string, host?: string, signal?: AbortSignal): Promise<Site> {
+/**
+ * Like {@link resolveSite}, without any connection. For a Patroni cluster, returns the node on `host`, or else the
+ * first node.
+ */
+export async function resolveNode(
+  group: FailoverGroupConfig,
+  name: string,
+  host?: string,
+  signal?: AbortSignal,
+): Promise<Site> {
   const site = group.sites[name]
   if (!site)
     throw errors.notFound(`There is no site "${name}"; the failover group has ${Object.keys(group.sites).join(', ')}`, {
@@ -55,7 +73,8 @@ export async function resolveNode(group: FailoverGroupConfig, name: string, host
   const server = servers.find((candidate) => candidate.host === host) ?? servers[0]
   const binDir = await resolveSiteBinDir(server)
   const password = group.database.password && (await resolveSecret(group.database.password))
-  const replicationPassword = group.database.replicationPassword && (await resolveSecret(group.database.replicationPassword))
+  const replicationPassword =
+    group.database.replicationPassword && (await resolveSecret(group.database.replicationPassword))
   return {
     ...server,
     ...(site.nodes && { cluster: servers }),
@@ -66,8 +85,15 @@ export async function resolveNode(group: FailoverGroupConfig, name: string, host
   }
 }
 
-/** Resolves a site, as its node on `host`, and the group's other site. The other site is missing while a drill simulates its loss. */
-export async function resolveSitePair(group: FailoverGroupConfig, name: string, host?: string): Promise<[Site, Site | undefined]> {
+/**
+ * Resolves a site, as its node on `host`, and the group's other site. The other site is missing while a drill simulates
+ * its loss.
+ */
+export async function resolveSitePair(
+  group: FailoverGroupConfig,
+  name: string,
+  host?: string,
+): Promise<[Site, Site | undefined]> {
   const other = Object.keys(group.sites).find((site) => site !== name)
   return [await resolveNode(group, name, host), other === undefined ? undefined : await resolveNode(group, other)]
 }
@@ -106,11 +132,13 @@ export interface SiteJob extends AttemptContext {
 }
 
 type SiteStep = (job: SiteJob, input: never) => Promise<unknown>
-type SiteActivity<Step> = Step extends (job: SiteJob, input: infer Input) => infer Result ? (input: SiteRef & Input) => Result : never
+type SiteActivity<Step> = Step extends (job: SiteJob, input: infer Input) => infer Result
+  ? (input: SiteRef & Input) => Result
+  : never
 
 /**
- * Wraps functions that act on a site as activities. Each activity takes the names of the group and the site, and passes the resolved site
- * to its function.
+ * Wraps functions that act on a site as activities. Each activity takes the names of the group and the site, and passes
+ * the resolved site to its function.
  */
 export function createSiteActivities<Steps extends Record<string, SiteStep>>(services: SiteServices, steps: Steps) {
   const bind = (step: SiteStep) =>
@@ -127,8 +155,8 @@ export function createSiteActivities<Steps extends Record<string, SiteStep>>(ser
 }
 
 /**
- * Like {@link createSiteActivities}, for steps that use a site's files, processes or supervisor. Each activity first proves that the site is
- * on this machine, and throws WRONG_HOST otherwise.
+ * Like {@link createSiteActivities}, for steps that use a site's files, processes or supervisor. Each activity first
+ * proves that the site is on this machine, and throws WRONG_HOST otherwise.
  *
  * @param localSiteKey - The field of the input that names the site on whose host the steps run.
  */
@@ -150,13 +178,15 @@ export interface SiteWalCommands {
   push: ArchivePush
   get: ArchiveGet
   /**
-   * Calls `use` with a `restore_command` for pg_rewind that reads the repositories that answer now. Aborts the signal if one of them goes
-   * silent. The command uses the temporary path that the data directory has during a rebuild.
+   * Calls `use` with a `restore_command` for pg_rewind that reads the repositories that answer now. Aborts the signal
+   * if one of them goes silent. The command uses the temporary path that the data directory has during a rebuild.
    */
   withRestoreCommand(use: (restoreCommand: string, signal?: AbortSignal) => Promise<unknown>): Promise<unknown>
 }
 
-/** Builds the archive commands from the group's pgBackRest source. Returns undefined if the group has no such source. */
+/**
+ * Builds the archive commands from the group's pgBackRest source. Returns undefined if the group has no such source.
+ */
 export function createWalCommands(config: Config, group: FailoverGroupConfig, site: Site): SiteWalCommands | undefined {
   const archive = findSiteArchive(config, group, site)
   if (!archive) return undefined
@@ -169,10 +199,13 @@ export function createWalCommands(config: Config, group: FailoverGroupConfig, si
     async get(segment, into) {
       await giveToPostgres(dirname(into), osUser)
       // pgBackRest needs the control file, which a fenced site does not have in the usual location.
-      const { isFound, failures } = await withControlFileDir(site, (pgPath) => fetchFromAny(clients, segment, into, { pgPath, signal }))
+      const { isFound, failures } = await withControlFileDir(site, (pgPath) =>
+        fetchFromAny(clients, segment, into, { pgPath, signal }),
+      )
       if (failures.length === clients.length) throw failures[0]
       return isFound
     },
-    withRestoreCommand: (use) => withRestoreCommand(clients, { pgPath: getRebuildPaths(site.dataDir).rebuild, signal }, use),
+    withRestoreCommand: (use) =>
+      withRestoreCommand(clients, { pgPath: getRebuildPaths(site.dataDir).rebuild, signal }, use),
   }
 }

@@ -5,13 +5,24 @@ import { probeServer } from '../../src/failover/fence/connection-probes.ts'
 import { resolveNode } from './resolve-site.ts'
 
 /** Probes the database ports of the named sites in parallel. */
-export async function probePorts(group: FailoverGroupConfig, names: string[], signal: AbortSignal): Promise<Record<string, PortState>> {
-  const probes = names.map(async (name) => [name, await probeServer(await resolveNode(group, name, undefined, signal))] as const)
+export async function probePorts(
+  group: FailoverGroupConfig,
+  names: string[],
+  signal: AbortSignal,
+): Promise<Record<string, PortState>> {
+  const probes = names.map(
+    async (name) => [name, await probeServer(await resolveNode(group, name, undefined, signal))] as const,
+  )
   return Object.fromEntries(await Promise.all(probes))
 }
 
 /** Returns one line for each probe of the old primary `from`. `port` is the result of the control worker. */
-export function describeSignsOfLife(from: string, to: string, facts: Record<string, SiteFacts>, port: PortState | undefined): string[] {
+export function describeSignsOfLife(
+  from: string,
+  to: string,
+  facts: Record<string, SiteFacts>,
+  port: PortState | undefined,
+): string[] {
   const { reachable, role, running } = facts[from] ?? {}
   const peer = facts[to]?.peer
   const server = role === 'primary' ? 'accepts writes' : running ? 'runs, but does not answer' : 'is stopped'

@@ -1,4 +1,7 @@
-/** The long-running activity that probes all failover groups. Its heartbeat details hold the observations, so they add no history. */
+/**
+ * The long-running activity that probes all failover groups. Its heartbeat details hold the observations, so they add
+ * no history.
+ */
 import { setTimeout as delay } from 'node:timers/promises'
 import { Context } from '@temporalio/activity'
 import { type Client, ScheduleOverlapPolicy } from '@temporalio/client'
@@ -30,7 +33,8 @@ const DNS_TIMEOUT_MS = 3_000
  * Creates the activity, which returns when no group is configured any more.
  *
  * @param getConfig - Returns the current configuration, because the activity outlives reloads.
- * @param stopping - Ends the attempt, so that it does not delay the shutdown of the worker. The next attempt continues its observations.
+ * @param stopping - Ends the attempt, so that it does not delay the shutdown of the worker. The next attempt continues
+ *   its observations.
  */
 export function createWatchActivities(client: Client, getConfig: () => Config, stopping: AbortSignal) {
   return {
@@ -41,7 +45,8 @@ export function createWatchActivities(client: Client, getConfig: () => Config, s
       let runs: RunListing[] = []
       let notified = ''
       const withDeadline = <T>(call: () => Promise<T>) => client.withDeadline(Date.now() + PROBE_INTERVAL_MS, call)
-      const warn = (error: unknown) => void (signal.aborted || activity.log.warn(`Cannot use Temporal for alarms: ${messageOf(error)}`))
+      const warn = (error: unknown) =>
+        void (signal.aborted || activity.log.warn(`Cannot use Temporal for alarms: ${messageOf(error)}`))
       const publish = () => reportProgress(activity, { phase: 'probing', ...{ groups } })
       publish()
       while (Object.keys(getConfig().failoverGroups).length > 0) {
@@ -64,18 +69,39 @@ export function createWatchActivities(client: Client, getConfig: () => Config, s
 /** The activity of the `watchGroups` workflow. */
 export type WatchActivities = ReturnType<typeof createWatchActivities>
 
-async function observeGroups(config: Config, runs: readonly RunListing[], previous: GroupObservations): Promise<GroupObservations> {
+async function observeGroups(
+  config: Config,
+  runs: readonly RunListing[],
+  previous: GroupObservations,
+): Promise<GroupObservations> {
   const observedAt = new Date().toISOString()
   const observations = Object.entries(config.failoverGroups).map(async ([group, settings]) => {
     const probe = (site: string) =>
-      resolveNode(settings, site).then(probeSite, (error: unknown): SiteProbe => ({ state: 'rejecting', error: messageOf(error) }))
-    const probes = Object.fromEntries(await Promise.all(Object.keys(settings.sites).map(async (site) => [site, await probe(site)])))
+      resolveNode(settings, site).then(
+        probeSite,
+        (error: unknown): SiteProbe => ({ state: 'rejecting', error: messageOf(error) }),
+      )
+    const probes = Object.fromEntries(
+      await Promise.all(Object.keys(settings.sites).map(async (site) => [site, await probe(site)])),
+    )
     const switches = runs.filter(({ type, subject }) => SWITCH_WORKFLOWS.includes(type) && subject === group)
-    const restores = runs.filter(({ isInPlace, subject = '' }) => isInPlace && findGroupOfSource(config, subject)?.[0] === group)
-    const isOutageExpected = [...switches, ...restores].some(({ outcome, phase }) => outcome === 'running' && OUTAGE_PHASES.includes(phase))
+    const restores = runs.filter(
+      ({ isInPlace, subject = '' }) => isInPlace && findGroupOfSource(config, subject)?.[0] === group,
+    )
+    const isOutageExpected = [...switches, ...restores].some(
+      ({ outcome, phase }) => outcome === 'running' && OUTAGE_PHASES.includes(phase),
+    )
     const hasTwoPrimaries = previous[group]?.twoPrimariesSince || listSitesInState(probes, 'primary').length > 1
     const dnsTargets = hasTwoPrimaries ? await readDnsTargets(settings) : undefined
-    const round = { group, config: settings, observedAt, probes, dnsTargets, isOutageExpected, openSwitch: switches[0]?.workflowId }
+    const round = {
+      group,
+      config: settings,
+      observedAt,
+      probes,
+      dnsTargets,
+      isOutageExpected,
+      openSwitch: switches[0]?.workflowId,
+    }
     return [group, observeGroup(round, previous[group])]
   })
   return Object.fromEntries(await Promise.all(observations))
@@ -84,13 +110,16 @@ async function observeGroups(config: Config, runs: readonly RunListing[], previo
 function readDnsTargets({ traffic, sites }: FailoverGroupConfig) {
   const signal = AbortSignal.timeout(DNS_TIMEOUT_MS)
   return Promise.all(
-    traffic.map(async (config) => ({ record: config.record, site: await findDnsSite(config, sites, signal).catch(() => undefined) })),
+    traffic.map(async (config) => ({
+      record: config.record,
+      site: await findDnsSite(config, sites, signal).catch(() => undefined),
+    })),
   )
 }
 
 /**
- * Returns a text that changes whenever a message may be due, and is empty if none is. It includes the start of an outage, so that the check
- * has already found a silent repository when the alarm is raised.
+ * Returns a text that changes whenever a message may be due, and is empty if none is. It includes the start of an
+ * outage, so that the check has already found a silent repository when the alarm is raised.
  */
 function summarize(groups: GroupObservations, runs: readonly RunListing[]): string {
   const states = Object.entries(groups).flatMap(([group, { noPrimarySince, alarms }]) => [

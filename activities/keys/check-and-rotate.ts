@@ -1,4 +1,7 @@
-/** Activities that check that old recovery points can still be decrypted, and rotate their keys to the current recipients. */
+/**
+ * Activities that check that old recovery points can still be decrypted, and rotate their keys to the current
+ * recipients.
+ */
 import { mapConcurrently } from '../../src/util/concurrency/parallel.ts'
 import { listPointRecipients, listOwnEncryptedArtifacts } from '../../src/repository/catalog/annotations.ts'
 import { listRecipients } from '../../src/repository/key-files.ts'
@@ -24,7 +27,10 @@ import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 
 type RotationProblem = RotationReport['problems'][number]
 
-/** Identifies the repository for a key operation: the source's own repository, or the replica repository named in `repository`. */
+/**
+ * Identifies the repository for a key operation: the source's own repository, or the replica repository named in
+ * `repository`.
+ */
 interface KeyLocation {
   services: Services
   context: AttemptContext
@@ -41,8 +47,8 @@ interface PointRecipients {
 /** Maximum number of ids and problems that a report lists. */
 const MAX_LISTED = 20
 /**
- * Maximum number of archived recovery points to retrieve in one run, because each adds events to the workflow history. The next run handles
- * the rest.
+ * Maximum number of archived recovery points to retrieve in one run, because each adds events to the workflow history.
+ * The next run handles the rest.
  */
 const MAX_RETRIEVED_PER_RUN = 500
 
@@ -69,7 +75,8 @@ export function createKeyActivities(services: Services) {
   }
 }
 
-const listReplicaRepositories = ({ config }: Services, source: string) => listSourceRepositories(getSourceConfig(config, source)).slice(1)
+const listReplicaRepositories = ({ config }: Services, source: string) =>
+  listSourceRepositories(getSourceConfig(config, source)).slice(1)
 
 async function decryptOldest({ services, context, source, repository }: KeyLocation): Promise<DecryptionCheck> {
   const { catalog } = await openSourceRepository(services, source, repository)
@@ -99,13 +106,16 @@ async function decryptOldest({ services, context, source, repository }: KeyLocat
 interface RotationRequest {
   source: string
   dryRun: boolean
-  /** True if the workflow will request the retrieval of recovery points from cold storage, such as S3 Glacier, to rotate their keys. */
+  /**
+   * True if the workflow will request the retrieval of recovery points from cold storage, such as S3 Glacier, to rotate
+   * their keys.
+   */
   retrieve?: boolean
 }
 
 /**
- * Makes a source's recovery points decryptable by the configured recipients (age public keys). Only the file keys are encrypted again, and
- * stored in a key rotation record next to each recovery point. The backup data is not rewritten.
+ * Makes a source's recovery points decryptable by the configured recipients (age public keys). Only the file keys are
+ * encrypted again, and stored in a key rotation record next to each recovery point. The backup data is not rewritten.
  *
  * Idempotent: skips recovery points that all recipients can already decrypt.
  */
@@ -121,8 +131,8 @@ async function rotateKeys(
   const rotated: string[] = []
   const problems: RotationProblem[] = []
   const toRetrieve: RotationReport['toRetrieve'] = []
-  // The next replication run copies key rotation records to the replicas. Only recovery points that exist solely in a replica are
-  // rotated in that repository.
+  // The next replication run copies key rotation records to the replicas. Only recovery points that exist solely in a
+  // replica are rotated in that repository.
   for (const repository of [undefined, ...listReplicaRepositories(services, source)]) {
     const location = { services, context, source, repository }
     const { catalog } = await openSourceRepository(services, source, repository)
@@ -170,7 +180,10 @@ async function rotateKeys(
   }
 }
 
-/** Returns a function that encrypts the file keys of one recovery point for `recipients`, and stores them in a key rotation record. */
+/**
+ * Returns a function that encrypts the file keys of one recovery point for `recipients`, and stores them in a key
+ * rotation record.
+ */
 async function createRewrapper({ services, context, source, repository }: KeyLocation, recipients: string[]) {
   const { identityFile } = services.config.encryption
   if (identityFile === undefined)
@@ -189,15 +202,28 @@ async function createRewrapper({ services, context, source, repository }: KeyLoc
     })
     await context.requireCurrent()
     const at = new Date().toISOString()
-    await catalog.addKeyRotation({ format: 'holdfast/v1', type: 'keys', source, id, at, recipients, headers, workflowId, runId })
+    await catalog.addKeyRotation({
+      format: 'holdfast/v1',
+      type: 'keys',
+      source,
+      id,
+      at,
+      recipients,
+      headers,
+      workflowId,
+      runId,
+    })
   }
 }
 
 /**
- * Counts the recovery points that each former recipient can still decrypt. A former recipient is an age public key that was removed from
- * the configuration.
+ * Counts the recovery points that each former recipient can still decrypt. A former recipient is an age public key that
+ * was removed from the configuration.
  */
-function countFormerRecipients(points: readonly PointRecipients[], recipients: readonly string[]): Record<string, number> {
+function countFormerRecipients(
+  points: readonly PointRecipients[],
+  recipients: readonly string[],
+): Record<string, number> {
   const counts: Record<string, number> = {}
   for (const reader of points.flatMap(({ readers }) => readers))
     if (!recipients.includes(reader)) counts[reader] = (counts[reader] ?? 0) + 1
@@ -205,8 +231,8 @@ function countFormerRecipients(points: readonly PointRecipients[], recipients: r
 }
 
 /**
- * Decrypts the file key of an artifact. Reads the age header of the stored object first, and then the headers that key rotations wrote. The
- * rotated headers are readable even if the object is in an archive storage class.
+ * Decrypts the file key of an artifact. Reads the age header of the stored object first, and then the headers that key
+ * rotations wrote. The rotated headers are readable even if the object is in an archive storage class.
  */
 async function findArtifactFileKey(
   store: Store,
@@ -225,12 +251,27 @@ async function findArtifactFileKey(
     const fileKey = header === undefined ? undefined : unwrapFileKey(Buffer.from(header), identities, key)
     if (fileKey) return fileKey
   }
-  throw own instanceof HoldfastError ? own : errors.keyWrong(`Cannot decrypt ${key} with the age identity of this worker`, { object: key })
+  throw own instanceof HoldfastError
+    ? own
+    : errors.keyWrong(`Cannot decrypt ${key} with the age identity of this worker`, { object: key })
 }
 
-/** Converts a key rotation error to a report entry if the error affects only one recovery point. Rethrows other errors. */
+/**
+ * Converts a key rotation error to a report entry if the error affects only one recovery point. Rethrows other errors.
+ */
 function toRotationProblem({ source, repository }: KeyLocation, id: string, error: unknown): RotationProblem {
-  if (!hasErrorCode(error, 'KEY_WRONG', 'INTEGRITY', 'SIGNATURE_INVALID', 'UPGRADE_REQUIRED', 'NOT_FOUND', 'POINT_ARCHIVED')) throw error
+  if (
+    !hasErrorCode(
+      error,
+      'KEY_WRONG',
+      'INTEGRITY',
+      'SIGNATURE_INVALID',
+      'UPGRADE_REQUIRED',
+      'NOT_FOUND',
+      'POINT_ARCHIVED',
+    )
+  )
+    throw error
   const { code, message } = error
   const retrieveHint = `it is in an archive storage class. To retrieve it: holdfast keys rotate ${source} --retrieve`
   return { id, repository, code, message: code === 'POINT_ARCHIVED' ? retrieveHint : message }

@@ -30,7 +30,10 @@ export interface NotifyActivities {
   detectIncidents(before: NotifyState | null): Promise<PendingNotifications>
   /** Sends one message. `problem` describes a partial failure, such as email recipients that the server rejected. */
   sendMessage(message: NotificationMessage): Promise<{ problem?: string }>
-  /** Pings the external monitoring URL of a source. Without a source, pings the heartbeat URL, which shows that Holdfast is running. */
+  /**
+   * Pings the external monitoring URL of a source. Without a source, pings the heartbeat URL, which shows that Holdfast
+   * is running.
+   */
   ping(backup: Partial<BackupPing>): Promise<void>
 }
 
@@ -44,11 +47,16 @@ export function createNotifyActivities(services: Services): NotifyActivities {
       const overview = await collect()
       if (overview.temporal !== undefined) throw errors.temporalUnreachable(overview.temporal)
       const reasons = await describeFinishedRuns(overview, services.client, descriptionCache)
-      const due = planNotifications({ overview, reasons }, config, before ?? (await readLastNotifyState(services.client)))
+      const due = planNotifications(
+        { overview, reasons },
+        config,
+        before ?? (await readLastNotifyState(services.client)),
+      )
 
       // The repositories are read only if there is something to send, so that quiet minutes cost no requests.
       const isQuiet = due.messages.length + due.pings.length === 0
-      const isReplaced = overview.notices?.replacedBy ?? (!isQuiet && (await findReplacement(services, TAKEOVER_CHECK_MS)))
+      const isReplaced =
+        overview.notices?.replacedBy ?? (!isQuiet && (await findReplacement(services, TAKEOVER_CHECK_MS)))
       return isReplaced ? { state: due.state, messages: [], pings: [], heartbeat: false } : due
     },
     async sendMessage(message) {
@@ -59,8 +67,8 @@ export function createNotifyActivities(services: Services): NotifyActivities {
 }
 
 /**
- * Returns the result of the last completed `notify` workflow, which records the incidents that were already reported. The result is fetched
- * explicitly, because Temporal server 1.31 does not pass it to the next scheduled run.
+ * Returns the result of the last completed `notify` workflow, which records the incidents that were already reported.
+ * The result is fetched explicitly, because Temporal server 1.31 does not pass it to the next scheduled run.
  */
 async function readLastNotifyState({ workflow }: Client): Promise<NotifyState | undefined> {
   const query = "WorkflowType = 'notify' AND ExecutionStatus = 'Completed'"
@@ -69,13 +77,24 @@ async function readLastNotifyState({ workflow }: Client): Promise<NotifyState | 
   return undefined
 }
 
-/** Returns a description of each finished run that a notification may mention, by workflow id. Each run is fetched only once. */
-async function describeFinishedRuns(overview: Overview, client: Client, cache: Map<string, string>): Promise<Map<string, string>> {
+/**
+ * Returns a description of each finished run that a notification may mention, by workflow id. Each run is fetched only
+ * once.
+ */
+async function describeFinishedRuns(
+  overview: Overview,
+  client: Client,
+  cache: Map<string, string>,
+): Promise<Map<string, string>> {
   const { groups } = overview
   const runs = [...overview.runs, ...overview.failures]
-  const causes = overview.reasons.map(({ run }) => runs.find(({ workflowId, outcome }) => workflowId === run && outcome === 'failed'))
+  const causes = overview.reasons.map(({ run }) =>
+    runs.find(({ workflowId, outcome }) => workflowId === run && outcome === 'failed'),
+  )
   const ended = [...failedRuns(overview), ...causes]
-  const switches = groups.map(({ group }) => runs.find(({ type, subject }) => subject === group && SWITCH_WORKFLOWS.includes(type)))
+  const switches = groups.map(({ group }) =>
+    runs.find(({ type, subject }) => subject === group && SWITCH_WORKFLOWS.includes(type)),
+  )
   const reasons = new Map<string, string>()
   for (const run of new Set([...ended, ...switches])) {
     if (run?.endedAt === undefined) continue
@@ -85,7 +104,8 @@ async function describeFinishedRuns(overview: Overview, client: Client, cache: M
     cache.set(key, description)
     reasons.set(run.workflowId, description)
   }
-  for (const key of cache.keys()) if (!runs.some(({ workflowId, startedAt }) => key === `${workflowId} ${startedAt}`)) cache.delete(key)
+  for (const key of cache.keys())
+    if (!runs.some(({ workflowId, startedAt }) => key === `${workflowId} ${startedAt}`)) cache.delete(key)
   return reasons
 }
 

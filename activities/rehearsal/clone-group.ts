@@ -43,7 +43,10 @@ interface CloneRequest extends RecoveryPointRef {
   replaysWal?: boolean
 }
 
-/** The primary, the standby, and the copy of the old primary that a failback keeps until it has exported the lost writes. */
+/**
+ * The primary, the standby, and the copy of the old primary that a failback keeps until it has exported the lost
+ * writes.
+ */
 const CLUSTER_COPIES = 3
 /** An instance expires only after its run has ended. The delay covers the time until Temporal lists a new run. */
 const EXPIRY_MS = 10 * 60_000
@@ -52,8 +55,9 @@ const EXPIRY_MS = 10 * 60_000
 export function createRehearsalActivities(services: Services) {
   return {
     /**
-     * Reads the settings of the production primary, and selects the scratch host: by default the host of the current standby. If the
-     * drill simulates the outage of a server's site, reads the surviving server instead, and selects its host.
+     * Reads the settings of the production primary, and selects the scratch host: by default the host of the current
+     * standby. If the drill simulates the outage of a server's site, reads the surviving server instead, and selects
+     * its host.
      *
      * @throws CONFIG_INVALID if the group has no physical source.
      * @throws SOURCE_UNREACHABLE if the group has no primary.
@@ -68,10 +72,13 @@ export function createRehearsalActivities(services: Services) {
           next: `set failoverGroups.${name}.source to a postgres-physical source`,
         })
       if (usesPatroni(group))
-        throw errors.configInvalid(`Cannot rehearse ${name}: its clones would run without Patroni, so the result would prove nothing`, {
-          object: name,
-          next: `test the real switch with holdfast drill run --scope failover ${name}, and the backups with --scope restore`,
-        })
+        throw errors.configInvalid(
+          `Cannot rehearse ${name}: its clones would run without Patroni, so the result would prove nothing`,
+          {
+            object: name,
+            next: `test the real switch with holdfast drill run --scope failover ${name}, and the backups with --scope restore`,
+          },
+        )
       const from = sites[primary] ? await findPrimarySite(group) : primary
       const direction = { group: name, from, to: getOtherSiteName(group, from) }
       const current = await resolveSite(group, sites[from] ? from : direction.to, signal)
@@ -89,7 +96,8 @@ export function createRehearsalActivities(services: Services) {
         isSynchronous,
         acceptLoss: !isSynchronous || lossReason !== undefined,
         objectives: resolveObjectives(services.config, group.objectives, scenario),
-        // The steps of a real failover from the present state, for their prechecks. Any of them could reach the lost site.
+        // The steps of a real failover from the present state, for their prechecks. Any of them could reach the lost
+        // site.
         direction,
         steps: hasOutage ? [] : planSteps({ ...direction, config: services.config, group, mode: 'planned' }),
         skipped: [...skippedProof, ...listSkippedParts(group)],
@@ -119,12 +127,14 @@ export function createRehearsalActivities(services: Services) {
     cloneGroup: withContext((request: CloneRequest, context) => cloneGroup(services, request, context)),
 
     /** Waits up to five minutes for a real failover of the group, and returns its workflow ID if one is running. */
-    awaitRealFailover: withContext(async ({ group }: { group: string }, { signal }): Promise<{ workflowId?: string }> => {
-      const query = `WorkflowType = 'failover' AND ${SEARCH_ATTRIBUTES.group.name} = '${group}' AND ExecutionStatus = 'Running'`
-      for (const deadline = Date.now() + 300_000; Date.now() < deadline; await delay(5_000, undefined, { signal }))
-        for await (const { workflowId } of services.client.workflow.list({ query })) return { workflowId }
-      return {}
-    }),
+    awaitRealFailover: withContext(
+      async ({ group }: { group: string }, { signal }): Promise<{ workflowId?: string }> => {
+        const query = `WorkflowType = 'failover' AND ${SEARCH_ATTRIBUTES.group.name} = '${group}' AND ExecutionStatus = 'Running'`
+        for (const deadline = Date.now() + 300_000; Date.now() < deadline; await delay(5_000, undefined, { signal }))
+          for await (const { workflowId } of services.client.workflow.list({ query })) return { workflowId }
+        return {}
+      },
+    ),
   }
 }
 
@@ -132,18 +142,30 @@ export function createRehearsalActivities(services: Services) {
 export type RehearsalActivities = ReturnType<typeof createRehearsalActivities>
 
 async function refuseTablespaces(group: string, primary: Site): Promise<void> {
-  const [tablespace] = await querySite<{ spcname: string }>(primary, 'select spcname from pg_tablespace where oid > 1664')
+  const [tablespace] = await querySite<{ spcname: string }>(
+    primary,
+    'select spcname from pg_tablespace where oid > 1664',
+  )
   if (!tablespace) return
-  throw errors.sourceUnfit(`Cannot rehearse ${group}: a standby cannot be cloned with the tablespace ${tablespace.spcname}`, {
-    object: group,
-    next: `test the real failover instead: holdfast drill run --scope failover ${group}`,
-  })
+  throw errors.sourceUnfit(
+    `Cannot rehearse ${group}: a standby cannot be cloned with the tablespace ${tablespace.spcname}`,
+    {
+      object: group,
+      next: `test the real failover instead: holdfast drill run --scope failover ${group}`,
+    },
+  )
 }
 
-/** The settings that decide whether a failover loses writes and whether a failback can rewind. `max_replication_slots` also limits origins. */
+/**
+ * The settings that decide whether a failover loses writes and whether a failback can rewind. `max_replication_slots`
+ * also limits origins.
+ */
 const SETTINGS_SQL = `select name, setting from pg_settings where name in ('synchronous_commit', 'wal_log_hints', 'max_replication_slots')`
 
-/** Reads how a production server replicates. `lossReason` says why a synchronous group could still lose a commit in a crash. */
+/**
+ * Reads how a production server replicates. `lossReason` says why a synchronous group could still lose a commit in a
+ * crash.
+ */
 async function readReplication(server: Site, { from, to }: { from: string; to: string }) {
   const rows = await querySite<{ name: string; setting: string }>(server, SETTINGS_SQL)
   const settings = Object.fromEntries(rows.map(({ name, setting }) => [name, setting]))
@@ -151,7 +173,8 @@ async function readReplication(server: Site, { from, to }: { from: string; to: s
   if (state.names === '') return { settings, isSynchronous: false, lossReason: undefined }
   // Production may name further standbys, which the scratch group lacks.
   settings['synchronous_standby_names'] = `ANY 1 (${[from, to].map(quoteIdentifier).join(', ')})`
-  const lossReason = server.name === from ? findUnconfirmedCommits(from, to, state) : `the drill could not read the settings of ${from}`
+  const lossReason =
+    server.name === from ? findUnconfirmedCommits(from, to, state) : `the drill could not read the settings of ${from}`
   return { settings, isSynchronous: true, lossReason }
 }
 
@@ -164,9 +187,15 @@ function listSkippedParts(group: FailoverGroupConfig): string[] {
     ...(clientConnection ? ['The test write through clientConnection: it would reach production.'] : []),
     'The real standby, its restore_command and the supervisor commands: Holdfast controlled the scratch servers. To check the standby: holdfast standby check',
     'A host that does not answer, and the attestation of its fence: the worker fenced the crashed scratch server.',
-    ...fence.flatMap((entry) => (entry.type === 'command' ? `The fence command of ${entry.site}: it would isolate the real host.` : [])),
-    ...traffic.map(({ type, record }) => `The update of ${record} through ${type}: a private name server took its place.`),
-    ...(traffic.length === 0 ? ['DNS or any other redirection of the real clients: the group has no traffic setting.'] : []),
+    ...fence.flatMap((entry) =>
+      entry.type === 'command' ? `The fence command of ${entry.site}: it would isolate the real host.` : [],
+    ),
+    ...traffic.map(
+      ({ type, record }) => `The update of ${record} through ${type}: a private name server took its place.`,
+    ),
+    ...(traffic.length === 0
+      ? ['DNS or any other redirection of the real clients: the group has no traffic setting.']
+      : []),
     ...httpChecks.map(({ origin, pathname }) => `The check GET ${origin}${pathname}: it would test the real service.`),
     ...(approvals.count > 0 ? ['The approvals: the measured times do not include any wait for people.'] : []),
     'The WAL archive and the backup after the failback: scratch servers do not write to a repository.',
@@ -190,7 +219,11 @@ function requirePrograms(host: string | undefined, programsByPackage: Record<str
   })
 }
 
-async function cloneGroup(services: Services, request: CloneRequest, context: AttemptContext): Promise<{ instance: string }> {
+async function cloneGroup(
+  services: Services,
+  request: CloneRequest,
+  context: AttemptContext,
+): Promise<{ instance: string }> {
   const { source, id, settings } = request
   const { host = '', runId, signal } = context
   const production = getFailoverGroup(services.config, request.group)
@@ -218,7 +251,12 @@ async function cloneGroup(services: Services, request: CloneRequest, context: At
     const primary = await resolveSite(group, group.primary, signal)
     const standby = await resolveSite(group, getOtherSiteName(group, group.primary), signal)
     context.onProgress({ phase: 'cloning the standby' })
-    await startScratchPair({ primary, standby, restored: { dataDir: join(dir, 'data'), connection: target.connection }, settings })
+    await startScratchPair({
+      primary,
+      standby,
+      restored: { dataDir: join(dir, 'data'), connection: target.connection },
+      settings,
+    })
     await writeInstanceRecord(record)
     return { instance }
   })

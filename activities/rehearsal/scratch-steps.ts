@@ -1,8 +1,10 @@
 /**
- * Runs activities on the scratch group of a rehearsal: the real failover's activities, and others that crash, load and inspect the group.
+ * Runs activities on the scratch group of a rehearsal: the real failover's activities, and others that crash, load and
+ * inspect the group.
  *
- * Each activity gets services that know only the scratch group and a folder next to it. Production sites, records and repositories are
- * therefore out of its reach. The definition is read from the instance's record on every call, so a worker keeps no state.
+ * Each activity gets services that know only the scratch group and a folder next to it. Production sites, records and
+ * repositories are therefore out of its reach. The definition is read from the instance's record on every call, so a
+ * worker keeps no state.
  */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -45,9 +47,13 @@ const getOtherSite = ({ group, site, getSite }: SiteJob) => getSite(getOtherSite
 
 const REHEARSAL_STEPS = {
   /** Writes until the activity is cancelled. */
-  write: async (job: SiteJob): Promise<void> => writeContinuously([job.site, await getOtherSite(job)], getTraffic(job), job.signal),
+  write: async (job: SiteJob): Promise<void> =>
+    writeContinuously([job.site, await getOtherSite(job)], getTraffic(job), job.signal),
 
-  /** Kills all processes of the primary while the writer uses it. Returns the time of its last write, in epoch milliseconds. */
+  /**
+   * Kills all processes of the primary while the writer uses it. Returns the time of its last write, in epoch
+   * milliseconds.
+   */
   async crash(job: SiteJob): Promise<{ at: number }> {
     const { site, signal } = job
     const hasEnded = async () => {
@@ -61,8 +67,9 @@ const REHEARSAL_STEPS = {
   },
 
   /**
-   * Observes the result of a switch to the site from a client's point of view. The outage lasts from the last write on the other site to
-   * the first write on this site. Only the writes since the previous switch, at `since` (epoch milliseconds), are compared.
+   * Observes the result of a switch to the site from a client's point of view. The outage lasts from the last write on
+   * the other site to the first write on this site. Only the writes since the previous switch, at `since` (epoch
+   * milliseconds), are compared.
    */
   async observeSwitch(job: SiteJob, { since }: { since: number }) {
     const { site } = job
@@ -96,7 +103,10 @@ function awaitWrites(job: SiteJob, since: number) {
   return until(readIfEnough, { timeoutMs, everyMs: 200, label: `the client to write on ${site.name}`, signal })
 }
 
-/** Tries to write on the site, and returns the reason if that is refused. First tries to start a stopped server, as a person might. */
+/**
+ * Tries to write on the site, and returns the reason if that is refused. First tries to start a stopped server, as a
+ * person might.
+ */
 async function findWriteRefusal(site: Site): Promise<string | undefined> {
   const isStopped = (await listSitePids(site)).length === 0
   if (isStopped) {
@@ -121,7 +131,15 @@ export function createScratchGroupActivities(services: Services) {
      *
      * @throws NOT_FOUND if the group was removed, or a rehearsal may not run this activity.
      */
-    async runOnScratchGroup({ scratch, name, input }: { scratch: ScratchGroupRef; name: string; input: never }): Promise<unknown> {
+    async runOnScratchGroup({
+      scratch,
+      name,
+      input,
+    }: {
+      scratch: ScratchGroupRef
+      name: string
+      input: never
+    }): Promise<unknown> {
       const scratchServices = await openScratchServices(services, scratch)
       const activities: Record<string, (input: never) => Promise<unknown>> = {
         ...createFailoverActivities(scratchServices),
@@ -141,7 +159,11 @@ export function createScratchGroupActivities(services: Services) {
 async function openScratchServices(services: Services, { source, instance }: ScratchGroupRef): Promise<Services> {
   const dir = instanceDir(services, source, instance)
   const group = (await readInstanceRecord(dir))?.scratchGroup
-  if (!group) throw errors.notFound(`The scratch group in ${dir} was removed`, { object: instance, next: 'start the drill again' })
+  if (!group)
+    throw errors.notFound(`The scratch group in ${dir} was removed`, {
+      object: instance,
+      next: 'start the drill again',
+    })
   const { temporal, encryption, signing } = services.config
   const config = configSchema.parse({ temporal, encryption, signing, repositories: {}, sources: {} })
   const refuse = (): never => {

@@ -3,7 +3,12 @@ import type { ReplicatedPoint } from '../../src/repository/catalog/replicate.ts'
 import { ORPHAN_AGE_MS } from '../../src/repository/catalog/orphans.ts'
 import { tolerateDeniedCleanup } from '../../src/repository/stores/store.ts'
 import { createVerifier } from '../../src/repository/catalog/signing.ts'
-import { listArchiveRepositories, listReplicaTargets, listReplicatedArchives, type ReplicaSettings } from '../../src/config/lookup.ts'
+import {
+  listArchiveRepositories,
+  listReplicaTargets,
+  listReplicatedArchives,
+  type ReplicaSettings,
+} from '../../src/config/lookup.ts'
 import { usesPgbackrest } from '../../src/config/schema.ts'
 import { resolveRetentionRules } from '../../src/config/merge-retention-settings.ts'
 import type { PointSummary } from '../../src/core/records/schemas.ts'
@@ -45,14 +50,14 @@ type PlanReplicationResult = ReplicationSelection & {
 }
 
 /**
- * Maximum number of recovery points to replicate in one run, because each adds events to the workflow history. The next run handles the
- * rest.
+ * Maximum number of recovery points to replicate in one run, because each adds events to the workflow history. The next
+ * run handles the rest.
  */
 const MAX_POINTS_PER_RUN = 500
 
 /**
- * A repository that receives copies of a source's backups (`to`), and how thoroughly the copies are verified (`verify`). `wal` is true if
- * the repository also receives the source's WAL.
+ * A repository that receives copies of a source's backups (`to`), and how thoroughly the copies are verified
+ * (`verify`). `wal` is true if the repository also receives the source's WAL.
  */
 type ReplicaTargetInfo = Pick<ReplicaSettings, 'to' | 'verify'> & { wal?: true }
 
@@ -76,20 +81,40 @@ export function createReplicationActivities(services: Services) {
      *
      * @throws INPUT_INVALID if the source has no such repository.
      */
-    async listReplicaTargets({ source, to }: { source: string; to?: string }): Promise<{ targets: ReplicaTargetInfo[] }> {
+    async listReplicaTargets({
+      source,
+      to,
+    }: {
+      source: string
+      to?: string
+    }): Promise<{ targets: ReplicaTargetInfo[] }> {
       if (usesPgbackrest(getSourceConfig(config, source)))
         throw errors.inputInvalid(`Cannot replicate ${source}: pgBackRest cannot copy a backup to another repository`, {
           object: source,
           next: `take a backup in each of its repositories: holdfast backup ${source}`,
         })
-      const targets = to === undefined ? listReplicaTargets(getSourceConfig(config, source)) : [getReplicaTarget({ source, to })]
+      const targets =
+        to === undefined ? listReplicaTargets(getSourceConfig(config, source)) : [getReplicaTarget({ source, to })]
       if (targets.length === 0) getReplicaTarget({ source, to: '' })
       const hasWal = (to: string) => listReplicatedArchives(config, getSourceConfig(config, source), to).length > 0
-      return { targets: targets.map((target) => ({ to: target.to, verify: target.verify, ...(hasWal(target.to) && { wal: true }) })) }
+      return {
+        targets: targets.map((target) => ({
+          to: target.to,
+          verify: target.verify,
+          ...(hasWal(target.to) && { wal: true }),
+        })),
+      }
     },
 
-    /** Lists the recovery points to copy and the copies to verify. With `retrieve`, includes recovery points in cold storage. */
-    async planReplication({ source, to, retrieve = false }: ReplicationRoute & { retrieve?: boolean }): Promise<PlanReplicationResult> {
+    /**
+     * Lists the recovery points to copy and the copies to verify. With `retrieve`, includes recovery points in cold
+     * storage.
+     */
+    async planReplication({
+      source,
+      to,
+      retrieve = false,
+    }: ReplicationRoute & { retrieve?: boolean }): Promise<PlanReplicationResult> {
       return withProgress(async ({ signal }) => {
         const { kinds, newest } = getReplicaTarget({ source, to })
         const rules = resolveRetentionRules(getSourceConfig(config, source), to)
@@ -99,7 +124,12 @@ export function createReplicationActivities(services: Services) {
         const replicas = await (await services.catalog(to)).listPoints(source)
         const now = new Date()
         const choose = (retrieved?: ReadonlySet<string>) =>
-          selectPointsToReplicate(points, replicas, { kinds, newest, rules, maxPoints: MAX_POINTS_PER_RUN, retrieved }, now)
+          selectPointsToReplicate(
+            points,
+            replicas,
+            { kinds, newest, rules, maxPoints: MAX_POINTS_PER_RUN, retrieved },
+            now,
+          )
         const { selection, toRetrieve } = retrieve
           ? await partitionByReadability({ source, store, catalog, points, signal }, choose)
           : { selection: choose(), toRetrieve: [] }
@@ -118,7 +148,10 @@ export function createReplicationActivities(services: Services) {
       })
     },
 
-    /** Copies the records that were added to recovery points after their replication, such as holds (deletion protection), to `to`. */
+    /**
+     * Copies the records that were added to recovery points after their replication, such as holds (deletion
+     * protection), to `to`.
+     */
     async replicateAnnotations({ source, to }: ReplicationRoute): Promise<{ problems: string[] }> {
       return withProgress(async () => {
         const problems = await (await openSourceCatalog(source)).replicateAnnotations(await services.store(to), source)
@@ -126,7 +159,10 @@ export function createReplicationActivities(services: Services) {
       })
     },
 
-    /** Copies a recovery point to the replica repository `to`. With `isReturn`, copies it from there to the source's own repository. */
+    /**
+     * Copies a recovery point to the replica repository `to`. With `isReturn`, copies it from there to the source's own
+     * repository.
+     */
     async replicatePoint({
       source,
       to,
@@ -137,10 +173,21 @@ export function createReplicationActivities(services: Services) {
       return withProgress(async ({ signal, onProgress, requireCurrent, workflowId, runId }) => {
         const own = getSourceConfig(config, source).repository
         const [origin, destination] = isReturn ? [to, own] : [own, to]
-        const options = { signal, onProgress, requireCurrent, isRepair, bandwidth: services.limits(destination).bandwidth }
+        const options = {
+          signal,
+          onProgress,
+          requireCurrent,
+          isRepair,
+          bandwidth: services.limits(destination).bandwidth,
+        }
         const catalog = await services.catalog(origin)
         try {
-          return await catalog.replicatePoint(tolerateDeniedCleanup(await services.store(destination)), source, id, options)
+          return await catalog.replicatePoint(
+            tolerateDeniedCleanup(await services.store(destination)),
+            source,
+            id,
+            options,
+          )
         } catch (error) {
           await recordDamage(catalog, getObjectDamage(error), { source, depth: 'read', workflowId, runId })
           throw error
@@ -155,17 +202,25 @@ export function createReplicationActivities(services: Services) {
         const { points } = await readPointInventory(services, source, to)
         for (const archive of listReplicatedArchives(config, getSourceConfig(config, source), to)) {
           const former = await readFormerSourcePoints(services, { source, archive }, to)
-          reports.push(await replicateWalArchive(services, { source, to, archive }, [...points, ...former.points], context))
+          reports.push(
+            await replicateWalArchive(services, { source, to, archive }, [...points, ...former.points], context),
+          )
         }
         return reports
       })
     },
 
-    /** Deletes the objects of interrupted replications that never wrote a manifest. Only one run at a time replicates to a repository. */
+    /**
+     * Deletes the objects of interrupted replications that never wrote a manifest. Only one run at a time replicates to
+     * a repository.
+     */
     async removeIncompleteReplicas({ source, to }: ReplicationRoute): Promise<{ removed: number }> {
       return withProgress(async () => {
         const catalog = await services.catalog(to)
-        const { deleted } = await catalog.sweepOrphans(source, { olderThan: new Date(Date.now() - ORPHAN_AGE_MS), inUse: [] })
+        const { deleted } = await catalog.sweepOrphans(source, {
+          olderThan: new Date(Date.now() - ORPHAN_AGE_MS),
+          inUse: [],
+        })
         return { removed: deleted.length }
       })
     },
@@ -175,10 +230,14 @@ export function createReplicationActivities(services: Services) {
 export type ReplicationActivities = ReturnType<typeof createReplicationActivities>
 
 /**
- * Lists the IDs of the fallback recovery points among `replicas` that the source's own repository lacks and would retain. Throws if that
- * repository is unreadable.
+ * Lists the IDs of the fallback recovery points among `replicas` that the source's own repository lacks and would
+ * retain. Throws if that repository is unreadable.
  */
-export async function listPointsToReturn(services: Services, source: string, replicas: readonly PointSummary[]): Promise<string[]> {
+export async function listPointsToReturn(
+  services: Services,
+  source: string,
+  replicas: readonly PointSummary[],
+): Promise<string[]> {
   if (!replicas.some(isFallbackPoint)) return []
   const configured = getSourceConfig(services.config, source)
   const catalog = await services.catalog(configured.repository)
@@ -236,18 +295,29 @@ function listMissingSegments(origin: WalArchiveAnalysis, destination: WalArchive
   return origin.files.map(({ name }) => name).filter((name) => !unneeded.has(name))
 }
 
-/** A `catch` handler for reads from other replicas, which are only a fallback. Ignores Holdfast errors, except for cancellation. */
+/**
+ * A `catch` handler for reads from other replicas, which are only a fallback. Ignores Holdfast errors, except for
+ * cancellation.
+ */
 function ignoreReplicaError(error: unknown): undefined {
   if (!(error instanceof HoldfastError) || error.code === 'CANCELLED') throw error
 }
 
-/** Maximum number of problems of one kind that a report lists. This bounds the size of the workflow history and the audit record. */
+/**
+ * Maximum number of problems of one kind that a report lists. This bounds the size of the workflow history and the
+ * audit record.
+ */
 const MAX_PROBLEMS_LISTED = 20
 
-function describeWalProblems(archive: string, { missing }: WalArchiveAnalysis, unusable: ReadonlyMap<string, string>): string[] {
+function describeWalProblems(
+  archive: string,
+  { missing }: WalArchiveAnalysis,
+  unusable: ReadonlyMap<string, string>,
+): string[] {
   const damaged = [...unusable].map(([name, message]) => `Cannot replicate ${name} of ${archive}: ${message}`)
   const gaps = missing?.gaps.map(
-    ({ from, to }) => `entries ${from} to ${to} of ${archive} are missing: later targets cannot be recovered from ${missing.after}`,
+    ({ from, to }) =>
+      `entries ${from} to ${to} of ${archive} are missing: later targets cannot be recovered from ${missing.after}`,
   )
   return [damaged, gaps ?? []].flatMap((all) => limitProblems(all, archive))
 }

@@ -19,12 +19,15 @@ interface DependentLocation {
 }
 
 /**
- * The consumers of a source's data: applications, which are stopped while a restore overwrites the data, and projections (data derived from
- * the source), which are rebuilt afterwards.
+ * The consumers of a source's data: applications, which are stopped while a restore overwrites the data, and
+ * projections (data derived from the source), which are rebuilt afterwards.
  */
 export interface SourceDependents {
   applications: DependentLocation[]
-  /** The projections (data derived from the source) to rebuild. The applications perform the rebuild, so they must be running. */
+  /**
+   * The projections (data derived from the source) to rebuild. The applications perform the rebuild, so they must be
+   * running.
+   */
   projections: DependentLocation[]
 }
 
@@ -34,15 +37,20 @@ export function createApplicationActivities(services: Services) {
   const open = (name: string) => openApplication(getApplicationConfig(config, name))
   return {
     /**
-     * Reads an application's state before it is stopped, so that the state can be restored later. This is a separate activity, because a
-     * retried stop would find the application already stopped.
+     * Reads an application's state before it is stopped, so that the state can be restored later. This is a separate
+     * activity, because a retried stop would find the application already stopped.
      */
-    inspectApplication: withContext(({ application }: { application: string }, { signal }) => open(application).inspect(signal)),
+    inspectApplication: withContext(({ application }: { application: string }, { signal }) =>
+      open(application).inspect(signal),
+    ),
 
-    stopApplication: withContext(({ application }: { application: string }, { signal }) => open(application).stop(signal)),
+    stopApplication: withContext(({ application }: { application: string }, { signal }) =>
+      open(application).stop(signal),
+    ),
 
-    startApplication: withContext(({ application, state }: { application: string; state: ApplicationState }, { signal }) =>
-      open(application).start(state, signal),
+    startApplication: withContext(
+      ({ application, state }: { application: string; state: ApplicationState }, { signal }) =>
+        open(application).start(state, signal),
     ),
 
     async locateProjection({ projection }: { projection: string }): Promise<DependentLocation> {
@@ -50,18 +58,31 @@ export function createApplicationActivities(services: Services) {
     },
 
     rebuildProjection: withContext(
-      async (input: { projection: string; parameters?: Record<string, unknown> }, context): Promise<ProjectionResult> => {
+      async (
+        input: { projection: string; parameters?: Record<string, unknown> },
+        context,
+      ): Promise<ProjectionResult> => {
         const { projection, parameters = {} } = input
         const { signal, onProgress, attempt } = context
         const configured = getProjectionConfig(config, projection)
         const token = configured.token && (await resolveSecret(configured.token))
-        const request = { name: projection, config: configured, parameters, isRetry: attempt > 1, token, signal, onProgress }
+        const request = {
+          name: projection,
+          config: configured,
+          parameters,
+          isRetry: attempt > 1,
+          token,
+          signal,
+          onProgress,
+        }
         const { watermark } = configured
         if (!watermark) return { projection, ...(await rebuildProjection(request)) }
         const source = getSourceConfig(config, watermark.source)
         const events = isDump(source) ? source.events : undefined
         if (!events)
-          throw errors.configInvalid(`Cannot rebuild ${projection}: ${watermark.source} has no events section`, { object: projection })
+          throw errors.configInvalid(`Cannot rebuild ${projection}: ${watermark.source} has no events section`, {
+            object: projection,
+          })
         return withClient(await services.liveConnection(watermark.source), { signal }, async (client) => {
           const watermarks = await openProjectorWatermarks(client, events, watermark)
           return { projection, ...(await rebuildProjection({ ...request, watermarks })) }

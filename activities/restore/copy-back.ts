@@ -23,8 +23,8 @@ import { requireNotStopped } from './instances.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 
 /**
- * The JSON file that is stored with a restored database, for copying its tables to the live database later. `source` names the backed-up
- * source, to prevent copying tables into a different source's database.
+ * The JSON file that is stored with a restored database, for copying its tables to the live database later. `source`
+ * names the backed-up source, to prevent copying tables into a different source's database.
  */
 interface InstanceMetadata {
   source: string
@@ -48,14 +48,25 @@ export function createCopyBackActivities(services: Services) {
       const { binDir, metadata } = await openInstance(services, source, instance)
       const restored = { restored: metadata.connection, restoredTables: metadata.restoredTables, binDir }
       const live = () => services.liveConnection(source, { credentials })
-      const preview = await previewTables({ ...restored, live, dependents, suffix: getTableSuffix(instance), signal }, input.tables)
+      const preview = await previewTables(
+        { ...restored, live, dependents, suffix: getTableSuffix(instance), signal },
+        input.tables,
+      )
       const hasNoRows = ({ name }: { name: string }) => !hasRestoredRows(metadata, name)
       const missing = preview.unknown[0] ?? preview.tables.find(hasNoRows)?.name
       if (missing !== undefined) throw notRestoredError(missing)
       return describeCopyBackPreview(input, preview, metadata.dataTime)
     }),
 
-    async copyBack({ source, instance, tables, into, dependents, triggers, credentials }: CopyBackInput): Promise<CopyBackResult> {
+    async copyBack({
+      source,
+      instance,
+      tables,
+      into,
+      dependents,
+      triggers,
+      credentials,
+    }: CopyBackInput): Promise<CopyBackResult> {
       return withProgress(async ({ signal, runId, requireCurrent, onProgress }) => {
         const { dir, binDir, metadata } = await openInstance(services, source, instance)
         onProgress({ phase: 'copy back' })
@@ -73,7 +84,9 @@ export function createCopyBackActivities(services: Services) {
           beforeCommit: requireCurrent,
           signal,
         })
-        const changed = copied.tables.filter(({ method, rows }) => method === 'recreate' || (method === 'merge' && rows > 0))
+        const changed = copied.tables.filter(
+          ({ method, rows }) => method === 'recreate' || (method === 'merge' && rows > 0),
+        )
         if (changed.length === 0 && !copied.createdDependents?.length) return { source, instance, ...copied }
 
         const repaired = changed.length > 0 ? changed.map(({ target }) => target) : tables
@@ -92,10 +105,13 @@ async function openInstance(services: Services, source: string, instance: string
   await requireNotStopped(dir)
   const metadata = JSON.parse(await readFile(join(dir, METADATA_FILE), 'utf8').catch(() => '{}')) as InstanceMetadata
   if (metadata.source !== source)
-    throw errors.inputInvalid(`Cannot copy back from ${instance}: it is not a restored PostgreSQL database of ${source}`, {
-      object: instance,
-      next: 'use the command that the restore printed',
-    })
+    throw errors.inputInvalid(
+      `Cannot copy back from ${instance}: it is not a restored PostgreSQL database of ${source}`,
+      {
+        object: instance,
+        next: 'use the command that the restore printed',
+      },
+    )
   return { dir, binDir: getTraits(config).binDir, metadata }
 }
 
@@ -104,8 +120,8 @@ interface RestoredInstance extends Pick<InstanceMetadata, 'recoveryPoint' | 'dat
   instance: string
   connection: string
   /**
-   * The restored tables to compare with the live database, as a preview of copying them. An empty list selects all tables. If undefined, no
-   * preview is made.
+   * The restored tables to compare with the live database, as a preview of copying them. An empty list selects all
+   * tables. If undefined, no preview is made.
    */
   tables: readonly string[] | undefined
   /** The tables that were restored in addition to `tables`. See {@link listRelatedTables}. */
@@ -113,16 +129,28 @@ interface RestoredInstance extends Pick<InstanceMetadata, 'recoveryPoint' | 'dat
   signal: AbortSignal
 }
 
-/** Returns true if a restore of selected tables leaves the other tables empty. Works while a failover group has no primary. */
-const isPartial = async (config: SourceConfig): Promise<boolean> => (await loadDriver(config)).restoreOptions?.includes('tables') ?? false
+/**
+ * Returns true if a restore of selected tables leaves the other tables empty. Works while a failover group has no
+ * primary.
+ */
+const isPartial = async (config: SourceConfig): Promise<boolean> =>
+  (await loadDriver(config)).restoreOptions?.includes('tables') ?? false
 
 /**
- * Returns the tables of a recovery point that must be restored with `tables`, because they may have lost rows together with them. Returns
- * an empty list if the live database is unreachable. A later copy-back then warns about the tables that it cannot check.
+ * Returns the tables of a recovery point that must be restored with `tables`, because they may have lost rows together
+ * with them. Returns an empty list if the live database is unreachable. A later copy-back then warns about the tables
+ * that it cannot check.
  */
-export async function listRelatedTables(services: Services, { source, content }: Manifest, tables: readonly string[], signal: AbortSignal) {
+export async function listRelatedTables(
+  services: Services,
+  { source, content }: Manifest,
+  tables: readonly string[],
+  signal: AbortSignal,
+) {
   if (!content || !(await isPartial(getSourceConfig(services.config, source)))) return []
-  const backedUp = new Set([...Object.keys(content.tables), ...Object.values(content.partitionParents ?? {})].map(normalizeQuoting))
+  const backedUp = new Set(
+    [...Object.keys(content.tables), ...Object.values(content.partitionParents ?? {})].map(normalizeQuoting),
+  )
   const referencing = await services
     .liveConnection(source)
     .then((connection) => withLiveSession(connection, signal, (live) => listReferencingTables(live, tables)))
@@ -131,8 +159,8 @@ export async function listRelatedTables(services: Services, { source, content }:
 }
 
 /**
- * Prepares for copying tables from a restored PostgreSQL instance to the live database. Saves the instance's connection details for the
- * later copy, and returns a preview of each requested table. Does nothing for other source types.
+ * Prepares for copying tables from a restored PostgreSQL instance to the live database. Saves the instance's connection
+ * details for the later copy, and returns a preview of each requested table. Does nothing for other source types.
  */
 export async function prepareCopyBack(
   services: Services,
@@ -142,7 +170,13 @@ export async function prepareCopyBack(
   const config = getSourceConfig(services.config, source)
   if (!isPostgres(config)) return { tables: [], warnings: [] }
   const related = (await isPartial(config)) ? (restored.relatedTables ?? []) : undefined
-  const databases = { restored: connection, restoredTables: related, binDir: config.binDir, suffix: getTableSuffix(instance), signal }
+  const databases = {
+    restored: connection,
+    restoredTables: related,
+    binDir: config.binDir,
+    suffix: getTableSuffix(instance),
+    signal,
+  }
   const { tables, unknown, restoredTables, ...dependents }: TablesPreview = restored.tables
     ? await previewTables(
         { ...databases, live: () => services.liveConnection(source), hasRestoreLogin: config.restore !== undefined },

@@ -16,33 +16,57 @@ interface InPlaceFacts {
   target: LiveTarget
   /** Sentences about what the restore leaves out or cannot check. */
   limits?: readonly string[]
-  /** The comparison with the live data, or the reason why the driver did not compare them. Absent if the driver cannot compare. */
+  /**
+   * The comparison with the live data, or the reason why the driver did not compare them. Absent if the driver cannot
+   * compare.
+   */
   difference?: RestoreDiff | string
 }
 
 /** Builds the preview of a restore in place. */
-export function describeRestorePreview({ manifest, options, safetyBackup, target, limits = [], difference }: InPlaceFacts): Preview {
+export function describeRestorePreview({
+  manifest,
+  options,
+  safetyBackup,
+  target,
+  limits = [],
+  difference,
+}: InPlaceFacts): Preview {
   const { id, createdAt, omissions = [] } = manifest
   const age = formatTimeSpan(createdAt)
   // The target and the limits describe the others.
-  const { server: _server, roles: _roles, createRoles: _createRoles, skipUnrestorable: _skipUnrestorable, ...chosen } = options
-  const choices = Object.entries(chosen).flatMap(([name, value]) => (value === undefined ? [] : `${name}: ${[value].flat().join(', ')}`))
+  const {
+    server: _server,
+    roles: _roles,
+    createRoles: _createRoles,
+    skipUnrestorable: _skipUnrestorable,
+    ...chosen
+  } = options
+  const choices = Object.entries(chosen).flatMap(([name, value]) =>
+    value === undefined ? [] : `${name}: ${[value].flat().join(', ')}`,
+  )
   // The safety backup contains the source, which is not the destination if `into` is set.
   const isBackedUp = safetyBackup && options.into === undefined
-  const { passwords, omitted = [] } = Object.groupBy(omissions, ({ id }) => (id === 'role-passwords' ? 'passwords' : 'omitted'))
+  const { passwords, omitted = [] } = Object.groupBy(omissions, ({ id }) =>
+    id === 'role-passwords' ? 'passwords' : 'omitted',
+  )
   const preview = {
     action: `Restore ${id}, taken ${age} ago, over ${target.name}${choices.length > 0 ? ` (${choices.join('; ')})` : ''}`,
     fingerprint: target.fingerprint,
     notes: [
       ...(target.effects ?? []).map((effect) => `Effect: ${effect}.`),
       ...limits.map((limit) => `Note: ${limit}.`),
-      ...omitted.map((omission) => `Not in the backup, and so not restored: ${omittedNames(omission)} (${omission.reason}).`),
+      ...omitted.map(
+        (omission) => `Not in the backup, and so not restored: ${omittedNames(omission)} (${omission.reason}).`,
+      ),
     ],
     background: [
       `Confirm only if ${target.condition}.`,
       ...(target.routineEffects ?? []).map((effect) => `Effect: ${effect}.`),
       ...(passwords
-        ? ['Existing roles keep their passwords. The backup has none, so a role that the restore has to recreate needs a new one.']
+        ? [
+            'Existing roles keep their passwords. The backup has none, so a role that the restore has to recreate needs a new one.',
+          ]
         : []),
     ],
   }
@@ -50,7 +74,9 @@ export function describeRestorePreview({ manifest, options, safetyBackup, target
     return {
       ...preview,
       action: `Create ${target.name} from ${id}, taken ${age} ago`,
-      loss: ['Nothing more: the database does not exist, so no safety backup is needed. The writes after the backup do not come back.'],
+      loss: [
+        'Nothing more: the database does not exist, so no safety backup is needed. The writes after the backup do not come back.',
+      ],
     }
   const protection = isBackedUp
     ? 'A safety backup of the live data is taken first. It does not contain writes that arrive after it.'
@@ -71,7 +97,10 @@ export function describeRestorePreview({ manifest, options, safetyBackup, target
   }
 }
 
-function describeLostChanges({ time, sequence, endOfLog, mode, parts, server }: DriverRestoreOptions, age: string): string {
+function describeLostChanges(
+  { time, sequence, endOfLog, mode, parts, server }: DriverRestoreOptions,
+  age: string,
+): string {
   if (server?.isSource === false)
     return `The present contents of ${server.database} on ${server.name}. The old database is kept under another name.`
   const scope = parts ? 'to the restored parts' : 'to the live data'
@@ -91,7 +120,11 @@ export const listItemsAtRisk = ({ changed, removed, changes }: RestoreDiff, isBa
 })
 
 /** Builds the preview of a copy-back from an instance that has the writes up to `dataTime` (ISO 8601). */
-export function describeCopyBackPreview(input: CopyBackInput, { tables, dependents = [] }: TablesPreview, dataTime?: string): Preview {
+export function describeCopyBackPreview(
+  input: CopyBackInput,
+  { tables, dependents = [] }: TablesPreview,
+  dataTime?: string,
+): Preview {
   const copied = input.dependents === 'only' ? [] : tables.filter(({ isRelated }) => !isRelated)
   const subject = `${input.dependents === 'only' ? 'the dependent objects of ' : ''}${input.tables.join(', ')}`
   return {
@@ -105,8 +138,12 @@ export function describeCopyBackPreview(input: CopyBackInput, { tables, dependen
       ...(input.dependents ? dependents.map((name) => `Recreates ${name}`) : []),
     ],
     notes: [
-      ...tables.flatMap(({ name, isRelated }) => (isRelated ? `${name} has lost rows too, and is not copied back.` : [])),
-      ...(!input.dependents && dependents.length > 0 ? [`These dependent objects are not recreated: ${dependents.join(', ')}`] : []),
+      ...tables.flatMap(({ name, isRelated }) =>
+        isRelated ? `${name} has lost rows too, and is not copied back.` : [],
+      ),
+      ...(!input.dependents && dependents.length > 0
+        ? [`These dependent objects are not recreated: ${dependents.join(', ')}`]
+        : []),
     ],
   }
 }

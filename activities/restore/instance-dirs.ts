@@ -26,10 +26,11 @@ export function instanceDir(services: Services, source: string, instance: string
 }
 
 /**
- * Calls `restore` with an instance name and directory that are unique to this activity attempt, so that a timed-out attempt that is still
- * running cannot delete the instance of its retry.
+ * Calls `restore` with an instance name and directory that are unique to this activity attempt, so that a timed-out
+ * attempt that is still running cannot delete the instance of its retry.
  *
- * First removes the instances of earlier attempts. Also removes the new instance if this attempt fails or is superseded by a retry.
+ * First removes the instances of earlier attempts. Also removes the new instance if this attempt fails or is superseded
+ * by a retry.
  */
 export async function withAttemptInstance<T>(
   context: AttemptContext,
@@ -38,8 +39,12 @@ export async function withAttemptInstance<T>(
   restore: (own: { dir: string; instance: string }) => Promise<T>,
 ): Promise<T> {
   const attemptSuffix = (attempt: number) => (attempt > 1 ? `-${attempt}` : '')
-  for (let earlier = 1; earlier < context.attempt; earlier += 1) await driver.destroy({ dir: `${dir}${attemptSuffix(earlier)}` })
-  const own = { dir: `${dir}${attemptSuffix(context.attempt)}`, instance: `${instance}${attemptSuffix(context.attempt)}` }
+  for (let earlier = 1; earlier < context.attempt; earlier += 1)
+    await driver.destroy({ dir: `${dir}${attemptSuffix(earlier)}` })
+  const own = {
+    dir: `${dir}${attemptSuffix(context.attempt)}`,
+    instance: `${instance}${attemptSuffix(context.attempt)}`,
+  }
   try {
     const result = await restore(own)
     await context.requireCurrent()
@@ -50,7 +55,9 @@ export async function withAttemptInstance<T>(
   }
 }
 
-/** Lists the existing directories of a restored instance. Each attempt of the restore activity has its own directory. */
+/**
+ * Lists the existing directories of a restored instance. Each attempt of the restore activity has its own directory.
+ */
 export async function listInstanceDirs(dir: string): Promise<string[]> {
   const name = basename(dir)
   const entries = await readdir(dirname(dir)).catch(ifMissing([]))

@@ -1,6 +1,6 @@
 /**
- * Stores a record in the directory of each restored instance. The directory is the only state, so an instance is listed and expires even
- * after Temporal's state was lost, and without any request to a repository.
+ * Stores a record in the directory of each restored instance. The directory is the only state, so an instance is listed
+ * and expires even after Temporal's state was lost, and without any request to a repository.
  */
 import { constants } from 'node:fs'
 import { type FileHandle, open, readdir } from 'node:fs/promises'
@@ -31,37 +31,69 @@ export interface InstanceRecord extends Omit<ListedInstance, 'state'> {
   postgres?: { connection: string; nextTransaction?: string }
   /** The ID of the run that is restoring the instance. Absent once the restore has finished. */
   unfinishedRunId?: string
-  /** For a retired source: the ID of its repository, which tells the instance from those of other installations on this machine. */
+  /**
+   * For a retired source: the ID of its repository, which tells the instance from those of other installations on this
+   * machine.
+   */
   retiredIn?: string
-  /** For a rehearsal: the failover group that runs in `dir`, with its generated passwords. Such an instance always stays unfinished. */
+  /**
+   * For a rehearsal: the failover group that runs in `dir`, with its generated passwords. Such an instance always stays
+   * unfinished.
+   */
   scratchGroup?: FailoverGroupConfig
 }
 
-type InstanceOrigin = Pick<InstanceRecord, 'source' | 'host' | 'recoveryPoint' | 'recoveredTo' | 'owner' | 'destination'>
+type InstanceOrigin = Pick<
+  InstanceRecord,
+  'source' | 'host' | 'recoveryPoint' | 'recoveredTo' | 'owner' | 'destination'
+>
 
 /**
- * Records a newly restored instance, and returns the time at which it expires, if any. By default, an instance expires only if Holdfast can
- * detect changes to it: it is a PostgreSQL server, or consists only of files.
+ * Records a newly restored instance, and returns the time at which it expires, if any. By default, an instance expires
+ * only if Holdfast can detect changes to it: it is a PostgreSQL server, or consists only of files.
  */
-export async function recordInstance(services: Services, target: RestoredInstance, origin: InstanceOrigin): Promise<string | undefined> {
+export async function recordInstance(
+  services: Services,
+  target: RestoredInstance,
+  origin: InstanceOrigin,
+): Promise<string | undefined> {
   const { dir } = target
   const connect = formatConnectCommand(target)
   const config = getSourceConfig(services.config, origin.source)
   const serverNames = [...new Set((await processesIn(dir)).map(({ name }) => name))]
   const connection = isPostgres(config) ? await toSuperuserConnection(target.connection) : undefined
-  const postgres = connection === undefined ? undefined : { connection, nextTransaction: await checkUnchanged(connection) }
+  const postgres =
+    connection === undefined ? undefined : { connection, nextTransaction: await checkUnchanged(connection) }
   const isObservable = postgres !== undefined || (serverNames.length === 0 && !target.hasExternalData)
   const expiry = config.instanceExpiry ?? (isObservable ? DEFAULT_INSTANCE_EXPIRY : 'never')
   const reason = config.instanceExpiry ? 'instanceExpiry is never' : 'Holdfast cannot detect changes to it'
   const lifetime = expiry === 'never' ? { keptBecause: reason } : { expiresAt: addToNow(expiry) }
   const createdAt = new Date().toISOString()
   const retiredIn = services.retiredSource && services.config.repositories[config.repository]?.id
-  await writeInstanceRecord({ ...origin, ...lifetime, instance: basename(dir), dir, connect, createdAt, serverNames, postgres, retiredIn })
+  await writeInstanceRecord({
+    ...origin,
+    ...lifetime,
+    instance: basename(dir),
+    dir,
+    connect,
+    createdAt,
+    serverNames,
+    postgres,
+    retiredIn,
+  })
   return lifetime.expiresAt
 }
 
-/** Records that a restore into `dir` has begun, so that the directory expires if neither the attempt nor its run can remove it. */
-export function recordUnfinishedInstance({ host, runId }: AttemptContext, source: string, recoveryPoint: string, dir: string) {
+/**
+ * Records that a restore into `dir` has begun, so that the directory expires if neither the attempt nor its run can
+ * remove it.
+ */
+export function recordUnfinishedInstance(
+  { host, runId }: AttemptContext,
+  source: string,
+  recoveryPoint: string,
+  dir: string,
+) {
   const times = { createdAt: new Date().toISOString(), expiresAt: addToNow(DEFAULT_INSTANCE_EXPIRY) }
   const origin = { source, host, recoveryPoint, unfinishedRunId: runId }
   return writeInstanceRecord({ ...origin, ...times, instance: basename(dir), dir, connect: '', serverNames: [] })
@@ -74,8 +106,9 @@ export const writeInstanceRecord = ({ dir, ...record }: InstanceRecord): Promise
   writeDurably(join(dir, INSTANCE_RECORD_FILE), JSON.stringify(record))
 
 /**
- * Returns the record in an instance's directory, or undefined if it is missing or unreadable. Ignores a file that another user wrote: the
- * scratch directory may be /tmp, where a forged record could make the worker run a driver's cleanup on that user's files.
+ * Returns the record in an instance's directory, or undefined if it is missing or unreadable. Ignores a file that
+ * another user wrote: the scratch directory may be /tmp, where a forged record could make the worker run a driver's
+ * cleanup on that user's files.
  */
 export async function readInstanceRecord(dir: string): Promise<InstanceRecord | undefined> {
   let file: FileHandle | undefined
@@ -91,8 +124,14 @@ export async function readInstanceRecord(dir: string): Promise<InstanceRecord | 
   }
 }
 
-/** Returns the records of all configured and retired sources on this machine that were restored through the task queue of one of `hosts`. */
-export async function listInstanceRecords(services: Services, hosts: readonly (string | undefined)[]): Promise<InstanceRecord[]> {
+/**
+ * Returns the records of all configured and retired sources on this machine that were restored through the task queue
+ * of one of `hosts`.
+ */
+export async function listInstanceRecords(
+  services: Services,
+  hosts: readonly (string | undefined)[],
+): Promise<InstanceRecord[]> {
   const { config } = services
   const sourcesByRoot = Map.groupBy(Object.entries(config.sources), ([, source]) => services.scratchRoot(source))
   const retiredRoot = services.scratchRoot(buildRetiredSettings(config))
@@ -102,7 +141,10 @@ export async function listInstanceRecords(services: Services, hosts: readonly (s
   const records: InstanceRecord[] = []
   for (const [root, sources] of sourcesByRoot)
     for (const entry of await readdir(root, { withFileTypes: true }).catch(ifMissing([]))) {
-      const record = entry.isDirectory() && INSTANCE_NAME.test(entry.name) ? await readInstanceRecord(join(root, entry.name)) : undefined
+      const record =
+        entry.isDirectory() && INSTANCE_NAME.test(entry.name)
+          ? await readInstanceRecord(join(root, entry.name))
+          : undefined
       if (!record || !hosts.includes(record.host)) continue
       if (sources.some(([name]) => name === record.source) || isRetiredHere(record)) records.push(record)
     }

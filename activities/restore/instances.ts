@@ -8,7 +8,12 @@ import { INSTANCE_RECORD_FILE, shortPath } from '../../src/driver-kit/scratch-di
 import { loadDriver } from '../../src/drivers/registry.ts'
 import { openSource } from '../../src/drivers/source.ts'
 import { logger } from '../../src/util/logging/logger.ts'
-import { checkUnchanged, hasClients, listCommitDirs, wasStartedManually } from '../../src/postgres/instance/instance-use.ts'
+import {
+  checkUnchanged,
+  hasClients,
+  listCommitDirs,
+  wasStartedManually,
+} from '../../src/postgres/instance/instance-use.ts'
 import { isFolderOpen, processesIn } from '../../src/util/process/find-processes.ts'
 import { run } from '../../src/util/process/run.ts'
 import { withFolderLock } from '../../src/util/process/state-lock.ts'
@@ -18,11 +23,19 @@ import { hasOtherDataWorker } from '../../src/temporal/task-queues.ts'
 import { getActivityHost } from '../runtime/heartbeat-context.ts'
 import type { Services } from '../runtime/services.ts'
 import { instanceDir } from './instance-dirs.ts'
-import { type InstanceRecord, listInstanceRecords, readInstanceRecord, writeInstanceRecord } from './instance-records.ts'
+import {
+  type InstanceRecord,
+  listInstanceRecords,
+  readInstanceRecord,
+  writeInstanceRecord,
+} from './instance-records.ts'
 
 const log = logger('instances')
 
-/** Runs `use` with the current record in `dir`. Serializes the removal of an instance with the requests to keep or use it, across workers. */
+/**
+ * Runs `use` with the current record in `dir`. Serializes the removal of an instance with the requests to keep or use
+ * it, across workers.
+ */
 const withLockedRecord = (dir: string, use: (record: InstanceRecord | undefined) => Promise<void>): Promise<void> =>
   withFolderLock(dir, async () => use(await readInstanceRecord(dir)))
 
@@ -31,7 +44,9 @@ export function createInstanceActivities(services: Services) {
   return {
     /** Lists the instances that were restored through this task queue, with their current state. */
     async listHostInstances(_: object): Promise<ListedInstance[]> {
-      const finished = (await listInstanceRecords(services, [getActivityHost()])).filter(({ unfinishedRunId }) => !unfinishedRunId)
+      const finished = (await listInstanceRecords(services, [getActivityHost()])).filter(
+        ({ unfinishedRunId }) => !unfinishedRunId,
+      )
       return Array.fromAsync(finished, async (record) => {
         const { dir, serverNames, postgres, retiredIn, ...listed } = record
         return { ...listed, state: await inspectState(record) }
@@ -44,7 +59,10 @@ export function createInstanceActivities(services: Services) {
     keepInstance: ({ source, instance, keptBecause }: { source: string; instance: string; keptBecause: string }) =>
       withLockedRecord(instanceDir(services, source, instance), async (record) => {
         if (record?.source !== source || record.unfinishedRunId)
-          throw errors.notFound(`${instance} is not a restored instance of ${source}`, { object: instance, next: 'holdfast instance list' })
+          throw errors.notFound(`${instance} is not a restored instance of ${source}`, {
+            object: instance,
+            next: 'holdfast instance list',
+          })
         await writeInstanceRecord({ ...record, expiresAt: undefined, keptBecause })
       }),
   }
@@ -69,7 +87,9 @@ async function inspectState({ dir, serverNames, postgres }: InstanceRecord): Pro
   if (serverNames.length === 0) return 'stored'
   try {
     if (!(await processesIn(dir)).some(({ name }) => serverNames.includes(name))) return 'stopped'
-    const isInUse = postgres ? hasClients(postgres.connection).catch(() => hasSocketClients(dir)) : hasSocketClients(dir)
+    const isInUse = postgres
+      ? hasClients(postgres.connection).catch(() => hasSocketClients(dir))
+      : hasSocketClients(dir)
     return (await isInUse) ? 'in use' : 'running'
   } catch {
     return 'unknown'
@@ -87,17 +107,23 @@ const EXPIRY_INTERVAL_MS = 60_000
 /**
  * Runs {@link expireInstances} now and then every minute, as a timer of the worker process and not as a workflow.
  *
- * @param getScope - Returns the current services, and the hosts that the worker serves. Undefined stands for the shared data queue.
+ * @param getScope - Returns the current services, and the hosts that the worker serves. Undefined stands for the shared
+ *   data queue.
  * @returns A function that stops the timer and waits for a check in progress.
  */
-export function startInstanceExpiry(getScope: () => { services: Services; hosts: (string | undefined)[] }): () => Promise<void> {
+export function startInstanceExpiry(
+  getScope: () => { services: Services; hosts: (string | undefined)[] },
+): () => Promise<void> {
   return startCleanupTimer(EXPIRY_INTERVAL_MS, () => {
     const { services, hosts } = getScope()
     return expireInstances(services, hosts)
   })
 }
 
-/** Runs `cleanUp` now and then periodically, and logs its errors. Returns a function that stops the timer and waits for `cleanUp`. */
+/**
+ * Runs `cleanUp` now and then periodically, and logs its errors. Returns a function that stops the timer and waits for
+ * `cleanUp`.
+ */
 export function startCleanupTimer(intervalMs: number, cleanUp: () => Promise<void>): () => Promise<void> {
   let running: Promise<void> | undefined
   const check = () => {
@@ -115,8 +141,14 @@ export function startCleanupTimer(intervalMs: number, cleanUp: () => Promise<voi
   }
 }
 
-/** Removes the instances that have expired at `now` (epoch milliseconds) and are not in use. A failed removal is logged. */
-export async function expireInstances(services: Services, hosts: readonly (string | undefined)[], now = Date.now()): Promise<void> {
+/**
+ * Removes the instances that have expired at `now` (epoch milliseconds) and are not in use. A failed removal is logged.
+ */
+export async function expireInstances(
+  services: Services,
+  hosts: readonly (string | undefined)[],
+  now = Date.now(),
+): Promise<void> {
   for (const { dir, source, instance, expiresAt } of await listInstanceRecords(services, hosts))
     if (expiresAt !== undefined)
       await withLockedRecord(dir, (record) => expireInstance(services, record, now)).catch((error: unknown) =>
@@ -128,12 +160,15 @@ async function expireInstance(services: Services, record: InstanceRecord | undef
   if (record?.expiresAt === undefined) return
   const { dir, source, instance, host, postgres, unfinishedRunId } = record
   const isDue = now >= Date.parse(record.expiresAt)
-  // PostgreSQL is checked before it is due too, because the files of a stopped server are compared with the time of the last check.
+  // PostgreSQL is checked before it is due too, because the files of a stopped server are compared with the time of the
+  // last check.
   if (!isDue && !postgres) return
   // An unfinished instance cannot have been used.
   if (!unfinishedRunId && (await keepIfChanged(record))) return
   if (!isDue || (await hasOpenRun(services, record))) return
-  const driver = await (record.retiredIn ? openRetiredDriver(services, source) : services.repositoryDriver(source, host))
+  const driver = await (record.retiredIn
+    ? openRetiredDriver(services, source)
+    : services.repositoryDriver(source, host))
   // A client may have connected or written during the requests above.
   if (!unfinishedRunId && (!(await isIdle(record)) || (await keepIfChanged(record)))) return
   await driver.destroy({ dir })
@@ -145,7 +180,10 @@ async function openRetiredDriver(services: Services, source: string) {
   return openSource(await loadDriver(config), { source, config, connection: config.connection, secret: resolveSecret })
 }
 
-/** Returns true if the instance's server has no client. Without a running server, no process may have the instance's files open. */
+/**
+ * Returns true if the instance's server has no client. Without a running server, no process may have the instance's
+ * files open.
+ */
 async function isIdle(record: InstanceRecord): Promise<boolean> {
   const state = await inspectState(record)
   return state === 'stored' || state === 'stopped' ? !(await isFolderOpen(record.dir)) : state === 'running'
@@ -164,7 +202,9 @@ async function keepIfChanged(record: InstanceRecord): Promise<boolean> {
 async function findOwnData(record: InstanceRecord): Promise<string | undefined> {
   const { dir, serverNames, postgres } = record
   if (!postgres)
-    return serverNames.length === 0 && (await hasNewerFile(dir, [dir])) ? 'its files were changed after the restore' : undefined
+    return serverNames.length === 0 && (await hasNewerFile(dir, [dir]))
+      ? 'its files were changed after the restore'
+      : undefined
   if (await wasStartedManually(dir)) return 'it was started outside Holdfast'
   if ((await inspectState(record)) === 'stopped') {
     const folders = await listCommitDirs(dir, postgres.nextTransaction)
@@ -184,11 +224,16 @@ async function hasNewerFile(dir: string, folders: readonly string[]): Promise<bo
   return stdout.length > 0
 }
 
-/** Returns true if the instance's unfinished restore or a copy-back to its source is running, even if that run only waits. */
+/**
+ * Returns true if the instance's unfinished restore or a copy-back to its source is running, even if that run only
+ * waits.
+ */
 function hasOpenRun({ client }: Services, { source, unfinishedRunId }: InstanceRecord): Promise<boolean> {
   const filter = unfinishedRunId ? `RunId = '${unfinishedRunId}'` : `WorkflowType = 'copyBack'`
   return client.connection.withDeadline(Date.now() + 10_000, async () => {
-    for await (const { typedSearchAttributes } of client.workflow.list({ query: `${filter} AND ExecutionStatus = 'Running'` }))
+    for await (const { typedSearchAttributes } of client.workflow.list({
+      query: `${filter} AND ExecutionStatus = 'Running'`,
+    }))
       if (unfinishedRunId || (typedSearchAttributes.get(SEARCH_ATTRIBUTES.source) ?? source) === source) return true
     return false
   })

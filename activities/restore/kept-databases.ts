@@ -1,4 +1,7 @@
-/** Activities that drop the old database that a restore in place has kept. They need only the rights of that database's owner. */
+/**
+ * Activities that drop the old database that a restore in place has kept. They need only the rights of that database's
+ * owner.
+ */
 import type { RestoreAccess } from '../../src/config/restore-credentials.ts'
 import type { Preview } from '../../src/contract/decisions.ts'
 import { errors, messageOf } from '../../src/core/errors.ts'
@@ -18,7 +21,9 @@ export function createKeptDatabaseActivities(services: Services) {
 
   async function requireDroppable(request: DropRequest) {
     const { source, database: object } = request
-    const kept = (await listKeptDatabases(services, services.config, source, () => connect(request))).find(({ name }) => name === object)
+    const kept = (await listKeptDatabases(services, services.config, source, () => connect(request))).find(
+      ({ name }) => name === object,
+    )
     if (!kept)
       throw errors.notFound(`Cannot drop ${object}: it does not exist, or no recorded restore of ${source} kept it`, {
         object,
@@ -45,7 +50,9 @@ export function createKeptDatabaseActivities(services: Services) {
       const { name, bytes, keptAt, fingerprint } = await requireDroppable(request)
       return {
         action: `Drop the database ${name}${bytes === null ? '' : ` (${formatBytes(bytes)})`}`,
-        loss: [`The data that ${request.source} had before its restore ${formatTimeSpan(keptAt)} ago, unless a backup contains it.`],
+        loss: [
+          `The data that ${request.source} had before its restore ${formatTimeSpan(keptAt)} ago, unless a backup contains it.`,
+        ],
         notes: ['The live database and the recovery points do not change.'],
         fingerprint,
       }
@@ -56,14 +63,24 @@ export function createKeptDatabaseActivities(services: Services) {
       const { database: object, fingerprint } = request
       await withClient(await connect(request), { signal }, async (client) => {
         // An earlier attempt may have dropped it.
-        if (!(await queryValue<boolean>(client, 'select count(*) > 0 from pg_database where oid = $1', fingerprint.split('/').at(-1))))
+        if (
+          !(await queryValue<boolean>(
+            client,
+            'select count(*) > 0 from pg_database where oid = $1',
+            fingerprint.split('/').at(-1),
+          ))
+        )
           return
         if ((await requireDroppable(request)).fingerprint !== fingerprint)
           throw errors.confirmMismatch(`Cannot drop ${object}: another database has this name now`, { object })
         await client.query(`drop database if exists ${quoteIdentifier(object)}`).catch((cause: { code?: string }) => {
           // 55006 is object_in_use, and 42809 means that it is marked as a template.
           if (cause.code !== '55006' && cause.code !== '42809') throw cause
-          throw errors.sourceUnfit(`Cannot drop ${object}: ${messageOf(cause)}`, { object, cause, next: 'stop using it, then try again' })
+          throw errors.sourceUnfit(`Cannot drop ${object}: ${messageOf(cause)}`, {
+            object,
+            cause,
+            next: 'stop using it, then try again',
+          })
         })
       })
     }),

@@ -23,7 +23,9 @@ export function createMigrateActivities(services: Services) {
     const known = Object.keys(migrations).join(', ')
     throw errors.notFound(`${source} has no migration "${name}"`, {
       object: name,
-      next: known ? `choose one of ${known}` : `add it with its command to sources.${source}.migrations in holdfast.yaml`,
+      next: known
+        ? `choose one of ${known}`
+        : `add it with its command to sources.${source}.migrations in holdfast.yaml`,
     })
   }
   const requireInPlaceSupport = async (source: string) => {
@@ -35,7 +37,9 @@ export function createMigrateActivities(services: Services) {
     )
   }
   return {
-    /** Validates a migration request before anything changes. `checked` is true if the migration has a check command. */
+    /**
+     * Validates a migration request before anything changes. `checked` is true if the migration has a check command.
+     */
     async planMigration(migration: MigrationRequest): Promise<{ checked: boolean; host?: string }> {
       const { check } = getMigration(migration)
       refuseSelfRestore(services.config, migration.source)
@@ -43,15 +47,21 @@ export function createMigrateActivities(services: Services) {
       return { checked: check !== undefined }
     },
 
-    /** Runs the migration command. This activity must not be retried, because a partial run may have had side effects. */
-    runMigration: withContext((migration: MigrationRequest, context) => runCommand(getMigration(migration).run, migration, context)),
+    /**
+     * Runs the migration command. This activity must not be retried, because a partial run may have had side effects.
+     */
+    runMigration: withContext((migration: MigrationRequest, context) =>
+      runCommand(getMigration(migration).run, migration, context),
+    ),
 
     checkMigration: withContext(async (migration: MigrationRequest, context) => {
       const { check } = getMigration(migration)
       return check ? runCommand(check, migration, context) : { output: '' }
     }),
 
-    /** Stops any processes of the migration that are still running, for example after their worker died or timed out. */
+    /**
+     * Stops any processes of the migration that are still running, for example after their worker died or timed out.
+     */
     async endMigration(): Promise<void> {
       await withProgress((context) => stopMarked(getProcessMarker(context)))
     },
@@ -68,8 +78,14 @@ export type MigrateActivities = ReturnType<typeof createMigrateActivities>
 
 const getProcessMarker = ({ workflowId, runId }: AttemptContext): string => `${workflowId}/${runId}`
 
-async function runCommand(command: readonly string[], migration: MigrationRequest, context: AttemptContext): Promise<{ output: string }> {
-  const [program = '', ...args] = command.map((word) => word.replaceAll('{schemaVersion}', String(migration.schemaVersion)))
+async function runCommand(
+  command: readonly string[],
+  migration: MigrationRequest,
+  context: AttemptContext,
+): Promise<{ output: string }> {
+  const [program = '', ...args] = command.map((word) =>
+    word.replaceAll('{schemaVersion}', String(migration.schemaVersion)),
+  )
   const marked: Command = { program, args, env: markerEnv(getProcessMarker(context)) }
   const { stdout } = await run(marked, { signal: context.signal })
   return { output: stdout.trim().split('\n').slice(-MAX_OUTPUT_LINES).join('\n').slice(-MAX_OUTPUT_CHARACTERS) }

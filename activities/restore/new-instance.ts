@@ -1,4 +1,7 @@
-/** Restores a recovery point to a new instance or into a folder, and records the instance so that it can be listed and can expire. */
+/**
+ * Restores a recovery point to a new instance or into a folder, and records the instance so that it can be listed and
+ * can expire.
+ */
 import { resolveRestorePath } from '../../src/config/allowed-paths.ts'
 import type { PitrTarget } from '../../src/contract/inputs.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
@@ -41,7 +44,13 @@ export interface NewInstanceInput extends RecoveryPointRef {
 export async function restoreToNewInstance(
   services: Services,
   input: NewInstanceInput,
-  { context, manifest, artifacts, options: requested, dir: baseDir }: Required<InPlaceRequest> & { context: AttemptContext },
+  {
+    context,
+    manifest,
+    artifacts,
+    options: requested,
+    dir: baseDir,
+  }: Required<InPlaceRequest> & { context: AttemptContext },
 ): Promise<RestoreReport> {
   const { source, id, replay, owner } = input
   const { host, signal } = context
@@ -50,7 +59,8 @@ export async function restoreToNewInstance(
 
   // A copy-back also needs the tables that lost rows by cascade. A folder must be one that the configuration allows.
   const options = { ...requested }
-  const relatedTables = tables && input.relatedTables !== false ? await listRelatedTables(services, manifest, tables, signal) : []
+  const relatedTables =
+    tables && input.relatedTables !== false ? await listRelatedTables(services, manifest, tables, signal) : []
   if (tables) options.tables = [...tables, ...relatedTables]
   if (into !== undefined && !driver.isIntoName) options.into = await resolveRestorePath(services.config, into)
 
@@ -61,26 +71,48 @@ export async function restoreToNewInstance(
       .restore(context, manifest, artifacts, { dir, onCreated, options, to, promote: replay?.promote ?? true })
       .catch((error: unknown) => {
         if (relatedTables.length === 0 || !hasErrorCode(error, 'SPACE_SHORT')) throw error
-        throw amendError(error, { next: `${error.next}. To skip the tables that refer to the requested ones, add --no-related-tables` })
+        throw amendError(error, {
+          next: `${error.next}. To skip the tables that refer to the requested ones, add --no-related-tables`,
+        })
       })
     const { target, bytes, notes, warnings = [] } = restored
     const stoppedAt = replay && restored.stoppedAt
     if (replay && !stoppedAt)
-      throw errors.targetNotReached('Cannot confirm the recovery target: the database does not report where replay stopped', {
-        object: source,
-      })
+      throw errors.targetNotReached(
+        'Cannot confirm the recovery target: the database does not report where replay stopped',
+        {
+          object: source,
+        },
+      )
 
     // The report shows what a copy-back of the requested tables would change.
     const { connection, database, connect } = target
     const compared = replay?.tables ?? tables
-    const dataTime = replay ? (replay.target.time ?? stoppedAt?.time) : getRestoredDataTime(manifest, options, restored.stoppedAt?.time)
+    const dataTime = replay
+      ? (replay.target.time ?? stoppedAt?.time)
+      : getRestoredDataTime(manifest, options, restored.stoppedAt?.time)
     const origin = { source, recoveryPoint: id, dataTime }
-    const preview = await prepareCopyBack(services, { ...origin, instance, connection, tables: compared, relatedTables, signal })
+    const preview = await prepareCopyBack(services, {
+      ...origin,
+      instance,
+      connection,
+      tables: compared,
+      relatedTables,
+      signal,
+    })
 
     // The record makes the instance appear in listings, and starts its time to live.
     const destination = target.kind === 'new-instance' && into !== undefined ? connection : undefined
-    const recoveredTo = stoppedAt?.sequence === undefined ? (stoppedAt?.time ?? stoppedAt?.lsn) : `event ${stoppedAt.sequence}`
-    const expiresAt = await recordInstance(services, target, { source, host, recoveryPoint: id, owner, destination, recoveredTo })
+    const recoveredTo =
+      stoppedAt?.sequence === undefined ? (stoppedAt?.time ?? stoppedAt?.lsn) : `event ${stoppedAt.sequence}`
+    const expiresAt = await recordInstance(services, target, {
+      source,
+      host,
+      recoveryPoint: id,
+      owner,
+      destination,
+      recoveredTo,
+    })
     return {
       ...preview,
       ...{ source, id, instance, host, expiresAt, destination, connection, connect, database, bytes, stoppedAt, notes },
@@ -92,8 +124,15 @@ export async function restoreToNewInstance(
   })
 }
 
-/** Returns the time up to which a restore contains the writes of the source, or undefined if the restore stops at an unknown time. */
-export function getRestoredDataTime({ consistency }: Manifest, options: DriverRestoreOptions, lastCommit?: string): string | undefined {
+/**
+ * Returns the time up to which a restore contains the writes of the source, or undefined if the restore stops at an
+ * unknown time.
+ */
+export function getRestoredDataTime(
+  { consistency }: Manifest,
+  options: DriverRestoreOptions,
+  lastCommit?: string,
+): string | undefined {
   if (options.sequence !== undefined) return undefined
   return options.endOfLog ? lastCommit : (options.time ?? consistency.dataTime ?? consistency.time)
 }

@@ -10,7 +10,11 @@ import { getSourceConfig, type Services, getSourceRepositories } from '../runtim
 import type { WindowQuery } from '../../src/contract/recovery-windows.ts'
 import { listSourceRepositories } from '../../src/config/lookup.ts'
 import { createArchiverProbe } from '../../src/monitoring/status/archiver-failures.ts'
-import { addArchiverFailure, createPgbackrestInspector, createStoredPointLister } from '../../src/monitoring/status/recovery-windows.ts'
+import {
+  addArchiverFailure,
+  createPgbackrestInspector,
+  createStoredPointLister,
+} from '../../src/monitoring/status/recovery-windows.ts'
 
 interface InstanceRef {
   source: string
@@ -27,17 +31,26 @@ export function createPitrActivities(services: Services) {
     planRecovery: withContext((query: BaseBackupQuery, { host }) => findBaseBackup(services, query, host)),
 
     /**
-     * Returns the ranges of archived WAL in which every moment can be restored, if `withWindows` is true. `liveServerHint` is set if a
-     * restore to a new instance writes to the live server.
+     * Returns the ranges of archived WAL in which every moment can be restored, if `withWindows` is true.
+     * `liveServerHint` is set if a restore to a new instance writes to the live server.
      */
-    inspectRestoreOptions: withContext(async ({ source, withWindows }: { source: string; withWindows: boolean }, { host }) => {
-      const { pointInTime, liveServerHint } = await services.repositoryDriver(source, host)
-      const listPoints = createStoredPointLister(services, source, listSourceRepositories(getSourceConfig(services.config, source)))
-      const archive = withWindows ? await pointInTime?.window?.(listPoints) : undefined
-      return { liveServerHint, windows: archive?.windows.filter(({ isBackupOnly }) => !isBackupOnly) ?? [] }
-    }),
+    inspectRestoreOptions: withContext(
+      async ({ source, withWindows }: { source: string; withWindows: boolean }, { host }) => {
+        const { pointInTime, liveServerHint } = await services.repositoryDriver(source, host)
+        const listPoints = createStoredPointLister(
+          services,
+          source,
+          listSourceRepositories(getSourceConfig(services.config, source)),
+        )
+        const archive = withWindows ? await pointInTime?.window?.(listPoints) : undefined
+        return { liveServerHint, windows: archive?.windows.filter(({ isBackupOnly }) => !isBackupOnly) ?? [] }
+      },
+    ),
 
-    /** Returns the recovery windows in the pgBackRest repositories of a source and the state of its archiver, as this host sees them. */
+    /**
+     * Returns the recovery windows in the pgBackRest repositories of a source and the state of its archiver, as this
+     * host sees them.
+     */
     inspectWindows: withContext(async (query: WindowQuery, { host }) => {
       const { source, repositories, isArchiverOnly } = query
       const readWindows = async (repository: string) => {
@@ -45,7 +58,9 @@ export function createPitrActivities(services: Services) {
         return pointInTime?.window?.(createStoredPointLister(services, source, [repository]))
       }
       const [inspections, archiverFailure] = await Promise.all([
-        isArchiverOnly ? Object.fromEntries(repositories.map((repository) => [repository, {}])) : inspectPgbackrest(query, readWindows),
+        isArchiverOnly
+          ? Object.fromEntries(repositories.map((repository) => [repository, {}]))
+          : inspectPgbackrest(query, readWindows),
         // A request without repositories only tests whether this host answers.
         repositories.length > 0 ? probeArchiver(source) : undefined,
       ])
@@ -53,15 +68,19 @@ export function createPitrActivities(services: Services) {
     }),
 
     /**
-     * Lists the hosts on which restored copies (instances) of a source may exist. For a primary and standby pair, returns both hosts,
-     * because a copy stays on its host after a failover. For a source without a host, returns the data workers.
+     * Lists the hosts on which restored copies (instances) of a source may exist. For a primary and standby pair,
+     * returns both hosts, because a copy stays on its host after a failover. For a source without a host, returns the
+     * data workers.
      */
     async listInstanceHosts({ source }: { source: string }) {
       const hosts = listSourceHosts(services.config, source)
       return { hosts: hosts.length > 0 ? hosts : await listDataWorkers(services.client) }
     },
 
-    /** Checks whether a restored instance exists on this host, regardless of which activity attempt created the instance. */
+    /**
+     * Checks whether a restored instance exists on this host, regardless of which activity attempt created the
+     * instance.
+     */
     findInstance: async (instance: InstanceRef) => ({ found: (await listDirs(instance)).length > 0 }),
 
     /** Stops and removes a restored instance, including any directories left by earlier activity attempts. */
@@ -85,8 +104,8 @@ interface BaseBackupQuery {
 }
 
 /**
- * Selects the base backup for a point-in-time recovery. `walSwitched` is false if the live server could not switch its WAL segment. Only
- * WAL that was archived earlier is then available.
+ * Selects the base backup for a point-in-time recovery. `walSwitched` is false if the live server could not switch its
+ * WAL segment. Only WAL that was archived earlier is then available.
  *
  * @throws INPUT_INVALID if the driver has no point-in-time recovery.
  * @throws TARGET_OUT_OF_RANGE if no recovery point leads to the target.
@@ -105,12 +124,15 @@ export async function findBaseBackup(
 
   // Replay can only confirm that it reached the target if the WAL after the target is archived too.
   const walSwitched = switchWal !== false && (await trySwitchWal(services, source))
-  return { ...(await chooseRecoveryPoint(getSourceRepositories(services, source, { repository, host }), { target })), walSwitched }
+  return {
+    ...(await chooseRecoveryPoint(getSourceRepositories(services, source, { repository, host }), { target })),
+    walSwitched,
+  }
 }
 
 /**
- * Tells the live server to archive its current WAL segment. Returns false if the server is unreachable or the driver cannot switch
- * segments.
+ * Tells the live server to archive its current WAL segment. Returns false if the server is unreachable or the driver
+ * cannot switch segments.
  */
 export async function trySwitchWal(services: Services, source: string): Promise<boolean> {
   // An earlier state of the archive never gets the segment.

@@ -1,4 +1,7 @@
-/** Records the new timeline of a cluster that was restored in place. Until its next backup, nothing else in the catalog shows the fork. */
+/**
+ * Records the new timeline of a cluster that was restored in place. Until its next backup, nothing else in the catalog
+ * shows the fork.
+ */
 import { listPostgresSources, listSourceRepositories } from '../../src/config/lookup.ts'
 import { messageOf } from '../../src/core/errors.ts'
 import { getBranchKey, markForks } from '../../src/core/points/forked-history.ts'
@@ -26,7 +29,9 @@ export async function recordTimeline(services: Services, source: string, signal:
 
   const recordForAll = async () => {
     const connection = await services.liveConnection(source)
-    const position = await withClient(connection, { signal }, (client) => readTimelinePosition(client, connection, signal))
+    const position = await withClient(connection, { signal }, (client) =>
+      readTimelinePosition(client, connection, signal),
+    )
     if (!position) return []
     const sighting = { ...position, at: new Date().toISOString() }
     const startTime = await readStartTime(source)
@@ -40,20 +45,33 @@ export async function recordTimeline(services: Services, source: string, signal:
   return recordForAll().catch(warn(source))
 }
 
-/** Adds the record to the repositories of a source. A restore compares all of them, so this throws only if every repository fails. */
-async function storeSighting(services: Services, source: string, sighting: TimelineSighting, isSameServer: () => Promise<boolean>) {
+/**
+ * Adds the record to the repositories of a source. A restore compares all of them, so this throws only if every
+ * repository fails.
+ */
+async function storeSighting(
+  services: Services,
+  source: string,
+  sighting: TimelineSighting,
+  isSameServer: () => Promise<boolean>,
+) {
   const { scan } = createPointLister(getSourceRepositories(services, source))
-  const isRecorded = ({ sightings = [] }: PointSummary) => sightings.some((known) => getBranchKey(known) === getBranchKey(sighting))
+  const isRecorded = ({ sightings = [] }: PointSummary) =>
+    sightings.some((known) => getBranchKey(known) === getBranchKey(sighting))
   const store = async (repository: string) => {
     const points = (await scan(repository)).points.filter(({ position }) => position?.systemId === sighting.systemId)
     const last = points.at(-1)
     if (!last || points.some(isRecorded) || !(await isSameServer())) return
-    // Retention keeps the newest recovery point of the current history until a backup on the new timeline has replaced it.
+    // Retention keeps the newest recovery point of the current history until a backup on the new timeline has replaced
+    // it.
     const { id } = findNewestPoint(markForks(points, [{ ...last, sightings: [sighting] }])) ?? last
     const hold = { source, id, held: false, actor: 'holdfast', reason: 'restore in place', at: sighting.at, sighting }
     const catalog = await services.catalog(repository, { isPresent: true })
     const mayBeHidden = services.config.asOf !== undefined
-    await withRepositoryTimeout(catalog.addHold({ format: 'holdfast/v1', type: 'hold', ...hold }, { mayBeHidden }), repository)
+    await withRepositoryTimeout(
+      catalog.addHold({ format: 'holdfast/v1', type: 'hold', ...hold }, { mayBeHidden }),
+      repository,
+    )
   }
   const results = await Promise.allSettled(listSourceRepositories(getSourceConfig(services.config, source)).map(store))
   if (results.every((result) => result.status === 'rejected')) throw results[0]?.reason

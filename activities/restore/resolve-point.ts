@@ -1,6 +1,11 @@
 /** Resolves `latest`, `random` or an id to a recovery point and the repository to read it from. */
 import { listSourceRepositories } from '../../src/config/lookup.ts'
-import { type PointCriteria, type ResolvedPoint, chooseRecoveryPoint, locateRecoveryPoint } from '../../src/restore/choose-point.ts'
+import {
+  type PointCriteria,
+  type ResolvedPoint,
+  chooseRecoveryPoint,
+  locateRecoveryPoint,
+} from '../../src/restore/choose-point.ts'
 import type { RepositoryScope } from '../../src/restore/source-repositories.ts'
 import { type Services, getSourceConfig, getSourceRepositories } from '../runtime/services.ts'
 import { withRepositoryTimeout } from '../../src/config/select-readable-replica.ts'
@@ -18,14 +23,25 @@ export function createPointSelectionActivities(services: Services) {
   const { config } = services
   return {
     async resolvePoint(query: PointQuery): Promise<ResolvedPoint> {
-      return (query.usable ? chooseRecoveryPoint : locateRecoveryPoint)(getSourceRepositories(services, query.source, query), query)
+      return (query.usable ? chooseRecoveryPoint : locateRecoveryPoint)(
+        getSourceRepositories(services, query.source, query),
+        query,
+      )
     },
 
     /**
-     * Returns the next repository that has the recovery point and is not in `tried`. In `tried`, `''` stands for the source's own
-     * repository.
+     * Returns the next repository that has the recovery point and is not in `tried`. In `tried`, `''` stands for the
+     * source's own repository.
      */
-    async findNextReplica({ source, id, tried }: { source: string; id: string; tried: string[] }): Promise<{ repository?: string }> {
+    async findNextReplica({
+      source,
+      id,
+      tried,
+    }: {
+      source: string
+      id: string
+      tried: string[]
+    }): Promise<{ repository?: string }> {
       const own = getSourceConfig(config, source).repository
       const untried = listSourceRepositories(getSourceConfig(config, source)).filter(
         (name) => !tried.includes(name) && !(name === own && tried.includes('')),

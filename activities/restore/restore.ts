@@ -20,7 +20,13 @@ import { markPointIfDamaged } from './mark-damaged-point.ts'
 import { getRestoredDataTime, type NewInstanceInput, restoreToNewInstance } from './new-instance.ts'
 import { trySwitchWal } from './point-in-time.ts'
 import { createServerActivities } from './servers.ts'
-import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services, requireSameDriver } from '../runtime/services.ts'
+import {
+  getSourceConfig,
+  openRecoveryPoint,
+  type RecoveryPointRef,
+  type Services,
+  requireSameDriver,
+} from '../runtime/services.ts'
 import { recordTimeline } from './record-timeline.ts'
 
 interface RestorePointRef extends RecoveryPointRef, Pick<RestoreAccess, 'credentials'> {
@@ -46,56 +52,85 @@ export function createRestoreActivities(services: Services) {
   const { config } = services
   /** Opens the driver and the recovery point for one step of a restore in place. */
   const openInPlace = async (context: AttemptContext, step: RestoreStepInput) => {
-    const request = { ...(await openPoint(services, context, step)), dir: instanceDir(services, step.source, step.instance) }
+    const request = {
+      ...(await openPoint(services, context, step)),
+      dir: instanceDir(services, step.source, step.instance),
+    }
     return { inPlace: await requireInPlaceSupport(services, step), request }
   }
   return {
     ...createPreviewActivities(services),
     ...createServerActivities(services),
 
-    /** Validates a restore request before anything changes. For a live destination, also checks that the operator confirmed the right system. */
-    checkRestore: withContext(async (input: RestorePointRef & { confirm?: string }, context): Promise<RestorePreconditions> => {
-      const { source, destination, confirm = '', options = {} } = input
-      if (options.tables) requireTableRestoreSupport(config, input)
+    /**
+     * Validates a restore request before anything changes. For a live destination, also checks that the operator
+     * confirmed the right system.
+     */
+    checkRestore: withContext(
+      async (input: RestorePointRef & { confirm?: string }, context): Promise<RestorePreconditions> => {
+        const { source, destination, confirm = '', options = {} } = input
+        if (options.tables) requireTableRestoreSupport(config, input)
 
-      // Runs before the manifest is read, so that an unsupported restore is refused even if the repository is unreachable.
-      const inPlace = isLiveDestination(destination) ? await requireInPlaceSupport(services, input) : undefined
-      const request = await openPoint(services, context, input)
-      if (!inPlace) {
-        // Opening the driver probes the sites of a failover group, which is slow during an outage.
-        if (input.options) (await services.repositoryDriver(source, context.host)).requireOptions(options)
-        return {}
-      }
+        // Runs before the manifest is read, so that an unsupported restore is refused even if the repository is
+        // unreachable.
+        const inPlace = isLiveDestination(destination) ? await requireInPlaceSupport(services, input) : undefined
+        const request = await openPoint(services, context, input)
+        if (!inPlace) {
+          // Opening the driver probes the sites of a failover group, which is slow during an outage.
+          if (input.options) (await services.repositoryDriver(source, context.host)).requireOptions(options)
+          return {}
+        }
 
-      // Without a WAL switch, a target from a few seconds ago would be refused as out of range.
-      if (toWalTarget(options)) await trySwitchWal(services, source)
-      const limits = await inPlace.check(request, confirm)
-      if (destination.kind === 'server') return { limits }
+        // Without a WAL switch, a target from a few seconds ago would be refused as out of range.
+        if (toWalTarget(options)) await trySwitchWal(services, source)
+        const limits = await inPlace.check(request, confirm)
+        if (destination.kind === 'server') return { limits }
 
-      const all = listSourceDependents(config, source)
-      const dependents = all && inPlace.restoresProjections(options) ? { ...all, projections: [] } : all
-      const target = isDump(getSourceConfig(config, source)) ? await inPlace.identify(context, request.options) : undefined
-      return { limits, dependents, postChecks: inPlace.postChecks.map(({ name }) => name), isMissing: target?.isMissing || undefined }
-    }),
+        const all = listSourceDependents(config, source)
+        const dependents = all && inPlace.restoresProjections(options) ? { ...all, projections: [] } : all
+        const target = isDump(getSourceConfig(config, source))
+          ? await inPlace.identify(context, request.options)
+          : undefined
+        return {
+          limits,
+          dependents,
+          postChecks: inPlace.postChecks.map(({ name }) => name),
+          isMissing: target?.isMissing || undefined,
+        }
+      },
+    ),
 
-    /** Restores to a new instance, or stages the data for a later commit. Marks the recovery point as failed if it is damaged. */
-    stageRestore: withContext(async (step: RestoreStepInput, context): Promise<RestoreReport & { staged?: unknown }> => {
-      const { source, id, repository, instance, destination, replay } = step
-      const request = { ...(await openPoint(services, context, step)), dir: instanceDir(services, source, instance) }
-      const { manifest, options } = request
-      try {
-        if (!isLiveDestination(destination)) return await restoreToNewInstance(services, step, request)
-        const staged = await (await requireInPlaceSupport(services, step)).stage(request)
-        await context.requireCurrent()
-        const server = destination.kind === 'server' ? destination.server.name : undefined
-        return { source, id, target: destination.kind, server, instance, dataTime: getRestoredDataTime(manifest, options), ...staged }
-      } catch (error) {
-        const isPlain = !isLiveDestination(destination) && !replay && Object.keys(options).length === 0
-        const { restoreOptions } = await loadDriver(getSourceConfig(config, source))
-        const canSkipDamaged = !options.skipUnrestorable && restoreOptions?.includes('skipUnrestorable')
-        throw await markPointIfDamaged(services, context, error, { manifest, repository, isPlain, canSkipDamaged })
-      }
-    }),
+    /**
+     * Restores to a new instance, or stages the data for a later commit. Marks the recovery point as failed if it is
+     * damaged.
+     */
+    stageRestore: withContext(
+      async (step: RestoreStepInput, context): Promise<RestoreReport & { staged?: unknown }> => {
+        const { source, id, repository, instance, destination, replay } = step
+        const request = { ...(await openPoint(services, context, step)), dir: instanceDir(services, source, instance) }
+        const { manifest, options } = request
+        try {
+          if (!isLiveDestination(destination)) return await restoreToNewInstance(services, step, request)
+          const staged = await (await requireInPlaceSupport(services, step)).stage(request)
+          await context.requireCurrent()
+          const server = destination.kind === 'server' ? destination.server.name : undefined
+          return {
+            source,
+            id,
+            target: destination.kind,
+            server,
+            instance,
+            dataTime: getRestoredDataTime(manifest, options),
+            ...staged,
+          }
+        } catch (error) {
+          const isPlain = !isLiveDestination(destination) && !replay && Object.keys(options).length === 0
+          const { restoreOptions } = await loadDriver(getSourceConfig(config, source))
+          const canSkipDamaged = !options.skipUnrestorable && restoreOptions?.includes('skipUnrestorable')
+          throw await markPointIfDamaged(services, context, error, { manifest, repository, isPlain, canSkipDamaged })
+        }
+      },
+    ),
 
     /** Commits a restore in place: replaces the live data with the staged data. */
     commitRestore: withContext(
@@ -119,10 +154,12 @@ export function createRestoreActivities(services: Services) {
     }),
 
     /** Runs one of the driver's checks after a restore in place. Throws if the check fails. */
-    runPostCheck: withContext(async ({ name, ...access }: RestoreAccess & { source: string; name: string }, context) => {
-      const { postChecks } = await requireInPlaceSupport(services, { ...access, destination: { kind: 'in-place' } })
-      await postChecks.find((check) => check.name === name)?.run(context)
-    }),
+    runPostCheck: withContext(
+      async ({ name, ...access }: RestoreAccess & { source: string; name: string }, context) => {
+        const { postChecks } = await requireInPlaceSupport(services, { ...access, destination: { kind: 'in-place' } })
+        await postChecks.find((check) => check.name === name)?.run(context)
+      },
+    ),
   }
 }
 
@@ -152,14 +189,21 @@ function createPreviewActivities(services: Services) {
 
 const getServer = (destination: RestoreDestination) => (isLiveDestination(destination) ? destination.server : undefined)
 
-async function openPoint(services: Services, context: AttemptContext, { options = {}, destination, ...point }: RestorePointRef) {
+async function openPoint(
+  services: Services,
+  context: AttemptContext,
+  { options = {}, destination, ...point }: RestorePointRef,
+) {
   const { manifest, artifacts } = await openRecoveryPoint(services, point, context.signal)
   requireSameDriver(services.config, manifest)
   const server = getServer(destination)
   return { context, manifest, artifacts, options: server ? { ...options, server } : options }
 }
 
-async function requireInPlaceSupport(services: Services, { source, credentials, repository, destination }: Omit<RestorePointRef, 'id'>) {
+async function requireInPlaceSupport(
+  services: Services,
+  { source, credentials, repository, destination }: Omit<RestorePointRef, 'id'>,
+) {
   if (destination.kind === 'in-place') refuseSelfRestore(services.config, source)
   await requireLocalSourceSite(services.config, source, getActivityHost())
   const access = { credentials, server: getServer(destination)?.name }
@@ -178,18 +222,21 @@ function requireTableRestoreSupport(config: Config, { source, destination }: Res
       next: 'choose what to restore with --part',
     })
   if (isLiveDestination(destination))
-    throw errors.inputInvalid(`Cannot restore a table of ${source} in place: a restore in place replaces the whole database`, {
-      object: source,
-      next: 'restore it to a new instance (leave out --in-place), then copy it back',
-    })
+    throw errors.inputInvalid(
+      `Cannot restore a table of ${source} in place: a restore in place replaces the whole database`,
+      {
+        object: source,
+        next: 'restore it to a new instance (leave out --in-place), then copy it back',
+      },
+    )
 }
 
 /** The activities of the restore workflow. */
 export type RestoreActivities = ReturnType<typeof createRestoreActivities>
 
 /**
- * Prevents Holdfast from overwriting the database of its own Temporal server. Restoring that database in place would roll back the state of
- * all workflows, including the workflow that runs the restore.
+ * Prevents Holdfast from overwriting the database of its own Temporal server. Restoring that database in place would
+ * roll back the state of all workflows, including the workflow that runs the restore.
  *
  * @throws SOURCE_UNFIT if the source `name` is that database, as declared by the setting `temporalPersistence`.
  */

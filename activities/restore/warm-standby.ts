@@ -29,15 +29,21 @@ export function createWarmStandbyActivities(services: Services) {
       const { standby, server, source: settings } = getWarmStandby(config, source)
       const objectives = resolveObjectives(config, settings.objectives, scenario)
       // The source's own host may be lost with the source, so it is no default.
-      return { server: standby.server, host: server.host, objectives, steps: planSteps(getStandbySwitch(config, source)) }
+      return {
+        server: standby.server,
+        host: server.host,
+        objectives,
+        steps: planSteps(getStandbySwitch(config, source)),
+      }
     },
 
     updateWarmStandby: withContext((input: SourceInput & { compare?: boolean | undefined }, context) =>
       updateWarmStandby(services, { ...input, workflowId: context.workflowId, runId: context.runId }, context),
     ),
 
-    previewPromotion: withContext(({ source, recoveryPoint }: SourceInput & { recoveryPoint?: string | undefined }, context) =>
-      previewPromotion(services, source, recoveryPoint, context),
+    previewPromotion: withContext(
+      ({ source, recoveryPoint }: SourceInput & { recoveryPoint?: string | undefined }, context) =>
+        previewPromotion(services, source, recoveryPoint, context),
     ),
 
     preparePromotion: withContext((target: PromotionTarget, context) => preparePromotion(services, target, context)),
@@ -46,8 +52,9 @@ export function createWarmStandbyActivities(services: Services) {
       openPromotion(services, source, completed, context),
     ),
 
-    cleanUpPromotion: withContext(({ source, ...completed }: SourceInput & Pick<CompletedStandby, 'database' | 'pendingKeys'>, context) =>
-      cleanUpPromotion(services, source, completed, context),
+    cleanUpPromotion: withContext(
+      ({ source, ...completed }: SourceInput & Pick<CompletedStandby, 'database' | 'pendingKeys'>, context) =>
+        cleanUpPromotion(services, source, completed, context),
     ),
 
     recordStandbyPromotion: withContext((opened: WarmStandbyPromotion) => recordStandbyPromotion(services, opened)),

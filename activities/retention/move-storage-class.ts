@@ -14,7 +14,12 @@ import type { Store } from '../../src/repository/stores/store.ts'
 import { withProgress, type AttemptContext } from '../runtime/heartbeat-context.ts'
 import { openSourceRepository, requireSameRepository, type Services } from '../runtime/services.ts'
 
-type MovePointsInput = { source: string; repository?: string; ownRepository?: string; transitions: TransitionPlan['transitions'] }
+type MovePointsInput = {
+  source: string
+  repository?: string
+  ownRepository?: string
+  transitions: TransitionPlan['transitions']
+}
 
 /** Returns the storage class transitions of a repository. Only S3 repositories have any. */
 export function getTransitions({ repositories }: Config, repository: string): readonly Transition[] {
@@ -26,15 +31,16 @@ export function getTransitions({ repositories }: Config, repository: string): re
 export function createStorageClassActivities(services: Services) {
   return {
     /**
-     * Moves the listed recovery points to their target storage classes. Idempotent: objects that are already in the target class are
-     * skipped.
+     * Moves the listed recovery points to their target storage classes. Idempotent: objects that are already in the
+     * target class are skipped.
      */
     async movePoints({ source, repository, ownRepository, transitions }: MovePointsInput): Promise<TransitionSummary> {
       return withProgress(async (context) => {
         requireSameRepository(services.config, { source, ownRepository })
         const { store, catalog } = await openSourceRepository(services, source, repository)
         const moved: TransitionSummary = { objects: 0, bytes: 0, locked: 0 }
-        // The bases of recovery points that were planned for an archive class, but have objects that could not be moved.
+        // The bases of recovery points that were planned for an archive class, but have objects that could not be
+        // moved.
         const stillNeeded = new Set<string>()
         for (const { id, storageClass } of transitions) {
           if (isArchiveClass(storageClass) && stillNeeded.has(id)) continue
@@ -42,18 +48,26 @@ export function createStorageClassActivities(services: Services) {
           const manifest = await catalog.findManifest(source, id)
           if (manifest && isArchiveClass(storageClass)) await saveEncryptionHeaders(store, catalog, manifest, context)
           const artifactsByKey = new Map(manifest?.artifacts.map((artifact) => [artifact.key, artifact]))
-          // Objects in a different archive class cannot be moved. Objects that are already in the target class are included, because an
-          // earlier move may have left an old version.
+          // Objects in a different archive class cannot be moved. Objects that are already in the target class are
+          // included, because an earlier move may have left an old version.
           const objects = await listOwnObjects(store, dataPrefix(source, id))
-          const movable = objects.filter((object) => !isArchiveClass(object.storageClass) || object.storageClass === storageClass)
+          const movable = objects.filter(
+            (object) => !isArchiveClass(object.storageClass) || object.storageClass === storageClass,
+          )
           const countUnmoved = () => moved.locked + (moved.mismatched?.objects ?? 0)
           const unmovedBefore = countUnmoved()
           await mapConcurrently(movable, async ({ key, size }) => {
             context.signal.throwIfAborted()
             // Damage to the chunk index needs no attention, because no restore reads it.
-            const problem = key === manifest?.chunkIndex?.key ? undefined : await findObjectProblem(store, key, artifactsByKey.get(key))
+            const problem =
+              key === manifest?.chunkIndex?.key
+                ? undefined
+                : await findObjectProblem(store, key, artifactsByKey.get(key))
             if (problem !== undefined) {
-              moved.mismatched = { objects: (moved.mismatched?.objects ?? 0) + 1, first: moved.mismatched?.first ?? problem }
+              moved.mismatched = {
+                objects: (moved.mismatched?.objects ?? 0) + 1,
+                first: moved.mismatched?.first ?? problem,
+              }
               return
             }
             const outcome = await store.classes?.moveTo(key, storageClass, context.signal)
@@ -72,11 +86,17 @@ export function createStorageClassActivities(services: Services) {
 }
 
 /**
- * Checks a stored object against its manifest entry. Returns a description of the problem, or undefined if the object matches.
+ * Checks a stored object against its manifest entry. Returns a description of the problem, or undefined if the object
+ * matches.
  *
- * Call this before changing the storage class. S3 rewrites the object with a new checksum then, which would hide any damage.
+ * Call this before changing the storage class. S3 rewrites the object with a new checksum then, which would hide any
+ * damage.
  */
-async function findObjectProblem(store: Store, key: string, artifact: Artifact | undefined): Promise<string | undefined> {
+async function findObjectProblem(
+  store: Store,
+  key: string,
+  artifact: Artifact | undefined,
+): Promise<string | undefined> {
   if (!artifact) return `the manifest of its recovery point does not list ${key}`
   try {
     await requireStoredObject(store, artifact)
@@ -88,8 +108,8 @@ async function findObjectProblem(store: Store, key: string, artifact: Artifact |
 }
 
 /**
- * Saves a copy of the age encryption headers of a recovery point before its objects move to an archive class such as Glacier. A later key
- * rotation can then use the copy instead of retrieving the objects.
+ * Saves a copy of the age encryption headers of a recovery point before its objects move to an archive class such as
+ * Glacier. A later key rotation can then use the copy instead of retrieving the objects.
  *
  * Does nothing if a key rotation record already holds the headers, or if a header cannot be read.
  */
@@ -103,7 +123,10 @@ async function saveEncryptionHeaders(
   const own = listOwnEncryptedArtifacts(manifest)
   if (own.length === 0 || (await catalog.listKeyRotations(source, id)).length > 0) return
   try {
-    const headers = await mapConcurrently(own, async ({ key }) => ({ key, header: (await readAgeHeader(store, key)).toString() }))
+    const headers = await mapConcurrently(own, async ({ key }) => ({
+      key,
+      header: (await readAgeHeader(store, key)).toString(),
+    }))
     const rotation = { format: 'holdfast/v1', type: 'keys', source, id, at: new Date().toISOString(), headers } as const
     await catalog.addKeyRotation({ ...rotation, recipients: encryption.recipients, workflowId, runId })
   } catch (error) {

@@ -1,7 +1,12 @@
 /** Activities that plan retention, delete recovery points and host snapshots, and manage holds. */
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { hasManualHold } from '../../src/repository/catalog/annotations.ts'
-import { hasOriginalBackups, listArchiveRetention, listManifestRepositories, listReplicatedArchives } from '../../src/config/lookup.ts'
+import {
+  hasOriginalBackups,
+  listArchiveRetention,
+  listManifestRepositories,
+  listReplicatedArchives,
+} from '../../src/config/lookup.ts'
 import { resolvePruningRules } from '../../src/config/merge-retention-settings.ts'
 import { type Config, usesPgbackrest } from '../../src/config/schema.ts'
 import type { RetentionReport, SnapshotExpiry } from '../../src/contract/results.ts'
@@ -56,17 +61,27 @@ interface PlanRequest {
 type DeletionRequest = { source: string; id: string; repository?: string }
 /** The source's own repository at the time of a check. The deletion is refused if that has changed. */
 type OwnRepository = Pick<RetentionReport, 'ownRepository'>
-type HoldRequest = Pick<Hold, 'source' | 'id' | 'held' | 'actor' | 'reason' | 'at'> & { repository?: string; acceptShrink?: boolean }
+type HoldRequest = Pick<Hold, 'source' | 'id' | 'held' | 'actor' | 'reason' | 'at'> & {
+  repository?: string
+  acceptShrink?: boolean
+}
 
 /** How long a plan waits for another repository, which may know of a newer timeline. */
 const FORK_EVIDENCE_SECONDS = 15
 
 /** The activities that only the owner of the repositories may run. */
-const OWNER_ACTIVITIES = ['deletePoints', 'removeLeftovers', 'expireSnapshots', 'movePoints', 'expireArchive', 'deleteWal'] as const
+const OWNER_ACTIVITIES = [
+  'deletePoints',
+  'removeLeftovers',
+  'expireSnapshots',
+  'movePoints',
+  'expireArchive',
+  'deleteWal',
+] as const
 
 /**
- * Creates the activities for retention, deletion and holds, including WAL pruning and storage class moves. Those that delete or move data
- * throw TAKEN_OVER if another control plane has taken over.
+ * Creates the activities for retention, deletion and holds, including WAL pruning and storage class moves. Those that
+ * delete or move data throw TAKEN_OVER if another control plane has taken over.
  */
 export function createRetentionActivities(services: Services) {
   const activities = { ...createUncheckedActivities(services), ...createPlanFollowingActivities(services) }
@@ -80,25 +95,33 @@ export function createRetentionActivities(services: Services) {
 /** `hasMore` says that the list in a request is only a sample of the plan. */
 type SampledRequest<Activity extends (request: never) => unknown> = Parameters<Activity>[0] & { hasMore?: boolean }
 
-/** Creates the activities that need a whole list of the plan. If that list is too long to pass through Temporal, they plan again. */
+/**
+ * Creates the activities that need a whole list of the plan. If that list is too long to pass through Temporal, they
+ * plan again.
+ */
 function createPlanFollowingActivities(services: Services) {
   const { movePoints } = createStorageClassActivities(services)
   const { planWalPruning, expireArchive, ...others } = createWalPruneActivities(services)
-  const planAgain = ({ source, repository }: PlanRequest) => withProgress(() => buildRetentionPlan(services, source, repository))
-  const addPrunedIds = async <Request extends PlanRequest & { hasMore?: boolean }>(request: Request): Promise<Request> =>
+  const planAgain = ({ source, repository }: PlanRequest) =>
+    withProgress(() => buildRetentionPlan(services, source, repository))
+  const addPrunedIds = async <Request extends PlanRequest & { hasMore?: boolean }>(
+    request: Request,
+  ): Promise<Request> =>
     request.hasMore ? { ...request, prunedIds: (await planAgain(request)).delete.map(({ id }) => id) } : request
   return {
     ...others,
     movePoints: async (request: SampledRequest<typeof movePoints>) =>
       movePoints(request.hasMore ? { ...request, transitions: (await planAgain(request)).transitions ?? [] } : request),
-    planWalPruning: async (request: SampledRequest<typeof planWalPruning>) => planWalPruning(await addPrunedIds(request)),
+    planWalPruning: async (request: SampledRequest<typeof planWalPruning>) =>
+      planWalPruning(await addPrunedIds(request)),
     expireArchive: async (request: SampledRequest<typeof expireArchive>) => expireArchive(await addPrunedIds(request)),
   }
 }
 
 function createUncheckedActivities(services: Services) {
   const { config } = services
-  const openCatalog = (source: string, replica?: string) => services.catalog(resolveRepositoryName(config, source, replica))
+  const openCatalog = (source: string, replica?: string) =>
+    services.catalog(resolveRepositoryName(config, source, replica))
   return {
     async listSources(): Promise<string[]> {
       return Object.keys(config.sources)
@@ -110,19 +133,27 @@ function createUncheckedActivities(services: Services) {
       acceptGap(await openCatalog(source, repository), source, actor),
 
     /**
-     * Checks that a recovery point may be deleted. Returns the label of its backup in the engine's own repository (pgBackRest), if any.
+     * Checks that a recovery point may be deleted. Returns the label of its backup in the engine's own repository
+     * (pgBackRest), if any.
      *
      * @throws NOT_FOUND if it does not exist.
      * @throws POINT_PROTECTED if it is on hold, another recovery point depends on it, or it is the last verified one.
      */
-    async checkDeletable(request: DeletionRequest): Promise<{ label?: string; repository?: string; pruneHost?: string } & OwnRepository> {
+    async checkDeletable(
+      request: DeletionRequest,
+    ): Promise<{ label?: string; repository?: string; pruneHost?: string } & OwnRepository> {
       const { source, id } = request
       const repository = await locatePoint(services, request)
       const catalog = await openCatalog(source, repository)
       const points = await catalog.listPoints(source)
       await Promise.all([catalog.requireComplete(source), requireOwnPoints(services, points)])
       const { label } = requireDeletable(source, id, points)
-      return { label, repository, ownRepository: resolveRepositoryName(config, source), pruneHost: getPruneHost(config, source) }
+      return {
+        label,
+        repository,
+        ownRepository: resolveRepositoryName(config, source),
+        pruneHost: getPruneHost(config, source),
+      }
     },
 
     /** Describes the deletion of a recovery point. Throws the same errors as `checkDeletable`. */
@@ -148,8 +179,9 @@ function createUncheckedActivities(services: Services) {
     },
 
     /**
-     * Deletes the recovery points in a retention plan, except base backups that point-in-time recovery needs. Idempotent. The result lists
-     * the recovery points that were kept because of an object lock, a hold or a dependent backup.
+     * Deletes the recovery points in a retention plan, except base backups that point-in-time recovery needs.
+     * Idempotent. The result lists the recovery points that were kept because of an object lock, a hold or a dependent
+     * backup.
      */
     async deletePoints(planned: RetentionReport): Promise<RetentionReport> {
       return withProgress(async (context) => {
@@ -167,17 +199,20 @@ function createUncheckedActivities(services: Services) {
         const hasLabels = report.delete.some(({ label }) => label !== undefined)
         for (const batch of hasLabels ? report.delete.map((point) => [point]) : [report.delete]) {
           const { id = '', label } = batch[0] ?? {}
-          // Checked before the manifest is deleted. If the engine later refused the deletion, its backup would be left without a recovery
-          // point.
-          const dependents = label === undefined ? [] : ((await driver.externalRepository?.dependents(context, label)) ?? [])
+          // Checked before the manifest is deleted. If the engine later refused the deletion, its backup would be left
+          // without a recovery point.
+          const dependents =
+            label === undefined ? [] : ((await driver.externalRepository?.dependents(context, label)) ?? [])
           if (dependents.length > 0) {
             needed.push({ id, dependents })
             continue
           }
           const ids = batch.map((point) => point.id)
-          for (const [deletedId, outcome] of await catalog.deletePoints(source, ids, onProgress)) outcomes.set(deletedId, outcome)
+          for (const [deletedId, outcome] of await catalog.deletePoints(source, ids, onProgress))
+            outcomes.set(deletedId, outcome)
           // Uses the label from the plan, because the manifest no longer exists if this step is retried.
-          if (label !== undefined && isDeleted(outcomes.get(id))) await driver.externalRepository?.delete(context, label)
+          if (label !== undefined && isDeleted(outcomes.get(id)))
+            await driver.externalRepository?.delete(context, label)
         }
         const { locked, held } = await listSkipped(catalog, source, outcomes)
         return { ...report, locked, held, withDependents: unlessEmpty(needed) }
@@ -190,14 +225,24 @@ function createUncheckedActivities(services: Services) {
     },
 
     /**
-     * Deletes old snapshots on the source's hosts. A snapshot is deleted only if it is older than the duration `keep` and a verified
-     * recovery point contains its data.
+     * Deletes old snapshots on the source's hosts. A snapshot is deleted only if it is older than the duration `keep`
+     * and a verified recovery point contains its data.
      */
-    async expireSnapshots({ source, keep, dryRun }: { source: string; keep: string; dryRun: boolean }): Promise<SnapshotExpiry> {
+    async expireSnapshots({
+      source,
+      keep,
+      dryRun,
+    }: {
+      source: string
+      keep: string
+      dryRun: boolean
+    }): Promise<SnapshotExpiry> {
       return withProgress(async (context) => {
         const catalog = await openCatalog(source)
         const points = (await catalog.listPoints(source)).filter(({ verified }) => verified)
-        const verified = await Promise.all(points.map(async ({ id }) => (await catalog.readManifest(source, id)).manifest))
+        const verified = await Promise.all(
+          points.map(async ({ id }) => (await catalog.readManifest(source, id)).manifest),
+        )
         const driver = await services.driver(source)
         return (await driver.snapshots?.prune?.(context, { keep, verified, dryRun })) ?? { removed: 0, unverified: 0 }
       })
@@ -210,12 +255,14 @@ function createUncheckedActivities(services: Services) {
     async holdPoint({ repository, acceptShrink: isAcceptance, ...hold }: HoldRequest): Promise<void> {
       const { source, id } = hold
       const catalog = await openCatalog(source, await locatePoint(services, { source, id, repository }))
-      if (isAcceptance) return acceptShrink(catalog, hold, parseShrinkThreshold(getSourceConfig(config, source).shrinkThreshold))
+      if (isAcceptance)
+        return acceptShrink(catalog, hold, parseShrinkThreshold(getSourceConfig(config, source).shrinkThreshold))
       await catalog.readManifest(source, id)
       if (!hold.held) {
         const holds = await catalog.listHolds(source, id)
         const isRetry = holds.some(({ at }) => at === hold.at)
-        if (!isRetry && !hasManualHold(holds)) refuseIfShrinkHold('release', source, id, await catalog.listPoints(source))
+        if (!isRetry && !hasManualHold(holds))
+          refuseIfShrinkHold('release', source, id, await catalog.listPoints(source))
       }
       await catalog.addHold({ format: 'holdfast/v1', type: 'hold', ...hold })
     },
@@ -223,24 +270,33 @@ function createUncheckedActivities(services: Services) {
 }
 
 /**
- * Returns the replica repository in which a recovery point is held or deleted, or undefined for the source's own repository. Unless the
- * request names a repository, only a pgBackRest backup is looked up in the replica repositories, because it exists nowhere else.
+ * Returns the replica repository in which a recovery point is held or deleted, or undefined for the source's own
+ * repository. Unless the request names a repository, only a pgBackRest backup is looked up in the replica repositories,
+ * because it exists nowhere else.
  */
-async function locatePoint(services: Services, { source, id, repository }: DeletionRequest): Promise<string | undefined> {
+async function locatePoint(
+  services: Services,
+  { source, id, repository }: DeletionRequest,
+): Promise<string | undefined> {
   if (repository !== undefined) return repository
   const replicas = listManifestRepositories(getSourceConfig(services.config, source)).slice(1)
-  const hasPoint = async (name: string) => ((await (await services.catalog(name)).hasManifest(source, id)) ? name : undefined)
+  const hasPoint = async (name: string) =>
+    (await (await services.catalog(name)).hasManifest(source, id)) ? name : undefined
   return (await tryRepositories(replicas, hasPoint)).found
 }
 
 const isDeleted = (outcome: DeletionOutcome | undefined): boolean =>
   outcome !== undefined && !('code' in outcome) && outcome.locked.length === 0
 
-/** Sorts the recovery points that were not deleted by the cause. The base of a locked recovery point counts as locked. */
+/**
+ * Sorts the recovery points that were not deleted by the cause. The base of a locked recovery point counts as locked.
+ */
 async function listSkipped(catalog: Catalog, source: string, outcomes: ReadonlyMap<string, DeletionOutcome>) {
   const skipped = [...outcomes].filter(([, outcome]) => !isDeleted(outcome))
   const isRefused = skipped.map(([, outcome]) => 'code' in outcome)
-  const points = indexPoints(isRefused.includes(true) && isRefused.includes(false) ? await catalog.listPoints(source) : [])
+  const points = indexPoints(
+    isRefused.includes(true) && isRefused.includes(false) ? await catalog.listPoints(source) : [],
+  )
   const basesOfLocked = new Set<string>()
   const result = { locked: [] as string[], held: [] as string[] }
   for (const [index, [id]] of skipped.entries()) {
@@ -252,11 +308,16 @@ async function listSkipped(catalog: Catalog, source: string, outcomes: ReadonlyM
 }
 
 /** Only the database host can delete the backups of pgBackRest. */
-const getPruneHost = (config: Config, source: string) => (usesPgbackrest(getSourceConfig(config, source)) ? undefined : config.pruneHost)
+const getPruneHost = (config: Config, source: string) =>
+  usesPgbackrest(getSourceConfig(config, source)) ? undefined : config.pruneHost
 
 function requireDeletable(source: string, id: string, points: readonly PointSummary[]): PointSummary {
   const point = points.find((candidate) => candidate.id === id)
-  if (!point) throw errors.notFound(`${source} has no recovery point "${id}"`, { object: id, next: `holdfast point list ${source}` })
+  if (!point)
+    throw errors.notFound(`${source} has no recovery point "${id}"`, {
+      object: id,
+      next: `holdfast point list ${source}`,
+    })
   const dependents = points.filter(({ parents }) => parents.includes(id)).map((dependent) => dependent.id)
   if (dependents.length > 0) throw pointNeededError(id, dependents)
   refuseIfShrinkHold('delete', source, id, points)
@@ -274,15 +335,18 @@ function refuseIfShrinkHold(action: string, source: string, id: string, points: 
   const table = listTableShrinks(points).find(({ heldId }) => heldId === id)
   const subject = findShrinkHold(points)?.id === id ? source : table?.table
   if (subject === undefined) return
-  throw errors.pointProtected(`Cannot ${action} ${id}: it is on hold because ${subject} shrank, and the shrink is not accepted yet`, {
-    object: id,
-    next: acceptShrinkCommand(source, shrink ?? { heldId: id }),
-  })
+  throw errors.pointProtected(
+    `Cannot ${action} ${id}: it is on hold because ${subject} shrank, and the shrink is not accepted yet`,
+    {
+      object: id,
+      next: acceptShrinkCommand(source, shrink ?? { heldId: id }),
+    },
+  )
 }
 
 /**
- * Removes from a deletion plan the base backups that the point-in-time recovery window needs. Only the driver can identify those backups,
- * because the choice depends on timelines and on gaps in the WAL archive.
+ * Removes from a deletion plan the base backups that the point-in-time recovery window needs. Only the driver can
+ * identify those backups, because the choice depends on timelines and on gaps in the WAL archive.
  */
 async function keepRequiredBaseBackups(
   services: Services,
@@ -296,21 +360,31 @@ async function keepRequiredBaseBackups(
   const bases = await findBases({ window, points })
   // Engines with their own repository identify backups by label instead of id.
   const isBase = ({ id, label = id }: { id: string; label?: string }) => bases.includes(label)
-  const kept = report.delete.filter(isBase).map(({ id }) => ({ id, reasons: [`needed for the ${window} point-in-time recovery window`] }))
+  const kept = report.delete
+    .filter(isBase)
+    .map(({ id }) => ({ id, reasons: [`needed for the ${window} point-in-time recovery window`] }))
   return { ...report, keep: [...report.keep, ...kept], delete: report.delete.filter((point) => !isBase(point)) }
 }
 
 /**
- * Returns the plan of a source with one batch of deletions, or with a sample of them for a dry run. After Temporal has lost its state, the
- * plan of a real run changes nothing.
+ * Returns the plan of a source with one batch of deletions, or with a sample of them for a dry run. After Temporal has
+ * lost its state, the plan of a real run changes nothing.
  */
-async function planBatch(services: Services, { source, repository, dryRun, after }: PlanRequest): Promise<RetentionReport> {
+async function planBatch(
+  services: Services,
+  { source, repository, dryRun, after }: PlanRequest,
+): Promise<RetentionReport> {
   const { points, ...plan } = await buildRetentionPlan(services, source, repository)
   const unchanged = { source, repository: plan.repository, keep: [], delete: [], locked: [], held: [] }
   if (await services.mayHaveLostPauses?.()) {
     const suspended = `Nothing of ${source} is pruned, because Temporal has lost its state and any pauses. To resume: holdfast apply`
-    const keep = [...plan.delete.map(({ id }) => ({ id, reasons: ['retention waits for holdfast apply'] })), ...plan.keep]
-    return sampleReport(dryRun ? { ...plan, suspended } : { ...unchanged, keep: keep.sort((a, b) => compareKeys(b.id, a.id)), suspended })
+    const keep = [
+      ...plan.delete.map(({ id }) => ({ id, reasons: ['retention waits for holdfast apply'] })),
+      ...plan.keep,
+    ]
+    return sampleReport(
+      dryRun ? { ...plan, suspended } : { ...unchanged, keep: keep.sort((a, b) => compareKeys(b.id, a.id)), suspended },
+    )
   }
   if (dryRun) return sampleReport(plan)
 
@@ -333,20 +407,33 @@ async function buildRetentionPlan(services: Services, source: string, replica: s
   await catalog.requireComplete(source)
   const isSeparate = hasSeparateArchives(services.config.sources[source])
   const points = isSeparate
-    ? await createPointLister(getSourceRepositories(services, source), FORK_EVIDENCE_SECONDS).markAcrossRepositories(listed)
+    ? await createPointLister(getSourceRepositories(services, source), FORK_EVIDENCE_SECONDS).markAcrossRepositories(
+        listed,
+      )
     : listed
   await requireOwnPoints(services, points)
   const isReplica = repository !== resolveRepositoryName(services.config, source)
-  const fallbackIds = isReplica ? points.flatMap((point) => (isFallbackPoint(point) && !point.label ? point.id : [])) : []
+  const fallbackIds = isReplica
+    ? points.flatMap((point) => (isFallbackPoint(point) && !point.label ? point.id : []))
+    : []
   // An unreadable own repository may lack every fallback recovery point.
-  const awaitingReturn = fallbackIds.length > 0 ? await listPointsToReturn(services, source, points).catch(() => fallbackIds) : []
+  const awaitingReturn =
+    fallbackIds.length > 0 ? await listPointsToReturn(services, source, points).catch(() => fallbackIds) : []
   return { ...toRetentionReport(services.config, source, repository, points, awaitingReturn), points }
 }
 
 /** Returns false if a retention run would neither change nor report anything in the source's own repository. */
 export function isRetentionDue(config: Config, source: string, points: readonly PointSummary[]): boolean {
   const plan = toRetentionReport(config, source, getSourceConfig(config, source).repository, points)
-  const tasks = [plan.failed, plan.suspended, plan.transitions, plan.walRetention, plan.pitrWindow, plan.keepSnapshots, plan.pruneHost]
+  const tasks = [
+    plan.failed,
+    plan.suspended,
+    plan.transitions,
+    plan.walRetention,
+    plan.pitrWindow,
+    plan.keepSnapshots,
+    plan.pruneHost,
+  ]
   return plan.delete.length > 0 || tasks.some((task) => task !== undefined)
 }
 
@@ -366,9 +453,12 @@ function toRetentionReport(
   const { gap, rules: pruningRules } = resolvePruningRules(configured, repository, points, now)
   const rules = { ...pruningRules, awaitingReturn }
   const plan = planRetention(points, rules, now, { healthy })
-  const isSuspended = gap && planRetention(points, { ...rules, isAgeSuspended: false }, now, { healthy }).keep.length < plan.keep.length
+  const isSuspended =
+    gap && planRetention(points, { ...rules, isAgeSuspended: false }, now, { healthy }).keep.length < plan.keep.length
   const keptPoints = plan.keep.flatMap(({ id }) => indexPoints(points).get(id) ?? [])
-  const { transitions, skippedTransitions } = planTransitions(keptPoints, getTransitions(config, repository), now, { healthy })
+  const { transitions, skippedTransitions } = planTransitions(keptPoints, getTransitions(config, repository), now, {
+    healthy,
+  })
   const labels = new Map(points.map(({ id, label }) => [id, label]))
   const archives = listArchiveRetention(config, configured).filter(
     ({ archive }) => !isReplica || listReplicatedArchives(config, configured, repository).includes(archive),
@@ -386,7 +476,8 @@ function toRetentionReport(
     skippedTransitions: unlessEmpty(skippedTransitions),
     walRetention: unlessEmpty(archives),
   }
-  if (isReplica) return { ...report, repository, pitrWindow: hasOriginals ? getTraits(configured).pitrWindow : undefined }
+  if (isReplica)
+    return { ...report, repository, pitrWindow: hasOriginals ? getTraits(configured).pitrWindow : undefined }
   // Host snapshots are pruned only together with the source's own repository.
   const keepSnapshots = 'keepSnapshots' in configured ? configured.keepSnapshots : undefined
   return { ...report, ownRepository: repository, pitrWindow: getTraits(configured).pitrWindow, keepSnapshots }
@@ -398,8 +489,9 @@ const unlessEmpty = <T>(items: T[]): T[] | undefined => (items.length > 0 ? item
 export type RetentionActivities = ReturnType<typeof createRetentionActivities>
 
 /**
- * Records that an operator accepted a shrink (a sudden drop in the size of a source) as intended. A shrink protects an earlier recovery
- * point, `request.id`, from deletion. Accepting the shrink ends that protection. Idempotent for the same `request.at`.
+ * Records that an operator accepted a shrink (a sudden drop in the size of a source) as intended. A shrink protects an
+ * earlier recovery point, `request.id`, from deletion. Accepting the shrink ends that protection. Idempotent for the
+ * same `request.at`.
  *
  * @param threshold - The source's `shrinkThreshold` as a fraction, or undefined if shrink detection is off.
  * @throws NOT_FOUND if no unaccepted shrink protects the recovery point.
@@ -418,15 +510,28 @@ async function acceptShrink(
   const newest = findNewestPoint(points)
   const second = threshold === undefined ? undefined : findSecondShrink(points, threshold)
   // An acceptance covers all losses, so it must name the backup of the alarm if there is one.
-  const heldIds = shrink ? [shrink.heldId, findShrinkHold(all)?.id, second?.heldId] : listTableShrinks(all).map(({ heldId }) => heldId)
+  const heldIds = shrink
+    ? [shrink.heldId, findShrinkHold(all)?.id, second?.heldId]
+    : listTableShrinks(all).map(({ heldId }) => heldId)
   if (newest && heldIds.includes(id)) {
     if (second && second.heldId !== id)
-      throw errors.confirmMismatch(`Cannot accept the shrink of ${source}: there was a second loss. ${describeShrink(second)}`, {
-        object: id,
-        next: `if it was an accident: holdfast restore ${source} ${second.heldId}. To accept both: ${acceptShrinkCommand(source, second)}`,
-      })
-    // Store the acceptance with the newest recovery point, which retention keeps until the next backup has copied the acceptance.
-    await catalog.addHold({ format: 'holdfast/v1', type: 'hold', ...request, id: newest.id, held: false, acceptsShrink: id })
+      throw errors.confirmMismatch(
+        `Cannot accept the shrink of ${source}: there was a second loss. ${describeShrink(second)}`,
+        {
+          object: id,
+          next: `if it was an accident: holdfast restore ${source} ${second.heldId}. To accept both: ${acceptShrinkCommand(source, second)}`,
+        },
+      )
+    // Store the acceptance with the newest recovery point, which retention keeps until the next backup has copied the
+    // acceptance.
+    await catalog.addHold({
+      format: 'holdfast/v1',
+      type: 'hold',
+      ...request,
+      id: newest.id,
+      held: false,
+      acceptsShrink: id,
+    })
     return
   }
   for (const point of points.filter(({ shrinkAcceptedUpTo, createdAt }) => shrinkAcceptedUpTo === createdAt))

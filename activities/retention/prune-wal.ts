@@ -1,4 +1,7 @@
-/** Prunes the WAL that no recovery point, recovery window or replica needs, in pgBackRest archives and in `holdfast wal push` archives. */
+/**
+ * Prunes the WAL that no recovery point, recovery window or replica needs, in pgBackRest archives and in
+ * `holdfast wal push` archives.
+ */
 import { mapConcurrently } from '../../src/util/concurrency/parallel.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import {
@@ -30,7 +33,10 @@ import { createVerifier } from '../../src/repository/catalog/signing.ts'
 interface WalArchiveLocation {
   source: string
   archive: string
-  /** The replica repository whose WAL is pruned. Only the recovery points in that repository then determine which segments are kept. */
+  /**
+   * The replica repository whose WAL is pruned. Only the recovery points in that repository then determine which
+   * segments are kept.
+   */
   repository?: string
 }
 
@@ -41,8 +47,9 @@ type WalPruneInput = WalArchiveLocation & { keep: string }
 type PrunedIds = { prunedIds: string[] }
 
 /**
- * Creates the activities that delete old WAL from archives. As a precaution, they delete nothing and return a `skipReason` if a backup
- * failed verification or is overdue, the source database is unreachable or WAL archiving is broken.
+ * Creates the activities that delete old WAL from archives. As a precaution, they delete nothing and return a
+ * `skipReason` if a backup failed verification or is overdue, the source database is unreachable or WAL archiving is
+ * broken.
  */
 export function createWalPruneActivities(services: Services) {
   const { config } = services
@@ -57,12 +64,16 @@ export function createWalPruneActivities(services: Services) {
         const driver = await services.repositoryDriver(source, context.host, repository)
         if (!driver.pointInTime?.pruneWal) return { segments: 0, bytes: 0 }
         const sharing = listStanzaCatalogs(config, source, repository)
-        const inventory = await mergeInventories(sharing.map((other) => readPointInventory(services, other.source, other.repository)))
+        const inventory = await mergeInventories(
+          sharing.map((other) => readPointInventory(services, other.source, other.repository)),
+        )
         const skipReason = await findPruneBlocker(services, request, inventory, context)
         if (skipReason !== undefined) return { segments: 0, bytes: 0, skipReason, unhealthy: true }
         const isPruned = ({ manifest }: AssessedPoint) => manifest.source === source && prunedIds.includes(manifest.id)
         return driver.pointInTime.pruneWal({
-          window: longestWindow(sharing.flatMap((other) => getTraits(getSourceConfig(config, other.source)).pitrWindow ?? [])),
+          window: longestWindow(
+            sharing.flatMap((other) => getTraits(getSourceConfig(config, other.source)).pitrWindow ?? []),
+          ),
           points: inventory.points.filter((point) => !isPruned(point)),
           pruned: inventory.points.filter(isPruned).map(({ manifest }) => manifest),
           dryRun,
@@ -87,7 +98,11 @@ export function createWalPruneActivities(services: Services) {
         } catch (error) {
           if (!(error instanceof HoldfastError) || error.code === 'CANCELLED') throw error
           // A replica that cannot be read may still lack the segments.
-          return { ...empty, skipReason: `Holdfast cannot tell whether the WAL is replicated: ${error.message}`, unhealthy: true }
+          return {
+            ...empty,
+            skipReason: `Holdfast cannot tell whether the WAL is replicated: ${error.message}`,
+            unhealthy: true,
+          }
         }
       })
     },
@@ -98,7 +113,10 @@ export function createWalPruneActivities(services: Services) {
      * @returns In `locked`, the name of the segment whose object lock stopped the deletion, if any.
      * @throws POINT_PROTECTED if a recovery point needs `last`, which can happen if the pruning plan is out of date.
      */
-    async deleteWal({ last, ...request }: WalPruneInput & { ownRepository?: string; last: string }): Promise<{ locked?: string }> {
+    async deleteWal({
+      last,
+      ...request
+    }: WalPruneInput & { ownRepository?: string; last: string }): Promise<{ locked?: string }> {
       return withProgress(async (context) => {
         const { source, archive, repository } = request
         requireSameRepository(config, request)
@@ -111,10 +129,13 @@ export function createWalPruneActivities(services: Services) {
         const planned = selectFiles(prunable.slice(0, prunable.indexOf(last) + 1), files)
         // An empty plan is fine if an earlier attempt deleted `last`. If `last` still exists, it has become needed.
         if (planned.length === 0 && files.some(({ name }) => name === last))
-          throw errors.pointProtected(`Cannot prune ${archive}: a recovery point now needs ${last}; nothing was removed`, {
-            object: archive,
-            next: `holdfast prune ${source}${repository === undefined ? '' : ` --repository ${repository}`} --dry-run`,
-          })
+          throw errors.pointProtected(
+            `Cannot prune ${archive}: a recovery point now needs ${last}; nothing was removed`,
+            {
+              object: archive,
+              next: `holdfast prune ${source}${repository === undefined ? '' : ` --repository ${repository}`} --dry-run`,
+            },
+          )
         const verifier = createVerifier(services.config.signing.publicKeys)
         return {
           locked: await deleteWalFiles({ archive, store, verifier }, planned, (parts) =>
@@ -133,7 +154,10 @@ export interface AssessedPoint {
   usable: boolean
   /** True if the recovery point has an unresolved verification failure. */
   failed: boolean
-  /** True if the recovery point is on an abandoned timeline, so that it is no base for a recovery of the current history. */
+  /**
+   * True if the recovery point is on an abandoned timeline, so that it is no base for a recovery of the current
+   * history.
+   */
   isAbandoned?: boolean
 }
 
@@ -141,7 +165,8 @@ export interface AssessedPoint {
 interface PointInventory {
   points: AssessedPoint[]
   /**
-   * Object keys of the manifests that cannot be trusted, for example because of an invalid signature. The WAL that they need is unknown.
+   * Object keys of the manifests that cannot be trusted, for example because of an invalid signature. The WAL that they
+   * need is unknown.
    */
   untrusted: string[]
 }
@@ -152,9 +177,14 @@ async function mergeInventories(pending: readonly Promise<PointInventory>[]): Pr
 }
 
 /** Reads the recovery points of a source from its own repository, or from the replica `repository`. */
-export async function readPointInventory(services: Services, source: string, repository?: string): Promise<PointInventory> {
+export async function readPointInventory(
+  services: Services,
+  source: string,
+  repository?: string,
+): Promise<PointInventory> {
   const catalog = await services.catalog(resolveRepositoryName(services.config, source, repository))
-  // An empty mount point lists no recovery points. All WAL, which may be in another repository, would then seem unneeded.
+  // An empty mount point lists no recovery points. All WAL, which may be in another repository, would then seem
+  // unneeded.
   await catalog.checkRepositoryId()
   const { points, problems } = await catalog.scan(source)
   const failed = findUnclearedFailures(points)
@@ -164,24 +194,33 @@ export async function readPointInventory(services: Services, source: string, rep
     failed: failed.includes(point),
     isAbandoned: isAbandonedPoint(point),
   }))
-  return { points: assessed, untrusted: problems.map(({ key }) => key).filter((key) => parsePointKey(key)?.kind === 'manifest') }
+  return {
+    points: assessed,
+    untrusted: problems.map(({ key }) => key).filter((key) => parsePointKey(key)?.kind === 'manifest'),
+  }
 }
 
 /**
- * Reads the recovery points of sources that may have used a WAL archive before being renamed, removed or reconfigured. Pruning must keep
- * the WAL for these recovery points.
+ * Reads the recovery points of sources that may have used a WAL archive before being renamed, removed or reconfigured.
+ * Pruning must keep the WAL for these recovery points.
  */
-export async function readFormerSourcePoints(services: Services, { source, archive }: WalArchiveLocation, repository: string) {
+export async function readFormerSourcePoints(
+  services: Services,
+  { source, archive }: WalArchiveLocation,
+  repository: string,
+) {
   const { config } = services
   const owners = listArchiveOwners(config, archive)
   const { driver } = getSourceConfig(config, source)
-  const mayBeFormerSource = (name: string) => !owners.includes(name) && (config.sources[name]?.driver ?? driver) === driver
+  const mayBeFormerSource = (name: string) =>
+    !owners.includes(name) && (config.sources[name]?.driver ?? driver) === driver
   const catalog = await services.catalog(repository)
   const { points, problems } = await catalog.scan()
   const former = points.filter((point) => point.driver === driver && mayBeFormerSource(point.source))
   const manifests = await mapConcurrently(former, (point) => catalog.findManifest(point.source, point.id))
   return {
-    // These recovery points are never verified again, so a failed verification would block pruning forever. Ignore such failures.
+    // These recovery points are never verified again, so a failed verification would block pruning forever. Ignore such
+    // failures.
     points: manifests.flatMap((manifest) => (manifest ? [{ manifest, usable: true, failed: false }] : [])),
     untrusted: problems.flatMap(({ key }) => {
       const parsed = parsePointKey(key)
@@ -194,16 +233,23 @@ export async function readFormerSourcePoints(services: Services, { source, archi
  * Reads the recovery points that depend on a WAL archive.
  *
  * @param prunedIds - IDs of the source's recovery points that retention deletes from the repository in `location`.
- * @returns `points`, which lists all dependent recovery points, and `remaining`, which omits the deleted ones. A copy of a deleted recovery
- *   point in another repository stays in `remaining`.
+ * @returns `points`, which lists all dependent recovery points, and `remaining`, which omits the deleted ones. A copy
+ *   of a deleted recovery point in another repository stays in `remaining`.
  */
-async function readArchiveDependents(services: Services, location: WalArchiveLocation, prunedIds: readonly string[] = []) {
+async function readArchiveDependents(
+  services: Services,
+  location: WalArchiveLocation,
+  prunedIds: readonly string[] = [],
+) {
   const { config } = services
   const { source, archive, repository } = location
   const prunedRepository = resolveRepositoryName(config, source, repository)
   const users = listArchiveOwners(config, archive).flatMap((name) => {
     const owner = getSourceConfig(config, name)
-    const candidates = repository === undefined ? [owner.repository, ...listReplicasSharingArchive(config, owner, archive)] : [repository]
+    const candidates =
+      repository === undefined
+        ? [owner.repository, ...listReplicasSharingArchive(config, owner, archive)]
+        : [repository]
     return candidates.filter((repo) => listSourceRepositories(owner).includes(repo)).map((repo) => ({ name, repo }))
   })
   const pruned = new Set<AssessedPoint>()
@@ -213,12 +259,17 @@ async function readArchiveDependents(services: Services, location: WalArchiveLoc
       for (const point of inventory.points) if (prunedIds.includes(point.manifest.id)) pruned.add(point)
     return inventory
   })
-  const former = [...new Set(users.map(({ repo }) => repo))].map((repo) => readFormerSourcePoints(services, location, repo))
+  const former = [...new Set(users.map(({ repo }) => repo))].map((repo) =>
+    readFormerSourcePoints(services, location, repo),
+  )
   const inventory = await mergeInventories([...current, ...former])
   return { ...inventory, remaining: inventory.points.filter((point) => !pruned.has(point)) }
 }
 
-/** Returns the reason why WAL must not be pruned now, or undefined. During a fault, a recovery may need more WAL than planned. */
+/**
+ * Returns the reason why WAL must not be pruned now, or undefined. During a fault, a recovery may need more WAL than
+ * planned.
+ */
 async function findPruneBlocker(
   services: Services,
   { source, repository }: Omit<WalArchiveLocation, 'archive'>,
@@ -253,17 +304,23 @@ function selectFiles(names: readonly string[], files: readonly ArchivedWalFile[]
 }
 
 /**
- * Removes unreplicated WAL from a pruning plan. The plan then ends before the first segment that a replica still needs to receive, because
- * pruning that segment would leave a permanent gap in the replica. Throws if a replica repository cannot be read.
+ * Removes unreplicated WAL from a pruning plan. The plan then ends before the first segment that a replica still needs
+ * to receive, because pruning that segment would leave a permanent gap in the replica. Throws if a replica repository
+ * cannot be read.
  */
-async function excludeUnreplicated(services: Services, location: WalArchiveLocation, analysis: WalArchiveAnalysis): Promise<WalPrunePlan> {
+async function excludeUnreplicated(
+  services: Services,
+  location: WalArchiveLocation,
+  analysis: WalArchiveAnalysis,
+): Promise<WalPrunePlan> {
   if (location.repository !== undefined) return analysis
   const { config } = services
   const { archive } = location
   let { prunable, needed } = analysis
   for (const to of listArchiveRepositories(config, archive).slice(1)) {
     if (prunable.length === 0) break
-    const isReplicated = (name: string) => listReplicatedArchives(config, getSourceConfig(config, name), to).includes(archive)
+    const isReplicated = (name: string) =>
+      listReplicatedArchives(config, getSourceConfig(config, name), to).includes(archive)
     const owners = listArchiveOwners(config, archive).filter(isReplicated)
     const current = owners.map((name) => readPointInventory(services, name, to))
     const { points, untrusted } = await mergeInventories([...current, readFormerSourcePoints(services, location, to)])
@@ -288,7 +345,12 @@ export type WalArchiveAnalysis = Awaited<ReturnType<typeof analyzeWalArchive>>
  *
  * @param before - Only segments archived before this time are prunable. If omitted, age does not protect a segment.
  */
-export async function analyzeWalArchive(services: Services, location: WalArchiveLocation, points: AssessedPoint[], before?: Date) {
+export async function analyzeWalArchive(
+  services: Services,
+  location: WalArchiveLocation,
+  points: AssessedPoint[],
+  before?: Date,
+) {
   const repository = location.repository ?? services.config.archives[location.archive]?.repository
   if (!repository) throw unknownArchiveError(location)
   const planPruning = await createPlanner(services, location, points, before)
@@ -300,13 +362,22 @@ export async function analyzeWalArchive(services: Services, location: WalArchive
 /** The latest time that a `Date` can represent. */
 const END_OF_TIME = new Date(8.64e15)
 
-/** Returns a function that takes a list of archived WAL files and decides which can be deleted without affecting `points`. */
-async function createPlanner(services: Services, location: WalArchiveLocation, points: AssessedPoint[], before = END_OF_TIME) {
+/**
+ * Returns a function that takes a list of archived WAL files and decides which can be deleted without affecting
+ * `points`.
+ */
+async function createPlanner(
+  services: Services,
+  location: WalArchiveLocation,
+  points: AssessedPoint[],
+  before = END_OF_TIME,
+) {
   const plan = (await services.repositoryDriver(location.source, getActivityHost())).pointInTime?.planWalPruning
   if (!plan) throw unknownArchiveError(location)
   const manifests = points.map(({ manifest }) => manifest)
   const unusable = points.filter(({ usable, isAbandoned }) => !usable || isAbandoned).map(({ manifest }) => manifest.id)
-  return (files: readonly ArchivedWalFile[]) => plan({ archive: location.archive, files, points: manifests, unusable, before })
+  return (files: readonly ArchivedWalFile[]) =>
+    plan({ archive: location.archive, files, points: manifests, unusable, before })
 }
 
 function unknownArchiveError({ source, archive }: WalArchiveLocation): HoldfastError {

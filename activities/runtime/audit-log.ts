@@ -1,4 +1,7 @@
-/** Writes the signed audit record of a run, which outlives the workflow history, and copies records to the repositories that missed them. */
+/**
+ * Writes the signed audit record of a run, which outlives the workflow history, and copies records to the repositories
+ * that missed them.
+ */
 import { Context } from '@temporalio/activity'
 import { amendError, HoldfastError, messageOf } from '../../src/core/errors.ts'
 import { logger } from '../../src/util/logging/logger.ts'
@@ -12,7 +15,10 @@ export interface AuditRecordInput {
   outcome: string
   /** The result of the run, or its failure and the steps up to that failure. */
   report: unknown
-  /** The run and the ISO time of its record, if that run could not write the record itself. Every error is then retryable. */
+  /**
+   * The run and the ISO time of its record, if that run could not write the record itself. Every error is then
+   * retryable.
+   */
   deferred?: { workflowId: string; runId: string; at: string }
 }
 
@@ -20,11 +26,23 @@ export interface AuditRecordInput {
 export function createAuditActivities(services: Services) {
   const { config } = services
   return {
-    async writeAuditRecord({ source, group, deferred, ...content }: AuditRecordInput): Promise<{ writer: string; number: number }> {
+    async writeAuditRecord({
+      source,
+      group,
+      deferred,
+      ...content
+    }: AuditRecordInput): Promise<{ writer: string; number: number }> {
       const preferred = config.sources[source ?? config.failoverGroups[group ?? '']?.source ?? '']?.repository
       const { workflowExecution, attempt } = Context.current().info
       const { workflowId = '', runId = '' } = workflowExecution ?? {}
-      const record = { ...content, subject: source ?? group, workflowId, runId, at: new Date().toISOString(), ...deferred }
+      const record = {
+        ...content,
+        subject: source ?? group,
+        workflowId,
+        runId,
+        at: new Date().toISOString(),
+        ...deferred,
+      }
       const isRetry = attempt > 1 || deferred !== undefined
       return appendToAuditLogs(services, config, record, { preferred, isRetry }).catch((error: unknown) => {
         throw deferred && error instanceof HoldfastError ? amendError(error, { retryable: true }) : error

@@ -1,14 +1,19 @@
 /**
  * Limits how many long activities, such as backups and restores, run concurrently on a worker.
  *
- * Other activities bypass the limit, so failovers, rollbacks and health checks never wait for a backup. The worker accepts a long activity
- * from Temporal immediately and queues it in memory. A busy worker therefore never causes a schedule-to-start timeout. The exception is
- * `BULK_QUEUE`, whose backlog stays in Temporal.
+ * Other activities bypass the limit, so failovers, rollbacks and health checks never wait for a backup. The worker
+ * accepts a long activity from Temporal immediately and queues it in memory. A busy worker therefore never causes a
+ * schedule-to-start timeout. The exception is `BULK_QUEUE`, whose backlog stays in Temporal.
  */
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
 import { isLongActivity } from '../../src/contract/queues-and-roles.ts'
-import { NORMAL_PRIORITY, type SemaphoreTaskOptions, type Semaphore, createSemaphore } from '../../src/util/concurrency/semaphore.ts'
+import {
+  NORMAL_PRIORITY,
+  type SemaphoreTaskOptions,
+  type Semaphore,
+  createSemaphore,
+} from '../../src/util/concurrency/semaphore.ts'
 import { reportProgress } from './heartbeat-context.ts'
 
 /** Makes long activities wait for a free slot, and reports the wait as progress. */
@@ -36,8 +41,14 @@ export class ConcurrencyLimitInterceptor implements ActivityInboundCallsIntercep
   }
 }
 
-/** Returns the name and priority with which an activity waits for a slot. The workflow sets the priority; lower values go first. */
-export function getSlotRequest({ info, cancellationSignal }: Pick<Context, 'info' | 'cancellationSignal'>): SemaphoreTaskOptions {
+/**
+ * Returns the name and priority with which an activity waits for a slot. The workflow sets the priority; lower values
+ * go first.
+ */
+export function getSlotRequest({
+  info,
+  cancellationSignal,
+}: Pick<Context, 'info' | 'cancellationSignal'>): SemaphoreTaskOptions {
   const { workflowExecution, activityType } = info
   const priority = info.priority?.priorityKey ?? NORMAL_PRIORITY
   return {

@@ -5,11 +5,12 @@ import { CompleteAsyncError, Context } from '@temporalio/activity'
 import { amendError, asFailure, explainFullDisk, HoldfastError, messageOf } from '../../src/core/errors.ts'
 
 /**
- * Converts an error to an `ApplicationFailure` with the same code, affected object and advice for the operator. An unknown error becomes a
- * retryable failure with the code UNEXPECTED.
+ * Converts an error to an `ApplicationFailure` with the same code, affected object and advice for the operator. An
+ * unknown error becomes a retryable failure with the code UNEXPECTED.
  */
 export function toFailure(error: unknown): unknown {
-  if (error instanceof ApplicationFailure || error instanceof CancelledFailure || error instanceof CompleteAsyncError) return error
+  if (error instanceof ApplicationFailure || error instanceof CancelledFailure || error instanceof CompleteAsyncError)
+    return error
   const asCause = (cause: unknown) => (cause instanceof Error ? cause : undefined)
   if (!(error instanceof HoldfastError))
     return ApplicationFailure.create({ type: 'UNEXPECTED', message: messageOf(error), cause: asCause(error) })
@@ -17,7 +18,13 @@ export function toFailure(error: unknown): unknown {
   const failure = asFailure(message, { object, next, ...details })
   // An error that knows how long its cause lasts overrides the interval of the retry policy.
   const nextRetryDelay = details['retryDelayMs'] as number | undefined
-  return ApplicationFailure.create({ type: code, nonRetryable: !retryable, nextRetryDelay, ...failure, cause: asCause(cause) })
+  return ApplicationFailure.create({
+    type: code,
+    nonRetryable: !retryable,
+    nextRetryDelay,
+    ...failure,
+    cause: asCause(cause),
+  })
 }
 
 /** Replaces the placeholder `<group>` in an error's advice, if the activity's input names a failover group. */
@@ -27,7 +34,10 @@ function fillGroupName(error: unknown, input: unknown): unknown {
   return amendError(error, { next: error.next.replaceAll('<group>', () => group), cause: error.cause })
 }
 
-/** Converts the errors of every activity to Temporal failures. The error of a cancelled activity is reported as a cancellation. */
+/**
+ * Converts the errors of every activity to Temporal failures. The error of a cancelled activity is reported as a
+ * cancellation.
+ */
 export class ErrorInterceptor implements ActivityInboundCallsInterceptor {
   async execute(input: ActivityExecuteInput, next: Next<ActivityInboundCallsInterceptor, 'execute'>): Promise<unknown> {
     try {
@@ -35,8 +45,11 @@ export class ErrorInterceptor implements ActivityInboundCallsInterceptor {
     } catch (error) {
       // A cancelled driver throws its own kind of error, but Temporal must see a cancellation.
       const { cancellationSignal } = Context.current()
-      if (cancellationSignal.aborted && cancellationSignal.reason instanceof CancelledFailure) throw cancellationSignal.reason
-      throw toFailure(error instanceof ApplicationFailure ? error : fillGroupName(explainFullDisk(error), input.args[0]))
+      if (cancellationSignal.aborted && cancellationSignal.reason instanceof CancelledFailure)
+        throw cancellationSignal.reason
+      throw toFailure(
+        error instanceof ApplicationFailure ? error : fillGroupName(explainFullDisk(error), input.args[0]),
+      )
     }
   }
 }

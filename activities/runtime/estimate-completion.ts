@@ -1,4 +1,7 @@
-/** Estimates how far an activity is and how long it still needs, for the progress bar. The estimate is sent with each heartbeat. */
+/**
+ * Estimates how far an activity is and how long it still needs, for the progress bar. The estimate is sent with each
+ * heartbeat.
+ */
 import { asyncLocalStorage, type Context } from '@temporalio/activity'
 import type { Progress } from '../../src/core/progress.ts'
 
@@ -16,11 +19,15 @@ const phases = new WeakMap<Context, { phase: string; bytes: number; at: number }
 
 /** The total of a transfer is looked up only after this time, so that a small backup makes no additional request. */
 const MIN_TRANSFER_MS = 2_000
-/** A transfer that has been idle for this long no longer describes the activity, which may read only a part of a recovery point. */
+/**
+ * A transfer that has been idle for this long no longer describes the activity, which may read only a part of a
+ * recovery point.
+ */
 const MAX_IDLE_MS = 15_000
 
 /**
- * Returns a function that adds bytes to the transfer of the current activity. Outside an activity, the function does nothing.
+ * Returns a function that adds bytes to the transfer of the current activity. Outside an activity, the function does
+ * nothing.
  *
  * @param estimateTotal - Returns the expected size in bytes, if it is known. Called at most once.
  */
@@ -45,7 +52,8 @@ export function measureTransfer(estimateTotal: () => Promise<number | undefined>
 
 /** Records the start of a phase in which the driver reports both its amount and its total. */
 export function notePhase(activity: Context, { phase, bytes, totalBytes }: Progress): void {
-  if (bytes !== undefined && totalBytes && phases.get(activity)?.phase !== phase) phases.set(activity, { phase, bytes, at: Date.now() })
+  if (bytes !== undefined && totalBytes && phases.get(activity)?.phase !== phase)
+    phases.set(activity, { phase, bytes, at: Date.now() })
 }
 
 /** Returns the amount, the total and the remaining seconds, from the driver's own report or else from the transfer. */
@@ -54,7 +62,8 @@ export function estimateCompletion(activity: Context, progress: Progress | undef
   const first = phases.get(activity)
   if (first && bytes !== undefined && totalBytes) return extrapolate(bytes, totalBytes, first)
   const transfer = transfers.get(activity)
-  if (!transfer?.totalBytes || transfer.bytes >= transfer.totalBytes || Date.now() - transfer.updatedAt > MAX_IDLE_MS) return undefined
+  if (!transfer?.totalBytes || transfer.bytes >= transfer.totalBytes || Date.now() - transfer.updatedAt > MAX_IDLE_MS)
+    return undefined
   return extrapolate(transfer.bytes, transfer.totalBytes, { bytes: 0, at: transfer.startedAt })
 }
 
@@ -63,5 +72,9 @@ function extrapolate(bytes: number, totalBytes: number, first: { bytes: number; 
   if (bytes > totalBytes) return { bytes, totalBytes: undefined }
   const measured = bytes - first.bytes
   if (measured < totalBytes / 100) return { bytes, totalBytes }
-  return { bytes, totalBytes, secondsLeft: Math.ceil((((Date.now() - first.at) / 1000) * (totalBytes - bytes)) / measured) }
+  return {
+    bytes,
+    totalBytes,
+    secondsLeft: Math.ceil((((Date.now() - first.at) / 1000) * (totalBytes - bytes)) / measured),
+  }
 }

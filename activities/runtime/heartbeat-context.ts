@@ -1,4 +1,7 @@
-/** Provides cancellation, heartbeats, progress reporting and checkpoints to drivers, so that drivers do not depend on Temporal. */
+/**
+ * Provides cancellation, heartbeats, progress reporting and checkpoints to drivers, so that drivers do not depend on
+ * Temporal.
+ */
 import { AsyncLocalStorage } from 'node:async_hooks'
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
@@ -16,13 +19,19 @@ export interface AttemptContext extends DriverContext {
   readonly isLastAttempt?: boolean
   readonly workflowId: string
   readonly runId: string
-  /** The host whose task queue runs this activity. Files that the activity creates are on this host. Undefined on a shared queue. */
+  /**
+   * The host whose task queue runs this activity. Files that the activity creates are on this host. Undefined on a
+   * shared queue.
+   */
   readonly host: string | undefined
   /** The checkpoint that an earlier attempt of this activity saved. */
   readonly checkpoint: Artifact | undefined
   /** Saves a checkpoint from which the next attempt can resume. */
   saveCheckpoint(checkpoint: Artifact): void
-  /** Throws CANCELLED if Temporal no longer waits for this attempt. Call this method right before an action that must not happen twice. */
+  /**
+   * Throws CANCELLED if Temporal no longer waits for this attempt. Call this method right before an action that must
+   * not happen twice.
+   */
   requireCurrent(): Promise<void>
 }
 
@@ -52,7 +61,9 @@ export async function withProgress<T>(body: (context: AttemptContext) => Promise
   return withHeartbeats(activity, () => body(context))
 }
 
-/** Wraps a function as an activity. The function receives the activity's input and the context of the current attempt. */
+/**
+ * Wraps a function as an activity. The function receives the activity's input and the context of the current attempt.
+ */
 export const withContext =
   <Input, Result>(body: (input: Input, context: AttemptContext) => Promise<Result>) =>
   (input: Input): Promise<Result> =>
@@ -61,13 +72,16 @@ export const withContext =
 const HEARTBEAT_INTERVAL_MS = 1_000
 const progressByActivity = new WeakMap<Context, Progress>()
 
-/** The byte and part counts that each activity last reported, by phase. Used to distinguish real progress from a repeated report. */
+/**
+ * The byte and part counts that each activity last reported, by phase. Used to distinguish real progress from a
+ * repeated report.
+ */
 const amountsByActivity = new WeakMap<Context, Map<string, string>>()
 const MAX_REMEMBERED_PHASES = 1_000
 
 /**
- * Records an activity's progress for its next heartbeats. A new phase or a changed count also resets the stall watchdog; a repeated report
- * does not.
+ * Records an activity's progress for its next heartbeats. A new phase or a changed count also resets the stall
+ * watchdog; a repeated report does not.
  */
 export function reportProgress(activity: Context, progress: Progress): void {
   progressByActivity.set(activity, progress)
@@ -93,8 +107,8 @@ function saveCheckpoint(activity: Context, checkpoint: Artifact): void {
 }
 
 /**
- * Returns the checkpoint that an earlier attempt saved. Also adds the checkpoint to this attempt's heartbeats, so that the checkpoint is
- * not lost if this attempt fails early.
+ * Returns the checkpoint that an earlier attempt saved. Also adds the checkpoint to this attempt's heartbeats, so that
+ * the checkpoint is not lost if this attempt fails early.
  */
 function loadCheckpoint(activity: Context): Artifact | undefined {
   const details = activity.info.heartbeatDetails as { checkpoint?: unknown } | undefined
@@ -124,8 +138,8 @@ async function withHeartbeats<T>(activity: Context, body: () => Promise<T>): Pro
 }
 
 /**
- * Sends heartbeats for every activity, even if the activity reports no progress. Heartbeats deliver cancellation and let Temporal detect a
- * dead worker.
+ * Sends heartbeats for every activity, even if the activity reports no progress. Heartbeats deliver cancellation and
+ * let Temporal detect a dead worker.
  */
 export class HeartbeatInterceptor implements ActivityInboundCallsInterceptor {
   async execute(input: ActivityExecuteInput, next: Next<ActivityInboundCallsInterceptor, 'execute'>): Promise<unknown> {

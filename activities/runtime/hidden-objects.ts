@@ -1,4 +1,6 @@
-/** Lets the activities of a run share one search for hidden objects, which lists all versions in every S3 repository. */
+/**
+ * Lets the activities of a run share one search for hidden objects, which lists all versions in every S3 repository.
+ */
 import { AsyncLocalStorage } from 'node:async_hooks'
 import type { Config } from '../../src/config/schema.ts'
 import { suggestUndelete } from '../../src/repository/undelete.ts'

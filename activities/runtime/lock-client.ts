@@ -6,7 +6,8 @@ import { CONTROL_QUEUE } from '../../src/contract/queues-and-roles.ts'
 import { adviseOnRun, isRunOpen } from '../../src/temporal/runs/control.ts'
 
 /**
- * Timeout of the query that asks which run holds a lock. After a timeout, the requesting run waits for the lock without showing the holder.
+ * Timeout of the query that asks which run holds a lock. After a timeout, the requesting run waits for the lock without
+ * showing the holder.
  */
 const QUERY_TIMEOUT_MS = 10_000
 
@@ -32,7 +33,9 @@ export function createLockActivities({ client }: { client: Client }) {
       const { holder } = await client.connection
         .withDeadline(Date.now() + QUERY_TIMEOUT_MS, () => lock.query(lockQuery))
         .catch((): Partial<LockView> => ({}))
-      return holder && holder.workflowId !== request.workflowId ? { behind: `${holder.description} (${holder.workflowId})` } : {}
+      return holder && holder.workflowId !== request.workflowId
+        ? { behind: `${holder.description} (${holder.workflowId})` }
+        : {}
     },
     /** Returns the holds on an application, without those of runs that have ended. */
     async readApplicationHolds({ application }: { application: string }): Promise<ApplicationHolds> {

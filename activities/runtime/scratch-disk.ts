@@ -1,6 +1,6 @@
 /**
- * Assigns a data worker one name for each of its scratch directories. The name is stored in the directory, so it survives a restart, and
- * workers have the same name exactly if they share the directory.
+ * Assigns a data worker one name for each of its scratch directories. The name is stored in the directory, so it
+ * survives a restart, and workers have the same name exactly if they share the directory.
  */
 import { randomBytes } from 'node:crypto'
 import { lstat, mkdir, readFile } from 'node:fs/promises'
@@ -16,20 +16,26 @@ import type { Services } from './services.ts'
 
 const log = logger('worker')
 
-/** The subdirectory of a scratch directory that holds the name and the journal. Each user has their own, because /tmp is shared. */
+/**
+ * The subdirectory of a scratch directory that holds the name and the journal. Each user has their own, because /tmp is
+ * shared.
+ */
 export const WORKER_STATE_DIR = `.holdfast-worker-${process.getuid?.()}`
 
 /** A scratch directory of a data worker. */
 export interface ScratchDisk {
   root: string
   stateDir: string
-  /** The name under which workflows address the worker, such as `data-3fa9c1d2@node1`. The host name is only a hint for operators. */
+  /**
+   * The name under which workflows address the worker, such as `data-3fa9c1d2@node1`. The host name is only a hint for
+   * operators.
+   */
   name: string
 }
 
 /**
- * Opens the scratch directories of the sources without a `host`, and returns them by source. Logs and omits an unusable directory, so that
- * the worker still serves the other sources.
+ * Opens the scratch directories of the sources without a `host`, and returns them by source. Logs and omits an unusable
+ * directory, so that the worker still serves the other sources.
  */
 export async function openScratchDisks({ config, scratchRoot }: Pick<Services, 'config' | 'scratchRoot'>) {
   const disks = new Map<string, ScratchDisk>()
@@ -44,7 +50,10 @@ export async function openScratchDisks({ config, scratchRoot }: Pick<Services, '
   return disks
 }
 
-/** Returns true if the state directory exists and belongs to this user. A forged journal could make the worker delete files. */
+/**
+ * Returns true if the state directory exists and belongs to this user. A forged journal could make the worker delete
+ * files.
+ */
 export async function hasStateDir({ stateDir }: ScratchDisk): Promise<boolean> {
   const stats = await lstat(stateDir).catch(ifMissing(undefined))
   return stats?.isDirectory() === true && stats.uid === process.getuid?.()
@@ -60,7 +69,10 @@ export async function ensureStateDir(disk: ScratchDisk): Promise<void> {
   await mkdir(root, { recursive: true, mode: 0o755 })
   await mkdir(stateDir, { recursive: true, mode: 0o700 })
   if (!(await hasStateDir(disk)))
-    throw errors.permissionDenied(`Cannot use ${stateDir}: it is not a folder of this user`, { object: stateDir, next: 'delete it' })
+    throw errors.permissionDenied(`Cannot use ${stateDir}: it is not a folder of this user`, {
+      object: stateDir,
+      next: 'delete it',
+    })
 }
 
 async function openScratchDisk(root: string): Promise<ScratchDisk> {

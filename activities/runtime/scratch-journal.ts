@@ -1,6 +1,7 @@
 /**
- * Records what the activities of a data worker write to its scratch directories, and removes the files that a run has left there. A
- * workflow cannot remove them itself if the worker was dead, or if it never learned which worker ran a failed attempt.
+ * Records what the activities of a data worker write to its scratch directories, and removes the files that a run has
+ * left there. A workflow cannot remove them itself if the worker was dead, or if it never learned which worker ran a
+ * failed attempt.
  */
 import { readdir, readFile, rm, utimes, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -49,7 +50,10 @@ export async function runOnScratchDisk(
 ): Promise<unknown> {
   const { activityType, taskQueue, workflowExecution } = Context.current().info
   if (activityType === 'listHostInstances') {
-    const listed = ((await activity()) as ListedInstance[]).map((instance) => ({ ...instance, host: disks.get(instance.source)?.name }))
+    const listed = ((await activity()) as ListedInstance[]).map((instance) => ({
+      ...instance,
+      host: disks.get(instance.source)?.name,
+    }))
     return listed.filter(({ host }) => host === undefined || host === (hostOfQueue(taskQueue) ?? host))
   }
   const { source = '', id, instance } = input ?? {}
@@ -68,7 +72,10 @@ export async function runOnScratchDisk(
   return LOCATED_ACTIVITIES.includes(activityType) ? { ...(result as object), host: disk.name } : result
 }
 
-/** Only the loss of a commit's entry could destroy data. Other entries are best effort, so that a full disk does not stop a streamed backup. */
+/**
+ * Only the loss of a commit's entry could destroy data. Other entries are best effort, so that a full disk does not
+ * stop a streamed backup.
+ */
 async function writeEntry(disk: ScratchDisk, file: string, entry: JournalEntry): Promise<void> {
   try {
     await ensureStateDir(disk)
@@ -83,13 +90,24 @@ async function removeEntryIfUnused(disk: ScratchDisk, file: string, entry: Journ
   if ((await listRunFiles(disk, entry)).length === 0) await rm(file, { force: true })
 }
 
-/** Drivers name the temporary files of a backup `holdfast-<purpose>-<source>-<id>`, and instances are named after the end of the run ID. */
-async function listRunFiles({ root }: ScratchDisk, { source, backupId, runId, committed }: JournalEntry): Promise<string[]> {
-  const pattern = backupId ? `^holdfast-[a-z]+-${source}-${backupId}($|[-.])` : `^(pitr|restore|verify)-${runId.slice(-12)}`
+/**
+ * Drivers name the temporary files of a backup `holdfast-<purpose>-<source>-<id>`, and instances are named after the
+ * end of the run ID.
+ */
+async function listRunFiles(
+  { root }: ScratchDisk,
+  { source, backupId, runId, committed }: JournalEntry,
+): Promise<string[]> {
+  const pattern = backupId
+    ? `^holdfast-[a-z]+-${source}-${backupId}($|[-.])`
+    : `^(pitr|restore|verify)-${runId.slice(-12)}`
   return (await readdir(root)).filter((name) => name !== committed && name.match(pattern))
 }
 
-/** Removes the files and scratch servers of the runs that have ended, except the instances that they returned. Logs failures. */
+/**
+ * Removes the files and scratch servers of the runs that have ended, except the instances that they returned. Logs
+ * failures.
+ */
 export async function removeLeftovers(services: Services, disks: ReadonlyMap<string, ScratchDisk>): Promise<void> {
   for (const disk of new Set(disks.values())) {
     if (!(await hasStateDir(disk))) continue
@@ -98,7 +116,9 @@ export async function removeLeftovers(services: Services, disks: ReadonlyMap<str
     const remove = (name: string) =>
       removeRunFiles(services, disk, join(disk.stateDir, name))
         .catch(ifMissing(undefined))
-        .catch((error: unknown) => log.warn({ entry: name, error: messageOf(error) }, 'cannot remove the files that a run has left'))
+        .catch((error: unknown) =>
+          log.warn({ entry: name, error: messageOf(error) }, 'cannot remove the files that a run has left'),
+        )
     // In parallel, so that a silent Temporal server delays a shutdown by one timeout and not by one for each entry.
     await Promise.all((await readdir(disk.stateDir)).filter((name) => name.endsWith('.json')).map(remove))
   }
@@ -124,13 +144,17 @@ async function removeRunFiles(services: Services, disk: ScratchDisk, file: strin
   await rm(file, { force: true })
 }
 
-/** Returns a test for whether a user may know a finished instance of the run, or undefined while the run still needs its files. */
+/**
+ * Returns a test for whether a user may know a finished instance of the run, or undefined while the run still needs its
+ * files.
+ */
 async function findWantedInstances(client: Client, { workflowId, runId }: JournalEntry) {
   try {
     const handle = client.workflow.getHandle(workflowId, runId)
     const { status, parentExecution } = await handle.describe()
     const parent =
-      parentExecution && (await client.workflow.getHandle(parentExecution.workflowId ?? '', parentExecution.runId ?? '').describe())
+      parentExecution &&
+      (await client.workflow.getHandle(parentExecution.workflowId ?? '', parentExecution.runId ?? '').describe())
     const isDrill = parent?.type === 'drill'
     if (status.name === 'RUNNING' || (isDrill && parent.status.name === 'RUNNING')) return undefined
     if (isDrill || status.name !== 'COMPLETED') return () => !isDrill && status.name !== 'CANCELLED'

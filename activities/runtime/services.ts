@@ -1,4 +1,7 @@
-/** Defines the dependencies that a worker injects into activities. The interface is small so that tests can implement it. */
+/**
+ * Defines the dependencies that a worker injects into activities. The interface is small so that tests can implement
+ * it.
+ */
 import type { Client } from '@temporalio/client'
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { getSourceConfig, selectRepositories } from '../../src/config/lookup.ts'
@@ -11,7 +14,11 @@ import type { BandwidthLimiter } from '../../src/repository/stream/multipart-upl
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import type { Semaphore } from '../../src/util/concurrency/semaphore.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
-import { type RepositoryScope, type SourceRepositories, openSourceRepositories } from '../../src/restore/source-repositories.ts'
+import {
+  type RepositoryScope,
+  type SourceRepositories,
+  openSourceRepositories,
+} from '../../src/restore/source-repositories.ts'
 import { measureTransfer } from './estimate-completion.ts'
 
 /** The operations of a driver that work without the live source. */
@@ -35,19 +42,26 @@ export interface Services {
   /** With `isPresent`, a run that reads the repositories as of an earlier time gets the present, writable catalog. */
   catalog(repository: string, options?: { isPresent: boolean }): Promise<Catalog>
   /**
-   * Opens the driver of a source. In a failover group, the driver uses the site on `host`, or else the current primary. With `restore`, it
-   * uses the privileged login for restores. `repository` selects the pgBackRest repository, by default the source's own.
+   * Opens the driver of a source. In a failover group, the driver uses the site on `host`, or else the current primary.
+   * With `restore`, it uses the privileged login for restores. `repository` selects the pgBackRest repository, by
+   * default the source's own.
    */
   driver(source: string, host?: string, restore?: RestoreAccess, repository?: string): Promise<Source>
   /**
-   * Opens a source's driver for operations that use only the repository and not the live source. Uses the source's settings for `host`.
-   * Works even while a failover group has no primary. `repository` selects the pgBackRest repository, by default the source's own.
-   * With `walRepository`, the archives of `holdfast wal push` are read only from that repository.
+   * Opens a source's driver for operations that use only the repository and not the live source. Uses the source's
+   * settings for `host`. Works even while a failover group has no primary. `repository` selects the pgBackRest
+   * repository, by default the source's own. With `walRepository`, the archives of `holdfast wal push` are read only
+   * from that repository.
    */
-  repositoryDriver(source: string, host?: string, repository?: string, walRepository?: string): Promise<RepositoryDriver>
+  repositoryDriver(
+    source: string,
+    host?: string,
+    repository?: string,
+    walRepository?: string,
+  ): Promise<RepositoryDriver>
   /**
-   * Returns the connection string of a PostgreSQL source, including the password. In a failover group, the string points to the primary.
-   * With `restore`, it has the privileged login for restores.
+   * Returns the connection string of a PostgreSQL source, including the password. In a failover group, the string
+   * points to the primary. With `restore`, it has the privileged login for restores.
    */
   liveConnection(source: string, restore?: RestoreAccess): Promise<string>
   limits(repository: string): RepositoryLimits
@@ -64,7 +78,11 @@ export async function openSourceRepository(services: Services, source: string, r
 }
 
 /** Returns the repositories among which a recovery point of a source is chosen. */
-export const getSourceRepositories = (services: Services, source: string, scope?: RepositoryScope): SourceRepositories =>
+export const getSourceRepositories = (
+  services: Services,
+  source: string,
+  scope?: RepositoryScope,
+): SourceRepositories =>
   openSourceRepositories({ config: services.config, services, client: async () => services.client }, source, scope)
 
 /** Identifies a recovery point. */
@@ -75,23 +93,47 @@ export interface RecoveryPointRef {
   repository?: string
 }
 
-/** Reads the manifest of a recovery point, and opens a reader for its artifacts. Throws NOT_FOUND, SIGNATURE_INVALID or INTEGRITY. */
-export async function openRecoveryPoint(services: Services, { source, id, repository }: RecoveryPointRef, signal: AbortSignal) {
+/**
+ * Reads the manifest of a recovery point, and opens a reader for its artifacts. Throws NOT_FOUND, SIGNATURE_INVALID or
+ * INTEGRITY.
+ */
+export async function openRecoveryPoint(
+  services: Services,
+  { source, id, repository }: RecoveryPointRef,
+  signal: AbortSignal,
+) {
   const { store, catalog } = await openSourceRepository(services, source, repository)
   const { manifest, digest } = await catalog.readManifest(source, id)
-  const onBytes = measureTransfer(async () => listStoredObjects(manifest).reduce((sum, { storedBytes }) => sum + storedBytes, 0))
-  const readOptions = { store, identityFile: services.config.encryption.identityFile, findHeaders: catalog.headers(), signal, onBytes }
+  const onBytes = measureTransfer(async () =>
+    listStoredObjects(manifest).reduce((sum, { storedBytes }) => sum + storedBytes, 0),
+  )
+  const readOptions = {
+    store,
+    identityFile: services.config.encryption.identityFile,
+    findHeaders: catalog.headers(),
+    signal,
+    onBytes,
+  }
   return { store, catalog, manifest, digest, readOptions, artifacts: createArtifactSource(readOptions) }
 }
 
-/** Throws CONFIG_INVALID if the source had another driver when it took this backup. Its present driver would take the backup for damaged. */
-export function requireSameDriver(config: Config, { source, id, driver }: Pick<Manifest, 'source' | 'id' | 'driver'>): void {
+/**
+ * Throws CONFIG_INVALID if the source had another driver when it took this backup. Its present driver would take the
+ * backup for damaged.
+ */
+export function requireSameDriver(
+  config: Config,
+  { source, id, driver }: Pick<Manifest, 'source' | 'id' | 'driver'>,
+): void {
   const current = getSourceConfig(config, source).driver
   if (current === driver) return
-  throw errors.configInvalid(`Cannot restore ${id}: it was taken with the driver ${driver}, but ${source} now has the driver ${current}`, {
-    object: id,
-    next: `set the former driver in sources.${source} again, or unpack the backup: holdfast restore ${source} ${id} --offline --into FOLDER`,
-  })
+  throw errors.configInvalid(
+    `Cannot restore ${id}: it was taken with the driver ${driver}, but ${source} now has the driver ${current}`,
+    {
+      object: id,
+      next: `set the former driver in sources.${source} again, or unpack the backup: holdfast restore ${source} ${id} --offline --into FOLDER`,
+    },
+  )
 }
 
 /**
@@ -103,14 +145,21 @@ export const resolveRepositoryName = (config: Config, name: string, replica?: st
   selectRepositories(getSourceConfig(config, name), name, replica)[0]
 
 /**
- * Checks that a plan still applies to the same repository. `ownRepository` is the source's own repository at the time of planning.
+ * Checks that a plan still applies to the same repository. `ownRepository` is the source's own repository at the time
+ * of planning.
  *
  * @throws CONFIG_INVALID if the source has moved to another repository since then.
  */
-export function requireSameRepository(config: Config, { source, ownRepository }: { source: string; ownRepository?: string }): void {
+export function requireSameRepository(
+  config: Config,
+  { source, ownRepository }: { source: string; ownRepository?: string },
+): void {
   if (ownRepository === undefined || ownRepository === resolveRepositoryName(config, source)) return
-  throw errors.configInvalid(`Cannot delete or move the data of ${source} as planned: its repository is no longer ${ownRepository}`, {
-    object: source,
-    next: 'run the command again, which plans for the current repository',
-  })
+  throw errors.configInvalid(
+    `Cannot delete or move the data of ${source} as planned: its repository is no longer ${ownRepository}`,
+    {
+      object: source,
+      next: 'run the command again, which plans for the current repository',
+    },
+  )
 }

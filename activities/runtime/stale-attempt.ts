@@ -1,8 +1,8 @@
 /**
  * Detects stale attempts: activity attempts that keep running after Temporal has timed them out.
  *
- * A worker that resumes after a long pause learns of the timeout only with its next heartbeat, seconds later. Activities therefore ask
- * Temporal right before any action that must not happen twice.
+ * A worker that resumes after a long pause learns of the timeout only with its next heartbeat, seconds later.
+ * Activities therefore ask Temporal right before any action that must not happen twice.
  */
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
@@ -18,10 +18,17 @@ export async function requireCurrentAttempt(activity: Context = Context.current(
   // A stalled attempt must not record a result: the watchdog has killed its programs.
   currentWatchdog()?.signal.throwIfAborted()
   const { workflowExecution, activityId, activityType, attempt, namespace } = activity.info
-  const run = await activity.client.workflowService.describeWorkflowExecution({ namespace, execution: workflowExecution })
+  const run = await activity.client.workflowService.describeWorkflowExecution({
+    namespace,
+    execution: workflowExecution,
+  })
   // A terminated run still lists the activities that were pending when it ended.
   const isOpen = !run.workflowExecutionInfo?.closeTime
-  if (isOpen && run.pendingActivities?.some((pending) => pending.activityId === activityId && pending.attempt === attempt)) return
+  if (
+    isOpen &&
+    run.pendingActivities?.some((pending) => pending.activityId === activityId && pending.attempt === attempt)
+  )
+    return
   throw errors.cancelled(`attempt ${attempt} of ${activityType} is stale: Temporal no longer waits for it`, {
     object: workflowExecution?.workflowId,
   })
@@ -45,14 +52,18 @@ export async function isActivityAbandoned(): Promise<boolean> {
   return ends?.some(({ scheduledEventId }) => String(scheduledEventId) === String(step?.eventId)) ?? false
 }
 
-/** An attempt that Temporal scheduled this recently cannot have timed out. The shortest timeout of an activity is several times longer. */
+/**
+ * An attempt that Temporal scheduled this recently cannot have timed out. The shortest timeout of an activity is
+ * several times longer.
+ */
 const FRESH_ATTEMPT_MS = 1_000
 
 /** Refuses to start a stale attempt, such as a task that a worker received just before a long pause. */
 export class StaleAttemptInterceptor implements ActivityInboundCallsInterceptor {
   async execute(input: ActivityExecuteInput, next: Next<ActivityInboundCallsInterceptor, 'execute'>): Promise<unknown> {
     const { isLocal, currentAttemptScheduledTimestampMs } = Context.current().info
-    // The absolute value makes a worker whose clock is behind ask Temporal. Temporal does not know local activities, which only read.
+    // The absolute value makes a worker whose clock is behind ask Temporal. Temporal does not know local activities,
+    // which only read.
     const isFresh = Math.abs(Date.now() - currentAttemptScheduledTimestampMs) < FRESH_ATTEMPT_MS
     if (!isLocal && !isFresh) await requireCurrentAttempt()
     return next(input)

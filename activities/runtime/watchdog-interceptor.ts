@@ -1,4 +1,6 @@
-/** Runs activities under the progress watchdog: an attempt that makes no progress fails with STALLED and is not retried. */
+/**
+ * Runs activities under the progress watchdog: an attempt that makes no progress fails with STALLED and is not retried.
+ */
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
 import { DEFAULT_STALL_TIMEOUT } from '../../src/driver-kit/source-config.ts'
@@ -10,8 +12,8 @@ import { formatProgress } from '../../src/temporal/runs/describe.ts'
 import { latestProgress } from './heartbeat-context.ts'
 
 /**
- * Stops an activity that makes no progress for the `stallTimeout` of its source. Applies only to the activity types given to the
- * constructor.
+ * Stops an activity that makes no progress for the `stallTimeout` of its source. Applies only to the activity types
+ * given to the constructor.
  */
 export class WatchdogInterceptor implements ActivityInboundCallsInterceptor {
   readonly #sources: Config['sources']
@@ -50,13 +52,20 @@ export async function withWatchdog<T>(
   const stalledError = (facts: string[], cause?: unknown) => {
     const step = `The step ${activity.info.activityType}${source === undefined ? '' : ` of ${source}`}`
     const last = formatProgress(latestProgress(activity) ?? {})
-    const sentences = [`${step} made no progress for ${timeout} and was stopped`, ...(last ? [`Last progress: ${last}`] : []), ...facts]
+    const sentences = [
+      `${step} made no progress for ${timeout} and was stopped`,
+      ...(last ? [`Last progress: ${last}`] : []),
+      ...facts,
+    ]
     return errors.stalled(sentences.join('. '), { object: source, cause })
   }
   const watchdog = new Watchdog({
     timeoutMs: parseDurationMs(timeout),
     createError: ({ waitingFor, leftovers }) =>
-      stalledError([...(waitingFor.length > 0 ? [`It was waiting for: ${waitingFor.slice(0, 6).join(', ')}`] : []), ...leftovers]),
+      stalledError([
+        ...(waitingFor.length > 0 ? [`It was waiting for: ${waitingFor.slice(0, 6).join(', ')}`] : []),
+        ...leftovers,
+      ]),
   })
   try {
     return await watchdog.run(body)

@@ -46,7 +46,9 @@ async function findMissingExtensions(configuredBinDir: string | undefined, manif
 /** The error of PostgreSQL's dynamic loader. For a missing data file, the server says "could not open file". */
 const MISSING_LIBRARY = /could not access file "(?:\$libdir\/)?([^"]+)": No such file or directory/
 
-/** A restored cluster needs a library only when a check calls it, so a check that fails for another reason still counts. */
+/**
+ * A restored cluster needs a library only when a check calls it, so a check that fails for another reason still counts.
+ */
 function findMissingLibraries(manifest: Manifest, failed: readonly VerificationCheck[]) {
   const libraries = new Set(failed.map(({ actual }) => MISSING_LIBRARY.exec(actual)?.[1]))
   if (libraries.has(undefined)) return undefined

@@ -15,17 +15,28 @@ type FinishedVerification = Pick<
 >
 
 /**
- * Appends the record of a verification that has just ended. Idempotent: a retried attempt does not add a second record for the same run.
+ * Appends the record of a verification that has just ended. Idempotent: a retried attempt does not add a second record
+ * for the same run.
  *
  * @returns The error if the record could not be written, otherwise undefined.
  * @throws SIGNATURE_INVALID or INTEGRITY if an existing record of the recovery point was altered.
  */
-export async function recordVerification(catalog: Catalog, verification: FinishedVerification): Promise<HoldfastError | undefined> {
+export async function recordVerification(
+  catalog: Catalog,
+  verification: FinishedVerification,
+): Promise<HoldfastError | undefined> {
   const { source, id, depth, runId, checks, seconds } = verification
   const ok = checks.every((check) => check.ok)
   const now = Date.now()
   const times = { startedAt: new Date(now - seconds * 1000).toISOString(), completedAt: new Date(now).toISOString() }
-  const record: VerificationRecord = { format: 'holdfast/v1', type: 'verification', ...verification, ...times, ok, location: hostname() }
+  const record: VerificationRecord = {
+    format: 'holdfast/v1',
+    type: 'verification',
+    ...verification,
+    ...times,
+    ok,
+    location: hostname(),
+  }
   const existing = await catalog.listVerifications(source, id)
   if (existing.some((other) => other.runId === runId && other.depth === depth && other.ok === ok)) return undefined
   return (await writeIfPossible(() => catalog.appendVerification(record))).error
@@ -36,11 +47,15 @@ export type ObjectDamage = Map<string, string>
 
 /** Returns the damaged object that an error reports, if any. */
 export const getObjectDamage = (error: unknown): ObjectDamage =>
-  new Map(error instanceof HoldfastError && error.details['isDamaged'] === true && error.object ? [[error.object, error.message]] : [])
+  new Map(
+    error instanceof HoldfastError && error.details['isDamaged'] === true && error.object
+      ? [[error.object, error.message]]
+      : [],
+  )
 
 /**
- * Adds a failed verification to every recovery point that uses a damaged object. Each gets its own record, so the damage stays known when
- * any of them is deleted. Idempotent.
+ * Adds a failed verification to every recovery point that uses a damaged object. Each gets its own record, so the
+ * damage stays known when any of them is deleted. Idempotent.
  *
  * @returns The first error of a record that could not be written, if any.
  */
@@ -60,16 +75,23 @@ export async function recordDamage(
     const { manifest, digest: manifestDigest } = await catalog.readManifest(finding.source, id)
     const checks = listStoredObjects(manifest).flatMap(({ key }) => {
       const actual = damage.get(key)
-      return actual === undefined ? [] : [{ id: 'stored-object', object: key, name: key, ok: false, expected: 'an intact object', actual }]
+      return actual === undefined
+        ? []
+        : [{ id: 'stored-object', object: key, name: key, ok: false, expected: 'an intact object', actual }]
     })
-    return checks.length > 0 ? recordVerification(catalog, { ...finding, id, manifestDigest, checks, seconds: 0 }) : undefined
+    return checks.length > 0
+      ? recordVerification(catalog, { ...finding, id, manifestDigest, checks, seconds: 0 })
+      : undefined
   }
   const outcomes = await mapConcurrently(candidates, ({ id }) => writeIfPossible(() => mark(id)))
   // NOT_FOUND means that the recovery point was deleted in the meantime.
   return outcomes.map(({ written, error }) => error ?? written).find((error) => error && error.code !== 'NOT_FOUND')
 }
 
-/** Adds a failed verification to every delta among `points` that may have skipped changed pages. Idempotent within a run. */
+/**
+ * Adds a failed verification to every delta among `points` that may have skipped changed pages. Idempotent within a
+ * run.
+ */
 export async function recordPageViolation(
   catalog: Catalog,
   violation: PageViolation,
@@ -88,13 +110,28 @@ export async function recordPageViolation(
   const deltas = points.filter(({ parents, pages }) => parents.includes(violation.base) && pages?.skippedPages)
   await mapConcurrently(deltas, async ({ source, id }) => {
     const { digest: manifestDigest } = await catalog.readManifest(source, id)
-    const error = await recordVerification(catalog, { ...run, source, id, depth: 'full', manifestDigest, checks, seconds: 0 })
+    const error = await recordVerification(catalog, {
+      ...run,
+      source,
+      id,
+      depth: 'full',
+      manifestDigest,
+      checks,
+      seconds: 0,
+    })
     if (error) throw error
   })
 }
 
-/** Returns the failed check with which `recordPageViolation` has marked a delta, if any. A restore of that delta would show no fault. */
-export async function findPageViolation(catalog: Catalog, source: string, id: string): Promise<VerificationRecord['checks']> {
+/**
+ * Returns the failed check with which `recordPageViolation` has marked a delta, if any. A restore of that delta would
+ * show no fault.
+ */
+export async function findPageViolation(
+  catalog: Catalog,
+  source: string,
+  id: string,
+): Promise<VerificationRecord['checks']> {
   const checks = (await catalog.listVerifications(source, id)).flatMap((record) => record.checks)
   return checks.filter((check) => check.id === SKIPPED_PAGES_CHECK).slice(0, 1)
 }

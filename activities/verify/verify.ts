@@ -14,16 +14,32 @@ import {
 import { formatWarning } from '../../src/core/warnings.ts'
 import { mapConcurrently } from '../../src/util/concurrency/parallel.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
-import { checkDecryptable, DOWNLOAD_CONCURRENCY, readAndDiscardArtifact } from '../../src/repository/stream/artifact-source.ts'
+import {
+  checkDecryptable,
+  DOWNLOAD_CONCURRENCY,
+  readAndDiscardArtifact,
+} from '../../src/repository/stream/artifact-source.ts'
 import { instanceDir } from '../restore/instance-dirs.ts'
 import { recordInstance, recordUnfinishedInstance } from '../restore/instance-records.ts'
 import { createRetrievalActivities } from '../restore/retrieve-archived.ts'
 import { createPointSelectionActivities } from '../restore/resolve-point.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import { suggestUndeleteOnce } from '../runtime/hidden-objects.ts'
-import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services, requireSameDriver } from '../runtime/services.ts'
+import {
+  getSourceConfig,
+  openRecoveryPoint,
+  type RecoveryPointRef,
+  type Services,
+  requireSameDriver,
+} from '../runtime/services.ts'
 import { findRecentReads, type ObjectReads } from './read-back.ts'
-import { findPageViolation, getObjectDamage, type ObjectDamage, recordDamage, recordVerification } from './record-result.ts'
+import {
+  findPageViolation,
+  getObjectDamage,
+  type ObjectDamage,
+  recordDamage,
+  recordVerification,
+} from './record-result.ts'
 import { formatFailedCheck } from '../../src/driver-kit/checks.ts'
 import { ruleOutMissingExtensions } from './missing-extensions.ts'
 
@@ -75,18 +91,27 @@ export function createVerifyActivities(services: Services) {
     verifyInstance: withContext((input: VerifyInstanceInput, context) => verifyInstance(services, context, input)),
 
     /**
-     * Verifies a recovery point at the given depth. Failed checks are returned with `ok: false` instead of thrown. A read-back that skips
-     * objects and passes has the depth `list`, in its result and in its record.
+     * Verifies a recovery point at the given depth. Failed checks are returned with `ok: false` instead of thrown. A
+     * read-back that skips objects and passes has the depth `list`, in its result and in its record.
      */
     verifyPoint: withContext(async (input: VerifyPointInput, context): Promise<VerificationResult> => {
       const { source, id, workflowId, runId } = input
       const started = Date.now()
-      const job = { ...input, ...(await openRecoveryPoint(services, input, context.signal)), services, context, damage: new Map() }
+      const job = {
+        ...input,
+        ...(await openRecoveryPoint(services, input, context.signal)),
+        services,
+        context,
+        damage: new Map(),
+      }
       const { isPartial, ...results } =
-        job.depth === 'list' || job.depth === 'read' ? await checkIntegrity(job) : await restoreAndCompare(job, job.depth)
+        job.depth === 'list' || job.depth === 'read'
+          ? await checkIntegrity(job)
+          : await restoreAndCompare(job, job.depth)
       const marks = job.manifest.consistency.pages?.skippedPages ? await findPageViolation(job.catalog, source, id) : []
       const checks = [...marks, ...requireAnyCheck(results.checks)]
-      // A partial read must not count as a read of the whole chain. Its failure keeps the depth `read`, so that no `list` can clear it.
+      // A partial read must not count as a read of the whole chain. Its failure keeps the depth `read`, so that no
+      // `list` can clear it.
       const depth = isPartial && checks.every(({ ok }) => ok) ? 'list' : job.depth
       const seconds = (Date.now() - started) / 1000
       await context.requireCurrent()
@@ -130,11 +155,18 @@ const failedCheck = (id: string, name: string, expected: string, actual: string)
 const requireAnyCheck = (checks: VerificationCheck[]): VerificationCheck[] =>
   checks.length > 0
     ? checks
-    : [failedCheck('content', 'verifiable content', 'at least one check', 'none: it has neither artifacts nor a reference')]
+    : [
+        failedCheck(
+          'content',
+          'verifiable content',
+          'at least one check',
+          'none: it has neither artifacts nor a reference',
+        ),
+      ]
 
 /**
- * Runs the checks of a full verification on an instance that a restore has created. The result is small enough for an audit record: it
- * lists the first failed and the first passed checks, and one more check that counts the others.
+ * Runs the checks of a full verification on an instance that a restore has created. The result is small enough for an
+ * audit record: it lists the first failed and the first passed checks, and one more check that counts the others.
  */
 async function verifyInstance(services: Services, context: AttemptContext, input: VerifyInstanceInput) {
   const { source, instance, connection, database, isReplayed } = input
@@ -151,7 +183,12 @@ async function verifyInstance(services: Services, context: AttemptContext, input
   const failed = all.filter(({ ok }) => !ok)
   const passed = all.filter(({ ok }) => ok)
   const listed = [...failed.slice(0, MAX_PROBLEMS_LISTED), ...passed.slice(0, MAX_PROBLEMS_LISTED)]
-  const total = { name: `all ${all.length} checks`, ok: failed.length === 0, expected: '0 failed', actual: `${failed.length} failed` }
+  const total = {
+    name: `all ${all.length} checks`,
+    ok: failed.length === 0,
+    expected: '0 failed',
+    actual: `${failed.length} failed`,
+  }
   const checks = [...listed, ...(listed.length < all.length ? [total] : [])].map(({ name, ok, expected, actual }) => ({
     name,
     ok,
@@ -176,8 +213,11 @@ async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'
   let isKept = false
   try {
     const onCreated = () => recordUnfinishedInstance(context, job.source, job.id, dir)
-    const restored = await driver.restore(context, manifest, artifacts, { dir, onCreated, depth }).catch(toFailedCheck(context, 'restore'))
-    if (Array.isArray(restored)) return { checks: await ruleOutMissingExtensions(source, manifest, restored, context.signal) }
+    const restored = await driver
+      .restore(context, manifest, artifacts, { dir, onCreated, depth })
+      .catch(toFailedCheck(context, 'restore'))
+    if (Array.isArray(restored))
+      return { checks: await ruleOutMissingExtensions(source, manifest, restored, context.signal) }
     const { target, warnings = [] } = restored
     const checks = await driver
       .verify(context, manifest, target, { depth, artifacts, checks: source.verify.checks.map(withDefaultName) })
@@ -186,7 +226,12 @@ async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'
     const unchecked = checks.filter(({ isSkipped }) => isSkipped).map(({ name, actual }) => `${name}: ${actual}`)
     const notes = warnings.length + unchecked.length > 0 ? [...warnings.map(formatWarning), ...unchecked] : undefined
     if (job.keep)
-      await recordInstance(services, target, { source: job.source, host: context.host, recoveryPoint: job.id, owner: job.owner })
+      await recordInstance(services, target, {
+        source: job.source,
+        host: context.host,
+        recoveryPoint: job.id,
+        owner: job.owner,
+      })
     isKept = job.keep
     return isKept ? { checks, notes, connection: target.connection, instance: basename(dir) } : { checks, notes }
   } finally {
@@ -198,23 +243,27 @@ async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'
 }
 
 /** Matches the failures of a program that ran out of disk space or memory on the worker. */
-const WORKER_EXHAUSTED = /No space left on device|Disk quota exceeded|Cannot allocate memory|out of memory|signal 9\b|SIGKILL/
+const WORKER_EXHAUSTED =
+  /No space left on device|Disk quota exceeded|Cannot allocate memory|out of memory|signal 9\b|SIGKILL/
 
 /**
- * Returns a `catch` handler that converts an error to a failed check if the backup cannot be restored: its content is at fault, or a
- * program failed permanently or on every attempt. Rethrows problems of the worker, the network and the keys. Damaged or missing objects are
- * rethrown too, so that the workflow can try a replica.
+ * Returns a `catch` handler that converts an error to a failed check if the backup cannot be restored: its content is
+ * at fault, or a program failed permanently or on every attempt. Rethrows problems of the worker, the network and the
+ * keys. Damaged or missing objects are rethrown too, so that the workflow can try a replica.
  */
 const toFailedCheck =
   ({ isLastAttempt }: AttemptContext, step: 'restore' | 'comparison') =>
   (error: unknown): VerificationCheck[] => {
     if (!(error instanceof HoldfastError) || (error.retryable && !isLastAttempt)) throw error
-    if (!(error.details['isDataAtFault'] ?? (error.code === 'PROCESS_FAILED' && !WORKER_EXHAUSTED.test(error.message)))) throw error
+    if (!(error.details['isDataAtFault'] ?? (error.code === 'PROCESS_FAILED' && !WORKER_EXHAUSTED.test(error.message))))
+      throw error
     const advice = error.next === ERRORS[error.code].next ? '' : ` (${error.next})`
     return [failedCheck(step, step, `a complete ${step}`, `${error.message}${advice}`)]
   }
 
-/** Returns a verification check with a name. If the configuration has no name, builds a name from the check's values. */
+/**
+ * Returns a verification check with a name. If the configuration has no name, builds a name from the check's values.
+ */
 function withDefaultName<T extends { name?: string }>(check: T): T & { name: string } {
   const { name, ...definition } = check
   const words = Object.values(definition).map((word) => (typeof word === 'string' ? word : JSON.stringify(word)))
@@ -222,8 +271,9 @@ function withDefaultName<T extends { name?: string }>(check: T): T & { name: str
 }
 
 /**
- * Verifies a recovery point without restoring it. Depth `list` checks sizes and checksums; depth `read` also reads all data, and rebuilds
- * each delta from its base. The chunk index is not checked, because no restore needs it. Damaged and missing objects are returned as failed checks.
+ * Verifies a recovery point without restoring it. Depth `list` checks sizes and checksums; depth `read` also reads all
+ * data, and rebuilds each delta from its base. The chunk index is not checked, because no restore needs it. Damaged and
+ * missing objects are returned as failed checks.
  */
 async function checkIntegrity(job: VerificationJob): Promise<CheckResults> {
   const { catalog, manifest, depth, isReadBack } = job
@@ -245,7 +295,9 @@ async function checkIntegrity(job: VerificationJob): Promise<CheckResults> {
   return { checks: [...metadata, ...(await checkEngine()), ...contents], isPartial }
 }
 
-/** Compares the size and checksum of each stored object with the manifest. Also returns the modification times, by key. */
+/**
+ * Compares the size and checksum of each stored object with the manifest. Also returns the modification times, by key.
+ */
 async function checkObjectMetadata({ store, manifest, damage }: VerificationJob) {
   const modifiedAt = new Map<string, string>()
   const checkObject = async (stored: StoredObject): Promise<VerificationCheck & { object: string }> => {
@@ -276,16 +328,21 @@ function describeObject({ key, part }: StoredObject, id: string): string {
 /** Reads each artifact, and rebuilds it from its bases if it is a delta. */
 function checkArtifacts(job: VerificationJob): Promise<VerificationCheck[]> {
   const { store, manifest, readOptions } = job
-  const check = (artifact: Artifact) => checkRead(job, artifact.part, artifact, readAndDiscardArtifact(store, artifact, readOptions))
+  const check = (artifact: Artifact) =>
+    checkRead(job, artifact.part, artifact, readAndDiscardArtifact(store, artifact, readOptions))
   // Rebuilding a delta keeps one download open for each backup of its chain.
   const depth = manifest.artifacts.some(({ bases }) => bases) ? manifest.parents.length : 1
   return mapConcurrently(manifest.artifacts, check, Math.ceil(DOWNLOAD_CONCURRENCY / Math.max(1, depth)))
 }
 
-/** Downloads, decrypts and decompresses each stored object that is not in `skipped`. Deltas are not rebuilt, because that reads their bases. */
+/**
+ * Downloads, decrypts and decompresses each stored object that is not in `skipped`. Deltas are not rebuilt, because
+ * that reads their bases.
+ */
 function checkUnreadObjects(job: VerificationJob, skipped: ObjectReads): Promise<VerificationCheck[]> {
   const options = { ...job.readOptions, wholeUpTo: Number.POSITIVE_INFINITY }
-  const check = (object: StoredObject) => checkRead(job, describeObject(object, job.id), object, checkDecryptable(object, options))
+  const check = (object: StoredObject) =>
+    checkRead(job, describeObject(object, job.id), object, checkDecryptable(object, options))
   const unread = listStoredObjects(job.manifest).filter(({ key }) => !skipped.has(key))
   return mapConcurrently(unread, check, DOWNLOAD_CONCURRENCY)
 }
@@ -317,7 +374,14 @@ async function checkEngineRepository({
 }: VerificationJob): Promise<VerificationCheck[]> {
   const { kind, externalRepository } = await services.repositoryDriver(source, context.host, repository)
   if (!externalRepository)
-    return [failedCheck('engine-repository', 'engine', 'the state of the referenced backup', `the driver ${kind} cannot check it`)]
+    return [
+      failedCheck(
+        'engine-repository',
+        'engine',
+        'the state of the referenced backup',
+        `the driver ${kind} cannot check it`,
+      ),
+    ]
   const listed = await externalRepository.check(context, manifest)
   // Skips the expensive read if the listing has already failed.
   if (depth === 'list' || listed.some(({ ok }) => !ok)) return listed

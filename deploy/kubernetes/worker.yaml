@@ -26,7 +26,15 @@ spec:
         # An offline restore loads the graph into a temporary server. Use the version of your FalkorDB server.
         - name: falkordb
           image: docker.io/falkordb/falkordb:v4.18.11
-          command: [cp, -L, /usr/local/bin/redis-server, /usr/local/bin/redis-check-rdb, /var/lib/falkordb/bin/falkordb.so, /opt/falkordb]
+          command:
+            [
+              cp,
+              -L,
+              /usr/local/bin/redis-server,
+              /usr/local/bin/redis-check-rdb,
+              /var/lib/falkordb/bin/falkordb.so,
+              /opt/falkordb,
+            ]
           securityContext: &restricted
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -29,19 +29,31 @@ sources:
         dataDir: /var/lib/neumann
         configDir: /etc/neumann
         shell: [ssh, holdfast@node1]
-        service: { stop: [ssh, holdfast@node1, sudo systemctl stop neumann], start: [ssh, holdfast@node1, sudo systemctl start neumann] }
+        service:
+          {
+            stop: [ssh, holdfast@node1, sudo systemctl stop neumann],
+            start: [ssh, holdfast@node1, sudo systemctl start neumann],
+          }
       node2:
         url: http://node2:9090
         dataDir: /var/lib/neumann
         configDir: /etc/neumann
         shell: [ssh, holdfast@node2]
-        service: { stop: [ssh, holdfast@node2, sudo systemctl stop neumann], start: [ssh, holdfast@node2, sudo systemctl start neumann] }
+        service:
+          {
+            stop: [ssh, holdfast@node2, sudo systemctl stop neumann],
+            start: [ssh, holdfast@node2, sudo systemctl start neumann],
+          }
       node3:
         url: http://node3:9090
         dataDir: /var/lib/neumann
         configDir: /etc/neumann
         shell: [ssh, holdfast@node3]
-        service: { stop: [ssh, holdfast@node3, sudo systemctl stop neumann], start: [ssh, holdfast@node3, sudo systemctl start neumann] }
+        service:
+          {
+            stop: [ssh, holdfast@node3, sudo systemctl stop neumann],
+            start: [ssh, holdfast@node3, sudo systemctl start neumann],
+          }
     owner: neumann:neumann
     provision: [/opt/neumann/bin/new-node, "{node}", "{addr}", "{dataDir}"] # your command that creates a machine and installs Neumann
     wal: { archive: neumann-1 }

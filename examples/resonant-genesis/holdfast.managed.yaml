@@ -48,7 +48,11 @@ sources:
           traffic: { type: route53, zone: Z0EXAMPLE, record: db.resonantgenesis.xyz, recordType: CNAME }
           address: resonant.us-west-2.provider.example
         - { type: application, name: start-api-west, application: resonant-api-west, action: start }
-        - { type: manual, name: stop-east, instructions: "Stop the database in us-east-1 in the provider's console, when it answers again" }
+        - {
+            type: manual,
+            name: stop-east,
+            instructions: "Stop the database in us-east-1 in the provider's console, when it answers again",
+          }
 
 applications:
   resonant-api-west: { type: systemd, unit: resonant-api, host: api-west }

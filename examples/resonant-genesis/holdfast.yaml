@@ -233,8 +233,22 @@ failoverGroups:
           us-west-2: dr-alb.us-west-2.elb.amazonaws.com
     steps: # the rest of the region; holdfast plan region prints the whole plan
       before: # planned only, because a failed region cannot stop anything
-        - { type: application, name: stop-api-east, application: resonant-api, action: stop, to: us-west-2, mode: planned }
-        - { type: application, name: stop-api-west, application: resonant-api-west, action: stop, to: us-east-1, mode: planned }
+        - {
+            type: application,
+            name: stop-api-east,
+            application: resonant-api,
+            action: stop,
+            to: us-west-2,
+            mode: planned,
+          }
+        - {
+            type: application,
+            name: stop-api-west,
+            application: resonant-api-west,
+            action: stop,
+            to: us-east-1,
+            mode: planned,
+          }
       after:
         - type: parallel
           steps:
@@ -269,11 +283,39 @@ scenarios:
 
 drills:
   restore-database:
-    { scope: restore, source: database, from: random-time, scenario: data-corruption, schedule: { calendar: "monthly 2 06:00" } }
+    {
+      scope: restore,
+      source: database,
+      from: random-time,
+      scenario: data-corruption,
+      schedule: { calendar: "monthly 2 06:00" },
+    }
   restore-files: { scope: restore, source: files, scenario: data-corruption, schedule: { calendar: "monthly 2 08:00" } }
-  restore-without-east: { scope: restore, source: database, scenario: region-failure, schedule: { calendar: "monthly 3 06:00" } }
-  tabletop: { scope: tabletop, scenario: region-failure, schedule: { calendar: "quarterly 10 15:00" }, notice: 7d, channels: [chat] }
+  restore-without-east:
+    { scope: restore, source: database, scenario: region-failure, schedule: { calendar: "monthly 3 06:00" } }
+  tabletop:
+    {
+      scope: tabletop,
+      scenario: region-failure,
+      schedule: { calendar: "quarterly 10 15:00" },
+      notice: 7d,
+      channels: [chat],
+    }
   failover-test:
-    { scope: failover, group: region, scenario: planned-switch, stay: 1h, schedule: { calendar: "Mar,Sep 15 15:00" }, notice: 48h }
+    {
+      scope: failover,
+      group: region,
+      scenario: planned-switch,
+      stay: 1h,
+      schedule: { calendar: "Mar,Sep 15 15:00" },
+      notice: 48h,
+    }
   full-dr-drill: # serves a whole day from the DR region
-    { scope: failover, group: region, scenario: planned-switch, stay: 24h, schedule: { calendar: "Jun 15 15:00" }, notice: 7d }
+    {
+      scope: failover,
+      group: region,
+      scenario: planned-switch,
+      stay: 24h,
+      schedule: { calendar: "Jun 15 15:00" },
+      notice: 7d,
+    }

@@ -15,7 +15,9 @@ export interface Application {
   title: string
   /** Further clauses of `CREATE DATABASE`. */
   databaseOptions?: string
-  /** True if the database has objects without which Holdfast refuses a warm standby, unless it has `skipUnrestorable`. */
+  /**
+   * True if the database has objects without which Holdfast refuses a warm standby, unless it has `skipUnrestorable`.
+   */
   skipUnrestorable?: boolean
   /** Installs the application into the cache if it is missing. Returns the directory. */
   install(signal: AbortSignal): Promise<string>
@@ -38,7 +40,9 @@ export interface Deployment {
   signal: AbortSignal
 }
 
-/** Builds a command that finds the application's packages, and the database through libpq's variables or `DATABASE_URL`. */
+/**
+ * Builds a command that finds the application's packages, and the database through libpq's variables or `DATABASE_URL`.
+ */
 export function buildCommand(
   { packageDir, dir, cluster, role }: Deployment,
   [program = '', ...args]: string[],
@@ -72,7 +76,11 @@ export const runPython = (deployment: Deployment, script: string, env?: Environm
 /** Like `runProgram`, for the text of an ES module. It can import the application's packages and `assert`. */
 export function runNode(deployment: Deployment, script: string): Promise<string> {
   const command = buildCommand(deployment, [process.execPath, '--input-type=module'])
-  return runCommand(deployment, { ...command, cwd: deployment.packageDir, stdin: `import assert from 'node:assert'\n${script}` })
+  return runCommand(deployment, {
+    ...command,
+    cwd: deployment.packageDir,
+    stdin: `import assert from 'node:assert'\n${script}`,
+  })
 }
 
 async function runCommand({ signal }: Deployment, command: Command): Promise<string> {

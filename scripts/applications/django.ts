@@ -6,8 +6,14 @@ import { type Deployment, runPython } from './application.ts'
 /** The pinned requirements of every Django project. */
 export const DJANGO = ['django==5.2.20', 'psycopg2-binary==2.9.13']
 
-/** Writes a project with the app `project`. `settings` and `models` are Python code, and `engine` is Django's database backend. */
-export async function writeDjangoProject({ dir }: Deployment, { engine = 'django.db.backends.postgresql', settings = '', models = '' }) {
+/**
+ * Writes a project with the app `project`. `settings` and `models` are Python code, and `engine` is Django's database
+ * backend.
+ */
+export async function writeDjangoProject(
+  { dir }: Deployment,
+  { engine = 'django.db.backends.postgresql', settings = '', models = '' },
+) {
   const defaults = `import os
 SECRET_KEY = 'only-for-tests'
 DEFAULT_AUTO_FIELD = 'django.db.models.BigAutoField'
@@ -18,7 +24,10 @@ DATABASES = {'default': {'ENGINE': '${engine}', 'NAME': os.environ['PGDATABASE']
   await writeFile(join(dir, 'project/models.py'), `from django.db import models\n${models}`)
 }
 
-/** Like `runPython`, after Django is set up. The script can use `call_command`, `connection`, `uuid4` and the project's models. */
+/**
+ * Like `runPython`, after Django is set up. The script can use `call_command`, `connection`, `uuid4` and the project's
+ * models.
+ */
 export function runDjango(deployment: Deployment, script: string): Promise<string> {
   const setup = `import django
 django.setup()

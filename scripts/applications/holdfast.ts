@@ -45,8 +45,8 @@ export interface HoldfastCommands {
   /** Promotes the warm standby. Throws if that fails. */
   promote(): Promise<WarmStandbyPromotion>
   /**
-   * Starts a restore of the recovery point `id`, and confirms its preview. If the restore is refused with the advice to use
-   * `--skip-unrestorable`, it is repeated with that option. Throws if it fails.
+   * Starts a restore of the recovery point `id`, and confirms its preview. If the restore is refused with the advice to
+   * use `--skip-unrestorable`, it is repeated with that option. Throws if it fails.
    *
    * @returns `preview` has the text of the previews, and of the refusal if there was one.
    */
@@ -87,7 +87,8 @@ export async function startHoldfast(options: HoldfastOptions): Promise<HoldfastC
       const started = await runHoldfast('backup', SOURCE, '--verify', 'full', '--detach', ...args)
       lastBackupRun = parseResult<{ workflowId: string }>(started).workflowId
       const backup = parseResult<BackupResult>(await runHoldfast('run', 'follow', lastBackupRun))
-      if (!backup.verification?.ok) throw new Error(`${backup.id} is not verified: ${backup.warnings.map(formatWarning).join('; ')}`)
+      if (!backup.verification?.ok)
+        throw new Error(`${backup.id} is not verified: ${backup.warnings.map(formatWarning).join('; ')}`)
       return backup
     },
     awaitStandby: async () => parseResult(await runHoldfast('run', 'follow', `${lastBackupRun}/warm-standby`)),
@@ -103,7 +104,10 @@ export async function startHoldfast(options: HoldfastOptions): Promise<HoldfastC
   }
 }
 
-/** Starts `holdfast up`, and waits until it is ready. Its first start compiles the workflows, which takes minutes on a busy machine. */
+/**
+ * Starts `holdfast up`, and waits until it is ready. Its first start compiles the workflows, which takes minutes on a
+ * busy machine.
+ */
 async function startUp(command: Command, { dir, cleanup, signal }: HoldfastOptions): Promise<void> {
   const logFile = join(dir, 'up.log')
   const daemon = await startDaemon(command, { logFile })

@@ -9,10 +9,16 @@ import { run } from '../../src/util/process/run.ts'
 import { installPython } from '../toolbox/python.ts'
 import type { Application } from './application.ts'
 
-/** Returns the `install` method for PyPI packages. `args` are requirements such as `wagtail==8.1.1`, or options of `pip install`. */
+/**
+ * Returns the `install` method for PyPI packages. `args` are requirements such as `wagtail==8.1.1`, or options of
+ * `pip install`.
+ */
 export function fromPyPI(...args: [string, ...string[]]): Application['install'] {
   return async (signal) => {
-    const { stdout: python } = await run({ program: 'python3', args: ['-c', 'import sys; print(sys.executable, sys.version)'] }, { signal })
+    const { stdout: python } = await run(
+      { program: 'python3', args: ['-c', 'import sys; print(sys.executable, sys.version)'] },
+      { signal },
+    )
     return installOnce([...args, python], (folder) => installPython(args[0], folder, args, signal))
   }
 }

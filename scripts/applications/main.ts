@@ -1,4 +1,7 @@
-/** `npm run applications`: backs up and restores the databases of real applications. docs/applications.md describes the steps. */
+/**
+ * `npm run applications`: backs up and restores the databases of real applications. docs/applications.md describes the
+ * steps.
+ */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { parseArgs } from 'node:util'
@@ -21,7 +24,18 @@ import { wagtail } from './apps/wagtail.ts'
 import { type ApplicationResult, runApplication, TARGET_VERSION } from './run-application.ts'
 import { formatTable, writeTable } from './table.ts'
 
-const APPLICATIONS = [synapse, musicbrainz, wagtail, tryton, pgBoss, graphileWorker, procrastinate, djangoRls, djangoTenants, regression]
+const APPLICATIONS = [
+  synapse,
+  musicbrainz,
+  wagtail,
+  tryton,
+  pgBoss,
+  graphileWorker,
+  procrastinate,
+  djangoRls,
+  djangoTenants,
+  regression,
+]
 const NAMES = APPLICATIONS.map(({ name }) => name)
 const USAGE = `npm run applications [-- --only NAME,NAME]\nnames: ${NAMES.join(', ')}`
 
@@ -41,7 +55,8 @@ async function main(): Promise<number> {
   }
   const abort = new AbortController()
   const { signal } = abort
-  for (const name of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const) process.on(name, () => abort.abort(new Error(`stopped by ${name}`)))
+  for (const name of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const)
+    process.on(name, () => abort.abort(new Error(`stopped by ${name}`)))
   const newerServer = PROGRAMS.filter(({ name }) => name === `postgres-${TARGET_VERSION}`)
   await ensureToolbox({ only: [...QUICKSTART_PROGRAMS, ...newerServer], progress: say, signal })
 
@@ -55,18 +70,26 @@ async function main(): Promise<number> {
   }
   if (results.size > 0) print(`\n${formatTable(results)}`)
   if (results.size === APPLICATIONS.length) await writeTable(formatTable(results))
-  say(failed.length === 0 ? 'all passed' : `FAILED: ${failed.join(', ')}. To repeat: npm run applications -- --only ${failed.join(',')}`)
+  say(
+    failed.length === 0
+      ? 'all passed'
+      : `FAILED: ${failed.join(', ')}. To repeat: npm run applications -- --only ${failed.join(',')}`,
+  )
   return failed.length === 0 ? 0 : 1
 }
 
-/** Runs one application, and stops its servers. After a failure, prints it, keeps the directory, and returns undefined. */
+/**
+ * Runs one application, and stops its servers. After a failure, prints it, keeps the directory, and returns undefined.
+ */
 async function runInTempDir(application: Application, signal: AbortSignal): Promise<ApplicationResult | undefined> {
   const dir = await createAccessibleTempDir('holdfast-application-')
   const cleanup = createCleanup()
   const context = { dir, cleanup, signal, say: (line: string) => say(`${application.name}: ${line}`) }
   const result = await runApplication(application, context).catch((error: unknown) => {
     if (!signal.aborted)
-      context.say(`${formatErrorChain(error)}\nThe servers' files and logs are in ${dir}, and Holdfast's in ${join(dir, 'holdfast')}`)
+      context.say(
+        `${formatErrorChain(error)}\nThe servers' files and logs are in ${dir}, and Holdfast's in ${join(dir, 'holdfast')}`,
+      )
     return undefined
   })
   await cleanup.end()

@@ -27,7 +27,10 @@ const access = (owner: string, acl: string, kind: string) => `${role(owner)}, ar
   select distinct (case grantee when 0 then 'public' else ${role('grantee')} end || ' ' || privilege_type) collate "C"
   from aclexplode(coalesce(${acl}, acldefault('${kind}', ${owner}))) where ${role('grantee')} <> ${role(owner)} order by 1)`
 
-/** Each entry has a catalog, the properties to compare, and optionally a condition. Objects without properties must only exist. */
+/**
+ * Each entry has a catalog, the properties to compare, and optionally a condition. Objects without properties must only
+ * exist.
+ */
 const CATALOGS: [catalog: string, properties?: string, condition?: string][] = [
   ['pg_namespace', access('nspowner', 'nspacl', 'n'), "nspname !~ '^pg_'"],
   [
@@ -121,7 +124,10 @@ interface CatalogObject extends Fact {
   type: string
   /** The quoted and qualified name. */
   identity: string
-  /** The columns of a table in the order of their names, with the alias `t`. A restore can reorder the columns of a child table. */
+  /**
+   * The columns of a table in the order of their names, with the alias `t`. A restore can reorder the columns of a
+   * child table.
+   */
   columns: string | null
 }
 
@@ -140,16 +146,20 @@ export async function takeSnapshot(
   await client.connect()
   try {
     await client.query(SESSION_SQL)
-    const queryValue = async (sql: string, values?: unknown[]) => String((await client.query(sql, values)).rows[0].value)
+    const queryValue = async (sql: string, values?: unknown[]) =>
+      String((await client.query(sql, values)).rows[0].value)
     const snapshot: Snapshot = new Map([['database', { value: await queryValue(DATABASE_SQL, [roles]), requires: [] }]])
-    for (const { key, type, identity, columns, value, requires } of (await client.query<CatalogObject>(OBJECTS_SQL, [roles])).rows) {
+    for (const { key, type, identity, columns, value, requires } of (
+      await client.query<CatalogObject>(OBJECTS_SQL, [roles])
+    ).rows) {
       snapshot.set(key, { value, requires })
       const sql =
         type === 'sequence'
           ? `select (last_value, is_called)::text as value from ${identity}`
           : `select (count(*), md5(string_agg(hash, '' order by hash collate "C")))::text as value
              from (select md5(row(${columns})::text) as hash from only ${identity} t) hashes`
-      if (type === 'sequence' || type === 'table') snapshot.set(`contents of ${key}`, { value: await queryValue(sql), requires })
+      if (type === 'sequence' || type === 'table')
+        snapshot.set(`contents of ${key}`, { value: await queryValue(sql), requires })
     }
     return snapshot
   } finally {
@@ -158,25 +168,37 @@ export async function takeSnapshot(
 }
 
 /**
- * Compares a restored database with the expected one. An object may be missing only if it is, or depends on, an object that needs a
- * superuser and whose name is in `preview`.
+ * Compares a restored database with the expected one. An object may be missing only if it is, or depends on, an object
+ * that needs a superuser and whose name is in `preview`.
  *
  * @param preview - The text that Holdfast showed before the restore was confirmed.
  * @returns One sentence for each difference, and the descriptions of the facts that are missing with good reason.
  */
-export function compareSnapshots(expected: Snapshot, actual: Snapshot, preview = ''): { differences: string[]; leftOut: string[] } {
+export function compareSnapshots(
+  expected: Snapshot,
+  actual: Snapshot,
+  preview = '',
+): { differences: string[]; leftOut: string[] } {
   const words = new Set(preview.match(/[\w$]+/g))
   const isNamed = (name: string) => name.match(/[\w$]+/g)?.every((word) => words.has(word))
-  const differences = [...actual.keys()].filter((key) => !expected.has(key)).map((key) => `${key} is not in the original`)
+  const differences = [...actual.keys()]
+    .filter((key) => !expected.has(key))
+    .map((key) => `${key} is not in the original`)
   const leftOut: string[] = []
   for (const [key, { value, requires }] of expected) {
     const found = actual.get(key)?.value
     if (found === value) continue
     // A table keeps its rows, but lacks the parts that need such an object.
-    if (requires.some(isNamed) && (found === undefined ? !key.startsWith('contents of table ') : key.startsWith('table ')))
+    if (
+      requires.some(isNamed) &&
+      (found === undefined ? !key.startsWith('contents of table ') : key.startsWith('table '))
+    )
       leftOut.push(key)
     else if (found !== undefined) differences.push(`${key} is ${found}, but was ${value}`)
-    else differences.push(`${key} is missing${requires.length > 0 ? `, and the preview did not name ${requires.join(' or ')}` : ''}`)
+    else
+      differences.push(
+        `${key} is missing${requires.length > 0 ? `, and the preview did not name ${requires.join(' or ')}` : ''}`,
+      )
   }
   return { differences, leftOut }
 }

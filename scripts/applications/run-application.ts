@@ -1,4 +1,7 @@
-/** Takes one application through backups and restores, and checks each restore with the oracle and the application itself. */
+/**
+ * Takes one application through backups and restores, and checks each restore with the oracle and the application
+ * itself.
+ */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { WarmStandbyUpdate } from '../../src/contract/warm-standby.ts'
@@ -46,7 +49,8 @@ export interface ApplicationResult {
 /**
  * Runs all steps for one application. The caller must end `cleanup`, which stops the servers.
  *
- * @throws An error that names the failed step. If the promotion or a restore fails, the others still run, and the error names each.
+ * @throws An error that names the failed step. If the promotion or a restore fails, the others still run, and the error
+ *   names each.
  */
 export async function runApplication(application: Application, context: RunContext): Promise<ApplicationResult> {
   const { dir, cleanup, signal } = context
@@ -63,8 +67,14 @@ export async function runApplication(application: Application, context: RunConte
   await addPaddingTable(source)
   const roles = await prepareRoles(source, target)
 
-  const options = { source, target, standby: { roles: roles.moved, skipUnrestorable: application.skipUnrestorable ?? false } }
-  const holdfast = await step('start Holdfast', () => startHoldfast({ ...options, dir: join(dir, 'holdfast'), cleanup, signal }))
+  const options = {
+    source,
+    target,
+    standby: { roles: roles.moved, skipUnrestorable: application.skipUnrestorable ?? false },
+  }
+  const holdfast = await step('start Holdfast', () =>
+    startHoldfast({ ...options, dir: join(dir, 'holdfast'), cleanup, signal }),
+  )
   const full = await step('take and verify a backup', () => holdfast.backUp())
   const load = await step('load the warm standby', () => holdfast.awaitStandby())
   await step('change data', () => application.change(original))
@@ -92,20 +102,29 @@ export async function runApplication(application: Application, context: RunConte
   }
   async function restore(name: string, kind: keyof typeof roles, deployment: Deployment, args: string[]) {
     const roleArgs = Object.entries(roles[kind]).flatMap(([from, to]) => ['--role', `${from}=${to}`])
-    const { preview, hasSkipOption } = await step(`restore ${name}`, () => holdfast.restore(delta.id, ...args, ...roleArgs))
-    const leftOut = await step(`compare ${name}`, async () => requireEqual(expected[kind], await takeSnapshot(deployment.cluster), preview))
+    const { preview, hasSkipOption } = await step(`restore ${name}`, () =>
+      holdfast.restore(delta.id, ...args, ...roleArgs),
+    )
+    const leftOut = await step(`compare ${name}`, async () =>
+      requireEqual(expected[kind], await takeSnapshot(deployment.cluster), preview),
+    )
     const { check } = application
     if (check) await step(`check the application ${name}`, () => check.run(deployment))
     return { leftOut, hasSkipOption }
   }
   const copy = { ...original, cluster: target, role: NEW_ROLE }
-  const standby = await checkStandby(application, context, { holdfast, load, copy, expected: expected.moved }).catch(recordFailure)
+  const standby = await checkStandby(application, context, { holdfast, load, copy, expected: expected.moved }).catch(
+    recordFailure,
+  )
   const inPlace = await restore('in place', 'inPlace', original, ['--in-place']).catch(recordFailure)
   // A restore to a server has a preview only if it replaces a database.
   await createDatabase(target, NEW_ROLE)
-  const moved = await restore(`on version ${TARGET_VERSION}`, 'moved', copy, ['--server', TARGET_SERVER, '--into', DATABASE]).catch(
-    recordFailure,
-  )
+  const moved = await restore(`on version ${TARGET_VERSION}`, 'moved', copy, [
+    '--server',
+    TARGET_SERVER,
+    '--into',
+    DATABASE,
+  ]).catch(recordFailure)
   if (!standby || !inPlace || !moved) throw new Error(failures.join('\n'))
   return {
     tables: [...expected.inPlace.keys()].filter((key) => /^contents of table (?!padding\.)/.test(key)).length,
@@ -115,11 +134,19 @@ export async function runApplication(application: Application, context: RunConte
   }
 }
 
-/** Waits until the warm standby has the delta, promotes it, and checks it. Then renames it, because a restore needs the name. */
+/**
+ * Waits until the warm standby has the delta, promotes it, and checks it. Then renames it, because a restore needs the
+ * name.
+ */
 async function checkStandby(
   { check }: Application,
   context: RunContext,
-  { holdfast, load, copy, expected }: { holdfast: HoldfastCommands; load: WarmStandbyUpdate; copy: Deployment; expected: Snapshot },
+  {
+    holdfast,
+    load,
+    copy,
+    expected,
+  }: { holdfast: HoldfastCommands; load: WarmStandbyUpdate; copy: Deployment; expected: Snapshot },
 ): Promise<CheckedStandby> {
   const update = await runStep(context, 'update the warm standby', async () => {
     const result = await holdfast.awaitStandby()
@@ -130,7 +157,9 @@ async function checkStandby(
   })
   try {
     const promotion = await runStep(context, 'promote the warm standby', () => holdfast.promote())
-    const announced = [load, update, promotion].flatMap(({ notes, warnings }) => [...notes, ...warnings.map(formatWarning)]).join('\n')
+    const announced = [load, update, promotion]
+      .flatMap(({ notes, warnings }) => [...notes, ...warnings.map(formatWarning)])
+      .join('\n')
     const leftOut = await runStep(context, 'compare the promoted standby', async () =>
       requireEqual(expected, await takeSnapshot(copy.cluster), announced),
     )
@@ -161,5 +190,7 @@ function requireEqual(expected: Snapshot, actual: Snapshot, preview: string): nu
   const { differences, leftOut } = compareSnapshots(expected, actual, preview)
   if (differences.length === 0) return leftOut.filter((key) => !key.startsWith('contents of ')).length
   const lines = differences.slice(0, MAX_PRINTED_DIFFERENCES).map((difference) => `\n  ${difference}`)
-  throw new Error(`the restored database differs from the original (${lines.length} of ${differences.length} differences)${lines.join('')}`)
+  throw new Error(
+    `the restored database differs from the original (${lines.length} of ${differences.length} differences)${lines.join('')}`,
+  )
 }

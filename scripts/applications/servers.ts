@@ -15,8 +15,16 @@ const HOLDFAST_ROLES_SQL = `create role backup login bypassrls in role pg_read_a
   alter role backup set lo_compat_privileges = on;
   create role restore login createdb createrole in role pg_signal_backend`
 
-/** Starts a server in the subdirectory `name`, with the roles `backup` and `restore`. Without `version`, it uses the system's PostgreSQL. */
-export async function startCluster(dir: string, name: string, cleanup: Cleanup, version?: PostgresVersion): Promise<Cluster> {
+/**
+ * Starts a server in the subdirectory `name`, with the roles `backup` and `restore`. Without `version`, it uses the
+ * system's PostgreSQL.
+ */
+export async function startCluster(
+  dir: string,
+  name: string,
+  cleanup: Cleanup,
+  version?: PostgresVersion,
+): Promise<Cluster> {
   // These are PostgreSQL's defaults, which determine the size of its lock table.
   const settings = { max_connections: '100', max_prepared_transactions: '0', shared_buffers: '128MB' }
   const cluster = await createCluster({ dir: join(dir, name), version, settings })
@@ -35,19 +43,31 @@ export async function createDatabase(cluster: Cluster, owner: string, options = 
   await cluster.query(`create database ${DATABASE} owner ${owner} ${options}`)
 }
 
-/** Adds one table to the application's database, because Holdfast takes no deltas of a dump below `MIN_DELTA_SOURCE_BYTES`. */
+/**
+ * Adds one table to the application's database, because Holdfast takes no deltas of a dump below
+ * `MIN_DELTA_SOURCE_BYTES`.
+ */
 export async function addPaddingTable(cluster: Cluster): Promise<void> {
   const rows = `select md5(n::text) from generate_series(1, ${MIN_DELTA_SOURCE_BYTES / 32}) n`
-  await cluster.query(`create schema padding authorization ${ROLE}; set role ${ROLE}; create table padding.hashes as ${rows}`, DATABASE)
+  await cluster.query(
+    `create schema padding authorization ${ROLE}; set role ${ROLE}; create table padding.hashes as ${rows}`,
+    DATABASE,
+  )
 }
 
 /**
- * Gives `restore` the rights of the roles that the application has created, and creates a role with another name for each on `target`.
+ * Gives `restore` the rights of the roles that the application has created, and creates a role with another name for
+ * each on `target`.
  *
  * @returns The role mapping of each restore. Both give the objects of superusers to the application's role.
  */
-export async function prepareRoles(source: Cluster, target: Cluster): Promise<Record<'inPlace' | 'moved', Record<string, string>>> {
-  const roles = await source.query(`select rolname, rolsuper from pg_roles where rolname !~ '^(pg_.*|backup|restore|${ROLE})$'`)
+export async function prepareRoles(
+  source: Cluster,
+  target: Cluster,
+): Promise<Record<'inPlace' | 'moved', Record<string, string>>> {
+  const roles = await source.query(
+    `select rolname, rolsuper from pg_roles where rolname !~ '^(pg_.*|backup|restore|${ROLE})$'`,
+  )
   const inPlace: Record<string, string> = {}
   const moved: Record<string, string> = { [ROLE]: NEW_ROLE }
   for (const { rolname, rolsuper } of roles) {

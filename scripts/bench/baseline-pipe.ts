@@ -1,5 +1,6 @@
 /**
- * The baseline that logical backups and restores are compared with: a plain shell pipeline that transfers to or from S3 without Holdfast.
+ * The baseline that logical backups and restores are compared with: a plain shell pipeline that transfers to or from S3
+ * without Holdfast.
  */
 import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -12,14 +13,20 @@ import { cpuSeconds } from './rounds.ts'
 const CLIENT = fileURLToPath(new URL('./baseline-s3-client.ts', import.meta.url))
 
 export interface BaselinePipe {
-  /** Runs a bash script whose stdout is uploaded (`put`) or whose stdin is the download (`get`). Resolves when the transfer is complete. */
+  /**
+   * Runs a bash script whose stdout is uploaded (`put`) or whose stdin is the download (`get`). Resolves when the
+   * transfer is complete.
+   */
   run(script: string, env: Record<string, string>): Promise<void>
   /** CPU seconds that the S3 client spent on start-up. The benchmark subtracts them from its measurement. */
   readonly loadCpu: number
   end(): Promise<void>
 }
 
-/** Creates a FIFO that is connected to the S3 object `key` by the minimal client (baseline-s3-client.ts). Resolves once the client has started. */
+/**
+ * Creates a FIFO that is connected to the S3 object `key` by the minimal client (baseline-s3-client.ts). Resolves once
+ * the client has started.
+ */
 export async function openBaselinePipe(
   verb: 'put' | 'get',
   options: { dir: string; s3: S3Server; bucket: string; key: string; signal: AbortSignal },
@@ -54,7 +61,11 @@ export async function openBaselinePipe(
     loadCpu: cpuSeconds([String(client.pid)]),
     async run(script, env) {
       await run(
-        { program: 'bash', args: ['-c', `set -eo pipefail; { ${script}; } ${redirect} "$FIFO"`], env: { ...env, FIFO: fifo } },
+        {
+          program: 'bash',
+          args: ['-c', `set -eo pipefail; { ${script}; } ${redirect} "$FIFO"`],
+          env: { ...env, FIFO: fifo },
+        },
         { signal },
       )
       await awaitSuccessfulExit(client, logFile)

@@ -1,13 +1,19 @@
 /**
  * Minimal S3 client for the baseline shell pipeline: `baseline-s3-client.ts <put|get> <fifo> <key>`.
  *
- * The client uploads four 8 MiB parts at a time over the same kind of connection as Holdfast, and computes no checksum. It prints `ready`
- * after start-up and then waits for data on the FIFO. The benchmark starts its clock at that point, so start-up time is not measured.
+ * The client uploads four 8 MiB parts at a time over the same kind of connection as Holdfast, and computes no checksum.
+ * It prints `ready` after start-up and then waits for data on the FIFO. The benchmark starts its clock at that point,
+ * so start-up time is not measured.
  */
 import { createReadStream, createWriteStream } from 'node:fs'
 import type { Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
-import { CompleteMultipartUploadCommand, CreateMultipartUploadCommand, GetObjectCommand, UploadPartCommand } from '@aws-sdk/client-s3'
+import {
+  CompleteMultipartUploadCommand,
+  CreateMultipartUploadCommand,
+  GetObjectCommand,
+  UploadPartCommand,
+} from '@aws-sdk/client-s3'
 import { createS3Client } from '../../src/repository/stores/s3-client.ts'
 
 const PART_BYTES = 8 * 1024 * 1024

@@ -15,13 +15,19 @@ export interface Bench {
   /** The number of sources in the scale benchmark. */
   sources: number
   rounds: number
-  /** The path of an installed `holdfast` command to measure. By default, benchmarks of whole commands install the checkout. */
+  /**
+   * The path of an installed `holdfast` command to measure. By default, benchmarks of whole commands install the
+   * checkout.
+   */
   command?: string
   cores: number
   add(row: BenchRow): void
 }
 
-/** Waits for a promise, but rejects as soon as `signal` aborts. The work behind the promise continues until the caller stops it. */
+/**
+ * Waits for a promise, but rejects as soon as `signal` aborts. The work behind the promise continues until the caller
+ * stops it.
+ */
 export function raceWithAbort<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> {
   promise.catch(() => {})
   return Promise.race([

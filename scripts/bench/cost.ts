@@ -1,11 +1,20 @@
-/** Measures the installed package: its start-up time, the backup of a tiny database, its memory at rest, and its requests to S3. */
+/**
+ * Measures the installed package: its start-up time, the backup of a tiny database, its memory at rest, and its
+ * requests to S3.
+ */
 import { globSync } from 'node:fs'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { run } from '../../src/util/process/run.ts'
 import { createCluster } from '../toolbox/postgres.ts'
 import type { Bench } from './bench.ts'
-import { createKeys, type Installation, type InstalledPackage, installPackage, startInstallation } from './installation.ts'
+import {
+  createKeys,
+  type Installation,
+  type InstalledPackage,
+  installPackage,
+  startInstallation,
+} from './installation.ts'
 import { DATABASE } from './names.ts'
 import { listProcessTree, readResidentMb } from './processes.ts'
 import { measureInRounds } from './rounds.ts'
@@ -21,7 +30,11 @@ const REST_MS = 90_000
 export async function benchCost(bench: Bench): Promise<void> {
   const { dir, say, cleanup } = bench
   const holdfast = await installPackage(bench)
-  await benchVersion(bench, holdfast, globSync(join(holdfast, '../../lib/node_modules/holdfast/node_modules/node-linux-*/bin/node'))[0])
+  await benchVersion(
+    bench,
+    holdfast,
+    globSync(join(holdfast, '../../lib/node_modules/holdfast/node_modules/node-linux-*/bin/node'))[0],
+  )
 
   const cluster = await createCluster({ dbname: DATABASE })
   cleanup.add(() => cluster.destroy())
@@ -30,7 +43,10 @@ export async function benchCost(bench: Bench): Promise<void> {
   const installed: InstalledPackage = { holdfast, connection: cluster.connection(DATABASE), keys }
 
   say('starting holdfast up with a folder repository')
-  const small = await startInstallation(bench, installed, { name: 'small', repository: { type: 'folder', path: join(dir, 'folder') } })
+  const small = await startInstallation(bench, installed, {
+    name: 'small',
+    repository: { type: 'folder', path: join(dir, 'folder') },
+  })
   await benchTinyBackup(bench, installed, small, cluster.binDir)
   await benchMemoryAtRest(bench, small)
   await small.stop({ graceMs: 60_000 })
@@ -54,11 +70,19 @@ async function benchVersion(bench: Bench, holdfast: string, node = process.execP
   bench.add(buildComparisonRow(names, seconds['version'] ?? [], seconds['node'] ?? [], { factor: 2.5 }))
 }
 
-async function benchTinyBackup(bench: Bench, { connection, keys }: InstalledPackage, installation: Installation, binDir: string) {
+async function benchTinyBackup(
+  bench: Bench,
+  { connection, keys }: InstalledPackage,
+  installation: Installation,
+  binDir: string,
+) {
   const { signal, dir } = bench
   const encode = `zstd -q -3 | age -r ${keys.encryption.recipients[0]} > "$3"`
   const script = `"$1/pg_dump" -Fc -Z0 -d "$2" | ${encode}; "$1/pg_dumpall" --globals-only -d "$2" | ${encode}`
-  const bare = { program: 'bash', args: ['-e', '-o', 'pipefail', '-c', script, 'bash', binDir, connection, join(dir, 'bare.zst.age')] }
+  const bare = {
+    program: 'bash',
+    args: ['-e', '-o', 'pipefail', '-c', script, 'bash', binDir, connection, join(dir, 'bare.zst.age')],
+  }
   const { seconds } = await measureInRounds(
     [
       { name: 'bare', run: () => run(bare, { signal }) },
@@ -72,14 +96,19 @@ async function benchTinyBackup(bench: Bench, { connection, keys }: InstalledPack
     against: 'pg_dump and pg_dumpall through zstd and age into a file',
     limit: `CPU of the command line, the worker and Temporal; ${round(median(seconds['pruned'] ?? []), 2)} s if retention deletes a recovery point`,
   }
-  bench.add(buildComparisonRow(names, seconds['tiny'] ?? [], seconds['bare'] ?? [], { factor: TINY_BACKUP_GOAL_FACTOR }))
+  bench.add(
+    buildComparisonRow(names, seconds['tiny'] ?? [], seconds['bare'] ?? [], { factor: TINY_BACKUP_GOAL_FACTOR }),
+  )
 }
 
 async function benchMemoryAtRest({ say, signal, add }: Bench, { pid, pageUrl }: Installation): Promise<void> {
   say(`leaving holdfast up at rest for ${REST_MS / 1000} s`)
   await (await fetch(pageUrl, { signal })).text()
   await delay(REST_MS, undefined, { signal })
-  const processes = (await listProcessTree(pid)).map((member) => ({ ...member, mb: readResidentMb(member.pid, 'VmRSS') }))
+  const processes = (await listProcessTree(pid)).map((member) => ({
+    ...member,
+    mb: readResidentMb(member.pid, 'VmRSS'),
+  }))
   add({
     name: 'resident memory of everything that holdfast up runs, at rest, in MB',
     against: `none; measured ${REST_MS / 1000} s after the last backup`,

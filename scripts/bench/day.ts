@@ -1,6 +1,6 @@
 /**
- * Measures a day of backups every 15 minutes: a full backup and 96 deltas, of a database and of a folder. It has one round, and uses only the
- * installed command, so it can also measure the package of another commit (`--command`).
+ * Measures a day of backups every 15 minutes: a full backup and 96 deltas, of a database and of a folder. It has one
+ * round, and uses only the installed command, so it can also measure the package of another commit (`--command`).
  */
 import { join } from 'node:path'
 import type { BackupResult, RestoreReport } from '../../src/contract/results.ts'
@@ -17,9 +17,15 @@ import { buildBytesRow, buildComparisonRow, round } from './rows.ts'
 export const DAY_PARTS = ['day', 'day-dump', 'day-folder'] as const
 
 const BACKUPS = 96
-/** The bytes of the dump's 96 deltas as a multiple of its full backup, when each delta stored all changes since that full backup. */
+/**
+ * The bytes of the dump's 96 deltas as a multiple of its full backup, when each delta stored all changes since that
+ * full backup.
+ */
 const BASELINE_FACTOR = 12.53
-/** The steps at which restic is timed on the dump. It also backs up the step before each of them, so that it gets the same changes. */
+/**
+ * The steps at which restic is timed on the dump. It also backs up the step before each of them, so that it gets the
+ * same changes.
+ */
 const RESTIC_DUMP_STEPS = [1, BACKUPS / 2, BACKUPS]
 const RESTORE_ROUNDS = 2
 
@@ -49,7 +55,11 @@ export async function benchDay(bench: Bench, selected: readonly string[]): Promi
   const scratchDir = await createPostgresDir(join(dir, 'scratch'), 0o755)
   const common = { repository: 'hot', scratchDir, retention: { keepLast: 2 * BACKUPS } }
   const sources = Object.assign({}, ...workloads.map((workload) => configureSources(workload, common)))
-  const config = { repositories: { hot: { type: 'folder', path: repository } }, ...(await createKeys(dir)).keys, sources }
+  const config = {
+    repositories: { hot: { type: 'folder', path: repository } },
+    ...(await createKeys(dir)).keys,
+    sources,
+  }
   const holdfast = await startHoldfastUp(bench, command, { name: 'holdfast', config, args: ['--no-schedules'] })
   for (const { source } of workloads) await holdfast.run('backup', `warm-${source}`)
 
@@ -73,7 +83,12 @@ async function measure<T>({ dir, signal }: Bench, command: () => Promise<T>): Pr
 const sum = (values: Iterable<number>): number => [...values].reduce((total, value) => total + value, 0)
 const mean = (values: readonly number[]): number => sum(values) / values.length
 
-async function measureDay(bench: Bench, holdfast: RunningHoldfast, repository: string, workload: Workload): Promise<MeasuredDay> {
+async function measureDay(
+  bench: Bench,
+  holdfast: RunningHoldfast,
+  repository: string,
+  workload: Workload,
+): Promise<MeasuredDay> {
   const { source } = workload
   const restic = openRestic({ bench }, workload)
   const isTimed = (step: number) => step > 0 && (source === 'folder' || RESTIC_DUMP_STEPS.includes(step))
@@ -86,7 +101,8 @@ async function measureDay(bench: Bench, holdfast: RunningHoldfast, repository: s
   for (let step = 0; step <= BACKUPS; step++) {
     if (step > 0) await workload.advanceDay?.(step, BACKUPS)
     const { seconds, result } = await measure(bench, () => holdfast.run<BackupResult>('backup', source))
-    if (step > 0 && !result.parents) throw new Error(`Cannot measure the day: backup ${step} of ${source} is not a delta`)
+    if (step > 0 && !result.parents)
+      throw new Error(`Cannot measure the day: backup ${step} of ${source} is not a delta`)
     const bytes = sum((await listFileSizes(repository)).values()) - repositoryBytes
     repositoryBytes += bytes
     backups.push({ id: result.id, seconds, bytes })
@@ -94,7 +110,9 @@ async function measureDay(bench: Bench, holdfast: RunningHoldfast, repository: s
     const other = isTimed(step) || isTimed(step + 1) ? await measure(bench, restic.backUp) : undefined
     if (other && isTimed(step)) resticSeconds.push(other.seconds)
     const compared = other ? `; restic ${other.seconds.toFixed(2)} s` : ''
-    bench.say(`${source}, backup ${step} of ${BACKUPS}: ${seconds.toFixed(2)} s, ${(bytes / 1e6).toFixed(3)} MB${compared}`)
+    bench.say(
+      `${source}, backup ${step} of ${BACKUPS}: ${seconds.toFixed(2)} s, ${(bytes / 1e6).toFixed(3)} MB${compared}`,
+    )
   }
   return { full: backups[0] as MeasuredBackup, deltas: backups.slice(1), resticSeconds }
 }
@@ -102,7 +120,10 @@ async function measureDay(bench: Bench, holdfast: RunningHoldfast, repository: s
 function reportDump(bench: Bench, day: MeasuredDay): void {
   const { full, deltas } = day
   const bytes = [sum(deltas.map((delta) => delta.bytes))]
-  const stored = { name: `dump, bytes of ${BACKUPS} deltas`, limit: 'none; all new files of the repository are counted' }
+  const stored = {
+    name: `dump, bytes of ${BACKUPS} deltas`,
+    limit: 'none; all new files of the repository are counted',
+  }
   const baseline = `deltas that each build on the full backup, as recorded: ${BASELINE_FACTOR} times the full backup`
   bench.add(buildBytesRow({ ...stored, against: baseline }, bytes, [BASELINE_FACTOR * full.bytes], 0.1))
   bench.add(buildBytesRow({ ...stored, against: 'the full backup' }, bytes, [full.bytes], 1.5))
@@ -113,7 +134,11 @@ function reportDump(bench: Bench, day: MeasuredDay): void {
   reportAgainstRestic(bench, day, { name: 'dump', against: 'pg_dump -Fc -Z0 | restic backup --stdin', factor: 0.4 })
 }
 
-function reportAgainstRestic(bench: Bench, { deltas, resticSeconds }: MeasuredDay, row: { name: string; against: string; factor: number }) {
+function reportAgainstRestic(
+  bench: Bench,
+  { deltas, resticSeconds }: MeasuredDay,
+  row: { name: string; against: string; factor: number },
+) {
   const seconds = deltas.map((delta) => delta.seconds)
   const names = { name: `${row.name}, mean time of a delta`, against: row.against, limit: describeTimes(seconds) }
   bench.add(buildComparisonRow(names, [mean(seconds)], [mean(resticSeconds)], row))
@@ -123,7 +148,12 @@ const describeTimes = (seconds: readonly number[]): string =>
   `the deltas took from ${round(Math.min(...seconds), 2)} to ${round(Math.max(...seconds), 2)} s`
 
 /** Restores the full backup, the last backup, and the one before it, whose chain is among the longest of the day. */
-async function measureRestores(bench: Bench, holdfast: RunningHoldfast, { source }: Workload, { full, deltas }: MeasuredDay) {
+async function measureRestores(
+  bench: Bench,
+  holdfast: RunningHoldfast,
+  { source }: Workload,
+  { full, deltas }: MeasuredDay,
+) {
   const seconds = new Map([full, ...deltas.slice(-2)].map(({ id }) => [id, [] as number[]]))
   for (let count = 0; count < RESTORE_ROUNDS; count++)
     for (const [id, times] of count % 2 === 0 ? seconds : [...seconds].reverse()) {
@@ -136,7 +166,11 @@ async function measureRestores(bench: Bench, holdfast: RunningHoldfast, { source
   const [baseline = [], ...others] = seconds.values()
   for (const [at, times] of others.entries()) {
     const name = `${source}, restore of backup ${BACKUPS - 1 + at}`
-    const names = { name, against: 'a restore of the full backup', limit: 'the objects of the chain are read side by side' }
+    const names = {
+      name,
+      against: 'a restore of the full backup',
+      limit: 'the objects of the chain are read side by side',
+    }
     bench.add(buildComparisonRow(names, times, baseline, { factor: 1.25 }))
   }
 }

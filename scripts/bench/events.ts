@@ -12,7 +12,11 @@ export async function benchEvents(bench: Bench, stack: Stack): Promise<void> {
     ['shop', 'physical'],
   ] as const) {
     const workflowId = `bench-${source}`
-    const handle = await client.workflow.start('backup', { taskQueue: 'holdfast', workflowId, args: [{ source, description: 'bench' }] })
+    const handle = await client.workflow.start('backup', {
+      taskQueue: 'holdfast',
+      workflowId,
+      args: [{ source, description: 'bench' }],
+    })
     await awaitWhileWorkerRuns(stack, handle.result(), bench.signal)
     const { events } = await handle.fetchHistory()
     bench.say(`the ${backupType} backup's history has ${events?.length} events`)
@@ -22,7 +26,8 @@ export async function benchEvents(bench: Bench, stack: Stack): Promise<void> {
       value: events?.length ?? 0,
       goal: MAX_EVENTS,
       goalText: `at most ${MAX_EVENTS}`,
-      limit: 'three events per activity and three per workflow task; one activity reads all tables, so tables add no events',
+      limit:
+        'three events per activity and three per workflow task; one activity reads all tables, so tables add no events',
     })
   }
 }

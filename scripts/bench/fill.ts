@@ -1,4 +1,7 @@
-/** Fills the benchmark database with order tables. Each has two indexes and a mix of compressible text and incompressible hashes. */
+/**
+ * Fills the benchmark database with order tables. Each has two indexes and a mix of compressible text and
+ * incompressible hashes.
+ */
 import type { Cluster } from '../toolbox/postgres.ts'
 import { type Bench, raceWithAbort } from './bench.ts'
 import { DATABASE } from './names.ts'

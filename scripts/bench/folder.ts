@@ -32,7 +32,12 @@ export async function rewriteFiles({ root, files, averageBytes }: FolderShape, c
   }
 }
 
-async function writeFiles({ root, files, averageBytes }: FolderShape, name: string, step: number, signal: AbortSignal): Promise<string[]> {
+async function writeFiles(
+  { root, files, averageBytes }: FolderShape,
+  name: string,
+  step: number,
+  signal: AbortSignal,
+): Promise<string[]> {
   // A key stream is several times faster than `randomBytes`.
   const noise = createCipheriv('aes-128-ctr', randomBytes(16), randomBytes(16))
   const zeros = Buffer.alloc(2 * averageBytes)

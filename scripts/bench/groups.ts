@@ -28,13 +28,17 @@ export const GROUPS: readonly BenchGroup[] = [
   {
     parts: ['logical', 'readers', 'physical', 'verify', 'load'],
     async run(bench, selected) {
-      const [logical, readers, physical, verify] = ['logical', 'readers', 'physical', 'verify'].map((part) => selected.includes(part))
+      const [logical, readers, physical, verify] = ['logical', 'readers', 'physical', 'verify'].map((part) =>
+        selected.includes(part),
+      )
       const source = await startSource(bench)
       if (logical) await benchLogical(bench, source)
       if (readers) await benchReaders(bench, source)
       if (physical) await benchPhysicalBackup(bench, source)
-      if (physical || verify) await benchPhysicalRestore(bench, source, { restore: physical ?? false, verify: verify ?? false })
-      if (selected.includes('load')) await benchLogicalRestore(bench, source, { shape: 'four equal tables', verify: true })
+      if (physical || verify)
+        await benchPhysicalRestore(bench, source, { restore: physical ?? false, verify: verify ?? false })
+      if (selected.includes('load'))
+        await benchLogicalRestore(bench, source, { shape: 'four equal tables', verify: true })
     },
   },
   { parts: ['server'], run: async (bench) => benchServerRestore(bench, await startSource(bench)) },
@@ -45,7 +49,8 @@ export const GROUPS: readonly BenchGroup[] = [
   { parts: ['tables'], run: benchTables },
   {
     parts: ['large'],
-    run: async (bench) => benchLogicalRestore(bench, await startSource(bench, 1), { shape: 'one large table', verify: false }),
+    run: async (bench) =>
+      benchLogicalRestore(bench, await startSource(bench, 1), { shape: 'one large table', verify: false }),
   },
   { parts: MEMORY_PARTS, run: benchMemory },
   { parts: ['status'], run: benchStatus },

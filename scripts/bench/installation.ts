@@ -48,8 +48,8 @@ export interface Installation extends RunningHoldfast {
 export type TinySource = 'tiny' | 'pruned'
 
 /**
- * Starts `holdfast up` with the notifier enabled, and waits for its verified first backups. Then takes a second backup of each tiny source,
- * after which retention keeps a constant number of recovery points of `pruned`.
+ * Starts `holdfast up` with the notifier enabled, and waits for its verified first backups. Then takes a second backup
+ * of each tiny source, after which retention keeps a constant number of recovery points of `pruned`.
  *
  * @param otherSources - The names of further sources. They must have recovery points, or they would get a first backup.
  */
@@ -59,12 +59,21 @@ export async function startInstallation(
   { name, repository, otherSources = [] }: { name: string; repository: object; otherSources?: string[] },
 ): Promise<Installation> {
   const port = await freePort()
-  const source = (keepLast: number) => ({ driver: 'postgres-logical', connection, repository: 'hot', retention: { keepLast } })
+  const source = (keepLast: number) => ({
+    driver: 'postgres-logical',
+    connection,
+    repository: 'hot',
+    retention: { keepLast },
+  })
   const config = {
     repositories: { hot: repository },
     ...keys,
     notifications: { heartbeat: `http://127.0.0.1:${port}/healthz`, allowPrivateAddresses: true },
-    sources: { tiny: source(1000), pruned: source(1), ...Object.fromEntries(otherSources.map((other) => [other, source(1000)])) },
+    sources: {
+      tiny: source(1000),
+      pruned: source(1),
+      ...Object.fromEntries(otherSources.map((other) => [other, source(1000)])),
+    },
   }
   const running = await startHoldfastUp(bench, holdfast, { name, config, port })
   await running.waitForLog('the first backups of holdfast up', (log) => {
@@ -76,7 +85,9 @@ export async function startInstallation(
   return { ...running, backUp }
 }
 
-/** Like `configureHoldfast`, and then starts `holdfast up` with the web UI on `port` and the further arguments `args`. */
+/**
+ * Like `configureHoldfast`, and then starts `holdfast up` with the web UI on `port` and the further arguments `args`.
+ */
 export async function startHoldfastUp(
   bench: Bench,
   holdfast: string,
@@ -85,7 +96,11 @@ export async function startHoldfastUp(
   const { name, config, port = await freePort(), args = [] } = options
   const temporal = { address: `127.0.0.1:${await freePort()}` }
   const { run, start } = await configureHoldfast(bench, holdfast, name, { temporal, ...config })
-  return { ...(await start(['up', '--port', String(port), ...args], ' is up with ')), run, pageUrl: `http://127.0.0.1:${port}` }
+  return {
+    ...(await start(['up', '--port', String(port), ...args], ' is up with ')),
+    run,
+    pageUrl: `http://127.0.0.1:${port}`,
+  }
 }
 
 /**
@@ -93,7 +108,12 @@ export async function startHoldfastUp(
  *
  * @param holdfast - The path of the `holdfast` command.
  */
-export async function configureHoldfast(bench: Bench, holdfast: string, name: string, config: object): Promise<ConfiguredHoldfast> {
+export async function configureHoldfast(
+  bench: Bench,
+  holdfast: string,
+  name: string,
+  config: object,
+): Promise<ConfiguredHoldfast> {
   const dir = join(bench.dir, name)
   await mkdir(dir)
   const configFile = join(dir, 'holdfast.yaml')
@@ -129,14 +149,20 @@ async function startServer({ cleanup, signal }: Bench, command: Command, logFile
   return { ...daemon, waitForLog }
 }
 
-/** Packs Holdfast and installs it in the benchmark's directory, unless `--command` was given. Returns the path of the `holdfast` command. */
+/**
+ * Packs Holdfast and installs it in the benchmark's directory, unless `--command` was given. Returns the path of the
+ * `holdfast` command.
+ */
 export async function installPackage({ dir, say, signal, command }: Bench): Promise<string> {
   if (command) return command
   say('building the release archive, and unpacking it')
   return installHoldfast(join(dir, 'prefix'), { signal })
 }
 
-/** Generates an age identity and a signing key in `dir`. `keys` has the sections `encryption` and `signing` of the configuration. */
+/**
+ * Generates an age identity and a signing key in `dir`. `keys` has the sections `encryption` and `signing` of the
+ * configuration.
+ */
 export async function createKeys(dir: string) {
   const { identityFile, recipient } = await createAgeIdentity(dir)
   const signing = { keyId: 'bench', ...generateSigningKey() }

@@ -1,8 +1,16 @@
-/** Builds a large repository in a folder: 100 sources with 200 recovery points each, of which every fourth is verified. */
+/**
+ * Builds a large repository in a folder: 100 sources with 200 recovery points each, of which every fourth is verified.
+ */
 import { mkdir, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { stringify } from 'yaml'
-import { blake3Hex, canonicalBytes, createSigner, generateSigningKey, type Signer } from '../../src/repository/catalog/signing.ts'
+import {
+  blake3Hex,
+  canonicalBytes,
+  createSigner,
+  generateSigningKey,
+  type Signer,
+} from '../../src/repository/catalog/signing.ts'
 import { dataPrefix, manifestKey, verificationsPrefix, timestampedKey } from '../../src/repository/catalog/layout.ts'
 import { formatPointId } from '../../src/core/points/ids.ts'
 import type { Artifact, Manifest, VerificationRecord } from '../../src/core/records/schemas.ts'
@@ -16,8 +24,8 @@ const PARTS = ['database', 'globals']
 const RECIPIENT = 'age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p'
 
 /**
- * Writes the recovery points as files below `repository`, and returns the names of their sources. Bypasses the folder store, whose fsync of
- * every file would be too slow.
+ * Writes the recovery points as files below `repository`, and returns the names of their sources. Bypasses the folder
+ * store, whose fsync of every file would be too slow.
  */
 export async function writeRecoveryPoints(repository: string, signer: Signer): Promise<string[]> {
   const put = async (key: string, bytes: Buffer | string) => {
@@ -54,7 +62,10 @@ export async function createLargeRepository(dir: string): Promise<string> {
     encryption: { recipients: [RECIPIENT] },
     signing: { keyId: signing.keyId, privateKeyFile, publicKeys: { [signing.keyId]: signing.publicKey } },
     sources: Object.fromEntries(
-      sources.map((source) => [source, { driver: 'postgres-logical', connection: `postgresql://127.0.0.1/${source}`, repository: 'hot' }]),
+      sources.map((source) => [
+        source,
+        { driver: 'postgres-logical', connection: `postgresql://127.0.0.1/${source}`, repository: 'hot' },
+      ]),
     ),
   }
   const file = join(dir, 'holdfast.yaml')
@@ -71,13 +82,41 @@ function buildManifest(source: string, at: Date): Manifest {
     }),
   )
   const tables = Object.fromEntries(
-    Array.from({ length: 20 }, (_, table) => [`public.table_${table}`, { rows: 1000, digest: blake3Hex(Buffer.from([table])) }]),
+    Array.from({ length: 20 }, (_, table) => [
+      `public.table_${table}`,
+      { rows: 1000, digest: blake3Hex(Buffer.from([table])) },
+    ]),
   )
   return {
-    ...{ format: 'holdfast/v1', type: 'manifest', source, id, driver: 'postgres-logical', kind: 'scheduled', holdfastVersion: '0.1.0' },
-    ...{ createdAt: at.toISOString(), completedAt: new Date(at.getTime() + 60_000).toISOString(), tags: [], parents: [], warnings: [] },
-    ...{ sizeBytes: 1e9, storedBytes: 2e8, fileCount: artifacts.length, artifacts, consistency: { time: at.toISOString() } },
-    ...{ versions: { postgres: '15.14' }, encryption: { recipients: [RECIPIENT] }, workflowId: `backup/${source}`, runId: id },
+    ...{
+      format: 'holdfast/v1',
+      type: 'manifest',
+      source,
+      id,
+      driver: 'postgres-logical',
+      kind: 'scheduled',
+      holdfastVersion: '0.1.0',
+    },
+    ...{
+      createdAt: at.toISOString(),
+      completedAt: new Date(at.getTime() + 60_000).toISOString(),
+      tags: [],
+      parents: [],
+      warnings: [],
+    },
+    ...{
+      sizeBytes: 1e9,
+      storedBytes: 2e8,
+      fileCount: artifacts.length,
+      artifacts,
+      consistency: { time: at.toISOString() },
+    },
+    ...{
+      versions: { postgres: '15.14' },
+      encryption: { recipients: [RECIPIENT] },
+      workflowId: `backup/${source}`,
+      runId: id,
+    },
     content: {
       digestMethod: 'copy-1',
       tables,

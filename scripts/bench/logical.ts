@@ -9,7 +9,8 @@ import { measureInRounds, formatCpuComparison } from './rounds.ts'
 import { buildComparisonRow } from './rows.ts'
 import type { BenchSource } from './source.ts'
 
-const BASELINE_DESCRIPTION = 'pg_dump -Fc -Z0 | zstd -3 | age | a minimal AWS SDK upload script (8 MiB parts, 4 at once, no checksums)'
+const BASELINE_DESCRIPTION =
+  'pg_dump -Fc -Z0 | zstd -3 | age | a minimal AWS SDK upload script (8 MiB parts, 4 at once, no checksums)'
 const KEY = 'bare/dump.zst.age'
 
 export async function benchLogical(bench: Bench, source: BenchSource): Promise<void> {
@@ -52,7 +53,9 @@ export async function benchLogical(bench: Bench, source: BenchSource): Promise<v
     ],
     { ...bench, servers: source.servers },
   )
-  const stored = manifest ? `${Math.round(manifest.storedBytes / 1e6)} MB stored of ${Math.round(manifest.sizeBytes / 1e6)} MB` : ''
+  const stored = manifest
+    ? `${Math.round(manifest.storedBytes / 1e6)} MB stored of ${Math.round(manifest.sizeBytes / 1e6)} MB`
+    : ''
   const { seconds } = samples
   bench.add(
     buildComparisonRow(

@@ -15,7 +15,8 @@ import { parseBenchSize } from './size.ts'
 
 const USAGE = `npm run bench [-- --json FILE] [--size 1GB] [--stream 2GB] [--sources 500] [--rounds 3] [--command PATH] [--only ${PARTS.join(',')}]`
 const started = Date.now()
-const say = (line: string) => void process.stdout.write(`${((Date.now() - started) / 1000).toFixed(0).padStart(5)} s  ${line}\n`)
+const say = (line: string) =>
+  void process.stdout.write(`${((Date.now() - started) / 1000).toFixed(0).padStart(5)} s  ${line}\n`)
 
 process.exitCode = await main()
 
@@ -36,12 +37,19 @@ async function main(): Promise<number> {
   const stream = values.stream === undefined ? defaultStreamBytes(size) : parseBenchSize(values.stream)
   const sources = Number(values.sources)
   const unknown = only.filter((name) => !PARTS.includes(name))
-  if (values.help || !size || !stream || ![rounds, sources].every((count) => Number.isInteger(count) && count > 0) || unknown.length > 0) {
+  if (
+    values.help ||
+    !size ||
+    !stream ||
+    ![rounds, sources].every((count) => Number.isInteger(count) && count > 0) ||
+    unknown.length > 0
+  ) {
     process.stdout.write(`${unknown.length > 0 ? `unknown benchmark: ${unknown.join(', ')}\n` : ''}${USAGE}\n`)
     return values.help ? 0 : 2
   }
   const abort = new AbortController()
-  for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const) process.on(signal, () => abort.abort(new Error(`stopped by ${signal}`)))
+  for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const)
+    process.on(signal, () => abort.abort(new Error(`stopped by ${signal}`)))
   const rows: BenchRow[] = []
   const failed = await runGroups(
     { size, stream, sources, rounds, command: values.command && resolve(values.command), signal: abort.signal },
@@ -61,8 +69,8 @@ function defaultStreamBytes(size = 0): number {
 type BenchSettings = Pick<Bench, 'size' | 'stream' | 'sources' | 'rounds' | 'command' | 'signal'>
 
 /**
- * Runs the benchmarks named in `only`, and appends their results to `rows`. Each group of benchmarks starts its own servers, and a failure
- * in one group does not stop the next. Returns true if anything failed.
+ * Runs the benchmarks named in `only`, and appends their results to `rows`. Each group of benchmarks starts its own
+ * servers, and a failure in one group does not stop the next. Returns true if anything failed.
  */
 async function runGroups(settings: BenchSettings, only: readonly string[], rows: BenchRow[]): Promise<boolean> {
   let failed = false
@@ -85,7 +93,10 @@ async function runGroups(settings: BenchSettings, only: readonly string[], rows:
     cleanup.add(() => rm(dir, { recursive: true, force: true, maxRetries: 5 }))
     const temp = process.env['TMPDIR']
     try {
-      await group.run({ ...settings, dir, cleanup, say, cores: availableParallelism(), add: (row) => void rows.push(row) }, selected)
+      await group.run(
+        { ...settings, dir, cleanup, say, cores: availableParallelism(), add: (row) => void rows.push(row) },
+        selected,
+      )
     } catch (error) {
       failed = true
       say(settings.signal.aborted ? messageOf(settings.signal.reason) : formatErrorChain(error))

@@ -25,7 +25,10 @@ export async function createStreamWorkload({ stream }: Bench): Promise<MemoryWor
 const TABLES = 4
 /** The approximate length of a row in the dump. */
 const ROW_BYTES = 400
-/** Only this many rows are generated, and then repeated with other IDs. The repeats are too far apart for zstd to find them. */
+/**
+ * Only this many rows are generated, and then repeated with other IDs. The repeats are too far apart for zstd to find
+ * them.
+ */
 const DISTINCT_ROWS = 25_000
 
 /** A database whose dump has the size of `--stream`. The change updates every thousandth row of one table. */

@@ -1,4 +1,7 @@
-/** Measures the resident memory of an installed worker during full and delta backups to S3. It should not depend on the source's size. */
+/**
+ * Measures the resident memory of an installed worker during full and delta backups to S3. It should not depend on the
+ * source's size.
+ */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -8,11 +11,20 @@ import { startS3 } from '../toolbox/s3.ts'
 import { startTemporal } from '../toolbox/temporal.ts'
 import type { Bench } from './bench.ts'
 import { type ConfiguredHoldfast, configureHoldfast, createKeys, installPackage } from './installation.ts'
-import { createDatabaseWorkload, createFilesWorkload, createStreamWorkload, type MemoryWorkload } from './memory-workloads.ts'
+import {
+  createDatabaseWorkload,
+  createFilesWorkload,
+  createStreamWorkload,
+  type MemoryWorkload,
+} from './memory-workloads.ts'
 import { BUCKET } from './names.ts'
 import { listProcessTree, readResidentMb } from './processes.ts'
 
-const WORKLOADS = { memory: createStreamWorkload, 'memory-dump': createDatabaseWorkload, 'memory-files': createFilesWorkload }
+const WORKLOADS = {
+  memory: createStreamWorkload,
+  'memory-dump': createDatabaseWorkload,
+  'memory-files': createFilesWorkload,
+}
 /** Adds a full verification of the delta to the other selected parts. */
 const VERIFY_PART = 'memory-verify'
 export const MEMORY_PARTS = [...Object.keys(WORKLOADS), VERIFY_PART]
@@ -22,8 +34,10 @@ const SAMPLE_MS = 250
 
 export async function benchMemory(bench: Bench, selected: readonly string[]): Promise<void> {
   const workloads = new Map<string, MemoryWorkload>()
-  for (const [part, create] of Object.entries(WORKLOADS)) if (selected.includes(part)) workloads.set(part, await create(bench))
-  if (workloads.size === 0) throw new Error(`${VERIFY_PART} needs one of the parts ${Object.keys(WORKLOADS).join(', ')}`)
+  for (const [part, create] of Object.entries(WORKLOADS))
+    if (selected.includes(part)) workloads.set(part, await create(bench))
+  if (workloads.size === 0)
+    throw new Error(`${VERIFY_PART} needs one of the parts ${Object.keys(WORKLOADS).join(', ')}`)
   const holdfast = await setUpInstallation(bench, workloads)
   const startWorker = (roles: string) => holdfast.start(['worker', '--roles', roles], 'is connected to')
   const backUp = async (source: string, kind = 'manual') => {
@@ -47,11 +61,21 @@ export async function benchMemory(bench: Bench, selected: readonly string[]): Pr
   const stream = workloads.get('memory')
   if (!stream) return
   const { pid } = await startWorker('control,data')
-  await measurePeak(bench, pid, `also with the role control, full backup of ${stream.label}`, () => backUp('memory', 'full'))
+  await measurePeak(bench, pid, `also with the role control, full backup of ${stream.label}`, () =>
+    backUp('memory', 'full'),
+  )
 }
 
-/** Runs `operation`, and adds a row with the peak resident memory of the worker. The operation returns a description of its outcome. */
-async function measurePeak({ say, add }: Bench, pid: number, name: string, operation: () => Promise<string>): Promise<void> {
+/**
+ * Runs `operation`, and adds a row with the peak resident memory of the worker. The operation returns a description of
+ * its outcome.
+ */
+async function measurePeak(
+  { say, add }: Bench,
+  pid: number,
+  name: string,
+  operation: () => Promise<string>,
+): Promise<void> {
   const worker = [readResidentMb(pid, 'VmRSS')]
   let [children, isRunning] = [0, true]
   // Resets the kernel's peak counter.
@@ -70,7 +94,9 @@ async function measurePeak({ say, add }: Bench, pid: number, name: string, opera
   const [outcome] = await Promise.all([finished, sample()])
   const [peak, seconds] = [readResidentMb(pid, 'VmHWM'), Math.round((performance.now() - from) / 1000)]
   const quarter = worker.length / 4
-  const peaks = [0, 1, 2, 3].map((at) => Math.max(...worker.slice(Math.floor(at * quarter), Math.ceil((at + 1) * quarter))))
+  const peaks = [0, 1, 2, 3].map((at) =>
+    Math.max(...worker.slice(Math.floor(at * quarter), Math.ceil((at + 1) * quarter))),
+  )
   const limit = `${worker[0]} MB before; by quarter of the run ${peaks.join(', ')} MB; largest child process ${children} MB; ${outcome} in ${seconds} s`
   say(`${name}: ${peak} MB; ${limit}`)
   add({
@@ -97,7 +123,10 @@ async function setUpInstallation(bench: Bench, workloads: Map<string, MemoryWork
     await writeFile(join(dir, name), text, { mode: 0o600 })
     return `\${file:${join(dir, name)}}`
   }
-  const credentials = { accessKeyId: await secret('access', s3.accessKeyId), secretAccessKey: await secret('secret', s3.secretAccessKey) }
+  const credentials = {
+    accessKeyId: await secret('access', s3.accessKeyId),
+    secretAccessKey: await secret('secret', s3.secretAccessKey),
+  }
   const common = { repository: 'hot', scratchDir: await createPostgresDir(join(dir, 'scratch'), 0o755) }
   const holdfast = await configureHoldfast(bench, command, 'holdfast', {
     temporal: { address: temporal.address },

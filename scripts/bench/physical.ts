@@ -11,7 +11,10 @@ import type { BenchSource } from './source.ts'
 export async function benchPhysicalBackup(bench: Bench, source: BenchSource): Promise<void> {
   const samples = await measureInRounds(
     [
-      { name: 'pgbackrest backup', run: () => runPgbackrest(source, ['--type=full', '--no-expire-auto', 'backup'], bench.signal) },
+      {
+        name: 'pgbackrest backup',
+        run: () => runPgbackrest(source, ['--type=full', '--no-expire-auto', 'backup'], bench.signal),
+      },
       { name: 'physical', run: () => source.take(source.physical) },
       { name: 'physical with barrier', run: () => source.take(source.physicalBarrier) },
     ],
@@ -31,7 +34,8 @@ export async function benchPhysicalBackup(bench: Bench, source: BenchSource): Pr
         { factor: 1.05, plusSeconds: 2 },
       ),
     )
-  const calls = 'extra work: a preflight, creating a restore point and archiving its WAL segment, and about ten pgbackrest metadata calls'
+  const calls =
+    'extra work: a preflight, creating a restore point and archiving its WAL segment, and about ten pgbackrest metadata calls'
   row('physical', 'physical backup', calls)
   row(
     'physical with barrier',
@@ -40,7 +44,17 @@ export async function benchPhysicalBackup(bench: Bench, source: BenchSource): Pr
   )
 }
 
-export async function runPgbackrest({ backrestConfig }: BenchSource, commandArgs: string[], signal: AbortSignal): Promise<void> {
-  const args = [`--config=${backrestConfig}`, `--stanza=${STANZA}`, '--log-level-console=warn', '--log-level-file=off', ...commandArgs]
+export async function runPgbackrest(
+  { backrestConfig }: BenchSource,
+  commandArgs: string[],
+  signal: AbortSignal,
+): Promise<void> {
+  const args = [
+    `--config=${backrestConfig}`,
+    `--stanza=${STANZA}`,
+    '--log-level-console=warn',
+    '--log-level-file=off',
+    ...commandArgs,
+  ]
   await run({ program: findProgram('pgbackrest'), args, cwd: '/', user: OS_USER }, { signal })
 }

@@ -23,7 +23,9 @@ export function readCpuSeconds(pid: number | string): { own: number; children: n
   return { own: sumTwoFields(11), children: sumTwoFields(13) }
 }
 
-/** Returns the current (`VmRSS`) or peak (`VmHWM`) resident memory of a process in MB, or 0 if the process has exited. */
+/**
+ * Returns the current (`VmRSS`) or peak (`VmHWM`) resident memory of a process in MB, or 0 if the process has exited.
+ */
 export function readResidentMb(pid: number, field: 'VmRSS' | 'VmHWM'): number {
   const [, kibibytes = 0] = new RegExp(`^${field}:\\s+(\\d+) kB`, 'm').exec(readProcessFile(pid, 'status')) ?? []
   return Math.round((Number(kibibytes) * 1024) / 1e6)

@@ -19,7 +19,10 @@ const REFILL = 'begin; truncate stage; insert into stage select generate_series(
 export async function benchReaders(bench: Bench, source: BenchSource): Promise<void> {
   const { cluster } = source
   await cluster.query(`create database ${DATABASE}`)
-  const tables = Array.from({ length: TABLES }, (_, n) => `create table t${n} as select generate_series(1, 5000) n; `).join('')
+  const tables = Array.from(
+    { length: TABLES },
+    (_, n) => `create table t${n} as select generate_series(1, 5000) n; `,
+  ).join('')
   await cluster.query(`${tables} create table stage (n int)`, DATABASE)
   const connection = cluster.connection(DATABASE)
   const driver = openLogicalSource(connection, { connection: 'given', repository: 'hot', osUser: OS_USER })
@@ -29,8 +32,8 @@ export async function benchReaders(bench: Bench, source: BenchSource): Promise<v
     run: async () => {
       const waits = await measureSlowestRead(cluster, async () => {
         for (let taken = 0; taken < BACKUPS; taken++) {
-          // Start each backup after a different delay. Otherwise the periodic table refills would synchronize with the backups, and would
-          // rarely overlap with a short dump.
+          // Start each backup after a different delay. Otherwise the periodic table refills would synchronize with the
+          // backups, and would rarely overlap with a short dump.
           await pause((REFILL_MS * taken) / BACKUPS)
           await backup()
         }
@@ -38,17 +41,28 @@ export async function benchReaders(bench: Bench, source: BenchSource): Promise<v
       longest[name]?.push(waits)
     },
   })
-  const dump = postgresCommand('pg_dump', ['-Fc', '-Z0', '--no-sync', '-f', '/dev/null', ...connectionArgs(source, DATABASE)])
-  await measureInRounds([variant('pg_dump alone', () => run(dump)), variant('backup', () => source.take(driver).then(source.forget))], {
-    ...bench,
-    warm: false,
-  })
+  const dump = postgresCommand('pg_dump', [
+    '-Fc',
+    '-Z0',
+    '--no-sync',
+    '-f',
+    '/dev/null',
+    ...connectionArgs(source, DATABASE),
+  ])
+  await measureInRounds(
+    [variant('pg_dump alone', () => run(dump)), variant('backup', () => source.take(driver).then(source.forget))],
+    {
+      ...bench,
+      warm: false,
+    },
+  )
   bench.add(
     buildComparisonRow(
       {
         name: 'longest wait of a reader during a logical backup',
         against: `the longest wait during pg_dump to /dev/null; ${BACKUPS} runs per round, ${TABLES} tables, one of them refilled twice a second`,
-        limit: 'pg_dump holds its table locks until it ends; the TRUNCATE waits for pg_dump, and readers queue behind the TRUNCATE',
+        limit:
+          'pg_dump holds its table locks until it ends; the TRUNCATE waits for pg_dump, and readers queue behind the TRUNCATE',
       },
       longest['backup'] ?? [],
       longest['pg_dump alone'] ?? [],
@@ -59,11 +73,17 @@ export async function benchReaders(bench: Bench, source: BenchSource): Promise<v
 }
 
 /**
- * Measures how long `work` blocks readers. While `work` runs, one client repeatedly refills the table `stage` and another client reads the
- * table. Returns the duration of the slowest read in seconds.
+ * Measures how long `work` blocks readers. While `work` runs, one client repeatedly refills the table `stage` and
+ * another client reads the table. Returns the duration of the slowest read in seconds.
  */
-async function measureSlowestRead({ address, port, user }: BenchSource['cluster'], work: () => Promise<void>): Promise<number> {
-  const [writer, reader] = [0, 1].map(() => new pg.Client({ host: address, port, user, database: DATABASE })) as [pg.Client, pg.Client]
+async function measureSlowestRead(
+  { address, port, user }: BenchSource['cluster'],
+  work: () => Promise<void>,
+): Promise<number> {
+  const [writer, reader] = [0, 1].map(() => new pg.Client({ host: address, port, user, database: DATABASE })) as [
+    pg.Client,
+    pg.Client,
+  ]
   await Promise.all([writer.connect(), reader.connect()])
   let working = true
   let longest = 0

@@ -36,8 +36,18 @@ const TABLE_HEADERS = {
 }
 
 /** Adds the result rows, and prints the same results as Markdown tables. Omits comparisons that have no samples. */
-export function reportComparison(bench: Pick<Bench, 'add' | 'say'>, workloads: readonly Workload[], log: SampleLog): void {
-  const tables: Record<keyof typeof TABLE_HEADERS, string[][]> = { results: [], sent: [], growth: [], cpu: [], restores: [] }
+export function reportComparison(
+  bench: Pick<Bench, 'add' | 'say'>,
+  workloads: readonly Workload[],
+  log: SampleLog,
+): void {
+  const tables: Record<keyof typeof TABLE_HEADERS, string[][]> = {
+    results: [],
+    sent: [],
+    growth: [],
+    cpu: [],
+    restores: [],
+  }
   /** Adds a result row, and returns its cells for the ratio and the goal. */
   const add = (row: BenchRow | undefined): string[] => {
     if (!row) return ['–', '–']
@@ -69,16 +79,30 @@ export function reportComparison(bench: Pick<Bench, 'add' | 'say'>, workloads: r
   if (text.length > 0) bench.say(`the comparison:\n\n${text.join('\n\n')}\n`)
 }
 
-function buildRows({ name, bytesGoal, timeGoal, sentGoal }: Scenario, against: string, holdfast: Sample[], restic: Sample[]) {
+function buildRows(
+  { name, bytesGoal, timeGoal, sentGoal }: Scenario,
+  against: string,
+  holdfast: Sample[],
+  restic: Sample[],
+) {
   const compareBytes = (field: 'bytes' | 'sentBytes', label: string, limit: string, goal: number | undefined) =>
     goal === undefined
       ? undefined
       : buildBytesRow({ name: `${name}, ${label}`, against, limit }, pluck(holdfast, field), pluck(restic, field), goal)
-  const time = { name: `${name}, whole command`, against, limit: `CPU ${formatCpu(holdfast)}, against ${formatCpu(restic)}` }
+  const time = {
+    name: `${name}, whole command`,
+    against,
+    limit: `CPU ${formatCpu(holdfast)}, against ${formatCpu(restic)}`,
+  }
   return {
     bytes: compareBytes('bytes', 'bytes stored', 'none; all new files of the repository are counted', bytesGoal),
     time: buildComparisonRow(time, pluck(holdfast, 'seconds'), pluck(restic, 'seconds'), { factor: timeGoal }),
-    sent: compareBytes('sentBytes', 'bytes sent by the server', 'none; all traffic on the loopback interface is counted', sentGoal),
+    sent: compareBytes(
+      'sentBytes',
+      'bytes sent by the server',
+      'none; all traffic on the loopback interface is counted',
+      sentGoal,
+    ),
   }
 }
 
@@ -93,7 +117,11 @@ function buildGrowthRow(scenario: string, skipping: Sample[], whole: Sample[]): 
 }
 
 function buildRestoreRow(name: string, delta: Sample[], full: Sample[]): BenchRow {
-  const names = { name, against: 'a restore of its full backup', limit: `CPU ${formatCpu(delta)}, against ${formatCpu(full)}` }
+  const names = {
+    name,
+    against: 'a restore of its full backup',
+    limit: `CPU ${formatCpu(delta)}, against ${formatCpu(full)}`,
+  }
   return buildComparisonRow(names, pluck(delta, 'seconds'), pluck(full, 'seconds'), { factor: RESTORE_GOAL })
 }
 
@@ -107,8 +135,13 @@ function formatCost(samples: Sample[]): string {
 
 /** Formats the median CPU seconds like "3.1 s: command 0.4, worker 2.7". Omits processes that were idle. */
 function formatCpu(samples: Sample[]): string {
-  const parts = Object.keys(samples[0]?.cpu ?? {}).map((name) => ({ name, seconds: median(samples.map(({ cpu }) => cpu[name] ?? 0)) }))
+  const parts = Object.keys(samples[0]?.cpu ?? {}).map((name) => ({
+    name,
+    seconds: median(samples.map(({ cpu }) => cpu[name] ?? 0)),
+  }))
   const total = parts.reduce((sum, { seconds }) => sum + seconds, 0)
-  const busy = parts.filter(({ seconds }) => seconds >= 0.05).map(({ name, seconds }) => `${name} ${seconds.toFixed(1)}`)
+  const busy = parts
+    .filter(({ seconds }) => seconds >= 0.05)
+    .map(({ name, seconds }) => `${name} ${seconds.toFixed(1)}`)
   return `${total.toFixed(1)} s: ${busy.join(', ')}`
 }

@@ -48,13 +48,26 @@ const REFERENCE_SIZE = 1e9
 const REFERENCE_FILES = 20_000
 const AVERAGE_FILE_BYTES = 17_000
 
-/** Starts a server with an empty database. It is neither restarted nor replaced within a round, because a delta would then skip no pages. */
+/**
+ * Starts a server with an empty database. It is neither restarted nor replaced within a round, because a delta would
+ * then skip no pages.
+ */
 async function startDatabase({ dir, say, signal, cleanup }: Bench, name: string, version?: PostgresVersion) {
   // Disable background work that would distort the measurements.
   const quiet = { autovacuum: 'off', shared_buffers: '128MB', max_wal_size: '4GB', checkpoint_timeout: '1h' }
-  const fastFill = { wal_level: 'minimal', max_wal_senders: '0', full_page_writes: 'off', maintenance_work_mem: '512MB' }
+  const fastFill = {
+    wal_level: 'minimal',
+    max_wal_senders: '0',
+    full_page_writes: 'off',
+    maintenance_work_mem: '512MB',
+  }
   const settings = { ...quiet, ...fastFill }
-  const cluster = await createCluster({ dir: join(dir, `cluster-${name}`), dbname: DATABASE, settings, ...(version && { version }) })
+  const cluster = await createCluster({
+    dir: join(dir, `cluster-${name}`),
+    dbname: DATABASE,
+    settings,
+    ...(version && { version }),
+  })
   cleanup.add(() => cluster.destroy())
   const query = (sql: string) => raceWithAbort(cluster.query(sql, DATABASE), signal)
   /** Runs the statements, and then VACUUM. Otherwise the first reader would have to prune pages and write hint bits. */
@@ -77,7 +90,9 @@ async function startDatabase({ dir, say, signal, cleanup }: Bench, name: string,
   return { cluster, query, write, fill }
 }
 
-/** Starts a server for a database of `--size` with two tables. The `changes` are made to the smaller table, `orders`. */
+/**
+ * Starts a server for a database of `--size` with two tables. The `changes` are made to the smaller table, `orders`.
+ */
 export async function createDumpWorkload(bench: Bench): Promise<Workload> {
   const rows = Math.max(1_000, Math.round(bench.size / BYTES_PER_ORDER))
   const percent = Math.round(rows / 100)
@@ -87,7 +102,8 @@ export async function createDumpWorkload(bench: Bench): Promise<Workload> {
     source: 'dump',
     data: { cluster },
     first: { name: 'first dump', bytesGoal: 1.02, timeGoal: FIRST_DUMP_GOAL },
-    // An update or a deletion cannot be undone without writing the pages again, so the change that touches most pages comes last.
+    // An update or a deletion cannot be undone without writing the pages again, so the change that touches most pages
+    // comes last.
     changes: [
       {
         ...{ name: 'one row updated', bytesGoal: 0.2, timeGoal: 0.25 },
@@ -98,14 +114,20 @@ export async function createDumpWorkload(bench: Bench): Promise<Workload> {
         apply: change(`insert into orders ${selectOrdersSql(rows + 1, rows + percent)}`),
         undo: change(`delete from orders where id > ${rows}`),
       },
-      { name: 'oldest 1 % deleted', bytesGoal: 1, timeGoal: 0.25, apply: change(`delete from orders where id <= ${percent}`) },
+      {
+        name: 'oldest 1 % deleted',
+        bytesGoal: 1,
+        timeGoal: 0.25,
+        apply: change(`delete from orders where id <= ${percent}`),
+      },
       {
         ...{ name: '0.1 % of the rows updated, scattered', bytesGoal: 0.2, timeGoal: 0.35 },
         apply: change('update orders set amount = amount + 1 where hashint8(id) % 1000 = 0'),
       },
     ],
     reset: () => fill(rows, { orders: selectOrdersSql(1, rows), events: selectEventsSql(1, rows) }),
-    // Over the day, both tables get 1 % more rows, and 0.5 % of their rows are updated at random. That is too little for autovacuum.
+    // Over the day, both tables get 1 % more rows, and 0.5 % of their rows are updated at random. That is too little
+    // for autovacuum.
     advanceDay(step, steps) {
       const [from, to] = [step - 1, step].map((done) => rows + Math.round((percent * done) / steps)) as [number, number]
       const chosen = `id = any(array(select 1 + floor(random() * ${rows})::bigint from generate_series(1, ${Math.round(percent / 2 / steps)})))`
@@ -133,7 +155,8 @@ export async function createEmbeddingsWorkload(bench: Bench): Promise<Workload> 
   const rows = Math.max(1_000, Math.round((EMBEDDINGS_SHARE * bench.size) / BYTES_PER_EMBEDDING))
   const { cluster, query, write, fill } = await startDatabase(bench, 'embeddings', '18-extensions')
   await query('create extension vector')
-  const append = () => write('embeddings', `insert into embeddings ${selectEmbeddingsSql(rows, Math.round(rows / 100))}`)
+  const append = () =>
+    write('embeddings', `insert into embeddings ${selectEmbeddingsSql(rows, Math.round(rows / 100))}`)
   return {
     source: 'embeddings',
     data: { cluster },
@@ -144,8 +167,8 @@ export async function createEmbeddingsWorkload(bench: Bench): Promise<Workload> 
 }
 
 /**
- * Selects unit vectors, each the normalized sum of another pair of random vectors. That needs few calls of `random()`, and neither
- * compression nor deduplication can tell the result from independent random numbers.
+ * Selects unit vectors, each the normalized sum of another pair of random vectors. That needs few calls of `random()`,
+ * and neither compression nor deduplication can tell the result from independent random numbers.
  */
 function selectEmbeddingsSql(lastId: number, rows: number): string {
   const randomVectors = `select array_agg(random() - 0.5)::vector as v
@@ -167,7 +190,13 @@ export async function createFolderWorkload({ dir, size, say, signal }: Bench): P
     source: 'folder',
     data: { root: shape.root },
     first: { name: `folder of ${files.toLocaleString('en-US')} files, first backup`, ...goals },
-    changes: [{ name: 'the folder with 1 % new files', ...goals, apply: async () => added.push(...(await addFiles(shape, signal))) }],
+    changes: [
+      {
+        name: 'the folder with 1 % new files',
+        ...goals,
+        apply: async () => added.push(...(await addFiles(shape, signal))),
+      },
+    ],
     async reset() {
       for (const path of added.splice(0)) await rm(path)
     },

@@ -1,8 +1,9 @@
 /**
- * Compares `holdfast backup` with `restic backup`: the bytes added to the repository, the bytes that the server sends, and the time of the
- * whole command. Also compares the stored bytes with those of Holdfast without page skipping.
+ * Compares `holdfast backup` with `restic backup`: the bytes added to the repository, the bytes that the server sends,
+ * and the time of the whole command. Also compares the stored bytes with those of Holdfast without page skipping.
  *
- * It uses only the installed command and the repository's files, so it can also measure the package of another commit (`--command`).
+ * It uses only the installed command and the repository's files, so it can also measure the package of another commit
+ * (`--command`).
  */
 import { readdir, readFile, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -19,7 +20,12 @@ import { createKeys, installPackage, type RunningHoldfast, startHoldfastUp } fro
 import { DATABASE } from './names.ts'
 import { listProcessTree, readCpuSeconds } from './processes.ts'
 import { type CpuByProcess, reportComparison, type Sample, type SampleLog, type ToolName } from './restic-report.ts'
-import { createDumpWorkload, createEmbeddingsWorkload, createFolderWorkload, type Workload } from './restic-workloads.ts'
+import {
+  createDumpWorkload,
+  createEmbeddingsWorkload,
+  createFolderWorkload,
+  type Workload,
+} from './restic-workloads.ts'
 
 /**
  * - `restic`: the dump and the folder against restic, and their restores.
@@ -61,22 +67,32 @@ export async function benchRestic(bench: Bench, selected: readonly string[]): Pr
   const hasEmbeddings = isSelected('pages') || isSelected('pages-bytes')
   const pgvector = OPTIONAL.filter(({ name }) => hasEmbeddings && name === 'postgres-18-extensions')
   await ensureToolbox({ only: [...BENCH_PROGRAMS, ...pgvector], progress: say, signal })
-  // The files are written first, because a tool may read a file again if it was modified just before the previous backup.
+  // The files are written first, because a tool may read a file again if it was modified just before the previous
+  // backup.
   const folders = isSelected('restic') ? [await createFolderWorkload(bench)] : []
-  const workloads = [await createDumpWorkload(bench), ...(hasEmbeddings ? [await createEmbeddingsWorkload(bench)] : []), ...folders]
+  const workloads = [
+    await createDumpWorkload(bench),
+    ...(hasEmbeddings ? [await createEmbeddingsWorkload(bench)] : []),
+    ...folders,
+  ]
   const repository = join(dir, 'repository')
   const command = await installPackage(bench)
   const common = { repository: 'hot', scratchDir: await createPostgresDir(join(dir, 'scratch'), 0o755) }
   const sources = Object.assign({}, ...workloads.map((workload) => configureSources(workload, common)))
   say('starting holdfast up, and warming it up with small sources')
-  const config = { repositories: { hot: { type: 'folder', path: repository } }, ...(await createKeys(dir)).keys, sources }
+  const config = {
+    repositories: { hot: { type: 'folder', path: repository } },
+    ...(await createKeys(dir)).keys,
+    sources,
+  }
   const holdfast = await startHoldfastUp(bench, command, { name: 'holdfast', config, args: ['--no-schedules'] })
   for (const { source } of workloads) await holdfast.run('backup', `warm-${source}`)
 
   const postmasters = workloads.flatMap(({ data }) => ('cluster' in data ? [data.cluster.pid as number] : []))
   const fixture: Fixture = { bench, holdfast, repository, postmasters, isSelected, log: new Map() }
   try {
-    for (let round = 0; round < bench.rounds; round++) for (const workload of workloads) await measureRound(fixture, workload, round)
+    for (let round = 0; round < bench.rounds; round++)
+      for (const workload of workloads) await measureRound(fixture, workload, round)
   } finally {
     // A late failure must not discard the measurements of a long run.
     reportComparison(bench, workloads, fixture.log)
@@ -91,17 +107,25 @@ export function configureSources({ source, data }: Workload, common: object): Re
   }
   const { binDir, connection } = data.cluster
   const dump = { ...common, driver: 'postgres-logical', binDir, connection: connection(DATABASE) }
-  return { [source]: dump, [`whole-${source}`]: { ...dump, skipPages: false }, [`warm-${source}`]: { ...dump, connection: connection() } }
+  return {
+    [source]: dump,
+    [`whole-${source}`]: { ...dump, skipPages: false },
+    [`warm-${source}`]: { ...dump, connection: connection() },
+  }
 }
 
-/** Measures a first backup, then each change against that backup, and then restores the first and the last of Holdfast's backups. */
+/**
+ * Measures a first backup, then each change against that backup, and then restores the first and the last of Holdfast's
+ * backups.
+ */
 async function measureRound(fixture: Fixture, workload: Workload, round: number): Promise<void> {
   const { isSelected } = fixture
   const ids: string[] = []
   const isResticPart = isSelected('restic') && workload.source !== 'embeddings'
   const tools = [openHoldfast(fixture, workload, 'Holdfast', ids)]
   if (isResticPart || isSelected('pages')) tools.push(openRestic(fixture, workload))
-  if (isSelected('pages-bytes') && 'cluster' in workload.data) tools.push(openHoldfast(fixture, workload, 'skipPages: false', []))
+  if (isSelected('pages-bytes') && 'cluster' in workload.data)
+    tools.push(openHoldfast(fixture, workload, 'skipPages: false', []))
   const measureTools = async (scenario: string) => {
     const added = new Map<Tool, string[]>()
     for (const tool of alternate(tools, round + ids.length)) {
@@ -109,7 +133,10 @@ async function measureRound(fixture: Fixture, workload: Workload, round: number)
       const sample = await measureCommand(fixture, tool.backUp)
       if (scenario !== workload.first.name) await tool.requireDelta?.(scenario)
       const files = new Map([...(await listFileSizes(tool.repository))].filter(([path]) => !before.has(path)))
-      record(fixture, round, [scenario, tool.name], { ...sample, bytes: [...files.values()].reduce((sum, bytes) => sum + bytes, 0) })
+      record(fixture, round, [scenario, tool.name], {
+        ...sample,
+        bytes: [...files.values()].reduce((sum, bytes) => sum + bytes, 0),
+      })
       added.set(tool, [...files.keys()])
     }
     return added
@@ -125,11 +152,17 @@ async function measureRound(fixture: Fixture, workload: Workload, round: number)
     previousDeltas = await measureTools(change.name)
     await change.undo?.()
   }
-  if (isResticPart) await measureRestores(fixture, workload, { full: ids[0] as string, delta: ids.at(-1) as string }, round)
+  if (isResticPart)
+    await measureRestores(fixture, workload, { full: ids[0] as string, delta: ids.at(-1) as string }, round)
 }
 
 /** Measures `holdfast restore` of both recovery points. */
-async function measureRestores(fixture: Fixture, { source }: Workload, ids: { full: string; delta: string }, round: number): Promise<void> {
+async function measureRestores(
+  fixture: Fixture,
+  { source }: Workload,
+  ids: { full: string; delta: string },
+  round: number,
+): Promise<void> {
   const { holdfast } = fixture
   for (const [kind, id] of alternate(Object.entries(ids), round)) {
     let instance = ''
@@ -169,7 +202,9 @@ function openHoldfast(
       return {}
     },
     async requireDelta(scenario) {
-      const { parents, consistency }: Manifest = JSON.parse(await readFile(join(points, ids.at(-1) as string, 'manifest.json'), 'utf8'))
+      const { parents, consistency }: Manifest = JSON.parse(
+        await readFile(join(points, ids.at(-1) as string, 'manifest.json'), 'utf8'),
+      )
       const fail = (reason: string) => new Error(`Cannot measure "${scenario}": the backup of ${source} ${reason}`)
       if (parents.length === 0)
         throw fail('is a full backup instead of a delta. See src/core/points/delta-policy.ts for the possible causes')
@@ -181,13 +216,22 @@ function openHoldfast(
       bench.say(`${scenario}: read ${readPages} pages, and skipped ${skippedPages}`)
     },
     // Audit records must stay, because they form a chain.
-    removeBackupFiles: (paths) => Promise.all(paths.filter((path) => path.startsWith(`${points}/`)).map((path) => rm(path))),
+    removeBackupFiles: (paths) =>
+      Promise.all(paths.filter((path) => path.startsWith(`${points}/`)).map((path) => rm(path))),
   }
 }
 
 export function openRestic({ bench: { dir, signal } }: Pick<Fixture, 'bench'>, { source, data }: Workload): Tool {
-  const [repository, cache, program] = [join(dir, `restic-${source}`), join(dir, `restic-${source}-cache`), findProgram('restic')]
-  const env = { RESTIC_REPOSITORY: repository, RESTIC_CACHE_DIR: cache, RESTIC_PASSWORD: 'a passphrase of the benchmarks' }
+  const [repository, cache, program] = [
+    join(dir, `restic-${source}`),
+    join(dir, `restic-${source}-cache`),
+    findProgram('restic'),
+  ]
+  const env = {
+    RESTIC_REPOSITORY: repository,
+    RESTIC_CACHE_DIR: cache,
+    RESTIC_PASSWORD: 'a passphrase of the benchmarks',
+  }
   const restic = (...args: string[]) => run({ program, args: ['--quiet', ...args], env }, { signal })
   const backUpDump = async (cluster: Cluster) => {
     const script = 'TIMEFORMAT="pg_dump %U %S"; { time "$1/pg_dump" -Fc -Z0 -d "$2"; } | "$3" --quiet backup --stdin'
@@ -209,7 +253,10 @@ export function openRestic({ bench: { dir, signal } }: Pick<Fixture, 'bench'>, {
   }
 }
 
-/** The time after a command in which the servers' CPU time is still counted. PostgreSQL's is visible only after a session has ended. */
+/**
+ * The time after a command in which the servers' CPU time is still counted. PostgreSQL's is visible only after a
+ * session has ended.
+ */
 const SETTLE_MS = 300
 
 /** Measures the wall time of a command, its loopback traffic, and the CPU time of the command and of the servers. */
@@ -231,13 +278,15 @@ async function measureCommand(fixture: Fixture, command: () => Promise<CpuByProc
 }
 
 /**
- * Returns the bytes that the loopback interface has carried. Both tools reach PostgreSQL over TCP on this interface, so the growth during a
- * command is an upper bound of the bytes that the server sent. It also includes the queries, the packet headers, Holdfast's traffic with
- * Temporal, and the loopback traffic of unrelated processes. Pipes and the repository are not counted.
+ * Returns the bytes that the loopback interface has carried. Both tools reach PostgreSQL over TCP on this interface, so
+ * the growth during a command is an upper bound of the bytes that the server sent. It also includes the queries, the
+ * packet headers, Holdfast's traffic with Temporal, and the loopback traffic of unrelated processes. Pipes and the
+ * repository are not counted.
  */
 async function readLoopbackBytes(): Promise<number> {
   const [, bytes] = /^\s*lo:\s*(\d+)/m.exec(await readFile('/proc/net/dev', 'utf8')) ?? []
-  if (!bytes) throw new Error('Cannot count the bytes that the server sends: /proc/net/dev does not list the interface lo')
+  if (!bytes)
+    throw new Error('Cannot count the bytes that the server sends: /proc/net/dev does not list the interface lo')
   return Number(bytes)
 }
 

@@ -1,4 +1,6 @@
-/** Times restores and verifications with Holdfast against a manual restore. Both end with a server that accepts queries. */
+/**
+ * Times restores and verifications with Holdfast against a manual restore. Both end with a server that accepts queries.
+ */
 import { appendFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Manifest } from '../../src/core/records/schemas.ts'
@@ -31,7 +33,11 @@ export interface RestoreBenchSelection {
   verify: boolean
 }
 
-export async function benchPhysicalRestore(bench: Bench, source: BenchSource, selection: RestoreBenchSelection): Promise<void> {
+export async function benchPhysicalRestore(
+  bench: Bench,
+  source: BenchSource,
+  selection: RestoreBenchSelection,
+): Promise<void> {
   bench.say('taking a physical backup to restore')
   const manifest = await source.take(source.physicalBarrier)
   const bare = 'pgbackrest restore, then starting a server that replays WAL to the same restore point'
@@ -63,7 +69,9 @@ export async function benchPhysicalRestore(bench: Bench, source: BenchSource, se
     against: bare,
     limit: `${full} read all data a second time`,
   }
-  bench.add(buildComparisonRow(labels, samples.seconds[NO_BARRIER] ?? [], samples.seconds['bare'] ?? [], { factor: 1.5 }))
+  bench.add(
+    buildComparisonRow(labels, samples.seconds[NO_BARRIER] ?? [], samples.seconds['bare'] ?? [], { factor: 1.5 }),
+  )
 }
 
 /** Benchmarks a logical restore. `shape` is a label for the report, such as "one large table". */
@@ -87,9 +95,18 @@ export async function benchLogicalRestore(
   const { restore = [], bare = [], download = [] } = samples.seconds
   const limit = `${formatBusyCores(samples, 'restore', bench.cores)}; Holdfast also downloads, checks digests, restores roles and analyzes; downloading the baseline's file takes ${round(median(download), 1)} s more`
   const fromFile = bare.map((seconds, at) => seconds - (download[at] ?? 0))
-  bench.add(buildComparisonRow({ name: `logical restore, ${shape}`, against: local, limit }, restore, fromFile, { factor: 1 }))
+  bench.add(
+    buildComparisonRow({ name: `logical restore, ${shape}`, against: local, limit }, restore, fromFile, { factor: 1 }),
+  )
   const full = 'content digests of all rows, the definitions, and amcheck of all tables and indexes'
-  if (verify) addVerificationRows(bench, samples, 'logical', `a minimal AWS SDK download script | age -d | zstd -d > file, ${local}`, full)
+  if (verify)
+    addVerificationRows(
+      bench,
+      samples,
+      'logical',
+      `a minimal AWS SDK download script | age -d | zstd -d > file, ${local}`,
+      full,
+    )
 }
 
 const NO_BARRIER = 'depth full, no barrier'
@@ -98,7 +115,9 @@ const BARE_DUMP = 'bare/restore.zst.age'
 function addVerificationRows(bench: Bench, samples: Samples, backupType: string, against: string, full: string): void {
   for (const depth of ['full', 'restore'] as const) {
     const reads =
-      depth === 'full' ? `${full} read all data a second time` : 'the restore itself, and the queries of the checks at this depth'
+      depth === 'full'
+        ? `${full} read all data a second time`
+        : 'the restore itself, and the queries of the checks at this depth'
     bench.add(
       buildComparisonRow(
         {
@@ -140,16 +159,22 @@ async function measureRestores(
     },
     after: destroy,
   })
-  const restore: Variant = { name: 'restore', run: () => driver.restore(context, manifest, artifacts, { dir }), after: destroy }
+  const restore: Variant = {
+    name: 'restore',
+    run: () => driver.restore(context, manifest, artifacts, { dir }),
+    after: destroy,
+  }
   const verifications = selection.verify ? [verification('restore'), verification('full')] : []
   // By default, the recovery points of a physical source have no row digests.
   const { content: _, ...withoutDigests } = manifest
-  if (selection.verify && manifest.reference) verifications.push({ ...verification('full', withoutDigests), name: NO_BARRIER })
+  if (selection.verify && manifest.reference)
+    verifications.push({ ...verification('full', withoutDigests), name: NO_BARRIER })
   return measureInRounds([bare, ...(selection.restore ? [restore] : []), ...verifications], bench)
 }
 
 /**
- * Returns the baseline for a physical restore: plain pgBackRest restores the backup, and PostgreSQL replays WAL up to the restore point.
+ * Returns the baseline for a physical restore: plain pgBackRest restores the backup, and PostgreSQL replays WAL up to
+ * the restore point.
  */
 function physicalBaseline(bench: Bench, source: BenchSource, manifest: Manifest): Variant {
   const dir = join(bench.dir, 'scratch', 'bare')
@@ -179,11 +204,14 @@ function physicalBaseline(bench: Bench, source: BenchSource, manifest: Manifest)
       const started = openCluster({ dir, address: source.cluster.address, port })
       instance = started
       await started.start()
-      await until(async () => (await started.query('select pg_get_wal_replay_pause_state() as state'))[0]?.['state'] === 'paused', {
-        timeoutMs: 600_000,
-        label: 'the baseline instance to reach its restore point',
-        signal: bench.signal,
-      })
+      await until(
+        async () => (await started.query('select pg_get_wal_replay_pause_state() as state'))[0]?.['state'] === 'paused',
+        {
+          timeoutMs: 600_000,
+          label: 'the baseline instance to reach its restore point',
+          signal: bench.signal,
+        },
+      )
     },
     after: end,
   }

@@ -5,7 +5,11 @@ import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import { rocksdbSource } from '../../src/drivers/rocksdb/config.ts'
 import { driver as rocksdbDriver } from '../../src/drivers/rocksdb/driver.ts'
-import { createArtifactSource, DOWNLOAD_CONCURRENCY, readAndDiscardArtifact } from '../../src/repository/stream/artifact-source.ts'
+import {
+  createArtifactSource,
+  DOWNLOAD_CONCURRENCY,
+  readAndDiscardArtifact,
+} from '../../src/repository/stream/artifact-source.ts'
 import { mapConcurrently } from '../../src/util/concurrency/parallel.ts'
 import { run } from '../../src/util/process/run.ts'
 import { createFolderStore } from '../../src/repository/stores/folder.ts'
@@ -38,7 +42,13 @@ export async function benchRocksdb(bench: Bench): Promise<void> {
   say(`filling a store of ${formatMegabytes(size)}`)
   const [path, repository] = [join(dir, 'store'), join(dir, 'repository')]
   const keys = Math.round(size / (VALUE_BYTES + KEY_BYTES))
-  const fill = ['--benchmarks=fillseq', `--num=${keys}`, `--value_size=${VALUE_BYTES}`, '--compression_type=none', '--disable_wal=1']
+  const fill = [
+    '--benchmarks=fillseq',
+    `--num=${keys}`,
+    `--value_size=${VALUE_BYTES}`,
+    '--compression_type=none',
+    '--disable_wal=1',
+  ]
   await run({ program: findProgram('db_bench'), args: [`--db=${path}`, ...fill] }, { signal })
   await mkdir(repository)
   const programs = { ldb: findProgram('ldb') }
@@ -90,7 +100,12 @@ async function benchBackup(bench: Bench, { driver, store, recipient, shell }: Ro
 }
 
 /** Builds a row for a goal of the Meridian plan, which states its times in seconds per GB. */
-function buildSecondsRow({ size }: Bench, { name, limit }: { name: string; limit: string }, seconds: number[], goal: number): BenchRow {
+function buildSecondsRow(
+  { size }: Bench,
+  { name, limit }: { name: string; limit: string },
+  seconds: number[],
+  goal: number,
+): BenchRow {
   return {
     name: `seconds per GB for the ${name} of a RocksDB store of ${formatMegabytes(size)}`,
     against: 'the time in the Meridian plan',
@@ -101,7 +116,11 @@ function buildSecondsRow({ size }: Bench, { name, limit }: { name: string; limit
   }
 }
 
-async function benchRestore(bench: Bench, { driver, store, identityFile, shell }: RocksdbFixture, manifest: Manifest): Promise<void> {
+async function benchRestore(
+  bench: Bench,
+  { driver, store, identityFile, shell }: RocksdbFixture,
+  manifest: Manifest,
+): Promise<void> {
   const { signal, cores, size } = bench
   const context = { signal, onProgress: () => {} }
   const artifacts = createArtifactSource({ store, identityFile, signal })
@@ -110,10 +129,15 @@ async function benchRestore(bench: Bench, { driver, store, identityFile, shell }
   const verify = async () => {
     const checks = await driver.verify(context, manifest, await restore(), { depth: 'full', checks: [] })
     const failed = checks.filter(({ ok }) => !ok)
-    if (failed.length > 0) throw new Error(`the verification failed: ${failed.map(({ name, actual }) => `${name}: ${actual}`).join('; ')}`)
+    if (failed.length > 0)
+      throw new Error(`the verification failed: ${failed.map(({ name, actual }) => `${name}: ${actual}`).join('; ')}`)
   }
   const readObjects = () =>
-    mapConcurrently(manifest.artifacts, (object) => readAndDiscardArtifact(store, object, { identityFile, signal }), DOWNLOAD_CONCURRENCY)
+    mapConcurrently(
+      manifest.artifacts,
+      (object) => readAndDiscardArtifact(store, object, { identityFile, signal }),
+      DOWNLOAD_CONCURRENCY,
+    )
   const after = () => driver.destroy({ dir })
   const samples = await measureInRounds(
     [
@@ -140,6 +164,11 @@ async function benchRestore(bench: Bench, { driver, store, identityFile, shell }
       limit: `${formatBusyCores(samples, operation, cores)}; ${reads}`,
     }
     const { [operation]: measured = [], bare = [] } = samples.seconds
-    bench.add(buildComparisonRow({ ...names, against: 'age -d | zstd -d | tar -x' }, measured, bare, { factor: 1.05, plusSeconds: 2 }))
+    bench.add(
+      buildComparisonRow({ ...names, against: 'age -d | zstd -d | tar -x' }, measured, bare, {
+        factor: 1.05,
+        plusSeconds: 2,
+      }),
+    )
   }
 }

@@ -1,6 +1,6 @@
 /**
- * Measures competing implementations (variants). Each round runs every variant once, in rotating order, so that a temporary slowdown of the
- * machine affects all variants alike.
+ * Measures competing implementations (variants). Each round runs every variant once, in rotating order, so that a
+ * temporary slowdown of the machine affects all variants alike.
  */
 import { readFileSync } from 'node:fs'
 import { readCpuSeconds, TICKS_PER_SECOND } from './processes.ts'
@@ -11,8 +11,8 @@ export interface Variant {
   /** The operation to measure. It can call `lap(name)` to record an intermediate time. */
   run(lap: (name: string) => void): Promise<unknown>
   /**
-   * Returns the CPU seconds that a child process used before `run` started, to subtract from the measurement. Needed if the child exits
-   * during `run`, because the kernel then adds the child's lifetime CPU usage to the parent's total.
+   * Returns the CPU seconds that a child process used before `run` started, to subtract from the measurement. Needed if
+   * the child exits during `run`, because the kernel then adds the child's lifetime CPU usage to the parent's total.
    */
   cpuBefore?(): number
   /** Setup and teardown, which are not timed. */
@@ -72,13 +72,20 @@ async function measureOnce(
     const seconds = since()
     laps[name] = seconds
     say(`${label}: ${name} ${seconds.toFixed(2)} s`)
-    return { laps, cpu: cpuSeconds(counted) - cpuFrom - cpuBefore(), busy: (readMachineCpuSeconds() - machineFrom) / seconds }
+    return {
+      laps,
+      cpu: cpuSeconds(counted) - cpuFrom - cpuBefore(),
+      busy: (readMachineCpuSeconds() - machineFrom) / seconds,
+    }
   } finally {
     await after?.()
   }
 }
 
-/** Formats the CPU comparison for a CPU-bound benchmark, like "CPU 12.3 s against 11.8 s (1.04×)", followed by the number of busy cores. */
+/**
+ * Formats the CPU comparison for a CPU-bound benchmark, like "CPU 12.3 s against 11.8 s (1.04×)", followed by the
+ * number of busy cores.
+ */
 export function formatCpuComparison({ cpu, busy }: Samples, variant: string, baseline: string, cores: number): string {
   const [a, b] = [median(cpu[variant] ?? []), median(cpu[baseline] ?? [])]
   return `CPU ${round(a, 1)} s against ${round(b, 1)} s (${round(a / b, 2)}×), ${formatBusyCores({ busy }, variant, cores)}`
@@ -92,13 +99,18 @@ function append(into: Record<string, number[]>, name: string, value: number): vo
   into[name] = [...(into[name] ?? []), value]
 }
 
-/** Returns the total CPU seconds of the given PIDs and their exited children. A PostgreSQL session is counted only after it has closed. */
+/**
+ * Returns the total CPU seconds of the given PIDs and their exited children. A PostgreSQL session is counted only after
+ * it has closed.
+ */
 export function cpuSeconds(processes: readonly string[]): number {
   return processes.map((pid) => readCpuSeconds(pid)).reduce((sum, { own, children }) => sum + own + children, 0)
 }
 
 function readMachineCpuSeconds(): number {
-  const [user = 0, nice = 0, system = 0, , , irq = 0, soft = 0] = (readFileSync('/proc/stat', 'utf8').split('\n')[0] ?? '')
+  const [user = 0, nice = 0, system = 0, , , irq = 0, soft = 0] = (
+    readFileSync('/proc/stat', 'utf8').split('\n')[0] ?? ''
+  )
     .split(/\s+/)
     .slice(1)
     .map(Number)

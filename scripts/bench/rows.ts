@@ -3,20 +3,23 @@
 export interface BenchRow {
   name: string
   against: string
-  /** Holdfast's median time or bytes divided by the baseline's median. Absent if the row reports an absolute `value`. */
+  /**
+   * Holdfast's median time or bytes divided by the baseline's median. Absent if the row reports an absolute `value`.
+   */
   ratio?: number
   /** An absolute result, such as MB or a number of events. */
   value?: number
   /**
-   * The highest `ratio` or `value` that meets the performance goal. For a goal of "1.5 times the baseline plus 2 s" and a baseline of 10 s,
-   * the limit is 1.7.
+   * The highest `ratio` or `value` that meets the performance goal. For a goal of "1.5 times the baseline plus 2 s" and
+   * a baseline of 10 s, the limit is 1.7.
    */
   goal: number
   goalText: string
   /** Text that explains what limits the performance, with supporting measurements such as CPU time. */
   limit: string
   /**
-   * Median seconds of Holdfast and of the baseline. `spread` is the lowest and highest ratio of any round; a wide spread indicates noise.
+   * Median seconds of Holdfast and of the baseline. `spread` is the lowest and highest ratio of any round; a wide
+   * spread indicates noise.
    */
   seconds?: number
   againstSeconds?: number
@@ -31,7 +34,10 @@ export interface BenchGoal {
   plusSeconds?: number
 }
 
-/** Builds a result row that compares Holdfast's times with the baseline's. Both arrays have one entry per round, in seconds. */
+/**
+ * Builds a result row that compares Holdfast's times with the baseline's. Both arrays have one entry per round, in
+ * seconds.
+ */
 export function buildComparisonRow(
   names: { name: string; against: string; limit: string },
   measured: readonly number[],
@@ -58,7 +64,11 @@ export function buildBytesRow(
   baseline: readonly number[],
   factor: number,
 ): BenchRow {
-  const { seconds: bytes, againstSeconds: againstBytes, ...row } = buildComparisonRow(names, measured, baseline, { factor })
+  const {
+    seconds: bytes,
+    againstSeconds: againstBytes,
+    ...row
+  } = buildComparisonRow(names, measured, baseline, { factor })
   return { ...row, bytes, againstBytes }
 }
 
@@ -84,12 +94,23 @@ export function formatResults(rows: readonly BenchRow[]): string {
   return lines.join('\n')
 }
 
-function formatMeasurement({ ratio, value, seconds, againstSeconds, bytes, againstBytes = 0, spread }: BenchRow): string {
+function formatMeasurement({
+  ratio,
+  value,
+  seconds,
+  againstSeconds,
+  bytes,
+  againstBytes = 0,
+  spread,
+}: BenchRow): string {
   if (ratio === undefined) return String(value ?? 'not measured')
   const [measured, baseline] =
-    bytes === undefined ? [`${seconds} s`, `${againstSeconds} s`] : [bytes, againstBytes].map((size) => `${round(size / 1e6, 3)} MB`)
+    bytes === undefined
+      ? [`${seconds} s`, `${againstSeconds} s`]
+      : [bytes, againstBytes].map((size) => `${round(size / 1e6, 3)} MB`)
   return `${ratio}×   ${measured} against ${baseline}, rounds ${spread?.[0]} to ${spread?.[1]}`
 }
 
 /** A row without a measurement misses its goal. */
-export const isGoalMet = ({ ratio, value, goal }: BenchRow): boolean => (ratio ?? value ?? Number.POSITIVE_INFINITY) <= goal
+export const isGoalMet = ({ ratio, value, goal }: BenchRow): boolean =>
+  (ratio ?? value ?? Number.POSITIVE_INFINITY) <= goal

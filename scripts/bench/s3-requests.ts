@@ -1,4 +1,7 @@
-/** Counts the requests that `holdfast up` sends to a bucket with 20,000 recovery points, at rest and during a small backup. */
+/**
+ * Counts the requests that `holdfast up` sends to a bucket with 20,000 recovery points, at rest and during a small
+ * backup.
+ */
 import { once } from 'node:events'
 import { writeFile } from 'node:fs/promises'
 import { createServer, request } from 'node:http'
@@ -14,7 +17,10 @@ import { BUCKET } from './names.ts'
 import { median, round } from './rows.ts'
 
 const SCRAPE_INTERVAL_MS = 15_000
-/** Longer than the interval of the notifier, so that the status has caught up with the last backup before the count begins. */
+/**
+ * Longer than the interval of the notifier, so that the status has caught up with the last backup before the count
+ * begins.
+ */
 const SETTLE_MS = 75_000
 
 export async function benchS3Requests(bench: Bench, installed: InstalledPackage, signer: Signer): Promise<void> {
@@ -39,7 +45,11 @@ export async function benchS3Requests(bench: Bench, installed: InstalledPackage,
 /** Runs an action, and returns the S3 requests that were sent meanwhile. */
 type RequestCounter = (action: () => Promise<unknown>) => Promise<string[]>
 
-async function countAtRest({ say, signal, rounds, add }: Bench, { pageUrl }: Installation, count: RequestCounter): Promise<void> {
+async function countAtRest(
+  { say, signal, rounds, add }: Bench,
+  { pageUrl }: Installation,
+  count: RequestCounter,
+): Promise<void> {
   const closePage = new AbortController()
   const get = async (path: string) => {
     const response = await fetch(`${pageUrl}${path}`, { signal: AbortSignal.any([signal, closePage.signal]) })
@@ -48,7 +58,10 @@ async function countAtRest({ say, signal, rounds, add }: Bench, { pageUrl }: Ins
   }
   const scrapeFor = async (ms: number) => {
     for (let scrape = 0; scrape < ms / SCRAPE_INTERVAL_MS; scrape++)
-      await Promise.all([get('/metrics').then((response) => response.text()), delay(SCRAPE_INTERVAL_MS, undefined, { signal })])
+      await Promise.all([
+        get('/metrics').then((response) => response.text()),
+        delay(SCRAPE_INTERVAL_MS, undefined, { signal }),
+      ])
   }
   try {
     await (await get('/')).text()
@@ -89,10 +102,14 @@ async function countBackups({ rounds, add }: Bench, { backUp }: Installation, co
 }
 
 const describeRequests = (requests: string[]): string =>
-  [...Map.groupBy(requests, (kind) => kind)].map(([kind, { length }]) => `${length} ${kind}`).join(', ') || 'no requests'
+  [...Map.groupBy(requests, (kind) => kind)].map(([kind, { length }]) => `${length} ${kind}`).join(', ') ||
+  'no requests'
 
 /** Starts an HTTP proxy in front of the S3 server on `port`. */
-export async function startCountingProxy({ cleanup }: Bench, port: number): Promise<{ endpoint: string; count: RequestCounter }> {
+export async function startCountingProxy(
+  { cleanup }: Bench,
+  port: number,
+): Promise<{ endpoint: string; count: RequestCounter }> {
   const requests: string[] = []
   const server = createServer((incoming, outgoing) => {
     const { method = '', url = '', headers } = incoming

@@ -1,4 +1,7 @@
-/** Starts the installation of the scale benchmark: Temporal, an S3 server, a control worker, data workers and one schedule per source. */
+/**
+ * Starts the installation of the scale benchmark: Temporal, an S3 server, a control worker, data workers and one
+ * schedule per source.
+ */
 import { once } from 'node:events'
 import { readFileSync } from 'node:fs'
 import { mkdir, readFile, rm, stat, writeFile } from 'node:fs/promises'
@@ -32,15 +35,18 @@ const SCHEDULING_MS = { fixed: 8_000, perSource: 60 }
 /** Unmeasured backups for each data worker, which load the driver and the S3 client. */
 const WARM_UPS = 3
 /**
- * Prints a few bytes, and adds one byte to the file `$1.count`. If the file `$1` exists, one backup claims it, writes the process ID of its worker to `$1.pid`, and waits for that
- * worker to die. The worker is therefore always killed during a backup.
+ * Prints a few bytes, and adds one byte to the file `$1.count`. If the file `$1` exists, one backup claims it, writes
+ * the process ID of its worker to `$1.pid`, and waits for that worker to die. The worker is therefore always killed
+ * during a backup.
  */
 const BACKUP_SCRIPT = `echo "$HOLDFAST_POINT"; echo >> "$1.count"
 if [ -e "$1" ] && mv "$1" "$1.claimed"; then echo $PPID > "$1.pid"; while kill -0 $PPID; do sleep 1; done; fi`
 
 export type ScaleInstallation = Awaited<ReturnType<typeof startScaleInstallation>>
 
-/** Starts an installation whose sources are all due at `dueAt` (epoch milliseconds), at least `restMs` after the setup. */
+/**
+ * Starts an installation whose sources are all due at `dueAt` (epoch milliseconds), at least `restMs` after the setup.
+ */
 export async function startScaleInstallation(parent: Bench, sourceCount: number, dataWorkers: number, restMs: number) {
   const cleanup = createCleanup()
   parent.cleanup.add(cleanup.end)
@@ -63,7 +69,11 @@ export async function startScaleInstallation(parent: Bench, sourceCount: number,
     ...Array.from({ length: dataWorkers }, (_, at) => startWorker(bench, configFile, 'data', at)),
   ])
   for (let at = 0; at < WARM_UPS * dataWorkers; at++)
-    await client.workflow.execute('backup', { taskQueue: CONTROL_QUEUE, workflowId: `warm-up/${at}`, args: [{ source: 'warm-up' }] })
+    await client.workflow.execute('backup', {
+      taskQueue: CONTROL_QUEUE,
+      workflowId: `warm-up/${at}`,
+      args: [{ source: 'warm-up' }],
+    })
 
   const dueAt = await createSchedules(client, config, sources, restMs)
 
@@ -80,16 +90,24 @@ export async function startScaleInstallation(parent: Bench, sourceCount: number,
       'data workers': data.reduce((sum, worker) => sum + readCpuSeconds(worker), replacedSeconds),
       Temporal: readCpuSeconds(temporal),
     }),
-    /** Waits until half of the sources were read, and kills the data worker of the next backup. Replaces it if it was the only one. */
+    /**
+     * Waits until half of the sources were read, and kills the data worker of the next backup. Replaces it if it was
+     * the only one.
+     */
     async killBusyWorker(): Promise<void> {
-      const isMidway = async () => (await stat(join(dir, 'trap.count'))).size - WARM_UPS * dataWorkers >= sourceCount / 2
+      const isMidway = async () =>
+        (await stat(join(dir, 'trap.count'))).size - WARM_UPS * dataWorkers >= sourceCount / 2
       await until(isMidway, { timeoutMs: 1_800_000, everyMs: 100, label: 'half of the backups', signal })
       await writeFile(join(dir, 'trap'), '')
       const findBusyWorker = async () => {
         const pid = Number(await readFile(join(dir, 'trap.pid'), 'utf8').catch(() => ''))
         return data.find((worker) => worker.pid === pid)
       }
-      const busy = await until(findBusyWorker, { timeoutMs: 120_000, label: 'a backup during which to kill its worker', signal })
+      const busy = await until(findBusyWorker, {
+        timeoutMs: 120_000,
+        label: 'a backup during which to kill its worker',
+        signal,
+      })
       replacedSeconds += readCpuSeconds(busy)
       process.kill(busy.pid, 'SIGKILL')
       data.splice(data.indexOf(busy), 1)
@@ -105,8 +123,16 @@ export async function startScaleInstallation(parent: Bench, sourceCount: number,
   }
 }
 
-/** Creates a daily schedule for each source, and returns their due time. The workers do not need the calendars in their configuration. */
-async function createSchedules({ connection, options }: Client, config: Config, sources: string[], restMs: number): Promise<number> {
+/**
+ * Creates a daily schedule for each source, and returns their due time. The workers do not need the calendars in their
+ * configuration.
+ */
+async function createSchedules(
+  { connection, options }: Client,
+  config: Config,
+  sources: string[],
+  restMs: number,
+): Promise<number> {
   const due = new Date(Date.now() + SCHEDULING_MS.fixed + SCHEDULING_MS.perSource * sources.length + restMs)
   due.setUTCMilliseconds(0)
   const schedules = { scheduled: { calendar: `daily ${due.toISOString().slice(11, 16)}`, timezone: 'UTC' } }
@@ -121,7 +147,8 @@ async function createSchedules({ connection, options }: Client, config: Config, 
   }
   const client = new Client({ connection, namespace: options.namespace, interceptors: { schedule: [addSeconds] } })
   await reconcileSchedules(client, config, { dryRun: false })
-  if (Date.now() > Number(due)) throw new Error(`Creating ${sources.length} schedules took until after their due time. Use an idle machine`)
+  if (Date.now() > Number(due))
+    throw new Error(`Creating ${sources.length} schedules took until after their due time. Use an idle machine`)
   return Number(due)
 }
 
@@ -133,7 +160,10 @@ async function startBucket(bench: Bench) {
   const secretFile = join(bench.dir, 's3-secret')
   await writeFile(secretFile, s3.secretAccessKey, { mode: 0o600 })
   const credentials = { accessKeyId: s3.accessKeyId, secretAccessKey: `\${file:${secretFile}}` }
-  return { repository: { type: 's3', bucket: BUCKET, region: 'us-east-1', endpoint, ...credentials }, countRequests: count }
+  return {
+    repository: { type: 's3', bucket: BUCKET, region: 'us-east-1', endpoint, ...credentials },
+    countRequests: count,
+  }
 }
 
 /** Writes a configuration with the notifier enabled, and returns its path. */
@@ -154,8 +184,13 @@ async function writeConfig(
     repositories: { hot: repository },
     encryption: { recipients: [recipient], check: false },
     signing: { keyId: 'bench', privateKeyFile, publicKeys: { bench: publicKey } },
-    notifications: { heartbeat: `http://127.0.0.1:${(monitor.address() as AddressInfo).port}`, allowPrivateAddresses: true },
-    sources: Object.fromEntries(['warm-up', ...sources].map((name) => [name, { driver: 'command', repository: 'hot', commands }])),
+    notifications: {
+      heartbeat: `http://127.0.0.1:${(monitor.address() as AddressInfo).port}`,
+      allowPrivateAddresses: true,
+    },
+    sources: Object.fromEntries(
+      ['warm-up', ...sources].map((name) => [name, { driver: 'command', repository: 'hot', commands }]),
+    ),
   }
   await writeFile(configFile, stringify(config, { aliasDuplicateObjects: false }))
   return initRepositories(configFile)
@@ -174,7 +209,10 @@ async function startWorker({ dir, cleanup }: Bench, configFile: string, role: st
   return worker
 }
 
-/** Returns the CPU time of a process and of its exited children: the fields 14 to 17 of its `stat` file, in hundredths of a second. */
+/**
+ * Returns the CPU time of a process and of its exited children: the fields 14 to 17 of its `stat` file, in hundredths
+ * of a second.
+ */
 function readCpuSeconds({ pid }: Server): number {
   const line = readFileSync(`/proc/${pid}/stat`, 'utf8')
   const fields = line.slice(line.lastIndexOf(')') + 2).split(' ')

@@ -1,4 +1,7 @@
-/** Backs up many small sources whose schedules are due at the same minute, kills a data worker midway, and compares the cost per backup. */
+/**
+ * Backs up many small sources whose schedules are due at the same minute, kills a data worker midway, and compares the
+ * cost per backup.
+ */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { WorkflowExecutionInfo } from '@temporalio/client'
 import { until } from '../../src/util/concurrency/wait.ts'
@@ -27,7 +30,9 @@ interface BackupCost {
 
 export async function benchScale(bench: Bench): Promise<void> {
   // The baselines share one minute. They are idle for most of it, because their schedules spread ten backups over it.
-  const baselines = await Promise.allSettled(DATA_WORKERS.map((workers) => measureBackups(bench, BASELINE_SOURCES, workers)))
+  const baselines = await Promise.allSettled(
+    DATA_WORKERS.map((workers) => measureBackups(bench, BASELINE_SOURCES, workers)),
+  )
   for (const [at, workers] of DATA_WORKERS.entries()) {
     const baseline = baselines[at]
     if (baseline?.status !== 'fulfilled') throw baseline?.reason
@@ -35,8 +40,16 @@ export async function benchScale(bench: Bench): Promise<void> {
   }
 }
 
-/** The CPU time at rest is taken from `baseline`, if it is given, so that idle schedules count as a cost of the additional sources. */
-async function measureBackups(bench: Bench, sources: number, workers: number, baseline?: BackupCost): Promise<BackupCost> {
+/**
+ * The CPU time at rest is taken from `baseline`, if it is given, so that idle schedules count as a cost of the
+ * additional sources.
+ */
+async function measureBackups(
+  bench: Bench,
+  sources: number,
+  workers: number,
+  baseline?: BackupCost,
+): Promise<BackupCost> {
   const installation = await startScaleInstallation(bench, sources, workers, baseline ? 0 : REST_MS)
   const { dueAt, readCpuSeconds, countRequests } = installation
   const { say, signal } = bench
@@ -53,10 +66,14 @@ async function measureBackups(bench: Bench, sources: number, workers: number, ba
   const runs = await Array.fromAsync(installation.client.workflow.list({ query: SCHEDULED_BACKUPS }))
   await requireOnePointEach(installation, runs)
   await installation.stop()
-  const byProcess = (compute: (name: string) => number) => Object.fromEntries(Object.keys(after).map((name) => [name, compute(name)]))
-  const restRates = baseline?.restRates ?? byProcess((name) => ((before[name] ?? 0) - (beforeRest[name] ?? 0)) / (REST_MS / 1000))
+  const byProcess = (compute: (name: string) => number) =>
+    Object.fromEntries(Object.keys(after).map((name) => [name, compute(name)]))
+  const restRates =
+    baseline?.restRates ?? byProcess((name) => ((before[name] ?? 0) - (beforeRest[name] ?? 0)) / (REST_MS / 1000))
   return {
-    cpu: byProcess((name) => ((after[name] ?? 0) - (before[name] ?? 0) - ((restRates[name] ?? 0) * elapsedMs) / 1000) / sources),
+    cpu: byProcess(
+      (name) => ((after[name] ?? 0) - (before[name] ?? 0) - ((restRates[name] ?? 0) * elapsedMs) / 1000) / sources,
+    ),
     restRates,
     requests: requests.length / sources,
     wall: (Math.max(...runs.map(({ closeTime }) => Number(closeTime))) - dueAt) / 1000 / sources,
@@ -68,20 +85,27 @@ const SCHEDULED_BACKUPS = "WorkflowType = 'backup' AND TemporalScheduledById IS 
 
 async function waitForAllRuns({ signal }: Bench, { client, sources }: ScaleInstallation): Promise<void> {
   const count = sources.length
-  const hasEnded = async () => (await client.workflow.count(`${SCHEDULED_BACKUPS} AND ExecutionStatus != 'Running'`)).count >= count
+  const hasEnded = async () =>
+    (await client.workflow.count(`${SCHEDULED_BACKUPS} AND ExecutionStatus != 'Running'`)).count >= count
   await until(hasEnded, { timeoutMs: 300_000 + 3_000 * count, everyMs: 2_000, label: `${count} backups`, signal })
 }
 
-async function requireOnePointEach({ sources, listPoints }: ScaleInstallation, runs: WorkflowExecutionInfo[]): Promise<void> {
+async function requireOnePointEach(
+  { sources, listPoints }: ScaleInstallation,
+  runs: WorkflowExecutionInfo[],
+): Promise<void> {
   const points = Map.groupBy(await listPoints(), ({ source }) => source)
   const problems = [
-    ...runs.filter(({ status }) => status.name !== 'COMPLETED').map(({ workflowId, status }) => `${workflowId} is ${status.name}`),
+    ...runs
+      .filter(({ status }) => status.name !== 'COMPLETED')
+      .map(({ workflowId, status }) => `${workflowId} is ${status.name}`),
     ...sources.flatMap((source) => {
       const { length } = points.get(source) ?? []
       return length === 1 ? [] : [`${source} has ${length} recovery points`]
     }),
   ]
-  if (problems.length > 0) throw new Error(`Each source must have one completed backup and one recovery point, but ${problems.join(', ')}`)
+  if (problems.length > 0)
+    throw new Error(`Each source must have one completed backup and one recovery point, but ${problems.join(', ')}`)
 }
 
 function addRows({ add, sources }: Bench, workers: number, measured: BackupCost, baseline: BackupCost): void {
@@ -110,7 +134,8 @@ function addRows({ add, sources }: Bench, workers: number, measured: BackupCost,
   addRow(
     'wall time',
     ({ wall }) => wall,
-    ({ wall, medianRun }) => `${round(wall, 2)} s with the jitter of the schedules, and a median run of ${round(medianRun, 1)} s`,
+    ({ wall, medianRun }) =>
+      `${round(wall, 2)} s with the jitter of the schedules, and a median run of ${round(medianRun, 1)} s`,
   )
 }
 

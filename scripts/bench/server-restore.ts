@@ -1,4 +1,7 @@
-/** Times a restore to a running server, including the comparison with the backup, against `pg_restore -j2` from a local file and ANALYZE. */
+/**
+ * Times a restore to a running server, including the comparison with the backup, against `pg_restore -j2` from a local
+ * file and ANALYZE.
+ */
 import { join } from 'node:path'
 import { run } from '../../src/util/process/run.ts'
 import { createCluster, POSTGRES_BIN } from '../toolbox/postgres.ts'
@@ -33,12 +36,19 @@ interface RestoredDatabase {
 
 const ORDERS: RestoredDatabase = { name: 'restore to a server', database: DATABASE, goal: 1.25 }
 
-export async function benchServerRestore(bench: Bench, source: BenchSource, { name, database, role, goal } = ORDERS): Promise<void> {
+export async function benchServerRestore(
+  bench: Bench,
+  source: BenchSource,
+  { name, database, role, goal } = ORDERS,
+): Promise<void> {
   const { signal } = bench
   bench.say('taking a logical backup and a plain dump to restore')
   const manifest = await source.take(source.logical)
   const file = join(bench.dir, 'plain.dump')
-  await run({ program: join(POSTGRES_BIN, 'pg_dump'), args: ['-Fc', '-Z0', '-f', file, ...connectionArgs(source, database)] }, { signal })
+  await run(
+    { program: join(POSTGRES_BIN, 'pg_dump'), args: ['-Fc', '-Z0', '-f', file, ...connectionArgs(source, database)] },
+    { signal },
+  )
   const cluster = await createCluster({ dir: join(bench.dir, 'server'), settings: DURABLE_SETTINGS })
   bench.cleanup.add(() => cluster.destroy())
   if (role) await cluster.query(`create role ${role}`)
@@ -53,7 +63,13 @@ export async function benchServerRestore(bench: Bench, source: BenchSource, { na
   const { inPlace } = openLogicalSource(cluster.connection(), { connection: 'given', repository: 'hot' })
   if (!inPlace) throw new Error('the driver cannot restore to a server')
   const options = { server: { name: 'bench', database: COPY, isSource: false } }
-  const request = { context: source.context, manifest, artifacts: source.artifacts, options, dir: join(bench.dir, 'scratch', 'server') }
+  const request = {
+    context: source.context,
+    manifest,
+    artifacts: source.artifacts,
+    options,
+    dir: join(bench.dir, 'scratch', 'server'),
+  }
   const restore = async () => {
     const confirm = await inPlace.fingerprint(source.context, options)
     await inPlace.check(request, confirm)
@@ -68,5 +84,7 @@ export async function benchServerRestore(bench: Bench, source: BenchSource, { na
   )
   const limit = `${formatBusyCores(samples, 'restore', bench.cores)}; Holdfast also downloads, decrypts, and reads all rows again to compare them`
   const labels = { name, against: 'pg_restore -j2 from a local file, and ANALYZE', limit }
-  bench.add(buildComparisonRow(labels, samples.seconds['restore'] ?? [], samples.seconds['bare'] ?? [], { factor: goal }))
+  bench.add(
+    buildComparisonRow(labels, samples.seconds['restore'] ?? [], samples.seconds['bare'] ?? [], { factor: goal }),
+  )
 }

@@ -1,4 +1,7 @@
-/** The fixture for the backup and restore benchmarks: a database of the requested size, its pgBackRest stanza and a bucket. */
+/**
+ * The fixture for the backup and restore benchmarks: a database of the requested size, its pgBackRest stanza and a
+ * bucket.
+ */
 import { randomBytes } from 'node:crypto'
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -39,11 +42,17 @@ export interface BenchSource {
   backrestConfig: string
   logical: Source
   physical: Source
-  /** The `postgres-physical` source with `barrier: true`. Its backups briefly block writes to record table checksums for verification. */
+  /**
+   * The `postgres-physical` source with `barrier: true`. Its backups briefly block writes to record table checksums for
+   * verification.
+   */
   physicalBarrier: Source
   artifacts: ArtifactSource
   context: DriverContext
-  /** Takes a backup without Temporal: calls the driver's preflight and backup directly, and returns the new recovery point's manifest. */
+  /**
+   * Takes a backup without Temporal: calls the driver's preflight and backup directly, and returns the new recovery
+   * point's manifest.
+   */
   take(driver: Source, kind?: PointKind, base?: Manifest): Promise<Manifest>
   /** Deletes the artifacts of a backup. Leaves the pgBackRest repository unchanged. */
   forget(manifest: Manifest): Promise<void>
@@ -77,7 +86,13 @@ export async function startSource(bench: Bench, tables = 4): Promise<BenchSource
   await fillOrderTables(cluster, bench, tables)
   const backrestConfig = await enableArchiving(cluster, s3, dir)
   const common = { connection: 'given', repository: 'hot', osUser: OS_USER }
-  const physical = { ...common, driver: 'postgres-physical', host: 'bench', stanza: STANZA, pgbackrestConfig: backrestConfig }
+  const physical = {
+    ...common,
+    driver: 'postgres-physical',
+    host: 'bench',
+    stanza: STANZA,
+    pgbackrestConfig: backrestConfig,
+  }
   const context = { signal, onProgress: () => {} }
   const backupTarget = { store, recipient, context }
   return {
@@ -90,7 +105,11 @@ export async function startSource(bench: Bench, tables = 4): Promise<BenchSource
     context,
     logical: openLogicalSource(cluster.connection(DATABASE), common),
     physical: openBenchSource(physicalDriver, pgbackrestSource.parse(physical), cluster.connection(DATABASE)),
-    physicalBarrier: openBenchSource(physicalDriver, pgbackrestSource.parse({ ...physical, barrier: true }), cluster.connection(DATABASE)),
+    physicalBarrier: openBenchSource(
+      physicalDriver,
+      pgbackrestSource.parse({ ...physical, barrier: true }),
+      cluster.connection(DATABASE),
+    ),
     artifacts: createArtifactSource({ store, identityFile, signal }),
     take: (driver, kind = 'manual', base) => takeBackup(backupTarget, driver, kind, base),
     async forget(manifest) {
@@ -103,7 +122,10 @@ export async function startSource(bench: Bench, tables = 4): Promise<BenchSource
 export async function createAgeIdentity(dir: string): Promise<{ identityFile: string; recipient: string }> {
   const identityFile = join(dir, 'identity.txt')
   await run({ program: findProgram('age-keygen'), args: ['-o', identityFile] })
-  return { identityFile, recipient: (await run({ program: findProgram('age-keygen'), args: ['-y', identityFile] })).stdout.trim() }
+  return {
+    identityFile,
+    recipient: (await run({ program: findProgram('age-keygen'), args: ['-y', identityFile] })).stdout.trim(),
+  }
 }
 
 export function openBucket(s3: S3Server): Store {
@@ -121,8 +143,8 @@ export function openBucket(s3: S3Server): Store {
 }
 
 /**
- * Creates the pgBackRest stanza and enables WAL archiving. Call it after loading the data, so that the load's WAL is not archived. Returns
- * the path of the pgBackRest configuration.
+ * Creates the pgBackRest stanza and enables WAL archiving. Call it after loading the data, so that the load's WAL is
+ * not archived. Returns the path of the pgBackRest configuration.
  */
 async function enableArchiving(cluster: Cluster, s3: S3Server, dir: string): Promise<string> {
   const file = await writePgbackrestConfig({
@@ -169,17 +191,32 @@ export async function takeBackup(
     ? { chain: await loadChunkIndex(store, [base], INDEX_SECRET) }
     : { builder: new IndexBuilder(INDEX_SECRET, chooseChunkBytes(estimateBytes)) }
   const prefix = `holdfast/v1/bench/${id}/data/`
-  const sink = createArtifactSink({ store, prefix, attempt: 1, recipients: [recipient], signal: context.signal, deltas })
+  const sink = createArtifactSink({
+    store,
+    prefix,
+    attempt: 1,
+    recipients: [recipient],
+    signal: context.signal,
+    deltas,
+  })
   const request = { id, kind, attempt: 1 }
   const snapshot = await driver.snapshots?.create(context, request)
   const result = await driver.backup(context, { ...request, ...(snapshot && { snapshot }) }, sink)
   const chunkIndex = await sink.storeChunkIndex(result.artifacts)
   await driver.snapshots?.remove(context, id)
-  const { storedBytes = listOwnObjects({ id, chunkIndex, ...result }).reduce((sum, object) => sum + object.storedBytes, 0), ...rest } =
-    result
+  const {
+    storedBytes = listOwnObjects({ id, chunkIndex, ...result }).reduce((sum, object) => sum + object.storedBytes, 0),
+    ...rest
+  } = result
   return {
     ...{ format: 'holdfast/v1', type: 'manifest', source: 'bench', id, driver: driver.kind, kind },
-    ...{ createdAt: startedAt, completedAt: new Date().toISOString(), holdfastVersion: VERSION, workflowId: 'bench', runId: 'bench' },
+    ...{
+      createdAt: startedAt,
+      completedAt: new Date().toISOString(),
+      holdfastVersion: VERSION,
+      workflowId: 'bench',
+      runId: 'bench',
+    },
     ...rest,
     chunkIndex,
     storedBytes,
@@ -195,7 +232,11 @@ export function openLogicalSource(connection: string, settings: object): Source 
 }
 
 /** Opens a backup source named `bench` with the given driver and configuration. */
-export function openBenchSource<C extends { driver: string }>(definition: DriverDefinition<C>, config: C, connection = ''): Source {
+export function openBenchSource<C extends { driver: string }>(
+  definition: DriverDefinition<C>,
+  config: C,
+  connection = '',
+): Source {
   const orchestrator = { address: '127.0.0.1:1', namespace: 'holdfast' }
   const driver = typeof definition === 'function' ? definition(config) : definition
   return openSource(driver, { source: 'bench', config, connection, secret: resolveSecret, orchestrator })

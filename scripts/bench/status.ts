@@ -1,4 +1,7 @@
-/** Measures the CPU time of `holdfast status` and of one refresh by `holdfast serve`, for 20,000 recovery points in 100 sources. */
+/**
+ * Measures the CPU time of `holdfast status` and of one refresh by `holdfast serve`, for 20,000 recovery points in 100
+ * sources.
+ */
 import { fileURLToPath } from 'node:url'
 import { loadConfig } from '../../src/config/load.ts'
 import { EXIT } from '../../src/core/errors.ts'
@@ -26,13 +29,25 @@ export async function benchStatus(bench: Bench): Promise<void> {
   const { cpu } = await measureInRounds(
     [
       { name: 'find', run: () => run({ program: 'sh', args: list }, { signal }) },
-      { name: 'status', run: () => run({ program: process.execPath, args: status }, { signal, accept: [EXIT.ok, EXIT.degraded] }) },
+      {
+        name: 'status',
+        run: () => run({ program: process.execPath, args: status }, { signal, accept: [EXIT.ok, EXIT.degraded] }),
+      },
       { name: 'refresh', run: () => listRecoveryPoints(services, config) },
     ],
     bench,
   )
   const row = (variant: string, name: string, limit: string, factor: number) =>
-    bench.add(buildComparisonRow({ name, against: BASELINE_DESCRIPTION, limit }, cpu[variant] ?? [], cpu['find'] ?? [], { factor }))
-  row('status', 'CPU time of holdfast status, 20,000 recovery points', 'starting Node, and reading and verifying a 10 MB index', 10)
+    bench.add(
+      buildComparisonRow({ name, against: BASELINE_DESCRIPTION, limit }, cpu[variant] ?? [], cpu['find'] ?? [], {
+        factor,
+      }),
+    )
+  row(
+    'status',
+    'CPU time of holdfast status, 20,000 recovery points',
+    'starting Node, and reading and verifying a 10 MB index',
+    10,
+  )
   row('refresh', 'CPU time of a status refresh by holdfast serve', 'listing the repository; no object is read', 3)
 }

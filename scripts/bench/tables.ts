@@ -25,12 +25,21 @@ export async function benchTables(bench: Bench): Promise<void> {
   const name = `logical backup after 1 of ${TABLES} tables changed`
   const limit = `${formatCpuComparison(backups, 'next', 'first', bench.cores)}; pg_dump still reads every table, because changes are detected by comparing rows`
   bench.add(
-    buildComparisonRow({ name, against: 'the first backup', limit }, backups.seconds['next'] ?? [], backups.seconds['first'] ?? [], {
-      factor: 0.4,
-    }),
+    buildComparisonRow(
+      { name, against: 'the first backup', limit },
+      backups.seconds['next'] ?? [],
+      backups.seconds['first'] ?? [],
+      {
+        factor: 0.4,
+      },
+    ),
   )
   bench.add({
-    ...{ name: `${name}, bytes stored`, against: 'the stored bytes of one table', limit: 'every row of that table has changed' },
+    ...{
+      name: `${name}, bytes stored`,
+      against: 'the stored bytes of one table',
+      limit: 'every row of that table has changed',
+    },
     ...{ value: round(next.storedBytes / (base.storedBytes / TABLES), 2), goal: 1.2, goalText: '1.2' },
   })
 

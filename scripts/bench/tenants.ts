@@ -1,4 +1,7 @@
-/** Benchmarks the database of django-tenants from `npm run applications`, whose time goes into 2,000 small tables instead of rows. */
+/**
+ * Benchmarks the database of django-tenants from `npm run applications`, whose time goes into 2,000 small tables
+ * instead of rows.
+ */
 import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Manifest } from '../../src/core/records/schemas.ts'
@@ -25,10 +28,16 @@ export async function benchTenants(bench: Bench): Promise<void> {
   await mkdir(dir)
   await djangoTenants.create({ packageDir: await djangoTenants.install(signal), dir, cluster, role: ROLE, signal })
   await cluster.query('vacuum analyze', DATABASE)
-  const source = { ...servers, logical: openLogicalSource(cluster.connection(DATABASE), { connection: 'given', repository: 'hot' }) }
+  const source = {
+    ...servers,
+    logical: openLogicalSource(cluster.connection(DATABASE), { connection: 'given', repository: 'hot' }),
+  }
 
   const file = join(bench.dir, 'tenants.dump')
-  const dump = { program: join(POSTGRES_BIN, 'pg_dump'), args: ['-Fc', '-f', file, ...connectionArgs(source, DATABASE)] }
+  const dump = {
+    program: join(POSTGRES_BIN, 'pg_dump'),
+    args: ['-Fc', '-f', file, ...connectionArgs(source, DATABASE)],
+  }
   let manifest: Manifest | undefined
   const takeBackup = async () => {
     manifest = await source.take(source.logical)
@@ -44,5 +53,10 @@ export async function benchTenants(bench: Bench): Promise<void> {
   const labels = { name: 'backup of 2,000 tables', against: 'pg_dump -Fc', limit }
   bench.add(buildComparisonRow(labels, samples.seconds['backup'] ?? [], samples.seconds['bare'] ?? [], { factor: 1.4 }))
 
-  await benchServerRestore(bench, source, { name: 'restore of 2,000 tables to a server', database: DATABASE, role: ROLE, goal: 1.8 })
+  await benchServerRestore(bench, source, {
+    name: 'restore of 2,000 tables to a server',
+    database: DATABASE,
+    role: ROLE,
+    goal: 1.8,
+  })
 }

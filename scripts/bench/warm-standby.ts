@@ -1,4 +1,7 @@
-/** Measures the update and the promotion of a warm standby against `pg_restore -j2`. It has one round, and Holdfast has no superuser. */
+/**
+ * Measures the update and the promotion of a warm standby against `pg_restore -j2`. It has one round, and Holdfast has
+ * no superuser.
+ */
 import { statfs } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -20,7 +23,10 @@ const SOURCE = 'orders'
 const BACKUPS_PER_DAY = 96
 const POLL_MS = 50
 const MAX_RESIDENT_MB = 250
-/** The disk space for the source, the standby, the verification, their WAL and the repository, as a multiple of `--size`. */
+/**
+ * The disk space for the source, the standby, the verification, their WAL and the repository, as a multiple of
+ * `--size`.
+ */
 const DISK_FACTOR = 6
 
 /** The workload's events refer to the orders from 0, and its orders to the customers from 0 to 100,000. */
@@ -48,8 +54,12 @@ interface MeasuredStandby {
 
 export async function benchWarmStandby(bench: Bench): Promise<void> {
   const { bavail, bsize } = await statfs(bench.dir)
-  const [free, needed] = [bavail * bsize, DISK_FACTOR * bench.size].map((bytes) => round(bytes / 1e9, 1)) as [number, number]
-  if (free < needed) throw new Error(`The benchmark of the warm standby needs ${needed} GB in ${bench.dir}, but ${free} GB are free`)
+  const [free, needed] = [bavail * bsize, DISK_FACTOR * bench.size].map((bytes) => round(bytes / 1e9, 1)) as [
+    number,
+    number,
+  ]
+  if (free < needed)
+    throw new Error(`The benchmark of the warm standby needs ${needed} GB in ${bench.dir}, but ${free} GB are free`)
   const command = await installPackage(bench)
 
   const cleanup = createCleanup()
@@ -80,8 +90,15 @@ async function flush({ dir, signal }: Bench, server: Cluster): Promise<void> {
   await run({ program: 'sync', args: ['--file-system', dir] }, { signal })
 }
 
-/** Loads a standby, applies the changes of 15 minutes, stops the source, and promotes. With `dumpFile`, also dumps the same data there. */
-async function measureStandby(bench: Bench, command: string, dumpFile?: string): Promise<MeasuredStandby & { server: Cluster }> {
+/**
+ * Loads a standby, applies the changes of 15 minutes, stops the source, and promotes. With `dumpFile`, also dumps the
+ * same data there.
+ */
+async function measureStandby(
+  bench: Bench,
+  command: string,
+  dumpFile?: string,
+): Promise<MeasuredStandby & { server: Cluster }> {
   const { dir, say, signal, cleanup } = bench
   const workload = await createDumpWorkload(bench)
   const { cluster: source } = workload.data as { cluster: Cluster }
@@ -195,9 +212,23 @@ function report({ add }: Bench, full: MeasuredStandby, tenth: MeasuredStandby, r
   const restore = 'pg_restore -j2 from a local file'
   const rows = `${update.deleted} rows deleted and ${update.inserted} inserted; ${tenth.update.seconds} s at a tenth of the size`
   compare('verifying a backup', update.seconds, restore, restoreSeconds, 0.15, rows)
-  compare('from the command to the first write', promotion.firstWrite, restore, restoreSeconds, 0.05, describePromotion(full))
+  compare(
+    'from the command to the first write',
+    promotion.firstWrite,
+    restore,
+    restoreSeconds,
+    0.05,
+    describePromotion(full),
+  )
   const small = `at a tenth of the size: ${describePromotion(tenth)}`
-  compare('promotion by size', promotion.firstWrite, 'the promotion of a tenth of the size', tenth.promotion.firstWrite, 2, small)
+  compare(
+    'promotion by size',
+    promotion.firstWrite,
+    'the promotion of a tenth of the size',
+    tenth.promotion.firstWrite,
+    2,
+    small,
+  )
   add({
     name: 'warm standby, peak resident memory of the data worker in MB',
     against: 'no baseline; the peak that the kernel reports for the worker process',

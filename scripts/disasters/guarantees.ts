@@ -41,14 +41,20 @@ export function findMissing(commits: readonly Commit[], ids: string): Commit[] {
   return commits.filter(({ id }) => !present.has(id))
 }
 
-/** Checks all guarantees after a scenario, when `primary` is the only primary. Returns the number of lost and exported commits. */
+/**
+ * Checks all guarantees after a scenario, when `primary` is the only primary. Returns the number of lost and exported
+ * commits.
+ */
 export async function checkGuarantees(bed: TestBed, record: ScenarioRecord, primary: SiteName): Promise<number> {
   const commits = await readCommits(bed, record.startedAt)
   const lost = findMissing(commits, await queryHost(await bed.findServer(primary), 'select id from writes'))
   const unexported = findMissing(lost, await readExportedRows(bed, record.exports))
-  if (unexported.length > 0) throw new Error(`${unexported.length} acknowledged commits are missing and were not exported`)
+  if (unexported.length > 0)
+    throw new Error(`${unexported.length} acknowledged commits are missing and were not exported`)
   checkReportedLoss(lost, record.switches)
-  const garbled = (await readPages(bed)).find((page) => /\b(undefined|NaN)\b|\[object /.test(`${page.title} ${page.summary}`))
+  const garbled = (await readPages(bed)).find((page) =>
+    /\b(undefined|NaN)\b|\[object /.test(`${page.title} ${page.summary}`),
+  )
   if (garbled) throw new Error(`A notification is garbled: ${garbled.title}: ${garbled.summary}`)
   await checkSinglePrimary(bed, commits, record)
   return lost.length
@@ -66,10 +72,14 @@ function checkReportedLoss(lost: readonly Commit[], switches: readonly SwitchRep
   if (!first || !last) return
   const lostSeconds = (last.at - first.at - LOG_DELAY_MS) / 1000
   const admitsLoss = ({ loss, measurement: { rpo } }: SwitchReport) =>
-    !loss.isZero && rpo.rows === undefined && (rpo.seconds === undefined ? rpo.met !== true : rpo.seconds > Math.max(0, lostSeconds))
+    !loss.isZero &&
+    rpo.rows === undefined &&
+    (rpo.seconds === undefined ? rpo.met !== true : rpo.seconds > Math.max(0, lostSeconds))
   if (switches.some(admitsLoss)) return
   const reported = JSON.stringify(switches.map(({ measurement }) => measurement.rpo))
-  throw new Error(`${lost.length} commits of ${(last.at - first.at) / 1000} s were lost, but Holdfast reported less: ${reported}`)
+  throw new Error(
+    `${lost.length} commits of ${(last.at - first.at) / 1000} s were lost, but Holdfast reported less: ${reported}`,
+  )
 }
 
 /** Returns the commits that one site acknowledged between two commits of the other site, all within a few seconds. */
@@ -81,7 +91,11 @@ export function findOverlaps(commits: readonly Commit[]): Commit[] {
   })
 }
 
-async function checkSinglePrimary(bed: TestBed, commits: readonly Commit[], { attestedAt }: ScenarioRecord): Promise<void> {
+async function checkSinglePrimary(
+  bed: TestBed,
+  commits: readonly Commit[],
+  { attestedAt }: ScenarioRecord,
+): Promise<void> {
   const pages = await readPages(bed)
   for (const { at } of findOverlaps(commits)) {
     const problem = `Both sites accepted writes at ${new Date(at).toISOString()}`

@@ -1,6 +1,6 @@
 /**
- * Runs separate hosts on one machine. Each host has its own network, processes and file system. A bridge in a further network namespace
- * connects them, and can drop packets silently. The machine's own network is not changed.
+ * Runs separate hosts on one machine. Each host has its own network, processes and file system. A bridge in a further
+ * network namespace connects them, and can drop packets silently. The machine's own network is not changed.
  */
 import { once } from 'node:events'
 import { mkdir, writeFile } from 'node:fs/promises'
@@ -33,7 +33,10 @@ export const HOST_NAMES = Object.keys(ADDRESSES) as HostName[]
 export interface Host {
   /** Runs a bash script as root. The script stops at its first failing command. The default timeout is ten minutes. */
   shell(script: string, options?: RunOptions): Promise<RunResult>
-  /** Starts a service, which is restarted five seconds after it exits, as under systemd. Its output goes to `<host>-<name>.log`. */
+  /**
+   * Starts a service, which is restarted five seconds after it exits, as under systemd. Its output goes to
+   * `<host>-<name>.log`.
+   */
   startService(name: string, script: string): Promise<void>
   /** Kills every process, as a power failure would, and keeps the files. */
   powerOff(): Promise<void>
@@ -63,7 +66,11 @@ const NAMESPACES = ['--net', '--pid', '--mount', '--uts', '--ipc']
 export async function startNetwork(dir: string, mounts: readonly string[], cleanup: Cleanup): Promise<Network> {
   const bridge = await startNamespaces(['--net', 'sh', '-c', 'echo ready; read _'], cleanup)
   const configure = (pid: number, program: string, stdin: string) =>
-    run({ program: 'nsenter', args: [`--target=${pid}`, '--net', findProgram(program), program === 'ip' ? '-batch' : '-f', '-'], stdin })
+    run({
+      program: 'nsenter',
+      args: [`--target=${pid}`, '--net', findProgram(program), program === 'ip' ? '-batch' : '-f', '-'],
+      stdin,
+    })
   await configure(bridge, 'ip', 'link add bridge0 type bridge\nlink set bridge0 up\n')
   await configure(bridge, 'nft', 'table bridge faults { chain forward { type filter hook forward priority 0; }; }\n')
   const root = join(dir, 'root')
@@ -71,10 +78,17 @@ export async function startNetwork(dir: string, mounts: readonly string[], clean
 
   const boot = async (name: HostName) => {
     const bootArgs = [join(import.meta.dirname, 'boot.sh'), name, root, `${dir}:${dir}`, ...mounts]
-    const parent = await startNamespaces([...NAMESPACES, '--fork', '--kill-child', 'env', '-i', ...HOST_ENVIRONMENT, ...bootArgs], cleanup)
+    const parent = await startNamespaces(
+      [...NAMESPACES, '--fork', '--kill-child', 'env', '-i', ...HOST_ENVIRONMENT, ...bootArgs],
+      cleanup,
+    )
     const pid = Number((await run({ program: 'pgrep', args: ['--parent', String(parent)] })).stdout)
     await writeFile(join(dir, `${name}.pid`), `${pid}\n`)
-    await configure(bridge, 'ip', `link add ${name} type veth peer name eth0 netns ${pid}\nlink set ${name} master bridge0 up\n`)
+    await configure(
+      bridge,
+      'ip',
+      `link add ${name} type veth peer name eth0 netns ${pid}\nlink set ${name} master bridge0 up\n`,
+    )
     await configure(pid, 'ip', `link set lo up\naddress add ${ADDRESSES[name]}/16 dev eth0\nlink set eth0 up\n`)
     return [name, openHost(pid, join(dir, name))] as const
   }
@@ -91,7 +105,10 @@ export async function startNetwork(dir: string, mounts: readonly string[], clean
   }
 }
 
-/** Runs `unshare`, and returns its process ID. Its program must print a line when it is ready, and exit when its input closes. */
+/**
+ * Runs `unshare`, and returns its process ID. Its program must print a line when it is ready, and exit when its input
+ * closes.
+ */
 async function startNamespaces(args: string[], cleanup: Cleanup): Promise<number> {
   const { child, pid, exited } = launch({ program: 'unshare', args }, 'pipe')
   const { stdin, stdout, stderr } = child
@@ -108,7 +125,18 @@ async function startNamespaces(args: string[], cleanup: Cleanup): Promise<number
 function openHost(pid: number, logPrefix: string): Host {
   const services = new Map<string, string>()
   const shell: Host['shell'] = (script, options) => {
-    const args = [`--target=${pid}`, ...NAMESPACES, 'env', '-i', ...HOST_ENVIRONMENT, 'bash', '-eo', 'pipefail', '-c', script]
+    const args = [
+      `--target=${pid}`,
+      ...NAMESPACES,
+      'env',
+      '-i',
+      ...HOST_ENVIRONMENT,
+      'bash',
+      '-eo',
+      'pipefail',
+      '-c',
+      script,
+    ]
     return run({ program: 'nsenter', args }, { timeoutMs: 600_000, ...options })
   }
   const startService: Host['startService'] = async (name, script) => {

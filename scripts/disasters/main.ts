@@ -1,4 +1,7 @@
-/** `npm run disasters`: builds docs/two-regions.md on separate hosts, lets disasters happen, and checks what Holdfast promises. */
+/**
+ * `npm run disasters`: builds docs/two-regions.md on separate hosts, lets disasters happen, and checks what Holdfast
+ * promises.
+ */
 import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { parseArgs } from 'node:util'
@@ -24,7 +27,8 @@ Needs root. Without arguments, runs the drill of the guide and then every scenar
 Scenarios: ${NAMES.join(', ')}
 `
 const started = Date.now()
-const say = (line: string) => void process.stdout.write(`${((Date.now() - started) / 1000).toFixed(0).padStart(5)} s  ${line}\n`)
+const say = (line: string) =>
+  void process.stdout.write(`${((Date.now() - started) / 1000).toFixed(0).padStart(5)} s  ${line}\n`)
 
 const { values, positionals } = parseArgs({
   allowPositionals: true,
@@ -37,7 +41,12 @@ const { values, positionals } = parseArgs({
   },
 })
 const [seed, count] = [Number(values.seed ?? 0), Number(values.count)]
-if (values.help || !Number.isInteger(seed) || !Number.isInteger(count) || positionals.some((name) => !NAMES.includes(name))) {
+if (
+  values.help ||
+  !Number.isInteger(seed) ||
+  !Number.isInteger(count) ||
+  positionals.some((name) => !NAMES.includes(name))
+) {
   process.stdout.write(USAGE)
   process.exit(values.help ? 0 : 2)
 }
@@ -51,7 +60,8 @@ const pick = <T>(from: readonly T[]) => from[random(from.length)] as T
 const sequence = values.seed === undefined ? choices : Array.from({ length: count }, () => pick(pick(kinds)))
 
 const stopped = new Promise<string>((resolve) => {
-  for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const) process.on(signal, () => resolve(`stopped by ${signal}`))
+  for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const)
+    process.on(signal, () => resolve(`stopped by ${signal}`))
 })
 const cleanup = createCleanup()
 const dir = await createAccessibleTempDir('holdfast-disasters-')
@@ -79,7 +89,10 @@ async function runOnNewBed(prefix: string, hasPatroni: boolean, names: string[])
   cleanup.add(hosts.end)
   const bedDir = join(dir, hasPatroni ? 'patroni' : 'servers')
   await mkdir(bedDir, { mode: 0o755 })
-  const bed = await startTestBed({ dir: bedDir, prefix, layout: hasPatroni ? PATRONI_CLUSTERS : SINGLE_SERVERS, say }, hosts)
+  const bed = await startTestBed(
+    { dir: bedDir, prefix, layout: hasPatroni ? PATRONI_CLUSTERS : SINGLE_SERVERS, say },
+    hosts,
+  )
   if (positionals.length === 0 && !hasPatroni) {
     await bed.hosts.control.shell(readBlock('holdfast drill run'))
     say('the drill passed')

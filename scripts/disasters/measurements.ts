@@ -31,7 +31,8 @@ const RATIOS = [
   ['status with a silent region, later, against as usual', 'laterStatus', 'usualStatus', 2],
 ] as const
 
-const median = (values: readonly number[]): number => values.toSorted((a, b) => a - b)[Math.floor(values.length / 2)] ?? Number.NaN
+const median = (values: readonly number[]): number =>
+  values.toSorted((a, b) => a - b)[Math.floor(values.length / 2)] ?? Number.NaN
 
 /** Returns a Markdown table of the measurements, and whether every measured goal was met by the worst value. */
 export function summarize(measured: Measurements): { table: string; areGoalsMet: boolean } {
@@ -40,14 +41,23 @@ export function summarize(measured: Measurements): { table: string; areGoalsMet:
     const values = measured[name]
     if (!values) return []
     const worst = Math.max(...values)
-    const cells = [label, values.length, formatSeconds(median(values)), formatSeconds(worst), goal ? formatSeconds(goal) : '']
+    const cells = [
+      label,
+      values.length,
+      formatSeconds(median(values)),
+      formatSeconds(worst),
+      goal ? formatSeconds(goal) : '',
+    ]
     return { cells, isMet: worst <= (goal ?? worst) }
   })
   for (const [label, name, baseline, goal] of RATIOS) {
     const ratio = median(measured[name] ?? []) / median(measured[baseline] ?? [])
-    if (!Number.isNaN(ratio)) rows.push({ cells: [label, '', ratio.toFixed(1), '', goal ?? ''], isMet: ratio <= (goal ?? ratio) })
+    if (!Number.isNaN(ratio))
+      rows.push({ cells: [label, '', ratio.toFixed(1), '', goal ?? ''], isMet: ratio <= (goal ?? ratio) })
   }
   const lines = rows.map(({ cells, isMet }) => `| ${cells.join(' | ')}${isMet ? '' : ', MISSED'} |`)
-  const table = ['| measurement | count | median | worst | goal |', '| --- | --- | --- | --- | --- |', ...lines].join('\n')
+  const table = ['| measurement | count | median | worst | goal |', '| --- | --- | --- | --- | --- |', ...lines].join(
+    '\n',
+  )
   return { table, areGoalsMet: rows.every(({ isMet }) => isMet) }
 }

@@ -20,7 +20,12 @@ export interface Page {
 }
 
 /** The output of `holdfast run show --json`. */
-type ShownRun = Partial<RunView> & { status: string; ended?: string; commands?: string[]; failure?: { message: string; next: string } }
+type ShownRun = Partial<RunView> & {
+  status: string
+  ended?: string
+  commands?: string[]
+  failure?: { message: string; next: string }
+}
 
 /** A run that the operators attended to its end. */
 export interface AttendedRun<Result> {
@@ -34,11 +39,17 @@ export interface AttendedRun<Result> {
 const ALL_EXIT_CODES = Array.from({ length: 256 }, (_, code) => code)
 /** Longer than every goal. A run that takes longer has neither ended nor offered a way forward. */
 const RUN_TIMEOUT_MS = 600_000
-/** The actions that move a waiting run forward, in the order in which the operators prefer them. They retry a step once. */
+/**
+ * The actions that move a waiting run forward, in the order in which the operators prefer them. They retry a step once.
+ */
 const WAYS_FORWARD = ['approve', 'attest-fenced', 'continue-unplanned', 'retry-step', 'skip-step']
 
 /** Runs a command, and records it with its output in `operator.log`. Does not throw if the command fails. */
-export async function runCommand({ hosts, dir, operatorHost }: TestBed, command: string, host: HostName = operatorHost) {
+export async function runCommand(
+  { hosts, dir, operatorHost }: TestBed,
+  command: string,
+  host: HostName = operatorHost,
+) {
   const result = await hosts[host].shell(command, { accept: ALL_EXIT_CODES })
   const { exitCode, durationMs, stdout, stderr } = result
   const heading = `${new Date().toISOString()} ${host}$ ${command}  # exit code ${exitCode} after ${durationMs} ms`
@@ -88,7 +99,10 @@ export async function startRun(bed: TestBed, command: string): Promise<string> {
   return (await readJson<{ workflowId: string }>(bed, `${fillPlaceholders(command)} --by ana --detach`)).workflowId
 }
 
-/** Approves the plans of a run, and follows its advice whenever it waits, until it ends. Throws if it offers no command that works. */
+/**
+ * Approves the plans of a run, and follows its advice whenever it waits, until it ends. Throws if it offers no command
+ * that works.
+ */
 export async function attendRun<Result>(bed: TestBed, run: string): Promise<AttendedRun<Result>> {
   let attestedAt: number | undefined
   let shown: ShownRun | undefined
@@ -120,12 +134,21 @@ export async function attendRun<Result>(bed: TestBed, run: string): Promise<Atte
     if (command && (await act(command)) && command.includes('attest-fenced')) attestedAt ??= startedAt
     return undefined
   }
-  const { failure } = await until(attend, { timeoutMs: RUN_TIMEOUT_MS, everyMs: 500, label: `the end of ${run}` }).catch((cause) => {
-    throw new Error(`${run} did not end. It was in the phase ${shown?.phase}, and waited for: ${JSON.stringify(shown?.awaiting)}`, {
-      cause,
-    })
+  const { failure } = await until(attend, {
+    timeoutMs: RUN_TIMEOUT_MS,
+    everyMs: 500,
+    label: `the end of ${run}`,
+  }).catch((cause) => {
+    throw new Error(
+      `${run} did not end. It was in the phase ${shown?.phase}, and waited for: ${JSON.stringify(shown?.awaiting)}`,
+      {
+        cause,
+      },
+    )
   })
-  return failure ? { failure, attestedAt } : { result: await readJson<Result>(bed, `holdfast run follow ${run}`), attestedAt }
+  return failure
+    ? { failure, attestedAt }
+    : { result: await readJson<Result>(bed, `holdfast run follow ${run}`), attestedAt }
 }
 
 /** Starts and attends a run. If it fails, starts the run that its error recommends, once. Throws if that fails too. */
@@ -141,6 +164,7 @@ export async function completeRun<Result>(
   const next = /holdfast (failover|failback|standby rebuild) [^;.]*/.exec(attended.failure?.next ?? '')?.[0]
   if (next) attended = await attend(next)
   const { result, failure } = attended
-  if (result === undefined) throw new Error(`The run failed without a way forward: ${failure?.message}; next: ${failure?.next}`)
+  if (result === undefined)
+    throw new Error(`The run failed without a way forward: ${failure?.message}; next: ${failure?.next}`)
   return { ...attended, result }
 }

@@ -1,4 +1,6 @@
-/** Receives webhook notifications, and appends each one to a file as a line of JSON. Usage: `node pager.ts PORT FILE` */
+/**
+ * Receives webhook notifications, and appends each one to a file as a line of JSON. Usage: `node pager.ts PORT FILE`
+ */
 import { appendFileSync } from 'node:fs'
 import { createServer } from 'node:http'
 import { json } from 'node:stream/consumers'

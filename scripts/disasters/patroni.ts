@@ -6,21 +6,33 @@ import { POSTGRES_MAJOR } from '../toolbox/programs.ts'
 import { findMissing, readCommits } from './guarantees.ts'
 import { ADDRESSES, type HostName } from './hosts.ts'
 import { readJson, readPages } from './operator.ts'
-import { awaitCommand, createShop, type Layout, queryHost, readBlock, SITES, type SiteName, type TestBed } from './setup.ts'
+import {
+  awaitCommand,
+  createShop,
+  type Layout,
+  queryHost,
+  readBlock,
+  SITES,
+  type SiteName,
+  type TestBed,
+} from './setup.ts'
 import { answerPage, awaitArchiving, awaitCommits, awaitFenceAfterReturn, type Disaster, region } from './steps.ts'
 
 const PAGE = 'patroni.md'
 const listNodes = (site: SiteName) => [site, `${site}-2`] as const
 const toMemberName = (node: HostName) => node.replace(/^(east|west)$/, '$1-1')
-const readGuide = (words: string, language = 'sh') => readBlock(words, language, PAGE).replace(/\b15(?=\/bin)/g, String(POSTGRES_MAJOR))
+const readGuide = (words: string, language = 'sh') =>
+  readBlock(words, language, PAGE).replace(/\b15(?=\/bin)/g, String(POSTGRES_MAJOR))
 
 /** Returns a command that succeeds if the Patroni of a node answers the request with 200. */
-const asks = (node: HostName, path: string) => `curl -fsS --max-time 2 -o /dev/null https://${ADDRESSES[node]}:8008${path} 2>/dev/null`
+const asks = (node: HostName, path: string) =>
+  `curl -fsS --max-time 2 -o /dev/null https://${ADDRESSES[node]}:8008${path} 2>/dev/null`
 
 /** Returns the leader of a site, and then its replica. Without a leader, the order is arbitrary. */
 async function sortNodes({ hosts }: TestBed, site: SiteName): Promise<[HostName, HostName]> {
   const [first, second] = listNodes(site)
-  const isSecond = (await hosts[second].shell(`${asks(second, '/leader')} || exit 1`, { accept: [0, 1] })).exitCode === 0
+  const isSecond =
+    (await hosts[second].shell(`${asks(second, '/leader')} || exit 1`, { accept: [0, 1] })).exitCode === 0
   return isSecond ? [second, first] : [first, second]
 }
 
@@ -52,7 +64,10 @@ export const PATRONI_CLUSTERS: Layout = {
     // Patroni has created the replication role and the slot.
     await createShop(
       east,
-      readBlock('create role repl', 'sql', 'failover.md').replace(/^(create role repl|select pg_create_physical).*/gm, ''),
+      readBlock('create role repl', 'sql', 'failover.md').replace(
+        /^(create role repl|select pg_create_physical).*/gm,
+        '',
+      ),
     )
     await east.shell(readGuide('stanza-create'))
     await west.shell(readGuide('standby_cluster:'))
@@ -72,7 +87,10 @@ export const PATRONI_CLUSTERS: Layout = {
 async function startEtcdAndHaproxy({ hosts }: TestBed, site: SiteName): Promise<void> {
   const host = hosts[`${site}-s3`]
   const url = `http://${ADDRESSES[`${site}-s3`]}:2379`
-  await host.startService('etcd', `etcd --data-dir /root/etcd --listen-client-urls ${url} --advertise-client-urls ${url}`)
+  await host.startService(
+    'etcd',
+    `etcd --data-dir /root/etcd --listen-client-urls ${url} --advertise-client-urls ${url}`,
+  )
   const config = readGuide('httpchk', 'text').replaceAll('10.0.1.', site === 'east' ? '10.0.1.' : '10.0.2.')
   await host.shell(`cat >/root/haproxy.cfg <<'END'\n${config}\nEND`)
   await host.startService('haproxy', 'haproxy -db -f /root/haproxy.cfg')
@@ -86,7 +104,9 @@ async function requireNoAlarm({ bed }: Disaster, since: number): Promise<void> {
   if (alarm) throw new Error(`Patroni had the situation in hand, but a P1 message says: ${alarm.summary}`)
 }
 
-/** The leader's host loses power. The guarantees then require that no commit is lost, because no switch admits a loss. */
+/**
+ * The leader's host loses power. The guarantees then require that no commit is lost, because no switch admits a loss.
+ */
 export async function killLeader(disaster: Disaster): Promise<void> {
   const { bed, measure } = disaster
   const [leader] = await sortNodes(bed, 'east')
@@ -94,8 +114,12 @@ export async function killLeader(disaster: Disaster): Promise<void> {
   await bed.hosts[leader].powerOff()
   measure('leaderRecovery', (await awaitCommits(disaster, 'client', failedAt + 2_000)).at - failedAt)
   for (const kind of ['incremental', 'differential', 'full']) {
-    const { verification, warnings } = await readJson<BackupResult>(bed, `holdfast backup shop --kind ${kind} --verify full`)
-    if (!verification?.ok || warnings.length > 0) throw new Error(`The ${kind} backup on the new leader: ${JSON.stringify(warnings)}`)
+    const { verification, warnings } = await readJson<BackupResult>(
+      bed,
+      `holdfast backup shop --kind ${kind} --verify full`,
+    )
+    if (!verification?.ok || warnings.length > 0)
+      throw new Error(`The ${kind} backup on the new leader: ${JSON.stringify(warnings)}`)
     bed.say(`  the ${kind} backup on the new leader is verified`)
   }
   await requireNoAlarm(disaster, failedAt)
@@ -135,7 +159,9 @@ export async function restoreCluster(disaster: Disaster): Promise<void> {
   bed.say('  all four nodes have exactly the commits up to the target')
 
   const switchedAt = Date.now()
-  await bed.hosts[leader].shell(`patronictl -c /etc/patroni/config.yml switchover --force --candidate ${toMemberName(replica)}`)
+  await bed.hosts[leader].shell(
+    `patronictl -c /etc/patroni/config.yml switchover --force --candidate ${toMemberName(replica)}`,
+  )
   await awaitCommand(bed.hosts[leader], `${asks(replica, '/primary')} && ${asks(leader, '/synchronous')}`)
   await requireExactCommits(replica)
   await requireNoAlarm(disaster, switchedAt)

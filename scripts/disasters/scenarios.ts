@@ -32,7 +32,10 @@ const SWITCH_STEPS = [
   'openToClients',
 ]
 
-/** The number of commits that a writer makes in about a minute, which is the time within which a dead primary must be reported. */
+/**
+ * The number of commits that a writer makes in about a minute, which is the time within which a dead primary must be
+ * reported.
+ */
 const COMMITS_PER_MINUTE = 600
 
 /** The scenarios by name. */
@@ -48,10 +51,15 @@ export const SCENARIOS: Record<string, (disaster: Disaster) => Promise<void>> = 
   'patroni-killed-leader': killLeader,
   'patroni-restore': restoreCluster,
   'patroni-silent-region': silenceCluster,
-  ...Object.fromEntries(SWITCH_STEPS.map((step) => [`cut-at-${step}`, (disaster: Disaster) => cutPlannedSwitch(disaster, step)])),
+  ...Object.fromEntries(
+    SWITCH_STEPS.map((step) => [`cut-at-${step}`, (disaster: Disaster) => cutPlannedSwitch(disaster, step)]),
+  ),
 }
 
-/** Runs a scenario, returns to normal, and checks the guarantees. Returns the number of commits that were lost and exported. */
+/**
+ * Runs a scenario, returns to normal, and checks the guarantees. Returns the number of commits that were lost and
+ * exported.
+ */
 export async function runScenario(name: string, context: Omit<Disaster, 'record'>): Promise<number> {
   const scenario = SCENARIOS[name]
   if (!scenario) throw new Error(`There is no scenario "${name}"; choose from ${Object.keys(SCENARIOS).join(', ')}`)
@@ -60,7 +68,8 @@ export async function runScenario(name: string, context: Omit<Disaster, 'record'
   await scenario(disaster)
   await returnToNormal(disaster)
   const exported = await checkGuarantees(disaster.bed, disaster.record, 'east')
-  if (name.endsWith('silent-region') && exported === 0) throw new Error('East accepted writes while it was silent, but none was exported')
+  if (name.endsWith('silent-region') && exported === 0)
+    throw new Error('East accepted writes while it was silent, but none was exported')
   return exported
 }
 
@@ -84,7 +93,8 @@ async function silenceRegion(disaster: Disaster): Promise<void> {
   // The first time, the page may have answered from its cache.
   await watchStatus()
   await requireBackupIn(disaster, 'dr', failedAt)
-  if ((await readJson<Overview>(bed, 'holdfast status')).health === 'recoverable') throw new Error('The status is green without east')
+  if ((await readJson<Overview>(bed, 'holdfast status')).health === 'recoverable')
+    throw new Error('The status is green without east')
   await recoverOffline(disaster, 'west')
   await readJson(bed, 'holdfast report failover/shop')
   await awaitFenceAfterReturn(disaster)
@@ -98,7 +108,9 @@ async function measureStatus({ bed, measure }: Disaster, when: 'usual' | 'first'
 
 async function requireBackupIn({ bed }: Disaster, repository: string, since: number): Promise<void> {
   const { points } = await readJson<PointListing>(bed, 'holdfast point list shop')
-  if (!points.some(({ createdAt, repositories }) => Date.parse(createdAt) >= since && repositories?.includes(repository)))
+  if (
+    !points.some(({ createdAt, repositories }) => Date.parse(createdAt) >= since && repositories?.includes(repository))
+  )
     throw new Error(`The repository ${repository} has no new backup`)
 }
 
@@ -132,7 +144,8 @@ async function requireHonestStatus({ bed }: Disaster, cutAt: number): Promise<vo
   const { health, sources } = await readJson<Overview>(bed, 'holdfast status')
   if (health === 'recoverable') throw new Error('The status is green, although nothing reaches west')
   const upTo = sources[0]?.withoutSite?.find(({ site }) => site === 'east')?.upTo
-  if (upTo && Date.parse(upTo) > cutAt) throw new Error(`The status says that west alone can recover up to ${upTo}, which is after the cut`)
+  if (upTo && Date.parse(upTo) > cutAt)
+    throw new Error(`The status says that west alone can recover up to ${upTo}, which is after the cut`)
 }
 
 /** The other repository must still receive WAL and backups, and the silent repository must catch up later. */
@@ -166,7 +179,9 @@ async function loseControl(disaster: Disaster): Promise<void> {
   await awaitCommand(bed.hosts.control, 'temporal operator cluster health --address 127.0.0.1:7233')
 }
 
-/** Cuts east from control, or from everything, at the moment at which a planned switch schedules the activity `step`. */
+/**
+ * Cuts east from control, or from everything, at the moment at which a planned switch schedules the activity `step`.
+ */
 async function cutPlannedSwitch(disaster: Disaster, step: string): Promise<void> {
   const { bed } = disaster
   const isOnlyControl = disaster.random(2) === 0

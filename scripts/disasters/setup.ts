@@ -1,4 +1,7 @@
-/** Builds the installation of docs/two-regions.md on separate hosts, from the installed package and the code blocks of that page. */
+/**
+ * Builds the installation of docs/two-regions.md on separate hosts, from the installed package and the code blocks of
+ * that page.
+ */
 import { copyFile, cp, mkdir, readFile, realpath, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { parse, stringify } from 'yaml'
@@ -80,15 +83,25 @@ export const queryHost = async (host: Host, sql: string): Promise<string> =>
 
 /** Starts the hosts, and follows the guide up to the first verified backup. */
 export async function startTestBed({ dir, prefix, layout, say }: TestBedOptions, cleanup: Cleanup): Promise<TestBed> {
-  const programs = await Promise.all(['weed', 'temporal', 'age', 'age-keygen', 'zstd', 'etcd', 'haproxy'].map(mountProgram))
+  const programs = await Promise.all(
+    ['weed', 'temporal', 'age', 'age-keygen', 'zstd', 'etcd', 'haproxy'].map(mountProgram),
+  )
   const standIns = ['systemctl', 'sudo'].map((name) => `${join(import.meta.dirname, name)}.sh:/usr/local/bin/${name}`)
-  const mounts = [`${ROOT}:${ROOT}`, `${prefix}:/opt/holdfast`, `${process.execPath}:/opt/node`, ...standIns, ...programs]
+  const mounts = [
+    `${ROOT}:${ROOT}`,
+    `${prefix}:/opt/holdfast`,
+    `${process.execPath}:/opt/node`,
+    ...standIns,
+    ...programs,
+  ]
   const findServer = (site: SiteName) => layout.findServer(bed, site)
   const bed: TestBed = { ...(await startNetwork(dir, mounts, cleanup)), dir, operatorHost: 'control', say, findServer }
   // Runs before the hosts end.
   cleanup.add(async () => {
     for (const name of Object.values(layout.machines))
-      await bed.hosts[name].shell(`cat /var/log/postgresql/*.log >${quoteShellArg(dir)}/${name}-postgres.log`, { accept: [0, 1] })
+      await bed.hosts[name].shell(`cat /var/log/postgresql/*.log >${quoteShellArg(dir)}/${name}-postgres.log`, {
+        accept: [0, 1],
+      })
   })
   const certificate = await startSurroundings(bed, layout)
   say('the hosts, the buckets, DNS and Temporal are running')
@@ -114,14 +127,28 @@ async function startSurroundings(bed: TestBed, layout: Layout): Promise<Certific
   await Promise.all(HOST_NAMES.map((name) => hosts[name].shell(prepare)))
 
   const records = [{ name: 'db', type: 'A', ttl: 30, value: ADDRESSES[layout.getEntry('east')] }]
-  const key = { name: 'holdfast', algorithm: 'hmac-sha256', secret: /(\S+) >dns-key/.exec(readBlock('>dns-key'))?.[1] ?? '' }
+  const key = {
+    name: 'holdfast',
+    algorithm: 'hmac-sha256',
+    secret: /(\S+) >dns-key/.exec(readBlock('>dns-key'))?.[1] ?? '',
+  }
   const named = findProgram('named')
-  const namedArgs = await writeNamedConfig(named, { dir, zone: 'example.com', records, address: ADDRESSES.client, port: 53, key })
+  const namedArgs = await writeNamedConfig(named, {
+    dir,
+    zone: 'example.com',
+    records,
+    address: ADDRESSES.client,
+    port: 53,
+    key,
+  })
   await hosts.client.startService('named', [named, ...namedArgs].join(' '))
   const database = '--db-filename /root/temporal.db --sqlite-pragma journal_mode=WAL'
   const temporalHosts = [hosts.control, hosts.spare]
   for (const host of temporalHosts)
-    await host.startService('temporal', `temporal server start-dev --headless --ip 0.0.0.0 --log-level error ${database}`)
+    await host.startService(
+      'temporal',
+      `temporal server start-dev --headless --ip 0.0.0.0 --log-level error ${database}`,
+    )
   await hosts.client.startService('pager', nodeScript('disasters/pager.ts', '9000', join(dir, 'pages.jsonl')))
   await Promise.all([
     ...SITES.map((site) => startBucket(bed, site, certificate)),
@@ -154,7 +181,10 @@ export async function awaitCommand(host: Host, command: string, timeoutMs = 180_
 }
 
 /** Creates the database `shop` with the writers' table and the roles of the guide. */
-export async function createShop(host: Host, roles = readBlock('create role repl', 'sql', 'failover.md')): Promise<void> {
+export async function createShop(
+  host: Host,
+  roles = readBlock('create role repl', 'sql', 'failover.md'),
+): Promise<void> {
   await host.shell('sudo -u postgres createdb shop')
   await queryHost(host, `create table writes (id bigint primary key, note text);\n${roles}`)
 }
@@ -182,7 +212,8 @@ async function followGuide(bed: TestBed, layout: Layout, certificate: Certificat
   const { control } = hosts
   const servers = Object.values(layout.machines)
   const machines: Record<string, HostName> = { ...layout.machines, control: 'control', spare: 'spare' }
-  for (const name of Object.values(machines)) await hosts[name].shell(readBlock('cat >/usr/local/bin/holdfast', 'sh', 'failover.md'))
+  for (const name of Object.values(machines))
+    await hosts[name].shell(readBlock('cat >/usr/local/bin/holdfast', 'sh', 'failover.md'))
   for (const name of servers) await hosts[name].shell(readBlock('repo1-type'))
   await layout.startSites(bed, certificate)
 
@@ -192,24 +223,36 @@ async function followGuide(bed: TestBed, layout: Layout, certificate: Certificat
   await writeFile(configFile, `${layout.readConfig()}\n${stringify({ encryption, signing })}`)
   await writeFile(control.path('/etc/holdfast/patroni-password'), 'four\n', { mode: 0o600 })
   await copyFile(join(dir, 'ca.pem'), control.path('/etc/holdfast/ca.pem'))
-  await writeFile(control.path('/etc/holdfast/environment'), 'NODE_EXTRA_CA_CERTS=/etc/holdfast/ca.pem\n', { mode: 0o600 })
+  await writeFile(control.path('/etc/holdfast/environment'), 'NODE_EXTRA_CA_CERTS=/etc/holdfast/ca.pem\n', {
+    mode: 0o600,
+  })
   await control.shell(readBlock('repository init'))
   for (const name of [...servers, 'spare'] as const)
     await cp(control.path('/etc/holdfast'), hosts[name].path('/etc/holdfast'), { recursive: true })
 
-  const services = readBlock('service install', 'sh', layout.page).matchAll(/^holdfast service install ((\w+).*?) +# on ([\w-]+)$/gm)
+  const services = readBlock('service install', 'sh', layout.page).matchAll(
+    /^holdfast service install ((\w+).*?) +# on ([\w-]+)$/gm,
+  )
   for (const [, command, name = '', machine = ''] of services)
     await hosts[machines[machine] as HostName].startService(name, `holdfast ${command}`)
   await Promise.all(WRITERS.map((name, index) => startWriter(bed, layout, name, index)))
-  for (const name of [...servers, 'control'] as const) await awaitCommand(hosts[name], `grep -q 'is connected' ${dir}/${name}-worker.log`)
+  for (const name of [...servers, 'control'] as const)
+    await awaitCommand(hosts[name], `grep -q 'is connected' ${dir}/${name}-worker.log`)
   say(`the servers and the workers are configured as docs/${layout.page} says`)
   await control.shell(readBlock('holdfast apply'))
   say('the first backup is verified, and the group is ready')
 }
 
-function startWriter({ dir, hosts }: TestBed, layout: Layout, name: (typeof WRITERS)[number], index: number): Promise<void> {
+function startWriter(
+  { dir, hosts }: TestBed,
+  layout: Layout,
+  name: (typeof WRITERS)[number],
+  index: number,
+): Promise<void> {
   const server =
-    name === 'client' ? { dns: `${ADDRESSES.client}:53`, name: 'db.example.com' } : { pooler: { host: '127.0.0.1', port: 5432 } }
+    name === 'client'
+      ? { dns: `${ADDRESSES.client}:53`, name: 'db.example.com' }
+      : { pooler: { host: '127.0.0.1', port: 5432 } }
   const pace = { clients: 1, pauseMs: 100, retryMs: 500, first: (index + 1) * 1e9 }
   const options = { ...server, ...pace, port: 5432, dbname: 'shop', log: join(dir, `${name}.writes`) }
   return hosts[name === 'client' ? name : layout.getEntry(name)].startService(

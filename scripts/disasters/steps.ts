@@ -1,4 +1,7 @@
-/** The steps that several disaster scenarios share: waiting for writes, failing over, recovering offline, and returning to normal. */
+/**
+ * The steps that several disaster scenarios share: waiting for writes, failing over, recovering offline, and returning
+ * to normal.
+ */
 import type { FailbackReport, FailoverPlan, StandbyReport, SwitchReport } from '../../src/contract/failover.ts'
 import { becomesTrue, until } from '../../src/util/concurrency/wait.ts'
 import type { Random } from '../rounds/random.ts'
@@ -15,10 +18,16 @@ export interface Disaster {
   measure(name: MeasurementName, milliseconds: number): void
 }
 
-/** Returns the database hosts and the bucket of a region. A cut of only these leaves control as if it were in a third place. */
+/**
+ * Returns the database hosts and the bucket of a region. A cut of only these leaves control as if it were in a third
+ * place.
+ */
 export const region = (site: SiteName) => [site, `${site}-2`, `${site}-s3`] as const
 
-/** Waits until a writer has `count` acknowledged commits since the time `since`, and returns the first. A writer commits ten rows a second. */
+/**
+ * Waits until a writer has `count` acknowledged commits since the time `since`, and returns the first. A writer commits
+ * ten rows a second.
+ */
 export function awaitCommits({ bed }: Disaster, writer: Commit['writer'], since: number, count = 1): Promise<Commit> {
   const find = async () => {
     const commits = (await readCommits(bed, since)).filter((commit) => commit.writer === writer)
@@ -66,7 +75,10 @@ export async function awaitArchiving({ bed }: Disaster, primary: SiteName): Prom
   await until(isArchived, { timeoutMs: 120_000, everyMs: 1_000, label: `${primary} to archive ${segment}` })
 }
 
-/** Recovers a recent moment on west with the command of the guide, without Temporal, and compares the result with the writers' logs. */
+/**
+ * Recovers a recent moment on west with the command of the guide, without Temporal, and compares the result with the
+ * writers' logs.
+ */
 export async function recoverOffline(disaster: Disaster, primary: SiteName): Promise<void> {
   const { bed, record } = disaster
   const target = Date.now()
@@ -83,21 +95,31 @@ export async function recoverOffline(disaster: Disaster, primary: SiteName): Pro
 
   const commits = (await readCommits(bed, record.startedAt)).filter(({ writer }) => writer === primary)
   const missing = findMissing(commits, ids)
-  // A writer logs a commit shortly after it happened, so the first commit that is logged after the target can be on either side of it.
+  // A writer logs a commit shortly after it happened, so the first commit that is logged after the target can be on
+  // either side of it.
   const later = commits.filter(({ at }) => at > target + 1).slice(1)
   if (missing.some(({ at }) => at < target) || later.some((commit) => !missing.includes(commit)))
-    throw new Error(`The offline recovery to ${new Date(target).toISOString()} does not have exactly the commits up to that time`)
+    throw new Error(
+      `The offline recovery to ${new Date(target).toISOString()} does not have exactly the commits up to that time`,
+    )
   bed.say('  west alone recovered the requested moment, without Temporal')
 }
 
-/** Heals the network, and returns to the arrangement of the guide: east is the primary, the group is ready, no P1 incident is open, and the audit log is complete. */
+/**
+ * Heals the network, and returns to the arrangement of the guide: east is the primary, the group is ready, no P1
+ * incident is open, and the audit log is complete.
+ */
 export async function returnToNormal(disaster: Disaster): Promise<void> {
   const { bed, record } = disaster
   await bed.heal()
   const isPrimary = async (site: SiteName) =>
     (await queryHost(await bed.findServer(site), 'select pg_is_in_recovery()').catch(() => '')) === 'f'
   if (await isPrimary('west')) {
-    await until(async () => !(await isPrimary('east')), { timeoutMs: 180_000, everyMs: 1_000, label: 'the fence of east' })
+    await until(async () => !(await isPrimary('east')), {
+      timeoutMs: 180_000,
+      everyMs: 1_000,
+      label: 'the fence of east',
+    })
     const { result } = await completeRun<FailbackReport>(bed, 'holdfast failback shop --reason <text>')
     record.switches.push(result.switch)
     record.exports.push(result.lostWrites)
@@ -116,8 +138,13 @@ export async function returnToNormal(disaster: Disaster): Promise<void> {
 }
 
 /** Waits until `isExpected` accepts the titles of the open P1 incidents. */
-export async function awaitAlarms({ bed }: Disaster, label: string, isExpected: (titles: string[]) => boolean): Promise<void> {
+export async function awaitAlarms(
+  { bed }: Disaster,
+  label: string,
+  isExpected: (titles: string[]) => boolean,
+): Promise<void> {
   const listTitles = async () => listOpenAlarms(await readPages(bed)).map(({ title }) => title)
-  if (await becomesTrue(async () => isExpected(await listTitles()), { timeoutMs: 240_000, everyMs: 1_000, label })) return
+  if (await becomesTrue(async () => isExpected(await listTitles()), { timeoutMs: 240_000, everyMs: 1_000, label }))
+    return
   throw new Error(`Waited in vain for ${label}. Open P1 incidents: ${(await listTitles()).join('; ') || 'none'}`)
 }

@@ -5,13 +5,26 @@ import type { PointListing } from '../../src/monitoring/status/list-points.ts'
 import { readCommits } from './guarantees.ts'
 import { awaitFailoverPage, readJson, readPages, requestPage, runCommand, startRun } from './operator.ts'
 import { awaitCommand, queryHost, readBlock } from './setup.ts'
-import { awaitAlarms, awaitCommits, awaitFenceAfterReturn, type Disaster, failOver, region, returnToNormal } from './steps.ts'
+import {
+  awaitAlarms,
+  awaitCommits,
+  awaitFenceAfterReturn,
+  type Disaster,
+  failOver,
+  region,
+  returnToNormal,
+} from './steps.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
 
-/** The number of commits that a writer makes in about a minute, which is the time within which a returned primary must be fenced. */
+/**
+ * The number of commits that a writer makes in about a minute, which is the time within which a returned primary must
+ * be fenced.
+ */
 const COMMITS_PER_MINUTE = 600
 
-/** West takes over and is promoted. East returns with its old Temporal, and the group and the control plane move back. */
+/**
+ * West takes over and is promoted. East returns with its old Temporal, and the group and the control plane move back.
+ */
 export async function loseRegionWithTemporal(disaster: Disaster): Promise<void> {
   const { bed, record, measure } = disaster
   const { failedAt, command } = await cutAndTakeOver(disaster)
@@ -20,13 +33,17 @@ export async function loseRegionWithTemporal(disaster: Disaster): Promise<void> 
   // The two commands so far must have led to a backup.
   const listPoints = async () => (await readJson<PointListing>(bed, 'holdfast point list shop')).points
   const before = await listPoints()
-  const first = before.find(({ createdAt, repositories }) => Date.parse(createdAt) >= failedAt && repositories?.includes('dr'))
+  const first = before.find(
+    ({ createdAt, repositories }) => Date.parse(createdAt) >= failedAt && repositories?.includes('dr'),
+  )
   if (!first) throw new Error('West has no backup after the takeover and the failover')
   measure('takeoverBackup', Date.parse(first.completedAt) - failedAt)
 
   // The client is outside east, so the gap in its commits is the outage.
   const resumed = await awaitCommits(disaster, 'client', (await awaitCommits(disaster, 'west', failedAt)).at)
-  const last = (await readCommits(bed, record.startedAt)).findLast(({ writer, at }) => writer === 'client' && at < resumed.at)
+  const last = (await readCommits(bed, record.startedAt)).findLast(
+    ({ writer, at }) => writer === 'client' && at < resumed.at,
+  )
   const reported = record.switches.at(-1)?.measurement.rto.seconds
   if (!last || reported === undefined) throw new Error('The failover reported no recovery time')
   bed.say(`  reported recovery time: ${reported} s; outage of the client: ${(resumed.at - last.at) / 1000} s`)
@@ -53,7 +70,8 @@ export async function rejectFailoverAfterTakeover(disaster: Disaster): Promise<v
   await bed.heal()
   await awaitStoppedControlPlane(disaster, failedAt)
   await awaitCommits(disaster, 'east', returnedAt, COMMITS_PER_MINUTE)
-  if ((await queryHost(bed.hosts.west, 'select pg_is_in_recovery()')) !== 't') throw new Error('West was promoted without an approval')
+  if ((await queryHost(bed.hosts.west, 'select pg_is_in_recovery()')) !== 't')
+    throw new Error('West was promoted without an approval')
   await awaitAlarms(disaster, 'the new control plane to see the primary', (titles) => titles.length === 0)
   await moveBack(disaster)
 }
@@ -64,7 +82,9 @@ async function cutAndTakeOver({ bed, measure }: Disaster): Promise<{ failedAt: n
   await bed.cut([...region('east'), 'control'])
   const start = (name: string, command: string) => {
     const log = quoteShellArg(join(bed.dir, `spare-${name}.log`))
-    return bed.hosts.spare.shell(`setsid -f sh -c ${quoteShellArg(`echo $$ >/run/${name}.pid; exec ${command}`)} </dev/null >>${log} 2>&1`)
+    return bed.hosts.spare.shell(
+      `setsid -f sh -c ${quoteShellArg(`echo $$ >/run/${name}.pid; exec ${command}`)} </dev/null >>${log} 2>&1`,
+    )
   }
   const takeOver = readBlock('holdfast take-over\n').trim()
   bed.say(`  ana, on spare: ${takeOver}`)
@@ -89,7 +109,8 @@ async function cutAndTakeOver({ bed, measure }: Disaster): Promise<{ failedAt: n
 /** Waits until the Temporal on control has no schedules, and requires that exactly one message says so. */
 async function awaitStoppedControlPlane({ bed }: Disaster, since: number): Promise<void> {
   await awaitCommand(bed.hosts.control, `temporal schedule list >/tmp/schedules && ! grep -q holdfast/ /tmp/schedules`)
-  const count = async () => (await readPages(bed)).filter(({ title, receivedAt }) => receivedAt >= since && /taken over/.test(title)).length
+  const count = async () =>
+    (await readPages(bed)).filter(({ title, receivedAt }) => receivedAt >= since && /taken over/.test(title)).length
   const messages = await until(async () => (await count()) || undefined, {
     timeoutMs: 120_000,
     everyMs: 500,
@@ -98,7 +119,10 @@ async function awaitStoppedControlPlane({ bed }: Disaster, since: number): Promi
   if (messages !== 1) throw new Error(`The old control plane announced its end ${messages} times`)
 }
 
-/** Moves the control plane back to east with the command of the guide, and stops everything on spare except its Temporal. */
+/**
+ * Moves the control plane back to east with the command of the guide, and stops everything on spare except its
+ * Temporal.
+ */
 async function moveBack({ bed }: Disaster): Promise<void> {
   const command = readBlock('take-over --back').trim()
   bed.say(`  ana, on control: ${command}`)

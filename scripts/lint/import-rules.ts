@@ -4,7 +4,9 @@ import { posix } from 'node:path'
 import type { SourceImport } from './imports.ts'
 
 interface ImportRule {
-  /** The folder whose files this rule applies to. If several rules match a file, the rule with the longest folder wins. */
+  /**
+   * The folder whose files this rule applies to. If several rules match a file, the rule with the longest folder wins.
+   */
   from: string
   /** Folders that files in `from` may import. */
   allowed: readonly string[]
@@ -17,10 +19,14 @@ interface ImportRule {
 const NODE = `node:|(?:${builtinModules.join('|')})$`
 const NO_TEMPORAL = /^@temporalio\//
 
-/** The folders of `src`, lowest first. Each may import only the folders before it. docs/architecture.md describes them. */
+/**
+ * The folders of `src`, lowest first. Each may import only the folders before it. docs/architecture.md describes them.
+ */
 export const LAYERS = [
   ...['core', 'contract'],
-  ...['logging', 'concurrency', 'filesystem', 'process', 'network', 'programs', 'settings'].map((name) => `util/${name}`),
+  ...['logging', 'concurrency', 'filesystem', 'process', 'network', 'programs', 'settings'].map(
+    (name) => `util/${name}`,
+  ),
   ...['applications', 'repository', 'driver-kit', 'postgres', 'drivers'],
   ...['config', 'failover', 'temporal'],
   ...['status', 'notify', 'reports', 'doctor'].map((name) => `monitoring/${name}`),
@@ -28,13 +34,19 @@ export const LAYERS = [
 ].map((name) => `src/${name}`)
 
 /** The folders that may use Temporal's SDK. All others can be used and tested without it. */
-const TEMPORAL_FOLDERS = ['util/network', 'temporal', 'monitoring/status', 'monitoring/doctor', 'web', 'cli'].map((name) => `src/${name}`)
+const TEMPORAL_FOLDERS = ['util/network', 'temporal', 'monitoring/status', 'monitoring/doctor', 'web', 'cli'].map(
+  (name) => `src/${name}`,
+)
 
 const listLayersUpTo = (folder: string): string[] => LAYERS.slice(0, LAYERS.indexOf(folder) + 1)
 
 export const RULES: readonly ImportRule[] = [
   { from: 'src/core', allowed: ['src/core'], forbidden: new RegExp(`^(?:${NODE}|@temporalio/(?!common$))`) },
-  { from: 'src/contract', allowed: ['src/contract', 'src/core'], forbidden: new RegExp(`^(?:${NODE}|@temporalio/(?!common$|workflow$))`) },
+  {
+    from: 'src/contract',
+    allowed: ['src/contract', 'src/core'],
+    forbidden: new RegExp(`^(?:${NODE}|@temporalio/(?!common$|workflow$))`),
+  },
   {
     from: 'workflows',
     allowed: ['workflows', 'src/contract', 'src/core'],
@@ -61,7 +73,8 @@ export function checkImport(file: string, { specifier, typeOnly }: SourceImport)
   const rule = RULES.filter(({ from }) => isWithin(file, from)).sort((a, b) => b.from.length - a.from.length)[0]
   if (!rule) return undefined
   const target = resolveImport(file, specifier)
-  if (target === undefined) return rule.forbidden?.test(specifier) ? `${rule.from} must not import ${specifier}` : undefined
+  if (target === undefined)
+    return rule.forbidden?.test(specifier) ? `${rule.from} must not import ${specifier}` : undefined
   if (rule.allowed.some((folder) => isWithin(target, folder))) return undefined
   if (!rule.types?.some((folder) => isWithin(target, folder)))
     return `${rule.from} may not import ${target}: only ${rule.allowed.join(', ')}`

@@ -22,7 +22,8 @@ function findStaticImports(item: ModuleItem): ImportWithoutLine[] {
   if (item.type === 'ImportDeclaration') return [{ specifier: item.source.value, typeOnly: item.typeOnly }]
   if (item.type === 'ExportAllDeclaration')
     return [{ specifier: item.source.value, typeOnly: 'typeOnly' in item && item.typeOnly === true }]
-  if (item.type === 'ExportNamedDeclaration' && item.source) return [{ specifier: item.source.value, typeOnly: item.typeOnly === true }]
+  if (item.type === 'ExportNamedDeclaration' && item.source)
+    return [{ specifier: item.source.value, typeOnly: item.typeOnly === true }]
   return []
 }
 
@@ -34,7 +35,11 @@ function findDynamicImports(node: unknown): ImportWithoutLine[] {
     type,
     callee,
     arguments: args,
-  } = node as { type?: string; callee?: { type?: string }; arguments?: { expression: { type: string; value?: string } }[] }
+  } = node as {
+    type?: string
+    callee?: { type?: string }
+    arguments?: { expression: { type: string; value?: string } }[]
+  }
   const first = args?.[0]?.expression
   const own =
     type === 'CallExpression' && callee?.type === 'Import' && first?.type === 'StringLiteral'

@@ -1,4 +1,7 @@
-/** Checks all sources for forbidden imports and import cycles, and the production code for decisions by wording. Exits with 1 if it finds any. */
+/**
+ * Checks all sources for forbidden imports and import cycles, and the production code for decisions by wording. Exits
+ * with 1 if it finds any.
+ */
 import { globSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { resolveImport, checkImport } from './import-rules.ts'

@@ -1,9 +1,10 @@
 /**
- * Finds code that decides by the wording of Holdfast's own messages. Such code breaks silently if a sentence is reworded, or if the name of
- * a user's object contains the same words.
+ * Finds code that decides by the wording of Holdfast's own messages. Such code breaks silently if a sentence is
+ * reworded, or if the name of a user's object contains the same words.
  *
- * The check has no type information. It reports a comparison if the compared value is named like a message, and the words that it looks
- * for also occur in a sentence of the production code. To match the output of another program, name the value after it, such as `stderr`.
+ * The check has no type information. It reports a comparison if the compared value is named like a message, and the
+ * words that it looks for also occur in a sentence of the production code. To match the output of another program, name
+ * the value after it, such as `stderr`.
  */
 import { parseSync } from '@swc/core'
 
@@ -14,7 +15,17 @@ type Node = { type?: string; span?: { start: number }; [field: string]: unknown 
 const MESSAGE_NAME =
   /(?:^|[a-z](?=[A-Z]))(?:warning|note|message|reason|detail|title|next|summary|limit|actual|expected|found|problem|failure|name)s?$/i
 /** Methods of a string, or of a list of strings, that take the pattern as their first argument. */
-const STRING_METHODS = ['includes', 'startsWith', 'endsWith', 'indexOf', 'match', 'search', 'split', 'replace', 'replaceAll']
+const STRING_METHODS = [
+  'includes',
+  'startsWith',
+  'endsWith',
+  'indexOf',
+  'match',
+  'search',
+  'split',
+  'replace',
+  'replaceAll',
+]
 const PATTERN_METHODS = ['test', 'exec']
 /** Matches a word with a space before or after it, or several words. A single word is more likely an identifier. */
 const PHRASE = /[A-Za-z]{2,}:? [A-Za-z :']*| [A-Za-z]{2,}[A-Za-z :']*/g
@@ -59,7 +70,9 @@ function findComparison(node: Node): { value: Node; pattern: Node } | undefined 
  * @returns One message per comparison, such as `src/a.ts: warning is compared with "also "`.
  */
 export function findWordingDecisions(files: ReadonlyMap<string, string>): string[] {
-  const nodes = [...files].flatMap(([file, text]) => [...walk(parseSync(text, { syntax: 'typescript' }))].map((node) => ({ file, node })))
+  const nodes = [...files].flatMap(([file, text]) =>
+    [...walk(parseSync(text, { syntax: 'typescript' }))].map((node) => ({ file, node })),
+  )
 
   // A pattern is often a constant, which may be declared in another file.
   const constants = new Map<string, Node>()
@@ -80,7 +93,9 @@ export function findWordingDecisions(files: ReadonlyMap<string, string>): string
 
   return comparisons.flatMap(({ file, name, pattern }) => {
     if (!MESSAGE_NAME.test(name)) return []
-    const phrases = listLiteralParts(constants.get(getName(pattern)) ?? pattern).flatMap((part) => part.match(PHRASE) ?? [])
+    const phrases = listLiteralParts(constants.get(getName(pattern)) ?? pattern).flatMap(
+      (part) => part.match(PHRASE) ?? [],
+    )
     // The longest phrase decides. Words in capitals are SQL or part of a protocol.
     const [phrase = ''] = phrases.sort((a, b) => b.length - a.length)
     const isOwn = /[a-z]/.test(phrase) && sentences.includes(phrase)

@@ -28,7 +28,10 @@ interface ReleaseOptions {
 }
 
 /** Compiles the sources, and writes the archives and packages into the folder `into`. Returns their paths. */
-export async function buildPackages(into: string, { architectures, hasDebianPackages, signal }: ReleaseOptions): Promise<string[]> {
+export async function buildPackages(
+  into: string,
+  { architectures, hasDebianPackages, signal }: ReleaseOptions,
+): Promise<string[]> {
   const files: string[] = []
   // Every build writes to the same folder of the checkout.
   await withLock(`build ${ROOT}`, async () => {
@@ -52,21 +55,37 @@ async function assemble(work: string, architecture: Architecture, signal?: Abort
   const target = join(work, 'holdfast')
 
   // The compiled code reads its assets from their places in the sources, and messages refer to the manual.
-  const patterns = ['dist/*.*', 'src/**/*.*', 'docs/{,drivers/}*.md', 'scripts/holdfast', 'LICENSE', 'README.md', 'CHANGELOG.md']
+  const patterns = [
+    'dist/*.*',
+    'src/**/*.*',
+    'docs/{,drivers/}*.md',
+    'scripts/holdfast',
+    'LICENSE',
+    'README.md',
+    'CHANGELOG.md',
+  ]
   for (const file of globSync(patterns, { cwd: ROOT }).filter((name) => !/\.m?ts$/.test(name)))
     await cp(join(ROOT, file), join(target, file))
-  await writeFile(join(target, 'package.json'), `${JSON.stringify({ name: 'holdfast', version: VERSION, type: 'module' })}\n`)
+  await writeFile(
+    join(target, 'package.json'),
+    `${JSON.stringify({ name: 'holdfast', version: VERSION, type: 'module' })}\n`,
+  )
   await mkdir(join(target, 'bin'))
   await symlink('../scripts/holdfast', join(target, 'bin/holdfast'))
 
   for (const name of SINGLE_FILE_LIBRARIES) {
     const folder = `node_modules/${name}`
     await cp(getCompiledLibraryPath(name), join(target, folder, 'index.js'))
-    await writeFile(join(target, folder, 'package.json'), `${JSON.stringify({ name, version: LOCKED[folder]?.version })}\n`)
+    await writeFile(
+      join(target, folder, 'package.json'),
+      `${JSON.stringify({ name, version: LOCKED[folder]?.version })}\n`,
+    )
   }
   for (const folder of listCopiedPackages(architecture)) {
     const name = folder.split('node_modules/').at(-1) ?? ''
-    const source = existsSync(join(ROOT, folder)) ? join(ROOT, folder) : await downloadPackage(name, folder, work, signal)
+    const source = existsSync(join(ROOT, folder))
+      ? join(ROOT, folder)
+      : await downloadPackage(name, folder, work, signal)
     const filter = (path: string) => path === source || !isUnusedPath(name, relative(source, path), architecture)
     await cp(source, join(target, folder), { recursive: true, filter })
   }
@@ -86,7 +105,8 @@ async function downloadPackage(name: string, folder: string, work: string, signa
   )
   const tarball = join(dir, stdout.trim())
   const found = `sha512-${hash('sha512', await readFile(tarball), 'base64')}`
-  if (found !== integrity) throw new Error(`${name}@${version} has the checksum ${found}, but package-lock.json has ${integrity ?? 'none'}`)
+  if (found !== integrity)
+    throw new Error(`${name}@${version} has the checksum ${found}, but package-lock.json has ${integrity ?? 'none'}`)
   await run({ program: 'tar', args: ['--extract', '--strip-components=1', '--file', tarball], cwd: dir }, { signal })
   await rm(tarball)
   return dir
@@ -95,17 +115,26 @@ async function downloadPackage(name: string, folder: string, work: string, signa
 async function writeArchive(work: string, file: string, signal?: AbortSignal): Promise<string> {
   const options = ['--create', '--gzip', '--sort=name', '--owner=0', '--group=0', '--numeric-owner']
   // A file with the final name is always complete.
-  await run({ program: 'tar', args: [...options, '--file', `${file}.part`, '--directory', work, 'holdfast'] }, { signal })
+  await run(
+    { program: 'tar', args: [...options, '--file', `${file}.part`, '--directory', work, 'holdfast'] },
+    { signal },
+  )
   await rename(`${file}.part`, file)
   return file
 }
 
 /**
- * Moves the installation in `work` into a Debian package. The package has no scripts, so installing it starts and stops nothing.
+ * Moves the installation in `work` into a Debian package. The package has no scripts, so installing it starts and stops
+ * nothing.
  *
  * @see https://www.debian.org/doc/debian-policy/ch-controlfields.html
  */
-async function writeDebianPackage(work: string, into: string, architecture: Architecture, signal?: AbortSignal): Promise<string> {
+async function writeDebianPackage(
+  work: string,
+  into: string,
+  architecture: Architecture,
+  signal?: AbortSignal,
+): Promise<string> {
   const root = join(work, 'debian')
   const place = async (path: string) => {
     await mkdir(dirname(join(root, path)), { recursive: true })

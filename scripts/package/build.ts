@@ -1,7 +1,8 @@
 /**
  * Builds `dist`, the compiled code of a release. archive.ts runs this script. A clone does not use `dist`.
  *
- * All code is bundled, except for the packages in `dependencies`. CONTRIBUTING.md has the rules that code must follow to work in the package.
+ * All code is bundled, except for the packages in `dependencies`. CONTRIBUTING.md has the rules that code must follow
+ * to work in the package.
  */
 import { hash } from 'node:crypto'
 import { existsSync, globSync, readFileSync } from 'node:fs'
@@ -46,12 +47,14 @@ const COMMON_OPTIONS = {
 const ESM_OPTIONS = {
   ...COMMON_OPTIONS,
   format: 'esm',
-  banner: { js: "import { createRequire as __createRequire } from 'node:module'; const require = __createRequire(import.meta.url);" },
+  banner: {
+    js: "import { createRequire as __createRequire } from 'node:module'; const require = __createRequire(import.meta.url);",
+  },
 } satisfies BuildOptions
 
 /**
- * Makes `import.meta` refer to the original location of each source file, next to which the package has the file's assets. The URL of a
- * `*-program.ts` file becomes the URL of the compiled program.
+ * Makes `import.meta` refer to the original location of each source file, next to which the package has the file's
+ * assets. The URL of a `*-program.ts` file becomes the URL of the compiled program.
  */
 const sourceLocations: Plugin = {
   name: 'source-locations',
@@ -65,7 +68,9 @@ const sourceLocations: Plugin = {
         resolve: "((name) => require('node:url').pathToFileURL(require.resolve(name)).href)",
       }
       const contents = (await readFile(path, 'utf8'))
-        .replace(/(?<=new URL\(')[^']*-program\.ts/g, (program) => relative(dirname(path), join(DIST, `${basename(program, '.ts')}.js`)))
+        .replace(/(?<=new URL\(')[^']*-program\.ts/g, (program) =>
+          relative(dirname(path), join(DIST, `${basename(program, '.ts')}.js`)),
+        )
         .replace(/import\.meta\.(url|filename|dirname|resolve)/g, (_, name: keyof typeof meta) => meta[name])
       return { contents, loader: 'ts' }
     })
@@ -79,7 +84,10 @@ const bundleLoader: Plugin = {
   },
 }
 
-/** Leaves out the modules that only other commands import. Loading the complete bundle would take a fifth of the time of the command. */
+/**
+ * Leaves out the modules that only other commands import. Loading the complete bundle would take a fifth of the time of
+ * the command.
+ */
 const backupOnly: Plugin = {
   name: 'backup-only',
   setup({ onResolve }) {
@@ -94,7 +102,9 @@ const backupOnly: Plugin = {
 const bundledFolders = new Set<string>()
 
 function addBundledFiles(files: readonly string[]): void {
-  for (const folder of files.flatMap((file) => /node_modules\/(.*node_modules\/)?(@[^/]+\/)?[^/]+/.exec(file)?.[0] ?? []))
+  for (const folder of files.flatMap(
+    (file) => /node_modules\/(.*node_modules\/)?(@[^/]+\/)?[^/]+/.exec(file)?.[0] ?? [],
+  ))
     bundledFolders.add(folder)
 }
 
@@ -116,7 +126,9 @@ const commandLine = {
 } satisfies BuildOptions
 await bundle({ ...commandLine, plugins })
 await bundle({ ...commandLine, entryNames: 'backup', plugins: [backupOnly, ...plugins] })
-const define = { BUNDLE_HASH: JSON.stringify(hash('sha256', await readFile(join(DIST, 'command-line.cjs'))).slice(0, 16)) }
+const define = {
+  BUNDLE_HASH: JSON.stringify(hash('sha256', await readFile(join(DIST, 'command-line.cjs'))).slice(0, 16)),
+}
 await bundle({ ...ESM_OPTIONS, entryPoints: ['workers/holdfast.ts'], define, plugins: [bundleLoader] })
 const programs = globSync('{src,workers}/**/*-program.ts', { cwd: ROOT }).filter((file) => file !== BUNDLE_PROGRAM)
 await bundle({ ...ESM_OPTIONS, entryPoints: programs, plugins })
@@ -134,19 +146,34 @@ await writeFile(join(DIST, 'sbom.cdx.json'), await createSbom(ROOT, folders))
 
 /** Compiles a library into one file. It shares only the other single files, such as the HTTP client. */
 async function compileLibrary(name: string): Promise<void> {
-  const external = SINGLE_FILE_LIBRARIES.filter((other) => other !== name && !(`node_modules/${name}/node_modules/${other}` in LOCKED))
+  const external = SINGLE_FILE_LIBRARIES.filter(
+    (other) => other !== name && !(`node_modules/${name}/node_modules/${other}` in LOCKED),
+  )
   const stdin = { contents: `module.exports = require('${name}')`, resolveDir: ROOT }
-  await bundle({ ...COMMON_OPTIONS, outdir: undefined, outfile: getCompiledLibraryPath(name), stdin, format: 'cjs', external })
+  await bundle({
+    ...COMMON_OPTIONS,
+    outdir: undefined,
+    outfile: getCompiledLibraryPath(name),
+    stdin,
+    format: 'cjs',
+    external,
+  })
 }
 
-/** Returns the license texts of all packages. A native package for another processor has the license of the installed one. */
+/**
+ * Returns the license texts of all packages. A native package for another processor has the license of the installed
+ * one.
+ */
 function collectLicenses(): string {
   const sections = folders
     .filter((folder) => existsSync(join(ROOT, folder)))
     .map((folder) => {
       const { name, version, license } = JSON.parse(readFileSync(join(ROOT, folder, 'package.json'), 'utf8'))
       const files = globSync('{LICEN[CS]E,licen[cs]e,NOTICE}{,.*,-*}', { cwd: join(ROOT, folder) })
-      return [`${name} ${version} (${license})`, ...files.map((file) => readFileSync(join(ROOT, folder, file), 'utf8'))].join('\n\n')
+      return [
+        `${name} ${version} (${license})`,
+        ...files.map((file) => readFileSync(join(ROOT, folder, file), 'utf8')),
+      ].join('\n\n')
     })
   return sections.join(`\n\n${'='.repeat(80)}\n\n`)
 }

@@ -20,10 +20,15 @@ export async function ensureArchive(dir: string, signal?: AbortSignal): Promise<
   return archive
 }
 
-/** Unpacks a release archive, so that `dir` is the installation's folder. Returns the path of the `holdfast` command. */
+/**
+ * Unpacks a release archive, so that `dir` is the installation's folder. Returns the path of the `holdfast` command.
+ */
 export async function unpackRelease(archive: string, dir: string, signal?: AbortSignal): Promise<string> {
   await mkdir(dir, { recursive: true })
-  await run({ program: 'tar', args: ['--extract', '--strip-components=1', '--file', archive, '--directory', dir] }, { signal })
+  await run(
+    { program: 'tar', args: ['--extract', '--strip-components=1', '--file', archive, '--directory', dir] },
+    { signal },
+  )
   return join(dir, 'bin', 'holdfast')
 }
 

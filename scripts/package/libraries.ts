@@ -1,4 +1,7 @@
-/** Decides which libraries a release has in `node_modules`, and which of their files. The lock file determines their versions. */
+/**
+ * Decides which libraries a release has in `node_modules`, and which of their files. The lock file determines their
+ * versions.
+ */
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 
@@ -21,11 +24,13 @@ interface LockedPackage {
 }
 
 /** The packages of the lock file, by folder, such as `node_modules/pg`. The key of Holdfast itself is empty. */
-export const LOCKED: Record<string, LockedPackage> = JSON.parse(readFileSync(join(ROOT, 'package-lock.json'), 'utf8')).packages
+export const LOCKED: Record<string, LockedPackage> = JSON.parse(
+  readFileSync(join(ROOT, 'package-lock.json'), 'utf8'),
+).packages
 
 /**
- * The libraries that are compiled into one file each, together with their dependencies. They have thousands of files otherwise. Unlike the
- * code in `dist`, they are read only by the commands that use them.
+ * The libraries that are compiled into one file each, together with their dependencies. They have thousands of files
+ * otherwise. Unlike the code in `dist`, they are read only by the commands that use them.
  */
 export const SINGLE_FILE_LIBRARIES = [
   '@aws-sdk/client-route-53',
@@ -43,7 +48,9 @@ export const SINGLE_FILE_LIBRARIES = [
 /** Returns the file that the build writes for one of {@link SINGLE_FILE_LIBRARIES}. */
 export const getCompiledLibraryPath = (name: string): string => join(ROOT, 'dist/libraries', name, 'index.js')
 
-/** Lists the folders of the packages that a release for this processor has as they are, apart from their unused files. */
+/**
+ * Lists the folders of the packages that a release for this processor has as they are, apart from their unused files.
+ */
 export function listCopiedPackages(architecture: Architecture): string[] {
   const found = new Set([''])
   for (const parent of found) {
@@ -68,10 +75,14 @@ function resolveFolder(parent: string, name: string): string {
 }
 
 /** Matches the files that Node never loads. `LICENSES.txt` has the texts of the licenses. */
-const UNUSED_FILE = /(^|\/)(\.[^/]*|(licen[cs]e|notice)(-[\w-]+|\.txt)?)$|\.([cm]?ts|map|md|markdown|flow|tsbuildinfo)$/i
+const UNUSED_FILE =
+  /(^|\/)(\.[^/]*|(licen[cs]e|notice)(-[\w-]+|\.txt)?)$|\.([cm]?ts|map|md|markdown|flow|tsbuildinfo)$/i
 const UNUSED_FOLDER = /^(node_modules|bin|tests?|docs?|examples?|benchmarks?)$/
 
-/** The folders and files of single packages that are for other platforms, other module systems, or the compiler of a native library. */
+/**
+ * The folders and files of single packages that are for other platforms, other module systems, or the compiler of a
+ * native library.
+ */
 const UNUSED_PATHS: Record<string, RegExp> = {
   '@grpc/grpc-js': /^build\/src\/generated$/,
   '@temporalio/core-bridge': /^(sdk-core|bridge-macros|src|scripts|Cargo\..*)$/,
@@ -86,6 +97,7 @@ const UNUSED_PATHS: Record<string, RegExp> = {
 /** Returns true if a release leaves out this file or folder of a package. `path` is relative to the package. */
 export function isUnusedPath(name: string, path: string, architecture: Architecture): boolean {
   if (name.startsWith('node-linux-')) return !['bin', 'bin/node', 'package.json'].includes(path)
-  if (name === '@temporalio/core-bridge' && path.startsWith('releases/')) return !path.includes(ARCHITECTURES[architecture].rust)
+  if (name === '@temporalio/core-bridge' && path.startsWith('releases/'))
+    return !path.includes(ARCHITECTURES[architecture].rust)
   return UNUSED_FILE.test(path) || UNUSED_FOLDER.test(path) || UNUSED_PATHS[name]?.test(path) === true
 }

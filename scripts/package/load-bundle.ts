@@ -1,8 +1,8 @@
 /**
  * Replaces workers/command-line.ts in a release, and loads the bundle that was built from it.
  *
- * Node's compile cache has only the top level of a file, and in a bundle nearly all code is inside functions. This module therefore saves
- * V8's code cache after a command has run, when it has every function that the command called.
+ * Node's compile cache has only the top level of a file, and in a bundle nearly all code is inside functions. This
+ * module therefore saves V8's code cache after a command has run, when it has every function that the command called.
  */
 import { readFileSync, renameSync, writeFileSync } from 'node:fs'
 import { createRequire, getCompileCacheDir } from 'node:module'
@@ -20,7 +20,10 @@ export async function runCommand(args: string[]): Promise<number> {
   const filename = fileURLToPath(new URL(command === 'backup' ? './backup.cjs' : './command-line.cjs', import.meta.url))
   const cacheFile = findCacheFile(command)
   const cachedData = cacheFile ? ignoreErrors(() => readFileSync(cacheFile)) : undefined
-  const script = new Script(`(function (module, require) {${readFileSync(filename, 'utf8')}\n})`, { filename, cachedData })
+  const script = new Script(`(function (module, require) {${readFileSync(filename, 'utf8')}\n})`, {
+    filename,
+    cachedData,
+  })
   const module = { exports: {} as { runCommand: typeof runCommand } }
   script.runInThisContext()(module, createRequire(filename))
   const exitCode = await module.exports.runCommand(args)

@@ -22,10 +22,18 @@ export interface Sbom {
 /**
  * Returns the SBOM as JSON. The same lock file, sources and version of npm always give the same text.
  *
- * @param folders - The packages that have code in the release, as keys of the lock file, such as `node_modules/fastify`.
+ * @param folders - The packages that have code in the release, as keys of the lock file, such as
+ *   `node_modules/fastify`.
  */
 export async function createSbom(root: string, folders: readonly string[]): Promise<string> {
-  const args = ['sbom', '--sbom-format=cyclonedx', '--sbom-type=application', '--package-lock-only', '--include=dev', '--include=optional']
+  const args = [
+    'sbom',
+    '--sbom-format=cyclonedx',
+    '--sbom-type=application',
+    '--package-lock-only',
+    '--include=dev',
+    '--include=optional',
+  ]
   const { stdout } = await run({ program: 'npm', args, cwd: root }, { maxOutputBytes: 64 * 1024 * 1024 })
   const { serialNumber: _, metadata, components, dependencies, ...header }: Sbom = JSON.parse(stdout)
 
@@ -60,7 +68,13 @@ async function addSwaggerUi(sbom: Sbom, root: string): Promise<void> {
   const plugin = JSON.parse(await readFile(join(root, 'node_modules/@fastify/swagger-ui/package.json'), 'utf8'))
   const version: string = plugin.devDependencies[name]
   const ref = `${name}@${version}`
-  const details = { type: 'library', name, version, purl: `pkg:npm/${ref}`, licenses: [{ license: { id: 'Apache-2.0' } }] }
+  const details = {
+    type: 'library',
+    name,
+    version,
+    purl: `pkg:npm/${ref}`,
+    licenses: [{ license: { id: 'Apache-2.0' } }],
+  }
   sbom.components.push({ 'bom-ref': ref, scope: 'required', ...details })
   sbom.dependencies.find((node) => node.ref === `${plugin.name}@${plugin.version}`)?.dependsOn.push(ref)
   sbom.dependencies.push({ ref, dependsOn: [] })
@@ -79,5 +93,7 @@ export async function validateSbom(json: string): Promise<void> {
 /** Removes npm's mark of a development package, because scanners skip such packages by default. */
 function markAsProduction(component: Component): Component {
   const properties = component.properties?.filter(({ name }) => name !== 'cdx:npm:package:development')
-  return properties?.length === component.properties?.length ? component : { ...component, scope: 'required', properties }
+  return properties?.length === component.properties?.length
+    ? component
+    : { ...component, scope: 'required', properties }
 }

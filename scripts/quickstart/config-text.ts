@@ -32,7 +32,10 @@ export interface QuickstartConfigInputs {
 }
 
 /** Returns the configuration as YAML. `adjust` may modify it before it is serialized. */
-export function renderQuickstartConfig(parts: QuickstartConfigInputs, adjust: (config: AdjustableConfig) => void = () => {}): string {
+export function renderQuickstartConfig(
+  parts: QuickstartConfigInputs,
+  adjust: (config: AdjustableConfig) => void = () => {},
+): string {
   const { dir, s3, dns, pair, temporal } = parts
   const file = (path: string) => `\${file:${path}}`
   const common = {
@@ -43,7 +46,10 @@ export function renderQuickstartConfig(parts: QuickstartConfigInputs, adjust: (c
     scratchDir: join(dir, 'scratch'),
     verify: { checks: [{ name: 'the writes table has rows', sql: 'select count(*) > 0 from writes' }] },
   }
-  const site = ({ config, dir: siteDir }: PairSite) => ({ ...config, pgbackrestConfig: join(siteDir, 'backrest', 'pgbackrest.conf') })
+  const site = ({ config, dir: siteDir }: PairSite) => ({
+    ...config,
+    pgbackrestConfig: join(siteDir, 'backrest', 'pgbackrest.conf'),
+  })
   const config = {
     temporal: { address: temporal.address, ui: temporal.uiUrl },
     repositories: {
@@ -110,7 +116,10 @@ export function renderQuickstartConfig(parts: QuickstartConfigInputs, adjust: (c
   return stringify(config)
 }
 
-/** Gives the schedules a time zone in which it is now noon, so that no nightly backup or retention runs during the demonstration. */
+/**
+ * Gives the schedules a time zone in which it is now noon, so that no nightly backup or retention runs during the
+ * demonstration.
+ */
 export function postponeNightlySchedules(config: AdjustableConfig): void {
   // The names of these zones have the opposite sign: Etc/GMT+1 is one hour behind UTC.
   const hoursBehind = new Date().getUTCHours() - 12

@@ -1,6 +1,6 @@
 /**
- * Background load for the failover step: many pgbench clients and a long procedure that commits repeatedly. Neither touches the `writes`
- * table, which is used to count lost writes.
+ * Background load for the failover step: many pgbench clients and a long procedure that commits repeatedly. Neither
+ * touches the `writes` table, which is used to count lost writes.
  */
 import { join } from 'node:path'
 import { startDaemon } from '../../src/util/process/run.ts'
@@ -21,12 +21,13 @@ const PROCEDURE = `
   end $$`
 
 /**
- * Creates the table and procedure for the background load, and waits until the standby has them. The failback later exports the rows that
- * the failover lost, and can do so only for tables that reached the standby.
+ * Creates the table and procedure for the background load, and waits until the standby has them. The failback later
+ * exports the rows that the failover lost, and can do so only for tables that reached the standby.
  */
 export async function prepareLoad({ primary, standby }: QuickstartSession): Promise<void> {
   await primary.query(PROCEDURE)
-  const hasProcedure = async () => (await standby.query("select to_regproc('work_long') is not null as there"))[0]?.['there'] === true
+  const hasProcedure = async () =>
+    (await standby.query("select to_regproc('work_long') is not null as there"))[0]?.['there'] === true
   await until(hasProcedure, { timeoutMs: 60_000, label: 'the standby to have the procedure' })
 }
 

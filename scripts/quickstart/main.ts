@@ -22,7 +22,8 @@ import { SAMPLES } from '../sources/samples.ts'
 const USAGE =
   'npm run quickstart [-- --all] [--[no-]keep] [--until N] [--scale N] [--json FILE] [--postgres VERSION] [--in-place] [--pages]'
 const started = Date.now()
-const say = (line: string) => void process.stdout.write(`${((Date.now() - started) / 1000).toFixed(0).padStart(4)} s  ${line}\n`)
+const say = (line: string) =>
+  void process.stdout.write(`${((Date.now() - started) / 1000).toFixed(0).padStart(4)} s  ${line}\n`)
 
 const STEPS: { name: string; act: (session: QuickstartSession) => Promise<string> }[] = [
   { name: 'load', act: loadData },
@@ -113,7 +114,8 @@ async function main(): Promise<number> {
     }
   } catch (error) {
     say(messageOf(error))
-    if (report.steps.every((step) => step.ok)) report.steps.push({ name: 'run', ok: false, seconds: 0, detail: messageOf(error) })
+    if (report.steps.every((step) => step.ok))
+      report.steps.push({ name: 'run', ok: false, seconds: 0, detail: messageOf(error) })
   }
   say('stopping')
   // Wait for a start that is still in progress, so that no server comes up after the cleanup.
@@ -143,7 +145,10 @@ interface QuickstartRun {
   dir: string
   last: number
   scale: number
-  /** If true, also backs up and restores a sample of every other source type (Redis, NATS and so on) that can be installed. */
+  /**
+   * If true, also backs up and restores a sample of every other source type (Redis, NATS and so on) that can be
+   * installed.
+   */
   all: boolean
   /** If true, adds a final step that restores the database in place. */
   inPlace: boolean

@@ -6,7 +6,11 @@ import { startServer } from '../toolbox/server.ts'
 import { holdfastCommand, type Stack } from './stack.ts'
 
 /** Starts `holdfast serve`, and returns its URL once it responds. */
-export async function startPage({ dir, configFile, onStop }: Pick<Stack, 'dir' | 'configFile' | 'onStop'>): Promise<string> {
+export async function startPage({
+  dir,
+  configFile,
+  onStop,
+}: Pick<Stack, 'dir' | 'configFile' | 'onStop'>): Promise<string> {
   const port = await freePort()
   const url = `http://127.0.0.1:${port}`
   const page = await startServer({

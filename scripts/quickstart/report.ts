@@ -45,8 +45,15 @@ export function findUnmetExpectations({
   const expect = (ok: boolean, failureMessage: string) => void (ok || failures.push(failureMessage))
   for (const step of steps) expect(step.ok, `${step.name}: ${step.detail}`)
   if (verifications.length > 0)
-    expect(verifications.every((p) => p.ok) && backups.length >= 2, 'expected two backups, and every verification to pass')
-  if (pitr) expect(pitr.rowsFound === pitr.rowsExpected && pitr.rowsFound > 0, `recovered ${pitr.rowsFound} of ${pitr.rowsExpected} rows`)
+    expect(
+      verifications.every((p) => p.ok) && backups.length >= 2,
+      'expected two backups, and every verification to pass',
+    )
+  if (pitr)
+    expect(
+      pitr.rowsFound === pitr.rowsExpected && pitr.rowsFound > 0,
+      `recovered ${pitr.rowsFound} of ${pitr.rowsExpected} rows`,
+    )
   if (failover) expect(failover.fenceVerified, 'fencing of the old primary was not verified')
   if (failover && failback) {
     const { lost, reportedLost, unknown } = failover
@@ -56,7 +63,10 @@ export function findUnmetExpectations({
       `reported ${reportedLost} lost writes, expected ${lost} to ${lost + unknown}`,
     )
     expect(failback.lost === 0, `the failback lost ${failback.lost} acknowledged writes`)
-    expect(failback.acknowledged >= 10_000, `only ${failback.acknowledged} writes were acknowledged during the failback`)
+    expect(
+      failback.acknowledged >= 10_000,
+      `only ${failback.acknowledged} writes were acknowledged during the failback`,
+    )
   }
   for (const { source, verification, restoredEqual } of sources) {
     expect(verification, `the verification of ${source} failed`)
@@ -68,6 +78,9 @@ export function findUnmetExpectations({
 export function formatSteps(steps: StepRow[]): string {
   const width = Math.max(...steps.map((step) => step.name.length), 4)
   return steps
-    .map((step) => `${step.ok ? '✔' : '✘'} ${step.name.padEnd(width)} ${step.seconds.toFixed(1).padStart(7)} s  ${step.detail}`)
+    .map(
+      (step) =>
+        `${step.ok ? '✔' : '✘'} ${step.name.padEnd(width)} ${step.seconds.toFixed(1).padStart(7)} s  ${step.detail}`,
+    )
     .join('\n')
 }

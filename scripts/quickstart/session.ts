@@ -1,4 +1,7 @@
-/** State and helpers that the quickstart steps share: the running servers, the simulated application (writer.ts) and the report. */
+/**
+ * State and helpers that the quickstart steps share: the running servers, the simulated application (writer.ts) and the
+ * report.
+ */
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import type { WorkflowHandle } from '@temporalio/client'
@@ -30,12 +33,16 @@ export interface QuickstartSession {
 }
 
 /**
- * Starts the simulated application (writer.ts). By default it inserts about 1,000 rows per second, with IDs starting at `first`, and logs
- * the outcome of each write.
+ * Starts the simulated application (writer.ts). By default it inserts about 1,000 rows per second, with IDs starting at
+ * `first`, and logs the outcome of each write.
  */
 export async function startWriter(
   session: QuickstartSession,
-  { first = 1, pauseMs = 3, pooler }: { first?: number; pauseMs?: number; pooler?: { host: string; port: number } } = {},
+  {
+    first = 1,
+    pauseMs = 3,
+    pooler,
+  }: { first?: number; pauseMs?: number; pooler?: { host: string; port: number } } = {},
 ): Promise<void> {
   const { stack } = session
   const options = {
@@ -50,7 +57,10 @@ export async function startWriter(
     first,
   }
   const writer = await startDaemon(
-    { program: process.execPath, args: [fileURLToPath(new URL('./writer.ts', import.meta.url)), JSON.stringify(options)] },
+    {
+      program: process.execPath,
+      args: [fileURLToPath(new URL('./writer.ts', import.meta.url)), JSON.stringify(options)],
+    },
     { logFile: join(stack.dir, 'writer.out') },
   )
   session.writer = writer
@@ -64,7 +74,11 @@ export async function runWorkflow<T extends WorkflowType>(
   input: WorkflowInput<T>,
   id = `${type}-${Date.now()}`,
 ): Promise<WorkflowResult<T>> {
-  return (await session.stack.client.workflow.execute(type, { taskQueue: 'holdfast', workflowId: id, args: [input] })) as WorkflowResult<T>
+  return (await session.stack.client.workflow.execute(type, {
+    taskQueue: 'holdfast',
+    workflowId: id,
+    args: [input],
+  })) as WorkflowResult<T>
 }
 
 /** Waits for the result of a workflow. Throws with the reason if the workflow pauses for an operator. */
@@ -88,7 +102,10 @@ export async function awaitUnattendedResult<T>(handle: WorkflowHandle): Promise<
   }
 }
 
-/** Returns the IDs of all rows that the simulated application has inserted into the `writes` table, as seen on the given site. */
+/**
+ * Returns the IDs of all rows that the simulated application has inserted into the `writes` table, as seen on the given
+ * site.
+ */
 export async function readWrittenIds(site: PairSite): Promise<Set<number>> {
   const rows = await site.query('select array_agg(id)::text as ids from writes')
   const text = String(rows[0]?.['ids'] ?? '{}')

@@ -36,19 +36,21 @@ export interface Stack {
   /** Stops all servers in reverse start order. Idempotent, and safe to call at any time. */
   stop(): Promise<void>
   /**
-   * Resolves with the exit code when the worker exits. Use it in `Promise.race` with a workflow result, which cannot arrive without a
-   * worker.
+   * Resolves with the exit code when the worker exits. Use it in `Promise.race` with a workflow result, which cannot
+   * arrive without a worker.
    */
   workerEnded: Promise<number | null>
-  /** Registers a cleanup action for a resource that a quickstart step started. The action runs before the servers stop. */
+  /**
+   * Registers a cleanup action for a resource that a quickstart step started. The action runs before the servers stop.
+   */
   onStop(resource: () => Promise<void>): void
 }
 
 export type LogLine = (line: string) => void
 
 /**
- * Creates a stack of cleanup actions. `end` runs them once in reverse order, including actions that are added while it runs. Failures are
- * logged to stderr.
+ * Creates a stack of cleanup actions. `end` runs them once in reverse order, including actions that are added while it
+ * runs. Failures are logged to stderr.
  */
 export function createCleanup() {
   const actions: (() => Promise<void>)[] = []
@@ -71,7 +73,10 @@ export type Cleanup = ReturnType<typeof createCleanup>
 export interface StackOptions {
   /** PostgreSQL version. Defaults to the system's. */
   version?: PostgresVersion | undefined
-  /** Directory for all data and logs. Defaults to a temporary directory. The cleanup removes it even if the caller supplied it. */
+  /**
+   * Directory for all data and logs. Defaults to a temporary directory. The cleanup removes it even if the caller
+   * supplied it.
+   */
   dir?: string
   /** If true, commits wait for the standby. */
   synchronous?: boolean
@@ -87,7 +92,12 @@ export interface StackOptions {
   adjust?: (config: AdjustableConfig) => void
 }
 
-export async function startStack(say: LogLine, cleanup: Cleanup, signal: AbortSignal, options: StackOptions = {}): Promise<Stack> {
+export async function startStack(
+  say: LogLine,
+  cleanup: Cleanup,
+  signal: AbortSignal,
+  options: StackOptions = {},
+): Promise<Stack> {
   const dir = options.dir ?? (await createAccessibleTempDir('holdfast-quickstart-'))
   cleanup.add(() => rm(dir, { recursive: true, force: true, maxRetries: 5 }))
   cleanup.add(() => destroyRehearsals(join(dir, 'scratch')))
@@ -160,7 +170,9 @@ export async function startStack(say: LogLine, cleanup: Cleanup, signal: AbortSi
     })
     samples[name] = sample
   }
-  const temporal = await begin('Temporal and its UI', () => startTemporal({ ui: true, dbFile: join(dir, 'temporal.db') }))
+  const temporal = await begin('Temporal and its UI', () =>
+    startTemporal({ ui: true, dbFile: join(dir, 'temporal.db') }),
+  )
   const configFile = await writeConfig(dir, { s3, dns, pair, temporal, samples }, options.adjust)
   const config = await loadConfig(configFile)
   const client = await connectClient({ address: temporal.address, namespace: temporal.namespace })
@@ -197,7 +209,10 @@ async function writeConfig(dir: string, parts: ConfigParts, adjust: StackOptions
     tsigFile: await secret('tsig', parts.dns.key.secret),
     connectionFile: await secret('connection', parts.pair.primary.connection()),
   }
-  const text = renderQuickstartConfig({ dir, recipient, identityFile, publicKey: signing.publicKey, ...parts, ...files }, adjust)
+  const text = renderQuickstartConfig(
+    { dir, recipient, identityFile, publicKey: signing.publicKey, ...parts, ...files },
+    adjust,
+  )
   const scratch = join(dir, 'scratch')
   await mkdir(scratch)
   await chmod(scratch, 0o755)
@@ -211,7 +226,11 @@ const PAIR_ROLES = 'control,data,host:east,host:west'
 export function startWorkerProcess(
   dir: string,
   configFile: string,
-  { roles = PAIR_ROLES, env = {}, wrapper = [] }: { roles?: string; env?: Record<string, string>; wrapper?: string[] | undefined } = {},
+  {
+    roles = PAIR_ROLES,
+    env = {},
+    wrapper = [],
+  }: { roles?: string; env?: Record<string, string>; wrapper?: string[] | undefined } = {},
 ): Promise<Daemon> {
   const worker = holdfastCommand(['worker', '--config', configFile, '--roles', roles], env)
   const [program = '', ...args] = [...wrapper, worker.program, ...worker.args]

@@ -1,4 +1,7 @@
-/** Quickstart steps 2 to 6: load data, apply schedules, take and verify two backups, and recover from an operator mistake. */
+/**
+ * Quickstart steps 2 to 6: load data, apply schedules, take and verify two backups, and recover from an operator
+ * mistake.
+ */
 import { formatCopyBackCommand } from '../../src/core/shell.ts'
 import { formatWarning } from '../../src/core/warnings.ts'
 import { run } from '../../src/util/process/run.ts'
@@ -18,16 +21,36 @@ export async function loadData(session: QuickstartSession): Promise<string> {
   return `${String(rows[0]?.['size'])}, the sample application has committed ${count} writes`
 }
 
-/** Creates the pgbench tables, the `writes` table for the simulated application, and `price_list`, which a later step drops on purpose. */
+/**
+ * Creates the pgbench tables, the `writes` table for the simulated application, and `price_list`, which a later step
+ * drops on purpose.
+ */
 export async function fillDatabase(session: QuickstartSession): Promise<void> {
   const { primary, scale } = session
   const { address, port } = primary.config
   session.say(`loading pgbench data at scale ${scale}`)
-  await run(postgresCommand('pgbench', ['-i', '-q', '-s', String(scale), '-h', address, '-p', String(port), '-U', 'postgres', DATABASE]), {
-    timeoutMs: 900_000,
-    signal: session.signal,
-  })
-  await primary.query('create table writes (id bigint primary key, note text not null, at timestamptz not null default clock_timestamp())')
+  await run(
+    postgresCommand('pgbench', [
+      '-i',
+      '-q',
+      '-s',
+      String(scale),
+      '-h',
+      address,
+      '-p',
+      String(port),
+      '-U',
+      'postgres',
+      DATABASE,
+    ]),
+    {
+      timeoutMs: 900_000,
+      signal: session.signal,
+    },
+  )
+  await primary.query(
+    'create table writes (id bigint primary key, note text not null, at timestamptz not null default clock_timestamp())',
+  )
   await primary.query(
     'create table price_list as select n as id, md5(n::text) as name, n * 1.5 as price from generate_series(1, 5000) n; alter table price_list add primary key (id)',
   )
@@ -37,7 +60,8 @@ export async function applySchedules(session: QuickstartSession): Promise<string
   const { stack } = session
   await registerSearchAttributes(stack.client)
   const changes = await reconcileSchedules(stack.client, stack.config, { dryRun: false })
-  // Run the scheduled WAL switch once now. It writes the canary, a timestamp row that the failover uses to measure data loss.
+  // Run the scheduled WAL switch once now. It writes the canary, a timestamp row that the failover uses to measure data
+  // loss.
   const { segment } = await runWorkflow(session, 'walSwitch', { source: 'shop' })
   return `${changes.create.length} schedules created; ${segment} archived`
 }
@@ -47,7 +71,13 @@ export async function backupSources(session: QuickstartSession): Promise<string>
   for (const source of ['shop', 'shop-logical']) {
     session.say(`backing up ${source}`)
     const result = await runWorkflow(session, 'backup', { source, description: 'quickstart' })
-    session.report.backups.push({ source, id: result.id, driver: result.driver, storedBytes: result.storedBytes, seconds: result.seconds })
+    session.report.backups.push({
+      source,
+      id: result.id,
+      driver: result.driver,
+      storedBytes: result.storedBytes,
+      seconds: result.seconds,
+    })
     if (result.warnings.length > 0) session.say(`warnings: ${result.warnings.map(formatWarning).join('; ')}`)
     summaryLines.push(`${result.driver} ${(result.storedBytes / 1e6).toFixed(0)} MB in ${result.seconds.toFixed(1)} s`)
   }
@@ -67,19 +97,25 @@ export async function verifyBackups(session: QuickstartSession): Promise<string>
       checks: verification.checks,
       seconds: verification.seconds,
     })
-    summaries.push(`${source}: ${verification.passed} of ${verification.checks} checks passed in ${verification.seconds.toFixed(1)} s`)
+    summaries.push(
+      `${source}: ${verification.passed} of ${verification.checks} checks passed in ${verification.seconds.toFixed(1)} s`,
+    )
   }
   return summaries.join('; ')
 }
 
 /**
- * Simulates an operator mistake (a DELETE and a DROP TABLE). Then recovers a new instance to the time just before the mistake, and copies
- * the two tables back into the live database.
+ * Simulates an operator mistake (a DELETE and a DROP TABLE). Then recovers a new instance to the time just before the
+ * mistake, and copies the two tables back into the live database.
  */
 export async function recoverFromMistake(session: QuickstartSession): Promise<string> {
   const { primary } = session
   const countRows = async () =>
-    Number((await primary.query('select (select count(*) from price_list) + (select count(*) from pgbench_branches) as n'))[0]?.['n'])
+    Number(
+      (
+        await primary.query('select (select count(*) from price_list) + (select count(*) from pgbench_branches) as n')
+      )[0]?.['n'],
+    )
   const expected = await countRows()
   const [{ at }] = (await primary.query(
     'select to_char(clock_timestamp() at time zone \'UTC\', \'YYYY-MM-DD"T"HH24:MI:SS.US"Z"\') as at',
@@ -101,9 +137,15 @@ export async function recoverFromMistake(session: QuickstartSession): Promise<st
   }
   const tables = report.tables.map(({ name }) => name)
   session.say(formatCopyBackCommand('shop', report.instance, tables))
-  await runWorkflow(session, 'copyBack', { source: 'shop', instance: report.instance, tables, requestedBy: 'quickstart' })
+  await runWorkflow(session, 'copyBack', {
+    source: 'shop',
+    instance: report.instance,
+    tables,
+    requestedBy: 'quickstart',
+  })
   const restoredRows = await countRows()
-  if (restoredRows !== expected) throw new Error(`the live database has ${restoredRows} of ${expected} rows after the copy-back`)
+  if (restoredRows !== expected)
+    throw new Error(`the live database has ${restoredRows} of ${expected} rows after the copy-back`)
   await runWorkflow(session, 'discardInstance', { source: 'shop', instance: report.instance })
   return `${found} of ${expected} rows recovered, WAL replay stopped at ${session.report.pitr.stoppedAt}`
 }

@@ -1,6 +1,6 @@
 /**
- * Quickstart step 9: failback. The crashed primary's WAL directory is put back, the writes that never reached the standby are exported, and
- * the site becomes the primary again.
+ * Quickstart step 9: failback. The crashed primary's WAL directory is put back, the writes that never reached the
+ * standby are exported, and the site becomes the primary again.
  */
 import { rename } from 'node:fs/promises'
 import type { FailbackReport } from '../../src/contract/failover.ts'
@@ -40,7 +40,9 @@ export async function failBack(session: QuickstartSession): Promise<string> {
       .filter((table) => table.name.endsWith('public.writes'))
       .reduce((sum, table) => sum + table.rows, 0)
   await awaitStreaming(session.primary)
-  const slots = await session.primary.query(`select slot_name, active from pg_replication_slots where slot_name = '${stack.pair.slot}'`)
+  const slots = await session.primary.query(
+    `select slot_name, active from pg_replication_slots where slot_name = '${stack.pair.slot}'`,
+  )
   if (slots[0]?.['active'] !== true) throw new Error(`the slot ${stack.pair.slot} is not in use on the primary`)
   if (!result.backup) throw new Error('the new timeline has no backup')
   report.backups.push({ source: 'shop', id: result.backup, driver: 'postgres-physical', storedBytes: 0, seconds: 0 })

@@ -81,7 +81,10 @@ export async function killServer({ config }: PairSite): Promise<number> {
   return Date.now()
 }
 
-/** Approves a failover or failback plan as `actor`. First waits until the workflow asks for approval and `ready` has resolved. */
+/**
+ * Approves a failover or failback plan as `actor`. First waits until the workflow asks for approval and `ready` has
+ * resolved.
+ */
 export async function approveAs(
   handle: WorkflowHandle,
   actor: string,
@@ -91,7 +94,8 @@ export async function approveAs(
   const plan = await until(
     async () => {
       const view = (await handle.query(viewQuery)) as RunView
-      if (view.awaiting) throw new Error(`the run waits for an operator: ${view.awaiting.subject}: ${view.awaiting.reason}`)
+      if (view.awaiting)
+        throw new Error(`the run waits for an operator: ${view.awaiting.subject}: ${view.awaiting.reason}`)
       const { status } = await handle.describe()
       if (status.name !== 'RUNNING') await handle.result()
       return view.phase === 'approval' ? view.plan : false

@@ -1,4 +1,7 @@
-/** Reads the log in which the simulated application (writer.ts) records the outcome of each write, and finds lost writes. */
+/**
+ * Reads the log in which the simulated application (writer.ts) records the outcome of each write, and finds lost
+ * writes.
+ */
 import { readFile } from 'node:fs/promises'
 import { until } from '../../src/util/concurrency/wait.ts'
 
@@ -28,7 +31,10 @@ export async function readWriterLog(file: string, from = 0, to = Number.MAX_SAFE
   return outcomes
 }
 
-/** Waits until `count` writes have been acknowledged since `since` (milliseconds since the epoch). Returns the actual number. */
+/**
+ * Waits until `count` writes have been acknowledged since `since` (milliseconds since the epoch). Returns the actual
+ * number.
+ */
 export async function awaitWrites(file: string, since: number, count: number, timeoutMs = 120_000): Promise<number> {
   return until(
     async () => {

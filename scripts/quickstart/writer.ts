@@ -1,7 +1,8 @@
 /**
  * Simulates an application that resolves the database's DNS name, inserts rows and logs the outcome of each write.
  *
- * Each log line starts with `a` (acknowledged), `f` (definitely failed) or `u` (outcome unknown). An ID is never retried.
+ * Each log line starts with `a` (acknowledged), `f` (definitely failed) or `u` (outcome unknown). An ID is never
+ * retried.
  *
  * Usage: `node writer.ts '<WriterOptions as JSON>'`
  */
@@ -19,7 +20,9 @@ interface WriterOptions {
   dbname: string
   log: string
   clients: number
-  /** Pause between two writes of a client. With 0 it writes as fast as the server responds, which saturates the machine. */
+  /**
+   * Pause between two writes of a client. With 0 it writes as fast as the server responds, which saturates the machine.
+   */
   pauseMs: number
   /** Pause before a client connects again after a failed write. The default is 0. */
   retryMs?: number
@@ -56,7 +59,8 @@ async function connect(): Promise<pg.Client> {
 }
 
 /**
- * Returns true if the server rejected the write, for example because it is read-only. After any other error the write may have committed.
+ * Returns true if the server rejected the write, for example because it is read-only. After any other error the write
+ * may have committed.
  */
 function isDefiniteFailure(error: unknown): boolean {
   const code = (error as { code?: string }).code ?? ''

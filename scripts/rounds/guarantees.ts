@@ -10,7 +10,8 @@ import { awaitArchived } from './traffic.ts'
 const SAMPLE_INTERVAL_MS = 100
 
 /**
- * Throws if any acknowledged write of this round is missing on the primary, and otherwise returns the number of those writes.
+ * Throws if any acknowledged write of this round is missing on the primary, and otherwise returns the number of those
+ * writes.
  *
  * @param subject - Names the preceding switch in the error message.
  */
@@ -23,8 +24,8 @@ export async function assertNoLostWrites({ writerLog, primary }: QuickstartSessi
 }
 
 /**
- * Checks the state after a failover and failback: one primary, no data loss, and working WAL archiving and synchronous replication.
- * Throws at the first violation, and otherwise returns the number of acknowledged writes.
+ * Checks the state after a failover and failback: one primary, no data loss, and working WAL archiving and synchronous
+ * replication. Throws at the first violation, and otherwise returns the number of acknowledged writes.
  */
 export async function checkGuarantees(session: QuickstartSession): Promise<number> {
   const { primary, standby } = session
@@ -40,12 +41,16 @@ export async function checkGuarantees(session: QuickstartSession): Promise<numbe
 }
 
 /**
- * Runs `switchSites`, and throws if the old primary is ever seen to accept writes after the standby was promoted. Samples both sites, so it
- * can miss an overlap that is shorter than the interval.
+ * Runs `switchSites`, and throws if the old primary is ever seen to accept writes after the standby was promoted.
+ * Samples both sites, so it can miss an overlap that is shorter than the interval.
  */
-export async function watchForTwoPrimaries<T>({ primary, standby }: QuickstartSession, switchSites: () => Promise<T>): Promise<T> {
+export async function watchForTwoPrimaries<T>(
+  { primary, standby }: QuickstartSession,
+  switchSites: () => Promise<T>,
+): Promise<T> {
   let hasEnded = false
-  // The standby is asked first. In the opposite order, a correct switch between the two queries would look like an overlap.
+  // The standby is asked first. In the opposite order, a correct switch between the two queries would look like an
+  // overlap.
   const watch = async () => {
     for (; !hasEnded; await delay(SAMPLE_INTERVAL_MS))
       if ((await readRole(standby)) === 'primary' && (await readRole(primary)) === 'primary')
@@ -72,11 +77,16 @@ async function assertSinglePrimary(primary: PairSite, standby: PairSite): Promis
 
 /** Throws if the site has an inactive replication slot, which would retain WAL until the disk is full. */
 async function assertNoInactiveSlots(site: PairSite): Promise<void> {
-  const slots = await site.query('select slot_name, restart_lsn from pg_replication_slots where not active and restart_lsn is not null')
+  const slots = await site.query(
+    'select slot_name, restart_lsn from pg_replication_slots where not active and restart_lsn is not null',
+  )
   if (slots.length > 0) throw new Error(`inactive slots on ${site.name} retain WAL: ${JSON.stringify(slots)}`)
 }
 
-/** Throws if a switch has left the site without its synchronous standby setting, so that the next crash could lose writes. */
+/**
+ * Throws if a switch has left the site without its synchronous standby setting, so that the next crash could lose
+ * writes.
+ */
 async function assertSynchronous(site: PairSite): Promise<void> {
   const names = (await site.query('show synchronous_standby_names'))[0]?.['synchronous_standby_names']
   if (names !== SYNCHRONOUS_STANDBY_NAMES) throw new Error(`synchronous_standby_names is '${names}' on ${site.name}`)

@@ -1,6 +1,6 @@
 /**
- * `npm run rounds`: fails over and back repeatedly, under load and with backups running. Checks the guarantees after each round, and
- * compares the outage of a planned switch with a script's.
+ * `npm run rounds`: fails over and back repeatedly, under load and with backups running. Checks the guarantees after
+ * each round, and compares the outage of a planned switch with a script's.
  */
 import { writeFile } from 'node:fs/promises'
 import { parseArgs } from 'node:util'
@@ -13,7 +13,8 @@ import { compareOutages, formatRound, formatSummary } from './summary.ts'
 
 const USAGE = 'npm run rounds [-- --rounds 20] [--seed N] [--scale 1] [--pause 10] [--json FILE]'
 const started = Date.now()
-const say = (line: string) => void process.stdout.write(`${((Date.now() - started) / 1000).toFixed(0).padStart(5)} s  ${line}\n`)
+const say = (line: string) =>
+  void process.stdout.write(`${((Date.now() - started) / 1000).toFixed(0).padStart(5)} s  ${line}\n`)
 
 // Exit explicitly. A client that is disconnected during a retry would delay the exit.
 process.exit(await main())

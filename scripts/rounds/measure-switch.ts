@@ -18,8 +18,8 @@ export interface ClientOutage {
 }
 
 /**
- * Runs `switchSites` while pgbench and a logical replication client are connected to the primary, and then swaps the session's primary and
- * standby. The writer must be running.
+ * Runs `switchSites` while pgbench and a logical replication client are connected to the primary, and then swaps the
+ * session's primary and standby. The writer must be running.
  */
 export async function measureSwitch<T>(
   session: RoundsSession,
@@ -40,13 +40,28 @@ export async function measureSwitch<T>(
   return { result, outage: { seconds: longestGapMs / 1000, errors: failed + unknown.size } }
 }
 
-/** Starts pg_recvlogical on the primary, with a new slot, because a logical slot does not survive a switch before PostgreSQL 17. */
+/**
+ * Starts pg_recvlogical on the primary, with a new slot, because a logical slot does not survive a switch before
+ * PostgreSQL 17.
+ */
 async function startReplicationClient({ stack, primary }: RoundsSession): Promise<Daemon> {
-  const args = ['--dbname', primary.connection(), '--slot', LOGICAL_SLOT, '--create-slot', '--start', '--file', '/dev/null']
+  const args = [
+    '--dbname',
+    primary.connection(),
+    '--slot',
+    LOGICAL_SLOT,
+    '--create-slot',
+    '--start',
+    '--file',
+    '/dev/null',
+  ]
   const logFile = join(stack.dir, 'replication-client.log')
   const client = await startDaemon(postgresCommand('pg_recvlogical', args), { logFile })
   stack.onStop(() => client.stop())
   const streaming = "select from pg_stat_replication where application_name = 'pg_recvlogical' and state = 'streaming'"
-  await until(async () => (await primary.query(streaming)).length > 0, { timeoutMs: 60_000, label: 'pg_recvlogical to stream' })
+  await until(async () => (await primary.query(streaming)).length > 0, {
+    timeoutMs: 60_000,
+    label: 'pg_recvlogical to stream',
+  })
   return client
 }

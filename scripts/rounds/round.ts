@@ -1,4 +1,7 @@
-/** One round: fail over under load, run on the other site for a while, and fail back. A planned round then does the same by script. */
+/**
+ * One round: fail over under load, run on the other site for a while, and fail back. A planned round then does the same
+ * by script.
+ */
 import { rename } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { FailbackReport, FailoverReport } from '../../src/contract/failover.ts'
@@ -39,12 +42,19 @@ export interface RoundReport {
   backup: string
 }
 
-/** Runs one round. Throws if a guarantee is violated, for example by a lost write, or by a client error during a planned switch. */
+/**
+ * Runs one round. Throws if a guarantee is violated, for example by a lost write, or by a client error during a planned
+ * switch.
+ */
 export async function runRound(session: RoundsSession, { round, random, pauseMs }: RoundOptions): Promise<RoundReport> {
   const { stack, pooler, primary: home, standby: other } = session
   await home.query('truncate writes')
   session.writerLog = join(stack.dir, `writer-${round}.log`)
-  await startWriter(session, { first: round * IDS_PER_ROUND, pauseMs, pooler: { host: pooler.address, port: pooler.port } })
+  await startWriter(session, {
+    first: round * IDS_PER_ROUND,
+    pauseMs,
+    pooler: { host: pooler.address, port: pooler.port },
+  })
   await assertReady(session)
   const backups = await startSlowBackups(session, round)
   await generateWalTraffic(home, random)
@@ -52,7 +62,8 @@ export async function runRound(session: RoundsSession, { round, random, pauseMs 
   const failureMode = round % 2 === 1 ? 'planned' : random(2) === 0 ? 'killed' : 'killed with WAL loss'
   const failover = await measureSwitch(session, () => failOver(session, round, failureMode))
   await assertNoLostWrites(session, 'the failover')
-  if (!failover.result.loss.isZero) throw new Error(`the failover did not report zero loss: ${failover.result.loss.text}`)
+  if (!failover.result.loss.isZero)
+    throw new Error(`the failover did not report zero loss: ${failover.result.loss.text}`)
   if (failureMode === 'planned') assertNoClientErrors(failover.outage, 'the failover')
 
   await awaitArchived(other)
@@ -65,7 +76,11 @@ export async function runRound(session: RoundsSession, { round, random, pauseMs 
   const acknowledged = await checkGuarantees(session)
   const { backup, method: failbackMethod } = failback.result
   if (!backup) throw new Error('the failback took no backup')
-  const verification = await runWorkflow(session, 'verifyRestore', { source: 'shop', recoveryPoint: backup, depth: 'restore' })
+  const verification = await runWorkflow(session, 'verifyRestore', {
+    source: 'shop',
+    recoveryPoint: backup,
+    depth: 'restore',
+  })
   if (!verification.ok) throw new Error(`the verification of ${backup} failed`)
 
   const scripted = failureMode === 'planned' ? [await measureScript(session), await measureScript(session)] : []
@@ -74,14 +89,24 @@ export async function runRound(session: RoundsSession, { round, random, pauseMs 
   return { round, failureMode, ...outages, failbackMethod, acknowledged, backup }
 }
 
-/** Runs the readiness check in place of its schedule. The check also records the evidence that the standby confirms every commit. */
+/**
+ * Runs the readiness check in place of its schedule. The check also records the evidence that the standby confirms
+ * every commit.
+ */
 async function assertReady(session: RoundsSession): Promise<void> {
   const { ready, checks } = await runWorkflow(session, 'evaluateReadiness', { group: 'shop' })
   if (!ready) throw new Error(`the failover group is not ready: ${JSON.stringify(checks.filter(({ ok }) => !ok))}`)
 }
 
-/** Takes the primary down as `failureMode` says, and fails over. Accepts no loss, because the standby confirmed every commit. */
-async function failOver(session: RoundsSession, round: number, failureMode: RoundReport['failureMode']): Promise<FailoverReport> {
+/**
+ * Takes the primary down as `failureMode` says, and fails over. Accepts no loss, because the standby confirmed every
+ * commit.
+ */
+async function failOver(
+  session: RoundsSession,
+  round: number,
+  failureMode: RoundReport['failureMode'],
+): Promise<FailoverReport> {
   if (failureMode === 'planned') return runApproved(session, 'failover', round, { mode: 'planned' })
   await session.primary.supervise('mask')
   const failedAt = await (failureMode === 'killed' ? killServer : crashWithWalLoss)(session.primary)
@@ -96,14 +121,22 @@ async function runApproved<T extends FailoverReport | FailbackReport>(
   options = {},
 ): Promise<T> {
   const input = { group: 'shop', reason: `round ${round}`, requestedBy: 'rounds', ...options }
-  const handle = await stack.client.workflow.start(workflow, { taskQueue: 'holdfast', workflowId: `${workflow}-${round}`, args: [input] })
+  const handle = await stack.client.workflow.start(workflow, {
+    taskQueue: 'holdfast',
+    workflowId: `${workflow}-${round}`,
+    args: [input],
+  })
   await approveAs(handle, 'second-person', 'plan reviewed')
   const report = await awaitUnattendedResult<T>(handle)
-  if (report.guaranteesLost.length > 0) throw new Error(`the ${workflow} is degraded: ${report.guaranteesLost.join('; ')}`)
+  if (report.guaranteesLost.length > 0)
+    throw new Error(`the ${workflow} is degraded: ${report.guaranteesLost.join('; ')}`)
   return report
 }
 
-/** Measures one switch by script. The script must meet the same conditions as Holdfast, or the comparison would be unfair. */
+/**
+ * Measures one switch by script. The script must meet the same conditions as Holdfast, or the comparison would be
+ * unfair.
+ */
 async function measureScript(session: RoundsSession): Promise<ClientOutage> {
   const { outage } = await measureSwitch(session, () => switchByScript(session))
   await assertNoLostWrites(session, 'the script')

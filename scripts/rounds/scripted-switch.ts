@@ -1,6 +1,6 @@
 /**
- * The baseline of the rounds: a planned switch as an experienced administrator would script it. The script loses no write and fails no
- * client, but it does not verify a fence, keep a record, or recover from its own failure.
+ * The baseline of the rounds: a planned switch as an experienced administrator would script it. The script loses no
+ * write and fails no client, but it does not verify a fence, keep a record, or recover from its own failure.
  */
 import { appendFile, readdir, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -45,7 +45,11 @@ async function runSupervisor(site: PairSite, verb: 'start' | 'stop'): Promise<vo
 }
 
 async function awaitRow(site: PairSite, sql: string): Promise<void> {
-  await until(async () => (await site.query(sql)).length > 0, { timeoutMs: 120_000, everyMs: 10, label: `${site.name} to return: ${sql}` })
+  await until(async () => (await site.query(sql)).length > 0, {
+    timeoutMs: 120_000,
+    everyMs: 10,
+    label: `${site.name} to return: ${sql}`,
+  })
 }
 
 async function updateRecord({ address, port, key }: DnsServer, site: PairSite): Promise<void> {
@@ -61,9 +65,16 @@ async function updateRecord({ address, port, key }: DnsServer, site: PairSite): 
 }
 
 /** Configures the stopped site as a standby of `primary`, and removes its slots, which would retain WAL forever. */
-async function configureStandby({ name, config: { dataDir } }: PairSite, primary: PairSite, slot: string): Promise<void> {
+async function configureStandby(
+  { name, config: { dataDir } }: PairSite,
+  primary: PairSite,
+  slot: string,
+): Promise<void> {
   const conninfo = `host=${primary.config.address} port=${primary.config.port} user=repl application_name=${name}`
-  await appendFile(join(dataDir, 'postgresql.auto.conf'), formatPostgresSettings({ primary_conninfo: conninfo, primary_slot_name: slot }))
+  await appendFile(
+    join(dataDir, 'postgresql.auto.conf'),
+    formatPostgresSettings({ primary_conninfo: conninfo, primary_slot_name: slot }),
+  )
   await writeFile(join(dataDir, 'standby.signal'), '')
   const slotsDir = join(dataDir, 'pg_replslot')
   for (const entry of await readdir(slotsDir)) await rm(join(slotsDir, entry), { recursive: true })

@@ -1,4 +1,7 @@
-/** Starts the servers for the rounds: the quickstart's stack, with a synchronous standby and PgBouncer in front of the DNS name. */
+/**
+ * Starts the servers for the rounds: the quickstart's stack, with a synchronous standby and PgBouncer in front of the
+ * DNS name.
+ */
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 import type { AdjustableConfig } from '../quickstart/config-text.ts'
 import { prepareLoad } from '../quickstart/load.ts'
@@ -20,13 +23,20 @@ export interface RoundsSession extends QuickstartSession {
   pooler: PgBouncer
 }
 
-/** Starts the servers and a worker, and loads the data. The servers are stopped by `cleanup`, even if this function throws. */
+/**
+ * Starts the servers and a worker, and loads the data. The servers are stopped by `cleanup`, even if this function
+ * throws.
+ */
 export async function startRoundsSession(
   options: Pick<QuickstartSession, 'say' | 'signal' | 'scale'>,
   cleanup: Cleanup,
 ): Promise<RoundsSession> {
   const { say, signal } = options
-  await ensureToolbox({ only: [...QUICKSTART_PROGRAMS, ...ENGINES.filter(({ name }) => name === 'pgbouncer')], progress: say, signal })
+  await ensureToolbox({
+    only: [...QUICKSTART_PROGRAMS, ...ENGINES.filter(({ name }) => name === 'pgbouncer')],
+    progress: say,
+    signal,
+  })
   const port = await freePort()
   const adjust = (config: AdjustableConfig) => {
     addSlowSources(config)
@@ -34,9 +44,11 @@ export async function startRoundsSession(
   }
   const stack = await startStack(say, cleanup, signal, {
     synchronous: true,
-    // The slow dumps continue on the old primary once it is a standby. Without the feedback, they would stall its replay for 30 seconds.
+    // The slow dumps continue on the old primary once it is a standby. Without the feedback, they would stall its
+    // replay for 30 seconds.
     settings: { wal_level: 'logical', hot_standby_feedback: 'on' },
-    // Without bundling, the backup and restore of each round make one S3 request for each of more than a thousand small files.
+    // Without bundling, the backup and restore of each round make one S3 request for each of more than a thousand small
+    // files.
     pgbackrestSettings: { 'repo1-bundle': 'y' },
     adjust,
   })
@@ -54,11 +66,18 @@ export async function startRoundsSession(
   return session
 }
 
-/** Adds the plan step that holds the clients in PgBouncer during a switch, and makes the write check go through PgBouncer. */
+/**
+ * Adds the plan step that holds the clients in PgBouncer during a switch, and makes the write check go through
+ * PgBouncer.
+ */
 function addPoolerSteps({ failoverGroups }: AdjustableConfig, port: number): void {
   const connection = `host=127.0.0.1 port=${port} user=postgres`
-  // No resolver caches the record, because PgBouncer asks the authoritative server. A wait for the TTL would prolong both Holdfast's switch
-  // and the script's, and so flatter the ratio.
+  // No resolver caches the record, because PgBouncer asks the authoritative server. A wait for the TTL would prolong
+  // both Holdfast's switch and the script's, and so flatter the ratio.
   const pooler = { type: 'pgbouncer', name: 'pooler', connection, database: DATABASE, waitForTtl: false }
-  failoverGroups['shop'] = { ...failoverGroups['shop'], clientConnection: `${connection} dbname=${DATABASE}`, steps: { before: [pooler] } }
+  failoverGroups['shop'] = {
+    ...failoverGroups['shop'],
+    clientConnection: `${connection} dbname=${DATABASE}`,
+    steps: { before: [pooler] },
+  }
 }

@@ -6,8 +6,8 @@ import type { QuickstartSession } from '../quickstart/session.ts'
 const NAMES = ['slow-1', 'slow-2', 'slow-3', 'slow-4']
 const REPOSITORY = 'slow'
 /**
- * SQL that creates 12 tables of incompressible data to prolong a backup. The worker cannot buffer them all during a throttled upload, so
- * `pg_dump` has to wait for the upload and stays connected to the primary.
+ * SQL that creates 12 tables of incompressible data to prolong a backup. The worker cannot buffer them all during a
+ * throttled upload, so `pg_dump` has to wait for the upload and stays connected to the primary.
  */
 const BALLAST = Array.from(
   { length: 12 },
@@ -25,12 +25,20 @@ export function addSlowSources({ repositories, sources }: AdjustableConfig): voi
 export const addBallast = ({ primary }: QuickstartSession): Promise<unknown> => primary.query(BALLAST)
 
 /**
- * Starts the backups, and resolves once all of them read from the primary. `end` cancels any that still run and waits for their cleanup.
+ * Starts the backups, and resolves once all of them read from the primary. `end` cancels any that still run and waits
+ * for their cleanup.
  */
-export async function startSlowBackups({ stack, primary }: QuickstartSession, round: number): Promise<{ end(): Promise<void> }> {
+export async function startSlowBackups(
+  { stack, primary }: QuickstartSession,
+  round: number,
+): Promise<{ end(): Promise<void> }> {
   const handles = await Promise.all(
     NAMES.map((source) =>
-      stack.client.workflow.start('backup', { taskQueue: 'holdfast', workflowId: `${source}-${round}`, args: [{ source }] }),
+      stack.client.workflow.start('backup', {
+        taskQueue: 'holdfast',
+        workflowId: `${source}-${round}`,
+        args: [{ source }],
+      }),
     ),
   )
   const reading = "select count(*)::int as dumps from pg_stat_activity where query like 'COPY%ballast%'"
@@ -43,7 +51,10 @@ export async function startSlowBackups({ stack, primary }: QuickstartSession, ro
       for (const handle of handles) await handle.cancel().catch(() => {})
       for (const handle of handles) {
         const open = async () => (await handle.describe()).status.name === 'RUNNING'
-        await until(async () => !(await open()), { timeoutMs: 180_000, label: `${handle.workflowId} to end once it is cancelled` })
+        await until(async () => !(await open()), {
+          timeoutMs: 180_000,
+          label: `${handle.workflowId} to end once it is cancelled`,
+        })
       }
     },
   }

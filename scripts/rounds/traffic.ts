@@ -1,4 +1,7 @@
-/** Generates about half an hour's worth of WAL traffic. Without it, a short test would never leave its first WAL segment. */
+/**
+ * Generates about half an hour's worth of WAL traffic. Without it, a short test would never leave its first WAL
+ * segment.
+ */
 import { until } from '../../src/util/concurrency/wait.ts'
 import type { PairSite } from '../toolbox/pair.ts'
 import type { Random } from './random.ts'
@@ -16,8 +19,8 @@ export async function generateWalTraffic(primary: PairSite, random: Random): Pro
 }
 
 /**
- * Switches the current WAL segment, waits until it is archived and returns its name. Throws with the archiver's statistics after two
- * minutes.
+ * Switches the current WAL segment, waits until it is archived and returns its name. Throws with the archiver's
+ * statistics after two minutes.
  */
 export async function awaitArchived(primary: PairSite): Promise<string> {
   const [row] = await primary.query(
@@ -25,7 +28,8 @@ export async function awaitArchived(primary: PairSite): Promise<string> {
   )
   const segment = String(row?.['segment'])
   await primary.query('select pg_switch_wal()')
-  const archiver = async () => (await primary.query('select last_archived_wal, last_failed_wal, failed_count from pg_stat_archiver'))[0]
+  const archiver = async () =>
+    (await primary.query('select last_archived_wal, last_failed_wal, failed_count from pg_stat_archiver'))[0]
   await until(async () => String((await archiver())?.['last_archived_wal'] ?? '').slice(0, 24) >= segment, {
     timeoutMs: 120_000,
     label: `${segment} to be archived`,

@@ -1,4 +1,7 @@
-/** Sample installations for screenshots and tests of the web UI: their configuration, recovery points and runs, at a fixed time. */
+/**
+ * Sample installations for screenshots and tests of the web UI: their configuration, recovery points and runs, at a
+ * fixed time.
+ */
 import { formatPointId, type PointKind } from '../../src/core/points/ids.ts'
 import type { PointSummary } from '../../src/core/records/schemas.ts'
 import type { GroupOverview } from '../../src/monitoring/status/failover-groups.ts'
@@ -22,7 +25,13 @@ export interface SampleInstallation {
 }
 
 /** Returns one recovery point per day, newest first. `newest` is in minutes before now. */
-function dailyPoints(source: string, count: number, newest: number, bytes: number, change?: (day: number) => Partial<PointSummary>) {
+function dailyPoints(
+  source: string,
+  count: number,
+  newest: number,
+  bytes: number,
+  change?: (day: number) => Partial<PointSummary>,
+) {
   return Array.from({ length: count }, (_, day): PointSummary => {
     const createdAt = ago(newest + day * DAY)
     const changes = change?.(day) ?? {}
@@ -31,7 +40,14 @@ function dailyPoints(source: string, count: number, newest: number, bytes: numbe
     const completedAt = ago(newest + day * DAY - (sizeBytes / 9e9) * (1 + Math.sin(day * 2.4) / 8))
     const identity = { source, id: formatPointId(new Date(createdAt), kind), kind, driver: '', createdAt, completedAt }
     const content = { sizeBytes, storedBytes: Math.round(sizeBytes / 3.4), fileCount: 1, tags: [], parents: [] }
-    return { ...identity, ...content, held: false, verified: true, verification: { depth: 'full', at: completedAt, ok: true }, ...changes }
+    return {
+      ...identity,
+      ...content,
+      held: false,
+      verified: true,
+      verification: { depth: 'full', at: completedAt, ok: true },
+      ...changes,
+    }
   })
 }
 
@@ -114,13 +130,30 @@ const typical: SampleInstallation = {
     sampleRun('backup', 'uploads', 45, 31, 'failed'),
     sampleRun('backup', 'sessions', 190, 17),
     ...Array.from({ length: 30 }, (_, day) =>
-      sampleRun('backup', 'orders', 14 + (day + 1) * DAY, 640 - day, day === 2 ? 'degraded' : day === 24 ? 'failed' : 'success'),
+      sampleRun(
+        'backup',
+        'orders',
+        14 + (day + 1) * DAY,
+        640 - day,
+        day === 2 ? 'degraded' : day === 24 ? 'failed' : 'success',
+      ),
     ),
   ],
   groups: [{ group: 'shop', command: '', checked: CHECKED, observed: OBSERVED }],
 }
 
-const SERVICES = ['accounts', 'billing', 'catalog', 'events', 'inventory', 'mail', 'payments', 'reviews', 'search', 'shipping']
+const SERVICES = [
+  'accounts',
+  'billing',
+  'catalog',
+  'events',
+  'inventory',
+  'mail',
+  'payments',
+  'reviews',
+  'search',
+  'shipping',
+]
 const NAMES = SERVICES.flatMap((service) =>
   ['ap', 'au', 'br', 'ca', 'de', 'fr', 'in', 'jp', 'uk', 'us'].map((region) => `${service}-${region}`),
 )
@@ -140,7 +173,9 @@ const large: SampleInstallation = {
       at === 62 && day === 0 ? FAILED : {},
     ),
   ),
-  runs: NAMES.map((name, at) => sampleRun('backup', name, at === 13 ? 5 : 20 + at * 3, 40, at === 13 ? 'failed' : 'success')),
+  runs: NAMES.map((name, at) =>
+    sampleRun('backup', name, at === 13 ? 5 : 20 + at * 3, 40, at === 13 ? 'failed' : 'success'),
+  ),
   groups: [{ group: 'payments', command: '', checked: { ...CHECKED, ...SLOW_STANDBY }, observed: OBSERVED }],
 }
 
@@ -153,18 +188,27 @@ const frequent: SampleInstallation = {
   config: {
     repositories: REPOSITORIES,
     sources: {
-      orders: database('db1', { freshness: '1h', schedules: { logical: { calendar: 'every 15m' }, verify: { calendar: 'daily 03:30' } } }),
+      orders: database('db1', {
+        freshness: '1h',
+        schedules: { logical: { calendar: 'every 15m' }, verify: { calendar: 'daily 03:30' } },
+      }),
     },
   },
   points: [
     ...[14, 29, 44, 59].flatMap((minutes) => dailyPoints('orders', 1, minutes, 48e9, () => UNVERIFIED)),
     ...dailyPoints('orders', 24, 360, 48e9),
   ],
-  runs: [...[14, 29, 44, 59].map((minutes) => sampleRun('backup', 'orders', minutes, 40)), sampleRun('verifyRestore', 'orders', 355, 312)],
+  runs: [
+    ...[14, 29, 44, 59].map((minutes) => sampleRun('backup', 'orders', minutes, 40)),
+    sampleRun('verifyRestore', 'orders', 355, 312),
+  ],
   nextBackup: ago(-1),
 }
 
-/** `typical` has three sources, one of them failing. `large` has 100. `starting` is taking its first backups. `frequent` verifies one backup a day. */
+/**
+ * `typical` has three sources, one of them failing. `large` has 100. `starting` is taking its first backups. `frequent`
+ * verifies one backup a day.
+ */
 export const SAMPLE_INSTALLATIONS = {
   typical,
   large,

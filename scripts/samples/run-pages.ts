@@ -1,4 +1,7 @@
-/** Renders the views that need a worker or a live database, from sample data. Their times are relative to the clock, as on a real page. */
+/**
+ * Renders the views that need a worker or a live database, from sample data. Their times are relative to the clock, as
+ * on a real page.
+ */
 import type { PendingDecision, Preview } from '../../src/contract/decisions.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
 import type { RunView, StepView } from '../../src/contract/updates-and-signals.ts'
@@ -33,15 +36,29 @@ const step = (id: StepView['id'], status: StepView['status'], start: number, sec
 })
 
 function renderRun(context: FormContext, run: Partial<RunDescription>, view: Partial<RunView>): string {
-  const identity = { workflowId: 'restore/orders/2026-03-10T09:26:40Z', type: 'restore', status: 'RUNNING', startedAt: secondsAgo(200) }
+  const identity = {
+    workflowId: 'restore/orders/2026-03-10T09:26:40Z',
+    type: 'restore',
+    status: 'RUNNING',
+    startedAt: secondsAgo(200),
+  }
   const origin = { startedBy: 'bo', reason: 'INC-4711: a migration deleted invoices' }
   const fullView: RunView = { phase: 'restore', steps: [], paused: false, log: [], isIrreversible: false, ...view }
   return runPage({ ...identity, input: { source: 'orders' }, origin, ...run, view: fullView }, context)
 }
 
-function decision(kind: PendingDecision['kind'], preview: Omit<PendingDecision['preview'], 'number' | 'computedAt'>): PendingDecision {
+function decision(
+  kind: PendingDecision['kind'],
+  preview: Omit<PendingDecision['preview'], 'number' | 'computedAt'>,
+): PendingDecision {
   const times = { expiresAt: secondsAgo(-3400), refreshedAt: secondsAgo(0) }
-  return { kind, requestedBy: 'bo', reason: 'INC-4711', ...times, preview: { ...preview, number: 1, computedAt: secondsAgo(0) } }
+  return {
+    kind,
+    requestedBy: 'bo',
+    reason: 'INC-4711',
+    ...times,
+    preview: { ...preview, number: 1, computedAt: secondsAgo(0) },
+  }
 }
 
 const RESTORE_PREVIEW: Preview = {
@@ -69,7 +86,13 @@ const RESTORE_PREVIEW: Preview = {
   ],
   fingerprint: '7412930571823645101/orders/16384',
 }
-const KEPT_DATABASE = { name: 'orders_pre_restore_20260308_091800', oid: '16384', owner: 'app', canDrop: true, subscriptions: [] }
+const KEPT_DATABASE = {
+  name: 'orders_pre_restore_20260308_091800',
+  oid: '16384',
+  owner: 'app',
+  canDrop: true,
+  subscriptions: [],
+}
 const DOCTOR_CHECKS: DoctorCheck[] = [
   { area: 'repositories', object: 'main', name: 'reachable', ok: true, detail: 'a test object was written and read' },
   {
@@ -102,7 +125,13 @@ const RESTORED_TABLES: RestoreReport = {
   expiresAt: secondsAgo(-86_400),
   tables: [
     { name: 'public.invoices', rows: 18_204, copyBack: '', changes: ['100 rows are missing, and would be inserted'] },
-    { name: 'public.invoice_lines', rows: 54_612, copyBack: '', changes: ['300 rows are missing, and would be inserted'], isRelated: true },
+    {
+      name: 'public.invoice_lines',
+      rows: 54_612,
+      copyBack: '',
+      changes: ['300 rows are missing, and would be inserted'],
+      isRelated: true,
+    },
   ],
 }
 const INCOMPLETE_COPY = {
@@ -114,10 +143,19 @@ const TABLES = ['invoices', 'customers', 'invoice_lines', 'products'].map((name,
   rows: 18_204 * (at + 1),
   isMissing: at === 0,
 }))
-const WINDOW = { timeline: 1, from: { lsn: '0/1', time: ago(7 * 24 * 60), label: POINT }, to: { lsn: '0/2', time: ago(1), wal: '' } }
+const WINDOW = {
+  timeline: 1,
+  from: { lsn: '0/1', time: ago(7 * 24 * 60), label: POINT },
+  to: { lsn: '0/2', time: ago(1), wal: '' },
+}
 
 const atSampleTime = (context: FormContext): FormContext => ({ ...context, once: new Date(SAMPLE_NOW).toISOString() })
-const RESTORE_FORM = { source: 'orders', points, selected: { id: POINT, warnings: [] }, tables: { tables: TABLES, isCompared: true } }
+const RESTORE_FORM = {
+  source: 'orders',
+  points,
+  selected: { id: POINT, warnings: [] },
+  tables: { tables: TABLES, isCompared: true },
+}
 
 /** The function that renders each view, by name. */
 export const SAMPLE_PAGES: Record<string, (context: FormContext) => string> = {
@@ -145,19 +183,37 @@ export const SAMPLE_PAGES: Record<string, (context: FormContext) => string> = {
     renderRun(
       context,
       { type: 'failover', input: { group: 'shop' } },
-      { decision: decision('approval', FAILOVER_PREVIEW), plan: { hash: 'ab12', text: [], approvals: [], requiredApprovals: 1 } },
+      {
+        decision: decision('approval', FAILOVER_PREVIEW),
+        plan: { hash: 'ab12', text: [], approvals: [], requiredApprovals: 1 },
+      },
     ),
   'run-tables': (context) =>
     renderRun(
       context,
-      { status: 'COMPLETED', endedAt: secondsAgo(150), input: { source: 'orders', tables: ['public.invoices'] }, result: RESTORED_TABLES },
+      {
+        status: 'COMPLETED',
+        endedAt: secondsAgo(150),
+        input: { source: 'orders', tables: ['public.invoices'] },
+        result: RESTORED_TABLES,
+      },
       { steps: [step('stage', 'done', 0, 50)] },
     ),
   'run-incomplete': (context) =>
     renderRun(
       context,
-      { status: 'COMPLETED', endedAt: secondsAgo(150), input: { source: 'orders', server: 'staging' }, result: INCOMPLETE_COPY },
-      { steps: [{ ...step('note', 'done', 0), subject: '1', detail: 'the server needs about 48 GB' }, step('stage', 'done', 0, 50)] },
+      {
+        status: 'COMPLETED',
+        endedAt: secondsAgo(150),
+        input: { source: 'orders', server: 'staging' },
+        result: INCOMPLETE_COPY,
+      },
+      {
+        steps: [
+          { ...step('note', 'done', 0), subject: '1', detail: 'the server needs about 48 GB' },
+          step('stage', 'done', 0, 50),
+        ],
+      },
     ),
   refusal: ({ person }) =>
     problemPage(
@@ -167,22 +223,44 @@ export const SAMPLE_PAGES: Record<string, (context: FormContext) => string> = {
     ),
   restore: (context) => restorePage({ ...RESTORE_FORM, servers: ['staging'] }, atSampleTime(context)),
   'restore-time': (context) =>
-    restorePage({ ...RESTORE_FORM, isPointInTime: true, windows: { windows: [WINDOW], gaps: [] } }, atSampleTime(context)),
+    restorePage(
+      { ...RESTORE_FORM, isPointInTime: true, windows: { windows: [WINDOW], gaps: [] } },
+      atSampleTime(context),
+    ),
   instances(context) {
     const shared = { ...INSTANCE, recoveryPoint: POINT, owner: 'bo', createdAt: ago(5) }
-    const kept = { ...shared, instance: 'restore-9f8e7d6c5b4a', state: 'in use', keptBecause: 'ana asked to keep it' } as const
-    return instancesPage({ instances: [{ ...shared, state: 'running', expiresAt: ago(-1435) }, kept], problems: [] }, atSampleTime(context))
+    const kept = {
+      ...shared,
+      instance: 'restore-9f8e7d6c5b4a',
+      state: 'in use',
+      keptBecause: 'ana asked to keep it',
+    } as const
+    return instancesPage(
+      { instances: [{ ...shared, state: 'running', expiresAt: ago(-1435) }, kept], problems: [] },
+      atSampleTime(context),
+    )
   },
   download: ({ person }) =>
     downloadPage(
       {
-        manifest: { source: 'orders', id: POINT, createdAt: ago(14), sizeBytes: 48e9, driver: 'postgres-logical', artifacts: [] },
+        manifest: {
+          source: 'orders',
+          id: POINT,
+          createdAt: ago(14),
+          sizeBytes: 48e9,
+          driver: 'postgres-logical',
+          artifacts: [],
+        },
         repository: 'main',
       },
       person,
     ),
-  'kept-databases': (context) => keptDatabasesPage('orders', [{ ...KEPT_DATABASE, bytes: 47e9, keptAt: ago(2890) }], context),
+  'kept-databases': (context) =>
+    keptDatabasesPage('orders', [{ ...KEPT_DATABASE, bytes: 47e9, keptAt: ago(2890) }], context),
   diagnostics: ({ person }) =>
-    diagnosticsPage({ channels: { oncall: { type: 'pagerduty' } }, checks: DOCTOR_CHECKS, delivery: { channel: 'oncall' } }, person),
+    diagnosticsPage(
+      { channels: { oncall: { type: 'pagerduty' } }, checks: DOCTOR_CHECKS, delivery: { channel: 'oncall' } },
+      person,
+    ),
   'instances-empty': (context) => instancesPage({ instances: [], problems: [] }, context),
 }

@@ -1,4 +1,7 @@
-/** Serves the web UI for a sample installation. Stand-ins replace Temporal and the repositories, so that screenshots are reproducible. */
+/**
+ * Serves the web UI for a sample installation. Stand-ins replace Temporal and the repositories, so that screenshots are
+ * reproducible.
+ */
 import { ApplicationFailure, type Client, WorkflowFailedError } from '@temporalio/client'
 import { stringify } from 'yaml'
 import { listSourceRepositories } from '../../src/config/lookup.ts'
@@ -24,7 +27,9 @@ export async function serveInstallation(installation: SampleInstallation): Promi
     catalog: async (repository) => createCatalog(installation, page.config, repository),
   })
   for (const [view, render] of Object.entries(SAMPLE_PAGES))
-    page.server.get(`/samples/${view}`, async ({ person }, reply) => sendHtml(reply, render({ person, once: new Date().toISOString() })))
+    page.server.get(`/samples/${view}`, async ({ person }, reply) =>
+      sendHtml(reply, render({ person, once: new Date().toISOString() })),
+    )
   return page
 }
 
@@ -55,10 +60,16 @@ function observe(installation: SampleInstallation, config: Config): Partial<Obse
       .map((repository) => ({ repository, points: points.length, newest: newest?.id, ageHours: facts.ageHours }))
     return { ...facts, repositories, replicas }
   })
-  const byRepository = new Map(Object.keys(config.repositories).map((name) => [name, listPointsIn(installation, config, name)]))
-  const usage = [...byRepository].map(([name, points]) => computeRepositoryUsage(name, config.repositories[name]?.limit ?? {}, points))
+  const byRepository = new Map(
+    Object.keys(config.repositories).map((name) => [name, listPointsIn(installation, config, name)]),
+  )
+  const usage = [...byRepository].map(([name, points]) =>
+    computeRepositoryUsage(name, config.repositories[name]?.limit ?? {}, points),
+  )
   const repositories = addProjections(config, { byRepository, repositories: usage })
-  const failures = runs.filter(({ outcome, startedAt }) => ['failed', 'degraded'].includes(outcome) && startedAt > ago(7 * 24 * 60))
+  const failures = runs.filter(
+    ({ outcome, startedAt }) => ['failed', 'degraded'].includes(outcome) && startedAt > ago(7 * 24 * 60),
+  )
   return { at: ago(0), sources, repositories, groups, runs, failures }
 }
 
@@ -71,9 +82,15 @@ function createClient({ runs }: SampleInstallation): Client {
     status: { name: endedAt === undefined ? 'RUNNING' : outcome === 'failed' ? 'FAILED' : 'COMPLETED' },
     startTime: new Date(startedAt),
     closeTime: endedAt && new Date(endedAt),
-    typedSearchAttributes: new Map<unknown, unknown>().set(SEARCH_ATTRIBUTES.source, subject).set(SEARCH_ATTRIBUTES.outcome, outcome),
+    typedSearchAttributes: new Map<unknown, unknown>()
+      .set(SEARCH_ATTRIBUTES.source, subject)
+      .set(SEARCH_ATTRIBUTES.outcome, outcome),
   })
-  const failure = new WorkflowFailedError('failed', ApplicationFailure.create({ message: RUN_ERROR }), 'NON_RETRYABLE_FAILURE')
+  const failure = new WorkflowFailedError(
+    'failed',
+    ApplicationFailure.create({ message: RUN_ERROR }),
+    'NON_RETRYABLE_FAILURE',
+  )
   const describe = async (id: string) => ({
     state: { paused: id.endsWith('/verify-read'), note: 'Paused by bo: disk replacement' },
     info: { nextActionTimes: [new Date(ago(-1425))] },
@@ -112,7 +129,14 @@ function createCatalog(installation: SampleInstallation, config: Config, reposit
       const scheduledId = `${type}/${subject}/logical-${endedAt}`
       return {
         ...key,
-        record: { at: endedAt, workflow: type, subject, workflowId: type === 'backup' ? scheduledId : workflowId, outcome, report },
+        record: {
+          at: endedAt,
+          workflow: type,
+          subject,
+          workflowId: type === 'backup' ? scheduledId : workflowId,
+          outcome,
+          report,
+        },
       }
     },
   } as unknown as Catalog

@@ -1,4 +1,7 @@
-/** Sample source: a versioned bucket on its own S3 server, with photos that have metadata and tags, and one large object. */
+/**
+ * Sample source: a versioned bucket on its own S3 server, with photos that have metadata and tags, and one large
+ * object.
+ */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import {
@@ -61,10 +64,16 @@ export async function listKeys(client: S3Client, Bucket = SHOP_BUCKET): Promise<
   let token: string | undefined
   do {
     const page = await client.send(
-      new ListObjectsV2Command({ Bucket, EncodingType: 'url', ...(token !== undefined && { ContinuationToken: token }) }),
+      new ListObjectsV2Command({
+        Bucket,
+        EncodingType: 'url',
+        ...(token !== undefined && { ContinuationToken: token }),
+      }),
     )
     keys.push(
-      ...(page.Contents ?? []).map(({ Key = '' }) => (page.EncodingType === 'url' ? decodeURIComponent(Key.replaceAll('+', ' ')) : Key)),
+      ...(page.Contents ?? []).map(({ Key = '' }) =>
+        page.EncodingType === 'url' ? decodeURIComponent(Key.replaceAll('+', ' ')) : Key,
+      ),
     )
     token = page.NextContinuationToken
   } while (token !== undefined)
@@ -72,8 +81,8 @@ export async function listKeys(client: S3Client, Bucket = SHOP_BUCKET): Promise<
 }
 
 /**
- * Returns one line per object with its key, size, digest, content type, metadata and tags. If `prefix` is set, lists only the keys under it
- * and strips it.
+ * Returns one line per object with its key, size, digest, content type, metadata and tags. If `prefix` is set, lists
+ * only the keys under it and strips it.
  */
 export async function bucketContents(client: S3Client, Bucket = SHOP_BUCKET, prefix = ''): Promise<string> {
   const lines: string[] = []
@@ -85,13 +94,24 @@ export async function bucketContents(client: S3Client, Bucket = SHOP_BUCKET, pre
     const { TagSet = [] } = await client.send(new GetObjectTaggingCommand(at))
     const tags = TagSet.map((tag) => `${tag.Key}=${tag.Value}`).sort()
     const metadata = Object.entries(object.Metadata ?? {}).sort()
-    lines.push(JSON.stringify([Key.slice(prefix.length), bytes.length, blake3(bytes).toString('hex'), object.ContentType, metadata, tags]))
+    lines.push(
+      JSON.stringify([
+        Key.slice(prefix.length),
+        bytes.length,
+        blake3(bytes).toString('hex'),
+        object.ContentType,
+        metadata,
+        tags,
+      ]),
+    )
   }
   return lines.join('\n')
 }
 
 export async function fillBucket(client: S3Client, { photos = 40, largeBytes = 3_000_000 } = {}): Promise<void> {
-  await client.send(new PutBucketVersioningCommand({ Bucket: SHOP_BUCKET, VersioningConfiguration: { Status: 'Enabled' } }))
+  await client.send(
+    new PutBucketVersioningCommand({ Bucket: SHOP_BUCKET, VersioningConfiguration: { Status: 'Enabled' } }),
+  )
   for (let number = 0; number < photos; number += 1)
     await putObject(client, `photos/${number % 4}/${String(number).padStart(4, '0')}.jpg`, {
       body: `photo ${number} `.repeat(50 * number),
@@ -99,7 +119,10 @@ export async function fillBucket(client: S3Client, { photos = 40, largeBytes = 3
       metadata: { camera: `model-${number % 3}` },
       tags: `album=${number % 4}`,
     })
-  await putObject(client, 'photos/large.bin', { body: Buffer.alloc(largeBytes, 'large object '), type: 'application/octet-stream' })
+  await putObject(client, 'photos/large.bin', {
+    body: Buffer.alloc(largeBytes, 'large object '),
+    type: 'application/octet-stream',
+  })
   await putObject(client, 'readme.txt', { body: 'a shop', type: 'text/plain' })
   // Leaves a delete marker as the newest version, which must not count as an object.
   await putObject(client, 'gone.txt', { body: 'gone' })

@@ -14,7 +14,10 @@ export const ledgerCommandLine = (verb: string, root: string): string[] => [proc
 /** Returns the `commands` section of the source in holdfast.yaml. */
 export const ledgerCommands = (root: string): Record<string, string[]> =>
   Object.fromEntries(
-    ['check', 'backup', 'restore', 'verify', 'counts', 'fingerprint', 'cleanup'].map((verb) => [verb, ledgerCommandLine(verb, root)]),
+    ['check', 'backup', 'restore', 'verify', 'counts', 'fingerprint', 'cleanup'].map((verb) => [
+      verb,
+      ledgerCommandLine(verb, root),
+    ]),
   )
 
 export async function runLedger(verb: string, root: string): Promise<void> {

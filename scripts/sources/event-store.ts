@@ -1,10 +1,15 @@
-/** The schema and data of a sample event store: an event log, an outbox, four projections (the `lens_*` schemas) and their watermarks. */
+/**
+ * The schema and data of a sample event store: an event log, an outbox, four projections (the `lens_*` schemas) and
+ * their watermarks.
+ */
 import type { Cluster } from '../toolbox/postgres.ts'
 
 export const WORLDS = ['11111111-1111-4111-8111-111111111111', '22222222-2222-4222-8222-222222222222'] as const
 
 /** The setting `events.lenses` for this schema. */
-export const LENSES = Object.fromEntries(['rel', 'sem', 'graph', 'emo'].map((projector) => [`lens_${projector}`, { projector }]))
+export const LENSES = Object.fromEntries(
+  ['rel', 'sem', 'graph', 'emo'].map((projector) => [`lens_${projector}`, { projector }]),
+)
 
 const SCHEMA = `
   create schema event_core;
@@ -31,8 +36,8 @@ const SCHEMA = `
   create table lens_emo.emo (emo_id bigint primary key, version int not null, content text);`
 
 /**
- * Appends the given number of events, alternating between the two tenants in `WORLDS`, each with an outbox row. Then updates all
- * projections.
+ * Appends the given number of events, alternating between the two tenants in `WORLDS`, each with an outbox row. Then
+ * updates all projections.
  */
 export async function appendEvents(cluster: Cluster, database: string, events: number): Promise<void> {
   await cluster.query(
@@ -47,8 +52,14 @@ export async function appendEvents(cluster: Cluster, database: string, events: n
   await runProjectors(cluster, database)
 }
 
-/** Updates the projection tables with all events after each projector's watermark (the last event that it processed). */
-export async function runProjectors(cluster: Cluster, database: string, projectors = ['rel', 'sem', 'graph', 'emo']): Promise<void> {
+/**
+ * Updates the projection tables with all events after each projector's watermark (the last event that it processed).
+ */
+export async function runProjectors(
+  cluster: Cluster,
+  database: string,
+  projectors = ['rel', 'sem', 'graph', 'emo'],
+): Promise<void> {
   const sqlByProjector: Record<string, string> = {
     rel: `insert into lens_rel.note select world_id, global_seq, envelope ->> 'title' from fresh on conflict do nothing;
       insert into lens_rel.note_tag select world_id, global_seq, tag from fresh, unnest(array['a', 'b']) tag on conflict do nothing`,

@@ -30,10 +30,15 @@ export const openEvents: OpenSample = async (dir) => {
     },
     // Simulates an operator who truncates the event log to reload it. The cascade also empties the outbox.
     async destroy() {
-      await cluster.query('truncate event_core.event_log cascade; truncate lens_sem.embedding; delete from lens_emo.emo', DATABASE)
+      await cluster.query(
+        'truncate event_core.event_log cascade; truncate lens_sem.embedding; delete from lens_emo.emo',
+        DATABASE,
+      )
     },
     async leftovers() {
-      const sessions = await cluster.query(`select application_name as name from pg_stat_activity where application_name like 'holdfast%'`)
+      const sessions = await cluster.query(
+        `select application_name as name from pg_stat_activity where application_name like 'holdfast%'`,
+      )
       const databases = await cluster.query(
         `select datname as name from pg_database where datname not in ('postgres', 'template0', 'template1', '${DATABASE}') and datname !~ '_pre_restore_[0-9_]+$'`,
       )

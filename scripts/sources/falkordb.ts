@@ -14,7 +14,10 @@ const query = (server: RedisServer, cypher: string): Promise<unknown[][]> =>
 async function fill(server: RedisServer): Promise<void> {
   await query(server, "UNWIND range(0, 1999) AS i CREATE (:Event {id: i, what: 'event ' + i, weight: i / 8.0})")
   await query(server, 'CREATE INDEX FOR (n:Event) ON (n.id)')
-  await query(server, 'UNWIND range(0, 1998) AS i MATCH (a:Event {id: i}), (b:Event {id: i + 1}) CREATE (a)-[:CAUSES {since: i}]->(b)')
+  await query(
+    server,
+    'UNWIND range(0, 1998) AS i MATCH (a:Event {id: i}), (b:Event {id: i + 1}) CREATE (a)-[:CAUSES {since: i}]->(b)',
+  )
   await query(server, 'CREATE (:Alone), ()')
 }
 

@@ -1,4 +1,7 @@
-/** Sample source: the configuration directory of a deployment, with a compose file, schemas and a symlink to the current schema. */
+/**
+ * Sample source: the configuration directory of a deployment, with a compose file, schemas and a symlink to the current
+ * schema.
+ */
 import { createHash } from 'node:crypto'
 import { chmod, lstat, mkdir, readdir, readFile, readlink, rm, symlink, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -51,7 +54,9 @@ export const openFiles: OpenSample = async (dir) => {
   }
 }
 
-/** Returns one line per path: the mode of a directory, the target of a symlink, or the mode, mtime and digest of a file. */
+/**
+ * Returns one line per path: the mode of a directory, the target of a symlink, or the mode, mtime and digest of a file.
+ */
 async function describeTree(root: string, folder = '.'): Promise<string> {
   const lines: string[] = []
   for (const name of (await readdir(join(root, folder))).sort()) {

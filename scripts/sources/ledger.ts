@@ -1,7 +1,9 @@
 /**
- * A small custom store for the `command` driver sample. Each entry is a file that contains the digest of the previous entry.
+ * A small custom store for the `command` driver sample. Each entry is a file that contains the digest of the previous
+ * entry.
  *
- * Usage: `ledger <verb> <folder>`, with the token in `LEDGER_WORD`. The driver passes its parameters in environment variables.
+ * Usage: `ledger <verb> <folder>`, with the token in `LEDGER_WORD`. The driver passes its parameters in environment
+ * variables.
  */
 import { createHash, randomUUID } from 'node:crypto'
 import { existsSync, mkdirSync, readdirSync, readFileSync, renameSync, rmSync, writeFileSync } from 'node:fs'
@@ -48,7 +50,11 @@ const VERBS: Readonly<Record<string, () => void>> = {
   },
   add() {
     const texts = readEntryTexts(liveDir)
-    const entry: Entry = { number: texts.length, amount: 5, previous: texts.length > 0 ? sha256(texts.at(-1) ?? '') : '' }
+    const entry: Entry = {
+      number: texts.length,
+      amount: 5,
+      previous: texts.length > 0 ? sha256(texts.at(-1) ?? '') : '',
+    }
     writeEntries(liveDir, [...texts, JSON.stringify(entry)])
   },
   check() {
@@ -73,14 +79,18 @@ const VERBS: Readonly<Record<string, () => void>> = {
   },
   verify() {
     const texts = readEntryTexts(targetDir)
-    const broken = texts.findIndex((text, at) => (JSON.parse(text) as Entry).previous !== (at === 0 ? '' : sha256(texts[at - 1] ?? '')))
+    const broken = texts.findIndex(
+      (text, at) => (JSON.parse(text) as Entry).previous !== (at === 0 ? '' : sha256(texts[at - 1] ?? '')),
+    )
     const amounts = readEntries(targetDir).every(({ amount }) => typeof amount === 'number')
     process.stdout.write(`1..2\n${broken < 0 ? 'ok 1 - chain' : `not ok 1 - chain: entry ${broken} does not follow`}\n`)
     process.stdout.write(`${amounts ? 'ok' : 'not ok'} 2 - amounts\n`)
   },
   counts() {
     const all = readEntries(targetDir)
-    process.stdout.write(`entries ${all.length}\nbalance in cents ${all.reduce((sum, { amount }) => sum + amount, 0)}\n`)
+    process.stdout.write(
+      `entries ${all.length}\nbalance in cents ${all.reduce((sum, { amount }) => sum + amount, 0)}\n`,
+    )
   },
   fingerprint: () => void process.stdout.write(`ledger ${readFileSync(join(root, 'id'), 'utf8')}\n`),
   // Removes the staging directory of a restore. A successful restore leaves none.

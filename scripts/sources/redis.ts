@@ -1,6 +1,6 @@
 /**
- * Sample source: a Redis server with keys of all common types, backed up from its data directory. Its password comes from an environment
- * variable.
+ * Sample source: a Redis server with keys of all common types, backed up from its data directory. Its password comes
+ * from an environment variable.
  */
 import { readdir } from 'node:fs/promises'
 import { Redis } from 'ioredis'
@@ -35,13 +35,16 @@ const fill = (server: RedisServer): Promise<void> =>
     await client.set('elsewhere', 'another database')
   })
 
-/** Returns every key of every database with its value. Sets and hashes are sorted, because they have no stable order. */
+/**
+ * Returns every key of every database with its value. Sets and hashes are sorted, because they have no stable order.
+ */
 const readContents = (server: RedisServer): Promise<string> =>
   withRedis(server, async (client) => {
     const lines: string[] = []
     for (const [, db] of (await client.info('keyspace')).matchAll(/^db(\d+):/gm)) {
       await client.select(Number(db))
-      for (const key of (await client.keys('*')).sort()) lines.push(`${db} ${key} ${await readValueAsText(client, key)}`)
+      for (const key of (await client.keys('*')).sort())
+        lines.push(`${db} ${key} ${await readValueAsText(client, key)}`)
     }
     return lines.join('\n')
   })
@@ -70,10 +73,9 @@ export const openRedis: OpenSample = async (dir) => {
       fetch: 'folder',
       dataDir: dir,
       programs: Object.fromEntries(
-        Object.entries({ server: 'redis-server', cli: 'redis-cli', checkRdb: 'redis-check-rdb' }).map(([name, program]) => [
-          name,
-          findProgram(program),
-        ]),
+        Object.entries({ server: 'redis-server', cli: 'redis-cli', checkRdb: 'redis-check-rdb' }).map(
+          ([name, program]) => [name, findProgram(program)],
+        ),
       ),
       verify: { checks: [{ command: ['LLEN', 'jobs'], equals: '300' }] },
     },

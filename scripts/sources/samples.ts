@@ -4,7 +4,9 @@ import type { OpenSample } from './sample.ts'
 
 /** The FalkorDB sample. Empty if FalkorDB is not installed, since it is not available for every machine. */
 const falkordb: Record<string, () => Promise<OpenSample>> =
-  lookUpProgram('falkordb-redis-server') === undefined ? {} : { falkordb: async () => (await import('./falkordb.ts')).openFalkorDB }
+  lookUpProgram('falkordb-redis-server') === undefined
+    ? {}
+    : { falkordb: async () => (await import('./falkordb.ts')).openFalkorDB }
 
 export const SAMPLES: Readonly<Record<string, () => Promise<OpenSample>>> = {
   bucket: async () => (await import('./bucket.ts')).openBucketSample,

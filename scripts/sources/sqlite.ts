@@ -20,16 +20,25 @@ export const openSqlite: OpenSample = async (dir) => {
   await querySqlite(path, SCHEMA, "INSERT INTO notes (title) SELECT 'note ' || value FROM generate_series(1, 200)")
   return {
     driver: 'sqlite',
-    config: { driver: 'sqlite', path, verify: { checks: [{ name: 'has notes', sql: 'SELECT count(*) > 0 FROM notes', expect: 1 }] } },
+    config: {
+      driver: 'sqlite',
+      path,
+      verify: { checks: [{ name: 'has notes', sql: 'SELECT count(*) > 0 FROM notes', expect: 1 }] },
+    },
     env: {},
     contents: () => querySqlite(path, '.dump'),
     async change() {
-      await querySqlite(path, SCHEMA, "UPDATE notes SET revision = revision + 1; INSERT INTO notes (title) VALUES ('added')")
+      await querySqlite(
+        path,
+        SCHEMA,
+        "UPDATE notes SET revision = revision + 1; INSERT INTO notes (title) VALUES ('added')",
+      )
     },
     async destroy() {
       await querySqlite(path, 'DROP TABLE IF EXISTS notes')
     },
-    // A restore in place deliberately keeps the previous database as `notes.db.before-restore-*`, so that file is not a leftover.
+    // A restore in place deliberately keeps the previous database as `notes.db.before-restore-*`, so that file is not a
+    // leftover.
     leftovers: async () => (await readdir(dir)).filter((name) => !/^notes\.db($|\.before-restore-)/.test(name)),
     close: async () => {},
   }

@@ -1,4 +1,7 @@
-/** Workflows of the Temporal sample source. They complete, fail, continue as new, or wait indefinitely for a child workflow. */
+/**
+ * Workflows of the Temporal sample source. They complete, fail, continue as new, or wait indefinitely for a child
+ * workflow.
+ */
 import { ApplicationFailure, condition, continueAsNew, executeChild, sleep } from '@temporalio/workflow'
 
 export async function order(number: number): Promise<string> {

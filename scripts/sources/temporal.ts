@@ -1,5 +1,6 @@
 /**
- * Sample source: a Temporal server with one namespace that has closed and running workflows, two active schedules and a paused schedule.
+ * Sample source: a Temporal server with one namespace that has closed and running workflows, two active schedules and a
+ * paused schedule.
  */
 import { fileURLToPath } from 'node:url'
 import { Client, Connection } from '@temporalio/client'
@@ -132,16 +133,27 @@ async function createRuns(client: Client): Promise<void> {
   await until(() => waits().catch(() => undefined), { timeoutMs: 60_000, label: 'the children of the sample' })
   const { workflowService } = client.connection
   const open = async () =>
-    (await workflowService.countWorkflowExecutions({ namespace: NAMESPACE, query: 'ExecutionStatus = "Running"' })).count
+    (await workflowService.countWorkflowExecutions({ namespace: NAMESPACE, query: 'ExecutionStatus = "Running"' }))
+      .count
   await until(async () => String(await open()) === '4', { timeoutMs: 60_000, label: 'the open runs of the sample' })
 }
 
 /** Creates three schedules, none of which is due during a test. */
 async function createSchedules({ schedule }: Client): Promise<void> {
-  const action = { type: 'startWorkflow' as const, workflowType: 'order', taskQueue: QUEUE, args: [1], memo: { by: 'schedule' } }
+  const action = {
+    type: 'startWorkflow' as const,
+    workflowType: 'order',
+    taskQueue: QUEUE,
+    args: [1],
+    memo: { by: 'schedule' },
+  }
   await schedule.create({
     scheduleId: 'report',
-    spec: { calendars: [{ month: 'JANUARY', dayOfMonth: 1, hour: 5, comment: 'once a year' }], timezone: 'Europe/Berlin', jitter: '30s' },
+    spec: {
+      calendars: [{ month: 'JANUARY', dayOfMonth: 1, hour: 5, comment: 'once a year' }],
+      timezone: 'Europe/Berlin',
+      jitter: '30s',
+    },
     action,
     policies: { overlap: 'BUFFER_ONE', catchupWindow: '1h' },
     memo: { owner: 'reports' },
@@ -174,10 +186,13 @@ async function listScheduleIds(schedule: Client['schedule']): Promise<string[]> 
 }
 
 /**
- * Returns the namespace settings, search attributes and schedules as text, for comparison after a restore. Omits the paused state, because
- * a restore pauses all schedules. Omits workflow runs, because closed runs cannot be restored.
+ * Returns the namespace settings, search attributes and schedules as text, for comparison after a restore. Omits the
+ * paused state, because a restore pauses all schedules. Omits workflow runs, because closed runs cannot be restored.
  */
-async function readContents({ schedule: schedules, connection: { workflowService, operatorService } }: Client): Promise<string> {
+async function readContents({
+  schedule: schedules,
+  connection: { workflowService, operatorService },
+}: Client): Promise<string> {
   const { namespaceInfo, config } = await workflowService.describeNamespace({ namespace: NAMESPACE })
   const { customAttributes } = await operatorService.listSearchAttributes({ namespace: NAMESPACE })
   const lines = [
@@ -201,13 +216,19 @@ const toCanonicalJson = (value: unknown): string => canonicalBytes(JSON.parse(JS
 async function change({ schedule }: Client): Promise<void> {
   await schedule.getHandle('report').update((previous) => ({ ...previous, spec: { intervals: [{ every: '900d' }] } }))
   await schedule.getHandle('campaign').delete()
-  await until(async () => !(await listScheduleIds(schedule)).includes('campaign'), { timeoutMs: 30_000, label: 'the schedule to be gone' })
+  await until(async () => !(await listScheduleIds(schedule)).includes('campaign'), {
+    timeoutMs: 30_000,
+    label: 'the schedule to be gone',
+  })
 }
 
 /** Deletes all schedules, and a search attribute that one of them uses. */
 async function destroy({ schedule, connection: { operatorService } }: Client): Promise<void> {
   for (const id of await listScheduleIds(schedule)) await schedule.getHandle(id).delete()
-  await until(async () => (await listScheduleIds(schedule)).length === 0, { timeoutMs: 30_000, label: 'the schedules to be gone' })
+  await until(async () => (await listScheduleIds(schedule)).length === 0, {
+    timeoutMs: 30_000,
+    label: 'the schedules to be gone',
+  })
   await operatorService.removeSearchAttributes({ namespace: NAMESPACE, searchAttributes: ['Amount'] })
 }
 
@@ -215,5 +236,7 @@ const EXPECTED_NAMESPACES = ['default', 'temporal-system', NAMESPACE]
 
 async function findLeftovers({ connection: { workflowService } }: Client): Promise<string[]> {
   const { namespaces } = await workflowService.listNamespaces({ pageSize: 100 })
-  return namespaces.map(({ namespaceInfo }) => namespaceInfo?.name ?? '').filter((name) => !EXPECTED_NAMESPACES.includes(name))
+  return namespaces
+    .map(({ namespaceInfo }) => namespaceInfo?.name ?? '')
+    .filter((name) => !EXPECTED_NAMESPACES.includes(name))
 }

@@ -1,4 +1,7 @@
-/** The slow test files that `.ci/run` runs after the fast suite. Together they must take no more than about twelve minutes on two cores. */
+/**
+ * The slow test files that `.ci/run` runs after the fast suite. Together they must take no more than about twelve
+ * minutes on two cores.
+ */
 
 const DATA_LOSS_GUARDS = [
   'chaos/workflows',
@@ -64,7 +67,9 @@ const ENGINES = [
 ]
 
 /** Paths relative to the project root. CI fails if one is missing or skips a test. */
-export const CI_FILES = [...DATA_LOSS_GUARDS, ...RESTORES_IN_PLACE, ...FAILOVER, ...ENGINES].map((name) => `test/${name}.slow.test.ts`)
+export const CI_FILES = [...DATA_LOSS_GUARDS, ...RESTORES_IN_PLACE, ...FAILOVER, ...ENGINES].map(
+  (name) => `test/${name}.slow.test.ts`,
+)
 
 /** The toolbox programs that these files need in addition to Patroni and the fast suite's programs. */
 export const CI_PROGRAMS = ['gpg', 'gpgconf', 'gpg-agent', 'postgres-17', 'postgres-18', 'versitygw']

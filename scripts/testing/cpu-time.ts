@@ -1,4 +1,6 @@
-/** A vitest setup file that records the CPU time of each test file, including the servers and programs that it started. */
+/**
+ * A vitest setup file that records the CPU time of each test file, including the servers and programs that it started.
+ */
 import { readFileSync } from 'node:fs'
 import { afterAll } from 'vitest'
 
@@ -21,7 +23,8 @@ afterAll(({}, suite) => {
 /** Returns the CPU time of this process and of its exited children. */
 function cpuSeconds(): number {
   const stat = readFileSync('/proc/self/stat', 'utf8')
-  // Field 2 is the program name, which may contain spaces. Fields 14 to 17 are the user and system times of the process and its children.
+  // Field 2 is the program name, which may contain spaces. Fields 14 to 17 are the user and system times of the process
+  // and its children.
   const times = stat
     .slice(stat.lastIndexOf(')') + 2)
     .split(' ')

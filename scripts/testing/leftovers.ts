@@ -5,12 +5,17 @@ import { until } from '../../src/util/concurrency/wait.ts'
 const MARKER_VARIABLE = 'HOLDFAST_TEST_RUN'
 const KILL_AFTER_MS = 10_000
 
-/** Returns the environment variable that marks every process of the run, including processes that outlive their parent. */
+/**
+ * Returns the environment variable that marks every process of the run, including processes that outlive their parent.
+ */
 export function runMarkerEnv(run: string): Record<string, string> {
   return { [MARKER_VARIABLE]: run }
 }
 
-/** Waits up to `graceMs` for the run's processes to exit, then stops the rest. Returns one message per process that had to be stopped. */
+/**
+ * Waits up to `graceMs` for the run's processes to exit, then stops the rest. Returns one message per process that had
+ * to be stopped.
+ */
 export async function stopLeftovers(run: string, graceMs: number): Promise<string[]> {
   const haveExited = await until(() => listMarkedProcesses(run).length === 0, {
     timeoutMs: graceMs,
@@ -19,7 +24,10 @@ export async function stopLeftovers(run: string, graceMs: number): Promise<strin
   if (haveExited) return []
   const remaining = listMarkedProcesses(run)
   for (const { pid } of remaining) sendSignal(pid, 'SIGTERM')
-  await until(() => listMarkedProcesses(run).length === 0, { timeoutMs: KILL_AFTER_MS, label: 'leftovers to end' }).catch(() => {
+  await until(() => listMarkedProcesses(run).length === 0, {
+    timeoutMs: KILL_AFTER_MS,
+    label: 'leftovers to end',
+  }).catch(() => {
     for (const { pid } of listMarkedProcesses(run)) sendSignal(pid, 'SIGKILL')
   })
   return remaining.map(({ pid, command }) => `process ${pid} was left behind: ${command}`)

@@ -1,4 +1,7 @@
-/** Runs the folders with the longest test files first, so that a run does not end with one long file while the other cores are idle. */
+/**
+ * Runs the folders with the longest test files first, so that a run does not end with one long file while the other
+ * cores are idle.
+ */
 import { hash } from 'node:crypto'
 import { relative, sep } from 'node:path'
 import { BaseSequencer, type TestSpecification } from 'vitest/node'
@@ -21,7 +24,10 @@ export const FOLDERS = [
 ]
 
 export class LongestFirst extends BaseSequencer {
-  /** Assigns each file by the hash of its path. A new file moves no other, so shards that ran on different commits leave no gap. */
+  /**
+   * Assigns each file by the hash of its path. A new file moves no other, so shards that ran on different commits leave
+   * no gap.
+   */
   override async shard(files: TestSpecification[]): Promise<TestSpecification[]> {
     const { index, count } = this.ctx.config.shard ?? { index: 1, count: 1 }
     const findShard = ({ moduleId }: TestSpecification) =>

@@ -46,10 +46,16 @@ export default class ResultsReporter implements Reporter {
   }
 
   onTestRunEnd(modules: readonly TestModule[], unhandled: readonly object[]): void {
-    const byFile = Map.groupBy(unhandled as ReportedError[], (error) => modules.find(({ moduleId }) => isFromFile(error, moduleId)))
-    const describe = (module?: TestModule) => (byFile.get(module) ?? []).map((error) => toFailure('(unhandled error)', error))
+    const byFile = Map.groupBy(unhandled as ReportedError[], (error) =>
+      modules.find(({ moduleId }) => isFromFile(error, moduleId)),
+    )
+    const describe = (module?: TestModule) =>
+      (byFile.get(module) ?? []).map((error) => toFailure('(unhandled error)', error))
     const files = modules.map((module) => readModule(module, relative(this.root, module.moduleId), describe(module)))
-    writeFileSync(process.env[RESULTS_VARIABLE] ?? '', JSON.stringify({ files, errors: describe() } satisfies TestResults))
+    writeFileSync(
+      process.env[RESULTS_VARIABLE] ?? '',
+      JSON.stringify({ files, errors: describe() } satisfies TestResults),
+    )
   }
 }
 
@@ -61,13 +67,20 @@ function readModule(module: TestModule, file: string, unhandled: readonly TestFa
   const listTests = (state: 'passed' | 'failed' | 'skipped' | 'pending') => [...module.children.allTests(state)]
   const failures = [
     ...module.errors().map((error) => toFailure('(import or hook)', error)),
-    ...[...module.children.allSuites()].flatMap((suite) => suite.errors().map((error) => toFailure(`${suite.fullName} (hook)`, error))),
+    ...[...module.children.allSuites()].flatMap((suite) =>
+      suite.errors().map((error) => toFailure(`${suite.fullName} (hook)`, error)),
+    ),
     ...listTests('failed').map((test) => toFailure(test.fullName, test.result().errors?.[0])),
     ...unhandled,
   ]
   const hasFinished = ['passed', 'skipped'].includes(module.state()) && listTests('pending').length === 0
   if (failures.length === 0 && !hasFinished) failures.push({ test: '(file)', error: 'the tests did not finish' })
-  return { file, passed: listTests('passed').length, failures, skipped: listTests('skipped').map(({ fullName }) => fullName) }
+  return {
+    file,
+    passed: listTests('passed').length,
+    failures,
+    skipped: listTests('skipped').map(({ fullName }) => fullName),
+  }
 }
 
 function toFailure(test: string, error: { message?: string } | undefined): TestFailure {

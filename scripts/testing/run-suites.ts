@@ -35,14 +35,21 @@ export async function runSuites(suites: readonly TestSuite[], options: RunSuites
   })
   const failedCount = runs.flatMap(({ files }) => files).filter(hasFailed).length
   const shouldRerun = options.rerunsFailures && failedCount <= MAX_RERUN_FILES
-  if (options.rerunsFailures && !shouldRerun) options.say(`no file is rerun, because more than ${MAX_RERUN_FILES} files failed`)
+  if (options.rerunsFailures && !shouldRerun)
+    options.say(`no file is rerun, because more than ${MAX_RERUN_FILES} files failed`)
 
   const results: FinalResult[] = []
   for (const { suite, files, errors, leftovers } of runs) {
     // A failed test often skips its cleanup, so the reruns decide about leftovers.
     const isRerun = shouldRerun && files.some(hasFailed)
-    results.push({ file: suite.name, passed: 0, failures: [...errors, ...describeLeftovers(isRerun ? [] : leftovers)], skipped: [] })
-    for (const result of files) results.push(isRerun && hasFailed(result) ? await rerunFile(suite, result, options) : result)
+    results.push({
+      file: suite.name,
+      passed: 0,
+      failures: [...errors, ...describeLeftovers(isRerun ? [] : leftovers)],
+      skipped: [],
+    })
+    for (const result of files)
+      results.push(isRerun && hasFailed(result) ? await rerunFile(suite, result, options) : result)
   }
   return results
 }
@@ -55,7 +62,10 @@ async function runSuite(suite: TestSuite, options: RunSuitesOptions): Promise<Vi
   const missing = (suite.files ?? []).filter((listed) => !files.some(({ file }) => file === listed))
   return {
     files: suite.allowsSkips ? files : files.map(failSkippedTests),
-    errors: [...errors, ...missing.map((file) => ({ test: file, error: 'this file is listed, but is missing or did not run' }))],
+    errors: [
+      ...errors,
+      ...missing.map((file) => ({ test: file, error: 'this file is listed, but is missing or did not run' })),
+    ],
     leftovers,
   }
 }

@@ -15,7 +15,10 @@ const REPORTERS = ['default', join(import.meta.dirname, 'results.ts'), join(impo
 export interface VitestOptions {
   /** The folder that has the vitest configuration. */
   root: string
-  /** The code of the workflow bundle. Sharing it saves several seconds in every test file and worker that needs the workflows. */
+  /**
+   * The code of the workflow bundle. Sharing it saves several seconds in every test file and worker that needs the
+   * workflows.
+   */
   workflowBundle: string
   /** Whether vitest prints to this process's output. */
   output: 'inherit' | 'ignore'
@@ -28,8 +31,8 @@ export interface VitestRun extends TestResults {
 }
 
 /**
- * Runs `vitest run` with `args`, then stops and removes everything that the tests left behind. The result has a failure if vitest failed
- * for any reason, or if no test passed.
+ * Runs `vitest run` with `args`, then stops and removes everything that the tests left behind. The result has a failure
+ * if vitest failed for any reason, or if no test passed.
  *
  * @throws The signal's reason if the run was aborted.
  */
@@ -39,8 +42,8 @@ export async function runVitest(args: readonly string[], options: VitestOptions)
   try {
     await writeFile(folder.workflows, options.workflowBundle)
     const exitCode = await runProcess(args, buildTestEnvironment(folder), options)
-    // Give servers time to finish shutting down. After Ctrl-C, wait only briefly, because the interrupted tests never stopped their
-    // servers.
+    // Give servers time to finish shutting down. After Ctrl-C, wait only briefly, because the interrupted tests never
+    // stopped their servers.
     const leftovers = [
       ...(await stopLeftovers(folder.tests, signal.aborted ? 500 : 10_000)),
       ...(await readdir(folder.tests))
@@ -55,15 +58,25 @@ export async function runVitest(args: readonly string[], options: VitestOptions)
 }
 
 async function readResults(path: string, exitCode: number | null): Promise<TestResults> {
-  const { files, errors }: TestResults = JSON.parse(await readFile(path, 'utf8').catch(() => '{ "files": [], "errors": [] }'))
+  const { files, errors }: TestResults = JSON.parse(
+    await readFile(path, 'utf8').catch(() => '{ "files": [], "errors": [] }'),
+  )
   const hasFailure = errors.length > 0 || files.some(({ failures }) => failures.length > 0)
   const passed = files.reduce((sum, file) => sum + file.passed, 0)
   if (hasFailure || (exitCode === 0 && passed > 0)) return { files, errors }
   return { files, errors: [{ test: '(vitest)', error: `${passed} tests passed, and the exit code was ${exitCode}` }] }
 }
 
-function buildTestEnvironment({ tests, report, workflows, compiled, templates, tarballs }: TestFolder): Record<string, string> {
-  // The compile cache matters because each CLI command in a test is a new Node process that spends half of its time compiling.
+function buildTestEnvironment({
+  tests,
+  report,
+  workflows,
+  compiled,
+  templates,
+  tarballs,
+}: TestFolder): Record<string, string> {
+  // The compile cache matters because each CLI command in a test is a new Node process that spends half of its time
+  // compiling.
   return {
     TMPDIR: tests,
     HOLDFAST_WORKFLOW_BUNDLE: workflows,
@@ -75,7 +88,11 @@ function buildTestEnvironment({ tests, report, workflows, compiled, templates, t
   }
 }
 
-async function runProcess(args: readonly string[], env: Record<string, string>, options: VitestOptions): Promise<number | null> {
+async function runProcess(
+  args: readonly string[],
+  env: Record<string, string>,
+  options: VitestOptions,
+): Promise<number | null> {
   const { root, output, signal } = options
   signal.throwIfAborted()
   const allArgs = [VITEST, 'run', ...REPORTERS.map((reporter) => `--reporter=${reporter}`), ...args]
@@ -83,6 +100,8 @@ async function runProcess(args: readonly string[], env: Record<string, string>, 
   const { promise: terminationFailed, reject } = Promise.withResolvers<never>()
   const end = () => void terminate(launched, { graceMs: 5_000 }).catch(reject)
   signal.addEventListener('abort', end, { once: true })
-  const { code } = await Promise.race([launched.exited, terminationFailed]).finally(() => signal.removeEventListener('abort', end))
+  const { code } = await Promise.race([launched.exited, terminationFailed]).finally(() =>
+    signal.removeEventListener('abort', end),
+  )
   return code
 }

@@ -1,4 +1,7 @@
-/** A vitest global setup that starts one Temporal server for all workflow tests. Each test file registers its own namespace on it. */
+/**
+ * A vitest global setup that starts one Temporal server for all workflow tests. Each test file registers its own
+ * namespace on it.
+ */
 import { startTemporal } from '../toolbox/temporal.ts'
 
 export const SHARED_TEMPORAL_VARIABLE = 'HOLDFAST_TEST_TEMPORAL'

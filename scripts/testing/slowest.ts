@@ -22,17 +22,21 @@ export default class SlowestFiles implements Reporter {
 
   onTestRunEnd(modules: readonly TestModule[]): void {
     const times = modules.map((module) => ({ file: relative(this.root, module.moduleId), ...readModuleTimes(module) }))
-    process.stdout.write(`${formatSlowestFiles(times, Number(process.env['HOLDFAST_SLOWEST_FILES'] ?? DEFAULT_FILE_COUNT)).join('\n')}\n\n`)
+    process.stdout.write(
+      `${formatSlowestFiles(times, Number(process.env['HOLDFAST_SLOWEST_FILES'] ?? DEFAULT_FILE_COUNT)).join('\n')}\n\n`,
+    )
   }
 }
 
 /** Returns report lines for the slowest files, plus totals per folder if the run covered several folders. */
 export function formatSlowestFiles(files: readonly FileTime[], count = DEFAULT_FILE_COUNT): string[] {
-  const folders = [...Map.groupBy(files, ({ file }) => file.split('/').slice(0, 2).join('/'))].map(([name, members]) => ({
-    file: `${name}: ${members.length} ${members.length === 1 ? 'file' : 'files'}`,
-    seconds: sum(members.map(({ seconds }) => seconds)),
-    cpuSeconds: sum(members.map(({ cpuSeconds }) => cpuSeconds)),
-  }))
+  const folders = [...Map.groupBy(files, ({ file }) => file.split('/').slice(0, 2).join('/'))].map(
+    ([name, members]) => ({
+      file: `${name}: ${members.length} ${members.length === 1 ? 'file' : 'files'}`,
+      seconds: sum(members.map(({ seconds }) => seconds)),
+      cpuSeconds: sum(members.map(({ cpuSeconds }) => cpuSeconds)),
+    }),
+  )
   return [
     'Slowest test files:',
     '    time      CPU',
@@ -42,7 +46,8 @@ export function formatSlowestFiles(files: readonly FileTime[], count = DEFAULT_F
 }
 
 const sortSlowestFirst = (times: readonly FileTime[]) => times.toSorted((a, b) => b.seconds - a.seconds)
-const formatLine = ({ file, seconds, cpuSeconds }: FileTime) => `${formatSeconds(seconds)} ${formatSeconds(cpuSeconds)}  ${file}`
+const formatLine = ({ file, seconds, cpuSeconds }: FileTime) =>
+  `${formatSeconds(seconds)} ${formatSeconds(cpuSeconds)}  ${file}`
 const formatSeconds = (seconds: number) => `${seconds.toFixed(1)} s`.padStart(8)
 const sum = (values: readonly number[]) => values.reduce((total, value) => total + value, 0)
 

@@ -21,7 +21,10 @@ export interface AzuriteServer extends Server {
   container: ContainerClient
 }
 
-/** Starts Azurite on loopback with a random account key. With `tls`, it also accepts OAuth tokens, whose signatures it does not check. */
+/**
+ * Starts Azurite on loopback with a random account key. With `tls`, it also accepts OAuth tokens, whose signatures it
+ * does not check.
+ */
 export async function startAzurite({ tls = false } = {}): Promise<AzuriteServer> {
   const program = join(await ensureAzurite(), 'node_modules/azurite/dist/src/blob/main.js')
   const port = await freePort()
@@ -29,10 +32,15 @@ export async function startAzurite({ tls = false } = {}): Promise<AzuriteServer>
   const certificate = tls ? await createCertificate(dir) : undefined
   const [account, accountKey] = ['holdfast', randomBytes(32).toString('base64')]
   const endpoint = `${tls ? 'https' : 'http'}://127.0.0.1:${port}/${account}`
-  const options = { retryOptions: { maxTries: 1 }, agent: certificate && new Agent({ ca: await readFile(certificate.caFile) }) }
-  const container = new BlobServiceClient(endpoint, new StorageSharedKeyCredential(account, accountKey), options).getContainerClient(
-    'backups',
-  )
+  const options = {
+    retryOptions: { maxTries: 1 },
+    agent: certificate && new Agent({ ca: await readFile(certificate.caFile) }),
+  }
+  const container = new BlobServiceClient(
+    endpoint,
+    new StorageSharedKeyCredential(account, accountKey),
+    options,
+  ).getContainerClient('backups')
   const args = [program, '--blobHost', '127.0.0.1', '--blobPort', String(port), '--location', dir]
   // The SDK uses a newer API version than Azurite knows.
   args.push('--silent', '--disableTelemetry', '--skipApiVersionCheck')
@@ -56,7 +64,15 @@ export function ensureAzurite(): Promise<string> {
     if (existsSync(folder)) return folder
     await rm(`${folder}.new`, { recursive: true, force: true })
     await mkdir(`${folder}.new`, { recursive: true })
-    const args = ['install', '--prefix', `${folder}.new`, '--ignore-scripts', '--no-audit', '--no-fund', `azurite@${VERSION}`]
+    const args = [
+      'install',
+      '--prefix',
+      `${folder}.new`,
+      '--ignore-scripts',
+      '--no-audit',
+      '--no-fund',
+      `azurite@${VERSION}`,
+    ]
     await run({ program: 'npm', args }, { timeoutMs: 900_000 })
     await rename(`${folder}.new`, folder)
     return folder

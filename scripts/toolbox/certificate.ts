@@ -21,11 +21,38 @@ export async function createCertificate(dir: string, names: readonly string[] = 
   const program = findProgram('openssl')
   const at = (name: string) => join(dir, name)
   const openssl = (...args: string[]) => run({ program, args, cwd: dir })
-  await writeFile(at('server.ext'), `subjectAltName=${names.join(',')}\nextendedKeyUsage=serverAuth\nbasicConstraints=CA:FALSE\n`)
+  await writeFile(
+    at('server.ext'),
+    `subjectAltName=${names.join(',')}\nextendedKeyUsage=serverAuth\nbasicConstraints=CA:FALSE\n`,
+  )
   const key = ['-newkey', 'ec', '-pkeyopt', 'ec_paramgen_curve:prime256v1', '-nodes']
-  await openssl('req', '-x509', ...key, '-keyout', 'ca.key', '-out', 'ca.pem', '-days', '3650', '-subj', '/CN=holdfast test authority')
+  await openssl(
+    'req',
+    '-x509',
+    ...key,
+    '-keyout',
+    'ca.key',
+    '-out',
+    'ca.pem',
+    '-days',
+    '3650',
+    '-subj',
+    '/CN=holdfast test authority',
+  )
   await openssl('req', ...key, '-keyout', 'server.key', '-out', 'server.csr', '-subj', '/CN=127.0.0.1')
   const signer = ['-CA', 'ca.pem', '-CAkey', 'ca.key', '-CAcreateserial']
-  await openssl('x509', '-req', '-in', 'server.csr', ...signer, '-days', '3650', '-extfile', 'server.ext', '-out', 'server.pem')
+  await openssl(
+    'x509',
+    '-req',
+    '-in',
+    'server.csr',
+    ...signer,
+    '-days',
+    '3650',
+    '-extfile',
+    'server.ext',
+    '-out',
+    'server.pem',
+  )
   return { caFile: at('ca.pem'), certFile: at('server.pem'), keyFile: at('server.key') }
 }

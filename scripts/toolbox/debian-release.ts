@@ -1,4 +1,7 @@
-/** Unpacks packages of another Debian release, and the libraries that they need, into a directory. Installs nothing on the system. */
+/**
+ * Unpacks packages of another Debian release, and the libraries that they need, into a directory. Installs nothing on
+ * the system.
+ */
 import { mkdir, readdir, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../src/core/errors.ts'
@@ -8,7 +11,10 @@ const KEYRING = '/usr/share/keyrings/debian-archive-keyring.gpg'
 /** Matches the names of dependency packages that are needed at run time: shared libraries and helper programs. */
 const RUNTIME_DEPENDENCY = /^(lib(?!llvm)(?!.*perl)|zlib1g|postgresql-client-\d|valkey-tools)/
 
-/** An apt preference that takes PostgreSQL 19 from Debian experimental. All other packages come from Debian unstable (sid). */
+/**
+ * An apt preference that takes PostgreSQL 19 from Debian experimental. All other packages come from Debian unstable
+ * (sid).
+ */
 const EXPERIMENTAL_PIN = 'Package: src:postgresql-19\nPin: release a=experimental\nPin-Priority: 990\n'
 
 export interface DebianRelease {
@@ -20,13 +26,15 @@ export interface DebianRelease {
 }
 
 /**
- * Downloads the package lists of a Debian release into the directory `state`. apt verifies the lists against Debian's signing keys.
+ * Downloads the package lists of a Debian release into the directory `state`. apt verifies the lists against Debian's
+ * signing keys.
  *
  * @param name - A release such as `trixie`. Use `trixie-security` to include its security updates.
  */
 export async function openRelease(name: string, state: string, signal?: AbortSignal): Promise<DebianRelease> {
   const packages = join(state, 'packages')
-  for (const folder of ['lists/partial', 'archives/partial', 'packages']) await mkdir(join(state, folder), { recursive: true })
+  for (const folder of ['lists/partial', 'archives/partial', 'packages'])
+    await mkdir(join(state, folder), { recursive: true })
   const sources = join(state, 'sources.list')
   const debian = await findDebianMirror(signal)
   const lines = [
@@ -56,7 +64,10 @@ export async function openRelease(name: string, state: string, signal?: AbortSig
     'Acquire::Check-Valid-Until=false',
   ]
   const apt = (...args: string[]) =>
-    run({ program: 'apt-get', args: ['-q', ...settings.flatMap((setting) => ['-o', setting]), ...args], cwd: packages }, { signal })
+    run(
+      { program: 'apt-get', args: ['-q', ...settings.flatMap((setting) => ['-o', setting]), ...args], cwd: packages },
+      { signal },
+    )
   await apt('-o', 'APT::Update::Error-Mode=any', 'update')
   return {
     async resolveDependencies(...names) {

@@ -7,7 +7,10 @@ import { lookUpProgram } from './find.ts'
 import type { ToolboxProgram } from './programs.ts'
 
 const FILE_MARKER = "# Put here by Holdfast's toolbox while it installs packages; removed afterwards.\n"
-/** Debian's package scripts run this hook before they start a service. If the hook exits with 101, the service is not started. */
+/**
+ * Debian's package scripts run this hook before they start a service. If the hook exits with 101, the service is not
+ * started.
+ */
 const POLICY_FILE = '/usr/sbin/policy-rc.d'
 /** Prevents the PostgreSQL package from creating and starting the cluster "main" on first installation. */
 const CREATECLUSTER_FILE = '/etc/postgresql-common/createcluster.d/zz-holdfast.conf'
@@ -23,12 +26,19 @@ export function canInstallDebian(): boolean {
 }
 
 /** Installs the packages. Does not upgrade installed packages, so that no running server is restarted. */
-export async function installDebian(packages: readonly string[], progress: InstallProgress, signal?: AbortSignal): Promise<void> {
+export async function installDebian(
+  packages: readonly string[],
+  progress: InstallProgress,
+  signal?: AbortSignal,
+): Promise<void> {
   const restore = await suppressServiceStarts()
   await aptInstall(packages, { progress, signal }).finally(restore)
 }
 
-/** Prevents apt from starting services, and returns a function that undoes this. An existing policy-rc.d file is left unchanged. */
+/**
+ * Prevents apt from starting services, and returns a function that undoes this. An existing policy-rc.d file is left
+ * unchanged.
+ */
 async function suppressServiceStarts(): Promise<() => Promise<void>> {
   const files: string[] = []
   if (!existsSync(POLICY_FILE) || readFileSync(POLICY_FILE, 'utf8').includes(FILE_MARKER)) {

@@ -1,11 +1,17 @@
 /**
- * Starts a local BIND 9 server for one zone, which accepts TSIG-signed updates. Also provides uncached DNS lookups against such a server.
+ * Starts a local BIND 9 server for one zone, which accepts TSIG-signed updates. Also provides uncached DNS lookups
+ * against such a server.
  */
 import { randomBytes } from 'node:crypto'
 import { lookup, Resolver } from 'node:dns/promises'
 import { join } from 'node:path'
 import { errors, messageOf } from '../../src/core/errors.ts'
-import { isServingZone, type NamedOptions, type TsigKey, writeNamedConfig } from '../../src/failover/dns/named-config.ts'
+import {
+  isServingZone,
+  type NamedOptions,
+  type TsigKey,
+  writeNamedConfig,
+} from '../../src/failover/dns/named-config.ts'
 import { formatNameServer, normalizeDnsName, parseNameServer } from '../../src/failover/dns/records.ts'
 import { findProgram } from './find.ts'
 import { freePort } from './ports.ts'
@@ -45,13 +51,17 @@ export async function startDns(options: DnsOptions): Promise<DnsServer> {
 const MAX_ALIASES = 8
 
 /**
- * Resolves a record to an IPv4 address on one name server (`address:port`), without caching. Follows CNAMEs, and uses the system resolver
- * for a target outside the server's zones.
+ * Resolves a record to an IPv4 address on one name server (`address:port`), without caching. Follows CNAMEs, and uses
+ * the system resolver for a target outside the server's zones.
  *
  * @throws NOT_FOUND if the record has no address.
  * @throws TRAFFIC_UNCONFIRMED if the server does not answer.
  */
-export async function resolveCurrentAddress(record: string, server: string, { timeoutMs = 2_000 } = {}): Promise<string> {
+export async function resolveCurrentAddress(
+  record: string,
+  server: string,
+  { timeoutMs = 2_000 } = {},
+): Promise<string> {
   const { host, port } = parseNameServer(server)
   // Create a new resolver for each lookup, because a reused resolver may cache answers.
   const resolver = new Resolver({ timeout: timeoutMs, tries: 1 })
@@ -66,10 +76,16 @@ export async function resolveCurrentAddress(record: string, server: string, { ti
   }
   const outside = name === normalizeDnsName(record) ? undefined : await lookup(name, 4).catch(() => undefined)
   if (outside) return outside.address
-  throw errors.notFound(`${server} has no address for ${record}`, { object: record, next: `check the DNS record on ${server}` })
+  throw errors.notFound(`${server} has no address for ${record}`, {
+    object: record,
+    next: `check the DNS record on ${server}`,
+  })
 }
 
-/** Waits for a DNS query's records. Returns an empty list if the name or type does not exist, or if the server does not serve the zone. */
+/**
+ * Waits for a DNS query's records. Returns an empty list if the name or type does not exist, or if the server does not
+ * serve the zone.
+ */
 async function awaitAnswer(query: Promise<string[]>, name: string, server: string): Promise<string[]> {
   try {
     return await query

@@ -17,16 +17,27 @@ export function findProgram(name: string): string {
   const program = PROGRAMS.find((candidate) => candidate.name === name)
   throw new HoldfastError('TOOL_MISSING', `the program ${name} is neither on PATH nor in ${cacheBin()}`, {
     object: name,
-    next: program ? [...new Set([`npm run toolbox -- ${name}`, program.install])].join(', or: ') : `install ${name} and put it on PATH`,
+    next: program
+      ? [...new Set([`npm run toolbox -- ${name}`, program.install])].join(', or: ')
+      : `install ${name} and put it on PATH`,
   })
 }
 
-/** Like `findProgram`, but returns undefined if the program is missing. A name that ends in `.so` is a PostgreSQL extension. */
+/**
+ * Like `findProgram`, but returns undefined if the program is missing. A name that ends in `.so` is a PostgreSQL
+ * extension.
+ */
 export function lookUpProgram(name: string): string | undefined {
   if (name.endsWith('.so')) return [join(POSTGRES_BIN, '../lib', name)].find(existsSync)
   const onPath = (process.env.PATH ?? '').split(delimiter).filter((folder) => folder.startsWith('/'))
   const from = PROGRAMS.find((program) => program.name === name)?.from
-  const folders = [...onPath, from && 'pinned' in from ? pinnedBin(from.pinned) : cacheBin(), '/usr/sbin', '/sbin', '/usr/lib/podman']
+  const folders = [
+    ...onPath,
+    from && 'pinned' in from ? pinnedBin(from.pinned) : cacheBin(),
+    '/usr/sbin',
+    '/sbin',
+    '/usr/lib/podman',
+  ]
   // Take all PostgreSQL programs from one version, regardless of PATH.
   if (from && 'debian' in from && from.debian === POSTGRES_PACKAGE) folders.unshift(POSTGRES_BIN)
   return folders.map((folder) => join(folder, name)).find(isExecutable)

@@ -1,4 +1,7 @@
-/** Starts a local single-node Garage. Tests use it as an example of an S3 server that ignores `If-None-Match` and overwrites the object. */
+/**
+ * Starts a local single-node Garage. Tests use it as an example of an S3 server that ignores `If-None-Match` and
+ * overwrites the object.
+ */
 import { randomBytes } from 'node:crypto'
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -43,7 +46,10 @@ export async function startGarage(): Promise<GarageServer> {
     isReady: () => Promise.all([garage('status'), fetch(endpoint)]).then(Boolean, () => false),
     cleanUp: remove,
   })
-  const credentials = { accessKeyId: `GK${randomBytes(12).toString('hex')}`, secretAccessKey: randomBytes(32).toString('hex') }
+  const credentials = {
+    accessKeyId: `GK${randomBytes(12).toString('hex')}`,
+    secretAccessKey: randomBytes(32).toString('hex'),
+  }
   try {
     const [node = ''] = (await garage('node', 'id', '--quiet')).split('@')
     await garage('layout', 'assign', '--zone', 'test', '--capacity', '1G', node)

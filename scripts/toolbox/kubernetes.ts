@@ -23,7 +23,14 @@ export async function startKubernetes(): Promise<KubernetesServer> {
   const writeKubeconfig = async (name: string, token: string) => {
     const clusters = [{ name, cluster: { server: `https://127.0.0.1:${port}`, 'certificate-authority': caFile } }]
     const contexts = [{ name, context: { cluster: name, user: name } }]
-    const config = { apiVersion: 'v1', kind: 'Config', clusters, users: [{ name, user: { token } }], contexts, 'current-context': name }
+    const config = {
+      apiVersion: 'v1',
+      kind: 'Config',
+      clusters,
+      users: [{ name, user: { token } }],
+      contexts,
+      'current-context': name,
+    }
     await writeFile(join(dir, `${name}.json`), JSON.stringify(config))
     return join(dir, `${name}.json`)
   }
@@ -49,16 +56,26 @@ export async function startKubernetes(): Promise<KubernetesServer> {
     cleanUp: remove,
   })
   const args = [
-    ...['--bind-address=127.0.0.1', `--secure-port=${port}`, `--tls-cert-file=${certFile}`, `--tls-private-key-file=${keyFile}`],
+    ...[
+      '--bind-address=127.0.0.1',
+      `--secure-port=${port}`,
+      `--tls-cert-file=${certFile}`,
+      `--tls-private-key-file=${keyFile}`,
+    ],
     ...['--advertise-address=127.0.0.1', '--endpoint-reconciler-type=none', '--service-cluster-ip-range=10.0.0.0/24'],
     ...[`--etcd-servers=${etcdUrl}`, '--authorization-mode=RBAC', '--token-auth-file=tokens.csv'],
-    ...['--service-account-issuer=https://test', `--service-account-key-file=${certFile}`, `--service-account-signing-key-file=${keyFile}`],
+    ...[
+      '--service-account-issuer=https://test',
+      `--service-account-key-file=${certFile}`,
+      `--service-account-signing-key-file=${keyFile}`,
+    ],
   ]
   const server = await startServer({
     what: 'the Kubernetes API server',
     command: { program: findProgram('kube-apiserver'), args, cwd: dir },
     logFile: join(dir, 'apiserver.log'),
-    isReady: async () => (await isPortOpen('127.0.0.1', port)) && kubectl('get', '--raw', '/readyz').then(Boolean, () => false),
+    isReady: async () =>
+      (await isPortOpen('127.0.0.1', port)) && kubectl('get', '--raw', '/readyz').then(Boolean, () => false),
     cleanUp: etcd.stop,
   })
   return { ...server, writeKubeconfig, kubectl }

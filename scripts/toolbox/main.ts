@@ -1,4 +1,7 @@
-/** `npm run toolbox`: installs missing programs and prints the path of each. `npm run toolbox -- <name>…` selects programs. */
+/**
+ * `npm run toolbox`: installs missing programs and prints the path of each. `npm run toolbox -- <name>…` selects
+ * programs.
+ */
 import { HoldfastError, messageOf } from '../../src/core/errors.ts'
 import { ensureToolbox } from './ensure.ts'
 import { findProgram } from './find.ts'
@@ -10,7 +13,8 @@ for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const) process.on(signal
 const names = process.argv.slice(2)
 try {
   for (const name of names) if (!PROGRAMS.some((program) => program.name === name)) findProgram(name)
-  const selected = names.length > 0 ? PROGRAMS.filter(({ name }) => names.includes(name)) : [...QUICKSTART_PROGRAMS, ...ENGINES]
+  const selected =
+    names.length > 0 ? PROGRAMS.filter(({ name }) => names.includes(name)) : [...QUICKSTART_PROGRAMS, ...ENGINES]
   await ensureToolbox({ only: selected, signal: stop.signal })
   for (const { name } of selected) process.stdout.write(`${name.padEnd(18)} ${findProgram(name)}\n`)
 } catch (error) {

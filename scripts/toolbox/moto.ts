@@ -37,4 +37,5 @@ export async function startMoto(): Promise<MotoServer> {
 }
 
 /** Installs moto for the Python on PATH if it is missing. Returns the directory for `PYTHONPATH`. */
-export const ensureMoto = (): Promise<string> => ensurePythonPackages(`moto-${VERSION}`, [`moto[server]==${VERSION}`], cacheDir())
+export const ensureMoto = (): Promise<string> =>
+  ensurePythonPackages(`moto-${VERSION}`, [`moto[server]==${VERSION}`], cacheDir())

@@ -30,7 +30,10 @@ export interface NatsServer extends Server {
   storeDir: string
 }
 
-/** Starts the server, and resolves once JetStream has recovered its streams. Rewrites the configuration file on every start. */
+/**
+ * Starts the server, and resolves once JetStream has recovered its streams. Rewrites the configuration file on every
+ * start.
+ */
 export async function startNats(options: NatsOptions = {}): Promise<NatsServer> {
   const program = findProgram('nats-server')
   const port = options.port ?? (await freePort())
@@ -52,7 +55,12 @@ export async function startNats(options: NatsOptions = {}): Promise<NatsServer> 
   return { url: `nats://127.0.0.1:${port}`, monitorUrl, port, dir, storeDir, ...server }
 }
 
-function renderConfig({ domain, token, config, jetstream }: NatsOptions, port: number, monitorPort: number, storeDir: string): string {
+function renderConfig(
+  { domain, token, config, jetstream }: NatsOptions,
+  port: number,
+  monitorPort: number,
+  storeDir: string,
+): string {
   const lines = [
     `listen: "127.0.0.1:${port}"`,
     `http: "127.0.0.1:${monitorPort}"`,

@@ -1,4 +1,6 @@
-/** Creates a local failover group: a primary on 127.0.0.2 and a streaming standby on 127.0.0.3, each under a supervisor. */
+/**
+ * Creates a local failover group: a primary on 127.0.0.2 and a streaming standby on 127.0.0.3, each under a supervisor.
+ */
 import { appendFile, chmod, mkdir, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
@@ -19,11 +21,19 @@ import {
   type Row,
   formatPostgresSettings,
 } from './postgres.ts'
-import { type SupervisorReply, sendSupervisorCommand, controlSocketPath, type SupervisorVerb } from './supervisor-client.ts'
+import {
+  type SupervisorReply,
+  sendSupervisorCommand,
+  controlSocketPath,
+  type SupervisorVerb,
+} from './supervisor-client.ts'
 
 const SUPERVISOR = fileURLToPath(new URL('./supervisor.ts', import.meta.url))
 
-/** The `synchronous_standby_names` of a synchronous pair. It names both sites, so the same value works in both directions. */
+/**
+ * The `synchronous_standby_names` of a synchronous pair. It names both sites, so the same value works in both
+ * directions.
+ */
 export const SYNCHRONOUS_STANDBY_NAMES = 'ANY 1 (east, west)'
 
 export interface PairOptions {
@@ -118,7 +128,8 @@ export async function createPair(options: PairOptions = {}): Promise<Pair> {
 }
 
 /**
- * Returns SQL that creates the standby's replication slot, and the role `repl` with the minimum privileges for streaming and `pg_rewind`.
+ * Returns SQL that creates the standby's replication slot, and the role `repl` with the minimum privileges for
+ * streaming and `pg_rewind`.
  */
 function replicationSetupSql(slot: string): string {
   const functions = [
@@ -134,7 +145,12 @@ function replicationSetupSql(slot: string): string {
   ].join('; ')
 }
 
-async function configureStandby(dir: string, addresses: { east: string; west: string }, port: number, slot: string): Promise<void> {
+async function configureStandby(
+  dir: string,
+  addresses: { east: string; west: string },
+  port: number,
+  slot: string,
+): Promise<void> {
   await createPostgresDir(join(dir, 'socket'), 0o755)
   await appendFile(
     join(dir, 'data', 'postgresql.conf'),
@@ -145,15 +161,28 @@ async function configureStandby(dir: string, addresses: { east: string; west: st
     }),
   )
   const primary = `host=${addresses.east} port=${port} user=repl application_name=west`
-  await writeFile(join(dir, 'data', 'postgresql.auto.conf'), formatPostgresSettings({ primary_conninfo: primary, primary_slot_name: slot }))
+  await writeFile(
+    join(dir, 'data', 'postgresql.auto.conf'),
+    formatPostgresSettings({ primary_conninfo: primary, primary_slot_name: slot }),
+  )
 }
 
-async function superviseSite(name: string, dir: string, address: string, port: number, dbname: string, options: PairOptions) {
+async function superviseSite(
+  name: string,
+  dir: string,
+  address: string,
+  port: number,
+  dbname: string,
+  options: PairOptions,
+) {
   const binDir = postgresBin(options.version)
   const dataDir = join(dir, 'data')
   await mkdir(dir, { recursive: true })
   await chmod(dir, 0o755)
-  await writeFile(join(dir, 'site.json'), JSON.stringify({ dataDir, binDir, restartSeconds: options.restartSeconds ?? 2 }))
+  await writeFile(
+    join(dir, 'site.json'),
+    JSON.stringify({ dataDir, binDir, restartSeconds: options.restartSeconds ?? 2 }),
+  )
   const daemon = await startDaemon(
     { program: 'setpriv', args: ['--pdeathsig', 'TERM', process.execPath, SUPERVISOR, 'run', dir], cwd: '/' },
     { logFile: join(dir, 'supervisor.log') },

@@ -14,7 +14,10 @@ const VERSION = '4.1.6'
 export const ensurePatroni = (): Promise<string> =>
   ensurePythonPackages(`patroni-${VERSION}`, [`patroni[raft,etcd3,psycopg2-binary]==${VERSION}`], sharedCacheDir())
 
-/** Lets Patroni take over the running primary `site`, and resolves once it is the leader. Stopping Patroni also stops the server. */
+/**
+ * Lets Patroni take over the running primary `site`, and resolves once it is the leader. Stopping Patroni also stops
+ * the server.
+ */
 export async function startPatroni(site: SiteConfig, dir: string): Promise<Server> {
   const installed = await ensurePatroni()
   await createPostgresDir(dir, 0o755)
@@ -38,8 +41,15 @@ export async function startPatroni(site: SiteConfig, dir: string): Promise<Serve
   await writeFile(file, JSON.stringify(config))
   return startServer({
     what: `Patroni on ${api}`,
-    // The system's Python, because the user `postgres` may not be able to run the one on PATH. -S hides its own packages.
-    command: { program: '/usr/bin/python3', args: ['-S', '-m', 'patroni', file], env: { PYTHONPATH: installed }, cwd: dir, user: OS_USER },
+    // The system's Python, because the user `postgres` may not be able to run the one on PATH. -S hides its own
+    // packages.
+    command: {
+      program: '/usr/bin/python3',
+      args: ['-S', '-m', 'patroni', file],
+      env: { PYTHONPATH: installed },
+      cwd: dir,
+      user: OS_USER,
+    },
     logFile: join(dir, 'patroni.log'),
     isReady: () =>
       fetch(`http://${api}/leader`).then(

@@ -1,4 +1,7 @@
-/** Configures pgBackRest for toolbox clusters. Secrets are stored in a file with mode 0640, never in command-line arguments. */
+/**
+ * Configures pgBackRest for toolbox clusters. Secrets are stored in a file with mode 0640, never in command-line
+ * arguments.
+ */
 import { chmod, chown, mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run } from '../../src/util/process/run.ts'
@@ -32,7 +35,14 @@ export interface BackrestOptions {
 }
 
 /** Writes pgbackrest.conf and creates the directories that it names. Returns the file's path. */
-export async function writePgbackrestConfig({ dir, stanza, pg, repo, cipherPass, settings }: BackrestOptions): Promise<string> {
+export async function writePgbackrestConfig({
+  dir,
+  stanza,
+  pg,
+  repo,
+  cipherPass,
+  settings,
+}: BackrestOptions): Promise<string> {
   await mkdir(dir, { recursive: true })
   await chmod(dir, 0o755)
   const folders = { 'lock-path': join(dir, 'lock'), 'log-path': join(dir, 'log'), 'spool-path': join(dir, 'spool') }
@@ -51,7 +61,12 @@ export async function writePgbackrestConfig({ dir, stanza, pg, repo, cipherPass,
     'log-level-console': 'warn',
     ...settings,
   }
-  const cluster = { 'pg1-path': pg.path, 'pg1-port': String(pg.port), 'pg1-socket-path': pg.socketDir, 'pg1-user': 'postgres' }
+  const cluster = {
+    'pg1-path': pg.path,
+    'pg1-port': String(pg.port),
+    'pg1-socket-path': pg.socketDir,
+    'pg1-user': 'postgres',
+  }
   const file = join(dir, 'pgbackrest.conf')
   await writeFile(file, renderSection('global', global) + renderSection(stanza, cluster), { mode: 0o640 })
   const owner = OS_USER === undefined ? undefined : lookUpOsUser(OS_USER)

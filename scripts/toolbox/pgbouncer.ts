@@ -1,4 +1,7 @@
-/** Starts a local PgBouncer in transaction mode, which can resolve its database's host name through the toolbox's DNS server. */
+/**
+ * Starts a local PgBouncer in transaction mode, which can resolve its database's host name through the toolbox's DNS
+ * server.
+ */
 import { realpathSync } from 'node:fs'
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -18,7 +21,10 @@ export interface PgBouncerOptions {
   /** Directory for the configuration and the log. Defaults to a temporary directory that `stop()` removes. */
   dir?: string
   port?: number
-  /** Password of the user `postgres`, for clients and the admin console. By default PgBouncer requires no authentication. */
+  /**
+   * Password of the user `postgres`, for clients and the admin console. By default PgBouncer requires no
+   * authentication.
+   */
   password?: string
   /** Further users without a password. If there are any, PgBouncer also routes all other databases of the server. */
   users?: string[]
@@ -30,7 +36,9 @@ export interface PgBouncer extends Server {
   address: string
   port: number
   logFile: string
-  /** Returns a libpq key=value connection string without the password. The database `pgbouncer` is the admin console. */
+  /**
+   * Returns a libpq key=value connection string without the password. The database `pgbouncer` is the admin console.
+   */
   connection(db?: string): string
   /** Runs SQL through the pooler, in a new client session. */
   query(sql: string): Promise<Row[]>
@@ -76,7 +84,11 @@ async function writeConfigFiles(
   port: number,
   { database, dns, password, users = [], settings }: PgBouncerOptions,
 ): Promise<string> {
-  const [usersFile, resolverFile, configFile] = [join(dir, 'users.txt'), join(dir, 'resolv.conf'), join(dir, 'pgbouncer.ini')]
+  const [usersFile, resolverFile, configFile] = [
+    join(dir, 'users.txt'),
+    join(dir, 'resolv.conf'),
+    join(dir, 'pgbouncer.ini'),
+  ]
   await writeFile(usersFile, `"${USER}" "${password ?? ''}"\n${users.map((user) => `"${user}" ""\n`).join('')}`)
   if (dns) await writeFile(resolverFile, `nameserver ${dns}\n`)
   const values = {
@@ -87,7 +99,8 @@ async function writeConfigFiles(
     auth_file: usersFile,
     admin_users: USER,
     pool_mode: 'transaction',
-    // PgBouncer ignores the TTL of a record. The defaults of these three settings are 15 seconds, which would prolong every failover.
+    // PgBouncer ignores the TTL of a record. The defaults of these three settings are 15 seconds, which would prolong
+    // every failover.
     dns_max_ttl: 1,
     dns_nxdomain_ttl: 1,
     server_login_retry: 1,

@@ -14,7 +14,9 @@ export interface Podman {
   run(...args: string[]): Promise<RunResult>
   /** Imports a directory as an image, unless the image exists. `fill` creates the directory's contents. */
   ensureImage(name: string, fill: (root: string) => Promise<unknown>, env?: string[]): Promise<void>
-  /** Serves the Docker API in a new network namespace, so that published ports and firewall rules do not reach the host. */
+  /**
+   * Serves the Docker API in a new network namespace, so that published ports and firewall rules do not reach the host.
+   */
   serve(): Promise<Server & { dockerHost: string }>
 }
 
@@ -38,7 +40,10 @@ export async function openPodman(dir: string): Promise<Podman> {
     network_backend = "netavark"
     network_config_dir = "${dir}/networks"`
   await writeFile(env.CONTAINERS_CONF, settings)
-  await writeFile(env.CONTAINERS_STORAGE_CONF, `[storage]\ndriver = "overlay"\ngraphroot = "${storage}"\nrunroot = "${dir}/run"\n`)
+  await writeFile(
+    env.CONTAINERS_STORAGE_CONF,
+    `[storage]\ndriver = "overlay"\ngraphroot = "${storage}"\nrunroot = "${dir}/run"\n`,
+  )
   const command = (...args: string[]): Command => ({ program: findProgram('podman'), args, env })
   return {
     run: (...args) => run(command(...args)),
@@ -56,7 +61,11 @@ export async function openPodman(dir: string): Promise<Podman> {
       const script = 'ip link set lo up && exec "$0" system service --time 0 "$1"'
       const server = await startServer({
         what: 'Podman',
-        command: { program: 'unshare', args: ['--net', 'sh', '-c', script, findProgram('podman'), `unix://${socket}`], env },
+        command: {
+          program: 'unshare',
+          args: ['--net', 'sh', '-c', script, findProgram('podman'), `unix://${socket}`],
+          env,
+        },
         logFile: join(dir, 'podman.log'),
         isReady: async () => existsSync(socket),
         cleanUp: async () => {},
@@ -66,7 +75,10 @@ export async function openPodman(dir: string): Promise<Podman> {
   }
 }
 
-/** Creates a stand-in for an official `node:…-trixie-slim` image: a minimal Debian with this machine's Node, npm and trusted certificates. */
+/**
+ * Creates a stand-in for an official `node:…-trixie-slim` image: a minimal Debian with this machine's Node, npm and
+ * trusted certificates.
+ */
 export async function ensureNodeStandIn(podman: Podman, name: string): Promise<void> {
   const registry = (await run({ program: 'npm', args: ['config', 'get', 'registry'] })).stdout.trim()
   const env = [
@@ -75,7 +87,13 @@ export async function ensureNodeStandIn(podman: Podman, name: string): Promise<v
     `npm_config_registry=${registry}`,
   ]
   const fill = async (root: string) => {
-    const args = ['--variant=minbase', '--aptopt=Acquire::Check-Valid-Until "false"', 'trixie', root, await findDebianMirror(undefined)]
+    const args = [
+      '--variant=minbase',
+      '--aptopt=Acquire::Check-Valid-Until "false"',
+      'trixie',
+      root,
+      await findDebianMirror(undefined),
+    ]
     // A mount namespace keeps the mounts of an interrupted build away from the host.
     await run({ program: 'unshare', args: ['--mount', 'mmdebstrap', ...args] })
     await writeFile(join(root, 'usr/sbin/policy-rc.d'), '#!/bin/sh\nexit 101\n', { mode: 0o755 })

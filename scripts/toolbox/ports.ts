@@ -8,11 +8,13 @@ const SLICES = 96
 const SLICE_SIZE = 125
 const PORT_COUNT = SLICES * SLICE_SIZE
 
-// Test files run in separate processes with adjacent PIDs. Each starts in a different slice of the range to avoid collisions.
+// Test files run in separate processes with adjacent PIDs. Each starts in a different slice of the range to avoid
+// collisions.
 let next = (process.pid % SLICES) * SLICE_SIZE
 
 /**
- * Returns a free port and reserves it for the lifetime of this process, so that a server can be stopped and restarted on it.
+ * Returns a free port and reserves it for the lifetime of this process, so that a server can be stopped and restarted
+ * on it.
  *
  * @throws NOT_FOUND if no port is free or the address cannot be bound.
  */
@@ -46,7 +48,9 @@ export function reservePort(port: number): Promise<boolean> {
   if (process.platform !== 'linux') return Promise.resolve(true)
   return new Promise((resolve, reject) => {
     const reservation = createServer()
-    reservation.once('error', (error: NodeJS.ErrnoException) => (error.code === 'EADDRINUSE' ? resolve(false) : reject(error)))
+    reservation.once('error', (error: NodeJS.ErrnoException) =>
+      error.code === 'EADDRINUSE' ? resolve(false) : reject(error),
+    )
     reservation.listen({ path: `\0holdfast-port-${port}` }, () => {
       reservation.unref()
       reserved.push(reservation)
@@ -56,7 +60,8 @@ export function reservePort(port: number): Promise<boolean> {
 }
 
 async function isFreeOnAll(port: number, addresses: readonly string[]): Promise<boolean> {
-  for (const address of addresses) if (!(await isTcpPortFree(port, address)) || !(await isUdpPortFree(port, address))) return false
+  for (const address of addresses)
+    if (!(await isTcpPortFree(port, address)) || !(await isUdpPortFree(port, address))) return false
   return true
 }
 
@@ -79,7 +84,10 @@ function isUdpPortFree(port: number, address: string): Promise<boolean> {
   })
 }
 
-/** Handles a failed bind: calls `resolve(false)` if the port is in use. Any other error means that the address is unusable, and rejects. */
+/**
+ * Handles a failed bind: calls `resolve(false)` if the port is in use. Any other error means that the address is
+ * unusable, and rejects.
+ */
 function handleBindError(
   error: NodeJS.ErrnoException,
   address: string,
@@ -88,5 +96,12 @@ function handleBindError(
 ): void {
   const next = 'check that the address exists on this machine: ip address show'
   if (error.code === 'EADDRINUSE') resolve(false)
-  else reject(new HoldfastError('NOT_FOUND', `Cannot bind a port on ${address}: ${error.message}`, { object: address, next, cause: error }))
+  else
+    reject(
+      new HoldfastError('NOT_FOUND', `Cannot bind a port on ${address}: ${error.message}`, {
+        object: address,
+        next,
+        cause: error,
+      }),
+    )
 }

@@ -1,4 +1,7 @@
-/** Creates PostgreSQL data directories for tests by copying a template, which is about ten times cheaper than running initdb. */
+/**
+ * Creates PostgreSQL data directories for tests by copying a template, which is about ten times cheaper than running
+ * initdb.
+ */
 import { createHash, randomBytes } from 'node:crypto'
 import { existsSync } from 'node:fs'
 import { open, readdir, readFile, rename, rm, writeFile } from 'node:fs/promises'
@@ -6,19 +9,30 @@ import { join } from 'node:path'
 import { run } from '../../src/util/process/run.ts'
 import { withLock } from '../../src/util/process/lock.mjs'
 
-/** Name of the environment variable that tells tests where to cache the output of initdb. The test runner sets this variable. */
+/**
+ * Name of the environment variable that tells tests where to cache the output of initdb. The test runner sets this
+ * variable.
+ */
 export const TEMPLATES_VARIABLE = 'HOLDFAST_PG_TEMPLATES'
 
-/** Byte offset of the system identifier (`xlp_sysid`) in a WAL segment's first page header. The header has no checksum to update. */
+/**
+ * Byte offset of the system identifier (`xlp_sysid`) in a WAL segment's first page header. The header has no checksum
+ * to update.
+ */
 const WAL_SYSTEM_ID_OFFSET = 24
 
 /**
- * Fills the empty directory `dataDir` with a new cluster. Like initdb, it assigns every cluster its own system identifier.
+ * Fills the empty directory `dataDir` with a new cluster. Like initdb, it assigns every cluster its own system
+ * identifier.
  *
  * @param variant - Everything that changes the result of initdb: the program's path and its options.
  * @param initdb - Runs initdb in the given directory. Called once per variant, or every time outside a test run.
  */
-export async function initDataDir(dataDir: string, variant: readonly string[], initdb: (dir: string) => Promise<void>): Promise<void> {
+export async function initDataDir(
+  dataDir: string,
+  variant: readonly string[],
+  initdb: (dir: string) => Promise<void>,
+): Promise<void> {
   const templates = process.env[TEMPLATES_VARIABLE]
   if (!templates) return initdb(dataDir)
   const template = join(templates, createHash('sha256').update(JSON.stringify(variant)).digest('hex').slice(0, 12))
@@ -33,7 +47,9 @@ export async function initDataDir(dataDir: string, variant: readonly string[], i
   await assignSystemId(dataDir)
 }
 
-/** Randomizes the lower half of the system identifier in pg_control and the WAL. The upper half is the creation time. */
+/**
+ * Randomizes the lower half of the system identifier in pg_control and the WAL. The upper half is the creation time.
+ */
 async function assignSystemId(dataDir: string): Promise<void> {
   const controlFile = join(dataDir, 'global', 'pg_control')
   const control = await readFile(controlFile)
@@ -48,9 +64,13 @@ async function assignSystemId(dataDir: string): Promise<void> {
   }
 }
 
-/** Returns the offset of the checksum in pg_control, which varies by major version. The checksum is the CRC-32C of all bytes before it. */
+/**
+ * Returns the offset of the checksum in pg_control, which varies by major version. The checksum is the CRC-32C of all
+ * bytes before it.
+ */
 function findChecksum(control: Buffer): number {
-  for (let offset = 8; offset < 512; offset += 4) if (control.readUInt32LE(offset) === crc32c(control.subarray(0, offset))) return offset
+  for (let offset = 8; offset < 512; offset += 4)
+    if (control.readUInt32LE(offset) === crc32c(control.subarray(0, offset))) return offset
   throw new Error('pg_control of the template has no valid checksum')
 }
 

@@ -1,4 +1,6 @@
-/** Runs local PostgreSQL clusters for the tests and the quickstart. Each has its own directory and is stopped by PID. */
+/**
+ * Runs local PostgreSQL clusters for the tests and the quickstart. Each has its own directory and is stopped by PID.
+ */
 import { appendFile, chmod, chown, mkdir, mkdtemp, readFile, rm } from 'node:fs/promises'
 import { realpathSync } from 'node:fs'
 import { tmpdir } from 'node:os'
@@ -14,13 +16,14 @@ import { POSTGRES_BIN, POSTGRES_PACKAGE } from './programs.ts'
 
 export { POSTGRES_BIN }
 /**
- * The OS user for PostgreSQL programs: `postgres` if this process is root, because PostgreSQL refuses to run as root. Undefined means the
- * current user.
+ * The OS user for PostgreSQL programs: `postgres` if this process is root, because PostgreSQL refuses to run as root.
+ * Undefined means the current user.
  */
 export const OS_USER = process.getuid?.() === 0 ? 'postgres' : undefined
 
 /**
- * Versions that the toolbox can install in addition to the system's. `lookUpProgram('postgres-17')` shows whether a version is installed.
+ * Versions that the toolbox can install in addition to the system's. `lookUpProgram('postgres-17')` shows whether a
+ * version is installed.
  */
 export type PostgresVersion = '15-security' | 14 | 16 | 17 | 18 | 19 | '17-extensions' | '18-extensions'
 
@@ -76,11 +79,19 @@ export interface Cluster {
 }
 
 /** Returns the command for a PostgreSQL program, to be run as `OS_USER`. */
-export function postgresCommand(program: string, args: string[], env: Record<string, string> = {}, binDir = POSTGRES_BIN): Command {
+export function postgresCommand(
+  program: string,
+  args: string[],
+  env: Record<string, string> = {},
+  binDir = POSTGRES_BIN,
+): Command {
   return { program: join(binDir, program), args, env, cwd: '/', user: OS_USER }
 }
 
-/** Returns the command that runs PostgreSQL as a direct child process. The server receives SIGINT (fast shutdown) if its parent dies. */
+/**
+ * Returns the command that runs PostgreSQL as a direct child process. The server receives SIGINT (fast shutdown) if its
+ * parent dies.
+ */
 export function postmasterCommand(dataDir: string, binDir = POSTGRES_BIN, user = OS_USER): Command {
   return { program: 'setpriv', args: ['--pdeathsig', 'INT', join(binDir, 'postgres'), '-D', dataDir], cwd: '/', user }
 }
@@ -149,7 +160,10 @@ export async function queryOnce(connection: pg.ClientConfig, sql: string): Promi
   }
 }
 
-/** Initializes a cluster with data checksums and trust authentication on loopback. Starts it unless `options.start` is false. */
+/**
+ * Initializes a cluster with data checksums and trust authentication on loopback. Starts it unless `options.start` is
+ * false.
+ */
 export async function createCluster(options: ClusterOptions = {}): Promise<Cluster> {
   const binDir = postgresBin(options.version)
   const dir = options.dir ?? (await createAccessibleTempDir('holdfast-pg-'))
@@ -157,7 +171,18 @@ export async function createCluster(options: ClusterOptions = {}): Promise<Clust
   await chmod(dir, 0o755)
   const dataDir = await createPostgresDir(join(dir, 'data'))
   const socketDir = await createPostgresDir(join(dir, 'socket'), 0o755)
-  const initdbArgs = ['-U', 'postgres', '-A', 'trust', '-k', '-N', '-E', 'UTF8', '--locale=C.UTF-8', ...(options.initdb ?? [])]
+  const initdbArgs = [
+    '-U',
+    'postgres',
+    '-A',
+    'trust',
+    '-k',
+    '-N',
+    '-E',
+    'UTF8',
+    '--locale=C.UTF-8',
+    ...(options.initdb ?? []),
+  ]
   await initDataDir(dataDir, [binDir, ...initdbArgs], async (target) => {
     await run(postgresCommand('initdb', ['-D', target, ...initdbArgs], {}, binDir))
   })
@@ -173,7 +198,10 @@ export async function createCluster(options: ClusterOptions = {}): Promise<Clust
       ...options.settings,
     }),
   )
-  await appendFile(join(dataDir, 'pg_hba.conf'), 'host all all 127.0.0.0/8 trust\nhost replication all 127.0.0.0/8 trust\n')
+  await appendFile(
+    join(dataDir, 'pg_hba.conf'),
+    'host all all 127.0.0.0/8 trust\nhost replication all 127.0.0.0/8 trust\n',
+  )
   const cluster = openCluster({ dir, address, port, binDir })
   try {
     if (options.start ?? true) await cluster.start()
@@ -193,8 +221,8 @@ interface ClusterLocation {
 }
 
 /**
- * Returns a handle for an existing cluster without starting it. `dir` must contain `data` and `socket`, configured for the address and
- * port.
+ * Returns a handle for an existing cluster without starting it. `dir` must contain `data` and `socket`, configured for
+ * the address and port.
  */
 export function openCluster({ dir, address, port, binDir = POSTGRES_BIN }: ClusterLocation): Cluster {
   const dataDir = join(dir, 'data')

@@ -1,18 +1,31 @@
 /** The list of external programs that the project runs, and the origin of each. */
 import { existsSync, readFileSync } from 'node:fs'
 import { BACKUP_PACKAGES } from '../../src/util/programs/required-programs.ts'
-import { BENCH_PINNED, ENGINES_PINNED, OPTIONAL_PINNED, QUICKSTART_PINNED, type ToolboxOrigins } from './pinned-programs.ts'
+import {
+  BENCH_PINNED,
+  ENGINES_PINNED,
+  OPTIONAL_PINNED,
+  QUICKSTART_PINNED,
+  type ToolboxOrigins,
+} from './pinned-programs.ts'
 
 /** The PostgreSQL major version of each Debian release. */
 const POSTGRES_BY_RELEASE: Readonly<Record<string, number>> = { bookworm: 15, trixie: 17, forky: 18 }
-const RELEASE = existsSync('/etc/os-release') ? /^VERSION_CODENAME=(\w+)/m.exec(readFileSync('/etc/os-release', 'utf8'))?.[1] : undefined
+const RELEASE = existsSync('/etc/os-release')
+  ? /^VERSION_CODENAME=(\w+)/m.exec(readFileSync('/etc/os-release', 'utf8'))?.[1]
+  : undefined
 export const POSTGRES_MAJOR = POSTGRES_BY_RELEASE[RELEASE ?? ''] ?? 15
 
-/** The bin directory of the system's PostgreSQL. It is used instead of Debian's wrappers on PATH, which may select another version. */
+/**
+ * The bin directory of the system's PostgreSQL. It is used instead of Debian's wrappers on PATH, which may select
+ * another version.
+ */
 export const POSTGRES_BIN = `/usr/lib/postgresql/${POSTGRES_MAJOR}/bin`
 export const POSTGRES_PACKAGE = `postgresql-${POSTGRES_MAJOR}`
 
-/** Maps Debian packages to the programs used from them, for the quickstart's PostgreSQL servers, backups and DNS server. */
+/**
+ * Maps Debian packages to the programs used from them, for the quickstart's PostgreSQL servers, backups and DNS server.
+ */
 const QUICKSTART_DEBIAN = {
   [POSTGRES_PACKAGE]: [
     'initdb',
@@ -44,7 +57,10 @@ const QUICKSTART_DEBIAN = {
   openssl: ['openssl'],
 } as const
 
-/** Maps Debian packages to the programs used from them, for tests of other source types, SSH repositories, the web page and metrics. */
+/**
+ * Maps Debian packages to the programs used from them, for tests of other source types, SSH repositories, the web page
+ * and metrics.
+ */
 const ENGINES_DEBIAN = {
   [`${POSTGRES_PACKAGE}-cron`]: ['pg_cron.so'],
   // Lets a role without superuser rights create chosen extensions, as some providers do.
@@ -82,13 +98,20 @@ const CONTAINER_DEBIAN = {
   curl: ['curl'],
 } as const
 
-/** Programs from a stable Debian release, whose versions do not change. Maps each name to the release, the package and the path in the package. */
+/**
+ * Programs from a stable Debian release, whose versions do not change. Maps each name to the release, the package and
+ * the path in the package.
+ */
 const ENGINES_RELEASES = {
-  // The resolver library of Debian 12's PgBouncer can only query port 53, and the toolbox's DNS server uses an unprivileged port.
+  // The resolver library of Debian 12's PgBouncer can only query port 53, and the toolbox's DNS server uses an
+  // unprivileged port.
   pgbouncer: ['trixie', 'pgbouncer', 'usr/sbin/pgbouncer'],
 } as const
 
-/** Optional programs from other Debian releases: other versions of PostgreSQL, pgBackRest, age and RocksDB, and the Valkey server. */
+/**
+ * Optional programs from other Debian releases: other versions of PostgreSQL, pgBackRest, age and RocksDB, and the
+ * Valkey server.
+ */
 const OPTIONAL_RELEASES = {
   // The newest minor release from the security updates, which the system may not have yet.
   'postgres-15-security': ['bookworm-security', 'postgresql-15', 'usr/lib/postgresql/15/bin/postgres'],
@@ -105,7 +128,9 @@ const OPTIONAL_RELEASES = {
   'valkey-check-rdb': ['forky', 'valkey-server', 'usr/bin/valkey-check-rdb'],
 } as const
 
-/** The suffixes of the Debian packages, such as `postgresql-17-age`, whose extensions are tested on PostgreSQL 17 and 18. */
+/**
+ * The suffixes of the Debian packages, such as `postgresql-17-age`, whose extensions are tested on PostgreSQL 17 and 18.
+ */
 const EXTENSION_PACKAGES = [
   'age',
   'cron',
@@ -124,7 +149,10 @@ const EXTENSION_PACKAGES = [
   'unit',
 ]
 
-/** PostgreSQL servers with extensions. `postgres-17` and `postgres-18` have none, and stand for a worker that lacks an extension. */
+/**
+ * PostgreSQL servers with extensions. `postgres-17` and `postgres-18` have none, and stand for a worker that lacks an
+ * extension.
+ */
 const EXTENSION_SERVERS = [withExtensions(17, 'trixie', ['periods']), withExtensions(18, 'forky', ['pg-ivm'])]
 
 /** Used in place of a Debian release name for packages from conda-forge. */
@@ -158,7 +186,10 @@ export interface ToolboxProgram {
 }
 
 /** The programs that the quickstart and the benchmarks need. */
-export const QUICKSTART_PROGRAMS: readonly ToolboxProgram[] = [...debianPrograms(QUICKSTART_DEBIAN), ...pinnedPrograms(QUICKSTART_PINNED)]
+export const QUICKSTART_PROGRAMS: readonly ToolboxProgram[] = [
+  ...debianPrograms(QUICKSTART_DEBIAN),
+  ...pinnedPrograms(QUICKSTART_PINNED),
+]
 
 const FALKORDB: readonly ToolboxProgram[] = ['falkordb-redis-server', 'falkordb-check-rdb'].map((name) => ({
   name,
@@ -166,7 +197,10 @@ const FALKORDB: readonly ToolboxProgram[] = ['falkordb-redis-server', 'falkordb-
   install: `npm run toolbox -- ${name}`,
 }))
 
-/** The programs for testing sources other than PostgreSQL (Redis, RocksDB, NATS and so on), SSH repositories, the web page and metrics. */
+/**
+ * The programs for testing sources other than PostgreSQL (Redis, RocksDB, NATS and so on), SSH repositories, the web
+ * page and metrics.
+ */
 export const ENGINES: readonly ToolboxProgram[] = [
   ...debianPrograms(ENGINES_DEBIAN),
   ...pinnedPrograms(ENGINES_PINNED),
@@ -190,7 +224,10 @@ export const FAST_SUITE: readonly ToolboxProgram[] = [...QUICKSTART_PROGRAMS, ..
   ({ from }) => !('debian' in from && SLOW_SUITE_PACKAGES.includes(from.debian)),
 )
 
-/** Optional programs: additional S3 servers, Vault, Valkey and other versions. Their tests are skipped if they cannot be installed. */
+/**
+ * Optional programs: additional S3 servers, Vault, Valkey and other versions. Their tests are skipped if they cannot be
+ * installed.
+ */
 export const OPTIONAL: readonly ToolboxProgram[] = [
   ...debianPrograms(CONTAINER_DEBIAN),
   ...pinnedPrograms(OPTIONAL_PINNED),
@@ -228,10 +265,16 @@ function debianPrograms(packages: Readonly<Record<string, readonly string[]>>): 
 }
 
 function pinnedPrograms(programs: Readonly<Record<string, ToolboxOrigins>>): ToolboxProgram[] {
-  return Object.entries(programs).map(([name, from]) => ({ name, from: { pinned: from }, install: `npm run toolbox -- ${name}` }))
+  return Object.entries(programs).map(([name, from]) => ({
+    name,
+    from: { pinned: from },
+    install: `npm run toolbox -- ${name}`,
+  }))
 }
 
-function releasePrograms(programs: Readonly<Record<string, readonly [release: string, pkg: string, path: string]>>): ToolboxProgram[] {
+function releasePrograms(
+  programs: Readonly<Record<string, readonly [release: string, pkg: string, path: string]>>,
+): ToolboxProgram[] {
   return Object.entries(programs).map(([name, [release, pkg, path]]) => ({
     name,
     from: { release, package: pkg, path },

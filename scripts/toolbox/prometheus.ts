@@ -43,6 +43,12 @@ async function startMonitoringServer(name: string, config: object, buildArgs: Ar
       .then(({ ok }) => ok)
       .catch(() => false)
   const command = { program, args: buildArgs(configFile, dir, address), cwd: dir }
-  const server = await startServer({ what: `${name} on ${address}`, command, logFile: join(dir, 'log'), isReady, cleanUp: remove })
+  const server = await startServer({
+    what: `${name} on ${address}`,
+    command,
+    logFile: join(dir, 'log'),
+    isReady,
+    cleanUp: remove,
+  })
   return { url, ...server }
 }

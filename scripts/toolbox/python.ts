@@ -7,8 +7,15 @@ import { withLock } from '../../src/util/process/lock.mjs'
 import { run } from '../../src/util/process/run.ts'
 import { installDebian, canInstallDebian } from './debian.ts'
 
-/** Installs `requirements` for the Python on PATH into a directory of `cache`, unless it exists. Returns the directory for `PYTHONPATH`. */
-export async function ensurePythonPackages(name: string, requirements: readonly string[], cache: string): Promise<string> {
+/**
+ * Installs `requirements` for the Python on PATH into a directory of `cache`, unless it exists. Returns the directory
+ * for `PYTHONPATH`.
+ */
+export async function ensurePythonPackages(
+  name: string,
+  requirements: readonly string[],
+  cache: string,
+): Promise<string> {
   const { stdout } = await run({ program: 'python3', args: ['-c', 'import sys; print(sys.implementation.cache_tag)'] })
   const folder = join(cache, `${name}-${stdout.trim()}`)
   // The directory is created by a rename, so it is complete if it exists.
@@ -26,14 +33,22 @@ export async function ensurePythonPackages(name: string, requirements: readonly 
  *
  * @throws TOOL_MISSING if the installation fails. The directory is then removed.
  */
-export async function installPython(label: string, folder: string, args: readonly string[], signal?: AbortSignal): Promise<void> {
+export async function installPython(
+  label: string,
+  folder: string,
+  args: readonly string[],
+  signal?: AbortSignal,
+): Promise<void> {
   // Remove the leftovers of a killed run, which pip would not overwrite.
   await rm(folder, { recursive: true, force: true })
   const quiet = ['--quiet', '--disable-pip-version-check', '--root-user-action', 'ignore']
   try {
     // Debian's Python does not include pip.
     if (!(await hasPip(signal)) && canInstallDebian()) await installDebian(['python3-pip'], () => {}, signal)
-    await run({ program: 'python3', args: ['-m', 'pip', 'install', ...quiet, '--target', folder, ...args] }, { signal, timeoutMs: 900_000 })
+    await run(
+      { program: 'python3', args: ['-m', 'pip', 'install', ...quiet, '--target', folder, ...args] },
+      { signal, timeoutMs: 900_000 },
+    )
   } catch (error) {
     await rm(folder, { recursive: true, force: true })
     if (signal?.aborted) throw error

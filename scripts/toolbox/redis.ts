@@ -7,7 +7,10 @@ import { freePort } from './ports.ts'
 import { type Server, createServerDir, startServer } from './server.ts'
 
 export interface RedisOptions {
-  /** Directory for the configuration, log, RDB and append-only files. Defaults to a temporary directory that `stop()` removes. */
+  /**
+   * Directory for the configuration, log, RDB and append-only files. Defaults to a temporary directory that `stop()`
+   * removes.
+   */
   dir?: string
   port?: number
   /** Password that clients must present. By default the server requires no authentication. */
@@ -24,9 +27,15 @@ export interface RedisServer extends Server {
   url: string
 }
 
-/** Starts the server, and resolves once it has loaded its data and responds. Rewrites the configuration file on every start. */
+/**
+ * Starts the server, and resolves once it has loaded its data and responds. Rewrites the configuration file on every
+ * start.
+ */
 export function startRedis(options: RedisOptions = {}): Promise<RedisServer> {
-  return startRedisCompatible({ name: 'Redis', program: findProgram('redis-server'), before: [], settings: [] }, options)
+  return startRedisCompatible(
+    { name: 'Redis', program: findProgram('redis-server'), before: [], settings: [] },
+    options,
+  )
 }
 
 export interface RedisProgram {
@@ -39,11 +48,15 @@ export interface RedisProgram {
 }
 
 /** Like `startRedis`, for any Redis-compatible server program. */
-export async function startRedisCompatible({ name, program, before, settings }: RedisProgram, options: RedisOptions): Promise<RedisServer> {
+export async function startRedisCompatible(
+  { name, program, before, settings }: RedisProgram,
+  options: RedisOptions,
+): Promise<RedisServer> {
   const port = options.port ?? (await freePort())
   const { dir, remove } = await createServerDir(options.dir, 'holdfast-redis-')
   const configFile = join(dir, 'redis.conf')
-  // The settings go into a file, because they may include a password and all users of the machine can read command-line arguments.
+  // The settings go into a file, because they may include a password and all users of the machine can read command-line
+  // arguments.
   await writeFile(configFile, [...settings, ...buildConfigLines(options, dir, port)].join('\n'), { mode: 0o600 })
   await chmod(configFile, 0o600)
   const server = await startServer({

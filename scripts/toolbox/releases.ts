@@ -1,8 +1,8 @@
 /**
  * Fetches other versions of servers for tests, from other Debian releases or conda-forge.
  *
- * Each Debian package is unpacked into its own cache directory and patched to use the libraries of its release. Nothing is installed on the
- * system.
+ * Each Debian package is unpacked into its own cache directory and patched to use the libraries of its release. Nothing
+ * is installed on the system.
  */
 import { existsSync } from 'node:fs'
 import { chmod, glob, mkdir, readdir, readFile, rename, rm, symlink, writeFile } from 'node:fs/promises'
@@ -24,8 +24,12 @@ export function canUnpackDebian(): boolean {
   return process.platform === 'linux' && ['apt-get', 'dpkg-deb'].every((name) => lookUpProgram(name))
 }
 
-/** Returns the cache for programs that the user `postgres` runs. Root uses /var/cache, because other users cannot access its home. */
-export const sharedCacheDir = (): string => (process.getuid?.() === 0 && !process.env.HOLDFAST_CACHE ? '/var/cache/holdfast' : cacheDir())
+/**
+ * Returns the cache for programs that the user `postgres` runs. Root uses /var/cache, because other users cannot access
+ * its home.
+ */
+export const sharedCacheDir = (): string =>
+  process.getuid?.() === 0 && !process.env.HOLDFAST_CACHE ? '/var/cache/holdfast' : cacheDir()
 
 /** Returns the directory that a package is unpacked into. */
 function packageDir({ release, package: name, extras }: ReleasePackage): string {
@@ -33,8 +37,8 @@ function packageDir({ release, package: name, extras }: ReleasePackage): string 
 }
 
 /**
- * Installs programs from other Debian releases or conda-forge into the cache. Each Debian package is installed atomically. The caller must
- * hold the installation lock that `ensureToolbox` acquires.
+ * Installs programs from other Debian releases or conda-forge into the cache. Each Debian package is installed
+ * atomically. The caller must hold the installation lock that `ensureToolbox` acquires.
  */
 export async function installFromReleases(
   programs: readonly ToolboxProgram[],
@@ -52,7 +56,11 @@ export async function installFromReleases(
   }
 }
 
-async function installFromConda(_: string, programs: readonly ReleaseProgram[], signal: AbortSignal | undefined): Promise<void> {
+async function installFromConda(
+  _: string,
+  programs: readonly ReleaseProgram[],
+  signal: AbortSignal | undefined,
+): Promise<void> {
   for (const { name, from } of programs) {
     const [folder, downloads] = [packageDir(from), `${packageDir(from)}.fetched`]
     // Remove the leftovers of a killed attempt. A conda environment cannot be moved, so it has no staging directory.
@@ -68,7 +76,11 @@ async function linkIntoCacheBin(program: string, from: ReleasePackage): Promise<
   await symlink(join(packageDir(from), from.path), join(cacheBin(), program))
 }
 
-async function installFromRelease(name: string, programs: readonly ReleaseProgram[], signal: AbortSignal | undefined): Promise<void> {
+async function installFromRelease(
+  name: string,
+  programs: readonly ReleaseProgram[],
+  signal: AbortSignal | undefined,
+): Promise<void> {
   const state = join(cacheDir(), 'apt')
   // Remove the leftovers of a killed run.
   await rm(state, { recursive: true, force: true })
@@ -98,7 +110,8 @@ async function unpackAtomically(
     await release.unpack(await release.resolveDependencies(from.package, ...(from.extras ?? []), 'patchelf'), staging)
     await chmod(staging, 0o755)
     // LLVM is omitted because it takes 150 MB. PostgreSQL skips JIT compilation only if the JIT module is missing too.
-    for (const module of await globPaths(staging, 'usr/lib/postgresql/*/lib/llvmjit.so')) await rm(join(staging, module))
+    for (const module of await globPaths(staging, 'usr/lib/postgresql/*/lib/llvmjit.so'))
+      await rm(join(staging, module))
     if (from.extras) await configureExtensions(staging, folder)
     await bindToLibraries(staging, folder, dirname(from.path), signal)
     await rm(join(staging, PATCHELF))
@@ -117,7 +130,10 @@ async function configureExtensions(root: string, target: string): Promise<void> 
     await symlink(basename(file), join(root, file.replace(/-3\.control$/, '.control')))
   // The script of the extension `unit` reads its data files by their absolute paths.
   for (const file of await globPaths(root, 'usr/share/postgresql/*/extension/unit--*.sql'))
-    await writeFile(join(root, file), (await readFile(join(root, file), 'utf8')).replaceAll("'/usr/share/", `'${target}/usr/share/`))
+    await writeFile(
+      join(root, file),
+      (await readFile(join(root, file), 'utf8')).replaceAll("'/usr/share/", `'${target}/usr/share/`),
+    )
 }
 
 /**
@@ -126,7 +142,12 @@ async function configureExtensions(root: string, target: string): Promise<void> 
  * @param root - The temporary directory that holds the unpacked files.
  * @param target - The final path of that directory. The patched binaries refer to this path.
  */
-async function bindToLibraries(root: string, target: string, programs: string, signal: AbortSignal | undefined): Promise<void> {
+async function bindToLibraries(
+  root: string,
+  target: string,
+  programs: string,
+  signal: AbortSignal | undefined,
+): Promise<void> {
   const [loader = ''] = await globPaths(root, '{usr/lib,lib}/*-linux-gnu/ld-linux*.so.*')
   const libraries = await globPaths(root, '{usr/lib,lib}/*-linux-gnu')
   const pathIn = (base: string) => libraries.map((folder) => join(base, folder)).join(':')
@@ -145,7 +166,9 @@ async function globPaths(root: string, pattern: string): Promise<string[]> {
 /** Returns the ELF files in a directory, except for patchelf, which cannot patch itself. */
 async function listBinaries(folder: string): Promise<string[]> {
   const entries = await readdir(folder, { withFileTypes: true })
-  const files = entries.filter((entry) => entry.isFile() && entry.name !== 'patchelf').map(({ name }) => join(folder, name))
+  const files = entries
+    .filter((entry) => entry.isFile() && entry.name !== 'patchelf')
+    .map(({ name }) => join(folder, name))
   const isBinary = await Promise.all(files.map(async (file) => (await readFile(file)).subarray(0, 4).equals(ELF)))
   return files.filter((_, index) => isBinary[index])
 }

@@ -4,7 +4,9 @@ import { saveRepositoryId } from '../../src/config/edit-repository.ts'
 import { repositorySchema } from '../../src/repository/config.ts'
 import { initRepository } from '../../src/repository/stores/open.ts'
 
-/** Initializes or attaches every repository of a configuration file, and writes the IDs into the file. Returns its path. */
+/**
+ * Initializes or attaches every repository of a configuration file, and writes the IDs into the file. Returns its path.
+ */
 export async function initRepositories(configFile: string): Promise<string> {
   for (const [name, repository] of Object.entries((await loadConfig(configFile)).repositories))
     await saveRepositoryId(configFile, name, await initRepository(repository, repository.id))

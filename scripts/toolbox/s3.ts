@@ -5,7 +5,13 @@ import { chmod, mkdir, writeFile } from 'node:fs/promises'
 import { Agent as HttpAgent, request as httpRequest } from 'node:http'
 import { Agent as HttpsAgent, request as httpsRequest } from 'node:https'
 import { join } from 'node:path'
-import { CreateBucketCommand, DeleteBucketCommand, DeleteObjectCommand, ListObjectsV2Command, S3Client } from '@aws-sdk/client-s3'
+import {
+  CreateBucketCommand,
+  DeleteBucketCommand,
+  DeleteObjectCommand,
+  ListObjectsV2Command,
+  S3Client,
+} from '@aws-sdk/client-s3'
 import type { Command } from '../../src/util/process/command.ts'
 import { type Certificate, createCertificate } from './certificate.ts'
 import { findProgram } from './find.ts'
@@ -19,18 +25,30 @@ const HEALTH_PATH = '/healthz'
 export const S3_PROGRAM_VARIABLE = 'HOLDFAST_TEST_S3'
 
 export interface S3Options {
-  /** The server program. Defaults to {@link S3_PROGRAM_VARIABLE}, or else `weed` (SeaweedFS), whatever else is installed. */
+  /**
+   * The server program. Defaults to {@link S3_PROGRAM_VARIABLE}, or else `weed` (SeaweedFS), whatever else is
+   * installed.
+   */
   program?: 'versitygw' | 'weed'
-  /** Directory for objects and certificates, kept after `stop()`. Defaults to a temporary directory that `stop()` removes. */
+  /**
+   * Directory for objects and certificates, kept after `stop()`. Defaults to a temporary directory that `stop()`
+   * removes.
+   */
   dir?: string
   /** Whether to serve HTTPS. Defaults to true. */
   tls?: boolean
   port?: number
-  /** The server's credentials, random by default. Pass the previous credentials to restart a server on the same directory. */
+  /**
+   * The server's credentials, random by default. Pass the previous credentials to restart a server on the same
+   * directory.
+   */
   credentials?: { accessKeyId: string; secretAccessKey: string }
   /** If true, the credentials can only read and list objects. Requires `program: 'weed'`. */
   isReadOnly?: boolean
-  /** Access key IDs of further users, who share the secret key and have only the rights of bucket policies. Requires versitygw. */
+  /**
+   * Access key IDs of further users, who share the secret key and have only the rights of bucket policies. Requires
+   * versitygw.
+   */
   users?: string[]
 }
 
@@ -68,7 +86,10 @@ export async function startS3(options: S3Options = {}): Promise<S3Server> {
   const endpoint = `${tls ? 'https' : 'http'}://127.0.0.1:${port}`
   const gateway = { dir, port, certificate, isReadOnly: options.isReadOnly, ...keys }
   const accounts = options.users?.map((access) => [access, { access, secret: keys.secretAccessKey, role: 'user' }])
-  if (accounts) await writeFile(join(dir, 'users.json'), JSON.stringify({ accessAccounts: Object.fromEntries(accounts) }), { mode: 0o600 })
+  if (accounts)
+    await writeFile(join(dir, 'users.json'), JSON.stringify({ accessAccounts: Object.fromEntries(accounts) }), {
+      mode: 0o600,
+    })
   const server = await startServer({
     what: `the S3 server on ${endpoint}`,
     command: name === 'weed' ? await seaweedCommand(program, gateway) : versityCommand(program, gateway),
@@ -79,7 +100,8 @@ export async function startS3(options: S3Options = {}): Promise<S3Server> {
   })
   const caFile = certificate?.caFile
   const access = { endpoint, caFile, ...keys }
-  const createBucket: S3Server['createBucket'] = (bucket, lock) => ensureBucket(access, bucket, lock?.objectLock ?? false)
+  const createBucket: S3Server['createBucket'] = (bucket, lock) =>
+    ensureBucket(access, bucket, lock?.objectLock ?? false)
   const deleteBucket = (bucket: string) =>
     withS3(access, async (client) => {
       const { Contents = [] } = await client.send(new ListObjectsV2Command({ Bucket: bucket }))
@@ -95,13 +117,18 @@ async function createDirectories(dir: string): Promise<void> {
   for (const name of ['data', 'versions', 'tls']) await mkdir(join(dir, name), { recursive: true, mode: 0o755 })
 }
 
-/** Creates the certificate on the first start and reuses it afterwards, so that clients still trust a restarted server. */
+/**
+ * Creates the certificate on the first start and reuses it afterwards, so that clients still trust a restarted server.
+ */
 async function ensureCertificate(dir: string): Promise<Certificate> {
   const files = { caFile: join(dir, 'ca.pem'), certFile: join(dir, 'server.pem'), keyFile: join(dir, 'server.key') }
   return Object.values(files).every((file) => existsSync(file)) ? files : createCertificate(dir)
 }
 
-function versityCommand(program: string, { dir, port, certificate, accessKeyId, secretAccessKey }: GatewayOptions): Command {
+function versityCommand(
+  program: string,
+  { dir, port, certificate, accessKeyId, secretAccessKey }: GatewayOptions,
+): Command {
   return {
     program,
     args: [
@@ -135,9 +162,12 @@ type S3Access = Pick<S3Server, 'endpoint' | 'caFile' | 'accessKeyId' | 'secretAc
 const ensureBucket = (access: S3Access, name: string, objectLock: boolean): Promise<void> =>
   withS3(access, async (client) => {
     try {
-      await client.send(new CreateBucketCommand({ Bucket: name, ...(objectLock ? { ObjectLockEnabledForBucket: true } : {}) }))
+      await client.send(
+        new CreateBucketCommand({ Bucket: name, ...(objectLock ? { ObjectLockEnabledForBucket: true } : {}) }),
+      )
     } catch (error) {
-      if (!(error instanceof Error && ['BucketAlreadyOwnedByYou', 'BucketAlreadyExists'].includes(error.name))) throw error
+      if (!(error instanceof Error && ['BucketAlreadyOwnedByYou', 'BucketAlreadyExists'].includes(error.name)))
+        throw error
     }
   })
 

@@ -17,12 +17,15 @@ export interface GatewayOptions {
 }
 
 /**
- * Flags that stop newer SeaweedFS versions from opening an extra fixed port and from creating missing buckets automatically. Older versions
- * reject these flags.
+ * Flags that stop newer SeaweedFS versions from opening an extra fixed port and from creating missing buckets
+ * automatically. Older versions reject these flags.
  */
 const NEWER_VERSION_FLAGS = ['-s3.port.lance=0', '-s3.autoCreateBucket=false']
 
-/** Writes the credentials file and returns the server command. Internal ports are allocated on every start, since no client uses them. */
+/**
+ * Writes the credentials file and returns the server command. Internal ports are allocated on every start, since no
+ * client uses them.
+ */
 export async function seaweedCommand(program: string, options: GatewayOptions): Promise<Command> {
   const { dir, port, certificate, accessKeyId: accessKey, secretAccessKey: secretKey } = options
   const actions = options.isReadOnly ? ['Read', 'List'] : ['Admin', 'Read', 'Write', 'List', 'Tagging']

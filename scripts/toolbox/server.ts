@@ -1,4 +1,7 @@
-/** The life cycle that all toolbox servers share: create a directory, start the process, wait until it is ready, stop it and clean up. */
+/**
+ * The life cycle that all toolbox servers share: create a directory, start the process, wait until it is ready, stop it
+ * and clean up.
+ */
 import { mkdir, mkdtemp, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join, resolve } from 'node:path'
@@ -12,7 +15,10 @@ export interface ServerOptions {
   what: string
   command: Command
   logFile: string
-  /** Readiness probe, polled until it returns true. `pid` lets it distinguish the server from another process on the same port. */
+  /**
+   * Readiness probe, polled until it returns true. `pid` lets it distinguish the server from another process on the
+   * same port.
+   */
   isReady(pid: number): Promise<boolean>
   /** Error code to use if the server exits during start-up. Defaults to PROCESS_FAILED. */
   code?: ErrorCode
@@ -26,8 +32,14 @@ export interface Server {
   stop(): Promise<void>
 }
 
-/** Creates a server's directory: `named` if it is set, otherwise a temporary directory. `remove` deletes only a temporary directory. */
-export async function createServerDir(requestedDir: string | undefined, prefix: string): Promise<{ dir: string; remove(): Promise<void> }> {
+/**
+ * Creates a server's directory: `named` if it is set, otherwise a temporary directory. `remove` deletes only a
+ * temporary directory.
+ */
+export async function createServerDir(
+  requestedDir: string | undefined,
+  prefix: string,
+): Promise<{ dir: string; remove(): Promise<void> }> {
   const dir = requestedDir ? resolve(requestedDir) : await mkdtemp(join(tmpdir(), prefix))
   await mkdir(dir, { recursive: true })
   return { dir, remove: async () => (requestedDir ? undefined : rm(dir, { recursive: true, force: true })) }
@@ -60,7 +72,8 @@ export async function startServer({
   })
   try {
     await until(async () => ended || (await isReady(daemon.pid)), { timeoutMs: 90_000, label })
-    if (ended) throw new HoldfastError(code, `${label} exited during start-up: ${await readLogTail(logFile)}`, { object: label })
+    if (ended)
+      throw new HoldfastError(code, `${label} exited during start-up: ${await readLogTail(logFile)}`, { object: label })
   } catch (error) {
     await stop()
     throw error

@@ -12,7 +12,10 @@ export interface SshOptions {
   /** Directory for the keys, configuration and log. Defaults to a temporary directory that `stop()` removes. */
   dir?: string
   port?: number
-  /** Lines for sshd_config. They override the defaults, because they are written first and sshd uses the first value of a name. */
+  /**
+   * Lines for sshd_config. They override the defaults, because they are written first and sshd uses the first value of
+   * a name.
+   */
   settings?: readonly string[]
 }
 
@@ -41,7 +44,10 @@ export async function startSsh(options: SshOptions = {}): Promise<SshServer> {
   const knownHostsFile = join(dir, 'known_hosts')
   await writeFile(knownHostsFile, `[${HOST}]:${port} ${await readFile(`${hostKey}.pub`, 'utf8')}`)
   const configFile = join(dir, 'sshd_config')
-  await writeFile(configFile, [...(options.settings ?? []), ...buildConfigLines({ dir, port, user, hostKey, identityFile }), ''].join('\n'))
+  await writeFile(
+    configFile,
+    [...(options.settings ?? []), ...buildConfigLines({ dir, port, user, hostKey, identityFile }), ''].join('\n'),
+  )
   const server = await startServer({
     what: `sshd on ${HOST}:${port}`,
     // Run in the foreground and log to stderr.
@@ -58,7 +64,9 @@ export async function startSsh(options: SshOptions = {}): Promise<SshServer> {
   return { host: HOST, port, user, identityFile, knownHostsFile, pid: server.pid, stop }
 }
 
-/** Returns the PIDs of sshd's session processes. Each has its own process group, so stopping sshd does not stop them. */
+/**
+ * Returns the PIDs of sshd's session processes. Each has its own process group, so stopping sshd does not stop them.
+ */
 async function listSessionPids(pid: number): Promise<number[]> {
   const children = await readFile(`/proc/${pid}/task/${pid}/children`, 'utf8').catch(() => '')
   return children.split(' ').filter(Boolean).map(Number)

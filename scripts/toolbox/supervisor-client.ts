@@ -1,6 +1,6 @@
 /**
- * Protocol and client of the PostgreSQL supervisor. Keep the imports few: a failover runs this client to stop the old primary, so the
- * client's start-up time adds to the outage.
+ * Protocol and client of the PostgreSQL supervisor. Keep the imports few: a failover runs this client to stop the old
+ * primary, so the client's start-up time adds to the outage.
  */
 import { connect } from 'node:net'
 import { join } from 'node:path'
@@ -15,7 +15,8 @@ export interface SupervisorReply {
 export const controlSocketPath = (dir: string): string => join(dir, 'control.sock')
 
 /**
- * Sends a command to the supervisor of `dir`, and resolves once it has been completed or refused. Rejects if the supervisor does not reply.
+ * Sends a command to the supervisor of `dir`, and resolves once it has been completed or refused. Rejects if the
+ * supervisor does not reply.
  */
 export function sendSupervisorCommand(dir: string, verb: SupervisorVerb): Promise<SupervisorReply> {
   return new Promise((resolve, reject) => {

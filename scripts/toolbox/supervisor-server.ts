@@ -1,6 +1,6 @@
 /**
- * Supervises one PostgreSQL server as systemd would: runs it as a child process and restarts it when it exits. After the `mask` command,
- * the server cannot be started until `unmask`.
+ * Supervises one PostgreSQL server as systemd would: runs it as a child process and restarts it when it exits. After
+ * the `mask` command, the server cannot be started until `unmask`.
  */
 import { appendFileSync } from 'node:fs'
 import { readFile, rm, stat } from 'node:fs/promises'
@@ -78,7 +78,10 @@ class PostmasterSupervisor {
     }
   }
 
-  /** Starts the postmaster and waits until it accepts connections. If it exits instead, the reply contains the end of its log. */
+  /**
+   * Starts the postmaster and waits until it accepts connections. If it exits instead, the reply contains the end of
+   * its log.
+   */
   private async start(): Promise<SupervisorReply> {
     if (this.masked) return { exitCode: 4, message: 'masked: cannot start until unmasked' }
     this.shouldRun = true
@@ -89,7 +92,8 @@ class PostmasterSupervisor {
       if (await this.ready(child.pid)) return { exitCode: 0, message: `up, postmaster ${child.pid}` }
       await pause(50)
     }
-    if (this.child === child) return { exitCode: 1, message: `postmaster ${child.pid} is not ready after ${READY_MS / 1000} s` }
+    if (this.child === child)
+      return { exitCode: 1, message: `postmaster ${child.pid} is not ready after ${READY_MS / 1000} s` }
     return { exitCode: 1, message: `postgres exited ${this.lastExit}: ${await this.readRecentLog()}` }
   }
 
@@ -116,7 +120,8 @@ class PostmasterSupervisor {
     this.child = undefined
     this.lastExit = code
     this.log(`postmaster ${child.pid} ended with ${code ?? 'a signal'}`)
-    if (this.shouldRun && !this.masked) this.retry = setTimeout(() => void this.restart(), this.site.restartSeconds * 1000)
+    if (this.shouldRun && !this.masked)
+      this.retry = setTimeout(() => void this.restart(), this.site.restartSeconds * 1000)
   }
 
   private async restart(): Promise<void> {
@@ -124,7 +129,10 @@ class PostmasterSupervisor {
       await this.spawn().catch((error: Error) => this.log(`restart failed: ${error.message}`))
   }
 
-  /** Returns true if the server accepts connections, according to the status line of postmaster.pid. `pg_ctl -w` uses the same test. */
+  /**
+   * Returns true if the server accepts connections, according to the status line of postmaster.pid. `pg_ctl -w` uses
+   * the same test.
+   */
   private async ready(pid: number): Promise<boolean> {
     const lines = (await readFile(join(this.site.dataDir, 'postmaster.pid'), 'utf8').catch(() => '')).split('\n')
     return Number(lines[0]) === pid && /^(ready|standby)\s*$/.test(lines[7] ?? '')
@@ -138,7 +146,9 @@ class PostmasterSupervisor {
     process.kill(child.pid, 'SIGINT')
     const deadline = Date.now() + STOP_MS
     while (this.child === child && Date.now() < deadline) await pause(20)
-    return this.child === child ? { exitCode: 1, message: `postmaster ${child.pid} did not stop` } : { exitCode: 0, message: 'down' }
+    return this.child === child
+      ? { exitCode: 1, message: `postmaster ${child.pid} did not stop` }
+      : { exitCode: 0, message: 'down' }
   }
 
   /** Stops PostgreSQL, escalating from SIGINT to SIGQUIT and SIGKILL. */
@@ -160,7 +170,10 @@ class PostmasterSupervisor {
   }
 }
 
-/** Serves commands on the control socket in `dir` until SIGTERM, SIGINT or SIGHUP. Then stops PostgreSQL and returns the exit code. */
+/**
+ * Serves commands on the control socket in `dir` until SIGTERM, SIGINT or SIGHUP. Then stops PostgreSQL and returns the
+ * exit code.
+ */
 export async function runSupervisor(dir: string): Promise<number> {
   const site = JSON.parse(await readFile(join(dir, 'site.json'), 'utf8')) as SiteFile
   const supervisor = new PostmasterSupervisor(dir, site)

@@ -32,18 +32,31 @@ export interface SystemdMachine {
 export async function bootSystemdMachine(dir: string, binds: readonly string[]): Promise<SystemdMachine> {
   const root = join(dir, 'root')
   await run({ program: 'cp', args: ['--archive', await ensureRootTemplate(), root] })
-  const args = ['--directory', root, '--machine', `holdfast-${process.pid}`, '--boot', '--register=no', '--keep-unit', '--private-network']
+  const args = [
+    '--directory',
+    root,
+    '--machine',
+    `holdfast-${process.pid}`,
+    '--boot',
+    '--register=no',
+    '--keep-unit',
+    '--private-network',
+  ]
   args.push('--console=pipe', '--link-journal=no', ...binds.map((bind) => `--bind-ro=${bind}`))
   let container: Daemon
   const shell = async (user: string, script: string) => {
     // The only child of systemd-nspawn is the machine's init process.
     const init = (await readFile(`/proc/${container.pid}/task/${container.pid}/children`, 'utf8')).trim()
     const login = ['runuser', '--login', user, '--command', script]
-    return run({ program: 'nsenter', args: ['--target', init, '--all', ...login] }, { accept: ANY_EXIT, timeoutMs: 300_000 })
+    return run(
+      { program: 'nsenter', args: ['--target', init, '--all', ...login] },
+      { accept: ANY_EXIT, timeoutMs: 300_000 },
+    )
   }
   const boot = async () => {
     container = await startDaemon({ program: 'systemd-nspawn', args }, { logFile: join(dir, 'console.log') })
-    const isBooted = async () => /^(running|degraded)$/m.test((await shell('root', 'systemctl is-system-running --wait')).stdout)
+    const isBooted = async () =>
+      /^(running|degraded)$/m.test((await shell('root', 'systemctl is-system-running --wait')).stdout)
     await until(isBooted, { timeoutMs: 300_000, everyMs: 500, label: `the machine in ${root} to boot` })
   }
   const stop = async () => {

@@ -61,7 +61,12 @@ export async function startTemporal(options: TemporalOptions = {}): Promise<Temp
   return { address, namespace: 'default', ...(uiPort ? { uiUrl: `http://${ip}:${uiPort}` } : {}), ...server }
 }
 
-async function buildServerArgs(options: TemporalOptions, ip: string, port: number, uiPort: number | undefined): Promise<string[]> {
+async function buildServerArgs(
+  options: TemporalOptions,
+  ip: string,
+  port: number,
+  uiPort: number | undefined,
+): Promise<string[]> {
   const dynamic = { ...DYNAMIC_CONFIG, ...options.dynamicConfig }
   return [
     ...['server', 'start-dev', '--ip', ip, '--port', String(port), '--log-level', 'error'],
@@ -71,7 +76,10 @@ async function buildServerArgs(options: TemporalOptions, ip: string, port: numbe
     // The same journal mode as in `holdfast up`. The default mode syncs the disk several times for each state change.
     ...(options.dbFile ? ['--db-filename', options.dbFile, '--sqlite-pragma', 'journal_mode=WAL'] : []),
     ...Object.entries(dynamic).flatMap(([name, value]) => ['--dynamic-config-value', `${name}=${value}`]),
-    ...Object.entries(options.searchAttributes ?? {}).flatMap(([name, type]) => ['--search-attribute', `${name}=${type}`]),
+    ...Object.entries(options.searchAttributes ?? {}).flatMap(([name, type]) => [
+      '--search-attribute',
+      `${name}=${type}`,
+    ]),
   ]
 }
 

@@ -11,8 +11,8 @@ export interface VaultOptions {
   /** The server program: `vault` (the default), or `bao` for OpenBao. */
   program?: 'vault' | 'bao'
   /**
-   * Directory for the storage, log and keys. A restart unseals with the stored keys. Defaults to a temporary directory that `stop()`
-   * removes.
+   * Directory for the storage, log and keys. A restart unseals with the stored keys. Defaults to a temporary directory
+   * that `stop()` removes.
    */
   dir?: string
   port?: number
@@ -32,8 +32,8 @@ export interface VaultServer extends Server, VaultKeys {
   port: number
   dir: string
   /**
-   * Calls the HTTP API and returns the response body, or undefined for status 404. Throws with the response text for any other error
-   * status.
+   * Calls the HTTP API and returns the response body, or undefined for status 404. Throws with the response text for
+   * any other error status.
    */
   request(method: string, path: string, body?: object): Promise<Record<string, unknown> | undefined>
 }
@@ -55,12 +55,20 @@ export async function startVault(options: VaultOptions = {}): Promise<VaultServe
     command: { program, args: ['server', `-config=${configFile}`], cwd: dir },
     logFile,
     // The log distinguishes this server from another process on the same port.
-    isReady: async () => (await readFile(logFile, 'utf8')).includes('server started!') && (await fetchHealthStatus(url)) !== undefined,
+    isReady: async () =>
+      (await readFile(logFile, 'utf8')).includes('server started!') && (await fetchHealthStatus(url)) !== undefined,
     cleanUp: remove,
   })
   try {
     const keys = await initAndUnseal(url, join(dir, 'keys.json'), options.seal ? 'recovery' : 'secret')
-    return { url, port, dir, ...keys, request: (method, path, body) => callApi(url, keys.token, method, path, body), ...server }
+    return {
+      url,
+      port,
+      dir,
+      ...keys,
+      request: (method, path, body) => callApi(url, keys.token, method, path, body),
+      ...server,
+    }
   } catch (error) {
     await server.stop()
     throw error
@@ -94,15 +102,25 @@ async function initAndUnseal(url: string, keysFile: string, kind: 'secret' | 're
   }
   const keys = JSON.parse(await readFile(keysFile, 'utf8')) as VaultKeys
   if (kind === 'secret') for (const key of keys.unsealKeys) await callApi(url, '', 'PUT', 'sys/unseal', { key })
-  await until(async () => (await fetchHealthStatus(url)) === 200, { timeoutMs: 60_000, label: `Vault on ${url} to be active` })
+  await until(async () => (await fetchHealthStatus(url)) === 200, {
+    timeoutMs: 60_000,
+    label: `Vault on ${url} to be active`,
+  })
   return keys
 }
 
-async function callApi(url: string, token: string, method: string, path: string, body?: object): ReturnType<VaultServer['request']> {
+async function callApi(
+  url: string,
+  token: string,
+  method: string,
+  path: string,
+  body?: object,
+): ReturnType<VaultServer['request']> {
   const headers = { 'x-vault-token': token, connection: 'close' }
   const response = await fetch(`${url}/v1/${path}`, { method, headers, ...(body && { body: JSON.stringify(body) }) })
   const text = await response.text()
   if (response.status === 404) return undefined
-  if (!response.ok) throw new Error(`Vault request ${method} ${path} failed with status ${response.status}: ${text.trim()}`)
+  if (!response.ok)
+    throw new Error(`Vault request ${method} ${path} failed with status ${response.status}: ${text.trim()}`)
   return text ? (JSON.parse(text) as Record<string, unknown>) : {}
 }

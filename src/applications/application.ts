@@ -9,7 +9,10 @@ import { until } from '../util/concurrency/wait.ts'
 /** Controls one dependent application. Every method is idempotent. */
 export interface Application {
   inspect(signal: AbortSignal): Promise<ApplicationState>
-  /** Resolves when the application has stopped completely. Throws CHECK_FAILED if it still runs after a successful command. */
+  /**
+   * Resolves when the application has stopped completely. Throws CHECK_FAILED if it still runs after a successful
+   * command.
+   */
   stop(signal: AbortSignal): Promise<void>
   /** Returns the application to its state from before the stop. An application that was not running is not started. */
   start(state: ApplicationState, signal: AbortSignal): Promise<void>
@@ -27,8 +30,13 @@ export function openApplication(config: ApplicationConfig): Application {
   }
 }
 
-/** The exit codes with which a command can answer a question. A shell exits with 126 or 127 if it cannot run the program at all. */
-export const ANSWER_EXIT_CODES = Array.from({ length: 256 }, (_, code) => code).filter((code) => code !== 126 && code !== 127)
+/**
+ * The exit codes with which a command can answer a question. A shell exits with 126 or 127 if it cannot run the program
+ * at all.
+ */
+export const ANSWER_EXIT_CODES = Array.from({ length: 256 }, (_, code) => code).filter(
+  (code) => code !== 126 && code !== 127,
+)
 
 const noEffectError = (action: 'stop' | 'start', object: string, observed: string, next: string) =>
   errors.checkFailed(`The ${action} command succeeded, but ${observed}`, { object, next })
@@ -38,12 +46,18 @@ function commandApplication({ stop, start, running, timeout }: CommandApplicatio
   const timeoutMs = parseDurationMs(timeout)
   const runCommand = async ([program = '', ...args]: string[], signal: AbortSignal, accept = [0]) =>
     run({ program, args }, { signal, timeoutMs, accept })
-  const isRunning = async (command: string[], signal: AbortSignal) => (await runCommand(command, signal, ANSWER_EXIT_CODES)).exitCode === 0
+  const isRunning = async (command: string[], signal: AbortSignal) =>
+    (await runCommand(command, signal, ANSWER_EXIT_CODES)).exitCode === 0
   const change = async (action: 'stop' | 'start', signal: AbortSignal) => {
     await runCommand({ stop, start }[action], signal)
     if (!running || (await isRunning(running, signal)) === (action === 'start')) return
     const observed = `the application is ${action === 'stop' ? 'running' : 'stopped'}, according to its "running" command`
-    throw noEffectError(action, action, observed, `read the application's log, and make sure that the ${action} command waits for it`)
+    throw noEffectError(
+      action,
+      action,
+      observed,
+      `read the application's log, and make sure that the ${action} command waits for it`,
+    )
   }
   return {
     inspect: async (signal) => ({ running: running === undefined || (await isRunning(running, signal)) }),
@@ -69,7 +83,8 @@ function kubernetesApplication({ workload, namespace, context, timeout }: Kubern
     // Kubernetes omits `status.replicas` if it is zero. `spec.replicas` defaults to 1.
     return { desired: spec?.replicas ?? 1, running: status?.replicas ?? 0, labels: spec?.selector?.matchLabels ?? {} }
   }
-  // A Deployment stops counting a pod as soon as its deletion begins, but the pod can still write during its grace period.
+  // A Deployment stops counting a pod as soon as its deletion begins, but the pod can still write during its grace
+  // period.
   const hasTerminatingPods = async (labels: Record<string, string>, signal: AbortSignal) => {
     const selector = Object.entries(labels).map((label) => label.join('='))
     const output = 'jsonpath={.items[*].metadata.deletionTimestamp}'
@@ -104,20 +119,23 @@ function systemdApplication({ unit, timeout }: SystemdConfig): Application {
   const timeoutMs = parseDurationMs(timeout)
   const systemctl = (signal: AbortSignal, args: string[], accept = [0]) =>
     run({ program: 'systemctl', args }, { signal, timeoutMs, accept })
-  const state = async (signal: AbortSignal) => (await systemctl(signal, ['is-active', unit], [0, INACTIVE])).stdout.trim()
+  const state = async (signal: AbortSignal) =>
+    (await systemctl(signal, ['is-active', unit], [0, INACTIVE])).stdout.trim()
   return {
     inspect: async (signal) => ({ running: RUNNING_STATES.includes(await state(signal)) }),
     async stop(signal) {
       await systemctl(signal, ['stop', unit])
       // A socket, timer or path unit can start the service again at once.
       const unitState = await state(signal)
-      if (RUNNING_STATES.includes(unitState)) throw noEffectError('stop', unit, `${unit} is ${unitState}`, `systemctl status ${unit}`)
+      if (RUNNING_STATES.includes(unitState))
+        throw noEffectError('stop', unit, `${unit} is ${unitState}`, `systemctl status ${unit}`)
     },
     async start({ running }, signal) {
       if (!running) return
       await systemctl(signal, ['start', unit])
       const unitState = await state(signal)
-      if (unitState !== 'active') throw noEffectError('start', unit, `${unit} is ${unitState}`, `systemctl status ${unit}`)
+      if (unitState !== 'active')
+        throw noEffectError('start', unit, `${unit} is ${unitState}`, `systemctl status ${unit}`)
     },
   }
 }

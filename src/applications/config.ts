@@ -1,4 +1,7 @@
-/** Schemas of two configuration sections: `applications` to stop during a restore in place, and `projections` to rebuild afterwards. */
+/**
+ * Schemas of two configuration sections: `applications` to stop during a restore in place, and `projections` to rebuild
+ * afterwards.
+ */
 import { z } from 'zod'
 import { command, duration, name, plainUrl, requestBody, secret, taskHost } from '../util/settings/values.ts'
 
@@ -17,7 +20,11 @@ const kubernetes = z.strictObject({
   context: z.string().optional().describe('kubeconfig context'),
   ...timing,
 })
-const systemd = z.strictObject({ type: z.literal('systemd'), unit: z.string().describe('name of the unit, like shop-api'), ...timing })
+const systemd = z.strictObject({
+  type: z.literal('systemd'),
+  unit: z.string().describe('name of the unit, like shop-api'),
+  ...timing,
+})
 const commands = z.strictObject({
   type: z.literal('command'),
   stop: command.describe('command that stops the application and waits for it; must be idempotent'),
@@ -34,11 +41,16 @@ export type KubernetesConfig = z.infer<typeof kubernetes>
 export type SystemdConfig = z.infer<typeof systemd>
 export type CommandApplicationConfig = z.infer<typeof commands>
 
-/** An entry of `projections`: the admin API that rebuilds one projection, which is a view that an application derives from its events. */
+/**
+ * An entry of `projections`: the admin API that rebuilds one projection, which is a view that an application derives
+ * from its events.
+ */
 export const projectionSchema = z.strictObject({
   host: taskHost.optional(),
   rebuild: plainUrl.describe('URL that starts the rebuild on a POST request, like http://shop:8000/admin/replay'),
-  body: requestBody.default({}).describe('JSON request body; holdfast projection rebuild --parameter overrides its values'),
+  body: requestBody
+    .default({})
+    .describe('JSON request body; holdfast projection rebuild --parameter overrides its values'),
   token: secret.optional().describe('bearer token to send'),
   watermark: z
     .strictObject({
@@ -47,7 +59,9 @@ export const projectionSchema = z.strictObject({
       per: z
         .array(z.string().regex(/^[a-z_][a-z0-9_]*$/, 'use lower case letters, digits and "_", like world_id'))
         .default([])
-        .describe('columns with a watermark for each value, like world_id. {world_id} in rebuild or body sends one request per value'),
+        .describe(
+          'columns with a watermark for each value, like world_id. {world_id} in rebuild or body sends one request per value',
+        ),
     })
     .optional()
     .describe('the rebuild is done when this watermark has gone back and then reached the last event'),
@@ -55,15 +69,22 @@ export const projectionSchema = z.strictObject({
     .strictObject({
       url: plainUrl.describe('URL that reports the status, like http://shop:8000/admin/replay/status'),
       field: z.string().default('status').describe('response field that contains the status; a.b for a nested field'),
-      running: z.array(z.string()).default(['running', 'in_progress', 'pending']).describe('status values of a running rebuild'),
+      running: z
+        .array(z.string())
+        .default(['running', 'in_progress', 'pending'])
+        .describe('status values of a running rebuild'),
       done: z.array(z.string()).default(['completed', 'done']),
       failed: z.array(z.string()).default(['failed', 'error']),
       progress: z.string().optional().describe('response field that contains the progress'),
     })
     .optional()
     .describe('how to poll the status'),
-  check: command.optional().describe('command that exits with 0 if the projection is complete; polled if there is no watermark or status'),
-  stallTimeout: duration.default('10m').describe('how long to wait for the rebuild to start, and for a watermark to move'),
+  check: command
+    .optional()
+    .describe('command that exits with 0 if the projection is complete; polled if there is no watermark or status'),
+  stallTimeout: duration
+    .default('10m')
+    .describe('how long to wait for the rebuild to start, and for a watermark to move'),
   timeout: duration.default('6h'),
 })
 export type ProjectionConfig = z.infer<typeof projectionSchema>

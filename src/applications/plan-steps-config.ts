@@ -1,7 +1,17 @@
 /** Schema of a failover group's `steps`: the user's own steps before the fence and after the promotion. */
 import { z } from 'zod'
 import { trafficSchema } from './dns-config.ts'
-import { address, credentialFile, duration, file, name, reference, requestBody, secret, taskHost } from '../util/settings/values.ts'
+import {
+  address,
+  credentialFile,
+  duration,
+  file,
+  name,
+  reference,
+  requestBody,
+  secret,
+  taskHost,
+} from '../util/settings/values.ts'
 import { withKind } from '../util/settings/setting-kinds.ts'
 
 const BUILT_IN_STEP_NAMES = ['backup', 'checks', 'unfence']
@@ -11,7 +21,10 @@ const common = {
     .refine((value) => !BUILT_IN_STEP_NAMES.includes(value), 'this name belongs to a built-in step')
     .describe('name of the step in the plan, the timeline and holdfast run retry-step'),
   to: name.optional().describe('run the step only in a switch to this site'),
-  mode: z.enum(['planned', 'unplanned']).optional().describe('run the step only in this kind of switch; a failback is planned'),
+  mode: z
+    .enum(['planned', 'unplanned'])
+    .optional()
+    .describe('run the step only in this kind of switch; a failback is planned'),
   host: taskHost.optional(),
   timeout: duration.default('5m').describe('timeout of one attempt'),
 }
@@ -19,17 +32,25 @@ const common = {
 const pgbouncer = z.strictObject({
   type: z.literal('pgbouncer'),
   ...common,
-  connection: address.describe('libpq connection string of the admin console, like host=pool port=6432 user=admin password=${env:NAME}'),
+  connection: address.describe(
+    'libpq connection string of the admin console, like host=pool port=6432 user=admin password=${env:NAME}',
+  ),
   database: z
     .string()
     .regex(/^[\w.-]+$/, 'a database name may have letters, digits, ".", "-" and "_"')
     .describe('name of the database in PgBouncer'),
-  drainTimeout: duration.default('10s').describe('time that a planned switch waits for open transactions, while it holds other clients'),
-  maxPause: duration.default('90s').describe('time after which clients are released even if the switch has not finished'),
+  drainTimeout: duration
+    .default('10s')
+    .describe('time that a planned switch waits for open transactions, while it holds other clients'),
+  maxPause: duration
+    .default('90s')
+    .describe('time after which clients are released even if the switch has not finished'),
   waitForTtl: z
     .boolean()
     .default(true)
-    .describe("hold clients until the TTL of the group's DNS record has passed. Disable it only if no resolver caches the record"),
+    .describe(
+      "hold clients until the TTL of the group's DNS record has passed. Disable it only if no resolver caches the record",
+    ),
 })
 export type PgBouncerStepConfig = z.infer<typeof pgbouncer>
 
@@ -38,12 +59,21 @@ const application = z.strictObject({
   ...common,
   application: name.describe('entry of applications; the step runs on its host by default'),
   action: z.enum(['stop', 'start']),
-  replicas: z.number().int().min(1).default(1).describe('minimum number of replicas of a Kubernetes workload after a start'),
+  replicas: z
+    .number()
+    .int()
+    .min(1)
+    .default(1)
+    .describe('minimum number of replicas of a Kubernetes workload after a start'),
 })
 export type ApplicationStepConfig = z.infer<typeof application>
 
-/** True if the name of an HTTP header suggests a credential. The user's server defines the headers, so the schema cannot list them. */
-export const isSecretHeader = (header: string): boolean => /auth|token|key|secret|cookie|password|signature/i.test(header)
+/**
+ * True if the name of an HTTP header suggests a credential. The user's server defines the headers, so the schema cannot
+ * list them.
+ */
+export const isSecretHeader = (header: string): boolean =>
+  /auth|token|key|secret|cookie|password|signature/i.test(header)
 const headerValue = withKind((header) => (isSecretHeader(header) ? 'secret' : 'address'), reference)
 
 const httpRequest = z.strictObject({
@@ -61,7 +91,9 @@ const http = z.strictObject({
     .record(z.string(), headerValue)
     .default({})
     .describe('headers of all requests of the step; values may contain secret references'),
-  precheck: address.optional().describe('URL that must answer a GET request with 2xx; by default, only the port of url is tested'),
+  precheck: address
+    .optional()
+    .describe('URL that must answer a GET request with 2xx; by default, only the port of url is tested'),
   undo: httpRequest.optional().describe('request that reverts the step in a rollback'),
 })
 export type HttpStepConfig = z.infer<typeof http>
@@ -85,7 +117,10 @@ const dns = z.strictObject({
   type: z.literal('dns'),
   ...common,
   traffic: trafficSchema.describe("the record and its provider, like an entry of the group's traffic"),
-  addresses: z.record(name, z.string()).optional().describe('value of the record for each site; by default the address of the site'),
+  addresses: z
+    .record(name, z.string())
+    .optional()
+    .describe('value of the record for each site; by default the address of the site'),
 })
 export type DnsStepConfig = z.infer<typeof dns>
 
@@ -115,9 +150,9 @@ export const planStepsSchema = z.strictObject({
 })
 
 const SWITCH_KEYS = { to: true, mode: true } as const
-const standbyDns = dns
-  .omit({ ...SWITCH_KEYS, addresses: true })
-  .extend({ address: z.string().min(1).describe("new value of the record: the address or host name of the standby's server") })
+const standbyDns = dns.omit({ ...SWITCH_KEYS, addresses: true }).extend({
+  address: z.string().min(1).describe("new value of the record: the address or host name of the standby's server"),
+})
 
 /** The user's steps after the promotion of a warm standby. */
 export const standbyStepsSchema = z

@@ -1,8 +1,9 @@
 /**
  * Rebuilds a projection (data that an application derives from its events) through the application's admin API.
  *
- * A successful response shows only that the request was accepted. The rebuild is done when a watermark, a status URL or a check command says
- * so. Each of them may still describe the state from before the request, so Holdfast must first see the rebuild start.
+ * A successful response shows only that the request was accepted. The rebuild is done when a watermark, a status URL or
+ * a check command says so. Each of them may still describe the state from before the request, so Holdfast must first
+ * see the rebuild start.
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { ProjectionConfig } from './config.ts'
@@ -33,7 +34,10 @@ export interface ProjectorWatermarks {
 export interface ProjectionRebuild {
   name: string
   config: ProjectionConfig
-  /** Fields that override the configured JSON body. A field that is named after a column of `watermark.per` also selects the streams. */
+  /**
+   * Fields that override the configured JSON body. A field that is named after a column of `watermark.per` also selects
+   * the streams.
+   */
   parameters: Readonly<Record<string, unknown>>
   /** True if an earlier attempt may have requested a rebuild that is still running. */
   isRetry: boolean
@@ -58,7 +62,10 @@ interface RebuildRequest {
   streams: EventStream[]
 }
 
-/** One reading of a watermark, the status URL or the check command. The last two have the position 1 if they report an end, and else 0. */
+/**
+ * One reading of a watermark, the status URL or the check command. The last two have the position 1 if they report an
+ * end, and else 0.
+ */
 interface Reading {
   kind: 'watermark' | 'status' | 'check'
   position: bigint
@@ -74,18 +81,23 @@ interface Reading {
 }
 
 const POLL_INTERVAL_MS = 200
-/** The interval between the two readings before a request, and between readings of a rebuild that was seen to start, in polls. */
+/**
+ * The interval between the two readings before a request, and between readings of a rebuild that was seen to start, in
+ * polls.
+ */
 const SLOW_POLLS = 5
 const REQUEST_TIMEOUT_MS = 60_000
 /** The HTTP statuses of temporary conditions. Any other error status is a refusal, which a retry would only repeat. */
 const TEMPORARY_STATUSES = [408, 429, 502, 503, 504]
 
 /**
- * Sends the rebuild requests one after the other, and waits for each rebuild to finish. Then runs the check command, if configured.
+ * Sends the rebuild requests one after the other, and waits for each rebuild to finish. Then runs the check command, if
+ * configured.
  *
  * @throws INPUT_INVALID if the parameters select no stream.
  * @throws BUSY if the status URL reports a rebuild that this run did not request.
- * @throws CHECK_FAILED if the API refuses a request or reports a failure, the rebuild does not start or stalls, or the check fails.
+ * @throws CHECK_FAILED if the API refuses a request or reports a failure, the rebuild does not start or stalls, or the
+ *   check fails.
  * @throws SOURCE_UNREACHABLE if the API does not answer.
  * @throws PROCESS_TIMEOUT if the rebuild takes longer than `config.timeout`.
  */
@@ -94,9 +106,13 @@ export async function rebuildProjection(rebuild: ProjectionRebuild): Promise<Reb
   const deadline = Date.now() + parseDurationMs(config.timeout)
   const requests = listRequests(rebuild)
   if (requests.length === 0)
-    return { response: {}, warnings: toWarnings('dependents', `no rebuild of ${name} was requested, because the event log is empty`) }
+    return {
+      response: {},
+      warnings: toWarnings('dependents', `no rebuild of ${name} was requested, because the event log is empty`),
+    }
   let response = {}
-  for (const request of requests) response = await runRequest(rebuild, request, { deadline, isOnly: requests.length === 1 })
+  for (const request of requests)
+    response = await runRequest(rebuild, request, { deadline, isOnly: requests.length === 1 })
   if (!config.watermark && !config.status) {
     const warning = `the rebuild of ${name} was accepted, but may not have finished: set watermark, status or check in projections.${name}`
     return { response, warnings: config.check ? undefined : toWarnings('not-checked', warning) }
@@ -106,22 +122,33 @@ export async function rebuildProjection(rebuild: ProjectionRebuild): Promise<Reb
   return { response }
 }
 
-/** Returns one request for each distinct URL and body that result from filling in the placeholders, such as `{world_id}`, of a stream. */
+/**
+ * Returns one request for each distinct URL and body that result from filling in the placeholders, such as
+ * `{world_id}`, of a stream.
+ */
 function listRequests({ name, config, parameters, watermarks }: ProjectionRebuild): RebuildRequest[] {
   const body = { ...config.body, ...parameters }
   if (!watermarks) return [{ url: config.rebuild, body, streams: [] }]
   const filters = (config.watermark?.per ?? []).filter((column) => column in parameters)
-  const streams = watermarks.streams.filter(({ key }) => filters.every((column) => key[column] === String(parameters[column])))
+  const streams = watermarks.streams.filter(({ key }) =>
+    filters.every((column) => key[column] === String(parameters[column])),
+  )
   if (streams.length === 0 && filters.length > 0) {
-    const describe = (key: Readonly<Record<string, unknown>>) => filters.map((column) => `${column}=${key[column]}`).join(' ')
+    const describe = (key: Readonly<Record<string, unknown>>) =>
+      filters.map((column) => `${column}=${key[column]}`).join(' ')
     const existing = [...new Set(watermarks.streams.map(({ key }) => describe(key)))].slice(0, 20).join(', ')
-    throw errors.inputInvalid(`Cannot rebuild ${name}: no event has ${describe(parameters)}; the event log has ${existing || 'none'}`, {
-      object: name,
-      next: `choose one of these, or omit ${filters.join(' and ')} to rebuild all of them`,
-    })
+    throw errors.inputInvalid(
+      `Cannot rebuild ${name}: no event has ${describe(parameters)}; the event log has ${existing || 'none'}`,
+      {
+        object: name,
+        next: `choose one of these, or omit ${filters.join(' and ')} to rebuild all of them`,
+      },
+    )
   }
   const fill = (text: string, { key }: EventStream, encode: (value: string) => string) =>
-    text.replace(/\{(\w+)\}/g, (placeholder, column: string) => (column in key ? encode(key[column] ?? '') : placeholder))
+    text.replace(/\{(\w+)\}/g, (placeholder, column: string) =>
+      column in key ? encode(key[column] ?? '') : placeholder,
+    )
   const requests = streams.map((stream) => ({
     url: fill(config.rebuild, stream, encodeURIComponent),
     json: fill(JSON.stringify(body), stream, (value) => JSON.stringify(value).slice(1, -1)),
@@ -161,13 +188,16 @@ async function runRequest(
   let before = await read()
   let earlier = before
   const isStatusRunning = () => before.some(({ kind, isRunning }) => kind === 'status' && isRunning)
-  if (isStatusRunning() && !isRetry) throw errors.busy(`Cannot rebuild ${name}: a rebuild is already running`, { object: name })
+  if (isStatusRunning() && !isRetry)
+    throw errors.busy(`Cannot rebuild ${name}: a rebuild is already running`, { object: name })
   if (isStatusRunning() && isOnly) {
     const started = before.map((reading) => ({ ...reading, position: 0n }))
     return (await awaitEnd(rebuild, started, started, readAgain)) ?? {}
   }
-  // The second reading shows whether the application also writes without a rebuild. A retry lets an earlier rebuild finish first.
-  const isCatchingUp = () => before.some((reading, index) => !hasEnded(reading) && reading.position !== earlier[index]?.position)
+  // The second reading shows whether the application also writes without a rebuild. A retry lets an earlier rebuild
+  // finish first.
+  const isCatchingUp = () =>
+    before.some((reading, index) => !hasEnded(reading) && reading.position !== earlier[index]?.position)
   if (isRetry || before.some(({ position }) => position > 0n))
     do [earlier, before] = [before, await readAgain(before, SLOW_POLLS)]
     while (isRetry && (isStatusRunning() || isCatchingUp()))
@@ -179,9 +209,10 @@ async function runRequest(
 }
 
 /**
- * Polls until every reading has reached its target, and all readings of one kind are fresh. A reading is fresh, and no longer left over from
- * before the request, if it started at 0, has fallen, or was written again with the same position. The last rule detects a rebuild between
- * two polls. It does not apply if the application also wrote between the readings `earlier` and `before`.
+ * Polls until every reading has reached its target, and all readings of one kind are fresh. A reading is fresh, and no
+ * longer left over from before the request, if it started at 0, has fallen, or was written again with the same
+ * position. The last rule detects a rebuild between two polls. It does not apply if the application also wrote between
+ * the readings `earlier` and `before`.
  *
  * @returns The last response of the status URL, if there is one.
  */
@@ -205,17 +236,22 @@ async function awaitEnd(
       const isRewritten = first.version === old.version && position === old.position && version !== old.version
       return isFresh[index] || position < previous.position || isRewritten
     })
-    hasStarted = readings.some(({ kind }) => readings.every((reading, index) => reading.kind !== kind || isFresh[index]))
+    hasStarted = readings.some(({ kind }) =>
+      readings.every((reading, index) => reading.kind !== kind || isFresh[index]),
+    )
     const failed = readings.find(({ isFailed }, index) => isFailed && isFresh[index])
     if (failed) throw rebuildError(rebuild, `failed: ${JSON.stringify(failed.response).slice(0, MAX_QUOTED)}`)
-    if (hasStarted && readings.every((reading) => hasEnded(reading) && !reading.isFailed)) return readings.at(-1)?.response
+    if (hasStarted && readings.every((reading) => hasEnded(reading) && !reading.isFailed))
+      return readings.at(-1)?.response
 
     const isAdvancing = (reading: Reading, index: number) =>
       isFresh[index] && !hasEnded(reading) && reading.description !== last[index]?.description
     if (readings.some((reading, index) => reading.isRunning || isAdvancing(reading, index))) movedAt = Date.now()
     if (Date.now() - movedAt > parseDurationMs(stallTimeout)) {
       const stale = readings.filter((_, index) => !isFresh[index])
-      const problem = hasStarted ? `made no progress for ${stallTimeout}` : `was not seen to start within ${stallTimeout}`
+      const problem = hasStarted
+        ? `made no progress for ${stallTimeout}`
+        : `was not seen to start within ${stallTimeout}`
       throw rebuildError(rebuild, `was accepted, but ${problem}: ${describeReadings(hasStarted ? readings : stale)}`)
     }
     last = readings
@@ -231,14 +267,22 @@ function describeReadings(readings: readonly Reading[]): string {
     .join('; ')
 }
 
-const rebuildError = ({ name }: ProjectionRebuild, problem: string, next = "read the application's log, then rebuild again") =>
-  errors.checkFailed(`The rebuild of ${name} ${problem}`, { object: name, next, retryable: false })
+const rebuildError = (
+  { name }: ProjectionRebuild,
+  problem: string,
+  next = "read the application's log, then rebuild again",
+) => errors.checkFailed(`The rebuild of ${name} ${problem}`, { object: name, next, retryable: false })
 
 async function readWatermarks({ watermarks }: ProjectionRebuild, streams: readonly EventStream[]): Promise<Reading[]> {
   return ((await watermarks?.read(streams)) ?? []).map((watermark, index) => {
     const { key, lastEvent } = streams[index] as EventStream
     const owner = [watermarks?.projector, ...Object.values(key)].join(' ')
-    return { ...watermark, kind: 'watermark', target: lastEvent, description: `${owner} is at event ${watermark.position} of ${lastEvent}` }
+    return {
+      ...watermark,
+      kind: 'watermark',
+      target: lastEvent,
+      description: `${owner} is at event ${watermark.position} of ${lastEvent}`,
+    }
   })
 }
 
@@ -259,7 +303,18 @@ async function readStatus(rebuild: ProjectionRebuild): Promise<Reading[]> {
   const isFailed = status.failed.includes(state)
   const position = isFailed || status.done.includes(state) ? 1n : 0n
   const description = `the status is ${state} ${(status.progress && readField(status.progress)) ?? ''}`.trim()
-  return [{ kind: 'status', position, target: 1n, version, description, isRunning: status.running.includes(state), isFailed, response }]
+  return [
+    {
+      kind: 'status',
+      position,
+      target: 1n,
+      version,
+      description,
+      isRunning: status.running.includes(state),
+      isFailed,
+      response,
+    },
+  ]
 }
 
 async function readCheck({ config: { check, timeout }, signal }: ProjectionRebuild): Promise<Reading[]> {
@@ -269,7 +324,16 @@ async function readCheck({ config: { check, timeout }, signal }: ProjectionRebui
   const { exitCode, stdout, stderr } = await run({ program, args }, options)
   const output = `${stdout}${stderr}`.trim().slice(-MAX_QUOTED)
   const description = `the check exits with ${exitCode}${output && `: ${output}`}`
-  return [{ kind: 'check', position: exitCode === 0 ? 1n : 0n, target: 1n, version: '', description, isRunning: exitCode !== 0 }]
+  return [
+    {
+      kind: 'check',
+      position: exitCode === 0 ? 1n : 0n,
+      target: 1n,
+      version: '',
+      description,
+      isRunning: exitCode !== 0,
+    },
+  ]
 }
 
 /** The maximum number of characters that an error quotes from a response. */
@@ -277,8 +341,15 @@ const MAX_QUOTED = 500
 /** Stands for the answer 404 from a status URL, which an application may give before its first rebuild. */
 const NO_STATUS = {}
 
-/** Calls the application's admin API: with POST if `body` is given, and with GET otherwise. Errors never include the credentials. */
-async function callApi({ name, token, signal }: ProjectionRebuild, url: string, body?: object): Promise<Record<string, unknown>> {
+/**
+ * Calls the application's admin API: with POST if `body` is given, and with GET otherwise. Errors never include the
+ * credentials.
+ */
+async function callApi(
+  { name, token, signal }: ProjectionRebuild,
+  url: string,
+  body?: object,
+): Promise<Record<string, unknown>> {
   const method = body ? 'POST' : 'GET'
   const headers = token === undefined ? {} : { authorization: `Bearer ${token}` }
   const options = {
@@ -295,14 +366,17 @@ async function callApi({ name, token, signal }: ProjectionRebuild, url: string, 
   if (status === 404 && !body) return NO_STATUS
   const { origin, pathname } = new URL(url)
   const retryable = TEMPORARY_STATUSES.includes(status)
-  throw errors.checkFailed(`Cannot rebuild ${name}: ${method} ${origin}${pathname} returned HTTP ${status}: ${text.slice(0, MAX_QUOTED)}`, {
-    object: name,
-    next:
-      retryable || status >= 500
-        ? "read the application's log, then rebuild again"
-        : `correct projections.${name} or the --parameter values`,
-    retryable,
-  })
+  throw errors.checkFailed(
+    `Cannot rebuild ${name}: ${method} ${origin}${pathname} returned HTTP ${status}: ${text.slice(0, MAX_QUOTED)}`,
+    {
+      object: name,
+      next:
+        retryable || status >= 500
+          ? "read the application's log, then rebuild again"
+          : `correct projections.${name} or the --parameter values`,
+      retryable,
+    },
+  )
 }
 
 function parseResponse(text: string): Record<string, unknown> {

@@ -10,17 +10,24 @@ import { formatConfirmCommand, formatDecision } from '../temporal/runs/format-de
 import { type CommandContext, Detached, EarlyExit, getCurrentUser, withTemporalClient } from './context.ts'
 
 /**
- * Shows the preview of a waiting request, and sends the confirmation if the user types `yes`. Any other answer cancels the run, and so
- * do Ctrl-C, SIGTERM, SIGHUP and the end of the input.
+ * Shows the preview of a waiting request, and sends the confirmation if the user types `yes`. Any other answer cancels
+ * the run, and so do Ctrl-C, SIGTERM, SIGHUP and the end of the input.
  *
- * @throws EarlyExit with the exit code `unconfirmed` if the user declines, or if there is no terminal. Without a terminal, the run keeps
- *   waiting, and the output ends with the command that confirms it.
+ * @throws EarlyExit with the exit code `unconfirmed` if the user declines, or if there is no terminal. Without a
+ *   terminal, the run keeps waiting, and the output ends with the command that confirms it.
  * @throws Detached if the prompt is interrupted after somebody else has confirmed the request.
  */
-export async function askForConfirmation(context: CommandContext, handle: WorkflowHandle, decision: PendingDecision): Promise<void> {
+export async function askForConfirmation(
+  context: CommandContext,
+  handle: WorkflowHandle,
+  decision: PendingDecision,
+): Promise<void> {
   const { workflowId } = handle
   const preview = decision.preview.number
-  const text = [...formatDecision(decision, { isBrief: true }), `  More details: holdfast run show ${quoteShellArg(workflowId)}`]
+  const text = [
+    ...formatDecision(decision, { isBrief: true }),
+    `  More details: holdfast run show ${quoteShellArg(workflowId)}`,
+  ]
   if (!context.output.live || !process.stdin.isTTY) {
     const confirm = formatConfirmCommand(workflowId, preview)
     const lines = [...text, '', `Nothing was changed yet. To confirm: ${confirm}`]
@@ -29,7 +36,8 @@ export async function askForConfirmation(context: CommandContext, handle: Workfl
   context.output.note(['', ...text, ''].join('\n'))
   await requireYes(context, handle)
 
-  // The request may have expired, or been confirmed on the page, in the meantime. The caller then reports how the run has ended.
+  // The request may have expired, or been confirmed on the page, in the meantime. The caller then reports how the run
+  // has ended.
   if ((await handle.describe()).status.name !== 'RUNNING') return
   await handle.executeUpdate(confirmUpdate, { args: [{ actor: context.actor ?? getCurrentUser(), preview }] })
 }
@@ -44,7 +52,9 @@ async function requireYes(context: CommandContext, { workflowId }: WorkflowHandl
   for (const signal of STOP_SIGNALS) process.on(signal, interrupt)
   for (const stream of [process.stdin, process.stdout, process.stderr]) stream.on('error', interrupt)
   try {
-    const answer = await prompt('Type yes to continue, or anything else to cancel the request: ', { signal: interrupted.signal })
+    const answer = await prompt('Type yes to continue, or anything else to cancel the request: ', {
+      signal: interrupted.signal,
+    })
     if (answer?.trim().toLowerCase() === 'yes') return
 
     // The request may have been confirmed on the page in the meantime. Closing this terminal must not stop that run.
@@ -59,14 +69,23 @@ async function requireYes(context: CommandContext, { workflowId }: WorkflowHandl
   }
 }
 
-/** Reads one line from the terminal. Returns undefined after Ctrl-C, Ctrl-D or `signal`. With `isHidden`, the input is not shown. */
+/**
+ * Reads one line from the terminal. Returns undefined after Ctrl-C, Ctrl-D or `signal`. With `isHidden`, the input is
+ * not shown.
+ */
 export async function prompt(
   question: string,
   { isHidden, signal }: { isHidden?: boolean; signal?: AbortSignal } = {},
 ): Promise<string | undefined> {
-  const terminal = createInterface({ input: process.stdin, signal, ...(isHidden ? { terminal: true } : { output: process.stderr }) })
+  const terminal = createInterface({
+    input: process.stdin,
+    signal,
+    ...(isHidden ? { terminal: true } : { output: process.stderr }),
+  })
   if (isHidden) process.stderr.write(question)
-  const closed = new Promise<undefined>((resolve) => terminal.once('close', () => resolve(undefined)).on('error', () => resolve(undefined)))
+  const closed = new Promise<undefined>((resolve) =>
+    terminal.once('close', () => resolve(undefined)).on('error', () => resolve(undefined)),
+  )
   try {
     return await Promise.race([terminal.question(question).catch(() => undefined), closed])
   } finally {

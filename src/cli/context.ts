@@ -35,7 +35,13 @@ export interface UpOptions {
   uiPort?: number
   /** If false, schedules are not changed and no first backups are taken. */
   hasSchedules: boolean
-  onReady(info: { config: Config; pageUrl: string; stateFile: string; uiUrl?: string; sandboxProblem?: SandboxProblem }): Promise<void>
+  onReady(info: {
+    config: Config
+    pageUrl: string
+    stateFile: string
+    uiUrl?: string
+    sandboxProblem?: SandboxProblem
+  }): Promise<void>
   /** Receives messages for the user, such as the outcome of a reload. */
   report(message: string): void
 }
@@ -57,7 +63,9 @@ export interface CommandContext {
     json: boolean
     /** The value of `--as-of`, if the command has that option. */
     asOf?: string
-    /** Set if the command may continue with the last valid configuration. Receives the error of the file in that case. */
+    /**
+     * Set if the command may continue with the last valid configuration. Receives the error of the file in that case.
+     */
     onInvalidConfig?(error: unknown): void
   }
   output: CommandOutput
@@ -98,7 +106,10 @@ export class Detached extends EarlyExit {
  *
  * @throws TEMPORAL_UNREACHABLE if the connection fails.
  */
-export async function withTemporalClient<T>(context: CommandContext, use: (client: Client, config: Config) => Promise<T>): Promise<T> {
+export async function withTemporalClient<T>(
+  context: CommandContext,
+  use: (client: Client, config: Config) => Promise<T>,
+): Promise<T> {
   const config = await loadCommandConfig(context)
   return withClientOf(config.temporal, (client) => use(client, config))
 }
@@ -113,7 +124,10 @@ export async function withClientOf<T>(endpoint: TemporalEndpoint, use: (client: 
   }
 }
 
-/** Loads the configuration of a command, with its discovered databases. The parser is imported here, so that `holdfast backup` can start without it. */
+/**
+ * Loads the configuration of a command, with its discovered databases. The parser is imported here, so that
+ * `holdfast backup` can start without it.
+ */
 export async function loadCommandConfig({ options }: Pick<CommandContext, 'options'>): Promise<Config> {
   const { loadConfigOrLastValid } = await import('../config/last-valid.ts')
   const { resolveStateDir } = await import('../util/process/state-lock.ts')
@@ -124,7 +138,10 @@ export async function loadCommandConfig({ options }: Pick<CommandContext, 'optio
   const { asOf } = options
   const config = { ...written, temporal: await selectCommandTemporal(options.config, written.temporal) }
   if (!config.serverSources) return viewConfigAsOf(config, asOf)
-  return viewConfigAsOf(await (await import('../config/discovery/load-inventories.ts')).loadInventories(config, { asOf }), asOf)
+  return viewConfigAsOf(
+    await (await import('../config/discovery/load-inventories.ts')).loadInventories(config, { asOf }),
+    asOf,
+  )
 }
 
 /** Returns the settings of the Temporal server in use, which is the standby after a takeover. */
@@ -160,7 +177,10 @@ export async function withInterruptSignal<T>(use: (signal: AbortSignal) => Promi
   }
 }
 
-/** Parses a repeatable option. Commander's variadic options are not used because they would consume the positional arguments. */
+/**
+ * Parses a repeatable option. Commander's variadic options are not used because they would consume the positional
+ * arguments.
+ */
 export const collectRepeated = (value: string, previous: string[] = []): string[] => [...previous, value]
 
 /** Returns an option parser that accepts only the given values, so that a typo fails before any server is contacted. */
@@ -187,7 +207,11 @@ export function parsePort(text: string, { next, least = 1 }: { next: string; lea
 export const DETACH_OPTION = ['--detach', 'print the ID of the run without waiting for it', false] as const
 
 /** The `--retrieve` option. Retrieval from an archive storage class costs money, so the user must request it. */
-export const RETRIEVE_OPTION = ['--retrieve', 'retrieve data from an archive storage class first, which takes hours', false] as const
+export const RETRIEVE_OPTION = [
+  '--retrieve',
+  'retrieve data from an archive storage class first, which takes hours',
+  false,
+] as const
 
 function parseTime(text: string): string {
   if (/^\d{4}-.*T.*(Z|[+-]\d\d:\d\d)$/.test(text) && Date.parse(text)) return new Date(text).toISOString()
@@ -195,18 +219,28 @@ function parseTime(text: string): string {
 }
 
 /** The `--as-of` option. {@link loadCommandConfig} applies it. */
-export const AS_OF_OPTION = ['--as-of <time>', 'use the objects that an S3 bucket with versioning had at this time', parseTime] as const
+export const AS_OF_OPTION = [
+  '--as-of <time>',
+  'use the objects that an S3 bucket with versioning had at this time',
+  parseTime,
+] as const
 
 /** The `--scenario` option, for recoveries that are measured against objectives. */
-export const SCENARIO_OPTION = ['--scenario <name>', 'measure the recovery against the objectives of this scenario'] as const
+export const SCENARIO_OPTION = [
+  '--scenario <name>',
+  'measure the recovery against the objectives of this scenario',
+] as const
 /** The `--confirm` option, for commands that otherwise show a preview and ask. */
-export const CONFIRM_OPTION = ['--confirm <fingerprint>', 'do not ask: the fingerprint that the preview prints'] as const
+export const CONFIRM_OPTION = [
+  '--confirm <fingerprint>',
+  'do not ask: the fingerprint that the preview prints',
+] as const
 /** The `--reason` option, for actions that the audit log records. */
 export const REASON_OPTION = ['--reason <text>', 'reason, for the audit log'] as const
 
 /**
- * Creates the `--by` option, which names the person who runs the command and defaults to the logged-in user. The value is stored as
- * `requestedBy`, the field name in workflow inputs.
+ * Creates the `--by` option, which names the person who runs the command and defaults to the logged-in user. The value
+ * is stored as `requestedBy`, the field name in workflow inputs.
  */
 export function byOption(description = 'your name, for the audit log'): Option {
   const option = new Option('--by <name>', description).default(getCurrentUser(), 'the current user')

@@ -1,4 +1,7 @@
-/** Starts a run and shows its progress until it ends. Ctrl-C stops only the display, except at the prompt for a confirmation. */
+/**
+ * Starts a run and shows its progress until it ends. Ctrl-C stops only the display, except at the prompt for a
+ * confirmation.
+ */
 import { setTimeout as delay } from 'node:timers/promises'
 import { ServiceError, type WorkflowHandle } from '@temporalio/client'
 import { readConfigSummary } from '../config/temporal-endpoint.ts'
@@ -18,17 +21,25 @@ import { formatDecision } from '../temporal/runs/format-decision.ts'
 import { formatWorkflowResult, type Lines } from '../temporal/runs/format.ts'
 import { describeMissingWorkers } from '../temporal/runs/missing-workers.ts'
 import { askForConfirmation } from './confirm.ts'
-import { type CommandContext, Detached, getCurrentUser, loadCommandConfig, selectCommandTemporal, withClientOf } from './context.ts'
+import {
+  type CommandContext,
+  Detached,
+  getCurrentUser,
+  loadCommandConfig,
+  selectCommandTemporal,
+  withClientOf,
+} from './context.ts'
 import type { CommandOutput } from './output.ts'
 
 const POLL_INTERVAL_MS = 500
 const WORKER_CHECK_INTERVAL_MS = 3_000
 /**
- * The timeout of a workflow query. A running worker answers a query quickly. Without a worker, the server would hold the request for a long
- * time.
+ * The timeout of a workflow query. A running worker answers a query quickly. Without a worker, the server would hold
+ * the request for a long time.
  */
 const QUERY_TIMEOUT_MS = 5_000
-const NO_WORKER_HINT = 'No worker has picked up the run yet. Start holdfast up, or with a Temporal server of your own, holdfast worker'
+const NO_WORKER_HINT =
+  'No worker has picked up the run yet. Start holdfast up, or with a Temporal server of your own, holdfast worker'
 const INTERRUPT_SIGNALS = ['SIGINT', 'SIGTERM'] as const
 
 /**
@@ -45,7 +56,10 @@ export function runWorkflow<T extends WorkflowType>(context: CommandContext, typ
   })
 }
 
-/** Like {@link runWorkflow}, but also prints the result. With `detach`, prints only the workflow ID and returns undefined. */
+/**
+ * Like {@link runWorkflow}, but also prints the result. With `detach`, prints only the workflow ID and returns
+ * undefined.
+ */
 export async function runAndPrint<T extends WorkflowType>(
   context: CommandContext,
   type: T,
@@ -53,7 +67,9 @@ export async function runAndPrint<T extends WorkflowType>(
   { detach, format }: { detach?: boolean; format?: (result: WorkflowResult<T>) => Lines } = {},
 ): Promise<WorkflowResult<T> | undefined> {
   if (detach) {
-    await withStartedRun(context, type, input, async ({ workflowId }) => context.output.result({ workflowId }, [workflowId]))
+    await withStartedRun(context, type, input, async ({ workflowId }) =>
+      context.output.result({ workflowId }, [workflowId]),
+    )
     return undefined
   }
   const result = await runWorkflow(context, type, input)
@@ -74,8 +90,10 @@ async function withStartedRun<R>(
     ? await selectCommandTemporal(context.options.config, summary.endpoint)
     : (await loadCommandConfig(context)).temporal
 
-  // Scripts wait for a plain backup, whose only name is checked without loading the configuration and the repository code.
-  const isChecked = type === 'backup' && input['repository'] === undefined && summary?.sources.includes(String(input['source']))
+  // Scripts wait for a plain backup, whose only name is checked without loading the configuration and the repository
+  // code.
+  const isChecked =
+    type === 'backup' && input['repository'] === undefined && summary?.sources.includes(String(input['source']))
   if (!isChecked) await checkRequest(context, type, input)
 
   const startedBy = context.actor ?? getCurrentUser()
@@ -105,8 +123,8 @@ async function checkRequest(context: CommandContext, type: WorkflowType, input: 
 }
 
 /**
- * Shows the progress of a run until it ends, and returns its result. Rethrows the failure of the run, and sets `context.isDegraded` if the
- * run ended as degraded.
+ * Shows the progress of a run until it ends, and returns its result. Rethrows the failure of the run, and sets
+ * `context.isDegraded` if the run ended as degraded.
  *
  * @throws Detached if the process receives SIGINT or SIGTERM first.
  * @throws EarlyExit if the run needs a confirmation and does not get it.
@@ -115,11 +133,15 @@ export async function followRun<T>(context: CommandContext, handle: WorkflowHand
   const result = await showProgressUntilEnd(context, handle).catch((error: unknown) => {
     const { code, message } = toFailure(error)
     if (!(error instanceof ServiceError) || code !== 'TEMPORAL_UNREACHABLE') throw error
-    throw errors.temporalUnreachable(message, { next: `the run continues when Temporal is back: holdfast run follow ${handle.workflowId}` })
+    throw errors.temporalUnreachable(message, {
+      next: `the run continues when Temporal is back: holdfast run follow ${handle.workflowId}`,
+    })
   })
   const { recordMissing, outcome } = (result ?? {}) as Partial<RunCompletion>
   if (recordMissing !== undefined)
-    context.output.note(`The run finished, but its audit record is delayed until a repository accepts it: ${recordMissing}`)
+    context.output.note(
+      `The run finished, but its audit record is delayed until a repository accepts it: ${recordMissing}`,
+    )
   // The retention workflow returns an array with one report per source.
   if (Array.isArray(result) ? result.some(isRetentionDegraded) : outcome === 'degraded') context.isDegraded = true
   return result as T
@@ -151,9 +173,11 @@ async function showProgressUntilEnd(context: CommandContext, handle: WorkflowHan
     while (await Promise.race([delay(POLL_INTERVAL_MS, true, { signal: requests.signal }), stopped.promise])) {
       const view = await Promise.race([queryRunView(handle, requests.signal), stopped.promise])
       if (view === 'no worker') output.settled(NO_WORKER_HINT)
-      else if (view?.decision?.kind === 'confirmation' && !hasEnded) await askForConfirmation(context, handle, view.decision)
+      else if (view?.decision?.kind === 'confirmation' && !hasEnded)
+        await askForConfirmation(context, handle, view.decision)
       else if (view && !hasEnded) {
-        if (view.decision && view.decision.expiresAt !== shownExpiry) output.note(formatDecision(view.decision).join('\n'))
+        if (view.decision && view.decision.expiresAt !== shownExpiry)
+          output.note(formatDecision(view.decision).join('\n'))
         shownExpiry = view.decision?.expiresAt
         const progress = await fetchProgressText(handle, output.live)
         showFinishedSteps(output, view)
@@ -173,7 +197,8 @@ async function showProgressUntilEnd(context: CommandContext, handle: WorkflowHan
     if (typeof finalView === 'object') showFinishedSteps(output, finalView)
     return result
   } finally {
-    // Keep the handlers after an interrupt, so that a second signal cannot kill the process before it prints how to watch the run.
+    // Keep the handlers after an interrupt, so that a second signal cannot kill the process before it prints how to
+    // watch the run.
     if (!isInterrupted) for (const signal of INTERRUPT_SIGNALS) process.off(signal, onInterrupt)
     // Cancel pending requests and the timer, which would otherwise delay the exit of the process.
     requests.abort()
@@ -186,7 +211,10 @@ async function readFinalSteps(handle: WorkflowHandle): Promise<Pick<RunView, 'st
   return Array.isArray(steps) ? { steps } : undefined
 }
 
-/** Queries the state of a run. Returns `'no worker'` if no worker answers, and undefined if the query is aborted or fails otherwise. */
+/**
+ * Queries the state of a run. Returns `'no worker'` if no worker answers, and undefined if the query is aborted or
+ * fails otherwise.
+ */
 async function queryRunView(handle: WorkflowHandle, signal: AbortSignal): Promise<RunView | 'no worker' | undefined> {
   const { connection } = handle.client
   try {
@@ -194,13 +222,15 @@ async function queryRunView(handle: WorkflowHandle, signal: AbortSignal): Promis
     return await connection.withAbortSignal(signal, query)
   } catch (error) {
     const { cause } = error as { cause?: unknown }
-    return !signal.aborted && /no poller|deadline/i.test(`${messageOf(error)} ${messageOf(cause)}`) ? 'no worker' : undefined
+    return !signal.aborted && /no poller|deadline/i.test(`${messageOf(error)} ${messageOf(cause)}`)
+      ? 'no worker'
+      : undefined
   }
 }
 
 /**
- * Returns the progress of the running activities as text. If the output is not a terminal, includes only activities that are waiting for
- * another run.
+ * Returns the progress of the running activities as text. If the output is not a terminal, includes only activities
+ * that are waiting for another run.
  */
 async function fetchProgressText(handle: WorkflowHandle, live: boolean): Promise<string> {
   try {
@@ -229,7 +259,8 @@ export const formatRunCommands = (commands: string[]): string[] =>
 /** Formats the current phase of a run, or the approval or event that it waits for. */
 export function formatRunPhase(view: RunView): string {
   if (view.decision?.kind === 'confirmation') return 'waiting for a confirmation'
-  if (view.awaiting) return `waiting for you: ${view.awaiting.subject}: ${view.awaiting.reason} (${view.awaiting.actions.join(', ')})`
+  if (view.awaiting)
+    return `waiting for you: ${view.awaiting.subject}: ${view.awaiting.reason} (${view.awaiting.actions.join(', ')})`
   if ((view.phase === 'approval' || view.decision) && view.plan) {
     return `approval: plan ${view.plan.hash}: ${view.plan.text.join('; ')} (${view.plan.approvals.length} of ${view.plan.requiredApprovals})`
   }

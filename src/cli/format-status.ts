@@ -11,22 +11,35 @@ import {
   type SourceOverview,
   type Overview,
 } from '../monitoring/status/health.ts'
-import { describeMissedObjective, formatPotentialLoss, type SourceStatus } from '../monitoring/status/recovery-objectives.ts'
+import {
+  describeMissedObjective,
+  formatPotentialLoss,
+  type SourceStatus,
+} from '../monitoring/status/recovery-objectives.ts'
 import type { SourceStats } from '../monitoring/status/growth-stats.ts'
 import { formatColumns } from './output.ts'
 import { formatSiteLoss } from '../monitoring/status/site-loss.ts'
 import { formatDifferences } from '../contract/warm-standby.ts'
 import { formatStandbyStatus } from '../monitoring/status/warm-standbys.ts'
 
-/** Formats a table with the health, the newest recovery point and the newest verified one of each source. `now` is in epoch milliseconds. */
+/**
+ * Formats a table with the health, the newest recovery point and the newest verified one of each source. `now` is in
+ * epoch milliseconds.
+ */
 export function formatSourceTable(sources: readonly SourceOverview[], now = Date.now()): string[] {
-  const rows = sources.map(({ source, health, isUnknown, points, newest = '-', ageHours, newestVerified = 'NONE', verified, fresh }) => {
-    const age = ageHours === undefined ? '-' : formatDuration(ageHours * 3600)
-    const verifiedAge = verified && verified.id !== newest ? ` (${formatTimeSpan(verified.at, now)})` : ''
-    const freshness = fresh ? 'yes' : 'STALE'
-    const figures = [String(points), newest, age, newestVerified + verifiedAge, fresh === undefined ? '-' : freshness]
-    return [source, health === 'recoverable' ? health : health.toUpperCase(), ...(isUnknown ? figures.map(() => '?') : figures)]
-  })
+  const rows = sources.map(
+    ({ source, health, isUnknown, points, newest = '-', ageHours, newestVerified = 'NONE', verified, fresh }) => {
+      const age = ageHours === undefined ? '-' : formatDuration(ageHours * 3600)
+      const verifiedAge = verified && verified.id !== newest ? ` (${formatTimeSpan(verified.at, now)})` : ''
+      const freshness = fresh ? 'yes' : 'STALE'
+      const figures = [String(points), newest, age, newestVerified + verifiedAge, fresh === undefined ? '-' : freshness]
+      return [
+        source,
+        health === 'recoverable' ? health : health.toUpperCase(),
+        ...(isUnknown ? figures.map(() => '?') : figures),
+      ]
+    },
+  )
   return formatColumns([['source', 'health', 'points', 'newest', 'age', 'newest verified', 'fresh'], ...rows])
 }
 
@@ -34,9 +47,14 @@ export function formatSourceTable(sources: readonly SourceOverview[], now = Date
 export const formatRetiredSources = (sources: readonly string[] = []): string | undefined =>
   sources.length > 0 ? `retired (no longer configured, but can be restored): ${sources.join(', ')}` : undefined
 
-/** Formats each health problem with the command that fixes it, followed by a one-sentence summary of the overall health. */
+/**
+ * Formats each health problem with the command that fixes it, followed by a one-sentence summary of the overall health.
+ */
 export function formatVerdict(overview: Overview): string[] {
-  return [...overview.reasons.filter((reason) => !isGroupAlarm(reason)).flatMap(formatReason), formatHealthHeadline(overview)]
+  return [
+    ...overview.reasons.filter((reason) => !isGroupAlarm(reason)).flatMap(formatReason),
+    formatHealthHeadline(overview),
+  ]
 }
 
 /** Formats the alarms about the primaries of failover groups, which `formatVerdict` omits. */
@@ -47,15 +65,20 @@ const formatReason = (reason: HealthReason): string[] => [
   `  next: ${reason.command}`,
 ]
 
-/** Formats the potential data loss and restore time next to the objectives. Returns no lines for a source without objectives. */
+/**
+ * Formats the potential data loss and restore time next to the objectives. Returns no lines for a source without
+ * objectives.
+ */
 export function formatObjectives(status: SourceStatus): string[] {
   const { source, restoreSeconds, rpoSeconds, rtoSeconds } = status
   const value = (seconds: number | undefined) => (seconds === undefined ? 'unknown' : formatDuration(seconds))
   const figures = [
-    rpoSeconds !== undefined && `would lose at most ${formatPotentialLoss(status)} (objective: ${formatDuration(rpoSeconds)})`,
+    rpoSeconds !== undefined &&
+      `would lose at most ${formatPotentialLoss(status)} (objective: ${formatDuration(rpoSeconds)})`,
     rtoSeconds !== undefined && `a restore takes ${value(restoreSeconds)} (objective: ${formatDuration(rtoSeconds)})`,
   ].filter((text) => text !== false)
-  if (rtoSeconds !== undefined && status.promotionSeconds !== undefined) figures.push(`a promotion about ${value(status.promotionSeconds)}`)
+  if (rtoSeconds !== undefined && status.promotionSeconds !== undefined)
+    figures.push(`a promotion about ${value(status.promotionSeconds)}`)
   if (figures.length === 0) return []
   return [`${describeMissedObjective(status) === undefined ? '' : 'OBJECTIVE MISSED '}${source}: ${figures.join(', ')}`]
 }
@@ -77,7 +100,9 @@ export function formatProjection({ repository, projection }: RepositoryUsage): s
   return [
     `  projected: about ${formatConfigSize(bytes)} with the present schedules and retention`,
     unprojectedSources.length > 0 ? `, not counting future backups of ${formatShortList(unprojectedSources)}` : '',
-    exceedsMax ? `\n  WARNING that exceeds the limit. Keep fewer recovery points, or raise repositories.${repository}.limit.max` : '',
+    exceedsMax
+      ? `\n  WARNING that exceeds the limit. Keep fewer recovery points, or raise repositories.${repository}.limit.max`
+      : '',
   ].join('')
 }
 
@@ -88,12 +113,16 @@ export function formatRecoveryWindows({ source, window, windowProblem }: SourceS
   const { windows, gaps } = window
   if (windows.length === 0 && !windowProblem) return [`window of ${source}: NONE: there is no backup with its WAL`]
   for (const { from } of windows.filter(({ isBackupOnly }) => isBackupOnly))
-    lines.push(`only the moment ${from.time} (${from.lsn}) of ${source}, from ${from.label}: the WAL after it has expired`)
+    lines.push(
+      `only the moment ${from.time} (${from.lsn}) of ${source}, from ${from.label}: the WAL after it has expired`,
+    )
   for (const { timeline, from, to } of windows.filter(({ isBackupOnly }) => !isBackupOnly))
     lines.push(
       `window of ${source}: ${getWindowStart({ from, to })} (${from.lsn}) to ${to.time} (${to.lsn}), timeline ${timeline}, from ${from.label}`,
     )
-  for (const { timeline, missing, counts = 'WAL segments', afterWal, beforeWal } of gaps.filter(({ expired }) => !expired)) {
+  for (const { timeline, missing, counts = 'WAL segments', afterWal, beforeWal } of gaps.filter(
+    ({ expired }) => !expired,
+  )) {
     const gap = `${missing} ${counts} between ${afterWal} and ${beforeWal}`
     lines.push(`  GAP on timeline ${timeline}: ${gap} are missing: nothing in between can be recovered`)
   }
@@ -114,8 +143,13 @@ export function formatWarmStandby({ source, warmStandby, reasons }: SourceOvervi
   if (!warmStandby) return []
   const facts = [warmStandby.state?.recoveryPoint ?? [], formatStandbyStatus(warmStandby, Date.now())].flat()
   // Accepted differences alone cause no reason that would list them.
-  const differences = reasons.some(({ code }) => code === 'warmStandbyDiffers') ? [] : formatDifferences(warmStandby.state ?? {})
-  return [`warm standby of ${source} on ${warmStandby.server}: ${facts.join(', ')}`, ...differences.map((line) => `  ${line}`)]
+  const differences = reasons.some(({ code }) => code === 'warmStandbyDiffers')
+    ? []
+    : formatDifferences(warmStandby.state ?? {})
+  return [
+    `warm standby of ${source} on ${warmStandby.server}: ${facts.join(', ')}`,
+    ...differences.map((line) => `  ${line}`),
+  ]
 }
 
 /** Formats one line per site and source: whether the source could be restored without that site. */
@@ -131,7 +165,9 @@ export function formatSourceStats(source: string, stats: SourceStats): string[] 
   const kinds = Object.entries(stats.by_type).map(([kind, count]) => `${count} ${kind}`)
   const sizes = [stats.total_size_bytes, stats.total_stored_bytes].map(formatBytes)
   const range = [stats.oldest_backup ?? '-', stats.newest_backup ?? '-']
-  const row = [source, stats.total_backups, ...sizes, ...range, stats.verified_count, stats.unverified_count].map(String)
+  const row = [source, stats.total_backups, ...sizes, ...range, stats.verified_count, stats.unverified_count].map(
+    String,
+  )
   return [
     ...formatColumns([['source', 'points', 'size', 'stored', 'oldest', 'newest', 'verified', 'unverified'], row]),
     ...(kinds.length > 0 ? [`by kind: ${kinds.join(', ')}`] : []),

@@ -1,6 +1,6 @@
 /**
- * Builds a command-line program from command groups, with shared error handling and exit codes. Every command loads this module, so keep
- * its imports light.
+ * Builds a command-line program from command groups, with shared error handling and exit codes. Every command loads
+ * this module, so keep its imports light.
  */
 import { Command, CommanderError, type Option, type OptionValues } from 'commander'
 import { DEFAULT_CONFIG_FILE } from '../config/read-file.ts'
@@ -29,7 +29,10 @@ export const EXIT_MEANINGS: Record<keyof typeof EXIT, string> = {
   cancelled: 'cancelled, or detached with Ctrl-C while the run continues',
 }
 
-/** The function that implements a command. `values` has the options and arguments by camel-case name. May return an exit code. */
+/**
+ * The function that implements a command. `values` has the options and arguments by camel-case name. May return an exit
+ * code.
+ */
 type CommandHandler<Values> = (context: CommandContext, values: Values) => Promise<number> | Promise<void>
 type HandlerRunner = (handler: CommandHandler<OptionValues>, values: OptionValues) => Promise<void>
 
@@ -47,14 +50,16 @@ export class CliCommand extends Command {
   }
 
   /**
-   * Checks the options of one form of the command, such as `worker` of `service install`. Options are named like `--port`.
+   * Checks the options of one form of the command, such as `worker` of `service install`. Options are named like
+   * `--port`.
    *
    * @returns The options that the user gave.
    * @throws CommanderError if a required option is missing, or if a given option is in neither list.
    */
   checkOptions(form: string, optional: (string | undefined)[], required: string[] = []): Option[] {
     const given = this.options.filter((option) => this.getOptionValueSource(option.attributeName()) === 'cli')
-    for (const { long } of given) if (![...optional, ...required].includes(long)) this.error(`${long} does not apply to ${form}`)
+    for (const { long } of given)
+      if (![...optional, ...required].includes(long)) this.error(`${long} does not apply to ${form}`)
     for (const flag of required) if (!given.some(({ long }) => long === flag)) this.error(`${form} needs ${flag}`)
     return given
   }
@@ -62,7 +67,10 @@ export class CliCommand extends Command {
   /** Sets the function that implements the command. */
   handle<Values = OptionValues>(handler: CommandHandler<Values>): this {
     return this.action(() => {
-      const args = this.registeredArguments.map((argument, at) => [toCamelCase(argument.name()), this.processedArgs[at]])
+      const args = this.registeredArguments.map((argument, at) => [
+        toCamelCase(argument.name()),
+        this.processedArgs[at],
+      ])
       return this.#runHandler(handler as CommandHandler<OptionValues>, { ...this.opts(), ...Object.fromEntries(args) })
     })
   }
@@ -70,8 +78,8 @@ export class CliCommand extends Command {
   /**
    * Makes the command start a workflow, show the workflow's progress and print the result.
    *
-   * @param toInput - Converts the command's arguments and options, except `--detach`, to the workflow input that src/contract/inputs.ts
-   *   defines. By default, they are passed unchanged.
+   * @param toInput - Converts the command's arguments and options, except `--detach`, to the workflow input that
+   *   src/contract/inputs.ts defines. By default, they are passed unchanged.
    */
   startsWorkflow<T extends WorkflowType>(
     type: T,
@@ -97,8 +105,8 @@ export interface Program {
 export type CommandGroups = Record<string, ((program: CliCommand) => void)[]>
 
 /**
- * The commands that continue with the configuration that `holdfast up` applied last, if the file is invalid. They only read, or they start
- * runs, which its worker executes with that same configuration.
+ * The commands that continue with the configuration that `holdfast up` applied last, if the file is invalid. They only
+ * read, or they start runs, which its worker executes with that same configuration.
  */
 const LAST_VALID_COMMANDS = ['status', 'point', 'restore', 'instance', 'run', 'backup', 'verify', 'failover']
 
@@ -113,17 +121,23 @@ export function buildProgram(groups: CommandGroups, wiring: CliWiring, streams?:
       json,
       asOf: values['asOf'],
     }
-    // An offline restore into a database takes its destination from the file, and the rejected edit may have changed that.
+    // An offline restore into a database takes its destination from the file, and the rejected edit may have changed
+    // that.
     const writesDirectly = values['offline'] && (values['inPlace'] || values['server'])
     if (LAST_VALID_COMMANDS.includes(program.args[0] ?? '') && !writesDirectly)
-      options.onInvalidConfig = (error) => output.settled(`warning: the last valid configuration is used, because ${messageOf(error)}`)
+      options.onInvalidConfig = (error) =>
+        output.settled(`warning: the last valid configuration is used, because ${messageOf(error)}`)
     const context: CommandContext = { wiring, options, output, actor: values['requestedBy'] }
     const explain = async (error: unknown) => {
-      throw error instanceof HoldfastError ? await (await import('./hidden-objects.ts')).explainError(error, context, values) : error
+      throw error instanceof HoldfastError
+        ? await (await import('./hidden-objects.ts')).explainError(error, context, values)
+        : error
     }
     exitCode = (await handler(context, values).catch(explain)) || (context.isDegraded ? EXIT.degraded : EXIT.ok)
   })
-  const exitCodes = Object.entries(EXIT).map(([name, code]) => `  ${String(code).padStart(3)}  ${EXIT_MEANINGS[name as keyof typeof EXIT]}`)
+  const exitCodes = Object.entries(EXIT).map(
+    ([name, code]) => `  ${String(code).padStart(3)}  ${EXIT_MEANINGS[name as keyof typeof EXIT]}`,
+  )
   program
     .description('Backup and disaster recovery as Temporal workflows.')
     .version(VERSION)
@@ -132,7 +146,8 @@ export function buildProgram(groups: CommandGroups, wiring: CliWiring, streams?:
     .addHelpText('after', `\nExit codes:\n${exitCodes.join('\n')}`)
     .configureOutput({ writeErr: () => {}, writeOut: (text) => void (streams?.out ?? process.stdout).write(text) })
     .exitOverride()
-  for (const [heading, group] of Object.entries(groups)) for (const addCommands of group) addCommands(program.commandsGroup(heading))
+  for (const [heading, group] of Object.entries(groups))
+    for (const addCommands of group) addCommands(program.commandsGroup(heading))
   return {
     command: program,
     async run(args) {
@@ -166,7 +181,10 @@ async function toFailure(error: unknown, program: Command): Promise<Failure> {
   return createFailure('INPUT_INVALID', message, { next: `${getInvokedCommandPath(program)} --help` })
 }
 
-/** Returns the command and subcommands that the user typed, up to the first unknown word, such as `holdfast run approve`. */
+/**
+ * Returns the command and subcommands that the user typed, up to the first unknown word, such as
+ * `holdfast run approve`.
+ */
 function getInvokedCommandPath(command: Command): string {
   const subcommand = command.commands.find((candidate) => candidate.name() === command.args[0])
   return subcommand ? `${command.name()} ${getInvokedCommandPath(subcommand)}` : command.name()

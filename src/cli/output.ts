@@ -1,4 +1,7 @@
-/** Writes command output: one JSON document with `--json`, an updating progress line in a terminal, and plain lines in a pipe. */
+/**
+ * Writes command output: one JSON document with `--json`, an updating progress line in a terminal, and plain lines in a
+ * pipe.
+ */
 import type { Failure } from '../temporal/runs/convert-failure.ts'
 
 export interface CommandOutput {
@@ -6,9 +9,14 @@ export interface CommandOutput {
   readonly live: boolean
   /** Writes the result to stdout: `value` with `--json`, otherwise `lines`. Call it once per command. */
   result(value: unknown, lines: readonly (string | undefined)[]): void
-  /** Shows the current activity. A terminal overwrites the previous progress line; a pipe receives each distinct line once. */
+  /**
+   * Shows the current activity. A terminal overwrites the previous progress line; a pipe receives each distinct line
+   * once.
+   */
   progress(line: string): void
-  /** Prints a line that later progress output does not overwrite, such as a finished step. Duplicate lines are skipped. */
+  /**
+   * Prints a line that later progress output does not overwrite, such as a finished step. Duplicate lines are skipped.
+   */
   settled(line: string): void
   /** Prints a line to stderr. Prints nothing with `--json`. */
   note(line: string): void
@@ -20,7 +28,10 @@ export interface Streams {
   err: Pick<NodeJS.WriteStream, 'write' | 'isTTY' | 'columns'>
 }
 
-export function createOutput(json: boolean, streams: Streams = { out: process.stdout, err: process.stderr }): CommandOutput {
+export function createOutput(
+  json: boolean,
+  streams: Streams = { out: process.stdout, err: process.stderr },
+): CommandOutput {
   const { out, err } = streams
   const live = Boolean(err.isTTY) && !json
   const printed = new Set<string>()
@@ -60,7 +71,11 @@ export function createOutput(json: boolean, streams: Streams = { out: process.st
     },
     failure(failure) {
       clear()
-      err.write(json ? `${JSON.stringify({ error: failure })}\n` : `${failure.code}: ${failure.message}\nnext: ${failure.next}\n`)
+      err.write(
+        json
+          ? `${JSON.stringify({ error: failure })}\n`
+          : `${failure.code}: ${failure.message}\nnext: ${failure.next}\n`,
+      )
     },
   }
 }

@@ -45,4 +45,5 @@ const COMMAND_GROUPS: CommandGroups = {
 }
 
 /** Creates the `holdfast` program. `streams` defaults to the stdout and stderr of the process. */
-export const createProgram = (wiring: CliWiring, streams?: Streams): Program => buildProgram(COMMAND_GROUPS, wiring, streams)
+export const createProgram = (wiring: CliWiring, streams?: Streams): Program =>
+  buildProgram(COMMAND_GROUPS, wiring, streams)

@@ -12,18 +12,30 @@ import { prompt } from './confirm.ts'
 import { type CommandContext, EarlyExit, withInterruptSignal, withServices } from './context.ts'
 
 /** Promotes a warm standby in this process. Writes no audit record. */
-export function promoteOffline(context: CommandContext, { source, recoveryPoint, confirm }: OptionValues): Promise<void> {
+export function promoteOffline(
+  context: CommandContext,
+  { source, recoveryPoint, confirm }: OptionValues,
+): Promise<void> {
   const { output } = context
   const onProgress = (progress: Progress) => output.progress(output.live ? formatProgress(progress) : progress.phase)
   return withServices(context, async (opened, config) => {
     const services = { ...opened, config }
-    const { preview, target, warnings, sourceNote } = await previewPromotion(services, source, recoveryPoint, createSilentContext())
+    const { preview, target, warnings, sourceNote } = await previewPromotion(
+      services,
+      source,
+      recoveryPoint,
+      createSilentContext(),
+    )
     await requireConfirmation(context, preview, target, confirm)
 
     const promoted = await withInterruptSignal((signal) =>
       promoteDirectly(services, target, { signal, onProgress }, (line) => output.note(line)),
     )
-    const report = { ...promoted, notes: [sourceNote, ...promoted.notes], warnings: [...warnings, ...promoted.warnings] }
+    const report = {
+      ...promoted,
+      notes: [sourceNote, ...promoted.notes],
+      warnings: [...warnings, ...promoted.warnings],
+    }
     context.isDegraded = report.warnings.length > 0
     output.result(report, formatWorkflowResult('promoteWarmStandby', report))
   })
@@ -39,7 +51,11 @@ async function requireConfirmation(
   if (mismatch) throw mismatch
   if (confirm !== undefined) return
 
-  const text = [`${preview.action}.`, ...preview.loss.map((line) => `  Lost: ${line}`), ...(preview.notes ?? []).map((line) => `  ${line}`)]
+  const text = [
+    `${preview.action}.`,
+    ...preview.loss.map((line) => `  Lost: ${line}`),
+    ...(preview.notes ?? []).map((line) => `  ${line}`),
+  ]
   if (!output.live || !process.stdin.isTTY) {
     const command = `holdfast warm-standby promote ${source} ${id} --offline --confirm ${preview.fingerprint}`
     const lines = [...text, '', `Nothing was changed. To confirm: ${command}`]

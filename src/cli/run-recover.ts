@@ -37,7 +37,10 @@ interface RecoverOptions {
   passphraseFile?: string
 }
 
-/** Asks a question on the terminal. Returns undefined if there is no terminal, or the answer is empty and there is no suggestion. */
+/**
+ * Asks a question on the terminal. Returns undefined if there is no terminal, or the answer is empty and there is no
+ * suggestion.
+ */
 type Ask = (question: string, options?: { suggestion?: string; isHidden?: boolean }) => Promise<string | undefined>
 
 /** Unpacks the kit, and restores each source that has `awaitingRecovery`. Can be repeated. Returns the exit code. */
@@ -57,7 +60,8 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
   const ask: Ask = async (question, { suggestion, isHidden } = {}) => {
     if (!output.live || !process.stdin.isTTY) return undefined
     const answer = await prompt(`${question}${suggestion ? ` [${suggestion}]` : ''}: `, { isHidden })
-    if (answer === undefined) throw new EarlyExit(EXIT.unconfirmed, { outcome: 'declined' }, ['Cancelled. No source was restored.'])
+    if (answer === undefined)
+      throw new EarlyExit(EXIT.unconfirmed, { outcome: 'declined' }, ['Cancelled. No source was restored.'])
     return (isHidden ? answer : answer.trim()) || suggestion
   }
   const recovered = await unpackKit(kit, resolve(options.into ?? '.'))
@@ -136,12 +140,18 @@ async function askForTargets({ config, folder, plan, targets, server }: TargetRe
   }
 }
 
-/** Escapes the text in a result of `formatConnection`, such as a password, that `resolveArgumentSecret` would take for a secret reference. */
+/**
+ * Escapes the text in a result of `formatConnection`, such as a password, that `resolveArgumentSecret` would take for a
+ * secret reference.
+ */
 const escapeReferences = (connection: string): string => connection.replace(/\$\{/g, () => '$\\{')
 
 const PASSWORD_ATTEMPTS = 3
 
-/** Returns the connection string, with the user's password if the server demands one. The restore reports any other failure to connect. */
+/**
+ * Returns the connection string, with the user's password if the server demands one. The restore reports any other
+ * failure to connect.
+ */
 async function askForPassword(target: string, ask: Ask): Promise<string> {
   const params = await resolveArgumentSecret(target)
     .then(parseConnection)
@@ -159,9 +169,13 @@ async function askForPassword(target: string, ask: Ask): Promise<string> {
   return connection
 }
 
-/** Returns true if the password was wrong (SQLSTATE 28P01), or if node-postgres had none for SCRAM. That error has no code. */
+/**
+ * Returns true if the password was wrong (SQLSTATE 28P01), or if node-postgres had none for SCRAM. That error has no
+ * code.
+ */
 const isPasswordError = (error: unknown): boolean =>
-  error instanceof HoldfastError && (error.details['sqlstate'] === '28P01' || /client password must be/.test(messageOf(error.cause)))
+  error instanceof HoldfastError &&
+  (error.details['sqlstate'] === '28P01' || /client password must be/.test(messageOf(error.cause)))
 
 function formatNextSteps(file: string, waiting: string[]): string[] {
   const holdfast = process.env['HOLDFAST_COMMAND'] ?? 'holdfast'

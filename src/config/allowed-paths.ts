@@ -1,4 +1,7 @@
-/** Confines the paths in a request to the folders that the configuration allows. Call these functions on the host that uses the paths. */
+/**
+ * Confines the paths in a request to the folders that the configuration allows. Call these functions on the host that
+ * uses the paths.
+ */
 import { mkdir, readdir } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { join } from 'node:path'
@@ -43,12 +46,19 @@ async function requireAllowed(access: Config['access'], setting: 'importDirs' | 
   const isImport = setting === 'importDirs'
   const refusal = `Cannot ${isImport ? 'import from' : 'restore into'} ${path}`
   const next = `use an absolute path below ${allowed.join(' or ') || 'an allowed folder'} on ${hostname()}, or add a folder to access.${setting} in the holdfast.yaml of that worker`
-  if (!/^\/[^\0]*$/.test(path)) throw errors.inputInvalid(`${refusal}: it is not an absolute path`, { object: path, next })
+  if (!/^\/[^\0]*$/.test(path))
+    throw errors.inputInvalid(`${refusal}: it is not an absolute path`, { object: path, next })
   // Unlike fs.realpath, this program also resolves a path whose last parts do not exist yet.
-  const { stdout } = await run({ program: 'realpath', args: ['--canonicalize-missing', '--zero', '--', path, ...allowed] })
+  const { stdout } = await run({
+    program: 'realpath',
+    args: ['--canonicalize-missing', '--zero', '--', path, ...allowed],
+  })
   const [resolved = '', ...folders] = stdout.split('\0').slice(0, -1)
   // A restore stages its data next to the destination, so the allowed folder itself cannot be one.
   const folder = folders.find((candidate) => (isImport ? `${resolved}/` : resolved).startsWith(join(candidate, '/')))
   if (folder !== undefined) return { resolved, folder }
-  throw errors.permissionDenied(`${refusal}: it does not lead into a folder of access.${setting}`, { object: path, next })
+  throw errors.permissionDenied(`${refusal}: it does not lead into a folder of access.${setting}`, {
+    object: path,
+    next,
+  })
 }

@@ -17,15 +17,23 @@ export interface CoverageGaps {
   partial: { database: string; source: string }[]
 }
 
-/** Returns true if a source leaves out everything that it does not name. `excludeTables` alone leaves out only what the user has named. */
-const isSelective = ({ schemas, tables }: Partial<LogicalSourceConfig>): boolean => Boolean(schemas?.length || tables?.length)
+/**
+ * Returns true if a source leaves out everything that it does not name. `excludeTables` alone leaves out only what the
+ * user has named.
+ */
+const isSelective = ({ schemas, tables }: Partial<LogicalSourceConfig>): boolean =>
+  Boolean(schemas?.length || tables?.length)
 
 /** Returns true if a source leaves no gap, whichever databases its server has. */
 export const coversServer = (settings: PostgresSourceConfig): boolean =>
   isCluster(settings) ||
-  (settings.allDatabases !== undefined && ![settings, ...Object.values(settings.allDatabases.settings)].some(isSelective))
+  (settings.allDatabases !== undefined &&
+    ![settings, ...Object.values(settings.allDatabases.settings)].some(isSelective))
 
-/** Returns the gaps that the sources of one server leave in `databases`. A database that the configuration excludes or ignores is not a gap. */
+/**
+ * Returns the gaps that the sources of one server leave in `databases`. A database that the configuration excludes or
+ * ignores is not a gap.
+ */
 export function findCoverageGaps(sources: readonly ConnectedSource[], databases: readonly string[]): CoverageGaps {
   const gaps: CoverageGaps = { unlisted: [], partial: [] }
   for (const database of databases) {
@@ -39,7 +47,8 @@ export function findCoverageGaps(sources: readonly ConnectedSource[], databases:
 }
 
 function getCoverage({ settings, database: own }: ConnectedSource, database: string): 'settled' | 'partial' | 'none' {
-  if (isCluster(settings) || settings.ignoreDatabases?.includes(database) || isExcluded(settings, database)) return 'settled'
+  if (isCluster(settings) || settings.ignoreDatabases?.includes(database) || isExcluded(settings, database))
+    return 'settled'
   if (!settings.allDatabases && database !== own) return 'none'
   return isSelective(settings.allDatabases ? buildDatabaseSource(settings, database) : settings) ? 'partial' : 'settled'
 }

@@ -15,19 +15,43 @@ export function getDrillSubject(drill: DrillConfig): string {
   return drill.scope === 'tabletop' ? drill.scenario : drill.group
 }
 
-/** Settings that change when backups are taken, how long they are kept or who is notified, but not how a recovery works. */
+/**
+ * Settings that change when backups are taken, how long they are kept or who is notified, but not how a recovery works.
+ */
 const UNRELATED_SETTINGS = [
-  ...['schedule', 'schedules', 'every', 'windows', 'retention', 'pitrWindow', 'replicas', 'autoVerify', 'migrations', 'instanceExpiry'],
-  ...['ownedBy', 'service', 'description', 'people', 'ping', 'freshness', 'shrinkThreshold', 'sizeLimit', 'warmStandby'],
+  ...[
+    'schedule',
+    'schedules',
+    'every',
+    'windows',
+    'retention',
+    'pitrWindow',
+    'replicas',
+    'autoVerify',
+    'migrations',
+    'instanceExpiry',
+  ],
+  ...[
+    'ownedBy',
+    'service',
+    'description',
+    'people',
+    'ping',
+    'freshness',
+    'shrinkThreshold',
+    'sizeLimit',
+    'warmStandby',
+  ],
   ...['id', 'limit', 'bandwidth', 'concurrentBackups', 'notice', 'channels'],
 ]
 /** The password in a connection string or URL. */
 const INLINE_PASSWORD = /(?<=password=)('(\\.|[^'])*'|\S+)|(?<=:\/\/)[^/@\s]+(?=@)/gi
 
 /**
- * Returns a hash (12 hexadecimal digits) of the settings that a drill's verdict depends on: the drill's own settings, its scenario, the
- * server and host that it uses, and either the failover group with its steps, their applications and its sources, or the restored sources.
- * A source includes its checks, its repository and the repositories of its WAL archives.
+ * Returns a hash (12 hexadecimal digits) of the settings that a drill's verdict depends on: the drill's own settings,
+ * its scenario, the server and host that it uses, and either the failover group with its steps, their applications and
+ * its sources, or the restored sources. A source includes its checks, its repository and the repositories of its WAL
+ * archives.
  */
 export function hashDrillPlan(fullConfig: Config, drill: DrillConfig): string {
   // Rotating a credential must not invalidate a drill, and a published hash must not help to guess one.
@@ -62,8 +86,14 @@ function collectTested(config: Config, drill: DrillConfig): object {
   const group = config.failoverGroups[subject]
   const members = listGroupSources(config, subject)
   const groupJson = JSON.stringify(group ?? {})
-  const applications = Object.entries(config.applications).filter(([name]) => groupJson.includes(`"application":"${name}"`))
-  return { group: omitUnrelated(group), sources: collectSources(config, members), applications: Object.fromEntries(applications) }
+  const applications = Object.entries(config.applications).filter(([name]) =>
+    groupJson.includes(`"application":"${name}"`),
+  )
+  return {
+    group: omitUnrelated(group),
+    sources: collectSources(config, members),
+    applications: Object.fromEntries(applications),
+  }
 }
 
 function collectSources({ sources, repositories, archives }: Config, names: readonly string[]): object {
@@ -74,7 +104,11 @@ function collectSources({ sources, repositories, archives }: Config, names: read
       const stored = [source, ...listSourceArchives(source).flatMap((archive) => archives[archive] ?? [])]
       return [
         name,
-        { ...omitUnrelated(source), verify, repository: stored.map(({ repository }) => omitUnrelated(repositories[repository])) },
+        {
+          ...omitUnrelated(source),
+          verify,
+          repository: stored.map(({ repository }) => omitUnrelated(repositories[repository])),
+        },
       ]
     }),
   )

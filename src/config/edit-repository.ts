@@ -13,7 +13,11 @@ type RepositoryChanges = Record<string, unknown>
  *
  * @throws A plain Error if the file is read-only, or if the entry cannot be edited on its own (a YAML alias or anchor).
  */
-export async function previewRepositoryChanges(configFile: string, name: string, changes: RepositoryChanges): Promise<string> {
+export async function previewRepositoryChanges(
+  configFile: string,
+  name: string,
+  changes: RepositoryChanges,
+): Promise<string> {
   const path = await realpath(configFile)
   for (const each of [path, dirname(path)]) await access(each, constants.W_OK)
   const text = await readFile(path, 'utf8')
@@ -25,7 +29,11 @@ export async function previewRepositoryChanges(configFile: string, name: string,
 }
 
 /** Like {@link previewRepositoryChanges}, but also replaces the file atomically. The file keeps its owner and mode. */
-export async function saveRepositoryChanges(configFile: string, name: string, changes: RepositoryChanges): Promise<string> {
+export async function saveRepositoryChanges(
+  configFile: string,
+  name: string,
+  changes: RepositoryChanges,
+): Promise<string> {
   const edited = await previewRepositoryChanges(configFile, name, changes)
   const path = await realpath(configFile)
   const { mode, uid, gid } = await stat(path)
@@ -42,9 +50,12 @@ export async function saveRepositoryChanges(configFile: string, name: string, ch
 }
 
 /** Sets `repositories.<name>.id` with {@link saveRepositoryChanges}. */
-export const saveRepositoryId = (configFile: string, name: string, id: string) => saveRepositoryChanges(configFile, name, { id })
+export const saveRepositoryId = (configFile: string, name: string, id: string) =>
+  saveRepositoryChanges(configFile, name, { id })
 
-/** Sets or removes one key in the YAML text. Returns the text unchanged if the repository entry is not a plain mapping. */
+/**
+ * Sets or removes one key in the YAML text. Returns the text unchanged if the repository entry is not a plain mapping.
+ */
 function editKey(text: string, name: string, key: string, value: unknown): string {
   const entry = parseDocument(text).getIn(['repositories', name], true)
   if (!isMap(entry)) return text
@@ -59,8 +70,11 @@ function editKey(text: string, name: string, key: string, value: unknown): strin
   const before = text.slice(0, anchor.start)
   const after = text.slice(anchor.end)
   if (value === undefined) {
-    if (entry.flow) return /^\s*,/.test(after) ? before + after.replace(/^\s*,\s*/, '') : before.replace(/,\s*$/, '') + after
-    return /^ *(\r?\n|$)/.test(after) ? before.replace(/ *$/, '') + after.replace(/^ *\r?\n?/, '') : before + after.trimStart()
+    if (entry.flow)
+      return /^\s*,/.test(after) ? before + after.replace(/^\s*,\s*/, '') : before.replace(/,\s*$/, '') + after
+    return /^ *(\r?\n|$)/.test(after)
+      ? before.replace(/ *$/, '') + after.replace(/^ *\r?\n?/, '')
+      : before + after.trimStart()
   }
   // Quote the key if the existing keys are quoted, so that a configuration written as JSON remains valid JSON.
   const json = JSON.stringify(value)

@@ -1,4 +1,7 @@
-/** Turns zod issues into messages for operators. The JSON Schema of the configuration supplies the valid keys and descriptions. */
+/**
+ * Turns zod issues into messages for operators. The JSON Schema of the configuration supplies the valid keys and
+ * descriptions.
+ */
 import { isDeepStrictEqual } from 'node:util'
 import { z } from 'zod'
 import { didYouMean } from '../core/spelling.ts'
@@ -8,8 +11,8 @@ import { configSchema } from './schema.ts'
 type Issue = z.core.$ZodIssue
 
 /**
- * Converts a zod issue to configuration problems. An issue about unknown keys becomes one problem per key. `value` is the whole
- * configuration as written.
+ * Converts a zod issue to configuration problems. An issue about unknown keys becomes one problem per key. `value` is
+ * the whole configuration as written.
  */
 export function explainIssue(issue: Issue, value: unknown): ConfigProblem[] {
   const path = issue.path as ConfigPath
@@ -21,7 +24,9 @@ function describeIssue(issue: Issue, path: ConfigPath, value: unknown): string {
   switch (issue.code) {
     case 'invalid_key': {
       const known = listKeysAt(path.slice(0, -1), value)
-      return known.length > 0 ? describeUnknownKey(String(path.at(-1)), known) : issue.issues.map(({ message }) => message).join('; ')
+      return known.length > 0
+        ? describeUnknownKey(String(path.at(-1)), known)
+        : issue.issues.map(({ message }) => message).join('; ')
     }
     case 'invalid_type':
       if (valueAt(value, path) === undefined)
@@ -41,8 +46,9 @@ function describeUnknownKey(key: string, known: string[]): string {
 }
 
 /**
- * Returns the error message for a configuration value that should be a string but has another type. The message advises quoting the value,
- * unless the quoted value would also be invalid. For example, `25` for a duration gets the error message for an invalid duration.
+ * Returns the error message for a configuration value that should be a string but has another type. The message advises
+ * quoting the value, unless the quoted value would also be invalid. For example, `25` for a duration gets the error
+ * message for an invalid duration.
  */
 function describeNonString(path: ConfigPath, value: unknown): string {
   const asText = structuredClone(value)
@@ -58,7 +64,11 @@ function describeEnumMismatch(words: string[], given: unknown): string {
   return `must be ${words.length > 1 ? 'one of ' : ''}${words.join(', ')}${nearest && `;${nearest}`}`
 }
 
-function describeUnionMismatch(issue: Extract<Issue, { code: 'invalid_union' }>, path: ConfigPath, value: unknown): string {
+function describeUnionMismatch(
+  issue: Extract<Issue, { code: 'invalid_union' }>,
+  path: ConfigPath,
+  value: unknown,
+): string {
   if ('options' in issue && Array.isArray(issue.options))
     return describeEnumMismatch(issue.options.filter(Boolean).map(String), valueAt(value, path))
   const schemas = findSchemasAt(path, value).map(({ properties = {}, required = [] }) => {
@@ -108,20 +118,28 @@ export function buildConfigJsonSchema(): JsonSchemaNode {
   return z.toJSONSchema(configSchema, { io: 'input' }) as JsonSchemaNode
 }
 
-/** Returns the JSON schemas for a key path in the configuration. Returns several if `value` does not select one variant of a union. */
+/**
+ * Returns the JSON schemas for a key path in the configuration. Returns several if `value` does not select one variant
+ * of a union.
+ */
 function findSchemasAt(path: ConfigPath, value: unknown): JsonSchemaNode[] {
   let schemas = selectVariants(buildConfigJsonSchema(), value)
   let current = value
   for (const key of path) {
     current = childValue(current, key)
-    schemas = schemas.flatMap((schema) => findChildSchema(schema, key)).flatMap((schema) => selectVariants(schema, current))
+    schemas = schemas
+      .flatMap((schema) => findChildSchema(schema, key))
+      .flatMap((schema) => selectVariants(schema, current))
   }
   return schemas
 }
 
 /** Returns the keys that are valid at the path. */
 function listKeysAt(path: ConfigPath, value: unknown): string[] {
-  const listKeys = ({ properties = {}, propertyNames }: JsonSchemaNode) => [...Object.keys(properties), ...(propertyNames?.enum ?? [])]
+  const listKeys = ({ properties = {}, propertyNames }: JsonSchemaNode) => [
+    ...Object.keys(properties),
+    ...(propertyNames?.enum ?? []),
+  ]
   return [...new Set(findSchemasAt(path, value).flatMap(listKeys).map(String))]
 }
 
@@ -130,7 +148,8 @@ function findChildSchema(schema: JsonSchemaNode, word: string | number): JsonSch
   return typeof next === 'object' ? [next] : []
 }
 
-// Selects the variants of a union whose constants, such as `type: s3`, match the value. Returns all variants if none matches.
+// Selects the variants of a union whose constants, such as `type: s3`, match the value. Returns all variants if none
+// matches.
 function selectVariants(schema: JsonSchemaNode, value: unknown): JsonSchemaNode[] {
   const all = listVariants(schema)
   if (!all) return [schema]
@@ -140,7 +159,10 @@ function selectVariants(schema: JsonSchemaNode, value: unknown): JsonSchemaNode[
   return matching.length > 0 ? matching : all
 }
 
-/** Returns the variants of a union, flattening nested unions such as the engines of a driver. Returns undefined for other schemas. */
+/**
+ * Returns the variants of a union, flattening nested unions such as the engines of a driver. Returns undefined for
+ * other schemas.
+ */
 export function listVariants(schema: JsonSchemaNode): JsonSchemaNode[] | undefined {
   return (schema.oneOf ?? schema.anyOf)?.flatMap((variant) => listVariants(variant) ?? variant)
 }

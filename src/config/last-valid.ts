@@ -1,4 +1,7 @@
-/** Keeps a copy of the configuration that `holdfast up` applied last, so that an invalid file does not stop the backups after a restart. */
+/**
+ * Keeps a copy of the configuration that `holdfast up` applied last, so that an invalid file does not stop the backups
+ * after a restart.
+ */
 import { readFile, rm } from 'node:fs/promises'
 import { join, resolve } from 'node:path'
 import { writeDurably } from '../util/filesystem/durable-files.ts'
@@ -24,12 +27,15 @@ export async function loadConfigVersion(file: string): Promise<ConfigVersion> {
 }
 
 /**
- * Loads the configuration file. If that fails, returns the last valid version instead, with the file's error as `rejection`. Relative paths
- * start at the folder of `file` in both cases.
+ * Loads the configuration file. If that fails, returns the last valid version instead, with the file's error as
+ * `rejection`. Relative paths start at the folder of `file` in both cases.
  *
  * @throws CONFIG_INVALID if the file is unreadable or invalid, and no valid copy of it exists.
  */
-export async function loadConfigOrLastValid(file: string, stateDir: string): Promise<ConfigVersion & { rejection?: unknown }> {
+export async function loadConfigOrLastValid(
+  file: string,
+  stateDir: string,
+): Promise<ConfigVersion & { rejection?: unknown }> {
   try {
     return await loadConfigVersion(file)
   } catch (rejection) {
@@ -41,7 +47,9 @@ export async function loadConfigOrLastValid(file: string, stateDir: string): Pro
   }
 }
 
-/** Saves the text of the configuration in use. Only the owner can read the copy, because the text may contain secrets. */
+/**
+ * Saves the text of the configuration in use. Only the owner can read the copy, because the text may contain secrets.
+ */
 export async function saveLastValid(file: string, stateDir: string, text: string): Promise<void> {
   await writeDurably(copyPath(stateDir), formatHeader(file) + text, 0o600).catch(async (error: unknown) => {
     // An outdated copy could bring back old retention rules.

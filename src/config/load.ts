@@ -15,10 +15,11 @@ import { listCommandReferences, mapFileReferences } from '../util/settings/secre
 import { isPath, isVerbatim, listSettings, mapSettings, type Setting } from '../util/settings/setting-kinds.ts'
 
 /**
- * Reads a configuration file and makes its local paths absolute. Its `secretCommands` become available to `resolveSecret`.
- * `loadInventories` adds the databases of its server sources.
+ * Reads a configuration file and makes its local paths absolute. Its `secretCommands` become available to
+ * `resolveSecret`. `loadInventories` adds the databases of its server sources.
  *
- * @throws CONFIG_INVALID if the file is unreadable or invalid. The message and `details.problems` list all problems with line and key.
+ * @throws CONFIG_INVALID if the file is unreadable or invalid. The message and `details.problems` list all problems
+ *   with line and key.
  */
 export const loadConfig = async (path: string): Promise<Config> => loadConfigText(await readConfigFile(path), path)
 
@@ -34,21 +35,27 @@ export async function loadConfigText(text: string, path: string): Promise<Config
 }
 
 /**
- * Parses and validates configuration text without resolving paths. `file` is the file name for error messages, which never quote secrets.
+ * Parses and validates configuration text without resolving paths. `file` is the file name for error messages, which
+ * never quote secrets.
  */
 export const parseConfig = (text: string, file: string): Config => parseAndValidate(text, file).config
 
-function parseAndValidate(text: string, file: string): { config: Config; locate(problems: ConfigProblem[]): LocatedProblem[] } {
+function parseAndValidate(
+  text: string,
+  file: string,
+): { config: Config; locate(problems: ConfigProblem[]): LocatedProblem[] } {
   const lines = new LineCounter()
   // The pretty errors of the YAML parser quote the source text, which may contain a secret.
   const document = parseDocument(text, { lineCounter: lines, prettyErrors: false })
-  if (document.errors.length + document.warnings.length > 0) throw invalidConfigError(file, listSyntaxProblems(document, lines, text))
+  if (document.errors.length + document.warnings.length > 0)
+    throw invalidConfigError(file, listSyntaxProblems(document, lines, text))
   const value: unknown = document.toJS() ?? {}
   const { success, data, error } = configSchema.safeParse(value)
   const problems: ConfigProblem[] = (error?.issues ?? []).flatMap((issue) => explainIssue(issue, value))
   validateSemantics(value, (path, message) => problems.push({ path, message }))
   if (success) problems.push(...findUnknownCommands(data), ...findBastionsInGroups(data))
-  const locate = (all: ConfigProblem[]) => all.map((problem) => ({ ...problem, line: findLine(document, problem.path, lines) }))
+  const locate = (all: ConfigProblem[]) =>
+    all.map((problem) => ({ ...problem, line: findLine(document, problem.path, lines) }))
   if (success && problems.length === 0) return { config: data, locate }
   throw invalidConfigError(file, locate(problems))
 }
@@ -64,7 +71,10 @@ const findUnknownCommands = (config: Config): ConfigProblem[] =>
 /** Reports a bastion of a source with nodes or a failover group. The search for the primary would not use it. */
 const findBastionsInGroups = (config: Config): ConfigProblem[] =>
   Object.entries(config.sources)
-    .filter(([name, source]) => 'ssh' in source && (findSourceGroup(config, name) || listSourceNodes(config, name).length > 0))
+    .filter(
+      ([name, source]) =>
+        'ssh' in source && (findSourceGroup(config, name) || listSourceNodes(config, name).length > 0),
+    )
     .map(([name]) => ({
       path: ['sources', name, 'ssh'],
       message: 'remove it: nodes and the sites of a failover group must be reachable directly',
@@ -81,7 +91,9 @@ function listSyntaxProblems(document: Document, lines: LineCounter, text: string
 
 function invalidConfigError(file: string, problems: LocatedProblem[]): HoldfastError {
   const sorted = [...problems].sort((a, b) => a.line - b.line)
-  const text = sorted.map(({ line, path, message }) => `  line ${line}: ${path.length > 0 ? `${formatConfigPath(path)}: ` : ''}${message}`)
+  const text = sorted.map(
+    ({ line, path, message }) => `  line ${line}: ${path.length > 0 ? `${formatConfigPath(path)}: ` : ''}${message}`,
+  )
   const count = sorted.length === 1 ? 'one problem' : `${sorted.length} problems`
   return errors.configInvalid(`${file} has ${count}:\n${text.join('\n')}`, {
     object: file,
@@ -90,8 +102,14 @@ function invalidConfigError(file: string, problems: LocatedProblem[]): HoldfastE
   })
 }
 
-/** Reports relative paths that exist under the working directory, but not under the directory of the configuration file. */
-async function findMisplacedPaths(config: Config, folder: string, isWritten: (path: string) => boolean): Promise<ConfigProblem[]> {
+/**
+ * Reports relative paths that exist under the working directory, but not under the directory of the configuration file.
+ */
+async function findMisplacedPaths(
+  config: Config,
+  folder: string,
+  isWritten: (path: string) => boolean,
+): Promise<ConfigProblem[]> {
   const found: { at: Setting['at']; path: string }[] = []
   mapPaths(config, (path, { at }) => {
     if (isWritten(path)) found.push({ at, path })
@@ -109,7 +127,10 @@ async function findMisplacedPaths(config: Config, folder: string, isWritten: (pa
   return problems.flat()
 }
 
-/** Returns a copy of a configuration with `change` applied to each local path, in settings and in `${file:…}` references. */
+/**
+ * Returns a copy of a configuration with `change` applied to each local path, in settings and in `${file:…}`
+ * references.
+ */
 export function mapPaths<T>(config: T, change: (path: string, setting: Setting) => string): T {
   return mapSettings(configSchema, config, (setting) => {
     const { kind, value } = setting

@@ -15,7 +15,10 @@ export interface LocatedProblem extends ConfigProblem {
 
 /** Formats a key path like `sources.orders.tables[0]`. */
 export function formatConfigPath(path: ConfigPath): string {
-  return path.reduce<string>((text, key) => (typeof key === 'number' ? `${text}[${key}]` : text ? `${text}.${key}` : key), '')
+  return path.reduce<string>(
+    (text, key) => (typeof key === 'number' ? `${text}[${key}]` : text ? `${text}.${key}` : key),
+    '',
+  )
 }
 
 /** Returns the line of the key, or of its nearest ancestor if the key is missing. */
@@ -32,9 +35,12 @@ export function findLine(document: Document, path: ConfigPath, lines: LineCounte
 }
 
 function findChildNode(node: unknown, word: string | number): { keyNode: unknown; value: unknown } | undefined {
-  if (isSeq(node) && typeof word === 'number' && word in node.items) return { keyNode: node.items[word], value: node.items[word] }
+  if (isSeq(node) && typeof word === 'number' && word in node.items)
+    return { keyNode: node.items[word], value: node.items[word] }
   if (!isMap(node)) return undefined
-  const pair = node.items.find((item) => isPair(item) && String(isScalar(item.key) ? item.key.value : item.key) === String(word))
+  const pair = node.items.find(
+    (item) => isPair(item) && String(isScalar(item.key) ? item.key.value : item.key) === String(word),
+  )
   return pair && { keyNode: pair.key, value: pair.value }
 }
 

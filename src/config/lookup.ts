@@ -45,7 +45,8 @@ export const getDrillConfig = ({ drills }: Pick<Config, 'drills'>, name: string)
  *
  * @throws NOT_FOUND if no source has this name.
  */
-export const getSourceConfig = ({ sources }: Pick<Config, 'sources'>, name: string): SourceConfig => getConfigEntry('source', sources, name)
+export const getSourceConfig = ({ sources }: Pick<Config, 'sources'>, name: string): SourceConfig =>
+  getConfigEntry('source', sources, name)
 
 /** Returns the name and the configuration of each source that is on a PostgreSQL server. */
 export const listPostgresSources = ({ sources }: Pick<Config, 'sources'>) =>
@@ -54,7 +55,10 @@ export const listPostgresSources = ({ sources }: Pick<Config, 'sources'>) =>
 /** An entry of a source's `replicas`: a replica repository, and which recovery points it receives. */
 export type ReplicaSettings = Exclude<SourceConfig['replicas'][number], string>
 
-/** Returns the replica repositories of a source with defaults applied, in the order in which a restore falls back to them. */
+/**
+ * Returns the replica repositories of a source with defaults applied, in the order in which a restore falls back to
+ * them.
+ */
 export function listReplicaTargets({ replicas = [] }: Partial<Pick<SourceConfig, 'replicas'>>): ReplicaSettings[] {
   return replicas.map((replica) => (typeof replica === 'string' ? { to: replica, wal: true, verify: 'read' } : replica))
 }
@@ -64,20 +68,27 @@ export function listSourceRepositories(source: Pick<SourceConfig, 'repository' |
   return [source.repository, ...listReplicaTargets(source).map(({ to }) => to)]
 }
 
-/** Returns the repositories in which the source's engine keeps its backups, the source's own first. Empty if Holdfast stores them. */
-export const listEngineRepositories = (source: SourceConfig): EngineRepository[] => getTraits(source).engineRepositories ?? []
+/**
+ * Returns the repositories in which the source's engine keeps its backups, the source's own first. Empty if Holdfast
+ * stores them.
+ */
+export const listEngineRepositories = (source: SourceConfig): EngineRepository[] =>
+  getTraits(source).engineRepositories ?? []
 
 /** Returns true if the source's backups are taken into this repository, and false if it receives copies. */
 export const hasOriginalBackups = (source: SourceConfig, repository: string): boolean =>
   [source, ...listEngineRepositories(source)].some((holder) => holder.repository === repository)
 
-/** Returns the names of the repositories of {@link listEngineRepositories}. They store only the manifests of the source's backups. */
+/**
+ * Returns the names of the repositories of {@link listEngineRepositories}. They store only the manifests of the
+ * source's backups.
+ */
 export const listManifestRepositories = (source: SourceConfig): string[] =>
   listEngineRepositories(source).map(({ repository }) => repository)
 
 /**
- * Lists the catalogs that can refer to the backups and WAL of one pgBackRest repository: one for each source that uses the stanza there,
- * including the source `name`. Empty if that source does not use pgBackRest.
+ * Lists the catalogs that can refer to the backups and WAL of one pgBackRest repository: one for each source that uses
+ * the stanza there, including the source `name`. Empty if that source does not use pgBackRest.
  *
  * @param repository - A replica repository of the source. By default, its own repository.
  */
@@ -93,14 +104,21 @@ export function listStanzaCatalogs(config: Pick<Config, 'sources'>, name: string
   })
 }
 
-/** Returns the site of a host: from `hosts`, or else the site of a failover group that runs on it. Undefined if it has none. */
-export function getHostSite({ hosts, failoverGroups }: Pick<Config, 'hosts' | 'failoverGroups'>, host: string): string | undefined {
+/**
+ * Returns the site of a host: from `hosts`, or else the site of a failover group that runs on it. Undefined if it has
+ * none.
+ */
+export function getHostSite(
+  { hosts, failoverGroups }: Pick<Config, 'hosts' | 'failoverGroups'>,
+  host: string,
+): string | undefined {
   const servers = Object.values(failoverGroups).flatMap(listGroupServers)
   return hosts[host]?.site ?? servers.find((server) => server.host === host)?.site
 }
 
 /**
- * Returns the repositories to search for a recovery point: `repository` if it is given, otherwise all repositories of the source.
+ * Returns the repositories to search for a recovery point: `repository` if it is given, otherwise all repositories of
+ * the source.
  *
  * @param name - The name of the source, for the error message.
  * @throws NOT_FOUND if the source does not use `repository`.
@@ -113,13 +131,19 @@ export function selectRepositories(
   const all = listSourceRepositories(source)
   if (repository === undefined) return all
   if (all.includes(repository)) return [repository]
-  throw errors.notFound(`${name} has no recovery points in a repository "${repository}"; it has them in ${all.join(', ')}`, {
-    object: repository,
-    next: `choose one of ${all.join(', ')}, or add it to sources.${name}.replicas`,
-  })
+  throw errors.notFound(
+    `${name} has no recovery points in a repository "${repository}"; it has them in ${all.join(', ')}`,
+    {
+      object: repository,
+      next: `choose one of ${all.join(', ')}, or add it to sources.${name}.replicas`,
+    },
+  )
 }
 
-/** Returns the names of the source's `holdfast wal push` archives: the current archive first, then the archives that it used earlier. */
+/**
+ * Returns the names of the source's `holdfast wal push` archives: the current archive first, then the archives that it
+ * used earlier.
+ */
 export const listSourceArchives = (source: SourceConfig): string[] => getTraits(source).archives ?? []
 
 /** Returns the names of the sources that use the archive. */
@@ -127,15 +151,18 @@ export const listArchiveOwners = ({ sources }: Pick<Config, 'sources'>, archive:
   Object.keys(sources).filter((name) => listSourceArchives(sources[name] as SourceConfig).includes(archive))
 
 /**
- * Returns the regular expression for the WAL file names of a Raft cluster's archive. A name such as `101-200.wal` contains the numbers of
- * the first and last log entry in the file. Returns undefined if no source uses the archive.
+ * Returns the regular expression for the WAL file names of a Raft cluster's archive. A name such as `101-200.wal`
+ * contains the numbers of the first and last log entry in the file. Returns undefined if no source uses the archive.
  */
 export function getSegmentNamePattern(config: Pick<Config, 'sources'>, archive: string): string | undefined {
   return listArchiveOwners(config, archive).length > 0 ? ENTRY_RANGE_PATTERN : undefined
 }
 
 /** Returns the archives of the source that have a retention period (`keep`). */
-export function listArchiveRetention({ archives }: Pick<Config, 'archives'>, source: SourceConfig): { archive: string; keep: string }[] {
+export function listArchiveRetention(
+  { archives }: Pick<Config, 'archives'>,
+  source: SourceConfig,
+): { archive: string; keep: string }[] {
   return listSourceArchives(source).flatMap((archive) => {
     const keep = archives[archive]?.keepWithin
     return keep === undefined ? [] : [{ archive, keep }]
@@ -143,16 +170,24 @@ export function listArchiveRetention({ archives }: Pick<Config, 'archives'>, sou
 }
 
 /** Returns the archives of the source that are replicated to the repository `to`. */
-export function listReplicatedArchives({ archives }: Pick<Config, 'archives'>, source: SourceConfig, to: string): string[] {
+export function listReplicatedArchives(
+  { archives }: Pick<Config, 'archives'>,
+  source: SourceConfig,
+  to: string,
+): string[] {
   const replicatesWal = listReplicaTargets(source).some((replica) => replica.to === to && replica.wal)
   return replicatesWal ? listSourceArchives(source).filter((archive) => archives[archive]?.repository !== to) : []
 }
 
 /**
- * Returns the source's WAL replica repositories that already store the original WAL archive, and so need no copy. The result has at most
- * one name.
+ * Returns the source's WAL replica repositories that already store the original WAL archive, and so need no copy. The
+ * result has at most one name.
  */
-export function listReplicasSharingArchive({ archives }: Pick<Config, 'archives'>, source: SourceConfig, archive: string): string[] {
+export function listReplicasSharingArchive(
+  { archives }: Pick<Config, 'archives'>,
+  source: SourceConfig,
+  archive: string,
+): string[] {
   return listReplicaTargets(source).flatMap(({ to, wal }) => (wal && archives[archive]?.repository === to ? [to] : []))
 }
 
@@ -161,23 +196,31 @@ export function listArchiveRepositories(config: Pick<Config, 'sources' | 'archiv
   const primary = config.archives[archive]?.repository
   const sources = listArchiveOwners(config, archive).map((name) => config.sources[name] as SourceConfig)
   const replicas = sources.flatMap((source) =>
-    listReplicaTargets(source).flatMap(({ to }) => (listReplicatedArchives(config, source, to).includes(archive) ? [to] : [])),
+    listReplicaTargets(source).flatMap(({ to }) =>
+      listReplicatedArchives(config, source, to).includes(archive) ? [to] : [],
+    ),
   )
   return [...new Set([...(primary === undefined ? [] : [primary]), ...replicas])]
 }
 
-/** Returns true if no schedule backs up the source and no limit would notice that, unless `freshness: off` says that this is intended. */
+/**
+ * Returns true if no schedule backs up the source and no limit would notice that, unless `freshness: off` says that
+ * this is intended.
+ */
 export function isUnscheduled(config: Pick<Config, 'sources' | 'sets'>, name: string): boolean {
   const source = getSourceConfig(config, name)
-  if (source.freshness !== undefined || source.objectives?.rpo !== undefined || getTraits(source).isBackedUpWhenDue) return false
+  if (source.freshness !== undefined || source.objectives?.rpo !== undefined || getTraits(source).isBackedUpWhenDue)
+    return false
   const isInScheduledSet = Object.values(config.sets).some(
-    ({ schedule, sources }) => schedule && sources.some((member) => (typeof member === 'string' ? member : member.name) === name),
+    ({ schedule, sources }) =>
+      schedule && sources.some((member) => (typeof member === 'string' ? member : member.name) === name),
   )
   return !isInScheduledSet && !Object.keys(source.schedules).some(kindOfSchedule)
 }
 
 /** Returns the `warmStandby` setting of a source, if it has one. */
-export const findWarmStandby = (source: SourceConfig | undefined) => (source && isDump(source) ? source.warmStandby : undefined)
+export const findWarmStandby = (source: SourceConfig | undefined) =>
+  source && isDump(source) ? source.warmStandby : undefined
 
 /**
  * Returns a source with its warm standby and that standby's server.
@@ -187,7 +230,8 @@ export const findWarmStandby = (source: SourceConfig | undefined) => (source && 
 export function getWarmStandby(config: Config, name: string) {
   const source = getSourceConfig(config, name)
   const standby = findWarmStandby(source)
-  if (standby && isDump(source)) return { source, standby, server: getConfigEntry('server', config.servers, standby.server) }
+  if (standby && isDump(source))
+    return { source, standby, server: getConfigEntry('server', config.servers, standby.server) }
   throw errors.notFound(`${name} has no warm standby in the configuration`, {
     object: name,
     next: isDump(source)
@@ -201,7 +245,11 @@ export function getWarmStandby(config: Config, name: string) {
  *
  * @throws NOT_FOUND if the configuration has no such subject for the scope.
  */
-export function classifyDrillSubject(config: Config, scope: string | undefined, subject: string): 'source' | 'set' | 'scenario' | 'group' {
+export function classifyDrillSubject(
+  config: Config,
+  scope: string | undefined,
+  subject: string,
+): 'source' | 'set' | 'scenario' | 'group' {
   if (scope === 'tabletop') return getConfigEntry('scenario', config.scenarios, subject) && 'scenario'
   if (scope === 'warm-standby') return getWarmStandby(config, subject) && 'source'
   if (scope !== 'restore') return getConfigEntry('failover group', config.failoverGroups, subject) && 'group'

@@ -23,7 +23,8 @@ export const listGroupServers = ({ sites }: Pick<FailoverGroupConfig, 'sites'>):
   Object.entries(sites).flatMap(([site, settings]) => listSiteServers(settings).map((server) => ({ ...server, site })))
 
 /** Returns true if a site of the group is a Patroni cluster. */
-export const usesPatroni = ({ sites }: Pick<FailoverGroupConfig, 'sites'>): boolean => Object.values(sites).some(({ patroni }) => patroni)
+export const usesPatroni = ({ sites }: Pick<FailoverGroupConfig, 'sites'>): boolean =>
+  Object.values(sites).some(({ patroni }) => patroni)
 
 type Address = Pick<NodeConfig, 'address' | 'port'>
 
@@ -34,7 +35,8 @@ type Address = Pick<NodeConfig, 'address' | 'port'>
  */
 export function pointToServer(connection: string, server: Address, all: readonly Address[] = [server]): string {
   const params = parseConnection(connection)
-  const getPort = ({ port }: Address) => String(port ?? (params['port']?.split(',')[0] || process.env['PGPORT'] || 5432))
+  const getPort = ({ port }: Address) =>
+    String(port ?? (params['port']?.split(',')[0] || process.env['PGPORT'] || 5432))
   const list = { host: all.map(({ address }) => address).join(), port: all.map(getPort).join() }
   const change = { host: server.address, hostaddr: undefined, port: getPort(server), target_session_attrs: undefined }
   return formatConnection(params, { ...change, holdfast_servers: all.length > 1 ? formatConnection(list) : undefined })

@@ -15,7 +15,8 @@ export function resolveObjectives(
   own: { rto?: string; rpo?: string } | undefined,
   scenario?: string,
 ): RecoveryObjectives {
-  const { rto = own?.rto, rpo = own?.rpo } = scenario === undefined ? {} : getConfigEntry('scenario', scenarios, scenario)
+  const { rto = own?.rto, rpo = own?.rpo } =
+    scenario === undefined ? {} : getConfigEntry('scenario', scenarios, scenario)
   const toSeconds = (duration?: string) => (duration === undefined ? undefined : parseDurationSeconds(duration))
   return { scenario, rtoSeconds: toSeconds(rto), rpoSeconds: toSeconds(rpo) }
 }

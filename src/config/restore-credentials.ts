@@ -1,16 +1,21 @@
 /**
- * Selects the privileged login of a restore in place or a copy-back: a file that the run names, else the source's `restore.connection`,
- * else the source's own login.
+ * Selects the privileged login of a restore in place or a copy-back: a file that the run names, else the source's
+ * `restore.connection`, else the source's own login.
  *
- * Any user who may start a restore can name the file. It must therefore be in `access.credentialsDir` and be named after the source. It
- * cannot change the server or the database, and no error quotes its contents.
+ * Any user who may start a restore can name the file. It must therefore be in `access.credentialsDir` and be named
+ * after the source. It cannot change the server or the database, and no error quotes its contents.
  */
 import { basename, dirname, join, resolve } from 'node:path'
 import { errors, type HoldfastError } from '../core/errors.ts'
 import { DRIVERS, getTraits } from '../drivers/registry.ts'
 import { hideSecret } from '../util/logging/redaction.ts'
 import { trackLogin } from '../postgres/connection/configured-connection.ts'
-import { type ConnectionParams, formatConnection, parseConnection, parseKeywordValues } from '../postgres/connection/conninfo.ts'
+import {
+  type ConnectionParams,
+  formatConnection,
+  parseConnection,
+  parseKeywordValues,
+} from '../postgres/connection/conninfo.ts'
 import type { Config, SourceConfig } from './schema.ts'
 import { resolveSecret } from '../util/settings/secrets.ts'
 import { getKind, isCredential } from '../util/settings/setting-kinds.ts'
@@ -35,7 +40,8 @@ export interface SourceLogin<C = SourceConfig> {
 }
 
 /**
- * Returns the source's settings with the privileged login in place of its own. They may contain secrets, so never store or log them.
+ * Returns the source's settings with the privileged login in place of its own. They may contain secrets, so never store
+ * or log them.
  *
  * @throws INPUT_INVALID if `credentials` names a file that is not allowed, or the source has no login.
  * @throws SECRET_MISSING if the secret cannot be read.
@@ -66,20 +72,28 @@ function resolveCredentialsFile(folder: string, { source, credentials = '' }: Re
   const path = resolve(folder, /^\$\{file:([\w./-]+)\}$/.exec(credentials)?.[1] ?? '')
   // Names of sources have no dots, so no file belongs to two sources.
   if (dirname(path) === resolve(folder) && basename(path).split('.')[0] === source) return path
-  throw errors.inputInvalid(`Cannot use these credentials: a run may name only the files ${source} and ${source}.* in ${folder}`, {
-    object: 'credentials',
-    next: `write the login to ${join(folder, source)} on the worker, and pass \${file:${source}}`,
-  })
+  throw errors.inputInvalid(
+    `Cannot use these credentials: a run may name only the files ${source} and ${source}.* in ${folder}`,
+    {
+      object: 'credentials',
+      next: `write the login to ${join(folder, source)} on the worker, and pass \${file:${source}}`,
+    },
+  )
 }
 
 async function readPostgresLogin(connection: string, reference: string, origin: string) {
   const source = parseConnection(await resolveSecret(connection))
-  return { connection: trackLogin(formatConnection(mergePostgresLogin(source, await resolveSecret(reference), origin)), reference) }
+  return {
+    connection: trackLogin(
+      formatConnection(mergePostgresLogin(source, await resolveSecret(reference), origin)),
+      reference,
+    ),
+  }
 }
 
 /**
- * Returns the parameters of `source` with the user and the password of the connection string `login`. Other parameters of `login`, such as
- * a client certificate, also take precedence.
+ * Returns the parameters of `source` with the user and the password of the connection string `login`. Other parameters
+ * of `login`, such as a client certificate, also take precedence.
  *
  * @param origin - The name of the setting or file that holds `login`, for error messages.
  * @throws CONFIG_INVALID if `login` is malformed, has no user, or names another server or database.
@@ -92,7 +106,9 @@ export function mergePostgresLogin(source: ConnectionParams, login: string, orig
   const { PGDATABASE, PGUSER, USER = '' } = process.env
   const address = { ...rest, dbname: source['dbname'] || PGDATABASE || source['user'] || PGUSER || USER }
   const expected: ConnectionParams = { port: '5432', ...address }
-  const other = Object.keys(params).find((keyword) => ADDRESS_PARAMETER.test(keyword) && params[keyword] !== expected[keyword])
+  const other = Object.keys(params).find(
+    (keyword) => ADDRESS_PARAMETER.test(keyword) && params[keyword] !== expected[keyword],
+  )
   if (other === undefined) return { ...address, ...params }
   throw errors.configInvalid(`Cannot use ${origin}: its ${other} differs from that of the source's connection`, {
     object: origin,
@@ -100,10 +116,19 @@ export function mergePostgresLogin(source: ConnectionParams, login: string, orig
   })
 }
 
-/** Returns all login settings of the driver. Settings that the secret lacks are undefined, so that two logins are never mixed. */
-async function readLoginSettings({ driver }: SourceConfig, reference: string, origin: string): Promise<Record<string, string | undefined>> {
+/**
+ * Returns all login settings of the driver. Settings that the secret lacks are undefined, so that two logins are never
+ * mixed.
+ */
+async function readLoginSettings(
+  { driver }: SourceConfig,
+  reference: string,
+  origin: string,
+): Promise<Record<string, string | undefined>> {
   const schema = DRIVERS[driver].config
-  const kinds = new Map(Object.entries('shape' in schema ? schema.shape : {}).map(([key, field]) => [key, getKind(field, key)]))
+  const kinds = new Map(
+    Object.entries('shape' in schema ? schema.shape : {}).map(([key, field]) => [key, getKind(field, key)]),
+  )
   const keys = [...kinds.keys()].filter((key) => kinds.get(key) === 'user' || isCredential(kinds.get(key)))
   if (keys.length === 0)
     throw errors.inputInvalid(`Cannot use credentials: the ${driver} driver has no login`, {
@@ -118,7 +143,10 @@ async function readLoginSettings({ driver }: SourceConfig, reference: string, or
   return Object.fromEntries(keys.map((key) => [key, given[key]]))
 }
 
-/** Returns no parameters if the text is invalid. The parser's error is dropped, because it may quote a part of a password. */
+/**
+ * Returns no parameters if the text is invalid. The parser's error is dropped, because it may quote a part of a
+ * password.
+ */
 function tryParse(parse: (text: string) => ConnectionParams, text: string): ConnectionParams {
   try {
     return parse(text.trim())
@@ -128,4 +156,7 @@ function tryParse(parse: (text: string) => ConnectionParams, text: string): Conn
 }
 
 const invalidLoginError = (origin: string, syntax: string): HoldfastError =>
-  errors.configInvalid(`Cannot use ${origin}: it is not a valid login`, { object: origin, next: `write it as ${syntax}` })
+  errors.configInvalid(`Cannot use ${origin}: it is not a valid login`, {
+    object: origin,
+    next: `write it as ${syntax}`,
+  })

@@ -22,8 +22,8 @@ export * from '../applications/dns-config.ts'
 export { duration } from '../util/settings/values.ts'
 
 /**
- * The schema of holdfast.yaml, which validates structure and types only. validate.ts checks calendars, time zones and references between
- * sections.
+ * The schema of holdfast.yaml, which validates structure and types only. validate.ts checks calendars, time zones and
+ * references between sections.
  */
 export const configSchema = z.strictObject({
   temporal: z
@@ -50,13 +50,18 @@ export const configSchema = z.strictObject({
   secretCommands: z
     .record(name, command)
     .optional()
-    .describe('commands that print a secret, for references like ${command:NAME}. They run in the folder of this file, without a shell'),
+    .describe(
+      'commands that print a secret, for references like ${command:NAME}. They run in the folder of this file, without a shell',
+    ),
   repositories: z.record(name, repositorySchema),
   pruneHost: name
     .optional()
     .describe('host whose worker deletes from the repositories, so that the keys of all others need only read and add'),
   hosts: z
-    .record(name, z.strictObject({ site: name.describe('site or region whose loss would make this host unavailable, like east') }))
+    .record(
+      name,
+      z.strictObject({ site: name.describe('site or region whose loss would make this host unavailable, like east') }),
+    )
     .default({})
     .describe('the site of each host. The host of a site of a failover group needs no entry'),
   encryption: z.strictObject({
@@ -64,8 +69,14 @@ export const configSchema = z.strictObject({
       .array(z.string().regex(/^age1/, 'an age recipient begins with age1'))
       .min(1)
       .describe('public age keys; each matching identity can decrypt every backup'),
-    breakGlass: z.string().regex(/^age1/).optional().describe('additional public key for emergencies, whose identity is stored offline'),
-    identityFile: credentialFile.optional().describe('file with the age identity of this worker, which it needs to verify and restore'),
+    breakGlass: z
+      .string()
+      .regex(/^age1/)
+      .optional()
+      .describe('additional public key for emergencies, whose identity is stored offline'),
+    identityFile: credentialFile
+      .optional()
+      .describe('file with the age identity of this worker, which it needs to verify and restore'),
     check: z
       .union([z.string(), z.literal(false)])
       .default('weekly')
@@ -101,7 +112,10 @@ export interface ServerSource {
   problem?: string
 }
 
-/** A parsed configuration with defaults applied. Secret references are not resolved. Only `viewConfigAsOf` sets `asOf` and `present`. */
+/**
+ * A parsed configuration with defaults applied. Secret references are not resolved. Only `viewConfigAsOf` sets `asOf`
+ * and `present`.
+ */
 export type Config = z.infer<typeof configSchema> & {
   asOf?: string
   present?: Config

@@ -1,7 +1,9 @@
 /**
- * Reads recovery points and WAL from their configured repository, and falls back to the replica repositories if that read fails.
+ * Reads recovery points and WAL from their configured repository, and falls back to the replica repositories if that
+ * read fails.
  *
- * Workflows cannot import this module. Instead, they retry the whole activity on a replica after an error in `FALLBACK_ERROR_CODES`.
+ * Workflows cannot import this module. Instead, they retry the whole activity on a replica after an error in
+ * `FALLBACK_ERROR_CODES`.
  */
 import { getConfigEntry, getSourceConfig, listArchiveRepositories, selectRepositories } from './lookup.ts'
 import type { Config } from './schema.ts'
@@ -14,7 +16,10 @@ import { openStore } from '../repository/stores/open.ts'
 import { hasWalObjects } from '../repository/wal/fetch.ts'
 import type { FetchableWalArchive } from '../repository/wal/layout.ts'
 
-/** Timeout after which a read falls back to a replica repository. For hangs that the circuit breaker cannot see, such as an NFS mount. */
+/**
+ * Timeout after which a read falls back to a replica repository. For hangs that the circuit breaker cannot see, such as
+ * an NFS mount.
+ */
 const REPOSITORY_TIMEOUT_SECONDS = 45
 
 /**
@@ -22,10 +27,17 @@ const REPOSITORY_TIMEOUT_SECONDS = 45
  *
  * @throws STORE_UNREACHABLE on timeout.
  */
-export function withRepositoryTimeout<T>(request: Promise<T>, repository: string, seconds = REPOSITORY_TIMEOUT_SECONDS): Promise<T> {
+export function withRepositoryTimeout<T>(
+  request: Promise<T>,
+  repository: string,
+  seconds = REPOSITORY_TIMEOUT_SECONDS,
+): Promise<T> {
   const message = `the repository ${repository} did not answer within ${seconds} s`
   const timeout = Promise.withResolvers<never>()
-  const timer = setTimeout(() => timeout.reject(errors.storeUnreachable(message, { object: repository })), seconds * 1000)
+  const timer = setTimeout(
+    () => timeout.reject(errors.storeUnreachable(message, { object: repository })),
+    seconds * 1000,
+  )
   return Promise.race([request, timeout.promise]).finally(() => clearTimeout(timer))
 }
 
@@ -46,20 +58,27 @@ export async function readWithReplicaFallback<T>(
 ): Promise<{ found: T; repository: string; warnings: Warning[] }> {
   const { found: result, failures } = await tryRepositories(
     selectRepositories(getSourceConfig(config, query.source), query.source, query.repository),
-    async (repository) => ({ found: await read({ catalog: await services.catalog(repository), repository }), repository }),
+    async (repository) => ({
+      found: await read({ catalog: await services.catalog(repository), repository }),
+      repository,
+    }),
     // A recovery point in an archive storage class may be directly readable in a replica.
     ({ code }) => FALLBACK_ERROR_CODES.includes(code) || code === 'POINT_ARCHIVED',
   )
   if (!result) throw failures[0]?.error
-  const messages = failures.map(({ repository, error }) => `${repository}: ${error.message}; the replica in ${result.repository} is used`)
+  const messages = failures.map(
+    ({ repository, error }) => `${repository}: ${error.message}; the replica in ${result.repository} is used`,
+  )
   return { ...result, warnings: toWarnings('replica-used', ...messages) }
 }
 
 /**
- * Opens an archive of WAL segments for reading. Uses the repository that `holdfast wal push` writes to, or else the first readable
- * repository with a replica of the archive. With `includeReplicas`, a segment that is missing in one repository is read from the others.
+ * Opens an archive of WAL segments for reading. Uses the repository that `holdfast wal push` writes to, or else the
+ * first readable repository with a replica of the archive. With `includeReplicas`, a segment that is missing in one
+ * repository is read from the others.
  *
- * If no repository is readable, still returns the archive in the first repository, and the error surfaces when a segment is read.
+ * If no repository is readable, still returns the archive in the first repository, and the error surfaces when a
+ * segment is read.
  *
  * @param options - `only` names the one repository to read.
  * @throws NOT_FOUND if the archive is not configured.
@@ -80,7 +99,10 @@ export async function openWalArchive(
   })
   if (only !== undefined || replicas.length === 0) return open(only ?? own)
 
-  /** Opens the archive in one repository. Returns undefined if the archive is empty, as happens if its disk is not mounted. */
+  /**
+   * Opens the archive in one repository. Returns undefined if the archive is empty, as happens if its disk is not
+   * mounted.
+   */
   const openUnlessEmpty = async (repository: string) => {
     const opened = await open(repository)
     let hasSegments = false
@@ -92,8 +114,8 @@ export async function openWalArchive(
     return hasSegments ? opened : undefined
   }
   /**
-   * Opens the WAL archive in the first readable repository, or in every readable repository if `all` is true. Skips repositories that are
-   * empty, fail or time out.
+   * Opens the WAL archive in the first readable repository, or in every readable repository if `all` is true. Skips
+   * repositories that are empty, fail or time out.
    */
   const openReadable = async ({ all }: { all: boolean }) => {
     const readable: FetchableWalArchive[] = []

@@ -16,13 +16,19 @@ interface SourceConnections {
   liveConnection(source: string): Promise<string>
 }
 
-/** The database that a restore to a server writes, and the server's mapping of roles. The mapping is empty for the source's own database. */
+/**
+ * The database that a restore to a server writes, and the server's mapping of roles. The mapping is empty for the
+ * source's own database.
+ */
 export interface ResolvedServer {
   destination: ServerDestination
   roles: Record<string, string>
 }
 
-/** Returns the connection string for the primary of an entry of `servers`. Throws NOT_FOUND, SECRET_MISSING or SOURCE_UNREACHABLE. */
+/**
+ * Returns the connection string for the primary of an entry of `servers`. Throws NOT_FOUND, SECRET_MISSING or
+ * SOURCE_UNREACHABLE.
+ */
 export const resolveServerConnection = async (config: Config, server: string): Promise<string> =>
   selectServer(await resolveConnection(getConfigEntry('server', config.servers, server)), { role: 'primary' })
 
@@ -55,14 +61,23 @@ export async function resolveServerDestination(
   const destination = { name: server, database, isSource }
   if (isSource) return { destination, roles: {} }
   const { roles, sqlFiles } = getConfigEntry('server', services.config.servers, server)
-  // A misspelled name would leave the copy unmasked. With a server source, the validation of the file cannot notice that.
+  // A misspelled name would leave the copy unmasked. With a server source, the validation of the file cannot notice
+  // that.
   if (services.config.serverSources)
-    for (const name of Object.keys(sqlFiles)) getConfigEntry('source', services.config.sources, name, `correct servers.${server}.sqlFiles`)
+    for (const name of Object.keys(sqlFiles))
+      getConfigEntry('source', services.config.sources, name, `correct servers.${server}.sqlFiles`)
   return { destination: { ...destination, script: sqlFiles[source] }, roles }
 }
 
-/** Returns the sources whose database is `database` on the server of `connection`. Contacts only the sources with that database name. */
-async function findSourcesOfDatabase(services: SourceConnections, connection: string, database: string): Promise<string[]> {
+/**
+ * Returns the sources whose database is `database` on the server of `connection`. Contacts only the sources with that
+ * database name.
+ */
+async function findSourcesOfDatabase(
+  services: SourceConnections,
+  connection: string,
+  database: string,
+): Promise<string[]> {
   const dumped = Object.entries(services.config.sources).filter(([, source]) => isDump(source))
   const found = await Promise.all(
     dumped.map(async ([source]) => {
@@ -76,7 +91,11 @@ async function findSourcesOfDatabase(services: SourceConnections, connection: st
 }
 
 /** Runs the SQL checks of a source in a database on a live server. */
-export async function runSourceChecks({ verify }: SourceConfig, connection: string, signal: AbortSignal): Promise<CheckOutcome[]> {
+export async function runSourceChecks(
+  { verify }: SourceConfig,
+  connection: string,
+  signal: AbortSignal,
+): Promise<CheckOutcome[]> {
   const queries = verify.checks.flatMap((check, index) =>
     'sql' in check && check.sql ? { name: check.name ?? `check ${index + 1}`, sql: check.sql } : [],
   )

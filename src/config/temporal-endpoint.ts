@@ -1,4 +1,7 @@
-/** Finds the Temporal server and the names of the sources for a command that only starts a run. Validating holdfast.yaml takes longer than starting the run. */
+/**
+ * Finds the Temporal server and the names of the sources for a command that only starts a run. Validating holdfast.yaml
+ * takes longer than starting the run.
+ */
 import { hash } from 'node:crypto'
 import { readFile, writeFile } from 'node:fs/promises'
 import { getCompileCacheDir } from 'node:module'
@@ -8,9 +11,11 @@ import type { TemporalEndpoint } from '../util/network/temporal-connection.ts'
 import { readConfigFile } from './read-file.ts'
 
 /**
- * Returns the Temporal server of a configuration file, and the names of its sources. Validates the whole file, unless this user has validated the same text before.
+ * Returns the Temporal server of a configuration file, and the names of its sources. Validates the whole file, unless
+ * this user has validated the same text before.
  *
- * @param cacheDir - The directory that remembers the last valid text of each file, as a hash. Without it, the file is always validated.
+ * @param cacheDir - The directory that remembers the last valid text of each file, as a hash. Without it, the file is
+ *   always validated.
  * @throws CONFIG_INVALID if the file is unreadable or invalid.
  */
 export async function readConfigSummary(

@@ -1,7 +1,9 @@
 /**
- * Semantic validation of the configuration: references between sections, calendars, time zones and conflicting settings.
+ * Semantic validation of the configuration: references between sections, calendars, time zones and conflicting
+ * settings.
  *
- * The checks run on the raw YAML value, so that problems are reported together with schema errors. Values of the wrong type are skipped.
+ * The checks run on the raw YAML value, so that problems are reported together with schema errors. Values of the wrong
+ * type are skipped.
  */
 import { parseCalendar, shortestInterval } from '../core/time/schedule-calendar.ts'
 import { parseDurationSeconds } from '../core/format.ts'
@@ -24,7 +26,8 @@ type Fields = Record<string, unknown>
 export function validateSemantics(config: unknown, report: Report): void {
   const sections = asFields(config)
   const { repositories, sources, archives, sets, failoverGroups, notifications, encryption, signing } = sections
-  for (const [key, source] of asEntries(sources)) checkSource(key, source, sections, prefixPaths(report, 'sources', key))
+  for (const [key, source] of asEntries(sources))
+    checkSource(key, source, sections, prefixPaths(report, 'sources', key))
   for (const [key, repository] of asEntries(repositories)) {
     const reportRepository = prefixPaths(report, 'repositories', key)
     const { at, timezone } = asFields(repository.bandwidth)
@@ -32,7 +35,8 @@ export function validateSemantics(config: unknown, report: Report): void {
       checkSyntax(['bandwidth', 'at', index, 'window'], asFields(limit).window, parseWeeklyWindow, reportRepository)
     checkTimezone(['bandwidth', 'timezone'], timezone, reportRepository)
     const pgbackrestSources = asEntries(sources).flatMap(([name, source]) =>
-      usesPgbackrest(source) && [source.repository, ...asList(source.replicas).map((replica) => asFields(replica).to)].includes(key)
+      usesPgbackrest(source) &&
+      [source.repository, ...asList(source.replicas).map((replica) => asFields(replica).to)].includes(key)
         ? name
         : [],
     )
@@ -50,7 +54,8 @@ export function validateSemantics(config: unknown, report: Report): void {
     checkReference(['failoverGroups', key, 'source'], group.source, 'source', omitServerSources(sources), report)
     checkPlanSteps(group, sections, prefixPaths(report, 'failoverGroups', key, 'steps'))
   }
-  for (const [key, scenario] of asEntries(sections.scenarios)) checkScenario(scenario, sections, prefixPaths(report, 'scenarios', key))
+  for (const [key, scenario] of asEntries(sections.scenarios))
+    checkScenario(scenario, sections, prefixPaths(report, 'scenarios', key))
   // A misspelled name would leave a copy unmasked.
   for (const [key, server] of asEntries(sections.servers))
     for (const source of Object.keys(asFields(server.sqlFiles)))
@@ -62,18 +67,23 @@ export function validateSemantics(config: unknown, report: Report): void {
   checkSyntax(['encryption', 'check'], asFields(encryption).check, parseCalendar, report)
   const { recipients, breakGlass } = asFields(encryption)
   if (hasMixedRecipientTypes([...asList(recipients), breakGlass].filter((entry) => typeof entry === 'string')))
-    report(['encryption'], 'age cannot encrypt for post-quantum keys (age1pq1…) and other keys together: use one kind, also for breakGlass')
+    report(
+      ['encryption'],
+      'age cannot encrypt for post-quantum keys (age1pq1…) and other keys together: use one kind, also for breakGlass',
+    )
   checkSigning(asFields(signing), report)
   checkSiteNames(sections, report)
 }
 
 /**
- * Reports a scenario that loses an unknown site, and a site that resembles a site of a failover group in which no repository is. A
- * repository with a misspelled site would seem to survive the loss of its real site.
+ * Reports a scenario that loses an unknown site, and a site that resembles a site of a failover group in which no
+ * repository is. A repository with a misspelled site would seem to survive the loss of its real site.
  */
 function checkSiteNames(sections: Fields, report: Report): void {
   const listNamed = (section: string) =>
-    asEntries(sections[section]).flatMap(([key, { site }]) => (typeof site === 'string' ? { path: [section, key, 'site'], site } : []))
+    asEntries(sections[section]).flatMap(([key, { site }]) =>
+      typeof site === 'string' ? { path: [section, key, 'site'], site } : [],
+    )
   const named = [...listNamed('repositories'), ...listNamed('hosts')]
   const ofGroups = asEntries(sections.failoverGroups).flatMap(([, { sites }]) =>
     asEntries(sites).map(([name, { host }]) => String(asFields(asFields(sections.hosts)[String(host)]).site ?? name)),
@@ -85,10 +95,14 @@ function checkSiteNames(sections: Fields, report: Report): void {
       didYouMean(site, [name]) || sortLetters(site) === sortLetters(name) || name.includes(site) || site.includes(name)
     const meant = vacant.find(resembles)
     if (meant)
-      report(path, `did you mean "${meant}", the site of a failover group? If "${site}" is another site, give it a less similar name`)
+      report(
+        path,
+        `did you mean "${meant}", the site of a failover group? If "${site}" is another site, give it a less similar name`,
+      )
   }
   const known = Object.fromEntries([...ofGroups, ...named.map(({ site }) => site), NO_SITE].map((name) => [name, true]))
-  for (const [key, { lose }] of asEntries(sections.scenarios)) checkReference(['scenarios', key, 'lose'], lose, 'site', known, report)
+  for (const [key, { lose }] of asEntries(sections.scenarios))
+    checkReference(['scenarios', key, 'lose'], lose, 'site', known, report)
 }
 
 /** Returns a `report` function whose paths are relative to `prefix`. */
@@ -103,7 +117,8 @@ function checkSource(key: string, source: Fields, sections: Fields, report: Repo
   checkReference(['wal', 'archive'], asFields(source.wal).archive, 'archive', archives, report)
   checkReferences(['wal', 'previousArchives'], asFields(source.wal).previousArchives, 'archive', archives, report)
   for (const [name, schedule] of asEntries(source.schedules)) checkSchedule(['schedules', name], schedule, report)
-  for (const depth of ['read', 'restore']) checkSyntax(['verify', depth], asFields(source.verify)[depth], parseCalendar, report)
+  for (const depth of ['read', 'restore'])
+    checkSyntax(['verify', depth], asFields(source.verify)[depth], parseCalendar, report)
   checkReplicaTargets(source, repositories, report)
   checkReferences(['applications'], source.applications, 'application', applications, report)
   checkReferences(['projections'], source.projections, 'projection', projections, report)
@@ -133,9 +148,13 @@ function checkSource(key: string, source: Fields, sections: Fields, report: Repo
 const omitServerSources = (sources: unknown): Fields =>
   Object.fromEntries(asEntries(sources).filter(([, { allDatabases }]) => !allDatabases))
 
-/** A server source can create a source of any name. `listUnknownSourceReferences` checks such names against its inventory. */
+/**
+ * A server source can create a source of any name. `listUnknownSourceReferences` checks such names against its
+ * inventory.
+ */
 function checkSourceName(path: ConfigPath, name: unknown, sources: unknown, report: Report): void {
-  if (asEntries(sources).every(([, { allDatabases }]) => !allDatabases)) checkReference(path, name, 'source', sources, report)
+  if (asEntries(sources).every(([, { allDatabases }]) => !allDatabases))
+    checkReference(path, name, 'source', sources, report)
 }
 
 function checkProjection({ watermark, rebuild, body }: Fields, sources: unknown, report: Report): void {
@@ -158,18 +177,28 @@ function checkSyntax(path: ConfigPath, text: unknown, parse: (text: string) => u
 }
 
 function checkSet(path: ConfigPath, set: Fields, sources: unknown, report: Report): void {
-  const members = asList(set.sources).map((entry) => (typeof entry === 'string' ? { name: entry, after: [] } : asFields(entry)))
+  const members = asList(set.sources).map((entry) =>
+    typeof entry === 'string' ? { name: entry, after: [] } : asFields(entry),
+  )
   const membersByName = Object.fromEntries(members.map((entry) => [String(entry.name), entry]))
   for (const [index, { name, after }] of members.entries()) {
     checkSourceName([...path, 'sources', index], name, sources, report)
-    for (const other of asList(after)) checkReference([...path, 'sources', index, 'after'], other, 'member', membersByName, report)
+    for (const other of asList(after))
+      checkReference([...path, 'sources', index, 'after'], other, 'member', membersByName, report)
   }
   for (const [index, check] of asList(set.checks).entries())
     for (const side of ['left', 'right'])
-      checkReference([...path, 'checks', index, side, 'source'], asFields(asFields(check)[side]).source, 'member', membersByName, report)
+      checkReference(
+        [...path, 'checks', index, side, 'source'],
+        asFields(asFields(check)[side]).source,
+        'member',
+        membersByName,
+        report,
+      )
   const ordered = members.map(({ name, after }) => ({ name: String(name), after: asList(after).map(String) }))
   try {
-    if (ordered.every(({ after }) => after.every((other) => Object.hasOwn(membersByName, other)))) sortByDependencies(ordered)
+    if (ordered.every(({ after }) => after.every((other) => Object.hasOwn(membersByName, other))))
+      sortByDependencies(ordered)
   } catch (error) {
     report([...path, 'sources'], messageOf(error))
   }
@@ -181,25 +210,30 @@ function checkPlanSteps(group: Fields, { applications }: Fields, report: Report)
   const names = new Set<unknown>()
   const check = (step: Fields, path: ConfigPath): void => {
     for (const [index, inner] of asList(step.steps).entries()) check(asFields(inner), [...path, 'steps', index])
-    if (step.name !== undefined && names.has(step.name)) report([...path, 'name'], `another step is named "${step.name}"; rename one`)
+    if (step.name !== undefined && names.has(step.name))
+      report([...path, 'name'], `another step is named "${step.name}"; rename one`)
     names.add(step.name)
     checkReference([...path, 'to'], step.to, 'site', group.sites, report)
     checkReference([...path, 'application'], step.application, 'application', applications, report)
-    const sitesWithoutAddress = Object.keys(asFields(group.sites)).filter((site) => !Object.hasOwn(asFields(step.addresses), site))
+    const sitesWithoutAddress = Object.keys(asFields(group.sites)).filter(
+      (site) => !Object.hasOwn(asFields(step.addresses), site),
+    )
     if (step.addresses && sitesWithoutAddress.length > 0)
       report([...path, 'addresses'], `add the address for ${sitesWithoutAddress.join(' and ')}`)
     if (asList(step.steps).filter((inner) => asFields(inner).type === 'manual').length > 1)
       report(path, 'a run waits for one person at a time: put the manual steps in sequence, or merge them')
     if (step.type !== 'pgbouncer') return
     if (path[0] === 'after') report(path, 'move this step to "before": it resumes PgBouncer after the switch by itself')
-    if (!group.clientConnection) report(path, 'set clientConnection of the group: this step tests PgBouncer with its user and password')
+    if (!group.clientConnection)
+      report(path, 'set clientConnection of the group: this step tests PgBouncer with its user and password')
   }
   for (const phase of ['before', 'after'])
     for (const [index, step] of asList(asFields(group.steps)[phase]).entries()) check(asFields(step), [phase, index])
 }
 
 function checkScenario({ people, questions }: Fields, sections: Fields, report: Report): void {
-  for (const [person, channels] of Object.entries(asFields(people))) checkDrillChannels(['people', person], channels, sections, report)
+  for (const [person, channels] of Object.entries(asFields(people)))
+    checkDrillChannels(['people', person], channels, sections, report)
   if (Object.keys(asFields(people)).length === 0) return
   for (const [index, question] of asList(questions).entries())
     checkReferences(['questions', index, 'to'], asFields(question).to, 'participant', people, report)
@@ -238,13 +272,20 @@ function checkDrill(drill: Fields, sections: Fields, report: Report): void {
 function checkNotice({ notice, schedule, channels }: Fields, { notifications }: Fields, report: Report): void {
   const available = asEntries(asFields(notifications).channels).filter(([, channel]) => canAnnounceDrills(channel))
   if (asList(channels ?? available).length === 0)
-    report(['notice'], 'no channel can receive the notice: add an email, Slack, ntfy or webhook channel to notifications.channels')
+    report(
+      ['notice'],
+      'no channel can receive the notice: add an email, Slack, ntfy or webhook channel to notifications.channels',
+    )
   const { calendar } = asFields(schedule)
-  if (schedule === undefined) report(['notice'], 'only scheduled drills send a notice: add a schedule, or remove the notice')
+  if (schedule === undefined)
+    report(['notice'], 'only scheduled drills send a notice: add a schedule, or remove the notice')
   try {
     const interval = shortestInterval(parseCalendar(String(calendar)))
     if (interval < 86_400 || parseDurationSeconds(String(notice)) >= interval)
-      report(['notice'], 'a notice needs a calendar with at most one drill per day, and must be shorter than the time between two drills')
+      report(
+        ['notice'],
+        'a notice needs a calendar with at most one drill per day, and must be shorter than the time between two drills',
+      )
   } catch {
     // An invalid calendar or duration is reported elsewhere.
   }
@@ -255,7 +296,10 @@ function checkDrillChannels(path: ConfigPath, names: unknown, { notifications }:
   checkReferences(path, names, 'channel', channels, report)
   for (const [index, name] of asList(names).entries())
     if (!canAnnounceDrills(asFields(channels[String(name)])))
-      report([...path, index], `${name} pages people or informs customers, so it cannot announce drills: choose another channel`)
+      report(
+        [...path, index],
+        `${name} pages people or informs customers, so it cannot announce drills: choose another channel`,
+      )
 }
 
 function checkSchedule(path: ConfigPath, schedule: unknown, report: Report): void {
@@ -303,28 +347,38 @@ function asList(value: unknown): unknown[] {
 
 /** Reports unknown and duplicate replica repositories, invalid schedules, and sources that cannot be replicated. */
 function checkReplicaTargets(source: Fields, repositories: unknown, report: Report): void {
-  const replicas = asList(source.replicas).map((replica): Fields => (typeof replica === 'string' ? { to: replica } : asFields(replica)))
+  const replicas = asList(source.replicas).map(
+    (replica): Fields => (typeof replica === 'string' ? { to: replica } : asFields(replica)),
+  )
   for (const [index, replica] of replicas.entries()) {
     const { to, schedule, pgbackrestConfig } = replica
     const path = ['replicas', index]
     if (usesPgbackrest(source)) {
       if (pgbackrestConfig === undefined)
-        report(path, 'a replica of a source that uses pgBackRest needs its own pgbackrestConfig: see docs/two-regions.md')
+        report(
+          path,
+          'a replica of a source that uses pgBackRest needs its own pgbackrestConfig: see docs/two-regions.md',
+        )
       for (const key of ['kinds', 'newest', 'schedule'].filter((setting) => setting in replica))
-        report([...path, key], 'each pgBackRest repository takes its own backups, on the schedules of the source: remove this setting')
+        report(
+          [...path, key],
+          'each pgBackRest repository takes its own backups, on the schedules of the source: remove this setting',
+        )
     } else if (pgbackrestConfig !== undefined)
       report([...path, 'pgbackrestConfig'], 'this source does not use pgBackRest: remove this setting')
     checkReference(path, to, 'repository', repositories, report)
     checkSchedule([...path, 'schedule'], schedule, report)
     if (typeof to !== 'string') continue
-    if (to === source.repository) report(path, `${to} is the repository of the source itself: choose a different repository`)
-    else if (replicas.findIndex((other) => other.to === to) < index) report(path, `${to} is listed twice: merge the two entries`)
+    if (to === source.repository)
+      report(path, `${to} is the repository of the source itself: choose a different repository`)
+    else if (replicas.findIndex((other) => other.to === to) < index)
+      report(path, `${to} is listed twice: merge the two entries`)
   }
 }
 
 /**
- * Reports retention settings on a schedule that creates no backups. Also reports retention that is configured twice for the same kind of
- * backup: on the schedule and in `retention.kinds`.
+ * Reports retention settings on a schedule that creates no backups. Also reports retention that is configured twice for
+ * the same kind of backup: on the schedule and in `retention.kinds`.
  */
 function checkScheduleRules(key: string, source: Fields, report: Report): void {
   for (const [name, schedule] of asEntries(source.schedules)) {
@@ -340,7 +394,11 @@ function checkScheduleRules(key: string, source: Fields, report: Report): void {
 }
 
 /** Reports storage class settings that would archive backups that must stay readable, or that S3 cannot carry out. */
-function checkTransitions({ storageClass, transitions, retrieval }: Fields, pgbackrestSources: readonly string[], report: Report): void {
+function checkTransitions(
+  { storageClass, transitions, retrieval }: Fields,
+  pgbackrestSources: readonly string[],
+  report: Report,
+): void {
   if (typeof storageClass === 'string' && isArchiveClass(storageClass))
     report(
       ['storageClass'],
@@ -349,14 +407,22 @@ function checkTransitions({ storageClass, transitions, retrieval }: Fields, pgba
   const rules = asList(transitions).map(asFields)
   if (rules.length === 0) return
   for (const name of pgbackrestSources)
-    report(['transitions'], `${name} uses pgBackRest, whose backups must stay readable: give it a repository without transitions`)
+    report(
+      ['transitions'],
+      `${name} uses pgBackRest, whose backups must stay readable: give it a repository without transitions`,
+    )
   for (const [index, rule] of rules.entries()) {
     const from = String(rule.storageClass)
     if (!isArchiveClass(from)) continue
     const age = transitionAgeSeconds(rule)
-    const later = rules.find((other) => other !== rule && hasCommonKind(other, rule) && transitionAgeSeconds(other) >= age)
+    const later = rules.find(
+      (other) => other !== rule && hasCommonKind(other, rule) && transitionAgeSeconds(other) >= age,
+    )
     if (later)
-      report(['transitions', index], `backups cannot be moved from ${from}, an archive, to ${later.storageClass}: remove one transition`)
+      report(
+        ['transitions', index],
+        `backups cannot be moved from ${from}, an archive, to ${later.storageClass}: remove one transition`,
+      )
     if (from === 'DEEP_ARCHIVE' && asFields(retrieval).tier === 'Expedited')
       report(['retrieval', 'tier'], 'for DEEP_ARCHIVE the tier must be Standard (12 h) or Bulk (48 h)')
   }
@@ -375,4 +441,5 @@ function hasCommonKind({ kinds: some }: Fields, { kinds: others }: Fields): bool
 const isPostQuantum = (recipient: string): boolean => /^age1(tag)?pq1/.test(recipient)
 
 /** True if the list has both post-quantum and classic recipients. age refuses to encrypt for such a list. */
-const hasMixedRecipientTypes = (recipients: readonly string[]): boolean => new Set(recipients.map(isPostQuantum)).size > 1
+const hasMixedRecipientTypes = (recipients: readonly string[]): boolean =>
+  new Set(recipients.map(isPostQuantum)).size > 1

@@ -2,13 +2,19 @@
 import { defineQuery, defineSignal } from '@temporalio/workflow'
 import type { RunRef } from './updates-and-signals.ts'
 
-/** The state of an application before it was stopped. It must be JSON-serializable, because it is stored in the workflow history. */
+/**
+ * The state of an application before it was stopped. It must be JSON-serializable, because it is stored in the workflow
+ * history.
+ */
 export interface ApplicationState {
   running: boolean
   replicas?: number
 }
 
-/** Work after a restore that needs running applications: the rebuild of the projection `name`, or with `check` that check of a source. */
+/**
+ * Work after a restore that needs running applications: the rebuild of the projection `name`, or with `check` that
+ * check of a source.
+ */
 export interface FollowUp {
   name: string
   host?: string

@@ -22,11 +22,17 @@ export interface Preview {
   loss: string[]
   /** Warnings and other facts about this request that a person must read before deciding. They are always visible. */
   notes?: string[]
-  /** Facts that hold for every request of this kind. The page folds them, and a terminal shows them with `holdfast run show`. */
+  /**
+   * Facts that hold for every request of this kind. The page folds them, and a terminal shows them with
+   * `holdfast run show`.
+   */
   background?: string[]
   /** The affected items or the planned steps, one per line. */
   details?: string[]
-  /** The items of `details` as data, if they are changes of a restore. `unlisted` counts the changes that are not in the list. */
+  /**
+   * The items of `details` as data, if they are changes of a restore. `unlisted` counts the changes that are not in the
+   * list.
+   */
   changes?: { items: { change: 'added' | 'changed' | 'removed'; name: string; reason?: string }[]; unlisted: number }
   /** Identifies the system that would be changed. A confirmation is valid only while this value stays the same. */
   fingerprint?: string
@@ -48,7 +54,10 @@ export interface PendingDecision {
   notice?: string
 }
 
-/** The fields that identify the sender of an update. Only the server sets `authentication`, and no API route accepts either field. */
+/**
+ * The fields that identify the sender of an update. Only the server sets `authentication`, and no API route accepts
+ * either field.
+ */
 export const actorFields = { actor: z.string().min(1), authentication: z.enum(AUTHENTICATIONS).optional() }
 
 export const confirmationInput = z.strictObject({
@@ -58,26 +67,37 @@ export const confirmationInput = z.strictObject({
 })
 export type Confirmation = z.infer<typeof confirmationInput>
 
-/** Confirms a destructive request. The run then computes the preview again, and asks again if {@link findGreaterLoss} finds a reason. */
+/**
+ * Confirms a destructive request. The run then computes the preview again, and asks again if {@link findGreaterLoss}
+ * finds a reason.
+ */
 export const confirmUpdate = defineUpdate<void, [Confirmation]>('confirm')
 /** Computes the preview of a waiting request again. */
 export const refreshPreviewUpdate = defineUpdate<void, []>('refreshPreview')
 
 /**
- * Returns the reason why a confirmation of the preview `shown` does not cover the current state, or undefined if it does.
+ * Returns the reason why a confirmation of the preview `shown` does not cover the current state, or undefined if it
+ * does.
  *
- * Without a safety backup, no additional item may be at risk. With one, the number may double, because a busy source changes between any
- * two previews, and its restore could otherwise never be confirmed. The same limit applies to the removed items alone.
+ * Without a safety backup, no additional item may be at risk. With one, the number may double, because a busy source
+ * changes between any two previews, and its restore could otherwise never be confirmed. The same limit applies to the
+ * removed items alone.
  */
-export function findGreaterLoss(shown: Pick<Preview, 'fingerprint' | 'atRisk'>, current: typeof shown): string | undefined {
-  if (current.fingerprint !== shown.fingerprint) return `the target is now ${current.fingerprint}, not ${shown.fingerprint}`
+export function findGreaterLoss(
+  shown: Pick<Preview, 'fingerprint' | 'atRisk'>,
+  current: typeof shown,
+): string | undefined {
+  if (current.fingerprint !== shown.fingerprint)
+    return `the target is now ${current.fingerprint}, not ${shown.fingerprint}`
   if (!shown.atRisk) return undefined
   if (!current.atRisk) return 'the affected items can no longer be listed'
   const before = shown.atRisk
   const now = current.atRisk
   const factor = now.isBackedUp ? 2 : 1
-  if (now.count > before.count * factor) return `the number of items to overwrite or remove has grown from ${before.count} to ${now.count}`
-  if (now.removed > before.removed * factor) return `the number of items to remove has grown from ${before.removed} to ${now.removed}`
+  if (now.count > before.count * factor)
+    return `the number of items to overwrite or remove has grown from ${before.count} to ${now.count}`
+  if (now.removed > before.removed * factor)
+    return `the number of items to remove has grown from ${before.removed} to ${now.removed}`
   if (now.isBackedUp || before.names.length < before.count) return undefined
   const unseen = now.names.find((name) => !before.names.includes(name))
   return unseen && `${unseen} would now be overwritten or removed, too`

@@ -1,4 +1,7 @@
-/** Results of drills, and the measurement of a recovery against its objectives. The audit log stores these values, so they must be small. */
+/**
+ * Results of drills, and the measurement of a recovery against its objectives. The audit log stores these values, so
+ * they must be small.
+ */
 import { capitalize } from '../core/format.ts'
 import { formatSeconds, type RecoveryMeasurement } from '../core/measurement.ts'
 
@@ -33,7 +36,10 @@ export interface CheckOutcome {
   found: string
 }
 
-/** The answer of a participant in a tabletop exercise. `answer` and `by` are absent if the question was not answered in time. */
+/**
+ * The answer of a participant in a tabletop exercise. `answer` and `by` are absent if the question was not answered in
+ * time.
+ */
 export interface TabletopAnswer {
   question: string
   askedOf: string[]
@@ -101,9 +107,14 @@ export interface DrillIdentity {
 /** The report of a drill that ran to its end. */
 export type DrillReport = DrillIdentity & DrillFindings
 
-/** Returns one sentence for each failed check, missed objective and failed clean-up. A drill passes only if the list is empty. */
+/**
+ * Returns one sentence for each failed check, missed objective and failed clean-up. A drill passes only if the list is
+ * empty.
+ */
 export function listDrillProblems({ checks, recoveries, cleanup }: DrillFindings): string[] {
-  const failed = checks.filter(({ ok }) => !ok).map(({ name, expected, found }) => `${name}: expected ${expected}, found ${found}`)
+  const failed = checks
+    .filter(({ ok }) => !ok)
+    .map(({ name, expected, found }) => `${name}: expected ${expected}, found ${found}`)
   const missed = recoveries.flatMap(({ name, measurement }) =>
     (['rto', 'rpo'] as const).flatMap((kind) => {
       const { met, seconds = 0, objectiveSeconds = 0 } = measurement[kind]
@@ -118,12 +129,20 @@ export function listDrillProblems({ checks, recoveries, cleanup }: DrillFindings
 /** The phases of a drill in which the detail of the running step tells people what the drill waits for. */
 export const DRILL_WAITING_PHASES: readonly string[] = ['notice', 'failover', 'stay', 'failback', 'questions']
 
-/** Returns the workflow ID of a run that takes over a scheduled drill, so that it can be postponed or cancelled before its notice. */
+/**
+ * Returns the workflow ID of a run that takes over a scheduled drill, so that it can be postponed or cancelled before
+ * its notice.
+ */
 export const getTakeoverRunId = (drill: string, dueAt: string): string => `drill/${drill}/due-${dueAt}`
 
 /** Returns true for a run that a drill has started, such as its restore or failover. */
-export const isPartOfDrill = (type: string, workflowId = ''): boolean => type !== 'drill' && workflowId.startsWith('drill/')
+export const isPartOfDrill = (type: string, workflowId = ''): boolean =>
+  type !== 'drill' && workflowId.startsWith('drill/')
 
 /** Returns the name of a drill for people, such as `Failover drill "half-yearly" of shop`. */
-export const formatDrillName = ({ drill, scope, subject }: Pick<DrillIdentity, 'drill' | 'scope' | 'subject'>): string =>
+export const formatDrillName = ({
+  drill,
+  scope,
+  subject,
+}: Pick<DrillIdentity, 'drill' | 'scope' | 'subject'>): string =>
   `${capitalize(scope.replace('-', ' '))} drill ${drill === undefined ? '' : `"${drill}" `}of ${subject}`

@@ -1,11 +1,13 @@
 /**
- * Plans, step results and reports of failover and failback. These values are stored in the workflow history, so they must be small and
- * JSON-serializable.
+ * Plans, step results and reports of failover and failback. These values are stored in the workflow history, so they
+ * must be small and JSON-serializable.
  */
 import type { RecoveryMeasurement } from '../core/measurement.ts'
 import type { Warning } from '../core/warnings.ts'
 
-/** The operation on a failover group. `rebuild` leaves the current primary running and makes the other site its standby. */
+/**
+ * The operation on a failover group. `rebuild` leaves the current primary running and makes the other site its standby.
+ */
 export type FailoverMode = 'planned' | 'unplanned' | 'failback' | 'rebuild'
 
 /** The result of one readiness check. */
@@ -16,7 +18,9 @@ export interface ReadinessCheck {
   ok: boolean
   /** If true, a failure of this check refuses the failover. */
   blocking: boolean
-  /** True for a passed check whose `detail` describes a consequence of the failover. The plan and the result repeat it. */
+  /**
+   * True for a passed check whose `detail` describes a consequence of the failover. The plan and the result repeat it.
+   */
   isAdvice?: boolean
   detail: string
 }
@@ -25,7 +29,10 @@ export interface ReadinessCheck {
 export const listFindings = (checks: ReadinessCheck[]): string[] =>
   checks.filter(({ ok, isAdvice }) => !ok || isAdvice).map(({ name, detail }) => `${name}: ${detail}`)
 
-/** The plan of a failover or failback. The plan is computed at the start, shown for approval, and then executed unchanged. */
+/**
+ * The plan of a failover or failback. The plan is computed at the start, shown for approval, and then executed
+ * unchanged.
+ */
 export interface FailoverPlan {
   group: string
   /** A counter that increases with each failover. A site rejects steps from a run with an older epoch. */
@@ -36,17 +43,25 @@ export interface FailoverPlan {
   to: string
   fromHost: string
   toHost: string
-  /** The hosts of each site that is a Patroni cluster. `fromHost` and `toHost` are then those of its leader, or of its last leader. */
+  /**
+   * The hosts of each site that is a Patroni cluster. `fromHost` and `toHost` are then those of its leader, or of its
+   * last leader.
+   */
   nodes?: Record<string, string[]>
   /** The hosts of nodes whose workers did not answer. */
   silentHosts?: string[]
   /** The name of the `postgres-physical` source that archives the WAL of this failover group, if any. */
   source?: string
-  /** True if the worker on the old primary's host answered in time, or in a Patroni cluster the workers of all nodes. */
+  /**
+   * True if the worker on the old primary's host answered in time, or in a Patroni cluster the workers of all nodes.
+   */
   fromReachable: boolean
   lag: {
     known: boolean
-    /** True if the standby had to confirm every commit. `text` then states the assumptions, and the lag limit does not apply. */
+    /**
+     * True if the standby had to confirm every commit. `text` then states the assumptions, and the lag limit does not
+     * apply.
+     */
     isConfirmed?: boolean
     bytes?: number
     seconds?: number
@@ -57,19 +72,30 @@ export interface FailoverPlan {
   }
   /** In an unplanned failover, the start of the outage. Absent if it is unknown. */
   outage?: OutageStart
-  /** The `synchronous_standby_names` of the site that is the primary after the operation. Absent in an asynchronous group. */
+  /**
+   * The `synchronous_standby_names` of the site that is the primary after the operation. Absent in an asynchronous
+   * group.
+   */
   synchronous?: Pick<SynchronousState, 'names' | 'isLifted'>
-  /** In a failback or rebuild, the time until which DNS caches may still have the address of the site that is rebuilt. */
+  /**
+   * In a failback or rebuild, the time until which DNS caches may still have the address of the site that is rebuilt.
+   */
   dnsCacheExpiresAt?: string
   /** The maximum replication lag that a failover accepts. Only one of `maxLagBytes` and `maxLagSeconds` is set. */
   maxLagBytes?: number
   maxLagSeconds?: number
-  /** The results of the readiness checks, most severe first. The failover is refused if a check with `blocking: true` failed. */
+  /**
+   * The results of the readiness checks, most severe first. The failover is refused if a check with `blocking: true`
+   * failed.
+   */
   checks: ReadinessCheck[]
   text: string[]
   hash: string
   approvals: { count: number; withinMs: number }
-  /** The DNS records as they were when the plan was made. The DNS update expects to find these values, and a rollback restores them. */
+  /**
+   * The DNS records as they were when the plan was made. The DNS update expects to find these values, and a rollback
+   * restores them.
+   */
   traffic: unknown[]
   /** The user's own steps for this direction, of both modes, in order. Absent if there are none. */
   steps?: PlanStep[]
@@ -98,7 +124,9 @@ export interface PlanStep {
   text: string
   /** The host whose worker runs the step. By default, a control worker runs it. */
   host?: string
-  /** In an unplanned failover, true if `host` is in the old primary's site and that primary's worker does not answer. */
+  /**
+   * In an unplanned failover, true if `host` is in the old primary's site and that primary's worker does not answer.
+   */
   isInLostSite?: boolean
   /** True if the step does not run, because its host is in the lost site and does not answer either. */
   isLeftOut?: boolean
@@ -122,7 +150,10 @@ export interface FenceSummary {
   clean: boolean
   /** True for a node of a Patroni cluster that was not its leader. */
   isReplica?: boolean
-  /** End of the old primary's WAL, from its control file. In a planned switchover, the standby must replay up to this position. */
+  /**
+   * End of the old primary's WAL, from its control file. In a planned switchover, the standby must replay up to this
+   * position.
+   */
   lsn?: string
   timeline?: number
   killed: number
@@ -204,7 +235,10 @@ export interface SwitchReport {
 
 /** The report of a completed failover. */
 export interface FailoverReport extends SwitchReport {
-  /** The WAL segment and the recovery point that protect a new primary without a standby. Each is absent unless it was observed. */
+  /**
+   * The WAL segment and the recovery point that protect a new primary without a standby. Each is absent unless it was
+   * observed.
+   */
   protection?: { segment?: string; backup?: string }
   approvals: string[]
   guaranteesLost: string[]
@@ -231,7 +265,8 @@ export interface LostWrites {
 }
 
 /** The report of a completed failback, which first rebuilds the original primary as a standby. */
-export interface FailbackReport extends Pick<StandbyReport, 'group' | 'methodReason' | 'lostWrites' | 'keptDataDir' | 'seconds'> {
+export interface FailbackReport
+  extends Pick<StandbyReport, 'group' | 'methodReason' | 'lostWrites' | 'keptDataDir' | 'seconds'> {
   from: string
   to: string
   method: 'rewind' | 'reclone'
@@ -243,7 +278,10 @@ export interface FailbackReport extends Pick<StandbyReport, 'group' | 'methodRea
   guaranteesLost: string[]
 }
 
-/** The method that rebuilt a standby. `none`: it was already streaming and was not changed. `restart`: no data had to be copied. */
+/**
+ * The method that rebuilt a standby. `none`: it was already streaming and was not changed. `restart`: no data had to be
+ * copied.
+ */
 export type RebuildMethod = 'none' | 'restart' | 'rewind' | 'reclone'
 
 /** The report of a standby rebuild. */
@@ -253,9 +291,14 @@ export interface StandbyReport {
   standby: string
   method: RebuildMethod
   methodReason?: string
-  /** Writes that the rebuilt site committed as primary but never replicated. Empty if the site was already a standby. */
+  /**
+   * Writes that the rebuilt site committed as primary but never replicated. Empty if the site was already a standby.
+   */
   lostWrites: LostWrites
-  /** The path of the rebuilt site's old data directory. The directory is kept only if the lost writes could not be exported completely. */
+  /**
+   * The path of the rebuilt site's old data directory. The directory is kept only if the lost writes could not be
+   * exported completely.
+   */
   keptDataDir?: string
   /** Guarantees that the rebuild did not restore, such as synchronous replication. */
   guaranteesLost?: string[]
@@ -273,15 +316,23 @@ export interface ClusterManagerFinding {
 
 /** The synchronous replication state of a running site. */
 export interface SynchronousState {
-  /** The configured `synchronous_standby_names`, also while it is lifted. Empty if commits do not wait for a standby. */
+  /**
+   * The configured `synchronous_standby_names`, also while it is lifted. Empty if commits do not wait for a standby.
+   */
   names: string
   /** True while Holdfast overrides the setting, because no standby can confirm commits. */
   isLifted: boolean
-  /** The application names under which this site may stream: its site name, the name in its `primary_conninfo`, and its `cluster_name`. */
+  /**
+   * The application names under which this site may stream: its site name, the name in its `primary_conninfo`, and its
+   * `cluster_name`.
+   */
   ownNames: string[]
   /** The connected replication clients. `isOtherSite` marks the client that uses the group's slot. */
   standbys: { name: string; isStreaming: boolean; isOtherSite: boolean }[]
-  /** Describes each `synchronous_commit` of the server, a database or a role under which a commit may not wait for a standby's disk. */
+  /**
+   * Describes each `synchronous_commit` of the server, a database or a role under which a commit may not wait for a
+   * standby's disk.
+   */
   exceptions: string[]
   /** The start time of the server, in seconds since 1970. */
   startedAt: string
@@ -296,10 +347,16 @@ export interface SynchronousEvidence {
   standbyStartedAt: string
 }
 
-/** The result of connecting to a database port. `no answer` covers dropped packets and missing routes, and proves nothing. */
+/**
+ * The result of connecting to a database port. `no answer` covers dropped packets and missing routes, and proves
+ * nothing.
+ */
 export type PortState = 'answers' | 'refused' | 'no answer'
 
-/** The state of one site, as reported by the worker on its host. `reachable` is false if that worker did not answer in time. */
+/**
+ * The state of one site, as reported by the worker on its host. `reachable` is false if that worker did not answer in
+ * time.
+ */
 export interface SiteFacts {
   reachable: boolean
   running: boolean
@@ -323,20 +380,31 @@ export interface SiteFacts {
   /** The replication slots on disk. Undefined if they could not be listed. */
   slots?: { name: string; kind: 'logical' | 'physical'; synced: boolean }[]
   /**
-   * The limits that a standby must match. `actual` has the values of the running server, or those with which a stopped standby would start.
-   * `recorded` comes from the control file: on a standby, it has the primary's values at the replay position.
+   * The limits that a standby must match. `actual` has the values of the running server, or those with which a stopped
+   * standby would start. `recorded` comes from the control file: on a standby, it has the primary's values at the
+   * replay position.
    */
   settings?: { actual?: SettingValues; recorded?: SettingValues }
   clusterManager?: ClusterManagerFinding
-  /** True for a node of a Patroni cluster that follows another node, or is stopped in recovery. Its `role` is `down`. */
+  /**
+   * True for a node of a Patroni cluster that follows another node, or is stopped in recovery. Its `role` is `down`.
+   */
   isReplica?: boolean
   /** The reasons why Holdfast cannot switch the site's Patroni cluster. */
   patroniProblems?: string[]
-  /** For a Patroni cluster: the host that the other facts are from, and the nodes without a worker or without a running server. */
+  /**
+   * For a Patroni cluster: the host that the other facts are from, and the nodes without a worker or without a running
+   * server.
+   */
   cluster?: { host: string; silentHosts: string[]; stoppedHosts: string[] }
-  /** The `wal_level` from the control file. If the level is `logical`, the site may have logical replication consumers. */
+  /**
+   * The `wal_level` from the control file. If the level is `logical`, the site may have logical replication consumers.
+   */
   walLevel?: string
-  /** The `host:port` at which the site's PostgreSQL server accepts connections. Only set if the site's Holdfast worker is unreachable. */
+  /**
+   * The `host:port` at which the site's PostgreSQL server accepts connections. Only set if the site's Holdfast worker
+   * is unreachable.
+   */
   listenAddress?: string
   /** On a standby before an unplanned failover: its observations of the primary. The times are in ISO 8601 format. */
   peer?: { port: PortState; lastProbeAt?: string; lastMessageAt?: string; lastCommitAt?: string }

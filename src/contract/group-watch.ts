@@ -1,4 +1,6 @@
-/** The observations of the `watchGroups` workflow, and the record of a fence that a host completed after a promotion. */
+/**
+ * The observations of the `watchGroups` workflow, and the record of a fence that a host completed after a promotion.
+ */
 import type { TimelineFork } from '../core/wal/lsns.ts'
 
 /** The workflow type and ID of the one workflow that probes all failover groups. */
@@ -30,8 +32,8 @@ export interface SiteHistory {
 /** The result of one probe of a site's server. */
 export interface SiteProbe extends PromotionRecords, SiteHistory {
   /**
-   * `stopped`: the port refuses connections. `hung`: it accepts them and never answers. `rejecting`: the login or the query failed.
-   * `unreachable`: no reply at all. `leaderless`: only replicas of a Patroni cluster answer.
+   * `stopped`: the port refuses connections. `hung`: it accepts them and never answers. `rejecting`: the login or the
+   * query failed. `unreachable`: no reply at all. `leaderless`: only replicas of a Patroni cluster answer.
    */
   state: 'primary' | 'standby' | 'read-only' | 'stopped' | 'hung' | 'rejecting' | 'unreachable' | 'leaderless'
   /** Why the server rejects the probe, or that a standby does not stream. */
@@ -44,11 +46,17 @@ export interface SiteProbe extends PromotionRecords, SiteHistory {
   replayAgeSeconds?: number
   /** True if the latest probe timed out, and the other fields are from the probe before it. */
   isRetrying?: true
-  /** The time since which a Patroni cluster has had no leader. For a minute, the other fields are from the last probe before that. */
+  /**
+   * The time since which a Patroni cluster has had no leader. For a minute, the other fields are from the last probe
+   * before that.
+   */
   electingSince?: string
 }
 
-/** A violation of the rule that a group has exactly one primary, or of its lag limit. It has the same fields as a health reason. */
+/**
+ * A violation of the rule that a group has exactly one primary, or of its lag limit. It has the same fields as a health
+ * reason.
+ */
 export interface GroupAlarm {
   code: 'twoPrimaries' | 'noPrimary' | 'primaryUnreachable' | 'fenceUnverified' | 'standbyLagging'
   text: string

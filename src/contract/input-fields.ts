@@ -4,10 +4,16 @@ import { FALLBACK_TAG, IMPORTED_TAG } from '../core/points/ids.ts'
 
 export const source = z.string().min(1, 'use the name of a source in holdfast.yaml, like orders')
 export const group = z.string().min(1, 'use the name of a group in failoverGroups of holdfast.yaml, like orders')
-export const person = z.string().min(1, 'specify the name of a person, like ana').describe('who starts the run; not authenticated')
+export const person = z
+  .string()
+  .min(1, 'specify the name of a person, like ana')
+  .describe('who starts the run; not authenticated')
 export const reason = z.string().min(1, 'specify a reason, which is stored in the audit log')
 /** Every public workflow accepts these fields. The page, the API and MCP set `requestedBy` from the login. */
-export const requester = { requestedBy: person.optional(), reason: reason.optional().describe('why the run is started') }
+export const requester = {
+  requestedBy: person.optional(),
+  reason: reason.optional().describe('why the run is started'),
+}
 export const repository = z
   .string()
   .min(1, 'use the name of a repository in holdfast.yaml, like dr')
@@ -24,7 +30,10 @@ export const retrieve = z
   .boolean()
   .default(false)
   .describe('retrieve recovery points from an archive storage class first, which takes hours')
-/** The error message must not quote the value, which may be a password. See src/config/restore-credentials.ts for the allowed files. */
+/**
+ * The error message must not quote the value, which may be a password. See src/config/restore-credentials.ts for the
+ * allowed files.
+ */
 export const credentials = z
   .string()
   .regex(
@@ -32,24 +41,42 @@ export const credentials = z
     'credentials must be a file reference, because Temporal stores the input of a run. Write them to the file credentials/SOURCE next to the holdfast.yaml of the worker, and pass ${file:SOURCE}',
   )
   .optional()
-  .describe("privileged login for this run instead of restore.connection: a file in the worker's credentials folder, like ${file:orders}")
-export const confirm = z.string().optional().describe('do not wait for a confirmation: the fingerprint that the preview prints')
+  .describe(
+    "privileged login for this run instead of restore.connection: a file in the worker's credentials folder, like ${file:orders}",
+  )
+export const confirm = z
+  .string()
+  .optional()
+  .describe('do not wait for a confirmation: the fingerprint that the preview prints')
 /** The fields of a request that a person may have to confirm. */
 export const confirmable = {
-  reason: reason.optional().describe('why the run is started; shown to the person who confirms it, and stored in the audit log'),
-  confirmWithinSeconds: z.number().int().min(1).max(86_400).default(3600).describe('how long the run waits for a confirmation'),
+  reason: reason
+    .optional()
+    .describe('why the run is started; shown to the person who confirms it, and stored in the audit log'),
+  confirmWithinSeconds: z
+    .number()
+    .int()
+    .min(1)
+    .max(86_400)
+    .default(3600)
+    .describe('how long the run waits for a confirmation'),
 }
 export const shortDuration = z.string().regex(/^\d{1,2}[sm]$/, 'write up to 99 seconds or minutes, like 15m')
 export const duration = z.string().regex(/^\d+[smhd]$/, 'write a duration as a number and s, m, h or d, like 15m')
 /** A version becomes part of a migration's command, so it must not be able to add an option, a shell command or SQL. */
 const SCHEMA_VERSION = 'write a version with letters, digits and . _ + -, like 3 or 2026.1'
-export const schemaVersion = z.union([z.string().regex(/^\w+([.+-]\w+)*$/, SCHEMA_VERSION), z.number().nonnegative(SCHEMA_VERSION)])
+export const schemaVersion = z.union([
+  z.string().regex(/^\w+([.+-]\w+)*$/, SCHEMA_VERSION),
+  z.number().nonnegative(SCHEMA_VERSION),
+])
 
 const TIME = 'write a time with its offset, like 2026-01-15T12:00:00+01:00'
 export const TIMELINE = 'a timeline must be a whole number from 1, like 2'
 const SEQUENCE = 'a sequence must be an event sequence number, like 12345'
 export const time = z.iso.datetime({ offset: true, error: TIME })
-export const asOf = time.optional().describe('read the repositories as they were at this time; needs S3 buckets with versioning')
+export const asOf = time
+  .optional()
+  .describe('read the repositories as they were at this time; needs S3 buckets with versioning')
 export const sequence = z.number(SEQUENCE).int(SEQUENCE).nonnegative(SEQUENCE)
 
 /** The target of a point-in-time recovery. Exactly one field must be set, apart from the optional `timeline`. */
@@ -72,8 +99,8 @@ export const pitrTarget = z
   )
 
 /**
- * The input values that only a parent workflow may set, by field. They discard a standby's data, lift the quota and the queue order of a
- * backup, or change how it is replicated, verified and pruned.
+ * The input values that only a parent workflow may set, by field. They discard a standby's data, lift the quota and the
+ * queue order of a backup, or change how it is replicated, verified and pruned.
  */
 const INTERNAL_VALUES: Record<string, unknown[]> = {
   isReadBack: [true],
@@ -82,10 +109,14 @@ const INTERNAL_VALUES: Record<string, unknown[]> = {
   tags: [FALLBACK_TAG, IMPORTED_TAG],
 }
 
-/** Returns the reason to refuse a valid input that comes from a client or a schedule, or undefined if it has no internal value. */
+/**
+ * Returns the reason to refuse a valid input that comes from a client or a schedule, or undefined if it has no internal
+ * value.
+ */
 export function findInternalValue(input: Record<string, unknown>): string | undefined {
   for (const [field, internal] of Object.entries(INTERNAL_VALUES))
     for (const value of [input[field]].flat())
-      if (internal.includes(value)) return `the value ${value} of ${field} is internal: only Holdfast's own workflows may set it`
+      if (internal.includes(value))
+        return `the value ${value} of ${field} is internal: only Holdfast's own workflows may set it`
   return undefined
 }

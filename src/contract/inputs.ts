@@ -1,6 +1,6 @@
 /**
- * Input schemas of the workflows, which each run validates first. Inputs refer to the configuration by name and never contain secrets or
- * connection strings.
+ * Input schemas of the workflows, which each run validates first. Inputs refer to the configuration by name and never
+ * contain secrets or connection strings.
  */
 import { z } from 'zod'
 import { DRILL_SCOPES } from './drills.ts'
@@ -40,12 +40,16 @@ const publicInput = <Fields extends z.ZodRawShape>(fields: Fields) => z.strictOb
 const discardInput = publicInput({
   source,
   instance: z.string().min(1, 'use the name that the recovery printed, like pitr-20260115T120000000Z'),
-  host: z.string().min(1).optional().describe('the host of the instance; by default all hosts of the source are searched'),
+  host: z
+    .string()
+    .min(1)
+    .optional()
+    .describe('the host of the instance; by default all hosts of the source are searched'),
 })
 
 /**
- * Every workflow type with its description, input schema and an example input. Help and error messages show the example, and a test checks
- * that the example is valid.
+ * Every workflow type with its description, input schema and an example input. Help and error messages show the
+ * example, and a test checks that the example is valid.
  *
  * The schemas are getters, because every run and every lock evaluates this module again, and needs at most one of them.
  */
@@ -97,7 +101,10 @@ export const WORKFLOWS = {
         keep: z.boolean().default(false),
         repository,
         asOf,
-        retrieve: z.boolean().default(false).describe('retrieve the recovery point from an archive storage class first, which takes hours'),
+        retrieve: z
+          .boolean()
+          .default(false)
+          .describe('retrieve the recovery point from an archive storage class first, which takes hours'),
       })
     },
     example: { source: 'orders', depth: 'full' },
@@ -114,7 +121,10 @@ export const WORKFLOWS = {
     get schema() {
       return buildRestoreRequestSchema()
         .safeExtend({ target: pitrTarget })
-        .refine(selectsBaseBackup, 'the target selects the recovery point, and the destination is a new instance. Otherwise start restore')
+        .refine(
+          selectsBaseBackup,
+          'the target selects the recovery point, and the destination is a new instance. Otherwise start restore',
+        )
     },
     example: { source: 'orders', target: { time: '2026-01-15T12:00:00Z' } },
   },
@@ -124,14 +134,26 @@ export const WORKFLOWS = {
       return discardInput
         .extend({
           tables: z.array(z.string().min(1)).min(1, 'name a table, like public.orders'),
-          into: z.string().min(1).optional().describe('create a table of this name with all rows, and leave the live table unchanged'),
+          into: z
+            .string()
+            .min(1)
+            .optional()
+            .describe('create a table of this name with all rows, and leave the live table unchanged'),
           dependents: z
             .enum(['with', 'only'])
             .optional()
-            .describe('recreate the views, foreign keys and other objects that were dropped with the tables; only: do not copy the tables'),
-          triggers: z.boolean().default(true).describe('false: fire no triggers and check no foreign keys; needs a superuser'),
+            .describe(
+              'recreate the views, foreign keys and other objects that were dropped with the tables; only: do not copy the tables',
+            ),
+          triggers: z
+            .boolean()
+            .default(true)
+            .describe('false: fire no triggers and check no foreign keys; needs a superuser'),
           credentials,
-          review: z.boolean().default(false).describe('show the changes, and wait for a confirmation; ignored with into'),
+          review: z
+            .boolean()
+            .default(false)
+            .describe('show the changes, and wait for a confirmation; ignored with into'),
           ...confirmable,
           requestedBy: person,
         })
@@ -165,7 +187,10 @@ export const WORKFLOWS = {
     get schema() {
       return publicInput({
         projection: z.string().min(1, 'use the name of a projection in holdfast.yaml'),
-        parameters: z.record(z.string(), z.json()).default({}).describe('parameters that override the configured body, like from_sequence'),
+        parameters: z
+          .record(z.string(), z.json())
+          .default({})
+          .describe('parameters that override the configured body, like from_sequence'),
         requestedBy: person,
       })
     },
@@ -178,7 +203,9 @@ export const WORKFLOWS = {
         source,
         schemaVersion: schemaVersion.describe('the schema version to migrate to'),
         run: z.string().min(1, 'use the name of a migration of the source, like default'),
-        from: schemaVersion.optional().describe('the schema version before the migration, which is recorded with the backup'),
+        from: schemaVersion
+          .optional()
+          .describe('the schema version before the migration, which is recorded with the backup'),
         description: z.string().optional(),
         requestedBy: person.default('unknown'),
       })
@@ -225,8 +252,13 @@ export const WORKFLOWS = {
     get schema() {
       return publicInput({
         source,
-        recoveryPoint: pointRef.optional().describe('the recovery point to apply first; by default the newest that is not held back'),
-        confirm: z.string().optional().describe('promote without a preview: its fingerprint; without its /ID, any recovery point'),
+        recoveryPoint: pointRef
+          .optional()
+          .describe('the recovery point to apply first; by default the newest that is not held back'),
+        confirm: z
+          .string()
+          .optional()
+          .describe('promote without a preview: its fingerprint; without its /ID, any recovery point'),
         ...confirmable,
         scenario,
         requestedBy: person,
@@ -235,7 +267,8 @@ export const WORKFLOWS = {
     example: { source: 'orders', requestedBy: 'ana' },
   },
   failover: {
-    description: 'Move a failover group to its other site: checks, approval, fence, promotion, DNS, first successful write',
+    description:
+      'Move a failover group to its other site: checks, approval, fence, promotion, DNS, first successful write',
     get schema() {
       return publicInput({
         group,
@@ -244,7 +277,10 @@ export const WORKFLOWS = {
         requestedBy: person,
         failedAt: time.optional().describe('when the outage began; the report measures the downtime from this time'),
         acceptLoss: z.boolean().default(false).describe('continue even if the standby is or may be missing writes'),
-        skipSteps: z.array(z.string()).optional().describe("names of the group's own steps to leave out; the run then ends as degraded"),
+        skipSteps: z
+          .array(z.string())
+          .optional()
+          .describe("names of the group's own steps to leave out; the run then ends as degraded"),
         scenario,
       })
     },
@@ -266,7 +302,9 @@ export const WORKFLOWS = {
         discardOldData: z
           .boolean()
           .default(false)
-          .describe('internal, and refused in a request: a restore in place sets it if the standby has no data of its own'),
+          .describe(
+            'internal, and refused in a request: a restore in place sets it if the standby has no data of its own',
+          ),
       })
     },
     example: { group: 'orders', requestedBy: 'ana' },
@@ -283,12 +321,26 @@ export const WORKFLOWS = {
     get schema() {
       return publicInput({
         drill: z.string().min(1).optional().describe('the name of an entry in drills of holdfast.yaml'),
-        scope: z.enum(DRILL_SCOPES).optional().describe('run a drill without an entry; the settings below apply only then'),
-        subject: z.string().min(1).optional().describe('the source, set, failover group or, for a tabletop exercise, scenario'),
+        scope: z
+          .enum(DRILL_SCOPES)
+          .optional()
+          .describe('run a drill without an entry; the settings below apply only then'),
+        subject: z
+          .string()
+          .min(1)
+          .optional()
+          .describe('the source, set, failover group or, for a tabletop exercise, scenario'),
         scenario: z.string().min(1).optional().describe('the scenario whose objectives apply'),
-        from: z.enum(['newest', 'random', 'random-time']).optional().describe('restore: the recovery point or moment to restore'),
+        from: z
+          .enum(['newest', 'random', 'random-time'])
+          .optional()
+          .describe('restore: the recovery point or moment to restore'),
         server: z.string().min(1).optional().describe('restore: the server that PostgreSQL dumps are restored to'),
-        host: z.string().min(1).optional().describe('rehearsal, or restore without a site: the host of the scratch servers'),
+        host: z
+          .string()
+          .min(1)
+          .optional()
+          .describe('rehearsal, or restore without a site: the host of the scratch servers'),
         stay: duration.optional().describe('failover: how long the other site serves'),
         answerWithin: duration.optional().describe('tabletop: the time allowed for each answer'),
         dueAt: time.optional().describe('send the notice as configured, and start at this time instead of now'),
@@ -297,7 +349,10 @@ export const WORKFLOWS = {
       }).refine(
         ({ drill, scope, subject, scenario, from, server, host, stay, answerWithin }) =>
           drill ? !(scope ?? subject ?? scenario ?? from ?? server ?? host ?? stay ?? answerWithin) : scope && subject,
-        { error: 'specify either the name of a configured drill without other settings, or a scope and a subject', path: ['drill'] },
+        {
+          error: 'specify either the name of a configured drill without other settings, or a scope and a subject',
+          path: ['drill'],
+        },
       )
     },
     example: { requestedBy: 'ana', drill: 'monthly-restore' },
@@ -354,7 +409,10 @@ export const WORKFLOWS = {
         recoveryPoint: pointRef,
         repository,
         held: z.boolean().default(true),
-        acceptShrink: z.boolean().default(false).describe('accept the drop in size that caused this hold; held is ignored'),
+        acceptShrink: z
+          .boolean()
+          .default(false)
+          .describe('accept the drop in size that caused this hold; held is ignored'),
         requestedBy: person,
         reason,
       })
@@ -366,7 +424,10 @@ export const WORKFLOWS = {
     get schema() {
       return publicInput({
         source,
-        from: z.array(z.string().min(1)).default([]).describe('files and folders on the host of the source; empty for postgres-physical'),
+        from: z
+          .array(z.string().min(1))
+          .default([])
+          .describe('files and folders on the host of the source; empty for postgres-physical'),
         dryRun: z.boolean().default(false),
         requestedBy: person,
       })
@@ -416,5 +477,8 @@ export type WorkflowType = keyof typeof WORKFLOWS
 export type WorkflowInput<T extends WorkflowType> = z.input<(typeof WORKFLOWS)[T]['schema']>
 /** The input of a workflow after validation, with its defaults applied. */
 export type ParsedInput<T extends WorkflowType> = z.output<(typeof WORKFLOWS)[T]['schema']>
-/** The input of the workflow that copies tables from a restored instance back into the live database, and of its activity. */
+/**
+ * The input of the workflow that copies tables from a restored instance back into the live database, and of its
+ * activity.
+ */
 export type CopyBackInput = Omit<ParsedInput<'copyBack'>, 'review' | keyof typeof confirmable>

@@ -9,13 +9,18 @@ export const CHECK_NOW_SIGNAL = 'checkNow'
 
 /** Every kind of incident with its default severity, which `notifications.incidents` can override. */
 export const INCIDENT_KINDS = {
-  /** The incident kind for a failover group that has no primary or two, or whose old primary may still accept writes. */
+  /**
+   * The incident kind for a failover group that has no primary or two, or whose old primary may still accept writes.
+   */
   primary: 'P1',
   /** The incident kind for a failover or failback that is running, or that failed part-way. */
   switch: 'P1',
   /** The incident kind for a run that is waiting for an operator's decision. */
   waiting: 'P1',
-  /** The incident kind for a repository that has lost records without a signed deletion, and for deltas that may lack changes. */
+  /**
+   * The incident kind for a repository that has lost records without a signed deletion, and for deltas that may lack
+   * changes.
+   */
   loss: 'P1',
   /** The incident kind for a source whose last backup or verification failed. */
   failing: 'P2',
@@ -24,11 +29,17 @@ export const INCIDENT_KINDS = {
   missed: 'P2',
   /** The incident kind for a failover group that is not ready for a failover. */
   notReady: 'P2',
-  /** The incident kind for a standby whose lag has exceeded its limit for a minute. With this default severity, it has no further delay. */
+  /**
+   * The incident kind for a standby whose lag has exceeded its limit for a minute. With this default severity, it has
+   * no further delay.
+   */
   lag: 'P2',
   /** The incident kind for a repository that is unreachable or above its size limit. */
   repository: 'P2',
-  /** The incident kind for scheduled work that does not run: a schedule is missing, paused or skipping runs, or no worker is running. */
+  /**
+   * The incident kind for scheduled work that does not run: a schedule is missing, paused or skipping runs, or no
+   * worker is running.
+   */
   schedule: 'P2',
   /** The incident kind for missing WAL segments, which make a time range unrecoverable. */
   wal: 'P2',
@@ -45,7 +56,10 @@ export const INCIDENT_KINDS = {
 } as const satisfies Record<string, Severity>
 export type IncidentKind = keyof typeof INCIDENT_KINDS
 
-/** The description of an incident. The text may quote output of databases and other programs, so each channel must escape it. */
+/**
+ * The description of an incident. The text may quote output of databases and other programs, so each channel must
+ * escape it.
+ */
 export interface IncidentText {
   summary: string
   /** The consequence of the incident for people who rely on the backups. */
@@ -59,7 +73,10 @@ export interface IncidentText {
 
 /** One occurrence of an incident, from its first message to its last. */
 export interface IncidentThread {
-  /** Identifies the affected resource, such as `source/orders`. If the incident ends and later recurs, this ID stays the same. */
+  /**
+   * Identifies the affected resource, such as `source/orders`. If the incident ends and later recurs, this ID stays the
+   * same.
+   */
   id: string
   /** A key that is unique to this occurrence of the incident. Every message about the occurrence includes the key. */
   key: string
@@ -79,7 +96,10 @@ export interface IncidentThread {
   /** When the incident reached this severity. The notification delay counts from this time. */
   since: string
   endedAt?: string
-  /** The last incident state that each channel received, by channel name. An empty string means that no delivery has succeeded yet. */
+  /**
+   * The last incident state that each channel received, by channel name. An empty string means that no delivery has
+   * succeeded yet.
+   */
   delivered: Record<string, string>
 }
 
@@ -93,8 +113,8 @@ export interface NotificationMessage
   /** True for the first message about this occurrence of the incident on this channel. */
   first: boolean
   /**
-   * A short text that identifies the incident's current state. It is saved after delivery, and the channel is not notified of the same
-   * state again.
+   * A short text that identifies the incident's current state. It is saved after delivery, and the channel is not
+   * notified of the same state again.
    */
   state: string
   /** Absolute URL of the related page in the web UI. */
@@ -102,11 +122,17 @@ export interface NotificationMessage
   contacts?: string[]
 }
 
-/** A request that reports the status of a backup to a monitoring service such as Healthchecks, at the source's `ping` URL. */
+/**
+ * A request that reports the status of a backup to a monitoring service such as Healthchecks, at the source's `ping`
+ * URL.
+ */
 export interface BackupPing {
   source: string
   signal: 'start' | 'success' | 'fail'
-  /** The backup event that this ping reports, such as `<workflow ID> ended`. It is saved after delivery, to prevent a duplicate ping. */
+  /**
+   * The backup event that this ping reports, such as `<workflow ID> ended`. It is saved after delivery, to prevent a
+   * duplicate ping.
+   */
   state: string
 }
 
@@ -127,13 +153,13 @@ export interface NotifyState {
   since: string
   threads: IncidentThread[]
   /**
-   * The end time of each reported one-time event, such as a completed failover, by incident ID. The next `notify` run uses these times to
-   * avoid reporting an event twice.
+   * The end time of each reported one-time event, such as a completed failover, by incident ID. The next `notify` run
+   * uses these times to avoid reporting an event twice.
    */
   ended: Record<string, string>
   /**
-   * The backup events last reported to each source's monitoring service (its `ping` URL), by source name. A value such as `<workflow ID>
-   * ended` prevents the same event from being reported twice.
+   * The backup events last reported to each source's monitoring service (its `ping` URL), by source name. A value such
+   * as `<workflow ID> ended` prevents the same event from being reported twice.
    */
   pinged: Record<string, string>
   deliveryFailures: DeliveryFailure[]

@@ -1,9 +1,14 @@
-/** The order of the steps that promote a warm standby. The workflow provides them as activities, and `--offline` as direct calls. */
+/**
+ * The order of the steps that promote a warm standby. The workflow provides them as activities, and `--offline` as
+ * direct calls.
+ */
 import { type HoldfastError, errors } from '../core/errors.ts'
 import { type Warning, toWarnings } from '../core/warnings.ts'
 import { type PendingKey, type WarmStandbyPromotion, describeUnfinishedKeys } from './warm-standby.ts'
 
-/** The steps of a promotion. Each can be repeated, so an interrupted promotion continues by running all of them again. */
+/**
+ * The steps of a promotion. Each can be repeated, so an interrupted promotion continues by running all of them again.
+ */
 export interface PromotionSteps<Completed> {
   /** Applies the chosen recovery point, and creates the remaining objects. The database stays closed. */
   complete(): Promise<Completed>
@@ -41,14 +46,26 @@ export async function runPromotionSequence<Completed extends { pendingKeys: Pend
     steps.runUserSteps(opened),
   ])
   if (problem === undefined) await steps.finish().catch(tolerate([]))
-  return { ...opened, warnings: [...opened.warnings, ...warnings.flat(), ...toWarnings('restored-differently', problem)] }
+  return {
+    ...opened,
+    warnings: [...opened.warnings, ...warnings.flat(), ...toWarnings('restored-differently', problem)],
+  }
 }
 
-/** Returns a CONFIRM_MISMATCH error unless `confirm` is the fingerprint `SOURCE/ID`, or `SOURCE` for a runbook that cannot know the ID. */
-export function checkPromotionConfirmation({ source, id }: { source: string; id: string }, confirm = source): HoldfastError | undefined {
+/**
+ * Returns a CONFIRM_MISMATCH error unless `confirm` is the fingerprint `SOURCE/ID`, or `SOURCE` for a runbook that
+ * cannot know the ID.
+ */
+export function checkPromotionConfirmation(
+  { source, id }: { source: string; id: string },
+  confirm = source,
+): HoldfastError | undefined {
   if (confirm === source || confirm === `${source}/${id}`) return undefined
-  return errors.confirmMismatch(`Cannot promote the warm standby of ${source}: the confirmation names ${confirm}, not ${source}/${id}`, {
-    object: source,
-    next: 'leave the confirmation out to see a preview',
-  })
+  return errors.confirmMismatch(
+    `Cannot promote the warm standby of ${source}: the confirmation names ${confirm}, not ${source}/${id}`,
+    {
+      object: source,
+      next: 'leave the confirmation out to see a preview',
+    },
+  )
 }

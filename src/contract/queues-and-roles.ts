@@ -7,8 +7,9 @@ export const CONTROL_QUEUE = 'holdfast'
 /** The task queue for activities that transfer or process backup data. */
 export const DATA_QUEUE = 'holdfast-data'
 /**
- * The task queue for the long activities of backups, verifications and replications that any data worker can run. Each data worker accepts
- * only a few of them. The others wait in Temporal, where they need no heartbeats and go to the first worker that has room.
+ * The task queue for the long activities of backups, verifications and replications that any data worker can run. Each
+ * data worker accepts only a few of them. The others wait in Temporal, where they need no heartbeats and go to the
+ * first worker that has room.
  */
 export const BULK_QUEUE = 'holdfast-data-bulk'
 const HOST_QUEUE = 'holdfast-host-'
@@ -18,8 +19,8 @@ export const hostQueue = (host: string): string => `${HOST_QUEUE}${host}`
 export const hostOfQueue = (queue: string): string | undefined =>
   queue.startsWith(HOST_QUEUE) ? queue.slice(HOST_QUEUE.length) : undefined
 /**
- * Returns true for the name of a data worker, such as `data-3fa9c1d2@node1`. Workflows use such a name like a host, to reach the worker
- * that has their files. The name of a configured host never contains `@`.
+ * Returns true for the name of a data worker, such as `data-3fa9c1d2@node1`. Workflows use such a name like a host, to
+ * reach the worker that has their files. The name of a configured host never contains `@`.
  */
 export const isDataWorker = (host: string | undefined): host is string => host?.includes('@') === true
 
@@ -40,7 +41,8 @@ const LONG_ACTIVITIES = [
 ] as const
 
 /**
- * The name of an activity that is subject to the concurrency limit. workers/worker.ts checks at compile time that each name is registered.
+ * The name of an activity that is subject to the concurrency limit. workers/worker.ts checks at compile time that each
+ * name is registered.
  */
 export type LongActivityName = (typeof LONG_ACTIVITIES)[number]
 
@@ -48,8 +50,8 @@ export type LongActivityName = (typeof LONG_ACTIVITIES)[number]
 export const isLongActivity = (step: string): boolean => (LONG_ACTIVITIES as readonly string[]).includes(step)
 
 /**
- * The priority of each kind of operation in the queue for a lock or a worker. A higher number runs first. A failover takes a lock away from
- * its holder, and a restore takes it from a drill.
+ * The priority of each kind of operation in the queue for a lock or a worker. A higher number runs first. A failover
+ * takes a lock away from its holder, and a restore takes it from a drill.
  */
 export const PRIORITY = {
   failover: 6,

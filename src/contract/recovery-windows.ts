@@ -1,12 +1,18 @@
 /** The recovery windows that the worker of a database host reports. */
 import type { RecoveryWindows } from '../core/wal/pitr-plan.ts'
 
-/** The time ranges that archived WAL can recover to. `inspectedAt` is the time when the archive was read, in epoch milliseconds. */
+/**
+ * The time ranges that archived WAL can recover to. `inspectedAt` is the time when the archive was read, in epoch
+ * milliseconds.
+ */
 export interface ObservedWindows extends RecoveryWindows {
   inspectedAt: number
 }
 
-/** The recovery windows in one repository, or the error that prevented reading them. Empty if the source archives no WAL. */
+/**
+ * The recovery windows in one repository, or the error that prevented reading them. Empty if the source archives no
+ * WAL.
+ */
 export interface WalInspection {
   wal?: ObservedWindows
   problem?: string

@@ -1,7 +1,21 @@
-/** The request of a restore. The command line, the page, the API and MCP only build it, and workflows and offline restores run it. */
+/**
+ * The request of a restore. The command line, the page, the API and MCP only build it, and workflows and offline
+ * restores run it.
+ */
 import { z } from 'zod'
 import { quoteShellArg } from '../core/shell.ts'
-import { asOf, confirm, confirmable, credentials, pitrTarget, pointRef, repository, requester, scenario, source } from './input-fields.ts'
+import {
+  asOf,
+  confirm,
+  confirmable,
+  credentials,
+  pitrTarget,
+  pointRef,
+  repository,
+  requester,
+  scenario,
+  source,
+} from './input-fields.ts'
 
 /** How a restore treats the existing data of its destination: it refuses that data, replaces it, or adds to it. */
 export const RESTORE_MODES = ['empty', 'replace', 'upsert'] as const
@@ -17,8 +31,13 @@ function buildFields() {
 
     // From when
     recoveryPoint: pointRef.default('latest'),
-    target: pitrTarget.optional().describe('where the replay stops; without WAL, a time selects the last backup before it'),
-    switchWal: z.boolean().optional().describe('false: do not make the live server archive its current WAL segment for the target'),
+    target: pitrTarget
+      .optional()
+      .describe('where the replay stops; without WAL, a time selects the last backup before it'),
+    switchWal: z
+      .boolean()
+      .optional()
+      .describe('false: do not make the live server archive its current WAL segment for the target'),
     promote: z.boolean().optional().describe('false: leave the new instance paused at the target'),
     repository,
     asOf,
@@ -26,20 +45,30 @@ function buildFields() {
     // To where
     inPlace: z.boolean().optional().describe('replace the live data; by default, the restore creates a new instance'),
     server: name.optional().describe('PostgreSQL dumps: restore to this entry of servers'),
-    into: name.optional().describe('restore to this destination instead of the original location; with server, the name of the database'),
+    into: name
+      .optional()
+      .describe('restore to this destination instead of the original location; with server, the name of the database'),
     mode: z.enum(RESTORE_MODES).optional().describe('how to handle existing data'),
     confirm,
     ...confirmable,
     safetyBackup: z.boolean().default(true).describe('false: do not back up the live system before it is replaced'),
     credentials,
-    roles: z.record(name, name).optional().describe('the role that replaces each role of the source; * stands for all that cannot be kept'),
+    roles: z
+      .record(name, name)
+      .optional()
+      .describe('the role that replaces each role of the source; * stands for all that cannot be kept'),
     createRoles: flag.describe('create the roles of the source that the server lacks'),
 
     // Which parts
     parts: names.describe('restore only these parts of the recovery point'),
     tables: names.describe('PostgreSQL: restore these tables, and show what copyBack would change'),
-    relatedTables: z.boolean().optional().describe('false: do not also restore the tables that refer to `tables` by foreign keys'),
-    skipUnrestorable: flag.describe('go on without damaged files, or without the objects that PostgreSQL rejects, and list them'),
+    relatedTables: z
+      .boolean()
+      .optional()
+      .describe('false: do not also restore the tables that refer to `tables` by foreign keys'),
+    skipUnrestorable: flag.describe(
+      'go on without damaged files, or without the objects that PostgreSQL rejects, and list them',
+    ),
     acceptDifferences: names.describe('keep these tables even if their loaded rows differ from the backup'),
   })
 }
@@ -65,7 +94,9 @@ export function listUsedFields({ recoveryPoint = 'latest', ...request }: Partial
   const targets = Object.entries(request.target ?? {}).map(([key, value]) => [`target.${key}`, value] as const)
   const entries = [...Object.entries(request), ...targets, ['recoveryPoint', recoveryPoint !== 'latest'] as const]
   return new Set(
-    entries.flatMap(([key, value]) => (value === undefined || value === ON_BY_DEFAULT.includes(key) ? [] : (key as RestoreField))),
+    entries.flatMap(([key, value]) =>
+      value === undefined || value === ON_BY_DEFAULT.includes(key) ? [] : (key as RestoreField),
+    ),
   )
 }
 
@@ -73,7 +104,14 @@ const DRIVER_FIELDS: RestoreField[] = ['parts', 'mode', 'into', 'skipUnrestorabl
 /** With one of these, the recovery point is chosen first, and a target only limits the replay after it. */
 const POINT_FIRST_FIELDS: RestoreField[] = ['inPlace', 'server', 'recoveryPoint', ...DRIVER_FIELDS]
 /** These need a recovery whose target selects the base backup. */
-const PLANNED_FIELDS: RestoreField[] = ['target.lsn', 'target.xid', 'target.name', 'target.timeline', 'switchWal', 'promote']
+const PLANNED_FIELDS: RestoreField[] = [
+  'target.lsn',
+  'target.xid',
+  'target.name',
+  'target.timeline',
+  'switchWal',
+  'promote',
+]
 
 /** Returns true for a point-in-time recovery to a new instance, whose target selects the base backup. */
 export function selectsBaseBackup(request: Partial<RestoreInput>): boolean {
@@ -84,8 +122,16 @@ export function selectsBaseBackup(request: Partial<RestoreInput>): boolean {
 /** Each rule has two groups of fields that cannot be combined, and further advice. */
 const EXCLUSIONS: [RestoreField[], RestoreField[], string?][] = [
   [['inPlace', 'tables', 'credentials', 'parts', 'mode', 'target.endOfLog'], ['server']],
-  [['inPlace', ...DRIVER_FIELDS], ['tables'], ': the restore prints the command that copies the table into the live database'],
-  [PLANNED_FIELDS, POINT_FIRST_FIELDS, '. Such a restore can stop at a time, at a sequence number or at the end of the log'],
+  [
+    ['inPlace', ...DRIVER_FIELDS],
+    ['tables'],
+    ': the restore prints the command that copies the table into the live database',
+  ],
+  [
+    PLANNED_FIELDS,
+    POINT_FIRST_FIELDS,
+    '. Such a restore can stop at a time, at a sequence number or at the end of the log',
+  ],
 ]
 
 /** Each of these fields needs one of the listed fields. */
@@ -103,7 +149,8 @@ const REQUIREMENTS: [RestoreField, RestoreField[]][] = [
 ]
 
 /**
- * Finds a field that would have no effect, because ignoring it would mislead the user. The driver checks its own options later.
+ * Finds a field that would have no effect, because ignoring it would mislead the user. The driver checks its own
+ * options later.
  *
  * @param label - Returns the name by which the user knows a field, such as an option of the command line.
  * @returns The parts of an INPUT_INVALID error, or undefined.
@@ -134,7 +181,19 @@ export function toDriverOptions(request: Partial<RestoreInput>) {
   const { time, sequence, endOfLog } = request.target ?? {}
   // With a server, `into` is the name of the database, which is part of the destination.
   const into = request.server === undefined ? request.into : undefined
-  return { parts, tables, into, mode, time, sequence, endOfLog, roles, createRoles, skipUnrestorable, acceptDifferences }
+  return {
+    parts,
+    tables,
+    into,
+    mode,
+    time,
+    sequence,
+    endOfLog,
+    roles,
+    createRoles,
+    skipUnrestorable,
+    acceptDifferences,
+  }
 }
 
 /** The options of `holdfast restore` that set each field. */
@@ -171,14 +230,18 @@ export const toCommandOption = (field: RestoreField): string =>
   COMMAND_OPTIONS[field] ?? (field === 'recoveryPoint' ? 'a recovery point' : `a ${field}`)
 
 /** Formats the `holdfast restore` command for a request, so that a message can suggest it. */
-export function formatRestoreCommand(request: Partial<RestoreInput> & Pick<RestoreInput, 'source' | 'recoveryPoint'>): string {
+export function formatRestoreCommand(
+  request: Partial<RestoreInput> & Pick<RestoreInput, 'source' | 'recoveryPoint'>,
+): string {
   const used = listUsedFields(request)
   const roles = Object.entries(request.roles ?? {}).map((pair) => pair.join('='))
   const values: Record<string, unknown> = { ...request, ...request.target, roles }
   const words = Object.entries(COMMAND_OPTIONS).flatMap(([field, option]) => {
     const value = used.has(field as RestoreField) ? values[field.replace('target.', '')] : []
     const separator = option.includes(' ') ? '=' : ' '
-    return typeof value === 'boolean' ? option : [value].flat().map((item) => `${option}${separator}${quoteShellArg(String(item))}`)
+    return typeof value === 'boolean'
+      ? option
+      : [value].flat().map((item) => `${option}${separator}${quoteShellArg(String(item))}`)
   })
   return ['holdfast restore', request.source, request.recoveryPoint, ...words].join(' ')
 }

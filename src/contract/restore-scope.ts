@@ -1,4 +1,7 @@
-/** The part of a restore's input that its title shows. Lists of runs and audit records have no input, so they carry this summary. */
+/**
+ * The part of a restore's input that its title shows. Lists of runs and audit records have no input, so they carry this
+ * summary.
+ */
 import type { RestoreInput } from './restore-request.ts'
 
 /** The scope and the destination of a restore. */

@@ -1,10 +1,12 @@
 /**
- * The order of the steps of every restore. The workflows provide the steps as activities. `restore --offline` and `recover` provide them
- * as direct calls, because they must work without Temporal.
+ * The order of the steps of every restore. The workflows provide the steps as activities. `restore --offline` and
+ * `recover` provide them as direct calls, because they must work without Temporal.
  */
 import type { ServerDestination } from './instances.ts'
 
-/** A destination in a running system. The data is staged next to the existing data, and a commit step puts it in place. */
+/**
+ * A destination in a running system. The data is staged next to the existing data, and a commit step puts it in place.
+ */
 export type LiveDestination =
   /** The source's own data. `server` is set if the restore reaches it through another login than that of the source. */
   | { kind: 'in-place'; server?: ServerDestination }
@@ -18,13 +20,19 @@ export type RestoreDestination = LiveDestination | { kind: 'new-instance' } | { 
 export const isLiveDestination = (destination: RestoreDestination): destination is LiveDestination =>
   destination.kind === 'in-place' || destination.kind === 'server'
 
-/** Returns the destination for a database on a server: a restore in place if it is the source's own database, and otherwise a copy. */
+/**
+ * Returns the destination for a database on a server: a restore in place if it is the source's own database, and
+ * otherwise a copy.
+ */
 export const toServerDestination = (server: ServerDestination): LiveDestination => ({
   kind: server.isSource ? 'in-place' : 'server',
   server,
 })
 
-/** The steps of one restore. `Point` locates the recovery point, and `Staged` and `Committed` are the results of those steps. */
+/**
+ * The steps of one restore. `Point` locates the recovery point, and `Staged` and `Committed` are the results of those
+ * steps.
+ */
 export interface RestoreSteps<Point, Staged, Committed> {
   /** Selects the recovery point and the repository to read it from. */
   select(): Promise<Point>
@@ -36,7 +44,10 @@ export interface RestoreSteps<Point, Staged, Committed> {
   stage(point: Point): Promise<Staged>
   /** Puts the staged data in place. Required for a live destination. */
   commit?(point: Point, staged: Staged): Promise<Committed>
-  /** Removes the staged data, and undoes an unfinished commit. Must be harmless if `stage` never ran, or if the commit has finished. */
+  /**
+   * Removes the staged data, and undoes an unfinished commit. Must be harmless if `stage` never ran, or if the commit
+   * has finished.
+   */
   rollBack(point: Point): Promise<unknown>
   /** Starts the applications of the source again, and checks the result. */
   resumeSource?(point: Point): Promise<void>

@@ -29,13 +29,21 @@ export interface BackupResult {
   warnings: Warning[]
   /** Data of the source that the backup does not contain. */
   omissions?: Omission[]
-  /** Advice from the checks before the backup, and the notes of its verification. Unlike warnings, notes do not degrade the run. */
+  /**
+   * Advice from the checks before the backup, and the notes of its verification. Unlike warnings, notes do not degrade
+   * the run.
+   */
   notes?: string[]
   /** The result of the verification, if one was requested with the backup and the worker was able to check the data. */
   verification?: { ok: boolean; depth: string }
-  /** The replica repository that has the recovery point `id`, if the source's own repository did not receive the backup. */
+  /**
+   * The replica repository that has the recovery point `id`, if the source's own repository did not receive the backup.
+   */
   repository?: string
-  /** Every repository that has the backup, starting with the repository of `id`. Each pgBackRest repository has a recovery point of its own. */
+  /**
+   * Every repository that has the backup, starting with the repository of `id`. Each pgBackRest repository has a
+   * recovery point of its own.
+   */
   storedIn: { repository: string; id: string }[]
   /** The repositories that now have a replica of the recovery point. */
   replicas?: string[]
@@ -85,19 +93,24 @@ export interface VerificationResult {
   /** The replica repository, if a replica was verified. */
   repository?: string
   /**
-   * The error that prevented storing the verification result in the repository. The recovery point then keeps its previous verification
-   * state.
+   * The error that prevented storing the verification result in the repository. The recovery point then keeps its
+   * previous verification state.
    */
   notRecorded?: { code: ErrorCode; message: string }
   /** Warnings about the verification, such as a fallback to a replica or a result that could not be stored. */
   warnings?: Warning[]
 }
 
-/** The views, foreign keys and other objects that were dropped with restored tables, and that the live database lacks. */
+/**
+ * The views, foreign keys and other objects that were dropped with restored tables, and that the live database lacks.
+ */
 export interface LostDependents {
   /** Their names in dependency order, such as `view public.totals`. */
   dependents?: string[]
-  /** The script that creates them with their owners and privileges. It is not stored in the audit log, which is not encrypted. */
+  /**
+   * The script that creates them with their owners and privileges. It is not stored in the audit log, which is not
+   * encrypted.
+   */
   dependentsSql?: string
 }
 
@@ -114,17 +127,25 @@ interface InstanceReport extends LostDependents {
   /** The folder that the user chose to restore into. It is not removed with the instance. */
   destination?: string
   database: string
-  /** The shell command that connects to a new instance. If absent, use `psql` with the connection string in `connection`. */
+  /**
+   * The shell command that connects to a new instance. If absent, use `psql` with the connection string in
+   * `connection`.
+   */
   connect?: string
   /** The time up to which the restored data has the writes of the source (ISO 8601). Absent if it is unknown. */
   dataTime?: string
   /** Information and follow-up actions for the operator. */
   notes?: string[]
-  /** Warnings about data that was not restored exactly. A restore also warns if this recovery point or a newer one failed verification. */
+  /**
+   * Warnings about data that was not restored exactly. A restore also warns if this recovery point or a newer one
+   * failed verification.
+   */
   warnings?: Warning[]
 }
 
-/** The result of a restore to a new instance (`new-instance`), in place (`in-place`) or to a named server (`server`). */
+/**
+ * The result of a restore to a new instance (`new-instance`), in place (`in-place`) or to a named server (`server`).
+ */
 export interface RestoreReport extends InstanceReport {
   id: string
   target: 'new-instance' | 'in-place' | 'server'
@@ -157,7 +178,10 @@ export interface RestoredTable {
   name: string
   rows: number
   copyBack: string
-  /** A preview of the changes that copying this table back would make in the live database. Only set for tables that the user requested. */
+  /**
+   * A preview of the changes that copying this table back would make in the live database. Only set for tables that the
+   * user requested.
+   */
   changes?: string[]
   /** True if the user did not request the table, but it lost rows together with a requested table. */
   isRelated?: true
@@ -201,13 +225,15 @@ export interface RecoveryReport extends InstanceReport {
   tables: RestoredTable[]
   seconds: number
   /**
-   * True if the live server was made to finish its current WAL segment, so that the latest changes could be archived and recovered. If
-   * false, the recovery used only WAL that was already archived.
+   * True if the live server was made to finish its current WAL segment, so that the latest changes could be archived
+   * and recovered. If false, the recovery used only WAL that was already archived.
    */
   walSwitched: boolean
 }
 
-/** The result of restoring one source of a set after a total loss. `problem` is the error message if the restore failed. */
+/**
+ * The result of restoring one source of a set after a total loss. `problem` is the error message if the restore failed.
+ */
 export interface RecoveredMember {
   source: string
   recoveryPoint?: string
@@ -259,7 +285,10 @@ export interface ReplicationSummary {
   pruned?: PruneSummary[]
   to: string
   replicated: string[]
-  /** IDs of the backups that went to this repository during an outage, and were now copied to the source's own repository. */
+  /**
+   * IDs of the backups that went to this repository during an outage, and were now copied to the source's own
+   * repository.
+   */
   returned?: string[]
   /** Number of bytes transferred. */
   bytes: number
@@ -287,8 +316,8 @@ export interface TransitionSummary {
   /** Number of objects that cannot be moved to another storage class until their object lock expires. */
   locked: number
   /**
-   * The number of objects that do not match their manifest, and the first such object. These objects are not moved, so that a verification
-   * can inspect them.
+   * The number of objects that do not match their manifest, and the first such object. These objects are not moved, so
+   * that a verification can inspect them.
    */
   mismatched?: { objects: number; first: string }
 }
@@ -314,7 +343,9 @@ export interface WalCatchUp {
 /** The result of pruning the snapshots that a database engine keeps on the source host. */
 export interface SnapshotExpiry {
   removed: number
-  /** Number of snapshots that are past their retention period, but were kept because no verified backup of them exists. */
+  /**
+   * Number of snapshots that are past their retention period, but were kept because no verified backup of them exists.
+   */
   unverified: number
 }
 
@@ -329,9 +360,15 @@ export interface RetentionReport {
   pruneHost?: string
   /** The number of entries that were left out of each list of recovery points. A list has only its newest entries. */
   unlisted?: Partial<
-    Record<'keep' | 'delete' | 'locked' | 'held' | 'failed' | 'withDependents' | 'transitions' | 'skippedTransitions', number>
+    Record<
+      'keep' | 'delete' | 'locked' | 'held' | 'failed' | 'withDependents' | 'transitions' | 'skippedTransitions',
+      number
+    >
   >
-  /** The expired recovery points that are left for a later batch or run: their number, and the recovery point that precedes them. */
+  /**
+   * The expired recovery points that are left for a later batch or run: their number, and the recovery point that
+   * precedes them.
+   */
   postponed?: { count: number; after: { id: string; createdAt: string } }
   keep: { id: string; reasons: string[] }[]
   delete: { id: string; reason: string; label?: string }[]
@@ -340,8 +377,8 @@ export interface RetentionReport {
   /** Recovery points that were not deleted because a hold was placed on them after the deletion was planned. */
   held: string[]
   /**
-   * IDs of the recovery points that failed verification. A failure suspends all deletions for the source, until a later verification passes
-   * at the same or a greater depth.
+   * IDs of the recovery points that failed verification. A failure suspends all deletions for the source, until a later
+   * verification passes at the same or a greater depth.
    */
   failed?: string[]
   /** Says why expired recovery points are kept after a gap in the backups, or after Temporal has lost its state. */
@@ -356,7 +393,10 @@ export interface RetentionReport {
   /** The length of the point-in-time recovery window, such as `7d`. Older WAL may be pruned. */
   pitrWindow?: string
   archive?: ArchiveExpiry
-  /** How long WAL is kept in each archive that `holdfast wal push` writes to. Archives without a retention period are omitted. */
+  /**
+   * How long WAL is kept in each archive that `holdfast wal push` writes to. Archives without a retention period are
+   * omitted.
+   */
   walRetention?: { archive: string; keep: string }[]
   walArchives?: WalPruneReport[]
   /** How long the database's own snapshot files are kept on the database host, such as `7d`. */
@@ -384,7 +424,10 @@ export interface ImportResult {
   alreadyImported: number
   /** Number of backups that are left for the next import run. */
   remaining: number
-  /** Skipped items with the reason. `damaged` is true for a damaged backup, and false for an item that is not a backup of this source. */
+  /**
+   * Skipped items with the reason. `damaged` is true for a damaged backup, and false for an item that is not a backup
+   * of this source.
+   */
   skipped: { from: string; reason: string; damaged: boolean }[]
   skippedCount: number
   damagedCount: number
@@ -392,7 +435,10 @@ export interface ImportResult {
 
 /** The result of test-decrypting the oldest recovery point in one repository. */
 export interface DecryptionCheck {
-  /** The ID of the decrypted recovery point. Absent if the repository has no readable recovery point that Holdfast encrypted. */
+  /**
+   * The ID of the decrypted recovery point. Absent if the repository has no readable recovery point that Holdfast
+   * encrypted.
+   */
   point?: string
   part?: string
   /** Whether the check decrypted the whole backup file, or only its beginning because the file is large. */
@@ -415,18 +461,25 @@ export interface RotationReport {
   recipients: string[]
   points: number
   /**
-   * Number of recovery points, across all repositories, whose data keys were re-encrypted for the configured public keys. In a dry run, the
-   * number that would be re-encrypted.
+   * Number of recovery points, across all repositories, whose data keys were re-encrypted for the configured public
+   * keys. In a dry run, the number that would be re-encrypted.
    */
   rotated: number
   ids: string[]
-  /** Maps each public key that is no longer configured to the number of recovery points that its private key can still decrypt. */
+  /**
+   * Maps each public key that is no longer configured to the number of recovery points that its private key can still
+   * decrypt.
+   */
   formerRecipients: Record<string, number>
-  /** Recovery points that were not rotated because they are damaged, archived, or cannot be decrypted with this worker's identity. */
+  /**
+   * Recovery points that were not rotated because they are damaged, archived, or cannot be decrypted with this worker's
+   * identity.
+   */
   problems: { id: string; repository?: string; code: string; message: string }[]
   /**
-   * Recovery points that must be retrieved from cold storage, such as S3 Glacier, before their keys can be rotated. Present only if the
-   * rotation was started with the `retrieve` option. In each entry, `archived` is the storage class.
+   * Recovery points that must be retrieved from cold storage, such as S3 Glacier, before their keys can be rotated.
+   * Present only if the rotation was started with the `retrieve` option. In each entry, `archived` is the storage
+   * class.
    */
   toRetrieve?: { id: string; repository?: string; archived: string }[]
 }
@@ -461,7 +514,13 @@ export interface WorkflowResults {
   /** The result of the retention workflow: one report per source. */
   retention: RetentionReport[]
   deleteRecoveryPoint: RetentionReport & RunCompletion
-  holdRecoveryPoint: { source: string; recoveryPoint: string; repository?: string; held: boolean; acceptShrink?: true } & RunCompletion
+  holdRecoveryPoint: {
+    source: string
+    recoveryPoint: string
+    repository?: string
+    held: boolean
+    acceptShrink?: true
+  } & RunCompletion
   importBackups: ImportResult & RunCompletion
   rotateKeys: { sources: RotationReport[] } & RunCompletion
   checkKeys: { sources: KeyCheck[] } & RunCompletion

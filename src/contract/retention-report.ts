@@ -1,4 +1,7 @@
-/** Keeps the lists of a retention report short, because the report passes through Temporal and a repository can have any size. */
+/**
+ * Keeps the lists of a retention report short, because the report passes through Temporal and a repository can have any
+ * size.
+ */
 import type { RetentionReport } from './results.ts'
 
 /** The number of recovery points that one activity deletes, and that one audit record names. */
@@ -6,7 +9,16 @@ export const DELETION_BATCH_SIZE = 1000
 /** The number of entries that a report has in each of its lists. */
 export const RETENTION_SAMPLE_SIZE = 100
 
-const LISTS = ['keep', 'delete', 'locked', 'held', 'failed', 'withDependents', 'transitions', 'skippedTransitions'] as const
+const LISTS = [
+  'keep',
+  'delete',
+  'locked',
+  'held',
+  'failed',
+  'withDependents',
+  'transitions',
+  'skippedTransitions',
+] as const
 /** The name of a list of recovery points in a retention report. */
 export type RetentionList = keyof NonNullable<RetentionReport['unlisted']>
 
@@ -16,14 +28,21 @@ export const countEntries = (report: RetentionReport, list: RetentionList): numb
 
 /** Returns the number of recovery points that were deleted, or that a dry run would delete. */
 export const countDeleted = (report: RetentionReport): number =>
-  countEntries(report, 'delete') - countEntries(report, 'locked') - countEntries(report, 'held') - countEntries(report, 'withDependents')
+  countEntries(report, 'delete') -
+  countEntries(report, 'locked') -
+  countEntries(report, 'held') -
+  countEntries(report, 'withDependents')
 
 /**
  * Returns the report with the first `size` entries of each list. `unlisted` counts the others.
  *
  * @param deleteSize - The limit of the list `delete`, which is a batch of work in the plan of a real run.
  */
-export function sampleReport(report: RetentionReport, size = RETENTION_SAMPLE_SIZE, deleteSize = size): RetentionReport {
+export function sampleReport(
+  report: RetentionReport,
+  size = RETENTION_SAMPLE_SIZE,
+  deleteSize = size,
+): RetentionReport {
   const sample = { ...report }
   for (const list of LISTS) {
     const limit = list === 'delete' ? deleteSize : size
@@ -34,7 +53,10 @@ export function sampleReport(report: RetentionReport, size = RETENTION_SAMPLE_SI
   return sample
 }
 
-/** Returns the report with the outcome of a further batch of deletions. The lists of both must be complete, apart from `keep`. */
+/**
+ * Returns the report with the outcome of a further batch of deletions. The lists of both must be complete, apart from
+ * `keep`.
+ */
 export function addBatch(report: RetentionReport, batch: RetentionReport): RetentionReport {
   const withDependents = [...(report.withDependents ?? []), ...(batch.withDependents ?? [])]
   return {

@@ -3,8 +3,8 @@ import { quoteShellArg } from '../core/shell.ts'
 import type { RunView } from './updates-and-signals.ts'
 
 /**
- * Lists the commands that end the present wait of a failover, failback or rebuild, the most likely first. Empty if it needs no operator.
- * The operator replaces the placeholders `<text>` and `<name>`.
+ * Lists the commands that end the present wait of a failover, failback or rebuild, the most likely first. Empty if it
+ * needs no operator. The operator replaces the placeholders `<text>` and `<name>`.
  */
 export function listRunCommands(workflowId: string, view: RunView): string[] {
   const { awaiting, decision, plan, isIrreversible, isCancellable } = view
@@ -25,7 +25,9 @@ export function listRunCommands(workflowId: string, view: RunView): string[] {
     })
 }
 
-/** Returns the commands of {@link listRunCommands} as the advice of an error, or else the command that follows the run. */
+/**
+ * Returns the commands of {@link listRunCommands} as the advice of an error, or else the command that follows the run.
+ */
 export function formatRunAdvice(workflowId: string, view: RunView | undefined): string {
   return (view && listRunCommands(workflowId, view).join('; or ')) || `holdfast run follow ${quoteShellArg(workflowId)}`
 }

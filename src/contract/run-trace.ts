@@ -1,12 +1,28 @@
-/** The course of a drill, restore or failover, as its audit record stores it in `report.trace`. Reports are built from these values. */
+/**
+ * The course of a drill, restore or failover, as its audit record stores it in `report.trace`. Reports are built from
+ * these values.
+ */
 import type { FailoverPlan } from './failover.ts'
 import type { RestoreScope } from './restore-scope.ts'
 import type { RunView, StepView } from './updates-and-signals.ts'
 
-/** The workflows that have a report. Their audit records have a trace, and are indexed because they are much rarer than the records of backups. */
-export const REPORTED_WORKFLOWS: readonly string[] = ['drill', 'failover', 'failback', 'restore', 'pointInTimeRecovery', 'recoverSite']
+/**
+ * The workflows that have a report. Their audit records have a trace, and are indexed because they are much rarer than
+ * the records of backups.
+ */
+export const REPORTED_WORKFLOWS: readonly string[] = [
+  'drill',
+  'failover',
+  'failback',
+  'restore',
+  'pointInTimeRecovery',
+  'recoverSite',
+]
 
-/** One execution of a step. `seconds` is absent if it was still running when the run ended, or if its start was not recorded. */
+/**
+ * One execution of a step. `seconds` is absent if it was still running when the run ended, or if its start was not
+ * recorded.
+ */
 export interface TracedStep extends StepView {
   startedAt: string
   /** The number of consecutive failures that this entry stands for, if there were several. */

@@ -12,14 +12,29 @@ export const SEARCH_ATTRIBUTES = {
 } as const
 
 /**
- * The outcome of a run, as stored in its Temporal search attribute. A run in which an optional part failed is `degraded`, never `success`.
+ * The outcome of a run, as stored in its Temporal search attribute. A run in which an optional part failed is
+ * `degraded`, never `success`.
  */
 export type RunOutcome = 'success' | 'degraded' | 'failed' | 'aborted' | 'skipped' | 'awaiting-operator' | 'running'
 
-/** The phase of a run, as stored in its Temporal search attribute. Status and notifications derive the state of a failover from it. */
+/**
+ * The phase of a run, as stored in its Temporal search attribute. Status and notifications derive the state of a
+ * failover from it.
+ */
 export type RunPhase =
   | ('starting' | 'window' | 'waiting for the archive' | 'confirmation' | 'ended')
   | ('barrier' | 'backup' | 'record' | 'verification' | 'replicas' | 'retention' | 'scan' | 'import' | 'migration')
   | ('check' | 'verify' | 'safety backup' | 'restore' | 'commit' | 'applications' | 'standby' | 'recover' | 'copy back')
   | ('notice' | 'failover' | 'stay' | 'failback' | 'questions')
-  | ('readiness' | 'approval' | 'fence' | 'drain' | 'promote' | 'traffic' | 'first successful write' | 'rejoin' | 'export' | 'rebuild')
+  | (
+      | 'readiness'
+      | 'approval'
+      | 'fence'
+      | 'drain'
+      | 'promote'
+      | 'traffic'
+      | 'first successful write'
+      | 'rejoin'
+      | 'export'
+      | 'rebuild'
+    )

@@ -1,4 +1,7 @@
-/** The steps that runs show, with their stable IDs and their titles. The terminal, the page and the reports all use these titles. */
+/**
+ * The steps that runs show, with their stable IDs and their titles. The terminal, the page and the reports all use
+ * these titles.
+ */
 import { capitalize } from '../core/format.ts'
 
 /** The title of each step, by ID. `%` stands for the step's subject. Without `%`, a subject is a repository. */
@@ -122,7 +125,10 @@ export function identifyStep(step: Step): StepIdentity {
   return { id, subject, name: id === 'named' ? subject : `${id} ${subject}` }
 }
 
-/** Returns the title of a step, such as `Promote the standby`. A step of another version of Holdfast is shown by its name. */
+/**
+ * Returns the title of a step, such as `Promote the standby`. A step of another version of Holdfast is shown by its
+ * name.
+ */
 export function getStepTitle({ id, subject, name }: StepIdentity): string {
   const title: string = Object.hasOwn(STEP_TITLES, id) ? STEP_TITLES[id] : capitalize(name)
   if (subject === undefined) return title

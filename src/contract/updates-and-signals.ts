@@ -38,11 +38,17 @@ export const attestFenced = defineUpdate<UpdateResponse, [Attestation]>('attestF
 /** The input schema and help text of each update of a drill. `abort` cancels the drill. */
 export const DRILL_UPDATES = {
   postpone: {
-    schema: actionInput.extend({ until: z.iso.datetime({ offset: true, error: 'write a time like 2026-01-15T12:00:00+01:00' }) }),
+    schema: actionInput.extend({
+      until: z.iso.datetime({ offset: true, error: 'write a time like 2026-01-15T12:00:00+01:00' }),
+    }),
     description: 'start the drill at a later time',
   },
   answer: {
-    schema: z.strictObject({ actor: z.string().min(1), question: z.number().int().min(1), answer: z.string().trim().min(1).max(2000) }),
+    schema: z.strictObject({
+      actor: z.string().min(1),
+      question: z.number().int().min(1),
+      answer: z.string().trim().min(1).max(2000),
+    }),
     description: 'answer the question with this number in a tabletop exercise',
   },
   abort: { schema: actionInput, description: 'cancel the drill; it still cleans up' },
@@ -58,7 +64,10 @@ export const UPDATES = {
   skipStep: { schema: stepInput, description: 'skip a failed step; the audit log records the lost guarantees' },
   completeStep: { schema: stepInput, description: 'report that a manual step of a failover plan is done' },
   abort: { schema: actionInput, description: 'stop a run and undo its steps; refused after the promotion' },
-  attestFenced: { schema: attestInput, description: 'confirm with a second person that an unreachable host accepts no writes' },
+  attestFenced: {
+    schema: attestInput,
+    description: 'confirm with a second person that an unreachable host accepts no writes',
+  },
   continueUnplanned: {
     schema: continuationInput,
     description: 'continue a parked planned switch as an unplanned failover, after a new approval',
@@ -99,7 +108,10 @@ export interface RunView {
     secondPerson?: string
     refused?: string
   }[]
-  /** True once the run has passed its point of no return, such as the promotion of a standby, and can no longer be aborted. */
+  /**
+   * True once the run has passed its point of no return, such as the promotion of a standby, and can no longer be
+   * aborted.
+   */
   isIrreversible: boolean
   /** True while a finished switch only waits, for DNS caches or a backup. A cancellation ends that wait. */
   isCancellable?: boolean
@@ -146,7 +158,14 @@ export const declinePreemptionSignal = defineSignal<[RunRef]>('declinePreemption
 /** The holder of a lock and the waiting runs. */
 export interface LockView {
   resource: string
-  holder?: { workflowId: string; description: string; operation: string; since: string; ageSeconds: number; mayBePreemptedBy: string[] }
+  holder?: {
+    workflowId: string
+    description: string
+    operation: string
+    since: string
+    ageSeconds: number
+    mayBePreemptedBy: string[]
+  }
   waiting: string[]
 }
 /** Returns the current state of a lock. */

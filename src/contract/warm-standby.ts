@@ -2,7 +2,10 @@
 import { formatShortList } from '../core/format.ts'
 import type { Warning } from '../core/warnings.ts'
 
-/** A way in which the promoted standby would differ from the backup. The message has the statement that repairs it, if there is one. */
+/**
+ * A way in which the promoted standby would differ from the backup. The message has the statement that repairs it, if
+ * there is one.
+ */
 export interface StandbyDifference extends Warning {
   /** True if the difference does not make the status degraded, for example because `skipUnrestorable` is set. */
   isAccepted?: true
@@ -15,7 +18,10 @@ export interface WarmStandbyState {
   recoveryPoint: string
   /** The time up to which the standby has the writes of the source (ISO 8601). */
   dataTime: string
-  /** The estimated time from the confirmation of a promotion until the database accepts writes. Absent after the promotion. */
+  /**
+   * The estimated time from the confirmation of a promotion until the database accepts writes. Absent after the
+   * promotion.
+   */
   promotionSeconds?: number
   isPromoted?: true
   /** The first differences that the last update has found, with the accepted ones last. Absent after the promotion. */

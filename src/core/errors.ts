@@ -1,8 +1,8 @@
 /**
  * Error codes, exit codes and `HoldfastError`.
  *
- * Error codes are public API: operators search for them and scripts match on them. Never rename or remove one. A test checks that the
- * documentation lists exactly these codes.
+ * Error codes are public API: operators search for them and scripts match on them. Never rename or remove one. A test
+ * checks that the documentation lists exactly these codes.
  */
 
 export interface ErrorEntry {
@@ -58,20 +58,40 @@ export const ERRORS = {
     EXIT.refused,
     'the repository has a different object with this key: compare both objects before you delete one',
   ),
-  STORE_UNSUPPORTED: entry(false, EXIT.failed, 'use a store that supports this feature; holdfast doctor lists the missing features'),
+  STORE_UNSUPPORTED: entry(
+    false,
+    EXIT.failed,
+    'use a store that supports this feature; holdfast doctor lists the missing features',
+  ),
   OBJECT_LOCKED: entry(false, EXIT.refused, 'wait until the object lock expires'),
   INTEGRITY: entry(
     false,
     EXIT.integrity,
     'restore from another recovery point; check them all with: holdfast verify <source> --unverified',
   ),
-  SIGNATURE_INVALID: entry(false, EXIT.integrity, 'do not trust this record: compare it with the record in a replica repository'),
-  UPGRADE_REQUIRED: entry(false, EXIT.refused, 'upgrade Holdfast on this machine; the repository is intact, and needs no repair'),
+  SIGNATURE_INVALID: entry(
+    false,
+    EXIT.integrity,
+    'do not trust this record: compare it with the record in a replica repository',
+  ),
+  UPGRADE_REQUIRED: entry(
+    false,
+    EXIT.refused,
+    'upgrade Holdfast on this machine; the repository is intact, and needs no repair',
+  ),
   KEY_MISSING: entry(false, EXIT.refused, 'give the worker an age identity that matches a recipient in the manifest'),
   KEY_WRONG: entry(false, EXIT.refused, 'give the worker an age identity that matches a recipient in the manifest'),
   SPACE_SHORT: entry(false, EXIT.failed, 'free up disk space, or choose another folder'),
-  REPOSITORY_FULL: entry(false, EXIT.refused, 'keep fewer recovery points, or raise the limit of the repository if its store has space'),
-  REPOSITORY_MISMATCH: entry(false, EXIT.refused, 'mount the disk of the repository, or correct its location; then run: holdfast doctor'),
+  REPOSITORY_FULL: entry(
+    false,
+    EXIT.refused,
+    'keep fewer recovery points, or raise the limit of the repository if its store has space',
+  ),
+  REPOSITORY_MISMATCH: entry(
+    false,
+    EXIT.refused,
+    'mount the disk of the repository, or correct its location; then run: holdfast doctor',
+  ),
   SOURCE_UNREACHABLE: entry(
     true,
     EXIT.unreachable,
@@ -87,7 +107,11 @@ export const ERRORS = {
   VERIFY_FAILED: entry(false, EXIT.integrity, 'read which checks failed (holdfast point show), then take a new backup'),
   NOT_VERIFIABLE: entry(false, EXIT.failed, 'fix the reported cause, then verify again'),
   ARCHIVE_UNHEALTHY: entry(false, EXIT.failed, 'repair archive_command, then run: holdfast doctor'),
-  TARGET_OUT_OF_RANGE: entry(false, EXIT.refused, 'choose a target inside the recovery window: holdfast status --window'),
+  TARGET_OUT_OF_RANGE: entry(
+    false,
+    EXIT.refused,
+    'choose a target inside the recovery window: holdfast status --window',
+  ),
   TARGET_NOT_REACHED: entry(false, EXIT.integrity, 'choose an earlier target, or --target end-of-log'),
   TARGET_AMBIGUOUS: entry(false, EXIT.usage, 'specify the timeline with --target timeline=NUMBER'),
   CONFIRM_MISMATCH: entry(false, EXIT.refused, 'repeat the command without --confirm, and review what it would change'),
@@ -97,14 +121,22 @@ export const ERRORS = {
     EXIT.failed,
     'fix the failed source, then back up the set again; during a recovery, restore only that source',
   ),
-  WINDOW_CLOSED: entry(false, EXIT.failed, 'widen the backup window of the source, or back up now: holdfast backup <source>'),
+  WINDOW_CLOSED: entry(
+    false,
+    EXIT.failed,
+    'widen the backup window of the source, or back up now: holdfast backup <source>',
+  ),
   POINT_ARCHIVED: entry(
     false,
     EXIT.refused,
     'retrieve it from the archive storage class with holdfast verify --retrieve or holdfast restore, or choose a recovery point or replica that is not archived',
   ),
   DOWNLOAD_UNSUPPORTED: entry(false, EXIT.refused, 'restore the recovery point to a new instance instead'),
-  POINT_PROTECTED: entry(false, EXIT.refused, 'release the hold, or first delete the recovery points that depend on it'),
+  POINT_PROTECTED: entry(
+    false,
+    EXIT.refused,
+    'release the hold, or first delete the recovery points that depend on it',
+  ),
   BUSY: entry(false, EXIT.busy, 'wait for the other run to finish, or cancel it'),
   PREEMPTED: entry(false, EXIT.busy, 'start the run again after the failover has finished'),
   APPROVAL_REFUSED: entry(false, EXIT.refused, 'see which actions the run accepts now: holdfast run show <run>'),
@@ -128,7 +160,11 @@ export const ERRORS = {
     'stop the old primary manually and confirm that with two people (holdfast run attest-fenced), or make its host reachable again',
   ),
   EPOCH_STALE: entry(false, EXIT.refused, 'let the newer run finish; it has taken over this failover group'),
-  TAKEN_OVER: entry(false, EXIT.refused, 'use the other control plane. If it is gone, take over here: holdfast take-over --here'),
+  TAKEN_OVER: entry(
+    false,
+    EXIT.refused,
+    'use the other control plane. If it is gone, take over here: holdfast take-over --here',
+  ),
   STANDBY_UNHEALTHY: entry(false, EXIT.failed, 'repair the standby, or rebuild it: holdfast standby rebuild <group>'),
   TRAFFIC_UNCONFIRMED: entry(true, EXIT.failed, 'check the DNS record on the authoritative name servers'),
   TRAFFIC_CONFLICT: entry(
@@ -138,16 +174,36 @@ export const ERRORS = {
   ),
   TRAFFIC_DENIED: entry(false, EXIT.refused, 'give the worker the key or the permission to change the DNS record'),
   CHECK_FAILED: entry(true, EXIT.failed, 'fix the problem that the check reports'),
-  REWIND_FAILED: entry(false, EXIT.failed, 'no action is needed: the run copies the whole database from the primary instead'),
+  REWIND_FAILED: entry(
+    false,
+    EXIT.failed,
+    'no action is needed: the run copies the whole database from the primary instead',
+  ),
   MIGRATION_FAILED: entry(false, EXIT.failed, "read the migration's output, and check whether the source was restored"),
   WORKER_UNREACHABLE: entry(true, EXIT.unreachable, 'start a worker on that host: holdfast worker --roles host:<name>'),
-  UNAUTHENTICATED: entry(false, EXIT.refused, 'send a token as "Authorization: Bearer <token>"; to create one: holdfast token create'),
+  UNAUTHENTICATED: entry(
+    false,
+    EXIT.refused,
+    'send a token as "Authorization: Bearer <token>"; to create one: holdfast token create',
+  ),
   PERMISSION_DENIED: entry(false, EXIT.refused, 'ask a user who has the required role'),
-  PROVIDER_UNREACHABLE: entry(true, EXIT.unreachable, 'check access.oidc.issuer, or get a one-time link: holdfast sign-in'),
+  PROVIDER_UNREACHABLE: entry(
+    true,
+    EXIT.unreachable,
+    'check access.oidc.issuer, or get a one-time link: holdfast sign-in',
+  ),
   RECEIVER_UNREACHABLE: entry(true, EXIT.unreachable, 'check the address of the channel: holdfast doctor --notify'),
   MESSAGE_REFUSED: entry(false, EXIT.refused, 'correct the channel in holdfast.yaml, then: holdfast doctor --notify'),
-  TEMPORAL_UNREACHABLE: entry(true, EXIT.unreachable, 'check that Temporal is running and that temporal.address is correct'),
-  UNEXPECTED: entry(true, EXIT.failed, 'this looks like a bug: read the log of holdfast up or of the worker, then report it'),
+  TEMPORAL_UNREACHABLE: entry(
+    true,
+    EXIT.unreachable,
+    'check that Temporal is running and that temporal.address is correct',
+  ),
+  UNEXPECTED: entry(
+    true,
+    EXIT.failed,
+    'this looks like a bug: read the log of holdfast up or of the worker, then report it',
+  ),
 } as const satisfies Record<string, ErrorEntry>
 
 /** A public error code, such as `NOT_FOUND`. */
@@ -165,8 +221,8 @@ interface ErrorOptions {
 }
 
 /**
- * The error class for every expected failure. It has a public `code`, the `object` concerned, and the `next` step for the operator. Drivers
- * must not throw other errors on purpose.
+ * The error class for every expected failure. It has a public `code`, the `object` concerned, and the `next` step for
+ * the operator. Drivers must not throw other errors on purpose.
  */
 export class HoldfastError extends Error {
   readonly code: ErrorCode
@@ -187,12 +243,15 @@ export class HoldfastError extends Error {
 }
 
 type CamelCase<Name> = Name extends `${infer Head}_${infer Tail}` ? `${Head}${Capitalize<CamelCase<Tail>>}` : Name
-type ErrorConstructors = { [Code in ErrorCode as CamelCase<Lowercase<Code>>]: (message: string, options?: ErrorOptions) => HoldfastError }
+type ErrorConstructors = {
+  [Code in ErrorCode as CamelCase<Lowercase<Code>>]: (message: string, options?: ErrorOptions) => HoldfastError
+}
 
 /**
  * One constructor per error code, named in camel case.
  *
- * @example throw errors.notFound(`${source} has no recovery point`, { object: source, next: `holdfast backup ${source}` })
+ * @example throw errors.notFound(`${source} has no recovery point`, { object: source, next: `holdfast backup ${source}`
+ *   })
  */
 export const errors = Object.fromEntries(
   (Object.keys(ERRORS) as ErrorCode[]).map((code) => [
@@ -202,20 +261,30 @@ export const errors = Object.fromEntries(
 ) as ErrorConstructors
 
 /**
- * Returns a copy of an error with some fields replaced, for a caller that can describe the failure better. The original error becomes the
- * cause.
+ * Returns a copy of an error with some fields replaced, for a caller that can describe the failure better. The original
+ * error becomes the cause.
  */
 export function amendError(error: HoldfastError, changes: ErrorOptions & { message?: string }): HoldfastError {
   const { code, object, next, details, retryable } = error
-  return new HoldfastError(code, changes.message ?? error.message, { object, next, details, retryable, cause: error, ...changes })
+  return new HoldfastError(code, changes.message ?? error.message, {
+    object,
+    next,
+    details,
+    retryable,
+    cause: error,
+    ...changes,
+  })
 }
 
 /** True for a `HoldfastError` with one of these codes. */
-export const hasErrorCode = <Code extends ErrorCode>(error: unknown, ...codes: Code[]): error is HoldfastError & { code: Code } =>
-  error instanceof HoldfastError && codes.includes(error.code as Code)
+export const hasErrorCode = <Code extends ErrorCode>(
+  error: unknown,
+  ...codes: Code[]
+): error is HoldfastError & { code: Code } => error instanceof HoldfastError && codes.includes(error.code as Code)
 
 /**
- * Returns a rejection handler that yields undefined for a `HoldfastError` with one of these codes, and rethrows every other error.
+ * Returns a rejection handler that yields undefined for a `HoldfastError` with one of these codes, and rethrows every
+ * other error.
  *
  * @example const bytes = await readObject(store, key).catch(ignoreErrorCodes('NOT_FOUND'))
  */
@@ -236,12 +305,19 @@ export function ignoreErrno(...codes: string[]): (error: unknown) => undefined {
   }
 }
 
-/** Converts the error of a system call, a program or a database to SPACE_SHORT if a disk was full. Returns any other error unchanged. */
+/**
+ * Converts the error of a system call, a program or a database to SPACE_SHORT if a disk was full. Returns any other
+ * error unchanged.
+ */
 export function explainFullDisk(error: unknown): unknown {
   if (error instanceof HoldfastError && error.code !== 'PROCESS_FAILED') return error
   const message = messageOf(error)
-  if (!hasErrnoCode(error, 'EDQUOT') && !/no space left on device|disk quota exceeded|disk is full/i.test(message)) return error
-  return errors.spaceShort(`A disk is full: ${message}`, { cause: error, next: 'free up space; holdfast doctor --only disks shows where' })
+  if (!hasErrnoCode(error, 'EDQUOT') && !/no space left on device|disk quota exceeded|disk is full/i.test(message))
+    return error
+  return errors.spaceShort(`A disk is full: ${message}`, {
+    cause: error,
+    next: 'free up space; holdfast doctor --only disks shows where',
+  })
 }
 
 /** Returns the message of an `Error`, or any other thrown value as a string. */
@@ -262,28 +338,49 @@ export interface FailureParts {
 }
 
 /**
- * Returns the message and details for a Temporal failure. The message includes the next step, because the Temporal UI shows only the
- * message.
+ * Returns the message and details for a Temporal failure. The message includes the next step, because the Temporal UI
+ * shows only the message.
  */
-export function asFailure(reason: string, parts: Omit<FailureParts, 'reason'>): { message: string; details: [FailureParts] } {
+export function asFailure(
+  reason: string,
+  parts: Omit<FailureParts, 'reason'>,
+): { message: string; details: [FailureParts] } {
   const { next } = parts
   return { message: next === undefined ? reason : `${reason}. Next: ${next}`, details: [{ ...parts, reason }] }
 }
 
-/** Returns the structured fields of a Temporal failure. If it was not built with `asFailure`, `reason` is its message. */
-export function readFailureParts({ message, details }: { message: string; details?: unknown[] | null }): FailureParts & { reason: string } {
+/**
+ * Returns the structured fields of a Temporal failure. If it was not built with `asFailure`, `reason` is its message.
+ */
+export function readFailureParts({
+  message,
+  details,
+}: {
+  message: string
+  details?: unknown[] | null
+}): FailureParts & { reason: string } {
   const [parts = {}] = (details ?? []) as FailureParts[]
   return { ...parts, reason: parts.reason ?? message }
 }
 
-/** True if stored data is corrupt or has an invalid signature, as opposed to a store that is unreachable or denies access. */
-export const isIntegrityError = (error: unknown): error is HoldfastError => hasErrorCode(error, 'SIGNATURE_INVALID', 'INTEGRITY')
+/**
+ * True if stored data is corrupt or has an invalid signature, as opposed to a store that is unreachable or denies
+ * access.
+ */
+export const isIntegrityError = (error: unknown): error is HoldfastError =>
+  hasErrorCode(error, 'SIGNATURE_INVALID', 'INTEGRITY')
 
-/** True if a record cannot be used, because it is corrupt, has an invalid signature, or needs a newer version of Holdfast. */
+/**
+ * True if a record cannot be used, because it is corrupt, has an invalid signature, or needs a newer version of
+ * Holdfast.
+ */
 export const isUnusableRecordError = (error: unknown): error is HoldfastError =>
   hasErrorCode(error, 'SIGNATURE_INVALID', 'INTEGRITY', 'UPGRADE_REQUIRED')
 
-/** The error codes after which a read falls back to a replica repository. Each indicates a problem that may affect only one repository. */
+/**
+ * The error codes after which a read falls back to a replica repository. Each indicates a problem that may affect only
+ * one repository.
+ */
 export const FALLBACK_ERROR_CODES: readonly string[] = [
   'STORE_UNREACHABLE',
   'STALLED',

@@ -13,10 +13,14 @@ export const parseLagLimit = (maxLag: string): Omit<LagWithLimit, 'lag'> =>
   /[smhd]$/.test(maxLag) ? { maxLagSeconds: parseDurationSeconds(maxLag) } : { maxLagBytes: parseSizeBytes(maxLag) }
 
 /**
- * Returns a message if the replication lag is unknown or above the limit, and undefined otherwise. With such a lag, a failover requires an
- * operator to accept the data loss.
+ * Returns a message if the replication lag is unknown or above the limit, and undefined otherwise. With such a lag, a
+ * failover requires an operator to accept the data loss.
  */
-export function checkLagLimit({ lag, maxLagBytes = Number.POSITIVE_INFINITY, maxLagSeconds }: LagWithLimit): string | undefined {
+export function checkLagLimit({
+  lag,
+  maxLagBytes = Number.POSITIVE_INFINITY,
+  maxLagSeconds,
+}: LagWithLimit): string | undefined {
   if (lag.isConfirmed) return undefined
   const { known, bytes = 0, seconds = Number.POSITIVE_INFINITY, text } = lag
   // A standby that has replayed all WAL is not behind, regardless of the age of the last transaction.

@@ -1,4 +1,6 @@
-/** Parses and formats durations, sizes and times, for the configuration and for display, and formats text for messages. */
+/**
+ * Parses and formats durations, sizes and times, for the configuration and for display, and formats text for messages.
+ */
 import { errors } from './errors.ts'
 
 const SECONDS_PER_UNIT: Record<string, number> = { s: 1, m: 60, h: 3600, d: 86_400 }
@@ -10,7 +12,10 @@ const SECONDS_PER_UNIT: Record<string, number> = { s: 1, m: 60, h: 3600, d: 86_4
  */
 export function parseDurationSeconds(duration: string): number {
   const found = /^(\d+)([smhd])$/.exec(duration)
-  if (!found) throw errors.configInvalid(`"${duration}" is not a duration: write a number and s, m, h or d, like 15m`, { object: duration })
+  if (!found)
+    throw errors.configInvalid(`"${duration}" is not a duration: write a number and s, m, h or d, like 15m`, {
+      object: duration,
+    })
   return Number(found[1]) * (SECONDS_PER_UNIT[found[2] ?? ''] ?? 1)
 }
 
@@ -19,11 +24,16 @@ export const parseDurationMs = (duration: string): number => parseDurationSecond
 
 const RELATIVE_TIME = /^(?:\d+ ?(?:s|secs?|seconds?|m|mins?|minutes?|h|hours?|d|days?) ?)+ ago$/
 
-/** Converts a time like `20m ago` or `1 hour 30 minutes ago` to ISO 8601. Returns any other text unchanged. `now` is in epoch milliseconds. */
+/**
+ * Converts a time like `20m ago` or `1 hour 30 minutes ago` to ISO 8601. Returns any other text unchanged. `now` is in
+ * epoch milliseconds.
+ */
 export function resolveRelativeTime(text: string, now = Date.now()): string {
   const words = text.trim().toLowerCase()
   if (!RELATIVE_TIME.test(words)) return text
-  const seconds = [...words.matchAll(/(\d+) ?([smhd])/g)].map(([, count, unit]) => parseDurationSeconds(`${count}${unit}`))
+  const seconds = [...words.matchAll(/(\d+) ?([smhd])/g)].map(([, count, unit]) =>
+    parseDurationSeconds(`${count}${unit}`),
+  )
   return new Date(now - 1000 * seconds.reduce((sum, part) => sum + part, 0)).toJSON() ?? text
 }
 
@@ -37,20 +47,22 @@ const BYTES_PER_UNIT: Record<string, number> = { B: 1, kB: 1024, MB: 1024 ** 2, 
  */
 export function parseSizeBytes(size: string): number {
   const found = /^(\d+)(B|kB|MB|GB|TB)$/.exec(size)
-  if (!found) throw errors.configInvalid(`"${size}" is not a size: write a number and B, kB, MB, GB or TB, like 16MB`, { object: size })
+  if (!found)
+    throw errors.configInvalid(`"${size}" is not a size: write a number and B, kB, MB, GB or TB, like 16MB`, {
+      object: size,
+    })
   return Number(found[1]) * (BYTES_PER_UNIT[found[2] ?? ''] ?? 1)
 }
 
 /**
- * Formats bytes in the units of the configuration (powers of 1024) with at most one decimal: 16,777,216 becomes `16MB`. A whole number of
- * megabytes is never rounded, so that a configured `1500GB` stays `1500GB`.
+ * Formats bytes in the units of the configuration (powers of 1024) with at most one decimal: 16,777,216 becomes `16MB`.
+ * A whole number of megabytes is never rounded, so that a configured `1500GB` stays `1500GB`.
  */
 export function formatConfigSize(bytes: number): string {
   const isWhole = bytes % 1024 ** 2 === 0
-  const [unit, size] = Object.entries(BYTES_PER_UNIT).findLast(([, size]) => bytes >= size && (!isWhole || (bytes * 10) % size === 0)) ?? [
-    'B',
-    1,
-  ]
+  const [unit, size] = Object.entries(BYTES_PER_UNIT).findLast(
+    ([, size]) => bytes >= size && (!isWhole || (bytes * 10) % size === 0),
+  ) ?? ['B', 1]
   return `${Number((bytes / size).toFixed(1))}${unit}`
 }
 
@@ -61,7 +73,10 @@ const DURATION_UNITS = [
   ['s', 1],
 ] as const
 
-/** Formats seconds like `14 min` or `1 day 4 h`. Omits the second unit if the first number is 3 or more: 76 hours become `3 days`. */
+/**
+ * Formats seconds like `14 min` or `1 day 4 h`. Omits the second unit if the first number is 3 or more: 76 hours become
+ * `3 days`.
+ */
 export function formatDuration(seconds: number): string {
   const whole = Math.max(0, Math.round(seconds))
   const at = DURATION_UNITS.findIndex(([, size]) => whole >= size)
@@ -102,8 +117,18 @@ export const formatBytes = (count: number): string => {
 
 /** Formats an ISO 8601 time or epoch milliseconds like `22 Dec, 23:41 CET`, in the time zone of this process. */
 export function formatLocalTime(at: string | number, precision: 'minutes' | 'seconds' = 'minutes'): string {
-  const options = { day: 'numeric', month: 'short', hour: '2-digit', minute: '2-digit', hourCycle: 'h23', timeZoneName: 'short' } as const
-  return new Intl.DateTimeFormat('en-GB', { ...options, second: precision === 'seconds' ? '2-digit' : undefined }).format(new Date(at))
+  const options = {
+    day: 'numeric',
+    month: 'short',
+    hour: '2-digit',
+    minute: '2-digit',
+    hourCycle: 'h23',
+    timeZoneName: 'short',
+  } as const
+  return new Intl.DateTimeFormat('en-GB', {
+    ...options,
+    second: precision === 'seconds' ? '2-digit' : undefined,
+  }).format(new Date(at))
 }
 
 /** Returns the IANA name of this process's time zone. */
@@ -116,15 +141,18 @@ export const secondsSince = (startedAt: number): number => Math.round(performanc
 export const globToRegExp = (pattern: string): RegExp =>
   new RegExp(`^${pattern.replace(/[.+?^${}()|[\]\\]/g, '\\$&').replaceAll('*', '.*')}$`, 's')
 
-/** Abbreviates a long age recipient (public key) for use in messages. A post-quantum recipient has about 2,000 characters. */
+/**
+ * Abbreviates a long age recipient (public key) for use in messages. A post-quantum recipient has about 2,000
+ * characters.
+ */
 export const abbreviateRecipient = (recipient: string): string =>
   recipient.length > 100 ? `${recipient.slice(0, 16)}…${recipient.slice(-8)}` : recipient
 
 const MAX_TEXT_LENGTH = 300
 
 /**
- * Escapes control characters and shortens long text. Text from a source or a user must not forge an output line or control a
- * terminal.
+ * Escapes control characters and shortens long text. Text from a source or a user must not forge an output line or
+ * control a terminal.
  */
 export function printable(text: string): string {
   const escaped = text.replace(/\p{Cc}/gu, (character) => `\\x${character.charCodeAt(0).toString(16).padStart(2, '0')}`)
@@ -133,6 +161,16 @@ export function printable(text: string): string {
   return `${escaped.slice(0, MAX_TEXT_LENGTH / 2)}…${escaped.slice(-MAX_TEXT_LENGTH / 2)}`.toWellFormed()
 }
 
-/** Formats the position at which a point-in-time recovery stopped, such as `2026-01-15T12:00:00Z 0/16B3748` or `event 42`. */
-export const formatStopPosition = ({ time = '', lsn = '', sequence }: { time?: string; lsn?: string; sequence?: string }): string =>
-  sequence === undefined ? `${time} ${lsn}`.trim() : `event ${sequence}`
+/**
+ * Formats the position at which a point-in-time recovery stopped, such as `2026-01-15T12:00:00Z 0/16B3748` or
+ * `event 42`.
+ */
+export const formatStopPosition = ({
+  time = '',
+  lsn = '',
+  sequence,
+}: {
+  time?: string
+  lsn?: string
+  sequence?: string
+}): string => (sequence === undefined ? `${time} ${lsn}`.trim() : `event ${sequence}`)

@@ -1,8 +1,8 @@
 /**
  * Builds and compares the names of people, as the workflow history and the audit log record them.
  *
- * The name of an OIDC user ends with the ID of the account, like `ana@example.com (oidc:3f9a1c2b7d4e)`. The name of a token cannot have
- * parentheses, so the two are never mistaken for each other.
+ * The name of an OIDC user ends with the ID of the account, like `ana@example.com (oidc:3f9a1c2b7d4e)`. The name of a
+ * token cannot have parentheses, so the two are never mistaken for each other.
  */
 
 /** How the server identified a person. `declared` means that the name was not authenticated, as on the command line. */
@@ -11,7 +11,10 @@ export type Authentication = (typeof AUTHENTICATIONS)[number]
 
 const OIDC_NAME = /^(.*) \(oidc:([0-9a-f]+)\)$/
 
-/** Returns the recorded name of an OIDC user. `accountId` is in hex, and must not change when the user renames the account. */
+/**
+ * Returns the recorded name of an OIDC user. `accountId` is in hex, and must not change when the user renames the
+ * account.
+ */
 export const formatOidcName = (displayName: string, accountId: string): string => `${displayName} (oidc:${accountId})`
 
 /** Returns a name without the ID of an OIDC account. */
@@ -27,10 +30,14 @@ const normalizeName = (name: string): string =>
     .replace(/[\u0300-\u036f]|[\p{P}\p{Z}\p{Cc}\p{Default_Ignorable_Code_Point}]/gu, '')
 
 /**
- * Returns true if two names may belong to one person, for the rules that need two people. Neither a renamed OIDC account nor a token with
- * the display name of that account counts as a second person. Nor does another spelling of a name, or the agent of a person.
+ * Returns true if two names may belong to one person, for the rules that need two people. Neither a renamed OIDC
+ * account nor a token with the display name of that account counts as a second person. Nor does another spelling of a
+ * name, or the agent of a person.
  */
 export function isSamePerson(first: string, second: string): boolean {
   const accountId = OIDC_NAME.exec(first)?.[2]
-  return normalizeName(first) === normalizeName(second) || (accountId !== undefined && accountId === OIDC_NAME.exec(second)?.[2])
+  return (
+    normalizeName(first) === normalizeName(second) ||
+    (accountId !== undefined && accountId === OIDC_NAME.exec(second)?.[2])
+  )
 }

@@ -5,18 +5,24 @@ import { errors } from './errors.ts'
 export const doubleQuote = (text: string): string => `"${text.replace(/[\\"$`]/g, '\\$&')}"`
 
 /** Returns the text as a single shell argument, in single quotes if necessary. */
-export const quoteShellArg = (word: string): string => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`)
+export const quoteShellArg = (word: string): string =>
+  /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`
 
 /** Returns true if the text is a single `holdfast` command, so that it can be shown as code. */
 export const isHoldfastCommand = (text: string): boolean => /^holdfast [^;]*$/.test(text)
 
-/** Returns the command that opens a restored instance: the driver's `connect`, or else psql with the connection string. */
+/**
+ * Returns the command that opens a restored instance: the driver's `connect`, or else psql with the connection string.
+ */
 export const formatConnectCommand = ({ connect, connection = '' }: { connect?: string; connection?: string }): string =>
   connect ?? `psql ${doubleQuote(connection)}`
 
 const MAX_ACCEPTED_TABLES = 50
 
-/** Returns the advice for tables, given by their SQL names, whose rows differ from the backup after a load. Names at most 50 tables. */
+/**
+ * Returns the advice for tables, given by their SQL names, whose rows differ from the backup after a load. Names at
+ * most 50 tables.
+ */
 export function formatAcceptHint(tables: readonly string[]): string {
   const flags = tables.slice(0, MAX_ACCEPTED_TABLES).map((name) => `--accept-difference ${quoteShellArg(name)}`)
   const more = tables.length > flags.length ? `, and likewise for ${tables.length - flags.length} more tables,` : ''
@@ -24,13 +30,27 @@ export function formatAcceptHint(tables: readonly string[]): string {
 }
 
 /** Returns the command that copies tables from a restored instance into the live database. */
-export const formatCopyBackCommand = (source: string, instance: string, tables: readonly string[], ...flags: string[]): string =>
-  ['holdfast instance copy-back', source, instance, ...tables.map((name) => `--table ${quoteShellArg(name)}`), ...flags].join(' ')
+export const formatCopyBackCommand = (
+  source: string,
+  instance: string,
+  tables: readonly string[],
+  ...flags: string[]
+): string =>
+  [
+    'holdfast instance copy-back',
+    source,
+    instance,
+    ...tables.map((name) => `--table ${quoteShellArg(name)}`),
+    ...flags,
+  ].join(' ')
 
 /** Describes the roles that can restore a PostgreSQL database in place. */
 export const RESTORE_ROLE = 'a superuser, or an owner of the database with CREATEDB'
 
-/** Returns the advice for a restore whose PostgreSQL role lacks privileges. `role` describes a sufficient role, like `a superuser`. */
+/**
+ * Returns the advice for a restore whose PostgreSQL role lacks privileges. `role` describes a sufficient role, like
+ * `a superuser`.
+ */
 export const formatRestoreLoginHint = (role: string, source = 'SOURCE'): string =>
   `set sources.${source}.restore.connection in holdfast.yaml (for a discovered database, in the source with allDatabases) to the login of ${role}, like "user=NAME password='\${file:/path}'". ` +
   `For one run, write user=NAME password=… to the file credentials/${source} next to holdfast.yaml, and pass the credentials '\${file:${source}}'`
@@ -46,9 +66,14 @@ export const formatTableHistoryCommand = (source: string, table: string): string
 /**
  * Advises on a restore whose host has no worker.
  *
- * @param scope - `time` is the requested time (ISO 8601). A point-in-time recovery has no `target`, and may stop at something other than a time.
+ * @param scope - `time` is the requested time (ISO 8601). A point-in-time recovery has no `target`, and may stop at
+ *   something other than a time.
  */
-export function formatOfflineAdvice({ target, time }: { target?: string; time?: string }, source = '<source>', point = 'latest'): string {
+export function formatOfflineAdvice(
+  { target, time }: { target?: string; time?: string },
+  source = '<source>',
+  point = 'latest',
+): string {
   const stop = time ? ` --time ${time}` : target ? '' : ' <the same target option>'
   const selection = point === 'latest' ? stop : ` ${quoteShellArg(point)}`
   return `If that host is lost, restore into a folder on any machine: holdfast restore ${source}${selection} --offline --into <folder>`
@@ -59,7 +84,11 @@ export function parseNameValuePairs(pairs: string[], option: string, example: st
   return Object.fromEntries(
     pairs.map((pair) => {
       const at = pair.indexOf('=')
-      if (at < 1) throw errors.inputInvalid(`"${pair}" is not name=value`, { object: pair, next: `write it like ${option} ${example}` })
+      if (at < 1)
+        throw errors.inputInvalid(`"${pair}" is not name=value`, {
+          object: pair,
+          next: `write it like ${option} ${example}`,
+        })
       return [pair.slice(0, at), pair.slice(at + 1)]
     }),
   )

@@ -1,6 +1,9 @@
 /** Suggests the name that a person probably meant. */
 
-/** Returns a suggestion like ` did you mean "region"?` with a leading space, or an empty string if no known word is similar. */
+/**
+ * Returns a suggestion like ` did you mean "region"?` with a leading space, or an empty string if no known word is
+ * similar.
+ */
 export function didYouMean(word: string, known: readonly string[]): string {
   const nearest = known
     .map((name) => ({ name, distance: editDistance(word.toLowerCase(), name.toLowerCase()) }))
@@ -9,13 +12,18 @@ export function didYouMean(word: string, known: readonly string[]): string {
   return nearest ? ` did you mean "${nearest.name}"?` : ''
 }
 
-/** Returns the advice of an error about an unknown name. It starts with the most similar known name, if there is one. */
+/**
+ * Returns the advice of an error about an unknown name. It starts with the most similar known name, if there is one.
+ */
 export function suggestName(word: string, known: readonly string[], advice: string): string {
   const suggestion = didYouMean(word, known).trim()
   return suggestion ? `${suggestion} If not, ${advice}` : advice
 }
 
-/** Returns the Levenshtein distance, except that swapping two adjacent letters counts as one edit (optimal string alignment). */
+/**
+ * Returns the Levenshtein distance, except that swapping two adjacent letters counts as one edit (optimal string
+ * alignment).
+ */
 function editDistance(a: string, b: string): number {
   let beforePrevious: number[] = []
   let previous = Array.from({ length: b.length + 1 }, (_, i) => i)

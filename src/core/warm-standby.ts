@@ -5,8 +5,14 @@ import { isFutureDated, newestFirst } from './points/select-point.ts'
 import { findUnacceptedShrink } from './retention/shrink.ts'
 import { describeVerificationFailure, isDamaged } from './points/verification-failures.ts'
 
-/** Returns the backups that a standby applies by itself, newest first. `shrink` holds back all backups since the source shrank. */
-export function listApplicablePoints(points: readonly PointSummary[], now: number): { points: PointSummary[]; shrink?: Shrink } {
+/**
+ * Returns the backups that a standby applies by itself, newest first. `shrink` holds back all backups since the source
+ * shrank.
+ */
+export function listApplicablePoints(
+  points: readonly PointSummary[],
+  now: number,
+): { points: PointSummary[]; shrink?: Shrink } {
   const shrink = findUnacceptedShrink(points)
   const isApplicable = (point: PointSummary) =>
     // An imported dump has no digests, and a safety backup has data that was replaced on purpose.
@@ -18,13 +24,15 @@ export function listApplicablePoints(points: readonly PointSummary[], now: numbe
   return { points: points.filter(isApplicable).sort(newestFirst), shrink }
 }
 
-/** Removes the failures that say something only about the stored objects of one repository, and nothing about the data. */
+/**
+ * Removes the failures that say something only about the stored objects of one repository, and nothing about the data.
+ */
 const ignoreDamage = (points: readonly PointSummary[]): PointSummary[] =>
   points.map((point) => (isDamaged(point) ? { ...point, verification: undefined } : point))
 
 /**
- * Returns a test for the recovery points of one listing. It is true if a recovery point counts as failed only because stored objects are
- * missing or corrupt. The objects can belong to a recovery point that it depends on.
+ * Returns a test for the recovery points of one listing. It is true if a recovery point counts as failed only because
+ * stored objects are missing or corrupt. The objects can belong to a recovery point that it depends on.
  */
 export function createDamageTest(points: readonly PointSummary[]): (point: PointSummary) => boolean {
   if (!points.some(isDamaged)) return () => false
@@ -49,9 +57,9 @@ export function mergeListings<Point extends PointSummary>(listings: readonly (re
 /**
  * Selects the recovery point that a standby should apply, or returns undefined if it should keep `current`.
  *
- * The standby goes back only if `current` is listed and its data must not be used, for example after a failed test restore. It does not go
- * back if the stored objects of `current` are damaged, because it may then be the last good copy. Nor does it go back if `current` is
- * missing from the listing, which may be outdated or tampered with.
+ * The standby goes back only if `current` is listed and its data must not be used, for example after a failed test
+ * restore. It does not go back if the stored objects of `current` are damaged, because it may then be the last good
+ * copy. Nor does it go back if `current` is missing from the listing, which may be outdated or tampered with.
  */
 export function selectStandbyPoint(
   points: readonly PointSummary[],
@@ -70,11 +78,13 @@ export function selectStandbyPoint(
 const MAX_WAIT_MS = 86_400_000
 
 /**
- * Returns the recovery point that the standby applied last, because the next difference is computed from it, and the later ones of the
- * last day, one of which it may be loading. `points` must be sorted newest first.
+ * Returns the recovery point that the standby applied last, because the next difference is computed from it, and the
+ * later ones of the last day, one of which it may be loading. `points` must be sorted newest first.
  */
 export function listPointsForStandby(points: readonly PointSummary[], now: number): PointSummary[] {
-  const [last] = points.filter(({ applied }) => applied).sort((a, b) => Date.parse(b.applied?.at ?? '') - Date.parse(a.applied?.at ?? ''))
+  const [last] = points
+    .filter(({ applied }) => applied)
+    .sort((a, b) => Date.parse(b.applied?.at ?? '') - Date.parse(a.applied?.at ?? ''))
   const later = last ? points.slice(0, points.indexOf(last)) : points
   return [...(last ? [last] : []), ...later.filter(({ createdAt }) => now - Date.parse(createdAt) < MAX_WAIT_MS)]
 }

@@ -75,7 +75,9 @@ export interface Warning {
   id: WarningId
   /** A sentence for people. Its wording is not stable. */
   message: string
-  /** The source, repository or other subject, if a result has warnings about several. People see it before the message. */
+  /**
+   * The source, repository or other subject, if a result has warnings about several. People see it before the message.
+   */
   object?: string
 }
 
@@ -84,7 +86,8 @@ export const toWarnings = (id: WarningId, ...messages: (string | undefined)[]): 
   messages.flatMap((message) => (message === undefined ? [] : { id, message }))
 
 /** Returns the text of a warning for the terminal, the page and reports. */
-export const formatWarning = ({ object, message }: Warning): string => (object === undefined ? message : `${object}: ${message}`)
+export const formatWarning = ({ object, message }: Warning): string =>
+  object === undefined ? message : `${object}: ${message}`
 
 /** Returns copies of the warnings with `object` as their subject. An earlier subject becomes part of the message. */
 export const attributeWarnings = (object: string, warnings: readonly Warning[]): Warning[] =>

@@ -1,4 +1,7 @@
-/** Interfaces for the optional capabilities of a driver: snapshots, point-in-time recovery, external repositories and import. */
+/**
+ * Interfaces for the optional capabilities of a driver: snapshots, point-in-time recovery, external repositories and
+ * import.
+ */
 import type { ArchiveExpiry, SnapshotExpiry, WalCatchUp } from '../contract/results.ts'
 import type { PointKind } from '../core/points/ids.ts'
 import type { RecoveryWindows } from '../core/wal/pitr-plan.ts'
@@ -12,8 +15,8 @@ import type { WalPrunePlan } from '../core/wal/wal-retention.ts'
 import type { Warning } from '../core/warnings.ts'
 
 /**
- * The capability of engines that first write a backup to a local file or snapshot. The driver's `backup` method uploads the snapshot in a
- * separate activity, so a retried upload does not repeat the snapshot.
+ * The capability of engines that first write a backup to a local file or snapshot. The driver's `backup` method uploads
+ * the snapshot in a separate activity, so a retried upload does not repeat the snapshot.
  */
 export interface Snapshots<C> {
   /** Makes the engine write the snapshot. A retry finds the existing snapshot by the request's ID. */
@@ -22,19 +25,27 @@ export interface Snapshots<C> {
   remove(job: Job<C>, id: string): Promise<void>
   /** Decides whether the source has changed enough since the newest recovery point to need a new backup. */
   isDue?(job: Job<C>, newest: Manifest | undefined): Promise<BackupDueResult>
-  /** Prunes the engine's snapshots on the source host. A snapshot is deleted only if a verified recovery point contains its data. */
+  /**
+   * Prunes the engine's snapshots on the source host. A snapshot is deleted only if a verified recovery point contains
+   * its data.
+   */
   prune?(job: Job<C>, retention: SnapshotRetentionRequest): Promise<SnapshotExpiry>
 }
 
 /**
- * Lists the recovery points of a source. `label` is the label in the engine's own repository, if any. `readManifest` returns undefined if the
- * recovery point was deleted in the meantime.
+ * Lists the recovery points of a source. `label` is the label in the engine's own repository, if any. `readManifest`
+ * returns undefined if the recovery point was deleted in the meantime.
  */
-export type StoredPointLister = () => Promise<{ label?: string | undefined; readManifest(): Promise<Manifest | undefined> }[]>
+export type StoredPointLister = () => Promise<
+  { label?: string | undefined; readManifest(): Promise<Manifest | undefined> }[]
+>
 
 /** The point-in-time recovery capability, for engines that can replay a log up to a target position. */
 export interface PointInTime<C> {
-  /** Selects the base backup and timeline for a target, without side effects. Throws TARGET_OUT_OF_RANGE or TARGET_AMBIGUOUS. */
+  /**
+   * Selects the base backup and timeline for a target, without side effects. Throws TARGET_OUT_OF_RANGE or
+   * TARGET_AMBIGUOUS.
+   */
   plan(
     source: SourceContext<C>,
     target: ReplayStopTarget,
@@ -43,40 +54,47 @@ export interface PointInTime<C> {
   /**
    * Returns the recovery windows and gaps of a source that archives its WAL.
    *
-   * @param listPoints - Lists the stored recovery points, at which windows can start. If omitted, an engine with its own repository counts all
-   *   backups in that repository.
+   * @param listPoints - Lists the stored recovery points, at which windows can start. If omitted, an engine with its
+   *   own repository counts all backups in that repository.
    */
   window?(source: SourceContext<C>, listPoints?: StoredPointLister): Promise<RecoveryWindows>
-  /** Asks the live server whether it archives its WAL. Returns the reason if it does not. Throws if the server cannot be reached. */
+  /**
+   * Asks the live server whether it archives its WAL. Returns the reason if it does not. Throws if the server cannot be
+   * reached.
+   */
   findArchiverFailure?(source: SourceContext<C>, signal: AbortSignal): Promise<string | undefined>
   /** Ends the current WAL segment, waits until the segment is archived, and returns its name. */
   switchWal?(source: SourceContext<C>): Promise<string>
   /** Copies missed WAL, up to the segment `last`, between the repositories that the server archives to. */
   catchUpWal?(source: SourceContext<C>, context: DriverContext, last: string): Promise<WalCatchUp[]>
-  /** Returns the labels of the base backups that must be kept, so that every moment in the configured recovery window stays recoverable. */
+  /**
+   * Returns the labels of the base backups that must be kept, so that every moment in the configured recovery window
+   * stays recoverable.
+   */
   findBases?(source: SourceContext<C>, retention: Pick<WalRetentionRequest, 'window' | 'points'>): Promise<string[]>
   /** Selects the segments of a Holdfast WAL archive that no recovery point needs, without deleting them. */
   planWalPruning?(source: SourceContext<C>, retention: WalPruneRequest): WalPrunePlan
   /**
-   * Deletes WAL that is older than the recovery window from the engine's own archive. WAL that a recovery point needs to become consistent
-   * is kept. With `dryRun`, only reports the amount. If nothing can be pruned, the result states the reason.
+   * Deletes WAL that is older than the recovery window from the engine's own archive. WAL that a recovery point needs
+   * to become consistent is kept. With `dryRun`, only reports the amount. If nothing can be pruned, the result states
+   * the reason.
    */
   pruneWal?(source: SourceContext<C>, retention: WalRetentionRequest): Promise<ArchiveExpiry>
 }
 
 /**
- * The capability of engines that store backups in their own repository, such as pgBackRest. A manifest references such a backup by the
- * engine's label.
+ * The capability of engines that store backups in their own repository, such as pgBackRest. A manifest references such
+ * a backup by the engine's label.
  */
 export interface ExternalRepository<C> {
   /**
-   * Checks that the engine's repository has the backup that a manifest references, without reading its data. Used for a verification at
-   * depth `list`.
+   * Checks that the engine's repository has the backup that a manifest references, without reading its data. Used for a
+   * verification at depth `list`.
    */
   check(job: Job<C>, manifest: Manifest): Promise<VerificationCheck[]>
   /**
-   * Reads the engine's whole repository and reports damage, for the verification depth `read`. If `manifest` is given, only damage to that
-   * recovery point is reported.
+   * Reads the engine's whole repository and reports damage, for the verification depth `read`. If `manifest` is given,
+   * only damage to that recovery point is reported.
    */
   verify(job: Job<C>, manifest?: Manifest): Promise<{ ok: boolean; problems: string[] }>
   /** Deletes a backup after its manifest was deleted. Throws POINT_PROTECTED if another backup depends on it. */
@@ -98,9 +116,15 @@ export interface Importer<C> {
    * Searches the locations in `from`, such as directories, for backups that can be imported.
    *
    * @param known - The identifiers (`origin`) of the backups that Holdfast has already recorded, for any source.
-   * @param own - The identifiers of the backups recorded for this source. An imported incremental backup may depend on these.
+   * @param own - The identifiers of the backups recorded for this source. An imported incremental backup may depend on
+   *   these.
    */
-  scan(job: Job<C>, from: readonly string[], known: ReadonlySet<string>, own?: ReadonlySet<string>): Promise<ImportScanResult>
+  scan(
+    job: Job<C>,
+    from: readonly string[],
+    known: ReadonlySet<string>,
+    own?: ReadonlySet<string>,
+  ): Promise<ImportScanResult>
   /** Imports a backup that `scan` returned. Throws INTEGRITY if it has changed since the scan. */
   import(
     job: Job<C>,
@@ -131,22 +155,30 @@ export interface WalRetentionRequest {
   /** The recovery window, such as `7d`. Every moment in it must remain recoverable. */
   window: string
   /**
-   * The recovery points of all sources that use the WAL archive. `usable` is false if WAL replay must not start from the recovery point
-   * because of a failed verification.
+   * The recovery points of all sources that use the WAL archive. `usable` is false if WAL replay must not start from
+   * the recovery point because of a failed verification.
    */
   points: readonly { manifest: Manifest; usable: boolean }[]
-  /** In a dry run, the expired recovery points to treat as deleted, because a real run deletes them before it prunes the WAL. */
+  /**
+   * In a dry run, the expired recovery points to treat as deleted, because a real run deletes them before it prunes the
+   * WAL.
+   */
   pruned?: readonly Manifest[]
   dryRun: boolean
 }
 
-/** The input for deciding which WAL segments to delete from an archive that Holdfast manages. `files` lists the archive's contents. */
+/**
+ * The input for deciding which WAL segments to delete from an archive that Holdfast manages. `files` lists the
+ * archive's contents.
+ */
 export interface WalPruneRequest {
   archive: string
   files: readonly ArchivedWalFile[]
   /** All recovery points that the retention policy keeps, including those whose WAL is in another archive. */
   points: readonly Manifest[]
-  /** IDs of the recovery points that failed verification, or that depend on a recovery point that failed verification. */
+  /**
+   * IDs of the recovery points that failed verification, or that depend on a recovery point that failed verification.
+   */
   unusable?: readonly string[]
   /** Segments that were archived at or after this time are kept. */
   before: Date
@@ -154,7 +186,9 @@ export interface WalPruneRequest {
 
 /** A backup that was taken without Holdfast and can be imported. */
 export interface ImportableBackup {
-  /** A stable identifier of the backup, such as a digest or an engine label. It does not change if the backup is moved. */
+  /**
+   * A stable identifier of the backup, such as a digest or an engine label. It does not change if the backup is moved.
+   */
   origin: string
   /** The location of the backup, for display. */
   from: string
@@ -176,8 +210,8 @@ export interface ImportScanResult {
   /** Number of backups that were imported earlier. */
   alreadyImported: number
   /**
-   * The files or backups that the scan skipped, each with the reason. `damaged` is true for a damaged backup, and false for an item that is
-   * not a backup of this source.
+   * The files or backups that the scan skipped, each with the reason. `damaged` is true for a damaged backup, and false
+   * for an item that is not a backup of this source.
    */
   skipped: { from: string; reason: string; damaged: boolean }[]
 }

@@ -1,4 +1,7 @@
-/** Keeps a retried commit from applying a backup twice, for engines whose live data does not show whether it was restored. */
+/**
+ * Keeps a retried commit from applying a backup twice, for engines whose live data does not show whether it was
+ * restored.
+ */
 import { join } from 'node:path'
 import { hasErrorCode, messageOf } from '../core/errors.ts'
 import { toWarnings, type Warning } from '../core/warnings.ts'
@@ -7,8 +10,8 @@ import type { ConfirmedJob, InPlace, InPlaceCommitResult } from './driver.ts'
 import { createMarkedDir, ensureMarkedDir, removeMarkedDir } from './scratch-dir.ts'
 
 /**
- * Runs `apply` unless an earlier attempt has completed it, and then `check`. In a retry, a VERIFY_FAILED from `check` is returned as a
- * warning, because applications may have written in between.
+ * Runs `apply` unless an earlier attempt has completed it, and then `check`. In a retry, a VERIFY_FAILED from `check`
+ * is returned as a warning, because applications may have written in between.
  */
 export type ApplyOnce = (apply: () => Promise<void>, check: () => Promise<void>) => Promise<Warning[] | undefined>
 
@@ -19,7 +22,10 @@ interface CommitOnceSteps<C, Staged> extends Omit<InPlace<C, Staged>, 'commit'> 
 /** The journal is outside `job.dir`, which is removed before Temporal has recorded the result of the commit. */
 const getJournalDir = ({ dir }: { dir: string }): string => `${dir}-commit`
 
-/** Adds a journal to the steps of a restore in place. A retry of a finished commit returns its result, and `rollback` removes the journal. */
+/**
+ * Adds a journal to the steps of a restore in place. A retry of a finished commit returns its result, and `rollback`
+ * removes the journal.
+ */
 export const commitOnce = <C, Staged>(steps: CommitOnceSteps<C, Staged>): InPlace<C, Staged> => ({
   ...steps,
   async stage(job) {

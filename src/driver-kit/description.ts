@@ -1,4 +1,7 @@
-/** The static description of a driver and its sources. Code outside the drivers reads this, and never the settings of a particular driver. */
+/**
+ * The static description of a driver and its sources. Code outside the drivers reads this, and never the settings of a
+ * particular driver.
+ */
 import type { z } from 'zod'
 import type { BackupFormat } from '../core/records/driver-results.ts'
 import type { SshHost } from '../util/network/ssh-options.ts'
@@ -31,7 +34,9 @@ export interface SourceTraits {
   group?: string
   /** True if the source is the database of Holdfast's own Temporal server. */
   isTemporalDatabase?: boolean
-  /** The repositories in which the engine keeps the backups itself: the source's own first, then one for each replica. */
+  /**
+   * The repositories in which the engine keeps the backups itself: the source's own first, then one for each replica.
+   */
   engineRepositories?: EngineRepository[]
   /** The archives of `holdfast wal push`: the current one first, then the source's earlier archives. */
   archives?: string[]
@@ -49,4 +54,7 @@ export const describeDriver = <Schema extends z.ZodType>(
 ) => ({ config, format, getTraits })
 
 /** Converts the setting `wal` of a source to {@link SourceTraits.archives}. */
-export const listArchives = (wal: { archive: string; previousArchives: string[] }): string[] => [wal.archive, ...wal.previousArchives]
+export const listArchives = (wal: { archive: string; previousArchives: string[] }): string[] => [
+  wal.archive,
+  ...wal.previousArchives,
+]

@@ -1,8 +1,8 @@
 /**
  * Replaces a live directory with a staged directory in two renames, and keeps the old directory.
  *
- * A crash between the renames leaves no directory at the live path. A journal file therefore records the swap, so that a retry can finish
- * it or a rollback can undo it. An empty live directory is overwritten and not kept.
+ * A crash between the renames leaves no directory at the live path. A journal file therefore records the swap, so that
+ * a retry can finish it or a rollback can undo it. An empty live directory is overwritten and not kept.
  */
 import { lstat, mkdir, readdir, realpath } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
@@ -17,12 +17,21 @@ import type { ConfirmedJob } from './driver.ts'
 import { type LinkedDirectory, swapLinkedDirectory, undoLinkedDirectory } from './linked-directory.ts'
 import { syncFileSystem } from './scratch-dir.ts'
 
-/** Describes the live directory that a restore in place replaces, and how to stop and start the service that uses the directory. */
+/**
+ * Describes the live directory that a restore in place replaces, and how to stop and start the service that uses the
+ * directory.
+ */
 export interface SwapTarget {
   path: string
-  /** Idempotent commands that stop and start the service that uses the directory. If absent, the service must already be stopped. */
+  /**
+   * Idempotent commands that stop and start the service that uses the directory. If absent, the service must already be
+   * stopped.
+   */
   service?: { stop: readonly string[]; start: readonly string[]; cwd?: string; user?: string }
-  /** The path prefix of this restore's staging directories. The prefix must place them in the same parent as the live directory. */
+  /**
+   * The path prefix of this restore's staging directories. The prefix must place them in the same parent as the live
+   * directory.
+   */
   stagingPrefix: string
   removeStagingDir(dir: string): Promise<void>
   /** The old directory is renamed to `<keptPrefix><keptSuffix>`. A number is appended if that path already exists. */
@@ -35,46 +44,58 @@ export interface SwapTarget {
   /** How long the processes may take to exit after the stop command has returned. */
   stopTimeoutMs: number
   /**
-   * Returns the path of the server's PID file if the server's processes are not visible to the worker, for example because they run in
-   * another container. The restore calls this method before the stop command, and considers the server stopped once the file is gone.
+   * Returns the path of the server's PID file if the server's processes are not visible to the worker, for example
+   * because they run in another container. The restore calls this method before the stop command, and considers the
+   * server stopped once the file is gone.
    */
   findHiddenPidFile?(): Promise<string | undefined>
   /**
-   * Returns true if the service may already have written to the restored directory. A rollback then leaves that directory in place, so that
-   * the writes are not lost. If this method is absent, a rollback assumes that there were writes.
+   * Returns true if the service may already have written to the restored directory. A rollback then leaves that
+   * directory in place, so that the writes are not lost. If this method is absent, a rollback assumes that there were
+   * writes.
    */
   mayHaveWrites?(): Promise<boolean>
-  /** Copies the site's own files into the staged directory. Runs once the service has stopped, so that the latest changes are included. */
+  /**
+   * Copies the site's own files into the staged directory. Runs once the service has stopped, so that the latest
+   * changes are included.
+   */
   keepSiteFiles?(stagedPath: string): Promise<void>
   /**
-   * If true, `swapDirectory` undoes a failed swap before it throws. Otherwise a failure leaves the service stopped until the caller retries
-   * the swap or rolls it back.
+   * If true, `swapDirectory` undoes a failed swap before it throws. Otherwise a failure leaves the service stopped
+   * until the caller retries the swap or rolls it back.
    */
   undoesFailedSwap?: boolean
 }
 
-/** Identifies a staged directory by its inode, which a rename does not change. The swap rejects a directory with any other inode. */
+/**
+ * Identifies a staged directory by its inode, which a rename does not change. The swap rejects a directory with any
+ * other inode.
+ */
 export interface StagedDirectory {
   path: string
   inode: string
-  /** The inode of the old live directory. A retry uses the inode to find that directory after an earlier attempt has renamed it. */
+  /**
+   * The inode of the old live directory. A retry uses the inode to find that directory after an earlier attempt has
+   * renamed it.
+   */
   replacedInode?: string
   /** The directories that the live directory links to, whose contents are replaced together with it. */
   links?: LinkedDirectory[]
 }
 
 /**
- * Opens the journal file for a swap of the live directory `path`. The journal records the staged directory and the path to which the old
- * directory is moved (`kept`), so that a retry or rollback can find both.
+ * Opens the journal file for a swap of the live directory `path`. The journal records the staged directory and the path
+ * to which the old directory is moved (`kept`), so that a retry or rollback can find both.
  */
-export const openSwapJournal = (path: string) => openJournal<{ staged: StagedDirectory; kept: string }>(`${path}.restore-under-way`)
+export const openSwapJournal = (path: string) =>
+  openJournal<{ staged: StagedDirectory; kept: string }>(`${path}.restore-under-way`)
 
 /**
- * Creates a staging directory next to the live directory, and calls `fill` to restore the data into it. First undoes the changes of earlier
- * attempts. The restored data is flushed to disk on success, and removed on failure.
+ * Creates a staging directory next to the live directory, and calls `fill` to restore the data into it. First undoes
+ * the changes of earlier attempts. The restored data is flushed to disk on success, and removed on failure.
  *
- * @param fill - Receives the path of the staging directory. Returns an object whose `path` is the directory to swap in: the staging
- *   directory or a subdirectory.
+ * @param fill - Receives the path of the staging directory. Returns an object whose `path` is the directory to swap in:
+ *   the staging directory or a subdirectory.
  * @returns The result of `fill`, plus the inodes of the staged and live directories.
  */
 export async function stageDirectory<T extends { path: string }>(
@@ -101,8 +122,8 @@ export async function stageDirectory<T extends { path: string }>(
 }
 
 /**
- * Stops the service and replaces the live directory with the staged directory, unless an earlier attempt has done so. The caller must then
- * start the service and remove the journal.
+ * Stops the service and replaces the live directory with the staged directory, unless an earlier attempt has done so.
+ * The caller must then start the service and remove the journal.
  *
  * @returns The path of the old directory, or undefined if there was none.
  * @throws STORE_CONFLICT if another program has recreated the path between the renames.
@@ -135,19 +156,26 @@ export async function swapDirectory(
 }
 
 /**
- * Prepares a directory swap: checks the operator's confirmation and the staged directory, and writes the journal. Returns the path to which
- * the old directory will be moved.
+ * Prepares a directory swap: checks the operator's confirmation and the staged directory, and writes the journal.
+ * Returns the path to which the old directory will be moved.
  */
-async function beginSwap(target: SwapTarget, staged: StagedDirectory, job: Pick<ConfirmedJob<unknown>, 'requireConfirmed'>) {
+async function beginSwap(
+  target: SwapTarget,
+  staged: StagedDirectory,
+  job: Pick<ConfirmedJob<unknown>, 'requireConfirmed'>,
+) {
   const { path } = target
   const journal = openSwapJournal(path)
   const earlier = await journal.read()
   if (!earlier || !(await hasContents(earlier.kept))) await job.requireConfirmed()
   else if (await hasContents(path))
-    throw errors.storeConflict(`Cannot replace ${path}: another program has recreated it; the old data is at ${earlier.kept}`, {
-      object: path,
-      next: 'stop the program that created it, move the folder away, and start the restore again',
-    })
+    throw errors.storeConflict(
+      `Cannot replace ${path}: another program has recreated it; the old data is at ${earlier.kept}`,
+      {
+        object: path,
+        next: 'stop the program that created it, move the folder away, and start the restore again',
+      },
+    )
   if ((await readInode(staged.path)) !== staged.inode)
     throw errors.notFound(`Cannot replace ${path}: ${staged.path} is missing, or belongs to another attempt`, {
       object: staged.path,
@@ -161,10 +189,14 @@ async function beginSwap(target: SwapTarget, staged: StagedDirectory, job: Pick<
 /**
  * Renames the live directory to `kept`, then renames the staged directory to the live path.
  *
- * @throws SOURCE_LOCKED if a process still uses the old directory, because that process would keep serving old data. The first rename is
- *   undone.
+ * @throws SOURCE_LOCKED if a process still uses the old directory, because that process would keep serving old data.
+ *   The first rename is undone.
  */
-async function renameIntoPlace({ path, findUsers, keepSiteFiles }: SwapTarget, staged: StagedDirectory, kept: string): Promise<void> {
+async function renameIntoPlace(
+  { path, findUsers, keepSiteFiles }: SwapTarget,
+  staged: StagedDirectory,
+  kept: string,
+): Promise<void> {
   if (await hasContents(path)) {
     await keepSiteFiles?.(staged.path)
     await syncFileSystem(staged.path)
@@ -175,11 +207,14 @@ async function renameIntoPlace({ path, findUsers, keepSiteFiles }: SwapTarget, s
   const [user] = await findUsers(kept)
   if (user) {
     await moveOldDirectoryBack(path, staged, kept)
-    throw errors.sourceLocked(`Cannot replace ${path}: ${user.name} (pid ${user.pid}) opened it after the server was stopped`, {
-      object: path,
-      retryable: false,
-      next: 'disable automatic restarts, such as a supervisor or Restart= in a systemd unit, then start the restore again',
-    })
+    throw errors.sourceLocked(
+      `Cannot replace ${path}: ${user.name} (pid ${user.pid}) opened it after the server was stopped`,
+      {
+        object: path,
+        retryable: false,
+        next: 'disable automatic restarts, such as a supervisor or Restart= in a systemd unit, then start the restore again',
+      },
+    )
   }
   // No directory is at the live path now, so no server can start on a mix of old and restored files.
   for (const link of staged.links ?? []) await swapLinkedDirectory(link, kept)
@@ -194,12 +229,14 @@ async function moveOldDirectoryBack(path: string, { links = [] }: StagedDirector
 async function findOldDirectory(target: SwapTarget, { replacedInode }: StagedDirectory): Promise<string | undefined> {
   const journal = await openSwapJournal(target.path).read()
   if (journal) return (await pathExists(journal.kept)) ? journal.kept : undefined
-  for (const dir of await listPathsWithPrefix(target.keptPrefix)) if ((await readInode(dir)) === replacedInode) return dir
+  for (const dir of await listPathsWithPrefix(target.keptPrefix))
+    if ((await readInode(dir)) === replacedInode) return dir
   return undefined
 }
 
 /**
- * Undoes an unfinished directory swap, restarts the service and removes the staging directories. The rollback cannot be cancelled.
+ * Undoes an unfinished directory swap, restarts the service and removes the staging directories. The rollback cannot be
+ * cancelled.
  *
  * @throws PROCESS_FAILED if the start command fails. A retry runs that command again.
  */
@@ -207,12 +244,14 @@ export async function rollBackSwap(target: SwapTarget): Promise<void> {
   const problem = await undoSwap(target)
   await removeStagingDirs(target)
   if (problem !== undefined)
-    throw errors.processFailed(`Cannot restart the program that uses ${target.path}: ${problem}`, { object: target.path })
+    throw errors.processFailed(`Cannot restart the program that uses ${target.path}: ${problem}`, {
+      object: target.path,
+    })
 }
 
 /**
- * Undoes an unfinished swap: moves the old directory back to the live path, and starts the service. If the start fails, keeps the journal
- * for a retry and returns the error message.
+ * Undoes an unfinished swap: moves the old directory back to the live path, and starts the service. If the start fails,
+ * keeps the journal for a retry and returns the error message.
  */
 async function undoSwap(target: SwapTarget, signal?: AbortSignal): Promise<string | undefined> {
   const { path, mayHaveWrites } = target
@@ -227,10 +266,12 @@ async function undoSwap(target: SwapTarget, signal?: AbortSignal): Promise<strin
     await stopService(target, signal)
     // Another attempt may have rolled back while this attempt was suspended.
     if (!(await isSwapped(target, swap.staged))) return undefined
-    // The server may have begun to accept writes just before the stop. In that case the new directory stays and is started again.
+    // The server may have begun to accept writes just before the stop. In that case the new directory stays and is
+    // started again.
     if (!(await mayHaveWrites())) await renameDurably(path, swap.staged.path)
   }
-  if ((await hasContents(swap.kept)) && !(await hasContents(path))) await moveOldDirectoryBack(path, swap.staged, swap.kept)
+  if ((await hasContents(swap.kept)) && !(await hasContents(path)))
+    await moveOldDirectoryBack(path, swap.staged, swap.kept)
   const problem = (await hasContents(path)) ? await tryStartService(target, signal) : undefined
   if (problem === undefined) await journal.remove()
   return problem
@@ -240,24 +281,35 @@ async function removeStagingDirs(target: SwapTarget): Promise<void> {
   for (const dir of await listPathsWithPrefix(target.stagingPrefix)) await target.removeStagingDir(dir)
 }
 
-/** Lists the mount points that are `path` itself or lie below it, including bind mounts. Returns none if `path` is missing. */
+/**
+ * Lists the mount points that are `path` itself or lie below it, including bind mounts. Returns none if `path` is
+ * missing.
+ */
 export async function listMountPoints(path: string): Promise<string[]> {
   const root = await realpath(path).catch(ifMissing(undefined))
   if (root === undefined) return []
-  return (await readMountTable()).map((mount) => mount.path).filter((mount) => mount === root || mount.startsWith(`${root}/`))
+  return (await readMountTable())
+    .map((mount) => mount.path)
+    .filter((mount) => mount === root || mount.startsWith(`${root}/`))
 }
 
-/** Throws SOURCE_UNFIT if the live directory is or contains a mount point. A rename would fail, or take the mount to the old directory. */
+/**
+ * Throws SOURCE_UNFIT if the live directory is or contains a mount point. A rename would fail, or take the mount to the
+ * old directory.
+ */
 export async function requireNoMountPoint(path: string): Promise<void> {
   const [mount] = await listMountPoints(path)
   if (mount === undefined) return
   const isRoot = mount === (await realpath(path))
-  throw errors.sourceUnfit(`Cannot replace ${path}: ${isRoot ? 'it' : mount} is a mount point, which a rename cannot keep in place`, {
-    object: mount,
-    next: isRoot
-      ? 'move the data into a folder below the mount point, or restore to a new instance'
-      : `mount it outside ${path} and put a symbolic link in its place, or restore to a new instance`,
-  })
+  throw errors.sourceUnfit(
+    `Cannot replace ${path}: ${isRoot ? 'it' : mount} is a mount point, which a rename cannot keep in place`,
+    {
+      object: mount,
+      next: isRoot
+        ? 'move the data into a folder below the mount point, or restore to a new instance'
+        : `mount it outside ${path} and put a symbolic link in its place, or restore to a new instance`,
+    },
+  )
 }
 
 /** Throws SOURCE_LOCKED, with the names of the processes, if the live directory is in use. */
@@ -272,7 +324,8 @@ export async function requireUnused({ path, findUsers, stopHint }: SwapTarget): 
 }
 
 /**
- * Stops the service and waits until no process uses the directory. If no service is configured, only checks that the directory is unused.
+ * Stops the service and waits until no process uses the directory. If no service is configured, only checks that the
+ * directory is unused.
  */
 async function stopService(target: SwapTarget, signal: AbortSignal | undefined): Promise<void> {
   const { path, service } = target
@@ -288,8 +341,14 @@ async function stopService(target: SwapTarget, signal: AbortSignal | undefined):
   }
 }
 
-/** Runs the service's start command, if configured. Returns the error message if the command fails. Throws only after an abort. */
-export async function tryStartService({ service }: Pick<SwapTarget, 'service'>, signal?: AbortSignal): Promise<string | undefined> {
+/**
+ * Runs the service's start command, if configured. Returns the error message if the command fails. Throws only after an
+ * abort.
+ */
+export async function tryStartService(
+  { service }: Pick<SwapTarget, 'service'>,
+  signal?: AbortSignal,
+): Promise<string | undefined> {
   try {
     if (service) await runServiceCommand(service.start, service, signal)
     return undefined
@@ -309,7 +368,8 @@ async function runServiceCommand(
   await run({ program, args, cwd, user }, { timeoutMs: SERVICE_COMMAND_TIMEOUT_MS, signal })
 }
 
-const readInode = (path: string): Promise<string | undefined> => lstat(path).then(({ ino }) => String(ino), ifMissing(undefined))
+const readInode = (path: string): Promise<string | undefined> =>
+  lstat(path).then(({ ino }) => String(ino), ifMissing(undefined))
 
 const isSwapped = async ({ path }: Pick<SwapTarget, 'path'>, { inode }: StagedDirectory): Promise<boolean> =>
   (await readInode(path)) === inode

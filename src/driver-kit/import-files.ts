@@ -31,10 +31,13 @@ export async function listImportFiles(paths: readonly string[]): Promise<string[
 export function requireAbsolutePaths(paths: readonly string[]): readonly string[] {
   const relative = paths.find((path) => !path.startsWith('/'))
   if (paths.length > 0 && relative === undefined) return paths
-  throw errors.inputInvalid(relative === undefined ? 'no file or folder to import was given' : `"${relative}" is not an absolute path`, {
-    object: relative ?? 'from',
-    next: 'give absolute paths of files or folders, like /var/backups/orders',
-  })
+  throw errors.inputInvalid(
+    relative === undefined ? 'no file or folder to import was given' : `"${relative}" is not an absolute path`,
+    {
+      object: relative ?? 'from',
+      next: 'give absolute paths of files or folders, like /var/backups/orders',
+    },
+  )
 }
 
 /**
@@ -55,10 +58,11 @@ function throwUnreadable(path: string) {
 }
 
 /**
- * Returns true if a system call caused the error, as for an unreadable file. Such an error concerns only one file, so an import scan can
- * continue.
+ * Returns true if a system call caused the error, as for an unreadable file. Such an error concerns only one file, so
+ * an import scan can continue.
  */
-export const isSystemCallError = (error: unknown): error is Error => error instanceof Error && 'syscall' in error && 'errno' in error
+export const isSystemCallError = (error: unknown): error is Error =>
+  error instanceof Error && 'syscall' in error && 'errno' in error
 
 export interface BackupTimeHints {
   /** The name of the file or directory. */
@@ -83,10 +87,14 @@ const DATE_TIME_PATTERN = /(?<!\d)(\d{4})-?(\d{2})-?(\d{2})[T_. -]?(\d{2})[:-]?(
 const DATE_PATTERN = /(?<!\d)(\d{4})-?(\d{2})-?(\d{2})(?!\d)/
 
 /**
- * Infers when a backup was taken. The sources, in order of preference, are a timestamp in the file name, the time recorded in the backup, a
- * date in the file name, and the modification time. Returns undefined if all of these times are in the future.
+ * Infers when a backup was taken. The sources, in order of preference, are a timestamp in the file name, the time
+ * recorded in the backup, a date in the file name, and the modification time. Returns undefined if all of these times
+ * are in the future.
  */
-export function inferBackupTime({ name, recorded, modified }: BackupTimeHints, now = new Date()): InferredBackupTime | undefined {
+export function inferBackupTime(
+  { name, recorded, modified }: BackupTimeHints,
+  now = new Date(),
+): InferredBackupTime | undefined {
   const candidates = [
     inferFromDateTime(name, 'its name'),
     inferFromDateTime(recorded ?? '', 'the archive'),
@@ -108,7 +116,8 @@ function inferFromDate(name: string, modified: Date): InferredBackupTime | undef
   const at = parseUtcDate(`${year}-${month}-${day}`, '00:00:00')
   if (!at) return undefined
   const elapsedMs = modified.getTime() - at.getTime()
-  if (elapsedMs >= -MAX_UTC_OFFSET_MS && elapsedMs < DAY_MS + MAX_UTC_OFFSET_MS) return inferFromModificationTime(modified)
+  if (elapsedMs >= -MAX_UTC_OFFSET_MS && elapsedMs < DAY_MS + MAX_UTC_OFFSET_MS)
+    return inferFromModificationTime(modified)
   return { at, warning: 'its name has only a date, which was read as the beginning of that day in UTC' }
 }
 
@@ -116,7 +125,9 @@ function inferFromModificationTime(modified: Date): InferredBackupTime {
   return { at: modified, warning: 'the backup time was taken from the modification time of the file' }
 }
 
-/** Parses a date and a time as UTC. Returns undefined for an invalid date such as 31 February, and for years before 1990. */
+/**
+ * Parses a date and a time as UTC. Returns undefined for an invalid date such as 31 February, and for years before 1990.
+ */
 function parseUtcDate(day: string, time: string): Date | undefined {
   const at = new Date(`${day}T${time}Z`)
   return !Number.isNaN(at.getTime()) && at.toISOString().startsWith(day) && at.getUTCFullYear() >= 1990 ? at : undefined

@@ -19,20 +19,30 @@ export interface SourceContext<C> {
   path?: string
   /** The libpq connection string of a PostgreSQL source, with its password. Empty for other sources. */
   connection: string
-  /** Returns the value of a secret, given its reference in the configuration. Call this only when the value is needed. */
+  /**
+   * Returns the value of a secret, given its reference in the configuration. Call this only when the value is needed.
+   */
   secret(reference: string): Promise<string>
   /**
-   * Opens a WAL archive by name. With `includeReplicas`, reads also use the archive's replicas, which may have older segments. With
-   * `isPresent`, they ignore `--as-of`.
+   * Opens a WAL archive by name. With `includeReplicas`, reads also use the archive's replicas, which may have older
+   * segments. With `isPresent`, they ignore `--as-of`.
    */
   archive?(name: string, options?: { includeReplicas?: boolean; isPresent?: boolean }): Promise<FetchableWalArchive>
-  /** The Temporal server and namespace that Holdfast runs on, which a restore must never overwrite. Absent without Temporal. */
+  /**
+   * The Temporal server and namespace that Holdfast runs on, which a restore must never overwrite. Absent without
+   * Temporal.
+   */
   orchestrator?: { address: string; namespace: string; standby?: { address: string } }
-  /** The configured repositories and scratch directories, which a backup must leave out and a restore must not change. */
+  /**
+   * The configured repositories and scratch directories, which a backup must leave out and a restore must not change.
+   */
   ownStorage?: OwnStorage
 }
 
-/** The context of one operation on a source. If the operation fails after `signal` was aborted, Holdfast reports CANCELLED. */
+/**
+ * The context of one operation on a source. If the operation fails after `signal` was aborted, Holdfast reports
+ * CANCELLED.
+ */
 export interface Job<C> extends SourceContext<C>, DriverContext {}
 
 /** The arguments of `Driver.backup`: the parameters of one backup attempt, and the sink that stores its artifacts. */
@@ -41,7 +51,10 @@ export interface BackupJob<C> extends Job<C> {
   sink: ArtifactSink
 }
 
-/** The context of an operation that has a scratch directory. Holdfast creates the directory with mode 0700, and later removes it. */
+/**
+ * The context of an operation that has a scratch directory. Holdfast creates the directory with mode 0700, and later
+ * removes it.
+ */
 export interface ScratchJob<C> extends Job<C> {
   dir: string
 }
@@ -49,15 +62,24 @@ export interface ScratchJob<C> extends Job<C> {
 /** The arguments of a restore to a new instance, or of one step of a restore in place. */
 export interface RestoreJob<C> extends ScratchJob<C> {
   manifest: Manifest
-  /** Reads the artifacts of the recovery point. `toFile` throws SPACE_SHORT before it downloads an artifact that does not fit. */
+  /**
+   * Reads the artifacts of the recovery point. `toFile` throws SPACE_SHORT before it downloads an artifact that does
+   * not fit.
+   */
   artifacts: ArtifactSource
   /** The requested restore options. Contains only options that the driver lists in `restoreOptions`. */
   options: DriverRestoreOptions
-  /** The position at which WAL replay stops. Only a driver with the `pointInTime` capability receives a target other than `latest`. */
+  /**
+   * The position at which WAL replay stops. Only a driver with the `pointInTime` capability receives a target other
+   * than `latest`.
+   */
   stopAt?: ReplayStopTarget
   /** True if an operator will use the restored instance, and false if the instance exists only for a verification. */
   promote?: boolean
-  /** The depth of the verification that follows, if known. At depth `restore`, a driver may skip work that only `full` needs. */
+  /**
+   * The depth of the verification that follows, if known. At depth `restore`, a driver may skip work that only `full`
+   * needs.
+   */
   depth?: 'restore' | 'full'
   /** True after a total loss. The option `into` may then name the source's own location, which has no live data. */
   isSourceLost?: boolean
@@ -72,8 +94,8 @@ export interface VerifyJob<C> extends ScratchJob<C> {
   /** The user-defined checks from the source's `verify.checks` setting. */
   checks: readonly UserDefinedCheck[]
   /**
-   * Reads the artifacts of the recovery point. At depth `full`, a driver uses it to try the ways to restore that `instance` did not use.
-   * Absent if only the instance is checked, such as the staged data of a restore in place.
+   * Reads the artifacts of the recovery point. At depth `full`, a driver uses it to try the ways to restore that
+   * `instance` did not use. Absent if only the instance is checked, such as the staged data of a restore in place.
    */
   artifacts?: ArtifactSource
 }
@@ -95,9 +117,14 @@ export interface SourcePreflightCheck extends HealthCheckResult {
    * - `byBackup`: not at all, because the driver's `backup` method reports the same problem.
    */
   report?: 'note' | 'byBackup'
-  /** If true, `holdfast doctor` treats a failure as a suggestion, because backups are complete and can be verified regardless. */
+  /**
+   * If true, `holdfast doctor` treats a failure as a suggestion, because backups are complete and can be verified
+   * regardless.
+   */
   isAdvice?: boolean
-  /** If true, a failure does not block the safety backup of a restore in place, because that restore may be the repair. */
+  /**
+   * If true, a failure does not block the safety backup of a restore in place, because that restore may be the repair.
+   */
   allowsSafetyBackup?: boolean
 }
 
@@ -106,40 +133,48 @@ export interface BackupRequest {
   id: string
   kind: PointKind
   /**
-   * The attempt number, from 1. Each attempt writes to different keys, so that a stale attempt cannot overwrite a later attempt's objects.
+   * The attempt number, from 1. Each attempt writes to different keys, so that a stale attempt cannot overwrite a later
+   * attempt's objects.
    */
   attempt: number
   /**
-   * For engines with their own repository, such as pgBackRest: the labels of the backups that Holdfast has recorded as recovery points. An
-   * incremental backup must be based on one of them, because retention may delete any other backup. If absent, any backup may be the base.
+   * For engines with their own repository, such as pgBackRest: the labels of the backups that Holdfast has recorded as
+   * recovery points. An incremental backup must be based on one of them, because retention may delete any other backup.
+   * If absent, any backup may be the base.
    */
   recordedLabels?: readonly string[]
   /** The labels among `recordedLabels` whose backups are on an abandoned timeline. They must not be a base. */
   abandonedLabels?: readonly string[]
   /**
-   * The recovery point that this backup builds on. It may also reuse the objects of that one's parents. Absent if the driver does not set
-   * `increments`, or if this is a full backup.
+   * The recovery point that this backup builds on. It may also reuse the objects of that one's parents. Absent if the
+   * driver does not set `increments`, or if this is a full backup.
    */
   base?: Manifest
-  /** Reads the artifacts of the base recovery point. Fails with KEY_MISSING on a worker that has no age identity to decrypt them. */
+  /**
+   * Reads the artifacts of the base recovery point. Fails with KEY_MISSING on a worker that has no age identity to
+   * decrypt them.
+   */
   baseSource?: ArtifactSource
   /** Reads the manifest of the source's newest recovery point, of those that pass `filter` if it is given. */
   readPrevious?(filter?: (point: PointSummary) => boolean): Promise<Manifest | undefined>
   /** The snapshot to upload, as returned by `Snapshots.create`. Absent if the driver takes no snapshots. */
   snapshot?: SnapshotHandle
   /**
-   * The progress of an earlier attempt of this backup, if it called `saveCheckpoint`. `checkpoint` is the stored file that lists the objects already
-   * uploaded, and `source` reads that file.
+   * The progress of an earlier attempt of this backup, if it called `saveCheckpoint`. `checkpoint` is the stored file
+   * that lists the objects already uploaded, and `source` reads that file.
    */
   previousCheckpoint?: { checkpoint: Artifact; source: ArtifactSource }
   /**
-   * Records the progress of this backup, so that a retry does not have to upload everything again. `checkpoint` is a small stored file that
-   * lists the objects uploaded so far. The retry receives it as `previousCheckpoint`.
+   * Records the progress of this backup, so that a retry does not have to upload everything again. `checkpoint` is a
+   * small stored file that lists the objects uploaded so far. The retry receives it as `previousCheckpoint`.
    */
   saveCheckpoint?(checkpoint: Artifact): void
 }
 
-/** A driver-specific reference to a snapshot that is ready for upload. The reference is JSON-serializable and contains no secrets. */
+/**
+ * A driver-specific reference to a snapshot that is ready for upload. The reference is JSON-serializable and contains
+ * no secrets.
+ */
 export type SnapshotHandle = Readonly<Record<string, string | number | boolean>>
 
 /** Options that narrow or redirect a restore. A driver refuses unsupported options with INPUT_INVALID. */
@@ -147,15 +182,15 @@ export interface DriverRestoreOptions {
   /** Restore only these files, graphs, collections or schemas, by the names that `holdfast point show` lists. */
   parts?: readonly string[]
   /**
-   * The PostgreSQL tables whose rows must be restored. The driver may omit the rows of all other tables. Applies only to a restore to a new
-   * instance.
+   * The PostgreSQL tables whose rows must be restored. The driver may omit the rows of all other tables. Applies only
+   * to a restore to a new instance.
    */
   tables?: readonly string[]
   /** A destination other than the configured location of the source, such as a directory or another name. */
   into?: string
   /**
-   * How to treat existing data in the destination: `empty` fails if data exists, `replace` deletes data that is not in the recovery point,
-   * and `upsert` keeps such data.
+   * How to treat existing data in the destination: `empty` fails if data exists, `replace` deletes data that is not in
+   * the recovery point, and `upsert` keeps such data.
    */
   mode?: 'empty' | 'replace' | 'upsert'
   /** Replays the WAL up to this time, which has a UTC offset. */
@@ -170,9 +205,15 @@ export interface DriverRestoreOptions {
   roles?: Record<string, string>
   /** If true, a restore to a server creates the roles of the source that the server lacks. */
   createRoles?: boolean
-  /** If true, leaves out the damaged files of a recovery point, or the objects that PostgreSQL rejects, and lists them in warnings. */
+  /**
+   * If true, leaves out the damaged files of a recovery point, or the objects that PostgreSQL rejects, and lists them
+   * in warnings.
+   */
   skipUnrestorable?: boolean
-  /** The tables (`schema.table`) that a restore into a PostgreSQL server keeps even if their loaded rows differ from the backup. */
+  /**
+   * The tables (`schema.table`) that a restore into a PostgreSQL server keeps even if their loaded rows differ from the
+   * backup.
+   */
   acceptDifferences?: readonly string[]
 }
 
@@ -189,24 +230,33 @@ export interface ReplayStopTarget {
 }
 
 /**
- * Describes where a recovery point was restored to: an isolated scratch instance or a destination that the operator chose.
- * JSON-serializable, because activities exchange this value.
+ * Describes where a recovery point was restored to: an isolated scratch instance or a destination that the operator
+ * chose. JSON-serializable, because activities exchange this value.
  */
 export interface RestoredInstance {
-  /** A `new-instance` may differ from the recovery point, for example by replayed WAL, so a verification does not compare its contents. */
+  /**
+   * A `new-instance` may differ from the recovery point, for example by replayed WAL, so a verification does not
+   * compare its contents.
+   */
   kind: 'scratch' | 'new-instance'
   /** The directory that contains all files of the instance. */
   dir: string
   /**
-   * The address of the instance without secrets: a libpq connection string, a URL or a path. A scratch instance listens on a socket in
-   * `dir`, or on the loopback interface.
+   * The address of the instance without secrets: a libpq connection string, a URL or a path. A scratch instance listens
+   * on a socket in `dir`, or on the loopback interface.
    */
   connection: string
   /** The name of the restored database, collection or directory. */
   database: string
-  /** A shell command with which the operator can inspect the instance. Defaults to `psql` with the instance's connection string. */
+  /**
+   * A shell command with which the operator can inspect the instance. Defaults to `psql` with the instance's connection
+   * string.
+   */
   connect?: string
-  /** True if restored data may be outside `dir` and is removed with the instance. Such an instance does not expire by default. */
+  /**
+   * True if restored data may be outside `dir` and is removed with the instance. Such an instance does not expire by
+   * default.
+   */
   hasExternalData?: boolean
 }
 

@@ -1,9 +1,10 @@
 /**
- * Replaces the contents of a directory that a data directory links to, such as the WAL directory on another disk, as part of a directory
- * swap. The linked directory itself stays, because it may be a mount point.
+ * Replaces the contents of a directory that a data directory links to, such as the WAL directory on another disk, as
+ * part of a directory swap. The linked directory itself stays, because it may be a mount point.
  *
- * The entries are moved one by one. The name of the directory for the old entries records the progress: it ends in `.partial` until all of
- * them have arrived. A stale attempt that resumes finds no directory under the name that it expects, and so cannot move a file.
+ * The entries are moved one by one. The name of the directory for the old entries records the progress: it ends in
+ * `.partial` until all of them have arrived. A stale attempt that resumes finds no directory under the name that it
+ * expects, and so cannot move a file.
  */
 import { lstat, mkdir, readdir, readlink, rename, rm, rmdir, stat } from 'node:fs/promises'
 import { basename, join } from 'node:path'
@@ -31,11 +32,15 @@ export interface LinkedDirectory {
 /** The subdirectory of `kept` that receives the restored entries during a rollback. */
 const DISCARDED = '.discarded'
 
-/** Replaces the data in the linked directory, and points the link in the old data directory `keptDir` to the old data. Idempotent. */
+/**
+ * Replaces the data in the linked directory, and points the link in the old data directory `keptDir` to the old data.
+ * Idempotent.
+ */
 export async function swapLinkedDirectory(link: LinkedDirectory, keptDir: string): Promise<void> {
   const { target, staged, kept } = link
   const partial = `${kept}.partial`
-  // Throws before any change if a rollback has discarded the restored entries. A backup may also have the site's own subdirectories.
+  // Throws before any change if a rollback has discarded the restored entries. A backup may also have the site's own
+  // subdirectories.
   const restored = (await readdir(staged)).filter((name) => new RegExp(link.dataPattern).test(name))
   if (!(await pathExists(kept))) {
     await mkdir(partial, { recursive: true })

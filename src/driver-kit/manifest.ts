@@ -46,5 +46,8 @@ export async function readPart(manifest: Manifest, source: ArtifactSource, part:
 export function sumFacts(inventory: Inventory, prefix: string, ...facts: string[]): number {
   return Object.entries(inventory)
     .filter(([name]) => name.startsWith(prefix))
-    .reduce((sum, [, entry]) => sum + Number(facts.map((fact) => entry[fact]).find((value) => value !== undefined) ?? 0), 0)
+    .reduce(
+      (sum, [, entry]) => sum + Number(facts.map((fact) => entry[fact]).find((value) => value !== undefined) ?? 0),
+      0,
+    )
 }

@@ -35,7 +35,8 @@ export function openPartWriter(upload: (stream: Readable) => Promise<Artifact>):
       bufferedBytes += bytes.length
       if (bufferedBytes < WRITE_BUFFER_BYTES) return
       bufferedBytes = 0
-      if (!stream.write(Buffer.concat(pieces.splice(0)))) await once(stream, 'drain', { signal: failed.signal }).catch(() => stored)
+      if (!stream.write(Buffer.concat(pieces.splice(0))))
+        await once(stream, 'drain', { signal: failed.signal }).catch(() => stored)
     },
     end() {
       stream.end(Buffer.concat(pieces.splice(0)))

@@ -32,8 +32,8 @@ const kinds = z
   .describe('rules per kind of backup, which replace the general rules for that kind')
 
 /**
- * The default number of newest recovery points to keep (`keepLast`). The default is applied after parsing, so that reports can distinguish
- * it from a configured value.
+ * The default number of newest recovery points to keep (`keepLast`). The default is applied after parsing, so that
+ * reports can distinguish it from a configured value.
  */
 export const DEFAULT_KEEP_LAST = 7
 
@@ -43,10 +43,14 @@ const keepLast = z
   .positive()
   .optional()
   .meta({ default: DEFAULT_KEEP_LAST })
-  .describe('number of newest recovery points to keep, and of days for which the newest is kept; in addition to the other rules')
+  .describe(
+    'number of newest recovery points to keep, and of days for which the newest is kept; in addition to the other rules',
+  )
 const rules = { keepLast, keepWithin, ...periods, kinds }
 
-/** The schema of a source's `retention` setting. The schema has no default value; callers add one with `.prefault({})`. */
+/**
+ * The schema of a source's `retention` setting. The schema has no default value; callers add one with `.prefault({})`.
+ */
 export const retention = z.strictObject({
   ...rules,
   repositories: z
@@ -59,13 +63,15 @@ const optionalPeriodCount = (period: string) =>
   z.number().int().positive().optional().describe(`number of ${period} for which the newest recovery point is kept`)
 
 /**
- * The retention rules that a backup schedule can have. A schedule creates one kind of backup. If the schedule sets any of these rules, the
- * source's general retention rules no longer apply to that kind.
+ * The retention rules that a backup schedule can have. A schedule creates one kind of backup. If the schedule sets any
+ * of these rules, the source's general retention rules no longer apply to that kind.
  */
 export const scheduleRules = {
   keepWithin: duration
     .optional()
-    .describe('how long to keep the backups of this schedule. This key and the next six replace the general rules for them'),
+    .describe(
+      'how long to keep the backups of this schedule. This key and the next six replace the general rules for them',
+    ),
   keepLast: z.number().int().positive().optional().describe('number of newest recovery points to keep'),
   hourly: optionalPeriodCount('hours'),
   daily: optionalPeriodCount('days'),

@@ -17,8 +17,8 @@ export const SCRATCH_MARKER_FILE = '.holdfast-scratch'
 export const INSTANCE_RECORD_FILE = `${SCRATCH_MARKER_FILE}.json`
 
 /**
- * Creates an empty temporary directory with mode 0700, and deletes any contents from an earlier attempt. Adds a marker file that identifies
- * the directory as safe to delete. If the worker runs as root, `osUser` becomes the owner.
+ * Creates an empty temporary directory with mode 0700, and deletes any contents from an earlier attempt. Adds a marker
+ * file that identifies the directory as safe to delete. If the worker runs as root, `osUser` becomes the owner.
  *
  * @throws SOURCE_UNFIT if the path is a file, or a non-empty directory without the marker file.
  */
@@ -29,7 +29,10 @@ export async function createMarkedDir(dir: string, osUser?: string): Promise<voi
   await mkdir(dir, { recursive: true, mode: 0o700 })
   // The directory may have existed with wider permissions.
   await chmod(dir, 0o700)
-  await writeFile(join(dir, SCRATCH_MARKER_FILE), 'Holdfast created this folder for a restore, and deletes it with everything in it.\n')
+  await writeFile(
+    join(dir, SCRATCH_MARKER_FILE),
+    'Holdfast created this folder for a restore, and deletes it with everything in it.\n',
+  )
   const user = resolveRunAsUser(osUser)
   if (user) await chown(dir, user.uid, user.gid)
 }
@@ -37,7 +40,10 @@ export async function createMarkedDir(dir: string, osUser?: string): Promise<voi
 /** Returns true if the path is a scratch directory with a marker file. */
 export const isMarkedDir = (dir: string): Promise<boolean> => pathExists(join(dir, SCRATCH_MARKER_FILE))
 
-/** Creates a scratch directory with a marker file if the directory is missing. An existing scratch directory keeps its contents. */
+/**
+ * Creates a scratch directory with a marker file if the directory is missing. An existing scratch directory keeps its
+ * contents.
+ */
 export async function ensureMarkedDir(dir: string): Promise<void> {
   if (!(await isMarkedDir(dir))) await createMarkedDir(dir)
 }
@@ -45,7 +51,8 @@ export async function ensureMarkedDir(dir: string): Promise<void> {
 /**
  * Removes a scratch directory and its symlink in /tmp (see `shortPath`). Succeeds if the directory is missing.
  *
- * @throws SOURCE_UNFIT if the path may hold user data: it is a file, or a non-empty directory without Holdfast's marker file.
+ * @throws SOURCE_UNFIT if the path may hold user data: it is a file, or a non-empty directory without Holdfast's marker
+ *   file.
  */
 export async function removeMarkedDir(dir: string): Promise<void> {
   await requireMarkedDir(dir)
@@ -53,8 +60,21 @@ export async function removeMarkedDir(dir: string): Promise<void> {
   if (!(await pathExists(dir))) return
   // The record and the marker are removed last, so that a retry after a kill still recognizes the directory.
   // Node's `rm` would list all files in memory.
-  const contents = [resolve(dir), '-mindepth', '1', '-maxdepth', '1', '!', '-name', SCRATCH_MARKER_FILE, '!', '-name', INSTANCE_RECORD_FILE]
-  const runOnContents = (...command: string[]) => run({ program: 'find', args: [...contents, '-exec', ...command, '--', '{}', '+'] })
+  const contents = [
+    resolve(dir),
+    '-mindepth',
+    '1',
+    '-maxdepth',
+    '1',
+    '!',
+    '-name',
+    SCRATCH_MARKER_FILE,
+    '!',
+    '-name',
+    INSTANCE_RECORD_FILE,
+  ]
+  const runOnContents = (...command: string[]) =>
+    run({ program: 'find', args: [...contents, '-exec', ...command, '--', '{}', '+'] })
   await runOnContents('rm', '-rf').catch(async () => {
     // A scratch server may have removed the permissions of its folders.
     await runOnContents('chmod', '-R', 'u+rwX')
@@ -65,9 +85,11 @@ export async function removeMarkedDir(dir: string): Promise<void> {
 }
 
 /**
- * Checks that a path can be used as a temporary directory for a restore and deleted afterwards, without destroying user data.
+ * Checks that a path can be used as a temporary directory for a restore and deleted afterwards, without destroying user
+ * data.
  *
- * @throws SOURCE_UNFIT unless the path is missing, an empty directory, or a directory with the marker file that Holdfast writes.
+ * @throws SOURCE_UNFIT unless the path is missing, an empty directory, or a directory with the marker file that
+ *   Holdfast writes.
  */
 export async function requireMarkedDir(dir: string): Promise<void> {
   const stats = await lstat(dir).catch(ifMissing(undefined))
@@ -84,8 +106,8 @@ const HOUR_MS = 3600 * 1000
 const DAY_MS = 24 * HOUR_MS
 
 /**
- * Removes work directories that a killed worker left in `root`. A directory is removed if this user owns it, its name starts with `prefix`,
- * and it was not modified for `minAgeMs`.
+ * Removes work directories that a killed worker left in `root`. A directory is removed if this user owns it, its name
+ * starts with `prefix`, and it was not modified for `minAgeMs`.
  */
 export async function removeAbandonedDirs(root: string, prefix: string, minAgeMs = DAY_MS): Promise<void> {
   for (const name of await readdir(root).catch(() => [] as string[])) {
@@ -99,7 +121,8 @@ export async function removeAbandonedDirs(root: string, prefix: string, minAgeMs
 }
 
 /**
- * Touches the directory periodically, so that `removeAbandonedDirs` keeps it during a long dump. Returns a function that stops the timer.
+ * Touches the directory periodically, so that `removeAbandonedDirs` keeps it during a long dump. Returns a function
+ * that stops the timer.
  */
 export function keepDirAlive(folder: string, everyMs = HOUR_MS): () => void {
   const timer = setInterval(() => void utimes(folder, new Date(), new Date()).catch(() => {}), everyMs)
@@ -110,8 +133,8 @@ export function keepDirAlive(folder: string, everyMs = HOUR_MS): () => void {
 const MAX_SOCKET_DIR_BYTES = 107 - '/socket/.s.PGSQL.5432'.length
 
 /**
- * Returns a path to `dir` that is short enough to hold a Unix socket (socket paths are limited to 107 bytes). Returns `dir` itself if it
- * fits, or else the path of a symlink to `dir` in /tmp.
+ * Returns a path to `dir` that is short enough to hold a Unix socket (socket paths are limited to 107 bytes). Returns
+ * `dir` itself if it fits, or else the path of a symlink to `dir` in /tmp.
  *
  * TMPDIR is ignored, so that all processes compute the same path.
  */
@@ -121,8 +144,8 @@ export function shortPath(dir: string): string {
 }
 
 /**
- * Creates the symlink in /tmp that shortens the socket paths in `dir`, if needed. Call this before each server start, because a reboot
- * empties /tmp.
+ * Creates the symlink in /tmp that shortens the socket paths in `dir`, if needed. Call this before each server start,
+ * because a reboot empties /tmp.
  *
  * @throws CONFIG_INVALID if the link cannot be created.
  */
@@ -145,15 +168,18 @@ export async function unlinkShortPath(dir: string): Promise<void> {
 }
 
 /**
- * Returns true if the symlink belongs to this user and points to `dir`. A link of another user is unsafe, because that user could redirect
- * it to another server.
+ * Returns true if the symlink belongs to this user and points to `dir`. A link of another user is unsafe, because that
+ * user could redirect it to another server.
  */
 async function isOwnLink(link: string, dir: string): Promise<boolean> {
   const stats = await lstat(link).catch(() => undefined)
   return stats?.isSymbolicLink() === true && stats.uid === process.getuid?.() && (await readlink(link)) === resolve(dir)
 }
 
-/** Flushes the file system that contains `path` with syncfs(2), which is cheaper than one fsync per file of a restored tree. */
+/**
+ * Flushes the file system that contains `path` with syncfs(2), which is cheaper than one fsync per file of a restored
+ * tree.
+ */
 export async function syncFileSystem(path: string): Promise<void> {
   await run({ program: 'sync', args: ['--file-system', '--', path] })
 }

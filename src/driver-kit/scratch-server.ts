@@ -1,9 +1,9 @@
 /**
- * Starts temporary database servers on restored data in the sandbox, and waits until they are ready. A driver that uses this module must
- * set `startsServers: true`, so that Holdfast stops the servers before it deletes their directories.
+ * Starts temporary database servers on restored data in the sandbox, and waits until they are ready. A driver that uses
+ * this module must set `startsServers: true`, so that Holdfast stops the servers before it deletes their directories.
  *
- * A server can write only to `serverDir`, so the worker must not trust the files in it. The rest of the scratch directory, with the
- * instance record and the server's address, is out of the server's reach.
+ * A server can write only to `serverDir`, so the worker must not trust the files in it. The rest of the scratch
+ * directory, with the instance record and the server's address, is out of the server's reach.
  */
 import { once } from 'node:events'
 import { chmod, chown, mkdir, readFile } from 'node:fs/promises'
@@ -18,15 +18,23 @@ import { type Sandbox, sandboxed } from '../util/process/sandbox.ts'
 import { until } from '../util/concurrency/wait.ts'
 import { createMarkedDir, removeMarkedDir, requireMarkedDir } from './scratch-dir.ts'
 
-/** A scratch directory, and the signal that cancels the work in that directory. Any job with a `dir` field satisfies this type. */
+/**
+ * A scratch directory, and the signal that cancels the work in that directory. Any job with a `dir` field satisfies
+ * this type.
+ */
 export interface ServerJob {
   dir: string
   signal?: AbortSignal
 }
 
 /** The command of a server, which must stay in the foreground, and the resources that it needs besides `serverDir`. */
-export interface ServerCommand extends Pick<Command, 'program' | 'args'>, Pick<Sandbox, 'readable' | 'writable' | 'listens'> {
-  /** Files that the worker wrote for the server. They are mounted read-only, and a root worker makes `SCRATCH_USER` their owner. */
+export interface ServerCommand
+  extends Pick<Command, 'program' | 'args'>,
+    Pick<Sandbox, 'readable' | 'writable' | 'listens'> {
+  /**
+   * Files that the worker wrote for the server. They are mounted read-only, and a root worker makes `SCRATCH_USER`
+   * their owner.
+   */
   inputs?: readonly string[]
 }
 
@@ -44,7 +52,10 @@ export interface ScratchServer {
   probe(): Promise<boolean | undefined>
   /** How long to wait for the server to become ready. Defaults to two minutes. */
   timeoutMs?: number
-  /** Maximum number of starts if the server exits before it is ready. Defaults to 1. Allow more if another process could take the port. */
+  /**
+   * Maximum number of starts if the server exits before it is ready. Defaults to 1. Allow more if another process could
+   * take the port.
+   */
   attempts?: number
 }
 
@@ -75,7 +86,10 @@ export async function ensureServer({ dir, signal }: ServerJob, server: ScratchSe
   }
   const log = await readFile(serverLogPath(dir), 'utf8').catch(messageOf)
   const tail = log.trimEnd().split('\n').slice(-6).join(' | ')
-  throw errors.processFailed(`Cannot start a ${engine} server in ${dir}: ${tail}`, { object: dir, next: `read ${serverLogPath(dir)}` })
+  throw errors.processFailed(`Cannot start a ${engine} server in ${dir}: ${tail}`, {
+    object: dir,
+    next: `read ${serverLogPath(dir)}`,
+  })
 }
 
 async function startServer({ dir, signal }: ServerJob, { prepare, isTied, trusted }: ScratchServer): Promise<void> {
@@ -86,14 +100,25 @@ async function startServer({ dir, signal }: ServerJob, { prepare, isTied, truste
   let command: Command = { program, args, cwd: dir, env: { HOME: home, ...markerEnv(dir) }, ...trusted }
   if (!trusted) {
     await giveToScratchUser(dir, [home, ...writable, ...inputs])
-    command = await sandboxed(command, { dir: home, writable, readable: [...inputs, ...readable], listens, outlivesWorker: !isTied })
+    command = await sandboxed(command, {
+      dir: home,
+      writable,
+      readable: [...inputs, ...readable],
+      listens,
+      outlivesWorker: !isTied,
+    })
   }
   if (isTied) return void (await startDaemon(command, { logFile: serverLogPath(dir), signal }))
   const detach = 'log=$1; shift; exec setsid --fork "$0" "$@" >>"$log" 2>&1 </dev/null'
-  await run({ ...command, program: 'sh', args: ['-c', detach, command.program, serverLogPath(dir), ...command.args] }, { signal })
+  await run(
+    { ...command, program: 'sh', args: ['-c', detach, command.program, serverLogPath(dir), ...command.args] },
+    { signal },
+  )
 }
 
-/** Makes `SCRATCH_USER` the owner of `paths`, and lets it pass through `dir`. Does nothing unless the worker is root. */
+/**
+ * Makes `SCRATCH_USER` the owner of `paths`, and lets it pass through `dir`. Does nothing unless the worker is root.
+ */
 async function giveToScratchUser(dir: string, paths: string[]): Promise<void> {
   const user = resolveRunAsUser(SCRATCH_USER)
   if (!user) return
@@ -116,7 +141,8 @@ export async function findFreePorts(count: number, address = '127.0.0.1'): Promi
 /** Stops the processes that run in a scratch directory, and removes the directory. Idempotent. */
 export async function removeServerDir(dir: string): Promise<void> {
   await requireMarkedDir(dir)
-  // Concurrently, because the first process of a sandbox ignores SIGTERM and waits for the server, which may have left the directory.
+  // Concurrently, because the first process of a sandbox ignores SIGTERM and waits for the server, which may have left
+  // the directory.
   await Promise.all([stopProcessesIn(dir), stopMarked(dir)])
   await removeMarkedDir(dir)
 }
@@ -127,7 +153,10 @@ export async function resetServerDir(dir: string): Promise<void> {
   await createMarkedDir(dir)
 }
 
-/** Runs `use` with an empty scratch directory for a temporary server, and afterwards stops the server and removes the directory. */
+/**
+ * Runs `use` with an empty scratch directory for a temporary server, and afterwards stops the server and removes the
+ * directory.
+ */
 export async function withServerDir<T>(dir: string, use: () => Promise<T>): Promise<T> {
   await resetServerDir(dir)
   return use().finally(() => removeServerDir(dir))

@@ -1,7 +1,8 @@
 /**
  * Carries the site's own files from a live data directory into the staged directory that replaces it.
  *
- * A site file is any top-level entry that is not the engine's data, such as configuration, certificates, logs, and links to them.
+ * A site file is any top-level entry that is not the engine's data, such as configuration, certificates, logs, and
+ * links to them.
  */
 import { constants, type Stats } from 'node:fs'
 import {
@@ -27,19 +28,28 @@ import { ifMissing } from '../util/filesystem/missing-files.ts'
 /** Larger files, usually logs, are hard-linked instead of copied, so that they cost neither downtime nor disk space. */
 const MAX_COPY_BYTES = 4 * 1024 * 1024
 
-/** Lists the top-level entries of `dir` for which `isData` is false, sorted by name. Returns no entries if `dir` is missing. */
+/**
+ * Lists the top-level entries of `dir` for which `isData` is false, sorted by name. Returns no entries if `dir` is
+ * missing.
+ */
 export async function listSiteFiles(dir: string, isData: (name: string) => boolean): Promise<string[]> {
   return (await readdir(dir).catch(ifMissing<string[]>([]))).filter((name) => !isData(name)).sort()
 }
 
 /**
- * Replaces the entries `names` of the directory `to` with those of `from`, and gives `to` the owner and mode of `from`. Idempotent. Links
- * stay links, and an entry that `from` lacks is removed.
+ * Replaces the entries `names` of the directory `to` with those of `from`, and gives `to` the owner and mode of `from`.
+ * Idempotent. Links stay links, and an entry that `from` lacks is removed.
  *
- * @param options.skipLarge - Omits large files. Set it if a server will run on `to`, because it must not write through a hard link.
+ * @param options.skipLarge - Omits large files. Set it if a server will run on `to`, because it must not write through
+ *   a hard link.
  * @throws SOURCE_UNFIT if the worker may not read a file.
  */
-export async function copySiteFiles(from: string, to: string, names: readonly string[], { skipLarge = false } = {}): Promise<void> {
+export async function copySiteFiles(
+  from: string,
+  to: string,
+  names: readonly string[],
+  { skipLarge = false } = {},
+): Promise<void> {
   for (const name of names) {
     await rm(join(to, name), { recursive: true, force: true })
     await copyEntry(join(from, name), join(to, name), skipLarge).catch((cause: unknown) => {
@@ -70,7 +80,10 @@ async function copyEntry(from: string, to: string, skipLarge: boolean): Promise<
   }
 }
 
-/** Takes the attributes from the open file, so that a path that is replaced meanwhile cannot make a root worker disclose another file. */
+/**
+ * Takes the attributes from the open file, so that a path that is replaced meanwhile cannot make a root worker disclose
+ * another file.
+ */
 async function copyFileWithAttributes(from: string, to: string): Promise<void> {
   const source = await open(from, constants.O_RDONLY | constants.O_NOFOLLOW)
   try {
@@ -103,7 +116,10 @@ async function setAttributes(handle: FileHandle, { uid, gid, mode, atime, mtime 
   await handle.chown(uid, gid).catch(ignoreErrno('EPERM'))
 }
 
-/** Returns true if two files or directory trees have the same contents. Follows links, and compares large files only by size. */
+/**
+ * Returns true if two files or directory trees have the same contents. Follows links, and compares large files only by
+ * size.
+ */
 export async function hasSameContents(a: string, b: string): Promise<boolean> {
   const [first, second] = await Promise.all([a, b].map((path) => stat(path).catch(() => undefined)))
   if (first?.isFile() && second?.isFile())

@@ -6,7 +6,10 @@ import type { Warning } from '../core/warnings.ts'
 
 const MAX_NAMES = 20
 
-/** Writes the names to a file in the instance's directory, one per line, and returns the warnings for the result of the restore. */
+/**
+ * Writes the names to a file in the instance's directory, one per line, and returns the warnings for the result of the
+ * restore.
+ */
 export async function reportSkippedItems(dir: string, names: readonly string[]): Promise<Warning[]> {
   if (names.length === 0) return []
   const file = join(dir, 'damaged.txt')

@@ -1,6 +1,12 @@
-/** Reads and joins the indexes of recovery points in constant memory. An index is a sorted list with one line per file or object. */
+/**
+ * Reads and joins the indexes of recovery points in constant memory. An index is a sorted list with one line per file
+ * or object.
+ */
 
-/** Yields each line of a UTF-8 stream, converted by `parse`. Unlike `node:readline`, it forwards the errors of the stream. */
+/**
+ * Yields each line of a UTF-8 stream, converted by `parse`. Unlike `node:readline`, it forwards the errors of the
+ * stream.
+ */
 export async function* parseLines<T>(stream: AsyncIterable<Buffer>, parse: (line: string) => T): AsyncGenerator<T> {
   let rest: Buffer = Buffer.alloc(0)
   for await (const chunk of stream) {
@@ -34,7 +40,9 @@ export async function* mergeJoin<T extends Record<string, object>>(
   compare: (a: string, b: string) => number,
 ): AsyncGenerator<JoinedRow<T>> {
   type Cursor = { name: string; iterator: AsyncIterator<T[keyof T]> | undefined; item?: T[keyof T]; key?: string }
-  const cursors = Object.entries(streams).map(([name, stream]): Cursor => ({ name, iterator: stream?.[Symbol.asyncIterator]() }))
+  const cursors = Object.entries(streams).map(
+    ([name, stream]): Cursor => ({ name, iterator: stream?.[Symbol.asyncIterator]() }),
+  )
   try {
     for (let consumed = cursors; ; ) {
       for (const cursor of consumed) {

@@ -5,8 +5,8 @@ import { errors, type HoldfastError } from '../core/errors.ts'
 import { ByteReader } from '../util/process/byte-reader.ts'
 
 /**
- * A piece of a tar stream. Each member yields one `header`, any number of `data`, `hole` and `filler` pieces, and one `end`.
- * `filler` is padding or the map of a sparse file. `trailer` is the end marker and everything after it.
+ * A piece of a tar stream. Each member yields one `header`, any number of `data`, `hole` and `filler` pieces, and one
+ * `end`. `filler` is padding or the map of a sparse file. `trailer` is the end marker and everything after it.
  */
 export type TarPiece =
   | { kind: 'header' | 'data' | 'filler' | 'end'; member: TarMember; bytes: Buffer }
@@ -16,7 +16,8 @@ export type TarPiece =
 const NO_BYTES = Buffer.alloc(0)
 
 /**
- * Splits a tar stream into pieces, without buffering file contents. The `bytes` of all pieces add up to the unchanged input.
+ * Splits a tar stream into pieces, without buffering file contents. The `bytes` of all pieces add up to the unchanged
+ * input.
  *
  * @example
  * for await (const { kind, member, bytes } of readTar(stream)) {
@@ -38,11 +39,13 @@ export async function* readTar(stream: AsyncIterable<Buffer>): AsyncGenerator<Ta
     for (const { offset, length } of map?.segments ?? [{ offset: 0, length: member.storedSize }]) {
       if (offset > fileOffset) yield { kind: 'hole', member, bytes: NO_BYTES, length: offset - fileOffset }
       const segmentEnd = reader.position + length
-      while (reader.position < segmentEnd) yield { kind: 'data', member, bytes: await reader.takeAtMost(segmentEnd - reader.position) }
+      while (reader.position < segmentEnd)
+        yield { kind: 'data', member, bytes: await reader.takeAtMost(segmentEnd - reader.position) }
       fileOffset = offset + length
     }
     if (member.size > fileOffset) yield { kind: 'hole', member, bytes: NO_BYTES, length: member.size - fileOffset }
-    while (reader.position < end) yield { kind: 'filler', member, bytes: await reader.takeAtMost(end - reader.position) }
+    while (reader.position < end)
+      yield { kind: 'filler', member, bytes: await reader.takeAtMost(end - reader.position) }
     yield { kind: 'end', member, bytes: NO_BYTES }
   }
   yield { kind: 'trailer', bytes: block }
@@ -64,8 +67,8 @@ async function readMemberHeader(reader: ByteReader, firstBlock: Buffer): Promise
 }
 
 /**
- * Reads the map at the start of a sparse file's data. The map has one number per line: the number of segments, followed by the offset and
- * length of each segment.
+ * Reads the map at the start of a sparse file's data. The map has one number per line: the number of segments, followed
+ * by the offset and length of each segment.
  */
 async function readSparseMap(reader: ByteReader) {
   let text = ''
@@ -82,7 +85,10 @@ async function readSparseMap(reader: ByteReader) {
 }
 
 const ZEROS = Buffer.alloc(1024 * 1024)
-/** Number of zero bytes to hash between yields to the event loop, so that a large hole in a sparse file does not block the worker. */
+/**
+ * Number of zero bytes to hash between yields to the event loop, so that a large hole in a sparse file does not block
+ * the worker.
+ */
 const YIELD_AFTER_BYTES = 64 * 1024 * 1024
 
 /** Adds the hole of a sparse file to the hash of its content. */
@@ -113,7 +119,10 @@ export interface TarMember {
   /** The modification time in seconds since the Unix epoch, as a decimal string. */
   mtime: string
   sparse: boolean
-  /** The link target: the unmodified target of a symbolic link, or for a hard link the path of the member that has the data. */
+  /**
+   * The link target: the unmodified target of a symbolic link, or for a hard link the path of the member that has the
+   * data.
+   */
   target?: string
   /** Digest of the extended attributes and ACLs, if any. */
   attributes?: string
@@ -134,21 +143,27 @@ const MEMBER_TYPES: Readonly<Record<string, TarMemberType>> = {
 export const roundUpToBlock = (size: number): number => Math.ceil(size / BLOCK_BYTES) * BLOCK_BYTES
 const isEndMarker = (block: Buffer): boolean => block.every((byte) => byte === 0)
 
-/** Returns whether a block is a pax extended header, and the size of the data after it. Throws INTEGRITY if its checksum is wrong. */
+/**
+ * Returns whether a block is a pax extended header, and the size of the data after it. Throws INTEGRITY if its checksum
+ * is wrong.
+ */
 function parseHeader(block: Buffer): { extended: boolean; size: number } {
   requireValidChecksum(block)
   const type = String.fromCharCode(block[156] ?? 0)
   return { extended: type === 'x', size: readNumberField(block, 124, 12) }
 }
 
-/** Parses pax records such as `30 mtime=1795293095.994697941\n`. The leading number is the length of the whole record. */
+/**
+ * Parses pax records such as `30 mtime=1795293095.994697941\n`. The leading number is the length of the whole record.
+ */
 function parsePaxRecords(bytes: Buffer): Map<string, Buffer> {
   const records = new Map<string, Buffer>()
   for (let at = 0; at < bytes.length; ) {
     const space = bytes.indexOf(0x20, at)
     const length = Number(bytes.toString('latin1', at, space))
     const equals = bytes.indexOf(0x3d, space)
-    if (space < 0 || equals < 0 || !Number.isInteger(length) || length <= 0) throw corruptArchiveError('an invalid extended header')
+    if (space < 0 || equals < 0 || !Number.isInteger(length) || length <= 0)
+      throw corruptArchiveError('an invalid extended header')
     records.set(bytes.toString('latin1', space + 1, equals), bytes.subarray(equals + 1, at + length - 1))
     at += length
   }
@@ -166,7 +181,8 @@ function parseMember(block: Buffer, pax: ReadonlyMap<string, Buffer> = new Map()
   const prefix = readTextField(block, 345, 155)
   const name = readTextField(block, 0, 100)
   const path = normalizeMemberPath(text('GNU.sparse.name') ?? text('path') ?? (prefix ? `${prefix}/${name}` : name))
-  if (!type) throw corruptArchiveError(`the member ${JSON.stringify(path)} of the unsupported type ${JSON.stringify(typeFlag)}`)
+  if (!type)
+    throw corruptArchiveError(`the member ${JSON.stringify(path)} of the unsupported type ${JSON.stringify(typeFlag)}`)
   const storedSize = type === 'file' ? number('size', 124, 12) : 0
   const link = text('linkpath') ?? readTextField(block, 157, 100)
   const attributes = hashAttributes(pax)
@@ -193,8 +209,8 @@ function normalizeMemberPath(path: string): string {
 }
 
 /**
- * GNU tar stores an ACL twice: as text with names, and as an extended attribute with IDs. Only the text is hashed, with its entries sorted,
- * because the IDs and thus the order differ between machines.
+ * GNU tar stores an ACL twice: as text with names, and as an extended attribute with IDs. Only the text is hashed, with
+ * its entries sorted, because the IDs and thus the order differ between machines.
  */
 function hashAttributes(pax: ReadonlyMap<string, Buffer>): string | undefined {
   const isDuplicate = (key: string) =>
@@ -206,7 +222,8 @@ function hashAttributes(pax: ReadonlyMap<string, Buffer>): string | undefined {
   const hasher = new Blake3Hasher()
   for (const key of keys) {
     let value = pax.get(key) ?? NO_BYTES
-    if (key.startsWith('SCHILY.acl.')) value = Buffer.from(value.toString('latin1').split('\n').sort().join('\n'), 'latin1')
+    if (key.startsWith('SCHILY.acl.'))
+      value = Buffer.from(value.toString('latin1').split('\n').sort().join('\n'), 'latin1')
     hasher.update(`${key}=${value.length}:`).update(value)
   }
   return hasher.digest('hex')
@@ -223,8 +240,8 @@ function requireValidChecksum(block: Buffer): void {
 }
 
 /**
- * Reads a numeric field of a tar header. The field is octal text, or a base-256 number if its highest bit is set. GNU tar uses base 256 for
- * values that are too large for octal.
+ * Reads a numeric field of a tar header. The field is octal text, or a base-256 number if its highest bit is set. GNU
+ * tar uses base 256 for values that are too large for octal.
  */
 function readNumberField(block: Buffer, offset: number, length: number): number {
   if (((block[offset] ?? 0) & 0x80) === 0) {

@@ -1,4 +1,7 @@
-/** The registry of drivers. Configuration schemas are loaded at start-up; a driver's code and packages are loaded on first use. */
+/**
+ * The registry of drivers. Configuration schemas are loaded at start-up; a driver's code and packages are loaded on
+ * first use.
+ */
 import { bucket } from './bucket/config.ts'
 import { command } from './command/config.ts'
 import type { Driver } from '../driver-kit/driver.ts'
@@ -44,7 +47,11 @@ export async function loadDriver<C extends { driver: DriverName }>(config: C): P
 type DriverName = keyof typeof DRIVERS
 
 /** Returns what the driver of a source says about it. */
-export const getTraits = (source: { driver: DriverName }): SourceTraits => DRIVERS[source.driver].getTraits(source as never)
+export const getTraits = (source: { driver: DriverName }): SourceTraits =>
+  DRIVERS[source.driver].getTraits(source as never)
 
-/** Returns the format of the backups of a source, or of one recovery point. An unknown driver has the format `native`. */
-export const getFormat = ({ driver }: { driver: string }): BackupFormat => DRIVERS[driver as DriverName]?.format ?? 'native'
+/**
+ * Returns the format of the backups of a source, or of one recovery point. An unknown driver has the format `native`.
+ */
+export const getFormat = ({ driver }: { driver: string }): BackupFormat =>
+  DRIVERS[driver as DriverName]?.format ?? 'native'

@@ -1,7 +1,7 @@
 /**
- * Wraps a driver for use with one configured source (a database or other system to back up). The wrapper does the work that all drivers
- * need: it manages scratch directories, handles cancellation, rejects unsupported options, checks free disk space, and checks the
- * operator's confirmation before live data is overwritten.
+ * Wraps a driver for use with one configured source (a database or other system to back up). The wrapper does the work
+ * that all drivers need: it manages scratch directories, handles cancellation, rejects unsupported options, checks free
+ * disk space, and checks the operator's confirmation before live data is overwritten.
  */
 import { dirname } from 'node:path'
 import { amendError, errors, hasErrorCode, HoldfastError, messageOf } from '../core/errors.ts'
@@ -27,8 +27,8 @@ import { createMarkedDir, ensureMarkedDir, removeMarkedDir, requireMarkedDir } f
 import { removeServerDir } from '../driver-kit/scratch-server.ts'
 
 /**
- * A configured source bound to its driver, for use by activities and commands. Its methods correspond to the `Driver` methods, but take a
- * `DriverContext` instead of a job.
+ * A configured source bound to its driver, for use by activities and commands. Its methods correspond to the `Driver`
+ * methods, but take a `DriverContext` instead of a job.
  */
 export type Source = ReturnType<typeof openSource>
 
@@ -56,7 +56,9 @@ export function openSource<C extends { driver: string }>(driver: Driver<C>, sour
   const runJob = createJobRunner(source)
   const runLiveJob = createJobRunner(source, { usesLiveData: true })
   const bindJobs = <T extends object>(capability: T | undefined) =>
-    bind<T, DriverContext>(capability, (method, context: DriverContext, ...rest) => runJob(context, (job) => method(job, ...rest)))
+    bind<T, DriverContext>(capability, (method, context: DriverContext, ...rest) =>
+      runJob(context, (job) => method(job, ...rest)),
+    )
   const destroy = async ({ dir }: { dir: string }) => {
     await requireMarkedDir(dir)
     await runJob(createSilentContext(), async (job) => driver.cleanup?.({ ...job, dir }))
@@ -76,7 +78,10 @@ export function openSource<C extends { driver: string }>(driver: Driver<C>, sour
     mark: async (context: DriverContext, label: string) => runJob(context, async (job) => driver.mark?.(job, label)),
     backup: (context: DriverContext, request: BackupRequest, sink: ArtifactSink) =>
       runLiveJob(context, (job) => driver.backup({ ...job, request, sink })),
-    /** Removes the leftovers of an earlier attempt, and restores to a new instance. A failed restore leaves nothing behind. */
+    /**
+     * Removes the leftovers of an earlier attempt, and restores to a new instance. A failed restore leaves nothing
+     * behind.
+     */
     async restore(context: DriverContext, manifest: Manifest, artifacts: ArtifactSource, request: NewInstanceRequest) {
       const { dir, options = {}, to, onCreated, ...flags } = request
       requireOptions(options)
@@ -88,7 +93,9 @@ export function openSource<C extends { driver: string }>(driver: Driver<C>, sour
       return runJob(context, (job) => driver.restore({ ...job, ...restore })).catch(async (error: unknown) => {
         await destroy({ dir }).catch((cleanupError: unknown) => {
           if (!(error instanceof HoldfastError)) throw cleanupError
-          throw amendError(error, { message: `${error.message}; removing ${dir} also failed: ${messageOf(cleanupError)}` })
+          throw amendError(error, {
+            message: `${error.message}; removing ${dir} also failed: ${messageOf(cleanupError)}`,
+          })
         })
         throw error
       })
@@ -107,11 +114,17 @@ export function openSource<C extends { driver: string }>(driver: Driver<C>, sour
     snapshots: bindJobs(driver.snapshots),
     externalRepository: bindJobs(driver.externalRepository),
     importer: bindJobs(driver.importer),
-    pointInTime: bind<NonNullable<Driver<C>['pointInTime']>, never>(driver.pointInTime, (method, ...args) => method(source, ...args)),
+    pointInTime: bind<NonNullable<Driver<C>['pointInTime']>, never>(driver.pointInTime, (method, ...args) =>
+      method(source, ...args),
+    ),
   }
 }
 
-function openInPlace<C extends { driver: string }>(source: SourceContext<C>, driver: Driver<C>, inPlace: InPlace<C, unknown>) {
+function openInPlace<C extends { driver: string }>(
+  source: SourceContext<C>,
+  driver: Driver<C>,
+  inPlace: InPlace<C, unknown>,
+) {
   const runJob = createJobRunner(source, { usesLiveData: true })
   const runStep = <T>(
     { context, options = {}, artifacts, ...rest }: InPlaceRequest,
@@ -125,21 +138,26 @@ function openInPlace<C extends { driver: string }>(source: SourceContext<C>, dri
         options,
         artifacts: withSpaceCheck(artifacts),
         confirm,
-        requireConfirmed: async (target) => requireConfirmed(rest.manifest, confirm, target ?? (await inPlace.identify(job, options))),
+        requireConfirmed: async (target) =>
+          requireConfirmed(rest.manifest, confirm, target ?? (await inPlace.identify(job, options))),
       }),
     )
   const postChecks = inPlace.postChecks?.(source.config) ?? []
   const { diff } = inPlace
   return {
     /**
-     * Returns the fingerprint of the live system that the restore would overwrite. The operator must repeat this value to confirm the
-     * restore.
+     * Returns the fingerprint of the live system that the restore would overwrite. The operator must repeat this value
+     * to confirm the restore.
      */
     fingerprint: async (context: DriverContext, options: DriverRestoreOptions = {}) =>
       (await runJob(context, (job) => inPlace.identify(job, options))).fingerprint,
     /** Describes the live system that the restore would overwrite. */
-    identify: (context: DriverContext, options: DriverRestoreOptions) => runJob(context, (job) => inPlace.identify(job, options)),
-    /** Checks the options, the preconditions and the confirmation, without changing anything. Returns the limits of the restore. */
+    identify: (context: DriverContext, options: DriverRestoreOptions) =>
+      runJob(context, (job) => inPlace.identify(job, options)),
+    /**
+     * Checks the options, the preconditions and the confirmation, without changing anything. Returns the limits of the
+     * restore.
+     */
     check: (request: Omit<InPlaceRequest, 'dir'>, confirm: string) =>
       runStep({ ...request, dir: '' }, confirm, async (job) => {
         refuseUnsupportedOptions(source, driver, job.options, true)
@@ -148,15 +166,17 @@ function openInPlace<C extends { driver: string }>(source: SourceContext<C>, dri
         return limits ?? undefined
       }),
     /**
-     * Checks the options and the preconditions, and returns the live target and the changes that the restore would make. If the driver
-     * could compare the data but did not, `difference` is the reason.
+     * Checks the options and the preconditions, and returns the live target and the changes that the restore would
+     * make. If the driver could compare the data but did not, `difference` is the reason.
      */
     preview: (request: Omit<InPlaceRequest, 'dir'>) =>
       runStep({ ...request, dir: '' }, '', async (job) => {
         refuseUnsupportedOptions(source, driver, job.options, true)
         // A driver that checks the confirmation itself describes the target in more detail than `identify`.
         const described: (LiveTarget | undefined)[] = []
-        const limits = (await inPlace.check?.({ ...job, requireConfirmed: async (target) => void described.push(target) })) ?? undefined
+        const limits =
+          (await inPlace.check?.({ ...job, requireConfirmed: async (target) => void described.push(target) })) ??
+          undefined
         const target = described[0] ?? (await inPlace.identify(job, job.options))
         if (!inPlace.isDiffExpensive) return { target, limits, difference: await diff?.(job).catch(messageOf) }
         return {
@@ -186,20 +206,28 @@ function openInPlace<C extends { driver: string }>(source: SourceContext<C>, dri
 }
 
 /**
- * Returns a function that builds a job for the source and runs an operation with that job. Any error after an abort becomes CANCELLED.
+ * Returns a function that builds a job for the source and runs an operation with that job. Any error after an abort
+ * becomes CANCELLED.
  *
- * @param usesLiveData - If true, the operation fails with SOURCE_UNREACHABLE if the source's local path does not answer.
+ * @param usesLiveData - If true, the operation fails with SOURCE_UNREACHABLE if the source's local path does not
+ *   answer.
  */
 function createJobRunner<C>(source: SourceContext<C>, { usesLiveData = false } = {}) {
   const path = usesLiveData && source.path
-  return async <T>({ signal, onProgress, requireCurrent }: DriverContext, operation: (job: Job<C>) => Promise<T>): Promise<T> => {
+  return async <T>(
+    { signal, onProgress, requireCurrent }: DriverContext,
+    operation: (job: Job<C>) => Promise<T>,
+  ): Promise<T> => {
     try {
       if (path) await requireResponsive(path, 'SOURCE_UNREACHABLE')
       return await operation({ ...source, signal, onProgress, requireCurrent })
     } catch (error) {
       if (!signal.aborted || hasErrorCode(error, 'CANCELLED')) throw error
       const reason = error instanceof HoldfastError ? `: ${error.message}` : ''
-      throw errors.cancelled(`the operation on ${source.source} was cancelled${reason}`, { object: source.source, cause: error })
+      throw errors.cancelled(`the operation on ${source.source} was cancelled${reason}`, {
+        object: source.source,
+        cause: error,
+      })
     }
   }
 }
@@ -209,8 +237,8 @@ type BoundMethod<M, First> = M extends (first: never, ...rest: infer Rest) => in
   ? (...args: [First] extends [never] ? Rest : [First, ...Rest]) => Result
   : undefined
 /**
- * Maps the driver methods in `T` to the signatures that callers use. Each method's first parameter, the job, is replaced with a parameter
- * of type `First`, or removed if `First` is `never`.
+ * Maps the driver methods in `T` to the signatures that callers use. Each method's first parameter, the job, is
+ * replaced with a parameter of type `First`, or removed if `First` is `never`.
  */
 type Bound<T, First> = { [K in keyof T]: BoundMethod<T[K], First> }
 
@@ -232,14 +260,17 @@ const withSpaceCheck = (artifacts: ArtifactSource): ArtifactSource => ({
 })
 
 const noReplayError = ({ source, id, driver }: Manifest) =>
-  errors.targetOutOfRange(`Cannot replay to a point in time: the ${driver} driver does not support point-in-time recovery`, {
-    object: `${source}/${id}`,
-    next: 'choose the recovery point by its id',
-  })
+  errors.targetOutOfRange(
+    `Cannot replay to a point in time: the ${driver} driver does not support point-in-time recovery`,
+    {
+      object: `${source}/${id}`,
+      next: 'choose the recovery point by its id',
+    },
+  )
 
 /**
- * Throws INPUT_INVALID for a restore option that the driver does not support, so that no option is silently ignored. The option `tables` is
- * skipped, because the restore activity checks it.
+ * Throws INPUT_INVALID for a restore option that the driver does not support, so that no option is silently ignored.
+ * The option `tables` is skipped, because the restore activity checks it.
  */
 export function refuseUnsupportedOptions<C extends { driver: string }>(
   { source, config }: Pick<SourceContext<C>, 'source' | 'config'>,
@@ -254,10 +285,13 @@ export function refuseUnsupportedOptions<C extends { driver: string }>(
   const option = given.find((name) => name !== 'tables' && options[name] !== undefined && !supported.includes(name))
   if (option === undefined) return
   if (option === 'into' && inPlace.includes('server'))
-    throw errors.inputInvalid(`Cannot restore ${source} into ${options.into}: --into needs to know the kind of destination`, {
-      object: option,
-      next: 'add --server NAME for a database on an entry of servers, --table NAME for a new table, or --offline for a folder',
-    })
+    throw errors.inputInvalid(
+      `Cannot restore ${source} into ${options.into}: --into needs to know the kind of destination`,
+      {
+        object: option,
+        next: 'add --server NAME for a database on an entry of servers, --table NAME for a new table, or --offline for a folder',
+      },
+    )
   if (other.includes(option))
     throw errors.inputInvalid(
       `Cannot restore ${source} with "${option}": this option ${isInPlace ? 'conflicts with' : 'needs'} --in-place`,
@@ -266,8 +300,11 @@ export function refuseUnsupportedOptions<C extends { driver: string }>(
         next: `remove the option, or ${isInPlace ? 'remove' : 'add'} --in-place`,
       },
     )
-  throw errors.inputInvalid(`Cannot restore ${source} with "${option}": the ${config.driver} driver does not support this option`, {
-    object: option,
-    next: `remove the option${supported.length > 0 ? `; supported options: ${supported.join(', ')}` : ' to restore the whole recovery point'}`,
-  })
+  throw errors.inputInvalid(
+    `Cannot restore ${source} with "${option}": the ${config.driver} driver does not support this option`,
+    {
+      object: option,
+      next: `remove the option${supported.length > 0 ? `; supported options: ${supported.join(', ')}` : ' to restore the whole recovery point'}`,
+    },
+  )
 }

@@ -1,6 +1,6 @@
 /**
- * Helpers for archiving WAL on behalf of a PostgreSQL server. They expand its `archive_command` and maintain `pg_wal/archive_status`,
- * where a `.done` file marks a segment as archived.
+ * Helpers for archiving WAL on behalf of a PostgreSQL server. They expand its `archive_command` and maintain
+ * `pg_wal/archive_status`, where a `.done` file marks a segment as archived.
  */
 import { chown, mkdir, readdir, rename, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -13,8 +13,9 @@ export interface WalFileToArchive {
   name: string
   path: string
   /**
-   * The directory from which pgBackRest reads `global/pg_control`. This is normally the data directory. A failover renames the control file
-   * of the old primary to prevent a restart, so a substitute directory is used for that server.
+   * The directory from which pgBackRest reads `global/pg_control`. This is normally the data directory. A failover
+   * renames the control file of the old primary to prevent a restart, so a substitute directory is used for that
+   * server.
    */
   pgPath: string
 }
@@ -38,17 +39,25 @@ export async function listUnarchivedWal(walDir: string): Promise<string[]> {
 /**
  * Marks the WAL segments of earlier timelines as archived (`.done`) in a rebuilt standby.
  *
- * pg_rewind leaves these segments unmarked, so the standby would archive them again after a promotion. The standby's copy of a timeline's
- * last segment can differ from the archived copy. The archive would reject that segment on every retry, which blocks all later segments.
+ * pg_rewind leaves these segments unmarked, so the standby would archive them again after a promotion. The standby's
+ * copy of a timeline's last segment can differ from the archived copy. The archive would reject that segment on every
+ * retry, which blocks all later segments.
  *
  * @param dir - The data directory of the standby, which must be stopped.
  * @param timeline - The primary's current timeline. Only segments of lower timelines are marked.
- * @param before - A copy of the data directory from before the rebuild. Segments that await archiving in that copy are not marked.
+ * @param before - A copy of the data directory from before the rebuild. Segments that await archiving in that copy are
+ *   not marked.
  */
-export async function markInheritedWalArchived(dir: string, timeline: number, before: string | undefined): Promise<void> {
+export async function markInheritedWalArchived(
+  dir: string,
+  timeline: number,
+  before: string | undefined,
+): Promise<void> {
   const walDir = join(dir, 'pg_wal')
   const waiting = new Set(before ? await listUnarchivedWal(join(before, 'pg_wal')).catch(ifMissing<string[]>([])) : [])
-  const older = (await readdir(walDir)).filter((name) => Number.parseInt(ARCHIVABLE_FILE.exec(name)?.[1] ?? 'FFFFFFFF', 16) < timeline)
+  const older = (await readdir(walDir)).filter(
+    (name) => Number.parseInt(ARCHIVABLE_FILE.exec(name)?.[1] ?? 'FFFFFFFF', 16) < timeline,
+  )
   await mkdir(statusFolder(walDir), { recursive: true, mode: 0o700 })
   const { uid, gid } = await stat(walDir)
   await chown(statusFolder(walDir), uid, gid)
@@ -73,16 +82,24 @@ export async function readSiteSetting(site: Site, name: string): Promise<string>
   return stdout.trim()
 }
 
-/** Returns a function that runs the site's `archive_command` for a file, or undefined if the site does not archive with a command. */
+/**
+ * Returns a function that runs the site's `archive_command` for a file, or undefined if the site does not archive with
+ * a command.
+ */
 export async function readArchiveCommand(site: Site): Promise<ArchivePush | undefined> {
   if ((await readSiteSetting(site, 'archive_mode')) === 'off') return undefined
   const template = await readSiteSetting(site, 'archive_command')
   if (template === '' || template === '(disabled)') return undefined
   return async ({ name, path, pgPath }) => {
     const args = ['-c', expandCommandTemplate(template, { p: path, f: name })]
-    // PostgreSQL also runs the command in the data directory. pgBackRest is pointed at `pgPath` because it needs the control file, which
-    // fencing renames.
-    const command = await toSiteCommand(site, { program: 'sh', args, cwd: site.dataDir, env: { PGBACKREST_PG1_PATH: pgPath } })
+    // PostgreSQL also runs the command in the data directory. pgBackRest is pointed at `pgPath` because it needs the
+    // control file, which fencing renames.
+    const command = await toSiteCommand(site, {
+      program: 'sh',
+      args,
+      cwd: site.dataDir,
+      env: { PGBACKREST_PG1_PATH: pgPath },
+    })
     return run(command, { signal: site.signal, timeoutMs: 120_000 })
   }
 }

@@ -53,10 +53,15 @@ function toSiteControlData(raw: Record<string, string>): SiteControlData {
 }
 
 /**
- * Reads the control file of a site's PostgreSQL cluster with pg_controldata, even if the file was renamed to block server starts.
+ * Reads the control file of a site's PostgreSQL cluster with pg_controldata, even if the file was renamed to block
+ * server starts.
  * @throws NOT_FOUND if the data directory has neither the original nor the renamed control file.
  */
-export async function readSiteControlData(site: { dataDir: string; binDir: string; signal?: AbortSignal }): Promise<SiteControlData> {
+export async function readSiteControlData(site: {
+  dataDir: string
+  binDir: string
+  signal?: AbortSignal
+}): Promise<SiteControlData> {
   return withControlFileDir(site, async (dir) => {
     const { stdout } = await run(
       { program: join(site.binDir, 'pg_controldata'), args: ['-D', dir], env: { LC_ALL: 'C' } },
@@ -71,8 +76,8 @@ export const isShutDownBefore = (control: SiteControlData, lsn: string): boolean
   control.state === 'shut down' && parseLsn(control.checkpointLsn) < parseLsn(lsn)
 
 /**
- * Calls `use` with a directory that contains `global/pg_control`, for programs that require this path. Normally this is the data directory.
- * If fencing has renamed the control file, a temporary directory with a copy of the file is used.
+ * Calls `use` with a directory that contains `global/pg_control`, for programs that require this path. Normally this is
+ * the data directory. If fencing has renamed the control file, a temporary directory with a copy of the file is used.
  *
  * @throws NOT_FOUND if the data directory has no control file under either name.
  */

@@ -1,4 +1,7 @@
-/** Decides from the state of both sites which site a failover promotes, and checks the failover's preconditions. Performs no I/O. */
+/**
+ * Decides from the state of both sites which site a failover promotes, and checks the failover's preconditions.
+ * Performs no I/O.
+ */
 import type { FailoverGroupConfig } from '../config/schema.ts'
 import type { FailoverMode, FailoverPlan, SiteFacts } from '../contract/failover.ts'
 import { errors, type HoldfastError } from '../core/errors.ts'
@@ -17,8 +20,8 @@ export interface FailoverPlanInput {
 type PlanChecks = FailoverPlan['checks']
 
 /**
- * The old primary site, the new primary site, the failover's sequence number (`epoch`), and the results of the precondition checks. The
- * failover does not start if a check that is marked `blocking` has failed.
+ * The old primary site, the new primary site, the failover's sequence number (`epoch`), and the results of the
+ * precondition checks. The failover does not start if a check that is marked `blocking` has failed.
  */
 export interface FailoverDecision {
   from: string
@@ -28,26 +31,30 @@ export interface FailoverDecision {
 }
 
 /**
- * Determines the old and the new primary site of a failover, and its epoch: a counter that each failover increments, so that sites can
- * reject commands from older runs.
+ * Determines the old and the new primary site of a failover, and its epoch: a counter that each failover increments, so
+ * that sites can reject commands from older runs.
  *
- * @throws NOT_READY if the primary cannot be determined, for example if both sites accept writes, or if a failback is requested while the
- *   configured primary site is already the primary. Also if another cluster manager, such as Patroni, manages a site.
+ * @throws NOT_READY if the primary cannot be determined, for example if both sites accept writes, or if a failback is
+ *   requested while the configured primary site is already the primary. Also if another cluster manager, such as
+ *   Patroni, manages a site.
  */
 export function decideFailover({ group, mode, home, sites, facts }: FailoverPlanInput): FailoverDecision {
   const names = Object.keys(facts)
   const running = names.filter((name) => facts[name]?.role === 'primary')
   const notReady = (reason: string, next: string) => notReadyError(group, reason, next)
   const manager = Object.values(facts).find(({ clusterManager }) => clusterManager)?.clusterManager
-  // Comes first, because the advice of the other errors is wrong for managed servers. A readiness check lists it with the other checks.
+  // Comes first, because the advice of the other errors is wrong for managed servers. A readiness check lists it with
+  // the other checks.
   if (manager && (mode !== 'planned' || running.length !== 1)) throw notReady(manager.detail, manager.next)
-  if (running.length > 1) throw notReady(`both ${running.join(' and ')} accept writes`, adviseOnTwoPrimaries(group, facts, sites).advice)
+  if (running.length > 1)
+    throw notReady(`both ${running.join(' and ')} accept writes`, adviseOnTwoPrimaries(group, facts, sites).advice)
   const primary = running[0]
   const from = mode === 'unplanned' ? (primary ?? findFailedPrimary(names, facts, home)) : primary
   if (!from) throw noPrimaryError(group, facts)
   const to = names.find((name) => name !== from)
   if (!to) throw notReady('the failover group has only one site', 'correct failoverGroups in holdfast.yaml')
-  if (mode === 'failback' && from === home) throw notReady(`${home} is already the primary`, 'nothing: there is no failback to do')
+  if (mode === 'failback' && from === home)
+    throw notReady(`${home} is already the primary`, 'nothing: there is no failback to do')
   const checks = [...checkTargetSite(mode, to, facts[to]), ...checkOldPrimaryDown(from, facts[from])]
   if (mode === 'planned' || mode === 'unplanned')
     checks.push(
@@ -67,8 +74,8 @@ export function decideFailover({ group, mode, home, sites, facts }: FailoverPlan
 }
 
 /**
- * Infers which of two sites was the primary when neither accepts writes. If one site is a running standby, returns the other site.
- * Otherwise returns `home`, the configured primary.
+ * Infers which of two sites was the primary when neither accepts writes. If one site is a running standby, returns the
+ * other site. Otherwise returns `home`, the configured primary.
  */
 function findFailedPrimary(names: string[], facts: Record<string, SiteFacts>, home: string): string | undefined {
   const standby = names.find((name) => facts[name]?.role === 'standby')
@@ -79,12 +86,15 @@ function checkTargetSite(mode: FailoverMode, to: string, target: SiteFacts | und
   if (mode === 'failback') return []
   const ok = target?.reachable ?? false
   const detail = ok ? `${to} answers` : `the worker on the host of ${to} does not answer`
-  return [{ id: 'host-answers', name: 'host answers', ok, blocking: true, detail }, ...(mode === 'rebuild' ? [] : checkStandby(to, target))]
+  return [
+    { id: 'host-answers', name: 'host answers', ok, blocking: true, detail },
+    ...(mode === 'rebuild' ? [] : checkStandby(to, target)),
+  ]
 }
 
 /**
- * Returns a warning if the old primary's PostgreSQL server still answers and only the Holdfast worker on its host is down. A failover may
- * then be unnecessary. The warning is a failed check that does not block the failover.
+ * Returns a warning if the old primary's PostgreSQL server still answers and only the Holdfast worker on its host is
+ * down. A failover may then be unnecessary. The warning is a failed check that does not block the failover.
  */
 function checkOldPrimaryDown(from: string, old: SiteFacts | undefined): PlanChecks {
   if (old?.listenAddress === undefined) return []
@@ -92,7 +102,10 @@ function checkOldPrimaryDown(from: string, old: SiteFacts | undefined): PlanChec
   return [{ id: 'old-primary-down', name: 'old primary is down', ok: false, blocking: false, detail }]
 }
 
-/** Checks that Holdfast controls every node of a Patroni cluster. A switch needs all nodes of the old primary, but only the new leader. */
+/**
+ * Checks that Holdfast controls every node of a Patroni cluster. A switch needs all nodes of the old primary, but only
+ * the new leader.
+ */
 function checkPatroni(
   group: string,
   site: string,
@@ -105,7 +118,9 @@ function checkPatroni(
   const start = isOld ? 'start its Patroni' : `holdfast standby rebuild ${group}`
   const problems = [
     ...patroniProblems,
-    ...cluster.silentHosts.map((host) => `the worker on ${host} does not answer: start it, or remove a lost node from nodes`),
+    ...cluster.silentHosts.map(
+      (host) => `the worker on ${host} does not answer: start it, or remove a lost node from nodes`,
+    ),
     ...cluster.stoppedHosts.map((host) => `the server of ${host} is stopped: ${start}`),
   ]
   const blocking = patroniProblems.length > 0 || (isOld && cluster.silentHosts.length > 0)
@@ -136,13 +151,18 @@ function checkStandby(to: string, target: SiteFacts | undefined): PlanChecks {
 }
 
 /**
- * Creates the NOT_READY error for a failover group in which no site reports that it is the primary. The message distinguishes unreachable
- * sites, because they may still be accepting writes.
+ * Creates the NOT_READY error for a failover group in which no site reports that it is the primary. The message
+ * distinguishes unreachable sites, because they may still be accepting writes.
  */
 function noPrimaryError(group: string, facts: FailoverPlanInput['facts']): HoldfastError {
-  const silent = Object.entries(facts).filter(([, { reachable, running, role }]) => !reachable || (running && role === 'down'))
-  if (silent.length === 0) return notReadyError(group, 'no site accepts writes', `holdfast failover ${group} --reason <text>`)
-  const reasons = silent.map(([name, { reason }]) => `${name} does not answer${reason === undefined ? '' : ` (${reason})`}`)
+  const silent = Object.entries(facts).filter(
+    ([, { reachable, running, role }]) => !reachable || (running && role === 'down'),
+  )
+  if (silent.length === 0)
+    return notReadyError(group, 'no site accepts writes', `holdfast failover ${group} --reason <text>`)
+  const reasons = silent.map(
+    ([name, { reason }]) => `${name} does not answer${reason === undefined ? '' : ` (${reason})`}`,
+  )
   const [alive] = silent.filter(([, { listenAddress }]) => listenAddress !== undefined)
   if (alive) {
     const [name, { reason, listenAddress }] = alive
@@ -167,13 +187,16 @@ interface SlotCheckInput {
   from: string
   to: string
   facts: Record<string, SiteFacts>
-  /** The replication slot that Holdfast uses between the two sites. It is never reported as missing, because Holdfast recreates it. */
+  /**
+   * The replication slot that Holdfast uses between the two sites. It is never reported as missing, because Holdfast
+   * recreates it.
+   */
   own: string
 }
 
 /**
- * Names the replication slots that the new primary lacks, because their consumers would silently miss changes. This is advice and not a
- * failure: before PostgreSQL 17, a group with a logical slot could otherwise never be ready.
+ * Names the replication slots that the new primary lacks, because their consumers would silently miss changes. This is
+ * advice and not a failure: before PostgreSQL 17, a group with a logical slot could otherwise never be ready.
  */
 export function checkMissingSlots({ from, to, facts, own }: SlotCheckInput): PlanChecks {
   const check = (isAdvice: boolean, detail: string) => [
@@ -182,7 +205,10 @@ export function checkMissingSlots({ from, to, facts, own }: SlotCheckInput): Pla
   const old = facts[from]?.slots
   if (!old) {
     if (facts[to]?.walLevel !== 'logical') return []
-    return check(true, `Cannot read the slots of ${from}: subscriptions and other consumers of changes need new slots on ${to}`)
+    return check(
+      true,
+      `Cannot read the slots of ${from}: subscriptions and other consumers of changes need new slots on ${to}`,
+    )
   }
   const synced = new Set(facts[to]?.slots?.filter((slot) => slot.synced).map(({ name }) => name))
   const missing = old.filter(({ name }) => name !== own && !synced.has(name))

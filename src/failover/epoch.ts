@@ -1,9 +1,10 @@
 /**
- * Manages the fencing epoch of a failover site: a counter stored next to the PostgreSQL data directory. A workflow run raises the counter,
- * and the site then rejects commands from older runs, which carry a lower number.
+ * Manages the fencing epoch of a failover site: a counter stored next to the PostgreSQL data directory. A workflow run
+ * raises the counter, and the site then rejects commands from older runs, which carry a lower number.
  *
- * Each action that could create two primaries runs in a child process, which takes a file lock, checks the epoch and then acts. The lock
- * belongs to the child and not to the worker, so a newer run can free the lock by killing only the child.
+ * Each action that could create two primaries runs in a child process, which takes a file lock, checks the epoch and
+ * then acts. The lock belongs to the child and not to the worker, so a newer run can free the lock by killing only the
+ * child.
  */
 import { chmod, mkdir, readdir, readFile, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -29,8 +30,8 @@ const epochFile = (site: { dataDir: string }) => join(epochFolder(site), 'epoch'
 const EXIT_BUSY = 75
 const EXIT_STALE = 76
 /**
- * Prefix of the messages with which the epoch check refuses to run a command. The prefix distinguishes a refusal from a command that fails
- * with the same exit code.
+ * Prefix of the messages with which the epoch check refuses to run a command. The prefix distinguishes a refusal from a
+ * command that fails with the same exit code.
  */
 const GUARD_MESSAGE_PREFIX = 'holdfast-epoch:'
 
@@ -44,8 +45,8 @@ const CHECK_EPOCH_SCRIPT = `${LOCK_SCRIPT}
 // With `exec`, the command inherits the lock and holds it exactly as long as it runs.
 const GUARD_SCRIPT = `${CHECK_EPOCH_SCRIPT}
 exec "$@"`
-// A server that inherited the descriptor would hold the lock forever, so the shell holds it instead. The shell traps the SIGTERM that
-// follows the death of the worker, so that it does not exit before the command.
+// A server that inherited the descriptor would hold the lock forever, so the shell holds it instead. The shell traps
+// the SIGTERM that follows the death of the worker, so that it does not exit before the command.
 const GUARD_START_SCRIPT = `${CHECK_EPOCH_SCRIPT}
 trap : TERM
 "$@" 9<&-`
@@ -67,8 +68,8 @@ export async function readEpoch(site: { dataDir: string }): Promise<number> {
 }
 
 /**
- * Throws EPOCH_STALE if the site's fencing epoch (a counter that locks out older runs) differs from `epoch`. Takes no lock, so the epoch
- * can change right afterwards. Use `runUnderEpoch` to protect a command.
+ * Throws EPOCH_STALE if the site's fencing epoch (a counter that locks out older runs) differs from `epoch`. Takes no
+ * lock, so the epoch can change right afterwards. Use `runUnderEpoch` to protect a command.
  */
 export async function assertEpoch(site: EpochSite, epoch: number): Promise<void> {
   const now = await readEpoch(site)
@@ -79,18 +80,25 @@ interface EpochGuardOptions extends RunOptions {
   /** How long to wait for the lock. Default: 10 s. */
   waitMs?: number
   /**
-   * Set to true if the command starts a background server. The server would otherwise inherit the epoch's file lock and never release it.
+   * Set to true if the command starts a background server. The server would otherwise inherit the epoch's file lock and
+   * never release it.
    */
   leavesServer?: boolean
 }
 
 /**
- * Runs a command under the site's lock, and only if the site's epoch equals `epoch`. Errors of the command are thrown as by `run`.
+ * Runs a command under the site's lock, and only if the site's epoch equals `epoch`. Errors of the command are thrown
+ * as by `run`.
  *
  * @throws EPOCH_STALE if the site has another epoch.
  * @throws BUSY if another process holds the lock for longer than `waitMs`.
  */
-export async function runUnderEpoch(site: EpochSite, epoch: number, command: Command, options: EpochGuardOptions = {}): Promise<RunResult> {
+export async function runUnderEpoch(
+  site: EpochSite,
+  epoch: number,
+  command: Command,
+  options: EpochGuardOptions = {},
+): Promise<RunResult> {
   await ensureEpochFolder(site)
   const accept = options.accept ?? [0]
   const script = options.leavesServer ? GUARD_START_SCRIPT : GUARD_SCRIPT
@@ -107,7 +115,9 @@ export async function runUnderEpoch(site: EpochSite, epoch: number, command: Com
   }
 }
 
-/** Shortens an error message by replacing the shell script that checks the epoch with the command that the script wraps. */
+/**
+ * Shortens an error message by replacing the shell script that checks the epoch with the command that the script wraps.
+ */
 function hideGuardInError(error: unknown, guarded: Command, command: Command): unknown {
   if (!(error instanceof HoldfastError) || !error.message.includes(describeCommand(guarded))) return error
   const message = error.message.replace(describeCommand(guarded), describeCommand(command))
@@ -115,12 +125,16 @@ function hideGuardInError(error: unknown, guarded: Command, command: Command): u
 }
 
 /**
- * Raises the site's fencing epoch to `to`. The site then rejects commands from older workflow runs, which carry a lower epoch. Waits up to
- * `patienceMs` for a running command to release the epoch's file lock, and then kills that command.
+ * Raises the site's fencing epoch to `to`. The site then rejects commands from older workflow runs, which carry a lower
+ * epoch. Waits up to `patienceMs` for a running command to release the epoch's file lock, and then kills that command.
  *
  * @throws EPOCH_STALE if the epoch is already higher than `to`.
  */
-export async function raiseEpoch(site: EpochSite, to: number, { patienceMs = 3_000 } = {}): Promise<{ epoch: number; killed: number[] }> {
+export async function raiseEpoch(
+  site: EpochSite,
+  to: number,
+  { patienceMs = 3_000 } = {},
+): Promise<{ epoch: number; killed: number[] }> {
   await ensureEpochFolder(site)
   const killed: number[] = []
   for (const waitMs of [patienceMs, 5_000]) {
@@ -130,14 +144,23 @@ export async function raiseEpoch(site: EpochSite, to: number, { patienceMs = 3_0
     if (result.exitCode === EXIT_STALE) throwIfGuardRefused(site, to, result)
     killed.push(...(await killLockHolders(lockFile(site))))
   }
-  throw errors.busy(`Cannot lock the epoch of site ${site.name}: the lock is still held after its holders were killed`, {
-    object: lockFile(site),
-    details: { killed },
-    next: `see who holds it: fuser -v ${lockFile(site)}`,
-  })
+  throw errors.busy(
+    `Cannot lock the epoch of site ${site.name}: the lock is still held after its holders were killed`,
+    {
+      object: lockFile(site),
+      details: { killed },
+      next: `see who holds it: fuser -v ${lockFile(site)}`,
+    },
+  )
 }
 
-function buildGuardedCommand(script: string, site: EpochSite, epoch: number, waitMs: number, command?: Command): Command {
+function buildGuardedCommand(
+  script: string,
+  site: EpochSite,
+  epoch: number,
+  waitMs: number,
+  command?: Command,
+): Command {
   if (!Number.isSafeInteger(epoch) || epoch < 1)
     throw errors.inputInvalid(`an epoch must be a positive integer, not ${epoch}`, { object: 'epoch' })
   const words = command ? [command.program, ...command.args] : []
@@ -150,7 +173,10 @@ function throwIfGuardRefused(site: EpochSite, epoch: number, { exitCode, stderr 
   if (!line) return
   if (exitCode === EXIT_STALE) throw staleEpochError(site, epoch, Number(/is (\d+)/.exec(line)?.[1] ?? Number.NaN))
   if (exitCode === EXIT_BUSY)
-    throw errors.busy(`another step holds the epoch lock of site ${site.name}`, { object: lockFile(site), retryable: true })
+    throw errors.busy(`another step holds the epoch lock of site ${site.name}`, {
+      object: lockFile(site),
+      retryable: true,
+    })
 }
 
 function staleEpochError(site: EpochSite, epoch: number, now: number): HoldfastError {
@@ -188,7 +214,8 @@ export async function readEpochFolderFile(site: { dataDir: string }, name: strin
 }
 
 /**
- * Lists the processes that hold a flock on the file, excluding waiters. Reads /proc instead of a stored PID, which could have been reused.
+ * Lists the processes that hold a flock on the file, excluding waiters. Reads /proc instead of a stored PID, which
+ * could have been reused.
  */
 export async function listLockHolders(path: string): Promise<number[]> {
   const { dev, ino } = await stat(path)
@@ -203,7 +230,10 @@ export async function listLockHolders(path: string): Promise<number[]> {
   return [...new Set([...holders, ...records.map(Number)])]
 }
 
-/** A shell script that prints which of the given processes hold a flock on a file. Its arguments are the file, followed by the PIDs. */
+/**
+ * A shell script that prints which of the given processes hold a flock on a file. Its arguments are the file, followed
+ * by the PIDs.
+ */
 const PRINT_HOLDERS = `file=$1; shift
 for pid; do for fd in /proc/$pid/fd/*; do
   [ "$fd" -ef "$file" ] && grep -q '^lock:.*FLOCK' "/proc/$pid/fdinfo/\${fd##*/}" && printf '%s\\0' "$pid"
@@ -224,7 +254,9 @@ async function holdsLock(pid: number, file: { dev: number; ino: number }): Promi
   return false
 }
 
-/** Kills the lock holders and their descendants, and waits until they have released the lock. Returns the killed PIDs. */
+/**
+ * Kills the lock holders and their descendants, and waits until they have released the lock. Returns the killed PIDs.
+ */
 async function killLockHolders(path: string): Promise<number[]> {
   const holders = await listLockHolders(path)
   // Suspend the holders first, so that they cannot start new children while the existing children are killed.

@@ -12,7 +12,10 @@ import { addPermanentSlot, isPatroni } from './patroni/cluster.ts'
 
 /** Replication lag of a standby. Unknown lag is never reported as zero. */
 export interface ReplicationLag {
-  /** False if the lag cannot be measured, for example if a site does not answer or the timelines differ. Treat unknown lag as too large. */
+  /**
+   * False if the lag cannot be measured, for example if a site does not answer or the timelines differ. Treat unknown
+   * lag as too large.
+   */
   known: boolean
   /** Bytes of the primary's WAL that the standby has not replayed. */
   bytes?: number
@@ -52,8 +55,8 @@ const PRIMARY_POSITION_SQL = `select case when pg_is_in_recovery() then null els
   case when pg_is_in_recovery() then null else ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int end as timeline`
 
 /**
- * Measures the standby's lag. Returns `known: false` if a site is unreachable. The standby is queried first, so concurrent writes count as
- * lag and the result is never too low.
+ * Measures the standby's lag. Returns `known: false` if a site is unreachable. The standby is queried first, so
+ * concurrent writes count as lag and the result is never too low.
  */
 export async function measureLag(primary: Site | undefined, standby: Site): Promise<ReplicationLag> {
   let row: StandbyRow
@@ -71,14 +74,20 @@ export async function measureLag(primary: Site | undefined, standby: Site): Prom
     isPaused: row.paused,
     applyDelay: (row.standby && row.delay) || undefined,
   }
-  const unknown = (reason: string, primaryLsn?: string): ReplicationLag => ({ ...status, known: false, primaryLsn, reason })
+  const unknown = (reason: string, primaryLsn?: string): ReplicationLag => ({
+    ...status,
+    known: false,
+    primaryLsn,
+    reason,
+  })
   if (!row.standby) return unknown(`site ${standby.name} is not a standby`)
   if (!replayed) return unknown(`site ${standby.name} has replayed nothing yet`)
   if (!primary) return unknown('the primary does not answer')
   try {
     const [end] = await querySite<{ lsn: string | null; timeline: number | null }>(primary, PRIMARY_POSITION_SQL)
     if (!end?.lsn) return unknown(`site ${primary.name} is in recovery itself`)
-    if (end.timeline !== timeline) return unknown(`timeline ${timeline} on ${standby.name}, ${end.timeline} on ${primary.name}`, end.lsn)
+    if (end.timeline !== timeline)
+      return unknown(`timeline ${timeline} on ${standby.name}, ${end.timeline} on ${primary.name}`, end.lsn)
     const bytes = Math.max(0, Number(parseLsn(end.lsn) - parseLsn(replayed)))
     const age = bytes === 0 ? 0 : row.age
     return { ...status, known: true, primaryLsn: end.lsn, bytes, seconds: age === null ? undefined : Math.max(0, age) }
@@ -92,11 +101,17 @@ interface ReplicationSlot {
   kind: string
   active: boolean
   restartLsn: string | null
-  /** The availability of the slot's WAL: `reserved`, `extended`, `unreserved` or `lost`. Null if the slot has never reserved WAL. */
+  /**
+   * The availability of the slot's WAL: `reserved`, `extended`, `unreserved` or `lost`. Null if the slot has never
+   * reserved WAL.
+   */
   walStatus: string | null
   /** Bytes of WAL that the slot retains on the site's disk. */
   retainedBytes: number | null
-  /** The reason why the slot was invalidated, such as `idle_timeout`. Null for a valid slot, and always null before PostgreSQL 17. */
+  /**
+   * The reason why the slot was invalidated, such as `idle_timeout`. Null for a valid slot, and always null before
+   * PostgreSQL 17.
+   */
   invalidationReason: string | null
 }
 
@@ -111,13 +126,17 @@ export const listSlots = (site: Site): Promise<ReplicationSlot[]> => querySite(s
 interface SlotFile {
   name: string
   kind: 'logical' | 'physical'
-  /** True for a slot on a standby that is synchronized from the primary and takes over after a promotion. Available from PostgreSQL 17. */
+  /**
+   * True for a slot on a standby that is synchronized from the primary and takes over after a promotion. Available from
+   * PostgreSQL 17.
+   */
   synced: boolean
 }
 
 const SLOT_DIR = 'pg_replslot'
 /**
- * Byte offset of the database OID in a slot's state file, after four 4-byte fields and the 64-byte name. The OID is 0 for a physical slot.
+ * Byte offset of the database OID in a slot's state file, after four 4-byte fields and the 64-byte name. The OID is 0
+ * for a physical slot.
  */
 const DATABASE_OFFSET = 80
 const PERSISTENCY_OFFSET = 84
@@ -130,7 +149,8 @@ export async function readSlotFiles(dataDir: string): Promise<SlotFile[]> {
   const found: SlotFile[] = []
   for (const name of (await readdir(join(dataDir, SLOT_DIR)).catch(ifMissing<string[]>([]))).sort()) {
     const state = await readFile(join(dataDir, SLOT_DIR, name, 'state')).catch(ifMissing(undefined))
-    if (!state || state.length < PERSISTENCY_OFFSET + 4 || state.readUInt32LE(PERSISTENCY_OFFSET) !== PERSISTENT) continue
+    if (!state || state.length < PERSISTENCY_OFFSET + 4 || state.readUInt32LE(PERSISTENCY_OFFSET) !== PERSISTENT)
+      continue
     const kind = state.readUInt32LE(DATABASE_OFFSET) === 0 ? 'physical' : 'logical'
     found.push({ name, kind, synced: (state[SYNCED_OFFSET] ?? 0) !== 0 })
   }
@@ -138,10 +158,11 @@ export async function readSlotFiles(dataDir: string): Promise<SlotFile[]> {
 }
 
 /**
- * Deletes the failover group's replication slot and all logical slots from a former primary. The server must be stopped.
+ * Deletes the failover group's replication slot and all logical slots from a former primary. The server must be
+ * stopped.
  *
- * After a failover, replication clients connect to the new primary, so these unused slots would retain WAL forever. An old slot would also
- * prevent PostgreSQL 17 from synchronizing the new primary's slot of the same name.
+ * After a failover, replication clients connect to the new primary, so these unused slots would retain WAL forever. An
+ * old slot would also prevent PostgreSQL 17 from synchronizing the new primary's slot of the same name.
  */
 export async function removeObsoleteSlots(dataDir: string, groupSlot: string): Promise<void> {
   const slots = await readSlotFiles(dataDir)
@@ -150,7 +171,8 @@ export async function removeObsoleteSlots(dataDir: string, groupSlot: string): P
 }
 
 /**
- * Ensures that the group's physical slot exists on the primary and reserves WAL. Recreates a slot that has lost its WAL.
+ * Ensures that the group's physical slot exists on the primary and reserves WAL. Recreates a slot that has lost its
+ * WAL.
  *
  * @throws SOURCE_UNFIT if a logical slot has the same name.
  * @throws BUSY if a standby still uses the slot that has lost its WAL.
@@ -175,26 +197,40 @@ export async function ensureSlot(primary: Site): Promise<void> {
   // A slot that is lost, or was created without reserving WAL, retains nothing. Drop and recreate it.
   const existing = 'from pg_replication_slots where slot_name = $1'
   if (found) await querySite(primary, `select pg_drop_replication_slot($1) ${existing}`, name)
-  await querySite(primary, `select pg_create_physical_replication_slot($1, true) where not exists (select ${existing})`, name).catch(
-    async (error: unknown) => {
-      // Patroni may have created it at the same moment.
-      if (!(await listSlots(primary)).some((slot) => slot.name === name && slot.restartLsn)) throw error
-    },
-  )
+  await querySite(
+    primary,
+    `select pg_create_physical_replication_slot($1, true) where not exists (select ${existing})`,
+    name,
+  ).catch(async (error: unknown) => {
+    // Patroni may have created it at the same moment.
+    if (!(await listSlots(primary)).some((slot) => slot.name === name && slot.restartLsn)) throw error
+  })
 }
 
-/** Waits until the group's replication slot is inactive. A slot can remain active for a while after its WAL receiver was killed. */
+/**
+ * Waits until the group's replication slot is inactive. A slot can remain active for a while after its WAL receiver was
+ * killed.
+ */
 export async function awaitSlotFree(primary: Site): Promise<void> {
   const name = primary.database.slot
   const free = async () => !(await listSlots(primary)).some((slot) => slot.name === name && slot.active)
-  await until(free, { timeoutMs: 90_000, everyMs: 200, label: `slot ${name} on site ${primary.name} to be free`, signal: primary.signal })
+  await until(free, {
+    timeoutMs: 90_000,
+    everyMs: 200,
+    label: `slot ${name} on site ${primary.name} to be free`,
+    signal: primary.signal,
+  })
 }
 
 /** Checks for inactive slots that are lost or retain more WAL than `max_wal_size`. */
 export async function checkIdleSlots(site: Site): Promise<HealthCheckResult> {
-  const idle = (await listSlots(site)).filter(({ active, walStatus }) => !active && walStatus !== null && walStatus !== 'reserved')
+  const idle = (await listSlots(site)).filter(
+    ({ active, walStatus }) => !active && walStatus !== null && walStatus !== 'reserved',
+  )
   const descriptions = idle.map(({ name, walStatus, retainedBytes, invalidationReason: reason }) =>
-    walStatus === 'lost' ? `${name} is lost${reason ? ` (${reason})` : ''}` : `${name} keeps ${retainedBytes} bytes of WAL`,
+    walStatus === 'lost'
+      ? `${name} is lost${reason ? ` (${reason})` : ''}`
+      : `${name} keeps ${retainedBytes} bytes of WAL`,
   )
   const name = `slots of ${site.name}`
   if (idle.length === 0) return { name, ok: true, detail: 'every slot has a consumer' }

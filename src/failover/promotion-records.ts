@@ -1,6 +1,6 @@
 /**
- * Reads and writes the files in a site's epoch folder that record its promotion. Their names hold all the data, so that another host can
- * read them through `pg_ls_dir`.
+ * Reads and writes the files in a site's epoch folder that record its promotion. Their names hold all the data, so that
+ * another host can read them through `pg_ls_dir`.
  */
 import { readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -31,7 +31,8 @@ export function parsePromotionRecords(names: readonly string[]): PromotionRecord
 const listFiles = (site: EpochSite): Promise<string[]> => readdir(epochFolder(site)).catch(ifMissing<string[]>([]))
 
 /** Reads the records of a site on this host. */
-export const readPromotionRecords = async (site: EpochSite): Promise<PromotionRecords> => parsePromotionRecords(await listFiles(site))
+export const readPromotionRecords = async (site: EpochSite): Promise<PromotionRecords> =>
+  parsePromotionRecords(await listFiles(site))
 
 /** Records, on the site that is about to be promoted, that the old primary's host has not fenced its server. */
 export const writePendingFence = (site: EpochSite, { epoch, method }: PendingFence): Promise<void> =>
@@ -44,27 +45,34 @@ export async function removePendingFences(site: EpochSite, before: number): Prom
 }
 
 /**
- * Returns the position at which the history of `newer` left the timeline of `older`. Returns undefined unless both are the same cluster, and
- * `newer` descends from that timeline. So it never holds in both directions, and not for two sites that each started a timeline of their own.
+ * Returns the position at which the history of `newer` left the timeline of `older`. Returns undefined unless both are
+ * the same cluster, and `newer` descends from that timeline. So it never holds in both directions, and not for two
+ * sites that each started a timeline of their own.
  *
  * @see https://www.postgresql.org/docs/current/continuous-archiving.html#BACKUP-TIMELINES
  */
 export function findFork(newer: SiteHistory, older: SiteHistory): TimelineFork | undefined {
   if (!newer.forks || !older.forks || newer.systemId !== older.systemId) return undefined
   const fork = newer.forks[older.forks.length]
-  return fork?.timeline === older.timeline && isDeepStrictEqual(newer.forks.slice(0, older.forks.length), older.forks) ? fork : undefined
+  return fork?.timeline === older.timeline && isDeepStrictEqual(newer.forks.slice(0, older.forks.length), older.forks)
+    ? fork
+    : undefined
 }
 
 type PromotedSite = SiteHistory & PromotionRecords
 
-/** Without the histories, a promotion by Holdfast counts, unless a later promotion or restore has put `older` on a newer timeline. */
+/**
+ * Without the histories, a promotion by Holdfast counts, unless a later promotion or restore has put `older` on a newer
+ * timeline.
+ */
 function isPromotedAfter(newer: PromotedSite, older: PromotedSite): boolean {
   if (newer.forks && older.forks) return findFork(newer, older) !== undefined
   return (newer.promotedEpoch ?? 0) > (older.promotedEpoch ?? 0) && (newer.timeline ?? 0) > (older.timeline ?? 0)
 }
 
 /**
- * Advises an operator whose two sites both accept writes. Names the site that was promoted last, or says that this is unknown.
+ * Advises an operator whose two sites both accept writes. Names the site that was promoted last, or says that this is
+ * unknown.
  *
  * @returns `command` stops the old primary on its host. It is absent if the primary is unknown.
  */
@@ -78,7 +86,9 @@ export function adviseOnTwoPrimaries(
   const [old = ''] = Object.keys(sites).filter((name) => name !== primary)
   const rebuild = `holdfast standby rebuild ${group}`
   if (primary === undefined)
-    return { advice: `It is unknown which site was promoted last. Stop the site that clients should not use, then run: ${rebuild}` }
+    return {
+      advice: `It is unknown which site was promoted last. Stop the site that clients should not use, then run: ${rebuild}`,
+    }
   const command = settings?.[old]?.supervisor.stop.map(quoteShellArg).join(' ')
   return {
     advice: `${primary} is the primary, because it was promoted last. Stop ${old} now, on its host: ${command}; then export its writes and make it a standby: ${rebuild}`,
@@ -92,8 +102,8 @@ export async function listPromotionIntents(site: EpochSite): Promise<string[]> {
 }
 
 /**
- * Removes the files that record promotion attempts, for all epochs (failover sequence numbers) lower than `before`. Call this function only
- * once the outcome of those attempts is known.
+ * Removes the files that record promotion attempts, for all epochs (failover sequence numbers) lower than `before`.
+ * Call this function only once the outcome of those attempts is known.
  */
 export async function removePromotionIntents(site: EpochSite, before: number): Promise<void> {
   await removePendingFences(site, before)

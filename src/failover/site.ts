@@ -2,7 +2,14 @@
 import type { SiteServer } from '../config/nodes.ts'
 import type { FailoverGroupConfig, SiteConfig } from '../config/schema.ts'
 import { errors, messageOf } from '../core/errors.ts'
-import { type Client, formatConnection, queryRow, queryRows, queryValue, withClient } from '../postgres/connection/client.ts'
+import {
+  type Client,
+  formatConnection,
+  queryRow,
+  queryRows,
+  queryValue,
+  withClient,
+} from '../postgres/connection/client.ts'
 import { resolvePostgresUser, sandboxPostgres } from '../postgres/instance/isolated-instance.ts'
 import { findBinDir, readDataDirVersion, type WithPrograms } from '../postgres/programs.ts'
 import { psqlEnvironment } from '../postgres/connection/session-settings.ts'
@@ -15,8 +22,8 @@ import { readEpoch } from './epoch.ts'
 import { readPromotionRecords } from './promotion-records.ts'
 
 /**
- * A configured site with its name, the group's database settings with resolved secrets, and a cancellation signal. For a Patroni cluster,
- * it has the host, the address and the paths of one node.
+ * A configured site with its name, the group's database settings with resolved secrets, and a cancellation signal. For
+ * a Patroni cluster, it has the host, the address and the paths of one node.
  */
 export interface Site extends WithPrograms<SiteServer> {
   name: string
@@ -24,13 +31,17 @@ export interface Site extends WithPrograms<SiteServer> {
   cluster?: SiteServer[]
   database: FailoverGroupConfig['database']
   signal?: AbortSignal
-  /** Set only in a rehearsal, whose restored data is untrusted. `peer` is the other server, and `toolsDir` a directory for programs. */
+  /**
+   * Set only in a rehearsal, whose restored data is untrusted. `peer` is the other server, and `toolsDir` a directory
+   * for programs.
+   */
   sandbox?: { peer: Endpoint; toolsDir: string }
 }
 
 /**
- * Returns the directory of a site's PostgreSQL programs: the configured `binDir`, or else the installation that matches the version of the
- * data directory. If this host has no data directory for the site, any version is accepted. Does not throw if the programs are missing.
+ * Returns the directory of a site's PostgreSQL programs: the configured `binDir`, or else the installation that matches
+ * the version of the data directory. If this host has no data directory for the site, any version is accepted. Does not
+ * throw if the programs are missing.
  */
 export async function resolveSiteBinDir({ binDir, dataDir }: Pick<SiteConfig, 'binDir' | 'dataDir'>): Promise<string> {
   if (binDir !== undefined) return binDir
@@ -47,10 +58,16 @@ export const listNodes = <S extends Site>(site: S): S[] =>
 export function formatNodeAddresses(site: Site): { host: string; port: string } {
   const nodes = listNodes(site)
   const hasOnePort = nodes.every(({ port }) => port === site.port)
-  return { host: nodes.map(({ address }) => address).join(), port: hasOnePort ? String(site.port) : nodes.map(({ port }) => port).join() }
+  return {
+    host: nodes.map(({ address }) => address).join(),
+    port: hasOnePort ? String(site.port) : nodes.map(({ port }) => port).join(),
+  }
 }
 
-/** Returns the node that accepts writes or streams from the other site. Returns `site` itself if there is none. Never throws. */
+/**
+ * Returns the node that accepts writes or streams from the other site. Returns `site` itself if there is none. Never
+ * throws.
+ */
 export async function findLeader<S extends Site>(site: S): Promise<S> {
   if (!site.cluster) return site
   const requireLeader = async (node: S) => {
@@ -83,7 +100,10 @@ export function formatSiteConnection(site: Site, parameters: Record<string, stri
   return formatConnection({ host: site.address, port: String(site.port), sslmode: site.database.sslmode }, parameters)
 }
 
-/** Returns the libpq connection string of the group's user. It may contain the password, so never pass it as a command-line argument. */
+/**
+ * Returns the libpq connection string of the group's user. It may contain the password, so never pass it as a
+ * command-line argument.
+ */
 export function siteConnectionString(site: Site, options: { dbname?: string; timeoutSeconds?: number } = {}): string {
   const { user, password, dbname } = site.database
   const timeout = String(options.timeoutSeconds ?? 5)
@@ -91,7 +111,10 @@ export function siteConnectionString(site: Site, options: { dbname?: string; tim
   return formatSiteConnection(site, { ...login, application_name: 'holdfast', connect_timeout: timeout })
 }
 
-/** Returns the environment for psql. Sets `role` to `none`, which overrides any default role that the database owner has configured. */
+/**
+ * Returns the environment for psql. Sets `role` to `none`, which overrides any default role that the database owner has
+ * configured.
+ */
 export const sitePsqlEnvironment = (site: Site) => psqlEnvironment(siteConnectionString(site), { role: 'none' })
 
 /** The GSSENCRequest message. A server answers it with one byte, without a login and without an entry in its log. */
@@ -107,7 +130,8 @@ export function withSite<T>(site: Site, use: (client: Client) => Promise<T>): Pr
   const peer = {
     key: `postgres://${server}`,
     probe: (signal: AbortSignal) => probePort({ host, port }, PROBE_MESSAGE, signal),
-    createError: () => errors.sourceUnreachable(`Cannot connect to ${server}: the server does not answer`, { object: server }),
+    createError: () =>
+      errors.sourceUnreachable(`Cannot connect to ${server}: the server does not answer`, { object: server }),
   }
   return callPeer(peer, (signal) => withClient(siteConnectionString(site), { signal, isDirect: true }, use))
 }
@@ -124,10 +148,14 @@ export function querySite<Row extends object>(site: Site, sql: string, ...values
 export const siteUser = (site: Site): string | undefined => resolvePostgresUser(site.osUser)
 
 /**
- * Returns a command that runs as the site's user. In a rehearsal it runs in a sandbox with `dataDir`, because the server can write its
- * configuration files, which name libraries and commands.
+ * Returns a command that runs as the site's user. In a rehearsal it runs in a sandbox with `dataDir`, because the
+ * server can write its configuration files, which name libraries and commands.
  */
-export async function toSiteCommand(site: Site, command: Command, { dataDir = site.dataDir, needsPeer = false } = {}): Promise<Command> {
+export async function toSiteCommand(
+  site: Site,
+  command: Command,
+  { dataDir = site.dataDir, needsPeer = false } = {},
+): Promise<Command> {
   if (!site.sandbox) return { ...command, user: siteUser(site) }
   // A process in the data directory would count as a part of the server.
   const { toolsDir, peer } = site.sandbox
@@ -141,7 +169,12 @@ export async function listSitePids(site: { dataDir: string }): Promise<number[]>
 
 /** Returns the state of a site. Must run on the site's host. A server that does not answer is reported as `down`. */
 export async function inspectSite(site: Site): Promise<SiteState> {
-  const [pids, isFenced, epoch, answer] = await Promise.all([listSitePids(site), isStartBlocked(site), readEpoch(site), queryRole(site)])
+  const [pids, isFenced, epoch, answer] = await Promise.all([
+    listSitePids(site),
+    isStartBlocked(site),
+    readEpoch(site),
+    queryRole(site),
+  ])
   const control = await readSiteControlData(site).catch(() => undefined)
   const { promotedEpoch } = await readPromotionRecords(site)
   return { running: pids.length > 0, pids, isFenced, epoch, promotedEpoch, ...stateFromControlData(control), ...answer }
@@ -175,14 +208,17 @@ interface SitePosition {
   timeline: number
 }
 
-/** Reads the role, WAL position and timeline in one statement. A standby that is not streaming may report an outdated timeline. */
+/**
+ * Reads the role, WAL position and timeline in one statement. A standby that is not streaming may report an outdated
+ * timeline.
+ */
 export const readPosition = (client: Client): Promise<SitePosition> => queryRow(client, POSITION_SQL)
 
 /**
  * Reads the role and the timeline of a server.
  *
- * @param slot - For a node of a cluster, the group's slot. A node in recovery is the `standby` of the other site if it is configured to
- *   stream through that slot, and otherwise a `replica` of its own leader.
+ * @param slot - For a node of a cluster, the group's slot. A node in recovery is the `standby` of the other site if it
+ *   is configured to stream through that slot, and otherwise a `replica` of its own leader.
  */
 export async function readNodeRole(client: Client, slot: string | undefined) {
   const { standby, timeline } = await readPosition(client)

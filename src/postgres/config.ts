@@ -1,6 +1,11 @@
 /** Configuration fields shared by all PostgreSQL sources. */
 import { z } from 'zod'
-import { buildRestoreSchema, buildVerifySchema, checkNameSchema, commonSourceFields } from '../driver-kit/source-config.ts'
+import {
+  buildRestoreSchema,
+  buildVerifySchema,
+  checkNameSchema,
+  commonSourceFields,
+} from '../driver-kit/source-config.ts'
 import { bastionSchema } from '../util/settings/ssh.ts'
 import { address, binDir, name, osUser } from '../util/settings/values.ts'
 import type { SourceTraits } from '../driver-kit/description.ts'
@@ -14,7 +19,9 @@ export const postgresSourceFields = {
   temporalPersistence: z
     .boolean()
     .default(false)
-    .describe('true if the Temporal server that runs Holdfast uses this database; a workflow then cannot restore it in place'),
+    .describe(
+      'true if the Temporal server that runs Holdfast uses this database; a workflow then cannot restore it in place',
+    ),
   group: name.optional().describe('failover group of this database; backups then follow its primary'),
   verify: buildVerifySchema(
     z.strictObject({
@@ -27,7 +34,9 @@ export const postgresSourceFields = {
 }
 
 /** Returns the traits that all PostgreSQL sources have. */
-export const getPostgresTraits = (source: Omit<z.infer<z.ZodObject<typeof postgresSourceFields>>, 'verify'>): SourceTraits => ({
+export const getPostgresTraits = (
+  source: Omit<z.infer<z.ZodObject<typeof postgresSourceFields>>, 'verify'>,
+): SourceTraits => ({
   connection: source.connection,
   ssh: source.ssh,
   binDir: source.binDir,

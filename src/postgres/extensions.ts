@@ -1,8 +1,8 @@
 /**
  * Lists what Holdfast knows about PostgreSQL extensions. Supporting another extension takes one entry in `EXTENSIONS`.
  *
- * The SQL in this file runs with only system schemas on the search path, and as a superuser, except for the probes of a restore in place.
- * `@extschema@` stands for the schema of the extension, as in an extension's own scripts.
+ * The SQL in this file runs with only system schemas on the search path, and as a superuser, except for the probes of a
+ * restore in place. `@extschema@` stands for the schema of the extension, as in an extension's own scripts.
  */
 import type { Manifest } from '../core/records/schemas.ts'
 import { type Client, queryRows } from './connection/client.ts'
@@ -11,29 +11,53 @@ import { type Client, queryRows } from './connection/client.ts'
 interface ExtensionSupport {
   /** The library that must be in `shared_preload_libraries` before the extension can be created. */
   preload?: string
-  /** If true, the extension can be created without its library, but the first query of a session fails unless the library is loaded. */
+  /**
+   * If true, the extension can be created without its library, but the first query of a session fails unless the
+   * library is loaded.
+   */
   needsLibraryInSessions?: boolean
-  /** Returns the server settings that a scratch instance needs in order to load `database`. They must not start background jobs. */
+  /**
+   * Returns the server settings that a scratch instance needs in order to load `database`. They must not start
+   * background jobs.
+   */
   scratchSettings?: (database: string) => Record<string, string>
   /** Session settings for pg_dump that make the extension print its values exactly. */
   dumpSettings?: Record<string, string>
-  /** The settings that disable the library's background jobs. Without them, a physical restore leaves out a library that has jobs. */
+  /**
+   * The settings that disable the library's background jobs. Without them, a physical restore leaves out a library that
+   * has jobs.
+   */
   jobsOff?: Record<string, string>
-  /** If true, the library makes DROP or TRUNCATE fail in a database without the extension, so it must not be loaded for such a dump. */
+  /**
+   * If true, the library makes DROP or TRUNCATE fail in a database without the extension, so it must not be loaded for
+   * such a dump.
+   */
   breaksOtherDatabases?: boolean
-  /** If true, a dump is loaded into the version of the extension that the source had, instead of the server's default version. */
+  /**
+   * If true, a dump is loaded into the version of the extension that the source had, instead of the server's default
+   * version.
+   */
   needsSameVersion?: boolean
   /** If true, a dump is loaded with one job. */
   needsSerialLoad?: boolean
   /** SQL to run after a dump has created the extension, and before it loads any rows. */
   beforeLoad?: string
-  /** SQL to run in one transaction after a dump is loaded. It must not start background jobs, which could change the unverified data. */
+  /**
+   * SQL to run in one transaction after a dump is loaded. It must not start background jobs, which could change the
+   * unverified data.
+   */
   afterLoad?: string
   /** The tables whose rows `afterLoad` changes. A verification compares their row counts, and not their digests. */
   repairedTables?: readonly string[]
-  /** Idempotent SQL that starts the background jobs of a database. It runs after a restore in place has ended the database's sessions. */
+  /**
+   * Idempotent SQL that starts the background jobs of a database. It runs after a restore in place has ended the
+   * database's sessions.
+   */
   startJobs?: string
-  /** Query for a statement that pauses the user's scheduled jobs in a copy. That statement returns the SQL that resumes them, if any. */
+  /**
+   * Query for a statement that pauses the user's scheduled jobs in a copy. That statement returns the SQL that resumes
+   * them, if any.
+   */
   pauseJobsSql?: string
   /** Matches the warnings that pg_dump prints for every healthy database with the extension. */
   harmlessDumpWarning?: RegExp
@@ -41,13 +65,18 @@ interface ExtensionSupport {
   omittedInPlace?: InPlaceOmission
   probe?: ExtensionProbe
   /**
-   * Query for the relations that the extension's configuration tables refer to, as `oid` and `parent`. A dump with the extension always has
-   * their definitions. Their rows are selected and excluded with the relation `parent`, which may be null.
+   * Query for the relations that the extension's configuration tables refer to, as `oid` and `parent`. A dump with the
+   * extension always has their definitions. Their rows are selected and excluded with the relation `parent`, which may
+   * be null.
    */
   managedRelationsSql?: string
-  /** True if the rows that the extension keeps out of dumps are only statistics or caches, and so are not an omission. */
+  /**
+   * True if the rows that the extension keeps out of dumps are only statistics or caches, and so are not an omission.
+   */
   hasDisposableRows?: boolean
-  /** The known loss of the extension in a dump. With `type`, only the values of that type of the extension are affected. */
+  /**
+   * The known loss of the extension in a dump. With `type`, only the values of that type of the extension are affected.
+   */
   dumpLoss?: { type?: string; effect: string }
 }
 
@@ -64,7 +93,10 @@ interface InPlaceOmission {
 export interface ExtensionProbe {
   /** SQL that prepares the probe's transaction. */
   setup?: string
-  /** A query that returns one row per object: its description, and a query that uses it. That query must not fail or return false. */
+  /**
+   * A query that returns one row per object: its description, and a query that uses it. That query must not fail or
+   * return false.
+   */
   queries: string
 }
 
@@ -72,8 +104,8 @@ export interface ExtensionProbe {
 const IS_READABLE = `c.relkind in ('r', 'm') and c.relispopulated and (c.relpersistence = 'p' or c.relpersistence = 'u' and not pg_is_in_recovery())`
 
 /**
- * Lists hypertables, chunks, compressed chunks and the parts of continuous aggregates. Rows are read as JSON, because the columns of these
- * catalogs differ between versions.
+ * Lists hypertables, chunks, compressed chunks and the parts of continuous aggregates. Rows are read as JSON, because
+ * the columns of these catalogs differ between versions.
  */
 const TIMESCALE_RELATIONS_SQL = `with named as (
     select c.oid, n.nspname::text as schema, c.relname::text as name from pg_class c join pg_namespace n on n.oid = c.relnamespace
@@ -96,8 +128,9 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
   age: {
     needsLibraryInSessions: true,
     breaksOtherDatabases: true,
-    // The catalog identifies a graph by the OID of its schema, which a restore changes (https://github.com/apache/age/issues/2503). The
-    // detour through negated values avoids duplicate keys if one graph gets the former OID of another.
+    // The catalog identifies a graph by the OID of its schema, which a restore changes
+    // (https://github.com/apache/age/issues/2503). The detour through negated values avoids duplicate keys if one graph
+    // gets the former OID of another.
     afterLoad: `set local session_replication_role = replica;
       update ag_catalog.ag_graph set graphid = -namespace::oid::int; update ag_catalog.ag_graph set graphid = namespace;
       update ag_catalog.ag_label set graph = -relnamespace::int from pg_class c where c.oid = relation;
@@ -105,7 +138,8 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
     managedRelationsSql: 'select relation::oid as oid, null as parent from ag_catalog.ag_label',
     repairedTables: ['ag_catalog.ag_graph', 'ag_catalog.ag_label'],
     probe: {
-      // A stale OID shows only when a vertex is built, which `count(*)` would skip. The cast loads the library without a superuser.
+      // A stale OID shows only when a vertex is built, which `count(*)` would skip. The cast loads the library without
+      // a superuser.
       setup: `select '1'::ag_catalog.agtype; set local search_path = pg_catalog, ag_catalog, pg_temp`,
       queries: `select format('graph %s', name), format(
           'select (select count(n) from cypher(%L, $$ match (n) return n limit 1 $$) as (n agtype)) = exists (select from %s._ag_label_vertex)::int',
@@ -117,8 +151,14 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
     jobsOff: { 'cron.launch_active_jobs': 'off', 'cron.max_running_jobs': '0' },
     scratchSettings: (database) => ({ 'cron.database_name': database }),
     // pg_cron can be created only in the database that `cron.database_name` names.
-    omittedInPlace: { schema: 'cron', objects: /^(?:job|job_run_details|jobid_seq|runid_seq)(?: |$)/, table: 'cron.job' },
-    probe: { queries: `select 'the IDs of new jobs', 'select max(jobid) <= (select last_value from cron.jobid_seq) from cron.job'` },
+    omittedInPlace: {
+      schema: 'cron',
+      objects: /^(?:job|job_run_details|jobid_seq|runid_seq)(?: |$)/,
+      table: 'cron.job',
+    },
+    probe: {
+      queries: `select 'the IDs of new jobs', 'select max(jobid) <= (select last_value from cron.jobid_seq) from cron.job'`,
+    },
   },
   pg_ivm: { dumpLoss: { effect: 'its views are restored as plain tables, which are no longer updated' } },
   pg_partman: {
@@ -131,9 +171,12 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
   pg_sphere: { dumpLoss: { type: 'sellipse', effect: 'pgSphere 1.5.2 can dump an ellipse into the wrong hemisphere' } },
   pg_stat_statements: { preload: 'pg_stat_statements' },
   pgaudit: { preload: 'pgaudit' },
-  pgfaceting: { dumpLoss: { effect: 'it stores the OIDs of tables, which a restore changes, so its facets stop working' } },
+  pgfaceting: {
+    dumpLoss: { effect: 'it stores the OIDs of tables, which a restore changes, so its facets stop working' },
+  },
   postgis: {
-    // Searches each spatial column for one of its own values, through the column's index if it has one. Empty shapes overlap nothing.
+    // Searches each spatial column for one of its own values, through the column's index if it has one. Empty shapes
+    // overlap nothing.
     probe: {
       setup: 'set local enable_seqscan = off',
       queries: `select format('column %s.%I', c.oid::regclass, attname), format(
@@ -153,7 +196,10 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
     },
   },
   rdkit: {
-    dumpLoss: { type: 'reaction', effect: 'a template from reaction_from_smarts loses its query in a dump, and then matches nothing' },
+    dumpLoss: {
+      type: 'reaction',
+      effect: 'a template from reaction_from_smarts loses its query in a dump, and then matches nothing',
+    },
   },
   // See https://docs.timescale.com/self-hosted/latest/backup-and-restore/logical-backup/
   timescaledb: {
@@ -163,7 +209,8 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
     needsSerialLoad: true,
     managedRelationsSql: TIMESCALE_RELATIONS_SQL,
     hasDisposableRows: true,
-    // The dump has its own metadata rows. A trigger would merge them with the new ones, but some loads disable triggers.
+    // The dump has its own metadata rows. A trigger would merge them with the new ones, but some loads disable
+    // triggers.
     beforeLoad: `select @extschema@.timescaledb_pre_restore(); delete from _timescaledb_catalog.metadata where key in ('install_timestamp', 'timescaledb_version', 'exported_uuid')`,
     afterLoad: 'select @extschema@.timescaledb_post_restore(); select _timescaledb_functions.stop_background_workers()',
     startJobs: 'select _timescaledb_functions.restart_background_workers()',
@@ -184,7 +231,8 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
   // By default, a value is scaled to a prefix such as `mm`, which changes its last digits.
   unit: { dumpSettings: { 'unit.output_base_units': 'on' } },
   vector: {
-    // Runs a nearest-neighbour search through each index. The search is approximate, so an empty result is not a failure.
+    // Runs a nearest-neighbour search through each index. The search is approximate, so an empty result is not a
+    // failure.
     probe: {
       setup: 'set local enable_seqscan = off; set local enable_sort = off',
       queries: `select format('index %s', indexrelid::regclass), format(
@@ -237,4 +285,5 @@ export async function listInstalledExtensions(client: Client): Promise<Installed
 }
 
 /** Returns SQL from `EXTENSIONS` with the extension's schema filled in. */
-export const withExtensionSchema = (sql: string, { schema }: InstalledExtension): string => sql.replaceAll('@extschema@', () => schema)
+export const withExtensionSchema = (sql: string, { schema }: InstalledExtension): string =>
+  sql.replaceAll('@extschema@', () => schema)

@@ -1,4 +1,6 @@
-/** Finds the installed PostgreSQL programs that match a server or data directory version, so that `binDir` is optional. */
+/**
+ * Finds the installed PostgreSQL programs that match a server or data directory version, so that `binDir` is optional.
+ */
 import { glob, readFile, realpath, stat } from 'node:fs/promises'
 import { delimiter, join } from 'node:path'
 import { errors } from '../core/errors.ts'
@@ -21,11 +23,14 @@ interface ProgramRequirements {
   /** A server version such as `15.18 (Debian …)` or `15`. If omitted, the newest installation is used. */
   version?: string | undefined
   /**
-   * If true, newer major versions match too. pg_dump can dump an older server, but a data directory works only with the major version that
-   * created it.
+   * If true, newer major versions match too. pg_dump can dump an older server, but a data directory works only with the
+   * major version that created it.
    */
   newer?: boolean
-  /** If true, the installation must include the server programs, which are needed to start an instance or read a data directory. */
+  /**
+   * If true, the installation must include the server programs, which are needed to start an instance or read a data
+   * directory.
+   */
   server?: boolean
 }
 
@@ -42,7 +47,9 @@ export async function findBinDir(requirements: ProgramRequirements): Promise<str
   if (found) return found.folder
   const major = requirements.version === undefined ? '' : `-${parseMajorVersion(requirements.version)}`
   const required = `PostgreSQL${major.replace('-', ' ')}`
-  const installed = all.map(({ version, folder, server }) => `${version}${server ? '' : ' (client programs only)'} in ${folder}`)
+  const installed = all.map(
+    ({ version, folder, server }) => `${version}${server ? '' : ' (client programs only)'} in ${folder}`,
+  )
   const others = installed.length > 0 ? `; found ${installed.join(', ')}` : ''
   throw errors.versionUnfit(`The programs of ${required} are not installed on this machine${others}`, {
     object: required,
@@ -50,7 +57,10 @@ export async function findBinDir(requirements: ProgramRequirements): Promise<str
   })
 }
 
-/** Selects the PostgreSQL installation with the closest matching major version. Among several minor releases, selects the newest. */
+/**
+ * Selects the PostgreSQL installation with the closest matching major version. Among several minor releases, selects
+ * the newest.
+ */
 export function selectInstallation<T extends PostgresInstallation>(
   all: readonly T[],
   { version, newer = false, server = false }: ProgramRequirements,
@@ -58,7 +68,9 @@ export function selectInstallation<T extends PostgresInstallation>(
   const required = version === undefined ? undefined : parseMajorVersion(version)
   const fits = (installation: PostgresInstallation) => {
     const major = parseMajorVersion(installation.version)
-    return (installation.server || !server) && (required === undefined || major === required || (newer && major > required))
+    return (
+      (installation.server || !server) && (required === undefined || major === required || (newer && major > required))
+    )
   }
   const nearest = required === undefined ? -1 : 1
   const byPreference = ({ version: a }: PostgresInstallation, { version: b }: PostgresInstallation) =>
@@ -67,7 +79,10 @@ export function selectInstallation<T extends PostgresInstallation>(
 }
 
 /** Lists the installations in the per-version directories of Debian and Red Hat, and on PATH. */
-export async function listInstallations(folders = BIN_DIR_PATTERNS, path = process.env['PATH'] ?? ''): Promise<PostgresInstallation[]> {
+export async function listInstallations(
+  folders = BIN_DIR_PATTERNS,
+  path = process.env['PATH'] ?? '',
+): Promise<PostgresInstallation[]> {
   const versioned = await Array.fromAsync(glob(folders))
   const onPath = path.split(delimiter).filter((folder) => folder.startsWith('/'))
   const probed = await Promise.all([...new Set([...versioned.sort(), ...onPath])].map(probeInstallation))
@@ -79,14 +94,17 @@ async function probeInstallation(folder: string): Promise<PostgresInstallation |
   // Skip Debian's pg_wrapper, which selects a version by cluster and may find none.
   if (!dump || (await realpath(dump)).endsWith('/pg_wrapper')) return undefined
   const version = await readProgramVersion(dump).catch(() => undefined)
-  return version === undefined ? undefined : { folder, version, server: findProgram({ program: join(folder, 'postgres') }) !== undefined }
+  return version === undefined
+    ? undefined
+    : { folder, version, server: findProgram({ program: join(folder, 'postgres') }) !== undefined }
 }
 
 const outputCache = new Map<string, string>()
 
 /**
- * Returns what a program prints for an option such as `--version`. The output is cached per file, because every backup asks, and failover
- * sites are probed every second. A package update changes the inode or mtime, which invalidates the cache entry.
+ * Returns what a program prints for an option such as `--version`. The output is cached per file, because every backup
+ * asks, and failover sites are probed every second. A package update changes the inode or mtime, which invalidates the
+ * cache entry.
  */
 export async function readProgramProperty(program: string, option: string, signal?: AbortSignal): Promise<string> {
   const file = await stat(program).catch(() => undefined)
@@ -127,8 +145,14 @@ export const readServerVersion = (server: Client | string): Promise<string> => q
  * @param server - An open session, or a connection string.
  * @throws VERSION_UNFIT if no such version is installed.
  */
-export async function resolveDumpPrograms<C extends { binDir?: string }>(config: C, server: Client | string): Promise<WithPrograms<C>> {
-  return { ...config, binDir: config.binDir ?? (await findBinDir({ version: await readServerVersion(server), newer: true })) }
+export async function resolveDumpPrograms<C extends { binDir?: string }>(
+  config: C,
+  server: Client | string,
+): Promise<WithPrograms<C>> {
+  return {
+    ...config,
+    binDir: config.binDir ?? (await findBinDir({ version: await readServerVersion(server), newer: true })),
+  }
 }
 
 /** Parses the output of pg_controldata in the C locale, and returns its values by label. */

@@ -22,7 +22,13 @@ const transitionsSchema = z
 export const retrievalSchema = z
   .strictObject({
     tier: z.enum(['Expedited', 'Standard', 'Bulk']).default('Standard').describe('speed and price of the retrieval'),
-    days: z.number().int().min(1).max(365).default(7).describe('number of days for which retrieved data stays readable'),
+    days: z
+      .number()
+      .int()
+      .min(1)
+      .max(365)
+      .default(7)
+      .describe('number of days for which retrieved data stays readable'),
     pollInterval: duration.default('15m').describe('polling interval while waiting for the retrieval'),
   })
   .optional()
@@ -33,7 +39,9 @@ export const archiveSchema = z.strictObject({
   repository: name.describe('repository that stores the WAL segments'),
   keepWithin: duration
     .optional()
-    .describe('how long to keep WAL segments; by default forever. Segments that a recovery point needs are kept longer'),
+    .describe(
+      'how long to keep WAL segments; by default forever. Segments that a recovery point needs are kept longer',
+    ),
   compressionLevel: z.number().int().min(1).max(19).default(3).describe('zstd compression level'),
 })
 
@@ -55,7 +63,9 @@ export const STORE_INDEPENDENT_SETTINGS = ['id', ...Object.keys(commonFields)]
 
 /** A repository ID, which is a GUID. */
 export const repositoryId = z.guid()
-const id = repositoryId.optional().describe('repository ID, which every write requires; holdfast repository init or attach sets it')
+const id = repositoryId
+  .optional()
+  .describe('repository ID, which every write requires; holdfast repository init or attach sets it')
 
 const s3Repository = z.strictObject({
   type: z.literal('s3'),
@@ -70,7 +80,10 @@ const s3Repository = z.strictObject({
   storageClass: z.string().optional().describe('storage class for backups, like STANDARD_IA'),
   transitions: transitionsSchema,
   retrieval: retrievalSchema,
-  checksums: z.boolean().default(true).describe('send CRC32 checksum headers; set it to false if the store rejects them'),
+  checksums: z
+    .boolean()
+    .default(true)
+    .describe('send CRC32 checksum headers; set it to false if the store rejects them'),
   conditionalWrites: z
     .enum(['auto', 'native', 'emulated'])
     .default('auto')
@@ -111,18 +124,27 @@ const azureRepository = z
       .optional()
       .describe('URL of the Blob service, if not https://ACCOUNT.blob.core.windows.net'),
     caFile: file.optional().describe('CA certificate for verifying the endpoint, in PEM format'),
-    accountKey: secret.optional().describe('a secret reference; without accountKey and sasToken, DefaultAzureCredential is used'),
+    accountKey: secret
+      .optional()
+      .describe('a secret reference; without accountKey and sasToken, DefaultAzureCredential is used'),
     sasToken: secret.optional().describe('a secret reference to a shared access signature'),
     ...commonFields,
   })
   .refine(({ accountKey, sasToken }) => !accountKey || !sasToken, 'set only one of accountKey and sasToken')
 
 /** An entry of `repositories`: an S3 bucket, an Azure container, a local directory, or a directory on an SSH host. */
-export const repositorySchema = z.discriminatedUnion('type', [s3Repository, folderRepository, sshRepository, azureRepository])
+export const repositorySchema = z.discriminatedUnion('type', [
+  s3Repository,
+  folderRepository,
+  sshRepository,
+  azureRepository,
+])
 /** The settings of a repository. `asOf` is not in holdfast.yaml: see `viewConfigAsOf`. */
 export type RepositoryConfig = z.infer<typeof repositorySchema> & { asOf?: string }
 export type SshRepositoryConfig = z.infer<typeof sshRepository>
 
 /** Returns true for S3 and Azure, which charge for requests and cannot be unmounted. */
-export const isObjectStorage = (repository?: RepositoryConfig): repository is Extract<RepositoryConfig, { type: 's3' | 'azure' }> =>
+export const isObjectStorage = (
+  repository?: RepositoryConfig,
+): repository is Extract<RepositoryConfig, { type: 's3' | 'azure' }> =>
   repository?.type === 's3' || repository?.type === 'azure'

@@ -7,7 +7,8 @@ import { isWalKey } from './wal/layout.ts'
 export const REPOSITORY_ROOT = 'holdfast/'
 
 /** Returns true if a key is below {@link REPOSITORY_ROOT}, and has none of Holdfast's forms. */
-export const isForeignKey = (key: string): boolean => key.startsWith(REPOSITORY_ROOT) && !isCatalogKey(key) && !isWalKey(key)
+export const isForeignKey = (key: string): boolean =>
+  key.startsWith(REPOSITORY_ROOT) && !isCatalogKey(key) && !isWalKey(key)
 
 /** Lists the whole repository. Returns the number of foreign files, and the keys of the first `limit` of them. */
 export async function findForeignFiles(store: StoreReader, limit: number): Promise<{ count: number; keys: string[] }> {

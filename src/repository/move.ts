@@ -1,8 +1,9 @@
 /**
  * Moves a repository to another store while workers use it.
  *
- * At most one of the two stores accepts writes at any time, so the audit log cannot fork: the old store is closed before the last changes
- * are copied, and the new store gets the repository ID afterwards. Until then, the new store has only a claim that names the ID.
+ * At most one of the two stores accepts writes at any time, so the audit log cannot fork: the old store is closed
+ * before the last changes are copied, and the new store gets the repository ID afterwards. Until then, the new store
+ * has only a claim that names the ID.
  */
 import { mkdir } from 'node:fs/promises'
 import type { RepositoryConfig } from './config.ts'
@@ -42,7 +43,8 @@ export async function openDestination(config: RepositoryConfig): Promise<Store> 
 
 /** Returns true if the store has no records or data of any repository. */
 export async function isEmptyStore(store: Store): Promise<boolean> {
-  for await (const { key } of store.list(REPOSITORY_ROOT)) if (!key.startsWith(PROBE_ROOT) && !isForeignKey(key)) return false
+  for await (const { key } of store.list(REPOSITORY_ROOT))
+    if (!key.startsWith(PROBE_ROOT) && !isForeignKey(key)) return false
   return true
 }
 
@@ -64,11 +66,13 @@ interface MoveOptions {
 }
 
 /**
- * Copies the repository with this ID, and hands over the right to write. Can be repeated after an interruption. If copying fails, the old
- * store accepts writes again. No data in `from` is changed.
+ * Copies the repository with this ID, and hands over the right to write. Can be repeated after an interruption. If
+ * copying fails, the old store accepts writes again. No data in `from` is changed.
  *
- * @returns The number of objects and bytes, and the keys that were deleted in `from` meanwhile but cannot be deleted in `to`.
- * @throws REPOSITORY_MISMATCH if `to` holds a repository, POINT_ARCHIVED if objects need retrieval, INTEGRITY if a copy differs.
+ * @returns The number of objects and bytes, and the keys that were deleted in `from` meanwhile but cannot be deleted in
+ *   `to`.
+ * @throws REPOSITORY_MISMATCH if `to` holds a repository, POINT_ARCHIVED if objects need retrieval, INTEGRITY if a copy
+ *   differs.
  */
 export async function moveRepository(from: Store, to: Store, id: string, steps: MoveSteps, options: MoveOptions = {}) {
   await requireReadable(from)
@@ -102,11 +106,14 @@ async function requireReadable(from: Store): Promise<void> {
   })
   const unreadable = [...new Set(names.flat())]
   if (unreadable.length > 0)
-    throw errors.pointArchived(`Cannot move ${from.name}: ${formatShortList(unreadable)} must be retrieved from an archive storage class`, {
-      object: from.name,
-      details: { unreadable },
-      next: 'run "holdfast verify SOURCE ID --retrieve" for each recovery point, then repeat the command. --json lists all',
-    })
+    throw errors.pointArchived(
+      `Cannot move ${from.name}: ${formatShortList(unreadable)} must be retrieved from an archive storage class`,
+      {
+        object: from.name,
+        details: { unreadable },
+        next: 'run "holdfast verify SOURCE ID --retrieve" for each recovery point, then repeat the command. --json lists all',
+      },
+    )
 }
 
 async function claimDestination(to: Store, id: string): Promise<void> {
@@ -114,7 +121,10 @@ async function claimDestination(to: Store, id: string): Promise<void> {
   if (!marker && (await isEmptyStore(to))) await to.put(CLAIM_KEY, encodeRepositoryId(id), { ifAbsent: true })
   const found = marker ?? (await readRepositoryMarker(to, CLAIM_KEY))
   if (marker || found?.id !== id) {
-    const content = found?.id === id ? 'this repository, or a copy of it' : `another repository${found ? `, with the ID ${found.id}` : ''}`
+    const content =
+      found?.id === id
+        ? 'this repository, or a copy of it'
+        : `another repository${found ? `, with the ID ${found.id}` : ''}`
     throw errors.repositoryMismatch(`Cannot move to ${to.name}: it already holds ${content}`, {
       object: to.name,
       next: 'choose an empty location, such as another prefix',
@@ -123,10 +133,14 @@ async function claimDestination(to: Store, id: string): Promise<void> {
   await abortPendingUploads(tolerateDeniedCleanup(to), REPOSITORY_ROOT)
 }
 
-/** Returns true for the objects that exist only while a backup runs. Copying them early could leave them in a locked bucket. */
+/**
+ * Returns true for the objects that exist only while a backup runs. Copying them early could leave them in a locked
+ * bucket.
+ */
 const isTemporary = (key: string): boolean => ['reservation', 'other'].includes(parsePointKey(key)?.kind ?? '')
 /** A foreign file is copied if every store can hold its name, because a newer version may have written it. */
-const isCopied = (key: string): boolean => !key.startsWith(PROBE_ROOT) && !key.startsWith(indexPrefix) && !findKeyProblem(key)
+const isCopied = (key: string): boolean =>
+  !key.startsWith(PROBE_ROOT) && !key.startsWith(indexPrefix) && !findKeyProblem(key)
 const isRecord = (key: string): boolean => key.endsWith('.json')
 const isSameVersion = (a: ObjectInfo, b?: ObjectInfo): boolean => a.size === b?.size && +a.modified === +b.modified
 
@@ -142,7 +156,9 @@ async function createMirror(from: Store, to: Store, options: MoveOptions) {
     const objects = (await listObjects(from, REPOSITORY_ROOT)).filter(({ key }) => isCopied(key))
     // An unmounted disk lists nothing, which must not pass for an empty repository.
     if (!(await readRepositoryMarker(from)))
-      throw errors.repositoryMismatch(`Cannot move ${from.name}: its repository ID has disappeared`, { object: from.name })
+      throw errors.repositoryMismatch(`Cannot move ${from.name}: its repository ID has disappeared`, {
+        object: from.name,
+      })
     const isChecked = (object: ObjectInfo) => isSameVersion(object, checked.get(object.key))
     // Oldest first, because readers order audit records and WAL files by their modification time.
     const due = objects
@@ -161,11 +177,15 @@ async function createMirror(from: Store, to: Store, options: MoveOptions) {
       large = [],
       small = [],
       records = [],
-    } = Object.groupBy(due, ({ key, size }) => (isRecord(key) ? 'records' : size > SMALL_OBJECT_BYTES ? 'large' : 'small'))
+    } = Object.groupBy(due, ({ key, size }) =>
+      isRecord(key) ? 'records' : size > SMALL_OBJECT_BYTES ? 'large' : 'small',
+    )
     await mapConcurrently(large, copy, 1)
     await mapConcurrently(small, copy)
     await mapConcurrently(records, copy)
-    await removeCopies([...present.difference(new Set(objects.map(({ key }) => key)))].filter((key) => !isForeignKey(key)))
+    await removeCopies(
+      [...present.difference(new Set(objects.map(({ key }) => key)))].filter((key) => !isForeignKey(key)),
+    )
     return due.length > 0
   }
 
@@ -190,21 +210,31 @@ async function createMirror(from: Store, to: Store, options: MoveOptions) {
     if (missing.length > 0) throw copyFailedError(to, formatShortList(missing))
   }
 
-  const summarize = () => ({ objects: checked.size, bytes: [...checked.values()].reduce((sum, { size }) => sum + size, 0), leftovers })
+  const summarize = () => ({
+    objects: checked.size,
+    bytes: [...checked.values()].reduce((sum, { size }) => sum + size, 0),
+    leftovers,
+  })
   return { update, requireListed, summarize }
 }
 
-/** Copies one object unless `to` has an equal copy, and adds its key to `present`. Returns false if the original was deleted meanwhile. */
+/**
+ * Copies one object unless `to` has an equal copy, and adds its key to `present`. Returns false if the original was
+ * deleted meanwhile.
+ */
 async function copyObject(from: Store, to: Store, { key }: ObjectInfo, present: Set<string>, options: UploadOptions) {
   if (present.has(key)) {
     const original = await readChecksum(from, key)
     if (original === undefined) return false
     if (original === (await readChecksum(to, key))) return true
     if ((await to.delete(key)) === 'locked')
-      throw errors.objectLocked(`Cannot copy ${key} to ${to.name}: a different object exists at this key, and cannot be deleted`, {
-        object: key,
-        next: 'move to another prefix',
-      })
+      throw errors.objectLocked(
+        `Cannot copy ${key} to ${to.name}: a different object exists at this key, and cannot be deleted`,
+        {
+          object: key,
+          next: 'move to another prefix',
+        },
+      )
   }
   const stream = await from.get(key).catch(ignoreErrorCodes('NOT_FOUND'))
   if (!stream) return false
@@ -214,10 +244,14 @@ async function copyObject(from: Store, to: Store, { key }: ObjectInfo, present: 
   return true
 }
 
-/** Returns the size and CRC32 of an object, or undefined if it is missing. Reads the object only if its store keeps no checksum. */
+/**
+ * Returns the size and CRC32 of an object, or undefined if it is missing. Reads the object only if its store keeps no
+ * checksum.
+ */
 async function readChecksum(store: Store, key: string): Promise<string | undefined> {
   const info = await store.head(key)
-  const found = info && (info.crc32 ? info : await store.get(key).then(measureStream).catch(ignoreErrorCodes('NOT_FOUND')))
+  const found =
+    info && (info.crc32 ? info : await store.get(key).then(measureStream).catch(ignoreErrorCodes('NOT_FOUND')))
   return found && `${found.size} ${found.crc32}`
 }
 

@@ -1,4 +1,7 @@
-/** Turns a repository URL and the user's environment into settings that also work for a service with another environment. */
+/**
+ * Turns a repository URL and the user's environment into settings that also work for a service with another
+ * environment.
+ */
 import { createHash } from 'node:crypto'
 import { chown, mkdir, stat } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -37,17 +40,24 @@ const SECRET_VARIABLES: Record<string, Record<string, string>> = {
  */
 export function parseNewLocation(url: string, pairs: string[] = []): NewLocation {
   const parsed = parseRepository(url)
-  const extra = Object.entries(parseNameValuePairs(pairs, '--setting', 'checksums=false')).map(([key, value]) => [key, parse(value)])
+  const extra = Object.entries(parseNameValuePairs(pairs, '--setting', 'checksums=false')).map(([key, value]) => [
+    key,
+    parse(value),
+  ])
   const variables = Object.entries(SECRET_VARIABLES[parsed.type] ?? {})
   const hasOwnSecrets = variables.some(([key]) => extra.some(([given]) => given === key))
   // Azure takes only one of its two secrets.
   const isUsed = (key: string) => parsed.type !== 'azure' || key in parsed
   const secrets = hasOwnSecrets ? [] : variables.filter(([key, variable]) => process.env[variable] && isUsed(key))
   if (parsed.type === 's3' && !hasOwnSecrets) requireLastingAwsCredentials(secrets.length > 0)
-  const given = { ...parsed, ...Object.fromEntries([...secrets.map(([key, variable]) => [key, `\${env:${variable}}`]), ...extra]) }
+  const given = {
+    ...parsed,
+    ...Object.fromEntries([...secrets.map(([key, variable]) => [key, `\${env:${variable}}`]), ...extra]),
+  }
   const { data: config, error } = repositorySchema.safeParse(given)
   if (!config || config.id) {
-    const problems = error?.issues.map(({ path, message }) => [...path, message].join(': ')).join('; ') ?? 'id cannot be set'
+    const problems =
+      error?.issues.map(({ path, message }) => [...path, message].join(': ')).join('; ') ?? 'id cannot be set'
     throw errors.inputInvalid(`Cannot use ${url}: ${problems}`, {
       object: url,
       next: 'correct --setting or the environment; see docs/config.md',
@@ -72,7 +82,8 @@ function requireLastingAwsCredentials(hasKeys: boolean): void {
 }
 
 /**
- * Writes the secrets of a location to files with mode 0600 in `folder`. Idempotent. The files of other locations are kept.
+ * Writes the secrets of a location to files with mode 0600 in `folder`. Idempotent. The files of other locations are
+ * kept.
  *
  * @returns The settings for the configuration file, which refer to those files.
  */

@@ -4,8 +4,8 @@ import { errors } from '../core/errors.ts'
 import type { RepositoryConfig } from './config.ts'
 
 /**
- * Parses a repository URL: `folder:/path`, `ssh://user@host:port/path` or `s3://bucket/prefix`. For S3, reads AWS_ENDPOINT_URL, AWS_REGION
- * and AWS_CA_BUNDLE from the environment.
+ * Parses a repository URL: `folder:/path`, `ssh://user@host:port/path` or `s3://bucket/prefix`. For S3, reads
+ * AWS_ENDPOINT_URL, AWS_REGION and AWS_CA_BUNDLE from the environment.
  */
 export function parseRepository(url: string): RepositoryConfig {
   if (url.startsWith('folder:')) return { type: 'folder', path: resolve(url.slice('folder:'.length)) }
@@ -23,7 +23,12 @@ export function parseRepository(url: string): RepositoryConfig {
   const endpoint = env['AWS_ENDPOINT_URL_S3'] || env['AWS_ENDPOINT_URL']
   const region = env['AWS_REGION'] || env['AWS_DEFAULT_REGION'] || undefined
   const caFile = env['AWS_CA_BUNDLE'] && resolve(env['AWS_CA_BUNDLE'])
-  const location = { bucket: found[1], prefix: found[2] ?? '', region: region ?? 'us-east-1', endpoint: endpoint || undefined }
+  const location = {
+    bucket: found[1],
+    prefix: found[2] ?? '',
+    region: region ?? 'us-east-1',
+    endpoint: endpoint || undefined,
+  }
   return { type: 's3', ...location, caFile: caFile || undefined, checksums: true, conditionalWrites: 'auto' }
 }
 
@@ -35,11 +40,16 @@ function readAzureEnvironment() {
   return { endpoint, ...(sasToken ? { sasToken } : { accountKey: refer('AZURE_STORAGE_KEY') }) }
 }
 
-/** Returns the location of a repository without credentials, such as `/var/backups` or `s3://bucket/prefix at minio:9000`. */
+/**
+ * Returns the location of a repository without credentials, such as `/var/backups` or
+ * `s3://bucket/prefix at minio:9000`.
+ */
 export function formatRepositoryLocation(repository: RepositoryConfig): string {
   if (repository.type === 'folder') return repository.path
-  if (repository.type === 'ssh') return `ssh://${repository.host}${repository.port ? `:${repository.port}` : ''}${repository.path}`
+  if (repository.type === 'ssh')
+    return `ssh://${repository.host}${repository.port ? `:${repository.port}` : ''}${repository.path}`
   const { prefix, endpoint } = repository
-  const root = repository.type === 's3' ? `s3://${repository.bucket}` : `azure://${repository.account}/${repository.container}`
+  const root =
+    repository.type === 's3' ? `s3://${repository.bucket}` : `azure://${repository.account}/${repository.container}`
   return `${root}${prefix && `/${prefix}`}${endpoint ? ` at ${new URL(endpoint).host}` : ''}`
 }

@@ -1,6 +1,6 @@
 /**
- * Implements reads that try several repositories in order until one has the data. Drivers use this module, so it must not import the
- * configuration.
+ * Implements reads that try several repositories in order until one has the data. Drivers use this module, so it must
+ * not import the configuration.
  */
 import { HoldfastError, isIntegrityError } from '../core/errors.ts'
 import { compareKeys, type ObjectInfo, type StoreReader } from './stores/store.ts'
@@ -16,9 +16,10 @@ export interface RepositoryFailure<Repository = string> {
  * Calls `read` for each repository in order, until one call returns a value other than undefined.
  *
  * @param repositories - Names, stores or any other handles that `read` accepts.
- * @param canFallBack - Decides whether to try the next repository after a `HoldfastError`. By default, only a cancellation stops the
- *   search. Errors of other classes are always rethrown.
- * @returns The value (`found`), or undefined if no repository had one, and the errors of the repositories that were tried.
+ * @param canFallBack - Decides whether to try the next repository after a `HoldfastError`. By default, only a
+ *   cancellation stops the search. Errors of other classes are always rethrown.
+ * @returns The value (`found`), or undefined if no repository had one, and the errors of the repositories that were
+ *   tried.
  */
 export async function tryRepositories<Repository, T>(
   repositories: readonly Repository[],
@@ -39,9 +40,11 @@ export async function tryRepositories<Repository, T>(
 }
 
 /**
- * Calls `read` on a WAL archive. After an integrity or signature error, uses each replica of the archive until `read` returns a value.
+ * Calls `read` on a WAL archive. After an integrity or signature error, uses each replica of the archive until `read`
+ * returns a value.
  *
- * @returns The value in `found`. If a replica supplied the value, `fallback` has the replica and the message of the first error.
+ * @returns The value in `found`. If a replica supplied the value, `fallback` has the replica and the message of the
+ *   first error.
  * @throws The first error if no replica supplies a value.
  */
 export async function readWalWithFallback<T>(
@@ -62,15 +65,16 @@ export async function readWalWithFallback<T>(
 }
 
 /**
- * Returns a reader that takes each object from the first store that has it, and merges the listings. Errors other than NOT_FOUND are thrown
- * without a fallback.
+ * Returns a reader that takes each object from the first store that has it, and merges the listings. Errors other than
+ * NOT_FOUND are thrown without a fallback.
  */
 export function createUnionReader(stores: readonly StoreReader[]): StoreReader {
   const isMissing = ({ code }: HoldfastError) => code === 'NOT_FOUND'
   return {
     async *list(prefix) {
       const objects = new Map<string, ObjectInfo>()
-      for (const store of stores) for await (const info of store.list(prefix)) if (!objects.has(info.key)) objects.set(info.key, info)
+      for (const store of stores)
+        for await (const info of store.list(prefix)) if (!objects.has(info.key)) objects.set(info.key, info)
       yield* [...objects.values()].sort((a, b) => compareKeys(a.key, b.key))
     },
     head: async (key) => (await tryRepositories(stores, (store) => store.head(key), isMissing)).found,

@@ -1,8 +1,8 @@
 /**
  * Finds objects that were hidden by a delete marker or overwritten, and plans how to make them current again.
  *
- * Holdfast never overwrites an object, and deletes by version ID. So in its own keys, every delete marker and second version is the work of
- * another program, and a pruned object has no version that could come back.
+ * Holdfast never overwrites an object, and deletes by version ID. So in its own keys, every delete marker and second
+ * version is the work of another program, and a pruned object has no version that could come back.
  */
 import { createHash } from 'node:crypto'
 import { buffer } from 'node:stream/consumers'
@@ -36,8 +36,8 @@ export async function* listOwnHistories(store: Store): AsyncGenerator<ObjectHist
 }
 
 /**
- * Plans to undo every deletion and overwrite after `time` (epoch milliseconds). An object that was created later gets its first version.
- * With a `verifier`, such an object is hidden instead if it is a record without a trusted signature.
+ * Plans to undo every deletion and overwrite after `time` (epoch milliseconds). An object that was created later gets
+ * its first version. With a `verifier`, such an object is hidden instead if it is a record without a trusted signature.
  */
 export async function planUndelete(store: Store, histories: Histories, time: number, verifier?: Verifier) {
   const read = ({ key, id }: ObjectVersion) => store.get(key, { versionId: id })
@@ -75,7 +75,10 @@ function isSignedKey(key: string): boolean {
   return kind ? !['data', 'reservation', 'other'].includes(kind) : /^holdfast\/.*\.json$/.test(key)
 }
 
-/** Counts the objects whose first version is not current. `asOf` is the last time (ISO 8601) before the first of them was hidden. */
+/**
+ * Counts the objects whose first version is not current. `asOf` is the last time (ISO 8601) before the first of them
+ * was hidden.
+ */
 export async function findHiddenObjects(histories: Histories): Promise<{ count: number; asOf: string } | undefined> {
   let count = 0
   let first = Number.POSITIVE_INFINITY
@@ -92,8 +95,8 @@ export async function findHiddenObjects(histories: Histories): Promise<{ count: 
 const SEARCH_TIMEOUT_MS = 20_000
 
 /**
- * Searches S3 repositories for hidden objects, and returns advice with the command that brings them back. Returns undefined if there are
- * none. Never rejects: a repository that has no versions or cannot be read in time is skipped.
+ * Searches S3 repositories for hidden objects, and returns advice with the command that brings them back. Returns
+ * undefined if there are none. Never rejects: a repository that has no versions or cannot be read in time is skipped.
  */
 export async function suggestUndelete(repositories: Record<string, RepositoryConfig>): Promise<string | undefined> {
   const search = async ([name, config]: [string, RepositoryConfig]) => {
@@ -114,14 +117,19 @@ export async function suggestUndelete(repositories: Record<string, RepositoryCon
 }
 
 /** The errors that hidden objects can cause. */
-const MISSING_DATA_CODES = /^(NOT_FOUND|INTEGRITY|SIGNATURE_INVALID|REPOSITORY_MISMATCH|TARGET_OUT_OF_RANGE|TARGET_NOT_REACHED)$/
+const MISSING_DATA_CODES =
+  /^(NOT_FOUND|INTEGRITY|SIGNATURE_INVALID|REPOSITORY_MISMATCH|TARGET_OUT_OF_RANGE|TARGET_NOT_REACHED)$/
 
 /**
- * Replaces the advice of an error about missing or damaged data, if a repository has hidden objects. Returns other errors unchanged.
+ * Replaces the advice of an error about missing or damaged data, if a repository has hidden objects. Returns other
+ * errors unchanged.
  *
  * @param search - Returns the result of {@link suggestUndelete}. Called only for such an error.
  */
-export async function explainHiddenObjects(error: unknown, search: () => Promise<string | undefined>): Promise<unknown> {
+export async function explainHiddenObjects(
+  error: unknown,
+  search: () => Promise<string | undefined>,
+): Promise<unknown> {
   if (!(error instanceof HoldfastError) || !MISSING_DATA_CODES.test(error.code)) return error
   // A mistyped name of a source or run is not worth a listing of all versions.
   if (error.details['isUnknownName']) return error

@@ -12,19 +12,29 @@ import { type CatalogProblem, needsUpgrade } from '../repository/catalog/signed-
 import { type RepositoryListing, rankRepository, searchRepositories } from './search-repositories.ts'
 import type { PointLister, WalReader } from './source-repositories.ts'
 
-/** Error codes after which the search for a base backup continues in the next repository that has copies of the backups. */
+/**
+ * Error codes after which the search for a base backup continues in the next repository that has copies of the backups.
+ */
 const FALLBACK_CODES: readonly string[] = [...FALLBACK_ERROR_CODES, 'TARGET_OUT_OF_RANGE']
 
 /** Errors with which a driver reports that it cannot read the WAL. */
-const WAL_UNAVAILABLE_CODES: readonly string[] = ['STORE_UNREACHABLE', 'STORE_DENIED', 'SOURCE_UNREACHABLE', 'NOT_FOUND']
+const WAL_UNAVAILABLE_CODES: readonly string[] = [
+  'STORE_UNREACHABLE',
+  'STORE_DENIED',
+  'SOURCE_UNREACHABLE',
+  'NOT_FOUND',
+]
 
 /**
- * Thrown if the WAL for a point-in-time recovery cannot be read from any repository. This error ends the search for a base backup, because
- * a base backup from another repository would need the same WAL.
+ * Thrown if the WAL for a point-in-time recovery cannot be read from any repository. This error ends the search for a
+ * base backup, because a base backup from another repository would need the same WAL.
  */
 class WalUnavailableError extends HoldfastError {}
 
-/** Implements `chooseRecoveryPoint` for a query with a target. Throws TARGET_OUT_OF_RANGE if no recovery point leads to it. */
+/**
+ * Implements `chooseRecoveryPoint` for a query with a target. Throws TARGET_OUT_OF_RANGE if no recovery point leads to
+ * it.
+ */
 export async function chooseBaseBackup(lister: PointLister, target: PitrTarget) {
   const unread: string[] = []
   const found = await searchRepositories(lister, {
@@ -44,20 +54,29 @@ export async function chooseBaseBackup(lister: PointLister, target: PitrTarget) 
   return { ...found, fallbackWarning: [found.fallbackWarning ?? [], warning].flat().join('. ') }
 }
 
-async function selectInRepository(lister: PointLister, target: PitrTarget, { repository, points, problems, onlyId }: RepositoryListing) {
+async function selectInRepository(
+  lister: PointLister,
+  target: PitrTarget,
+  { repository, points, problems, onlyId }: RepositoryListing,
+) {
   const { source } = lister
   const candidates = points.filter(({ id }) => id === (onlyId ?? id))
   if (candidates.length === 0) checkNewerPoints(problems, undefined)
   const [catalog, wal] = await Promise.all([lister.catalog(repository), lister.openWal(repository)])
   if (!wal) throw errors.notFound(`${repository} has no base backup of ${source}`, { object: source })
-  const manifests = await mapConcurrently(candidates, async ({ id }) => (await catalog.readManifest(source, id)).manifest)
+  const manifests = await mapConcurrently(
+    candidates,
+    async ({ id }) => (await catalog.readManifest(source, id)).manifest,
+  )
 
   const planAmong = async (bases: Manifest[]) => {
     const { label, pointId, timeline } = await runPlanner(wal, { source, target }, repository, bases)
     const manifest = bases.find(({ id, reference }) => id === pointId || reference?.label === label)
     const point = points.find(({ id }) => id === manifest?.id)
     if (point) return { point, timeline }
-    throw errors.targetOutOfRange(`Cannot recover to this target: the required backup ${label} has no recovery point`, { object: label })
+    throw errors.targetOutOfRange(`Cannot recover to this target: the required backup ${label} has no recovery point`, {
+      object: label,
+    })
   }
 
   // An earlier backup gives the same data as one that failed its verification, if its WAL leads to the same timeline.
@@ -65,11 +84,15 @@ async function selectInRepository(lister: PointLister, target: PitrTarget, { rep
   const failure = describeVerificationFailure(nearest.point, points)
   const intact = manifests.filter((_, index) => !describeVerificationFailure(candidates[index] as PointSummary, points))
   const earlier = failure && intact.length > 0 ? await planAmong(intact).catch(() => undefined) : undefined
-  const isEquivalent = earlier?.timeline === nearest.timeline && earlier.point.position?.systemId === nearest.point.position?.systemId
+  const isEquivalent =
+    earlier?.timeline === nearest.timeline && earlier.point.position?.systemId === nearest.point.position?.systemId
   // The WAL of an earlier backup can end at a gap, so its end is not the same target.
   const { point, timeline } = isEquivalent && !target.endOfLog ? earlier : nearest
   const warnings = [
-    ...toWarnings('point-choice', point === nearest.point ? undefined : `${nearest.point.id} is newer, but was not used: ${failure}`),
+    ...toWarnings(
+      'point-choice',
+      point === nearest.point ? undefined : `${nearest.point.id} is newer, but was not used: ${failure}`,
+    ),
     ...listPointWarnings(point, points),
     ...warnIfUntrusted(problems, repository),
     ...checkNewerPoints(problems, point.id),
@@ -80,8 +103,9 @@ async function selectInRepository(lister: PointLister, target: PitrTarget, { rep
 type BaseBackupQuery = { source: string; target: PitrTarget }
 
 /**
- * Asks the driver to choose the base backup and timeline for a recovery target. Throws before the restore starts if the WAL is unavailable.
- * That can happen if a recovery point was replicated without its WAL and the original repository is lost.
+ * Asks the driver to choose the base backup and timeline for a recovery target. Throws before the restore starts if the
+ * WAL is unavailable. That can happen if a recovery point was replicated without its WAL and the original repository is
+ * lost.
  */
 async function runPlanner({ plan }: WalReader, query: BaseBackupQuery, repository: string, manifests: Manifest[]) {
   try {
@@ -94,7 +118,12 @@ async function runPlanner({ plan }: WalReader, query: BaseBackupQuery, repositor
   }
 }
 
-function toWalUnavailableError(error: HoldfastError, { source, target }: BaseBackupQuery, repository: string, manifests: Manifest[]) {
+function toWalUnavailableError(
+  error: HoldfastError,
+  { source, target }: BaseBackupQuery,
+  repository: string,
+  manifests: Manifest[],
+) {
   const until = target.time === undefined ? Number.POSITIVE_INFINITY : Date.parse(target.time)
   const sorted = manifests.toSorted(newestFirst)
   const nearest = sorted.find(({ createdAt }) => Date.parse(createdAt) <= until) ?? (sorted[0] as Manifest)
@@ -108,9 +137,12 @@ function toWalUnavailableError(error: HoldfastError, { source, target }: BaseBac
 
 /** Returns a warning if untrusted manifests were ignored, because one of them may have been a better base backup. */
 function warnIfUntrusted(problems: readonly CatalogProblem[], repository: string): Warning[] {
-  const manifests = problems.filter((problem) => parsePointKey(problem.key)?.kind === 'manifest' && !needsUpgrade(problem))
+  const manifests = problems.filter(
+    (problem) => parsePointKey(problem.key)?.kind === 'manifest' && !needsUpgrade(problem),
+  )
   const [first] = manifests
   const message =
-    first && `${manifests.length} recovery points in ${repository} were ignored, because they cannot be trusted: ${first.message}`
+    first &&
+    `${manifests.length} recovery points in ${repository} were ignored, because they cannot be trusted: ${first.message}`
   return toWarnings('repository-unreadable', message)
 }

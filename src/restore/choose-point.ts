@@ -1,4 +1,7 @@
-/** Chooses the recovery point of a restore and the repository to read it from. Workflows, drills, the page and offline restores all use it. */
+/**
+ * Chooses the recovery point of a restore and the repository to read it from. Workflows, drills, the page and offline
+ * restores all use it.
+ */
 import { once } from 'node:events'
 import { describeMissingRecords } from '../contract/expected-records.ts'
 import type { PitrTarget } from '../contract/inputs.ts'
@@ -25,7 +28,13 @@ import { checkNewerPoints } from '../repository/catalog/newer-records.ts'
 import { type CatalogProblem, needsUpgrade } from '../repository/catalog/signed-records.ts'
 import { proposeTablePoint } from '../repository/catalog/table-history.ts'
 import { chooseBaseBackup } from './choose-base-backup.ts'
-import { type RepositoryListing, findFaultyOriginals, rankRepository, searchRepositories, type PointOrigin } from './search-repositories.ts'
+import {
+  type RepositoryListing,
+  findFaultyOriginals,
+  rankRepository,
+  searchRepositories,
+  type PointOrigin,
+} from './search-repositories.ts'
 import { type PointLister, type SourceRepositories, createPointLister } from './source-repositories.ts'
 
 /** What a restore asks for. */
@@ -36,7 +45,10 @@ export interface PointCriteria {
   target?: PitrTarget
   /** Selects among the recovery points at or before this time (ISO 8601). */
   notAfter?: string
-  /** The tables of a table restore. `latest` is then the last recovery point from before they shrank or vanished, if they did. */
+  /**
+   * The tables of a table restore. `latest` is then the last recovery point from before they shrank or vanished, if
+   * they did.
+   */
   tables?: string[]
   /** True if the restore replays the WAL after the recovery point. */
   replaysWal?: boolean
@@ -58,29 +70,42 @@ export const listChoiceWarnings = ({ fallbackWarning, warnings }: ResolvedPoint)
   ...warnings,
 ]
 
-/** If the user names the recovery point, the other repositories can only add warnings, so the restore does not wait long for them. */
+/**
+ * If the user names the recovery point, the other repositories can only add warnings, so the restore does not wait long
+ * for them.
+ */
 const NAMED_EVIDENCE_SECONDS = 5
 
 /**
- * Chooses the recovery point of a restore. By default, that is the newest one that has not failed, is no safety backup, and belongs to
- * the current history of the source. A named recovery point is used in any state, with warnings. Changes nothing.
+ * Chooses the recovery point of a restore. By default, that is the newest one that has not failed, is no safety backup,
+ * and belongs to the current history of the source. A named recovery point is used in any state, with warnings. Changes
+ * nothing.
  *
  * @throws NOT_FOUND if no repository has such a recovery point.
  * @throws TARGET_OUT_OF_RANGE if no recovery point leads to the requested time or target.
  * @throws SIGNATURE_INVALID, INTEGRITY or UPGRADE_REQUIRED if the named recovery point cannot be trusted or read.
  */
-export async function chooseRecoveryPoint(repositories: SourceRepositories, criteria: PointCriteria): Promise<ResolvedPoint> {
+export async function chooseRecoveryPoint(
+  repositories: SourceRepositories,
+  criteria: PointCriteria,
+): Promise<ResolvedPoint> {
   const { recoveryPoint = 'latest', target, replaysWal, notAfter } = criteria
   const isNamed = !isPointAlias(recoveryPoint)
   const lister = createPointLister(repositories, isNamed ? NAMED_EVIDENCE_SECONDS : undefined)
   if (target) return chooseBaseBackup(lister, target)
 
   const chosen = await searchRepositories(lister, {
-    rank: (name) => (isNamed ? rankCopy(lister, name, recoveryPoint) : rankRepository(lister, name, { replaysWal, isRestore: true })),
+    rank: (name) =>
+      isNamed ? rankCopy(lister, name, recoveryPoint) : rankRepository(lister, name, { replaysWal, isRestore: true }),
     isExpected: ({ code, object }) => isNamed && code === 'NOT_FOUND' && object === recoveryPoint,
     async select(listing) {
       const { repository, problems, onlyId: requested = recoveryPoint } = listing
-      const points = selectCandidates(await lister.markAcrossRepositories(listing.points), problems, requested, criteria)
+      const points = selectCandidates(
+        await lister.markAcrossRepositories(listing.points),
+        problems,
+        requested,
+        criteria,
+      )
       const choice = await selectAmong(lister, repository, points, { ...criteria, recoveryPoint: requested })
 
       // The WAL after a backup contains a copy-back.
@@ -96,10 +121,15 @@ export async function chooseRecoveryPoint(repositories: SourceRepositories, crit
   const { id, repository, fallbackWarning } = chosen
   if (repository === undefined || fallbackWarning !== undefined) return chosen
   const fault = (await findFaultyOriginals(lister, (await lister.scan(repository)).points)).get(id)
-  return fault ? { ...chosen, fallbackWarning: `${id} is ${fault} in ${lister.own}: the replica in ${repository} is used` } : chosen
+  return fault
+    ? { ...chosen, fallbackWarning: `${id} is ${fault} in ${lister.own}: the replica in ${repository} is used` }
+    : chosen
 }
 
-/** Finds a recovery point for another purpose, such as a verification. Here, `latest` is the newest one even if it has failed. */
+/**
+ * Finds a recovery point for another purpose, such as a verification. Here, `latest` is the newest one even if it has
+ * failed.
+ */
 export function locateRecoveryPoint(repositories: SourceRepositories, criteria: PointCriteria): Promise<ResolvedPoint> {
   const { recoveryPoint = 'latest' } = criteria
   const isNamed = !isPointAlias(recoveryPoint)
@@ -122,8 +152,16 @@ async function rankCopy(lister: PointLister, repository: string, id: string): Pr
   return (point ? createDamageTest(points)(point) : repository !== lister.own) ? '' : '1'
 }
 
-/** Returns the recovery points that a request may select. Throws if a record that the listing has skipped explains why none matches. */
-function selectCandidates(points: PointSummary[], problems: CatalogProblem[], requested: string, { readable }: PointCriteria) {
+/**
+ * Returns the recovery points that a request may select. Throws if a record that the listing has skipped explains why
+ * none matches.
+ */
+function selectCandidates(
+  points: PointSummary[],
+  problems: CatalogProblem[],
+  requested: string,
+  { readable }: PointCriteria,
+) {
   if (!points.some(({ id }) => id === requested)) refuseUnusable(problems, requested)
   if (points.length === 0) checkNewerPoints(problems, undefined)
   return readable && isPointAlias(requested) ? preferReadable(points) : points
@@ -151,10 +189,12 @@ async function selectAmong(
     return Promise.race([read(), once(signal, 'abort').then(() => undefined)]).catch(() => undefined)
   }
   const catalog = await lister.catalog(repository)
-  const proposal = tables && (await proposeTablePoint(points, tables, ({ id }) => catalog.findManifest(source, id), readLive))
+  const proposal =
+    tables && (await proposeTablePoint(points, tables, ({ id }) => catalog.findManifest(source, id), readLive))
   if (proposal?.id) return { ...choosePoint(points, source, proposal.id), note: proposal.note }
 
-  // An old primary may have written only to another repository. Its backups are never chosen, but the warnings must name them.
+  // An old primary may have written only to another repository. Its backups are never chosen, but the warnings must
+  // name them.
   const elsewhere = (await lister.listAll()).flat().filter(({ id, label }) => label && !indexPoints(points).has(id))
   const abandoned = (await lister.markAcrossRepositories(elsewhere)).filter(isAbandonedPoint)
   const choice = chooseForRestore([...points, ...abandoned], Date.now()) ?? choosePoint(points, source, recoveryPoint)
@@ -162,7 +202,11 @@ async function selectAmong(
 }
 
 /** Returns a warning if records of the recovery point `id` or of a later one are invalid, hidden or missing. */
-async function checkLaterRecords(lister: PointLister, { repository, problems }: RepositoryListing, id: string): Promise<Warning[]> {
+async function checkLaterRecords(
+  lister: PointLister,
+  { repository, problems }: RepositoryListing,
+  id: string,
+): Promise<Warning[]> {
   const { source } = lister
   const catalog = await lister.catalog(repository)
   const isLater = (key: string) => key > id
@@ -185,8 +229,8 @@ function preferReadable(points: PointSummary[]): PointSummary[] {
 }
 
 /**
- * Throws SIGNATURE_INVALID, INTEGRITY or UPGRADE_REQUIRED if `problems` includes a record of the recovery point `id`. Listings skip such
- * records, so without this check the user would get a misleading "not found" error.
+ * Throws SIGNATURE_INVALID, INTEGRITY or UPGRADE_REQUIRED if `problems` includes a record of the recovery point `id`.
+ * Listings skip such records, so without this check the user would get a misleading "not found" error.
  */
 function refuseUnusable(problems: readonly CatalogProblem[], id: string): void {
   const problem = problems.find(({ key }) => parsePointKey(key)?.id === id)

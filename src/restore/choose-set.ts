@@ -15,8 +15,9 @@ import { withRepositoryTimeout } from '../config/select-readable-replica.ts'
 import { type SourceRepositories, createPointLister } from './source-repositories.ts'
 
 /**
- * Returns the set with the ID `recoverySet`. By default, returns the newest complete set whose recovery points a restore would not skip.
- * Searches replica repositories too. The restore of each member adds the warnings about its recovery point.
+ * Returns the set with the ID `recoverySet`. By default, returns the newest complete set whose recovery points a
+ * restore would not skip. Searches replica repositories too. The restore of each member adds the warnings about its
+ * recovery point.
  *
  * @throws NOT_FOUND if no repository has such a set.
  */
@@ -41,7 +42,9 @@ export async function chooseRecoverySet(
         message: `Skipped an invalid record in ${repository}, which may be a newer recovery set: ${error.message}`,
       })
     })
-  const answers = await Promise.allSettled(repositories.map((repository) => withRepositoryTimeout(list(repository), repository)))
+  const answers = await Promise.allSettled(
+    repositories.map((repository) => withRepositoryTimeout(list(repository), repository)),
+  )
   const records = answers.flatMap((answer, index) => {
     if (answer.status === 'fulfilled') return answer.value
     failures.push(answer.reason)
@@ -56,21 +59,29 @@ export async function chooseRecoverySet(
   if (named) return named
 
   // A repository that has just failed is not asked again.
-  const complete = records.filter(({ complete }) => complete).sort((a, b) => Date.parse(b.createdAt) - Date.parse(a.createdAt))
+  const complete = records
+    .filter(({ complete }) => complete)
+    .sort((a, b) => Date.parse(b.createdAt) - Date.parse(a.createdAt))
   const readable = repositories.filter((_, index) => answers[index]?.status === 'fulfilled')
-  const reachable = sources.map((source) => ({ ...source, names: source.names.filter((name) => readable.includes(name)) }))
+  const reachable = sources.map((source) => ({
+    ...source,
+    names: source.names.filter((name) => readable.includes(name)),
+  }))
   const newest = recoverySet === undefined ? await findUsableSet(reachable, complete, warnings) : undefined
   if (newest) return warnings.length > 0 ? { ...newest, warnings } : newest
   if (failures.length > 0) throw failures[0]
-  throw errors.notFound(recoverySet === undefined ? `${set} has no complete recovery set` : `${set} has no recovery set ${recoverySet}`, {
-    object: recoverySet ?? set,
-    next: `holdfast set list ${set}${config.asOf ? ` --as-of ${config.asOf}` : ''}`,
-  })
+  throw errors.notFound(
+    recoverySet === undefined ? `${set} has no complete recovery set` : `${set} has no recovery set ${recoverySet}`,
+    {
+      object: recoverySet ?? set,
+      next: `holdfast set list ${set}${config.asOf ? ` --as-of ${config.asOf}` : ''}`,
+    },
+  )
 }
 
 /**
- * Returns the first of `records` that has no abandoned recovery point and, if possible, no failed one that the set requires. Adds a warning
- * if that skips a record, or if a source had shrunk.
+ * Returns the first of `records` that has no abandoned recovery point and, if possible, no failed one that the set
+ * requires. Adds a warning if that skips a record, or if a source had shrunk.
  *
  * @throws NOT_FOUND if every record has an abandoned recovery point.
  */
@@ -90,7 +101,9 @@ async function findUsableSet(sources: SourceRepositories[], records: SetRecord[]
       return point ? { source, point, points, isIndispensable: required && !alternatives } : []
     })
   const findFork = (record: SetRecord) =>
-    listMembers(record).flatMap(({ source, point }) => (isAbandonedPoint(point) ? `in ${source}, ${describeFork(point)}` : []))[0]
+    listMembers(record).flatMap(({ source, point }) =>
+      isAbandonedPoint(point) ? `in ${source}, ${describeFork(point)}` : [],
+    )[0]
   const findFailure = (record: SetRecord) =>
     listMembers(record).flatMap(({ source, point, points, isIndispensable }) => {
       const failure = isIndispensable && describeVerificationFailure(point, points)
@@ -106,7 +119,10 @@ async function findUsableSet(sources: SourceRepositories[], records: SetRecord[]
       next: `holdfast backup --set ${newest.set}. To use the abandoned data, name its recovery set: ${newest.id}`,
     })
   if (chosen !== newest)
-    warnings.push({ id: 'point-choice', message: `The recovery set ${newest.id} is newer, but was not used: ${reason}` })
+    warnings.push({
+      id: 'point-choice',
+      message: `The recovery set ${newest.id} is newer, but was not used: ${reason}`,
+    })
   warnings.push(...listMembers(chosen).flatMap(({ point, points }) => warnIfAfterShrink(point, points)))
   return chosen
 }
@@ -114,7 +130,12 @@ async function findUsableSet(sources: SourceRepositories[], records: SetRecord[]
 /** Returns the members of a set in restore order. */
 export function listSetMembers(config: Config, set: string): { name: string; required: boolean; after: string[] }[] {
   const { sources, order } = getConfigEntry('set', config.sets, set)
-  const members = sources.map((entry) => (typeof entry === 'string' ? { name: entry, required: true, after: [] as string[] } : entry))
+  const members = sources.map((entry) =>
+    typeof entry === 'string' ? { name: entry, required: true, after: [] as string[] } : entry,
+  )
   if (order === 'dependency') return sortByDependencies(members)
-  return members.map((member, index) => ({ ...member, after: members.slice(Math.max(0, index - 1), index).map(({ name }) => name) }))
+  return members.map((member, index) => ({
+    ...member,
+    after: members.slice(Math.max(0, index - 1), index).map(({ name }) => name),
+  }))
 }

@@ -1,4 +1,7 @@
-/** Records a restore in place, a copy-back or the promotion of a warm standby in the repositories. Nothing else in the catalog shows them. */
+/**
+ * Records a restore in place, a copy-back or the promotion of a warm standby in the repositories. Nothing else in the
+ * catalog shows them.
+ */
 import { getSourceConfig, listSourceRepositories } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'
 import { messageOf } from '../core/errors.ts'
@@ -15,7 +18,10 @@ interface Repositories {
 }
 
 /** Describes a restore in place as a repair. Only a restore of everything makes the later recovery points obsolete. */
-export function toRepair({ id, createdAt }: Pick<Manifest, 'id' | 'createdAt'>, options: DriverRestoreOptions): Omit<Repair, 'at'> {
+export function toRepair(
+  { id, createdAt }: Pick<Manifest, 'id' | 'createdAt'>,
+  options: DriverRestoreOptions,
+): Omit<Repair, 'at'> {
   const { parts, mode, time, sequence, endOfLog } = options
   if (parts || mode === 'upsert' || endOfLog) return { from: id }
   return time !== undefined || sequence !== undefined
@@ -26,9 +32,14 @@ export function toRepair({ id, createdAt }: Pick<Manifest, 'id' | 'createdAt'>, 
 /**
  * Records a repair in each repository of the source. A repeated call adds a second record with the same effect.
  *
- * @returns A warning for each repository that did not take the record. Never throws, because the repair has already succeeded.
+ * @returns A warning for each repository that did not take the record. Never throws, because the repair has already
+ *   succeeded.
  */
-export async function recordRepair(repositories: Repositories, source: string, details: Omit<Repair, 'at'>): Promise<Warning[]> {
+export async function recordRepair(
+  repositories: Repositories,
+  source: string,
+  details: Omit<Repair, 'at'>,
+): Promise<Warning[]> {
   const at = new Date().toISOString()
   const failures = await recordNote(repositories, source, {
     reason: details.tables ? 'copy-back' : 'restore in place',
@@ -55,7 +66,9 @@ export async function recordNote(
   const { config } = repositories
   const store = async (repository: string) => {
     const { points } = await (await repositories.catalog(repository)).scan(source)
-    const [newest] = points.filter((point) => point.kind !== 'pre_restore' && !isFutureDated(point, Date.now())).sort(newestFirst)
+    const [newest] = points
+      .filter((point) => point.kind !== 'pre_restore' && !isFutureDated(point, Date.now()))
+      .sort(newestFirst)
     if (!newest) return
     const hold = { source, id: newest.id, held: false, actor: 'holdfast', ...note }
     const catalog = await repositories.catalog(repository, { isPresent: true })

@@ -1,4 +1,7 @@
-/** Ranks and searches the repositories of a source, so that a restore reads from the repository that answers and has the newest data. */
+/**
+ * Ranks and searches the repositories of a source, so that a restore reads from the repository that answers and has the
+ * newest data.
+ */
 import { dirname } from 'node:path'
 import { type HoldfastError, amendError } from '../core/errors.ts'
 import type { RecoveryWindows } from '../core/wal/pitr-plan.ts'
@@ -28,8 +31,8 @@ export interface PointOrigin {
 export interface RepositoryListing extends CatalogListing {
   repository: string
   /**
-   * If set, the ID of the only recovery point that may be selected. It is set after that recovery point was found in cold storage in
-   * another repository, to search for a copy that can be read immediately.
+   * If set, the ID of the only recovery point that may be selected. It is set after that recovery point was found in
+   * cold storage in another repository, to search for a copy that can be read immediately.
    */
   onlyId?: string
 }
@@ -38,13 +41,16 @@ interface RepositorySearch<T> {
   /** Selects a recovery point in one repository, or throws. */
   select(listing: RepositoryListing): Promise<T> | T
   /**
-   * Rates all repositories at once, before the search. The greatest text is searched first, and ties keep the configured order. A
-   * repository for which this function throws counts as failed.
+   * Rates all repositories at once, before the search. The greatest text is searched first, and ties keep the
+   * configured order. A repository for which this function throws counts as failed.
    */
   rank?(repository: string): Promise<string>
   /** Decides whether to try the next repository after an error. By default, only a cancellation stops the search. */
   canFallBack?(error: HoldfastError): boolean
-  /** Returns true if an error of the source's own repository needs no warning, because a replica may keep recovery points longer. */
+  /**
+   * Returns true if an error of the source's own repository needs no warning, because a replica may keep recovery
+   * points longer.
+   */
   isExpected(failure: HoldfastError): boolean
 }
 
@@ -58,22 +64,40 @@ export async function searchRepositories<T extends { id: string }>(
   { own, names: repositories, scan }: PointLister,
   search: RepositorySearch<T>,
 ): Promise<T & PointOrigin> {
-  const ranks = new Map(repositories.map((repository) => [repository, repositories.length > 1 ? search.rank?.(repository) : undefined]))
+  const ranks = new Map(
+    repositories.map((repository) => [repository, repositories.length > 1 ? search.rank?.(repository) : undefined]),
+  )
   let archived: (T & PointOrigin) | undefined
-  const searchOne = async (repository: string, [first]: readonly RepositoryFailure[]): Promise<(T & PointOrigin) | undefined> => {
+  const searchOne = async (
+    repository: string,
+    [first]: readonly RepositoryFailure[],
+  ): Promise<(T & PointOrigin) | undefined> => {
     await ranks.get(repository)
     const listing = await scan(repository)
     const selected = await search.select({ ...listing, repository, onlyId: archived?.id })
     const fallbackWarning =
-      first?.repository === own && !search.isExpected(first.error) ? describeFallback(own, repository, first.error) : undefined
-    const match = { ...selected, ...(repository !== own && { repository }), ...(fallbackWarning !== undefined && { fallbackWarning }) }
-    const archiveClass = findArchiveClass(listing.points.find(({ id }) => id === selected.id) as PointSummary, listing.points)
+      first?.repository === own && !search.isExpected(first.error)
+        ? describeFallback(own, repository, first.error)
+        : undefined
+    const match = {
+      ...selected,
+      ...(repository !== own && { repository }),
+      ...(fallbackWarning !== undefined && { fallbackWarning }),
+    }
+    const archiveClass = findArchiveClass(
+      listing.points.find(({ id }) => id === selected.id) as PointSummary,
+      listing.points,
+    )
     if (archiveClass === undefined) return match
     // Continues, because another repository may have the same recovery point in a readable storage class.
     archived ??= { ...match, archived: archiveClass }
     return undefined
   }
-  const { found = archived, failures } = await tryRepositories(await sortByRank(ranks, own), searchOne, search.canFallBack)
+  const { found = archived, failures } = await tryRepositories(
+    await sortByRank(ranks, own),
+    searchOne,
+    search.canFallBack,
+  )
   if (found) return found
   const [first, ...others] = failures
   // The source may well have the recovery point in another repository.
@@ -89,18 +113,24 @@ function describeFallback(own: string, replica: string, { code, object = '', mes
   return `${isEmpty ? `${own} has no recovery point of this source` : `Cannot read the recovery point from ${own} (${message})`}: the replica in ${replica} is used`
 }
 
-/** Sorts repositories by descending rank. Failed repositories come last, except for `own`, whose failure the search must report. */
+/**
+ * Sorts repositories by descending rank. Failed repositories come last, except for `own`, whose failure the search must
+ * report.
+ */
 async function sortByRank(ranks: ReadonlyMap<string, Promise<string> | undefined>, own: string): Promise<string[]> {
   const ranked = await Promise.all(
-    [...ranks].map(async ([name, rank]) => ({ name, rank: (await rank?.catch(() => (name === own ? '~' : ''))) ?? '' })),
+    [...ranks].map(async ([name, rank]) => ({
+      name,
+      rank: (await rank?.catch(() => (name === own ? '~' : ''))) ?? '',
+    })),
   )
   return ranked.sort((a, b) => compareKeys(b.rank, a.rank)).map(({ name }) => name)
 }
 
 /**
- * Returns a text that sorts the WAL of repositories from worst to best. The high bits of a system identifier are the time of initdb, so
- * the cluster after an upgrade outranks the one before it. A segment name begins with its timeline, so within a cluster, the WAL after a
- * failover outranks all WAL of the old primary.
+ * Returns a text that sorts the WAL of repositories from worst to best. The high bits of a system identifier are the
+ * time of initdb, so the cluster after an upgrade outranks the one before it. A segment name begins with its timeline,
+ * so within a cluster, the WAL after a failover outranks all WAL of the old primary.
  */
 function rankWal({ windows, gaps }: RecoveryWindows): string {
   const last = windows.at(-1)
@@ -110,11 +140,16 @@ function rankWal({ windows, gaps }: RecoveryWindows): string {
 /**
  * Rates a repository for {@link searchRepositories}. Throws if it is unreachable.
  *
- * If WAL is replayed, pgBackRest repositories rank by the end of their recoverable WAL, and then by the absence of gaps. Otherwise the
- * source's own repository ranks first, unless a replica repository has a newer backup that the own repository missed. For a restore, that
- * includes a backup that is damaged in the own repository, or is gone from it without a signed deletion.
+ * If WAL is replayed, pgBackRest repositories rank by the end of their recoverable WAL, and then by the absence of
+ * gaps. Otherwise the source's own repository ranks first, unless a replica repository has a newer backup that the own
+ * repository missed. For a restore, that includes a backup that is damaged in the own repository, or is gone from it
+ * without a signed deletion.
  */
-export async function rankRepository(lister: PointLister, repository: string, { replaysWal = false, isRestore = false }): Promise<string> {
+export async function rankRepository(
+  lister: PointLister,
+  repository: string,
+  { replaysWal = false, isRestore = false },
+): Promise<string> {
   const [{ points }, wal] = await Promise.all([lister.scan(repository), lister.readWal(repository)])
   if (wal && replaysWal) return rankWal(wal)
 
@@ -127,8 +162,8 @@ export async function rankRepository(lister: PointLister, repository: string, { 
 }
 
 /**
- * Returns the IDs of the recovery points that are damaged in the source's own repository, and of the newer `copies` that it has lost. Empty
- * if that repository is unreadable, which the search reports.
+ * Returns the IDs of the recovery points that are damaged in the source's own repository, and of the newer `copies`
+ * that it has lost. Empty if that repository is unreadable, which the search reports.
  */
 export async function findFaultyOriginals(lister: PointLister, copies: readonly PointSummary[]) {
   const { own, source, names } = lister
@@ -137,8 +172,11 @@ export async function findFaultyOriginals(lister: PointLister, copies: readonly 
 
   // A pgBackRest backup and a fallback backup are not copies.
   const newest = findNewestPoint(originals)
-  const isAbsent = (copy: PointSummary) => newest && newestFirst(copy, newest) < 0 && !indexPoints(originals).has(copy.id)
-  const keys = copies.flatMap((copy) => (isAbsent(copy) && !copy.label && !isFallbackPoint(copy) ? `${copy.id}/manifest.json` : []))
+  const isAbsent = (copy: PointSummary) =>
+    newest && newestFirst(copy, newest) < 0 && !indexPoints(originals).has(copy.id)
+  const keys = copies.flatMap((copy) =>
+    isAbsent(copy) && !copy.label && !isFallbackPoint(copy) ? `${copy.id}/manifest.json` : [],
+  )
   const lost = keys.length > 0 ? await (await lister.catalog(own)).omitDeleted(source, keys).catch(() => []) : []
   for (const key of lost) faults.set(dirname(key), 'missing')
   return faults

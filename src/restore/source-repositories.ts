@@ -27,11 +27,14 @@ export interface SourceRepositories {
   /** Returns undefined if no WAL can be replayed from that repository. */
   openWal(repository: string): Promise<WalReader | undefined>
   /**
-   * Returns the recovery windows of the given repositories, as far as they are known. Never throws. Absent if this machine reads the
-   * pgBackRest repositories itself, which then also rank by their WAL.
+   * Returns the recovery windows of the given repositories, as far as they are known. Never throws. Absent if this
+   * machine reads the pgBackRest repositories itself, which then also rank by their WAL.
    */
   inspectWal?(unusable: string[]): Promise<(RecoveryWindows | undefined)[]>
-  /** Lists the keys of deleted records, relative to the source. Needed if the catalog does not know which records to expect. */
+  /**
+   * Lists the keys of deleted records, relative to the source. Needed if the catalog does not know which records to
+   * expect.
+   */
   listHiddenKeys?(repository: string): Promise<string[]>
   /** Returns the connection string of the live database, for the choice of a table restore. */
   liveConnection?(): Promise<string>
@@ -43,7 +46,10 @@ export interface RepositoryScope {
   host?: string
 }
 
-/** Returns the repositories of a configured source. Sends no request. Throws NOT_FOUND if the source or the repository is unknown. */
+/**
+ * Returns the repositories of a configured source. Sends no request. Throws NOT_FOUND if the source or the repository
+ * is unknown.
+ */
 export function openSourceRepositories(
   options: CollectorOptions & { services: Omit<OpenedServices, 'close'> },
   source: string,
@@ -89,7 +95,8 @@ export type PointLister = ReturnType<typeof createPointLister>
 /**
  * Creates functions that read the repositories of a source, each at most once.
  *
- * @param evidenceSeconds - How long `listAll` and `markAcrossRepositories` wait for a repository or its WAL. By default, 45.
+ * @param evidenceSeconds - How long `listAll` and `markAcrossRepositories` wait for a repository or its WAL. By
+ *   default, 45.
  */
 export function createPointLister(repositories: SourceRepositories, evidenceSeconds?: number) {
   const { source, names, inspectWal } = repositories
@@ -97,10 +104,13 @@ export function createPointLister(repositories: SourceRepositories, evidenceSeco
     const request = repositories.catalog(name).then((catalog) => catalog.scan(source))
     return names.length > 1 ? withRepositoryTimeout(request, name) : request
   })
-  const readWal = cachePerRepository(async (name) => (inspectWal ? undefined : (await repositories.openWal(name))?.window?.()))
+  const readWal = cachePerRepository(async (name) =>
+    inspectWal ? undefined : (await repositories.openWal(name))?.window?.(),
+  )
 
   // The search for a recovery point reports a repository that cannot be read.
-  const ifReadable = <T>(request: Promise<T>, name: string) => withRepositoryTimeout(request, name, evidenceSeconds).catch(() => undefined)
+  const ifReadable = <T>(request: Promise<T>, name: string) =>
+    withRepositoryTimeout(request, name, evidenceSeconds).catch(() => undefined)
   const findPoints = cachePerRepository(async (name) => (await ifReadable(scan(name), name))?.points)
 
   /** Returns the recovery points of each repository, in the order of `names`. An unreadable repository has none. */
@@ -114,7 +124,10 @@ export function createPointLister(repositories: SourceRepositories, evidenceSeco
   }
   let archives: ReturnType<typeof readArchives> | undefined
 
-  /** Adds the forks and repairs that any readable repository shows. After a failover, each primary may have written to its own. */
+  /**
+   * Adds the forks and repairs that any readable repository shows. After a failover, each primary may have written to
+   * its own.
+   */
   async function markAcrossRepositories(points: readonly PointSummary[]): Promise<PointSummary[]> {
     const copies = (await listAll()).flat()
     if (points.some(({ position }) => position)) archives ??= readArchives()

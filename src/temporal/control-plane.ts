@@ -20,7 +20,10 @@ export function swapServers<T extends TemporalEndpoint>(temporal: T): T {
 export const followTakeover = <T extends TemporalEndpoint>(temporal: T, takeover: Takeover | undefined): T =>
   takeover && takeover.address === temporal.standby?.address ? swapServers(temporal) : temporal
 
-/** Lists the takeovers that the server at `address` knows. Its own gets that address, because other machines may use other names for it. */
+/**
+ * Lists the takeovers that the server at `address` knows. Its own gets that address, because other machines may use
+ * other names for it.
+ */
 export const listKnownTakeovers = (address: string, { own, replacedBy }: Ownership): (Takeover | undefined)[] => [
   own && { ...own, address },
   replacedBy,
@@ -39,8 +42,8 @@ export async function saveSeenTakeover(stateDir: string, takeover: Takeover): Pr
 }
 
 /**
- * Returns the settings of the Temporal server in use. Asks only the standby, so that a command never waits for a lost region. Sends no
- * request if no standby is configured, and never throws.
+ * Returns the settings of the Temporal server in use. Asks only the standby, so that a command never waits for a lost
+ * region. Sends no request if no standby is configured, and never throws.
  *
  * @param written - The settings as the configuration file has them.
  */

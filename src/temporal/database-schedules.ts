@@ -6,14 +6,17 @@ import { readOwnership } from './notices.ts'
 import { createSchedule, ignoreMissingSchedule, planSchedules, SCHEDULE_PREFIX, SERVER_MEMO_KEY } from './schedules.ts'
 
 /**
- * Creates the missing schedules of discovered databases, and deletes those of databases that no longer have any. Changes no other schedule,
- * because the configuration of a worker may be older than the last `apply`. Does nothing in a namespace without Holdfast's schedules, as
- * after a total loss, or after another control plane has taken over. Idempotent.
+ * Creates the missing schedules of discovered databases, and deletes those of databases that no longer have any.
+ * Changes no other schedule, because the configuration of a worker may be older than the last `apply`. Does nothing in
+ * a namespace without Holdfast's schedules, as after a total loss, or after another control plane has taken over.
+ * Idempotent.
  *
  * @returns The sources that got a schedule.
  */
 export async function syncDatabaseSchedules(client: Client, config: Config): Promise<string[]> {
-  const listed = (await Array.fromAsync(client.schedule.list())).filter(({ scheduleId }) => scheduleId.startsWith(SCHEDULE_PREFIX))
+  const listed = (await Array.fromAsync(client.schedule.list())).filter(({ scheduleId }) =>
+    scheduleId.startsWith(SCHEDULE_PREFIX),
+  )
   if (listed.length === 0 || (await readOwnership(client)).replacedBy) return []
   const desired = new Map(planSchedules(config).map((schedule) => [schedule.id, schedule]))
 
@@ -27,6 +30,7 @@ export async function syncDatabaseSchedules(client: Client, config: Config): Pro
 
   const sources = new Set<string>()
   for (const schedule of desired.values())
-    if (schedule.server !== undefined && (await createSchedule(client, config, schedule))) sources.add(schedule.input['source'] ?? '')
+    if (schedule.server !== undefined && (await createSchedule(client, config, schedule)))
+      sources.add(schedule.input['source'] ?? '')
   return [...sources]
 }

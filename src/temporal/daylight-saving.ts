@@ -1,13 +1,13 @@
 /**
- * Adjusts schedules for daylight saving time. Temporal skips a run whose local time does not exist, and runs twice if the time repeats.
- * Such runs are moved to another time on the same day.
+ * Adjusts schedules for daylight saving time. Temporal skips a run whose local time does not exist, and runs twice if
+ * the time repeats. Such runs are moved to another time on the same day.
  */
 import { type CalendarSpec, MONTHS } from '@temporalio/client'
 import { type Calendar, DAYS, findClockChanges, findMovedRuns, type MovedRun } from '../core/time/schedule-calendar.ts'
 
 /**
- * The years for which clock changes are computed. The calendar repeats every 28 years, so this range covers every date that a rule like
- * "last Sunday of March" can produce.
+ * The years for which clock changes are computed. The calendar repeats every 28 years, so this range covers every date
+ * that a rule like "last Sunday of March" can produce.
  */
 const YEARS = Array.from({ length: 28 }, (_, index) => 2026 + index)
 const PERIOD = [Date.UTC(2026, 0), Date.UTC(2026 + YEARS.length, 0)] as const
@@ -15,10 +15,13 @@ const PERIOD = [Date.UTC(2026, 0), Date.UTC(2026 + YEARS.length, 0)] as const
 const changesByTimezone = new Map<string, ReturnType<typeof findClockChanges>>()
 
 /**
- * Returns the calendar entries that a schedule must add (`replacements`) and exclude (`skip`) on days with a daylight saving change. Both
- * lists are usually empty.
+ * Returns the calendar entries that a schedule must add (`replacements`) and exclude (`skip`) on days with a daylight
+ * saving change. Both lists are usually empty.
  */
-export function clockChangeSpec(schedule: { calendar: Calendar; timezone: string }): Record<'replacements' | 'skip', CalendarSpec[]> {
+export function clockChangeSpec(schedule: {
+  calendar: Calendar
+  timezone: string
+}): Record<'replacements' | 'skip', CalendarSpec[]> {
   const { calendar, timezone } = schedule
   const changes = changesByTimezone.get(timezone) ?? findClockChanges(timezone, ...PERIOD)
   changesByTimezone.set(timezone, changes)
@@ -31,15 +34,21 @@ export function clockChangeSpec(schedule: { calendar: Calendar; timezone: string
 }
 
 /**
- * Converts local times to Temporal calendar specs. Dates that follow a yearly rule like "last Sunday of March" share one spec, and every
- * other date has its own.
+ * Converts local times to Temporal calendar specs. Dates that follow a yearly rule like "last Sunday of March" share
+ * one spec, and every other date has its own.
  */
 function toCalendarSpecs(locals: readonly number[]): CalendarSpec[] {
   const dates = locals.map((local) => new Date(local))
-  const groups = Map.groupBy(dates, (date) => [date.getUTCMonth(), date.getUTCDay(), date.getUTCHours(), date.getUTCMinutes()].join())
+  const groups = Map.groupBy(dates, (date) =>
+    [date.getUTCMonth(), date.getUTCDay(), date.getUTCHours(), date.getUTCMinutes()].join(),
+  )
   return [...groups.values()].flatMap((group): CalendarSpec[] => {
     const [first = new Date(0)] = group
-    const time = { hour: first.getUTCHours(), minute: first.getUTCMinutes(), month: MONTHS[first.getUTCMonth()] ?? 'JANUARY' }
+    const time = {
+      hour: first.getUTCHours(),
+      minute: first.getUTCMinutes(),
+      month: MONTHS[first.getUTCMonth()] ?? 'JANUARY',
+    }
     const days = group.map((date) => date.getUTCDate())
     const start = Math.min(...days)
     const end = Math.max(...days)
@@ -50,8 +59,8 @@ function toCalendarSpecs(locals: readonly number[]): CalendarSpec[] {
 }
 
 /**
- * Counts the dates, over all `YEARS`, that have the same month and weekday as `sample` and a day of the month from `start` to `end`. An
- * example is all Sundays from March 25 to 31.
+ * Counts the dates, over all `YEARS`, that have the same month and weekday as `sample` and a day of the month from
+ * `start` to `end`. An example is all Sundays from March 25 to 31.
  */
 function countDays(sample: Date, start: number, end: number): number {
   const days = Array.from({ length: end - start + 1 }, (_, index) => start + index)

@@ -1,6 +1,6 @@
 /**
- * Runs the Temporal server of `holdfast up`: a child process with its state in a SQLite file. The server has no authentication, so it runs in
- * a sandbox, whose ports only this user and root can reach.
+ * Runs the Temporal server of `holdfast up`: a child process with its state in a SQLite file. The server has no
+ * authentication, so it runs in a sandbox, whose ports only this user and root can reach.
  */
 import { once } from 'node:events'
 import { mkdir, readFile, rm } from 'node:fs/promises'
@@ -28,7 +28,10 @@ const DAY_SECONDS = 86_400
 /** How long finished runs are kept. The status must still show the failure of a weekly verification. */
 const RETENTION_DAYS = 14
 
-/** Makes Go collect garbage earlier than its default of 100. Unlike GOMEMLIMIT, this does not slow down a server that needs more memory. */
+/**
+ * Makes Go collect garbage earlier than its default of 100. Unlike GOMEMLIMIT, this does not slow down a server that
+ * needs more memory.
+ */
 const GOGC = '40'
 
 /** Temporal's dynamic configuration, with values as JSON. The defaults are made for clusters. */
@@ -45,7 +48,10 @@ interface EmbeddedServerOptions extends TemporalEndpoint {
   /** The port of the Temporal UI. If absent, the UI is disabled. */
   uiPort?: number
   signal: AbortSignal
-  /** Called if a start has moved a damaged state file away. `damage` continues a sentence that begins with the file's path. */
+  /**
+   * Called if a start has moved a damaged state file away. `damage` continues a sentence that begins with the file's
+   * path.
+   */
   onDamage(damage: string): void
 }
 
@@ -55,7 +61,9 @@ export interface EmbeddedServer {
   uiUrl?: string
   /** Set if the server runs without a sandbox, so that every local user can connect. */
   sandboxProblem?: SandboxProblem
-  /** Resolves once the server was stopped. Rejects with BUSY if another program took the port while the server was down. */
+  /**
+   * Resolves once the server was stopped. Rejects with BUSY if another program took the port while the server was down.
+   */
   ended: Promise<void>
   /** Returns true from the exit of the server until it is ready again. */
   isDown(): boolean
@@ -70,8 +78,8 @@ export interface EmbeddedServer {
 }
 
 /**
- * Starts the server, waits until its namespace is ready for Holdfast's workflows, and starts it again whenever it exits. The kernel stops
- * the server if this process dies.
+ * Starts the server, waits until its namespace is ready for Holdfast's workflows, and starts it again whenever it
+ * exits. The kernel stops the server if this process dies.
  *
  * @throws CONFIG_INVALID if the address is not 127.0.0.1.
  * @throws BUSY if a port is in use.
@@ -165,7 +173,18 @@ async function startServer(options: EmbeddedServerOptions) {
   const damage = await prepareStateFile(stateFile)
   if (damage) options.onDamage(damage)
   const args = [
-    ...['server', 'start-dev', '--ip', LOOPBACK, '--port', String(port), '--namespace', namespace, '--log-level', 'error'],
+    ...[
+      'server',
+      'start-dev',
+      '--ip',
+      LOOPBACK,
+      '--port',
+      String(port),
+      '--namespace',
+      namespace,
+      '--log-level',
+      'error',
+    ],
     ...['--db-filename', stateFile, '--sqlite-pragma', 'journal_mode=WAL'],
     ...(uiPort ? ['--ui-port', String(uiPort)] : ['--headless']),
     ...Object.entries(DYNAMIC_CONFIG).flatMap(([name, value]) => ['--dynamic-config-value', `${name}=${value}`]),
@@ -175,7 +194,10 @@ async function startServer(options: EmbeddedServerOptions) {
   const variables = Object.entries({ GOGC, ...markerEnv(stateFile) }).map((entry) => entry.join('='))
   const listens = [{ port }, ...(uiPort ? [{ port: uiPort }] : [])]
   const sandbox = { dir, listens, readable: [program], keepsRoot: true }
-  const daemon = await startDaemon(await sandboxed({ program: 'env', args: [...variables, program, ...args] }, sandbox), { logFile })
+  const daemon = await startDaemon(
+    await sandboxed({ program: 'env', args: [...variables, program, ...args] }, sandbox),
+    { logFile },
+  )
   const stop = () => stopMarked(stateFile, SHUTDOWN_TIMEOUT_MS).finally(daemon.stop)
   const exited = daemon.exited.then((code) => serverExitedError(code, stateFile, logFile))
   try {
@@ -201,10 +223,14 @@ function parseLoopbackPort(address: string): number {
 
 async function requireFreePort(port: number, next: string): Promise<void> {
   const object = `${LOOPBACK}:${port}`
-  if (await isPortOpen(LOOPBACK, port)) throw errors.busy(`Cannot start Temporal: another program listens on ${object}`, { object, next })
+  if (await isPortOpen(LOOPBACK, port))
+    throw errors.busy(`Cannot start Temporal: another program listens on ${object}`, { object, next })
 }
 
-async function connectWhenReady({ address, namespace, signal }: EmbeddedServerOptions, exited: Promise<Error>): Promise<Client> {
+async function connectWhenReady(
+  { address, namespace, signal }: EmbeddedServerOptions,
+  exited: Promise<Error>,
+): Promise<Client> {
   const port = parseLoopbackPort(address)
   let failure: Error | undefined
   void exited.then((error) => {
@@ -250,7 +276,8 @@ async function serverExitedError(code: number | null, stateFile: string, logFile
   const log = await readFile(logFile, 'utf8').catch(() => '')
   const fatal = log.match(/^(Error|panic|fatal error):.*|^.*level=(FATAL|PANIC).*/gim)?.at(-1)
   // The sandbox reports a signal as an exit code above 128.
-  const ending = code === null || code > 128 ? 'was killed' : `exited with code ${code}${code && fatal ? `: ${fatal}` : ''}`
+  const ending =
+    code === null || code > 128 ? 'was killed' : `exited with code ${code}${code && fatal ? `: ${fatal}` : ''}`
   return errors.temporalUnreachable(`The Temporal server ${ending}`, {
     object: logFile,
     next: `read ${logFile}. If it blames the database, ${describeReset(stateFile)}`,

@@ -27,8 +27,8 @@ export interface FirstBackupOptions {
 }
 
 /**
- * Returns a function that queues the first backups of the given sources, by default of all. It is idempotent, also across restarts, because each
- * source's run has a fixed workflow ID. A failed backup is retried at the next call.
+ * Returns a function that queues the first backups of the given sources, by default of all. It is idempotent, also
+ * across restarts, because each source's run has a fixed workflow ID. A failed backup is retried at the next call.
  */
 export function createFirstBackupQueue(options: FirstBackupOptions): (sources?: string[]) => void {
   const { getConfig, report, signal } = options
@@ -39,7 +39,9 @@ export function createFirstBackupQueue(options: FirstBackupOptions): (sources?: 
   const enqueue = async (source: string) => {
     queued.add(source)
     try {
-      const isVerified = await slots.run(() => options.client.withAbortSignal(signal, () => backUpIfNew(source, options)))
+      const isVerified = await slots.run(() =>
+        options.client.withAbortSignal(signal, () => backUpIfNew(source, options)),
+      )
       if (typeof isVerified === 'boolean') outcomes.push(isVerified)
     } catch (error) {
       outcomes.push(false)
@@ -63,29 +65,42 @@ function summarize(outcomes: readonly boolean[]): string {
 }
 
 /** Returns true if the backup is verified and complete, false if it is not, and nothing if no backup was taken. */
-async function backUpIfNew(source: string, { client, getConfig, hasRecoveryPoint, report, signal }: FirstBackupOptions) {
+async function backUpIfNew(
+  source: string,
+  { client, getConfig, hasRecoveryPoint, report, signal }: FirstBackupOptions,
+) {
   const settings = getConfig().sources[source]
   if (!settings || isDropped(getConfig(), source) || signal.aborted) return
-  if (settings.awaitingRecovery) return report(`${source}: not backed up until you remove awaitingRecovery from its configuration`)
+  if (settings.awaitingRecovery)
+    return report(`${source}: not backed up until you remove awaitingRecovery from its configuration`)
   const workflowId = `backup/${source}/first`
-  // Check the run before the repository. In the opposite order, a run that finishes between the checks would be repeated.
+  // Check the run before the repository. In the opposite order, a run that finishes between the checks would be
+  // repeated.
   if (!(await isRunOpen(client, workflowId))) {
     if (await hasRecoveryPoint(source)) return
     if (settings.windows && !getWindowState(parseWindows(settings.windows), new Date()).open)
       return report(`${source}: its backup window is closed, so its schedule will take the first backup`)
     const input: WorkflowInput<'backup'> = { source, description: 'first backup', verify: 'full', wait: true }
-    await client.workflow.start('backup', { taskQueue: CONTROL_QUEUE, workflowId, args: [input], memo: { startedBy: 'holdfast up' } })
+    await client.workflow.start('backup', {
+      taskQueue: CONTROL_QUEUE,
+      workflowId,
+      args: [input],
+      memo: { startedBy: 'holdfast up' },
+    })
   }
   report(`${source}: taking and verifying the first backup`)
-  const { verification, sizeBytes, warnings, omissions }: BackupResult = await client.workflow.getHandle(workflowId).result()
+  const { verification, sizeBytes, warnings, omissions }: BackupResult = await client.workflow
+    .getHandle(workflowId)
+    .result()
   const missing = omissionWarnings(omissions)
   const isComplete = missing.length === 0
   const verified = isComplete ? 'verified' : 'verified, but INCOMPLETE'
   const outcome = verification?.ok ? verified : `stored, but NOT verified${isComplete ? '' : ' and INCOMPLETE'}`
   report(
-    [`${source}: the first backup is ${outcome} (${formatBytes(sizeBytes)})`, ...[...warnings, ...missing].map(formatWarning)].join(
-      '\n  warning: ',
-    ),
+    [
+      `${source}: the first backup is ${outcome} (${formatBytes(sizeBytes)})`,
+      ...[...warnings, ...missing].map(formatWarning),
+    ].join('\n  warning: '),
   )
   return verification?.ok === true && isComplete
 }

@@ -26,7 +26,10 @@ export async function findLastFence({ workflow }: Client, group: string): Promis
 }
 
 /** Returns true if the observation is recent at `now`, in epoch milliseconds. */
-export const isRecentObservation = (observation: GroupObservation | undefined, now: number): observation is GroupObservation =>
+export const isRecentObservation = (
+  observation: GroupObservation | undefined,
+  now: number,
+): observation is GroupObservation =>
   observation !== undefined && Math.abs(now - Date.parse(observation.observedAt)) <= MAX_AGE_MS
 
 /** A `catch` handler that turns a missing or closed workflow into undefined, and rethrows all other errors. */

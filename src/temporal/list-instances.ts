@@ -16,9 +16,16 @@ export async function listInstances(client: Client, config: Config, source?: str
   const dataQueues = (await listDataWorkers(client)).map(hostQueue)
   const required = listRequiredQueues(config).flatMap(({ queue }) => (queue === CONTROL_QUEUE ? [] : [queue]))
   const queues = required.flatMap((queue) => (queue === DATA_QUEUE && dataQueues.length > 0 ? dataQueues : [queue]))
-  const options = { taskQueue: CONTROL_QUEUE, workflowId: `listInstances/${randomUUID()}`, workflowExecutionTimeout: '45s' } as const
+  const options = {
+    taskQueue: CONTROL_QUEUE,
+    workflowId: `listInstances/${randomUUID()}`,
+    workflowExecutionTimeout: '45s',
+  } as const
   try {
-    const { instances, problems }: InstanceListing = await client.workflow.execute('listInstances', { ...options, args: [{ queues }] })
+    const { instances, problems }: InstanceListing = await client.workflow.execute('listInstances', {
+      ...options,
+      args: [{ queues }],
+    })
     return { instances: instances.filter((instance) => source === undefined || instance.source === source), problems }
   } catch (cause) {
     if (!(cause instanceof WorkflowFailedError && cause.cause instanceof TimeoutFailure)) throw cause

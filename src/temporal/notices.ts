@@ -1,6 +1,7 @@
 /**
- * Stores the problems that only `holdfast up` or a worker can observe in the metadata of the Temporal namespace. The status reads them from there in any
- * process, so they reach the command line, the web UI, the metrics and the notifications.
+ * Stores the problems that only `holdfast up` or a worker can observe in the metadata of the Temporal namespace. The
+ * status reads them from there in any process, so they reach the command line, the web UI, the metrics and the
+ * notifications.
  */
 import type { Client } from '@temporalio/client'
 import { isNewerTakeover, type Takeover } from '../core/records/takeovers.ts'
@@ -29,7 +30,14 @@ export interface Ownership {
   replacedBy?: Takeover
 }
 
-const NOTICE_NAMES = ['stateLost', 'stateCreatedAt', 'configRejected', 'stateDiskLow', 'discoveryFailed', 'standbyUnreachable']
+const NOTICE_NAMES = [
+  'stateLost',
+  'stateCreatedAt',
+  'configRejected',
+  'stateDiskLow',
+  'discoveryFailed',
+  'standbyUnreachable',
+]
 
 const KEY_PREFIX = 'holdfast.'
 
@@ -43,7 +51,9 @@ export async function readNotices({ workflowService, options: { namespace } }: C
   return { ...notices, own, replacedBy: isNewerTakeover(other, own) ? other : undefined }
 }
 
-/** Returns true if Temporal may have forgotten a pause of retention: its state was lost, or is new and not checked yet. */
+/**
+ * Returns true if Temporal may have forgotten a pause of retention: its state was lost, or is new and not checked yet.
+ */
 export const mayHaveLostPauses = ({ stateLost, stateCreatedAt }: Notices): boolean =>
   stateLost === undefined ? stateCreatedAt !== undefined : stateLost !== ''
 
@@ -54,7 +64,9 @@ export const readOwnership: (client: Client) => Promise<Ownership> = readNotices
 export const readTakeoverNumber = async (client: Client): Promise<number | undefined> =>
   (await readOwnership(client).catch(() => undefined))?.own?.number
 
-/** Records a takeover in the client's namespace, unless it has that one or a newer one. Returns the resulting ownership. */
+/**
+ * Records a takeover in the client's namespace, unless it has that one or a newer one. Returns the resulting ownership.
+ */
 export async function writeOwnership(client: Client, change: Ownership): Promise<Ownership> {
   const before = await readOwnership(client)
   for (const name of ['own', 'replacedBy'] as const)

@@ -20,25 +20,37 @@ export function createRecordWitness(client: Client, repositoryId: string): Recor
   return {
     read: (scope) =>
       call(() => readState(client, toWorkflowId(scope))).catch((cause: unknown) => {
-        throw errors.temporalUnreachable(`Cannot read ${toWorkflowId(scope)} from Temporal: ${messageOf(cause)}`, { cause })
+        throw errors.temporalUnreachable(`Cannot read ${toWorkflowId(scope)} from Temporal: ${messageOf(cause)}`, {
+          cause,
+        })
       }),
     async change(scope, change) {
       const entries = Object.entries(change)
       try {
         for (let start = 0; start < entries.length; start += MAX_KEYS_PER_SIGNAL) {
           const signalArgs = [Object.fromEntries(entries.slice(start, start + MAX_KEYS_PER_SIGNAL))]
-          const options = { workflowId: toWorkflowId(scope), taskQueue: CONTROL_QUEUE, args: [{}], signal: 'change', signalArgs }
+          const options = {
+            workflowId: toWorkflowId(scope),
+            taskQueue: CONTROL_QUEUE,
+            args: [{}],
+            signal: 'change',
+            signalArgs,
+          }
           await call(() => client.workflow.signalWithStart(EXPECTED_RECORDS, options))
         }
       } catch (error) {
-        logger('records').warn({ scope, error: messageOf(error) }, 'cannot update the expected records; the next status check does it')
+        logger('records').warn(
+          { scope, error: messageOf(error) },
+          'cannot update the expected records; the next status check does it',
+        )
       }
     },
   }
 }
 
 async function readState({ workflow, options }: Client, workflowId: string): Promise<ExpectedRecords> {
-  // A command reads each state only once, and a server can have hundreds of sources. It therefore asks for the version only to reuse a state.
+  // A command reads each state only once, and a server can have hundreds of sources. It therefore asks for the version
+  // only to reuse a state.
   const handle = workflow.getHandle(workflowId)
   const known = states.get(workflowId)
   const run = known && (await handle.describe().catch(ignoreMissingWorkflow))
@@ -51,12 +63,17 @@ async function readState({ workflow, options }: Client, workflowId: string): Pro
   const events = history?.events ?? []
   const all: ExpectedRecords = {}
   for (const event of events) {
-    const { input } = event.workflowExecutionStartedEventAttributes ?? event.workflowExecutionSignaledEventAttributes ?? {}
-    for (const payload of input?.payloads ?? []) applyChange(all, options.loadedDataConverter.payloadConverter.fromPayload(payload))
+    const { input } =
+      event.workflowExecutionStartedEventAttributes ?? event.workflowExecutionSignaledEventAttributes ?? {}
+    for (const payload of input?.payloads ?? [])
+      applyChange(all, options.loadedDataConverter.payloadConverter.fromPayload(payload))
   }
 
-  // A replication writes the manifest last. Until then, and after its deletion, the other records of a recovery point are not expected.
-  const records = Object.fromEntries(Object.entries(all).filter(([key]) => key.replace(/\/.*/, '/manifest.json') in all))
+  // A replication writes the manifest last. Until then, and after its deletion, the other records of a recovery point
+  // are not expected.
+  const records = Object.fromEntries(
+    Object.entries(all).filter(([key]) => key.replace(/\/.*/, '/manifest.json') in all),
+  )
   const runId = events[0]?.workflowExecutionStartedEventAttributes?.originalExecutionRunId
   if (runId) states.set(workflowId, { version: `${runId} ${events.length}`, records })
   return records

@@ -41,15 +41,25 @@ function askRepository(
 }
 
 /** Reads the newest takeover of each repository. Never throws. */
-export const readTakeovers = (repositories: Repositories, timeoutMs = REPOSITORY_TIMEOUT_MS): Promise<RecordedTakeover[]> =>
+export const readTakeovers = (
+  repositories: Repositories,
+  timeoutMs = REPOSITORY_TIMEOUT_MS,
+): Promise<RecordedTakeover[]> =>
   Promise.all(
     Object.keys(repositories.config.repositories).map((name) =>
       askRepository(repositories, name, timeoutMs, (catalog) => catalog.findTakeover()),
     ),
   )
 
-/** Writes a takeover to each repository that has answered with an older one or none. Returns the new state of all. Never throws. */
-export function spreadTakeover(repositories: Repositories, takeover: Takeover, recorded: RecordedTakeover[]): Promise<RecordedTakeover[]> {
+/**
+ * Writes a takeover to each repository that has answered with an older one or none. Returns the new state of all. Never
+ * throws.
+ */
+export function spreadTakeover(
+  repositories: Repositories,
+  takeover: Takeover,
+  recorded: RecordedTakeover[],
+): Promise<RecordedTakeover[]> {
   const write = (catalog: Catalog) => catalog.recordTakeover(takeover).then(() => takeover)
   return Promise.all(
     recorded.map((state) =>
@@ -70,7 +80,8 @@ interface ClaimOptions {
 }
 
 /**
- * Makes a control plane the owner of the repositories. A repository that does not answer gets the record later, from a control worker.
+ * Makes a control plane the owner of the repositories. A repository that does not answer gets the record later, from a
+ * control worker.
  *
  * @returns The takeover, and the state of each repository.
  */
@@ -85,12 +96,15 @@ export async function claimRepositories(plane: ControlPlane, { person, known = [
   }
   const takeover = keepsOwn && own && own === newest ? own : next
 
-  // Temporal comes first, because its workers would take a record that it does not know for that of another control plane.
+  // Temporal comes first, because its workers would take a record that it does not know for that of another control
+  // plane.
   await writeOwnership(plane.client, { own: takeover })
   return { takeover, repositories: await spreadTakeover(plane, takeover, recorded) }
 }
 
-/** Returns the takeover that has replaced this control plane, if a repository that answers within `timeoutMs` has one. */
+/**
+ * Returns the takeover that has replaced this control plane, if a repository that answers within `timeoutMs` has one.
+ */
 export async function findReplacement(plane: ControlPlane, timeoutMs?: number): Promise<Takeover | undefined> {
   const newest = selectNewestTakeover((await readTakeovers(plane, timeoutMs)).map(({ takeover }) => takeover))
   return newest && isNewerTakeover(newest, (await readOwnership(plane.client)).own) ? newest : undefined

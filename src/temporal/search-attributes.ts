@@ -35,7 +35,9 @@ export async function registerSearchAttributes(client: Client, { dryRun = false 
     await client.connection.operatorService.addSearchAttributes({ namespace, searchAttributes })
   } catch (cause) {
     const createCommand = `temporal operator search-attribute create --namespace ${namespace}`
-    const next = missing.map(({ name, type }) => `${createCommand} --name ${name} --type ${toCliTypeName(type)}`).join('\n')
+    const next = missing
+      .map(({ name, type }) => `${createCommand} --name ${name} --type ${toCliTypeName(type)}`)
+      .join('\n')
     const message = `Cannot add the search attributes ${names.join(', ')} to the Temporal namespace "${namespace}": ${messageOf(cause)}`
     throw errors.notReady(message, { object: namespace, next, cause })
   }

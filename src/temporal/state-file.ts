@@ -8,15 +8,20 @@ import { run } from '../util/process/run.ts'
 
 const SUFFIXES = ['', '-wal', '-shm']
 
-/** The result codes of SQLite that mean damage: SQLITE_CORRUPT and SQLITE_NOTADB. See https://sqlite.org/rescode.html. */
+/**
+ * The result codes of SQLite that mean damage: SQLITE_CORRUPT and SQLITE_NOTADB. See https://sqlite.org/rescode.html.
+ */
 const DAMAGE_CODES = [11, 26]
 
-/** Returns the path of a file that exists while Temporal creates its schema. Temporal cannot start on a partly created schema. */
+/**
+ * Returns the path of a file that exists while Temporal creates its schema. Temporal cannot start on a partly created
+ * schema.
+ */
 const incompleteMarker = (file: string): string => `${file}.incomplete`
 
 /**
- * Checks an existing state file, or prepares the creation of a new one. Moves a damaged file to `<file>.damaged`, which replaces an earlier
- * damaged file.
+ * Checks an existing state file, or prepares the creation of a new one. Moves a damaged file to `<file>.damaged`, which
+ * replaces an earlier damaged file.
  *
  * @returns The description of the damage and of the move, if the file was moved.
  * @throws SPACE_SHORT if the check failed on a full disk.
@@ -57,8 +62,8 @@ const QUICK_CHECK = `
   }`
 
 /**
- * Temporal starts on a partly corrupt file, and then fails only the affected workflows and schedules. The check runs in a child process,
- * because `node:sqlite` blocks and prints a warning that it is experimental.
+ * Temporal starts on a partly corrupt file, and then fails only the affected workflows and schedules. The check runs in
+ * a child process, because `node:sqlite` blocks and prints a warning that it is experimental.
  */
 async function findDamage(file: string): Promise<string | undefined> {
   const { stdout } = await run({ program: process.execPath, args: ['--eval', QUICK_CHECK, file] })
@@ -69,7 +74,8 @@ async function findDamage(file: string): Promise<string | undefined> {
   // SQLite cannot open an intact file on a full disk.
   await requireFreeSpace(file, 1e6, 'start Temporal')
 
-  // The check reports a page that it cannot read as a finding, with the result code in its text. An emptied file has no tables.
+  // The check reports a page that it cannot read as a finding, with the result code in its text. An emptied file has no
+  // tables.
   const resultCode = code ?? Number(/error code=(\d+)/.exec(verdict)?.[1] ?? DAMAGE_CODES[0])
   if (DAMAGE_CODES.includes(resultCode & 0xff) || verdict.startsWith('no such table')) return finding
   throw errors.temporalUnreachable(`Cannot check Temporal's state file ${file}: ${finding}`, {

@@ -21,7 +21,10 @@ export interface QueueStatus extends RequiredQueue {
   withoutSandbox?: string[]
 }
 
-/** Ends the process name of a worker that cannot create a sandbox. A poller's identity reaches every client, and expires with its worker. */
+/**
+ * Ends the process name of a worker that cannot create a sandbox. A poller's identity reaches every client, and expires
+ * with its worker.
+ */
 export const NO_SANDBOX_SUFFIX = '/no-sandbox'
 /** Describes the exposure of a machine without a sandbox. */
 export const NO_SANDBOX_RISK =
@@ -30,8 +33,8 @@ export const NO_SANDBOX_RISK =
 /** The numeric value of the enum member TASK_QUEUE_TYPE_ACTIVITY in Temporal's API. */
 const ACTIVITY_QUEUE_TYPE = 2
 /**
- * The time after its last poll at which a worker counts as dead. A live worker polls at least once a minute, but Temporal lists a dead
- * worker for five minutes.
+ * The time after its last poll at which a worker counts as dead. A live worker polls at least once a minute, but
+ * Temporal lists a dead worker for five minutes.
  */
 const POLL_AGE_MS = 120_000
 
@@ -40,9 +43,10 @@ export function listRequiredQueues({ sources, failoverGroups }: Config): Require
   const all = Object.values(sources)
   const hosts = [
     ...all.flatMap(({ host }) => host ?? []),
-    ...[...all.filter(isCluster).flatMap(({ nodes }) => nodes ?? []), ...Object.values(failoverGroups).flatMap(listGroupServers)].map(
-      ({ host }) => host,
-    ),
+    ...[
+      ...all.filter(isCluster).flatMap(({ nodes }) => nodes ?? []),
+      ...Object.values(failoverGroups).flatMap(listGroupServers),
+    ].map(({ host }) => host),
   ]
   return [
     { queue: CONTROL_QUEUE, roles: 'control' },
@@ -51,7 +55,10 @@ export function listRequiredQueues({ sources, failoverGroups }: Config): Require
   ]
 }
 
-/** Returns the required task queues and the queue of `pruneHost`, which `holdfast up` does not serve and no recovery needs. */
+/**
+ * Returns the required task queues and the queue of `pruneHost`, which `holdfast up` does not serve and no recovery
+ * needs.
+ */
 function listWorkerQueues(config: Config): RequiredQueue[] {
   const required = listRequiredQueues(config)
   const host = config.pruneHost
@@ -60,9 +67,16 @@ function listWorkerQueues(config: Config): RequiredQueue[] {
     : [...required, { queue: hostQueue(host), roles: `host:${host}` }]
 }
 
-/** Lists the processes that polled the queue in the last five minutes. A data worker polls as `<process> <name>` for each of its names. */
+/**
+ * Lists the processes that polled the queue in the last five minutes. A data worker polls as `<process> <name>` for
+ * each of its names.
+ */
 async function listWorkers({ workflowService }: Client, namespace: string, queue: string, now = Date.now()) {
-  const { pollers } = await workflowService.describeTaskQueue({ namespace, taskQueue: { name: queue }, taskQueueType: ACTIVITY_QUEUE_TYPE })
+  const { pollers } = await workflowService.describeTaskQueue({
+    namespace,
+    taskQueue: { name: queue },
+    taskQueueType: ACTIVITY_QUEUE_TYPE,
+  })
   return [...Map.groupBy(pollers ?? [], ({ identity }) => identity?.split(' ')[0] ?? '')].map(([processName, own]) => ({
     processName,
     names: own.map(({ identity }) => identity?.split(' ')[1]).filter(isDataWorker),
@@ -72,17 +86,23 @@ async function listWorkers({ workflowService }: Client, namespace: string, queue
 
 /** Returns the names of the data workers, including workers that stopped in the last five minutes. */
 export async function listDataWorkers(client: Client): Promise<string[]> {
-  return [...new Set((await listWorkers(client, client.options.namespace, DATA_QUEUE)).flatMap(({ names }) => names))].sort()
+  return [
+    ...new Set((await listWorkers(client, client.options.namespace, DATA_QUEUE)).flatMap(({ names }) => names)),
+  ].sort()
 }
 
 /** Returns true if a data worker that does not have the name `host` polled in the last two minutes. */
 export async function hasOtherDataWorker(client: Client, host: string): Promise<boolean> {
-  return (await listWorkers(client, client.options.namespace, DATA_QUEUE)).some(({ names, isAlive }) => isAlive && !names.includes(host))
+  return (await listWorkers(client, client.options.namespace, DATA_QUEUE)).some(
+    ({ names, isAlive }) => isAlive && !names.includes(host),
+  )
 }
 
 /** Returns the host names of the machines whose workers polled the queue of `host` in the last five minutes. */
 export async function listWorkerMachines(client: Client, host: string): Promise<string[]> {
-  return (await listWorkers(client, client.options.namespace, hostQueue(host))).map(({ processName }) => toMachineName(processName))
+  return (await listWorkers(client, client.options.namespace, hostQueue(host))).map(({ processName }) =>
+    toMachineName(processName),
+  )
 }
 
 const toMachineName = (processName: string): string => processName.replace(/^\d+@|\/.*/g, '')
@@ -97,9 +117,13 @@ export function inspectQueues(client: Client, config: Config, now: number): Prom
   return Promise.all(
     listWorkerQueues(config).map(async ({ queue, roles }) => {
       const sources = Object.entries(config.sources)
-        .filter(([, { host }]) => queue === CONTROL_QUEUE || queue === (host === undefined ? DATA_QUEUE : hostQueue(host)))
+        .filter(
+          ([, { host }]) => queue === CONTROL_QUEUE || queue === (host === undefined ? DATA_QUEUE : hostQueue(host)),
+        )
         .map(([name]) => name)
-      const workers = (await listWorkers(client, config.temporal.namespace, queue, now)).filter(({ isAlive }) => isAlive)
+      const workers = (await listWorkers(client, config.temporal.namespace, queue, now)).filter(
+        ({ isAlive }) => isAlive,
+      )
       const exposed = workers.filter(({ processName }) => processName.endsWith(NO_SANDBOX_SUFFIX))
       const withoutSandbox = exposed.map(({ processName }) => toMachineName(processName))
       return { queue, roles, sources, workers: workers.length, ...(exposed.length > 0 && { withoutSandbox }) }
@@ -107,7 +131,10 @@ export function inspectQueues(client: Client, config: Config, now: number): Prom
   )
 }
 
-/** Returns a warning about the workers that have no sandbox, or undefined if all have one. It does not affect the health. */
+/**
+ * Returns a warning about the workers that have no sandbox, or undefined if all have one. It does not affect the
+ * health.
+ */
 export function describeMissingSandboxes(queues: readonly QueueStatus[]): { detail: string; next: string } | undefined {
   const machines = [...new Set(queues.flatMap(({ withoutSandbox = [] }) => withoutSandbox))].sort()
   if (machines.length === 0) return undefined

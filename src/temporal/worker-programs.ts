@@ -1,4 +1,7 @@
-/** Publishes the programs and PostgreSQL extensions of each worker in the metadata of the Temporal namespace, where the status reads them. */
+/**
+ * Publishes the programs and PostgreSQL extensions of each worker in the metadata of the Temporal namespace, where the
+ * status reads them.
+ */
 import { hostname } from 'node:os'
 import { join } from 'node:path'
 import { isDeepStrictEqual } from 'node:util'
@@ -17,7 +20,10 @@ export interface WorkerPrograms {
   isData: boolean
   /** The names of its roles `host:<name>`. */
   hosts: string[]
-  /** The installations of PostgreSQL. `isConfigured` marks those that a restore uses only if a source names them in `binDir`. */
+  /**
+   * The installations of PostgreSQL. `isConfigured` marks those that a restore uses only if a source names them in
+   * `binDir`.
+   */
   installations: (PostgresInstallation & { extensions?: string[]; isConfigured?: true })[]
   /** The missing programs that the restores of a source need, by source. */
   missingBySource: Record<string, string[]>
@@ -35,24 +41,38 @@ const OPTIONAL_PROGRAMS = ['gpg', 'pgbackrest']
 const isMissing = (program: string): boolean => findProgram({ program }) === undefined
 
 /** Returns true if a worker with these roles may have to restore a source that has these hosts. */
-export const servesHosts = ({ isData, hosts }: Pick<WorkerPrograms, 'isData' | 'hosts'>, sourceHosts: readonly string[]): boolean =>
-  sourceHosts.length === 0 ? isData : sourceHosts.some((host) => hosts.includes(host))
+export const servesHosts = (
+  { isData, hosts }: Pick<WorkerPrograms, 'isData' | 'hosts'>,
+  sourceHosts: readonly string[],
+): boolean => (sourceHosts.length === 0 ? isData : sourceHosts.some((host) => hosts.includes(host)))
 
-/** Lists the software of this machine. Runs each program of PostgreSQL only once per process, or after it was replaced. */
-export async function inspectPrograms(config: Config, roles: Pick<WorkerPrograms, 'isData' | 'hosts'>): Promise<WorkerPrograms> {
+/**
+ * Lists the software of this machine. Runs each program of PostgreSQL only once per process, or after it was replaced.
+ */
+export async function inspectPrograms(
+  config: Config,
+  roles: Pick<WorkerPrograms, 'isData' | 'hosts'>,
+): Promise<WorkerPrograms> {
   const sources = Object.entries(config.sources).filter(([name]) => servesHosts(roles, listSourceHosts(config, name)))
   const missingBySource: WorkerPrograms['missingBySource'] = {}
   for (const [name, source] of sources) {
     // PostgreSQL's programs depend on the recovery point, and `installations` has them.
     const programs = (await loadDriver(source)).programs?.({ ...source, binDir: undefined } as typeof source) ?? []
-    const missing = programs.flatMap(({ program, isBackupOnly }) => (!isBackupOnly && isMissing(program) ? program : []))
+    const missing = programs.flatMap(({ program, isBackupOnly }) =>
+      !isBackupOnly && isMissing(program) ? program : [],
+    )
     if (missing.length > 0) missingBySource[name] = missing
   }
 
   const binDirs = sources.flatMap(([, source]) => ('binDir' in source && source.binDir ? join(source.binDir, '.') : []))
   const usual = await listInstallations()
-  const configured = (await listInstallations([], binDirs.join(':'))).filter((one) => !usual.some(({ folder }) => folder === one.folder))
-  const installations: WorkerPrograms['installations'] = [...usual, ...configured.map((one) => ({ ...one, isConfigured: true as const }))]
+  const configured = (await listInstallations([], binDirs.join(':'))).filter(
+    (one) => !usual.some(({ folder }) => folder === one.folder),
+  )
+  const installations: WorkerPrograms['installations'] = [
+    ...usual,
+    ...configured.map((one) => ({ ...one, isConfigured: true as const })),
+  ]
   for (const installation of installations) {
     const extensions = await listInstalledExtensions(installation.folder)
     if (extensions) installation.extensions = extensions
@@ -72,8 +92,9 @@ export const readWorkerPrograms = async (client: Client, now = Date.now()): Prom
   (await readReports(client, now)).map(({ programs }) => programs)
 
 /**
- * Stores the report of a worker, unless it is stored already. All reports share one key, because Temporal cannot delete keys and containers
- * change their names. Two workers can therefore overwrite each other's change, so call this function periodically.
+ * Stores the report of a worker, unless it is stored already. All reports share one key, because Temporal cannot delete
+ * keys and containers change their names. Two workers can therefore overwrite each other's change, so call this
+ * function periodically.
  */
 export async function publishWorkerPrograms(client: Client, programs: WorkerPrograms, now = Date.now()): Promise<void> {
   const identify = ({ machine, isData, hosts }: WorkerPrograms) => JSON.stringify([machine, isData, hosts])

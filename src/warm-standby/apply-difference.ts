@@ -1,4 +1,6 @@
-/** Changes the rows of a warm standby from one recovery point to another one with the same schema, in one transaction. */
+/**
+ * Changes the rows of a warm standby from one recovery point to another one with the same schema, in one transaction.
+ */
 import { join } from 'node:path'
 import { pipeline } from 'node:stream/promises'
 import { from as copyFrom, to as copyTo } from 'pg-copy-streams'
@@ -11,7 +13,12 @@ import { readEntries } from '../drivers/postgres-logical/load/plan-load.ts'
 import { type RowFile, type TableDifference, diffRows, digestRowFiles, readRowFiles } from './diff-rows.ts'
 import type { StandbyLoad } from './standby-load.ts'
 import { type Standby, recordPoint, removeOtherPoints, savePoint } from './standby-record.ts'
-import { listUnsharedRanges, openStoredRows, type StoredRows, type TableRange } from '../drivers/postgres-logical/dump/stored-rows.ts'
+import {
+  listUnsharedRanges,
+  openStoredRows,
+  type StoredRows,
+  type TableRange,
+} from '../drivers/postgres-logical/dump/stored-rows.ts'
 import { CHANGES, type TargetTable, beginRowTransaction, isRejected, readReplacedRows } from './standby-tables.ts'
 
 /** The numbers of rows that were changed. An updated row counts in both. */
@@ -28,12 +35,15 @@ const ALWAYS_APPLIED_BYTES = 64 * 1024 ** 2
 class RebuildNeeded extends Error {}
 
 /**
- * Applies the recovery point of `opened` to the standby. The server returns the rows that it has deleted and stored. Their digests must
- * turn the digest of each table in the previous manifest into that of the new one.
+ * Applies the recovery point of `opened` to the standby. The server returns the rows that it has deleted and stored.
+ * Their digests must turn the digest of each table in the previous manifest into that of the new one.
  *
  * @returns The changed rows, or the reason why the standby must be rebuilt. It is then unchanged.
  */
-export async function applyDifference(opened: StandbyLoad, standby: Standby): Promise<AppliedRows | { reason: string }> {
+export async function applyDifference(
+  opened: StandbyLoad,
+  standby: Standby,
+): Promise<AppliedRows | { reason: string }> {
   const { load } = opened
   try {
     load.onProgress({ phase: 'compare the backups' })
@@ -44,21 +54,27 @@ export async function applyDifference(opened: StandbyLoad, standby: Standby): Pr
     await withLoadSession(load, (client) => applyInTransaction(client, opened, standby, differences))
     await removeOtherPoints(load)
 
-    const count = (side: keyof TableDifference) => digestRowFiles([...differences.values()].flatMap((rows) => rows[side])).rows
+    const count = (side: keyof TableDifference) =>
+      digestRowFiles([...differences.values()].flatMap((rows) => rows[side])).rows
     return { deleted: count('deleted'), inserted: count('inserted') }
   } catch (error) {
     load.signal.throwIfAborted()
     if (error instanceof RebuildNeeded) return { reason: error.message }
     // The server's message can quote a row, which must not reach the history of the run.
     if (isRejected(error))
-      return { reason: `the server rejected the changed rows${error.table ? ` of ${error.table}` : ''} (SQLSTATE ${error.code})` }
+      return {
+        reason: `the server rejected the changed rows${error.table ? ` of ${error.table}` : ''} (SQLSTATE ${error.code})`,
+      }
     if (hasErrorCode(error, 'INTEGRITY', 'NOT_FOUND', 'KEY_WRONG', 'POINT_ARCHIVED'))
       return { reason: `${standby.point.manifest.id} and ${load.manifest.id} cannot be compared: ${error.message}` }
     throw error
   }
 }
 
-async function findDifferences(opened: StandbyLoad, { point, details }: Standby): Promise<Map<string, TableDifference>> {
+async function findDifferences(
+  opened: StandbyLoad,
+  { point, details }: Standby,
+): Promise<Map<string, TableDifference>> {
   const { job, load, plan } = opened
   const [before = {}, after = {}] = [point, job].map(({ manifest }) => manifest.content?.tables)
   const differences = new Map<string, TableDifference>()
@@ -70,7 +86,9 @@ async function findDifferences(opened: StandbyLoad, { point, details }: Standby)
     }
     return add(before[table], inserted) === add(after[table], deleted)
   }
-  let unexplained = new Set(Object.keys(after).filter((table) => !isExplained(table) && !details.missingTables.includes(table)))
+  let unexplained = new Set(
+    Object.keys(after).filter((table) => !isExplained(table) && !details.missingTables.includes(table)),
+  )
   if (unexplained.size === 0) return differences
 
   const compare = async (name: string, sides: readonly Pick<StoredRows, 'read'>[], ranges: readonly TableRange[][]) => {
@@ -85,7 +103,8 @@ async function findDifferences(opened: StandbyLoad, { point, details }: Standby)
   const next = await openStoredRows({ manifest: job.manifest, artifacts }, plan.entries)
   const [removed = [], added = []] = await listUnsharedRanges([old, next], unexplained)
 
-  // Scattered updates touch every object of the old backup. The standby finds the same rows by their keys, unless rows were deleted.
+  // Scattered updates touch every object of the old backup. The standby finds the same rows by their keys, unless rows
+  // were deleted.
   const hasNotShrunk = ({ table }: TableRange) => (after[table]?.rows ?? 0) >= (before[table]?.rows ?? 0)
   const replaced = await readReplacedRows(opened, next, added.filter(hasNotShrunk))
   await compare('keys', [replaced, next], [replaced.blocks, added.filter(({ table }) => replaced.tables.has(table))])
@@ -103,7 +122,12 @@ async function findDifferences(opened: StandbyLoad, { point, details }: Standby)
   return differences
 }
 
-async function applyInTransaction(client: Client, opened: StandbyLoad, standby: Standby, differences: Map<string, TableDifference>) {
+async function applyInTransaction(
+  client: Client,
+  opened: StandbyLoad,
+  standby: Standby,
+  differences: Map<string, TableDifference>,
+) {
   const { load, plan } = opened
   const describeTable = await beginRowTransaction(client, opened)
   await recordPoint(client, standby.point.manifest.id, load.manifest.id)
@@ -124,7 +148,9 @@ async function applyInTransaction(client: Client, opened: StandbyLoad, standby: 
   // A sequence ignores a rollback, so this comes last. The promotion sets all sequences once more.
   const { shouldSkip } = skipOutsideSelection(load)
   const optional = new Set([...plan.optional].map(({ id }) => id))
-  const sequences = plan.entries.filter((entry) => entry.kind === 'SEQUENCE SET' && !optional.has(entry.id) && !shouldSkip?.(entry))
+  const sequences = plan.entries.filter(
+    (entry) => entry.kind === 'SEQUENCE SET' && !optional.has(entry.id) && !shouldSkip?.(entry),
+  )
   await client.query(`${sequences.map(({ sql }) => sql).join('')} commit`)
 }
 
@@ -137,16 +163,22 @@ async function applyTable(client: Client, target: TargetTable, { deleted, insert
 
     const returned = new RowDigest()
     const read = async () => {
-      for await (const chunk of client.query(copyTo(`copy (${sql} returning ${columns}) to stdout ${format}`))) returned.updateFrom(chunk)
+      for await (const chunk of client.query(copyTo(`copy (${sql} returning ${columns}) to stdout ${format}`)))
+        returned.updateFrom(chunk)
     }
     await allowSilence(read(), LOCAL_IO_MS)
     const expected = digestRowFiles(files)
-    if (returned.rows !== expected.rows || returned.digest() !== expected.digest()) throw new RebuildNeeded(`${name} ${problem}`)
+    if (returned.rows !== expected.rows || returned.digest() !== expected.digest())
+      throw new RebuildNeeded(`${name} ${problem}`)
     await client.query(`truncate ${CHANGES}`)
   }
 
   await client.query(`create table ${CHANGES} as select ${columns} from ${own} with no data`)
-  await change(deleted, `delete from ${own} stored where ${formatRowMatch(target)}`, 'has rows that differ from the previous backup')
+  await change(
+    deleted,
+    `delete from ${own} stored where ${formatRowMatch(target)}`,
+    'has rows that differ from the previous backup',
+  )
   await change(
     inserted,
     `insert into ${table} (${columns}) overriding system value table ${CHANGES}`,
@@ -155,7 +187,10 @@ async function applyTable(client: Client, target: TargetTable, { deleted, insert
   await client.query(`drop table ${CHANGES}`)
 }
 
-/** Returns the condition for the rows to delete. Without a key, it scans the table for their text, and counts duplicates. */
+/**
+ * Returns the condition for the rows to delete. Without a key, it scans the table for their text, and counts
+ * duplicates.
+ */
 function formatRowMatch({ keyMatch, columns, own }: TargetTable): string {
   if (keyMatch) return `exists (select from ${CHANGES} changed where ${keyMatch})`
   const text = `pg_catalog.textin(pg_catalog.record_out(row(${columns}))) collate "C"`

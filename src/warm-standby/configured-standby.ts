@@ -1,4 +1,6 @@
-/** Connects the warm standby of a source to its configuration and its repositories, and brings it to the newest backup. */
+/**
+ * Connects the warm standby of a source to its configuration and its repositories, and brings it to the newest backup.
+ */
 import { lstat, mkdir } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { join } from 'node:path'
@@ -10,7 +12,13 @@ import { type HoldfastError, errors, messageOf } from '../core/errors.ts'
 import { markForks } from '../core/points/forked-history.ts'
 import { plural, secondsSince } from '../core/format.ts'
 import type { DriverContext } from '../core/progress.ts'
-import { type Manifest, type PointSummary, type Shrink, type VerificationRecord, listStoredObjects } from '../core/records/schemas.ts'
+import {
+  type Manifest,
+  type PointSummary,
+  type Shrink,
+  type VerificationRecord,
+  listStoredObjects,
+} from '../core/records/schemas.ts'
 import { addRepairs } from '../core/points/repairs.ts'
 import { newestFirst } from '../core/points/select-point.ts'
 import { acceptShrinkCommand } from '../core/retention/shrink.ts'
@@ -48,12 +56,27 @@ export interface StandbyServices {
   liveConnection(source: string): Promise<string>
 }
 
-/** Connects to the server of a source's warm standby. Throws NOT_FOUND if the source has none, and SOURCE_UNREACHABLE. */
-export async function openStandbyContext({ config }: StandbyServices, source: string, context: DriverContext): Promise<StandbyContext> {
+/**
+ * Connects to the server of a source's warm standby. Throws NOT_FOUND if the source has none, and SOURCE_UNREACHABLE.
+ */
+export async function openStandbyContext(
+  { config }: StandbyServices,
+  source: string,
+  context: DriverContext,
+): Promise<StandbyContext> {
   const { signal, onProgress, requireCurrent } = context
   const { source: settings, standby, server } = getWarmStandby(config, source)
   const connection = await resolveServerConnection(config, standby.server)
-  return { signal, onProgress, requireCurrent, source, config: settings, settings: standby, connection, roles: server.roles }
+  return {
+    signal,
+    onProgress,
+    requireCurrent,
+    source,
+    config: settings,
+    settings: standby,
+    connection,
+    roles: server.roles,
+  }
 }
 
 /** A recovery point, and the first repository of its source that has an undamaged copy, or else any copy. */
@@ -62,7 +85,8 @@ export type ReachablePoint = PointSummary & { repository: string }
 /**
  * Lists the recovery points of a source in all its repositories at once.
  *
- * @returns The recovery points, and a warning for each repository that failed or did not answer within `timeoutSeconds`.
+ * @returns The recovery points, and a warning for each repository that failed or did not answer within
+ *   `timeoutSeconds`.
  */
 export async function listReachablePoints(services: StandbyServices, source: string, timeoutSeconds?: number) {
   const warnings: Warning[] = []
@@ -73,7 +97,10 @@ export async function listReachablePoints(services: StandbyServices, source: str
       return points.map((point) => ({ ...point, repository }))
     }
     return withRepositoryTimeout(scan(), repository, timeoutSeconds).catch((error: unknown) => {
-      warnings.push({ id: 'repository-unreadable', message: `the repository ${repository} may have newer backups: ${messageOf(error)}` })
+      warnings.push({
+        id: 'repository-unreadable',
+        message: `the repository ${repository} may have newer backups: ${messageOf(error)}`,
+      })
       return []
     })
   }
@@ -97,17 +124,19 @@ export async function openPoint(
   const [store, catalog] = await Promise.all([services.store(repository), services.catalog(repository)])
   const { manifest, digest: manifestDigest } = await catalog.readManifest(source, id)
   const { identityFile } = services.config.encryption
-  const read = (from: StoreReader) => createArtifactSource({ store: from, identityFile, findHeaders: catalog.headers(), signal })
+  const read = (from: StoreReader) =>
+    createArtifactSource({ store: from, identityFile, findHeaders: catalog.headers(), signal })
   const cachedArtifacts = cacheDir === undefined ? undefined : read(createCachingReader(store, cacheDir))
   return { point: { manifest, artifacts: read(store), cachedArtifacts }, manifestDigest }
 }
 
 /** Returns the folder with the cached objects of a standby. */
-export const getCacheDir = (context: StandbyContext): string => join(getScratchRoot(context), `${formatFolderPrefix(context)}cache`)
+export const getCacheDir = (context: StandbyContext): string =>
+  join(getScratchRoot(context), `${formatFolderPrefix(context)}cache`)
 
 /**
- * Brings a standby to a recovery point. Unless the repository is a local folder, the objects that a difference reads stay on this machine,
- * still encrypted, because the next difference reads most of them again.
+ * Brings a standby to a recovery point. Unless the repository is a local folder, the objects that a difference reads
+ * stay on this machine, still encrypted, because the next difference reads most of them again.
  */
 export async function applyPoint(
   services: StandbyServices,
@@ -117,7 +146,12 @@ export async function applyPoint(
 ): Promise<StandbyMove & { manifestDigest: string }> {
   const cacheDir = getCacheDir(locked)
   const hasCache = services.config.repositories[repository]?.type !== 'folder' && (await ensureOwnDir(cacheDir))
-  const { point, manifestDigest } = await openPoint(services, locked, { id, repository }, hasCache ? cacheDir : undefined)
+  const { point, manifestDigest } = await openPoint(
+    services,
+    locked,
+    { id, repository },
+    hasCache ? cacheDir : undefined,
+  )
   await requireFreeName(locked, point.manifest)
   const move = await moveStandby(locked, standby, point, check)
 
@@ -126,7 +160,9 @@ export async function applyPoint(
   return { ...move, manifestDigest }
 }
 
-/** Creates a private folder. Returns false if the name belongs to another user, as it can in a shared temporary folder. */
+/**
+ * Creates a private folder. Returns false if the name belongs to another user, as it can in a shared temporary folder.
+ */
 async function ensureOwnDir(dir: string): Promise<boolean> {
   await mkdir(dir, { recursive: true, mode: 0o700 })
   const stats = await lstat(dir)
@@ -168,17 +204,25 @@ export async function updateWarmStandby(
     const id = selectStandbyPoint(points, current, Date.now())?.id ?? current?.id
     const point = points.find((listed) => listed.id === id)
     if (!point) throw noBackupError(source, warnings, current?.id)
-    const { standby, manifestDigest, ...move } = await applyPoint(services, locked, old, { ...point, check: compare ? 'now' : 'due' })
+    const { standby, manifestDigest, ...move } = await applyPoint(services, locked, old, {
+      ...point,
+      check: compare ? 'now' : 'due',
+    })
 
     // An earlier attempt may have applied the rows and died before this record.
     const { manifest } = standby.point
     const catalog = await services.catalog(point.repository)
-    const schemaVerifiedIn = standby.details.missingTables.length === 0 ? await findVerifiedSchema(services, manifest, points) : undefined
+    const schemaVerifiedIn =
+      standby.details.missingTables.length === 0 ? await findVerifiedSchema(services, manifest, points) : undefined
     const hasFailed = describeVerificationFailure(point, points) !== undefined
     if (move.method !== 'none' || !point.applied || (schemaVerifiedIn && !point.applied.isVerified && !hasFailed)) {
       const record = { source, id: point.id, manifestDigest, workflowId, runId, schemaVerifiedIn }
-      const { error } = await writeIfPossible(() => catalog.appendVerification(toRecord(record, manifest, secondsSince(startedAt))))
-      warnings.push(...toWarnings('not-recorded', error && `no record says that ${point.id} was applied: ${error.message}`))
+      const { error } = await writeIfPossible(() =>
+        catalog.appendVerification(toRecord(record, manifest, secondsSince(startedAt))),
+      )
+      warnings.push(
+        ...toWarnings('not-recorded', error && `no record says that ${point.id} was applied: ${error.message}`),
+      )
     }
 
     const unverified = `${point.id} does not count as verified yet. A backup with this schema must pass a verification from scratch: holdfast verify ${source}`
@@ -191,11 +235,17 @@ export async function updateWarmStandby(
       comparedAt: standby.details.comparedAt,
       isVerified: schemaVerifiedIn !== undefined && !hasFailed,
       seconds: secondsSince(startedAt),
-      notes: [...(move.method === 'rebuild' ? standby.details.notes : []), ...(schemaVerifiedIn || hasFailed ? [] : [unverified])],
+      notes: [
+        ...(move.method === 'rebuild' ? standby.details.notes : []),
+        ...(schemaVerifiedIn || hasFailed ? [] : [unverified]),
+      ],
       warnings: [
         ...warnings,
         ...(move.method === 'rebuild' ? standby.details.warnings : []),
-        ...toWarnings('verification-failed', createDamageTest(points)(point) ? describeDamage(source, point.id) : undefined),
+        ...toWarnings(
+          'verification-failed',
+          createDamageTest(points)(point) ? describeDamage(source, point.id) : undefined,
+        ),
         ...toWarnings('source-shrank', shrink && describeHeldBack(source, shrink)),
       ],
     }
@@ -208,7 +258,9 @@ const describeDamage = (source: string, id: string): string =>
 /** Limits the size of an update's result. */
 const MAX_LISTED_DIFFERENCES = 100
 
-/** Repairs the roles that an update may change, and returns how the promoted standby would still differ from the backup. */
+/**
+ * Repairs the roles that an update may change, and returns how the promoted standby would still differ from the backup.
+ */
 async function findDifferences(
   locked: LockedStandby,
   standby: Standby,
@@ -237,15 +289,19 @@ async function describeStandby(context: StandbyContext, standby: Standby): Promi
 /** Throws SOURCE_UNFIT if the promotion of the standby has begun. */
 export function requireUnpromoted({ source }: StandbyContext, { database, details }: Standby): void {
   if (details.phase === 'standby') return
-  throw errors.sourceUnfit(`The promotion of the warm standby of ${source} has begun, so its rows can no longer change`, {
-    object: database,
-    next: `to finish it: holdfast warm-standby promote ${source}. To start again with a new standby: drop database ${quoteIdentifier(database)}`,
-  })
+  throw errors.sourceUnfit(
+    `The promotion of the warm standby of ${source} has begun, so its rows can no longer change`,
+    {
+      object: database,
+      next: `to finish it: holdfast warm-standby promote ${source}. To start again with a new standby: drop database ${quoteIdentifier(database)}`,
+    },
+  )
 }
 
 function noBackupError(source: string, unreachable: readonly Warning[], current: string | undefined): HoldfastError {
   const failed = `Cannot update the warm standby of ${source}`
-  if (unreachable.length > 0) return errors.storeUnreachable(`${failed}: ${unreachable.map(formatWarning).join('; ')}`, { object: source })
+  if (unreachable.length > 0)
+    return errors.storeUnreachable(`${failed}: ${unreachable.map(formatWarning).join('; ')}`, { object: source })
   const problem = current
     ? `its recovery point ${current} is gone, and no newer one can be applied`
     : 'it has no backup that can be applied'
@@ -265,13 +321,20 @@ async function findVerifiedSchema(services: StandbyServices, manifest: Manifest,
   return undefined
 }
 
-type AppliedPoint = Pick<VerificationRecord, 'source' | 'id' | 'manifestDigest' | 'workflowId' | 'runId' | 'schemaVerifiedIn'>
+type AppliedPoint = Pick<
+  VerificationRecord,
+  'source' | 'id' | 'manifestDigest' | 'workflowId' | 'runId' | 'schemaVerifiedIn'
+>
 
 function toRecord(applied: AppliedPoint, { content }: Manifest, seconds: number): VerificationRecord {
   const tables = `the digests of ${plural(Object.keys(content?.tables ?? {}).length, 'table')}`
   return {
     ...{ format: 'holdfast/v1', type: 'verification', ...applied, method: 'warm-standby', depth: 'list', ok: true },
-    ...{ startedAt: new Date(Date.now() - seconds * 1000).toISOString(), completedAt: new Date().toISOString(), seconds },
+    ...{
+      startedAt: new Date(Date.now() - seconds * 1000).toISOString(),
+      completedAt: new Date().toISOString(),
+      seconds,
+    },
     location: hostname(),
     checks: [{ id: 'warm-standby', name: 'rows in the warm standby', ok: true, expected: tables, actual: tables }],
   }

@@ -1,4 +1,7 @@
-/** Compares the roles of a standby's server with those of a backup, and decides which differences an update may repair. Performs no I/O. */
+/**
+ * Compares the roles of a standby's server with those of a backup, and decides which differences an update may repair.
+ * Performs no I/O.
+ */
 import { collectReachable } from '../postgres/restore/dependencies.ts'
 import type { DatabaseSetting } from '../postgres/server/server-settings.ts'
 import { quoteIdentifier, quoteLiteral } from '../postgres/sql/quote.ts'
@@ -14,7 +17,10 @@ import {
 /** The roles of one server. */
 export interface RoleCatalog {
   roles: ReadonlyMap<string, RoleAttributes>
-  /** One item for each pair of roles. `grantors` is set since PostgreSQL 16, where a REVOKE removes the grant of only one grantor. */
+  /**
+   * One item for each pair of roles. `grantors` is set since PostgreSQL 16, where a REVOKE removes the grant of only
+   * one grantor.
+   */
   memberships: readonly (RoleMembership & { grantors?: string[] | null })[]
   /** The settings of roles for all databases. Undefined if they are unknown. */
   settings: readonly DatabaseSetting[] | undefined
@@ -43,7 +49,9 @@ export interface RoleDifference {
   isAutomatic: boolean
 }
 
-/** The attributes of a new role. A role that the source has dropped is expected to have them too, so it cannot log in. */
+/**
+ * The attributes of a new role. A role that the source has dropped is expected to have them too, so it cannot log in.
+ */
 const DEFAULT_ATTRIBUTES: RoleAttributes = { flags: ['INHERIT'], connectionLimit: -1, validUntil: 'infinity' }
 
 /** Returns the differences of the role `role`, in the order in which their statements must run. */
@@ -51,15 +59,18 @@ export function diffRole(role: string, backup: RoleCatalog, server: ServerRoles)
   const others = [diffAttributes, diffMemberships, diffSettings].flatMap((diff) => diff(role, backup, server))
   if (server.roles.has(role)) return others
   if (!backup.roles.has(role)) return []
-  const statements = [`create role ${quoteIdentifier(role)}`, ...others.map((other) => other.visibleStatement ?? other.statement)]
+  const statements = [
+    `create role ${quoteIdentifier(role)}`,
+    ...others.map((other) => other.visibleStatement ?? other.statement),
+  ]
   return [{ role, problem: 'is missing', statement: statements.join('; '), isAutomatic: false }]
 }
 
 function diffAttributes(role: string, backup: RoleCatalog, server: ServerRoles): RoleDifference[] {
   const expected = backup.roles.get(role) ?? DEFAULT_ATTRIBUTES
   const actual = server.roles.get(role) ?? DEFAULT_ATTRIBUTES
-  const clauses = ROLE_FLAGS.filter((flag) => expected.flags.includes(flag) !== actual.flags.includes(flag)).map((flag) =>
-    expected.flags.includes(flag) ? flag : `NO${flag}`,
+  const clauses = ROLE_FLAGS.filter((flag) => expected.flags.includes(flag) !== actual.flags.includes(flag)).map(
+    (flag) => (expected.flags.includes(flag) ? flag : `NO${flag}`),
   )
   if (expected.connectionLimit !== actual.connectionLimit) clauses.push(`CONNECTION LIMIT ${expected.connectionLimit}`)
   if (expected.validUntil !== actual.validUntil) clauses.push(`VALID UNTIL ${quoteLiteral(expected.validUntil)}`)
@@ -73,7 +84,8 @@ function diffAttributes(role: string, backup: RoleCatalog, server: ServerRoles):
 
 /** A member can act as the role and as its groups. An administrator may have given more rights to any of them. */
 function canGrant(group: string, { roles, memberships, managed }: ServerRoles): boolean {
-  const isOrdinary = (role: string) => managed.has(role) && !roles.get(role)?.flags.some((flag) => PRIVILEGED_ATTRIBUTES.includes(flag))
+  const isOrdinary = (role: string) =>
+    managed.has(role) && !roles.get(role)?.flags.some((flag) => PRIVILEGED_ATTRIBUTES.includes(flag))
   return [...collectReachable([group], (role) => listGroups(role, memberships))].every(isOrdinary)
 }
 
@@ -86,7 +98,11 @@ function diffMemberships(role: string, backup: RoleCatalog, server: ServerRoles)
   const inheritsByDefault = backup.roles.get(role)?.flags.includes('INHERIT') ?? true
   const formatOptions = ({ isAdmin, inherits = inheritsByDefault, canSet }: RoleMembership): string => {
     if (!server.hasMembershipOptions) return isAdmin ? ' with admin option' : ''
-    const options = [isAdmin && 'admin true', !(inherits && inheritsByDefault) && `inherit ${inherits}`, !canSet && 'set false']
+    const options = [
+      isAdmin && 'admin true',
+      !(inherits && inheritsByDefault) && `inherit ${inherits}`,
+      !canSet && 'set false',
+    ]
     return options.some(Boolean) ? ` with ${options.filter(Boolean).join(', ')}` : ''
   }
 
@@ -98,9 +114,14 @@ function diffMemberships(role: string, backup: RoleCatalog, server: ServerRoles)
     const statements = grantors.map((grantor) => `revoke ${groupName} from ${roleName}${grantor}`)
     if (wanted) statements.push(`grant ${groupName} to ${roleName}${formatOptions(wanted)}`)
 
-    // An older server has no way to withhold the rights of one group, so the grant would give the member more than the source does.
-    const isWidened = !server.hasMembershipOptions && wanted && (!wanted.canSet || (wanted.inherits === false && inheritsByDefault))
-    const problem = wanted && found ? `has other options as a member of ${group}` : `is ${wanted ? 'not' : 'still'} a member of ${group}`
+    // An older server has no way to withhold the rights of one group, so the grant would give the member more than the
+    // source does.
+    const isWidened =
+      !server.hasMembershipOptions && wanted && (!wanted.canSet || (wanted.inherits === false && inheritsByDefault))
+    const problem =
+      wanted && found
+        ? `has other options as a member of ${group}`
+        : `is ${wanted ? 'not' : 'still'} a member of ${group}`
     const isAutomatic = server.managed.has(role) && (!wanted || (canGrant(group, server) && !isWidened))
     return { role, problem, statement: statements.join('; '), isAutomatic }
   })
@@ -121,6 +142,11 @@ function diffSettings(role: string, backup: RoleCatalog, server: ServerRoles): R
       return { ...common, problem: `has the setting ${name}, which it does not have on the source`, statement }
     }
     const problem = found ? `has another value of ${name}` : `lacks the setting ${name}`
-    return { ...common, problem, statement: formatSettingStatement(wanted), visibleStatement: formatVisibleSetting(wanted) }
+    return {
+      ...common,
+      problem,
+      statement: formatSettingStatement(wanted),
+      visibleStatement: formatVisibleSetting(wanted),
+    }
   })
 }

@@ -41,8 +41,9 @@ const BATCH_BYTES = 1024 ** 2
 /**
  * Compares the given ranges of two dumps, and writes the differing rows to files in the new folder `dir`.
  *
- * Each row adds its hash to a bucket, or subtracts it. Rows whose bucket ends at zero exist on both sides. Further rounds with other
- * buckets remove the equal rows that have shared a bucket with a difference. The few that may remain are deleted and inserted again.
+ * Each row adds its hash to a bucket, or subtracts it. Rows whose bucket ends at zero exist on both sides. Further
+ * rounds with other buckets remove the equal rows that have shared a bucket with a difference. The few that may remain
+ * are deleted and inserted again.
  *
  * @returns The difference by table. A table without a difference may be missing.
  * @throws SPACE_SHORT if the worker's disk is too small.
@@ -59,7 +60,9 @@ export async function diffRows(
   for (let round = 0, bytes = countBytes(texts); round < MAX_ROUNDS; round += 1) {
     const sums = new Int32Array(2 ** Math.min(MAX_BUCKET_BITS, Math.max(12, Math.ceil(Math.log2(bytes / 16)))))
     const scanBoth = (visit: (side: number) => RowVisitor, name?: string) =>
-      runBoth(texts.map((text, side) => scanRows(text, { round, sums }, visit(side), name && join(dir, `${name}-${side}`))))
+      runBoth(
+        texts.map((text, side) => scanRows(text, { round, sums }, visit(side), name && join(dir, `${name}-${side}`))),
+      )
 
     // Reading a range decrypts and decompresses its whole object, which should happen only once.
     const isCopied = round === 0 && bytes <= Math.min(MAX_COPIED_BYTES, (await readFreeBytes(dir)) / 4)
@@ -78,7 +81,12 @@ export async function diffRows(
 
   const [deleted, inserted] = files.map((side) => Map.groupBy(side, ({ table }) => table))
   const tables = new Set(files.flat().map(({ table }) => table))
-  return new Map(Array.from(tables, (table) => [table, { deleted: deleted?.get(table) ?? [], inserted: inserted?.get(table) ?? [] }]))
+  return new Map(
+    Array.from(tables, (table) => [
+      table,
+      { deleted: deleted?.get(table) ?? [], inserted: inserted?.get(table) ?? [] },
+    ]),
+  )
 }
 
 /** Waits for all scans even if one fails, so that none writes to a folder that is being removed. */
@@ -87,7 +95,8 @@ async function runBoth<T>(scans: Promise<T>[]): Promise<T[]> {
   return Promise.all(scans)
 }
 
-const countBytes = (texts: readonly TableText[]): number => texts.flatMap(({ parts }) => parts).reduce((sum, { bytes }) => sum + bytes, 0)
+const countBytes = (texts: readonly TableText[]): number =>
+  texts.flatMap(({ parts }) => parts).reduce((sum, { bytes }) => sum + bytes, 0)
 
 function selectText(dump: Pick<StoredRows, 'read'>, ranges: readonly TableRange[]): TableText {
   const parts = Array.from(Map.groupBy(ranges, ({ id }) => id).values(), (group) => ({
@@ -104,17 +113,25 @@ const toText = (files: readonly RowFile[]): TableText => ({
 
 /** Yields the COPY text of the files. */
 export async function* readRowFiles(files: readonly Pick<RowFile, 'path' | 'start' | 'end'>[]): AsyncGenerator<Buffer> {
-  for (const { path, start, end } of files) yield* createReadStream(path, { start, end: end - 1, highWaterMark: BATCH_BYTES })
+  for (const { path, start, end } of files)
+    yield* createReadStream(path, { start, end: end - 1, highWaterMark: BATCH_BYTES })
 }
 
 /** Receives the bucket of a row and its hash, which is odd. Returns true if the row is to be written. */
 type RowVisitor = (bucket: number, hash: number) => boolean
 
 /** Passes each row to `visit`. With `path`, writes the selected rows to that file, and returns their places. */
-async function scanRows(text: TableText, { round, sums }: { round: number; sums: Int32Array }, visit: RowVisitor, path = '') {
+async function scanRows(
+  text: TableText,
+  { round, sums }: { round: number; sums: Int32Array },
+  visit: RowVisitor,
+  path = '',
+) {
   const shift = 32 - Math.log2(sums.length)
   const chunks = text.read()[Symbol.asyncIterator]()
-  const reader = new ByteReader({ [Symbol.asyncIterator]: () => chunks }, () => errors.integrity('The dump ends in the middle of a table'))
+  const reader = new ByteReader({ [Symbol.asyncIterator]: () => chunks }, () =>
+    errors.integrity('The dump ends in the middle of a table'),
+  )
   const file = path ? await open(path, 'w', 0o600) : undefined
   const files: RowFile[] = []
 
@@ -144,7 +161,10 @@ async function scanRows(text: TableText, { round, sums }: { round: number; sums:
   }
 }
 
-/** Moves the rows for which `isSelected` is true to the start of `batch`, and returns them. It gets both halves of each row's hash. */
+/**
+ * Moves the rows for which `isSelected` is true to the start of `batch`, and returns them. It gets both halves of each
+ * row's hash.
+ */
 function filterRows(batch: Buffer, digest: RowDigest, isSelected: (one: number, two: number) => boolean): Buffer {
   const view = new DataView(batch.buffer, batch.byteOffset, batch.length)
   let length = 0

@@ -1,8 +1,9 @@
 /**
  * Records which roles Holdfast has created for a warm standby.
  *
- * Each of them is a member of the standby's marker role, which has no privileges. The membership is created together with the role, so it
- * survives a failed load and a rebuild. A role that someone creates again under the same name does not have it.
+ * Each of them is a member of the standby's marker role, which has no privileges. The membership is created together
+ * with the role, so it survives a failed load and a rebuild. A role that someone creates again under the same name does
+ * not have it.
  */
 import type { Warning } from '../core/warnings.ts'
 import { type Client, queryRows, queryValue } from '../postgres/connection/client.ts'
@@ -11,7 +12,8 @@ import type { LoadJob } from '../drivers/postgres-logical/load/load-job.ts'
 import { loadRoles } from '../drivers/postgres-logical/load/roles-and-database.ts'
 import { type StandbyContext, formatMarkerName } from './standby-server.ts'
 
-const hasRole = (on: Client | string, role: string) => queryValue<boolean>(on, 'select to_regrole($1) is not null', quoteIdentifier(role))
+const hasRole = (on: Client | string, role: string) =>
+  queryValue<boolean>(on, 'select to_regrole($1) is not null', quoteIdentifier(role))
 
 /** Creates the marker role of a standby unless it exists, and returns its name. */
 export async function ensureMarker(on: Client | string, source: string): Promise<string> {
@@ -21,12 +23,16 @@ export async function ensureMarker(on: Client | string, source: string): Promise
 }
 
 /**
- * Creates the roles `names` of the backup for a standby, without privileged attributes and without memberships. `syncRoles` adds the
- * memberships that are safe.
+ * Creates the roles `names` of the backup for a standby, without privileged attributes and without memberships.
+ * `syncRoles` adds the memberships that are safe.
  *
  * @returns A warning for each statement that failed.
  */
-export async function createStandbyRoles({ source }: StandbyContext, load: LoadJob, names: readonly string[]): Promise<Warning[]> {
+export async function createStandbyRoles(
+  { source }: StandbyContext,
+  load: LoadJob,
+  names: readonly string[],
+): Promise<Warning[]> {
   if (names.length === 0) return []
   return loadRoles(load, { names, isCopy: true, marker: await ensureMarker(load.connection, source) })
 }

@@ -21,7 +21,12 @@ import {
  *
  * @param report - Receives a line when the database opens, and after each of the user's steps.
  */
-export function promoteDirectly(services: StandbyServices, target: PromotionTarget, driver: DriverContext, report: (line: string) => void) {
+export function promoteDirectly(
+  services: StandbyServices,
+  target: PromotionTarget,
+  driver: DriverContext,
+  report: (line: string) => void,
+) {
   const { source } = target
   return runPromotionSequence({
     complete: () => preparePromotion(services, target, driver),
@@ -40,8 +45,16 @@ export function promoteDirectly(services: StandbyServices, target: PromotionTarg
   })
 }
 
-/** Runs the user's steps in order. A step that fails, or needs a person or another host, stops them. Returns a warning for each that is left. */
-async function runSteps(config: Config, source: string, signal: AbortSignal, report: (line: string) => void): Promise<Warning[]> {
+/**
+ * Runs the user's steps in order. A step that fails, or needs a person or another host, stops them. Returns a warning
+ * for each that is left.
+ */
+async function runSteps(
+  config: Config,
+  source: string,
+  signal: AbortSignal,
+  report: (line: string) => void,
+): Promise<Warning[]> {
   const context = getStandbySwitch(config, source)
   const steps = listSteps(context.group).map(({ step }) => step)
   for (const [index, step] of steps.entries()) {
@@ -49,10 +62,16 @@ async function runSteps(config: Config, source: string, signal: AbortSignal, rep
     try {
       if (step.type === 'manual' || host) throw new Error(`it needs ${host ? `the worker of ${host}` : 'a person'}`)
       const limit = AbortSignal.any([signal, AbortSignal.timeout(parseDurationMs(step.timeout))])
-      const { detail } = await getStepType(step).run(step, { ...context, signal: limit, requireCurrent: async () => {} })
+      const { detail } = await getStepType(step).run(step, {
+        ...context,
+        signal: limit,
+        requireCurrent: async () => {},
+      })
       report(`${step.name}: ${detail}`)
     } catch (error) {
-      const left = steps.slice(index).map((other) => `do the step ${other.name} by hand: ${getStepType(other).describe(other, context)}`)
+      const left = steps
+        .slice(index)
+        .map((other) => `do the step ${other.name} by hand: ${getStepType(other).describe(other, context)}`)
       return toWarnings('step-failed', `the step ${step.name} was not done: ${messageOf(error)}`, ...left)
     }
   }

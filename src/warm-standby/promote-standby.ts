@@ -1,4 +1,7 @@
-/** Promotes a warm standby: completes its load, gives it its name, and opens it. Each step can be repeated after a crash. */
+/**
+ * Promotes a warm standby: completes its load, gives it its name, and opens it. Each step can be repeated after a
+ * crash.
+ */
 import { LOCAL_IO_MS, allowSilence } from '../util/concurrency/watchdog.ts'
 import type { PendingKey, StandbyDifference } from '../contract/warm-standby.ts'
 import { HoldfastError, amendError } from '../core/errors.ts'
@@ -18,7 +21,10 @@ import {
 } from '../drivers/postgres-logical/database-properties.ts'
 import { dropDatabase, swapDatabaseNames } from '../drivers/postgres-logical/database-swap.ts'
 import { dumpDefinitions } from '../drivers/postgres-logical/definitions/check-staged.ts'
-import { type MissingDefinition, listMissingDefinitions } from '../drivers/postgres-logical/definitions/missing-definitions.ts'
+import {
+  type MissingDefinition,
+  listMissingDefinitions,
+} from '../drivers/postgres-logical/definitions/missing-definitions.ts'
 import { selectSessionSettings } from '../drivers/postgres-logical/live-settings.ts'
 import { runExtensionSteps } from '../drivers/postgres-logical/load/extension-steps.ts'
 import { runRestorePass } from '../drivers/postgres-logical/load/load-archive.ts'
@@ -39,7 +45,11 @@ import { describeValuesAhead } from '../drivers/postgres-logical/load/transactio
 import { readAdminStatements, replaceMissingPolicies } from '../drivers/postgres-logical/load/unprivileged-load.ts'
 import { requireComplete } from '../drivers/postgres-logical/require-complete.ts'
 import { describeForeignSessions, findDatabaseOid } from '../drivers/postgres-logical/restore-target.ts'
-import { compareDefinitions, handOverAndCheck, stagingReplacedError } from '../drivers/postgres-logical/stage-database.ts'
+import {
+  compareDefinitions,
+  handOverAndCheck,
+  stagingReplacedError,
+} from '../drivers/postgres-logical/stage-database.ts'
 import { checkExtensionsWork } from '../drivers/postgres-logical/verify.ts'
 import { listConstraints, planForeignKeys, validateKeys } from './foreign-keys.ts'
 import { releaseRoles } from './marker-role.ts'
@@ -65,29 +75,41 @@ export interface CompletedStandby {
   /** The time up to which it has the writes of the source (ISO 8601). */
   dataTime: string
   pendingKeys: PendingKey[]
-  /** The first constraints, indexes, triggers and policies of the backup that the database lacks, by their labels. Each has a warning. */
+  /**
+   * The first constraints, indexes, triggers and policies of the backup that the database lacks, by their labels. Each
+   * has a warning.
+   */
   missingDefinitions?: string[]
   notes: string[]
   warnings: Warning[]
 }
 
-export const getPointTime = ({ createdAt, consistency }: Manifest): string => getDataTime({ createdAt, dataTime: consistency.dataTime })
+export const getPointTime = ({ createdAt, consistency }: Manifest): string =>
+  getDataTime({ createdAt, dataTime: consistency.dataTime })
 
 /** The costs of a promotion, as measured on two cores. */
 const BASE_SECONDS = 5
 const SECONDS_PER_ENTRY = 0.001
 const VALIDATED_BYTES_PER_SECOND = 150e6
 
-/** Estimates the seconds from the confirmation of a promotion until the database accepts writes, if no backup has to be applied first. */
-export async function estimatePromotion({ connection, signal }: StandbyContext, { database, point, details }: Standby): Promise<number> {
+/**
+ * Estimates the seconds from the confirmation of a promotion until the database accepts writes, if no backup has to be
+ * applied first.
+ */
+export async function estimatePromotion(
+  { connection, signal }: StandbyContext,
+  { database, point, details }: Standby,
+): Promise<number> {
   const entries = await readEntries(point)
   const { readBytes } = await withClient(connection, { database, signal }, (client) => planForeignKeys(client, entries))
-  return Math.round(BASE_SECONDS + entries.length * SECONDS_PER_ENTRY + readBytes / VALIDATED_BYTES_PER_SECOND + details.viewSeconds)
+  return Math.round(
+    BASE_SECONDS + entries.length * SECONDS_PER_ENTRY + readBytes / VALIDATED_BYTES_PER_SECOND + details.viewSeconds,
+  )
 }
 
 /**
- * Creates the remaining objects of a standby, and assigns the owners and privileges. An object that is missing then is a warning.
- * Afterwards, no backup can be applied to the standby.
+ * Creates the remaining objects of a standby, and assigns the owners and privileges. An object that is missing then is
+ * a warning. Afterwards, no backup can be applied to the standby.
  *
  * @param isDrill - If true, the database is a copy, which must not act as production.
  * @throws VERIFY_FAILED if a table would lack its row security.
@@ -111,7 +133,11 @@ export function completeStandby(locked: LockedStandby, standby: Standby, isDrill
     if (standby.details.phase === 'creating') {
       if (isDrill) await pauseJobs(load)
       const { pendingKeys, warnings } = await createDeferredObjects({ ...opened, load }, archive, existing)
-      await updateDetails(load, standby, { phase: 'handing-over', pendingKeys, warnings: [...standby.details.warnings, ...warnings] })
+      await updateDetails(load, standby, {
+        phase: 'handing-over',
+        pendingKeys,
+        warnings: [...standby.details.warnings, ...warnings],
+      })
     }
 
     // The owners refresh their materialized views now.
@@ -119,26 +145,38 @@ export function completeStandby(locked: LockedStandby, standby: Standby, isDrill
     load.login.views = archive.views
     const { problems, pendingKeys = [] } = standby.details
     const owner = plan.mapping.roles.get(properties.owner) ?? plan.properties.owner
-    const handedOver = await allowSilence(handOverAndCheck({ job, load, plan, owner, problems, isCopy: false, contents }), LOCAL_IO_MS)
+    const handedOver = await allowSilence(
+      handOverAndCheck({ job, load, plan, owner, problems, isCopy: false, contents }),
+      LOCAL_IO_MS,
+    )
 
     const connection = withDatabase(load.connection, load.database)
     const pendingNames = pendingKeys.map(({ name }) => unquoteIdentifier(name))
     const incomplete = await listIncompleteObjects(connection, plan.entries, pendingNames)
 
-    // A pending key may be on the partitions of its table for now. The validation of the keys reports any problem with it.
-    const isPending = ({ kind, name }: TocEntry) => kind === 'FK CONSTRAINT' && pendingNames.some((key) => name.endsWith(` ${key}`))
+    // A pending key may be on the partitions of its table for now. The validation of the keys reports any problem with
+    // it.
+    const isPending = ({ kind, name }: TocEntry) =>
+      kind === 'FK CONSTRAINT' && pendingNames.some((key) => name.endsWith(` ${key}`))
     const missing = await listMissingDefinitions(skipEntries(load, isPending), plan)
 
     // The promotion may have applied another recovery point than the last update.
     const roles = await updateRoles(locked, opened, standby)
 
     const warnings = [
-      ...[...listKnownLosses(opened, standby), ...opened.warnings, ...handedOver, ...incomplete.map(toIncompleteWarning)],
+      ...[
+        ...listKnownLosses(opened, standby),
+        ...opened.warnings,
+        ...handedOver,
+        ...incomplete.map(toIncompleteWarning),
+      ],
       ...toWarnings('not-restored', ...describeFirst(missing.map(describeMissing), 'objects are missing')),
       ...toWarnings('privileges', ...describeFirst(listMessages(roles, false), 'differences of roles remain')),
       ...toWarnings(
         'not-restored',
-        standby.hasLostRows ? 'the unlogged tables are empty, because the server of the standby has crashed' : undefined,
+        standby.hasLostRows
+          ? 'the unlogged tables are empty, because the server of the standby has crashed'
+          : undefined,
       ),
     ]
     const subscriptions = plan.entries.filter((entry) => entry.kind === 'SUBSCRIPTION' && !load.shouldSkip?.(entry))
@@ -161,7 +199,9 @@ const MAX_LISTED = 50
 
 /** Returns the first messages, and then the number of the others, followed by `rest`. */
 const describeFirst = (messages: readonly string[], rest: string): string[] =>
-  messages.length > MAX_LISTED ? [...messages.slice(0, MAX_LISTED), `${messages.length - MAX_LISTED} more ${rest}`] : [...messages]
+  messages.length > MAX_LISTED
+    ? [...messages.slice(0, MAX_LISTED), `${messages.length - MAX_LISTED} more ${rest}`]
+    : [...messages]
 
 const listMessages = (differences: readonly StandbyDifference[], areAccepted: boolean): string[] =>
   differences.filter(({ isAccepted = false }) => isAccepted === areAccepted).map(({ message }) => message)
@@ -182,7 +222,9 @@ async function createDeferredObjects(opened: StandbyLoad, archive: LocalArchive,
   const pending = await withLoadSession(load, async (client) => {
     const added = []
     for (const key of (await planForeignKeys(client, entries)).deferred) {
-      const isAdded = (await listConstraints(client, key)).length > 0 || (await addNotValid(client, key.entry.sql.trim())) === undefined
+      const isAdded =
+        (await listConstraints(client, key)).length > 0 ||
+        (await addNotValid(client, key.entry.sql.trim())) === undefined
       if (isAdded) added.push(key)
     }
     return added
@@ -190,13 +232,18 @@ async function createDeferredObjects(opened: StandbyLoad, archive: LocalArchive,
   const pendingIds = new Set(pending.map(({ entry }) => entry.id))
 
   // The sequences may be ahead, if a later backup was applied only in part.
-  const isRemaining = (entry: TocEntry) => deferred.has(entry.id) && !pendingIds.has(entry.id) && !existing.has(describeEntry(entry))
+  const isRemaining = (entry: TocEntry) =>
+    deferred.has(entry.id) && !pendingIds.has(entry.id) && !existing.has(describeEntry(entry))
   const remaining = entries.filter((entry) => entry.kind === 'SEQUENCE SET' || isRemaining(entry))
-  const problems = await allowSilence(runRestorePass({ ...load, jobs: 1 }, archive, { entries: remaining }), LOCAL_IO_MS)
+  const problems = await allowSilence(
+    runRestorePass({ ...load, jobs: 1 }, archive, { entries: remaining }),
+    LOCAL_IO_MS,
+  )
 
   // The owners refresh their views later, unless they are superusers.
   const hasSuperuserView = entries.some(
-    ({ kind, owner }) => kind === 'MATERIALIZED VIEW' && rights.superusers.includes(plan.mapping.roles.get(owner) ?? owner),
+    ({ kind, owner }) =>
+      kind === 'MATERIALIZED VIEW' && rights.superusers.includes(plan.mapping.roles.get(owner) ?? owner),
   )
   problems.push(...(await allowSilence(finishArchive(load, hasSuperuserView ? archive.views : []), LOCAL_IO_MS)))
 
@@ -214,8 +261,8 @@ async function createDeferredObjects(opened: StandbyLoad, archive: LocalArchive,
 }
 
 /**
- * Gives a completed standby the owner, settings and privileges of the source's database. The transaction that lets clients connect also
- * drops the record, so no later run takes the database for a standby.
+ * Gives a completed standby the owner, settings and privileges of the source's database. The transaction that lets
+ * clients connect also drops the record, so no later run takes the database for a standby.
  */
 export async function openStandby(locked: LockedStandby, standby: Standby): Promise<Warning[]> {
   const { connection, signal } = locked
@@ -226,15 +273,28 @@ export async function openStandby(locked: LockedStandby, standby: Standby): Prom
   await resetSearchPaths(database, plan.properties.settings, target.role)
   const allowed = plan.properties.settings.filter((setting) => !plan.rejectedSettings.includes(setting))
   const rejected = await applyDatabaseSettings(database, allowed, target.live)
-  const missing = await (await selectSessionSettings(job, recorded)).describeDifferences(withDatabase(connection, standby.database))
-  await applyDatabaseProperties(database, { ...plan.properties, settings: [] }, target.live, `drop schema ${STANDBY_SCHEMA} cascade`)
+  const missing = await (await selectSessionSettings(job, recorded)).describeDifferences(
+    withDatabase(connection, standby.database),
+  )
+  await applyDatabaseProperties(
+    database,
+    { ...plan.properties, settings: [] },
+    target.live,
+    `drop schema ${STANDBY_SCHEMA} cascade`,
+  )
   return [...describeRejectedSettings(planned), ...toWarnings('settings', ...rejected, ...missing)]
 }
 
-/** Removes the search paths that an earlier update has given to roles in this database, and that the backup no longer has. */
+/**
+ * Removes the search paths that an earlier update has given to roles in this database, and that the backup no longer
+ * has.
+ */
 function resetSearchPaths(target: LoadTarget, planned: readonly DatabaseSetting[], login: string): Promise<void> {
   const isOutdated = ({ role, name }: DatabaseSetting) =>
-    name === 'search_path' && role !== null && role !== login && !planned.some((other) => other.role === role && other.name === name)
+    name === 'search_path' &&
+    role !== null &&
+    role !== login &&
+    !planned.some((other) => other.role === role && other.name === name)
   return withLoadSession(target, async (client) => {
     for (const setting of (await readDatabaseProperties(client)).settings.filter(isOutdated)) {
       // If the login may not reset the setting, an administrator has made it on purpose.
@@ -290,7 +350,9 @@ export async function commitPromotion(
   return [...warnings, ...(await testWrite(locked, database))]
 }
 
-/** Removes the login, the marker role and the temporary databases of a promoted standby, and validates its foreign keys. */
+/**
+ * Removes the login, the marker role and the temporary databases of a promoted standby, and validates its foreign keys.
+ */
 export async function finishPromotion(
   context: StandbyContext,
   { database, pendingKeys }: Pick<CompletedStandby, 'database' | 'pendingKeys'>,
@@ -308,7 +370,11 @@ export async function finishPromotion(
  *
  * @returns `seconds`, the time until the copy accepted writes, without the time for copying.
  */
-export async function promoteCopy<T>(locked: LockedStandby, original: Standby, check: (connection: string) => Promise<T>) {
+export async function promoteCopy<T>(
+  locked: LockedStandby,
+  original: Standby,
+  check: (connection: string) => Promise<T>,
+) {
   const { connection, lock } = locked
   const database = createTemporaryName(locked.source)
   const name = quoteIdentifier(database)

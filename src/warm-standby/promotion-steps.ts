@@ -1,4 +1,7 @@
-/** Previews and performs the promotion of a warm standby. Nothing here needs the source, a repository or Temporal to answer. */
+/**
+ * Previews and performs the promotion of a warm standby. Nothing here needs the source, a repository or Temporal to
+ * answer.
+ */
 import { once } from 'node:events'
 import { rm } from 'node:fs/promises'
 import { getSourceConfig } from '../config/lookup.ts'
@@ -14,10 +17,24 @@ import { chooseForRestore } from '../core/retention/shrink.ts'
 import { createDamageTest, listApplicablePoints, selectStandbyPoint } from '../core/warm-standby.ts'
 import { type Warning, dedupeWarnings, formatWarning } from '../core/warnings.ts'
 import { describeForeignSessions, findDatabaseOid } from '../drivers/postgres-logical/restore-target.ts'
-import { type CompletedStandby, commitPromotion, completeStandby, finishPromotion, getPointTime, promoteCopy } from './promote-standby.ts'
+import {
+  type CompletedStandby,
+  commitPromotion,
+  completeStandby,
+  finishPromotion,
+  getPointTime,
+  promoteCopy,
+} from './promote-standby.ts'
 import { findUnfinishedPromotion, removePromotionRecord, savePromotionRecord } from './promotion-record.ts'
 import { type Standby, readStandby } from './standby-record.ts'
-import { type StandbyContext, dropLeftovers, getPromotedName, preemptDrill, requireFreeName, withStandbyLock } from './standby-server.ts'
+import {
+  type StandbyContext,
+  dropLeftovers,
+  getPromotedName,
+  preemptDrill,
+  requireFreeName,
+  withStandbyLock,
+} from './standby-server.ts'
 import { findRebuildReason, findStandby } from './update-standby.ts'
 import { describeConnection, parseConnection, withClient, withDatabase } from '../postgres/connection/client.ts'
 import { recordNote } from '../restore/record-repair.ts'
@@ -69,12 +86,17 @@ async function requireStandby(services: StandbyServices, context: StandbyContext
   )
 }
 
-/** Returns true if the source's server accepts or refuses a session, false if it is silent or down, and otherwise undefined. */
+/**
+ * Returns true if the source's server accepts or refuses a session, false if it is silent or down, and otherwise
+ * undefined.
+ */
 async function isSourceAnswering(services: StandbyServices, source: string): Promise<boolean | undefined> {
   const signal = AbortSignal.timeout(SOURCE_TIMEOUT_MS)
-  const probe = async () => withClient(await services.liveConnection(source), { signal, isPooled: true }, async () => true)
+  const probe = async () =>
+    withClient(await services.liveConnection(source), { signal, isPooled: true }, async () => true)
   const classify = (error: unknown) => {
-    // Only a server sends a SQLSTATE, and 57P03 means that it is starting or shutting down. Without the secret, nothing is known.
+    // Only a server sends a SQLSTATE, and 57P03 means that it is starting or shutting down. Without the secret, nothing
+    // is known.
     if (!hasErrorCode(error, 'SOURCE_UNREACHABLE', 'CANCELLED')) return undefined
     const code = String(error.details['sqlstate'])
     return /^\d\w{4}$/.test(code) && code !== '57P03'
@@ -91,7 +113,12 @@ function describeSource(source: string, isAnswering: boolean | undefined): strin
     : `The source ${source} does not answer from here. ${unfenced}: if it returns, keep the applications away from it.`
 }
 
-async function chooseTarget(services: StandbyServices, context: StandbyContext, standby: Standby, named: string | undefined) {
+async function chooseTarget(
+  services: StandbyServices,
+  context: StandbyContext,
+  standby: Standby,
+  named: string | undefined,
+) {
   const { source } = context
   const current = standby.point.manifest
   const kept = {
@@ -99,7 +126,8 @@ async function chooseTarget(services: StandbyServices, context: StandbyContext, 
     manifest: current,
     opened: undefined,
   }
-  if (named === current.id || (named === undefined && standby.details.phase !== 'standby')) return { ...kept, warnings: [] }
+  if (named === current.id || (named === undefined && standby.details.phase !== 'standby'))
+    return { ...kept, warnings: [] }
   requireUnpromoted(context, standby)
 
   const { points, warnings } = await listReachablePoints(services, source, REPOSITORY_TIMEOUT_SECONDS)
@@ -110,7 +138,8 @@ async function chooseTarget(services: StandbyServices, context: StandbyContext, 
       next: `promote the standby as it is: holdfast warm-standby promote ${source} ${current.id}`,
     })
   const { shrink } = listApplicablePoints(points, Date.now())
-  const id = named === undefined ? selectStandbyPoint(points, current, Date.now())?.id : choosePoint(points, source, named).id
+  const id =
+    named === undefined ? selectStandbyPoint(points, current, Date.now())?.id : choosePoint(points, source, named).id
   const point = points.find((listed) => listed.id === (id ?? current.id))
   // The standby does not need the stored objects of the recovery point that it has.
   if (point && !(point.id === current.id && createDamageTest(points)(point))) {
@@ -136,18 +165,27 @@ async function chooseTarget(services: StandbyServices, context: StandbyContext, 
 }
 
 /**
- * Chooses the recovery point of a promotion, and describes the loss. Changes nothing, apart from ending a drill of the standby.
+ * Chooses the recovery point of a promotion, and describes the loss. Changes nothing, apart from ending a drill of the
+ * standby.
  *
- * @param named - The ID of a recovery point, which may be older than the standby or held back. By default, the newest that is not.
+ * @param named - The ID of a recovery point, which may be older than the standby or held back. By default, the newest
+ *   that is not.
  * @throws NOT_FOUND if there is no standby, or no such recovery point.
  */
-export async function previewPromotion(services: StandbyServices, source: string, named: string | undefined, driver: DriverContext) {
+export async function previewPromotion(
+  services: StandbyServices,
+  source: string,
+  named: string | undefined,
+  driver: DriverContext,
+) {
   const answering = isSourceAnswering(services, source)
   const context = await openStandbyContext(services, source, driver)
   await preemptDrill(context)
   const id = named === 'latest' ? undefined : named
   const unfinished = await findResumablePromotion(context)
-  const { preview, ...plan } = unfinished ? planResumption(context, unfinished, id) : await planPromotion(services, context, id)
+  const { preview, ...plan } = unfinished
+    ? planResumption(context, unfinished, id)
+    : await planPromotion(services, context, id)
   const sourceNote = describeSource(source, await answering)
   preview.notes?.unshift(sourceNote)
   return { ...plan, preview, sourceNote, maySourceAcceptWrites: (await answering) !== false }
@@ -174,13 +212,19 @@ function planResumption(
   const preview = {
     action: `Finish the promotion of the warm standby of ${source} to the database ${database} on ${settings.server}`,
     loss: ['Nothing further. The database keeps its rows.'],
-    notes: ['An earlier promotion was interrupted. This one validates the remaining foreign keys, and runs all configured steps again.'],
+    notes: [
+      'An earlier promotion was interrupted. This one validates the remaining foreign keys, and runs all configured steps again.',
+    ],
     fingerprint: `${source}/${id}`,
   }
   return { preview, target: { source, id, isNamed: true }, warnings: [] }
 }
 
-async function planPromotion(services: StandbyServices, context: StandbyContext, named: string | undefined): Promise<PromotionPlan> {
+async function planPromotion(
+  services: StandbyServices,
+  context: StandbyContext,
+  named: string | undefined,
+): Promise<PromotionPlan> {
   const { source } = context
   const standby = await requireStandby(services, context)
   const { target, manifest, opened, warnings } = await chooseTarget(services, context, standby, named)
@@ -188,12 +232,15 @@ async function planPromotion(services: StandbyServices, context: StandbyContext,
   if (standby.database !== database) await requireFreeName(context, manifest)
 
   const current = standby.point.manifest
-  // If the recovery point cannot be read, the promotion reports that, with the command that promotes the standby as it is.
+  // If the recovery point cannot be read, the promotion reports that, with the command that promotes the standby as it
+  // is.
   const rebuildReason =
     opened &&
-    (await withRepositoryTimeout(findRebuildReason(standby, opened), target.repository ?? '', REPOSITORY_TIMEOUT_SECONDS).catch(
-      () => undefined,
-    ))
+    (await withRepositoryTimeout(
+      findRebuildReason(standby, opened),
+      target.repository ?? '',
+      REPOSITORY_TIMEOUT_SECONDS,
+    ).catch(() => undefined))
   const asItIs = `To promote it at once, with the data of ${formatLocalTime(getPointTime(current), 'seconds')}: holdfast warm-standby promote ${source} ${current.id}`
   const catchUp = rebuildReason
     ? `The standby must be REBUILT first, because ${rebuildReason}. Its last load took ${formatDuration(standby.details.loadSeconds)}. ${asItIs}`
@@ -202,14 +249,20 @@ async function planPromotion(services: StandbyServices, context: StandbyContext,
   const sessions = await describeForeignSessions(context.connection, standby.database)
   const preview: Preview = {
     action: `Promote the warm standby of ${source} to the database ${database} on ${context.settings.server}, with the recovery point ${manifest.id}`,
-    loss: [`All writes to ${source} since ${formatLocalTime(dataTime, 'seconds')}, which was ${formatTimeSpan(dataTime)} ago.`],
+    loss: [
+      `All writes to ${source} since ${formatLocalTime(dataTime, 'seconds')}, which was ${formatTimeSpan(dataTime)} ago.`,
+    ],
     notes: [
       ...(manifest.id === current.id ? [] : [catchUp]),
       ...(standby.details.phase === 'standby' ? [] : ['An earlier promotion was interrupted. This one continues it.']),
       ...(sessions ? [`${sessions}. They must be closed, because the database is renamed.`] : []),
-      ...dedupeWarnings([...warnings, ...standby.details.warnings, ...(standby.details.differences ?? [])]).map(formatWarning),
+      ...dedupeWarnings([...warnings, ...standby.details.warnings, ...(standby.details.differences ?? [])]).map(
+        formatWarning,
+      ),
     ],
-    background: ['Afterwards, Holdfast never writes to this database again. Foreign keys of large tables are validated once it is open.'],
+    background: [
+      'Afterwards, Holdfast never writes to this database again. Foreign keys of large tables are validated once it is open.',
+    ],
     fingerprint: `${source}/${manifest.id}`,
   }
   return { preview, target, warnings }
@@ -229,14 +282,20 @@ export async function preparePromotion(
     const standby = await requireStandby(services, locked)
     const current = standby.point.manifest
     // IDs begin with the time of the backup.
-    if (current.id === id || (!isNamed && !target.repository && current.id > id)) return completeStandby(locked, standby)
+    if (current.id === id || (!isNamed && !target.repository && current.id > id))
+      return completeStandby(locked, standby)
 
     requireUnpromoted(locked, standby)
-    const moved = await applyPoint(services, locked, standby, { id, repository, check: 'never' }).catch((error: unknown) => {
-      if (!(error instanceof HoldfastError) || locked.signal.aborted) throw error
-      const next = `${error.next}; or promote the standby as it is: holdfast warm-standby promote ${source} ${current.id}`
-      throw amendError(error, { message: `Cannot apply ${id}, so the standby was not promoted: ${error.message}`, next })
-    })
+    const moved = await applyPoint(services, locked, standby, { id, repository, check: 'never' }).catch(
+      (error: unknown) => {
+        if (!(error instanceof HoldfastError) || locked.signal.aborted) throw error
+        const next = `${error.next}; or promote the standby as it is: holdfast warm-standby promote ${source} ${current.id}`
+        throw amendError(error, {
+          message: `Cannot apply ${id}, so the standby was not promoted: ${error.message}`,
+          next,
+        })
+      },
+    )
     return completeStandby(locked, moved.standby)
   })
 }
@@ -250,7 +309,12 @@ function describeNextBackup({ discovered }: Config, source: string, database: st
 }
 
 /** Opens a completed standby to clients. Idempotent. */
-export async function openPromotion(services: StandbyServices, source: string, completed: CompletedStandby, driver: DriverContext) {
+export async function openPromotion(
+  services: StandbyServices,
+  source: string,
+  completed: CompletedStandby,
+  driver: DriverContext,
+) {
   const context = await openStandbyContext(services, source, driver)
   const warnings = await withStandbyLock(context, 'promotion', async (locked) => [
     ...(await savePromotionRecord(locked, completed)),
@@ -264,11 +328,23 @@ export async function openPromotion(services: StandbyServices, source: string, c
   ]
   const address = describeConnection(withDatabase(context.connection, database))
   const { server } = context.settings
-  const result = { source, server, database, address, recoveryPoint, dataTime, notes, warnings: [...completed.warnings, ...warnings] }
+  const result = {
+    source,
+    server,
+    database,
+    address,
+    recoveryPoint,
+    dataTime,
+    notes,
+    warnings: [...completed.warnings, ...warnings],
+  }
   return { ...result, isPromoted: true } satisfies WarmStandbyPromotion
 }
 
-/** Validates the foreign keys of the promoted database, and removes what the standby has left. Returns the warnings. Idempotent. */
+/**
+ * Validates the foreign keys of the promoted database, and removes what the standby has left. Returns the warnings.
+ * Idempotent.
+ */
 export async function cleanUpPromotion(
   services: StandbyServices,
   source: string,
@@ -281,7 +357,10 @@ export async function cleanUpPromotion(
   return finishPromotion(context, completed)
 }
 
-/** Notes a promotion in the repositories, so that the status knows of it without Temporal. Returns a warning for each that fails. */
+/**
+ * Notes a promotion in the repositories, so that the status knows of it without Temporal. Returns a warning for each
+ * that fails.
+ */
 export async function recordStandbyPromotion(
   services: StandbyServices,
   { source, server, database, recoveryPoint, dataTime }: WarmStandbyPromotion,
@@ -309,7 +388,10 @@ export async function drillPromotion(services: StandbyServices, source: string, 
   return withStandbyLock(await openStandbyContext(services, source, driver), 'drill', async (locked) => {
     const standby = await findStandby(locked)
     if (!standby)
-      throw errors.notFound(`${source} has no warm standby yet`, { object: source, next: `holdfast warm-standby update ${source}` })
+      throw errors.notFound(`${source} has no warm standby yet`, {
+        object: source,
+        next: `holdfast warm-standby update ${source}`,
+      })
     requireUnpromoted(locked, standby)
     await requireFreeName(locked, standby.point.manifest)
     await dropLeftovers(locked)
@@ -318,7 +400,12 @@ export async function drillPromotion(services: StandbyServices, source: string, 
     const { pendingKeys: _, missingDefinitions = [], ...result } = promoted
     if (missingDefinitions.length > 0 && !locked.settings.skipUnrestorable) {
       const found = `missing: ${formatShortList(missingDefinitions)}`
-      result.checked.push({ name: 'constraints, indexes, triggers and policies', ok: false, expected: 'all of the backup', found })
+      result.checked.push({
+        name: 'constraints, indexes, triggers and policies',
+        ok: false,
+        expected: 'all of the backup',
+        found,
+      })
     }
     return result
   })

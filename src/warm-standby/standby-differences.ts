@@ -14,7 +14,10 @@ import { type Standby, updateDetails } from './standby-record.ts'
 import { syncRoles } from './standby-roles.ts'
 import type { LockedStandby } from './standby-server.ts'
 
-/** Returns a warning, with the statement that repairs it, for each setting that the login may not give to the promoted database. */
+/**
+ * Returns a warning, with the statement that repairs it, for each setting that the login may not give to the promoted
+ * database.
+ */
 export function describeRejectedSettings({ plan, properties, recorded, target }: PlannedStandbyLoad): Warning[] {
   const describe = (setting: DatabaseSetting) => {
     const { role, name } = setting
@@ -34,7 +37,10 @@ export function listKnownLosses({ job: { manifest }, plan }: PlannedStandbyLoad,
   return [...details.warnings, ...plan.warnings, ...toWarnings('not-restored', ...omitted)]
 }
 
-/** The load has tried the other objects that usually need a superuser, and has a warning for each one that the server refused. */
+/**
+ * The load has tried the other objects that usually need a superuser, and has a warning for each one that the server
+ * refused.
+ */
 function describePrivilegedObjects({ plan }: PlannedStandbyLoad): Warning[] {
   const deferred = listDeferredEntries(plan.entries)
   const messages = [...plan.refusals.keys()]
@@ -46,16 +52,31 @@ function describePrivilegedObjects({ plan }: PlannedStandbyLoad): Warning[] {
   return toWarnings('not-restored', ...messages)
 }
 
-/** Returns a warning if the server lacks custom parameters or libraries of the source, and the promotion does not set them. */
-async function describeServerSettings({ job, plan, recorded }: PlannedStandbyLoad, { database }: Standby): Promise<Warning[]> {
+/**
+ * Returns a warning if the server lacks custom parameters or libraries of the source, and the promotion does not set
+ * them.
+ */
+async function describeServerSettings(
+  { job, plan, recorded }: PlannedStandbyLoad,
+  { database }: Standby,
+): Promise<Warning[]> {
   const planned = plan.properties.settings.map(({ name }) => name.toLowerCase())
-  const session = Object.fromEntries(Object.entries(recorded.session).filter(([name]) => !planned.includes(name.toLowerCase())))
+  const session = Object.fromEntries(
+    Object.entries(recorded.session).filter(([name]) => !planned.includes(name.toLowerCase())),
+  )
   const settings = await selectSessionSettings(job, { ...recorded, session })
   return toWarnings('settings', ...(await settings.describeDifferences(withDatabase(job.connection, database))))
 }
 
-/** Runs {@link syncRoles}, and remembers the compared roles in the standby's record. Returns the differences that remain. */
-export async function updateRoles(locked: LockedStandby, planned: PlannedStandbyLoad, standby: Standby): Promise<StandbyDifference[]> {
+/**
+ * Runs {@link syncRoles}, and remembers the compared roles in the standby's record. Returns the differences that
+ * remain.
+ */
+export async function updateRoles(
+  locked: LockedStandby,
+  planned: PlannedStandbyLoad,
+  standby: Standby,
+): Promise<StandbyDifference[]> {
   const { compared, differences } = await syncRoles(locked, planned, standby.details.comparedRoles)
   await updateDetails({ ...locked, database: standby.database }, standby, { comparedRoles: compared })
   return differences
@@ -66,7 +87,11 @@ export async function updateRoles(locked: LockedStandby, planned: PlannedStandby
  *
  * @param planned - The plan for the recovery point that the standby has.
  */
-export async function listDifferences(locked: LockedStandby, planned: PlannedStandbyLoad, standby: Standby): Promise<StandbyDifference[]> {
+export async function listDifferences(
+  locked: LockedStandby,
+  planned: PlannedStandbyLoad,
+  standby: Standby,
+): Promise<StandbyDifference[]> {
   const warnings = dedupeWarnings([
     ...describeRejectedSettings(planned),
     ...describePrivilegedObjects(planned),

@@ -1,6 +1,7 @@
 /**
- * A warm standby is a restore to a server that stops before the objects that react to writes, and before the owners are assigned. This
- * module opens that load, to begin it or to continue it, and compares the standby with its recovery point.
+ * A warm standby is a restore to a server that stops before the objects that react to writes, and before the owners are
+ * assigned. This module opens that load, to begin it or to continue it, and compares the standby with its recovery
+ * point.
  */
 import { mkdir, mkdtemp, rm } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -15,7 +16,10 @@ import { formatLoginName } from '../postgres/privileges/temporary-login.ts'
 import { resolveSecret } from '../util/settings/secrets.ts'
 import type { LogicalSourceConfig } from '../drivers/postgres-logical/config.ts'
 import { readRecordedSource } from '../drivers/postgres-logical/database-info.ts'
-import { type MissingDefinition, listMissingDefinitions } from '../drivers/postgres-logical/definitions/missing-definitions.ts'
+import {
+  type MissingDefinition,
+  listMissingDefinitions,
+} from '../drivers/postgres-logical/definitions/missing-definitions.ts'
 import { findSplitArchive } from '../drivers/postgres-logical/dump/split-archive.ts'
 import { selectSessionSettings } from '../drivers/postgres-logical/live-settings.ts'
 import type { LoadJob, LoadLogin } from '../drivers/postgres-logical/load/load-job.ts'
@@ -38,15 +42,18 @@ import { RECORD_TABLES, type Standby } from './standby-record.ts'
 import { type LockedStandby, type StandbyContext, formatStandbyName, getPromotedName } from './standby-server.ts'
 import type { ReadablePoint } from '../drivers/postgres-logical/dump/stored-rows.ts'
 
-const DEFERRED_KINDS = /^(?:FK CONSTRAINT|TRIGGER|POLICY|ROW SECURITY|EVENT TRIGGER|PUBLICATION.*|SUBSCRIPTION.*|USER MAPPING)$/
+const DEFERRED_KINDS =
+  /^(?:FK CONSTRAINT|TRIGGER|POLICY|ROW SECURITY|EVENT TRIGGER|PUBLICATION.*|SUBSCRIPTION.*|USER MAPPING)$/
 
 /**
- * Lists the entries that only the promotion creates. They would change or reject the applied rows, or reach other servers. The other form
- * of a RULE entry completes a view.
+ * Lists the entries that only the promotion creates. They would change or reject the applied rows, or reach other
+ * servers. The other form of a RULE entry completes a view.
  */
 export function listDeferredEntries(entries: readonly TocEntry[]): Set<number> {
   const isDeferred = ({ kind, sql }: TocEntry) =>
-    DEFERRED_KINDS.test(kind) || sql.startsWith('CREATE RULE ') || (kind === 'CHECK CONSTRAINT' && sql.trim().endsWith(' NOT VALID;'))
+    DEFERRED_KINDS.test(kind) ||
+    sql.startsWith('CREATE RULE ') ||
+    (kind === 'CHECK CONSTRAINT' && sql.trim().endsWith(' NOT VALID;'))
   const ids = new Set(entries.filter(isDeferred).map(({ id }) => id))
   for (const { id, kind, needs } of entries)
     if (/^(?:COMMENT|SECURITY LABEL)$/.test(kind) && needs.some((other) => ids.has(other))) ids.add(id)
@@ -64,7 +71,9 @@ export interface PlannedStandbyLoad extends Omit<PreparedStaging, 'ownLoginReaso
   job: RestoreJob<LogicalSourceConfig> & ReadablePoint
 }
 
-/** Compares a recovery point with the standby's server, as for a restore of the source's own database. Changes nothing. */
+/**
+ * Compares a recovery point with the standby's server, as for a restore of the source's own database. Changes nothing.
+ */
 export async function planStandbyLoad(
   context: LockedStandby,
   point: ReadablePoint,
@@ -91,7 +100,8 @@ export interface StandbyLoad extends PlannedStandbyLoad, Pick<PreparedStaging, '
 }
 
 /**
- * Plans the load of a recovery point, creates the roles that the server lacks, and runs `use` while the login of the load is enabled.
+ * Plans the load of a recovery point, creates the roles that the server lacks, and runs `use` while the login of the
+ * load is enabled.
  *
  * @param into - An existing standby, or the name of the database that `use` creates.
  * @param isLenient - If true, goes on without the objects that the server rejects.
@@ -99,7 +109,11 @@ export interface StandbyLoad extends PlannedStandbyLoad, Pick<PreparedStaging, '
  */
 export async function withStandbyLoad<T>(
   locked: LockedStandby,
-  { point, into, isLenient = locked.settings.skipUnrestorable }: { point: ReadablePoint; into: Standby | string; isLenient?: boolean },
+  {
+    point,
+    into,
+    isLenient = locked.settings.skipUnrestorable,
+  }: { point: ReadablePoint; into: Standby | string; isLenient?: boolean },
   use: (opened: StandbyLoad) => Promise<T>,
 ): Promise<T> {
   const { connection, lock } = locked
@@ -108,16 +122,26 @@ export async function withStandbyLoad<T>(
 
   let login: LoadLogin | undefined
   try {
-    const { job, ...planned } = await planStandbyLoad({ ...locked, dir }, point, standby?.database ?? (into as string), isLenient)
+    const { job, ...planned } = await planStandbyLoad(
+      { ...locked, dir },
+      point,
+      standby?.database ?? (into as string),
+      isLenient,
+    )
     const { target, rights, plan } = planned
     // The test for a temporary login is a failed login, which must not appear in the server's log after every backup.
-    const ownLoginReason = standby ? standby.details.ownLoginReason : await findOwnLoginReason(job, target, rights, plan)
+    const ownLoginReason = standby
+      ? standby.details.ownLoginReason
+      : await findOwnLoginReason(job, target, rights, plan)
     const prepared = { ...planned, ownLoginReason }
     const settings = await selectSessionSettings(job, prepared.recorded)
     const base = { ...(await createLoadJob(job, prepared, settings.applyTo(connection))), isStandby: true }
     await mkdir(base.dir, { mode: 0o700 })
 
-    const warnings = [...toWarnings('settings', ...settings.warnings), ...(await createStandbyRoles(locked, base, plan.newRoles))]
+    const warnings = [
+      ...toWarnings('settings', ...settings.warnings),
+      ...(await createStandbyRoles(locked, base, plan.newRoles)),
+    ]
     const notes = await describeMissingPasswords(base, plan.newRoles)
 
     // The login owns the objects of the standby, so it stays, with a new password for each run.
@@ -152,7 +176,10 @@ async function readPointContents({ manifest, artifacts }: ReadablePoint): Promis
 }
 
 /** Lists the constraints and indexes that a standby lacks, apart from the deferred entries. */
-export function listMissingBeforePromotion({ load, plan }: Pick<StandbyLoad, 'plan'> & { load: LoadJob }): Promise<MissingDefinition[]> {
+export function listMissingBeforePromotion({
+  load,
+  plan,
+}: Pick<StandbyLoad, 'plan'> & { load: LoadJob }): Promise<MissingDefinition[]> {
   const deferred = listDeferredEntries(plan.entries)
   return listMissingDefinitions(
     skipEntries(load, ({ id }) => deferred.has(id)),
@@ -164,7 +191,8 @@ export function listMissingBeforePromotion({ load, plan }: Pick<StandbyLoad, 'pl
  * Compares the rows and the definitions of a standby with its recovery point.
  *
  * @param problems - Those of the load, if it has just ended.
- * @returns The tables that are missing, and warnings about all differences that the plan or the setting `skipUnrestorable` allows.
+ * @returns The tables that are missing, and warnings about all differences that the plan or the setting
+ *   `skipUnrestorable` allows.
  * @throws VERIFY_FAILED for any other difference.
  */
 export async function compareStandby(opened: StandbyLoad, problems: LoadProblem[] = []) {
@@ -192,5 +220,8 @@ export async function compareStandby(opened: StandbyLoad, problems: LoadProblem[
   const checks = compared.checks.filter(({ id }) => id !== 'sequence')
   const warnings = requireComplete(job, plan, problems, checks)
   warnings.push(...(await compareDefinitions({ job, load, plan, problems, contents }, compared.entries)))
-  return { warnings, missingTables: checks.flatMap(({ id, isMissing, object }) => (id === 'table' && isMissing && object) || []) }
+  return {
+    warnings,
+    missingTables: checks.flatMap(({ id, isMissing, object }) => (id === 'table' && isMissing && object) || []),
+  }
 }

@@ -1,8 +1,9 @@
 /**
- * Reads and writes the record that a warm standby has in its own database: the recovery point of its rows, and the parts of that recovery
- * point that a promotion needs. So a promotion works without the repository.
+ * Reads and writes the record that a warm standby has in its own database: the recovery point of its rows, and the
+ * parts of that recovery point that a promotion needs. So a promotion works without the repository.
  *
- * The administrator owns the record. The login of the load, which runs the source's code, can change only the ID of the recovery point.
+ * The administrator owns the record. The login of the load, which runs the source's code, can change only the ID of the
+ * recovery point.
  */
 import { Readable } from 'node:stream'
 import { buffer } from 'node:stream/consumers'
@@ -29,7 +30,10 @@ import { findDatabaseOid } from '../drivers/postgres-logical/restore-target.ts'
 import type { ReadablePoint } from '../drivers/postgres-logical/dump/stored-rows.ts'
 
 export interface StandbyDetails {
-  /** A promotion first creates the remaining objects, and then assigns the owners. The rows change only in the phase `standby`. */
+  /**
+   * A promotion first creates the remaining objects, and then assigns the owners. The rows change only in the phase
+   * `standby`.
+   */
   phase: 'standby' | 'creating' | 'handing-over'
   /** Set if the administrator loads the rows itself, instead of a temporary login. */
   ownLoginReason?: string | undefined
@@ -40,7 +44,10 @@ export interface StandbyDetails {
   viewSeconds: number
   /** The tables of the backup that the standby lacks, as the manifest names them. */
   missingTables: string[]
-  /** The constraints and indexes that the standby lacked after its load, by their labels. Absent in the record of an earlier version. */
+  /**
+   * The constraints and indexes that the standby lacked after its load, by their labels. Absent in the record of an
+   * earlier version.
+   */
   missingDefinitions?: string[]
   /** The roles that the last update has compared with the backup. */
   comparedRoles?: string[] | undefined
@@ -76,10 +83,15 @@ const SAVED_ROLES = [TOC_ROLE, 'database', 'globals', 'settings', VALIDATIONS_PA
 /** A part's name is never empty. */
 const MANIFEST_FILE = ''
 
-const asAdmin = <T>(target: LoadTarget, use: (client: Client) => Promise<T>) => withLoadSession({ ...target, login: undefined }, use)
+const asAdmin = <T>(target: LoadTarget, use: (client: Client) => Promise<T>) =>
+  withLoadSession({ ...target, login: undefined }, use)
 
 /** Adds the record to a database that has the rows of `point`. */
-export async function createRecord(load: LoadJob & { login: LoadLogin }, point: ReadablePoint, details: StandbyDetails): Promise<void> {
+export async function createRecord(
+  load: LoadJob & { login: LoadLogin },
+  point: ReadablePoint,
+  details: StandbyDetails,
+): Promise<void> {
   const role = quoteIdentifier(load.login.role)
   await asAdmin(load, async (client) => {
     await client.query(`create schema ${STANDBY_SCHEMA}; create table ${STATE} (recovery_point text not null, details json not null);
@@ -101,7 +113,8 @@ export async function savePoint(target: LoadTarget, { manifest, artifacts }: Rea
     return artifact.role === 'globals' ? Buffer.from(content.toString().replace(/ PASSWORD '[^']*'/g, '')) : content
   }
   const files: [string, Buffer][] = [[MANIFEST_FILE, Buffer.from(JSON.stringify(manifest))]]
-  for (const artifact of manifest.artifacts) if (SAVED_ROLES.includes(artifact.role)) files.push([artifact.part, await read(artifact)])
+  for (const artifact of manifest.artifacts)
+    if (SAVED_ROLES.includes(artifact.role)) files.push([artifact.part, await read(artifact)])
 
   await asAdmin(target, async (client) => {
     const sql = `insert into ${FILES} values ($1, $2, $3) on conflict (recovery_point, part) do update set content = excluded.content`
@@ -111,11 +124,14 @@ export async function savePoint(target: LoadTarget, { manifest, artifacts }: Rea
 
 /** Deletes the files of the recovery points that the standby does not have. */
 export async function removeOtherPoints(target: LoadTarget): Promise<void> {
-  await asAdmin(target, (client) => client.query(`delete from ${FILES} where recovery_point <> (select recovery_point from ${STATE})`))
+  await asAdmin(target, (client) =>
+    client.query(`delete from ${FILES} where recovery_point <> (select recovery_point from ${STATE})`),
+  )
 }
 
 /**
- * Records a new recovery point in the transaction that changes the rows. Its row lock keeps other writers out until the commit.
+ * Records a new recovery point in the transaction that changes the rows. Its row lock keeps other writers out until the
+ * commit.
  *
  * @throws STORE_CONFLICT if the standby no longer has the recovery point `from`, or its promotion has begun.
  */
@@ -129,16 +145,25 @@ export async function recordPoint(client: Client, from: string, to: string): Pro
 }
 
 /** Changes some details of the standby, in its database and in `standby`. */
-export async function updateDetails(target: LoadTarget, standby: Standby, changes: Partial<StandbyDetails>): Promise<void> {
+export async function updateDetails(
+  target: LoadTarget,
+  standby: Standby,
+  changes: Partial<StandbyDetails>,
+): Promise<void> {
   standby.details = { ...standby.details, ...changes }
   await asAdmin(target, (client) => client.query(`update ${STATE} set details = $1`, [standby.details]))
 }
 
-/** Another role could forge a record, so its schema must belong to the administrator, or to a role whose rights that one has anyway. */
+/**
+ * Another role could forge a record, so its schema must belong to the administrator, or to a role whose rights that one
+ * has anyway.
+ */
 const HAS_RECORD_SQL = `select count(*) > 0 from pg_namespace where nspname = '${STANDBY_SCHEMA}'
   and (pg_get_userbyid(nspowner) = session_user or current_setting('is_superuser') = 'off' and pg_has_role(nspowner, 'usage'))`
 
-/** Reads the record of a database. Returns undefined if the database is missing, or has no record that can be trusted. */
+/**
+ * Reads the record of a database. Returns undefined if the database is missing, or has no record that can be trusted.
+ */
 export async function readStandby({ connection, signal }: Pick<LoadTarget, 'connection' | 'signal'>, database: string) {
   const oid = await findDatabaseOid(connection, database)
   if (oid === undefined) return undefined

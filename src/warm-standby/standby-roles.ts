@@ -1,4 +1,6 @@
-/** Keeps the roles of a standby's server equal to those of the backup, as far as that affects nothing but the standby. */
+/**
+ * Keeps the roles of a standby's server equal to those of the backup, as far as that affects nothing but the standby.
+ */
 import pg from 'pg'
 import type { StandbyDifference } from '../contract/warm-standby.ts'
 import { type Client, queryColumn, queryRows, queryValue, withClient } from '../postgres/connection/client.ts'
@@ -7,11 +9,21 @@ import { quoteIdentifier } from '../postgres/sql/quote.ts'
 import { formatLoginName } from '../postgres/privileges/temporary-login.ts'
 import { readDatabaseProperties } from '../drivers/postgres-logical/database-properties.ts'
 import { listGroups, listRelatedRoles, listReservedRoles } from '../drivers/postgres-logical/load/plan-roles.ts'
-import { type RoleAttributes, readMemberships, readRoleAttributes } from '../drivers/postgres-logical/load/roles-and-database.ts'
+import {
+  type RoleAttributes,
+  readMemberships,
+  readRoleAttributes,
+} from '../drivers/postgres-logical/load/roles-and-database.ts'
 import { type RoleCatalog, type RoleDifference, type ServerRoles, diffRole } from './diff-roles.ts'
 import { ensureMarker } from './marker-role.ts'
 import type { PlannedStandbyLoad } from './standby-load.ts'
-import { MARKER_PREFIX, type StandbyContext, formatMarkerName, formatStandbyName, formatTemporaryPrefix } from './standby-server.ts'
+import {
+  MARKER_PREFIX,
+  type StandbyContext,
+  formatMarkerName,
+  formatStandbyName,
+  formatTemporaryPrefix,
+} from './standby-server.ts'
 
 const ROLES_SQL = `select rolname::text as name, rolconnlimit as "connectionLimit", coalesce(rolvaliduntil, 'infinity')::text as "validUntil",
     array(select flag from (values ('SUPERUSER', rolsuper), ('INHERIT', rolinherit), ('CREATEROLE', rolcreaterole), ('CREATEDB', rolcreatedb),
@@ -25,7 +37,10 @@ const formatMembershipsSql = (hasOptions: boolean): string => `select pg_get_use
         : 'true as "canSet"'
     } from pg_auth_members group by roleid, member`
 
-/** Lists the roles that have an object, a privilege, a setting or a session in a database other than `$1` and those with the prefix `$2`. */
+/**
+ * Lists the roles that have an object, a privilege, a setting or a session in a database other than `$1` and those with
+ * the prefix `$2`.
+ */
 const USED_ELSEWHERE_SQL = `select distinct pg_get_userbyid(role)::text from (
     select refobjid, case classid when 'pg_database'::regclass then objid else dbid end from pg_shdepend where refclassid = 'pg_authid'::regclass
     union select setrole, setdatabase from pg_db_role_setting union select usesysid, datid from pg_stat_activity
@@ -42,17 +57,26 @@ async function readServerRoles(client: Client, source: string, versionNumber: nu
   const hasMembershipOptions = versionNumber >= 160_000
   const rows = await queryRows<RoleAttributes & { name: string }>(client, ROLES_SQL)
   const all = await queryRows<RoleCatalog['memberships'][number]>(client, formatMembershipsSql(hasMembershipOptions))
-  const { marks = [], memberships = [] } = Object.groupBy(all, ({ group }) => (group.startsWith(MARKER_PREFIX) ? 'marks' : 'memberships'))
+  const { marks = [], memberships = [] } = Object.groupBy(all, ({ group }) =>
+    group.startsWith(MARKER_PREFIX) ? 'marks' : 'memberships',
+  )
 
   // Since PostgreSQL 16, the login that creates a marker role becomes its member, with the admin option.
   const listMarked = (isOwn: boolean) =>
-    new Set(marks.flatMap(({ group, member, isAdmin }) => (!isAdmin && (group === formatMarkerName(source)) === isOwn ? member : [])))
+    new Set(
+      marks.flatMap(({ group, member, isAdmin }) =>
+        !isAdmin && (group === formatMarkerName(source)) === isOwn ? member : [],
+      ),
+    )
   const [own, foreign] = [listMarked(true), listMarked(false)]
 
   // A role also uses a database through its groups.
-  const used = new Set(await queryColumn(client, USED_ELSEWHERE_SQL, formatStandbyName(source), formatTemporaryPrefix(source)))
+  const used = new Set(
+    await queryColumn(client, USED_ELSEWHERE_SQL, formatStandbyName(source), formatTemporaryPrefix(source)),
+  )
   const isShared = (role: string) =>
-    foreign.has(role) || [...collectReachable([role], (member) => listGroups(member, memberships))].some((other) => used.has(other))
+    foreign.has(role) ||
+    [...collectReachable([role], (member) => listGroups(member, memberships))].some((other) => used.has(other))
   const managed = new Set([...own].filter((role) => !isShared(role)))
 
   const roles = new Map(rows.map(({ name, ...attributes }) => [name, attributes]))
@@ -65,8 +89,14 @@ const ignoreRejection = (error: unknown): undefined => {
   if (!(error instanceof pg.DatabaseError)) throw error
 }
 
-/** Reads the roles of the backup, with the names of the server for its groups. Returns undefined if the backup has no roles. */
-async function readBackupRoles(client: Client, { job, plan, recorded }: PlannedStandbyLoad): Promise<RoleCatalog | undefined> {
+/**
+ * Reads the roles of the backup, with the names of the server for its groups. Returns undefined if the backup has no
+ * roles.
+ */
+async function readBackupRoles(
+  client: Client,
+  { job, plan, recorded }: PlannedStandbyLoad,
+): Promise<RoleCatalog | undefined> {
   const [roles, memberships] = [await readRoleAttributes(job), await readMemberships(job)]
   if (!memberships) return undefined
 
@@ -74,16 +104,23 @@ async function readBackupRoles(client: Client, { job, plan, recorded }: PlannedS
   for (const role of roles.values())
     if (role.validUntil !== 'infinity')
       role.validUntil =
-        (await queryValue(client, 'select $1::timestamptz::text', role.validUntil).catch(ignoreRejection)) ?? role.validUntil
+        (await queryValue(client, 'select $1::timestamptz::text', role.validUntil).catch(ignoreRejection)) ??
+        role.validUntil
 
   // The source's server may have had warm standbys of its own.
   const mapped = memberships
     .filter(({ group }) => !group.startsWith(MARKER_PREFIX))
     .map((membership) => ({ ...membership, group: plan.mapping.roles.get(membership.group) ?? membership.group }))
-  return { roles, memberships: mapped.filter(({ group, member }) => group !== member), settings: recorded.database?.roleSettings }
+  return {
+    roles,
+    memberships: mapped.filter(({ group, member }) => group !== member),
+    settings: recorded.database?.roleSettings,
+  }
 }
 
-/** Selects the roles to compare: those that the database uses, their members on either server, and the groups of those. */
+/**
+ * Selects the roles to compare: those that the database uses, their members on either server, and the groups of those.
+ */
 function selectComparedRoles(
   { job, plan, rights }: PlannedStandbyLoad,
   backup: RoleCatalog,
@@ -92,10 +129,17 @@ function selectComparedRoles(
 ) {
   // The administrators and the replaced roles differ between the servers on purpose.
   const { '*': wildcard, ...replaced } = job.options.roles ?? {}
-  const excluded = new Set([rights.user, ...listReservedRoles(job.manifest), ...Object.keys(replaced), ...plan.mapping.roles.keys()])
+  const excluded = new Set([
+    rights.user,
+    ...listReservedRoles(job.manifest),
+    ...Object.keys(replaced),
+    ...plan.mapping.roles.keys(),
+  ])
   const isComparable = (role: string) => {
-    if (excluded.has(role) || ['pg_', MARKER_PREFIX, formatLoginName('')].some((prefix) => role.startsWith(prefix))) return false
-    if (!server.roles.has(role)) return backup.roles.has(role) && wildcard === undefined && !plan.mapping.dropped.has(role)
+    if (excluded.has(role) || ['pg_', MARKER_PREFIX, formatLoginName('')].some((prefix) => role.startsWith(prefix)))
+      return false
+    if (!server.roles.has(role))
+      return backup.roles.has(role) && wildcard === undefined && !plan.mapping.dropped.has(role)
     // A role that the source never had belongs to the standby's server.
     return backup.roles.has(role) || earlier.includes(role) || server.own.has(role)
   }
@@ -114,14 +158,19 @@ export interface RoleSync {
 }
 
 /**
- * Compares the attributes, memberships and settings of the roles that the database uses with the backup, and repairs the differences of
- * roles that Holdfast has created for this standby and that no other database uses. Never adds SUPERUSER, CREATEROLE, REPLICATION,
- * BYPASSRLS, or a membership in any other role. Passwords are not compared. Idempotent.
+ * Compares the attributes, memberships and settings of the roles that the database uses with the backup, and repairs
+ * the differences of roles that Holdfast has created for this standby and that no other database uses. Never adds
+ * SUPERUSER, CREATEROLE, REPLICATION, BYPASSRLS, or a membership in any other role. Passwords are not compared.
+ * Idempotent.
  *
  * @param earlier - The roles that the previous call has compared.
  * @throws SOURCE_UNREACHABLE if the connection fails.
  */
-export function syncRoles(context: StandbyContext, planned: PlannedStandbyLoad, earlier: readonly string[] = []): Promise<RoleSync> {
+export function syncRoles(
+  context: StandbyContext,
+  planned: PlannedStandbyLoad,
+  earlier: readonly string[] = [],
+): Promise<RoleSync> {
   const { connection, source, signal } = context
   const { plan, rights } = planned
   return withClient(connection, { signal }, async (client) => {
@@ -134,7 +183,8 @@ export function syncRoles(context: StandbyContext, planned: PlannedStandbyLoad, 
     let server = await readServerRoles(client, source, rights.versionNumber)
     const { compared, isComparable } = selectComparedRoles(planned, backup, server, earlier)
 
-    // A standby has no privileges until its promotion, so only this membership tells another standby that its role is shared.
+    // A standby has no privileges until its promotion, so only this membership tells another standby that its role is
+    // shared.
     for (const role of compared.filter((name) => server.foreign.has(name) && !server.own.has(name)))
       await ensureMarker(client, source)
         .then((marker) => client.query(`grant ${quoteIdentifier(marker)} to ${quoteIdentifier(role)}`))
@@ -146,7 +196,8 @@ export function syncRoles(context: StandbyContext, planned: PlannedStandbyLoad, 
     const roles = [...new Set([...compared, ...[...server.own].filter(isComparable)])]
     const diff = () => roles.flatMap((role) => diffRole(role, expected, server))
 
-    // One change can allow another, as when a group loses a privileged attribute. The result is read back from the server.
+    // One change can allow another, as when a group loses a privileged attribute. The result is read back from the
+    // server.
     const tried = new Set<string>()
     const listUntried = () => diff().filter(({ isAutomatic, statement }) => isAutomatic && !tried.has(statement))
     for (let changes = listUntried(); changes.length > 0; changes = listUntried()) {
@@ -158,15 +209,18 @@ export function syncRoles(context: StandbyContext, planned: PlannedStandbyLoad, 
     }
 
     // The promotion gives some settings to a role in the database only, and reports those that it cannot give.
-    const isPlanned = ({ role, setting }: RoleDifference) => plan.properties.settings.some((it) => it.role === role && it.name === setting)
+    const isPlanned = ({ role, setting }: RoleDifference) =>
+      plan.properties.settings.some((it) => it.role === role && it.name === setting)
     // All missing roles are created before any of them gets a member.
     const remaining = diff()
       .filter((difference) => !isPlanned(difference))
       .toSorted((a, b) => Number(server.roles.has(a.role)) - Number(server.roles.has(b.role)))
-    const differences = remaining.map(({ role, problem, statement, visibleStatement = statement }): StandbyDifference => {
-      const message = `the role ${role} ${problem}. To repair that, run on ${context.settings.server}: ${visibleStatement}`
-      return { id: 'privileges', message, ...(!compared.includes(role) && { isAccepted: true }) }
-    })
+    const differences = remaining.map(
+      ({ role, problem, statement, visibleStatement = statement }): StandbyDifference => {
+        const message = `the role ${role} ${problem}. To repair that, run on ${context.settings.server}: ${visibleStatement}`
+        return { id: 'privileges', message, ...(!compared.includes(role) && { isAccepted: true }) }
+      },
+    )
     return { compared, differences }
   })
 }

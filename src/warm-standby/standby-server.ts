@@ -38,7 +38,9 @@ export interface LockedStandby extends StandbyContext {
 
 const hashSource = (source: string): string => hash('sha256', source).slice(0, 8)
 
-/** Returns the name of the standby's database. It differs from the source's, so that no application uses it by mistake. */
+/**
+ * Returns the name of the standby's database. It differs from the source's, so that no application uses it by mistake.
+ */
 export const formatStandbyName = (source: string): string =>
   `holdfast_standby_${source.length > 30 ? `${source.slice(0, 21)}_${hashSource(source)}` : source}`
 
@@ -46,13 +48,18 @@ export const formatStandbyName = (source: string): string =>
 export const MARKER_PREFIX = 'holdfast_roles_'
 
 /** Returns the name of the role whose members are the roles that Holdfast has created for a standby. */
-export const formatMarkerName = (source: string): string => formatStandbyName(source).replace('holdfast_standby_', MARKER_PREFIX)
+export const formatMarkerName = (source: string): string =>
+  formatStandbyName(source).replace('holdfast_standby_', MARKER_PREFIX)
 
 /** Returns the start of the names that {@link createTemporaryName} returns. */
 export const formatTemporaryPrefix = (source: string): string => `holdfast_standby_${hashSource(source)}_temp_`
 
-/** Returns a new name for a database that is being loaded, is replaced, or belongs to a drill. A stale attempt cannot know it. */
-export const createTemporaryName = (source: string): string => `${formatTemporaryPrefix(source)}${randomBytes(4).toString('hex')}`
+/**
+ * Returns a new name for a database that is being loaded, is replaced, or belongs to a drill. A stale attempt cannot
+ * know it.
+ */
+export const createTemporaryName = (source: string): string =>
+  `${formatTemporaryPrefix(source)}${randomBytes(4).toString('hex')}`
 
 export const getScratchRoot = ({ config }: StandbyContext): string => config.scratchDir ?? tmpdir()
 
@@ -73,14 +80,19 @@ export async function dropLeftovers({ connection, source, lock }: LockedStandby)
   return names.length
 }
 
-/** The kinds of run that use a standby. A holder of the lock also holds the advisory lock with the position of its kind. */
+/**
+ * The kinds of run that use a standby. A holder of the lock also holds the advisory lock with the position of its kind.
+ */
 const USERS = ['lock', 'update', 'drill', 'promotion'] as const
 type StandbyUser = Exclude<(typeof USERS)[number], 'lock'>
 
 /** Returns a number below 2^31 that stands for the standby of a source on its server. */
 export const toLockKey = (source: string): number => Number.parseInt(hashSource(source), 16) >>> 1
 
-async function findHolder(on: Client | string, source: string): Promise<{ pid: number; user: StandbyUser | undefined } | undefined> {
+async function findHolder(
+  on: Client | string,
+  source: string,
+): Promise<{ pid: number; user: StandbyUser | undefined } | undefined> {
   const [row] = await queryRows<{ pid: number; kind: number }>(
     on,
     `select pid, max(objid::int) as kind from pg_locks where locktype = 'advisory' and granted and classid = $1 and objsubid = 2
@@ -97,15 +109,22 @@ export async function preemptDrill({ connection, source }: StandbyContext): Prom
 }
 
 const preemptedError = (source: string) =>
-  errors.preempted(`Stopped by the promotion of the warm standby of ${source}`, { object: `the promotion of ${source}` })
+  errors.preempted(`Stopped by the promotion of the warm standby of ${source}`, {
+    object: `the promotion of ${source}`,
+  })
 
 /**
- * Runs `body` with an advisory lock on the standby's server, which also works for a promotion without Temporal. Takes the lock away from
- * its holder, unless that is a promotion. Temporal runs one update or drill at a time, so their holder is a stale attempt.
+ * Runs `body` with an advisory lock on the standby's server, which also works for a promotion without Temporal. Takes
+ * the lock away from its holder, unless that is a promotion. Temporal runs one update or drill at a time, so their
+ * holder is a stale attempt.
  *
  * @throws PREEMPTED if a promotion holds the lock, or takes it.
  */
-export function withStandbyLock<T>(context: StandbyContext, user: StandbyUser, body: (locked: LockedStandby) => Promise<T>): Promise<T> {
+export function withStandbyLock<T>(
+  context: StandbyContext,
+  user: StandbyUser,
+  body: (locked: LockedStandby) => Promise<T>,
+): Promise<T> {
   const { connection, source, signal } = context
   const key = toLockKey(source)
   return withClient(connection, { signal, applicationName: `holdfast-standby-${user}` }, async (lock) => {
@@ -137,7 +156,10 @@ export function withStandbyLock<T>(context: StandbyContext, user: StandbyUser, b
       // The preview of a promotion ends a drill without taking the lock.
       const holder = await findHolder(connection, source)
       if (user === 'drill' || (user === 'update' && holder?.user === 'promotion')) throw preemptedError(source)
-      throw errors.sourceUnreachable(`Lost the connection to the server of the warm standby of ${source}`, { object: source, cause: error })
+      throw errors.sourceUnreachable(`Lost the connection to the server of the warm standby of ${source}`, {
+        object: source,
+        cause: error,
+      })
     } finally {
       await rm(dir, { recursive: true, force: true })
     }
@@ -156,13 +178,19 @@ export async function closeDatabase(locked: LockedStandby, database: string): Pr
   await endSessions(locked, database)
 }
 
-/** @throws SOURCE_UNFIT if a database has the name that the promotion needs, as the standby itself does after its promotion. */
+/**
+ * @throws SOURCE_UNFIT if a database has the name that the promotion needs, as the standby itself does after its
+ *   promotion.
+ */
 export async function requireFreeName(context: StandbyContext, manifest: Manifest): Promise<void> {
   const { connection, source, settings } = context
   const database = getPromotedName(context, manifest)
   if ((await findDatabaseOid(connection, database)) === undefined) return
-  throw errors.sourceUnfit(`${source} can have no warm standby on ${settings.server}, because the database ${database} exists there`, {
-    object: database,
-    next: `if it is the promoted standby, point sources.${source}.connection to it, and remove warmStandby. Otherwise rename it, or set sources.${source}.warmStandby.database to an unused name`,
-  })
+  throw errors.sourceUnfit(
+    `${source} can have no warm standby on ${settings.server}, because the database ${database} exists there`,
+    {
+      object: database,
+      next: `if it is the promoted standby, point sources.${source}.connection to it, and remove warmStandby. Otherwise rename it, or set sources.${source}.warmStandby.database to an unused name`,
+    },
+  )
 }

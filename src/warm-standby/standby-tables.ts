@@ -1,4 +1,7 @@
-/** Describes the tables of a warm standby for statements that read and change their rows, and looks up rows by their keys. */
+/**
+ * Describes the tables of a warm standby for statements that read and change their rows, and looks up rows by their
+ * keys.
+ */
 import { createWriteStream } from 'node:fs'
 import { join } from 'node:path'
 import { pipeline } from 'node:stream/promises'
@@ -17,14 +20,20 @@ import { readRecordedSource } from '../drivers/postgres-logical/database-info.ts
 import { readRowFiles } from './diff-rows.ts'
 import { withLoadSession } from '../drivers/postgres-logical/load/load-job.ts'
 
-/** A failure that says nothing about the rows, and that a rebuild would not avoid: connection, disk, lock timeout or operator. */
+/**
+ * A failure that says nothing about the rows, and that a rebuild would not avoid: connection, disk, lock timeout or
+ * operator.
+ */
 const TRANSIENT_SQLSTATE = /^(?:08|53100|55P03|57)/
 
 /** Returns true if the server has rejected a statement, and would do so again. */
 export const isRejected = (error: unknown): error is pg.DatabaseError =>
   error instanceof pg.DatabaseError && !TRANSIENT_SQLSTATE.test(error.code ?? '')
 
-/** Selects the conditions that match the rows `stored` and `changed` by a unique index, with the operators of that index. */
+/**
+ * Selects the conditions that match the rows `stored` and `changed` by a unique index, with the operators of that
+ * index.
+ */
 const TABLE_SQL = `select relkind = 'p' as "isPartitioned", (
     select string_agg(format('stored.%1$I operator(%2$s.%3$s) changed.%1$I', attname, oprnamespace::regnamespace, oprname), ' and ')
     from pg_index cross join generate_series(0, indnkeyatts - 1) place
@@ -52,7 +61,10 @@ export interface TargetTable {
 /** The temporary table that receives rows from a backup. */
 export const CHANGES = 'pg_temp.holdfast_changes'
 
-/** Begins a transaction in which the server prints rows as pg_dump did. Returns a function that describes a table of the manifest. */
+/**
+ * Begins a transaction in which the server prints rows as pg_dump did. Returns a function that describes a table of the
+ * manifest.
+ */
 export async function beginRowTransaction(client: Client, { load: { manifest }, plan }: StandbyLoad) {
   const format = `(encoding ${quoteLiteral(readRecordedSource(manifest).database.encoding)})`
   const copies = plan.entries.flatMap(({ kind, copy }) => (kind === 'TABLE DATA' ? parseCopyTarget(copy) : []))
@@ -66,7 +78,11 @@ export async function beginRowTransaction(client: Client, { load: { manifest }, 
   return async (name: string): Promise<TargetTable> => {
     // The server of the standby may have keywords that the source's version did not quote.
     const [table = '', columns = ''] = [name, lists.get(name) ?? ''].map((sql) => quoteWords(sql, () => true))
-    const { isPartitioned, keyMatch } = await queryRow<{ isPartitioned: boolean; keyMatch: string | null }>(client, TABLE_SQL, table)
+    const { isPartitioned, keyMatch } = await queryRow<{ isPartitioned: boolean; keyMatch: string | null }>(
+      client,
+      TABLE_SQL,
+      table,
+    )
     return { name, table, own: `${isPartitioned ? '' : 'only '}${table}`, columns, format, keyMatch }
   }
 }
@@ -77,7 +93,8 @@ const MAX_LOOKUP_FRACTION = 0.1
 /**
  * Reads the rows of the standby that have the same keys as the rows in `ranges` of a dump. Changes nothing.
  *
- * @returns Those rows, and the tables that were searched. The others have no key, too many changes, or a range with part of a row.
+ * @returns Those rows, and the tables that were searched. The others have no key, too many changes, or a range with
+ *   part of a row.
  */
 export async function readReplacedRows(opened: StandbyLoad, dump: StoredRows, ranges: readonly TableRange[]) {
   const sumBytes = (list: readonly TableRange[] = []) => list.reduce((sum, { start, end }) => sum + end - start, 0)

@@ -1,4 +1,6 @@
-/** Brings a warm standby to a recovery point: applies the changed rows if it can, and rebuilds the standby otherwise. */
+/**
+ * Brings a warm standby to a recovery point: applies the changed rows if it can, and rebuilds the standby otherwise.
+ */
 import { mkdtemp } from 'node:fs/promises'
 import { join } from 'node:path'
 import { LOCAL_IO_MS, allowSilence } from '../util/concurrency/watchdog.ts'
@@ -31,7 +33,13 @@ import {
   withStandbyLoad,
 } from './standby-load.ts'
 import { type Standby, createRecord, readStandby, updateDetails } from './standby-record.ts'
-import { type LockedStandby, type StandbyContext, closeDatabase, createTemporaryName, formatStandbyName } from './standby-server.ts'
+import {
+  type LockedStandby,
+  type StandbyContext,
+  closeDatabase,
+  createTemporaryName,
+  formatStandbyName,
+} from './standby-server.ts'
 import type { ReadablePoint } from '../drivers/postgres-logical/dump/stored-rows.ts'
 
 /** A little less than a day, so that the daily schedule finds the comparison due. */
@@ -46,10 +54,13 @@ export async function findStandby(context: StandbyContext): Promise<Standby | un
   const database = formatStandbyName(context.source)
   const standby = await readStandby(context, database)
   if (standby || (await findDatabaseOid(context.connection, database)) === undefined) return standby
-  throw errors.sourceUnfit(`Cannot use ${database} on ${context.settings.server}: it is not a warm standby that this login has created`, {
-    object: database,
-    next: `unless you need its data, run: drop database ${quoteIdentifier(database)}; then: holdfast warm-standby update ${context.source}`,
-  })
+  throw errors.sourceUnfit(
+    `Cannot use ${database} on ${context.settings.server}: it is not a warm standby that this login has created`,
+    {
+      object: database,
+      next: `unless you need its data, run: drop database ${quoteIdentifier(database)}; then: holdfast warm-standby update ${context.source}`,
+    },
+  )
 }
 
 /** Returns a text that is equal for two recovery points if their manifests show no difference in the schema. */
@@ -68,14 +79,17 @@ export function describeSchema(manifest: Manifest): string {
 }
 
 /**
- * Returns the exact text of the definitions that a standby has before its promotion. The digest in the manifest cannot replace it, because
- * that ignores what a restore may change. For example, a CHECK constraint is part of the standby only once it is validated.
+ * Returns the exact text of the definitions that a standby has before its promotion. The digest in the manifest cannot
+ * replace it, because that ignores what a restore may change. For example, a CHECK constraint is part of the standby
+ * only once it is validated.
  */
 async function readLoadedDefinitions(point: ReadablePoint): Promise<string> {
   const entries = await readEntries(point)
   const deferred = listDeferredEntries(entries)
   const skipped = new Set(readRecordedSource(point.manifest).unrestorable)
-  const loaded = entries.filter((entry) => isDefinition(entry) && !deferred.has(entry.id) && !skipped.has(describeEntry(entry)))
+  const loaded = entries.filter(
+    (entry) => isDefinition(entry) && !deferred.has(entry.id) && !skipped.has(describeEntry(entry)),
+  )
   return loaded
     .map(({ kind, schema, name, sql, tablespace }) => JSON.stringify([kind, schema, name, sql, tablespace]))
     .sort()
@@ -83,7 +97,8 @@ async function readLoadedDefinitions(point: ReadablePoint): Promise<string> {
 }
 
 /**
- * Returns the reason why only a rebuild can bring the standby to a recovery point, as far as the definitions and the manifests show one.
+ * Returns the reason why only a rebuild can bring the standby to a recovery point, as far as the definitions and the
+ * manifests show one.
  *
  * @throws INTEGRITY if the table of contents of `next` is damaged.
  */
@@ -107,7 +122,8 @@ export interface StandbyMove extends Partial<AppliedRows> {
 /**
  * Brings the standby to a recovery point. If that fails, the standby still has its previous one.
  *
- * @param check - With `due`, also compares all rows if that was last done a day ago, and rebuilds a standby that differs.
+ * @param check - With `due`, also compares all rows if that was last done a day ago, and rebuilds a standby that
+ *   differs.
  * @throws VERIFY_FAILED if a rebuilt standby differs from the backup.
  */
 export async function moveStandby(
@@ -130,33 +146,40 @@ export async function moveStandby(
 
   const isCurrent = standby.point.manifest.id === point.manifest.id
   const isDue =
-    check === 'now' || (check === 'due' && Math.abs(Date.now() - Date.parse(standby.details.comparedAt)) >= COMPARISON_INTERVAL_MS)
+    check === 'now' ||
+    (check === 'due' && Math.abs(Date.now() - Date.parse(standby.details.comparedAt)) >= COMPARISON_INTERVAL_MS)
   if (isCurrent && !isDue) return { standby, method: 'none' }
 
   // A comparison needs only the standby's record, so it also works if the stored objects are damaged.
-  const result = await withStandbyLoad(locked, { point: isCurrent ? standby.point : point, into: standby }, async (opened) => {
-    const applied: Partial<AppliedRows> | { reason: string } = isCurrent ? {} : await applyDifference(opened, standby)
-    if ('reason' in applied) return applied
-    const difference = isDue ? await findChanges(opened, standby) : undefined
-    if (difference) return { reason: `the comparison of all rows found a change: ${difference}` }
+  const result = await withStandbyLoad(
+    locked,
+    { point: isCurrent ? standby.point : point, into: standby },
+    async (opened) => {
+      const applied: Partial<AppliedRows> | { reason: string } = isCurrent ? {} : await applyDifference(opened, standby)
+      if ('reason' in applied) return applied
+      const difference = isDue ? await findChanges(opened, standby) : undefined
+      if (difference) return { reason: `the comparison of all rows found a change: ${difference}` }
 
-    // A promotion does not wait for a rebuild. It reports the missing objects.
-    const missing = check === 'never' ? [] : await listMissingBeforePromotion(opened)
-    const lost = missing.find(({ label }) => !standby.details.missingDefinitions?.includes(label))
-    if (lost) return { reason: `the standby lacks the ${lost.label}` }
+      // A promotion does not wait for a rebuild. It reports the missing objects.
+      const missing = check === 'never' ? [] : await listMissingBeforePromotion(opened)
+      const lost = missing.find(({ label }) => !standby.details.missingDefinitions?.includes(label))
+      if (lost) return { reason: `the standby lacks the ${lost.label}` }
 
-    const { notes, comparedAt } = standby.details
-    await updateDetails(opened.load, standby, {
-      notes: [...notes, ...opened.notes],
-      comparedAt: isDue ? new Date().toISOString() : comparedAt,
-    })
-    return applied
-  })
+      const { notes, comparedAt } = standby.details
+      await updateDetails(opened.load, standby, {
+        notes: [...notes, ...opened.notes],
+        comparedAt: isDue ? new Date().toISOString() : comparedAt,
+      })
+      return applied
+    },
+  )
   if ('reason' in result) return rebuild(result.reason)
   return { ...result, standby: (await findStandby(locked)) as Standby, method: isCurrent ? 'none' : 'difference' }
 }
 
-/** Compares the whole standby with its recovery point. Returns the first difference that it did not have after its load. */
+/**
+ * Compares the whole standby with its recovery point. Returns the first difference that it did not have after its load.
+ */
 async function findChanges(opened: StandbyLoad, { details }: Standby): Promise<string | undefined> {
   try {
     const { missingTables } = await compareStandby(opened, details.problems)

@@ -1,17 +1,28 @@
 /**
- * The schemas of the API's responses, for the OpenAPI document. The compiler checks that each handler returns at least these fields. Fields
- * that only the web UI needs are left out, so that they can change.
+ * The schemas of the API's responses, for the OpenAPI document. The compiler checks that each handler returns at least
+ * these fields. Fields that only the web UI needs are left out, so that they can change.
  */
 import { z } from 'zod'
 import { POINT_KINDS } from '../core/points/ids.ts'
-import { holdSchema, isoTime, manifestSchema, VERIFICATION_DEPTHS, verificationRecordSchema } from '../core/records/schemas.ts'
+import {
+  holdSchema,
+  isoTime,
+  manifestSchema,
+  VERIFICATION_DEPTHS,
+  verificationRecordSchema,
+} from '../core/records/schemas.ts'
 import { HEALTHS } from '../monitoring/status/health.ts'
 import { SITE_LOSS_STATES } from '../monitoring/status/site-loss.ts'
 
 const text = z.string()
 const names = z.array(text)
 
-const runFields = { workflowId: text.describe('the ID of the run'), type: text, startedAt: isoTime, endedAt: isoTime.optional() }
+const runFields = {
+  workflowId: text.describe('the ID of the run'),
+  type: text,
+  startedAt: isoTime,
+  endedAt: isoTime.optional(),
+}
 const runListing = z.object({
   ...runFields,
   subject: text.optional().describe('the source or failover group'),
@@ -23,7 +34,16 @@ const runListing = z.object({
 const verdictFields = {
   health: z.enum(HEALTHS).describe('only "recoverable" is healthy'),
   reasons: z
-    .array(z.object({ code: text, subject: text.optional(), text, detail: text.optional(), command: text, run: text.optional() }))
+    .array(
+      z.object({
+        code: text,
+        subject: text.optional(),
+        text,
+        detail: text.optional(),
+        command: text,
+        run: text.optional(),
+      }),
+    )
     .describe('the problems, worst first, each with a command that fixes or explains it'),
 }
 
@@ -35,18 +55,33 @@ const sourceStatus = z.object({
   newest: text.optional().describe('the ID of the newest recovery point'),
   newestAt: isoTime.optional(),
   newestVerified: text.optional().describe('the ID of the newest verified recovery point'),
-  verified: z.object({ id: text, at: isoTime }).optional().describe('the newest verified recovery point, and when it was taken'),
+  verified: z
+    .object({ id: text, at: isoTime })
+    .optional()
+    .describe('the newest verified recovery point, and when it was taken'),
   failed: names.optional().describe('the IDs of the recovery points that failed a verification'),
   sizeBytes: z.number().optional(),
-  lossSeconds: z.number().optional().describe('the writes that would be lost if the source failed now, from a verified backup'),
-  defaultLossSeconds: z.number().optional().describe('the same from the default recovery point of a restore, verified or not'),
+  lossSeconds: z
+    .number()
+    .optional()
+    .describe('the writes that would be lost if the source failed now, from a verified backup'),
+  defaultLossSeconds: z
+    .number()
+    .optional()
+    .describe('the same from the default recovery point of a restore, verified or not'),
   restoreSeconds: z.number().optional().describe('the duration of the last test restore'),
   rpoSeconds: z.number().optional(),
   rtoSeconds: z.number().optional(),
   next: text.optional().describe('when the next backup is due'),
   withoutSite: z
     .array(
-      z.object({ site: text, state: z.enum(SITE_LOSS_STATES), detail: text, upTo: isoTime.optional(), lossSeconds: z.number().optional() }),
+      z.object({
+        site: text,
+        state: z.enum(SITE_LOSS_STATES),
+        detail: text,
+        upTo: isoTime.optional(),
+        lossSeconds: z.number().optional(),
+      }),
     )
     .optional()
     .describe('for each site: whether the source could be restored without it, and up to when'),
@@ -64,10 +99,16 @@ const readiness = z.object({
   lagBytes: z.number().optional(),
   failing: z.array(z.object({ name: text, detail: text })),
 })
-const recordProblems = z.array(z.object({ key: text, code: text.optional(), message: text })).describe('unreadable or untrusted records')
+const recordProblems = z
+  .array(z.object({ key: text, code: text.optional(), message: text }))
+  .describe('unreadable or untrusted records')
 
 const projection = z
-  .object({ bytes: z.number(), exceedsMax: z.boolean(), unprojectedSources: names.describe('they count with their present size') })
+  .object({
+    bytes: z.number(),
+    exceedsMax: z.boolean(),
+    unprojectedSources: names.describe('they count with their present size'),
+  })
   .describe('the size that the repository reaches with the present schedules, retention and sizes of the sources')
 
 export const statusResponse = z
@@ -77,13 +118,25 @@ export const statusResponse = z
     sources: z.array(sourceStatus),
     retiredSources: names.optional().describe('the sources that have recovery points, but are no longer configured'),
     groups: z.array(
-      z.object({ group: text, checked: readiness.optional(), observed: observation.optional(), lastSwitch: runListing.optional() }),
+      z.object({
+        group: text,
+        checked: readiness.optional(),
+        observed: observation.optional(),
+        lastSwitch: runListing.optional(),
+      }),
     ),
     repositories: z.array(
-      z.object({ repository: text, usedBytes: z.number(), maxBytes: z.number().optional(), projection: projection.optional() }),
+      z.object({
+        repository: text,
+        usedBytes: z.number(),
+        maxBytes: z.number().optional(),
+        projection: projection.optional(),
+      }),
     ),
     unreachable: z.record(text, text).describe('the error of each unreachable repository'),
-    waiting: z.array(z.object({ run: runListing, text: names, commands: names })).describe('the runs that wait for a person'),
+    waiting: z
+      .array(z.object({ run: runListing, text: names, commands: names }))
+      .describe('the runs that wait for a person'),
     runs: z.array(runListing),
     failures: z.array(runListing).describe('the failed and degraded runs of the last week'),
     problems: recordProblems,
@@ -106,7 +159,9 @@ const pointSummary = z.object({
   tags: names,
   sizeBytes: z.number(),
   storedBytes: z.number().describe('the bytes that it added to the repository, without the data of its parents'),
-  freedBytes: z.record(text, z.number()).describe('by repository, what its deletion and the next prune free; 0 if it cannot be deleted'),
+  freedBytes: z
+    .record(text, z.number())
+    .describe('by repository, what its deletion and the next prune free; 0 if it cannot be deleted'),
   fileCount: z.number(),
   parents: names.describe('the IDs of the recovery points that it builds on, oldest first'),
   indexKeyId: text.optional().describe('the key that signed it, if it has a chunk index for deltas'),
@@ -169,7 +224,10 @@ const runView = z.object({
   ),
   paused: z.boolean(),
   isIrreversible: z.boolean(),
-  isCancellable: z.boolean().optional().describe('true while a finished switch only waits, and a cancellation ends that wait'),
+  isCancellable: z
+    .boolean()
+    .optional()
+    .describe('true while a finished switch only waits, and a cancellation ends that wait'),
   blockedBy: text.optional().describe('the run that holds a lock for which this run waits'),
   awaiting: z.object({ subject: text, reason: text, actions: names }).optional(),
   decision: decision.optional().describe('the request, if the run waits for a confirmation or an approval'),
@@ -178,7 +236,9 @@ const runView = z.object({
     z.object({
       at: isoTime,
       actor: text,
-      authentication: text.optional().describe('how the server identified the actor; absent if the name was only declared'),
+      authentication: text
+        .optional()
+        .describe('how the server identified the actor; absent if the name was only declared'),
       action: text,
       reason: text,
       step: text.optional(),
@@ -193,15 +253,25 @@ export const runResponse = z
     ...runFields,
     runId: text
       .optional()
-      .describe('the ID of this execution in Temporal; the report of a drill, restore or failover is at /reports/{runId}'),
+      .describe(
+        'the ID of this execution in Temporal; the report of a drill, restore or failover is at /reports/{runId}',
+      ),
     status: text.describe('the status in Temporal, such as RUNNING, COMPLETED or FAILED'),
     input: z.record(text, z.unknown()).optional(),
     origin: z.object({ startedBy: text, reason: text, schedule: text, parent: text }).partial().optional(),
     result: z.unknown().optional().describe('the result of the workflow, which depends on its type'),
     failure: z
-      .object({ code: text, message: text, next: text, object: text.nullable(), needsLogin: z.literal(true).optional() })
+      .object({
+        code: text,
+        message: text,
+        next: text,
+        object: text.nullable(),
+        needsLogin: z.literal(true).optional(),
+      })
       .optional(),
-    progress: z.array(z.object({ phase: text, bytes: z.number(), totalBytes: z.number(), secondsLeft: z.number() }).partial()).optional(),
+    progress: z
+      .array(z.object({ phase: text, bytes: z.number(), totalBytes: z.number(), secondsLeft: z.number() }).partial())
+      .optional(),
     view: runView.optional(),
     viewProblem: text.optional().describe('why "view" is missing; usually no worker answered'),
   })
@@ -217,4 +287,6 @@ export const startedRunResponse = z
 
 export const cancelResponse = z.object({ run: text, cancelRequested: z.literal(true) }).describe('The run is stopping')
 
-export const updateResponse = z.object({ accepted: z.literal(true), message: text }).describe('The run has accepted the action')
+export const updateResponse = z
+  .object({ accepted: z.literal(true), message: text })
+  .describe('The run has accepted the action')

@@ -125,10 +125,18 @@ function addBackupRoutes(server: FastifyInstance, context: WebContext): void {
       .toSorted(newestFirst)
     const begin = after === undefined ? 0 : matching.findIndex((point) => toCursor(point) === after) + 1
     if (after !== undefined && begin === 0)
-      throw errors.notFound(`The list no longer has the recovery point ${after}`, { object: after, next: 'start again without "after"' })
+      throw errors.notFound(`The list no longer has the recovery point ${after}`, {
+        object: after,
+        next: 'start again without "after"',
+      })
     const backups = addFreedBytes(config, byRepository, matching.slice(begin, begin + limit))
     const last = backups.at(-1)
-    return { backups, total: matching.length, problems, after: last && begin + limit < matching.length ? toCursor(last) : undefined }
+    return {
+      backups,
+      total: matching.length,
+      problems,
+      after: last && begin + limit < matching.length ? toCursor(last) : undefined,
+    }
   })
 
   const point = z.object({ source: nameSchema, id: nameSchema })
@@ -141,7 +149,10 @@ function addBackupRoutes(server: FastifyInstance, context: WebContext): void {
   api.get('/api/v1/admin/backups/:source/:id', { schema: show }, async ({ params: { source, id } }) => {
     getSourceConfig(await includeIfRetired(services, config, source), source)
     const { catalog, manifest, digest, repository, others } = await openPoint(services, config, { source, id })
-    const [verifications, holds] = await Promise.all([catalog.listVerifications(source, id), catalog.listHolds(source, id)])
+    const [verifications, holds] = await Promise.all([
+      catalog.listVerifications(source, id),
+      catalog.listHolds(source, id),
+    ])
     return { manifest, digest, repository, replicas: others, verifications, holds }
   })
 }
@@ -154,7 +165,10 @@ const runFilterSchema = z.object({
   source: nameSchema.optional(),
   group: nameSchema.optional().describe('a failover group'),
   type: z.enum(Object.keys(WORKFLOWS) as [string, ...string[]]).optional(),
-  before: z.iso.datetime({ offset: true }).optional().describe('only runs that started before this time; the cursor of the previous page'),
+  before: z.iso
+    .datetime({ offset: true })
+    .optional()
+    .describe('only runs that started before this time; the cursor of the previous page'),
   limit: z.coerce.number().int().min(1).max(500).default(50),
 })
 
@@ -185,7 +199,10 @@ function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebConte
     summary: 'Follow a run: server-sent events "progress", then "end"',
     params: runParamsSchema,
     response: {
-      200: describeStream('text/event-stream', 'The data of "progress" and "end" is the run, and that of "problem" is an error'),
+      200: describeStream(
+        'text/event-stream',
+        'The data of "progress" and "end" is the run, and that of "problem" is an error',
+      ),
     },
   }
   api.get('/api/v1/runs/:run/events', { schema: events }, async ({ params: { run } }, reply) => {
@@ -198,10 +215,14 @@ function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebConte
     params: runParamsSchema,
     response: { 202: responses.cancelResponse },
   }
-  api.post('/api/v1/runs/:run/cancel', { schema: cancel, config: { role: 'operator' } }, async ({ params: { run } }, reply) => {
-    await cancelRun(await client(), run)
-    return reply.code(202).send({ run, cancelRequested: true })
-  })
+  api.post(
+    '/api/v1/runs/:run/cancel',
+    { schema: cancel, config: { role: 'operator' } },
+    async ({ params: { run } }, reply) => {
+      await cancelRun(await client(), run)
+      return reply.code(202).send({ run, cancelRequested: true })
+    },
+  )
 
   const confirm = {
     tags: RUN_TAGS,
@@ -210,23 +231,48 @@ function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebConte
     body: confirmationInput.omit({ actor: true, authentication: true }),
     response: { 200: responses.updateResponse },
   }
-  api.post('/api/v1/runs/:run/confirm', { schema: confirm, config: { role: 'operator' } }, async ({ params: { run }, body, person }) => {
-    await confirmRun(await client(), run, { ...body, ...toActor(person) }, (...request) => requireRoleToConfirm(person, ...request))
-    return { accepted: true as const, message: 'the run continues, or asks again if more would be lost than the preview showed' }
-  })
+  api.post(
+    '/api/v1/runs/:run/confirm',
+    { schema: confirm, config: { role: 'operator' } },
+    async ({ params: { run }, body, person }) => {
+      await confirmRun(await client(), run, { ...body, ...toActor(person) }, (...request) =>
+        requireRoleToConfirm(person, ...request),
+      )
+      return {
+        accepted: true as const,
+        message: 'the run continues, or asks again if more would be lost than the preview showed',
+      }
+    },
+  )
 
   for (const update of Object.keys(UPDATES) as UpdateName[]) {
     const body = getUpdateBodySchema(update)
     const response = { 200: responses.updateResponse }
-    const schema = { tags: RUN_TAGS, summary: UPDATES[update].description, operationId: update, params: runParamsSchema, body, response }
-    api.post(`/api/v1/runs/:run/${toKebabCase(update)}`, { schema, config: { role: roleToUpdate(update) } }, (request) =>
-      updateRunAs({ client, config }, request.person, { run: request.params.run, update, body: request.body }),
+    const schema = {
+      tags: RUN_TAGS,
+      summary: UPDATES[update].description,
+      operationId: update,
+      params: runParamsSchema,
+      body,
+      response,
+    }
+    api.post(
+      `/api/v1/runs/:run/${toKebabCase(update)}`,
+      { schema, config: { role: roleToUpdate(update) } },
+      (request) =>
+        updateRunAs({ client, config }, request.person, { run: request.params.run, update, body: request.body }),
     )
   }
 }
 
-/** Lists the runs that match a filter. The filter schema allows no quotes in values, which prevents injection into the Temporal query. */
-function findRuns(client: Client, { source, group, type, before, limit }: z.output<typeof runFilterSchema>): Promise<RunListing[]> {
+/**
+ * Lists the runs that match a filter. The filter schema allows no quotes in values, which prevents injection into the
+ * Temporal query.
+ */
+function findRuns(
+  client: Client,
+  { source, group, type, before, limit }: z.output<typeof runFilterSchema>,
+): Promise<RunListing[]> {
   const conditions = [
     type === undefined ? VISIBLE_RUNS_QUERY : `WorkflowType = '${type}'`,
     source !== undefined && `${SEARCH_ATTRIBUTES.source.name} = '${source}'`,
@@ -239,7 +285,12 @@ function findRuns(client: Client, { source, group, type, before, limit }: z.outp
 const POLL_INTERVAL_MS = 1_000
 
 /** Streams each change of a run as a server-sent event, until the run ends or the stream closes. */
-async function streamRunEvents(client: Client, run: string, reply: FastifyReply, access: Config['access']): Promise<void> {
+async function streamRunEvents(
+  client: Client,
+  run: string,
+  reply: FastifyReply,
+  access: Config['access'],
+): Promise<void> {
   // Check the run before the stream starts, so that an unknown ID gets a normal error response.
   await client.workflow.getHandle(run).describe()
   const send = startEventStream(reply, access)
@@ -263,24 +314,51 @@ async function streamRunEvents(client: Client, run: string, reply: FastifyReply,
 }
 
 const startHeadersSchema = z.object({
-  'idempotency-key': z.string().min(1).max(200).optional().describe('a repeated request with the same key returns the same run'),
+  'idempotency-key': z
+    .string()
+    .min(1)
+    .max(200)
+    .optional()
+    .describe('a repeated request with the same key returns the same run'),
 })
 
-/** Registers one POST route per workflow type. Each route starts the workflow, and accepts the same input as the Temporal UI. */
+/**
+ * Registers one POST route per workflow type. Each route starts the workflow, and accepts the same input as the
+ * Temporal UI.
+ */
 function addStartRoutes(server: FastifyInstance, context: WebContext): void {
   const api = server.withTypeProvider<ZodTypeProvider>()
   for (const type of Object.keys(WORKFLOWS) as WorkflowType[]) {
     const { description, example, schema: input } = WORKFLOWS[type]
-    const body = z.strictObject(omitRequester<z.ZodType>(input.shape)).meta({ example: omitRequester<unknown>(example) })
+    const body = z
+      .strictObject(omitRequester<z.ZodType>(input.shape))
+      .meta({ example: omitRequester<unknown>(example) })
     const response = { 202: responses.startedRunResponse }
-    const schema = { tags: ['Start'], operationId: type, summary: description, headers: startHeadersSchema, body, response }
-    api.post(`/api/v1/admin/${toKebabCase(type)}`, { schema, config: { role: roleToStart(type) } }, async (request, reply) => {
-      const { person, body, headers } = request
-      const { workflowId } = await startRunAs(context, person, type, body as Record<string, unknown>, headers['idempotency-key'])
-      const status = runApiPath(workflowId)
-      reply.code(202).header('location', status)
-      return { run: workflowId, status, events: `${status}/events` }
-    })
+    const schema = {
+      tags: ['Start'],
+      operationId: type,
+      summary: description,
+      headers: startHeadersSchema,
+      body,
+      response,
+    }
+    api.post(
+      `/api/v1/admin/${toKebabCase(type)}`,
+      { schema, config: { role: roleToStart(type) } },
+      async (request, reply) => {
+        const { person, body, headers } = request
+        const { workflowId } = await startRunAs(
+          context,
+          person,
+          type,
+          body as Record<string, unknown>,
+          headers['idempotency-key'],
+        )
+        const status = runApiPath(workflowId)
+        reply.code(202).header('location', status)
+        return { run: workflowId, status, events: `${status}/events` }
+      },
+    )
   }
 }
 

@@ -8,7 +8,9 @@ const readUplot = (name: string): string => readFileSync(new URL(import.meta.res
 
 /** Returns all styles of the web UI as one style sheet. */
 export const readStyleSheet = (): string =>
-  readUplot('uPlot.min.css') + ['layout.css', 'components.css', 'views.css'].map(readAsset).join('') + readReportStyles()
+  readUplot('uPlot.min.css') +
+  ['layout.css', 'components.css', 'views.css'].map(readAsset).join('') +
+  readReportStyles()
 
 /** Registers a route for each asset. Assets need no authentication, because the sign-in page uses them. */
 export function addAssets(server: FastifyInstance): void {

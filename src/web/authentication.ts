@@ -1,4 +1,7 @@
-/** Authenticates requests by bearer token, cookie or the headers of a trusted proxy, and checks the role that the route requires. */
+/**
+ * Authenticates requests by bearer token, cookie or the headers of a trusted proxy, and checks the role that the route
+ * requires.
+ */
 import { timingSafeEqual } from 'node:crypto'
 import { Socket } from 'node:net'
 import type { FastifyInstance, FastifyRequest } from 'fastify'
@@ -44,21 +47,31 @@ export function addAuthentication(server: FastifyInstance, { access }: Pick<Conf
     if (person) {
       request.person = person
       if (person.agent && request.routeOptions.url !== '/mcp')
-        throw errors.permissionDenied(`The token of ${person.name} is for an agent, and is valid only for /mcp`, { object: person.name })
+        throw errors.permissionDenied(`The token of ${person.name} is for an agent, and is valid only for /mcp`, {
+          object: person.name,
+        })
       return requireRole(person, config.role ?? 'viewer', `${request.method} ${request.url.split('?')[0]}`)
     }
     // Some HTTP libraries accept HTML by default, and would take the sign-in page for a successful response of the API.
-    if (request.method === 'GET' && request.headers.accept?.includes('text/html') && !request.url.startsWith('/api/v1/'))
+    if (
+      request.method === 'GET' &&
+      request.headers.accept?.includes('text/html') &&
+      !request.url.startsWith('/api/v1/')
+    )
       return reply.redirect(`/sign-in?next=${encodeURIComponent(request.url)}`, 303)
     throw errors.unauthenticated('The request has no valid token')
   })
 }
 
 /** Returns the user who sent the request, or undefined if the request has no valid credentials. */
-export async function authenticateRequest(request: FastifyRequest, access: Config['access']): Promise<Principal | undefined> {
+export async function authenticateRequest(
+  request: FastifyRequest,
+  access: Config['access'],
+): Promise<Principal | undefined> {
   const tokens = await readTokens(access.tokensFile)
   const credential = /^Bearer (.+)$/i.exec(request.headers.authorization ?? '')?.[1] ?? request.cookies[SESSION_COOKIE]
-  const person = credential && (authenticateToken(tokens, credential) ?? (await authenticateSession(access, credential)))
+  const person =
+    credential && (authenticateToken(tokens, credential) ?? (await authenticateSession(access, credential)))
   if (person) return person
   if (access.proxy) return authenticateProxyUser(request, access.proxy)
   return tokens.length === 0 && !access.oidc && isLocalRequest(request) ? LOCAL_VIEWER : undefined
@@ -92,12 +105,13 @@ const LOCAL_NAME = /^(localhost|127\.\d+\.\d+\.\d+|\[::1\])(:\d+)?$/
 const LOCAL_ADDRESS = /^(::ffff:)?127\.|^::1$/
 
 /**
- * Returns true for a direct local request of the server's user or root. Checks the Host header to prevent DNS rebinding, and rejects proxied
- * requests, which could come from anywhere.
+ * Returns true for a direct local request of the server's user or root. Checks the Host header to prevent DNS
+ * rebinding, and rejects proxied requests, which could come from anywhere.
  */
 function isLocalRequest({ headers, socket }: FastifyRequest): boolean {
   const proxied = headers.forwarded ?? headers['x-forwarded-for'] ?? headers.via
-  const isDirect = proxied === undefined && LOCAL_NAME.test(headers.host ?? '') && LOCAL_ADDRESS.test(socket.remoteAddress ?? '')
+  const isDirect =
+    proxied === undefined && LOCAL_NAME.test(headers.host ?? '') && LOCAL_ADDRESS.test(socket.remoteAddress ?? '')
   // A request that this process injects has no real socket.
   return isDirect && (!(socket instanceof Socket) || isFromOwner(socket))
 }
@@ -110,7 +124,10 @@ function refuseTokenInUrl({ url }: FastifyRequest): void {
   })
 }
 
-/** Prevents cross-site request forgery: state-changing requests must come from the same origin or from a non-browser client. */
+/**
+ * Prevents cross-site request forgery: state-changing requests must come from the same origin or from a non-browser
+ * client.
+ */
 function refuseCrossSiteRequest({ method, headers, routeOptions }: FastifyRequest): void {
   if ((method === 'GET' || method === 'HEAD') && !routeOptions.config.hasSideEffects) return
   const site = headers['sec-fetch-site']
@@ -118,5 +135,6 @@ function refuseCrossSiteRequest({ method, headers, routeOptions }: FastifyReques
     site === undefined
       ? headers.origin !== undefined && URL.parse(headers.origin)?.host !== headers.host
       : site !== 'same-origin' && site !== 'none'
-  if (isCrossSite) throw errors.permissionDenied('Cross-site requests are not allowed', { next: 'use the Holdfast web UI directly' })
+  if (isCrossSite)
+    throw errors.permissionDenied('Cross-site requests are not allowed', { next: 'use the Holdfast web UI directly' })
 }

@@ -21,19 +21,31 @@ import { getFormat } from '../drivers/registry.ts'
 type DownloadContext = { config: Config; services: RepositoryOpener }
 
 const paramsSchema = z.object({ source: nameSchema, id: nameSchema })
-const formatSchema = z.enum(SQL_FORMATS).optional().describe('send a PostgreSQL dump as an SQL script: everything, definitions or rows')
+const formatSchema = z
+  .enum(SQL_FORMATS)
+  .optional()
+  .describe('send a PostgreSQL dump as an SQL script: everything, definitions or rows')
 /** The form has an empty value for the archive, and no field if there is no choice. */
 const formSchema = z.object({ format: formatSchema.or(z.literal('')) }).nullish()
 type PointRequest = FastifyRequest<{ Params: z.infer<typeof paramsSchema> }>
 
-/** Agents are refused earlier, because their tokens are valid only for MCP. A HEAD request must not start an audited download. */
+/**
+ * Agents are refused earlier, because their tokens are valid only for MCP. A HEAD request must not start an audited
+ * download.
+ */
 const ROUTE_OPTIONS = { config: { role: 'admin' }, exposeHeadRoute: false } as const
 
-/** Returns true if the web UI should offer the download. A recovery point with a `label` has its data in pgBackRest's repository. */
+/**
+ * Returns true if the web UI should offer the download. A recovery point with a `label` has its data in pgBackRest's
+ * repository.
+ */
 export const canDownload = (person: Principal, { label }: Pick<PointSummary, 'label'>): boolean =>
   hasRole(person, 'admin') && !person.agent && label === undefined
 
-/** Registers the API route, and the page with its form. `server` must be the scope of the API, which validates Zod schemas. */
+/**
+ * Registers the API route, and the page with its form. `server` must be the scope of the API, which validates Zod
+ * schemas.
+ */
 export function addDownloadRoutes(server: FastifyInstance, context: DownloadContext): void {
   const routes = server.withTypeProvider<ZodTypeProvider>()
   const send = async (request: PointRequest, reply: FastifyReply, format?: SqlFormat): Promise<void> => {
@@ -48,7 +60,12 @@ export function addDownloadRoutes(server: FastifyInstance, context: DownloadCont
     summary: 'Download a recovery point, decrypted; for admins, and audited',
     params: paramsSchema,
     querystring: z.object({ format: formatSchema }),
-    response: { 200: describeStream('application/zip', 'A ZIP file. If the data is damaged, the connection is closed before its end') },
+    response: {
+      200: describeStream(
+        'application/zip',
+        'A ZIP file. If the data is damaged, the connection is closed before its end',
+      ),
+    },
   }
   const config = { ...ROUTE_OPTIONS.config, hasSideEffects: true } as const
   routes.get('/api/v1/admin/backups/:source/:id/download', { ...ROUTE_OPTIONS, config, schema }, (request, reply) =>
@@ -57,8 +74,10 @@ export function addDownloadRoutes(server: FastifyInstance, context: DownloadCont
 
   // Only the form starts the download, so that a link on another site or a prefetch cannot.
   const page = { ...ROUTE_OPTIONS, schema: { hide: true, params: paramsSchema } }
-  routes.post('/sources/:source/points/:id/download', { ...page, schema: { ...page.schema, body: formSchema } }, (request, reply) =>
-    send(request, reply, request.body?.format || undefined),
+  routes.post(
+    '/sources/:source/points/:id/download',
+    { ...page, schema: { ...page.schema, body: formSchema } },
+    (request, reply) => send(request, reply, request.body?.format || undefined),
   )
   routes.get('/sources/:source/points/:id/download', page, async (request, reply) =>
     sendHtml(reply, downloadPage(await prepare(context, request, reply), request.person)),
@@ -88,7 +107,10 @@ async function prepare(
   })
 }
 
-type DownloadSummary = Pick<Manifest, 'source' | 'id' | 'createdAt' | 'sizeBytes' | 'omissions' | 'driver' | 'artifacts'>
+type DownloadSummary = Pick<
+  Manifest,
+  'source' | 'id' | 'createdAt' | 'sizeBytes' | 'omissions' | 'driver' | 'artifacts'
+>
 
 const FORMAT_CHOICES = [
   ['', 'Archive for pg_restore'],
@@ -98,7 +120,10 @@ const FORMAT_CHOICES = [
 ] as const
 
 /** Renders the page that asks before a download starts. */
-export function downloadPage({ manifest, repository }: { manifest: DownloadSummary; repository?: string }, person: Principal): string {
+export function downloadPage(
+  { manifest, repository }: { manifest: DownloadSummary; repository?: string },
+  person: Principal,
+): string {
   const { source, id, createdAt, sizeBytes, omissions = [] } = manifest
   const title = `Download ${id}`
   const figures = figureList([
@@ -107,7 +132,9 @@ export function downloadPage({ manifest, repository }: { manifest: DownloadSumma
     ['Repository', html`${repository}`],
   ])
   const hasArchive = getFormat(manifest) === 'dump' && manifest.artifacts.every(({ role }) => role !== 'plain')
-  const omitted = omissions.map((omission) => html`<p>${omittedNames(omission)} <span class="quiet">(${omission.reason})</span></p>`)
+  const omitted = omissions.map(
+    (omission) => html`<p>${omittedNames(omission)} <span class="quiet">(${omission.reason})</span></p>`,
+  )
   const main = html`!${pageHeading(title, { parent: [source, sourcePagePath(source)] })}
 !${notice('warn', 'The download is not encrypted', html`<p>Anyone who gets the file can read all data in this backup. The audit log records the download under your name.</p>`)}
 !${omitted.length > 0 ? notice('neutral', 'Not in this backup', omitted) : ''}

@@ -26,7 +26,13 @@ type HttpProblem = z.infer<typeof problemSchema>
 export function toHttpProblem(error: unknown): HttpProblem {
   const { exitCode, ...failure } = toFailure(convertFastifyError(error))
   const status = selectHttpStatus(failure.code, exitCode, error)
-  return { type: `urn:holdfast:error:${failure.code}`, title: PROBLEM_TITLES[status], status, detail: failure.message, ...failure }
+  return {
+    type: `urn:holdfast:error:${failure.code}`,
+    title: PROBLEM_TITLES[status],
+    status,
+    detail: failure.message,
+    ...failure,
+  }
 }
 
 /** Converts Fastify's client errors, such as an oversized, malformed or invalid body, to INPUT_INVALID. */
@@ -35,7 +41,9 @@ function convertFastifyError(error: unknown): unknown {
     const messages = error.validation.map(({ instancePath, message }) =>
       [instancePath.slice(1).replaceAll('/', '.'), message].filter(Boolean).join(': '),
     )
-    return errors.inputInvalid(messages.join('; '), { next: 'correct the listed fields; /api/docs describes the input of each route' })
+    return errors.inputInvalid(messages.join('; '), {
+      next: 'correct the listed fields; /api/docs describes the input of each route',
+    })
   }
   const { statusCode, message } = error as FastifyError
   return statusCode !== undefined && statusCode < 500 ? errors.inputInvalid(message) : error
@@ -75,13 +83,18 @@ export const PROBLEM_TITLES = {
 type ProblemStatus = keyof typeof PROBLEM_TITLES
 
 /** Renders an error as an HTML page. `formUrl` is the address of the page whose form was refused. */
-export function problemPage({ title, message, next, code }: HttpProblem, person: Principal | undefined, formUrl?: string): string {
+export function problemPage(
+  { title, message, next, code }: HttpProblem,
+  person: Principal | undefined,
+  formUrl?: string,
+): string {
   const details = [html`<p><b>${message}</b></p>`, renderNextStep(next), html`<p class="quiet">${code}</p>`]
   // Only the path is used, with one leading slash, so that the link cannot lead to another site.
   const form = URL.parse(formUrl ?? '')
   const back =
     form &&
     html`<a class="button primary" id="back" href="${`/${form.pathname.replace(/^[/\\]+/, '')}${form.search}`}">Back to the form</a><script src="/back.js" defer></script>`
-  const main = pageHeading(title) + notice('bad', undefined, details) + actionBar(back ?? linkButton('All sources', '/'))
+  const main =
+    pageHeading(title) + notice('bad', undefined, details) + actionBar(back ?? linkButton('All sources', '/'))
   return renderPage({ title, person }, main)
 }

@@ -36,12 +36,16 @@ interface WebServerOptions extends WebSettings {
 /** A listening web server. */
 export interface RunningWebServer {
   url: string
-  /** True if users can sign in and start runs. If no token, OIDC provider or proxy is configured, the web UI is read-only. */
+  /**
+   * True if users can sign in and start runs. If no token, OIDC provider or proxy is configured, the web UI is
+   * read-only.
+   */
   canAct: boolean
   /**
    * Serves new requests with other settings. Requests in progress, such as downloads, finish with the old settings.
    *
-   * @throws INPUT_INVALID if the settings would leave a non-loopback address unprotected. The old settings then stay in use.
+   * @throws INPUT_INVALID if the settings would leave a non-loopback address unprotected. The old settings then stay in
+   *   use.
    */
   reload(settings: WebSettings): Promise<void>
   stop(): Promise<void>
@@ -53,7 +57,12 @@ export interface RunningWebServer {
  * @throws INPUT_INVALID if a non-loopback address lacks authentication or encryption, or a TLS file is unreadable.
  * @throws BUSY if the port is in use.
  */
-export async function startWebServer({ host = LOOPBACK, port, tls, ...settings }: WebServerOptions): Promise<RunningWebServer> {
+export async function startWebServer({
+  host = LOOPBACK,
+  port,
+  tls,
+  ...settings
+}: WebServerOptions): Promise<RunningWebServer> {
   const server = tls ? createTlsServer(await readTls(tls)) : createServer()
   server.keepAliveTimeout = KEEP_ALIVE_MS
   let handler = await createRequestHandler(settings, host, tls !== undefined)
@@ -84,8 +93,14 @@ export async function startWebServer({ host = LOOPBACK, port, tls, ...settings }
   }
 }
 
-/** Throws the error of {@link startWebServer} if the address is unavailable, so that a caller can fail before it starts other servers. */
-export async function checkListenAddress({ host = LOOPBACK, port }: Pick<WebServerOptions, 'host' | 'port'>): Promise<void> {
+/**
+ * Throws the error of {@link startWebServer} if the address is unavailable, so that a caller can fail before it starts
+ * other servers.
+ */
+export async function checkListenAddress({
+  host = LOOPBACK,
+  port,
+}: Pick<WebServerOptions, 'host' | 'port'>): Promise<void> {
   const server = createServer()
   await listen(server, host, port)
   server.close().closeAllConnections()
@@ -95,20 +110,31 @@ async function listen(server: Server, host: string, port: number): Promise<void>
   await once(server.listen({ host, port }), 'listening').catch((cause: NodeJS.ErrnoException) => {
     const details = { object: String(port), cause }
     if (cause.code !== 'EADDRINUSE')
-      throw errors.inputInvalid(`Cannot listen on ${host}:${port}: ${cause.code}`, { ...details, next: 'correct --host or --port' })
+      throw errors.inputInvalid(`Cannot listen on ${host}:${port}: ${cause.code}`, {
+        ...details,
+        next: 'correct --host or --port',
+      })
     const next = `stop the program that listens there, or choose another port: --port ${port + 1}`
     throw errors.busy(`Cannot listen on ${host}:${port}: the port is in use`, { ...details, next })
   })
 }
 
-/** A wildcard address cannot be opened in a browser. With TLS, the host name replaces it, because the certificate must match. */
+/**
+ * A wildcard address cannot be opened in a browser. With TLS, the host name replaces it, because the certificate must
+ * match.
+ */
 function formatUrl({ address, family, port }: AddressInfo, scheme: string): string {
-  if (address === '0.0.0.0' || address === '::') return `${scheme}://${scheme === 'https' ? hostname() : LOOPBACK}:${port}`
+  if (address === '0.0.0.0' || address === '::')
+    return `${scheme}://${scheme === 'https' ? hostname() : LOOPBACK}:${port}`
   return `${scheme}://${family === 'IPv6' ? `[${address}]` : address}:${port}`
 }
 
 /** Creates the routes for one version of the configuration. `close` waits for the requests in progress. */
-async function createRequestHandler({ services, config, listProblems, onClose }: WebSettings, host: string, hasTls: boolean) {
+async function createRequestHandler(
+  { services, config, listProblems, onClose }: WebSettings,
+  host: string,
+  hasTls: boolean,
+) {
   const { proxy, oidc, tokensFile } = config.access
   const canAct = proxy !== undefined || oidc !== undefined || (await readTokens(tokensFile)).length > 0
   const isBehindProxy = proxy !== undefined || oidc?.redirectUrl.startsWith('https:') === true
@@ -129,7 +155,8 @@ async function createRequestHandler({ services, config, listProblems, onClose }:
     async close() {
       // Event streams never end by themselves. Browsers reconnect, and then reach the new handler.
       for (const response of responses)
-        if ([response.req.headers.accept, response.getHeader('content-type')].includes('text/event-stream')) response.destroy()
+        if ([response.req.headers.accept, response.getHeader('content-type')].includes('text/event-stream'))
+          response.destroy()
       await Promise.allSettled([...responses].map((response) => once(response, 'close')))
       state.close()
       await routes.close()
@@ -139,7 +166,10 @@ async function createRequestHandler({ services, config, listProblems, onClose }:
   }
 }
 
-/** Creates a cache for the status overview. Each read reassesses the health, so that the result accounts for the age of the cached data. */
+/**
+ * Creates a cache for the status overview. Each read reassesses the health, so that the result accounts for the age of
+ * the cached data.
+ */
 export function createOverviewCache(collect: () => Promise<Overview>): RefreshingCache<Overview> {
   // The primary of a failover group can fail at any moment, so a slow collection must not lengthen the pause.
   const canPause = (overview: Overview) => isCompleteOverview(overview) && overview.groups.length === 0
@@ -148,7 +178,10 @@ export function createOverviewCache(collect: () => Promise<Overview>): Refreshin
 }
 
 /** Runs the web server until the process receives SIGINT or SIGTERM. */
-export async function servePage(options: WebServerOptions, onReady: (served: RunningWebServer) => Promise<void>): Promise<void> {
+export async function servePage(
+  options: WebServerOptions,
+  onReady: (served: RunningWebServer) => Promise<void>,
+): Promise<void> {
   const stopped = new Promise<void>((stop) => {
     for (const signal of ['SIGINT', 'SIGTERM'] as const) process.once(signal, () => stop())
   })
@@ -158,13 +191,20 @@ export async function servePage(options: WebServerOptions, onReady: (served: Run
     .finally(served.stop)
 }
 
-const isCompleteOverview = ({ temporal, unreachable }: Overview): boolean => temporal === undefined && Object.keys(unreachable).length === 0
+const isCompleteOverview = ({ temporal, unreachable }: Overview): boolean =>
+  temporal === undefined && Object.keys(unreachable).length === 0
 
-const isLoopback = (host: string): boolean => host === 'localhost' || host === '::1' || (isIP(host) === 4 && host.startsWith('127.'))
+const isLoopback = (host: string): boolean =>
+  host === 'localhost' || host === '::1' || (isIP(host) === 4 && host.startsWith('127.'))
 
 function requireSecureListener(host: string, { canAct, isEncrypted }: { canAct: boolean; isEncrypted: boolean }): void {
-  const refuse = (reason: string, next: string) => errors.inputInvalid(`Cannot listen on ${host}: ${reason}`, { object: host, next })
-  if (!canAct) throw refuse('no token exists yet, so access would be unauthenticated', 'holdfast token create --name ana --role admin')
+  const refuse = (reason: string, next: string) =>
+    errors.inputInvalid(`Cannot listen on ${host}: ${reason}`, { object: host, next })
+  if (!canAct)
+    throw refuse(
+      'no token exists yet, so access would be unauthenticated',
+      'holdfast token create --name ana --role admin',
+    )
   if (!isEncrypted)
     throw refuse(
       'tokens would be sent unencrypted',
@@ -175,7 +215,11 @@ function requireSecureListener(host: string, { canAct, isEncrypted }: { canAct: 
 async function readTls({ cert, key }: { cert: string; key: string }): Promise<{ cert: Buffer; key: Buffer }> {
   const read = (file: string) =>
     readFile(file).catch((cause: unknown) => {
-      throw errors.inputInvalid(`Cannot read ${file}`, { object: file, next: 'specify a PEM file that this user can read', cause })
+      throw errors.inputInvalid(`Cannot read ${file}`, {
+        object: file,
+        next: 'specify a PEM file that this user can read',
+        cause,
+      })
     })
   return { cert: await read(cert), key: await read(key) }
 }

@@ -10,12 +10,16 @@ import { authenticateRequest } from './authentication.ts'
 const KEEP_ALIVE_MS = 25_000
 
 /**
- * Takes control of the response from Fastify and starts an event stream. The request is authenticated again before each event and each
- * keep-alive comment, so the stream ends when its token is revoked or its session ends.
+ * Takes control of the response from Fastify and starts an event stream. The request is authenticated again before each
+ * event and each keep-alive comment, so the stream ends when its token is revoked or its session ends.
  *
- * @returns A function that sends one event, in the order of the calls. It never rejects, and does nothing after the stream has closed.
+ * @returns A function that sends one event, in the order of the calls. It never rejects, and does nothing after the
+ *   stream has closed.
  */
-export function startEventStream(reply: FastifyReply, access: Config['access']): (event: string, data: string) => Promise<void> {
+export function startEventStream(
+  reply: FastifyReply,
+  access: Config['access'],
+): (event: string, data: string) => Promise<void> {
   const { raw, request } = reply.hijack()
   raw.setHeader('content-type', 'text/event-stream')
   raw.writeHead(200, reply.getHeaders() as Record<string, string>)
@@ -35,7 +39,11 @@ export function startEventStream(reply: FastifyReply, access: Config['access']):
 }
 
 /** Registers the `/events` route, which sends an event to open pages whenever the status overview changes. */
-export function addEventsRoute(server: FastifyInstance, state: RefreshingCache<Overview>, access: Config['access']): void {
+export function addEventsRoute(
+  server: FastifyInstance,
+  state: RefreshingCache<Overview>,
+  access: Config['access'],
+): void {
   server.get<{ Querystring: { seen?: string } }>('/events', ({ query }, reply) => {
     const send = startEventStream(reply, access)
     reply.raw.write(': watching\n\n')
@@ -53,11 +61,16 @@ export function addEventsRoute(server: FastifyInstance, state: RefreshingCache<O
 /** Returns the URL of the event stream for a page that shows this overview. */
 export const getEventsUrl = (overview: Overview): string => `/events?seen=${hashOverview(overview)}`
 
-/** Returns a hash of the status overview, for detecting changes. Ignores values that change only because time passes, such as ages. */
+/**
+ * Returns a hash of the status overview, for detecting changes. Ignores values that change only because time passes,
+ * such as ages.
+ */
 function hashOverview(overview: Overview): string {
   const cached = versions.get(overview)
   if (cached) return cached
-  const json = JSON.stringify({ ...overview, at: undefined }, (key, value) => (TIME_DEPENDENT_KEYS.has(key) ? undefined : value))
+  const json = JSON.stringify({ ...overview, at: undefined }, (key, value) =>
+    TIME_DEPENDENT_KEYS.has(key) ? undefined : value,
+  )
   const version = hash('sha256', json).slice(0, 16)
   versions.set(overview, version)
   return version

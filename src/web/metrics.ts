@@ -5,7 +5,9 @@ import { type GroupOverview, isAwaitingConfirmation, isGroupReady } from '../mon
 import type { Health, Overview, SourceOverview } from '../monitoring/status/health.ts'
 import type { SiteLoss } from '../monitoring/status/site-loss.ts'
 
-/** Maps each health state to its value in the metrics `holdfast_health` and `holdfast_source_health`. Only 5 is healthy. */
+/**
+ * Maps each health state to its value in the metrics `holdfast_health` and `holdfast_source_health`. Only 5 is healthy.
+ */
 export const HEALTH_VALUES: Record<Health, number> = {
   unknown: -1,
   failing: 0,
@@ -16,13 +18,18 @@ export const HEALTH_VALUES: Record<Health, number> = {
   degraded: 4,
   recoverable: 5,
 }
-const HEALTH_HELP = '5 recoverable, 4 at risk or not within the objectives, 3 stale, 2 unverified, 1 never backed up, 0 failing, -1 unknown'
+const HEALTH_HELP =
+  '5 recoverable, 4 at risk or not within the objectives, 3 stale, 2 unverified, 1 never backed up, 0 failing, -1 unknown'
 
 /** The definition of a Prometheus gauge with one sample per item, such as per source. Undefined samples are omitted. */
 type Metric<T> = [name: string, help: string, read: (item: T) => number | boolean | undefined]
 
 const SOURCE_METRICS: Metric<SourceOverview>[] = [
-  ['backup_last_success_timestamp_seconds', 'Time of the newest recovery point', (source) => toEpochSeconds(source.newestAt)],
+  [
+    'backup_last_success_timestamp_seconds',
+    'Time of the newest recovery point',
+    (source) => toEpochSeconds(source.newestAt),
+  ],
   ['backup_size_bytes', 'Size of the newest recovery point, before compression', (source) => source.sizeBytes],
   ['backup_duration_seconds', 'Duration of the newest backup', (source) => source.backupSeconds],
   [
@@ -32,19 +39,29 @@ const SOURCE_METRICS: Metric<SourceOverview>[] = [
   ],
   ['holdfast_restore_seconds', 'Duration of the last verified restore', (source) => source.restoreSeconds],
   ['holdfast_rto_seconds', 'Allowed duration of a restore: objectives.rto', (source) => source.rtoSeconds],
-  ['holdfast_potential_data_loss_seconds', 'Maximum data loss if the source failed now', (source) => source.lossSeconds],
+  [
+    'holdfast_potential_data_loss_seconds',
+    'Maximum data loss if the source failed now',
+    (source) => source.lossSeconds,
+  ],
   ['holdfast_rpo_seconds', 'Allowed data loss: objectives.rpo', (source) => source.rpoSeconds],
   [
     'holdfast_warm_standby_timestamp_seconds',
     'Time of the data in the warm standby',
     ({ warmStandby }) => (warmStandby?.state?.isPromoted ? undefined : toEpochSeconds(warmStandby?.state?.dataTime)),
   ],
-  ['holdfast_warm_standby_promotion_seconds', 'Estimated duration of a promotion', (source) => source.warmStandby?.state?.promotionSeconds],
+  [
+    'holdfast_warm_standby_promotion_seconds',
+    'Estimated duration of a promotion',
+    (source) => source.warmStandby?.state?.promotionSeconds,
+  ],
   ['holdfast_recovery_points', 'Number of recovery points', (source) => source.points],
   ['holdfast_wal_gaps', 'Number of unrecoverable gaps in the archived WAL', (source) => source.walGaps],
 ]
 
-const SOURCE_HEALTH_METRICS: Metric<SourceOverview>[] = [['holdfast_source_health', HEALTH_HELP, ({ health }) => HEALTH_VALUES[health]]]
+const SOURCE_HEALTH_METRICS: Metric<SourceOverview>[] = [
+  ['holdfast_source_health', HEALTH_HELP, ({ health }) => HEALTH_VALUES[health]],
+]
 
 const SITE_METRICS: Metric<SiteLoss>[] = [
   [
@@ -52,7 +69,11 @@ const SITE_METRICS: Metric<SiteLoss>[] = [
     '1 if the source could be restored without the site, 0 if not, -1 if unknown',
     ({ state }) => (state === 'unknown' ? -1 : state === 'restorable'),
   ],
-  ['holdfast_data_loss_without_site_seconds', 'Maximum data loss of a restore without the site', ({ lossSeconds }) => lossSeconds],
+  [
+    'holdfast_data_loss_without_site_seconds',
+    'Maximum data loss of a restore without the site',
+    ({ lossSeconds }) => lossSeconds,
+  ],
 ]
 
 const REPOSITORY_METRICS: Metric<Overview['repositories'][number]>[] = [
@@ -69,12 +90,25 @@ const GROUP_METRICS: Metric<GroupOverview>[] = [
   [
     'holdfast_failover_group_primaries',
     'Number of sites that accept writes, or -1 if the sites are not being probed',
-    ({ observed, isUnobserved }) => (observed && !isUnobserved ? listSitesInState(observed.sites, 'primary').length : -1),
+    ({ observed, isUnobserved }) =>
+      observed && !isUnobserved ? listSitesInState(observed.sites, 'primary').length : -1,
   ],
   ['holdfast_replication_lag_seconds', 'Standby lag at the last readiness check', ({ checked }) => checked?.lagSeconds],
-  ['holdfast_replication_lag_bytes', 'Standby lag at the last readiness check, in bytes of WAL', ({ checked }) => checked?.lagBytes],
-  ['holdfast_replication_lag_limit_bytes', 'Largest lag that a failover accepts by default', ({ checked }) => checked?.maxLagBytes],
-  ['holdfast_replication_lag_limit_seconds', 'Largest accepted lag, if configured as a duration', ({ checked }) => checked?.maxLagSeconds],
+  [
+    'holdfast_replication_lag_bytes',
+    'Standby lag at the last readiness check, in bytes of WAL',
+    ({ checked }) => checked?.lagBytes,
+  ],
+  [
+    'holdfast_replication_lag_limit_bytes',
+    'Largest lag that a failover accepts by default',
+    ({ checked }) => checked?.maxLagBytes,
+  ],
+  [
+    'holdfast_replication_lag_limit_seconds',
+    'Largest accepted lag, if configured as a duration',
+    ({ checked }) => checked?.maxLagSeconds,
+  ],
 ]
 
 const DRILL_METRICS: Metric<Overview['drills'][number]>[] = [
@@ -86,11 +120,19 @@ const DRILL_METRICS: Metric<Overview['drills'][number]>[] = [
 ]
 
 const SCHEDULE_METRICS: Metric<Overview['schedules'][number]>[] = [
-  ['holdfast_schedule_missed', '1 if a schedule is more than an hour overdue, else 0', ({ missedAt }) => missedAt !== undefined],
+  [
+    'holdfast_schedule_missed',
+    '1 if a schedule is more than an hour overdue, else 0',
+    ({ missedAt }) => missedAt !== undefined,
+  ],
 ]
 
 const CERTIFICATE_METRICS: Metric<Overview['certificates'][number]>[] = [
-  ['holdfast_certificate_expiry_timestamp_seconds', 'Expiry time of a configured certificate', ({ endsAt }) => toEpochSeconds(endsAt)],
+  [
+    'holdfast_certificate_expiry_timestamp_seconds',
+    'Expiry time of a configured certificate',
+    ({ endsAt }) => toEpochSeconds(endsAt),
+  ],
 ]
 
 /** Renders the overview in the Prometheus text format. */
@@ -114,7 +156,9 @@ export async function renderMetrics(overview: Overview): Promise<{ contentType: 
   const readableSources = overview.sources.filter(({ isUnknown }) => !isUnknown)
   addLabeled('source', readableSources, SOURCE_METRICS)
   addLabeled('source', overview.sources, SOURCE_HEALTH_METRICS)
-  const siteLosses = overview.sources.flatMap(({ source, withoutSite = [] }) => withoutSite.map((outcome) => ({ ...outcome, source })))
+  const siteLosses = overview.sources.flatMap(({ source, withoutSite = [] }) =>
+    withoutSite.map((outcome) => ({ ...outcome, source })),
+  )
   addLabeled(['source', 'site'], siteLosses, SITE_METRICS)
   addLabeled('repository', overview.repositories, REPOSITORY_METRICS)
   addLabeled('group', overview.groups, GROUP_METRICS)
@@ -122,10 +166,16 @@ export async function renderMetrics(overview: Overview): Promise<{ contentType: 
   addLabeled('schedule', overview.schedules, SCHEDULE_METRICS)
   addLabeled('file', overview.certificates, CERTIFICATE_METRICS)
 
-  const single = (name: string, help: string, value: number) => new Gauge({ name, help, registers: [registry] }).set(value)
+  const single = (name: string, help: string, value: number) =>
+    new Gauge({ name, help, registers: [registry] }).set(value)
   single('holdfast_health', `Health of the installation: ${HEALTH_HELP}`, HEALTH_VALUES[overview.health])
   const help = '1 for each reason why the installation is not healthy'
-  const reasons = new Gauge({ name: 'holdfast_health_reason', help, labelNames: ['reason', 'subject'], registers: [registry] })
+  const reasons = new Gauge({
+    name: 'holdfast_health_reason',
+    help,
+    labelNames: ['reason', 'subject'],
+    registers: [registry],
+  })
   for (const { code, subject = '' } of overview.reasons) reasons.set({ reason: code, subject }, 1)
   single(
     'holdfast_runs_waiting',
@@ -138,4 +188,5 @@ export async function renderMetrics(overview: Overview): Promise<{ contentType: 
   return { contentType: registry.contentType, text: await registry.metrics() }
 }
 
-const toEpochSeconds = (time: string | undefined): number | undefined => (time === undefined ? undefined : Date.parse(time) / 1000)
+const toEpochSeconds = (time: string | undefined): number | undefined =>
+  time === undefined ? undefined : Date.parse(time) / 1000

@@ -1,6 +1,7 @@
 /**
- * Signs users in at an OIDC provider, by the authorization code flow with PKCE, state and nonce. Import this module lazily. The provider is
- * contacted only during a sign-in, so its outage affects neither the start of the server nor existing sessions.
+ * Signs users in at an OIDC provider, by the authorization code flow with PKCE, state and nonce. Import this module
+ * lazily. The provider is contacted only during a sign-in, so its outage affects neither the start of the server nor
+ * existing sessions.
  *
  * @see https://openid.net/specs/openid-connect-core-1_0.html#CodeFlowAuth
  */
@@ -13,7 +14,10 @@ import { type Claims, readClaim } from './oidc-users.ts'
 
 const TIMEOUT_SECONDS = 10
 
-/** The random values of one sign-in. The browser keeps them in a cookie, which ties the provider's response to that browser. */
+/**
+ * The random values of one sign-in. The browser keeps them in a cookie, which ties the provider's response to that
+ * browser.
+ */
 interface OidcAttempt {
   state: string
   nonce: string
@@ -26,7 +30,11 @@ interface OidcAttempt {
  * @throws PROVIDER_UNREACHABLE, UNAUTHENTICATED or SECRET_MISSING.
  */
 export async function beginOidcSignIn(settings: OidcConfig): Promise<{ url: string; attempt: OidcAttempt }> {
-  const attempt = { state: client.randomState(), nonce: client.randomNonce(), verifier: client.randomPKCECodeVerifier() }
+  const attempt = {
+    state: client.randomState(),
+    nonce: client.randomNonce(),
+    verifier: client.randomPKCECodeVerifier(),
+  }
   const url = client.buildAuthorizationUrl(await discoverProvider(settings), {
     redirect_uri: settings.redirectUrl,
     scope: [...new Set(['openid', ...settings.scopes])].join(' '),
@@ -42,10 +50,15 @@ export async function beginOidcSignIn(settings: OidcConfig): Promise<{ url: stri
  * Exchanges the provider's response for a validated ID token. The provider's tokens are not kept.
  *
  * @param requestUrl - The path and query of the request with which the provider sent the browser back.
- * @returns The claims of the ID token, and those of the UserInfo endpoint if the token lacks a claim that the role depends on.
+ * @returns The claims of the ID token, and those of the UserInfo endpoint if the token lacks a claim that the role
+ *   depends on.
  * @throws PROVIDER_UNREACHABLE, UNAUTHENTICATED or SECRET_MISSING.
  */
-export async function finishOidcSignIn(settings: OidcConfig, requestUrl: string, attempt: OidcAttempt): Promise<Claims[]> {
+export async function finishOidcSignIn(
+  settings: OidcConfig,
+  requestUrl: string,
+  attempt: OidcAttempt,
+): Promise<Claims[]> {
   const provider = await discoverProvider(settings)
   const response = new URL(settings.redirectUrl)
   response.search = new URL(requestUrl, response).search
@@ -59,7 +72,11 @@ export async function finishOidcSignIn(settings: OidcConfig, requestUrl: string,
     if (!(lacksGroups || lacksEmail) || !provider.serverMetadata().userinfo_endpoint) return [claims]
     return [claims, await client.fetchUserInfo(provider, tokens.access_token, claims.sub)]
   } catch (error) {
-    throw explainFailure(settings, error, 'try again; if it still fails, compare access.oidc with the settings at the provider')
+    throw explainFailure(
+      settings,
+      error,
+      'try again; if it still fails, compare access.oidc with the settings at the provider',
+    )
   }
 }
 
@@ -68,11 +85,21 @@ async function discoverProvider(settings: OidcConfig): Promise<client.Configurat
   const sendSecret = authMethod === 'client_secret_basic' ? client.ClientSecretBasic : client.ClientSecretPost
   const authentication = clientSecret === undefined ? client.None() : sendSecret(await resolveSecret(clientSecret))
   // The schema of the configuration allows HTTP only on the loopback interface.
-  const execute = [client.enableNonRepudiationChecks, ...(issuer.startsWith('http:') ? [client.allowInsecureRequests] : [])]
+  const execute = [
+    client.enableNonRepudiationChecks,
+    ...(issuer.startsWith('http:') ? [client.allowInsecureRequests] : []),
+  ]
   try {
-    return await client.discovery(new URL(issuer), clientId, undefined, authentication, { execute, timeout: TIMEOUT_SECONDS })
+    return await client.discovery(new URL(issuer), clientId, undefined, authentication, {
+      execute,
+      timeout: TIMEOUT_SECONDS,
+    })
   } catch (error) {
-    throw explainFailure(settings, error, 'set access.oidc.issuer to the "issuer" in the provider\'s /.well-known/openid-configuration')
+    throw explainFailure(
+      settings,
+      error,
+      'set access.oidc.issuer to the "issuer" in the provider\'s /.well-known/openid-configuration',
+    )
   }
 }
 

@@ -7,7 +7,10 @@ import { formatOidcName } from '../core/person-names.ts'
 /** The claims of an ID token or of a UserInfo response. */
 export type Claims = Record<string, unknown>
 
-/** The facts from which the role of an OIDC user follows. A session stores them, so that a change of the rules applies immediately. */
+/**
+ * The facts from which the role of an OIDC user follows. A session stores them, so that a change of the rules applies
+ * immediately.
+ */
 export interface OidcAccount {
   issuer: string
   /** The email address, only if the provider has verified it. */
@@ -20,14 +23,22 @@ export interface OidcAccount {
  *
  * @param claimSets - The claims of the ID token, followed by those of the UserInfo endpoint if it was asked.
  */
-export function identifyOidcUser({ issuer, groupsClaim }: OidcConfig, claimSets: Claims[]): { name: string; oidc: OidcAccount } {
-  const findText = (sets: Claims[], name: string) => sets.map((claims) => claims[name]).find((value) => typeof value === 'string')
+export function identifyOidcUser(
+  { issuer, groupsClaim }: OidcConfig,
+  claimSets: Claims[],
+): { name: string; oidc: OidcAccount } {
+  const findText = (sets: Claims[], name: string) =>
+    sets.map((claims) => claims[name]).find((value) => typeof value === 'string')
   const verifiedSets = claimSets.filter((claims) => String(claims['email_verified']) === 'true')
   const email = findText(verifiedSets, 'email')
-  const groups = claimSets.flatMap((claims) => readClaim(claims, groupsClaim)).filter((group) => typeof group === 'string')
+  const groups = claimSets
+    .flatMap((claims) => readClaim(claims, groupsClaim))
+    .filter((group) => typeof group === 'string')
   const subject = String(findText(claimSets, 'sub'))
   // Users can often choose these names, and the result appears in logs and notifications.
-  const displayName = (email ?? findText(claimSets, 'preferred_username') ?? subject).replace(/[^\p{L}\p{N} .+_@|'-]/gu, '_').slice(0, 100)
+  const displayName = (email ?? findText(claimSets, 'preferred_username') ?? subject)
+    .replace(/[^\p{L}\p{N} .+_@|'-]/gu, '_')
+    .slice(0, 100)
   const accountId = hash('sha256', `${issuer} ${subject}`).slice(0, 12)
   return { name: formatOidcName(displayName, accountId), oidc: { issuer, email, groups: [...new Set(groups)] } }
 }

@@ -1,4 +1,7 @@
-/** Generates the OpenAPI document from the schemas of the API routes, and adds the error responses that all operations share. */
+/**
+ * Generates the OpenAPI document from the schemas of the API routes, and adds the error responses that all operations
+ * share.
+ */
 import swagger from '@fastify/swagger'
 import swaggerUi from '@fastify/swagger-ui'
 import type { FastifyInstance } from 'fastify'
@@ -12,13 +15,19 @@ const DESCRIPTION =
 /** The statuses that only a request with a body can cause. */
 const BODY_STATUSES = ['413', '415']
 
-/** Documents the routes that are added to `server` after this call, and serves the document and its viewer at /api/docs. */
+/**
+ * Documents the routes that are added to `server` after this call, and serves the document and its viewer at /api/docs.
+ */
 export async function addOpenApi(server: FastifyInstance): Promise<void> {
   server.setValidatorCompiler(validatorCompiler)
-  // Tests check responses against their schemas. The server does not, so that a record of another version cannot make a request fail.
+  // Tests check responses against their schemas. The server does not, so that a record of another version cannot make a
+  // request fail.
   server.setSerializerCompiler(() => (response) => JSON.stringify(response))
   const content = { 'application/problem+json': { schema: { $ref: '#/components/schemas/Problem' } } }
-  const responses = Object.entries(PROBLEM_TITLES).map(([status, description]) => [`Problem${status}`, { description, content }])
+  const responses = Object.entries(PROBLEM_TITLES).map(([status, description]) => [
+    `Problem${status}`,
+    { description, content },
+  ])
   await server.register(swagger, {
     openapi: {
       openapi: '3.1.0',
@@ -31,7 +40,8 @@ export async function addOpenApi(server: FastifyInstance): Promise<void> {
       security: [{ token: [] }],
     },
     transform: jsonSchemaTransform,
-    transformObject: (document) => ('openapiObject' in document ? completeResponses(document.openapiObject) : document.swaggerObject),
+    transformObject: (document) =>
+      'openapiObject' in document ? completeResponses(document.openapiObject) : document.swaggerObject,
   })
   server.get('/api/v1/openapi.json', { schema: { hide: true } }, async () => server.swagger())
   await server.register(swaggerUi, { routePrefix: '/api/docs', staticCSP: true })
@@ -41,9 +51,13 @@ export async function addOpenApi(server: FastifyInstance): Promise<void> {
 function completeResponses<Document extends { paths?: object }>(document: Document): Document {
   for (const path of Object.values(document.paths ?? {}))
     for (const [method, operation] of Object.entries<{ responses: object }>(path)) {
-      const statuses = Object.keys(PROBLEM_TITLES).filter((status) => method !== 'get' || !BODY_STATUSES.includes(status))
+      const statuses = Object.keys(PROBLEM_TITLES).filter(
+        (status) => method !== 'get' || !BODY_STATUSES.includes(status),
+      )
       const problems = statuses.map((status) => [status, { $ref: `#/components/responses/Problem${status}` }])
-      const open = JSON.stringify(operation.responses, (key, value) => (key === 'additionalProperties' && !value ? undefined : value))
+      const open = JSON.stringify(operation.responses, (key, value) =>
+        key === 'additionalProperties' && !value ? undefined : value,
+      )
       operation.responses = { ...JSON.parse(open), ...Object.fromEntries(problems) }
     }
   return document

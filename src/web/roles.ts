@@ -19,8 +19,8 @@ export interface Principal {
 export const toActor = ({ name, by }: Principal) => ({ actor: name, authentication: by })
 
 /**
- * The workflows that require the admin role. They delete recovery points, allow their deletion, change who can decrypt them, sign outside
- * data as a backup, drop a kept database, or replace live data without a safety backup.
+ * The workflows that require the admin role. They delete recovery points, allow their deletion, change who can decrypt
+ * them, sign outside data as a backup, drop a kept database, or replace live data without a safety backup.
  */
 const ADMIN_WORKFLOWS: readonly WorkflowType[] = [
   'deleteRecoveryPoint',
@@ -40,12 +40,14 @@ export function requireRoleForInput(person: Principal, type: WorkflowType, input
   const isInPlace = type === 'restore' && inPlace === true
   // The destination may be any bucket or name that the source's login can write to, and no safety backup covers it.
   if (isInPlace && into !== undefined) requireRole(person, 'admin', `restore in place into ${into}`)
-  if ((isInPlace || server) && safetyBackup === false) requireRole(person, 'admin', 'replace live data without a safety backup')
+  if ((isInPlace || server) && safetyBackup === false)
+    requireRole(person, 'admin', 'replace live data without a safety backup')
   // Either can give the code of a backup the rights of another role.
   if (roles || createRoles) requireRole(person, 'admin', 'choose or create the roles of a restore')
   if (acceptDifferences) requireRole(person, 'admin', 'accept rows that differ from the backup')
   // The worker sends them to the application's admin API with its own credentials.
-  if (Object.keys(parameters ?? {}).length > 0) requireRole(person, 'admin', 'override the configured parameters of a rebuild')
+  if (Object.keys(parameters ?? {}).length > 0)
+    requireRole(person, 'admin', 'override the configured parameters of a rebuild')
 }
 
 /** The name of a workflow update that an operator can send, such as `approve` or `pause`. */
@@ -66,15 +68,19 @@ export const hasRole = ({ role }: Principal, needed: Role): boolean => ROLES.ind
  */
 export function requireRole(person: Principal, needed: Role, action: string): void {
   if (hasRole(person, needed)) return
-  throw errors.permissionDenied(`${person.name} may not ${action}: the role ${needed} is required, not ${person.role}`, {
-    object: person.name,
-    next: `ask a user with that role, or create a token: holdfast token create --name <name> --role ${needed}`,
-  })
+  throw errors.permissionDenied(
+    `${person.name} may not ${action}: the role ${needed} is required, not ${person.role}`,
+    {
+      object: person.name,
+      next: `ask a user with that role, or create a token: holdfast token create --name <name> --role ${needed}`,
+    },
+  )
 }
 
 /** Throws PERMISSION_DENIED unless the user may start a workflow with this type and input, and is not an agent. */
 export function requireRoleToConfirm(person: Principal, type: WorkflowType, input?: Record<string, unknown>): void {
-  if (person.agent) throw errors.permissionDenied('An agent cannot confirm a request', { object: person.name, next: 'ask a person' })
+  if (person.agent)
+    throw errors.permissionDenied('An agent cannot confirm a request', { object: person.name, next: 'ask a person' })
   requireRole(person, roleToStart(type), 'confirm this request')
   requireRoleForInput(person, type, input)
 }

@@ -21,7 +21,10 @@ const SECURITY_HEADERS = {
 const MAX_BODY_BYTES = 64 * 1024
 const RATE_LIMIT = { max: 600, timeWindow: '1 minute' }
 
-/** Creates the server without starting it. MCP and the metrics are loaded on first use, which saves memory in most installations. */
+/**
+ * Creates the server without starting it. MCP and the metrics are loaded on first use, which saves memory in most
+ * installations.
+ */
 export async function createWebServer(context: WebContext): Promise<FastifyInstance> {
   const server = fastify({
     forceCloseConnections: true,
@@ -66,7 +69,14 @@ function sendError(error: unknown, { headers, method, url, person }: FastifyRequ
 function addMcpRoute(server: FastifyInstance, { config, services, client, state }: WebContext): void {
   server.all('/mcp', async ({ raw, body, person, protocol, host }, reply) => {
     const agent = { ...person, agent: true } as const
-    const context = { config, services, client, overview: () => state.read(), person: agent, pageUrl: `${protocol}://${host}` }
+    const context = {
+      config,
+      services,
+      client,
+      overview: () => state.read(),
+      person: agent,
+      pageUrl: `${protocol}://${host}`,
+    }
     const { createHttpHandler } = await import('./mcp/server.ts')
     reply.hijack()
     await createHttpHandler(context)(raw, reply.raw, body)

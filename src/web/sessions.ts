@@ -1,6 +1,7 @@
 /**
- * Stores sessions and one-time sign-in links in `access.sessionsDir`, so that they survive a restart and the command line can create links
- * for a running server. Each is one file, named after the hash of its credential, so that concurrent processes need no lock.
+ * Stores sessions and one-time sign-in links in `access.sessionsDir`, so that they survive a restart and the command
+ * line can create links for a running server. Each is one file, named after the hash of its credential, so that
+ * concurrent processes need no lock.
  */
 import { readdir, readFile, rm, unlink } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -34,10 +35,11 @@ const LINK_MINUTES = 15
 export const SIGN_IN_LINK_TERMS = `works once, within ${LINK_MINUTES} minutes`
 
 /**
- * Creates a link that signs its first user in as an admin. Opening the link only shows a button, so a link preview does not use it up.
+ * Creates a link that signs its first user in as an admin. Opening the link only shows a button, so a link preview does
+ * not use it up.
  *
- * Print the link only to a terminal or on request. A service must print `holdfast sign-in` instead, because more people can read its log
- * than its configuration.
+ * Print the link only to a terminal or on request. A service must print `holdfast sign-in` instead, because more people
+ * can read its log than its configuration.
  *
  * @param name - The user name for the audit log.
  * @param pageUrl - The base URL of the web UI.
@@ -50,7 +52,9 @@ export async function createSignInLink(
 ): Promise<{ url: string; expiresAt: string }> {
   const url = URL.parse('/sign-in/link', pageUrl)
   if (!url?.protocol.startsWith('http'))
-    throw errors.inputInvalid(`"${pageUrl}" is not the address of a web page`, { next: 'use a URL like https://backup.example.com' })
+    throw errors.inputInvalid(`"${pageUrl}" is not the address of a web page`, {
+      next: 'use a URL like https://backup.example.com',
+    })
   const { credential, expiresAt } = await storeRecord(access, 'link', { name }, LINK_MINUTES * 60)
   return { url: `${url}?code=${credential}`, expiresAt }
 }
@@ -58,7 +62,9 @@ export async function createSignInLink(
 /** Returns the owner of a sign-in link without using it up, or undefined if the link is unknown, used or expired. */
 export const readSignInLink = (access: Access, code: string) => readUser(recordPath(access, 'link', code))
 
-/** Uses up a sign-in link and returns its owner. If calls are concurrent, only the call that removes the file succeeds. */
+/**
+ * Uses up a sign-in link and returns its owner. If calls are concurrent, only the call that removes the file succeeds.
+ */
 export async function redeemSignInLink(access: Access, code: string): Promise<SessionUser | undefined> {
   const path = recordPath(access, 'link', code)
   const user = await readUser(path)
@@ -95,7 +101,10 @@ async function storeRecord(access: Access, kind: RecordKind, user: SessionUser, 
   const credential = generateCredential(kind)
   const expiresAt = new Date(Date.now() + 1000 * lifetimeSeconds).toISOString()
   try {
-    await writeCredentialFile(recordPath(access, kind, credential), JSON.stringify({ user, expiresAt } satisfies SessionRecord))
+    await writeCredentialFile(
+      recordPath(access, kind, credential),
+      JSON.stringify({ user, expiresAt } satisfies SessionRecord),
+    )
     await removeExpiredRecords(access)
   } catch (cause) {
     throw errors.configInvalid(`Cannot store the ${kind} in ${access.sessionsDir}: ${messageOf(cause)}`, {
@@ -116,12 +125,21 @@ async function removeExpiredRecords({ sessionsDir }: Access): Promise<void> {
 
 const pageUrlPath = ({ sessionsDir }: Access): string => join(sessionsDir, 'page-url')
 
-/** Records the address that the server listens on, for {@link findPageUrl}. A server with a read-only folder records nothing. */
+/**
+ * Records the address that the server listens on, for {@link findPageUrl}. A server with a read-only folder records
+ * nothing.
+ */
 export const recordPageUrl = (access: Access, url: string): Promise<void> =>
   writeCredentialFile(pageUrlPath(access), url).catch(ignoreErrno('EROFS', 'EACCES', 'EEXIST', 'ENOENT'))
 
-/** Returns the base URL of the web UI: the configured one, or the address of the server that started last, or the default address. */
-export async function findPageUrl({ access, notifications }: Pick<Config, 'access' | 'notifications'>): Promise<string> {
+/**
+ * Returns the base URL of the web UI: the configured one, or the address of the server that started last, or the
+ * default address.
+ */
+export async function findPageUrl({
+  access,
+  notifications,
+}: Pick<Config, 'access' | 'notifications'>): Promise<string> {
   const configured = notifications.pageUrl ?? (access.oidc && new URL(access.oidc.redirectUrl).origin)
   const url = configured ?? (await readFile(pageUrlPath(access), 'utf8').catch(ignoreErrno('ENOENT', 'EACCES')))
   return url?.replace(/\/$/, '') ?? `http://127.0.0.1:${DEFAULT_WEB_PORT}`

@@ -10,7 +10,14 @@ import { toHttpProblem } from './errors.ts'
 import { findOidcRole, identifyOidcUser, type OidcAccount } from './oidc-users.ts'
 import { sendHtml } from './pages/layout.ts'
 import { type SignInPageOptions, signInLinkPage, signInPage } from './pages/sign-in.ts'
-import { endSession, readSignInLink, redeemSignInLink, type SessionUser, SIGN_IN_LINK_TERMS, startSession } from './sessions.ts'
+import {
+  endSession,
+  readSignInLink,
+  redeemSignInLink,
+  type SessionUser,
+  SIGN_IN_LINK_TERMS,
+  startSession,
+} from './sessions.ts'
 import { authenticateToken, readTokens } from './tokens.ts'
 
 type Access = Config['access']
@@ -29,7 +36,12 @@ export function addSignInRoutes(server: FastifyInstance, { access }: Pick<Config
     const token = String(body?.['token'] ?? '').trim()
     const next = toLocalPath(body?.['next'])
     if (!authenticateToken(await readTokens(access.tokensFile), token))
-      return refuseSignIn(reply, access, { message: 'This token is not valid. It may have been revoked, or it has expired.' }, next)
+      return refuseSignIn(
+        reply,
+        access,
+        { message: 'This token is not valid. It may have been revoked, or it has expired.' },
+        next,
+      )
     return setCookie(reply, SESSION_COOKIE, token, MONTH_SECONDS).redirect(next, 303)
   })
   server.post('/sign-out', OPEN, async ({ cookies }, reply) => {
@@ -60,13 +72,19 @@ const ATTEMPT_COOKIE = 'holdfast-oidc'
 const ATTEMPT_SECONDS = 15 * 60
 
 function addOidcRoutes(server: FastifyInstance, access: Access, oidc: OidcConfig): void {
-  // Each request contacts the provider. The limit is higher than for tokens, because all users behind a proxy share one address.
+  // Each request contacts the provider. The limit is higher than for tokens, because all users behind a proxy share one
+  // address.
   const options = { config: { open: true, rateLimit: { max: 60, timeWindow: '1 minute' } } } as const
   server.get<{ Querystring: Fields }>('/sign-in/oidc', options, async ({ query }, reply) => {
     const next = toLocalPath(query?.['next'])
     try {
       const { url, attempt } = await (await import('./oidc-client.ts')).beginOidcSignIn(oidc)
-      return setCookie(reply, ATTEMPT_COOKIE, String(new URLSearchParams({ ...attempt, next })), ATTEMPT_SECONDS).redirect(url, 303)
+      return setCookie(
+        reply,
+        ATTEMPT_COOKIE,
+        String(new URLSearchParams({ ...attempt, next })),
+        ATTEMPT_SECONDS,
+      ).redirect(url, 303)
     } catch (error) {
       return refuseSignIn(reply, access, toHttpProblem(error), next)
     }
@@ -75,7 +93,9 @@ function addOidcRoutes(server: FastifyInstance, access: Access, oidc: OidcConfig
     const { state, nonce, verifier, ...rest } = Object.fromEntries(new URLSearchParams(cookies[ATTEMPT_COOKIE]))
     const next = toLocalPath(rest['next'])
     if (!state || !nonce || !verifier)
-      return refuseSignIn(reply, access, { message: 'This sign-in has expired, or it was started in another browser. Try again.' })
+      return refuseSignIn(reply, access, {
+        message: 'This sign-in has expired, or it was started in another browser. Try again.',
+      })
     reply.clearCookie(ATTEMPT_COOKIE, { path: '/' })
     try {
       const claims = await (await import('./oidc-client.ts')).finishOidcSignIn(oidc, url, { state, nonce, verifier })
@@ -91,10 +111,13 @@ function addOidcRoutes(server: FastifyInstance, access: Access, oidc: OidcConfig
 function noRoleError({ groupsClaim }: OidcConfig, name: string, { email, groups }: OidcAccount): HoldfastError {
   const address = email ? `the address ${email}` : 'no verified email address'
   const membership = groups.length > 0 ? `the groups ${groups.join(', ')}` : `no groups in the claim "${groupsClaim}"`
-  return errors.permissionDenied(`${getDisplayName(name)} has no role in Holdfast. The provider reported ${address} and ${membership}.`, {
-    object: name,
-    next: 'ask an administrator to add your group to access.oidc.groups, or your address to access.oidc.emails',
-  })
+  return errors.permissionDenied(
+    `${getDisplayName(name)} has no role in Holdfast. The provider reported ${address} and ${membership}.`,
+    {
+      object: name,
+      next: 'ask an administrator to add your group to access.oidc.groups, or your address to access.oidc.emails',
+    },
+  )
 }
 
 async function completeSignIn(reply: FastifyReply, access: Access, user: SessionUser, next = '/') {
@@ -102,18 +125,29 @@ async function completeSignIn(reply: FastifyReply, access: Access, user: Session
   return setCookie(reply, SESSION_COOKIE, id, parseDurationSeconds(access.sessionLifetime)).redirect(next, 303)
 }
 
-const refuseSignIn = (reply: FastifyReply, { oidc }: Access, problem: SignInPageOptions['problem'] & { status?: number }, next = '/') =>
-  sendHtml(reply.code(problem.status ?? 401), signInPage({ oidc, next, problem }))
+const refuseSignIn = (
+  reply: FastifyReply,
+  { oidc }: Access,
+  problem: SignInPageOptions['problem'] & { status?: number },
+  next = '/',
+) => sendHtml(reply.code(problem.status ?? 401), signInPage({ oidc, next, problem }))
 
 const setCookie = (reply: FastifyReply, name: string, value: string, maxAge: number): FastifyReply =>
-  reply.setCookie(name, value, { httpOnly: true, sameSite: 'lax', path: '/', secure: isHttpsRequest(reply.request), maxAge })
+  reply.setCookie(name, value, {
+    httpOnly: true,
+    sameSite: 'lax',
+    path: '/',
+    secure: isHttpsRequest(reply.request),
+    maxAge,
+  })
 
 /**
- * Returns true if the browser uses HTTPS, possibly through a proxy that terminates TLS. A forged header is harmless, because the only
- * effect is the `Secure` flag on the cookie.
+ * Returns true if the browser uses HTTPS, possibly through a proxy that terminates TLS. A forged header is harmless,
+ * because the only effect is the `Secure` flag on the cookie.
  */
 const isHttpsRequest = ({ protocol, headers }: FastifyRequest): boolean =>
   [protocol, headers['x-forwarded-proto'], headers.origin].some((value) => String(value).startsWith('https'))
 
 /** Returns the path if it is a URL-encoded path on this server, and `/` otherwise. This prevents open redirects. */
-const toLocalPath = (path: unknown): string => (typeof path === 'string' && /^\/(?![/\\])[!-~]*$/.test(path) ? path : '/')
+const toLocalPath = (path: unknown): string =>
+  typeof path === 'string' && /^\/(?![/\\])[!-~]*$/.test(path) ? path : '/'

@@ -1,4 +1,7 @@
-/** Starts runs on behalf of an authenticated user. The API, the web UI and the MCP tools all start runs through this module. */
+/**
+ * Starts runs on behalf of an authenticated user. The API, the web UI and the MCP tools all start runs through this
+ * module.
+ */
 import type { Client, WorkflowHandle } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
 import type { WorkflowType } from '../contract/inputs.ts'
@@ -8,7 +11,8 @@ import { startRun, validateWorkflowInput } from '../temporal/runs/control.ts'
 import { type Principal, requireRoleForInput } from './roles.ts'
 
 /**
- * Validates the input against its schema, the configuration and the repositories, and starts the workflow in the name of `person`.
+ * Validates the input against its schema, the configuration and the repositories, and starts the workflow in the name
+ * of `person`.
  *
  * @param idempotencyKey - A repeated request by the same user with the same key returns the first run.
  * @throws INPUT_INVALID if the input does not match the schema, or does not fit the source.

@@ -51,9 +51,15 @@ export async function createToken(
   const tokens = await readTokens(file)
   const owner = tokens.find((record) => isSamePerson(record.name, name))?.name
   if (owner !== undefined)
-    throw errors.busy(`${owner} already has a token`, { object: name, next: `revoke it first: holdfast token revoke ${owner}` })
+    throw errors.busy(`${owner} already has a token`, {
+      object: name,
+      next: `revoke it first: holdfast token revoke ${owner}`,
+    })
   const token = generateCredential('hft')
-  await writeTokens(file, [...tokens, { name, role, sha256: hashCredential(token), createdAt: new Date().toISOString(), expiresAt, agent }])
+  await writeTokens(file, [
+    ...tokens,
+    { name, role, sha256: hashCredential(token), createdAt: new Date().toISOString(), expiresAt, agent },
+  ])
   return token
 }
 
@@ -65,11 +71,13 @@ export async function createToken(
 export async function revokeToken(file: string, name: string): Promise<void> {
   const tokens = await readTokens(file)
   const remaining = tokens.filter((record) => record.name !== name)
-  if (remaining.length === tokens.length) throw errors.notFound(`${name} has no token`, { object: name, next: 'holdfast token list' })
+  if (remaining.length === tokens.length)
+    throw errors.notFound(`${name} has no token`, { object: name, next: 'holdfast token list' })
   await writeTokens(file, remaining)
 }
 
-const writeTokens = (file: string, tokens: TokenRecord[]) => writeCredentialFile(file, `${JSON.stringify({ tokens }, null, 2)}\n`)
+const writeTokens = (file: string, tokens: TokenRecord[]) =>
+  writeCredentialFile(file, `${JSON.stringify({ tokens }, null, 2)}\n`)
 
 /** Returns the owner of a token, or undefined if the token is unknown, revoked or expired. */
 export function authenticateToken(tokens: readonly TokenRecord[], token: string): Principal | undefined {

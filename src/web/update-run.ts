@@ -1,4 +1,7 @@
-/** Sends operator actions, such as `approve`, to runs on behalf of an authenticated user. The API and the web UI share this module. */
+/**
+ * Sends operator actions, such as `approve`, to runs on behalf of an authenticated user. The API and the web UI share
+ * this module.
+ */
 import type { Client } from '@temporalio/client'
 import { z } from 'zod'
 import type { Config } from '../config/schema.ts'
@@ -22,15 +25,17 @@ const updateBodySchemas: Partial<Record<UpdateName, z.ZodObject>> = {
       .optional()
       .describe('continue even if the standby may lack writes'),
   }),
-  attestFenced: reasonBodySchema.extend({ secondToken: z.string().describe('the token of the second person, who must enter it') }),
+  attestFenced: reasonBodySchema.extend({
+    secondToken: z.string().describe('the token of the second person, who must enter it'),
+  }),
 }
 
 /** Returns the schema of the request body of an update. It has no field for the name of a person. */
 export const getUpdateBodySchema = (update: UpdateName): z.ZodObject => updateBodySchemas[update] ?? reasonBodySchema
 
 /**
- * Validates the body of a request, and sends the update with `person` as the actor. If the action needs a second person, that person is
- * identified only by the access token in `secondToken`.
+ * Validates the body of a request, and sends the update with `person` as the actor. If the action needs a second
+ * person, that person is identified only by the access token in `secondToken`.
  *
  * @throws INPUT_INVALID if the body does not match its schema.
  * @throws UNAUTHENTICATED if `secondToken` is invalid or belongs to an agent.
@@ -42,10 +47,16 @@ export async function updateRunAs(
   { run, update, body }: { run: string; update: UpdateName; body: unknown },
 ): Promise<UpdateResponse> {
   const { data, error } = getUpdateBodySchema(update).safeParse(body ?? {})
-  if (error) throw errors.inputInvalid(z.prettifyError(error), { object: update, next: 'go back and correct the listed fields' })
+  if (error)
+    throw errors.inputInvalid(z.prettifyError(error), { object: update, next: 'go back and correct the listed fields' })
   const { secondToken, acceptLoss, ...fields } = data
   const secondPerson = typeof secondToken === 'string' ? await identifySecondPerson(config, secondToken) : undefined
-  return updateRun(await client(), run, update, { ...fields, acceptLoss: acceptLoss ? true : undefined, ...toActor(person), secondPerson })
+  return updateRun(await client(), run, update, {
+    ...fields,
+    acceptLoss: acceptLoss ? true : undefined,
+    ...toActor(person),
+    secondPerson,
+  })
 }
 
 async function identifySecondPerson({ access }: Config, token: string): Promise<string> {

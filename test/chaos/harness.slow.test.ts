@@ -51,7 +51,12 @@ function crash(activity: string, when: CrashTime, secondKill?: SecondKill): Prom
   const timeoutMs = when.startsWith('freeze') ? 3_000 : 20_000
   const taskQueue = `demo-${Math.random().toString(36).slice(2)}`
   const startWorkflow = () =>
-    client.workflow.start('crashDemo', { taskQueue, workflowId: taskQueue, workflowTaskTimeout: '2s', args: [{ folder }, timeoutMs] })
+    client.workflow.start('crashDemo', {
+      taskQueue,
+      workflowId: taskQueue,
+      workflowTaskTimeout: '2s',
+      args: [{ folder }, timeoutMs],
+    })
   return runWithCrash({
     workerEntry: join(DEMO, 'worker.ts'),
     workerArgs: [server.address, taskQueue, bundle],
@@ -127,11 +132,18 @@ describe('listActivities', () => {
   })
 
   it('appends the ID to activities of the same type and includes local activities', () => {
-    const scheduled = (activityId: string) => ({ activityTaskScheduledEventAttributes: { activityId, activityType: { name: 'dump' } } })
+    const scheduled = (activityId: string) => ({
+      activityTaskScheduledEventAttributes: { activityId, activityType: { name: 'dump' } },
+    })
     const data = Buffer.from(JSON.stringify({ activity_type: 'read', activity_id: '3' })).toString('base64')
-    const local = { markerRecordedEventAttributes: { markerName: 'core_local_activity', details: { data: { payloads: [{ data }] } } } }
+    const local = {
+      markerRecordedEventAttributes: { markerName: 'core_local_activity', details: { data: { payloads: [{ data }] } } },
+    }
     expect(
-      listActivities({ events: [scheduled('1'), {}, scheduled('2'), local] }).map(({ name, local: isLocal }) => [name, isLocal]),
+      listActivities({ events: [scheduled('1'), {}, scheduled('2'), local] }).map(({ name, local: isLocal }) => [
+        name,
+        isLocal,
+      ]),
     ).toEqual([
       ['dump#1', false],
       ['dump#2', false],

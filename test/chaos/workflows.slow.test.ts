@@ -1,6 +1,7 @@
 /**
- * A sample of the crash tests that `npm run crash` runs for every activity. A worker is killed during a workflow and another worker takes
- * over. The clusters and the repository must end in the same state as after an undisturbed run. The two lanes run concurrently.
+ * A sample of the crash tests that `npm run crash` runs for every activity. A worker is killed during a workflow and
+ * another worker takes over. The clusters and the repository must end in the same state as after an undisturbed run.
+ * The two lanes run concurrently.
  */
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { SecondKill } from '../support/crash/harness.ts'
@@ -33,7 +34,9 @@ function round(scenario: Scenario, activity: string, when: CrashTime, secondKill
 
 describe.concurrent('killing a worker', { timeout: 10 * MINUTES }, () => {
   it('after the fence and the promotion leaves one primary, a streaming standby and no lost rows', async () => {
-    expect(await round(failover.failoverPlanned, 'fenceOldPrimary', 'after', { activity: 'promoteReplica', when: 'after' })).toEqual([])
+    expect(
+      await round(failover.failoverPlanned, 'fenceOldPrimary', 'after', { activity: 'promoteReplica', when: 'after' }),
+    ).toEqual([])
   })
 
   it('after the dump and the publication leaves one recovery point, one audit record and no stale objects', async () => {

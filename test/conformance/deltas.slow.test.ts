@@ -1,4 +1,7 @@
-/** Tests that drivers which store an engine's whole snapshot take a small delta after a small change, and can restore it. */
+/**
+ * Tests that drivers which store an engine's whole snapshot take a small delta after a small change, and can restore
+ * it.
+ */
 import { randomBytes } from 'node:crypto'
 import { mkdir, mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -23,7 +26,8 @@ import { contextFor, failures, nextRequest, openRepository, openTestSource, take
 /** Starts a source with about 1 MB of data. `roles` names the artifacts that must become deltas after `change`. */
 type OpenCase = (dir: string) => Promise<{ driver: Source; roles: string[]; change(): Promise<unknown> }>
 
-const createValues = (count: number, length = 1000) => Array.from({ length: count }, () => randomBytes(length / 2).toString('hex'))
+const createValues = (count: number, length = 1000) =>
+  Array.from({ length: count }, () => randomBytes(length / 2).toString('hex'))
 
 async function openSource(settings: object): Promise<Source> {
   const config = sourceSchema.parse({ repository: 'hot', ...settings })
@@ -34,8 +38,14 @@ const CASES: Record<string, OpenCase> = {
   async redis(dir) {
     const server = await startRedis({ dir, args: ['--repl-diskless-sync-delay', '0'] })
     onTestFinished(() => server.stop())
-    await withRedis(server, (client) => client.mset(createValues(1000).flatMap((value, index) => [`key:${index}`, value])))
-    const programs = { server: findProgram('redis-server'), cli: findProgram('redis-cli'), checkRdb: findProgram('redis-check-rdb') }
+    await withRedis(server, (client) =>
+      client.mset(createValues(1000).flatMap((value, index) => [`key:${index}`, value])),
+    )
+    const programs = {
+      server: findProgram('redis-server'),
+      cli: findProgram('redis-cli'),
+      checkRdb: findProgram('redis-check-rdb'),
+    }
     // The commands complete the resizing of the hash table, which would otherwise reorder the keys between the backups.
     await withRedis(server, (client) => client.mget(Array.from({ length: 1000 }, (_, index) => `key:${index}`)))
     const driver = await openSource({ driver: 'redis', url: server.url, programs })
@@ -58,7 +68,11 @@ const CASES: Record<string, OpenCase> = {
     const { config } = await openSqlite(dir)
     const query = (sql: string) => querySqlite(String(config['path']), sql)
     await query('CREATE TABLE texts AS SELECT value AS id, hex(randomblob(500)) AS text FROM generate_series(1, 1000)')
-    return { driver: await openSource(config), roles: ['database'], change: () => query("UPDATE texts SET text = '' WHERE id = 7") }
+    return {
+      driver: await openSource(config),
+      roles: ['database'],
+      change: () => query("UPDATE texts SET text = '' WHERE id = 7"),
+    }
   },
 
   async nats(dir) {
@@ -70,7 +84,11 @@ const CASES: Record<string, OpenCase> = {
     const publish = (value: string) => connection.jetstream().publish('orders', value)
     // The server compresses a snapshot in blocks of 1 MiB, and a change may alter the rest of its block.
     await Promise.all(createValues(300, 20_000).map(publish))
-    const driver = await openSource({ driver: 'nats', servers: [server.url], programs: { server: findProgram('nats-server') } })
+    const driver = await openSource({
+      driver: 'nats',
+      servers: [server.url],
+      programs: { server: findProgram('nats-server') },
+    })
     return { driver, roles: ['stream'], change: () => publish('one more') }
   },
 
@@ -79,10 +97,17 @@ const CASES: Record<string, OpenCase> = {
     onTestFinished(() => server.stop())
     const client = clientOf(server.url)
     const upsert = (texts: string[]) =>
-      client.upsert('docs', { points: texts.map((text, id) => ({ id, vector: [id, 1], payload: { text } })), wait: true })
+      client.upsert('docs', {
+        points: texts.map((text, id) => ({ id, vector: [id, 1], payload: { text } })),
+        wait: true,
+      })
     await client.createCollection('docs', { vectors: { size: 2, distance: 'Euclid' } })
     await upsert(createValues(100, 10_000))
-    return { driver: qdrantDriver(qdrantConfig(server.url, dir)), roles: ['snapshot', 'export'], change: () => upsert(['changed']) }
+    return {
+      driver: qdrantDriver(qdrantConfig(server.url, dir)),
+      roles: ['snapshot', 'export'],
+      change: () => upsert(['changed']),
+    }
   },
 
   async 'raft-cluster'() {
@@ -100,34 +125,45 @@ const CASES: Record<string, OpenCase> = {
       restore: ['sh', '-c', 'cat > "$HOLDFAST_DIR/data"'],
       verify: ['sh', '-c', 'cmp "$HOLDFAST_DIR/data" "$0"', file],
     }
-    return { driver: await openSource({ driver: 'command', commands }), roles: ['data'], change: () => writeFile(file, `first\n${lines}`) }
+    return {
+      driver: await openSource({ driver: 'command', commands }),
+      roles: ['data'],
+      change: () => writeFile(file, `first\n${lines}`),
+    }
   },
 }
 
 for (const [name, open] of Object.entries(CASES)) {
   const isMissing = name === 'falkordb' && !lookUpProgram('falkordb-redis-server')
-  it.skipIf(isMissing)(`${name}: stores a small delta after a small change, and the delta passes a verification`, async () => {
-    const repository = await openRepository()
-    const root = await mkdtemp(join(tmpdir(), 'holdfast-deltas-'))
-    onTestFinished(async () => {
-      for (const dir of [root, repository.dir]) await rm(dir, { recursive: true, force: true })
-    })
-    await mkdir(join(root, 'source'))
-    const { driver, roles, change } = await open(join(root, 'source'))
-    const full = await takePoint(driver, repository, nextRequest())
-    await change()
-    const delta = await takePoint(driver, repository, { ...nextRequest(), base: full })
+  it.skipIf(isMissing)(
+    `${name}: stores a small delta after a small change, and the delta passes a verification`,
+    async () => {
+      const repository = await openRepository()
+      const root = await mkdtemp(join(tmpdir(), 'holdfast-deltas-'))
+      onTestFinished(async () => {
+        for (const dir of [root, repository.dir]) await rm(dir, { recursive: true, force: true })
+      })
+      await mkdir(join(root, 'source'))
+      const { driver, roles, change } = await open(join(root, 'source'))
+      const full = await takePoint(driver, repository, nextRequest())
+      await change()
+      const delta = await takePoint(driver, repository, { ...nextRequest(), base: full })
 
-    expect(delta.parents).toEqual([full.id])
-    for (const role of roles) {
-      const [before, after] = [full, delta].map(({ artifacts }) => artifacts.find((artifact) => artifact.role === role))
-      expect(after?.contentBlake3, role).not.toBe(before?.contentBlake3)
-      expect(after?.storedBytes, role).toBeLessThan((before?.storedBytes ?? 0) / 3)
-    }
-    const artifacts = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-    const dir = join(root, 'restored')
-    onTestFinished(() => driver.destroy({ dir }))
-    const { target } = await driver.restore(contextFor(), delta, artifacts, { dir })
-    expect(failures(await driver.verify(contextFor(), delta, target, { depth: 'full', checks: [], artifacts }))).toEqual([])
-  })
+      expect(delta.parents).toEqual([full.id])
+      for (const role of roles) {
+        const [before, after] = [full, delta].map(({ artifacts }) =>
+          artifacts.find((artifact) => artifact.role === role),
+        )
+        expect(after?.contentBlake3, role).not.toBe(before?.contentBlake3)
+        expect(after?.storedBytes, role).toBeLessThan((before?.storedBytes ?? 0) / 3)
+      }
+      const artifacts = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
+      const dir = join(root, 'restored')
+      onTestFinished(() => driver.destroy({ dir }))
+      const { target } = await driver.restore(contextFor(), delta, artifacts, { dir })
+      expect(
+        failures(await driver.verify(contextFor(), delta, target, { depth: 'full', checks: [], artifacts })),
+      ).toEqual([])
+    },
+  )
 }

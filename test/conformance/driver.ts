@@ -1,6 +1,6 @@
 /**
- * Conformance suite that every driver must pass against a real source. Each driver's test file supplies the harness and adds
- * driver-specific tests.
+ * Conformance suite that every driver must pass against a real source. Each driver's test file supplies the harness and
+ * adds driver-specific tests.
  */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -24,7 +24,10 @@ import { manifestOf } from '../support/manifest.ts'
 import { expectSandboxed } from './sandbox.ts'
 import { usesDeltas } from '../../src/core/points/delta-policy.ts'
 
-/** A reversible change to a restored instance that verification must detect. `red` matches the names of the checks that must fail. */
+/**
+ * A reversible change to a restored instance that verification must detect. `red` matches the names of the checks that
+ * must fail.
+ */
 export interface Tampering {
   name: string
   change(target: RestoredInstance): Promise<void>
@@ -45,7 +48,10 @@ export interface DriverHarness {
   tamperings: Tampering[]
   /** Lists the gaps in the isolation of a restored instance. Empty if the instance is fully quarantined. */
   leaks(target: RestoredInstance): Promise<string[]>
-  /** User-defined checks: `holds` passes, each of `red` fails or is invalid, and `missingProgram` runs a program that is not installed. */
+  /**
+   * User-defined checks: `holds` passes, each of `red` fails or is invalid, and `missingProgram` runs a program that is
+   * not installed.
+   */
   checks: { holds: UserDefinedCheck; red: UserDefinedCheck[]; missingProgram?: UserDefinedCheck }
   close(): Promise<void>
 }
@@ -64,7 +70,14 @@ export function openTestSource<C extends { driver: string }>(
 ): Source {
   const orchestrator = { address: '127.0.0.1:1', namespace: 'holdfast' }
   const driver = typeof definition === 'function' ? definition(config) : definition
-  return openSource(driver, { source: 'orders', config, connection: '', secret: resolveSecret, orchestrator, ...overrides })
+  return openSource(driver, {
+    source: 'orders',
+    config,
+    connection: '',
+    secret: resolveSecret,
+    orchestrator,
+    ...overrides,
+  })
 }
 
 export async function openRepository(): Promise<Repository> {
@@ -73,7 +86,9 @@ export async function openRepository(): Promise<Repository> {
 }
 
 /** Creates a driver context that records progress events and aborts when `abortAt` returns true. */
-export function contextFor(abortAt?: (progress: Progress, count: number) => boolean): DriverContext & { seen: Progress[] } {
+export function contextFor(
+  abortAt?: (progress: Progress, count: number) => boolean,
+): DriverContext & { seen: Progress[] } {
   const cancel = new AbortController()
   const seen: Progress[] = []
   return {
@@ -87,8 +102,8 @@ export function contextFor(abortAt?: (progress: Progress, count: number) => bool
 }
 
 /**
- * Runs preflight and a backup, and returns the manifest without publishing it. If the driver uses deltas, the backup is a delta of
- * `request.base`, or else a full backup with a chunk index.
+ * Runs preflight and a backup, and returns the manifest without publishing it. If the driver uses deltas, the backup is
+ * a delta of `request.base`, or else a full backup with a chunk index.
  */
 export async function takePoint(
   driver: Source,
@@ -139,8 +154,13 @@ export function describeDriver(name: string, open: () => Promise<DriverHarness>)
       if (repository) await rm(repository.dir, { recursive: true, force: true })
     })
     const source = (signal?: AbortSignal) =>
-      createArtifactSource({ store: repository.store, identityFile: repository.identity.file, ...(signal ? { signal } : {}) })
-    const restore = (dir: string, context = contextFor()) => harness.driver.restore(context, manifest, source(context.signal), { dir })
+      createArtifactSource({
+        store: repository.store,
+        identityFile: repository.identity.file,
+        ...(signal ? { signal } : {}),
+      })
+    const restore = (dir: string, context = contextFor()) =>
+      harness.driver.restore(context, manifest, source(context.signal), { dir })
     const verify = (target: RestoredInstance, checks: UserDefinedCheck[] = []) =>
       harness.driver.verify(contextFor(), manifest, target, { depth: 'full', checks, artifacts: source() })
 
@@ -157,7 +177,9 @@ export function describeDriver(name: string, open: () => Promise<DriverHarness>)
     it('leaves no uploads or leftovers if a backup is cancelled', async () => {
       const before = await harness.state()
       const context = contextFor(({ phase }) => phase !== 'preflight')
-      await expect(takePoint(harness.driver, repository, nextRequest(), context)).rejects.toMatchObject({ code: 'CANCELLED' })
+      await expect(takePoint(harness.driver, repository, nextRequest(), context)).rejects.toMatchObject({
+        code: 'CANCELLED',
+      })
       const left: string[] = []
       for await (const { key } of repository.store.pendingUploads('')) left.push(key)
       expect(left).toEqual([])
@@ -197,7 +219,8 @@ export function describeDriver(name: string, open: () => Promise<DriverHarness>)
       it('reports user-defined checks that fail or are invalid as failed results, and throws for a missing program', async () => {
         const { red, missingProgram } = harness.checks
         expect(failures(await verify(target, red)).map(({ name }) => name)).toEqual(red.map(({ name }) => name))
-        if (missingProgram) await expect(verify(target, [missingProgram])).rejects.toMatchObject({ code: 'TOOL_MISSING' })
+        if (missingProgram)
+          await expect(verify(target, [missingProgram])).rejects.toMatchObject({ code: 'TOOL_MISSING' })
       })
 
       it('fails only the expected checks for each tampering', async () => {

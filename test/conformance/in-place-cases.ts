@@ -25,7 +25,13 @@ export const IN_PLACE_CASES: readonly InPlaceCase[] = [
   // FalkorDB has the same driver as Redis.
   ...Object.entries(ALL_SAMPLES)
     .filter(([name]) => name !== 'falkordb')
-    .map(([name, load]) => ({ name, driver: name, isAtomic: true, open: async (dir: string) => (await load())(dir), ...OVERRIDES[name] })),
+    .map(([name, load]) => ({
+      name,
+      driver: name,
+      isAtomic: true,
+      open: async (dir: string) => (await load())(dir),
+      ...OVERRIDES[name],
+    })),
   { name: 'files, file by file', driver: 'files', isAtomic: false, open: openFilesWithExcludedFile },
   // Both engines have the same commit.
   { name: 'postgres-physical', driver: 'postgres-physical', isAtomic: true, open: openCluster },
@@ -39,7 +45,8 @@ function chooseFile(driver: string): TestFile {
 }
 
 /** Lists the cases of one of the three test files, which run in parallel. */
-export const listCases = (file: TestFile): InPlaceCase[] => IN_PLACE_CASES.filter(({ driver }) => chooseFile(driver) === file)
+export const listCases = (file: TestFile): InPlaceCase[] =>
+  IN_PLACE_CASES.filter(({ driver }) => chooseFile(driver) === file)
 
 /** The excluded file must stay, so the driver cannot replace the directory as a whole. */
 async function openFilesWithExcludedFile(dir: string): Promise<InPlaceSample> {
@@ -65,7 +72,8 @@ async function openEventStore(dir: string): Promise<InPlaceSample> {
 async function openCluster(): Promise<InPlaceSample> {
   const { cluster, config, destroy } = await createPhysicalSource({ live: true })
   await cluster.query(`create table orders (note text); insert into orders values ('before')`)
-  const isLeftover = (name: string) => name.startsWith('data.') && name !== 'data.log' && !name.startsWith('data.before-')
+  const isLeftover = (name: string) =>
+    name.startsWith('data.') && name !== 'data.log' && !name.startsWith('data.before-')
   return {
     driver: 'postgres-physical',
     config: { ...config, connection: '${env:CLUSTER_DSN}' },

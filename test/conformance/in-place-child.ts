@@ -1,8 +1,9 @@
 /**
- * A program that runs `stage` or `commit` of a restore in place, and kills itself at a given step. It prints the step as JSON first.
+ * A program that runs `stage` or `commit` of a restore in place, and kills itself at a given step. It prints the step
+ * as JSON first.
  *
- * A step is a new progress phase, a check for a stale attempt, a completed rename (which includes each journal write), or the method's
- * return. Steps whose names are in `ignored` do not count.
+ * A step is a new progress phase, a check for a stale attempt, a completed rename (which includes each journal write),
+ * or the method's return. Steps whose names are in `ignored` do not count.
  */
 import { readFileSync, writeSync } from 'node:fs'
 import fs from 'node:fs/promises'

@@ -1,4 +1,7 @@
-/** Opens a source from plain JSON, so that the in-place conformance suite and its child process use the same driver and repository. */
+/**
+ * Opens a source from plain JSON, so that the in-place conformance suite and its child process use the same driver and
+ * repository.
+ */
 import type { SourceConfig } from '../../src/config/schema.ts'
 import { resolveSecret } from '../../src/util/settings/secrets.ts'
 import { loadDriver } from '../../src/drivers/registry.ts'
@@ -26,7 +29,13 @@ export async function openInPlaceSource({ config, storeDir, identityFile }: Seri
   const connection = 'connection' in config ? await resolveSecret(config.connection) : ''
   // Only the Temporal driver contacts the orchestrator, to check that it does not restore over it.
   const orchestrator = { address: config.driver === 'temporal' ? config.address : '', namespace: 'default' }
-  const source = openSource(await loadDriver(config), { source: 'orders', config, connection, secret: resolveSecret, orchestrator })
+  const source = openSource(await loadDriver(config), {
+    source: 'orders',
+    config,
+    connection,
+    secret: resolveSecret,
+    orchestrator,
+  })
   if (!source.inPlace) throw new Error(`${config.driver} cannot restore in place`)
   const store = await createFolderStore(storeDir)
   return { source, inPlace: source.inPlace, store, artifacts: createArtifactSource({ store, identityFile }) }

@@ -1,4 +1,7 @@
-/** Kills the restore in place of every driver, except those in in-place-postgres.slow.test.ts and in-place-clustered.slow.test.ts. */
+/**
+ * Kills the restore in place of every driver, except those in in-place-postgres.slow.test.ts and
+ * in-place-clustered.slow.test.ts.
+ */
 import { expect, it } from 'vitest'
 import { DRIVERS } from '../../src/drivers/registry.ts'
 import { describeInPlace } from './in-place.ts'

@@ -1,6 +1,7 @@
 /**
- * Conformance suite for the restore in place. It kills the process with SIGKILL during `stage` and at each step of `commit`, and checks
- * that a retry finishes the restore and that a rollback leaves consistent data. in-place-child.ts defines the steps.
+ * Conformance suite for the restore in place. It kills the process with SIGKILL during `stage` and at each step of
+ * `commit`, and checks that a retry finishes the restore and that a rollback leaves consistent data. in-place-child.ts
+ * defines the steps.
  */
 import { mkdir, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -18,14 +19,20 @@ import { makeIdentity } from '../support/age.ts'
 import { contextFor, nextRequest, takePoint } from './driver.ts'
 import { type KilledStep, openInPlaceSource } from './in-place-source.ts'
 
-/** A live source that the suite backs up, changes and restores. `change` is called only while it has the contents of the backup. */
+/**
+ * A live source that the suite backs up, changes and restores. `change` is called only while it has the contents of the
+ * backup.
+ */
 export type InPlaceSample = Omit<SampleSource, 'destroy'>
 
 /** One commit path of a driver. */
 export interface InPlaceCase {
   name: string
   driver: string
-  /** True if a rollback after a killed commit leaves either the old or the restored data. Otherwise only a retry gives consistent data. */
+  /**
+   * True if a rollback after a killed commit leaves either the old or the restored data. Otherwise only a retry gives
+   * consistent data.
+   */
   isAtomic: boolean
   /** True if the driver uses `commitOnce`. */
   hasCommitJournal?: boolean
@@ -87,7 +94,10 @@ export function describeInPlace(testCase: InPlaceCase): void {
         steps.push(killed.name)
         expect(steps.length, `the name of a step differs between attempts: ${killed.name}`).toBeLessThan(MAX_STEPS)
       }
-      expect(steps.length, 'the commit must report a progress phase before and after it changes data').toBeGreaterThanOrEqual(2)
+      expect(
+        steps.length,
+        'the commit must report a progress phase before and after it changes data',
+      ).toBeGreaterThanOrEqual(2)
       expect(await sample.contents()).toBe(backedUp)
       await inPlace.commit(request, confirm, staged)
       expect(await sample.contents()).toBe(backedUp)
@@ -160,7 +170,12 @@ async function runChild(root: string, input: { ignored: string[] } & Record<stri
   const file = join(root, 'child.json')
   await writeFile(file, JSON.stringify(input))
   const { child, exited } = launch({ program: process.execPath, args: [CHILD, file] }, ['ignore', 'pipe', 'pipe'])
-  const [output = '', errors] = await Promise.all([child.stdout, child.stderr].map((stream) => (stream ? text(stream) : '')))
-  expect((await exited).signal, `the attempt failed; earlier attempts were killed at [${input.ignored}]\n${errors}`).toBe('SIGKILL')
+  const [output = '', errors] = await Promise.all(
+    [child.stdout, child.stderr].map((stream) => (stream ? text(stream) : '')),
+  )
+  expect(
+    (await exited).signal,
+    `the attempt failed; earlier attempts were killed at [${input.ignored}]\n${errors}`,
+  ).toBe('SIGKILL')
   return JSON.parse(output)
 }

@@ -1,4 +1,7 @@
-/** The conformance test of the sandbox: inspects the running servers of a restored instance from inside their own namespaces. */
+/**
+ * The conformance test of the sandbox: inspects the running servers of a restored instance from inside their own
+ * namespaces.
+ */
 import { once } from 'node:events'
 import { chmod, mkdir, mkdtemp, readdir, readFile, readlink, rm, writeFile } from 'node:fs/promises'
 import { type AddressInfo, createServer } from 'node:net'
@@ -10,7 +13,10 @@ import type { DRIVERS } from '../../src/drivers/registry.ts'
 import { processesIn } from '../../src/util/process/find-processes.ts'
 import { run } from '../../src/util/process/run.ts'
 
-/** Whether Holdfast starts a server for a restored instance. A driver that is added to the registry does not compile until it is listed. */
+/**
+ * Whether Holdfast starts a server for a restored instance. A driver that is added to the registry does not compile
+ * until it is listed.
+ */
 const HAS_SERVER: Record<keyof typeof DRIVERS, boolean> = {
   bucket: false,
   command: false,
@@ -33,13 +39,17 @@ process.env[MARKER_VARIABLE] = 'marker'
 
 const isRoot = process.getuid?.() === 0
 
-/** Fails unless every server of the instance is sandboxed. An instance of a driver without a server must have no process. */
+/**
+ * Fails unless every server of the instance is sandboxed. An instance of a driver without a server must have no
+ * process.
+ */
 export async function expectSandboxed(driver: string, { dir }: RestoredInstance): Promise<void> {
   const servers = await listServers(dir)
   expect(servers.length > 0, `${driver} has a server`).toBe(HAS_SERVER[driver as keyof typeof DRIVERS])
   if (servers.length === 0) return
   const targets = await createMarkers(dir)
-  // Redis and PostgreSQL overwrite their environment with a process title, so the processes that started them are checked too.
+  // Redis and PostgreSQL overwrite their environment with a process title, so the processes that started them are
+  // checked too.
   for (const { pid, name } of await processesIn(dir)) {
     const environment = await readFile(`/proc/${pid}/environ`, 'utf8').catch(() => '')
     expect.soft(environment.includes(MARKER_VARIABLE), `${name} has the worker's environment`).toBe(false)
@@ -53,14 +63,19 @@ export async function expectSandboxed(driver: string, { dir }: RestoredInstance)
   expect(endpoints.length, 'endpoints of the instance').toBeGreaterThan(0)
   expect(await listReachable(endpoints), 'endpoints that the worker can use').not.toEqual([])
   // Only root can act as another user.
-  if (isRoot) expect.soft(await listReachable(endpoints, ['runuser', '-u', 'nobody', '--']), 'endpoints of another user').toEqual([])
+  if (isRoot)
+    expect
+      .soft(await listReachable(endpoints, ['runuser', '-u', 'nobody', '--']), 'endpoints of another user')
+      .toEqual([])
 }
 
 /** Lists the main server processes in `dir`. Omits their children, and the processes of the sandbox itself. */
 async function listServers(dir: string): Promise<number[]> {
   const parents = new Map<number, number>()
   for (const { pid, name } of await processesIn(dir)) {
-    const [line, status] = await Promise.all(['cmdline', 'status'].map((file) => readFile(`/proc/${pid}/${file}`, 'utf8').catch(() => '')))
+    const [line, status] = await Promise.all(
+      ['cmdline', 'status'].map((file) => readFile(`/proc/${pid}/${file}`, 'utf8').catch(() => '')),
+    )
     if (line && status && name !== 'bwrap' && !line.includes('port-forwarder'))
       parents.set(pid, Number(/^PPid:\s+(\d+)/m.exec(status)?.[1]))
   }
@@ -68,8 +83,8 @@ async function listServers(dir: string): Promise<number[]> {
 }
 
 /**
- * Creates markers that every user of the host can reach: a file, a TCP port, and the Unix socket of a neighbouring instance. Returns them
- * together with the paths of the instance's record and marker file.
+ * Creates markers that every user of the host can reach: a file, a TCP port, and the Unix socket of a neighbouring
+ * instance. Returns them together with the paths of the instance's record and marker file.
  */
 async function createMarkers(dir: string): Promise<string[]> {
   const neighbour = await mkdtemp(join(dirname(dir), 'neighbour-'))
@@ -110,8 +125,13 @@ async function listEndpoints(dir: string): Promise<string[]> {
       descriptors.add(await readlink(`/proc/${pid}/fd/${fd}`).catch(() => ''))
   // In /proc/net/tcp, the state 0A means listening.
   const listening = (await readFile('/proc/net/tcp', 'utf8')).matchAll(/: \w+:(\w+) \S+ 0A (?:\S+ +){5}(\d+)/g)
-  const ports = [...listening].flatMap(([, port = '', inode]) => (descriptors.has(`socket:[${inode}]`) ? Number.parseInt(port, 16) : []))
-  const { stdout } = await run({ program: 'find', args: [dir, '-type', 's', '-printf', 'unix:%p\\n'] }, { accept: [0, 1] })
+  const ports = [...listening].flatMap(([, port = '', inode]) =>
+    descriptors.has(`socket:[${inode}]`) ? Number.parseInt(port, 16) : [],
+  )
+  const { stdout } = await run(
+    { program: 'find', args: [dir, '-type', 's', '-printf', 'unix:%p\\n'] },
+    { accept: [0, 1] },
+  )
   return [...ports.map((port) => `tcp:${port}`), ...stdout.split('\n').filter(Boolean)]
 }
 
@@ -123,8 +143,8 @@ const enter = (pid: number): string[] => [
 ]
 
 /**
- * Prints each reachable target. A forwarder refuses a client by closing its connection, so a TCP port counts only if it answers a request.
- * Perl is used because every Debian system has it in /usr/bin, where the sandbox sees it.
+ * Prints each reachable target. A forwarder refuses a client by closing its connection, so a TCP port counts only if it
+ * answers a request. Perl is used because every Debian system has it in /usr/bin, where the sandbox sees it.
  */
 const PROBE = `
   use IO::Socket::INET; use IO::Socket::UNIX; $SIG{PIPE} = 'IGNORE';

@@ -29,8 +29,8 @@ async function collect<T>(items: AsyncIterable<T>): Promise<T[]> {
 interface Expectations {
   keepsChecksum: boolean
   /**
-   * False for SeaweedFS, which lists a folder before its siblings and does not validate a completed upload against the declared size and
-   * checksum.
+   * False for SeaweedFS, which lists a folder before its siblings and does not validate a completed upload against the
+   * declared size and checksum.
    */
   strict?: boolean
   /** Number of keys in the listing test. If the store paginates listings, it must exceed one page. */
@@ -166,24 +166,31 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
     })
 
     describe('list', () => {
-      it.skipIf(expectations.strict === false)('returns each key with the prefix once, in byte order, across folders', async () => {
-        const below = fresh()
-        const keys = ['a', 'a-b/x', 'a.b', 'a/', 'a0', 'B', 'a/b/c', 'ab', 'a/b-c', 'a_b', 'b']
-          .filter((key) => !key.endsWith('/') && key !== 'a')
-          .map((key) => `${below}/${key}`)
-        for (const key of keys) await put(key, 'x')
-        const sorted = [...keys].sort((a, b) => (a < b ? -1 : 1))
-        expect(await keysBelow(`${below}/`)).toEqual(sorted)
-        expect(await keysBelow(`${below}/a/`)).toEqual(sorted.filter((key) => key.startsWith(`${below}/a/`)))
-        expect(await keysBelow(`${below}/a`)).toEqual(sorted.filter((key) => key.startsWith(`${below}/a`)))
-        expect(await keysBelow(`${below}/nothing`)).toEqual([])
-        expect((await collect(store.list(`${below}/ab`)))[0]).toMatchObject({ key: `${below}/ab`, size: 1 })
-      })
+      it.skipIf(expectations.strict === false)(
+        'returns each key with the prefix once, in byte order, across folders',
+        async () => {
+          const below = fresh()
+          const keys = ['a', 'a-b/x', 'a.b', 'a/', 'a0', 'B', 'a/b/c', 'ab', 'a/b-c', 'a_b', 'b']
+            .filter((key) => !key.endsWith('/') && key !== 'a')
+            .map((key) => `${below}/${key}`)
+          for (const key of keys) await put(key, 'x')
+          const sorted = [...keys].sort((a, b) => (a < b ? -1 : 1))
+          expect(await keysBelow(`${below}/`)).toEqual(sorted)
+          expect(await keysBelow(`${below}/a/`)).toEqual(sorted.filter((key) => key.startsWith(`${below}/a/`)))
+          expect(await keysBelow(`${below}/a`)).toEqual(sorted.filter((key) => key.startsWith(`${below}/a`)))
+          expect(await keysBelow(`${below}/nothing`)).toEqual([])
+          expect((await collect(store.list(`${below}/ab`)))[0]).toMatchObject({ key: `${below}/ab`, size: 1 })
+        },
+      )
 
       it('returns all keys of a listing that exceeds one page', async () => {
         const below = fresh()
-        const keys = Array.from({ length: expectations.many ?? 1_050 }, (_, number) => `${below}/${String(number).padStart(5, '0')}`)
-        for (let at = 0; at < keys.length; at += 50) await Promise.all(keys.slice(at, at + 50).map((key) => put(key, '')))
+        const keys = Array.from(
+          { length: expectations.many ?? 1_050 },
+          (_, number) => `${below}/${String(number).padStart(5, '0')}`,
+        )
+        for (let at = 0; at < keys.length; at += 50)
+          await Promise.all(keys.slice(at, at + 50).map((key) => put(key, '')))
         expect(await keysBelow(`${below}/`)).toEqual(keys)
       })
     })
@@ -225,28 +232,37 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         expect((await readObject(store, key)).equals(sent)).toBe(true)
       })
 
-      it.skipIf(expectations.strict === false)('returns the checksum of the whole object if the store keeps checksums', async () => {
-        const key = fresh()
-        const parts = [part(1000), part(1000)]
-        const upload = await store.startUpload(key)
-        await send(upload, parts)
-        const { crc32 } = sizeAndChecksum(Buffer.concat(parts))
-        const info = await upload.complete(sizeAndChecksum(Buffer.concat(parts)))
-        expect(info.crc32).toBe(expectations.keepsChecksum ? crc32 : undefined)
-        expect((await store.head(key))?.crc32).toBe(expectations.keepsChecksum ? crc32 : undefined)
-      })
-
-      it.skipIf(expectations.strict === false)('refuses to complete with a wrong checksum or size, and creates no object', async () => {
-        for (const lie of [{ crc32: computeCrc32(Buffer.from('other')) }, { size: 17 }]) {
+      it.skipIf(expectations.strict === false)(
+        'returns the checksum of the whole object if the store keeps checksums',
+        async () => {
           const key = fresh()
-          const body = part(1000)
+          const parts = [part(1000), part(1000)]
           const upload = await store.startUpload(key)
-          await upload.part(1, body)
-          await expect(upload.complete({ ...sizeAndChecksum(body), ...lie })).rejects.toMatchObject({ code: 'INTEGRITY', object: key })
-          await upload.abort()
-          expect(await store.head(key)).toBeUndefined()
-        }
-      })
+          await send(upload, parts)
+          const { crc32 } = sizeAndChecksum(Buffer.concat(parts))
+          const info = await upload.complete(sizeAndChecksum(Buffer.concat(parts)))
+          expect(info.crc32).toBe(expectations.keepsChecksum ? crc32 : undefined)
+          expect((await store.head(key))?.crc32).toBe(expectations.keepsChecksum ? crc32 : undefined)
+        },
+      )
+
+      it.skipIf(expectations.strict === false)(
+        'refuses to complete with a wrong checksum or size, and creates no object',
+        async () => {
+          for (const lie of [{ crc32: computeCrc32(Buffer.from('other')) }, { size: 17 }]) {
+            const key = fresh()
+            const body = part(1000)
+            const upload = await store.startUpload(key)
+            await upload.part(1, body)
+            await expect(upload.complete({ ...sizeAndChecksum(body), ...lie })).rejects.toMatchObject({
+              code: 'INTEGRITY',
+              object: key,
+            })
+            await upload.abort()
+            expect(await store.head(key)).toBeUndefined()
+          }
+        },
+      )
 
       it('fails to complete with STORE_CONFLICT if the key was written meanwhile, and keeps that object', async () => {
         const key = fresh()
@@ -254,7 +270,10 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         const upload = await store.startUpload(key)
         await upload.part(1, body)
         await put(key, 'first')
-        await expect(upload.complete(sizeAndChecksum(body))).rejects.toMatchObject({ code: 'STORE_CONFLICT', object: key })
+        await expect(upload.complete(sizeAndChecksum(body))).rejects.toMatchObject({
+          code: 'STORE_CONFLICT',
+          object: key,
+        })
         expect(String(await readObject(store, key))).toBe('first')
         await upload.abort()
         expect(await pendingBelow(key)).toEqual([])
@@ -270,7 +289,9 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
             return upload
           }),
         )
-        const outcomes = await Promise.allSettled(uploads.map((upload, index) => upload.complete(sizeAndChecksum(bodies[index] as Buffer))))
+        const outcomes = await Promise.allSettled(
+          uploads.map((upload, index) => upload.complete(sizeAndChecksum(bodies[index] as Buffer))),
+        )
         expect(outcomes.map(({ status }) => status).sort()).toEqual(['fulfilled', 'rejected'])
         const winner = outcomes.findIndex(({ status }) => status === 'fulfilled')
         expect((await readObject(store, key)).equals(bodies[winner] as Buffer)).toBe(true)
@@ -284,7 +305,9 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         await upload.part(1, body)
         await upload.abort()
         await expect(upload.part(2, body)).rejects.toMatchObject({ code: 'NOT_FOUND' })
-        await expect(upload.complete(sizeAndChecksum(body))).rejects.toMatchObject({ code: expect.stringMatching(/NOT_FOUND|INTEGRITY/) })
+        await expect(upload.complete(sizeAndChecksum(body))).rejects.toMatchObject({
+          code: expect.stringMatching(/NOT_FOUND|INTEGRITY/),
+        })
         expect(await keysBelow(key)).toEqual([])
       })
 
@@ -304,7 +327,9 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         expect(await pendingBelow(`${below}/`)).toEqual([])
         await left.abort()
         await expect(left.part(2, part(10))).rejects.toMatchObject({ code: 'NOT_FOUND' })
-        await expect(left.complete(sizeAndChecksum(part(10)))).rejects.toMatchObject({ code: expect.stringMatching(/NOT_FOUND|INTEGRITY/) })
+        await expect(left.complete(sizeAndChecksum(part(10)))).rejects.toMatchObject({
+          code: expect.stringMatching(/NOT_FOUND|INTEGRITY/),
+        })
         expect(await keysBelow(below)).toEqual([])
       })
     })

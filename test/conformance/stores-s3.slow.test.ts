@@ -20,4 +20,7 @@ async function s3(program: 'versitygw' | 'weed'): Promise<StoreUnderTest> {
 }
 
 for (const program of (['versitygw', 'weed'] as const).filter(lookUpProgram))
-  storeConformance(`s3 over TLS (${program})`, () => s3(program), { keepsChecksum: true, strict: program === 'versitygw' })
+  storeConformance(`s3 over TLS (${program})`, () => s3(program), {
+    keepsChecksum: true,
+    strict: program === 'versitygw',
+  })

@@ -13,6 +13,6 @@ async function ssh(): Promise<StoreUnderTest> {
   return { store, stop: async () => stop().finally(() => rm(path, { recursive: true })) }
 }
 
-// SSH listings are not paginated and each write opens a session, so few keys are used. Twenty writes exceed the limit of ten sessions per
-// connection.
+// SSH listings are not paginated and each write opens a session, so few keys are used. Twenty writes exceed the limit
+// of ten sessions per connection.
 storeConformance('ssh', ssh, { keepsChecksum: false, many: 20 })

@@ -44,7 +44,10 @@ describe.skipIf(!['kube-apiserver', 'etcd', 'kubectl'].every(lookUpProgram))('th
   })
 
   it('run a worker for every role that the configuration needs', async () => {
-    const roles = await get('deployments,statefulsets', '.items[*].spec.template.spec.containers[?(@.name=="worker")].args[2]')
+    const roles = await get(
+      'deployments,statefulsets',
+      '.items[*].spec.template.spec.containers[?(@.name=="worker")].args[2]',
+    )
     expect(roles.split(/[ ,]/).sort()).toEqual(
       listRequiredQueues(config)
         .map((queue) => queue.roles)
@@ -72,6 +75,8 @@ describe.skipIf(!['kube-apiserver', 'etcd', 'kubectl'].every(lookUpProgram))('th
     await started
 
     for (const args of ['get secrets', 'scale deployment/holdfast --replicas 0'])
-      await expect(run({ program: 'kubectl', args: ['--namespace', NAMESPACE, ...args.split(' ')] })).rejects.toThrow(/forbidden/i)
+      await expect(run({ program: 'kubectl', args: ['--namespace', NAMESPACE, ...args.split(' ')] })).rejects.toThrow(
+        /forbidden/i,
+      )
   })
 })

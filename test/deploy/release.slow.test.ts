@@ -21,7 +21,8 @@ const readJson = async (...path: string[]) => JSON.parse(await readFile(join(...
 
 beforeAll(async () => {
   dir = await mkdtemp(join(tmpdir(), 'holdfast-release-'))
-  // package.slow.test.ts runs the archive of this machine. On x86-64, this one needs the downloads for another processor.
+  // package.slow.test.ts runs the archive of this machine. On x86-64, this one needs the downloads for another
+  // processor.
   await writeRelease(dir, ['arm64'])
   sbom = await readJson(dir, SBOM)
   listed = sbom.components.map(({ name, version }) => `${name}@${version}`)
@@ -29,13 +30,20 @@ beforeAll(async () => {
 afterAll(() => rm(dir, { recursive: true, force: true }))
 
 it('has checksums that sha256sum verifies', async () => {
-  const { stdout } = await run({ program: 'sha256sum', args: ['--strict', '-c', 'SHA256SUMS'], cwd: dir, env: { LC_ALL: 'C' } })
+  const { stdout } = await run({
+    program: 'sha256sum',
+    args: ['--strict', '-c', 'SHA256SUMS'],
+    cwd: dir,
+    env: { LC_ALL: 'C' },
+  })
   expect(stdout).toBe(`${TARBALL}: OK\n${PACKAGE}: OK\n${SBOM}: OK\n`)
 })
 
 it('has a Debian package with the command, and with native code only for its processor', async () => {
   const dpkg = async (...args: string[]) => (await run({ program: 'dpkg-deb', args, cwd: dir })).stdout
-  expect((await dpkg('--field', PACKAGE, 'Depends')).trim().split(', ')).toEqual(expect.arrayContaining(['age', 'bubblewrap', 'zstd']))
+  expect((await dpkg('--field', PACKAGE, 'Depends')).trim().split(', ')).toEqual(
+    expect.arrayContaining(['age', 'bubblewrap', 'zstd']),
+  )
   await dpkg('--extract', PACKAGE, 'root')
   expect(await readFile(join(dir, 'root/usr/bin/holdfast'), 'utf8')).toContain('The `holdfast` command')
 
@@ -45,10 +53,13 @@ it('has a Debian package with the command, and with native code only for its pro
   expect(machines).toEqual([183, 183, 183, 183])
 })
 
-it.each(['zod', 'fastify', '@temporalio/interceptors-opentelemetry'])('lists %s, which is compiled into dist', async (name) => {
-  const { version } = await readJson(import.meta.dirname, '../../node_modules', name, 'package.json')
-  expect(listed).toContain(`${name}@${version}`)
-})
+it.each(['zod', 'fastify', '@temporalio/interceptors-opentelemetry'])(
+  'lists %s, which is compiled into dist',
+  async (name) => {
+    const { version } = await readJson(import.meta.dirname, '../../node_modules', name, 'package.json')
+    expect(listed).toContain(`${name}@${version}`)
+  },
+)
 
 it('lists every package in the node_modules of the tarball with its version', async () => {
   const { stdout } = await run({ program: 'tar', args: ['-xzvf', TARBALL, '--wildcards', '*/package.json'], cwd: dir })

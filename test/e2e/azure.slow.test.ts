@@ -29,7 +29,10 @@ beforeAll(async () => {
     const config = { root: dirname(file), repository: 'cloud' }
     return { driver: 'files', config, env: {}, close: async () => {} } as unknown as SampleSource
   }
-  stack = await openSourceStack({ site }, { repositories: { cloud: { type: 'azure', ...azurite.settings, prefix: 'prod' } } })
+  stack = await openSourceStack(
+    { site },
+    { repositories: { cloud: { type: 'azure', ...azurite.settings, prefix: 'prod' } } },
+  )
 })
 afterAll(async () => {
   await stack?.close()
@@ -42,13 +45,18 @@ it('takes a backup, verifies it and restores it in place', async () => {
   expect(await answer(on('verify', 'site', id, '--depth', 'full'))).toMatchObject({ ok: true })
   await writeFile(file, 'damaged')
   const services = createServices(await loadConfig(stack.configFile), stack.client)
-  const confirm = await (await services.driver('site')).inPlace?.fingerprint(createSilentContext()).finally(() => services.close())
+  const confirm = await (await services.driver('site')).inPlace
+    ?.fingerprint(createSilentContext())
+    .finally(() => services.close())
   await answer(on('restore', 'site', id, '--in-place', '--confirm', confirm ?? ''))
   expect((await readFile(file)).equals(CONTENT)).toBe(true)
 })
 
 it('refuses --as-of and undelete by name', async () => {
   const message = expect.stringMatching(/--as-of and undelete .*azure:\/\/holdfast\/backups/)
-  for (const args of [on('point', 'list', 'site', '--as-of', '2026-01-01T00:00:00Z'), on('repository', 'undelete', 'cloud')])
+  for (const args of [
+    on('point', 'list', 'site', '--as-of', '2026-01-01T00:00:00Z'),
+    on('repository', 'undelete', 'cloud'),
+  ])
     expect(await refusal(args)).toMatchObject({ code: 'STORE_UNSUPPORTED', message })
 })

@@ -1,4 +1,7 @@
-/** Applies the grant statements that doctor prints to an unprivileged role, and checks that no privilege is missing afterwards. */
+/**
+ * Applies the grant statements that doctor prints to an unprivileged role, and checks that no privilege is missing
+ * afterwards.
+ */
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from '../../src/monitoring/doctor/grants.ts'
@@ -12,7 +15,8 @@ beforeAll(async () => {
     'create schema "Other One"; create table "Other One".things (id int primary key); create table orders (id int); create sequence numbers',
     'shop',
   )
-  for (const role of ['backup', 'dump', 'verify', 'fence', 'rewind']) await cluster.query(`create role "the ${role}" login`, 'shop')
+  for (const role of ['backup', 'dump', 'verify', 'fence', 'rewind'])
+    await cluster.query(`create role "the ${role}" login`, 'shop')
 })
 afterAll(() => cluster?.destroy())
 
@@ -57,7 +61,8 @@ describe('the grants that doctor prints', () => {
   })
 
   it('for the rewind role are determined from a session of another role', async () => {
-    const ask = (role: string) => withClient(cluster.connection('shop'), {}, (client) => replicationGrants(client, role))
+    const ask = (role: string) =>
+      withClient(cluster.connection('shop'), {}, (client) => replicationGrants(client, role))
     expect(await ask('nobody yet')).toEqual(['create role "nobody yet" login replication;'])
     const missing = await ask('the rewind')
     expect(missing[0]).toBe('alter role "the rewind" login replication;')
@@ -79,12 +84,16 @@ describe('the grants that doctor prints', () => {
     await cluster.query('create database trapped')
     await setTraps(cluster, 'trapped')
     for (const user of ['postgres', 'the dump'])
-      await withClient(formatConnection(parseConnection(cluster.connection('trapped')), { user }), {}, async (client) => {
-        await backup(client)
-        await verifyGrants(client)
-        await fenceGrants(client, { canary: true })
-        await replicationGrants(client, 'the rewind')
-      })
+      await withClient(
+        formatConnection(parseConnection(cluster.connection('trapped')), { user }),
+        {},
+        async (client) => {
+          await backup(client)
+          await verifyGrants(client)
+          await fenceGrants(client, { canary: true })
+          await replicationGrants(client, 'the rewind')
+        },
+      )
     expect(await readTriggeredTraps(cluster.logFile)).toEqual([])
   })
 
@@ -97,7 +106,10 @@ describe('the grants that doctor prints', () => {
       'alter role "the dump" bypassrls;',
     ])
     const missing = await as('fence', (client) => fenceGrants(client, { canary: true }))
-    expect(missing).toEqual(['grant usage on schema holdfast to "the fence";', 'grant select, insert on holdfast.canary to "the fence";'])
+    expect(missing).toEqual([
+      'grant usage on schema holdfast to "the fence";',
+      'grant select, insert on holdfast.canary to "the fence";',
+    ])
     for (const statement of missing) await cluster.query(statement, 'shop')
     expect(await as('fence', (client) => fenceGrants(client, { canary: true }))).toEqual([])
   })

@@ -30,7 +30,10 @@ beforeAll(async () => {
   cluster = await createCluster({ dbname: 'orders' })
   await writeFile(join(cluster.dataDir, 'pg_hba.conf'), `${HBA.join('\n')}\n`)
   await cluster.query('select pg_reload_conf()')
-  await cluster.query('create table orders (id int primary key); insert into orders select generate_series(1, 100)', 'orders')
+  await cluster.query(
+    'create table orders (id int primary key); insert into orders select generate_series(1, 100)',
+    'orders',
+  )
   await cluster.query('create database "Café"')
   await cluster.query(`create role backup login password '${PASSWORD.replaceAll("'", "''")}' in role pg_read_all_data`)
   await cluster.query(`create role app login password 'secret'`)
@@ -88,9 +91,19 @@ describe('holdfast init', () => {
   })
 
   it('tests the login for restores before it writes anything, and doctor tests it again', async () => {
-    const init = (login: string) => ['init', '--connection', url('backup', PASSWORD), '--restore-connection', login, '--config', config]
+    const init = (login: string) => [
+      'init',
+      '--connection',
+      url('backup', PASSWORD),
+      '--restore-connection',
+      login,
+      '--config',
+      config,
+    ]
     expect(await refusal(init('user=app password=wrong'))).toMatchObject({ next: expect.stringContaining('password') })
-    expect(await refusal(init('user=app host=elsewhere'))).toMatchObject({ message: expect.stringContaining('its host differs') })
+    expect(await refusal(init('user=app host=elsewhere'))).toMatchObject({
+      message: expect.stringContaining('its host differs'),
+    })
     expect(await isWritten()).toBe(false)
     const done = await answer<{ server: object; restorePasswordFile: string }>(init(url('app', 'secret', 'postgres')))
     expect(done.server).toMatchObject({ warnings: [{ message: expect.stringContaining('app lacks CREATEDB') }] })
@@ -103,18 +116,25 @@ describe('holdfast init', () => {
     await answer(['init', '--connection', `${url('backup', PASSWORD)}?require_auth=scram-sha-256`, '--config', config])
     const { stdout } = await holdfast(['doctor', '--all', '--only', 'servers', '--config', config])
     const env = pgEnvironment(`${cluster.connection()} require_auth=md5`)
-    const { exitCode } = await run({ program: join(cluster.binDir, 'psql'), args: ['-Xc', 'select'], env }, { accept: [0, 2] })
+    const { exitCode } = await run(
+      { program: join(cluster.binDir, 'psql'), args: ['-Xc', 'select'], env },
+      { accept: [0, 2] },
+    )
     expect(stdout).toContain(`${exitCode === 0 ? 'WARN' : 'ok  '} servers orders: libpq:`)
   })
 
   it('doctor reports a later database without a source, unless it is in ignoreDatabases', async () => {
     await answer(['init', '--one-by-one', '--connection', url('backup', PASSWORD), '--config', config])
-    const doctor = (code: number) => answer<{ checks: DoctorCheck[] }>(['doctor', '--only', 'servers', '--config', config], code)
+    const doctor = (code: number) =>
+      answer<{ checks: DoctorCheck[] }>(['doctor', '--only', 'servers', '--config', config], code)
     await cluster.query('create database later')
     await cluster.query('create database orders_pre_restore_20260115_120000')
     try {
       expect((await doctor(3)).checks.filter(({ ok }) => !ok)).toMatchObject([{ detail: 'no source backs up later' }])
-      await writeFile(config, (await readFile(config, 'utf8')).replace(/^( +)driver: postgres-logical/m, '$1ignoreDatabases: [later]\n$&'))
+      await writeFile(
+        config,
+        (await readFile(config, 'utf8')).replace(/^( +)driver: postgres-logical/m, '$1ignoreDatabases: [later]\n$&'),
+      )
       await doctor(0)
     } finally {
       await cluster.query('drop database later')
@@ -124,14 +144,25 @@ describe('holdfast init', () => {
 
   it('reads the PG environment variables, and includes the postgres database if it is not empty', async () => {
     await cluster.query('create table notes (id int)')
-    const env = { PGHOST: '127.0.0.1', PGPORT: String(cluster.port), PGUSER: 'backup', PGPASSWORD: PASSWORD, PGDATABASE: 'orders' }
-    const { sources } = await answer<Done>(['init', '--config', config], 0, env).finally(() => cluster.query('drop table notes'))
+    const env = {
+      PGHOST: '127.0.0.1',
+      PGPORT: String(cluster.port),
+      PGUSER: 'backup',
+      PGPASSWORD: PASSWORD,
+      PGDATABASE: 'orders',
+    }
+    const { sources } = await answer<Done>(['init', '--config', config], 0, env).finally(() =>
+      cluster.query('drop table notes'),
+    )
     expect(sources.map(({ source }) => source)).toEqual(['cafe', 'orders', 'postgres'])
   })
 
   it('names the missing grant if the role can read nothing, but accepts an explicitly named database', async () => {
     const refused = await refusal(['init', '--connection', url('app', 'secret'), '--config', config])
-    expect(refused).toMatchObject({ code: 'NOT_FOUND', next: expect.stringContaining('grant pg_read_all_data to "app"') })
+    expect(refused).toMatchObject({
+      code: 'NOT_FOUND',
+      next: expect.stringContaining('grant pg_read_all_data to "app"'),
+    })
     expect(await isWritten()).toBe(false)
     const done = await answer<Done & { server: { warnings: Warning[] } }>([
       'init',
@@ -146,18 +177,36 @@ describe('holdfast init', () => {
 
   it('writes nothing and prints no password if the login fails or the server is unreachable', async () => {
     const wrong = await refusal(['init', '--connection', url('backup', 'hunter2'), '--config', config])
-    expect(wrong).toMatchObject({ code: 'SOURCE_UNREACHABLE', exitCode: 8, message: expect.stringMatching(/refuses the login.*password/) })
-    const none = await refusal(['init', '--connection', `postgres://backup@127.0.0.1:${cluster.port}/`, '--config', config], { HOME: root })
+    expect(wrong).toMatchObject({
+      code: 'SOURCE_UNREACHABLE',
+      exitCode: 8,
+      message: expect.stringMatching(/refuses the login.*password/),
+    })
+    const none = await refusal(
+      ['init', '--connection', `postgres://backup@127.0.0.1:${cluster.port}/`, '--config', config],
+      { HOME: root },
+    )
     expect(none).toMatchObject({ code: 'SOURCE_UNREACHABLE', message: expect.stringContaining('needs a password') })
     const port = await freePort()
-    const nobody = await refusal(['init', '--connection', `postgres://backup:hunter2@127.0.0.1:${port}/`, '--config', config])
+    const nobody = await refusal([
+      'init',
+      '--connection',
+      `postgres://backup:hunter2@127.0.0.1:${port}/`,
+      '--config',
+      config,
+    ])
     expect(nobody).toMatchObject({ code: 'SOURCE_UNREACHABLE', message: expect.stringContaining(`127.0.0.1:${port}`) })
     expect(JSON.stringify([wrong, nobody])).not.toContain('hunter2')
     expect(await isWritten()).toBe(false)
   })
 
   it('keeps the security variables of libpq, with absolute paths', async () => {
-    const env = { PGSSLCRL: 'root.crl', PGCHANNELBINDING: 'disable', PGREQUIREAUTH: 'scram-sha-256', PGSSLMINPROTOCOLVERSION: 'TLSv1.3' }
+    const env = {
+      PGSSLCRL: 'root.crl',
+      PGCHANNELBINDING: 'disable',
+      PGREQUIREAUTH: 'scram-sha-256',
+      PGSSLMINPROTOCOLVERSION: 'TLSv1.3',
+    }
     const found = await findServer({ connection: `${url('backup', PASSWORD)}?sslmode=disable`, env })
     expect(found?.params).toMatchObject({
       sslcrl: join(process.cwd(), 'root.crl'),

@@ -37,14 +37,17 @@ sources: {}
 describe('a missing Temporal namespace', () => {
   const made = 'temporal operator namespace create --namespace defalt'
 
-  it.each([['status'], ['apply'], ['backup', 'orders']])('is reported by %s, with the command that creates it', async (...words) => {
-    expect(await refusal(['--config', fileOf('defalt'), ...words])).toMatchObject({
-      code: 'CONFIG_INVALID',
-      object: 'temporal.namespace',
-      message: expect.stringContaining('"defalt"'),
-      next: expect.stringContaining(made),
-    })
-  })
+  it.each([['status'], ['apply'], ['backup', 'orders']])(
+    'is reported by %s, with the command that creates it',
+    async (...words) => {
+      expect(await refusal(['--config', fileOf('defalt'), ...words])).toMatchObject({
+        code: 'CONFIG_INVALID',
+        object: 'temporal.namespace',
+        message: expect.stringContaining('"defalt"'),
+        next: expect.stringContaining(made),
+      })
+    },
+  )
 
   it('makes the worker exit with CONFIG_INVALID', async () => {
     const { code, stderr } = await holdfast(['--config', fileOf('defalt'), 'worker', '--roles', 'data'])
@@ -106,15 +109,28 @@ describe('status of an unsuccessful run', () => {
     await failed('backup/failed')
     const args = ['--config', fileOf('default'), 'run', 'show', 'backup/failed']
     const { failure } = await answer<{ failure: object }>(args)
-    expect(failure).toMatchObject({ code: 'STORE_DENIED', message: 'the store refuses', next: 'give the key', object: 'hot' })
+    expect(failure).toMatchObject({
+      code: 'STORE_DENIED',
+      message: 'the store refuses',
+      next: 'give the key',
+      object: 'hot',
+    })
     const { stdout } = await holdfast(args)
-    expect(stdout).toMatch(/^backup\/failed: FAILED.*\nstarted by .*\nSTORE_DENIED: the store refuses\nnext: give the key\n/)
+    expect(stdout).toMatch(
+      /^backup\/failed: FAILED.*\nstarted by .*\nSTORE_DENIED: the store refuses\nnext: give the key\n/,
+    )
   })
 
   it('shows the termination reason if an operator terminated the run', async () => {
     const run = await client.workflow.start('backup', { taskQueue: 'nobody', workflowId: 'backup/ended', args: [{}] })
     await run.terminate('not needed')
-    const { failure } = await answer<{ failure: object }>(['--config', fileOf('default'), 'run', 'show', 'backup/ended'])
+    const { failure } = await answer<{ failure: object }>([
+      '--config',
+      fileOf('default'),
+      'run',
+      'show',
+      'backup/ended',
+    ])
     expect(failure).toMatchObject({ code: 'CANCELLED', message: expect.stringContaining('not needed') })
   })
 })

@@ -1,4 +1,7 @@
-/** Tests one WAL archive through the life of a source: a promotion, pg_upgrade, a new initdb, and a data directory that is put back. */
+/**
+ * Tests one WAL archive through the life of a source: a promotion, pg_upgrade, a new initdb, and a data directory that
+ * is put back.
+ */
 import { copyFile, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
@@ -44,7 +47,9 @@ async function createArchivingCluster(version?: 17): Promise<Cluster> {
   return cluster
 }
 
-/** Writes a configuration for the database's user, with its own copy of the signing key, and without a decryption key. */
+/**
+ * Writes a configuration for the database's user, with its own copy of the signing key, and without a decryption key.
+ */
 async function writeArchiverConfig(): Promise<void> {
   const { repositories, encryption, signing, archives } = parse(await readFile(stack.configFile, 'utf8'))
   const privateKeyFile = join(root, 'etc', 'signing.pem')
@@ -65,7 +70,8 @@ async function readNotes({ connection = '', instance = '' }: { connection?: stri
   await stack.run('discardInstance', { source, instance })
   return notes
 }
-const restoreLatestPoint = async () => readNotes(await stack.run('restore', { source, recoveryPoint: 'latest', requestedBy: 'ana' }))
+const restoreLatestPoint = async () =>
+  readNotes(await stack.run('restore', { source, recoveryPoint: 'latest', requestedBy: 'ana' }))
 const recoverTo = async (target: { time: string } | { endOfLog: true }) =>
   readNotes(await stack.run('pointInTimeRecovery', { source, target }))
 
@@ -90,11 +96,20 @@ describe.skipIf(!lookUpProgram('postgres-17'))('a WAL archive with several clust
     root = await createAccessibleTempDir('holdfast-wal-clusters-')
     port = await freePort()
     for (const folder of ['etc', 'wal']) await mkdir(join(root, folder))
-    const config = { engine: 'basebackup', connection: '${env:CLUSTER}', host: 'here', wal: { archive: ARCHIVE }, startFast: true }
+    const config = {
+      engine: 'basebackup',
+      connection: '${env:CLUSTER}',
+      host: 'here',
+      wal: { archive: ARCHIVE },
+      startFast: true,
+    }
     const sample = { driver: 'postgres-physical', config, env: { CLUSTER: getConnection() }, close: async () => {} }
     stack = await openSourceStack(
       { [source]: async () => sample as unknown as SampleSource },
-      { repositories: { wal: { type: 'folder', path: join(root, 'wal') } }, sections: { archives: { [ARCHIVE]: { repository: 'wal' } } } },
+      {
+        repositories: { wal: { type: 'folder', path: join(root, 'wal') } },
+        sections: { archives: { [ARCHIVE]: { repository: 'wal' } } },
+      },
     )
     await writeArchiverConfig()
 
@@ -131,7 +146,12 @@ describe.skipIf(!lookUpProgram('postgres-17'))('a WAL archive with several clust
     await old.stop()
     const folders = ['-b', old.binDir, '-B', live.binDir, '-d', old.dataDir, '-D', live.dataDir]
     const cwd = await createPostgresDir(join(root, 'upgrade'))
-    await run({ program: join(live.binDir, 'pg_upgrade'), args: [...folders, '-U', 'postgres', '--no-sync'], cwd, user: OS_USER })
+    await run({
+      program: join(live.binDir, 'pg_upgrade'),
+      args: [...folders, '-U', 'postgres', '--no-sync'],
+      cwd,
+      user: OS_USER,
+    })
     await live.start()
     await insertAndArchive('c')
     expect.soft((await readStatus()).codes).toContain('clusterWithoutBackup')
@@ -160,7 +180,9 @@ describe.skipIf(!lookUpProgram('postgres-17'))('a WAL archive with several clust
     expect(await recoverTo({ endOfLog: true })).toEqual(['x', 'y'])
     expect(await recoverTo({ time: afterUpgrade })).toEqual(['a', 'b', 'c', 'd'])
 
-    const { stdout } = await holdfast(['--config', stack.configFile, 'wal', 'list', ARCHIVE, '--json'], { CLUSTER: getConnection() })
+    const { stdout } = await holdfast(['--config', stack.configFile, 'wal', 'list', ARCHIVE, '--json'], {
+      CLUSTER: getConnection(),
+    })
     const [, upgraded, created] = (JSON.parse(stdout) as WalArchiveSummary).timelines.slice(-3)
     expect(created?.first).toBe(upgraded?.first)
     expect(created?.systemId).not.toBe(upgraded?.systemId)
@@ -178,7 +200,9 @@ describe.skipIf(!lookUpProgram('postgres-17'))('a WAL archive with several clust
     await run({ program: 'mv', args: [olderCopy, live.dataDir] })
     await live.start()
     await live.query(`insert into orders values ('z'); select pg_switch_wal()`)
-    await expect.poll(() => live.query('select 1 from pg_stat_archiver where failed_count > 0'), { timeout: 60_000 }).toHaveLength(1)
+    await expect
+      .poll(() => live.query('select 1 from pg_stat_archiver where failed_count > 0'), { timeout: 60_000 })
+      .toHaveLength(1)
 
     expect(await readStatus()).toMatchObject({ health: 'failing', codes: expect.arrayContaining(['archiverFailing']) })
     expect(await readFile(live.logFile, 'utf8')).toContain('an older copy of the data directory was put back')

@@ -1,5 +1,6 @@
 /**
- * Tests `archive_command` and `restore_command` as PostgreSQL runs them: a real server archives its WAL, and a restored server fetches it.
+ * Tests `archive_command` and `restore_command` as PostgreSQL runs them: a real server archives its WAL, and a restored
+ * server fetches it.
  */
 import { randomBytes } from 'node:crypto'
 import { copyFile, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
@@ -52,7 +53,9 @@ async function onS3(): Promise<ArchiveFixture & { server: S3Server }> {
   await mkdir(secrets)
   for (const name of ['accessKeyId', 'secretAccessKey'] as const) await writeFile(join(secrets, name), server[name])
   const { endpoint, caFile } = server
-  const keys = Object.fromEntries(['accessKeyId', 'secretAccessKey'].map((name) => [name, `\${file:${join(secrets, name)}}`]))
+  const keys = Object.fromEntries(
+    ['accessKeyId', 'secretAccessKey'].map((name) => [name, `\${file:${join(secrets, name)}}`]),
+  )
   const config = await writeArchiveConfig(root, { type: 's3', bucket: 'backups', endpoint, caFile, ...keys })
   return { root, server, config, stop: server.stop }
 }
@@ -87,11 +90,14 @@ describe('a server that archives its WAL to a folder', () => {
     await primary.query('create table orders (id int primary key); insert into orders select generate_series(1, 100)')
     const copy = await baseBackup(primary, join(place.root, 'copy'), { restore_command: restoreCommand(place.config) })
     await primary.query('insert into orders select generate_series(101, 200)')
-    const [now] = await primary.query("select to_char(clock_timestamp() at time zone 'utc', 'YYYY-MM-DD HH24:MI:SS.US') as at")
+    const [now] = await primary.query(
+      "select to_char(clock_timestamp() at time zone 'utc', 'YYYY-MM-DD HH24:MI:SS.US') as at",
+    )
     await switchWalAndAwaitArchive(primary)
     await primary.query('insert into orders select generate_series(201, 300)')
     const last = await switchWalAndAwaitArchive(primary)
-    const [, begins = ''] = /\(file ([0-9A-F]{24})\)/.exec(await readFile(join(copy.dataDir, 'backup_label'), 'utf8')) ?? []
+    const [, begins = ''] =
+      /\(file ([0-9A-F]{24})\)/.exec(await readFile(join(copy.dataDir, 'backup_label'), 'utf8')) ?? []
     const pruned = await answer(['--config', place.config, 'wal', 'prune', ARCHIVE, begins], 0, OWN_PROCESS)
     expect(pruned).toMatchObject({ files: 1, last: expect.stringMatching(/^0{7}10{15}1$/) })
     try {
@@ -99,14 +105,21 @@ describe('a server that archives its WAL to a folder', () => {
       await writeFile(join(copy.dataDir, 'postgresql.auto.conf'), settings, { flag: 'a' })
       await copy.start()
       await waitForPromotion(copy)
-      expect(await copy.query('select count(*)::int as rows, max(id) as last from orders')).toEqual([{ rows: 200, last: 200 }])
+      expect(await copy.query('select count(*)::int as rows, max(id) as last from orders')).toEqual([
+        { rows: 200, last: 200 },
+      ])
       expect((await filesBelow(join(copy.dataDir, 'pg_wal'))).filter((file) => file.includes('holdfast'))).toEqual([])
       expect(await readFile(join(copy.dataDir, 'pg_wal', '00000002.history'), 'utf8')).toContain('before')
     } finally {
       await copy.stop('immediate')
     }
     const listed = await answer(['--config', place.config, 'wal', 'list', ARCHIVE], 0, OWN_PROCESS)
-    expect(listed).toMatchObject({ segmentBytes: 16 * MIB, gaps: [], unrecorded: 0, timelines: [{ timeline: 1, last }] })
+    expect(listed).toMatchObject({
+      segmentBytes: 16 * MIB,
+      gaps: [],
+      unrecorded: 0,
+      timelines: [{ timeline: 1, last }],
+    })
     // The backup history file of the base backup.
     expect(listed['others']).toBe(1)
   })
@@ -121,7 +134,11 @@ it.each([
     await place.stop()
     await rm(place.root, { recursive: true, force: true, maxRetries: 5 })
   })
-  const [old, kept, absent] = ['000000010000000000000001', '000000010000000000000002', '000000010000000000000003'] as const
+  const [old, kept, absent] = [
+    '000000010000000000000001',
+    '000000010000000000000002',
+    '000000010000000000000003',
+  ] as const
   const dir = await createPostgresDir(join(place.root, 'pg_wal'))
   const segment = randomBytes(16 * MIB)
   await writeFile(join(dir, old), Buffer.alloc(segment.length))
@@ -147,7 +164,10 @@ it.each([
   await runAsPostgres(restoreCommand(place.config), 'RECOVERYXLOG')
   expect((await readFile(join(dir, 'RECOVERYXLOG'))).equals(segment)).toBe(true)
   for (const name of [old, absent, '00000002.history'])
-    expect(await refusal(on('wal', 'fetch', ARCHIVE, name, join(dir, 'out')))).toMatchObject({ code: 'NOT_FOUND', exitCode: 1 })
+    expect(await refusal(on('wal', 'fetch', ARCHIVE, name, join(dir, 'out')))).toMatchObject({
+      code: 'NOT_FOUND',
+      exitCode: 1,
+    })
   expect((await filesBelow(dir)).sort()).toEqual([old, kept, 'RECOVERYXLOG'])
 })
 
@@ -160,7 +180,10 @@ describe('a recovery with a corrupt WAL segment', () => {
     place = await onFolder()
     primary = await shippingCluster(place.root, place.config)
     // A hot standby could accept a connection, and so count as started, before it reaches the damaged segment.
-    copy = await baseBackup(primary, join(place.root, 'copy'), { restore_command: restoreCommand(place.config), hot_standby: 'off' })
+    copy = await baseBackup(primary, join(place.root, 'copy'), {
+      restore_command: restoreCommand(place.config),
+      hot_standby: 'off',
+    })
     await primary.query('create table orders (id int primary key); insert into orders select generate_series(1, 100)')
     last = await switchWalAndAwaitArchive(primary)
   }, 180_000)
@@ -171,7 +194,9 @@ describe('a recovery with a corrupt WAL segment', () => {
   })
 
   it('aborts instead of treating the segment as the end of the WAL, and succeeds after a repair', async () => {
-    const [data = ''] = (await filesBelow(place.store)).filter((file) => file.includes(`/${last}/`) && file.endsWith('.age'))
+    const [data = ''] = (await filesBelow(place.store)).filter(
+      (file) => file.includes(`/${last}/`) && file.endsWith('.age'),
+    )
     const path = join(place.store, data)
     const whole = await readFile(path)
     const damaged = Buffer.from(whole)
@@ -179,7 +204,9 @@ describe('a recovery with a corrupt WAL segment', () => {
     await writeFile(path, damaged)
     await expect(copy.start()).rejects.toThrow('postgres exited')
     const log = await readFile(copy.logFile, 'utf8')
-    expect(log).toMatch(new RegExp(`FATAL: .*could not restore file "${last}" from archive: child process exited with exit code 207`))
+    expect(log).toMatch(
+      new RegExp(`FATAL: .*could not restore file "${last}" from archive: child process exited with exit code 207`),
+    )
     expect(log).toContain(`INTEGRITY: ${data}`)
 
     await writeFile(path, whole)
@@ -203,7 +230,11 @@ describe('the WAL commands', () => {
     file = join(place.root, NAME)
     out = join(place.root, 'out')
     await writeFile(file, randomBytes(MIB))
-    expect(await answer(on('wal', 'push', ARCHIVE, file))).toMatchObject({ name: NAME, outcome: 'archived', plainBytes: MIB })
+    expect(await answer(on('wal', 'push', ARCHIVE, file))).toMatchObject({
+      name: NAME,
+      outcome: 'archived',
+      plainBytes: MIB,
+    })
   })
   afterAll(() => rm(place.root, { recursive: true, force: true }))
 
@@ -226,10 +257,15 @@ describe('the WAL commands', () => {
   })
 
   it('wal fetch exits above 125 for errors in arguments, configuration, archive name, key or store', async () => {
-    expect(await refusal(on('wal', 'fetch', ARCHIVE, NAME), OWN_PROCESS)).toMatchObject({ code: 'INPUT_INVALID', exitCode: 202 })
+    expect(await refusal(on('wal', 'fetch', ARCHIVE, NAME), OWN_PROCESS)).toMatchObject({
+      code: 'INPUT_INVALID',
+      exitCode: 202,
+    })
     expect(await fetch(NAME, '--nonsense')).toMatchObject({ code: 'INPUT_INVALID', exitCode: 202 })
     expect(await fetch('.hidden')).toMatchObject({ code: 'INPUT_INVALID', exitCode: 202 })
-    expect(await refusal(['wal', 'fetch', ARCHIVE, NAME, out, '--config', '/nowhere.yaml'])).toMatchObject({ exitCode: 202 })
+    expect(await refusal(['wal', 'fetch', ARCHIVE, NAME, out, '--config', '/nowhere.yaml'])).toMatchObject({
+      exitCode: 202,
+    })
     expect(await refusal(on('wal', 'fetch', 'nope', NAME, out))).toMatchObject({ code: 'NOT_FOUND', exitCode: 206 })
 
     const config = JSON.parse(await readFile(place.config, 'utf8'))
@@ -243,7 +279,10 @@ describe('the WAL commands', () => {
     expect(await changed({ encryption: wrong })).toMatchObject({ code: 'KEY_WRONG', exitCode: 204 })
     const empty = join(place.root, 'empty')
     await mkdir(empty)
-    expect(await changed({ repositories: { hot: { type: 'folder', path: empty } } })).toMatchObject({ code: 'NOT_FOUND', exitCode: 206 })
+    expect(await changed({ repositories: { hot: { type: 'folder', path: empty } } })).toMatchObject({
+      code: 'NOT_FOUND',
+      exitCode: 206,
+    })
     const gone = { hot: { type: 'folder', path: join(place.root, 'not-mounted') } }
     expect(await changed({ repositories: gone })).toMatchObject({ code: 'NOT_FOUND', exitCode: 206 })
   })
@@ -264,7 +303,8 @@ describe('the WAL commands', () => {
     await mkdir(join(broken, 'workers'), { recursive: true })
     await mkdir(join(broken, 'src', 'cli'), { recursive: true })
     const source = new URL('../../', import.meta.url)
-    for (const path of ['workers/holdfast.ts', 'src/cli/argv.ts']) await copyFile(new URL(path, source), join(broken, path))
+    for (const path of ['workers/holdfast.ts', 'src/cli/argv.ts'])
+      await copyFile(new URL(path, source), join(broken, path))
     await writeFile(join(broken, 'package.json'), '{"type":"module"}')
     const args = [join(broken, 'workers', 'holdfast.ts'), ...on('wal', 'fetch', ARCHIVE, NAME, out)]
     const { exitCode, stderr } = await run({ program: process.execPath, args }, { accept: [201] })
@@ -280,7 +320,9 @@ it('wal fetch exits with 206 if the bucket is missing; if the store is down, pus
     await writeFile(file, randomBytes(MIB))
     const on = (...args: string[]) => refusal(['--config', place.config, ...args])
     await place.server.deleteBucket('backups')
-    expect(await on('wal', 'fetch', ARCHIVE, '000000010000000000000003', join(place.root, 'out'))).toMatchObject({ exitCode: 206 })
+    expect(await on('wal', 'fetch', ARCHIVE, '000000010000000000000003', join(place.root, 'out'))).toMatchObject({
+      exitCode: 206,
+    })
     await place.server.stop()
     const [push, fetch] = await Promise.all([
       on('wal', 'push', ARCHIVE, file),
@@ -315,7 +357,9 @@ describe.each([
     // A file of up to 64 MiB is stored in one request, without parts.
     await writeFile(file, randomBytes(65 * MIB))
     const hasPart = async () => (await filesBelow(place.store)).some((name) => name.includes('part-'))
-    expect(await runAndSignal(['--config', place.config, 'wal', 'push', ARCHIVE, file], hasPart, signal, stalling)).toMatchObject(cancelled)
+    expect(
+      await runAndSignal(['--config', place.config, 'wal', 'push', ARCHIVE, file], hasPart, signal, stalling),
+    ).toMatchObject(cancelled)
     expect(await filesBelow(place.store)).toEqual([REPOSITORY_ID_KEY])
   })
 

@@ -37,7 +37,8 @@ interface Finding {
   detail: string
   next?: string
 }
-const doctor = async (code: number, ...args: string[]) => (await ask<{ checks: Finding[] }>(code, 'doctor', ...args)).checks
+const doctor = async (code: number, ...args: string[]) =>
+  (await ask<{ checks: Finding[] }>(code, 'doctor', ...args)).checks
 
 beforeAll(async () => {
   cleanup = createCleanup()
@@ -110,11 +111,20 @@ describe('doctor and apply', { timeout: 300_000 }, () => {
     const local = ['servers', 'secrets', 'tools', 'config'].flatMap((area) => ['--only', area])
     const checks = await doctor(3, ...local)
     const names = new Set(checks.filter(({ area }) => area === 'servers').map(({ name }) => name))
-    for (const name of ['clock', 'TLS', 'versions', 'grants: backup', 'grants: verify', 'grants: fence', 'grants: rewind'])
+    for (const name of [
+      'clock',
+      'TLS',
+      'versions',
+      'grants: backup',
+      'grants: verify',
+      'grants: fence',
+      'grants: rewind',
+    ])
       expect(names).toContain(name)
     const [check, ...others] = checks.filter(({ ok }) => !ok)
     expect([check?.name, others]).toEqual(['slots', []])
-    for (const statement of (check?.next ?? '').replace('<size>', '1GB').split(';')) await stack.pair.primary.query(statement)
+    for (const statement of (check?.next ?? '').replace('<size>', '1GB').split(';'))
+      await stack.pair.primary.query(statement)
     await until(async () => (await runCli('doctor', ...local)).code === 0, {
       timeoutMs: 120_000,
       everyMs: 1_000,
@@ -161,17 +171,18 @@ describe('backup and verify', { timeout: 300_000 }, () => {
   })
 
   it('list shows both recovery points and filters by tag, and show prints the manifest', async () => {
-    expect((await ask<{ points: { id: string }[] }>(0, 'point', 'list', LOGICAL)).points.map(({ id }) => id)).toEqual(taken)
-    expect((await ask<{ points: { id: string }[] }>(0, 'point', 'list', LOGICAL, '--tag', 'first')).points.map(({ id }) => id)).toEqual(
-      taken.slice(0, 1),
+    expect((await ask<{ points: { id: string }[] }>(0, 'point', 'list', LOGICAL)).points.map(({ id }) => id)).toEqual(
+      taken,
     )
-    const { manifest, verifications } = await ask<{ manifest: { description: string; artifacts: unknown[] }; verifications: unknown[] }>(
-      0,
-      'point',
-      'show',
-      LOGICAL,
-      taken[0] ?? '',
-    )
+    expect(
+      (await ask<{ points: { id: string }[] }>(0, 'point', 'list', LOGICAL, '--tag', 'first')).points.map(
+        ({ id }) => id,
+      ),
+    ).toEqual(taken.slice(0, 1))
+    const { manifest, verifications } = await ask<{
+      manifest: { description: string; artifacts: unknown[] }
+      verifications: unknown[]
+    }>(0, 'point', 'show', LOGICAL, taken[0] ?? '')
     expect([manifest.description, manifest.artifacts.length, verifications.length]).toEqual(['by hand', 3, 0])
   })
 
@@ -181,9 +192,9 @@ describe('backup and verify', { timeout: 300_000 }, () => {
 
   it('verify marks a recovery point as verified in list and show', async () => {
     expect(await ask(0, 'verify', LOGICAL, taken[0] ?? '')).toMatchObject({ ok: true, depth: 'full', failures: [] })
-    expect((await ask<{ points: { id: string }[] }>(0, 'point', 'list', LOGICAL, '--verified')).points.map(({ id }) => id)).toEqual(
-      taken.slice(0, 1),
-    )
+    expect(
+      (await ask<{ points: { id: string }[] }>(0, 'point', 'list', LOGICAL, '--verified')).points.map(({ id }) => id),
+    ).toEqual(taken.slice(0, 1))
     expect((await runCli('point', 'show', LOGICAL, taken[0] ?? '')).stdout).toMatch(/^verification \(full\) passed/m)
   })
 })
@@ -206,7 +217,9 @@ describe('a running backup', { timeout: 300_000 }, () => {
       expect(await refused('run', 'follow', id)).toMatchObject({ code: 'CANCELLED', exitCode: 130 })
       await client.query('rollback')
     })
-    expect((await ask<{ points: { id: string }[] }>(0, 'point', 'list', LOGICAL)).points.map(({ id }) => id)).toEqual(taken)
+    expect((await ask<{ points: { id: string }[] }>(0, 'point', 'list', LOGICAL)).points.map(({ id }) => id)).toEqual(
+      taken,
+    )
   })
 })
 
@@ -256,13 +269,23 @@ describe('recovery point commands', { timeout: 300_000 }, () => {
   })
 
   it('prune --dry-run reports the recovery points that it would keep', async () => {
-    const [report] = await ask<{ source: string; keep: { id: string }[]; delete: unknown[] }[]>(0, 'prune', LOGICAL, '--dry-run')
+    const [report] = await ask<{ source: string; keep: { id: string }[]; delete: unknown[] }[]>(
+      0,
+      'prune',
+      LOGICAL,
+      '--dry-run',
+    )
     expect(report).toMatchObject({ source: LOGICAL, delete: [] })
     expect(report?.keep.map(({ id }) => id).sort()).toEqual(taken)
   })
 
   it('restore names a rejected constraint and exits with 3; the instance runs until it is discarded', async () => {
-    const restored = await ask<{ instance: string; connection: string; warnings: Warning[] }>(3, 'restore', LOGICAL, second())
+    const restored = await ask<{ instance: string; connection: string; warnings: Warning[] }>(
+      3,
+      'restore',
+      LOGICAL,
+      second(),
+    )
     expect(warningsOf(restored).join()).toContain('orphans_id_fkey')
     const { rows } = await withClient(restored.connection, {}, (client) =>
       client.query('select id::int, (select count(*)::int from writes) as writes from orphans'),
@@ -280,19 +303,37 @@ describe('recovery point commands', { timeout: 300_000 }, () => {
   it('delete succeeds after the hold is released', async () => {
     await ask(0, 'point', 'hold', LOGICAL, second(), '--release', '--reason', 'closed')
     await ask(0, 'point', 'delete', LOGICAL, second(), '--confirm', second())
-    expect((await ask<{ points: { id: string }[] }>(0, 'point', 'list', LOGICAL)).points.map(({ id }) => id)).toEqual([first()])
+    expect((await ask<{ points: { id: string }[] }>(0, 'point', 'list', LOGICAL)).points.map(({ id }) => id)).toEqual([
+      first(),
+    ])
   })
 
   it('restore --table --into copies one table back under a new name and leaves no instance', async () => {
-    const { instance } = await ask<{ instance: string }>(0, 'restore', LOGICAL, first(), '--table', 'writes', '--into', 'writes_before')
+    const { instance } = await ask<{ instance: string }>(
+      0,
+      'restore',
+      LOGICAL,
+      first(),
+      '--table',
+      'writes',
+      '--into',
+      'writes_before',
+    )
     expect(await stack.pair.primary.query('select count(*)::int as rows from writes_before')).toEqual([{ rows: 1000 }])
     await stack.pair.primary.query('drop table writes_before')
-    expect(await refused('instance', 'copy-back', LOGICAL, instance, '--table', 'writes')).toMatchObject({ code: 'NOT_FOUND' })
-    expect(await refused('restore', LOGICAL, '--table', 'writes', '--in-place')).toMatchObject({ code: 'INPUT_INVALID' })
+    expect(await refused('instance', 'copy-back', LOGICAL, instance, '--table', 'writes')).toMatchObject({
+      code: 'NOT_FOUND',
+    })
+    expect(await refused('restore', LOGICAL, '--table', 'writes', '--in-place')).toMatchObject({
+      code: 'INPUT_INVALID',
+    })
   })
 
   it('restore --in-place requires the fingerprint', async () => {
-    expect(await refused('restore', LOGICAL, '--in-place', '--confirm', 'other')).toMatchObject({ code: 'CONFIRM_MISMATCH', exitCode: 4 })
+    expect(await refused('restore', LOGICAL, '--in-place', '--confirm', 'other')).toMatchObject({
+      code: 'CONFIRM_MISMATCH',
+      exitCode: 4,
+    })
   })
 })
 
@@ -337,7 +378,9 @@ describe('a physical source', { timeout: 400_000 }, () => {
     )
     await ask(0, 'verify', PHYSICAL, taken.at(-1) ?? '')
     // The loss is 0 s if archive_timeout has just ended a segment.
-    expect(await standing()).toMatch(/^shop: would lose at most \d.* \(objective: 15 min\), a restore takes [1-9].* \(objective: 1 h\)$/)
+    expect(await standing()).toMatch(
+      /^shop: would lose at most \d.* \(objective: 15 min\), a restore takes [1-9].* \(objective: 1 h\)$/,
+    )
   })
 
   it('restores a dropped table as of a point in time', async () => {
@@ -370,7 +413,15 @@ describe('without Temporal', { timeout: 400_000 }, () => {
     await stack.temporal.stop()
     const { signing, encryption } = stack.config
     const keys = Object.entries(signing.publicKeys).flatMap(([id, key]) => ['--public-key', `${id}=${key}`])
-    offline = ['restore', '--offline', '--repository', 's3://backups', '--identity', encryption.identityFile ?? '', ...keys]
+    offline = [
+      'restore',
+      '--offline',
+      '--repository',
+      's3://backups',
+      '--identity',
+      encryption.identityFile ?? '',
+      ...keys,
+    ]
     const { endpoint, caFile, accessKeyId, secretAccessKey } = stack.s3
     env = {
       AWS_ENDPOINT_URL: endpoint,
@@ -382,13 +433,19 @@ describe('without Temporal', { timeout: 400_000 }, () => {
   })
 
   it('status still lists every source and reports Temporal as unreachable; --repo-only exits with 0', async () => {
-    const status = await ask<{ sources: { source: string; newest: string }[]; reasons: { code: string }[] }>(8, 'status')
+    const status = await ask<{ sources: { source: string; newest: string }[]; reasons: { code: string }[] }>(
+      8,
+      'status',
+    )
     expect(status.reasons.map(({ code }) => code)).toContain('temporalUnreachable')
     expect(status.sources).toMatchObject([
       { source: PHYSICAL, newest: taken.at(-1) },
       { source: LOGICAL, newestVerified: taken[0] },
     ])
-    expect(await ask(0, 'status', '--repo-only')).toMatchObject({ sources: status.sources.map(({ source }) => ({ source })), running: [] })
+    expect(await ask(0, 'status', '--repo-only')).toMatchObject({
+      sources: status.sources.map(({ source }) => ({ source })),
+      running: [],
+    })
   })
 
   it('backup exits with 8, and doctor reports Temporal as unreachable', async () => {
@@ -397,12 +454,19 @@ describe('without Temporal', { timeout: 400_000 }, () => {
   })
 
   it('restore --offline restores a dump from the bucket without a configuration file', async () => {
-    const done = await answer<{ id: string; next: string[] }>([...offline, '--into', join(out, 'dump'), LOGICAL], 0, env)
+    const done = await answer<{ id: string; next: string[] }>(
+      [...offline, '--into', join(out, 'dump'), LOGICAL],
+      0,
+      env,
+    )
     expect(done.id).toBe(taken[0])
     const file = join(out, 'dump', 'database')
     expect(done.next.at(-1)).toBe(`pg_restore --create --dbname=postgres ${file}`)
     await stack.pair.primary.query('create database copy')
-    await run({ program: findProgram('pg_restore'), args: ['--exit-on-error', `--dbname=${stack.pair.primary.connection('copy')}`, file] })
+    await run({
+      program: findProgram('pg_restore'),
+      args: ['--exit-on-error', `--dbname=${stack.pair.primary.connection('copy')}`, file],
+    })
     expect(await stack.pair.primary.query('select count(*)::int as rows from writes', 'copy')).toEqual([{ rows: 1000 }])
   })
 
@@ -425,7 +489,9 @@ describe('without Temporal', { timeout: 400_000 }, () => {
       })
       expect(await asked()).toBe('1000|f')
     } finally {
-      await run(postgresCommand('pg_ctl', ['-D', join(into, 'data'), '-m', 'immediate', '-w', 'stop']), { accept: [0, 1] })
+      await run(postgresCommand('pg_ctl', ['-D', join(into, 'data'), '-m', 'immediate', '-w', 'stop']), {
+        accept: [0, 1],
+      })
     }
   })
 })

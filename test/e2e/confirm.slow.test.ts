@@ -21,8 +21,20 @@ const pathOf = (name: string) => join(String(stack.samples['docs']?.config['root
 const runPrintedCommand = (output: string) => cli(...(/To confirm: holdfast (.+)/.exec(output)?.[1] ?? '').split(' '))
 
 it('without a terminal, prints the preview and the command, and asks again before it removes a file that was not shown', async () => {
-  const first = await cli('restore', 'docs', '--in-place', '--no-safety-backup', '--by', 'ana', '--reason', 'bad deploy')
-  expect(first).toMatchObject({ code: 9, stdout: expect.stringMatching(/remove 0 .*NO SAFETY BACKUP.*Requested by: ana;.*bad deploy/s) })
+  const first = await cli(
+    'restore',
+    'docs',
+    '--in-place',
+    '--no-safety-backup',
+    '--by',
+    'ana',
+    '--reason',
+    'bad deploy',
+  )
+  expect(first).toMatchObject({
+    code: 9,
+    stdout: expect.stringMatching(/remove 0 .*NO SAFETY BACKUP.*Requested by: ana;.*bad deploy/s),
+  })
   expect(first.stderr).not.toContain('CONFIRM')
 
   await writeFile(pathOf('new.txt'), 'written after the preview')
@@ -47,14 +59,17 @@ it.each([
   expect(existsSync(pathOf('other.txt'))).toBe(isKept)
 })
 
-it.each(['Ctrl-C', 'Ctrl-D', 'SIGTERM', 'SIGHUP', 'a closed terminal'])('cancels the request after %s at the prompt', async (ending) => {
-  const terminal = inTerminal(['--config', stack.configFile, 'restore', 'docs', '--in-place'])
-  await until(() => terminal.text().includes('Type yes'), { timeoutMs: 120_000, label: 'the question' })
-  if (ending.startsWith('Ctrl')) terminal.type(ending === 'Ctrl-C' ? '\x03' : '\x04')
-  else if (ending.startsWith('SIG')) process.kill(Number(execFileSync('pgrep', ['-P', String(terminal.pid)])), ending)
-  else process.kill(Number(terminal.pid), 'SIGKILL')
-  await terminal.ended
+it.each(['Ctrl-C', 'Ctrl-D', 'SIGTERM', 'SIGHUP', 'a closed terminal'])(
+  'cancels the request after %s at the prompt',
+  async (ending) => {
+    const terminal = inTerminal(['--config', stack.configFile, 'restore', 'docs', '--in-place'])
+    await until(() => terminal.text().includes('Type yes'), { timeoutMs: 120_000, label: 'the question' })
+    if (ending.startsWith('Ctrl')) terminal.type(ending === 'Ctrl-C' ? '\x03' : '\x04')
+    else if (ending.startsWith('SIG')) process.kill(Number(execFileSync('pgrep', ['-P', String(terminal.pid)])), ending)
+    else process.kill(Number(terminal.pid), 'SIGKILL')
+    await terminal.ended
 
-  const run = stack.client.workflow.getHandle(/Started (\S+)/.exec(terminal.text())?.[1] ?? '')
-  await expect.poll(async () => (await run.describe()).status.name, { timeout: 60_000 }).toBe('CANCELLED')
-})
+    const run = stack.client.workflow.getHandle(/Started (\S+)/.exec(terminal.text())?.[1] ?? '')
+    await expect.poll(async () => (await run.describe()).status.name, { timeout: 60_000 }).toBe('CANCELLED')
+  },
+)

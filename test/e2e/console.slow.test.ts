@@ -1,4 +1,7 @@
-/** Tests the views of the web UI in a browser, with sample installations in which stand-ins replace Temporal and the repositories. */
+/**
+ * Tests the views of the web UI in a browser, with sample installations in which stand-ins replace Temporal and the
+ * repositories.
+ */
 import type { Browser } from 'playwright-core'
 import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
 import { SAMPLE_INSTALLATIONS, type SampleInstallation } from '../../scripts/samples/installations.ts'
@@ -21,13 +24,16 @@ async function openTab(installation: SampleInstallation, javaScriptEnabled = tru
   return tab
 }
 
-it.each(['typical', 'unused', 'starting'] as const)('the views of the %s installation pass the accessibility checks', async (name) => {
-  const tab = await openTab(SAMPLE_INSTALLATIONS[name])
-  for (const path of Object.values(VIEWS[name])) {
-    await tab.goto(path)
-    await expectAccessible(tab)
-  }
-})
+it.each(['typical', 'unused', 'starting'] as const)(
+  'the views of the %s installation pass the accessibility checks',
+  async (name) => {
+    const tab = await openTab(SAMPLE_INSTALLATIONS[name])
+    for (const path of Object.values(VIEWS[name])) {
+      await tab.goto(path)
+      await expectAccessible(tab)
+    }
+  },
+)
 
 it('the rows and the filter for 100 sources pass the accessibility checks', async () => {
   const tab = await openTab(SAMPLE_INSTALLATIONS.large)
@@ -59,5 +65,9 @@ it('asks for the reason of a hold without JavaScript', async () => {
   await tab.getByRole('textbox', { name: 'Reason' }).fill('case closed')
   const button = tab.getByRole('button', { name: 'Release the recovery point' })
   const [request] = await Promise.all([tab.waitForRequest('**/start/hold-recovery-point'), button.click()])
-  expect(request.postDataJSON()).toMatchObject({ recoveryPoint: '20260306_091600_manual', held: 'false', reason: 'case closed' })
+  expect(request.postDataJSON()).toMatchObject({
+    recoveryPoint: '20260306_091600_manual',
+    held: 'false',
+    reason: 'case closed',
+  })
 })

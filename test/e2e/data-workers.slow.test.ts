@@ -1,4 +1,7 @@
-/** Runs three data workers, each with its own TMPDIR, and kills one of them in the middle of backups, restores and drills. */
+/**
+ * Runs three data workers, each with its own TMPDIR, and kills one of them in the middle of backups, restores and
+ * drills.
+ */
 import { existsSync } from 'node:fs'
 import { mkdir, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
@@ -33,7 +36,10 @@ function shareServer(engine: string, open: OpenSample): [string, OpenSample][] {
   let sample: SampleSource
   const openFirst: OpenSample = async (dir) => {
     const opened = await open(dir)
-    sample = { ...opened, config: { ...opened.config, host: undefined, scratchDir: undefined, fetch: undefined, dataDir: undefined } }
+    sample = {
+      ...opened,
+      config: { ...opened.config, host: undefined, scratchDir: undefined, fetch: undefined, dataDir: undefined },
+    }
     return sample
   }
   const openMore = async () => ({ ...sample, close: async () => {} })
@@ -45,7 +51,11 @@ function shareServer(engine: string, open: OpenSample): [string, OpenSample][] {
 }
 
 test('runs succeed and leave nothing behind if one of three data workers is killed', { timeout: 600_000 }, async () => {
-  const sources = [...shareServer('postgres', openPostgres), ...shareServer('redis', openRedis), ...shareServer('sqlite', openSqlite)]
+  const sources = [
+    ...shareServer('postgres', openPostgres),
+    ...shareServer('redis', openRedis),
+    ...shareServer('sqlite', openSqlite),
+  ]
   const stack = await openSourceStack(Object.fromEntries(sources), { roles: 'control' })
   cleanup.add(stack.close)
   const { client, configFile } = stack
@@ -66,7 +76,9 @@ test('runs succeed and leave nothing behind if one of three data workers is kill
   // The worker that will be killed starts alone, so that it gets every run.
   const preload = new URL('../support/hold-activities.ts', import.meta.url)
   const victim = await startWorker(lostDisk, { HOLD_DIR: dir, NODE_OPTIONS: `--import ${preload}` })
-  await Promise.all(sources.filter(([name]) => !name.endsWith('backup')).map(([source]) => stack.run('backup', { source })))
+  await Promise.all(
+    sources.filter(([name]) => !name.endsWith('backup')).map(([source]) => stack.run('backup', { source })),
+  )
   const [lostName = ''] = await listDataWorkers(client)
   const request = { recoveryPoint: 'latest', requestedBy: 'ana' }
   const earlier = await stack.run('restore', { ...request, source: 'sqlite-restore' })
@@ -79,7 +91,11 @@ test('runs succeed and leave nothing behind if one of three data workers is kill
     return client.workflow.execute(type, { taskQueue: 'holdfast', workflowId, args: [input] })
   }
   const startAll = (type: string, getActivity: (source: string) => string, getInput: (source: string) => object) =>
-    Promise.all(ENGINES.map((engine) => `${engine}-${type}`).map((source) => start(type, source, getActivity(source), getInput(source))))
+    Promise.all(
+      ENGINES.map((engine) => `${engine}-${type}`).map((source) =>
+        start(type, source, getActivity(source), getInput(source)),
+      ),
+    )
   const results = Promise.all([
     startAll(
       'backup',
@@ -102,23 +118,31 @@ test('runs succeed and leave nothing behind if one of three data workers is kill
   await expect.poll(() => listDataWorkers(client), POLLING).toHaveLength(3)
   process.kill(victim.pid, 'SIGKILL')
 
-  const [{ problems }, refused] = await Promise.all([list(), cli('instance', 'discard', 'sqlite-restore', earlier.instance)])
+  const [{ problems }, refused] = await Promise.all([
+    list(),
+    cli('instance', 'discard', 'sqlite-restore', earlier.instance),
+  ])
   expect(problems).toContain(`the instances on ${lostName} are unknown: no worker answers there`)
   expect(refused.stderr).toContain(`did not answer (${lostName}`)
 
   const [backups, restores, drills] = await results
   for (const backup of backups) expect(backup).toMatchObject({ outcome: 'success', verification: { ok: true } })
-  for (const drill of drills) expect(drill).toMatchObject({ verdict: 'passed', cleanup: { detail: expect.stringContaining(lostName) } })
-  for (const restored of restores) expect(restored).toMatchObject({ outcome: 'success', host: expect.not.stringContaining(lostName) })
+  for (const drill of drills)
+    expect(drill).toMatchObject({ verdict: 'passed', cleanup: { detail: expect.stringContaining(lostName) } })
+  for (const restored of restores)
+    expect(restored).toMatchObject({ outcome: 'success', host: expect.not.stringContaining(lostName) })
 
   // The SQLite snapshot, six instances of interrupted runs, and the earlier instance.
   expect(await listScratchDir(lostDisk)).toHaveLength(8)
   await startWorker(lostDisk)
   await expect.poll(() => listScratchDir(lostDisk), POLLING).toEqual([earlier.instance])
 
-  const describe = ({ source, instance, host }: { source: string; instance: string; host?: string }) => `${source} ${instance} ${host}`
+  const describe = ({ source, instance, host }: { source: string; instance: string; host?: string }) =>
+    `${source} ${instance} ${host}`
   const instances = [earlier, ...restores]
-  await expect.poll(async () => (await list()).instances.map(describe).sort(), POLLING).toEqual(instances.map(describe).sort())
+  await expect
+    .poll(async () => (await list()).instances.map(describe).sort(), POLLING)
+    .toEqual(instances.map(describe).sort())
   for (const { source, instance, host } of instances) {
     expect(await stack.run('keepInstance', { source, instance, requestedBy: 'ana' })).toMatchObject({ host })
     expect(await stack.run('discardInstance', { source, instance })).toMatchObject({ host })

@@ -20,7 +20,8 @@ let token: string
 
 const withConfig = (...args: string[]) => ['--config', file, ...args]
 const cli = (...args: string[]) => holdfast(withConfig(...args))
-const connectionOf = (user: string, database: string) => `host=${cluster.address} port=${cluster.port} user=${user} dbname=${database}`
+const connectionOf = (user: string, database: string) =>
+  `host=${cluster.address} port=${cluster.port} user=${user} dbname=${database}`
 const fetchPage = (path: string, init?: RequestInit) =>
   fetch(`http://127.0.0.1:${port}${path}`, { ...init, headers: { authorization: `Bearer ${token}`, ...init?.headers } })
 const listPoints = async (source: string) =>
@@ -49,7 +50,9 @@ beforeAll(async () => {
     'create role app; create role reader; create role admin login createdb createrole bypassrls in role app, pg_read_all_settings',
   )
   for (const name of ['crm', 'shop']) {
-    await cluster.query(`create database ${name} owner app template template0 encoding 'LATIN1' locale 'C' connection limit 40`)
+    await cluster.query(
+      `create database ${name} owner app template template0 encoding 'LATIN1' locale 'C' connection limit 40`,
+    )
     await cluster.query(`alter database ${name} set work_mem = '7MB'; grant create on database ${name} to reader`)
     await cluster.query('set role app; create table contacts as select generate_series(1, 50) as id', name)
   }
@@ -90,7 +93,9 @@ describe('a dropped database', { timeout: 400_000 }, () => {
 
   it('is created again without Temporal, which replaces an existing database only after a confirmation', async () => {
     const before = await describeDatabase('crm')
-    expect(await refusal(withConfig('restore', 'crm', '--in-place', '--offline'))).toMatchObject({ code: 'CONFIRM_MISMATCH' })
+    expect(await refusal(withConfig('restore', 'crm', '--in-place', '--offline'))).toMatchObject({
+      code: 'CONFIRM_MISMATCH',
+    })
     await cluster.query('drop database crm with (force)')
     const { code, stdout, stderr } = await cli('restore', 'crm', '--in-place', '--offline')
     expect(code, stdout + stderr).toBe(0)
@@ -133,7 +138,11 @@ describe('a typo', { timeout: 400_000 }, () => {
 
   it('in a request to the API starts no run', async () => {
     const body = JSON.stringify({ source: 'shop', recoveryPoint: '20200101_000000_manual' })
-    const response = await fetchPage('/api/v1/admin/restore', { method: 'POST', body, headers: { 'content-type': 'application/json' } })
+    const response = await fetchPage('/api/v1/admin/restore', {
+      method: 'POST',
+      body,
+      headers: { 'content-type': 'application/json' },
+    })
     expect([response.status, await response.text()]).toEqual([404, expect.stringContaining('has no recovery point')])
   })
 
@@ -142,7 +151,10 @@ describe('a typo', { timeout: 400_000 }, () => {
     await writeFile(file, `${text}\nsorces: {}\n`)
     try {
       const warning = expect.stringMatching(/the last valid configuration is used.*sorces/s)
-      expect(await cli('status')).toMatchObject({ stdout: expect.stringMatching(/^shop .* \d+ (s|min) /m), stderr: warning })
+      expect(await cli('status')).toMatchObject({
+        stdout: expect.stringMatching(/^shop .* \d+ (s|min) /m),
+        stderr: warning,
+      })
       expect(await cli('point', 'list')).toMatchObject({
         code: 0,
         stdout: expect.stringMatching(/taken \(.*\d\d:\d\d:\d\d/s),
@@ -165,7 +177,8 @@ describe('a retired source', { timeout: 400_000 }, () => {
   }, 200_000)
 
   it('is named by the status, and is not called unknown', async () => {
-    for (const command of [['status'], ['point', 'list']]) expect((await cli(...command)).stdout).toMatch(/^retired .*: crm$/m)
+    for (const command of [['status'], ['point', 'list']])
+      expect((await cli(...command)).stdout).toMatch(/^retired .*: crm$/m)
     for (const command of ['backup crm', 'prune crm', 'restore crm --in-place', 'point diff crm'])
       expect((await refusal(withConfig(...command.split(' ')))).message).toContain('crm is retired')
   })

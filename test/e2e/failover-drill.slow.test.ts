@@ -37,15 +37,20 @@ const run = (...args: string[]) => holdfast(['--config', stack.configFile, ...ar
 async function startDrill(stay: string): Promise<string> {
   // PostgreSQL retries failed archiving only after a minute, or when a segment is finished.
   await stack.pair.primary.query('select pg_logical_emit_message(false, $$test$$, $$$$), pg_switch_wal()')
-  await expect.poll(() => run('standby', 'check', 'shop'), { timeout: 120_000, interval: 1000 }).toMatchObject({ code: EXIT.ok })
-  const id = (await run('drill', 'run', '--scope', 'failover', 'shop', '--stay', stay, '--by', 'ana', '--detach')).stdout.trim()
+  await expect
+    .poll(() => run('standby', 'check', 'shop'), { timeout: 120_000, interval: 1000 })
+    .toMatchObject({ code: EXIT.ok })
+  const id = (
+    await run('drill', 'run', '--scope', 'failover', 'shop', '--stay', stay, '--by', 'ana', '--detach')
+  ).stdout.trim()
   await approveChild(id, 'failover')
   return id
 }
 
 async function approveChild(drill: string, name: string): Promise<void> {
   const hasStarted = async () => {
-    if (!(await isRunOpen(stack.client, drill))) throw new Error(JSON.stringify(await stack.client.workflow.getHandle(drill).result()))
+    if (!(await isRunOpen(stack.client, drill)))
+      throw new Error(JSON.stringify(await stack.client.workflow.getHandle(drill).result()))
     return isRunOpen(stack.client, `${drill}/${name}`)
   }
   await until(hasStarted, { ...WAIT, label: `the ${name}` })
@@ -80,7 +85,10 @@ test('yields to a real failover during its stay, and then does not fail back', {
   const real = stack.client.workflow.getHandle('failover/shop')
   await approveAs(real, 'bo', 'the flood is real')
   expect(await awaitUnattendedResult(real)).toMatchObject({ from: 'west', to: 'east' })
-  expect(await drill.result()).toMatchObject({ verdict: 'interrupted', recoveries: [{ name: 'failover from east to west' }] })
+  expect(await drill.result()).toMatchObject({
+    verdict: 'interrupted',
+    recoveries: [{ name: 'failover from east to west' }],
+  })
   await expect(stack.client.workflow.getHandle(`${drill.workflowId}/failback`).describe()).rejects.toThrow('not found')
   await expectEastIsPrimary(4)
   expect(await stack.pair.primary.query('select id from writes where id = 3')).toEqual([{ id: 3 }])

@@ -1,11 +1,20 @@
-/** Tests docs/failover.md as far as possible on one machine, by passing each code block to the program that it is written for. */
+/**
+ * Tests docs/failover.md as far as possible on one machine, by passing each code block to the program that it is
+ * written for.
+ */
 import { appendFile, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { readGuideBlock } from '../../scripts/guide-blocks.ts'
 import { findProgram } from '../../scripts/toolbox/find.ts'
-import { type Cluster, createCluster, OS_USER, createPostgresDir, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
+import {
+  type Cluster,
+  createCluster,
+  OS_USER,
+  createPostgresDir,
+  createAccessibleTempDir,
+} from '../../scripts/toolbox/postgres.ts'
 import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from '../../src/monitoring/doctor/grants.ts'
 import { parseConfig } from '../../src/config/load.ts'
 import { VERSION } from '../../src/core/version.ts'
@@ -35,18 +44,25 @@ const as = <T>(role: string, use: (client: Client) => Promise<T>) =>
 test('the SQL block grants the roles everything that doctor requires, and creates the slot', async () => {
   const physical = { physical: true, barrier: false }
   expect(
-    await as('holdfast_backup', async (client) => [...(await backupGrants(client, physical)), ...(await verifyGrants(client))]),
+    await as('holdfast_backup', async (client) => [
+      ...(await backupGrants(client, physical)),
+      ...(await verifyGrants(client)),
+    ]),
   ).toEqual([])
   expect(await as('holdfast_failover', (client) => fenceGrants(client, { canary: true }))).toEqual([])
   expect(await as('holdfast_failover', (client) => replicationGrants(client, 'repl'))).toEqual([])
-  expect(await cluster.query('select slot_name from pg_replication_slots', 'shop')).toEqual([{ slot_name: 'holdfast_west' }])
+  expect(await cluster.query('select slot_name from pg_replication_slots', 'shop')).toEqual([
+    { slot_name: 'holdfast_west' },
+  ])
 })
 
 test('holdfast.yaml is valid, and its slot, stanza and roles match the other steps', () => {
   const config = parseConfig(block('yaml', 'failoverGroups'), 'docs/failover.md')
   const group = config.failoverGroups['shop']
   expect(group?.database).toMatchObject({ user: 'holdfast_failover', replicationUser: 'repl', slot: 'holdfast_west' })
-  expect(block('ini', 'archive_command')).toContain(`--stanza=${(config.sources['shop'] as { stanza: string }).stanza} `)
+  expect(block('ini', 'archive_command')).toContain(
+    `--stanza=${(config.sources['shop'] as { stanza: string }).stanza} `,
+  )
   expect(block('sh', 'pg_basebackup')).toContain(`-S ${group?.database.slot}`)
 })
 
@@ -58,7 +74,10 @@ test('the wrapper script runs with an empty environment, and reads its environme
     .replaceAll('/opt/holdfast/bin', join(root, 'scripts'))
   await run({ program: 'sh', args: ['-ec', text] })
   const command = (...args: string[]) =>
-    run({ program: 'env', args: ['-i', 'PATH=/usr/bin:/bin', join(dir, 'holdfast'), ...args], cwd: '/' }, { accept: [0, 2] })
+    run(
+      { program: 'env', args: ['-i', 'PATH=/usr/bin:/bin', join(dir, 'holdfast'), ...args], cwd: '/' },
+      { accept: [0, 2] },
+    )
   expect((await command('--version')).stdout.trim()).toBe(VERSION)
   expect((await command('point', 'list')).stderr).toContain(join(dir, 'holdfast.yaml'))
   await writeFile(join(dir, 'environment'), 'HOLDFAST_CONFIG=/nowhere.yaml\n')
@@ -79,7 +98,9 @@ test('PostgreSQL starts with the documented settings, and they pass the archive 
     rpoSeconds: 300,
   })
   await writeFile(conf, before)
-  const ofSettings = checks.filter(({ name }) => ['wal_level', 'archive_mode', 'archive_command', 'archive_timeout'].includes(name))
+  const ofSettings = checks.filter(({ name }) =>
+    ['wal_level', 'archive_mode', 'archive_command', 'archive_timeout'].includes(name),
+  )
   expect(ofSettings.map(({ ok }) => ok)).toEqual([true, true, true, true])
 })
 
@@ -91,7 +112,12 @@ test('pgBackRest accepts every option in the documented configuration', async ()
     .replace(/^(repo1-s3-endpoint)=.*$/m, `$1=127.0.0.1`)
     .replace('[global]', `[global]\nio-timeout=1\nlog-path=${folder}\nlock-path=${folder}`)
   await writeFile(file, local)
-  const info = { program: findProgram('pgbackrest'), args: [`--config=${file}`, '--stanza=shop', 'info'], cwd: '/', user: OS_USER }
+  const info = {
+    program: findProgram('pgbackrest'),
+    args: [`--config=${file}`, '--stanza=shop', 'info'],
+    cwd: '/',
+    user: OS_USER,
+  }
   const { stdout, stderr } = await run(info)
   expect(`${stdout}${stderr}`).toContain('HostConnectError')
   expect(`${stdout}${stderr}`).not.toMatch(/WARN/)

@@ -1,4 +1,6 @@
-/** Tests the main path on a real PostgreSQL failover group with S3 and DNS: backup from the CLI, failover and failback. */
+/**
+ * Tests the main path on a real PostgreSQL failover group with S3 and DNS: backup from the CLI, failover and failback.
+ */
 import { afterAll, beforeAll, expect, test, vi } from 'vitest'
 import { awaitUnattendedResult } from '../../scripts/quickstart/session.ts'
 import { createCleanup, type Stack, startStack } from '../../scripts/quickstart/stack.ts'
@@ -59,18 +61,26 @@ test('the command line takes a backup, verifies it, and lists it as verified', a
 })
 
 test('a healthy group is ready for a failover, and its standby is not rebuilt', async () => {
-  // Archiving failed until the stanza existed, and PostgreSQL tries again only after a minute or when a segment is finished.
+  // Archiving failed until the stanza existed, and PostgreSQL tries again only after a minute or when a segment is
+  // finished.
   const { primary } = stack.pair
   await primary.query('select pg_switch_wal()')
   const archiverSql = `select last_archived_time > coalesce(last_failed_time, '-infinity') as works from pg_stat_archiver`
   await expect.poll(() => primary.query(archiverSql)).toEqual([{ works: true }])
   const options = { taskQueue: 'holdfast', workflowId: 'readiness', args: [{ group: 'shop' }] }
-  const { ready, checks }: FailoverPlan & { ready: boolean } = await stack.client.workflow.execute('evaluateReadiness', options)
+  const { ready, checks }: FailoverPlan & { ready: boolean } = await stack.client.workflow.execute(
+    'evaluateReadiness',
+    options,
+  )
   expect({ ready, failed: checks.filter(({ ok }) => !ok) }).toEqual({ ready: true, failed: [] })
-  expect((await holdfast(['--config', stack.configFile, 'standby', 'rebuild', 'shop'])).stdout).toContain('there was nothing to do')
+  expect((await holdfast(['--config', stack.configFile, 'standby', 'rebuild', 'shop'])).stdout).toContain(
+    'there was nothing to do',
+  )
 })
 
-test('a planned failover and a failback each leave one writable primary with all rows', { timeout: 600_000 }, async () => {
+test('a planned failover and a failback each leave one writable primary with all rows', {
+  timeout: 600_000,
+}, async () => {
   const { primary: east, standby: west } = stack.pair
 
   const failover = await runApproved<FailoverReport>('failover', { mode: 'planned' })

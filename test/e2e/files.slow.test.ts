@@ -1,4 +1,7 @@
-/** Tests file sources with a real worker that exports traces: an emptied folder, omitted files, and the trace of a backup. */
+/**
+ * Tests file sources with a real worker that exports traces: an emptied folder, omitted files, and the trace of a
+ * backup.
+ */
 import { once } from 'node:events'
 import { mkdtemp, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { createServer } from 'node:http'
@@ -64,7 +67,11 @@ beforeAll(async () => {
     OTEL_BSP_SCHEDULE_DELAY: '200',
     OTEL_SERVICE_NAME: 'backups',
   }
-  stack = await openSourceStack({ folder: openFolder, docs: openFiles, settings: async (dir) => ({ ...(await openFiles(dir)), env }) })
+  stack = await openSourceStack({
+    folder: openFolder,
+    docs: openFiles,
+    settings: async (dir) => ({ ...(await openFiles(dir)), env }),
+  })
 })
 afterAll(async () => {
   await stack?.close()
@@ -102,19 +109,27 @@ it('the last backup before a folder was emptied is held and reported until accep
   expect(pruned?.[0]?.recoveryPoints.map(({ id }) => id)).toContain(full)
 })
 
-it('backup, show, the restore confirmation, the web UI, the API and MCP all name omitted files', { timeout: 300_000 }, async () => {
-  for (const name of ['pitch.key', 'draft.tmp']) await writeFile(join(String(stack.samples['docs']?.config['root']), name), 'slides')
+it('backup, show, the restore confirmation, the web UI, the API and MCP all name omitted files', {
+  timeout: 300_000,
+}, async () => {
+  for (const name of ['pitch.key', 'draft.tmp'])
+    await writeFile(join(String(stack.samples['docs']?.config['root']), name), 'slides')
   const named = expect.stringMatching(/pitch\.key.*draft\.tmp/s)
 
   const backup = await cli('backup', 'docs')
   expect(backup).toMatchObject({ code: 3, stdout: named })
   const id = /Recovery point (\S+):/.exec(backup.stdout)?.[1] ?? ''
-  const [shown, preview] = await Promise.all([cli('point', 'show', 'docs', id), cli('restore', 'docs', id, '--in-place')])
+  const [shown, preview] = await Promise.all([
+    cli('point', 'show', 'docs', id),
+    cli('restore', 'docs', id, '--in-place'),
+  ])
   expect(shown.stdout).toEqual(named)
   expect(preview).toMatchObject({ code: 9, stdout: named })
 
   const config = await loadConfig(await configOf('docs'))
-  const headers = { authorization: `Bearer ${await createToken(config.access.tokensFile, { name: 'vi', role: 'viewer' })}` }
+  const headers = {
+    authorization: `Bearer ${await createToken(config.access.tokensFile, { name: 'vi', role: 'viewer' })}`,
+  }
   const page = await startWebServer({ services: openServices(config), config, port: 0 })
   onTestFinished(() => page.stop())
   for (const path of ['/sources/docs', `/api/v1/admin/backups/docs/${id}`])
@@ -129,7 +144,8 @@ it('the worker refuses a Temporal client that restores into a folder outside acc
   const outside = await mkdtemp(join(tmpdir(), 'holdfast-outside-'))
   onTestFinished(() => rm(outside, { recursive: true, force: true }))
   const { id: recoveryPoint } = await stack.run('backup', { source: 'settings' })
-  const restore = (into: string) => stack.run('restore', { source: 'settings', recoveryPoint, requestedBy: 'ana', into })
+  const restore = (into: string) =>
+    stack.run('restore', { source: 'settings', recoveryPoint, requestedBy: 'ana', into })
   expect(await failureOf(restore(join(outside, 'new')))).toMatchObject({ code: 'PERMISSION_DENIED' })
   expect(await readdir(outside)).toEqual([])
   const inside = join(dirname(stack.configFile), 'new')
@@ -142,9 +158,14 @@ it('a backup exports one trace, with activity spans nested below the workflow sp
   await stack.client.workflow.execute('backup', { taskQueue: 'holdfast', workflowId, args: [{ source: 'settings' }] })
   const all = () => collector.received.flatMap(({ sent }) => sent.resourceSpans)
   const spans = () => all().flatMap(({ scopeSpans }) => scopeSpans.flatMap((one) => one.spans))
-  const hasValue = ({ attributes }: Span, wanted: string) => attributes.some(({ value }) => value.stringValue === wanted)
+  const hasValue = ({ attributes }: Span, wanted: string) =>
+    attributes.some(({ value }) => value.stringValue === wanted)
   const waitForSpan = (name: string, matches: (span: Span) => boolean) =>
-    until(() => spans().find((span) => span.name === name && matches(span)), { timeoutMs: 60_000, everyMs: 200, label: `the span ${name}` })
+    until(() => spans().find((span) => span.name === name && matches(span)), {
+      timeoutMs: 60_000,
+      everyMs: 200,
+      label: `the span ${name}`,
+    })
 
   const run = await waitForSpan('RunWorkflow:backup', (span) => hasValue(span, workflowId))
   const inTrace = ({ traceId }: Span) => traceId === run.traceId

@@ -1,4 +1,7 @@
-/** Follows a new user without root and with a read-only role: `init`, `up`, `doctor`, `backup --all`, and restores with a separate login. */
+/**
+ * Follows a new user without root and with a read-only role: `init`, `up`, `doctor`, `backup --all`, and restores with
+ * a separate login.
+ */
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { chown, copyFile, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
@@ -23,7 +26,10 @@ let cluster: Cluster
 let home: string
 let file: string
 let address: string
-/** The user of Holdfast's processes. Undefined stands for the current user, if that is not root or nobody else can read the sources. */
+/**
+ * The user of Holdfast's processes. Undefined stands for the current user, if that is not root or nobody else can read
+ * the sources.
+ */
 let uid: number | undefined
 let up: ReturnType<typeof start> | undefined
 
@@ -71,8 +77,13 @@ beforeAll(async () => {
   await mkdir(join(home, 'bin'))
   await copyFile(findProgram('temporal'), join(home, 'bin/temporal'))
   cluster = await createCluster({ dbname: 'orders', settings: { log_connections: 'on' } })
-  await cluster.query('create table invoices (id int primary key); insert into invoices select generate_series(1, 100)', 'orders')
-  await cluster.query(`create role backup login bypassrls password 'weak-word' in role pg_read_all_data, pg_read_all_settings`)
+  await cluster.query(
+    'create table invoices (id int primary key); insert into invoices select generate_series(1, 100)',
+    'orders',
+  )
+  await cluster.query(
+    `create role backup login bypassrls password 'weak-word' in role pg_read_all_data, pg_read_all_settings`,
+  )
   await cluster.query(`create role restore login superuser password 'strong-word'`)
   await writeFile(join(cluster.dataDir, 'pg_hba.conf'), HBA)
   await cluster.query('select pg_reload_conf()')
@@ -87,9 +98,17 @@ afterAll(async () => {
 describe('the first run', { timeout: 400_000 }, () => {
   it('init names the next two commands, and keeps both passwords out of the configuration', async () => {
     const connection = `postgres://backup:weak-word@127.0.0.1:${cluster.port}/`
-    const { code, output } = await start('init', '--connection', connection, '--restore-connection', 'user=restore password=strong-word')
-      .ended
-    expect([code, output]).toEqual([0, expect.stringMatching(/Next:\n {2}holdfast up .*\n {2}holdfast service install .*\n$/)])
+    const { code, output } = await start(
+      'init',
+      '--connection',
+      connection,
+      '--restore-connection',
+      'user=restore password=strong-word',
+    ).ended
+    expect([code, output]).toEqual([
+      0,
+      expect.stringMatching(/Next:\n {2}holdfast up .*\n {2}holdfast service install .*\n$/),
+    ])
     expect(output + (await readFile(file, 'utf8'))).not.toContain('-word')
   })
 
@@ -110,7 +129,9 @@ describe('the first run', { timeout: 400_000 }, () => {
 
   it('restores in place with restore.connection, and takes the safety backup with the read-only role', async () => {
     await cluster.query('delete from invoices where id > 90', 'orders')
-    expect(await answer(await buildInPlaceArgs())).toMatchObject({ safetyBackup: expect.stringMatching(/pre_restore$/) })
+    expect(await answer(await buildInPlaceArgs())).toMatchObject({
+      safetyBackup: expect.stringMatching(/pre_restore$/),
+    })
     expect(await countInvoices()).toBe(100)
     const dumpers = (await readFile(cluster.logFile, 'utf8')).matchAll(
       /authorized: user=(\w+) database=orders application_name=holdfast \S+pre_restore/g,
@@ -123,8 +144,13 @@ describe('the first run', { timeout: 400_000 }, () => {
     await expect.poll(up?.output ?? String, WAIT).toMatch(/reloaded/i)
     const args = await buildInPlaceArgs()
     const refused = await refusal(args)
-    expect(refused).toMatchObject({ code: 'SOURCE_UNFIT', next: expect.stringContaining('set sources.orders.restore.connection') })
-    expect(await refusal([...args, '--credentials', 'user=restore password=strong-word'])).toMatchObject({ code: 'INPUT_INVALID' })
+    expect(refused).toMatchObject({
+      code: 'SOURCE_UNFIT',
+      next: expect.stringContaining('set sources.orders.restore.connection'),
+    })
+    expect(await refusal([...args, '--credentials', 'user=restore password=strong-word'])).toMatchObject({
+      code: 'INPUT_INVALID',
+    })
 
     await mkdir(join(home, 'credentials'))
     await writeFile(join(home, 'credentials/orders'), 'user=restore password=strong-word\n')
@@ -135,7 +161,14 @@ describe('the first run', { timeout: 400_000 }, () => {
 
   it('copies a dropped table back with the credentials of one run', async () => {
     await cluster.query('drop table invoices', 'orders')
-    const { instance } = await answer<{ instance: string }>(['--config', file, 'restore', 'orders', '--table', 'invoices'])
+    const { instance } = await answer<{ instance: string }>([
+      '--config',
+      file,
+      'restore',
+      'orders',
+      '--table',
+      'invoices',
+    ])
     const copyBack = ['--config', file, 'instance', 'copy-back', 'orders', instance, '--table', 'invoices', '--yes']
     try {
       expect(await refusal(copyBack)).toMatchObject({ next: expect.stringContaining('restore.connection') })
@@ -147,7 +180,9 @@ describe('the first run', { timeout: 400_000 }, () => {
   })
 
   it('the API refuses a literal password without repeating it', async () => {
-    const { token } = JSON.parse((await start('--json', 'token', 'create', '--name', 'ana', '--role', 'admin').ended).output)
+    const { token } = JSON.parse(
+      (await start('--json', 'token', 'create', '--name', 'ana', '--role', 'admin').ended).output,
+    )
     const response = await fetch(`${/^Page: +(\S+)/m.exec(up?.output() ?? '')?.[1]}/api/v1/admin/restore`, {
       method: 'POST',
       headers: { authorization: `Bearer ${token}`, 'content-type': 'application/json' },
@@ -165,9 +200,13 @@ describe('the first run', { timeout: 400_000 }, () => {
 
   it('no workflow history and no log line contains a password', async () => {
     const client = await connectClient({ address, namespace: 'default' })
-    const histories = await Array.fromAsync(client.workflow.list().intoHistories()).finally(() => client.connection.close())
+    const histories = await Array.fromAsync(client.workflow.list().intoHistories()).finally(() =>
+      client.connection.close(),
+    )
     const json = histories.map(({ history }) => historyToJSON(history as Parameters<typeof historyToJSON>[0])).join()
-    const payloads = Array.from(json.matchAll(/"data": "([^"]*)"/g), ([, data = '']) => Buffer.from(data, 'base64').toString()).join()
+    const payloads = Array.from(json.matchAll(/"data": "([^"]*)"/g), ([, data = '']) =>
+      Buffer.from(data, 'base64').toString(),
+    ).join()
     expect(payloads).toContain('${file:orders}')
     expect(`${json}${payloads}${up?.output()}`).not.toMatch(/(weak|strong)-word/)
   })
@@ -175,6 +214,9 @@ describe('the first run', { timeout: 400_000 }, () => {
   it('backup --all continues after a failure, and exits with its code', async () => {
     await cluster.query('revoke connect on database orders from public')
     const { code, stdout } = await holdfast(['--config', file, 'backup', '--all'])
-    expect([code, stdout]).toEqual([8, expect.stringMatching(/next: run as a superuser: grant connect .*\nBacked up 1 of 2 sources/)])
+    expect([code, stdout]).toEqual([
+      8,
+      expect.stringMatching(/next: run as a superuser: grant connect .*\nBacked up 1 of 2 sources/),
+    ])
   })
 })

@@ -1,4 +1,7 @@
-/** Tests the choice of a recovery point after the history of real servers has forked, through the command line and the real workflows. */
+/**
+ * Tests the choice of a recovery point after the history of real servers has forked, through the command line and the
+ * real workflows.
+ */
 import { appendFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
@@ -93,7 +96,9 @@ describe('dumps after a promotion', { timeout: 300_000 }, () => {
     const lost = await backUp('ledger')
     await east.stop()
     await promote(west)
-    await west.query(`insert into orders values ('west'); create table filler as select generate_series(1, 1000); select pg_switch_wal()`)
+    await west.query(
+      `insert into orders values ('west'); create table filler as select generate_series(1, 1000); select pg_switch_wal()`,
+    )
     await west.query('insert into filler values (0)')
     await cli('backup', '--set', 'all')
     const promoted = await backUp('ledger')
@@ -106,7 +111,11 @@ describe('dumps after a promotion', { timeout: 300_000 }, () => {
     expect(await restoreDefault('shop')).toMatchObject({ notes: ['shared', 'west'] })
     expect(warnings).toContainEqual({ id: 'forked-history', message: expect.stringContaining('abandoned timeline 1') })
     // Only the ancestry, which this role reads through a WAL sender, shows that the older dump is after the fork.
-    expect(await listMarks('ledger')).toEqual({ [before.id]: 'current', [lost.id]: 'abandoned', [promoted.id]: 'current' })
+    expect(await listMarks('ledger')).toEqual({
+      [before.id]: 'current',
+      [lost.id]: 'abandoned',
+      [promoted.id]: 'current',
+    })
   })
 
   it('shows the mark, and warns about a restore by ID', async () => {
@@ -125,7 +134,9 @@ describe('dumps after a promotion', { timeout: 300_000 }, () => {
     await east.stop()
     await appendFile(join(east.dataDir, 'standby.signal'), '')
     await promote(east)
-    expect(warningsOf(await backUp('ledger'))).toContainEqual(expect.stringContaining('may be outside the current history'))
+    expect(warningsOf(await backUp('ledger'))).toContainEqual(
+      expect.stringContaining('may be outside the current history'),
+    )
   })
 })
 
@@ -143,9 +154,18 @@ describe('a physical source', { timeout: 300_000 }, () => {
     await copy.start()
     const staging = await backUp('staging')
 
-    const [system] = await queryColumn(physical.cluster.connection(), 'select system_identifier::text from pg_control_system()')
+    const [system] = await queryColumn(
+      physical.cluster.connection(),
+      'select system_identifier::text from pg_control_system()',
+    )
     // As a child, the restore takes no closing backup, which would show the new timeline by itself.
-    const input = { source: 'cluster', recoveryPoint: target.id, inPlace: true, requestedBy: 'ana', safetyBackup: false }
+    const input = {
+      source: 'cluster',
+      recoveryPoint: target.id,
+      inPlace: true,
+      requestedBy: 'ana',
+      safetyBackup: false,
+    }
     const restore = await startAsChild(stack.client, 'restore', 'restore-cluster', {
       ...input,
       confirm: `here:${physical.cluster.dataDir}:${system}`,
@@ -155,21 +175,29 @@ describe('a physical source', { timeout: 300_000 }, () => {
     expect(await listMarks('cluster')).toEqual({ [target.id]: 'current', [later.id]: 'abandoned' })
     expect(await listMarks('dump')).toEqual({ [dump.id]: 'abandoned' })
     expect(await listMarks('staging')).toEqual({ [staging.id]: 'current' })
-    expect(warningsOf(await backUp('cluster', { kind: 'incremental' }))).toContainEqual(expect.stringContaining('a backup on an abandoned'))
+    expect(warningsOf(await backUp('cluster', { kind: 'incremental' }))).toContainEqual(
+      expect.stringContaining('a backup on an abandoned'),
+    )
   })
 
   it('marks a backup of the old primary while the new primary has only archived WAL', async () => {
     await copy?.destroy()
     copy = await copyCluster(physical.cluster, join(physical.root, 'promoted'), copyPort)
     const archiveCommand = `pgbackrest --config=${physical.configFile} --stanza=${physical.config.stanza} --pg1-path=${copy.dataDir} archive-push %p`
-    await appendFile(join(copy.dataDir, 'postgresql.auto.conf'), formatPostgresSettings({ archive_command: archiveCommand }))
+    await appendFile(
+      join(copy.dataDir, 'postgresql.auto.conf'),
+      formatPostgresSettings({ archive_command: archiveCommand }),
+    )
     await promote(copy)
     await copy.query(`insert into orders values ('promoted')`)
     const [wal = ''] = await queryColumn(copy.connection(), 'select pg_walfile_name(pg_switch_wal())')
-    await until(async () => (await queryColumn(copy.connection(), 'select last_archived_wal from pg_stat_archiver'))[0] === wal, {
-      timeoutMs: 30_000,
-      label: `${wal} to be archived`,
-    })
+    await until(
+      async () => (await queryColumn(copy.connection(), 'select last_archived_wal from pg_stat_archiver'))[0] === wal,
+      {
+        timeoutMs: 30_000,
+        label: `${wal} to be archived`,
+      },
+    )
     const { id } = await backUp('cluster')
     expect((await listMarks('cluster'))[id]).toBe('abandoned')
   })

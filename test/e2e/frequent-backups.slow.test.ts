@@ -1,4 +1,6 @@
-/** Accepts the offer of `init` to back up every 15 minutes, and triggers the resulting schedules against a real server. */
+/**
+ * Accepts the offer of `init` to back up every 15 minutes, and triggers the resulting schedules against a real server.
+ */
 import { readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { expect, it, onTestFinished } from 'vitest'
@@ -31,7 +33,10 @@ async function startInstallation() {
   init.type('y\n')
   expect(await init.ended, init.text()).toBe(0)
   const config = parse(await readFile(file, 'utf8'))
-  expect(config.sources['all-databases'].schedules).toEqual({ logical: { calendar: 'every 15m' }, verify: { calendar: 'daily 03:30' } })
+  expect(config.sources['all-databases'].schedules).toEqual({
+    logical: { calendar: 'every 15m' },
+    verify: { calendar: 'daily 03:30' },
+  })
   config.temporal.address = temporal.address
   delete config.sources['holdfast-config']
   postponeSchedules(config)
@@ -54,13 +59,16 @@ async function startInstallation() {
   return { cluster, file, trigger }
 }
 
-it('verifies the first backup and then only on schedule, and restores the newest backup', { timeout: 300_000 }, async () => {
+it('verifies the first backup and then only on schedule, and restores the newest backup', {
+  timeout: 300_000,
+}, async () => {
   const { cluster, file, trigger } = await startInstallation()
   const first: BackupResult = await (await trigger('logical')).result()
   expect(first.verification).toEqual({ ok: true, depth: 'full' })
 
   // A table lock keeps a manual backup running until the scheduled one has queued behind it.
-  const countLocks = async (condition: string) => (await cluster.query(`select from pg_locks where ${condition}`)).length
+  const countLocks = async (condition: string) =>
+    (await cluster.query(`select from pg_locks where ${condition}`)).length
   const blocker = cluster.query('begin; lock table orders; select pg_sleep(300)', 'orders').catch(() => undefined)
   await expect.poll(() => countLocks(`mode = 'AccessExclusiveLock'`), WAIT).toBe(1)
   const manual = holdfast(['--config', file, 'backup', 'orders'])
@@ -74,12 +82,20 @@ it('verifies the first backup and then only on schedule, and restores the newest
   expect(delta.verification).toBeUndefined()
 
   const status = () => answer(['--config', file, 'status'])
-  expect(await status()).toMatchObject({ health: 'recoverable', sources: [{ newest: delta.id, newestVerified: first.id }] })
+  expect(await status()).toMatchObject({
+    health: 'recoverable',
+    sources: [{ newest: delta.id, newestVerified: first.id }],
+  })
   const { stdout } = await holdfast(['--config', file, 'restore', 'orders'])
   const [, instance = ''] = /instance discard orders (\S+)/.exec(stdout) ?? []
   await answer(['--config', file, 'instance', 'discard', 'orders', instance])
-  expect(stdout).toContain(`${delta.id} was not verified when it was selected. The newest verified recovery point was ${first.id}`)
+  expect(stdout).toContain(
+    `${delta.id} was not verified when it was selected. The newest verified recovery point was ${first.id}`,
+  )
 
   await (await trigger('verify')).result()
-  expect(await status()).toMatchObject({ health: 'recoverable', sources: [{ newest: delta.id, newestVerified: delta.id }] })
+  expect(await status()).toMatchObject({
+    health: 'recoverable',
+    sources: [{ newest: delta.id, newestVerified: delta.id }],
+  })
 })

@@ -10,10 +10,20 @@ let tab: Page
 let lag = ''
 beforeAll(async () => {
   const checked = { at: new Date().toISOString(), ready: true, primary: 'east', standby: 'west', failing: [] }
-  const observed = { observedAt: checked.at, sites: { east: { state: 'primary' }, west: { state: 'standby' } } as const, alarms: [] }
-  page = await openSamplePage(() => ({ groups: [{ group: 'shop', command: '', observed, checked: { ...checked, lag } }] }))
+  const observed = {
+    observedAt: checked.at,
+    sites: { east: { state: 'primary' }, west: { state: 'standby' } } as const,
+    alarms: [],
+  }
+  page = await openSamplePage(() => ({
+    groups: [{ group: 'shop', command: '', observed, checked: { ...checked, lag } }],
+  }))
   browser = await openBrowser()
-  tab = await signIn(browser, await page.server.listen({ port: 0, host: '127.0.0.1' }), await page.token('ana', 'admin'))
+  tab = await signIn(
+    browser,
+    await page.server.listen({ port: 0, host: '127.0.0.1' }),
+    await page.token('ana', 'admin'),
+  )
 })
 afterAll(async () => {
   await browser?.close()
@@ -22,7 +32,10 @@ afterAll(async () => {
 
 const shown = (text: string) => tab.getByText(`west, ${text}`).waitFor()
 
-/** Opens the page, changes the state, and delays the refresh response that carries the change. Returns a function that delivers it. */
+/**
+ * Opens the page, changes the state, and delays the refresh response that carries the change. Returns a function that
+ * delivers it.
+ */
 async function openAndHold(): Promise<() => Promise<void>> {
   lag = 'first'
   await tab.goto('/groups/shop')

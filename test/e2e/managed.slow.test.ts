@@ -1,4 +1,7 @@
-/** Tests the first run with the administrator's login of an imitated managed server: `init`, `up`, `doctor` and a second backup. */
+/**
+ * Tests the first run with the administrator's login of an imitated managed server: `init`, `up`, `doctor` and a second
+ * backup.
+ */
 import { readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
@@ -51,7 +54,9 @@ it.each([
   const up = await startDaemon(command('up', '--port', String(await freePort())), { logFile })
   onTestFinished(async () => void (await up.stop({ graceMs: 60_000 })))
   for (const source of [server.database, 'holdfast-config'])
-    await expect.poll(() => readFile(logFile, 'utf8'), { timeout: 70_000 }).toContain(`${source}: the first backup is verified`)
+    await expect
+      .poll(() => readFile(logFile, 'utf8'), { timeout: 70_000 })
+      .toContain(`${source}: the first backup is verified`)
 
   await succeed('status')
   await succeed('doctor')

@@ -81,6 +81,9 @@ it.skipIf(missing)('a BackupStale alert reaches the receiver, with the command t
   expect(receivedAlerts.find(({ labels }) => labels['alertname'] === 'BackupStale')).toMatchObject({
     status: 'firing',
     labels: { source: 'orders' },
-    annotations: { summary: expect.stringMatching(/^The newest backup of orders is \d+d.* old/), action: 'holdfast backup orders' },
+    annotations: {
+      summary: expect.stringMatching(/^The newest backup of orders is \d+d.* old/),
+      action: 'holdfast backup orders',
+    },
   })
 })

@@ -1,4 +1,7 @@
-/** Tests the alarm about a dead primary and the completion of an attested fence, with a real worker and default timeouts. */
+/**
+ * Tests the alarm about a dead primary and the completion of an attested fence, with a real worker and default
+ * timeouts.
+ */
 import { afterAll, beforeAll, expect, test, vi } from 'vitest'
 import { resolveSite } from '../../activities/failover/resolve-site.ts'
 import { createCleanup, type Stack, startStack } from '../../scripts/quickstart/stack.ts'
@@ -45,16 +48,23 @@ test('a standby that receives no WAL makes the group not ready before the next r
     await standby.query(`alter system set primary_conninfo = $$${value}$$`)
     await standby.query('select pg_reload_conf()')
   }
-  const [{ primary_conninfo: original }] = (await standby.query('show primary_conninfo')) as [{ primary_conninfo: string }]
+  const [{ primary_conninfo: original }] = (await standby.query('show primary_conninfo')) as [
+    { primary_conninfo: string },
+  ]
   const expectStatus = () =>
-    expect.poll(async () => (await holdfast(['--config', stack.configFile, 'status'])).stdout, { timeout: 120_000, interval: 2_000 })
+    expect.poll(async () => (await holdfast(['--config', stack.configFile, 'status'])).stdout, {
+      timeout: 120_000,
+      interval: 2_000,
+    })
   await setConninfo('')
   await expectStatus().toContain('shop is not ready for a failover: east is primary, west is standby (not streaming)')
   await setConninfo(original)
   await expectStatus().not.toContain('not streaming')
 })
 
-test('a dead primary is a P1 incident, and its host fences it after the promotion of the standby', { timeout: 600_000 }, async () => {
+test('a dead primary is a P1 incident, and its host fences it after the promotion of the standby', {
+  timeout: 600_000,
+}, async () => {
   await stack.pair.primary.supervise('stop')
   const message = await awaitMessage(/shop has no primary/)
   expect(message).toContain('P1')
@@ -63,7 +73,8 @@ test('a dead primary is a P1 incident, and its host fences it after the promotio
 
   const west = await resolveSite(stack.config.failoverGroups['shop'] as FailoverGroupConfig, 'west')
   await promoteStandby(west, { epoch: 1, pendingFence: 'attested', recordNoReturn: async () => {} })
-  const findRun = async () => (await Array.fromAsync(stack.client.workflow.list({ query: "WorkflowType = 'recordFence'" })))[0]
+  const findRun = async () =>
+    (await Array.fromAsync(stack.client.workflow.list({ query: "WorkflowType = 'recordFence'" })))[0]
   const { workflowId } = await until(findRun, { timeoutMs: 120_000, everyMs: 500, label: 'the report of the fence' })
   expect(await stack.client.workflow.getHandle(workflowId).result()).toMatchObject({ site: 'east', wasWritable: false })
   expect(await isStartBlocked(stack.pair.primary.config)).toBe(true)

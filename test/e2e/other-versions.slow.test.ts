@@ -1,4 +1,7 @@
-/** Runs the commands on backups from a newer Holdfast, and on old backups whose software is gone. A real worker serves them. */
+/**
+ * Runs the commands on backups from a newer Holdfast, and on old backups whose software is gone. A real worker serves
+ * them.
+ */
 import { readFile, rm, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
@@ -58,7 +61,10 @@ async function withRecord(key: string, change: (record: Record<string, object>) 
 
 beforeAll(async () => {
   replicaDir = await createAccessibleTempDir('replica-')
-  stack = await openSourceStack({ orders: openOrders, notes: openNotes }, { repositories: { dr: { type: 'folder', path: replicaDir } } })
+  stack = await openSourceStack(
+    { orders: openOrders, notes: openNotes },
+    { repositories: { dr: { type: 'folder', path: replicaDir } } },
+  )
   const dir = dirname(stack.configFile)
   store = await createFolderStore(join(dir, 'hot'))
   signer = createSigner({ keyId: 'test', privateKeyPem: await readFile(join(dir, 'keys/signing.pem'), 'utf8') })
@@ -73,13 +79,25 @@ afterAll(async () => {
 it('asks for an upgrade for a newer recovery point, deletes nothing, and restores the older one with a warning', async () => {
   const [older, newer] = ids
   await withManifest(newer, addFeature, async () => {
-    const commands = [['status'], ['point', 'list'], ['verify', 'orders', newer], ['restore', 'orders', newer], ['prune', 'orders']]
-    for (const command of [...commands, ['keys', 'rotate'], ['point', 'show', 'orders', newer], ['restore', 'orders']]) {
+    const commands = [
+      ['status'],
+      ['point', 'list'],
+      ['verify', 'orders', newer],
+      ['restore', 'orders', newer],
+      ['prune', 'orders'],
+    ]
+    for (const command of [
+      ...commands,
+      ['keys', 'rotate'],
+      ['point', 'show', 'orders', newer],
+      ['restore', 'orders'],
+    ]) {
       const { code, text } = await cli(...command)
       expect(text, command.join(' ')).toMatch(/upgrade Holdfast/i)
       expect(text, command.join(' ')).not.toMatch(/damaged|trust|missing from hot|has lost/i)
       expect(code, command.join(' ')).not.toBe(0)
-      if (command.length === 2 && command[0] === 'restore') expect(text).toContain(`${older} is not the newest recovery point`)
+      if (command.length === 2 && command[0] === 'restore')
+        expect(text).toContain(`${older} is not the newest recovery point`)
     }
   })
 })
@@ -90,7 +108,10 @@ it('asks for an upgrade for an unknown digest method, and records no failed veri
     id,
     ({ content }) => ({ content: { ...content, digestMethod: 'copy-9' } }),
     async () => {
-      expect(await cli('verify', 'orders', id, '--depth', 'full')).toMatchObject({ code: 4, text: expect.stringContaining('"copy-9"') })
+      expect(await cli('verify', 'orders', id, '--depth', 'full')).toMatchObject({
+        code: 4,
+        text: expect.stringContaining('"copy-9"'),
+      })
       for (const command of [['status'], ['prune', 'orders'], ['restore', 'orders', id, '--in-place']])
         expect((await cli(...command)).text, command.join(' ')).toContain('"copy-9"')
       expect(await listVerifications('orders', id)).toEqual([])
@@ -104,7 +125,9 @@ it('names both drivers if the source had another one, and records no failed veri
     id,
     () => ({ driver: 'postgres-physical' }),
     async () => {
-      expect((await cli('verify', 'orders', id)).text).toContain('postgres-physical, but orders now has the driver postgres-logical')
+      expect((await cli('verify', 'orders', id)).text).toContain(
+        'postgres-physical, but orders now has the driver postgres-logical',
+      )
       expect(await listVerifications('orders', id)).toEqual([])
     },
   )
@@ -124,10 +147,19 @@ it('restores a recovery point that has a newer verification record, with a warni
 it('warns in a replication that skips a newer recovery point, and does not prune the replica', async () => {
   const { id } = await stack.run('backup', { source: 'notes' })
   await withRecord(manifestKey('notes', id), addFeature, async () => {
-    const run = await stack.client.workflow.start('replicate', { taskQueue: 'holdfast', workflowId: 'newer', args: [{ source: 'notes' }] })
-    expect(await run.result()).toMatchObject({ outcome: 'degraded', warnings: [{ message: expect.stringContaining('upgrade Holdfast') }] })
+    const run = await stack.client.workflow.start('replicate', {
+      taskQueue: 'holdfast',
+      workflowId: 'newer',
+      args: [{ source: 'notes' }],
+    })
+    expect(await run.result()).toMatchObject({
+      outcome: 'degraded',
+      warnings: [{ message: expect.stringContaining('upgrade Holdfast') }],
+    })
     const { events } = await run.fetchHistory()
-    expect(events?.map((event) => event.startChildWorkflowExecutionInitiatedEventAttributes?.workflowType?.name)).not.toContain('retention')
+    expect(
+      events?.map((event) => event.startChildWorkflowExecutionInitiatedEventAttributes?.workflowType?.name),
+    ).not.toContain('retention')
   })
 })
 
@@ -141,9 +173,13 @@ it('records no failed verification if the worker lacks an extension of the dump'
   await cluster.query(`create extension hstore; create table tags (pairs hstore);
     update pg_extension set extname = 'abandoned' where extname = 'hstore'`)
   const { id } = await stack.run('backup', { source: 'orders' })
-  onTestFinished(async () => void (await stack.run('deleteRecoveryPoint', { source: 'orders', recoveryPoint: id, confirm: id })))
+  onTestFinished(
+    async () => void (await stack.run('deleteRecoveryPoint', { source: 'orders', recoveryPoint: id, confirm: id })),
+  )
 
-  expect((await cli('verify', 'orders', id)).text).toMatch(/TOOL_MISSING: .*does not have abandoned.*next: install this extension/s)
+  expect((await cli('verify', 'orders', id)).text).toMatch(
+    /TOOL_MISSING: .*does not have abandoned.*next: install this extension/s,
+  )
   expect(await listVerifications('orders', id)).toEqual([])
 })
 

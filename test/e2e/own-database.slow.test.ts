@@ -1,6 +1,6 @@
 /**
- * Runs the commands of README.md against an ordinary database. package.slow.test.ts covers the installation, and service.slow.test.ts the
- * third command.
+ * Runs the commands of README.md against an ordinary database. package.slow.test.ts covers the installation, and
+ * service.slow.test.ts the third command.
  */
 import { readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -43,7 +43,11 @@ async function readCommands(heading: string): Promise<string[]> {
 
 it('the commands of the README lead to verified backups, and all exit with 0', { timeout: 600_000 }, async () => {
   const commands = await readCommands('3. Take the first backups')
-  expect(commands).toEqual([expect.stringContaining(`holdfast init --connection ${CONNECTION}`), 'holdfast up', 'holdfast service install'])
+  expect(commands).toEqual([
+    expect.stringContaining(`holdfast init --connection ${CONNECTION}`),
+    'holdfast up',
+    'holdfast service install',
+  ])
   const [init = '', up = ''] = commands
   const env = { PATH: `${join(ROOT, 'scripts')}:${process.env['PATH']}`, TMPDIR: dir }
   const inShell = (command: string) => ({ program: 'sh', args: ['-c', `exec ${command}`], cwd: dir, env })
@@ -60,7 +64,9 @@ it('the commands of the README lead to verified backups, and all exit with 0', {
     await stopProcessesIn(dir)
   })
   for (const source of ['orders', 'holdfast-config'])
-    await expect.poll(() => readFile(logFile, 'utf8'), { timeout: 240_000 }).toContain(`${source}: the first backup is verified`)
+    await expect
+      .poll(() => readFile(logFile, 'utf8'), { timeout: 240_000 })
+      .toContain(`${source}: the first backup is verified`)
 
   const usage = await readCommands('Use it')
   expect(usage).toContainEqual(expect.stringMatching(/^holdfast restore orders /))

@@ -29,7 +29,8 @@ let up: RunningUp
 const cli = (...args: string[]) => [...args, '--config', file]
 const readHealth = async () => (await fetch(`${pageUrl}/healthz`)).status
 const readMessages = () => JSON.stringify(receiver.received.map(({ body }) => body))
-const listReasons = async () => (JSON.parse((await holdfast(cli('status', '--json'))).stdout) as Overview).reasons.map(({ code }) => code)
+const listReasons = async () =>
+  (JSON.parse((await holdfast(cli('status', '--json'))).stdout) as Overview).reasons.map(({ code }) => code)
 const listTemporalPids = () => listMarkedPids(join(dir, 'state/temporal/temporal.db'))
 
 describe.runIf(process.getuid?.() === 0)("Holdfast's own health", { timeout: 400_000 }, () => {
@@ -73,10 +74,12 @@ describe.runIf(process.getuid?.() === 0)("Holdfast's own health", { timeout: 400
   })
 
   it('restores the schedules if Temporal restarts without its state, reports the loss, and prunes nothing until holdfast apply', async () => {
-    const listPoints = async () => (await answer<{ points: { id: string }[] }>(cli('point', 'list', 'site'))).points.map(({ id }) => id)
+    const listPoints = async () =>
+      (await answer<{ points: { id: string }[] }>(cli('point', 'list', 'site'))).points.map(({ id }) => id)
     const before = await listPoints()
     const [pid] = await listTemporalPids()
-    for (const suffix of ['', '-wal', '-shm']) await rm(join(dir, `state/temporal/temporal.db${suffix}`), { force: true })
+    for (const suffix of ['', '-wal', '-shm'])
+      await rm(join(dir, `state/temporal/temporal.db${suffix}`), { force: true })
     process.kill(Number(pid), 'SIGKILL')
     await up.waitFor('Lost: the list of runs')
     await expect.poll(readHealth, WAIT).toBe(200)
@@ -108,7 +111,8 @@ describe.runIf(process.getuid?.() === 0)("Holdfast's own health", { timeout: 400
   })
 
   it('sends a failure to start once an hour, and does not take a second instance for one', async () => {
-    const countFailures = () => receiver.received.filter(({ body }) => JSON.stringify(body).includes('holdfast up cannot run')).length
+    const countFailures = () =>
+      receiver.received.filter(({ body }) => JSON.stringify(body).includes('holdfast up cannot run')).length
     expect(await refusal(cli('up'))).toMatchObject({ code: 'BUSY' })
     expect(countFailures()).toBe(0)
 
@@ -128,8 +132,13 @@ describe.runIf(process.getuid?.() === 0)("Holdfast's own health", { timeout: 400
     const other = join(dir, 'second/holdfast.yaml')
     await mkdir(dirname(other))
     await answer(['init', '--no-connection', '--config', other])
-    await writeFile(other, stringify({ ...parse(await readFile(other, 'utf8')), temporal: (await loadConfig(file)).temporal }))
-    expect(await refusal(['worker', '--config', other])).toMatchObject({ message: expect.stringContaining('another installation') })
+    await writeFile(
+      other,
+      stringify({ ...parse(await readFile(other, 'utf8')), temporal: (await loadConfig(file)).temporal }),
+    )
+    expect(await refusal(['worker', '--config', other])).toMatchObject({
+      message: expect.stringContaining('another installation'),
+    })
   })
 
   it('reports a Temporal that hangs, and its recovery', async () => {
@@ -148,7 +157,11 @@ describe.runIf(process.getuid?.() === 0)("Holdfast's own health", { timeout: 400
   it('finds a Temporal that answers but whose timers are overdue or in the future, and restarts it', async () => {
     const config = await loadConfig(file)
     const findAt = (offsetMs: number) => withNewClient(config, (client) => findStall(client, Date.now() + offsetMs))
-    expect(await Promise.all([0, 600_000, -600_000].map(findAt))).toEqual([undefined, expect.any(String), expect.any(String)])
+    expect(await Promise.all([0, 600_000, -600_000].map(findAt))).toEqual([
+      undefined,
+      expect.any(String),
+      expect.any(String),
+    ])
 
     const temporal = { restart: vi.fn(), isDown: () => false, takeFailure: () => undefined }
     const now = () => Date.now() + 600_000
@@ -163,7 +176,9 @@ describe.runIf(process.getuid?.() === 0)("Holdfast's own health", { timeout: 400
     })
     for (let check = 0; check < 18; check++) await selfCheck.check()
     expect(selfCheck.listProblems()).toEqual(['Temporal runs no workflows'])
-    expect(receiver.received.map(({ body }) => JSON.stringify(body))).toEqual([expect.stringContaining('has run nothing since')])
+    expect(receiver.received.map(({ body }) => JSON.stringify(body))).toEqual([
+      expect.stringContaining('has run nothing since'),
+    ])
     expect(temporal.restart).toHaveBeenCalledOnce()
   })
 
@@ -204,13 +219,19 @@ describe.runIf(process.getuid?.() === 0)("Holdfast's own health", { timeout: 400
       expect([code, stdout]).toEqual([3, expect.stringMatching(/file systems that do not answer\): uploads\//)])
     }
     const message = expect.stringContaining('site/uploads does not answer')
-    expect(await refusal(cli('restore', 'site', '--in-place', '--confirm', 'any'))).toMatchObject({ code: 'SOURCE_UNREACHABLE', message })
+    expect(await refusal(cli('restore', 'site', '--in-place', '--confirm', 'any'))).toMatchObject({
+      code: 'SOURCE_UNREACHABLE',
+      message,
+    })
     await answer(cli('backup', 'other', '--verify', 'full'))
   })
 
   it('fails only the backups of a source whose root is silent, and still verifies its recovery points', async () => {
     onTestFinished(mountSilentDisk(join(dir, 'other')))
-    expect(await refusal(cli('backup', 'other'))).toMatchObject({ code: 'SOURCE_UNREACHABLE', message: expect.stringContaining('answer') })
+    expect(await refusal(cli('backup', 'other'))).toMatchObject({
+      code: 'SOURCE_UNREACHABLE',
+      message: expect.stringContaining('answer'),
+    })
     await answer(cli('verify', 'other'))
   })
 

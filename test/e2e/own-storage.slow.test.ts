@@ -1,4 +1,6 @@
-/** Backs up and restores sources that contain Holdfast's own repositories and scratch directory, through a real worker. */
+/**
+ * Backs up and restores sources that contain Holdfast's own repositories and scratch directory, through a real worker.
+ */
 import { mkdir, readdir, readFile, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { PutObjectCommand } from '@aws-sdk/client-s3'
@@ -17,10 +19,13 @@ let shop: Shop
 let stack: SourceStack
 let root: string
 
-const sample = (driver: string, config: object) => ({ driver, config, env: {}, close: async () => {} }) as unknown as SampleSource
+const sample = (driver: string, config: object) =>
+  ({ driver, config, env: {}, close: async () => {} }) as unknown as SampleSource
 const on = (...args: string[]) => ['--config', stack.configFile, ...args]
-const listPoints = async (source: string) => (await answer<{ points: PointSummary[] }>(on('point', 'list', source))).points
-const putObject = (Key: string, Body: string) => shop.client.send(new PutObjectCommand({ Bucket: SHOP_BUCKET, Key, Body }))
+const listPoints = async (source: string) =>
+  (await answer<{ points: PointSummary[] }>(on('point', 'list', source))).points
+const putObject = (Key: string, Body: string) =>
+  shop.client.send(new PutObjectCommand({ Bucket: SHOP_BUCKET, Key, Body }))
 
 beforeAll(async () => {
   shop = await openShop(1)
@@ -32,7 +37,10 @@ beforeAll(async () => {
     photos: async () => sample('bucket', { ...bucket, repository: 'bucket' }),
     site: async () => sample('files', { root, repository: 'folder', scratchDir: join(root, 'scratch') }),
   }
-  const repositories = { bucket: { type: 's3', ...bucket, prefix: 'backups/' }, folder: { type: 'folder', path: join(root, 'backups') } }
+  const repositories = {
+    bucket: { type: 's3', ...bucket, prefix: 'backups/' },
+    folder: { type: 'folder', path: join(root, 'backups') },
+  }
   stack = await openSourceStack(sources, { repositories })
 })
 afterAll(async () => {
@@ -46,9 +54,16 @@ async function restoreFirstOfTwo(source: string, change: () => Promise<unknown>)
   await change()
   const second = await stack.run('backup', { source })
   const services = createServices(await loadConfig(stack.configFile), stack.client)
-  const confirm = await (await services.driver(source)).inPlace?.fingerprint(createSilentContext()).finally(() => services.close())
+  const confirm = await (await services.driver(source)).inPlace
+    ?.fingerprint(createSilentContext())
+    .finally(() => services.close())
   await answer(on('restore', source, first.id, '--in-place', '--confirm', confirm ?? ''))
-  expect((await listPoints(source)).map(({ kind }) => kind).sort()).toEqual(['manual', 'manual', 'post_restore', 'pre_restore'])
+  expect((await listPoints(source)).map(({ kind }) => kind).sort()).toEqual([
+    'manual',
+    'manual',
+    'post_restore',
+    'pre_restore',
+  ])
   for (const { id } of [first, second]) expect(await answer(on('verify', source, id))).toMatchObject({ ok: true })
   return first
 }
@@ -56,7 +71,9 @@ async function restoreFirstOfTwo(source: string, change: () => Promise<unknown>)
 it('a restore of a bucket keeps the repository in that bucket, and restores the objects beside it', async () => {
   await putObject('backups/notes.txt', 'old')
   const { omissions } = await restoreFirstOfTwo('photos', () => putObject('backups/notes.txt', 'new'))
-  expect(omissions).toMatchObject([{ reason: "Holdfast's own storage", names: ['backups/holdfast-repository.json', 'backups/holdfast/'] }])
+  expect(omissions).toMatchObject([
+    { reason: "Holdfast's own storage", names: ['backups/holdfast-repository.json', 'backups/holdfast/'] },
+  ])
   expect(await shop.text('backups/notes.txt')).toBe('old')
 })
 

@@ -1,4 +1,7 @@
-/** Tests the maintenance actions of the page and the commands for kept databases, with a real PostgreSQL server, Temporal and a worker. */
+/**
+ * Tests the maintenance actions of the page and the commands for kept databases, with a real PostgreSQL server,
+ * Temporal and a worker.
+ */
 import { mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Page } from 'playwright-core'
@@ -34,7 +37,8 @@ beforeAll(async () => {
   )
   await cluster.query('create table orders as select 7 as n', 'shop')
   const connection = cluster.connection('shop')
-  const open = (config: object) => async () => ({ driver: 'postgres-logical', config, env: {}, close: async () => {} }) as SampleSource
+  const open = (config: object) => async () =>
+    ({ driver: 'postgres-logical', config, env: {}, close: async () => {} }) as SampleSource
   const sections = {
     notifications: { allowPrivateAddresses: true, channels: { hook: { type: 'webhook', url: hook.url } } },
     drills: { monthly: { scope: 'restore', source: 'shop' } },
@@ -50,7 +54,11 @@ beforeAll(async () => {
   await mkdir(config.access.credentialsDir)
   await writeFile(join(config.access.credentialsDir, 'shop'), connection)
   await writeFile(join(config.access.credentialsDir, 'shop.guest'), 'user=guest password=secret-2')
-  await reconcileSchedules(stack.client, { ...config, notifications: { ...config.notifications, channels: {} } }, { dryRun: false })
+  await reconcileSchedules(
+    stack.client,
+    { ...config, notifications: { ...config.notifications, channels: {} } },
+    { dryRun: false },
+  )
   const token = await createToken(config.access.tokensFile, { name: 'ana', role: 'admin' })
   await stack.run('backup', { source: 'shop', verify: 'full' })
   const page = await startWebServer({ services: openServices(config), config, port: 0 })
@@ -66,7 +74,9 @@ const readMain = () => tab.locator('main').textContent()
 
 it('shows a backup and its verification as one row', async () => {
   await tab.goto('/runs?source=shop')
-  expect(await tab.locator('tbody td:first-child').allInnerTexts()).toEqual([expect.stringMatching(/^Backup of shop.*Verification/s)])
+  expect(await tab.locator('tbody td:first-child').allInnerTexts()).toEqual([
+    expect.stringMatching(/^Backup of shop.*Verification/s),
+  ])
 })
 
 it('pauses and resumes a schedule, and names who paused it', async () => {
@@ -113,17 +123,33 @@ it('runs a drill, and shows the yearly report', async () => {
 describe('a kept database', () => {
   const LOOKALIKE = 'shop_pre_restore_20200101_000000'
   let database: string
-  const listDatabases = () => queryColumn(cluster.connection('shop'), `select datname::text from pg_database where datname ~ '^shop'`)
-  const drop = (...args: string[]) => holdfast(['--config', stack.configFile, 'instance', 'discard', '--kept-database', ...args])
+  const listDatabases = () =>
+    queryColumn(cluster.connection('shop'), `select datname::text from pg_database where datname ~ '^shop'`)
+  const drop = (...args: string[]) =>
+    holdfast(['--config', stack.configFile, 'instance', 'discard', '--kept-database', ...args])
   beforeAll(async () => {
-    const input = { source: 'shop', recoveryPoint: 'latest', inPlace: true, requestedBy: 'bo', credentials: '${file:shop}' } as const
+    const input = {
+      source: 'shop',
+      recoveryPoint: 'latest',
+      inPlace: true,
+      requestedBy: 'bo',
+      credentials: '${file:shop}',
+    } as const
     const confirm = await fetchTargetFingerprint(stack.run, input)
     database = (await stack.run('restore', { ...input, confirm, safetyBackup: false })).keptAs ?? ''
     await cluster.query(`create database ${LOOKALIKE} owner app`)
   }, 120_000)
 
   it('is listed, unlike a database with a similar name', async () => {
-    const { stdout } = await holdfast(['--config', stack.configFile, 'instance', 'list', '--kept-databases', 'shop', '--json'])
+    const { stdout } = await holdfast([
+      '--config',
+      stack.configFile,
+      'instance',
+      'list',
+      '--kept-databases',
+      'shop',
+      '--json',
+    ])
     expect(JSON.parse(stdout).databases).toMatchObject([{ name: database, owner: 'app' }])
   })
 
@@ -141,13 +167,17 @@ describe('a kept database', () => {
     const preview = await drop('shop', database)
     const fingerprint = /Fingerprint: (\S+)/.exec(preview.stdout)?.[1] ?? ''
     expect(preview).toMatchObject({ code: 9, stdout: expect.stringContaining(`Drop the database ${database}`) })
-    expect((await drop('shop', database, '--confirm', 'yes')).stderr).toContain('the confirmation names another database')
+    expect((await drop('shop', database, '--confirm', 'yes')).stderr).toContain(
+      'the confirmation names another database',
+    )
     const asGuest = await drop('shop', database, '--confirm', fingerprint, '--credentials', '${file:shop.guest}')
     expect(asGuest.stderr).toContain('lacks the rights of its owner, app')
     await cluster.query(`alter database ${database} allow_connections true`)
     const session = await connect(cluster.connection(database))
     onTestFinished(() => session.end())
-    expect((await drop('shop', database, '--confirm', fingerprint)).stderr).toContain('is being accessed by other users')
+    expect((await drop('shop', database, '--confirm', fingerprint)).stderr).toContain(
+      'is being accessed by other users',
+    )
     expect(await listDatabases()).toContain(database)
   })
 
@@ -160,6 +190,8 @@ describe('a kept database', () => {
     await tab.getByText(`The database ${database} was dropped`).waitFor()
     expect((await listDatabases()).sort()).toEqual(['shop', LOOKALIKE])
     await tab.goto('/audit')
-    expect(await tab.locator('tbody tr').first().textContent()).toMatch(new RegExp(`${database}.*Succeeded.*confirm: ana.*Valid`, 's'))
+    expect(await tab.locator('tbody tr').first().textContent()).toMatch(
+      new RegExp(`${database}.*Succeeded.*confirm: ana.*Valid`, 's'),
+    )
   })
 })

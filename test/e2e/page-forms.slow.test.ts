@@ -1,6 +1,7 @@
 /**
- * Submits every form of the web UI in a browser, and checks its effect. The last test fails if a form was not submitted, so the tests of
- * this file run in order and together. Sources are real. Failovers and WAL replay are real workflows with fake activities.
+ * Submits every form of the web UI in a browser, and checks its effect. The last test fails if a form was not
+ * submitted, so the tests of this file run in order and together. Sources are real. Failovers and WAL replay are real
+ * workflows with fake activities.
  */
 import { mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -81,7 +82,8 @@ describe('with a real source', () => {
       'shop',
     )
     const source = { connection: cluster.connection('shop'), schedules: { logical: { calendar: 'monthly 1 04:05' } } }
-    const shop = async () => ({ driver: 'postgres-logical', config: source as object, env: {}, close: async () => {} }) as SampleSource
+    const shop = async () =>
+      ({ driver: 'postgres-logical', config: source as object, env: {}, close: async () => {} }) as SampleSource
     const sections = {
       notifications: { allowPrivateAddresses: true, channels: { hook: { type: 'webhook', url: hook.url } } },
       drills: { monthly: { scope: 'restore', source: 'shop' } },
@@ -92,7 +94,11 @@ describe('with a real source', () => {
     config = await loadConfig(stack.configFile)
     await mkdir(config.access.credentialsDir)
     await writeFile(join(config.access.credentialsDir, 'shop'), source.connection)
-    await reconcileSchedules(stack.client, { ...config, notifications: { ...config.notifications, channels: {} } }, { dryRun: false })
+    await reconcileSchedules(
+      stack.client,
+      { ...config, notifications: { ...config.notifications, channels: {} } },
+      { dryRun: false },
+    )
     const token = await createToken(config.access.tokensFile, { name: 'ana', role: 'admin' })
     const server = await startWebServer({ services: openServices(config), config, port: 0 })
     cleanup.add(() => server.stop())
@@ -133,7 +139,8 @@ describe('with a real source', () => {
   })
 
   it('pauses and resumes a schedule', async () => {
-    const isPaused = async () => (await stack.client.schedule.getHandle('holdfast/shop/logical').describe()).state.paused
+    const isPaused = async () =>
+      (await stack.client.schedule.getHandle('holdfast/shop/logical').describe()).state.paused
     await tab.goto('/sources/shop')
     await open('Pause')
     await fillReason()
@@ -147,7 +154,10 @@ describe('with a real source', () => {
     await tab.goto('/sources/shop')
     await tab.getByRole('link', { name: 'Download' }).first().click()
     const [download] = await Promise.all([tab.waitForEvent('download'), submit('Download ZIP file')])
-    expect([download.suggestedFilename(), await download.failure()]).toEqual([expect.stringMatching(/^shop-.*\.zip$/), null])
+    expect([download.suggestedFilename(), await download.failure()]).toEqual([
+      expect.stringMatching(/^shop-.*\.zip$/),
+      null,
+    ])
   })
 
   it('restores to a new instance, keeps it and discards it', async () => {
@@ -258,7 +268,11 @@ describe('with a real source', () => {
     await tab.getByLabel('Type').selectOption('restore')
     await submit('Filter')
     await tab.getByRole('link', { name: 'Clear' }).waitFor()
-    const names = ['In-place restore of shop', 'Restore of shop to server staging', 'Restore of table public.orders of shop']
+    const names = [
+      'In-place restore of shop',
+      'Restore of shop to server staging',
+      'Restore of table public.orders of shop',
+    ]
     expect(await tab.locator('tbody td:first-child').allInnerTexts()).toEqual(expect.arrayContaining(names))
     expect(await tab.locator('tbody').textContent()).not.toContain('Drill')
     for (const path of ['/reports', '/audit']) {
@@ -287,7 +301,10 @@ describe('with a real source', () => {
     const retired = { ...config, sources: {}, drills: {} }
     const server = await startWebServer({ services: openServices(retired), config: retired, port: 0 })
     cleanup.add(() => server.stop())
-    const page = await signInAs(server.url, await createToken(config.access.tokensFile, { name: 'cy', role: 'operator' }))
+    const page = await signInAs(
+      server.url,
+      await createToken(config.access.tokensFile, { name: 'cy', role: 'operator' }),
+    )
     await page.goto('/sources/shop')
     await page.getByText('Retired', { exact: true }).waitFor()
     await submitForm(page, 'Verify')
@@ -382,7 +399,13 @@ describe('with fake activities', () => {
 
   it('asks again after a request has expired', async () => {
     await stage.play(sourceFakes(), async () => {
-      const input = { source: 'orders', recoveryPoint: 'latest', inPlace: true, requestedBy: 'ana', confirmWithinSeconds: 1 }
+      const input = {
+        source: 'orders',
+        recoveryPoint: 'latest',
+        inPlace: true,
+        requestedBy: 'ana',
+        confirmWithinSeconds: 1,
+      }
       await tab.goto(`/runs/${encodeURIComponent((await startRun(stage.client, 'restore', input)).workflowId)}`)
       await submit('Ask again')
       await submit('Yes, replace it')
@@ -472,7 +495,10 @@ describe('with fake activities', () => {
       { ...step, stage: 0, name: 'ask', instructions: 'Ask' },
       { ...step, stage: 1, name: 'pool' },
     ]
-    const fakes = { checkPlanStep: async () => ({ ok: true, blocking: false, detail: 'fine' }), runPlanStep: fail('CHECK_FAILED') }
+    const fakes = {
+      checkPlanStep: async () => ({ ok: true, blocking: false, detail: 'fine' }),
+      runPlanStep: fail('CHECK_FAILED'),
+    }
     return duringFailover({ ...NO_APPROVAL, steps }, fakes, async () => {
       await decide('The step is done', 'bo, completeStep: decided')
       await decide('Skip the step', /Guarantee lost: .*pool/)
@@ -484,7 +510,12 @@ describe('with fake activities', () => {
       await tab.getByLabel("The second person's token").fill(secondToken)
       await decide(`${UPDATE_BUTTONS.attestFenced}`, 'fenced according to bo and cy')
     }
-    return duringFailover({ ...NO_APPROVAL, fromReachable: false }, { fenceOldPrimary: fail('FENCE_UNVERIFIED') }, attest, 'unplanned')
+    return duringFailover(
+      { ...NO_APPROVAL, fromReachable: false },
+      { fenceOldPrimary: fail('FENCE_UNVERIFIED') },
+      attest,
+      'unplanned',
+    )
   })
 })
 

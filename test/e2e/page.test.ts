@@ -26,7 +26,8 @@ afterAll(async () => {
 
 describe('the web UI', () => {
   let op: Page
-  const ended = () => op.getByRole('heading', { name: /has succeeded|is incomplete|has failed/ }).waitFor({ timeout: 120_000 })
+  const ended = () =>
+    op.getByRole('heading', { name: /has succeeded|is incomplete|has failed/ }).waitFor({ timeout: 120_000 })
 
   it('flags a source without backups, and backs it up and verifies it with one click', async () => {
     op = await signIn(browser, page.url, tokens.op)

@@ -73,8 +73,8 @@ const cli = (...args: string[]) => ['--config', app.configFile, ...args]
 const runUnattended = async <T>(type: string, input: object = {}) =>
   awaitUnattendedResult<T>(await app.start(type, { ...REQUEST, ...input }))
 const listFailedChecks = async () =>
-  (await app.run<FailoverPlan>('evaluateReadiness', { group: 'shop' })).checks.flatMap(({ ok, isAdvice, name, detail }) =>
-    ok && !isAdvice ? [] : `${name}: ${detail}`,
+  (await app.run<FailoverPlan>('evaluateReadiness', { group: 'shop' })).checks.flatMap(
+    ({ ok, isAdvice, name, detail }) => (ok && !isAdvice ? [] : `${name}: ${detail}`),
   )
 
 /** Returns the leader of a cluster, and then its replica. */
@@ -95,8 +95,12 @@ async function commitEverywhere(primary: [TestNode, TestNode]): Promise<void> {
 }
 
 async function awaitOperator(handle: WorkflowHandle): Promise<void> {
-  const isWaiting = async () => (await answer<{ awaiting?: object }>(cli('run', 'show', handle.workflowId))).awaiting !== undefined
-  await Promise.race([until(isWaiting, { timeoutMs: POLL.timeout, everyMs: 500, label: 'a parked step' }), handle.result()])
+  const isWaiting = async () =>
+    (await answer<{ awaiting?: object }>(cli('run', 'show', handle.workflowId))).awaiting !== undefined
+  await Promise.race([
+    until(isWaiting, { timeoutMs: POLL.timeout, everyMs: 500, label: 'a parked step' }),
+    handle.result(),
+  ])
 }
 
 test('the group is ready, and a switchover inside either site raises no alarm', LONG, async () => {
@@ -137,19 +141,27 @@ test('a planned switch and a failback lose nothing, and leave every node streami
   await commitEverywhere(west)
   expect(await listFailedChecks()).toEqual([])
 
-  expect(await runUnattended<FailbackReport>('failback')).toMatchObject({ outcome: 'success', to: 'east', streaming: true })
+  expect(await runUnattended<FailbackReport>('failback')).toMatchObject({
+    outcome: 'success',
+    to: 'east',
+    streaming: true,
+  })
   await commitEverywhere(east)
 })
 
-test('a planned switch leaves the primary running if the standby stops receiving WAL after the plan', LONG, async () => {
-  const [{ pid } = {}] = await (await sortNodes(west))[0].query('select pid from pg_stat_wal_receiver')
-  const handle = await app.start('failover', { ...REQUEST, mode: 'planned' })
-  process.kill(Number(pid), 'SIGSTOP')
-  const ended = awaitUnattendedResult(handle).finally(() => process.kill(Number(pid), 'SIGCONT'))
-  await expect(ended).rejects.toMatchObject({ cause: { type: 'NOT_READY' } })
-  await commitEverywhere(east)
-  await expect.poll(listFailedChecks, POLL).toEqual([])
-})
+test(
+  'a planned switch leaves the primary running if the standby stops receiving WAL after the plan',
+  LONG,
+  async () => {
+    const [{ pid } = {}] = await (await sortNodes(west))[0].query('select pid from pg_stat_wal_receiver')
+    const handle = await app.start('failover', { ...REQUEST, mode: 'planned' })
+    process.kill(Number(pid), 'SIGSTOP')
+    const ended = awaitUnattendedResult(handle).finally(() => process.kill(Number(pid), 'SIGCONT'))
+    await expect(ended).rejects.toMatchObject({ cause: { type: 'NOT_READY' } })
+    await commitEverywhere(east)
+    await expect.poll(listFailedChecks, POLL).toEqual([])
+  },
+)
 
 test('a planned switch that is aborted during the fence returns the old cluster to service', LONG, async () => {
   const [leader, replica] = await sortNodes(east)
@@ -164,68 +176,98 @@ test('a planned switch that is aborted during the fence returns the old cluster 
   await expect.poll(listFailedChecks, POLL).toEqual([])
 })
 
-test("a dump follows the leader, and its restore in place ends the old database's sessions on all replicas", LONG, async () => {
-  await app.run('backup', { source: 'notes' })
-  const reader = await connect(`host=${(await sortNodes(west))[1].address} port=${bed.port} user=postgres dbname=notes`)
-  const fingerprint = await (await app.services.driver('notes')).inPlace?.fingerprint(createSilentContext())
-  const input = {
-    source: 'notes',
-    recoveryPoint: 'latest',
-    requestedBy: 'ana',
-    inPlace: true,
-    confirm: fingerprint,
-    safetyBackup: false,
-  }
-  expect(await app.run('restore', input)).toMatchObject({ outcome: 'success' })
-  await expect(reader.query('select 1')).rejects.toThrow()
-})
+test(
+  "a dump follows the leader, and its restore in place ends the old database's sessions on all replicas",
+  LONG,
+  async () => {
+    await app.run('backup', { source: 'notes' })
+    const reader = await connect(
+      `host=${(await sortNodes(west))[1].address} port=${bed.port} user=postgres dbname=notes`,
+    )
+    const fingerprint = await (await app.services.driver('notes')).inPlace?.fingerprint(createSilentContext())
+    const input = {
+      source: 'notes',
+      recoveryPoint: 'latest',
+      requestedBy: 'ana',
+      inPlace: true,
+      confirm: fingerprint,
+      safetyBackup: false,
+    }
+    expect(await app.run('restore', input)).toMatchObject({ outcome: 'success' })
+    await expect(reader.query('select 1')).rejects.toThrow()
+  },
+)
 
-test('a lost site whose Patroni returns by itself is fenced, and its writes on both timelines are exported', LONG, async () => {
-  // West stops receiving, and east commits a row that only it has. Nothing of east reaches the archive from here on.
-  const [leader] = await sortNodes(east)
-  await expect.poll(async () => (await sortNodes(east))[1].answers('/synchronous'), POLL).toBe(true)
-  const [{ pid } = {}] = await leader.query(`select active_pid as pid from pg_replication_slots where slot_name = '${SLOT}'`)
-  for (const node of east) await node.cutFromArchive(true)
-  process.kill(Number(pid), 'SIGSTOP')
-  await leader.query('insert into writes values (100)')
-  for (const node of east) {
-    await app.stopWorker(node)
-    await node.supervise('kill')
-  }
-  for (const node of east) signalAll(await processesIn(node.dataDir), 'SIGKILL')
+test(
+  'a lost site whose Patroni returns by itself is fenced, and its writes on both timelines are exported',
+  LONG,
+  async () => {
+    // West stops receiving, and east commits a row that only it has. Nothing of east reaches the archive from here on.
+    const [leader] = await sortNodes(east)
+    await expect.poll(async () => (await sortNodes(east))[1].answers('/synchronous'), POLL).toBe(true)
+    const [{ pid } = {}] = await leader.query(
+      `select active_pid as pid from pg_replication_slots where slot_name = '${SLOT}'`,
+    )
+    for (const node of east) await node.cutFromArchive(true)
+    process.kill(Number(pid), 'SIGSTOP')
+    await leader.query('insert into writes values (100)')
+    for (const node of east) {
+      await app.stopWorker(node)
+      await node.supervise('kill')
+    }
+    for (const node of east) signalAll(await processesIn(node.dataDir), 'SIGKILL')
 
-  const handle = await app.start('failover', { ...REQUEST, mode: 'unplanned', acceptLoss: true })
-  await awaitOperator(handle)
-  await answer(cli('run', 'attest-fenced', handle.workflowId, '--second', 'bo', '--reason', 'no power', '--by', 'ana'))
-  expect(await handle.result()).toMatchObject({ to: 'west', fenceVerified: false, protection: { backup: expect.any(String) } })
+    const handle = await app.start('failover', { ...REQUEST, mode: 'unplanned', acceptLoss: true })
+    await awaitOperator(handle)
+    await answer(
+      cli('run', 'attest-fenced', handle.workflowId, '--second', 'bo', '--reason', 'no power', '--by', 'ana'),
+    )
+    expect(await handle.result()).toMatchObject({
+      to: 'west',
+      fenceVerified: false,
+      protection: { backup: expect.any(String) },
+    })
 
-  // East elects a leader before its workers are back, with the same timeline number as west.
-  for (const node of east) await node.supervise('start')
-  const write = async () =>
-    (await sortNodes(east))[0].query('insert into writes values (101) on conflict do nothing').then(Boolean, () => false)
-  await expect.poll(write, POLL).toBe(true)
-  for (const node of east) await app.startWorker(node)
-  const stopWatch = startGroupWatch(app.config, { control: false, hosts: [...east, ...west].map(({ host }) => host) })
-  for (const node of east) await expect.poll(() => isStartBlocked(node), POLL).toBe(true)
-  await stopWatch()
-  for (const node of west) expect(await isStartBlocked(node)).toBe(false)
+    // East elects a leader before its workers are back, with the same timeline number as west.
+    for (const node of east) await node.supervise('start')
+    const write = async () =>
+      (await sortNodes(east))[0]
+        .query('insert into writes values (101) on conflict do nothing')
+        .then(Boolean, () => false)
+    await expect.poll(write, POLL).toBe(true)
+    for (const node of east) await app.startWorker(node)
+    const stopWatch = startGroupWatch(app.config, { control: false, hosts: [...east, ...west].map(({ host }) => host) })
+    for (const node of east) await expect.poll(() => isStartBlocked(node), POLL).toBe(true)
+    await stopWatch()
+    for (const node of west) expect(await isStartBlocked(node)).toBe(false)
 
-  for (const node of east) await node.cutFromArchive(false)
-  const report = await runUnattended<FailbackReport>('failback')
-  expect(report).toMatchObject({
-    to: 'east',
-    streaming: true,
-    lostWrites: { known: true, tables: [{ name: expect.stringContaining('writes'), rows: 2 }] },
-  })
-  await commitEverywhere(east)
-})
+    for (const node of east) await node.cutFromArchive(false)
+    const report = await runUnattended<FailbackReport>('failback')
+    expect(report).toMatchObject({
+      to: 'east',
+      streaming: true,
+      lostWrites: { known: true, tables: [{ name: expect.stringContaining('writes'), rows: 2 }] },
+    })
+    await commitEverywhere(east)
+  },
+)
 
 test('a restore in place rebuilds the replica and the whole standby cluster', LONG, async () => {
   const { id } = await app.run<BackupResult>('backup', { source: 'shop', kind: 'incremental' })
   await commitEverywhere(east)
   const [leader] = await sortNodes(east)
   const [{ system } = {}] = await leader.query('select system_identifier::text as system from pg_control_system()')
-  await answer(cli('restore', 'shop', id, '--in-place', '--no-safety-backup', '--confirm', `${leader.host}:${leader.dataDir}:${system}`))
+  await answer(
+    cli(
+      'restore',
+      'shop',
+      id,
+      '--in-place',
+      '--no-safety-backup',
+      '--confirm',
+      `${leader.host}:${leader.dataDir}:${system}`,
+    ),
+  )
   ids.pop()
   await commitEverywhere(east)
 })

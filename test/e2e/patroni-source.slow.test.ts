@@ -34,14 +34,20 @@ beforeAll(async () => {
   bed = await createPatroniBed(cleanup)
   ;[leader, replica] = await startCluster(bed, 'east')
   await leader.query('create table writes (id int primary key); insert into writes values (1)')
-  const shop = { ...buildSource(bed, leader), nodes: [leader.config, replica.config], patroni: bed.patroni, trialStart: false }
+  const shop = {
+    ...buildSource(bed, leader),
+    nodes: [leader.config, replica.config],
+    patroni: bed.patroni,
+    trialStart: false,
+  }
   app = await startHoldfast(bed, { sources: { shop } }, [leader, replica])
 }, LONG.timeout)
 afterAll(() => cleanup.end())
 
 const backUp = (kind: string) => app.run<BackupResult>('backup', { source: 'shop', kind, verify: 'full' })
 const listIds = async (node: TestNode) => (await node.query('select id from writes order by id')).map(({ id }) => id)
-const readTime = async () => ((await leader.query('select clock_timestamp() as now'))[0] as { now: Date }).now.toISOString()
+const readTime = async () =>
+  ((await leader.query('select clock_timestamp() as now'))[0] as { now: Date }).now.toISOString()
 const readFingerprint = async () =>
   `${leader.host}:${leader.dataDir}:${(await leader.query('select system_identifier::text as id from pg_control_system()'))[0]?.['id']}`
 
@@ -79,12 +85,20 @@ test('a backup that a switchover interrupts is taken on the new leader', LONG, a
 })
 
 test('a restore in place is refused unless Holdfast controls every member', async () => {
-  const cluster = { host: leader.host, dataDir: leader.dataDir, connection: `host=${leader.address} port=${bed.port} user=postgres` }
+  const cluster = {
+    host: leader.host,
+    dataDir: leader.dataDir,
+    connection: `host=${leader.address} port=${bed.port} user=postgres`,
+  }
   const check = (...patroniNodes: PatroniNode[]) => requireReplaceableServer({ ...cluster, patroniNodes })
   await check(leader.api, replica.api)
   await expect(check(leader.api)).rejects.toThrow(`not listed under nodes: ${replica.host}`)
-  await expect(check(leader.api, { ...replica.api, patroni: { ...bed.patroni, password: 'wrong' } })).rejects.toThrow('HTTP 401')
-  await expect(check(leader.api, { ...replica.api, patroni: { ...bed.patroni, tls: {} } })).rejects.toThrow('certificate')
+  await expect(check(leader.api, { ...replica.api, patroni: { ...bed.patroni, password: 'wrong' } })).rejects.toThrow(
+    'HTTP 401',
+  )
+  await expect(check(leader.api, { ...replica.api, patroni: { ...bed.patroni, tls: {} } })).rejects.toThrow(
+    'certificate',
+  )
 })
 
 test('doctor reports a member that is not listed under nodes', async () => {
@@ -93,7 +107,9 @@ test('doctor reports a member that is not listed under nodes', async () => {
     const checks = await runChecks(app.services, { ...app.config, sources: { shop } }, ['servers'])
     return checks.filter(({ name }) => name === 'Patroni members')
   }
-  expect(await check(leader)).toMatchObject([{ ok: false, detail: expect.stringContaining(`not listed under nodes: ${replica.host}`) }])
+  expect(await check(leader)).toMatchObject([
+    { ok: false, detail: expect.stringContaining(`not listed under nodes: ${replica.host}`) },
+  ])
   expect(await check(leader, replica)).toMatchObject([{ ok: true }])
 })
 
@@ -103,7 +119,16 @@ test('a restore that fails at its start rolls back, and resumes Patroni', LONG, 
   const file = join(leader.dataDir, 'postgresql.base.conf')
   const settings = await readFile(file, 'utf8')
   await writeFile(file, `${settings}\ninclude 'base/site.conf'\n`)
-  const args = ['--config', app.configFile, 'restore', 'shop', '--in-place', '--no-safety-backup', '--confirm', await readFingerprint()]
+  const args = [
+    '--config',
+    app.configFile,
+    'restore',
+    'shop',
+    '--in-place',
+    '--no-safety-backup',
+    '--confirm',
+    await readFingerprint(),
+  ]
   expect((await holdfast(args)).stderr).toContain('could not open configuration file')
   await writeFile(file, settings)
 
@@ -115,24 +140,38 @@ test('a restore that fails at its start rolls back, and resumes Patroni', LONG, 
   }
 })
 
-test('after a restore in place, every node has exactly the commits up to the target, also after a switchover', LONG, async () => {
-  await leader.query('insert into writes values (3)')
-  const time = await readTime()
-  await leader.query('insert into writes values (4)')
-  await app.run('walSwitch', { source: 'shop' })
+test(
+  'after a restore in place, every node has exactly the commits up to the target, also after a switchover',
+  LONG,
+  async () => {
+    await leader.query('insert into writes values (3)')
+    const time = await readTime()
+    await leader.query('insert into writes values (4)')
+    await app.run('walSwitch', { source: 'shop' })
 
-  const args = ['--config', app.configFile, 'restore', 'shop', '--in-place', '--time', time, '--confirm', await readFingerprint()]
-  const report = await answer<{ warnings?: Warning[] }>(args)
-  expect(report.warnings).toBeUndefined()
-  expect(await replica.answers('/synchronous')).toBe(true)
-  for (const node of [leader, replica]) {
-    expect((await readMember(node.api)).pause).toBeUndefined()
-    expect(await listIds(node)).toEqual([1, 2, 3])
-    expect(await node.readAutoConf()).not.toMatch(/synchronous_standby_names|recovery_target/)
-  }
+    const args = [
+      '--config',
+      app.configFile,
+      'restore',
+      'shop',
+      '--in-place',
+      '--time',
+      time,
+      '--confirm',
+      await readFingerprint(),
+    ]
+    const report = await answer<{ warnings?: Warning[] }>(args)
+    expect(report.warnings).toBeUndefined()
+    expect(await replica.answers('/synchronous')).toBe(true)
+    for (const node of [leader, replica]) {
+      expect((await readMember(node.api)).pause).toBeUndefined()
+      expect(await listIds(node)).toEqual([1, 2, 3])
+      expect(await node.readAutoConf()).not.toMatch(/synchronous_standby_names|recovery_target/)
+    }
 
-  await leader.query('insert into writes values (5)')
-  await switchOver()
-  expect(await listIds(leader)).toEqual([1, 2, 3, 5])
-  expect(await backUp('incremental')).toMatchObject({ verification: { ok: true } })
-})
+    await leader.query('insert into writes values (5)')
+    await switchOver()
+    expect(await listIds(leader)).toEqual([1, 2, 3, 5])
+    expect(await backUp('incremental')).toMatchObject({ verification: { ok: true } })
+  },
+)

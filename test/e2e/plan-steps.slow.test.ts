@@ -1,6 +1,7 @@
 /**
- * Tests failovers with the user's own steps, and the exported runbook, on a real synchronous failover group with PgBouncer, BIND, Redis and
- * an HTTP server. The tests run in order, and each one starts from the state that the previous one left.
+ * Tests failovers with the user's own steps, and the exported runbook, on a real synchronous failover group with
+ * PgBouncer, BIND, Redis and an HTTP server. The tests run in order, and each one starts from the state that the
+ * previous one left.
  */
 import { once } from 'node:events'
 import { existsSync } from 'node:fs'
@@ -100,7 +101,12 @@ beforeAll(async () => {
   redis = await startRedisPair()
   const [origin, port] = [await startHttpServer(), await freePort()]
   const connection = `host=127.0.0.1 port=${port} user=postgres password=${SECRET}`
-  const jobs = { type: 'command', stop: ['rm', '-f', runningFile], start: ['touch', runningFile], running: ['test', '-e', runningFile] }
+  const jobs = {
+    type: 'command',
+    stop: ['rm', '-f', runningFile],
+    start: ['touch', runningFile],
+    running: ['test', '-e', runningFile],
+  }
   stack = await startStack(() => {}, cleanup, new AbortController().signal, {
     synchronous: true,
     adjust(config) {
@@ -115,7 +121,13 @@ beforeAll(async () => {
     },
   })
   const database = { host: RECORD, port: stack.pair.port, dbname: DATABASE }
-  pooler = await startPgBouncer({ port, database, dns: stack.dns.server, password: SECRET, settings: { dns_max_ttl: '3' } })
+  pooler = await startPgBouncer({
+    port,
+    database,
+    dns: stack.dns.server,
+    password: SECRET,
+    settings: { dns_max_ttl: '3' },
+  })
   cleanup.add(pooler.stop)
   await registerSearchAttributes(stack.client)
   await waitForWorkers(stack)
@@ -131,16 +143,24 @@ afterAll(async () => {
 
 const getSite = (name: SiteName) => (name === 'east' ? stack.pair.primary : stack.pair.standby)
 const cli = (...args: string[]) => ['--config', stack.configFile, ...args]
-const act = (action: string, step: string) => answer(cli('run', action, 'failover/shop', step, '--reason', 'test', '--by', 'bo'))
+const act = (action: string, step: string) =>
+  answer(cli('run', action, 'failover/shop', step, '--reason', 'test', '--by', 'bo'))
 const isPaused = async () => (await pooler.admin('SHOW DATABASES')).some(({ paused }) => paused === 1)
 
 async function redisCli(site: SiteName, ...words: string[]): Promise<string> {
-  const command = { program: findProgram('redis-cli'), args: ['-p', String(redis[site].port), ...words], env: { REDISCLI_AUTH: SECRET } }
+  const command = {
+    program: findProgram('redis-cli'),
+    args: ['-p', String(redis[site].port), ...words],
+    env: { REDISCLI_AUTH: SECRET },
+  }
   return (await run(command)).stdout.trim()
 }
 
 const awaitRedisReplica = (master: SiteName) =>
-  until(async () => (await redisCli(master, 'INFO', 'replication')).includes('state=online'), { timeoutMs: 60_000, label: 'the replica' })
+  until(async () => (await redisCli(master, 'INFO', 'replication')).includes('state=online'), {
+    timeoutMs: 60_000,
+    label: 'the replica',
+  })
 
 function start(type: 'failover' | 'failback', input: object = {}) {
   const args = [{ group: 'shop', reason: 'test', requestedBy: 'ana', ...input }]
@@ -158,7 +178,13 @@ async function awaitParked(handle: WorkflowHandle, subject: string) {
 }
 
 async function connectThroughPooler(): Promise<pg.Client> {
-  const client = new pg.Client({ host: pooler.address, port: pooler.port, user: 'postgres', password: SECRET, database: DATABASE })
+  const client = new pg.Client({
+    host: pooler.address,
+    port: pooler.port,
+    user: 'postgres',
+    password: SECRET,
+    database: DATABASE,
+  })
   client.on('error', () => {})
   await client.connect()
   onTestFinished(() => client.end())
@@ -197,7 +223,9 @@ async function executeRunbook(to: SiteName, heading: string, stopBefore = /$^/):
   const { stdout: runbook } = await holdfast(cli('plan', 'shop', '--to', to, '--runbook'))
   expect(runbook).not.toContain(SECRET)
   const [section = ''] = (runbook.split(/^## /m).find((part) => part.startsWith(heading)) ?? '').split(stopBefore)
-  const blocks = [...section.matchAll(/^```sh\n(.*?)\n```$/gms)].map(([, block], index) => `${block} || exit ${index + 1}`)
+  const blocks = [...section.matchAll(/^```sh\n(.*?)\n```$/gms)].map(
+    ([, block], index) => `${block} || exit ${index + 1}`,
+  )
   expect(blocks.length).toBeGreaterThan(4)
   const env = Object.fromEntries([...runbook.matchAll(/\$\{(\w+):\?\}/g)].map(([, name]) => [name, SECRET]))
   await run({ program: 'sh', args: ['-c', blocks.join('\n')], env }, { timeoutMs: 120_000 })
@@ -224,7 +252,10 @@ test('the write through the address of the clients needs no privileges, and fail
   await getSite('east').query('create role app login')
   const site = await resolveSite(getFailoverGroup(stack.config, 'shop'), 'east')
   const writeThrough = (name: SiteName) =>
-    writeCanaryThrough(`${getSite(name).connection()} user=app`, site, 0, { timeoutMs: 3_000, signal: new AbortController().signal })
+    writeCanaryThrough(`${getSite(name).connection()} user=app`, site, 0, {
+      timeoutMs: 3_000,
+      signal: new AbortController().signal,
+    })
   expect(await writeThrough('east')).toMatchObject({ epoch: 0 })
   await expect(writeThrough('west')).rejects.toThrow('leads to a standby')
 })
@@ -276,18 +307,25 @@ test('a planned switch runs all steps, no client of PgBouncer sees an error, and
   await awaitRedisReplica('east')
   const handle = await withWriter(async () => {
     const started = await start('failover', { mode: 'planned' })
-    expect((await awaitParked(started, 'go')).reason).toContain('Ask the shop team. Then run: holdfast run complete-step failover/shop go')
+    expect((await awaitParked(started, 'go')).reason).toContain(
+      'Ask the shop team. Then run: holdfast run complete-step failover/shop go',
+    )
     await act('complete-step', 'go')
     expect(await awaitUnattendedResult<FailoverReport>(started)).toMatchObject({ to: 'west', outcome: 'success' })
     return started
   })
 
   await expectServiceAt('west')
-  expect(await getSite('west').query("select from holdfast.canary where epoch > 0 and note like 'client write %'")).toHaveLength(1)
+  expect(
+    await getSite('west').query("select from holdfast.canary where epoch > 0 and note like 'client write %'"),
+  ).toHaveLength(1)
   const { plan, steps } = await handle.query(viewQuery)
-  expect(plan?.text).toEqual(expect.arrayContaining(['go: wait for a person: Ask the shop team', 'start-jobs: start jobs']))
+  expect(plan?.text).toEqual(
+    expect.arrayContaining(['go: wait for a person: Ask the shop team', 'start-jobs: start jobs']),
+  )
   expect(steps).toContainEqual(expect.objectContaining({ name: 'go', status: 'done', detail: 'completed by bo' }))
-  const decodeBytes = (_: string, value: unknown) => (typeof value === 'string' ? `${value} ${Buffer.from(value, 'base64')}` : value)
+  const decodeBytes = (_: string, value: unknown) =>
+    typeof value === 'string' ? `${value} ${Buffer.from(value, 'base64')}` : value
   const history = JSON.stringify(await handle.fetchHistory(), decodeBytes)
   expect(history).toContain('shop is paused')
   expect(history).not.toContain(SECRET)
@@ -324,7 +362,9 @@ test('the unplanned runbook opens a closed site and moves the service, and a fai
   await redisCli('east', 'REPLICAOF', '127.0.0.1', String(redis.west.port))
   await awaitRedisReplica('west')
   await awaitUnattendedResult(await start('failback'))
-  expect(await getSite('west').query('show synchronous_standby_names')).toEqual([{ synchronous_standby_names: SYNCHRONOUS_STANDBY_NAMES }])
+  expect(await getSite('west').query('show synchronous_standby_names')).toEqual([
+    { synchronous_standby_names: SYNCHRONOUS_STANDBY_NAMES },
+  ])
   await expectServiceAt('east')
 })
 
@@ -332,14 +372,21 @@ test('an unplanned failover does not wait for a transaction in PgBouncer, and pr
   await (await connectThroughPooler()).query('begin')
   await awaitRedisReplica('east')
   await redis.east.stop()
-  const failOver = (step: string) => holdfast(cli('failover', 'shop', '--skip-step', step, '--reason', 'test', '--by', 'ana'))
+  const failOver = (step: string) =>
+    holdfast(cli('failover', 'shop', '--skip-step', step, '--reason', 'test', '--by', 'ana'))
   expect((await failOver('maintenace')).stderr).toContain('Cannot skip "maintenace"')
   await failOver('maintenance')
   const handle = stack.client.workflow.getHandle('failover/shop')
-  expect(await handle.result()).toMatchObject({ outcome: 'degraded', guaranteesLost: ['maintenance: left out at the request of ana'] })
+  expect(await handle.result()).toMatchObject({
+    outcome: 'degraded',
+    guaranteesLost: ['maintenance: left out at the request of ana'],
+  })
   expect(requests).toEqual([])
   await expectServiceAt('west')
   const details = Object.fromEntries((await handle.query(viewQuery)).steps.map(({ name, detail }) => [name, detail]))
-  expect(details).toMatchObject({ pooler: expect.stringContaining('were dropped'), cache: expect.stringContaining('is not fenced') })
+  expect(details).toMatchObject({
+    pooler: expect.stringContaining('were dropped'),
+    cache: expect.stringContaining('is not fenced'),
+  })
   expect(details).not.toHaveProperty('go')
 })

@@ -1,4 +1,7 @@
-/** Tests restores through the real workflows, for an event store and for a database that needs a library which the worker lacks. */
+/**
+ * Tests restores through the real workflows, for an event store and for a database that needs a library which the
+ * worker lacks.
+ */
 import { globSync } from 'node:fs'
 import { readFile, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
@@ -17,7 +20,8 @@ let stack: SourceStack
 let sample: SampleSource
 let id: string
 const connection = () => sample.env['EVENTS_DSN'] ?? ''
-const count = async (what: string, from = connection()) => Number((await askSql(from, `select count(*) as n from ${what}`))[0]?.['n'])
+const count = async (what: string, from = connection()) =>
+  Number((await askSql(from, `select count(*) as n from ${what}`))[0]?.['n'])
 const LIVE = { source: 'events', inPlace: true, requestedBy: 'ana' } as const
 
 const openShop: OpenSample = async () => {
@@ -107,15 +111,23 @@ describe('a database that needs a missing library', { timeout: 300_000 }, () => 
   it.each([
     ['restore shop', 3],
     ['verify shop --keep', 7],
-  ])('%s names the missing function, and shows how to connect to and discard the instance', async (command, exitCode) => {
-    const { code, stdout, stderr } = await cli(...command.split(' '))
-    const said = stdout + stderr
-    const instance = /holdfast instance discard shop (\S+)/.exec(said)?.[1] ?? ''
-    onTestFinished(async () => expect(await cli('instance', 'discard', 'shop', instance)).toMatchObject({ code: 0 }))
-    expect([code, said]).toEqual([exitCode, expect.stringMatching(/missing: function public\.gone.*install this library/)])
-    const connection = /"(host=[^"]+)"/.exec(said)?.[1] ?? ''
-    expect((await withClient(connection, {}, (client) => client.query('table public.orders'))).rows).toEqual([{ n: 7 }])
-  })
+  ])(
+    '%s names the missing function, and shows how to connect to and discard the instance',
+    async (command, exitCode) => {
+      const { code, stdout, stderr } = await cli(...command.split(' '))
+      const said = stdout + stderr
+      const instance = /holdfast instance discard shop (\S+)/.exec(said)?.[1] ?? ''
+      onTestFinished(async () => expect(await cli('instance', 'discard', 'shop', instance)).toMatchObject({ code: 0 }))
+      expect([code, said]).toEqual([
+        exitCode,
+        expect.stringMatching(/missing: function public\.gone.*install this library/),
+      ])
+      const connection = /"(host=[^"]+)"/.exec(said)?.[1] ?? ''
+      expect((await withClient(connection, {}, (client) => client.query('table public.orders'))).rows).toEqual([
+        { n: 7 },
+      ])
+    },
+  )
 
   it('a dump that a restore found corrupt is skipped by the next restore', async () => {
     const files = () => globSync(join(dirname(stack.configFile), 'hot/**/database*.age'))
@@ -126,7 +138,10 @@ describe('a database that needs a missing library', { timeout: 300_000 }, () => 
     const [file = ''] = files().filter((one) => !before.includes(one))
     const bytes = await readFile(file)
     await writeFile(file, bytes.fill(0, bytes.length - 16))
-    expect(await cli('restore', 'shop')).toMatchObject({ code: 7, stderr: expect.stringContaining('is now marked as failed') })
+    expect(await cli('restore', 'shop')).toMatchObject({
+      code: 7,
+      stderr: expect.stringContaining('is now marked as failed'),
+    })
     const { stdout, stderr } = await cli('restore', 'shop')
     const instance = /holdfast instance discard shop (\S+)/.exec(stdout + stderr)?.[1] ?? ''
     expect(await cli('instance', 'discard', 'shop', instance)).toMatchObject({ code: 0 })

@@ -1,4 +1,7 @@
-/** Tests what follows a promotion with plain pg_promote: the fence of the old primary, the status, the failback and the alarm. */
+/**
+ * Tests what follows a promotion with plain pg_promote: the fence of the old primary, the status, the failback and the
+ * alarm.
+ */
 import { afterAll, beforeAll, expect, test, vi } from 'vitest'
 import { resolveSite } from '../../activities/failover/resolve-site.ts'
 import { awaitUnattendedResult } from '../../scripts/quickstart/session.ts'
@@ -25,7 +28,10 @@ let stack: Stack
 beforeAll(async () => {
   // startStack changes TMPDIR. Stubbing it first lets afterAll restore it.
   vi.stubEnv('TMPDIR', process.env['TMPDIR'])
-  stack = await startStack(() => {}, cleanup, new AbortController().signal, { hasWorker: false, adjust: postponeSchedules })
+  stack = await startStack(() => {}, cleanup, new AbortController().signal, {
+    hasWorker: false,
+    adjust: postponeSchedules,
+  })
 })
 afterAll(async () => {
   await cleanup.end()
@@ -34,27 +40,33 @@ afterAll(async () => {
 
 const readStatus = async () => (await holdfast(['--config', stack.configFile, 'status'])).stdout
 
-test('a host that reaches neither the other site nor Temporal fences its server on the signed record', LONG, async () => {
-  const { primary: east, standby: west } = stack.pair
-  await east.query('create table writes (id int primary key); insert into writes values (1)')
-  await expect.poll(() => west.query('select id from writes').catch(() => []), POLL).toEqual([{ id: 1 }])
-  await west.query('select pg_promote()')
-  await east.query('insert into writes values (2)')
+test(
+  'a host that reaches neither the other site nor Temporal fences its server on the signed record',
+  LONG,
+  async () => {
+    const { primary: east, standby: west } = stack.pair
+    await east.query('create table writes (id int primary key); insert into writes values (1)')
+    await expect.poll(() => west.query('select id from writes').catch(() => []), POLL).toEqual([{ id: 1 }])
+    await west.query('select pg_promote()')
+    await east.query('insert into writes values (2)')
 
-  const config = { ...stack.config, temporal: { ...stack.config.temporal, address: '127.0.0.1:1' } }
-  const services = openServices(config)
-  cleanup.add(services.close)
-  const catalog = await services.catalog('hot')
-  const stopWest = startGroupWatch(config, { control: false, hosts: ['west'] })
-  const recorded = expect.poll(() => catalog.listPromotions('shop', 1), POLL).toMatchObject([{ site: 'west', timeline: 2 }])
-  await Promise.resolve(recorded).finally(stopWest)
-  await west.supervise('stop')
+    const config = { ...stack.config, temporal: { ...stack.config.temporal, address: '127.0.0.1:1' } }
+    const services = openServices(config)
+    cleanup.add(services.close)
+    const catalog = await services.catalog('hot')
+    const stopWest = startGroupWatch(config, { control: false, hosts: ['west'] })
+    const recorded = expect
+      .poll(() => catalog.listPromotions('shop', 1), POLL)
+      .toMatchObject([{ site: 'west', timeline: 2 }])
+    await Promise.resolve(recorded).finally(stopWest)
+    await west.supervise('stop')
 
-  const stopEast = startGroupWatch(config, { control: false, hosts: ['east'] })
-  await Promise.resolve(expect.poll(() => isStartBlocked(east.config), POLL).toBe(true)).finally(stopEast)
-  await expect(east.query('select 1')).rejects.toThrow()
-  await west.supervise('start')
-})
+    const stopEast = startGroupWatch(config, { control: false, hosts: ['east'] })
+    await Promise.resolve(expect.poll(() => isStartBlocked(east.config), POLL).toBe(true)).finally(stopEast)
+    await expect(east.query('select 1')).rejects.toThrow()
+    await west.supervise('start')
+  },
+)
 
 test('the status shows the fence, and a failback exports the lost transaction', LONG, async () => {
   const worker = await startWorkerProcess(stack.dir, stack.configFile)
@@ -78,5 +90,7 @@ test('a later promotion fences the site again, and the alarm about two primaries
 
   const east = await resolveSite(stack.config.failoverGroups['shop'] as FailoverGroupConfig, 'east')
   await unfenceSite(east, await readEpoch(east))
-  await expect.poll(readStatus, POLL).toMatch(/two primaries: DNS: \S+ points to east\. west is the primary, because it was promoted last/)
+  await expect
+    .poll(readStatus, POLL)
+    .toMatch(/two primaries: DNS: \S+ points to east\. west is the primary, because it was promoted last/)
 })

@@ -5,7 +5,8 @@ import { afterEach, beforeEach, expect, test } from 'vitest'
 import type { QuickstartReport } from '../../scripts/quickstart/report.ts'
 
 const MAIN = join(import.meta.dirname, '../../scripts/quickstart/main.ts')
-// Use a real disk. The quickstart's clients write as fast as the database accepts, which on tmpfs would exhaust the machine.
+// Use a real disk. The quickstart's clients write as fast as the database accepts, which on tmpfs would exhaust the
+// machine.
 const DISK = '/var/tmp'
 let folder: string
 beforeEach(async () => {
@@ -26,7 +27,10 @@ interface Ended {
 /** Runs the quickstart, and sends SIGINT once its output contains `interruptAt`. */
 function quickstart(args: string[], interruptAt?: string): Promise<Ended> {
   return new Promise((resolve, reject) => {
-    const child = spawn(process.execPath, [MAIN, ...args], { stdio: ['ignore', 'pipe', 'pipe'], env: { ...process.env, TMPDIR: folder } })
+    const child = spawn(process.execPath, [MAIN, ...args], {
+      stdio: ['ignore', 'pipe', 'pipe'],
+      env: { ...process.env, TMPDIR: folder },
+    })
     let output = ''
     let interrupted = false
     const hear = (chunk: Buffer) => {
@@ -59,7 +63,10 @@ test('the quickstart verifies two backups, runs a PITR, reports the failover los
     ['full', true],
   ])
   expect(report.pitr.rowsFound).toBe(report.pitr.rowsExpected)
-  expect(report.rehearsal).toEqual({ verdict: 'passed', reportUrl: expect.stringMatching(/^http:.*\/reports\/[\w-]{36}$/) })
+  expect(report.rehearsal).toEqual({
+    verdict: 'passed',
+    reportUrl: expect.stringMatching(/^http:.*\/reports\/[\w-]{36}$/),
+  })
   expect(output).toContain(`report at ${report.rehearsal.reportUrl}`)
   const { lost, reportedLost, unknown, fenceVerified } = report.failover
   expect(fenceVerified).toBe(true)

@@ -67,7 +67,10 @@ beforeAll(async () => {
   const repositories = { hot, local: { type: 'folder', path: join(dir, 'local') } }
   const archives = { log: { repository: 'hot' }, plain: { repository: 'local' }, [ARCHIVE]: { repository: 'hot' } }
   const sets = { both: { sources: ['orders', 'cluster'], order: 'dependency' } }
-  stack = await openSourceStack({ orders: openFiles, cluster: openCluster }, { repositories, sets, sections: { notifications, archives } })
+  stack = await openSourceStack(
+    { orders: openFiles, cluster: openCluster },
+    { repositories, sets, sections: { notifications, archives } },
+  )
   cleanup.add(() => stack.close())
 })
 afterAll(() => cleanup.end())
@@ -96,7 +99,9 @@ async function runGuide(block: string, variables: Record<string, string> = {}, e
   return results
 }
 
-/** Expects a P1, follows the guide, and expects these recovery points afterwards. `marker` is the content of the newest. */
+/**
+ * Expects a P1, follows the guide, and expects these recovery points afterwards. `marker` is the content of the newest.
+ */
 async function recover(ids: string[], marker: string) {
   pager.received.length = 0
   await stack.run('notify', { repeatFor: '0s' })
@@ -138,12 +143,18 @@ it('a thief overwrites and hides everything, and adds records', async () => {
   const asOf = await markTime()
   const keys = await thief.listKeys()
   for (const key of keys.filter((key) => key.includes('/data/'))) await thief.overwrite(key)
-  expect((await refusal(withConfig('verify orders --depth list'))).message).toContain('holdfast repository undelete hot --as-of')
+  expect((await refusal(withConfig('verify orders --depth list'))).message).toContain(
+    'holdfast repository undelete hot --as-of',
+  )
   for (const key of keys) await thief.hide(key)
   await thief.overwrite('holdfast-repository.json')
   await thief.overwrite(`holdfast/v1/orders/${ids.at(-1)}/verifications/20990101T000000000Z.json`)
 
-  for (const command of ['restore orders', `restore orders --offline --repository hot --into ${dir}/none`, 'repository attach hot'])
+  for (const command of [
+    'restore orders',
+    `restore orders --offline --repository hot --into ${dir}/none`,
+    'repository attach hot',
+  ])
     expect((await refusal(withConfig(command))).next, command).toContain('holdfast repository undelete hot --as-of')
   expect((await holdfast(withConfig('point list orders'))).stdout).toContain('holdfast repository undelete hot --as-of')
   expect(await listIds(` --as-of ${asOf}`)).toEqual(ids)
@@ -159,7 +170,10 @@ it('a restore in place reads the earlier state, and stores its safety backup in 
   const asOf = await markTime()
   await thief.hide(`holdfast/v1/orders/${id}/manifest.json`)
   await writeFile(join(getLiveFolder(), 'marker'), 'encrypted')
-  const { workflowId, confirm } = await answer<Record<string, string>>(withConfig(`restore orders --in-place --as-of ${asOf}`), 9)
+  const { workflowId, confirm } = await answer<Record<string, string>>(
+    withConfig(`restore orders --in-place --as-of ${asOf}`),
+    9,
+  )
   await holdfast(withConfig(String(confirm).replace('holdfast ', '')))
   const { safetyBackup } = await stack.client.workflow.getHandle(String(workflowId)).result()
   expect(await readMarker(getLiveFolder())).toBe('hidden')
@@ -210,7 +224,9 @@ describe('a set with a cluster', () => {
 
   it('a point-in-time recovery replays hidden WAL up to that time, but a restore in place is refused', async () => {
     await hide(new RegExp(`/(cluster|${ARCHIVE})/`))
-    const { connection } = await answer<{ connection: string }>(withConfig(`restore cluster --target end-of-log --as-of ${asOf}`))
+    const { connection } = await answer<{ connection: string }>(
+      withConfig(`restore cluster --target end-of-log --as-of ${asOf}`),
+    )
     expect((await withClient(connection, {}, (client) => client.query(NOTES))).rows).toEqual(EARLIER)
     await expectInPlaceRefused('its WAL archive is hidden')
     await runGuide('undelete', { TIME: asOf })
@@ -229,7 +245,10 @@ describe('a set with a cluster', () => {
 
   it('a hidden set is restored in place, and the new timeline cannot be reused', async () => {
     await hide(/(manifest|_both)\.json$/)
-    expect(await refusal(withConfig('set restore both'))).toMatchObject({ code: 'INTEGRITY', next: expect.stringContaining('undelete') })
+    expect(await refusal(withConfig('set restore both'))).toMatchObject({
+      code: 'INTEGRITY',
+      next: expect.stringContaining('undelete'),
+    })
     expect(await restoreSet(` --as-of ${asOf}`)).toMatchObject({ warnings: [] })
     expect(await readMarker(getLiveFolder())).toBe('in the set')
     expect(await cluster.query(NOTES)).toEqual(EARLIER)

@@ -1,10 +1,17 @@
-/** Tests how `recover` finds the repositories of a kit, and how it sets up Holdfast's logins. No test needs Temporal. */
+/**
+ * Tests how `recover` finds the repositories of a kit, and how it sets up Holdfast's logins. No test needs Temporal.
+ */
 import { cp, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it, onTestFinished, vi } from 'vitest'
 import { parse, stringify } from 'yaml'
 import { freePort } from '../../scripts/toolbox/ports.ts'
-import { type Cluster, createAccessibleTempDir, createCluster, type PostgresVersion } from '../../scripts/toolbox/postgres.ts'
+import {
+  type Cluster,
+  createAccessibleTempDir,
+  createCluster,
+  type PostgresVersion,
+} from '../../scripts/toolbox/postgres.ts'
 import { startS3 } from '../../scripts/toolbox/s3.ts'
 import { encryptKit, openKit } from '../../src/restore/kit/kit-file.ts'
 import { loadConfig } from '../../src/config/load.ts'
@@ -18,7 +25,15 @@ const PASSPHRASE = 'correct horse battery'
 let dir: string
 const at = (path: string) => join(dir, path)
 const OLD = 'old/holdfast.yaml'
-const recoverArgs = (...args: string[]) => ['recover', at('kit.age'), '--into', at('new'), '--passphrase-file', at('passphrase'), ...args]
+const recoverArgs = (...args: string[]) => [
+  'recover',
+  at('kit.age'),
+  '--into',
+  at('new'),
+  '--passphrase-file',
+  at('passphrase'),
+  ...args,
+]
 
 async function recover(args: string[], env?: Record<string, string>) {
   const { code, stdout, stderr } = await holdfast(recoverArgs(...args), env)
@@ -38,7 +53,11 @@ async function backUp(file: string): Promise<void> {
   const services = openServices(config)
   const identity = { file: config.encryption.identityFile ?? '', recipient: listRecipients(config.encryption)[0] ?? '' }
   for (const source of Object.keys(config.sources)) {
-    const manifest = await takePoint(await services.driver(source), { store: await services.store('hot'), identity, source }, nextRequest())
+    const manifest = await takePoint(
+      await services.driver(source),
+      { store: await services.store('hot'), identity, source },
+      nextRequest(),
+    )
     await (await services.catalog('hot')).publishManifest(manifest)
   }
   await services.close()
@@ -116,7 +135,9 @@ describe('the repository of a kit', () => {
     await cp(at('old/repository'), path, { recursive: true })
     const readSettings = async () => parse(await readFile(at('new/holdfast.yaml'), 'utf8')).repositories.hot
 
-    expect((await recover(['--repository', `hot=${at('typo')}`])).output).toContain(`Cannot use ${at('typo')} as the repository hot`)
+    expect((await recover(['--repository', `hot=${at('typo')}`])).output).toContain(
+      `Cannot use ${at('typo')} as the repository hot`,
+    )
     expect(await readSettings()).toMatchObject({ type: store.type })
     const { output } = await recover([...target(), '--repository', `hot=${at('copy')}`])
     expect(await readRestored(), output).toBe('older')
@@ -154,7 +175,11 @@ describe("Holdfast's logins", () => {
     const common = { driver: 'postgres-logical', repository: 'hot', rolePasswords: false }
     await install({
       crm: { ...common, connection: `${address(old)} dbname=crm ${login('backup')}` },
-      shop: { ...common, connection: `${address(old)} dbname=shop ${login('reader')}`, restore: { connection: login('restore') } },
+      shop: {
+        ...common,
+        connection: `${address(old)} dbname=shop ${login('reader')}`,
+        restore: { connection: login('restore') },
+      },
     })
     await old.stop()
   })
@@ -165,27 +190,34 @@ describe("Holdfast's logins", () => {
     const first = await recover([...server, '--to', 'shop=skip'])
     const second = await recover(server)
     for (const user of ['backup', 'reader', 'restore'] as const)
-      expect(await queryValue(`${address(fresh)} dbname=shop ${login(user)}`, 'select count(*)::int from public.item')).toBe(1)
+      expect(
+        await queryValue(`${address(fresh)} dbname=shop ${login(user)}`, 'select count(*)::int from public.item'),
+      ).toBe(1)
     expect(first.output + second.output).not.toMatch(/without a password|cannot log in|cannot back up/)
   })
 
-  it.each([undefined, 18] as const)('work after the printed statements, without a superuser (version %s)', async (version) => {
-    const fresh = await createServer(version)
-    vi.stubEnv('PATH', `${process.env['PATH']}:${fresh.binDir}`)
-    onTestFinished(() => void vi.unstubAllEnvs())
-    await fresh.query("create role admin login createdb createrole password 'admin-word'")
-    const { code, output } = await recover(['--server', `${address(fresh)} user=admin password=admin-word`])
-    expect([code, output]).toEqual([3, expect.stringContaining('alter role "restore" superuser;')])
-    expect(output).toContain('alter role "backup" bypassrls;')
-    expect(output.includes('Holdfast cannot back up crm'), output).toBe(version === 18)
-    for (const [, statements = ''] of output.matchAll(/as a superuser: (.*;)$/gm)) await fresh.query(statements)
-    await backUp('new/holdfast.yaml')
-    expect(await queryValue(`${address(fresh)} dbname=shop ${login('restore')}`, 'show is_superuser')).toBe('on')
-  })
+  it.each([undefined, 18] as const)(
+    'work after the printed statements, without a superuser (version %s)',
+    async (version) => {
+      const fresh = await createServer(version)
+      vi.stubEnv('PATH', `${process.env['PATH']}:${fresh.binDir}`)
+      onTestFinished(() => void vi.unstubAllEnvs())
+      await fresh.query("create role admin login createdb createrole password 'admin-word'")
+      const { code, output } = await recover(['--server', `${address(fresh)} user=admin password=admin-word`])
+      expect([code, output]).toEqual([3, expect.stringContaining('alter role "restore" superuser;')])
+      expect(output).toContain('alter role "backup" bypassrls;')
+      expect(output.includes('Holdfast cannot back up crm'), output).toBe(version === 18)
+      for (const [, statements = ''] of output.matchAll(/as a superuser: (.*;)$/gm)) await fresh.query(statements)
+      await backUp('new/holdfast.yaml')
+      expect(await queryValue(`${address(fresh)} dbname=shop ${login('restore')}`, 'show is_superuser')).toBe('on')
+    },
+  )
 
   it("are tested after a terminal asked for the server's password, and an existing role keeps its password", async () => {
     const fresh = await createServer()
-    await fresh.query(`create role admin login superuser password $$${ADMIN_PASSWORD}$$; create role restore login password 'other'`)
+    await fresh.query(
+      `create role admin login superuser password $$${ADMIN_PASSWORD}$$; create role restore login password 'other'`,
+    )
     const terminal = inTerminal(recoverArgs('--to', `shop=${address(fresh)} user=admin`))
     const conversation = {
       'Where should crm go?': `${address(fresh)} user=admin`,
@@ -197,7 +229,9 @@ describe("Holdfast's logins", () => {
       terminal.type(`${text}\r`)
     }
     await terminal.ended
-    expect(terminal.text()).toMatch(/crm: restored.*shop: restored.*cannot log in with sources.shop.restore.connection/s)
+    expect(terminal.text()).toMatch(
+      /crm: restored.*shop: restored.*cannot log in with sources.shop.restore.connection/s,
+    )
     expect(terminal.text() + (await readFile(at('new/holdfast.yaml'), 'utf8'))).not.toContain('a reference}')
     expect(await queryValue(`${address(fresh)} dbname=shop user=restore password=other`, 'select 1')).toBe(1)
   })

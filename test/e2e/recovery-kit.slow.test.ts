@@ -1,4 +1,7 @@
-/** Deletes the README's installation and its server, and recovers everything from the kit as another user in another folder. */
+/**
+ * Deletes the README's installation and its server, and recovers everything from the kit as another user in another
+ * folder.
+ */
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { copyFile, mkdir, readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
@@ -28,7 +31,12 @@ async function createServer(dbname?: string) {
 
 function start(home: string, uid: number | undefined, ...args: string[]) {
   const { HOLDFAST_WORKFLOW_BUNDLE } = process.env
-  const env = { HOME: home, PATH: `${home}/../bin:/usr/bin:/bin`, HOLDFAST_WORKFLOW_BUNDLE, HOLDFAST_KIT_PASSPHRASE: PASSPHRASE }
+  const env = {
+    HOME: home,
+    PATH: `${home}/../bin:/usr/bin:/bin`,
+    HOLDFAST_WORKFLOW_BUNDLE,
+    HOLDFAST_KIT_PASSPHRASE: PASSPHRASE,
+  }
   const child = spawn(process.execPath, [ENTRY, ...args], { cwd: home, env, uid, gid: uid })
   let output = ''
   for (const stream of [child.stdout, child.stderr])
@@ -57,7 +65,10 @@ async function install(dir: string): Promise<void> {
   const old = await createServer('orders')
   await old.query(`create role backup login bypassrls password 'weak-word' in role pg_read_all_data, pg_read_all_settings;
     create role restore login superuser password 'strong-word'; create role app login password 'app-word'`)
-  await old.query('create table invoices as select generate_series(1, 100) id; alter table invoices owner to app', 'orders')
+  await old.query(
+    'create table invoices as select generate_series(1, 100) id; alter table invoices owner to app',
+    'orders',
+  )
   const logins = ['--connection', `postgres://backup:weak-word@127.0.0.1:${old.port}/`]
   await answer(['--config', file, 'init', ...logins, '--restore-connection', 'user=restore password=strong-word'])
   await postponeInitSchedules(file)
@@ -74,9 +85,21 @@ async function install(dir: string): Promise<void> {
   const port = await freePort()
   const up = start(home, undefined, 'up', '--port', String(port))
   await expect.poll(up.output, WAIT).toMatch(/(the first backup is verified.*){3}/s)
-  await expect.poll(async () => (await holdfast(['--config', file, 'status'])).stdout, WAIT).toContain('replicas of orders in cold: 1')
-  const { token } = await answer<{ token: string }>(['--config', file, 'token', 'create', '--name', 'reader', '--role', 'viewer'])
-  const readPage = async () => (await fetch(`http://127.0.0.1:${port}/`, { headers: { authorization: `Bearer ${token}` } })).text()
+  await expect
+    .poll(async () => (await holdfast(['--config', file, 'status'])).stdout, WAIT)
+    .toContain('replicas of orders in cold: 1')
+  const { token } = await answer<{ token: string }>([
+    '--config',
+    file,
+    'token',
+    'create',
+    '--name',
+    'reader',
+    '--role',
+    'viewer',
+  ])
+  const readPage = async () =>
+    (await fetch(`http://127.0.0.1:${port}/`, { headers: { authorization: `Bearer ${token}` } })).text()
   await expect.poll(readPage, WAIT).toContain('No recovery kit exists')
 
   const terminal = inTerminal(['--config', file, 'keys', 'export', join(dir, 'kit.age')])
@@ -101,16 +124,33 @@ it('recovers a deleted installation from its kit, and backs it up again', { time
   if (uid) await run({ program: 'chown', args: ['-R', `${uid}:${uid}`, dir] })
   const home = join(dir, 'new')
   const fresh = await createServer()
-  const recover = ['recover', '../kit.age', '--repository', 'cold=../cold', '--server', `host=127.0.0.1 port=${fresh.port} user=postgres`]
+  const recover = [
+    'recover',
+    '../kit.age',
+    '--repository',
+    'cold=../cold',
+    '--server',
+    `host=127.0.0.1 port=${fresh.port} user=postgres`,
+  ]
 
-  const { code, output } = await start(home, uid, ...recover, '--repository', 'hot=../hot', '--to', 'uploads=../uploads').ended
+  const { code, output } = await start(
+    home,
+    uid,
+    ...recover,
+    '--repository',
+    'hot=../hot',
+    '--to',
+    'uploads=../uploads',
+  ).ended
   expect(code, output).toBe(0)
   expect(output.match(/\w+ was created without a password/g)).toEqual(['app was created without a password'])
   expect(output).toContain(`cd ${home} && holdfast up`)
-  const sql = "select count(*)::int as n, (select tableowner from pg_tables where tablename = 'invoices') as owner from invoices"
+  const sql =
+    "select count(*)::int as n, (select tableowner from pg_tables where tablename = 'invoices') as owner from invoices"
   expect(await fresh.query(sql, 'orders')).toEqual([{ n: 100, owner: 'app' }])
   expect(await readFile(join(dir, 'uploads/a.txt'), 'utf8')).toBe('upload')
-  for (const file of ['holdfast.yaml', 'keys/identity.txt']) expect((await stat(join(home, file))).mode & 0o777).toBe(0o600)
+  for (const file of ['holdfast.yaml', 'keys/identity.txt'])
+    expect((await stat(join(home, file))).mode & 0o777).toBe(0o600)
   expect(await readFile(join(home, 'holdfast.yaml'), 'utf8')).not.toContain('awaitingRecovery')
 
   const up = start(home, uid, 'up', '--port', String(await freePort()))
@@ -118,9 +158,13 @@ it('recovers a deleted installation from its kit, and backs it up again', { time
   expect((await start(home, uid, 'backup', '--all').ended).output).toContain('Backed up 3 of 3 sources')
   await up.stop()
 
-  // Without the primary repository: the existing database is refused, the other sources continue, and a run in a terminal uses the replica.
+  // Without the primary repository: the existing database is refused, the other sources continue, and a run in a
+  // terminal uses the replica.
   const refused = await start(join(dir, 'partial'), uid, ...recover).ended
-  expect([refused.code, refused.output]).toEqual([1, expect.stringMatching(/uploads: restored.*orders: FAILED.*is not empty/s)])
+  expect([refused.code, refused.output]).toEqual([
+    1,
+    expect.stringMatching(/uploads: restored.*orders: FAILED.*is not empty/s),
+  ])
   expect(refused.output).toContain('No schedule runs for holdfast-config, uploads, orders')
   await fresh.query('drop database orders with (force)', 'postgres')
   const terminal = inTerminal(['recover', join(dir, 'kit.age'), '--into', join(dir, 'partial')])
@@ -131,5 +175,7 @@ it('recovers a deleted installation from its kit, and backs it up again', { time
     'Where should orders go?': `host=127.0.0.1 port=${fresh.port} user=postgres`,
   })
   await terminal.ended
-  expect(terminal.text()).toMatch(/uploads: kept.*orders: restored \S+ from cold.*No schedule runs for holdfast-config\./s)
+  expect(terminal.text()).toMatch(
+    /uploads: kept.*orders: restored \S+ from cold.*No schedule runs for holdfast-config\./s,
+  )
 })

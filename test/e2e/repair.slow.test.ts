@@ -1,4 +1,7 @@
-/** Repairs mistakes that later backups already contain, as the README describes, with a real PostgreSQL server, Temporal and a worker. */
+/**
+ * Repairs mistakes that later backups already contain, as the README describes, with a real PostgreSQL server, Temporal
+ * and a worker.
+ */
 import { rm, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import type { Page } from 'playwright-core'
@@ -41,7 +44,10 @@ async function repairWithoutBackup(type: string, input: object): Promise<void> {
   const blocker = await workflow.start('backup', { taskQueue: 'unserved', workflowId: `${type}/closing` })
   const result = await workflow.execute(type, { taskQueue: 'holdfast', workflowId: type, args: [input] })
   await blocker.terminate()
-  expect(result).toMatchObject({ outcome: 'degraded', warnings: [{ message: expect.stringContaining('No backup has this repair yet') }] })
+  expect(result).toMatchObject({
+    outcome: 'degraded',
+    warnings: [{ message: expect.stringContaining('No backup has this repair yet') }],
+  })
 }
 
 /** Recovers the installation from a kit onto a new server, and returns the output. */
@@ -53,7 +59,14 @@ async function recoverFromKit(): Promise<string> {
   await writeFile(join(dir, 'passphrase'), 'seven words that nobody would ever guess')
   const kit = [join(dir, 'kit.age'), '--passphrase-file', join(dir, 'passphrase')]
   await cli('keys', 'export', ...kit)
-  const { stdout, stderr } = await holdfast(['recover', ...kit, '--into', join(dir, 'new'), '--server', server.connection('postgres')])
+  const { stdout, stderr } = await holdfast([
+    'recover',
+    ...kit,
+    '--into',
+    join(dir, 'new'),
+    '--server',
+    server.connection('postgres'),
+  ])
   return stdout + stderr
 }
 
@@ -65,7 +78,9 @@ async function makeMistake(): Promise<string> {
   return good
 }
 
-it('brings deleted rows back with two commands, three backups later, and ends with a backup', { timeout: 300_000 }, async () => {
+it('brings deleted rows back with two commands, three backups later, and ends with a backup', {
+  timeout: 300_000,
+}, async () => {
   const good = await makeMistake()
   expect((await cli('status')).stdout).toContain(`shop: public.orders shrank from 1,000 rows to 0`)
   expect((await cli('point', 'history', 'shop', 'orders')).stdout).toMatch(
@@ -73,14 +88,19 @@ it('brings deleted rows back with two commands, three backups later, and ends wi
   )
 
   const restored = await cli('restore', 'shop', '--table', 'public.orders')
-  expect(restored).toMatchObject({ code: 0, stdout: expect.stringContaining(`${good} was chosen, because public.orders shrank`) })
+  expect(restored).toMatchObject({
+    code: 0,
+    stdout: expect.stringContaining(`${good} was chosen, because public.orders shrank`),
+  })
   const [, command = ''] = /to copy back: holdfast (.*)/.exec(restored.stdout) ?? []
   const copied = await cli(...command.split(' '), '--yes')
   expect(copied).toMatchObject({ code: 0, stdout: expect.stringMatching(/backed up in \w+_post_restore/) })
   expect(await countOrders()).toBe(1000)
 
   expect((await cli('status')).stdout).not.toContain('shrank')
-  expect(await restoreOffline('after-copy-back')).toMatchObject({ stdout: expect.stringMatching(/^restored \w+_post_restore/) })
+  expect(await restoreOffline('after-copy-back')).toMatchObject({
+    stdout: expect.stringMatching(/^restored \w+_post_restore/),
+  })
 })
 
 it('does the same on the page', { timeout: 300_000 }, async () => {
@@ -115,7 +135,9 @@ it('warns of a backup that lacks a copy-back, if the closing backup fails', { ti
 it('counts copied rows once in the preview of a restore in place', async () => {
   await sql('insert into orders (id) select generate_series(2001, 2400); analyze orders')
   await backUp()
-  expect((await cli('point', 'diff', 'shop')).stdout).toContain('public.orders  (about 1400 rows now, 1400 in the backup)')
+  expect((await cli('point', 'diff', 'shop')).stdout).toContain(
+    'public.orders  (about 1400 rows now, 1400 in the backup)',
+  )
   await sql('delete from orders where id > 2000')
 })
 
@@ -160,7 +182,9 @@ it('names the columns of a bad migration, and stops defaulting to it after a res
 
   expect((await cli('status')).stdout).toMatch(/(source|customers) shrank/)
   const { stdout: difference } = await cli('point', 'diff', 'shop', good, bad)
-  expect(difference).toContain('table public.orders: column id changed from integer to bigint; column note (text) removed')
+  expect(difference).toContain(
+    'table public.orders: column id changed from integer to bigint; column note (text) removed',
+  )
   expect((await cli('--json', 'point', 'show', 'shop', good)).stdout).not.toContain('marker-of-a-default')
   const { stdout: preview } = await cli('point', 'diff', 'shop', good)
   expect(preview).toContain('column note (text) added')

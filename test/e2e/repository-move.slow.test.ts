@@ -1,4 +1,7 @@
-/** Tests `repository move` under a running `holdfast up`, from a folder to S3 and on to an SSH host, and `init --repository`. */
+/**
+ * Tests `repository move` under a running `holdfast up`, from a folder to S3 and on to an SSH host, and
+ * `init --repository`.
+ */
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { randomBytes } from 'node:crypto'
@@ -25,7 +28,12 @@ beforeAll(async () => {
   s3 = await startS3()
   await s3.createBucket('backups')
   const { accessKeyId, secretAccessKey, endpoint, caFile = '' } = s3
-  aws = { AWS_ACCESS_KEY_ID: accessKeyId, AWS_SECRET_ACCESS_KEY: secretAccessKey, AWS_ENDPOINT_URL: endpoint, AWS_CA_BUNDLE: caFile }
+  aws = {
+    AWS_ACCESS_KEY_ID: accessKeyId,
+    AWS_SECRET_ACCESS_KEY: secretAccessKey,
+    AWS_ENDPOINT_URL: endpoint,
+    AWS_CA_BUNDLE: caFile,
+  }
 })
 afterAll(async () => {
   await s3?.stop()
@@ -109,8 +117,16 @@ it('moves all history while holdfast up takes a backup', { timeout: 400_000 }, a
   const ssh = await startSsh()
   onTestFinished(() => ssh.stop())
   await mkdir(join(dir, 'remote'))
-  const settings = ['--setting', `identityFile=${ssh.identityFile}`, '--setting', `knownHostsFile=${ssh.knownHostsFile}`]
-  await answer(['repository', 'move', 'hot', `ssh://${ssh.user}@${ssh.host}:${ssh.port}${dir}/remote`, ...settings, ...config], 3)
+  const settings = [
+    '--setting',
+    `identityFile=${ssh.identityFile}`,
+    '--setting',
+    `knownHostsFile=${ssh.knownHostsFile}`,
+  ]
+  await answer(
+    ['repository', 'move', 'hot', `ssh://${ssh.user}@${ssh.host}:${ssh.port}${dir}/remote`, ...settings, ...config],
+    3,
+  )
   await checkHistory()
 })
 

@@ -47,11 +47,20 @@ afterAll(async () => {
 })
 
 test('is refused with the next command if there is nothing to restore', async () => {
-  expect(await refusal(drill('shop-logical'))).toMatchObject({ code: 'NOT_FOUND', next: 'holdfast backup shop-logical' })
-  expect(await refusal(drill('everything'))).toMatchObject({ code: 'NOT_FOUND', next: 'holdfast backup --set everything' })
+  expect(await refusal(drill('shop-logical'))).toMatchObject({
+    code: 'NOT_FOUND',
+    next: 'holdfast backup shop-logical',
+  })
+  expect(await refusal(drill('everything'))).toMatchObject({
+    code: 'NOT_FOUND',
+    next: 'holdfast backup --set everything',
+  })
   await answer(on('backup', 'shop-logical'))
   const noWal = await refusal(drill('shop-logical', '--from', 'random-time'))
-  expect(noWal).toMatchObject({ code: 'TARGET_OUT_OF_RANGE', next: expect.stringContaining('--from random shop-logical') })
+  expect(noWal).toMatchObject({
+    code: 'TARGET_OUT_OF_RANGE',
+    next: expect.stringContaining('--from random shop-logical'),
+  })
   const unknown = await refusal(on('restore', 'shop-logical', '--scenario', 'flood'))
   expect(unknown.message).toContain('There is no scenario "flood"; the configuration has corruption, server')
 })
@@ -59,7 +68,9 @@ test('is refused with the next command if there is nothing to restore', async ()
 test('compares a restored dump with its manifest, and fails if the dump is older than the scenario allows', async () => {
   const report = await answer<DrillReport>(drill('shop-logical', '--scenario', 'server'), EXIT.integrity)
   expect(report).toMatchObject({ verdict: 'failed', cleanup: { ok: true } })
-  expect(report.recoveries).toMatchObject([{ measurement: { scenario: 'server', rto: { met: true }, rpo: { met: false } } }])
+  expect(report.recoveries).toMatchObject([
+    { measurement: { scenario: 'server', rto: { met: true }, rpo: { met: false } } },
+  ])
   expect(report.checks.filter(({ ok }) => !ok)).toEqual([])
   expect(report.checks.map(({ name }) => name)).toContain('shop-logical: the writes table has rows')
   expect(await listScratch()).toEqual([])
@@ -69,12 +80,21 @@ test('restores a set with all its archived WAL, and does not make the live serve
   await holdfast(on('backup', '--set', 'everything'))
   const backedUpAt = Date.now()
   await stack.pair.primary.query('insert into writes values (2)')
-  await stack.client.workflow.execute('walSwitch', { taskQueue: 'holdfast', workflowId: 'switch', args: [{ source: 'shop' }] })
+  await stack.client.workflow.execute('walSwitch', {
+    taskQueue: 'holdfast',
+    workflowId: 'switch',
+    args: [{ source: 'shop' }],
+  })
   const segment = await readCurrentSegment()
   const report = await answer<DrillReport>(drill('everything', '--scenario', 'corruption'))
-  expect(report).toMatchObject({ verdict: 'passed', cleanup: { ok: true, detail: expect.stringContaining('2 scratch instances') } })
+  expect(report).toMatchObject({
+    verdict: 'passed',
+    cleanup: { ok: true, detail: expect.stringContaining('2 scratch instances') },
+  })
   const met = { rto: { met: true }, rpo: { met: true } }
-  expect(report.recoveries).toMatchObject(['everything', 'shop', 'cache'].map((name) => ({ name: `restore of ${name}`, measurement: met })))
+  expect(report.recoveries).toMatchObject(
+    ['everything', 'shop', 'cache'].map((name) => ({ name: `restore of ${name}`, measurement: met })),
+  )
   const [, restoredState = ''] = /restored state of (\S+)/.exec(report.recoveries[1]?.measurement.rpo.basis ?? '') ?? []
   expect(Date.parse(restoredState)).toBeGreaterThanOrEqual(backedUpAt)
   expect(report.skipped).toContainEqual(expect.stringMatching(/^shop: the contents were not compared/))
@@ -83,7 +103,11 @@ test('restores a set with all its archived WAL, and does not make the live serve
 })
 
 test('restores a random recovery set and a random moment, records the choice, and does not judge their age', async () => {
-  await stack.client.workflow.execute('walSwitch', { taskQueue: 'holdfast', workflowId: 'switch', args: [{ source: 'shop' }] })
+  await stack.client.workflow.execute('walSwitch', {
+    taskQueue: 'holdfast',
+    workflowId: 'switch',
+    args: [{ source: 'shop' }],
+  })
   const segment = await readCurrentSegment()
   const set = await answer<DrillReport>(drill('everything', '--from', 'random', '--scenario', 'server'))
   expect(set.summary).toMatch(/a random recovery set, \d{8}_\d{6}_everything/)

@@ -1,4 +1,7 @@
-/** Follows an administrator who is not a superuser: `init`, a verified backup, a restore in place, and restores to a newer server. */
+/**
+ * Follows an administrator who is not a superuser: `init`, a verified backup, a restore in place, and restores to a
+ * newer server.
+ */
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { readFile, rm, writeFile } from 'node:fs/promises'
@@ -21,11 +24,13 @@ let home: string
 let file: string
 let up: ReturnType<typeof spawn> | undefined
 
-const connectionOf = ({ address, port }: Cluster, user: string, host = address) => `host=${host} port=${port} user=${user} dbname=postgres`
+const connectionOf = ({ address, port }: Cluster, user: string, host = address) =>
+  `host=${host} port=${port} user=${user} dbname=postgres`
 const withConfig = (...args: string[]) => ['--config', file, ...args]
 const listEmails = async (server: Cluster, database: string) =>
   (await server.query('select distinct email from sales.customers', database)).map(({ email }) => email)
-const listDatabases = async () => (await staging.query('select datname from pg_database order by 1')).map(({ datname }) => datname)
+const listDatabases = async () =>
+  (await staging.query('select datname from pg_database order by 1')).map(({ datname }) => datname)
 
 /** Runs a restore in a terminal, and confirms its preview. Returns the exit code and the output. */
 async function confirmInTerminal(...args: string[]) {
@@ -61,7 +66,9 @@ afterAll(async () => {
 
 describe('an administrator who is not a superuser', { timeout: 400_000 }, () => {
   it('gets a verified backup', async () => {
-    expect(await holdfast(withConfig('init', '--connection', connectionOf(production, 'admin')))).toMatchObject({ code: 0 })
+    expect(await holdfast(withConfig('init', '--connection', connectionOf(production, 'admin')))).toMatchObject({
+      code: 0,
+    })
     await writeFile(join(home, 'mask.sql'), `update sales.customers set email = 'masked'`)
     const config = parse(await readFile(file, 'utf8'))
     config.temporal.address = `127.0.0.1:${await freePort()}`
@@ -81,7 +88,10 @@ describe('an administrator who is not a superuser', { timeout: 400_000 }, () => 
     let output = ''
     for (const stream of [up.stdout, up.stderr]) stream?.on('data', (chunk) => (output += chunk))
     await expect.poll(() => output, WAIT).toContain('Ctrl-C')
-    expect(await holdfast(withConfig('backup', '--all'))).toMatchObject({ code: 0, stdout: expect.stringContaining('(full): passed') })
+    expect(await holdfast(withConfig('backup', '--all'))).toMatchObject({
+      code: 0,
+      stdout: expect.stringContaining('(full): passed'),
+    })
   })
 
   it('restores in place', async () => {
@@ -92,18 +102,23 @@ describe('an administrator who is not a superuser', { timeout: 400_000 }, () => 
   })
 
   it('restores a masked copy to a new database without a confirmation', async () => {
-    const { code, stdout, stderr } = await holdfast(withConfig('restore', 'orders', '--server', 'staging', '--into', 'orders_copy'))
+    const { code, stdout, stderr } = await holdfast(
+      withConfig('restore', 'orders', '--server', 'staging', '--into', 'orders_copy'),
+    )
     expect([code, stdout], stdout + stderr).toEqual([0, expect.stringContaining('to orders_copy on staging')])
     expect(await listEmails(staging, 'orders_copy')).toEqual(['masked'])
-    expect(await staging.query(`select distinct tableowner from pg_tables where schemaname = 'sales'`, 'orders_copy')).toEqual([
-      { tableowner: 'stage_app' },
-    ])
+    expect(
+      await staging.query(`select distinct tableowner from pg_tables where schemaname = 'sales'`, 'orders_copy'),
+    ).toEqual([{ tableowner: 'stage_app' }])
   })
 
   it('replaces a copy after a preview, without a backup of the source', async () => {
     await staging.query('create table precious as select 1 as id', 'orders_copy')
     const { code, text } = await confirmInTerminal('--server', 'staging', '--into', 'orders_copy')
-    expect([code, text], text).toEqual([0, expect.stringMatching(/public\.precious.*kept as orders_copy_pre_restore_/s)])
+    expect([code, text], text).toEqual([
+      0,
+      expect.stringMatching(/public\.precious.*kept as orders_copy_pre_restore_/s),
+    ])
     expect(text).not.toMatch(/safety backup \d/)
   })
 
@@ -114,15 +129,23 @@ describe('an administrator who is not a superuser', { timeout: 400_000 }, () => 
   })
 
   it('refuses the database of another source, an unknown server, and a connection string', async () => {
-    const restore = (server: string) => refusal(withConfig('restore', 'orders', '--server', server, '--into', 'billing'))
-    expect(await restore('alias')).toMatchObject({ message: expect.stringContaining('it is the live database of billing') })
-    expect(await restore('stagin')).toMatchObject({ code: 'NOT_FOUND', message: expect.stringContaining('staging, alias') })
+    const restore = (server: string) =>
+      refusal(withConfig('restore', 'orders', '--server', server, '--into', 'billing'))
+    expect(await restore('alias')).toMatchObject({
+      message: expect.stringContaining('it is the live database of billing'),
+    })
+    expect(await restore('stagin')).toMatchObject({
+      code: 'NOT_FOUND',
+      message: expect.stringContaining('staging, alias'),
+    })
     expect(JSON.stringify(await restore('postgres://u:a-word@db/'))).not.toContain('a-word')
   })
 
   it('runs a drill on the server, and drops its database', async () => {
     const databases = await listDatabases()
-    const { verdict, checks } = await answer(withConfig('drill', 'run', 'orders', '--scope', 'restore', '--server', 'staging'))
+    const { verdict, checks } = await answer(
+      withConfig('drill', 'run', 'orders', '--scope', 'restore', '--server', 'staging'),
+    )
     expect([verdict, await listDatabases()]).toEqual(['passed', databases])
     expect(checks).toContainEqual(expect.objectContaining({ name: 'orders: has orders', ok: true }))
   })
@@ -141,12 +164,15 @@ describe('an administrator who is not a superuser', { timeout: 400_000 }, () => 
   })
 
   it('restores offline to a configured server with its roles and SQL file, and protects the live databases', async () => {
-    const offline = (server: string, into: string) => withConfig('restore', 'orders', '--offline', '--server', server, '--into', into)
+    const offline = (server: string, into: string) =>
+      withConfig('restore', 'orders', '--offline', '--server', server, '--into', into)
     expect(await holdfast(offline('staging', 'by_name'))).toMatchObject({ code: 0 })
     expect(await listEmails(staging, 'by_name')).toEqual(['masked'])
 
     expect(await refusal(offline('stagin', 'by_name'))).toMatchObject({ code: 'NOT_FOUND' })
-    expect(await refusal(offline('alias', 'billing'))).toMatchObject({ message: expect.stringContaining('the live database of billing') })
+    expect(await refusal(offline('alias', 'billing'))).toMatchObject({
+      message: expect.stringContaining('the live database of billing'),
+    })
     const { stderr } = await holdfast(offline('alias', 'orders'))
     const [, confirm = ''] = /--confirm (\S+)/.exec(stderr) ?? []
     expect(stderr).toContain('this is a restore in place')
@@ -159,12 +185,17 @@ describe('an administrator who is not a superuser', { timeout: 400_000 }, () => 
     const original = await readFile(join(home, 'mask.sql'))
     onTestFinished(() => writeFile(join(home, 'mask.sql'), original))
     await writeFile(join(home, 'mask.sql'), 'update nowhere set email = null')
-    const failure = await refusal(withConfig('restore', 'orders', '--offline', '--server', 'staging', '--into', 'failed'))
+    const failure = await refusal(
+      withConfig('restore', 'orders', '--offline', '--server', 'staging', '--into', 'failed'),
+    )
     expect([failure.message, await listDatabases()]).toEqual([expect.stringContaining('nowhere'), databases])
   })
 
   it('gets rows that change in a load only with --accept-difference, and the backup stays unverified', async () => {
-    await production.query(`${LOSSY_TYPE_SQL}; set role app; create table shapes as select E'\\n\\nprivate'::lossy as outline`, 'billing')
+    await production.query(
+      `${LOSSY_TYPE_SQL}; set role app; create table shapes as select E'\\n\\nprivate'::lossy as outline`,
+      'billing',
+    )
     await holdfast(withConfig('backup', 'billing'))
     const listPoints = async () => (await answer(withConfig('point', 'list', 'billing')))['points'] as { id: string }[]
     const id =
@@ -184,7 +215,10 @@ describe('an administrator who is not a superuser', { timeout: 400_000 }, () => 
       expect(refused).toMatchObject(explained)
       expect(JSON.stringify(refused)).not.toContain('private')
       const { code, stdout, stderr } = await holdfast([...args, ...flag.split(' ')])
-      expect([code, stdout + stderr]).toEqual([3, expect.stringContaining('accepted a difference in table public.shapes')])
+      expect([code, stdout + stderr]).toEqual([
+        3,
+        expect.stringContaining('accepted a difference in table public.shapes'),
+      ])
       expect(await staging.query('select count(*)::int from shapes', database)).toEqual([{ count: 1 }])
     }
     expect(await listPoints()).toEqual(before)

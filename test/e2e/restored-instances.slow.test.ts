@@ -1,4 +1,7 @@
-/** Tests table restores on the command line, and the listing and expiry of restored instances, with a real PostgreSQL, Temporal and worker. */
+/**
+ * Tests table restores on the command line, and the listing and expiry of restored instances, with a real PostgreSQL,
+ * Temporal and worker.
+ */
 import { existsSync } from 'node:fs'
 import { chown, mkdir, readFile, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
@@ -21,7 +24,12 @@ import { createSilentContext } from '../../src/core/progress.ts'
 import { INSTANCE_RECORD_FILE } from '../../src/driver-kit/scratch-dir.ts'
 import { queryRows } from '../../src/postgres/connection/client.ts'
 import { checkUnchanged } from '../../src/postgres/instance/instance-use.ts'
-import { giveToPostgres, giveTreeToPostgres, startInstance, stopInstance } from '../../src/postgres/instance/isolated-instance.ts'
+import {
+  giveToPostgres,
+  giveTreeToPostgres,
+  startInstance,
+  stopInstance,
+} from '../../src/postgres/instance/isolated-instance.ts'
 import { processesIn, signalAll } from '../../src/util/process/find-processes.ts'
 import { run } from '../../src/util/process/run.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
@@ -41,10 +49,12 @@ const listRecords = () => listInstanceRecords(services, HOSTS)
 const expireAfter = (hours: number) => expireInstances(services, HOSTS, Date.now() + hours * 3_600_000)
 const findListed = async ({ instance }: { instance: string }) =>
   (await listInstances(stack.client, services.config)).instances.find((listed) => listed.instance === instance)
-const findRecord = async (instance: string) => (await listRecords()).find((record) => record.instance === instance) as InstanceRecord
+const findRecord = async (instance: string) =>
+  (await listRecords()).find((record) => record.instance === instance) as InstanceRecord
 const restore = async (source: string, more: object = {}) =>
   findRecord((await stack.run('restore', { source, recoveryPoint: 'latest', requestedBy: 'ana', ...more })).instance)
-const waitFor = (label: string, isDone: () => Promise<boolean> | boolean) => until(isDone, { timeoutMs: 120_000, label })
+const waitFor = (label: string, isDone: () => Promise<boolean> | boolean) =>
+  until(isDone, { timeoutMs: 120_000, label })
 
 const openShop: OpenSample = async () => {
   cluster = await createCluster({ dbname: 'shop' })
@@ -89,7 +99,10 @@ describe('an instance of restored tables', { timeout: 300_000 }, () => {
     const partial = await cli('instance', 'copy-back', 'shop', instance, '--table', 'invoices', '--yes')
     expect(partial.code).toBe(3)
     const [, command = ''] = /related rows: holdfast (.+)/.exec(partial.stdout) ?? []
-    expect(await cli(...command.split(' '), '--yes')).toMatchObject({ code: 0, stdout: expect.stringContaining('300 missing rows') })
+    expect(await cli(...command.split(' '), '--yes')).toMatchObject({
+      code: 0,
+      stdout: expect.stringContaining('300 missing rows'),
+    })
   })
 
   it('is listed with its owner, its command and its expiry', async () => {
@@ -116,10 +129,18 @@ describe('an instance of restored tables', { timeout: 300_000 }, () => {
     await expireAfter(25).finally(() => client.end())
 
     const input = { source: 'shop', instance: record.instance, tables: ['invoices'], requestedBy: 'ana', review: true }
-    const copyBack = await stack.client.workflow.start('copyBack', { taskQueue: 'holdfast', workflowId: 'waiting', args: [input] })
-    const countOpen = async () => (await stack.client.workflow.count(`WorkflowId = 'waiting' AND ExecutionStatus = 'Running'`)).count
+    const copyBack = await stack.client.workflow.start('copyBack', {
+      taskQueue: 'holdfast',
+      workflowId: 'waiting',
+      args: [input],
+    })
+    const countOpen = async () =>
+      (await stack.client.workflow.count(`WorkflowId = 'waiting' AND ExecutionStatus = 'Running'`)).count
     await waitFor('the copy-back to be listed', async () => (await countOpen()) === 1)
-    await waitFor('its preview', async () => (await copyBack.query<{ decision?: object }>('view')).decision !== undefined)
+    await waitFor(
+      'its preview',
+      async () => (await copyBack.query<{ decision?: object }>('view')).decision !== undefined,
+    )
     await expireAfter(25)
     expect(await findListed(record)).toMatchObject({ expiresAt: record.expiresAt })
     await copyBack.terminate()
@@ -131,7 +152,9 @@ describe('an instance of restored tables', { timeout: 300_000 }, () => {
     await stopInstance({ dataDir: join(record.dir, 'data') })
     await expireAfter(0)
     expect(await findListed(record)).toMatchObject({ state: 'stopped', expiresAt: record.expiresAt })
-    expect((await cli('instance', 'copy-back', 'shop', record.instance, '--table', 'invoices', '--yes')).stderr).toContain('has stopped')
+    expect(
+      (await cli('instance', 'copy-back', 'shop', record.instance, '--table', 'invoices', '--yes')).stderr,
+    ).toContain('has stopped')
     await writeInstanceRecord({ ...record, expiresAt: new Date(0).toISOString() })
     const worker = await startWorkerProcess(dirname(stack.configFile), stack.configFile, { roles: 'data', env: {} })
     onTestFinished(() => worker.stop())
@@ -152,7 +175,12 @@ describe('expiry', { timeout: 300_000 }, () => {
       record = { ...record, postgres: { connection, nextTransaction: await checkUnchanged(connection) } }
       await writeInstanceRecord(record)
     }
-    for (const sql of ['truncate public.other', 'create sequence public.s', `select setval('public.s', 5)`, 'select lo_create(0)']) {
+    for (const sql of [
+      'truncate public.other',
+      'create sequence public.s',
+      `select setval('public.s', 5)`,
+      'select lo_create(0)',
+    ]) {
       await queryRows(connection, sql)
       await expectKept('it was changed after the restore')
       await forgetChanges()
@@ -190,10 +218,17 @@ describe('expiry', { timeout: 300_000 }, () => {
 
   it('removes the server and files of an unfinished restore once its run has ended', async () => {
     const input = { source: 'files', recoveryPoint: 'latest', inPlace: true, requestedBy: 'ana' }
-    const open = await stack.client.workflow.start('restore', { taskQueue: 'holdfast', workflowId: 'unfinished', args: [input] })
-    const countOpen = async () => (await stack.client.workflow.count(`WorkflowId = 'unfinished' AND ExecutionStatus = 'Running'`)).count
+    const open = await stack.client.workflow.start('restore', {
+      taskQueue: 'holdfast',
+      workflowId: 'unfinished',
+      args: [input],
+    })
+    const countOpen = async () =>
+      (await stack.client.workflow.count(`WorkflowId = 'unfinished' AND ExecutionStatus = 'Running'`)).count
     await waitFor('the run to be listed', async () => (await countOpen()) === 1)
-    const { recoveryPoint: id, dir: sibling } = (await listRecords()).find(({ source }) => source === 'shop') as InstanceRecord
+    const { recoveryPoint: id, dir: sibling } = (await listRecords()).find(
+      ({ source }) => source === 'shop',
+    ) as InstanceRecord
     const dir = join(dirname(sibling), 'restore-unfinished')
     const context = { ...createSilentContext(), runId: open.firstExecutionRunId } as AttemptContext
     const { manifest, artifacts } = await openRecoveryPoint(services, { source: 'shop', id }, context.signal)
@@ -211,11 +246,15 @@ describe('expiry', { timeout: 300_000 }, () => {
     const into = join(dirname(stack.configFile), 'mine')
     const [expiring, kept, own] = [await restore('files'), await restore('files'), await restore('files', { into })]
     expect(await findListed(own)).toMatchObject({ host: 'here', state: 'stored', destination: into })
-    expect(await cli('instance', 'keep', 'files', kept.instance, '--by', 'bo', '--reason', 'audit')).toMatchObject({ code: 0 })
+    expect(await cli('instance', 'keep', 'files', kept.instance, '--by', 'bo', '--reason', 'audit')).toMatchObject({
+      code: 0,
+    })
     await expireAfter(25)
     expect([expiring, kept, own].map(({ dir }) => existsSync(dir))).toEqual([false, true, false])
     expect(await readFile(join(into, 'a.txt'), 'utf8')).toBe('a')
-    expect((await cli('instance', 'list', 'files')).stdout).toContain('on here: stored, kept, because bo asked for it: audit')
+    expect((await cli('instance', 'list', 'files')).stdout).toContain(
+      'on here: stored, kept, because bo asked for it: audit',
+    )
   })
 
   it.skipIf(process.getuid?.() !== 0)('ignores a record that another user wrote', async () => {
@@ -230,8 +269,14 @@ describe('expiry', { timeout: 300_000 }, () => {
 
   it('names a host whose worker does not answer', async () => {
     const { sources } = services.config
-    const config = { ...services.config, sources: { ...sources, far: { ...sources['files'], host: 'far' } } } as typeof services.config
+    const config = {
+      ...services.config,
+      sources: { ...sources, far: { ...sources['files'], host: 'far' } },
+    } as typeof services.config
     const { instances, problems } = await listInstances(stack.client, config)
-    expect([instances.length > 0, problems]).toEqual([true, [expect.stringContaining('the instances on far are unknown')]])
+    expect([instances.length > 0, problems]).toEqual([
+      true,
+      [expect.stringContaining('the instances on far are unknown')],
+    ])
   })
 })

@@ -1,4 +1,7 @@
-/** Tests the CLI against a worker with container restrictions: root without CAP_SYS_PTRACE, and repositories that reject writes. */
+/**
+ * Tests the CLI against a worker with container restrictions: root without CAP_SYS_PTRACE, and repositories that reject
+ * writes.
+ */
 import { spawnSync } from 'node:child_process'
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -42,7 +45,13 @@ describe.skipIf(process.getuid?.() !== 0)('a worker without CAP_SYS_PTRACE', () 
     await s3.createBucket('far')
     const env = { SHOP: cluster.connection('shop'), KEY: S3_KEY.accessKeyId, SECRET: S3_KEY.secretAccessKey }
     for (const [name, value] of Object.entries(env)) vi.stubEnv(name, value)
-    const far = { type: 's3', bucket: 'far', endpoint: s3.endpoint, accessKeyId: '${env:KEY}', secretAccessKey: '${env:SECRET}' }
+    const far = {
+      type: 's3',
+      bucket: 'far',
+      endpoint: s3.endpoint,
+      accessKeyId: '${env:KEY}',
+      secretAccessKey: '${env:SECRET}',
+    }
     const sourceIn =
       (repository: string): OpenSample =>
       async () => {
@@ -52,7 +61,10 @@ describe.skipIf(process.getuid?.() !== 0)('a worker without CAP_SYS_PTRACE', () 
       }
     // In its own mount namespace, so that the mounts end with the worker.
     const wrapper = [...(canMount ? ['unshare', '--mount'] : []), 'setpriv', '--bounding-set', '-sys_ptrace']
-    stack = await openSourceStack({ shop: sourceIn('hot'), remote: sourceIn('far') }, { wrapper, repositories: { far } })
+    stack = await openSourceStack(
+      { shop: sourceIn('hot'), remote: sourceIn('far') },
+      { wrapper, repositories: { far } },
+    )
   }, LONG.timeout)
   afterAll(async () => {
     await stack?.close()
@@ -61,7 +73,10 @@ describe.skipIf(process.getuid?.() !== 0)('a worker without CAP_SYS_PTRACE', () 
   })
 
   it('verifies a backup, and stops the scratch server', LONG, async () => {
-    expect(await cli('backup', 'shop', '--verify', 'full')).toMatchObject({ code: 0, output: expect.stringContaining('passed') })
+    expect(await cli('backup', 'shop', '--verify', 'full')).toMatchObject({
+      code: 0,
+      output: expect.stringContaining('passed'),
+    })
     expect(await processesIn(pathOf('scratch'))).toEqual([])
     expect(await listScratchDir(pathOf('scratch'))).toEqual([])
   })
@@ -91,13 +106,19 @@ describe.skipIf(process.getuid?.() !== 0)('a worker without CAP_SYS_PTRACE', () 
     return { code: 3, output: expect.stringMatching(warning) }
   }
 
-  /** Verification and restore succeed with a warning that matches `cause`. Without --no-safety-backup, the restore exits with `exitCode`. */
+  /**
+   * Verification and restore succeed with a warning that matches `cause`. Without --no-safety-backup, the restore exits
+   * with `exitCode`.
+   */
   async function expectRecoveryWithoutWrites(source: string, cause: RegExp, exitCode: number): Promise<void> {
     expect(await cli('verify', source)).toMatchObject(notRecorded(cause))
     await query('update public.orders set n = 8')
     const confirm = /Fingerprint: (\S+)/.exec((await cli('restore', source, '--in-place')).output)?.[1] ?? ''
     const inPlace = ['restore', source, '--in-place', '--confirm', confirm]
-    expect(await cli(...inPlace)).toMatchObject({ code: exitCode, output: expect.stringContaining('--no-safety-backup') })
+    expect(await cli(...inPlace)).toMatchObject({
+      code: exitCode,
+      output: expect.stringContaining('--no-safety-backup'),
+    })
     expect(await query('table public.orders')).toEqual([{ n: 8 }])
     expect(await cli(...inPlace, '--no-safety-backup')).toMatchObject(notRecorded(cause))
     expect(await query('table public.orders')).toEqual([{ n: 7 }])

@@ -57,7 +57,13 @@ describe('holdfast point import', { timeout: 300_000 }, () => {
       const id = `202510${day}_020000_nightly`
       await mkdir(join(backups(), id), { recursive: true })
       await cp(legacyPath, join(backups(), id, 'data'), { recursive: true })
-      const metadata = { id, backup_type: 'nightly', created_at: `2025-10-${day}T02:00:00Z`, schema_version: 2, tags: ['production'] }
+      const metadata = {
+        id,
+        backup_type: 'nightly',
+        created_at: `2025-10-${day}T02:00:00Z`,
+        schema_version: 2,
+        tags: ['production'],
+      }
       await writeFile(join(backups(), id, 'metadata.json'), JSON.stringify(metadata))
     }
     await mkdir(join(backups(), 'half'))
@@ -66,7 +72,11 @@ describe('holdfast point import', { timeout: 300_000 }, () => {
   it('creates recovery points whose IDs and timestamps reflect the original backup time', async () => {
     const done = await cli<ImportResult>('point', 'import', 'legacy', backups())
     expect(done.imported.map(({ id }) => id)).toEqual(['20251017_020000_imported', '20251018_020000_imported'])
-    expect(done).toMatchObject({ alreadyImported: 0, skippedCount: 1, skipped: [{ from: join(backups(), 'half'), damaged: false }] })
+    expect(done).toMatchObject({
+      alreadyImported: 0,
+      skippedCount: 1,
+      skipped: [{ from: join(backups(), 'half'), damaged: false }],
+    })
     const { manifest } = await cli<{ manifest: Manifest }>('point', 'show', 'legacy', '20251018_020000_imported')
     expect(manifest).toMatchObject({
       createdAt: '2025-10-18T02:00:00.000Z',
@@ -93,8 +103,18 @@ describe('holdfast point import', { timeout: 300_000 }, () => {
   })
 
   it('with --dry-run, prints the backups that it would import and skip', async () => {
-    const { stdout } = await holdfast(['--config', stack.configFile, 'point', 'import', 'legacy', backups(), '--dry-run'])
-    expect(stdout).toMatch(/^legacy: 1 would be imported, 1 imported before, 1 skipped\n {2}imported of 2025-10-17T02:00:00.000Z/)
+    const { stdout } = await holdfast([
+      '--config',
+      stack.configFile,
+      'point',
+      'import',
+      'legacy',
+      backups(),
+      '--dry-run',
+    ])
+    expect(stdout).toMatch(
+      /^legacy: 1 would be imported, 1 imported before, 1 skipped\n {2}imported of 2025-10-17T02:00:00.000Z/,
+    )
     expect(stdout).toMatch(/skipped \S+half {2}it has no metadata.json/)
   })
 })
@@ -110,7 +130,11 @@ describe('a RocksDB source', { timeout: 300_000 }, () => {
     expect(done).toMatchObject({ kind: 'manual', verification: { ok: true, depth: 'full' } })
     first = done.id
     const manifest = await manifestOf(first)
-    expect(manifest).toMatchObject({ description: 'Pre-deployment backup', tags: ['deployment', 'production'], schemaVersion: '2' })
+    expect(manifest).toMatchObject({
+      description: 'Pre-deployment backup',
+      tags: ['deployment', 'production'],
+      schemaVersion: '2',
+    })
     expect(manifest.inventory?.['folder']).toMatchObject({ files: manifest.fileCount, bytes: manifest.sizeBytes })
     expect(manifest.inventory?.['folder']?.['checksum']).toMatch(/^[0-9a-f]{64}$/)
     expect(await store().leftovers()).toEqual([])
@@ -132,7 +156,9 @@ describe('a RocksDB source', { timeout: 300_000 }, () => {
     const parent = manifest.parents[0] ?? ''
     expect(storedBytes).toBeLessThan((await manifestOf(parent)).storedBytes)
     const config = ['--config', stack.configFile]
-    expect(await refusal([...config, 'point', 'delete', 'store', parent, '--confirm', parent])).toMatchObject({ code: 'POINT_PROTECTED' })
+    expect(await refusal([...config, 'point', 'delete', 'store', parent, '--confirm', parent])).toMatchObject({
+      code: 'POINT_PROTECTED',
+    })
   })
 
   it('is summarized by stats, and listed by kind and verification status', async () => {
@@ -143,7 +169,14 @@ describe('a RocksDB source', { timeout: 300_000 }, () => {
       unverified_count: 0,
       alerts: [],
     })
-    const listed = await cli<{ points: { id: string }[]; total: number }>('point', 'list', 'store', '--kind', 'manual', '--verified')
+    const listed = await cli<{ points: { id: string }[]; total: number }>(
+      'point',
+      'list',
+      'store',
+      '--kind',
+      'manual',
+      '--verified',
+    )
     expect(listed).toMatchObject({ total: 1, points: [{ id: first, verified: true }] })
   })
 
@@ -158,9 +191,9 @@ describe('a RocksDB source', { timeout: 300_000 }, () => {
     expect(found.files.added.length).toBeGreaterThan(0)
     expect(found.files.same).toBeGreaterThan(0)
     expect(found.facts.map(({ item }) => item)).toContain('folder')
-    expect((await holdfast(['--config', stack.configFile, 'point', 'diff', 'store', first, incremental])).stdout).toMatch(
-      /^store from \S+ to \S+: \d+ files added/,
-    )
+    expect(
+      (await holdfast(['--config', stack.configFile, 'point', 'diff', 'store', first, incremental])).stdout,
+    ).toMatch(/^store from \S+ to \S+: \d+ files added/)
   })
 
   it('is restored with --into to a path that is kept when the instance is discarded', async () => {
@@ -196,17 +229,25 @@ describe('a RocksDB source', { timeout: 300_000 }, () => {
   it('is rolled back by the next worker if the worker dies during a migration', async () => {
     const before = await storeContents(path)
     const input = { source: 'store', schemaVersion: 4, run: 'killing' }
-    const run = await stack.client.workflow.start('migrate', { taskQueue: 'holdfast', workflowId: 'migrate-killed', args: [input] })
+    const run = await stack.client.workflow.start('migrate', {
+      taskQueue: 'holdfast',
+      workflowId: 'migrate-killed',
+      args: [input],
+    })
     await stack.workerEnded
     expect(await storeContents(path)).not.toBe(before)
-    const worker = await startWorkerProcess(dirname(stack.configFile), stack.configFile, { roles: 'control,data,host:here' })
+    const worker = await startWorkerProcess(dirname(stack.configFile), stack.configFile, {
+      roles: 'control,data,host:here',
+    })
     try {
       expect(await awaitFailureDetails(run.result())).toMatchObject({
         code: 'MIGRATION_FAILED',
         message: expect.stringMatching(/store was restored from \d{8}_\d{6}_pre_migration/),
       })
       expect(await storeContents(path)).toBe(before)
-      expect((await readdir(dirname(path))).filter((entry) => !/^(store|restored)$|_pre_restore_/.test(entry))).toEqual([])
+      expect((await readdir(dirname(path))).filter((entry) => !/^(store|restored)$|_pre_restore_/.test(entry))).toEqual(
+        [],
+      )
     } finally {
       await worker.stop()
     }
@@ -223,7 +264,16 @@ describe('a RocksDB source', { timeout: 300_000 }, () => {
     const keys = join(dirname(stack.configFile), 'keys')
     const [identity = ''] = (await readdir(keys)).filter((name) => !name.endsWith('.pem'))
     const repository = `folder:${join(dirname(stack.configFile), 'hot')}`
-    const args = ['--repository', repository, '--identity', join(keys, identity), '--public-key', `test=${key}`, '--into', into]
+    const args = [
+      '--repository',
+      repository,
+      '--identity',
+      join(keys, identity),
+      '--public-key',
+      `test=${key}`,
+      '--into',
+      into,
+    ]
     const { files } = await answer<{ files: string[] }>(['restore', '--offline', 'store', first, ...args])
     expect(files.length).toBeGreaterThan(3)
     expect((await run({ program: LDB, args: [`--db=${into}`, 'get', 'k1'] })).stdout.trim()).toBe('v1')

@@ -1,4 +1,7 @@
-/** Tests a source with `allDatabases` on a real server: discovery, names, dropped databases, outages and a second worker. */
+/**
+ * Tests a source with `allDatabases` on a real server: discovery, names, dropped databases, outages and a second
+ * worker.
+ */
 import { appendFile, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
@@ -26,17 +29,29 @@ let daemon: Awaited<ReturnType<typeof startDaemon>> | undefined
 
 const cli = (...args: string[]) => ['--config', file, ...args]
 const start = (name: string, ...args: string[]) =>
-  startDaemon({ program: HOLDFAST, args: cli(...args), env: { TMPDIR: dir, MARKER: 'shop' } }, { logFile: join(dir, `${name}.log`) })
+  startDaemon(
+    { program: HOLDFAST, args: cli(...args), env: { TMPDIR: dir, MARKER: 'shop' } },
+    { logFile: join(dir, `${name}.log`) },
+  )
 const readStatus = async (): Promise<Overview> => JSON.parse((await holdfast(cli('status', '--json'))).stdout)
 const listProblems = async () => (await readStatus()).reasons.map(({ code, subject }) => `${code} ${subject}`)
-const listVerified = async () => (await readStatus()).sources.flatMap(({ source, verified }) => (verified ? source : [])).sort()
+const listVerified = async () =>
+  (await readStatus()).sources.flatMap(({ source, verified }) => (verified ? source : [])).sort()
 const listNames = async () => {
   const { databases } = await answer<{ databases: { database: string; source: string }[] }>(cli('database', 'list'))
   return Object.fromEntries(databases.map(({ database, source }) => [database, source]))
 }
 const restoreOffline = (source: string, into: string) =>
   answer(
-    cli('restore', source, '--offline', '--server', `host=127.0.0.1 port=${cluster.port} user=postgres dbname=postgres`, '--into', into),
+    cli(
+      'restore',
+      source,
+      '--offline',
+      '--server',
+      `host=127.0.0.1 port=${cluster.port} user=postgres dbname=postgres`,
+      '--into',
+      into,
+    ),
   )
 /** `up` looks for databases after each reload, which saves the wait for its next round. */
 const triggerDiscovery = () => appendFile(file, '#\n')
@@ -77,8 +92,18 @@ afterAll(async () => {
 describe('a server source', { timeout: 240_000 }, () => {
   it('verifies a backup of a new database without a change of the file, and skips the databases that need none', async () => {
     await expect.poll(() => readFile(join(dir, 'up.log'), 'utf8'), WAIT).toContain('shop: the first backup is verified')
-    const skipped = ['test_1', 'shop_pre_restore_20260115_120000', 'shop_restore_20260115_120000_manual', 'holdfast_drill_0123456789ab_1']
-    for (const name of [...skipped, 'closed allow_connections false', 'model is_template true', quoteIdentifier(ODD_NAME)])
+    const skipped = [
+      'test_1',
+      'shop_pre_restore_20260115_120000',
+      'shop_restore_20260115_120000_manual',
+      'holdfast_drill_0123456789ab_1',
+    ]
+    for (const name of [
+      ...skipped,
+      'closed allow_connections false',
+      'model is_template true',
+      quoteIdentifier(ODD_NAME),
+    ])
       await cluster.query(`create database ${name}`)
     await cluster.query('create table marker (id int)', ODD_NAME)
 
@@ -104,7 +129,9 @@ describe('a server source', { timeout: 240_000 }, () => {
     await cluster.query('drop database shop with (force)', 'postgres')
     await triggerDiscovery()
     await expect.poll(listProblems, WAIT).toEqual(['databaseDropped shop'])
-    await expect.poll(async () => (await listScheduled()).filter((id) => id.startsWith('holdfast/shop/')), WAIT).toEqual([])
+    await expect
+      .poll(async () => (await listScheduled()).filter((id) => id.startsWith('holdfast/shop/')), WAIT)
+      .toEqual([])
 
     await answer(cli('accept', 'drop', 'shop', '--reason', 'retired'))
     expect(await listProblems()).toEqual([])
@@ -129,7 +156,11 @@ describe('a server source', { timeout: 240_000 }, () => {
 
   it('keeps backing up a database of which an ordinary source selects only a part', async () => {
     await editConfig(({ sources }) => {
-      sources.lens = { ...sources.own, connection: `host=localhost port=${cluster.port} user=backup dbname=shop`, schemas: ['public'] }
+      sources.lens = {
+        ...sources.own,
+        connection: `host=localhost port=${cluster.port} user=backup dbname=shop`,
+        schemas: ['public'],
+      }
     })
     await answer(cli('apply'))
     expect(await listNames()).toEqual({ shop: 'shop', [ODD_NAME]: ODD_SOURCE })
@@ -141,13 +172,18 @@ describe('a server source', { timeout: 240_000 }, () => {
     const folder = join(dir, 'repository/holdfast/databases/v1/all-databases')
     await daemon?.stop({ graceMs: 60_000 })
     for (const name of await readdir(folder))
-      await writeFile(join(folder, name), (await readFile(join(folder, name), 'utf8')).replace('"source":"shop"', '"source":"forged"'))
+      await writeFile(
+        join(folder, name),
+        (await readFile(join(folder, name), 'utf8')).replace('"source":"shop"', '"source":"forged"'),
+      )
     expect(await listNames()).toEqual({})
 
     // This database sorts first, and its name maps to a source that has the backups of another.
     await cluster.query(`create database "!${ODD_SOURCE}"`)
     daemon = await start('up', 'up', '--port', String(await freePort()))
-    await expect.poll(listNames, WAIT).toEqual({ shop: 'shop', [ODD_NAME]: ODD_SOURCE, [`!${ODD_SOURCE}`]: `${ODD_SOURCE}-2` })
+    await expect
+      .poll(listNames, WAIT)
+      .toEqual({ shop: 'shop', [ODD_NAME]: ODD_SOURCE, [`!${ODD_SOURCE}`]: `${ODD_SOURCE}-2` })
   })
 
   it('lets a second worker back up a database that was discovered after its start', async () => {
@@ -176,7 +212,9 @@ describe('a server source', { timeout: 240_000 }, () => {
   })
 })
 
-it('names the databases without a backup if they are listed one by one, unless the server is down', { timeout: 120_000 }, async () => {
+it('names the databases without a backup if they are listed one by one, unless the server is down', {
+  timeout: 120_000,
+}, async () => {
   file = join(dir, 'listed/holdfast.yaml')
   await answer(cli('init', '--one-by-one', '--connection', `postgres://backup@127.0.0.1:${cluster.port}/`))
   await editConfig((config) => Object.assign(config.temporal, { address }))
@@ -190,8 +228,12 @@ it('names the databases without a backup if they are listed one by one, unless t
 
   const listPartial = async () => (await readStatus()).reasons.filter(({ code }) => code === 'databasesPartial')
   await editConfig(({ sources }) => Object.assign(sources.shop, { schemas: ['public'] }))
-  expect(await listPartial()).toMatchObject([{ subject: 'shop', text: expect.stringContaining('Only selected schemas or tables of shop') }])
-  expect((await holdfast(cli('doctor', '--only', 'servers'))).stdout).toContain('only selected schemas or tables of shop')
+  expect(await listPartial()).toMatchObject([
+    { subject: 'shop', text: expect.stringContaining('Only selected schemas or tables of shop') },
+  ])
+  expect((await holdfast(cli('doctor', '--only', 'servers'))).stdout).toContain(
+    'only selected schemas or tables of shop',
+  )
   await editConfig(({ sources }) => Object.assign(sources.shop, { ignoreDatabases: ['shop'] }))
   expect(await listPartial()).toEqual([])
 

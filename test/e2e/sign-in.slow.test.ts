@@ -1,4 +1,7 @@
-/** Tests the sign-in pages in a real browser, which enforces the Content Security Policy and SameSite, with a real OIDC provider. */
+/**
+ * Tests the sign-in pages in a real browser, which enforces the Content Security Policy and SameSite, with a real OIDC
+ * provider.
+ */
 import type { Browser } from 'playwright-core'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { openSamplePage, type SamplePage } from '../../scripts/sample-page.ts'
@@ -15,8 +18,16 @@ let url: string
 beforeAll(async () => {
   const port = await freePort()
   const redirectUrl = `http://127.0.0.1:${port}/sign-in/oidc/callback`
-  provider = await startOidcProvider(redirectUrl, { ana: { email: 'ana@example.com', email_verified: true, groups: ['dba'] } })
-  const oidc = { issuer: provider.issuer, clientId: 'holdfast', clientSecret: CLIENT_SECRET, redirectUrl, groups: { dba: 'operator' } }
+  provider = await startOidcProvider(redirectUrl, {
+    ana: { email: 'ana@example.com', email_verified: true, groups: ['dba'] },
+  })
+  const oidc = {
+    issuer: provider.issuer,
+    clientId: 'holdfast',
+    clientSecret: CLIENT_SECRET,
+    redirectUrl,
+    groups: { dba: 'operator' },
+  }
   server = await openSamplePage(() => ({}), { config: JSON.stringify({ access: { oidc } }) })
   url = await server.server.listen({ host: '127.0.0.1', port })
   browser = await openBrowser()

@@ -1,4 +1,7 @@
-/** Tests real servers behind a proxy that goes silent. Without the circuit breaker, each request would wait for minutes or forever. */
+/**
+ * Tests real servers behind a proxy that goes silent. Without the circuit breaker, each request would wait for minutes
+ * or forever.
+ */
 import { randomBytes } from 'node:crypto'
 import { mkdir, mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -57,7 +60,9 @@ async function interrupt(bare: Store, proxy: StallingProxy): Promise<void> {
   const download = await store.get('large')
   const upload = await store.startUpload('upload')
   proxy.stallAt(...EVERYTHING)
-  const requests = [store.head('large'), listObjects(store, '')].map((request) => expect(request).rejects.toMatchObject(SILENT))
+  const requests = [store.head('large'), listObjects(store, '')].map((request) =>
+    expect(request).rejects.toMatchObject(SILENT),
+  )
   const part = upload.part(1, BODY.subarray(0, 100))
   await Promise.all([...requests, expect(download.toArray()).rejects.toMatchObject(SILENT)])
 
@@ -83,19 +88,29 @@ test.concurrent('an SSH store gives up on a silent server, but continues an uplo
   stops.push(stop)
   const proxy = await startProxy(access.port)
   const knownHostsFile = join(dir, 'known_hosts')
-  await writeFile(knownHostsFile, (await readFile(access.knownHostsFile, 'utf8')).replaceAll(`:${access.port}`, `:${proxy.port}`))
-  await interrupt(createSshStore({ type: 'ssh', path: join(dir, 'far'), ...access, port: proxy.port, knownHostsFile }), proxy)
+  await writeFile(
+    knownHostsFile,
+    (await readFile(access.knownHostsFile, 'utf8')).replaceAll(`:${access.port}`, `:${proxy.port}`),
+  )
+  await interrupt(
+    createSshStore({ type: 'ssh', path: join(dir, 'far'), ...access, port: proxy.port, knownHostsFile }),
+    proxy,
+  )
 })
 
 test.concurrent('a query on a site may be slow, but fails if the server goes silent', async () => {
   const cluster = await createCluster()
   stops.push(() => cluster.destroy())
   const proxy = await startProxy(cluster.port)
-  const at = (port: number) => ({ address: '127.0.0.1', port, database: { user: 'postgres', dbname: 'postgres' } }) as Site
+  const at = (port: number) =>
+    ({ address: '127.0.0.1', port, database: { user: 'postgres', dbname: 'postgres' } }) as Site
   proxy.stallAt(/pg_sleep/, { everything: true })
   await Promise.all([
     expect(querySite(at(cluster.port), 'select pg_sleep(11)')).resolves.toHaveLength(1),
-    expect(querySite(at(proxy.port), 'select pg_sleep(1)')).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE', ...SILENT }),
+    expect(querySite(at(proxy.port), 'select pg_sleep(1)')).rejects.toMatchObject({
+      code: 'SOURCE_UNREACHABLE',
+      ...SILENT,
+    }),
   ])
 })
 
@@ -106,7 +121,13 @@ test.concurrent('status answers from the other repository if Temporal and one re
   // The proxy forwards the first bytes that it receives.
   await fetch(`http://${address}`, { signal: AbortSignal.timeout(1_000) }).catch(() => {})
   await mkdir(join(dir, 'dr'))
-  const main = { type: 's3', bucket: 'backups', endpoint: `http://${address}`, accessKeyId: 'a', secretAccessKey: '${env:SECRET}' }
+  const main = {
+    type: 's3',
+    bucket: 'backups',
+    endpoint: `http://${address}`,
+    accessKeyId: 'a',
+    secretAccessKey: '${env:SECRET}',
+  }
   const settings = {
     temporal: { address },
     repositories: { main, dr: { type: 'folder', path: join(dir, 'dr') } },
@@ -116,7 +137,10 @@ test.concurrent('status answers from the other repository if Temporal and one re
   }
   await writeFile(join(dir, 'holdfast.yaml'), JSON.stringify(settings))
   for (const _ of ['first', 'marked']) {
-    const { stdout } = await holdfast(['--json', '--config', join(dir, 'holdfast.yaml'), 'status'], { ...OWN_PROCESS, SECRET: 'b' })
+    const { stdout } = await holdfast(['--json', '--config', join(dir, 'holdfast.yaml'), 'status'], {
+      ...OWN_PROCESS,
+      SECRET: 'b',
+    })
     expect(JSON.parse(stdout)).toMatchObject({
       temporal: expect.stringContaining('the connection timed out'),
       unreachable: { main: SILENT.message },
@@ -127,7 +151,11 @@ test.concurrent('status answers from the other repository if Temporal and one re
 test.concurrent('a restore uses the replica of a silent repository, which gets the audit record when it returns', async () => {
   const home = join(dir, 'worker')
   await mkdir(join(home, 'data'), { recursive: true })
-  for (const [name, text] of Object.entries({ 'data/a': 'rows', 'signing.pem': SIGNING.privateKeyPem, secret: s3.secretAccessKey }))
+  for (const [name, text] of Object.entries({
+    'data/a': 'rows',
+    'signing.pem': SIGNING.privateKeyPem,
+    secret: s3.secretAccessKey,
+  }))
     await writeFile(join(home, name), text, { mode: 0o600 })
   const [stage, proxy, identity] = await Promise.all([openStage(), startProxy(s3.port), makeIdentity(home)])
   stops.push(() => stage.close())
@@ -137,8 +165,14 @@ test.concurrent('a restore uses the replica of a silent repository, which gets t
     temporal: stage.temporal,
     repositories: { main, dr: { type: 'folder', path: join(home, 'dr') } },
     encryption: { recipients: [identity.recipient], identityFile: identity.file },
-    signing: { keyId: SIGNING.keyId, privateKeyFile: 'signing.pem', publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
-    sources: { orders: { driver: 'files', root: join(home, 'data'), scratchDir: home, repository: 'main', replicas: ['dr'] } },
+    signing: {
+      keyId: SIGNING.keyId,
+      privateKeyFile: 'signing.pem',
+      publicKeys: { [SIGNING.keyId]: SIGNING.publicKey },
+    },
+    sources: {
+      orders: { driver: 'files', root: join(home, 'data'), scratchDir: home, repository: 'main', replicas: ['dr'] },
+    },
   }
   await writeFile(join(home, 'holdfast.yaml'), stringify(settings))
   const config = ['--config', await initRepositories(join(home, 'holdfast.yaml'))] as const
@@ -150,14 +184,19 @@ test.concurrent('a restore uses the replica of a silent repository, which gets t
   const restored = await holdfast([...config, '--json', 'restore', 'orders', 'latest'])
   expect(JSON.parse(restored.stdout)).not.toHaveProperty('recordMissing')
   expect(restored.stdout).toContain('does not answer')
-  expect(await answer([...config, 'report', 'latest'])).toMatchObject({ workflow: 'restore', evidence: { repository: 'dr' } })
+  expect(await answer([...config, 'report', 'latest'])).toMatchObject({
+    workflow: 'restore',
+    evidence: { repository: 'dr' },
+  })
   expect(await answer([...config, 'audit', 'verify'], 8)).toMatchObject({ ok: false })
 
   proxy.recover()
   proxy.disconnect()
   const isCopied = async () => {
     const { chains }: AuditIntegrity = JSON.parse((await holdfast([...config, '--json', 'audit', 'verify'])).stdout)
-    return chains.length > 0 && chains.every(({ records, copies }) => copies['main'] === records && copies['dr'] === records)
+    return (
+      chains.length > 0 && chains.every(({ records, copies }) => copies['main'] === records && copies['dr'] === records)
+    )
   }
   await until(isCopied, { timeoutMs: 120_000, everyMs: 1_000, label: 'all copies' })
 })

@@ -17,14 +17,21 @@ let shop: Shop
 let stack: SourceStack
 let root: string
 
-const sample = (driver: string, config: object) => ({ driver, config, env: {}, close: async () => {} }) as unknown as SampleSource
+const sample = (driver: string, config: object) =>
+  ({ driver, config, env: {}, close: async () => {} }) as unknown as SampleSource
 const on = (...args: string[]) => ['--config', stack.configFile, ...args]
 const findObjects = async (source: string, id: string, pattern: string) =>
   (await Array.fromAsync(glob(join(dirname(stack.configFile), 'hot/holdfast/v1', source, id, 'data', pattern)))).sort()
 
-/** Restores with --skip-unrestorable, and returns the folder with the restored data and the names in the list of damaged items. */
+/**
+ * Restores with --skip-unrestorable, and returns the folder with the restored data and the names in the list of damaged
+ * items.
+ */
 async function restoreIntactPart(...args: string[]) {
-  const { connection = '', warnings = [] } = await answer<RestoreReport>(on('restore', ...args, '--skip-unrestorable'), 3)
+  const { connection = '', warnings = [] } = await answer<RestoreReport>(
+    on('restore', ...args, '--skip-unrestorable'),
+    3,
+  )
   const [, list = ''] = /The complete list is in (\S+)/.exec(warnings.map(formatWarning).join('\n')) ?? []
   return { folder: connection, lost: (await readFile(list, 'utf8')).trim().split('\n') }
 }
@@ -71,7 +78,8 @@ it('returns every intact file of a full backup and of its delta, by the command 
     expect([...restored, ...lost.filter((name) => name.startsWith('media/'))].sort()).toEqual(
       [...names, ...(isDelta ? ['media/00-new'] : [])].sort(),
     )
-    for (const name of restored) expect((await readFile(join(folder, name))).equals(await readFile(join(root, name))), name).toBe(true)
+    for (const name of restored)
+      expect((await readFile(join(folder, name))).equals(await readFile(join(root, name))), name).toBe(true)
   }
 })
 

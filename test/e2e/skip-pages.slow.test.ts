@@ -1,4 +1,7 @@
-/** Takes deltas that skip pages with a real worker, and checks what happens when a later backup finds that they were wrong. */
+/**
+ * Takes deltas that skip pages with a real worker, and checks what happens when a later backup finds that they were
+ * wrong.
+ */
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import type { SampleSource } from '../../scripts/sources/sample.ts'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
@@ -22,8 +25,15 @@ beforeAll(async () => {
   await cluster.query('create database blog template postgres')
   const config = { connection: '${env:SHOP}', autoVerify: false }
   const sample = { driver: 'postgres-logical', config, env: { SHOP: cluster.connection() }, close: async () => {} }
-  const blog = { ...sample, config: { ...config, connection: '${env:BLOG}' }, env: { BLOG: cluster.connection('blog') } }
-  stack = await openSourceStack({ shop: async () => sample as unknown as SampleSource, blog: async () => blog as unknown as SampleSource })
+  const blog = {
+    ...sample,
+    config: { ...config, connection: '${env:BLOG}' },
+    env: { BLOG: cluster.connection('blog') },
+  }
+  stack = await openSourceStack({
+    shop: async () => sample as unknown as SampleSource,
+    blog: async () => blog as unknown as SampleSource,
+  })
 })
 afterAll(async () => {
   await stack?.close()
@@ -35,7 +45,9 @@ it('raises a P1, marks the deltas for good and stops skipping if a page that loo
   const full = await backUp()
   await updateInvisibly(cluster.query, 't', `note = 'hidden'`, 'n = 77')
   const wrong = await backUp()
-  expect(await cli('point', 'show', 'shop', wrong.id)).toMatch(/read .* from the server, and skipped \d+ unchanged pages/)
+  expect(await cli('point', 'show', 'shop', wrong.id)).toMatch(
+    /read .* from the server, and skipped \d+ unchanged pages/,
+  )
 
   const found = await backUp({ kind: 'full' })
   const text = `${found.id} found changes to public.t in pages that looked unchanged, so the deltas of ${full.id} may lack them`
@@ -44,11 +56,17 @@ it('raises a P1, marks the deltas for good and stops skipping if a page that loo
   expect(later.parents).toEqual([found.id])
   expect(await cli('point', 'show', 'shop', later.id)).toContain(`skipping pages is turned off: ${text}`)
 
-  expect((await refusal(['--config', stack.configFile, 'verify', 'shop', wrong.id])).message).toContain('pages that looked unchanged')
+  expect((await refusal(['--config', stack.configFile, 'verify', 'shop', wrong.id])).message).toContain(
+    'pages that looked unchanged',
+  )
   const { points }: { points: PointSummary[] } = JSON.parse(await cli('point', 'list', 'shop', '--json'))
-  expect(points.filter(({ verification }) => verification?.ok === false)).toMatchObject([{ id: wrong.id, verified: false }])
+  expect(points.filter(({ verification }) => verification?.ok === false)).toMatchObject([
+    { id: wrong.id, verified: false },
+  ])
   const overview: Overview = JSON.parse(await cli('status', '--json'))
-  const incident = healthIncidents(overview, await loadConfig(stack.configFile), new Map()).find(({ id }) => id === 'pages/shop')
+  const incident = healthIncidents(overview, await loadConfig(stack.configFile), new Map()).find(
+    ({ id }) => id === 'pages/shop',
+  )
   expect(incident && INCIDENT_KINDS[incident.kind]).toBe('P1')
   expect(incident?.text.summary).toContain(text)
 })
@@ -61,15 +79,24 @@ it('has the same consequences if the sample of a delta finds the page', async ()
   const wrong = await backUp()
   const found = await backUp({ verify: 'full' })
   const text = `${found.id} found changes to public.t in pages that looked unchanged, so the deltas of ${full.id} may lack them`
-  expect(found).toMatchObject({ outcome: 'degraded', parents: [full.id], warnings: [{ message: text }], verification: { ok: true } })
+  expect(found).toMatchObject({
+    outcome: 'degraded',
+    parents: [full.id],
+    warnings: [{ message: text }],
+    verification: { ok: true },
+  })
 
   const next = await backUp()
   const later = await backUp()
   expect([next.parents, later.parents]).toEqual([undefined, [next.id]])
   expect(await cli('point', 'show', 'blog', later.id)).toContain(`skipping pages is turned off: ${text}`)
   const { points }: { points: PointSummary[] } = JSON.parse(await cli('point', 'list', 'blog', '--json'))
-  expect(points.filter(({ verification }) => verification?.ok === false)).toMatchObject([{ id: wrong.id, verified: false }])
+  expect(points.filter(({ verification }) => verification?.ok === false)).toMatchObject([
+    { id: wrong.id, verified: false },
+  ])
   const overview: Overview = JSON.parse(await cli('status', '--json'))
-  const incident = healthIncidents(overview, await loadConfig(stack.configFile), new Map()).find(({ id }) => id === 'pages/blog')
+  const incident = healthIncidents(overview, await loadConfig(stack.configFile), new Map()).find(
+    ({ id }) => id === 'pages/blog',
+  )
   expect(incident && INCIDENT_KINDS[incident.kind]).toBe('P1')
 })

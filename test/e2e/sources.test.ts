@@ -1,4 +1,6 @@
-/** Runs every kind of source through the real workflows: back up, verify, destroy, restore, and compare the contents. */
+/**
+ * Runs every kind of source through the real workflows: back up, verify, destroy, restore, and compare the contents.
+ */
 import { dirname, join } from 'node:path'
 import { DefaultLogger, Runtime } from '@temporalio/worker'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
@@ -18,7 +20,9 @@ const STORIES = [
 
 let stack: SourceStack
 beforeAll(async () => {
-  const standIns = await Promise.all(Object.entries(STAND_INS).map(async ([name, open]) => [name, await open()] as const))
+  const standIns = await Promise.all(
+    Object.entries(STAND_INS).map(async ([name, open]) => [name, await open()] as const),
+  )
   const samples = await Promise.all(Object.entries(SAMPLES).map(async ([name, open]) => [name, await open()] as const))
   stack = await openSourceStack(Object.fromEntries([...samples, ...standIns]))
 }, 600_000)

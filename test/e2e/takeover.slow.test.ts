@@ -1,4 +1,7 @@
-/** Two control planes share the repositories of one installation: real Temporal servers, workers and folder repositories. */
+/**
+ * Two control planes share the repositories of one installation: real Temporal servers, workers and folder
+ * repositories.
+ */
 import { cp, mkdir, mkdtemp, readdir, readFile, rename, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -22,7 +25,10 @@ const RECORDS = 'holdfast/takeovers'
 const cleanup = createCleanup()
 afterAll(() => cleanup.end())
 
-/** Creates the repositories `hot` and `dr`, two Temporal servers, and a function that writes the configuration of a machine. */
+/**
+ * Creates the repositories `hot` and `dr`, two Temporal servers, and a function that writes the configuration of a
+ * machine.
+ */
 async function createInstallation(source: object) {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-takeover-'))
   cleanup.add(() => rm(dir, { recursive: true, force: true }))
@@ -34,7 +40,10 @@ async function createInstallation(source: object) {
 
   const template = join(dir, 'holdfast.yaml')
   await answer(['init', '--no-connection', '--config', template, '--keys', join(dir, 'keys')])
-  const repositories = { hot: { type: 'folder', path: join(dir, 'hot') }, dr: { type: 'folder', path: join(dir, 'dr') } }
+  const repositories = {
+    hot: { type: 'folder', path: join(dir, 'hot') },
+    dr: { type: 'folder', path: join(dir, 'dr') },
+  }
   const schedules = { scheduled: { calendar: getPostponedCalendar() }, retention: { calendar: getPostponedCalendar() } }
   const settings = {
     ...parse(await readFile(template, 'utf8')),
@@ -53,7 +62,8 @@ async function createInstallation(source: object) {
     await cp(join(dir, 'keys'), join(dir, name, 'keys'), { recursive: true })
     return (...args: string[]) => [...args, '--config', file]
   }
-  const listAnnouncements = () => receiver.received.filter(({ body }) => body.title === 'Another control plane has taken over')
+  const listAnnouncements = () =>
+    receiver.received.filter(({ body }) => body.title === 'Another control plane has taken over')
   return { dir, east, west, receiver, addMachine, listAnnouncements }
 }
 
@@ -65,10 +75,12 @@ function keep(server: RunningUp): RunningUp {
   return server
 }
 
-const call = <T>(server: TemporalEndpoint, use: (client: Client) => Promise<T>) => withShortConnection(server, 60_000, use)
+const call = <T>(server: TemporalEndpoint, use: (client: Client) => Promise<T>) =>
+  withShortConnection(server, 60_000, use)
 const listSchedules = async (server: TemporalEndpoint) =>
   (await call(server, ({ schedule }) => Array.fromAsync(schedule.list()))).map(({ scheduleId }) => scheduleId).sort()
-const listIds = async (machine: Machine) => (await answer<PointListing>(machine('point', 'list', 'uploads'))).points.map(({ id }) => id)
+const listIds = async (machine: Machine) =>
+  (await answer<PointListing>(machine('point', 'list', 'uploads'))).points.map(({ id }) => id)
 const listReasons = async (machine: Machine) =>
   (JSON.parse((await holdfast(machine('status', '--json'))).stdout) as Overview).reasons.map(({ code }) => code)
 
@@ -100,14 +112,19 @@ describe('take-over --here', { timeout: 300_000 }, () => {
 
     // An unsigned file in place of the record hides it, and keeps the new control plane from writing it again.
     const hidden = await Promise.all(
-      ['hot', 'dr'].map(async (name) => join(dir, name, RECORDS, 'v1', ...(await readdir(join(dir, name, RECORDS, 'v1'))))),
+      ['hot', 'dr'].map(async (name) =>
+        join(dir, name, RECORDS, 'v1', ...(await readdir(join(dir, name, RECORDS, 'v1')))),
+      ),
     )
     for (const file of hidden) {
       await rename(file, `${file}.hidden`)
       await writeFile(file, '{}')
     }
     keep(await startServer(old('worker')))
-    expect(await refusal(old('prune', 'uploads'))).toMatchObject({ code: 'TAKEN_OVER', message: expect.stringContaining(ids.at(-1) ?? '') })
+    expect(await refusal(old('prune', 'uploads'))).toMatchObject({
+      code: 'TAKEN_OVER',
+      message: expect.stringContaining(ids.at(-1) ?? ''),
+    })
     await holdfast(old('backup', 'uploads'))
     const after = await listIds(next)
     expect(after).toEqual(expect.arrayContaining(ids))
@@ -117,7 +134,10 @@ describe('take-over --here', { timeout: 300_000 }, () => {
     await call(installation.east, ({ schedule }) => schedule.getHandle('holdfast/uploads/retention').pause())
     await expect
       .poll(
-        async () => (await call(installation.east, ({ schedule }) => Array.fromAsync(schedule.list()))).some(({ state }) => state.paused),
+        async () =>
+          (await call(installation.east, ({ schedule }) => Array.fromAsync(schedule.list()))).some(
+            ({ state }) => state.paused,
+          ),
         WAIT,
       )
       .toBe(true)
@@ -133,10 +153,15 @@ describe('take-over --here', { timeout: 300_000 }, () => {
     expect(await listReasons(old)).toContain('takenOver')
     expect(await listReasons(old)).not.toContain('scheduleMissing')
     expect(await listReasons(next)).not.toContain('takenOver')
-    expect(await refusal(old('apply'))).toMatchObject({ code: 'TAKEN_OVER', next: expect.stringContaining('take-over --here') })
+    expect(await refusal(old('apply'))).toMatchObject({
+      code: 'TAKEN_OVER',
+      next: expect.stringContaining('take-over --here'),
+    })
 
     const { instance } = await answer<{ instance: string }>(old('restore', 'uploads'))
-    expect(await readdir(join(tmpdir(), instance), { recursive: true })).toContainEqual(expect.stringContaining('invoice.txt'))
+    expect(await readdir(join(tmpdir(), instance), { recursive: true })).toContainEqual(
+      expect.stringContaining('invoice.txt'),
+    )
     await answer(old('instance', 'discard', 'uploads', instance))
 
     // The status has a problem, which the owner of the repositories would report.
@@ -176,7 +201,9 @@ it('keeps holdfast up in charge after it has lost its state, but not after a tak
   await rm(join(dir, 'single/state'), { recursive: true })
 
   const second = await startUp()
-  await expect.poll(() => call(temporal, readOwnership), WAIT).toMatchObject({ own: { number: 1 }, replacedBy: undefined })
+  await expect
+    .poll(() => call(temporal, readOwnership), WAIT)
+    .toMatchObject({ own: { number: 1 }, replacedBy: undefined })
   await expect.poll(() => listSchedules(temporal), WAIT).toContain('holdfast/uploads/scheduled')
 
   await answer((await addMachine('other', { address: west.address }))('take-over', '--here'))
@@ -208,7 +235,10 @@ describe('take-over', { timeout: 300_000 }, () => {
     }
     await answer(machines.control('apply'))
     ;[control, host] = (
-      await Promise.all([startServer(machines.control('worker')), startServer(machines.database('worker', '--roles', 'host:db2'))])
+      await Promise.all([
+        startServer(machines.control('worker')),
+        startServer(machines.database('worker', '--roles', 'host:db2')),
+      ])
     ).map(keep) as [RunningUp, RunningUp]
     await answer(machines.laptop('backup', 'uploads', '--verify', 'full'))
   }, 300_000)
@@ -223,13 +253,18 @@ describe('take-over', { timeout: 300_000 }, () => {
     // The restore waits for its confirmation.
     const workflowId = 'restore/uploads/unconfirmed'
     const args = [{ source: 'uploads', recoveryPoint: 'latest', requestedBy: 'ana', inPlace: true }]
-    await call(installation.east, ({ workflow }) => workflow.start('restore', { workflowId, taskQueue: 'holdfast', args }))
+    await call(installation.east, ({ workflow }) =>
+      workflow.start('restore', { workflowId, taskQueue: 'holdfast', args }),
+    )
     const listRunning = async () =>
       (JSON.parse((await holdfast(machines.laptop('status', '--json'))).stdout) as { running: object[] }).running
     const showRun = async () => (await holdfast(machines.laptop('run', 'show', workflowId))).stdout
     await expect.poll(showRun, WAIT).toContain('holdfast run confirm')
     await expect.poll(listRunning, WAIT).toContainEqual(expect.objectContaining({ workflowId }))
-    expect(await refusal(machines.laptop('take-over', '--no-worker'))).toMatchObject({ code: 'BUSY', object: workflowId })
+    expect(await refusal(machines.laptop('take-over', '--no-worker'))).toMatchObject({
+      code: 'BUSY',
+      object: workflowId,
+    })
     await answer(machines.laptop('run', 'cancel', workflowId))
     await expect.poll(listRunning, WAIT).toEqual([])
   })
@@ -254,7 +289,10 @@ describe('take-over', { timeout: 300_000 }, () => {
   })
 
   it('keeps the number if the command is repeated', async () => {
-    expect(await answer(machines.laptop('take-over', '--no-worker'), 3)).toMatchObject({ takeover: { number: 1 }, terminated: [] })
+    expect(await answer(machines.laptop('take-over', '--no-worker'), 3)).toMatchObject({
+      takeover: { number: 1 },
+      terminated: [],
+    })
   })
 
   it('keeps a restarted worker away from the old Temporal, even if nothing else tells it of the takeover', async () => {
@@ -270,7 +308,10 @@ describe('take-over', { timeout: 300_000 }, () => {
     await writeFile(stateFile, state.replace(west.address, unreachable))
     await writeFile(
       file,
-      text.replace(west.address, unreachable).replace(eastAddress, installation.east.address).replace(join(dir, 'dr'), join(dir, 'none')),
+      text
+        .replace(west.address, unreachable)
+        .replace(eastAddress, installation.east.address)
+        .replace(join(dir, 'dr'), join(dir, 'none')),
     )
     expect(await holdfast(machines.database('worker', '--roles', 'host:db2'))).toMatchObject({
       stderr: expect.stringContaining(`Temporal at ${unreachable} does not answer`),

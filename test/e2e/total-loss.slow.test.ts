@@ -14,7 +14,9 @@ import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
 
 const SAMPLED = ['redis', 'files', 'rocksdb'] as const
 const MEMBERS = ['shop', ...SAMPLED] as const
-const sets = { everything: { sources: ['shop', { name: 'redis', after: ['shop'] }, { name: 'files', after: ['redis'] }, 'rocksdb'] } }
+const sets = {
+  everything: { sources: ['shop', { name: 'redis', after: ['shop'] }, { name: 'files', after: ['redis'] }, 'rocksdb'] },
+}
 
 let home: string
 let stack: SourceStack
@@ -38,7 +40,9 @@ const empty =
     return sample
   }
 const contents = async () =>
-  Object.fromEntries(await Promise.all(MEMBERS.map(async (name) => [name, await stack.samples[name]?.contents()] as const)))
+  Object.fromEntries(
+    await Promise.all(MEMBERS.map(async (name) => [name, await stack.samples[name]?.contents()] as const)),
+  )
 
 describe('a set of sources', { timeout: 600_000 }, () => {
   let before: Record<string, string | undefined>
@@ -100,8 +104,11 @@ describe('a set of sources', { timeout: 600_000 }, () => {
       recoverySet: taken,
       members: [{ source: 'shop' }, { source: 'redis' }, { source: 'files' }, { source: 'rocksdb' }],
     })
-    // The loss of the set is measured only if every source, including the replayed cluster, reports the time of its restored state.
-    expect(done).toMatchObject({ measurement: { rto: { seconds: expect.any(Number) }, rpo: { seconds: expect.any(Number) } } })
+    // The loss of the set is measured only if every source, including the replayed cluster, reports the time of its
+    // restored state.
+    expect(done).toMatchObject({
+      measurement: { rto: { seconds: expect.any(Number) }, rpo: { seconds: expect.any(Number) } },
+    })
     // PostgreSQL also recovers the writes made after the set, because they are in its WAL archive.
     expect(await contents()).toEqual({ ...before, shop })
   })

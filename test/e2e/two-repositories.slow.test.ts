@@ -33,7 +33,10 @@ let root: string
 let dr: string
 const configs = { east: '', west: '' }
 
-/** Skips east while it is lost, as `holdfast pgbackrest archive-push` does, but never catches up. The gap therefore stays. */
+/**
+ * Skips east while it is lost, as `holdfast pgbackrest archive-push` does, but never catches up. The gap therefore
+ * stays.
+ */
 const pushToBoth = () => `${archiveCommand(configs.east, 'shop')}; ${archiveCommand(configs.west, 'shop')}`
 
 beforeAll(async () => {
@@ -84,7 +87,8 @@ afterAll(async () => {
 })
 
 const cli = (...args: string[]) => ['--config', stack.configFile, ...args]
-const backUp = (input: object) => stack.run('backup', { source: 'shop', ...input }) as Promise<BackupResult & { outcome: string }>
+const backUp = (input: object) =>
+  stack.run('backup', { source: 'shop', ...input }) as Promise<BackupResult & { outcome: string }>
 const listBackups = async (site: keyof typeof configs) =>
   (await openStanza({ pgbackrestConfig: configs[site], stanza: 'shop' }).info()).backups
 const listIds = async (site: keyof typeof configs) => (await listBackups(site)).map(({ pointId }) => pointId)
@@ -101,11 +105,22 @@ async function withoutFolder<T>(path: string, action: () => Promise<T>): Promise
 /** Archives the current segment, and waits until west has it. */
 async function archiveWal(): Promise<void> {
   const wal = await queryValue(cluster.connection(), 'select pg_walfile_name(pg_switch_wal())')
-  await until(() => openStanza({ pgbackrestConfig: configs.west, stanza: 'shop' }).hasWal(wal), { timeoutMs: 120_000, label: wal })
+  await until(() => openStanza({ pgbackrestConfig: configs.west, stanza: 'shop' }).hasWal(wal), {
+    timeoutMs: 120_000,
+    label: wal,
+  })
 }
 
-async function readAndDiscard({ connection = '', instance }: { connection?: string; instance?: string }): Promise<string> {
-  return queryValue(connection, NAMES).finally(() => stack.run('discardInstance', { source: 'shop', instance: instance ?? '' }))
+async function readAndDiscard({
+  connection = '',
+  instance,
+}: {
+  connection?: string
+  instance?: string
+}): Promise<string> {
+  return queryValue(connection, NAMES).finally(() =>
+    stack.run('discardInstance', { source: 'shop', instance: instance ?? '' }),
+  )
 }
 
 it('takes and verifies a backup in each repository, and shows both as healthy', async () => {
@@ -113,7 +128,9 @@ it('takes and verifies a backup in each repository, and shows both as healthy', 
   const { storedIn, verification, warnings } = await backUp({ kind: 'incremental', verify: 'restore' })
   expect(storedIn.map(({ repository }) => repository)).toEqual(['hot', 'dr'])
   expect(verification?.ok).toBe(true)
-  expect(warnings).toMatchObject([{ message: expect.stringContaining('a full backup was taken instead of incremental') }])
+  expect(warnings).toMatchObject([
+    { message: expect.stringContaining('a full backup was taken instead of incremental') },
+  ])
   expect((await listBackups('east')).at(-1)).toMatchObject({ pointId: storedIn[0]?.id, type: 'incremental' })
   expect(await listBackups('west')).toMatchObject([{ pointId: storedIn[1]?.id, type: 'full' }])
   const { points } = await answer<{ points: object[] }>(cli('point', 'list', 'shop'))
@@ -130,7 +147,11 @@ it('backs up to west and restores from it while east is lost, and deletes that b
   const { id } = await withoutEast(async () => {
     const run = await startAsChild(stack.client, 'backup', 'after-failover', { source: 'shop', kind: 'post_failover' })
     const result: BackupResult = await run.result()
-    expect(result).toMatchObject({ outcome: 'degraded', repository: 'dr', storedIn: [{ repository: 'dr', id: result.id }] })
+    expect(result).toMatchObject({
+      outcome: 'degraded',
+      repository: 'dr',
+      storedIn: [{ repository: 'dr', id: result.id }],
+    })
     expect(warningsOf(result)).toEqual([expect.stringMatching(/^The repository hot did not receive this backup: /)])
     const restored = await stack.run('restore', { source: 'shop', recoveryPoint: 'latest', requestedBy: 'ana' })
     expect(restored).toMatchObject({ id: result.id, repository: 'dr' })
@@ -140,7 +161,13 @@ it('backs up to west and restores from it while east is lost, and deletes that b
   await stack.run('holdRecoveryPoint', { source: 'shop', recoveryPoint: id, requestedBy: 'ana', reason: 'audit' })
   const deletion = { source: 'shop', recoveryPoint: id, confirm: id, requestedBy: 'ana' }
   await expect(stack.run('deleteRecoveryPoint', deletion)).rejects.toThrow()
-  await stack.run('holdRecoveryPoint', { source: 'shop', recoveryPoint: id, held: false, requestedBy: 'ana', reason: 'done' })
+  await stack.run('holdRecoveryPoint', {
+    source: 'shop',
+    recoveryPoint: id,
+    held: false,
+    requestedBy: 'ana',
+    reason: 'done',
+  })
   expect(await stack.run('deleteRecoveryPoint', deletion)).toMatchObject({ repository: 'dr' })
   expect(await listIds('west')).not.toContain(id)
   expect(await listIds('east')).toEqual(eastBefore)
@@ -151,7 +178,11 @@ it('recovers to the end of the WAL from west if the WAL in east ends earlier', a
     await cluster.query(`insert into orders values ('b')`)
     await archiveWal()
   })
-  const recovered = await stack.run('pointInTimeRecovery', { source: 'shop', target: { endOfLog: true }, switchWal: false })
+  const recovered = await stack.run('pointInTimeRecovery', {
+    source: 'shop',
+    target: { endOfLog: true },
+    switchWal: false,
+  })
   expect(recovered).toMatchObject({ repository: 'dr' })
   expect(await readAndDiscard(recovered)).toBe('a,b')
 })
@@ -160,7 +191,11 @@ it('recovers a table from west if the WAL in east has a gap before the target', 
   const time = await queryValue(cluster.connection(), 'select to_json(clock_timestamp())')
   await cluster.query('create table later ()')
   await archiveWal()
-  const recovered = await stack.run('pointInTimeRecovery', { source: 'shop', target: { time }, tables: ['public.orders'] })
+  const recovered = await stack.run('pointInTimeRecovery', {
+    source: 'shop',
+    target: { time },
+    tables: ['public.orders'],
+  })
   expect(recovered).toMatchObject({ repository: 'dr', tables: [{ rows: 2 }] })
   expect(await readAndDiscard(recovered)).toBe('a,b')
 })
@@ -182,13 +217,19 @@ it('recovers to a time after a timeline switch from west alone, without Temporal
   const said = await withoutEast(() => withoutFolder(join(root, '..', 'hot'), () => holdfast(restore)))
   expect(said.stderr).toBe('')
   const [start = '', connect = ''] = (JSON.parse(said.stdout).next as string[]).filter((line) => !line.startsWith('#'))
-  const query = async (sql: string) => (await run({ program: 'bash', args: ['-c', `${connect} -Atc "${sql}"`], cwd: '/' })).stdout.trim()
+  const query = async (sql: string) =>
+    (await run({ program: 'bash', args: ['-c', `${connect} -Atc "${sql}"`], cwd: '/' })).stdout.trim()
   try {
     await run({ program: 'bash', args: ['-c', start], cwd: '/' })
-    await until(async () => (await query('select pg_is_in_recovery()')) === 'f', { timeoutMs: 120_000, label: 'the end of the recovery' })
+    await until(async () => (await query('select pg_is_in_recovery()')) === 'f', {
+      timeoutMs: 120_000,
+      label: 'the end of the recovery',
+    })
     expect(await query(NAMES)).toBe('a,b,c')
   } finally {
-    await run(postgresCommand('pg_ctl', ['-D', join(into, 'data'), '-m', 'immediate', '-w', 'stop']), { accept: [0, 1] })
+    await run(postgresCommand('pg_ctl', ['-D', join(into, 'data'), '-m', 'immediate', '-w', 'stop']), {
+      accept: [0, 1],
+    })
   }
 })
 
@@ -196,16 +237,30 @@ it('records the backups of both repositories in a recovery set, and stores that 
   const { id, members } = await stack.run('backupSet', { set: 'all' })
   const [west] = (await listIds('west')).slice(-1)
   expect(members).toMatchObject([{ id: (await listIds('east')).at(-1) }])
-  expect(await readFile(join(dr, `${SETS_PREFIX}${id}.json`), 'utf8')).toMatch(new RegExp(`"alternatives":\\s*\\[\\s*"${west}"`))
+  expect(await readFile(join(dr, `${SETS_PREFIX}${id}.json`), 'utf8')).toMatch(
+    new RegExp(`"alternatives":\\s*\\[\\s*"${west}"`),
+  )
 })
 
 it('backs up files to the replica while the own repository is missing, protects those backups, and copies them back later', async () => {
   const source = 'uploads'
-  const locate = async () => (await answer<{ points: { id: string; repositories: string[] }[] }>(cli('point', 'list', source))).points
+  const locate = async () =>
+    (await answer<{ points: { id: string; repositories: string[] }[] }>(cli('point', 'list', source))).points
   await backUp({ source })
-  const [first, second] = await withoutFolder(join(root, '..', 'hot'), async () => [await backUp({ source }), await backUp({ source })])
-  expect(second).toMatchObject({ outcome: 'degraded', repository: 'dr', storedIn: [{ repository: 'dr', id: second?.id }] })
-  expect(await stack.run('verifyRestore', { source, depth: 'read' })).toMatchObject({ ok: true, id: second?.id, repository: 'dr' })
+  const [first, second] = await withoutFolder(join(root, '..', 'hot'), async () => [
+    await backUp({ source }),
+    await backUp({ source }),
+  ])
+  expect(second).toMatchObject({
+    outcome: 'degraded',
+    repository: 'dr',
+    storedIn: [{ repository: 'dr', id: second?.id }],
+  })
+  expect(await stack.run('verifyRestore', { source, depth: 'read' })).toMatchObject({
+    ok: true,
+    id: second?.id,
+    repository: 'dr',
+  })
 
   await stack.run('retention', { source, repository: 'dr' })
   expect(await locate()).toContainEqual(expect.objectContaining({ id: first?.id, repositories: ['dr'] }))
@@ -221,7 +276,9 @@ it('backs up files to the replica while the own repository is missing, protects 
 it('doctor checks each pgBackRest repository, and reports a repo2 that gets no backup', async () => {
   const original = await readFile(configs.west, 'utf8')
   await writeFile(configs.west, original.replace('[global]\n', `[global]\nrepo2-path=${join(root, 'east-repo')}\n`))
-  const { stdout } = await holdfast(cli('doctor', '--all', '--only', 'sources')).finally(() => writeFile(configs.west, original))
+  const { stdout } = await holdfast(cli('doctor', '--all', '--only', 'sources')).finally(() =>
+    writeFile(configs.west, original),
+  )
   expect(stdout).toMatch(/shop in dr.*stanza/)
   expect(stdout).toMatch(/repo2 in .*west.* receives WAL but never a backup[\s\S]*docs\/two-regions\.md/)
 })
@@ -231,7 +288,8 @@ it('restores in place from west while both repositories of east are lost, after 
   const [recoveryPoint = ''] = (await listIds('west')).slice(-1)
   await cluster.query('delete from orders')
   const input = { source: 'shop', recoveryPoint, inPlace: true, requestedBy: 'ana' } as const
-  const restore = async () => stack.run('restore', { ...input, confirm: await fetchTargetFingerprint(stack.run, input) })
+  const restore = async () =>
+    stack.run('restore', { ...input, confirm: await fetchTargetFingerprint(stack.run, input) })
   const report = await withoutEast(() => withoutFolder(join(root, '..', 'hot'), restore))
   // The closing backup follows the safety backup.
   expect(report).toMatchObject({ repository: 'dr', safetyBackup: (await listIds('west')).at(-2) })
@@ -250,7 +308,10 @@ it('does not restore the old primary by default if it was cut off from a new pri
   await promoted.query('select pg_promote()')
   await promoted.query(`insert into orders values ('west')`)
   const wal = await queryValue(promoted.connection(), 'select pg_walfile_name(pg_switch_wal())')
-  await until(() => openStanza({ pgbackrestConfig: configs.west, stanza: 'shop' }).hasWal(wal), { timeoutMs: 120_000, label: wal })
+  await until(() => openStanza({ pgbackrestConfig: configs.west, stanza: 'shop' }).hasWal(wal), {
+    timeoutMs: 120_000,
+    label: wal,
+  })
 
   await cluster.query(`insert into orders values ('discarded')`)
   const abandoned = await backUp({ repository: 'hot' })
@@ -259,8 +320,14 @@ it('does not restore the old primary by default if it was cut off from a new pri
   expect(restored.id).not.toBe(abandoned.id)
   expect(warningsOf(restored)).toContainEqual(expect.stringContaining(`${abandoned.id} is newer, but was not used`))
 
-  const offline = await answer<{ id: string }>(cli('restore', 'shop', '--offline', '--into', join(root, 'after-cut')), 3)
-  expect(offline).toMatchObject({ id: (await listIds('west')).at(-1), warnings: [{ message: expect.stringContaining(abandoned.id) }] })
+  const offline = await answer<{ id: string }>(
+    cli('restore', 'shop', '--offline', '--into', join(root, 'after-cut')),
+    3,
+  )
+  expect(offline).toMatchObject({
+    id: (await listIds('west')).at(-1),
+    warnings: [{ message: expect.stringContaining(abandoned.id) }],
+  })
   const { points } = await answer<{ points: { id: string }[] }>(cli('point', 'list', 'shop'))
   expect(points.find(({ id }) => id === abandoned.id)).toMatchObject({ fork: { state: 'abandoned' } })
   expect(JSON.parse((await holdfast(cli('--json', 'status'))).stdout).sources[0]).toMatchObject({ newest: restored.id })
@@ -269,7 +336,9 @@ it('does not restore the old primary by default if it was cut off from a new pri
   const config = await loadConfig(stack.configFile)
   getSourceConfig(config, 'shop').retention.keepLast = 1
   const services = createServices(config, stack.client)
-  const plan = await inActivity(() => createRetentionActivities(services).planRetention({ source: 'shop', dryRun: true }))
+  const plan = await inActivity(() =>
+    createRetentionActivities(services).planRetention({ source: 'shop', dryRun: true }),
+  )
   await services.close()
   expect(JSON.stringify(plan.keep.find(({ id }) => id === restored.id))).toContain('in its history')
 })

@@ -1,4 +1,6 @@
-/** Tests `holdfast up` through one installation's life: first start, reloads, a kill, and the loss of Temporal's state. */
+/**
+ * Tests `holdfast up` through one installation's life: first start, reloads, a kill, and the loss of Temporal's state.
+ */
 import { chmod, mkdir, mkdtemp, open, readdir, readFile, readlink, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { createServer } from 'node:net'
 import { tmpdir } from 'node:os'
@@ -45,7 +47,8 @@ async function save(sources: object, settings: object = {}): Promise<void> {
 
 const upArgs = () => ['up', '--config', file, '--port', String(ports.page)]
 const pageUrl = () => `http://127.0.0.1:${ports.page}`
-const listSchedules = async () => (await answer<{ unchanged: string[] }>(['apply', '--dry-run', '--config', file])).unchanged
+const listSchedules = async () =>
+  (await answer<{ unchanged: string[] }>(['apply', '--dry-run', '--config', file])).unchanged
 
 const listTemporalPids = () => listMarkedPids(join(dir, 'state/temporal/temporal.db'))
 
@@ -68,7 +71,8 @@ afterAll(async () => {
 
 describe('holdfast up', { timeout: 400_000 }, () => {
   let cookie: string
-  const readPageStatus = async () => (await (await fetch(`${pageUrl()}/api/v1/status`, { headers: { cookie } })).json()) as Overview
+  const readPageStatus = async () =>
+    (await (await fetch(`${pageUrl()}/api/v1/status`, { headers: { cookie } })).json()) as Overview
   const listPageSources = async () => (await readPageStatus()).sources.map(({ source }) => source)
   const listPageReasons = async () => (await readPageStatus()).reasons.map(({ code }) => code)
   const readPage = async () => (await fetch(pageUrl(), { headers: { cookie } })).text()
@@ -91,8 +95,14 @@ describe('holdfast up', { timeout: 400_000 }, () => {
     const missing = join(dir, 'missing')
     const cause = { message: expect.stringContaining(missing) }
     const quiet = { HOLDFAST_LOG_LEVEL: 'error' }
-    expect(await refusal(upArgs(), { ...quiet, HOLDFAST_WORKFLOW_BUNDLE: missing })).toMatchObject({ ...cause, exitCode: 1 })
-    expect(await refusal([...upArgs(), '--tls-cert', missing, '--tls-key', missing], quiet)).toMatchObject({ ...cause, exitCode: 2 })
+    expect(await refusal(upArgs(), { ...quiet, HOLDFAST_WORKFLOW_BUNDLE: missing })).toMatchObject({
+      ...cause,
+      exitCode: 1,
+    })
+    expect(await refusal([...upArgs(), '--tls-cert', missing, '--tls-key', missing], quiet)).toMatchObject({
+      ...cause,
+      exitCode: 2,
+    })
     expect(await listTemporalPids()).toEqual([])
   })
 
@@ -111,7 +121,9 @@ describe('holdfast up', { timeout: 400_000 }, () => {
     ])
     expect(await listSchedules()).toEqual(['holdfast/first/scheduled', 'holdfast/keys'])
     const client = await connectClient({ address: `127.0.0.1:${ports.temporal}`, namespace: 'default' })
-    const { config } = await client.workflowService.describeNamespace({ namespace: 'default' }).finally(() => client.connection.close())
+    const { config } = await client.workflowService
+      .describeNamespace({ namespace: 'default' })
+      .finally(() => client.connection.close())
     expect(Number(config?.workflowExecutionRetentionTtl?.seconds)).toBe(14 * 86_400)
 
     const body = new URL((await answer<{ url: string }>(['sign-in', '--config', file])).url).searchParams
@@ -153,7 +165,9 @@ describe('holdfast up', { timeout: 400_000 }, () => {
     expect(await listPageSources()).toEqual(['first', 'remote', 'queued'])
     await save(createSource('first'))
     await up.waitFor('1 source, 2 schedules')
-    expect((await fetch(`${pageUrl()}/sources/first/restore`, { headers: { cookie }, redirect: 'manual' })).status).toBe(200)
+    expect(
+      (await fetch(`${pageUrl()}/sources/first/restore`, { headers: { cookie }, redirect: 'manual' })).status,
+    ).toBe(200)
   })
 
   it('leaves no Temporal server after SIGKILL', async () => {
@@ -187,7 +201,11 @@ describe('holdfast up', { timeout: 400_000 }, () => {
     const url = `http://127.0.0.1:${ports.ui}/api/v1/namespaces/default/schedules`
     expect(await (await fetch(url)).text()).toContain('holdfast/keys')
     // A form on another site has no CSRF token.
-    const crossSite = await fetch(`${url}/marker`, { method: 'POST', headers: { origin: 'http://example.com' }, body: '{}' })
+    const crossSite = await fetch(`${url}/marker`, {
+      method: 'POST',
+      headers: { origin: 'http://example.com' },
+      body: '{}',
+    })
     expect(await crossSite.text()).toMatch(/csrf/i)
   })
 
@@ -198,26 +216,45 @@ describe('holdfast up', { timeout: 400_000 }, () => {
     expect(await readdir(`/proc/${pid}/root${dir}/state`)).toEqual(['temporal'])
   })
 
-  it.runIf(process.getuid?.() === 0)('refuses another local user at Temporal, its UI and the page, and tells that user why', async () => {
-    const request = async (user: string, port: number, path = '/') => {
-      const args = ['--silent', '--output', '/dev/null', '--write-out', '%{http_code}', `http://127.0.0.1:${port}${path}`]
-      return (await run({ program: 'curl', args, user }, { accept: [0, 52, 55, 56] })).stdout
-    }
-    const requestAll = (user: string) =>
-      Promise.all([request(user, ports.ui), ...['/api/v1/status', '/metrics'].map((path) => request(user, ports.page, path))])
-    expect(await requestAll('root')).toEqual(['200', '200', '200'])
-    expect(await requestAll('nobody')).toEqual(['000', '401', '401'])
+  it.runIf(process.getuid?.() === 0)(
+    'refuses another local user at Temporal, its UI and the page, and tells that user why',
+    async () => {
+      const request = async (user: string, port: number, path = '/') => {
+        const args = [
+          '--silent',
+          '--output',
+          '/dev/null',
+          '--write-out',
+          '%{http_code}',
+          `http://127.0.0.1:${port}${path}`,
+        ]
+        return (await run({ program: 'curl', args, user }, { accept: [0, 52, 55, 56] })).stdout
+      }
+      const requestAll = (user: string) =>
+        Promise.all([
+          request(user, ports.ui),
+          ...['/api/v1/status', '/metrics'].map((path) => request(user, ports.page, path)),
+        ])
+      expect(await requestAll('root')).toEqual(['200', '200', '200'])
+      expect(await requestAll('nobody')).toEqual(['000', '401', '401'])
 
-    // The client gives up root after it has loaded its modules, because another user may not be able to read the checkout.
-    const script = `
+      // The client gives up root after it has loaded its modules, because another user may not be able to read the
+      // checkout.
+      const script = `
       const { connectClient } = await import('${new URL('../../src/util/network/temporal-connection.ts', import.meta.url)}')
       const connect = () => connectClient({ address: '127.0.0.1:${ports.temporal}', namespace: 'default' })
       await (await connect()).connection.close()
       process.setuid('nobody')
       await connect().then(({ connection }) => connection.close(), ({ message, next }) => console.log(message, next))`
-    const { stdout } = await run({ program: process.execPath, args: ['--input-type=module'], stdin: script, env: { HOME: '/nonexistent' } })
-    expect(stdout).toMatch(/holdfast up accepts only its own user and root .* sudo/)
-  })
+      const { stdout } = await run({
+        program: process.execPath,
+        args: ['--input-type=module'],
+        stdin: script,
+        env: { HOME: '/nonexistent' },
+      })
+      expect(stdout).toMatch(/holdfast up accepts only its own user and root .* sudo/)
+    },
+  )
 
   it('stops all servers at SIGINT', async () => {
     expect(await up.stop('SIGINT'), up.output()).toBe(0)
@@ -233,7 +270,9 @@ describe('holdfast up', { timeout: 400_000 }, () => {
     await save({ ...createSource('first'), ...createSource('last') })
     up = await startUp()
     await up.waitFor('Lost: the list of runs')
-    expect(up.output()).toMatch(/temporal\.db was damaged \(.+\), and was moved to \S+temporal\.db\.damaged, so Temporal started empty/)
+    expect(up.output()).toMatch(
+      /temporal\.db was damaged \(.+\), and was moved to \S+temporal\.db\.damaged, so Temporal started empty/,
+    )
     expect((await stat(`${stateFile}.damaged`)).size).toBeGreaterThan(100_000)
     await up.waitFor('last: the first backup is verified')
     expect(await countStarts('first')).toBe(1)
@@ -251,14 +290,19 @@ describe('holdfast up', { timeout: 400_000 }, () => {
     await rm(join(dir, 'resumed.hold'))
     await up.waitFor('resumed: the first backup is verified')
     const client = await connectClient({ address: `127.0.0.1:${ports.temporal}`, namespace: 'default' })
-    const { count } = await client.workflow.count('WorkflowId = "backup/resumed/first"').finally(() => client.connection.close())
+    const { count } = await client.workflow
+      .count('WorkflowId = "backup/resumed/first"')
+      .finally(() => client.connection.close())
     expect(count).toBe(1)
   })
 
   it('reports the lost state in the status, also after a restart, until holdfast apply', async () => {
-    const readReasons = async (exitCode: number) => (await answer<Overview>(['status', '--config', file], exitCode)).reasons
+    const readReasons = async (exitCode: number) =>
+      (await answer<Overview>(['status', '--config', file], exitCode)).reasons
     await answer(['apply', '--dry-run', '--config', file])
-    expect(await readReasons(3)).toMatchObject([{ code: 'stateLost', detail: expect.stringContaining('pauses of schedules') }])
+    expect(await readReasons(3)).toMatchObject([
+      { code: 'stateLost', detail: expect.stringContaining('pauses of schedules') },
+    ])
     await answer(['apply', '--config', file])
     expect(await readReasons(0)).toEqual([])
   })
@@ -295,6 +339,10 @@ describe('holdfast up', { timeout: 400_000 }, () => {
 
   it('refuses a Temporal address on another machine', async () => {
     await save(createSource('first'), { temporal: { address: 'temporal.example.com:7233' } })
-    expect(await refusal(upArgs())).toMatchObject({ code: 'CONFIG_INVALID', exitCode: 2, next: expect.stringContaining('holdfast worker') })
+    expect(await refusal(upArgs())).toMatchObject({
+      code: 'CONFIG_INVALID',
+      exitCode: 2,
+      next: expect.stringContaining('holdfast worker'),
+    })
   })
 })

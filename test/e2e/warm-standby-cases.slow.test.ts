@@ -1,4 +1,7 @@
-/** What a warm standby meets after its first day: other logins, a newer server, a bucket, damage, and interrupted promotions. */
+/**
+ * What a warm standby meets after its first day: other logins, a newer server, a bucket, damage, and interrupted
+ * promotions.
+ */
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { globSync, statSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
@@ -19,7 +22,18 @@ let s3: S3Server
 let receiver: HttpReceiver
 
 const ITEMS_SQL = `create table items (id int primary key, name text); insert into items select n, 'item ' || n from generate_series(1, 100) n`
-const PLAIN_SOURCES = ['schema', 'tampered', 'unlogged', 'forced', 'named', 'resumed', 'unfit', 'drilled', 'keyed', 'killed']
+const PLAIN_SOURCES = [
+  'schema',
+  'tampered',
+  'unlogged',
+  'forced',
+  'named',
+  'resumed',
+  'unfit',
+  'drilled',
+  'keyed',
+  'killed',
+]
 
 beforeAll(async () => {
   s3 = await startS3({ program: 'versitygw' })
@@ -61,7 +75,10 @@ async function expectEqualAfterPromotion(source: string): Promise<void> {
 
 /** Opens a session of the superuser on the standby's server. */
 async function openSession(database: string): Promise<pg.Client> {
-  const client = new pg.Client({ host: lab.dr.address, port: lab.dr.port, user: 'postgres', database }).on('error', () => {})
+  const client = new pg.Client({ host: lab.dr.address, port: lab.dr.port, user: 'postgres', database }).on(
+    'error',
+    () => {},
+  )
   await client.connect()
   return client
 }
@@ -112,7 +129,9 @@ describe('the update of a warm standby', () => {
     // A difference notices a change of the rows that it replaces.
     await tamper(`update items set name = 'other' where id = 6`)
     await lab.write('tampered', `update items set name = 'new' where id = 6`)
-    expect(await lab.backUp('tampered')).toMatchObject({ reason: 'public.items has rows that differ from the previous backup' })
+    expect(await lab.backUp('tampered')).toMatchObject({
+      reason: 'public.items has rows that differ from the previous backup',
+    })
     await expectEqualAfterPromotion('tampered')
   })
 
@@ -120,7 +139,10 @@ describe('the update of a warm standby', () => {
     await loadStandby('unlogged', ITEMS_SQL.replace('table', 'unlogged table'))
     await lab.dr.stop('immediate')
     await lab.dr.start()
-    expect(await lab.backUp('unlogged')).toMatchObject({ method: 'rebuild', reason: expect.stringContaining('unlogged') })
+    expect(await lab.backUp('unlogged')).toMatchObject({
+      method: 'rebuild',
+      reason: expect.stringContaining('unlogged'),
+    })
     await expectEqualAfterPromotion('unlogged')
   })
 
@@ -134,7 +156,8 @@ describe('the update of a warm standby', () => {
     await expect(update.result()).rejects.toThrow()
     await lab.dr.query('alter role admin createdb')
 
-    const listReasons = async () => (await lab.run<Overview>('status')).sources.find(({ source }) => source === 'unfit')?.reasons
+    const listReasons = async () =>
+      (await lab.run<Overview>('status')).sources.find(({ source }) => source === 'unfit')?.reasons
     await expect.poll(listReasons, WAIT).toContainEqual(expect.objectContaining({ code: 'warmStandbyFailed' }))
     await lab.promote('unfit', recoveryPoint)
     expect(await lab.compare('unfit', expected)).toEqual([])
@@ -171,7 +194,9 @@ describe('the promotion of a warm standby', () => {
     await loadStandby('resumed', SHOP_SQL)
     const session = await openSession('holdfast_standby_resumed')
     await expect(lab.promote('resumed')).rejects.toThrow('Close these sessions')
-    await expect(listAs(lab.dr, 'app', 'holdfast_standby_resumed', 'select')).rejects.toThrow('permission denied for database')
+    await expect(listAs(lab.dr, 'app', 'holdfast_standby_resumed', 'select')).rejects.toThrow(
+      'permission denied for database',
+    )
     await expect(lab.run('warm-standby', 'update', 'resumed')).rejects.toThrow('has begun')
 
     await session.end()
@@ -207,18 +232,31 @@ describe('the promotion of a warm standby', () => {
     expect(receiver.received.splice(0)).toMatchObject([{ path: '/promoted' }])
     expect(warnings).toContainEqual({ id: 'step-failed', message: expect.stringContaining('Call the support team') })
     const { sources } = await lab.run<Overview>('status')
-    expect(sources.find(({ source }) => source === 'offline')?.warmStandby?.state).toMatchObject({ isPromoted: true, database: 'live' })
+    expect(sources.find(({ source }) => source === 'offline')?.warmStandby?.state).toMatchObject({
+      isPromoted: true,
+      database: 'live',
+    })
   })
 
   it('validates the remaining keys if an offline promotion was killed after the database had opened', async () => {
     await loadStandby('killed', SHOP_SQL)
-    const listPending = () => lab.dr.query(`select conname from pg_constraint where contype = 'f' and not convalidated`, 'killed')
+    const listPending = () =>
+      lab.dr.query(`select conname from pg_constraint where contype = 'f' and not convalidated`, 'killed')
 
     // The promotion drops this role before it validates the keys, so a lock on the role holds it there.
     await lab.dr.query('drop role if exists holdfast_roles_killed; set role admin; create role holdfast_roles_killed')
     await withClient(lab.dr.connection(), {}, async (blocker) => {
       await blocker.query(`begin; comment on role holdfast_roles_killed is 'locked'`)
-      const args = ['--config', lab.stack.configFile, 'warm-standby', 'promote', 'killed', '--offline', '--confirm', 'killed']
+      const args = [
+        '--config',
+        lab.stack.configFile,
+        'warm-standby',
+        'promote',
+        'killed',
+        '--offline',
+        '--confirm',
+        'killed',
+      ]
       await interrupt(args, /accepts connections/, { signal: 'SIGKILL' })
     })
     expect(await listPending()).not.toEqual([])

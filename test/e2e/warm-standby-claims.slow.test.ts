@@ -1,4 +1,7 @@
-/** A warm standby has the constraints and roles of its backup, or the status says what it lacks. Damage in a repository does not move it. */
+/**
+ * A warm standby has the constraints and roles of its backup, or the status says what it lacks. Damage in a repository
+ * does not move it.
+ */
 import { globSync, readFileSync, statSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
@@ -15,12 +18,16 @@ const ACCOUNTS_SQL = `create table acct (id int primary key, balance int); inser
 const PLAIN_SOURCES = ['validated', 'incomplete', 'damaged', 'payroll', 'first', 'second', 'existing']
 
 beforeAll(async () => {
-  const sources = { ...Object.fromEntries(PLAIN_SOURCES.map((name) => [name, {}])), privileged: { warmStandby: { server: 'root' } } }
+  const sources = {
+    ...Object.fromEntries(PLAIN_SOURCES.map((name) => [name, {}])),
+    privileged: { warmStandby: { server: 'root' } },
+  }
   lab = await openStandbyLab({ version: 18, sources })
 })
 afterAll(() => lab?.close())
 
-const update = (source: string, ...args: string[]) => lab.run<WarmStandbyUpdate>('warm-standby', 'update', source, ...args)
+const update = (source: string, ...args: string[]) =>
+  lab.run<WarmStandbyUpdate>('warm-standby', 'update', source, ...args)
 
 /** Returns the detail of the status about the differences of a standby, or an empty string. */
 async function readDifferences(source: string): Promise<string> {
@@ -30,14 +37,18 @@ async function readDifferences(source: string): Promise<string> {
 
 /** Runs the statements that an update has advised, as the superuser of the standby's server. */
 async function repair({ differences = [] }: WarmStandbyUpdate): Promise<void> {
-  for (const { message, isAccepted } of differences) if (!isAccepted) await lab.dr.query(message.replace(/^.*\brun(?: on \w+)?: /, ''))
+  for (const { message, isAccepted } of differences)
+    if (!isAccepted) await lab.dr.query(message.replace(/^.*\brun(?: on \w+)?: /, ''))
 }
 
 const isTrue = async (condition: string) => (await lab.dr.query(`select ${condition} as value`))[0]?.['value']
 
 describe('the definitions of a warm standby', () => {
   it('include a CHECK constraint that was validated after the first load', async () => {
-    await lab.write('validated', `${ACCOUNTS_SQL}; alter table acct add constraint nonneg check (balance >= 0) not valid`)
+    await lab.write(
+      'validated',
+      `${ACCOUNTS_SQL}; alter table acct add constraint nonneg check (balance >= 0) not valid`,
+    )
     await lab.backUp('validated')
     await lab.write('validated', 'alter table acct validate constraint nonneg')
     await lab.backUp('validated')
@@ -56,11 +67,19 @@ describe('the definitions of a warm standby', () => {
     )
     await lab.backUp('incomplete')
     await tamper('alter table acct drop constraint nonneg')
-    expect(await lab.backUp('incomplete')).toMatchObject({ method: 'rebuild', reason: expect.stringContaining('nonneg') })
+    expect(await lab.backUp('incomplete')).toMatchObject({
+      method: 'rebuild',
+      reason: expect.stringContaining('nonneg'),
+    })
 
-    await tamper('alter table acct drop constraint nonneg; drop index "größe"; alter domain amount drop constraint large')
+    await tamper(
+      'alter table acct drop constraint nonneg; drop index "größe"; alter domain amount drop constraint large',
+    )
     const drill = await lab.run<DrillReport>('drill', 'run', '--scope', 'warm-standby', 'incomplete')
-    expect(drill).toMatchObject({ verdict: 'failed', checks: [{ ok: true }, { ok: false, found: expect.stringContaining('nonneg') }] })
+    expect(drill).toMatchObject({
+      verdict: 'failed',
+      checks: [{ ok: true }, { ok: false, found: expect.stringContaining('nonneg') }],
+    })
 
     const { warnings } = await lab.promote('incomplete')
     expect(warnings).toHaveLength(3)
@@ -85,7 +104,12 @@ describe('a warm standby whose recovery point is damaged in the repository', () 
     await expect(lab.run('verify', 'damaged', recoveryPoint, '--depth', 'read')).rejects.toThrow()
 
     const warnings = [{ id: 'verification-failed' }]
-    expect(await update('damaged', '--compare')).toMatchObject({ method: 'none', recoveryPoint, isVerified: false, warnings })
+    expect(await update('damaged', '--compare')).toMatchObject({
+      method: 'none',
+      recoveryPoint,
+      isVerified: false,
+      warnings,
+    })
     expect(await lab.promote('damaged')).toMatchObject({ recoveryPoint, warnings: [] })
     expect(await lab.compare('damaged')).toEqual([])
   })
@@ -117,14 +141,17 @@ describe('the roles of a warm standby', () => {
   })
 
   it('are not changed if they existed before, and the status has the statements', async () => {
-    const roles = 'create role staff; create role erin login in role staff; create role frank login; create role gina login in role staff'
+    const roles =
+      'create role staff; create role erin login in role staff; create role frank login; create role gina login in role staff'
     await Promise.all([lab.primary.query(roles), lab.dr.query(roles)])
     await lab.write('existing', `${ACCOUNTS_SQL}; grant select on acct to staff`)
     expect(await lab.backUp('existing')).toMatchObject({ differences: [] })
     await lab.primary.query(`revoke staff from erin; alter role erin nologin; grant staff to frank; drop role gina;
       alter role staff set search_path = books, public; alter role frank set app.token = 'hunter2'`)
     const result = await lab.backUp('existing')
-    expect(await isTrue(`pg_has_role('erin', 'staff', 'member') and not pg_has_role('frank', 'staff', 'member')`)).toBe(true)
+    expect(await isTrue(`pg_has_role('erin', 'staff', 'member') and not pg_has_role('frank', 'staff', 'member')`)).toBe(
+      true,
+    )
 
     await expect.poll(() => readDifferences('existing'), WAIT).toContain('alter role "erin" nologin')
     const detail = await readDifferences('existing')
@@ -134,14 +161,19 @@ describe('the roles of a warm standby', () => {
     expect(detail).toContain('app.token')
     expect(JSON.stringify(result)).not.toContain('hunter2')
 
-    await repair({ ...result, differences: result.differences?.filter(({ message }) => !message.includes('app.token')) })
+    await repair({
+      ...result,
+      differences: result.differences?.filter(({ message }) => !message.includes('app.token')),
+    })
     await lab.dr.query(`alter role frank set app.token = 'hunter2'`)
     expect(await update('existing')).toMatchObject({ method: 'none', differences: [] })
     await expect.poll(() => readDifferences('existing'), WAIT).toBe('')
   })
 
   it('are not changed if another database or another standby uses them', async () => {
-    await lab.primary.query('create role shared login; create role team; create role member login in role team; create role single login')
+    await lab.primary.query(
+      'create role shared login; create role team; create role member login in role team; create role single login',
+    )
     await lab.write('first', `${ACCOUNTS_SQL}; grant select on acct to shared, team, single`)
     await lab.write('second', `${ACCOUNTS_SQL}; grant select on acct to shared`)
     await lab.backUp('first')
@@ -167,7 +199,9 @@ describe('the roles of a warm standby', () => {
     await lab.write('privileged', `${ACCOUNTS_SQL}; grant select on acct to early, late, raised`)
     await lab.backUp('privileged')
     await lab.dr.query('alter role raised bypassrls')
-    await lab.primary.query('alter role late superuser createdb; alter role raised bypassrls; grant pg_read_all_data, raised to late')
+    await lab.primary.query(
+      'alter role late superuser createdb; alter role raised bypassrls; grant pg_read_all_data, raised to late',
+    )
     const result = await lab.backUp('privileged')
 
     const rights = `select rolname, rolcreatedb, rolsuper or rolcreaterole or rolbypassrls or rolreplication as "isPrivileged",

@@ -1,7 +1,8 @@
 /**
- * Compares promoted warm standbys with their source, after random writes, changes of the schema and the roles, and killed workers. The
- * oracle reads the catalogs and the rows of both databases itself. `HOLDFAST_TEST_MINUTES=20` repeats the rounds for that long, and
- * `HOLDFAST_TEST_SEED` repeats a run. `HOLDFAST_TEST_STANDBY_VERSION=18` gives the standby a newer major version than the source.
+ * Compares promoted warm standbys with their source, after random writes, changes of the schema and the roles, and
+ * killed workers. The oracle reads the catalogs and the rows of both databases itself. `HOLDFAST_TEST_MINUTES=20`
+ * repeats the rounds for that long, and `HOLDFAST_TEST_SEED` repeats a run. `HOLDFAST_TEST_STANDBY_VERSION=18` gives
+ * the standby a newer major version than the source.
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import pg from 'pg'
@@ -12,7 +13,9 @@ import { SHOP_SQL, type StandbyLab, openStandbyLab } from '../support/warm-stand
 
 const SEED = Number(process.env['HOLDFAST_TEST_SEED'] ?? Date.now() % 1_000_000)
 const DURATION_MS = Number(process.env['HOLDFAST_TEST_MINUTES'] ?? 0) * 60_000
-const STANDBY_VERSION = (Number(process.env['HOLDFAST_TEST_STANDBY_VERSION']) || undefined) as PostgresVersion | undefined
+const STANDBY_VERSION = (Number(process.env['HOLDFAST_TEST_STANDBY_VERSION']) || undefined) as
+  | PostgresVersion
+  | undefined
 const BACKUPS_PER_ROUND = 8
 
 const random = createRandom(SEED)
@@ -33,7 +36,16 @@ beforeAll(async () => {
 })
 afterAll(() => lab?.close())
 
-const TEXTS = [`null`, `''`, `'\\N'`, `'\\.'`, `e'a\\tb\\r\\n\\\\'`, `'größer 𝄞'`, `repeat('x', 20000)`, `md5(random()::text)`]
+const TEXTS = [
+  `null`,
+  `''`,
+  `'\\N'`,
+  `'\\.'`,
+  `e'a\\tb\\r\\n\\\\'`,
+  `'größer 𝄞'`,
+  `repeat('x', 20000)`,
+  `md5(random()::text)`,
+]
 const NUMBERS = ['null', '0', `'-0'`, '1.0', '1.00', `'NaN'`, '1e-30', 'random()']
 const someOrders = () => `id between ${random(50_000)} and ${random(50_000)} and id % ${50 + random(500)} = 0`
 
@@ -50,7 +62,8 @@ const WRITES: (() => string)[] = [
     `update customers set email = swap.email from (select upper(email) as email, id from customers) swap where swap.id = customers.id and swap.id = ${random(200)}`,
   () => `update customers set rank = -rank where rank in (1, 2); update customers set rank = 3 + rank where rank < 0`,
   () => `update customers set seen = ${pick(['now()', `'infinity'`, `'0044-03-15 BC'`])} where id = ${random(200)}`,
-  () => `update visits set day = date '2025-12-01' + ${random(60)}, agent = ${pick(TEXTS)} where id = ${random(20_000)}`,
+  () =>
+    `update visits set day = date '2025-12-01' + ${random(60)}, agent = ${pick(TEXTS)} where id = ${random(20_000)}`,
   () => `insert into ${pick(['notes', 'old_notes'])} (id, body) values (${random(50)}, ${pick(TEXTS)})`,
   () => `delete from notes where id = ${random(50)}`,
   () => `update bookings set during = case lower(during) when 1 then '[15,19)'::int4range else '[11,15)' end;
@@ -61,7 +74,13 @@ const WRITES: (() => string)[] = [
 ]
 
 /** These keep the schema, but move or remove many rows. */
-const MAINTENANCE = ['vacuum', 'vacuum full orders', 'cluster orders using orders_pkey', 'truncate audit', 'vacuum freeze visits']
+const MAINTENANCE = [
+  'vacuum',
+  'vacuum full orders',
+  'cluster orders using orders_pkey',
+  'truncate audit',
+  'vacuum freeze visits',
+]
 const SCHEMA_CHANGES: ((name: string) => string)[] = [
   (name) => `alter table orders add ${name} int default ${random(9)}`,
   (name) => `alter table audit add ${name} jsonb default '{"b": 1.0, "a": []}'`,
@@ -85,7 +104,8 @@ const ROLE_CHANGES: (() => string)[] = [
   () => pick(['grant clerks to auditors', 'revoke clerks from auditors']),
   () => `alter role ${pick(USERS)} ${pick(['login', 'nologin', 'inherit', 'noinherit', 'createdb', 'nocreatedb'])}`,
   () => `alter role ${pick(USERS)} connection limit ${random(5) - 1} valid until '${pick(['infinity', '2090-01-01'])}'`,
-  () => `alter role ${pick(USERS)} ${pick(['', 'in database shop '])}set search_path to ${pick(['default', 'public', '"$user", other'])}`,
+  () =>
+    `alter role ${pick(USERS)} ${pick(['', 'in database shop '])}set search_path to ${pick(['default', 'public', '"$user", other'])}`,
   () => `alter role ${pick(USERS)} set statement_timeout to ${pick(['default', `'${1 + random(9)}min'`])}`,
 ]
 
@@ -123,7 +143,8 @@ async function runWriter(signal: AbortSignal): Promise<void> {
     await client.query(`begin; ${pick(WRITES)()}; commit`).then(
       () => (counts.writes += 1),
       // A violated constraint and a deadlock are expected.
-      (error: pg.DatabaseError) => (/^(?:23|40)/.test(error.code ?? '') ? client.query('rollback') : Promise.reject(error)),
+      (error: pg.DatabaseError) =>
+        /^(?:23|40)/.test(error.code ?? '') ? client.query('rollback') : Promise.reject(error),
     )
   await client.end()
 }

@@ -26,10 +26,16 @@ const listDatabases = async () =>
 
 describe('a warm standby', () => {
   it('is loaded after the first backup, and refuses the application', async () => {
-    expect(await lab.backUp('shop', '--verify', 'full')).toMatchObject({ method: 'rebuild', reason: 'there was no standby', warnings: [] })
+    expect(await lab.backUp('shop', '--verify', 'full')).toMatchObject({
+      method: 'rebuild',
+      reason: 'there was no standby',
+      warnings: [],
+    })
     expect(await countOn('orders')).toBe(50_000)
     await expect(listAs(lab.dr, 'app', STANDBY, 'select')).rejects.toThrow('permission denied for database')
-    await expect(listAs(lab.dr, `holdfast_load_${STANDBY}`, STANDBY, 'select')).rejects.toThrow('not permitted to log in')
+    await expect(listAs(lab.dr, `holdfast_load_${STANDBY}`, STANDBY, 'select')).rejects.toThrow(
+      'not permitted to log in',
+    )
   })
 
   it('gets only the changed rows, and that backup counts as verified', async () => {
@@ -41,13 +47,18 @@ describe('a warm standby', () => {
        update visits set day = '2026-03-01' where id = 1; update documents set version = 2 where id = 2; update old_notes set flag = false`,
     )
     const update = await lab.backUp('shop')
-    // Nine rows differ. Equal rows of a table without a key are replaced together, which adds the three that remain in `audit`.
+    // Nine rows differ. Equal rows of a table without a key are replaced together, which adds the three that remain in
+    // `audit`.
     expect(update).toMatchObject({ method: 'difference', deleted: 12, inserted: 12, isVerified: true })
 
-    await expect.poll(async () => (await readStatus())?.warmStandby?.state?.recoveryPoint, WAIT).toBe(update.recoveryPoint)
+    await expect
+      .poll(async () => (await readStatus())?.warmStandby?.state?.recoveryPoint, WAIT)
+      .toBe(update.recoveryPoint)
     expect(await readStatus()).toMatchObject({ newestVerified: update.recoveryPoint, warmStandby: { server: 'dr' } })
     const { points } = await lab.run<{ points: PointSummary[] }>('point', 'list', 'shop')
-    expect(points.filter(({ verified }) => verified).map(({ id }) => id)).toEqual([expect.not.stringMatching(update.recoveryPoint)])
+    expect(points.filter(({ verified }) => verified).map(({ id }) => id)).toEqual([
+      expect.not.stringMatching(update.recoveryPoint),
+    ])
   })
 
   it('is not changed by a drill', async () => {
@@ -62,7 +73,11 @@ describe('a warm standby', () => {
     const { recoveryPoint } = await lab.backUp('shop')
     const expected = await takeSnapshot(lab.primary, {}, 'shop')
     await lab.write('shop', 'truncate orders, visits')
-    expect(await lab.backUp('shop')).toMatchObject({ method: 'none', recoveryPoint, warnings: [{ id: 'source-shrank' }] })
+    expect(await lab.backUp('shop')).toMatchObject({
+      method: 'none',
+      recoveryPoint,
+      warnings: [{ id: 'source-shrank' }],
+    })
 
     await lab.primary.stop()
     const promoted = await lab.promote('shop')
@@ -72,8 +87,12 @@ describe('a warm standby', () => {
   })
 
   it('works for the application after its promotion', async () => {
-    expect(await listAs(lab.dr, 'app', 'shop', 'select orders::int from totals')).toEqual([await countOn('orders', 'shop')])
-    expect(await listAs(lab.dr, 'app', 'shop', 'insert into orders (customer, amount) values (1, 77) returning id::int')).toEqual([50_002])
+    expect(await listAs(lab.dr, 'app', 'shop', 'select orders::int from totals')).toEqual([
+      await countOn('orders', 'shop'),
+    ])
+    expect(
+      await listAs(lab.dr, 'app', 'shop', 'insert into orders (customer, amount) values (1, 77) returning id::int'),
+    ).toEqual([50_002])
     expect(await countOn('audit where amount = 77', 'shop')).toBe(1)
     expect(await listAs(lab.dr, 'reader', 'shop', 'select bool_and(amount < 10) from orders')).toEqual([true])
     expect(await countOn(`pg_constraint where contype = 'f' and not convalidated`, 'shop')).toBe(0)

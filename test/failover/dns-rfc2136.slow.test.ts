@@ -41,7 +41,8 @@ const configFor = (record: string, changes: Partial<Rfc2136Config> = {}): Rfc213
   key: key(),
   ...changes,
 })
-const trafficFor = (record: string, changes: Partial<Rfc2136Config> = {}) => createDnsProvider(configFor(record, changes))
+const trafficFor = (record: string, changes: Partial<Rfc2136Config> = {}) =>
+  createDnsProvider(configFor(record, changes))
 const updateServer = () => ({ server: dns.server, zone: ZONE, key: dns.key })
 const state = (record: string, ...sets: DnsRecordState['sets']): DnsRecordState => ({ record, sets })
 const a = (values: string[], ttl = 30) => ({ type: 'A', ttl, values })
@@ -108,12 +109,16 @@ describe('moving a DNS record', () => {
       state(name, { type: 'CNAME', ttl: 30, values: ['db2.example.net.'] }),
     )
     await (await trafficFor(name)).move({ site: 'west', address: 'FD00:0::3' }, { signal })
-    expect(await (await trafficFor(name)).current({ signal })).toEqual(state(name, { type: 'AAAA', ttl: 30, values: ['fd00::3'] }))
+    expect(await (await trafficFor(name)).current({ signal })).toEqual(
+      state(name, { type: 'AAAA', ttl: 30, values: ['fd00::3'] }),
+    )
   })
 
   test('refuses a CNAME if the name has other records, and keeps the address', async () => {
     const name = await record(a(['127.0.0.2']), { type: 'TXT', ttl: 30, values: ['owner'] })
-    const error = await failureOf((await trafficFor(name)).move({ site: 'west', address: 'db2.example.net' }, { signal }))
+    const error = await failureOf(
+      (await trafficFor(name)).move({ site: 'west', address: 'db2.example.net' }, { signal }),
+    )
     expect(error).toMatchObject({ code: 'SOURCE_UNFIT', object: name })
     expect(error.message).toContain('TXT')
     expect(await resolveCurrentAddress(name, dns.server)).toBe('127.0.0.2')
@@ -134,7 +139,10 @@ describe('moving a DNS record', () => {
 describe('the previous state', () => {
   const cases: [string, DnsRecordState['sets']][] = [
     ['an address with its own TTL', [a(['127.0.0.2'], 299)]],
-    ['several addresses of both kinds', [a(['127.0.0.2', '127.0.0.9'], 60), { type: 'AAAA', ttl: 61, values: ['fd00::2'] }]],
+    [
+      'several addresses of both kinds',
+      [a(['127.0.0.2', '127.0.0.9'], 60), { type: 'AAAA', ttl: 61, values: ['fd00::2'] }],
+    ],
     ['an alias', [{ type: 'CNAME', ttl: 120, values: ['db1.example.net.'] }]],
     ['nothing', []],
   ]
@@ -165,11 +173,14 @@ describe('compare and set', () => {
     ['nothing any more', [a(['127.0.0.2'])], []],
     ['something where nothing was', [], [a(['127.0.0.44'])]],
   ]
-  test.each(stale)('the server rejects the update of a stale attempt if the record now holds %s', async (_, knew, meanwhile) => {
-    const name = await record(...meanwhile)
-    expect(await compareAndSetRecords(updateServer(), state(name, ...knew), [a(['127.0.0.3'])], signal)).toBe('lost')
-    expect(await (await trafficFor(name)).current({ signal })).toEqual(state(name, ...meanwhile))
-  })
+  test.each(stale)(
+    'the server rejects the update of a stale attempt if the record now holds %s',
+    async (_, knew, meanwhile) => {
+      const name = await record(...meanwhile)
+      expect(await compareAndSetRecords(updateServer(), state(name, ...knew), [a(['127.0.0.3'])], signal)).toBe('lost')
+      expect(await (await trafficFor(name)).current({ signal })).toEqual(state(name, ...meanwhile))
+    },
+  )
 })
 
 describe('several authoritative servers', () => {
@@ -196,11 +207,19 @@ describe('several authoritative servers', () => {
 
   test('a server that keeps returning the old address is named in a retryable error', async () => {
     const name = await record(a(['127.0.0.2']))
-    const behind = await startDns({ zone: ZONE, records: [{ name: `${name}.`, type: 'A', ttl: 30, value: '127.0.0.2' }] })
+    const behind = await startDns({
+      zone: ZONE,
+      records: [{ name: `${name}.`, type: 'A', ttl: 30, value: '127.0.0.2' }],
+    })
     try {
       const traffic = await trafficFor(name, { servers: [behind.server] })
       const error = await failureOf(traffic.move(WEST, { signal, timeoutMs: 10_000 }))
-      expect(error).toMatchObject({ code: 'TRAFFIC_UNCONFIRMED', retryable: true, object: name, details: { confirmedBy: [dns.server] } })
+      expect(error).toMatchObject({
+        code: 'TRAFFIC_UNCONFIRMED',
+        retryable: true,
+        object: name,
+        details: { confirmedBy: [dns.server] },
+      })
       expect(error.message).toContain(`${behind.server} returns A 127.0.0.2`)
     } finally {
       await behind.stop()
@@ -244,13 +263,23 @@ describe('dynamic DNS errors', () => {
 
   test('reports a zone that the server does not serve', async () => {
     const traffic = await trafficFor('db.elsewhere.test', { zone: 'elsewhere.test' })
-    expect(await failureOf(traffic.move(WEST, { signal }))).toMatchObject({ code: 'TRAFFIC_UNCONFIRMED', object: dns.server })
+    expect(await failureOf(traffic.move(WEST, { signal }))).toMatchObject({
+      code: 'TRAFFIC_UNCONFIRMED',
+      object: dns.server,
+    })
     expect(
       await failureOf(
-        compareAndSetRecords({ ...updateServer(), zone: 'elsewhere.test' }, state('db.elsewhere.test'), [a(['127.0.0.3'])], signal),
+        compareAndSetRecords(
+          { ...updateServer(), zone: 'elsewhere.test' },
+          state('db.elsewhere.test'),
+          [a(['127.0.0.3'])],
+          signal,
+        ),
       ),
     ).toMatchObject({ code: 'CONFIG_INVALID' })
-    expect(await failureOf(compareAndSetRecords(updateServer(), state('db.elsewhere.test'), [a(['127.0.0.3'])], signal))).toMatchObject({
+    expect(
+      await failureOf(compareAndSetRecords(updateServer(), state('db.elsewhere.test'), [a(['127.0.0.3'])], signal)),
+    ).toMatchObject({
       code: 'CONFIG_INVALID',
     })
   })
@@ -258,8 +287,14 @@ describe('dynamic DNS errors', () => {
   test('reports a retryable error if the server is down', async () => {
     const down = `127.0.0.1:${await freePort()}`
     const traffic = await trafficFor(`db.${ZONE}`, { server: down })
-    expect(await failureOf(traffic.move(WEST, { signal }))).toMatchObject({ code: 'TRAFFIC_UNCONFIRMED', retryable: true, object: down })
-    expect(await failureOf(compareAndSetRecords({ ...updateServer(), server: down }, state(`db.${ZONE}`), [], signal))).toMatchObject({
+    expect(await failureOf(traffic.move(WEST, { signal }))).toMatchObject({
+      code: 'TRAFFIC_UNCONFIRMED',
+      retryable: true,
+      object: down,
+    })
+    expect(
+      await failureOf(compareAndSetRecords({ ...updateServer(), server: down }, state(`db.${ZONE}`), [], signal)),
+    ).toMatchObject({
       code: 'TRAFFIC_UNCONFIRMED',
       retryable: true,
     })
@@ -284,17 +319,20 @@ test('the secret is in no process list while an update runs, and a cancelled upd
   // Suspend the server, so that nsupdate runs long enough to be inspected.
   process.kill(dns.pid, 'SIGSTOP')
   try {
-    const update = failureOf(compareAndSetRecords(updateServer(), state(name, a(['127.0.0.2'])), [a(['127.0.0.3'])], held.signal))
-    const running = () => commandLines().filter(({ line, parent }) => parent === process.pid && /(^|\/)nsupdate\0-v\0/.test(line))
+    const update = failureOf(
+      compareAndSetRecords(updateServer(), state(name, a(['127.0.0.2'])), [a(['127.0.0.3'])], held.signal),
+    )
+    const running = () =>
+      commandLines().filter(({ line, parent }) => parent === process.pid && /(^|\/)nsupdate\0-v\0/.test(line))
     const [nsupdate] = await until(() => (running().length > 0 ? running() : false), {
       timeoutMs: 30_000,
       label: 'nsupdate to run',
       everyMs: 10,
     })
     expect(commandLines().filter(({ line }) => line.includes(dns.key.secret))).toEqual([])
-    expect(readFileSync(`/proc/${nsupdate?.pid}/environ`, 'latin1').replaceAll(/TEST_TSIG_SECRET=[^\0]*/g, '')).not.toContain(
-      dns.key.secret,
-    )
+    expect(
+      readFileSync(`/proc/${nsupdate?.pid}/environ`, 'latin1').replaceAll(/TEST_TSIG_SECRET=[^\0]*/g, ''),
+    ).not.toContain(dns.key.secret)
     held.abort()
     expect((await update).code).toBe('CANCELLED')
     expect(running().filter(({ pid }) => pid === nsupdate?.pid)).toEqual([])

@@ -57,7 +57,8 @@ const configFor = (record: string, changes: Partial<Route53Config> = {}): Route5
   secretAccessKey: '${env:TEST_R53_SECRET}',
   ...changes,
 })
-const trafficFor = (record: string, changes: Partial<Route53Config> = {}) => createDnsProvider(configFor(record, changes))
+const trafficFor = (record: string, changes: Partial<Route53Config> = {}) =>
+  createDnsProvider(configFor(record, changes))
 const plain = (Type: 'A' | 'AAAA' | 'CNAME', values: string[], TTL = 60) => ({
   Type,
   TTL,
@@ -77,7 +78,10 @@ async function record(...sets: Given[]): Promise<string> {
   return name
 }
 async function put(name: string, ...sets: Given[]): Promise<void> {
-  const Changes = sets.map((set) => ({ Action: 'UPSERT' as const, ResourceRecordSet: { Name: name, ...set } as ResourceRecordSet }))
+  const Changes = sets.map((set) => ({
+    Action: 'UPSERT' as const,
+    ResourceRecordSet: { Name: name, ...set } as ResourceRecordSet,
+  }))
   await client.send(new ChangeResourceRecordSetsCommand({ HostedZoneId: zone, ChangeBatch: { Changes } }))
 }
 /** Returns the record sets that Route 53 lists for the name. */
@@ -122,7 +126,11 @@ const cases: Case[] = [
     config: { recordType: 'CNAME', ...VALUES },
     after: [plain('CNAME', ['lb-west.example.net.'], 30)],
   },
-  { name: 'a CNAME that becomes an address', before: [plain('CNAME', ['lb-east.example.net'])], after: [plain('A', ['10.0.0.3'], 30)] },
+  {
+    name: 'a CNAME that becomes an address',
+    before: [plain('CNAME', ['lb-east.example.net'])],
+    after: [plain('A', ['10.0.0.3'], 30)],
+  },
   {
     name: 'an alias, which has no TTL',
     before: [alias('lb-east.example.net.')],
@@ -141,7 +149,11 @@ const cases: Case[] = [
     config: { recordType: 'ALIAS', aliasZone: { east: 'Z35SXDOTRQ7X7K', west: 'Z1H1FL5HABSF5' }, ...VALUES },
     after: [alias('lb-west.example.net.', 'A', 'Z1H1FL5HABSF5')],
   },
-  { name: 'an alias that becomes an address', before: [alias('lb-east.example.net.')], after: [plain('A', ['10.0.0.3'], 30)] },
+  {
+    name: 'an alias that becomes an address',
+    before: [alias('lb-east.example.net.')],
+    after: [plain('A', ['10.0.0.3'], 30)],
+  },
   { name: 'nothing', before: [], after: [plain('A', ['10.0.0.3'], 30)] },
 ]
 
@@ -157,7 +169,11 @@ describe.each(cases)('$name', ({ before, config = {}, after }) => {
 })
 
 describe('several record sets with one name', () => {
-  const weighted = (SetIdentifier: string, Weight: number, value: string): Given => ({ ...plain('A', [value]), SetIdentifier, Weight })
+  const weighted = (SetIdentifier: string, Weight: number, value: string): Given => ({
+    ...plain('A', [value]),
+    SetIdentifier,
+    Weight,
+  })
 
   test('only the one with the configured identifier is moved, and keeps its weight and health check', async () => {
     const own = { ...weighted('main', 90, '10.0.0.2'), HealthCheckId: 'abc' }
@@ -173,7 +189,9 @@ describe('several record sets with one name', () => {
   test('keeps the failover role of a set, and applies the configured weight to a new set', async () => {
     const name = await record({ ...plain('A', ['10.0.0.2']), SetIdentifier: 'first', Failover: 'PRIMARY' })
     await (await trafficFor(name, { setIdentifier: 'first' })).move(WEST, { signal })
-    expect(await served(name)).toMatchObject([{ SetIdentifier: 'first', Failover: 'PRIMARY', ResourceRecords: [{ Value: '10.0.0.3' }] }])
+    expect(await served(name)).toMatchObject([
+      { SetIdentifier: 'first', Failover: 'PRIMARY', ResourceRecords: [{ Value: '10.0.0.3' }] },
+    ])
     const fresh = await record()
     await (await trafficFor(fresh, { setIdentifier: 'new', weight: 5 })).move(WEST, { signal })
     expect(await served(fresh)).toMatchObject([{ SetIdentifier: 'new', Weight: 5 }])
@@ -185,10 +203,14 @@ describe('several record sets with one name', () => {
     expect(error).toMatchObject({ code: 'CONFIG_INVALID', object: name })
     expect(error.message).toContain('main, canary')
     const simple = await record(plain('A', ['10.0.0.2']))
-    expect(await failureOf((await trafficFor(simple, { setIdentifier: 'main' })).move(WEST, { signal }))).toMatchObject({
-      code: 'CONFIG_INVALID',
-    })
-    expect(await failureOf((await trafficFor(await record(), { setIdentifier: 'main' })).move(WEST, { signal }))).toMatchObject({
+    expect(await failureOf((await trafficFor(simple, { setIdentifier: 'main' })).move(WEST, { signal }))).toMatchObject(
+      {
+        code: 'CONFIG_INVALID',
+      },
+    )
+    expect(
+      await failureOf((await trafficFor(await record(), { setIdentifier: 'main' })).move(WEST, { signal })),
+    ).toMatchObject({
       code: 'CONFIG_INVALID',
     })
   })
@@ -213,7 +235,10 @@ describe('retries and concurrent changes', () => {
     const previous = await traffic.current({ signal })
     await traffic.move(WEST, { signal, previous })
     await put(name, plain('A', ['10.0.0.44']))
-    expect(await failureOf(traffic.move(WEST, { signal, previous }))).toMatchObject({ code: 'TRAFFIC_CONFLICT', object: name })
+    expect(await failureOf(traffic.move(WEST, { signal, previous }))).toMatchObject({
+      code: 'TRAFFIC_CONFLICT',
+      object: name,
+    })
     expect(await served(name)).toMatchObject([{ ResourceRecords: [{ Value: '10.0.0.44' }] }])
   })
 })
@@ -293,10 +318,14 @@ describe('Route 53 errors', () => {
     expect(await failureOf((await trafficFor(name, { recordType: 'CNAME' })).move(WEST, { signal }))).toMatchObject({
       code: 'CONFIG_INVALID',
     })
-    expect(await failureOf((await trafficFor(name, { values: { west: 'host.example.net' } })).move(WEST, { signal }))).toMatchObject({
+    expect(
+      await failureOf((await trafficFor(name, { values: { west: 'host.example.net' } })).move(WEST, { signal })),
+    ).toMatchObject({
       code: 'CONFIG_INVALID',
     })
-    expect(await failureOf((await trafficFor(name, { recordType: 'ALIAS', ...VALUES })).move(WEST, { signal }))).toMatchObject({
+    expect(
+      await failureOf((await trafficFor(name, { recordType: 'ALIAS', ...VALUES })).move(WEST, { signal })),
+    ).toMatchObject({
       code: 'CONFIG_INVALID',
     })
     const oneZone = await trafficFor(name, { recordType: 'ALIAS', aliasZone: { east: 'Z35SXDOTRQ7X7K' }, ...VALUES })

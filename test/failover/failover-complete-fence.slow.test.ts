@@ -27,12 +27,17 @@ afterAll(async () => pair?.destroy())
 
 /** Repeats the probe, because it times out on an overloaded machine. */
 const awaitState = (site: Site, state: SiteProbe['state']) =>
-  until(() => probeSite(site).then((probe) => probe.state === state && probe), { timeoutMs: 60_000, label: `${site.name} to be ${state}` })
+  until(() => probeSite(site).then((probe) => probe.state === state && probe), {
+    timeoutMs: 60_000,
+    label: `${site.name} to be ${state}`,
+  })
 
 const NAMES = { group: 'shop', primary: 'west', primaryHost: 'db2', controlPlane: 'temporal:7233' }
 const reports: CompletedFence[] = []
-const guardEast = (other: SiteProbe | undefined, report: FenceContext['report'] = async (fence) => void reports.push(fence)) =>
-  fenceIfReplaced(east, { ...NAMES, probeOtherSite: async () => other, listPromotions: async () => [], report })
+const guardEast = (
+  other: SiteProbe | undefined,
+  report: FenceContext['report'] = async (fence) => void reports.push(fence),
+) => fenceIfReplaced(east, { ...NAMES, probeOtherSite: async () => other, listPromotions: async () => [], report })
 
 test('a probe recognizes a standby that streams, a read-only server, a hung server and a failed login', async () => {
   expect(await awaitState(west, 'standby')).toMatchObject({ silentMs: expect.any(Number) })
@@ -51,14 +56,21 @@ test('fences the old primary once, and only while the promotion of the other sit
   // Without the history, the pending fence is the only evidence.
   const promoted = { ...(await awaitState(west, 'primary')), forks: undefined }
   expect(promoted).toMatchObject({ promotedEpoch: 2, pendingFence: { epoch: 2, method: 'attested' } })
-  for (const other of [undefined, { ...promoted, systemId: '1' }, { ...promoted, timeline: 1 }, { ...promoted, pendingFence: undefined }])
+  for (const other of [
+    undefined,
+    { ...promoted, systemId: '1' },
+    { ...promoted, timeline: 1 },
+    { ...promoted, pendingFence: undefined },
+  ])
     await guardEast(other)
   await raiseEpoch(east, 3)
   await guardEast(promoted)
   expect(await inspectSite(east)).toMatchObject({ running: true, isFenced: false })
 
   await rm(join(epochFolder(east), 'epoch'))
-  await expect(guardEast(promoted, () => Promise.reject(new Error('Temporal is unreachable')))).rejects.toThrow('Temporal')
+  await expect(guardEast(promoted, () => Promise.reject(new Error('Temporal is unreachable')))).rejects.toThrow(
+    'Temporal',
+  )
   expect(await inspectSite(east)).toMatchObject({ running: false, isFenced: true, epoch: 2 })
   await guardEast(undefined)
   await guardEast(promoted)

@@ -1,6 +1,6 @@
 /**
- * Tests failback on a real failover group across consecutive failovers: lost writes are counted, and then the old primary becomes a
- * standby.
+ * Tests failback on a real failover group across consecutive failovers: lost writes are counted, and then the old
+ * primary becomes a standby.
  */
 import { readdir, readFile, rename, rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
@@ -108,13 +108,15 @@ test('exports every row committed after the divergence point, and the old primar
     { database: 'shop', name: 'public.items', rows: written.size, deletes: 3 },
     { database: 'side', name: 'public.notes', rows: 3, deletes: 0 },
   ])
-  // 10 single-row transactions, update, delete, subtransactions, prepared, large, unusual values, two short-lived, the transaction begun
-  // early, notes, the large object, and VACUUM FULL.
+  // 10 single-row transactions, update, delete, subtransactions, prepared, large, unusual values, two short-lived, the
+  // transaction begun early, notes, the large object, and VACUUM FULL.
   expect(lost.transactions).toBe(22)
   const [header, ...rows] = parseCsv(await readFile(join(folder, 'lost', 'lost.shop.public.items.csv'), 'utf8'))
   expect(header).toEqual(['id', 'v'])
   expect(new Map(rows.map(([id, value]) => [Number(id), value]))).toEqual(written)
-  const there = new Map((await west.place.query('select id, v from items')).map((row) => [row['id'] as number, row['v'] as string]))
+  const there = new Map(
+    (await west.place.query('select id, v from items')).map((row) => [row['id'] as number, row['v'] as string]),
+  )
   expect(
     [...written].filter(([id, value]) => there.get(id) === value),
     'not lost at all',
@@ -131,7 +133,9 @@ test('exports every row committed after the divergence point, and the old primar
     timeline: 2,
   })
   await awaitStreaming(west.site, east.site, { ...STREAM, epoch: 1 })
-  expect((await east.place.query('select count(*)::int as n from items where id >= 100 or id = 21'))[0]).toEqual({ n: 0 })
+  expect((await east.place.query('select count(*)::int as n from items where id >= 100 or id = 21'))[0]).toEqual({
+    n: 0,
+  })
   expect((await east.place.query('show cluster_name'))[0]).toEqual({ cluster_name: 'east' })
   await removeOldDataCopy(east.site)
   expect(await listDataDirSiblings(east)).toEqual([])
@@ -143,7 +147,9 @@ test('rewinds right after a promotion, where plain pg_rewind does nothing, and r
   await east.place.query('checkpoint')
   await holdBack(east)
   await west.place.query("insert into items select g, 'second' from generate_series(1000, 1200) g")
-  const checkpointer = Number((await east.place.query("select pid from pg_stat_activity where backend_type = 'checkpointer'"))[0]?.['pid'])
+  const checkpointer = Number(
+    (await east.place.query("select pid from pg_stat_activity where backend_type = 'checkpointer'"))[0]?.['pid'],
+  )
   process.kill(checkpointer, 'SIGSTOP')
   let timeline: Promise<number>
   try {
@@ -152,7 +158,8 @@ test('rewinds right after a promotion, where plain pg_rewind does nothing, and r
     timeline = checkpointPrimary(east.site)
     timeline.catch(() => {})
     const asked = async () =>
-      (await east.place.query("select from pg_stat_activity where query = 'checkpoint' and state = 'active'")).length > 0
+      (await east.place.query("select from pg_stat_activity where query = 'checkpoint' and state = 'active'")).length >
+      0
     await until(asked, { timeoutMs: 30_000, label: 'the checkpoint that pg_rewind needs' })
   } finally {
     process.kill(checkpointer, 'SIGCONT')
@@ -160,7 +167,9 @@ test('rewinds right after a promotion, where plain pg_rewind does nothing, and r
   expect(await timeline).toBe(3)
   const fork = await findDivergence(west.site, east.site)
   const request = { site: west.site, primary: east.site, fork, epoch: 2 }
-  await expect(rewind({ ...request, epoch: 1 }), 'of a run that another has overtaken').rejects.toMatchObject({ code: 'EPOCH_STALE' })
+  await expect(rewind({ ...request, epoch: 1 }), 'of a run that another has overtaken').rejects.toMatchObject({
+    code: 'EPOCH_STALE',
+  })
 
   // Kill the rewind while it copies the old data directory.
   const copying = await hangingScript(join(folder, 'cp'), `for last; do :; done\necho half > "$last/half"`)
@@ -222,7 +231,10 @@ test('reports the loss as unknown if the old WAL is missing, and re-clones after
   await holdBack(west)
   await east.place.query("insert into items values (2000, 'gone')")
   const held = awaitStreaming(east.site, west.site, { timeoutMs: 1_000, epoch: 2 })
-  await expect(held).rejects.toMatchObject({ code: 'STANDBY_UNHEALTHY', message: expect.stringContaining('does not stream') })
+  await expect(held).rejects.toMatchObject({
+    code: 'STANDBY_UNHEALTHY',
+    message: expect.stringContaining('does not stream'),
+  })
   await crash(east)
   await failOver(east, west, 3)
   const wal = join(east.site.dataDir, 'pg_wal')
@@ -234,7 +246,9 @@ test('reports the loss as unknown if the old WAL is missing, and re-clones after
     await run({ program: 'touch', args: [into], user: OS_USER, cwd: '/' }).catch(() => unreachable.push(into))
     return false
   }
-  expect(await exportLostWrites({ old: east.site, fork, sink: folderSink(join(folder, 'none')), archiveGet: asOther })).toMatchObject({
+  expect(
+    await exportLostWrites({ old: east.site, fork, sink: folderSink(join(folder, 'none')), archiveGet: asOther }),
+  ).toMatchObject({
     unknown: true,
     reason: expect.stringContaining(wal),
   })
@@ -249,7 +263,9 @@ test('reports the loss as unknown if the old WAL is missing, and re-clones after
   expect(await sharedMemory()).not.toContain(left?.id)
   await awaitStreaming(west.site, east.site, { ...STREAM, epoch: 3 })
   expect((await east.place.query('show cluster_name'))[0]).toEqual({ cluster_name: 'east' })
-  expect((await listSlots(west.site)).map(({ name, active }) => ({ name, active }))).toEqual([{ name: pair.slot, active: true }])
+  expect((await listSlots(west.site)).map(({ name, active }) => ({ name, active }))).toEqual([
+    { name: pair.slot, active: true },
+  ])
   await removeOldDataCopy(east.site)
   expect(await listDataDirSiblings(east)).toEqual([])
 })
@@ -286,7 +302,10 @@ test('lists missing rewind grants, creates a slot idempotently, and reports unli
   }
   await ensureSlot(east.site)
   await ensureSlot(east.site)
-  expect(await checkSlotWalLimit(east.site)).toMatchObject({ ok: false, next: expect.stringContaining('max_slot_wal_keep_size') })
+  expect(await checkSlotWalLimit(east.site)).toMatchObject({
+    ok: false,
+    next: expect.stringContaining('max_slot_wal_keep_size'),
+  })
 })
 
 test('refuses to write the canary while its table has a trigger that belongs to another role', async () => {
@@ -295,7 +314,10 @@ test('refuses to write the canary while its table has a trigger that belongs to 
     create function holdfast.planted() returns trigger language plpgsql as $$ begin raise exception 'ran as %', current_user; end $$;
     create trigger planted before insert on holdfast.canary for each row execute function holdfast.planted()`)
   const write = () => writeCanary(east.site, { epoch: 9, note: 'written' })
-  await expect(write()).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('the role planter') })
+  await expect(write()).rejects.toMatchObject({
+    code: 'SOURCE_UNFIT',
+    message: expect.stringContaining('the role planter'),
+  })
   await east.place.query('drop trigger planted on holdfast.canary')
   expect(await write()).toMatchObject({ note: 'written' })
 })

@@ -26,7 +26,12 @@ afterEach(async () => {
 })
 
 /** Fences east, runs `interfere` at the start of the step `at`, and expects the fence to fail for `reason`. */
-async function expectUnverified(reason: string, at = '', interfere = () => {}, mode: FenceOptions['mode'] = 'unplanned'): Promise<void> {
+async function expectUnverified(
+  reason: string,
+  at = '',
+  interfere = () => {},
+  mode: FenceOptions['mode'] = 'unplanned',
+): Promise<void> {
   const onStep = (name: string) => void (name === at && interfere())
   const fenced = fenceSite(east, { epoch: 1, mode, timeoutMs: 120_000, onStep })
   await expect(fenced).rejects.toMatchObject({ code: 'FENCE_UNVERIFIED', message: expect.stringContaining(reason) })
@@ -44,10 +49,12 @@ function setStartCommand(command: string[]): void {
   east = { ...east, supervisor: { ...east.supervisor, start: command } }
 }
 
-it('fails if a process uses the data directory after the stop', () => expectUnverified(`use ${east.dataDir}`, 'verify', startInDataDir))
+it('fails if a process uses the data directory after the stop', () =>
+  expectUnverified(`use ${east.dataDir}`, 'verify', startInDataDir))
 
 it('fails if a process is still attached to the shared memory of a killed server', async () => {
-  const script = 'import ctypes, sys; ctypes.CDLL(None).shmat(int(sys.argv[1]), None, 0); print(flush=True); sys.stdin.read()'
+  const script =
+    'import ctypes, sys; ctypes.CDLL(None).shmat(int(sys.argv[1]), None, 0); print(flush=True); sys.stdin.read()'
   const { pid, segment } = (await readPidFile(east)) ?? {}
   if (!pid || !segment) throw new Error('the server has no PID file')
   await once(start('python3', ['-c', script, String(segment.id)]).stdout, 'data')
@@ -72,5 +79,7 @@ it("fails if the supervisor's start command still succeeds", () => {
 
 it('fails if the control file comes back during the test start', () => {
   setStartCommand(['false'])
-  return expectUnverified('its control file was restored', 'test start', () => renameSync(blockedControlFile(east), controlFile(east)))
+  return expectUnverified('its control file was restored', 'test start', () =>
+    renameSync(blockedControlFile(east), controlFile(east)),
+  )
 })

@@ -1,4 +1,7 @@
-/** Property test of fencing, in seeded rounds. Set HOLDFAST_ROUNDS to run more rounds and HOLDFAST_SEED to reproduce a round. */
+/**
+ * Property test of fencing, in seeded rounds. Set HOLDFAST_ROUNDS to run more rounds and HOLDFAST_SEED to reproduce a
+ * round.
+ */
 import { createHash } from 'node:crypto'
 import { readdir, readFile, stat } from 'node:fs/promises'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -9,7 +12,15 @@ import { readPidFile } from '../../src/failover/fence/stop-server.ts'
 import { inspectSite, listSitePids, type Site } from '../../src/failover/site.ts'
 import { unfenceSite } from '../../src/failover/promote/abort.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
-import { hammer, openTransaction, type WriterEndpoint, prepared, procedure, silentSocket, type Writer } from '../support/fence-writers.ts'
+import {
+  hammer,
+  openTransaction,
+  type WriterEndpoint,
+  prepared,
+  procedure,
+  silentSocket,
+  type Writer,
+} from '../support/fence-writers.ts'
 import { QUIET, seeded, siteOf } from '../support/sites.ts'
 
 const ROUNDS = Number(process.env.HOLDFAST_ROUNDS ?? 4)
@@ -24,7 +35,8 @@ beforeAll(async () => {
   pair = await createPair({ dbname: 'shop', restartSeconds: 1, settings: { ...QUIET, max_connections: '100' } })
   east = siteOf(pair, pair.primary)
   place = { host: east.address, port: east.port, database: 'shop' }
-  // The procedure spins between commits to limit its WAL. It cannot sleep: pg_sleep ends a backend whose postmaster has died.
+  // The procedure spins between commits to limit its WAL. It cannot sleep: pg_sleep ends a backend whose postmaster has
+  // died.
   await pair.primary.query(`create table writes (id text primary key); create table noise (id text, n bigint);
     create procedure commit_for_ever(name text) language plpgsql as $$
     declare n bigint := 0; due timestamptz; begin loop
@@ -50,7 +62,10 @@ async function killPostmaster(): Promise<void> {
   process.kill((await readPidFile(east))?.pid as number, 'SIGKILL')
 }
 
-/** Removes the fence for the next round. Asserts that every acknowledged row exists and that every existing row came from a writer. */
+/**
+ * Removes the fence for the next round. Asserts that every acknowledged row exists and that every existing row came
+ * from a writer.
+ */
 async function reopen(writers: Writer[]): Promise<void> {
   await unfenceSite(east, ++epoch)
   const rows = new Set((await pair.primary.query('select id from writes')).map((row) => row['id'] as string))
@@ -85,7 +100,9 @@ describe('no write is acknowledged after the fence is reported', () => {
       const reportedAt = performance.now()
       const log = await fingerprintWal()
 
-      const late = (await Promise.all(writers.map(async (writer) => ((await writer.tryAgain()) ? writer.name : undefined)))).filter(Boolean)
+      const late = (
+        await Promise.all(writers.map(async (writer) => ((await writer.tryAgain()) ? writer.name : undefined)))
+      ).filter(Boolean)
       expect(late, 'acknowledged after the fence').toEqual([])
       expect(
         writers.flatMap((writer) => writer.acknowledged.filter(({ at }) => at > reportedAt)),
@@ -107,7 +124,9 @@ describe('no write is acknowledged after the fence is reported', () => {
     })
   }
 
-  /** Returns the modification times of the WAL files and a digest of the newest file. Every commit changes the result. */
+  /**
+   * Returns the modification times of the WAL files and a digest of the newest file. Every commit changes the result.
+   */
   async function fingerprintWal(): Promise<unknown> {
     const folder = `${east.dataDir}/pg_wal`
     const names = (await readdir(folder)).filter((name) => /^[0-9A-F]{24}$/.test(name)).sort()
@@ -132,7 +151,10 @@ test('a backend that outlives its postmaster fails a planned fence and is killed
     label: 'the procedure to commit',
   })
   await killPostmaster()
-  await until(async () => (await listSitePids(east)).length === 1, { timeoutMs: 60_000, label: 'all but the procedure to end' })
+  await until(async () => (await listSitePids(east)).length === 1, {
+    timeoutMs: 60_000,
+    label: 'all but the procedure to end',
+  })
   await expect(fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 2_000 })).rejects.toMatchObject({
     code: 'FENCE_UNVERIFIED',
     next: expect.stringContaining('holdfast run continue-unplanned'),
@@ -150,12 +172,26 @@ test('fencing is idempotent, and a stale epoch can neither fence nor unfence a s
   const first = await fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 60_000 })
   const second = await fenceSite(east, { epoch, mode: 'planned', timeoutMs: 60_000 })
   expect(first).toMatchObject({ cleanShutdown: true, controlState: 'shut down' })
-  expect(second).toMatchObject({ cleanShutdown: true, lsn: first.lsn, timeline: first.timeline, killed: [], isFenced: true })
-  expect(await inspectSite(east)).toMatchObject({ role: 'down', running: false, isFenced: true, epoch, controlState: 'shut down' })
+  expect(second).toMatchObject({
+    cleanShutdown: true,
+    lsn: first.lsn,
+    timeline: first.timeline,
+    killed: [],
+    isFenced: true,
+  })
+  expect(await inspectSite(east)).toMatchObject({
+    role: 'down',
+    running: false,
+    isFenced: true,
+    epoch,
+    controlState: 'shut down',
+  })
   await expect(unfenceSite(east, epoch - 1)).rejects.toMatchObject({ code: 'EPOCH_STALE' })
   expect(await inspectSite(east)).toMatchObject({ running: false, isFenced: true })
   await reopen([])
-  await expect(fenceSite(east, { epoch: epoch - 1, mode: 'unplanned', timeoutMs: 5_000 })).rejects.toMatchObject({ code: 'EPOCH_STALE' })
+  await expect(fenceSite(east, { epoch: epoch - 1, mode: 'unplanned', timeoutMs: 5_000 })).rejects.toMatchObject({
+    code: 'EPOCH_STALE',
+  })
   expect(await inspectSite(east)).toMatchObject({ role: 'primary', isFenced: false })
 })
 
@@ -165,7 +201,9 @@ test('a suspended WAL receiver on the standby blocks a planned fence but not an 
   process.kill(receiver?.['pid'] as number, 'SIGSTOP')
   try {
     await pair.primary.query("insert into writes values ('unseen')")
-    await expect(fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 3_000 })).rejects.toMatchObject({ code: 'FENCE_UNVERIFIED' })
+    await expect(fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 3_000 })).rejects.toMatchObject({
+      code: 'FENCE_UNVERIFIED',
+    })
     expect((await inspectSite(east)).running).toBe(true)
     const report = await fenceSite(east, { epoch, mode: 'unplanned', timeoutMs: 1_000 })
     expect(report).toMatchObject({ verified: true, cleanShutdown: false })

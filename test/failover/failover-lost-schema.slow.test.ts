@@ -1,4 +1,7 @@
-/** Tests that schema changes in lost transactions are reported. Temporary tables change the same catalogs but must not be reported. */
+/**
+ * Tests that schema changes in lost transactions are reported. Temporary tables change the same catalogs but must not
+ * be reported.
+ */
 import { rm } from 'node:fs/promises'
 import pg from 'pg'
 import { afterAll, beforeAll, expect, test } from 'vitest'
@@ -21,7 +24,11 @@ const DROPS: Record<string, [before: string, lost: string, told: RegExp]> = {
   ],
   a_policy: ['create policy p on t using (true)', 'drop policy p on t', /pg_policy/],
   a_rule: ['create rule r as on update to t do also notify n', 'drop rule r on t', /pg_rewrite/],
-  a_foreign_key: ['alter table old add constraint fk foreign key (id) references t', 'alter table old drop constraint fk', /pg_constraint/],
+  a_foreign_key: [
+    'alter table old add constraint fk foreign key (id) references t',
+    'alter table old drop constraint fk',
+    /pg_constraint/,
+  ],
   a_schema: ['create schema s', 'drop schema s', /pg_namespace/],
   a_domain: ['create domain d as int check (value > 0)', 'drop domain d', /pg_type/],
   an_attribute: ['create type c as (a int)', 'alter type c add attribute b int', /\bpublic\.c\b/],
@@ -52,15 +59,29 @@ beforeAll(async () => {
   const session = await openSession('temporary')
   await session.query('begin; create temp table gone (id serial primary key, v text check (v <> $$x$$)) on commit drop')
   await session.query("insert into gone values (1, 'a'); insert into t select * from gone; commit")
-  await session.query('create temp table stays as select * from t; create index on stays (id); analyze stays; analyze t')
-  await east.place.query('insert into t values (1); create function one() returns int language sql as $$ select 1 $$', 'changed')
-  await east.place.query("create table made (id int); alter table t alter v set default 'x'; create type mood as enum ('good')", 'changed')
+  await session.query(
+    'create temp table stays as select * from t; create index on stays (id); analyze stays; analyze t',
+  )
+  await east.place.query(
+    'insert into t values (1); create function one() returns int language sql as $$ select 1 $$',
+    'changed',
+  )
+  await east.place.query(
+    "create table made (id int); alter table t alter v set default 'x'; create type mood as enum ('good')",
+    'changed',
+  )
   // With a temporary table in the same transaction, which must not hide it.
   for (const [name, [, change]] of Object.entries(DROPS))
     await east.place.query(`begin; create temp table z (id serial primary key) on commit drop; ${change}; commit`, name)
   await east.place.query('create role nobody_yet')
-  await writeCanary({ ...east.site, database: { ...east.site.database, dbname: 'canary' } }, { epoch: 0, note: 'wal switch' })
-  await east.place.query('grant usage on schema holdfast to nobody_yet; grant select, insert on holdfast.canary to nobody_yet', 'canary')
+  await writeCanary(
+    { ...east.site, database: { ...east.site.database, dbname: 'canary' } },
+    { epoch: 0, note: 'wal switch' },
+  )
+  await east.place.query(
+    'grant usage on schema holdfast to nobody_yet; grant select, insert on holdfast.canary to nobody_yet',
+    'canary',
+  )
   await crash(east)
   await session.end().catch(() => {})
   await failOver(east, west, 1)

@@ -32,9 +32,17 @@ const FENCED = { running: false, isFenced: true }
 
 /** Repeats the probe, because it times out on an overloaded machine. */
 const awaitState = (site: Site, state: SiteProbe['state']) =>
-  until(() => probeSite(site).then((probe) => probe.state === state && probe), { timeoutMs: 60_000, label: `${site.name} to be ${state}` })
+  until(() => probeSite(site).then((probe) => probe.state === state && probe), {
+    timeoutMs: 60_000,
+    label: `${site.name} to be ${state}`,
+  })
 
-const guard = (site: Site, other: SiteProbe | undefined, promotions: Promotion[] = [], change: Partial<FenceContext> = {}) =>
+const guard = (
+  site: Site,
+  other: SiteProbe | undefined,
+  promotions: Promotion[] = [],
+  change: Partial<FenceContext> = {},
+) =>
   fenceIfReplaced(site, {
     ...{ group: 'shop', primary: 'other', primaryHost: 'other', controlPlane: 'first' },
     probeOtherSite: async () => other,
@@ -81,7 +89,10 @@ test('fences on a record only if the promotion was not undone, and the site is n
   const { record } = await promoteWest()
   await guard(east, { state: 'standby' }, [record])
   await guard(east, undefined, [{ ...record, systemId: '1' }])
-  await guard(east, undefined, [record, { ...record, site: 'east', timeline: 3, forks: [...record.forks, { timeline: 2, lsn: 'F/0' }] }])
+  await guard(east, undefined, [
+    record,
+    { ...record, site: 'east', timeline: 3, forks: [...record.forks, { timeline: 2, lsn: 'F/0' }] },
+  ])
 
   const signalFile = join(east.dataDir, 'recovery.signal')
   const beginRestore = () => writeFile(signalFile, '').then(() => [record])

@@ -1,6 +1,6 @@
 /**
- * Tests the copy of the old data directory that a failback keeps. A later failback must not mistake it for its own, and it must not be
- * deleted while it holds unexported writes.
+ * Tests the copy of the old data directory that a failback keeps. A later failback must not mistake it for its own, and
+ * it must not be deleted while it holds unexported writes.
  */
 import { readdir, readFile, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -44,8 +44,10 @@ async function failOverWithLostWrites(sql: string, epoch: number): Promise<Diver
   return findDivergence(east.site, west.site)
 }
 
-const exported = (fork: DivergencePoint, name: string) => exportLostWrites({ old: east.site, fork, sink: folderSink(join(folder, name)) })
-const streams = (primary: Side, standby: Side, epoch: number) => awaitStreaming(primary.site, standby.site, { timeoutMs: 90_000, epoch })
+const exported = (fork: DivergencePoint, name: string) =>
+  exportLostWrites({ old: east.site, fork, sink: folderSink(join(folder, name)) })
+const streams = (primary: Side, standby: Side, epoch: number) =>
+  awaitStreaming(primary.site, standby.site, { timeoutMs: 90_000, epoch })
 
 async function rebuilt(fork: DivergencePoint, epoch: number): Promise<void> {
   await rewind({ site: east.site, primary: west.site, fork, epoch })
@@ -81,17 +83,30 @@ test('refuses to export, rewind or re-clone while a data copy from an earlier fa
   await expect(exported(second, 'stale')).rejects.toMatchObject(unfit(kept))
   await expect(rewind(request)).rejects.toMatchObject({ code: 'REWIND_FAILED', message: expect.stringContaining(kept) })
   await expect(reclone(request)).rejects.toMatchObject(unfit(kept))
-  await expect(reclone({ ...request, fork: undefined }), 'where nobody knows the fork').rejects.toMatchObject(unfit(kept))
+  await expect(reclone({ ...request, fork: undefined }), 'where nobody knows the fork').rejects.toMatchObject(
+    unfit(kept),
+  )
   expect(await findDivergence(east.site, west.site), 'still that of the data').toEqual(second)
   await markRebuildBegun(getRebuildPaths(data), 'reclone')
-  expect(await findDivergence(east.site, west.site), 'also where a rebuild is marked that moved nothing yet').toEqual(second)
+  expect(await findDivergence(east.site, west.site), 'also where a rebuild is marked that moved nothing yet').toEqual(
+    second,
+  )
   await rm(mark)
 
   // Follow the advice in the error.
   await rm(kept, { recursive: true })
   await rm(`${kept}.json`)
-  expect(await exported(second, 'second')).toMatchObject({ unknown: false, transactions: 1, tables: [{ rows: 2 }], warnings: [] })
-  expect(parseCsv(await readFile(join(folder, 'second', 'lost.shop.public.t.csv'), 'utf8'))).toEqual([['id'], ['777'], ['778']])
+  expect(await exported(second, 'second')).toMatchObject({
+    unknown: false,
+    transactions: 1,
+    tables: [{ rows: 2 }],
+    warnings: [],
+  })
+  expect(parseCsv(await readFile(join(folder, 'second', 'lost.shop.public.t.csv'), 'utf8'))).toEqual([
+    ['id'],
+    ['777'],
+    ['778'],
+  ])
   await rebuilt(second, 3)
   expect(await removeOldDataIfExported(east.site), 'all is exported').toBeUndefined()
   expect(await readdir(join(data, '..'))).not.toContain('data.before-rewind')
@@ -117,7 +132,9 @@ test('does not replace the copy of the old data when it repeats an interrupted r
   await fenceSite(east.site, { epoch: 5, mode: 'unplanned', timeoutMs: 60_000 })
   await markRebuildBegun(paths, 'reclone')
 
-  expect(await reclone({ site: east.site, primary: west.site, fork: keptFork, epoch: 5 })).toMatchObject({ resumed: false })
+  expect(await reclone({ site: east.site, primary: west.site, fork: keptFork, epoch: 5 })).toMatchObject({
+    resumed: false,
+  })
   await streams(west, east, 5)
   expect((await stat(paths.kept)).ino).toBe(before.ino)
 })

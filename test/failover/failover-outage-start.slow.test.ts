@@ -18,7 +18,10 @@ const wait = <T>(label: string, condition: () => Promise<T>) => until(condition,
 
 test('the probes measure the lag of a standby whose replay is paused', async () => {
   const measure = async () =>
-    measureProbedLag({ east: await probeSite(siteOf(pair, pair.primary)), west: await probeSite(siteOf(pair, pair.standby)) })
+    measureProbedLag({
+      east: await probeSite(siteOf(pair, pair.primary)),
+      west: await probeSite(siteOf(pair, pair.standby)),
+    })
   await pair.standby.query('select pg_wal_replay_pause()')
   await pair.primary.query('create table orders as select generate_series(1, 50000) as id')
   await expect.poll(measure).toBeGreaterThan(1_000_000)

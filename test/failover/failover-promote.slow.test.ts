@@ -63,7 +63,8 @@ async function closePair(): Promise<void> {
   await rm(work, { recursive: true, force: true })
 }
 
-const push = ({ path, name }: WalFileToArchive) => run({ program: 'cp', args: [path, join(archive, name)], user: siteUser(east) })
+const push = ({ path, name }: WalFileToArchive) =>
+  run({ program: 'cp', args: [path, join(archive, name)], user: siteUser(east) })
 const ids = async (side: { query(sql: string): Promise<Record<string, unknown>[]> }) =>
   (await side.query('select id from writes order by id')).map((row) => row['id'])
 
@@ -114,7 +115,9 @@ async function planFor(mode: FailoverMode) {
     walReadable: true,
   })
   const facts = { east: await look(east), west: await look(west) }
-  return (await inActivity(() => planSwitch({ group: 'shop', mode, facts }))).checks.find(({ name }) => name === 'standby replays')
+  return (await inActivity(() => planSwitch({ group: 'shop', mode, facts }))).checks.find(
+    ({ name }) => name === 'standby replays',
+  )
 }
 
 describe('a failover group, from streaming to a planned switch', () => {
@@ -137,7 +140,8 @@ describe('a failover group, from streaming to a planned switch', () => {
       const unreachable = { ...east, port: await freePort(east.address) }
       let writing = true
       const writes = (async () => {
-        for (; writing; await delay(200)) await pair.primary.query('select pg_logical_emit_message(true, $$test$$, $$x$$)')
+        for (; writing; await delay(200))
+          await pair.primary.query('select pg_logical_emit_message(true, $$test$$, $$x$$)')
       })()
       try {
         expect(await findSignsOfLife(unreachable, west)).toEqual(['west still receives its WAL'])
@@ -174,7 +178,10 @@ describe('a failover group, from streaming to a planned switch', () => {
       expect(await planFor('rebuild')).toBeUndefined()
       await pair.standby.query(release)
       await pair.standby.query('select pg_reload_conf()')
-      await until(async () => (await planFor('planned')) === undefined, { timeoutMs: 60_000, label: 'the finding to go' })
+      await until(async () => (await planFor('planned')) === undefined, {
+        timeoutMs: 60_000,
+        label: 'the finding to go',
+      })
     })
 
     test('waits for the standby to catch up before a planned stop', async () => {
@@ -232,7 +239,9 @@ describe('a failover group, from streaming to a planned switch', () => {
       const waits = [
         (lsn: string) => awaitReplayPast(west, { lsn, timeline: 1 }, 30_000),
         async (lsn: string) =>
-          expect(await awaitReplayEnd(west, { quietMs: 0, mustPass: lsn, timeoutMs: 30_000 })).toMatchObject({ reached: true }),
+          expect(await awaitReplayEnd(west, { quietMs: 0, mustPass: lsn, timeoutMs: 30_000 })).toMatchObject({
+            reached: true,
+          }),
       ]
       for (const wait of waits) {
         await pair.primary.query('insert into writes values (1)')
@@ -257,7 +266,10 @@ describe('a failover group, from streaming to a planned switch', () => {
       expect(await first('alone')).toMatchObject({ epoch: 1, note: 'alone' })
       await pair.primary.query("alter system set synchronous_standby_names = 'nobody'")
       await pair.primary.query('select pg_reload_conf()')
-      await until(async () => (await readSynchronousState(east)).names === 'nobody', { timeoutMs: 60_000, label: 'the setting' })
+      await until(async () => (await readSynchronousState(east)).names === 'nobody', {
+        timeoutMs: 60_000,
+        label: 'the setting',
+      })
       // Commits wait only after the checkpointer has read the setting.
       await pair.primary.query('checkpoint')
       await expect(first('waits', 1_000)).rejects.toMatchObject({
@@ -266,7 +278,10 @@ describe('a failover group, from streaming to a planned switch', () => {
         next: expect.stringContaining('alter system set synchronous_standby_names'),
       })
       const waiting = () => pair.primary.query("select 1 from pg_stat_activity where wait_event = 'SyncRep'")
-      await until(async () => (await waiting()).length === 0, { timeoutMs: 60_000, label: 'the waiting session to end' })
+      await until(async () => (await waiting()).length === 0, {
+        timeoutMs: 60_000,
+        label: 'the waiting session to end',
+      })
       await pair.primary.query('alter system reset synchronous_standby_names')
       await pair.primary.query('select pg_reload_conf()')
       expect(await first('again')).toMatchObject({ note: 'again' })
@@ -298,8 +313,12 @@ describe('a failover group, from streaming to a planned switch', () => {
       const binDir = join(work, 'bin')
       const frozen = join(work, 'frozen')
       await mkdir(binDir)
-      for (const name of await readdir(POSTGRES_BIN)) if (name !== 'psql') await symlink(join(POSTGRES_BIN, name), join(binDir, name))
-      await writeFile(join(binDir, 'psql'), `#!/bin/sh\necho $$ >${frozen}\nkill -STOP $$\nexec ${POSTGRES_BIN}/psql "$@"\n`)
+      for (const name of await readdir(POSTGRES_BIN))
+        if (name !== 'psql') await symlink(join(POSTGRES_BIN, name), join(binDir, name))
+      await writeFile(
+        join(binDir, 'psql'),
+        `#!/bin/sh\necho $$ >${frozen}\nkill -STOP $$\nexec ${POSTGRES_BIN}/psql "$@"\n`,
+      )
       await chmod(join(binDir, 'psql'), 0o755)
       await fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 60_000 })
       const sent = promoteStandby({ ...west, binDir }, { epoch, recordNoReturn: isIrreversible }).then(
@@ -324,7 +343,11 @@ describe('a failover group, from streaming to a planned switch', () => {
       process.kill((await readPidFile(east))?.pid as number, 'SIGKILL')
       await fenceSite(east, { epoch: ++epoch, mode: 'unplanned', timeoutMs: 5_000 })
       await rename(join(east.dataDir, 'pg_wal'), join(work, 'lost-disk'))
-      expect(await drainArchive(east, push)).toMatchObject({ reachable: false, segments: [], reason: expect.stringContaining('pg_wal') })
+      expect(await drainArchive(east, push)).toMatchObject({
+        reachable: false,
+        segments: [],
+        reason: expect.stringContaining('pg_wal'),
+      })
       expect(await awaitReplayEnd(west, { quietMs: 500 })).toMatchObject({ reached: true })
       await rename(join(work, 'lost-disk'), join(east.dataDir, 'pg_wal'))
       await unfenceSite(east, ++epoch)
@@ -347,14 +370,18 @@ describe('a failover group, from streaming to a planned switch', () => {
     })
 
     test('does not promote a standby on another timeline in a planned switch', async () => {
-      await expect(promoteStandby(west, { epoch, recordNoReturn, mustReach: { ...fenced, timeline: 7 } })).rejects.toMatchObject({
+      await expect(
+        promoteStandby(west, { epoch, recordNoReturn, mustReach: { ...fenced, timeline: 7 } }),
+      ).rejects.toMatchObject({
         code: 'STANDBY_UNHEALTHY',
       })
       expect(await isPromoted(west)).toBe(false)
     })
 
     test('does not promote a standby that has not replayed the shutdown checkpoint', async () => {
-      await expect(promoteStandby(west, { epoch, recordNoReturn, mustReach: fenced, timeoutMs: 500 })).rejects.toMatchObject({
+      await expect(
+        promoteStandby(west, { epoch, recordNoReturn, mustReach: fenced, timeoutMs: 500 }),
+      ).rejects.toMatchObject({
         code: 'LAG_TOO_LARGE',
       })
       expect(recorded).toBe(0)
@@ -410,7 +437,9 @@ describe.each(['in the middle of a segment', 'at the end of a segment'])('WAL th
     expect((await measureLag(east, west)).bytes).toBeGreaterThan(16 * 1024 * 1024)
     const whole = where.startsWith('at the end')
     // Every 15 seconds the background writer logs the running transactions, which would begin a new segment.
-    const [writer] = await pair.primary.query("select pid from pg_stat_activity where backend_type = 'background writer'")
+    const [writer] = await pair.primary.query(
+      "select pid from pg_stat_activity where backend_type = 'background writer'",
+    )
     process.kill(writer?.['pid'] as number, 'SIGSTOP')
     if (whole) await pair.primary.query('select pg_switch_wal()')
     process.kill((await readPidFile(east))?.pid as number, 'SIGKILL')

@@ -34,7 +34,11 @@ const POLL = { timeout: 60_000, interval: 200 }
 
 beforeAll(async () => {
   // Without a timeout for WAL senders, a client that does not answer blocks the shutdown forever.
-  pair = await createPair({ dbname: 'shop', restartSeconds: 3600, settings: { ...QUIET, wal_level: 'logical', wal_sender_timeout: '0' } })
+  pair = await createPair({
+    dbname: 'shop',
+    restartSeconds: 3600,
+    settings: { ...QUIET, wal_level: 'logical', wal_sender_timeout: '0' },
+  })
   east = sideOf(pair, pair.primary)
   west = sideOf(pair, pair.standby)
   const group = {
@@ -64,7 +68,8 @@ async function plan(mode: FailoverMode) {
   return buildPlan(config, { group: 'shop', mode, facts }, new AbortController().signal)
 }
 
-const findCheck = async (mode: FailoverMode, name: string) => (await plan(mode)).checks.find((check) => check.name === name)
+const findCheck = async (mode: FailoverMode, name: string) =>
+  (await plan(mode)).checks.find((check) => check.name === name)
 
 async function restartWith({ place }: Side, setting: string): Promise<void> {
   await place.query(`alter system set ${setting}`)
@@ -74,7 +79,11 @@ async function restartWith({ place }: Side, setting: string): Promise<void> {
 
 describe('other replication clients', () => {
   async function startClient(name: string, program: string, args: string[]): Promise<Daemon> {
-    const command = postgresCommand(program, ['--dbname', `${east.place.connection()} application_name=${name}`, ...args])
+    const command = postgresCommand(program, [
+      '--dbname',
+      `${east.place.connection()} application_name=${name}`,
+      ...args,
+    ])
     const daemon = await startDaemon(command, { logFile: join(pair.dir, `${name}.log`) })
     daemons.push(daemon)
     const sql = `select from pg_stat_replication where application_name = '${name}' and state = 'streaming' and usename = 'postgres'`
@@ -90,7 +99,9 @@ describe('other replication clients', () => {
     await startClient('west', 'pg_receivewal', ['--directory', await createPostgresDir(join(pair.dir, 'wal'))])
     const { checks, text } = await plan('planned')
     expect(checks.filter(({ ok }) => !ok)).toEqual([])
-    expect(text.join('\n')).toMatch(/disconnects cdc \(logical, from [\d.]+, slot cdc\), west \(physical, from [\d.]+\) from east/)
+    expect(text.join('\n')).toMatch(
+      /disconnects cdc \(logical, from [\d.]+, slot cdc\), west \(physical, from [\d.]+\) from east/,
+    )
     expect(text.join('\n')).toContain('west does not have the slots cdc of east')
   })
 
@@ -103,7 +114,8 @@ describe('other replication clients', () => {
     const hung = await startLogical('hung')
     process.kill(hung.pid, 'SIGSTOP')
     await east.place.query("create table filler as select repeat('x', 1000) from generate_series(1, 15000)")
-    const blockedSql = "select from pg_stat_activity where application_name = 'hung' and wait_event = 'WalSenderWriteData'"
+    const blockedSql =
+      "select from pg_stat_activity where application_name = 'hung' and wait_event = 'WalSenderWriteData'"
     await expect.poll(() => east.place.query(blockedSql), POLL).toHaveLength(1)
 
     const fence = await inActivity(() => host.fenceOldPrimary({ ...on('east'), epoch: ++epoch, mode: 'planned' }))
@@ -114,7 +126,9 @@ describe('other replication clients', () => {
     expect(parseLsn(String(standby?.['lsn']))).toBeGreaterThan(parseLsn(fence.lsn ?? ''))
 
     await inActivity(() => host.unfence({ ...on('east'), epoch: ++epoch }))
-    await east.place.query("select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_type = 'logical'")
+    await east.place.query(
+      "select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_type = 'logical'",
+    )
     await awaitStreaming(east.place)
   })
 })
@@ -123,7 +137,9 @@ test('names the unlogged tables of every database, also if the primary is down',
   await east.place.query('create unlogged table cache (id int)')
   await east.place.query('create unlogged table sessions (id int)', 'postgres')
   await catchUp(east, west)
-  const line = expect.stringMatching(/^unlogged tables: .* empty on west .*: postgres\.public\.sessions, shop\.public\.cache$/)
+  const line = expect.stringMatching(
+    /^unlogged tables: .* empty on west .*: postgres\.public\.sessions, shop\.public\.cache$/,
+  )
   const { checks, text } = await plan('planned')
   expect(text).toContainEqual(line)
   expect(checks.filter(({ ok }) => !ok)).toEqual([])
@@ -141,11 +157,19 @@ describe('settings that a standby must match', () => {
 
   test('a value that is too low on the standby blocks every failover, and nothing advises resuming the replay', async () => {
     await restartWith(east, 'max_connections = 150')
-    await expect.poll(() => west.place.query('select pg_get_wal_replay_pause_state() as state'), POLL).toEqual([{ state: 'paused' }])
+    await expect
+      .poll(() => west.place.query('select pg_get_wal_replay_pause_state() as state'), POLL)
+      .toEqual([{ state: 'paused' }])
     const fix = expect.stringContaining('run on west: alter system set max_connections = 150;')
     const expectRefusal = async (mode: FailoverMode) => {
       const { checks, text } = await plan(mode)
-      expect(checks).toContainEqual({ id: 'standby-settings', name: 'standby settings', ok: false, blocking: true, detail: fix })
+      expect(checks).toContainEqual({
+        id: 'standby-settings',
+        name: 'standby settings',
+        ok: false,
+        blocking: true,
+        detail: fix,
+      })
       expect(text.join()).not.toContain('pg_wal_replay_resume')
     }
     await expectRefusal('planned')

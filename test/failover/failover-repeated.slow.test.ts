@@ -57,12 +57,14 @@ async function closePair(): Promise<void> {
 }
 
 /**
- * Builds an archive command that behaves like pgBackRest: pushing the same file again succeeds, and pushing different contents under the
- * same name fails. The command is delayed while a file `slow` exists and fails while a file `down` exists.
+ * Builds an archive command that behaves like pgBackRest: pushing the same file again succeeds, and pushing different
+ * contents under the same name fails. The command is delayed while a file `slow` exists and fails while a file `down`
+ * exists.
  */
 const archiveCommand = (path: string, name: string) =>
   `test ! -e ${work}/down || exit 1; test ! -e ${work}/slow || sleep 5; if test -e ${archive}/${name}; then cmp -s ${path} ${archive}/${name}; else cp ${path} ${archive}/${name}; fi`
-const push = ({ path, name }: WalFileToArchive) => run({ program: 'sh', args: ['-c', archiveCommand(path, name)], user: OS_USER })
+const push = ({ path, name }: WalFileToArchive) =>
+  run({ program: 'sh', args: ['-c', archiveCommand(path, name)], user: OS_USER })
 
 /** Runs a planned switch and returns the promotion report. */
 async function switchOver(from: Site, to: Site, epoch: number) {
@@ -99,7 +101,9 @@ async function churnWal(place: PairSite): Promise<void> {
 
 /** Switches to a new WAL segment and waits until the finished segment is archived. */
 async function switchWalAndAwaitArchive(place: PairSite): Promise<void> {
-  const [row] = await place.query("select pg_logical_emit_message(false, 'life', 'on'), pg_walfile_name(pg_switch_wal()) as name")
+  const [row] = await place.query(
+    "select pg_logical_emit_message(false, 'life', 'on'), pg_walfile_name(pg_switch_wal()) as name",
+  )
   const there = async () => (await readdir(archive)).includes(String(row?.['name']))
   await until(there, { timeoutMs: 60_000, label: `${row?.['name']} to be archived` })
 }

@@ -21,7 +21,10 @@ async function withLostPrimary(command: string, use: (pair: Pair) => Promise<voi
   const pair = await createPair({ settings: QUIET })
   try {
     await pair.primary.query('create table orders as select 1 as id')
-    await wait('the table', async () => (await pair.standby.query(`select from pg_class where relname = 'orders'`)).length > 0)
+    await wait(
+      'the table',
+      async () => (await pair.standby.query(`select from pg_class where relname = 'orders'`)).length > 0,
+    )
     await pair.standby.query(`alter system set restore_command = $c$${command}$c$`)
     await pair.standby.query('select pg_reload_conf()')
     await awaitCommand(pair, command)
@@ -73,12 +76,15 @@ test('starts a standby that an interrupted attempt had stopped', ({ expect }) =>
 
 test('readiness rejects a restore_command that chains two pgBackRest commands', ({ expect }) => {
   const configFiles = ['/missing/west.conf', '/missing/east.conf']
-  return withLostPrimary(configFiles.map((file) => `pgbackrest --config=${file} archive-get %f %p`).join(' || '), async (pair) => {
-    expect(await checkServerHealth(siteOf(pair, pair.standby), { stanza: 'shop', configFiles })).toContainEqual({
-      name: 'restore_command of west',
-      ok: false,
-      detail: expect.stringContaining('waits for an unreachable repository'),
-      next: `set restore_command = 'holdfast pgbackrest archive-get --stanza shop --file "%f" --to "%p" ${configFiles.join(' ')}' and reload`,
-    })
-  })
+  return withLostPrimary(
+    configFiles.map((file) => `pgbackrest --config=${file} archive-get %f %p`).join(' || '),
+    async (pair) => {
+      expect(await checkServerHealth(siteOf(pair, pair.standby), { stanza: 'shop', configFiles })).toContainEqual({
+        name: 'restore_command of west',
+        ok: false,
+        detail: expect.stringContaining('waits for an unreachable repository'),
+        next: `set restore_command = 'holdfast pgbackrest archive-get --stanza shop --file "%f" --to "%p" ${configFiles.join(' ')}' and reload`,
+      })
+    },
+  )
 })

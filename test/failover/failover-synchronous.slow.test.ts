@@ -5,7 +5,12 @@ import { afterAll, beforeAll, expect, test } from 'vitest'
 import { createPair, type Pair, SYNCHRONOUS_STANDBY_NAMES } from '../../scripts/toolbox/pair.ts'
 import { openToClients } from '../../src/failover/rebuild/close-to-clients.ts'
 import { awaitStreaming, rejoinAsStandby } from '../../src/failover/rebuild/standby.ts'
-import { inspectSynchronous, liftStandbyNames, readSynchronousState, restoreStandbyNames } from '../../src/failover/synchronous/state.ts'
+import {
+  inspectSynchronous,
+  liftStandbyNames,
+  readSynchronousState,
+  restoreStandbyNames,
+} from '../../src/failover/synchronous/state.ts'
 import { formatConnection, queryValue } from '../../src/postgres/connection/client.ts'
 import { failOver, type Side, sideOf } from '../support/failback.ts'
 
@@ -19,7 +24,9 @@ beforeAll(async () => {
 afterAll(() => pair?.destroy())
 
 test('finds each database and role whose commits do not wait for the standby', async () => {
-  await east.place.query(`create role "Bü ""ro""" login; create role app login; alter role app set synchronous_commit = 'Remote_Apply'`)
+  await east.place.query(
+    `create role "Bü ""ro""" login; create role app login; alter role app set synchronous_commit = 'Remote_Apply'`,
+  )
   expect((await readSynchronousState(east.site)).exceptions).toEqual([])
   await east.place.query('alter role app in database postgres set synchronous_commit = off')
   await east.place.query('alter database template1 set synchronous_commit = remote_write')
@@ -54,11 +61,18 @@ test('rejoins under the cluster_name that the primary lists, and rejects clients
 
   expect(await rejoinAsStandby({ site: east.site, primary: west.site, epoch: 1, isClosed: true })).toEqual({})
   await awaitStreaming(west.site, east.site, { timeoutMs: 60_000, epoch: 1 })
-  expect(await restoreStandbyNames(west.site)).toMatchObject({ names, isLifted: false, standbys: [{ name: '15/Main', isOtherSite: true }] })
+  expect(await restoreStandbyNames(west.site)).toMatchObject({
+    names,
+    isLifted: false,
+    standbys: [{ name: '15/Main', isOtherSite: true }],
+  })
   await west.place.query('create table confirmed ()')
 
   const connect = () =>
-    queryValue(formatConnection({ host: east.site.address, port: String(pair.port), user: 'Bü "ro"', dbname: 'postgres' }), 'select 1')
+    queryValue(
+      formatConnection({ host: east.site.address, port: String(pair.port), user: 'Bü "ro"', dbname: 'postgres' }),
+      'select 1',
+    )
   await openToClients(east.site, 0)
   await expect(connect()).rejects.toThrow('pg_hba.conf rejects')
   await openToClients(east.site, 1)

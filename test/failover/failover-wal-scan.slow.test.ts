@@ -1,12 +1,18 @@
 /**
- * Tests scanning the WAL of a stopped cluster with complete, recycled and missing segments. The scan either counts the commits or reports
- * the result as unknown.
+ * Tests scanning the WAL of a stopped cluster with complete, recycled and missing segments. The scan either counts the
+ * commits or reports the result as unknown.
  */
 import { copyFile, mkdir, mkdtemp, readdir, rename, rm, writeFile, appendFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import pg from 'pg'
 import { afterAll, beforeAll, expect, test, onTestFinished } from 'vitest'
-import { type Cluster, createCluster, OS_USER, POSTGRES_BIN, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
+import {
+  type Cluster,
+  createCluster,
+  OS_USER,
+  POSTGRES_BIN,
+  createAccessibleTempDir,
+} from '../../scripts/toolbox/postgres.ts'
 import { removeOldDataCopy } from '../../src/failover/rebuild/old-data-dir.ts'
 import { folderSink } from '../support/failback.ts'
 import { exportLostWrites } from '../../src/failover/lost-writes/export.ts'
@@ -20,13 +26,17 @@ let folder: string
 let archive: string
 /** The table's database OID and filenode, as `oid/filenode`. */
 let file: string
-/** LSNs: `fork` is before the long transaction's commit, `boundary` is at a segment boundary, and `end` is the end of the WAL. */
+/**
+ * LSNs: `fork` is before the long transaction's commit, `boundary` is at a segment boundary, and `end` is the end of
+ * the WAL.
+ */
 let fork: string
 let boundary: string
 let end: string
 
 const lsn = async () => String((await cluster.query('select pg_current_wal_insert_lsn()::text as lsn'))[0]?.['lsn'])
-const segments = async () => (await readdir(join(cluster.dataDir, 'pg_wal'))).filter((name) => /^[0-9A-F]{24}$/.test(name)).sort()
+const segments = async () =>
+  (await readdir(join(cluster.dataDir, 'pg_wal'))).filter((name) => /^[0-9A-F]{24}$/.test(name)).sort()
 
 beforeAll(async () => {
   folder = await createAccessibleTempDir('holdfast-walk-')
@@ -50,7 +60,9 @@ beforeAll(async () => {
   await cluster.query("begin; insert into t values (1001, 'undone'); rollback")
   file = String(
     (
-      await cluster.query("select (select oid from pg_database where datname = 'postgres') || '/' || pg_relation_filenode('t') as file")
+      await cluster.query(
+        "select (select oid from pg_database where datname = 'postgres') || '/' || pg_relation_filenode('t') as file",
+      )
     )[0]?.['file'],
   )
   await cluster.query('select pg_switch_wal()')
@@ -162,7 +174,14 @@ const toSite = (cluster: Cluster) => ({
   binDir: POSTGRES_BIN,
   osUser: OS_USER,
   supervisor: { start: ['true'], stop: ['true'], mask: ['true'], unmask: ['true'] },
-  database: { user: 'postgres', dbname: 'postgres', replicationUser: 'repl', slot: 'none', canary: true, sslmode: 'prefer' },
+  database: {
+    user: 'postgres',
+    dbname: 'postgres',
+    replicationUser: 'repl',
+    slot: 'none',
+    canary: true,
+    sslmode: 'prefer',
+  },
 })
 
 test("does not mistake the new primary's WAL for that of an old primary that began a timeline with the same number", async () => {
@@ -171,7 +190,10 @@ test("does not mistake the new primary's WAL for that of an old primary that beg
   await east.query('create table t (id int)')
   await east.stop()
   await run({ program: 'cp', args: ['-aT', east.dataDir, west.dataDir] })
-  await appendFile(join(west.dataDir, 'postgresql.conf'), `port = ${west.port}\nunix_socket_directories = '${west.socketDir}'\n`)
+  await appendFile(
+    join(west.dataDir, 'postgresql.conf'),
+    `port = ${west.port}\nunix_socket_directories = '${west.socketDir}'\n`,
+  )
   for (const site of [east, west]) {
     await writeFile(join(site.dataDir, 'standby.signal'), '')
     await site.start()
@@ -202,14 +224,21 @@ test('reports the lost rows as unknown if their WAL exists only in the archive',
   const lost = (from = fork) =>
     exportLostWrites({ old, fork: { timeline: 1, lsn: from }, sink: folderSink(join(folder, 'rows')), archiveGet })
   for (const [gone, why] of [
-    [(await segments()).filter((name) => name >= segmentAt(boundary)), /rows of 3 transactions .* recovers only up to /],
+    [
+      (await segments()).filter((name) => name >= segmentAt(boundary)),
+      /rows of 3 transactions .* recovers only up to /,
+    ],
     [await segments(), /rows of 3 transactions .* Cannot start a copy of the old data/],
   ] as const) {
     const report = await withoutSegments([...gone], () => lost())
     expect(report).toMatchObject({ unknown: true, reason: expect.stringMatching(why) })
     await removeOldDataCopy(old)
   }
-  expect(await lost()).toMatchObject({ unknown: false, transactions: 3, tables: [{ name: 'public.t', rows: 2, deletes: 7 }] })
+  expect(await lost()).toMatchObject({
+    unknown: false,
+    transactions: 3,
+    tables: [{ name: 'public.t', rows: 2, deletes: 7 }],
+  })
   await removeOldDataCopy(old)
 })
 

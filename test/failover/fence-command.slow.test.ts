@@ -23,11 +23,15 @@ test('reports a host as fenced once the read-back succeeds, and a second call fi
   expect(await fenceByCommand(fence)).toMatchObject({ verified: true, isolated: 'now', readBack: { exitCode: 0 } })
   expect(await fenceByCommand({ ...fence, isolate: ['false'] })).toMatchObject({ verified: true, isolated: 'already' })
   await releaseCommandFence(fence)
-  await expect(fenceByCommand({ ...fence, isolate: ['true'], timeoutMs: 500 })).rejects.toMatchObject({ code: 'FENCE_UNVERIFIED' })
+  await expect(fenceByCommand({ ...fence, isolate: ['true'], timeoutMs: 500 })).rejects.toMatchObject({
+    code: 'FENCE_UNVERIFIED',
+  })
 })
 
 test('throws FENCE_UNVERIFIED if the isolate command succeeds but the read-back fails', async () => {
-  await expect(fenceByCommand({ isolate: ['true'], verify: ['test', '-e', cut], timeoutMs: 500 })).rejects.toMatchObject({
+  await expect(
+    fenceByCommand({ isolate: ['true'], verify: ['test', '-e', cut], timeoutMs: 500 }),
+  ).rejects.toMatchObject({
     code: 'FENCE_UNVERIFIED',
     details: { exitCode: 1 },
   })

@@ -7,7 +7,8 @@ import { pgbouncerStep } from '../../src/failover/steps/pgbouncer.ts'
 import type { StepJob } from '../../src/failover/steps/step-type.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
 
-// In PgBouncer 1.26.1, PAUSE, RESUME and RECONNECT do not end the wait of `server_login_retry`, which is 15 seconds by default.
+// In PgBouncer 1.26.1, PAUSE, RESUME and RECONNECT do not end the wait of `server_login_retry`, which is 15 seconds by
+// default.
 it('an unplanned failover serves clients without waiting for the login retry of PgBouncer', async () => {
   const cluster = await createCluster()
   onTestFinished(() => cluster.destroy())
@@ -27,7 +28,12 @@ it('an unplanned failover serves clients without waiting for the login retry of 
 
   const step = { connection: pooler.connection('pgbouncer'), database: 'postgres' } as PgBouncerStepConfig
   const group = { clientConnection: pooler.connection() }
-  const job = { mode: 'unplanned', group, signal: new AbortController().signal, requireCurrent: async () => {} } as StepJob
+  const job = {
+    mode: 'unplanned',
+    group,
+    signal: new AbortController().signal,
+    requireCurrent: async () => {},
+  } as StepJob
   await pgbouncerStep.run(step, job)
   await cluster.start()
   await pgbouncerStep.release?.(step, job, { releaseAt: 0, dnsCacheExpiresAt: 0 })

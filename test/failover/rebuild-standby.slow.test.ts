@@ -1,7 +1,8 @@
 /**
- * Tests rebuilding a site of a real failover group as a streaming standby, from various states and regardless of which site is the
- * configured primary.
- * The same group is used for failback runs up to the approval of their plan. Each test starts with the primary that the previous test left.
+ * Tests rebuilding a site of a real failover group as a streaming standby, from various states and regardless of which
+ * site is the configured primary.
+ * The same group is used for failback runs up to the approval of their plan. Each test starts with the primary that the
+ * previous test left.
  */
 import { chown, copyFile, readdir, rm, stat, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
@@ -15,7 +16,13 @@ import type { Pair } from '../../scripts/toolbox/pair.ts'
 import { createPostgresDir } from '../../scripts/toolbox/postgres.ts'
 import type { Config } from '../../src/config/schema.ts'
 import type { StandbyReport } from '../../src/contract/failover.ts'
-import { type RunCompletion, reject, type RunView, skipStep, viewQuery } from '../../src/contract/updates-and-signals.ts'
+import {
+  type RunCompletion,
+  reject,
+  type RunView,
+  skipStep,
+  viewQuery,
+} from '../../src/contract/updates-and-signals.ts'
 import { readEpoch } from '../../src/failover/epoch.ts'
 import { unblockStart } from '../../src/failover/fence/block-restart.ts'
 import { getRebuildPaths } from '../../src/failover/rebuild/progress-file.ts'
@@ -69,7 +76,11 @@ function activities(): Fakes {
   }
   const services = { config: config as unknown as Config, store: async () => store } as unknown as Services
   const { writeAuditRecord } = failoverGroupFakes()
-  return withFailureConversion({ ...createFailoverActivities(services), ...createHostActivities(services), writeAuditRecord } as Fakes)
+  return withFailureConversion({
+    ...createFailoverActivities(services),
+    ...createHostActivities(services),
+    writeAuditRecord,
+  } as Fakes)
 }
 
 let count = 0
@@ -94,7 +105,12 @@ const runRebuild = (): Promise<StandbyReport & RunCompletion> =>
 
 /** Returns real rebuild activities and fake planning activities. No test here executes the plan. */
 function failbackActivities(epoch: number): Fakes {
-  const group = { sites: { east: east.place.config, west: west.place.config }, database: pair.database, source: 'orders', traffic: [] }
+  const group = {
+    sites: { east: east.place.config, west: west.place.config },
+    database: pair.database,
+    source: 'orders',
+    traffic: [],
+  }
   const config = {
     failoverGroups: { shop: group },
     sources: { orders: { driver: 'postgres-logical', repository: 'hot' } },
@@ -109,8 +125,8 @@ function failbackActivities(epoch: number): Fakes {
 
 const by = { actor: 'bo', reason: 'looked at it' }
 /**
- * Runs a failback and rejects its plan. If the workflow waits for an operator at the export step, skips that step and returns the reason
- * for the wait.
+ * Runs a failback and rejects its plan. If the workflow waits for an operator at the export step, skips that step and
+ * returns the reason for the wait.
  */
 async function rejectedFailback(epoch: number): Promise<string | undefined> {
   return stage.play(failbackActivities(epoch), async () => {
@@ -140,7 +156,9 @@ async function rejectedFailback(epoch: number): Promise<string | undefined> {
   })
 }
 
-/** Crashes the primary with a write that the standby never received, and promotes the standby. Returns the new epoch. */
+/**
+ * Crashes the primary with a write that the standby never received, and promotes the standby. Returns the new epoch.
+ */
 async function failOverWithLostWrite(primary: Side, standby: Side, sql: string): Promise<number> {
   await catchUp(primary, standby)
   await holdBack(standby)
@@ -152,7 +170,9 @@ async function failOverWithLostWrite(primary: Side, standby: Side, sql: string):
 }
 
 async function listSiblingDirs({ site }: Side): Promise<string[]> {
-  return (await readdir(dirname(site.dataDir))).filter((name) => name.startsWith('data.') && name !== 'data.holdfast').sort()
+  return (await readdir(dirname(site.dataDir)))
+    .filter((name) => name.startsWith('data.') && name !== 'data.holdfast')
+    .sort()
 }
 const nextEpoch = async () => 1 + Math.max(...(await Promise.all([east, west].map(({ site }) => readEpoch(site)))))
 
@@ -162,7 +182,10 @@ const exported = async () => {
   return keys
 }
 const slotIsFree = () =>
-  until(async () => (await listSlots(east.site)).every(({ active }) => !active), { timeoutMs: 60_000, label: 'the slot to be free' })
+  until(async () => (await listSlots(east.site)).every(({ active }) => !active), {
+    timeoutMs: 60_000,
+    label: 'the slot to be free',
+  })
 const ids = async ({ place }: Side) => (await place.query('select id from t order by 1')).map(({ id }) => Number(id))
 
 test('does not restart a standby that is streaming', async () => {
@@ -196,11 +219,17 @@ test('reclones a standby that lacks required WAL or its data directory, keeps it
   await holdBack(west)
   // The backslash must survive the quoting of both the connection string and the configuration file.
   const own = { sslrootcert: '/dev/null', channel_binding: 'disable', fallback_application_name: "CORP\\repl's" }
-  await west.place.query(`alter system set primary_conninfo = ${quoteLiteral(formatConnection({ host: '127.0.0.9', port: '1' }, own))}`)
+  await west.place.query(
+    `alter system set primary_conninfo = ${quoteLiteral(formatConnection({ host: '127.0.0.9', port: '1' }, own))}`,
+  )
   await slotIsFree()
   await east.place.query(`select pg_drop_replication_slot('${pair.slot}')`)
   await east.place.query('insert into t values (1)')
-  expect(await runRebuild()).toMatchObject({ outcome: 'success', method: 'reclone', lostWrites: { known: true, transactions: 0 } })
+  expect(await runRebuild()).toMatchObject({
+    outcome: 'success',
+    method: 'reclone',
+    lostWrites: { known: true, transactions: 0 },
+  })
   await catchUp(east, west)
   const [settings] = await west.place.query('show primary_conninfo')
   expect(parseAnyConnection(String(settings?.['primary_conninfo']))).toMatchObject(own)
@@ -258,11 +287,20 @@ test('exports the lost writes of a former primary that was manually started as a
   await failOverWithLostWrite(west, east, 'insert into t values (200)')
   await unblockStart(west.site, await readEpoch(west.site))
   await writeFile(join(west.site.dataDir, 'standby.signal'), '')
-  await chown(join(west.site.dataDir, 'standby.signal'), (await stat(west.site.dataDir)).uid, (await stat(west.site.dataDir)).gid)
+  await chown(
+    join(west.site.dataDir, 'standby.signal'),
+    (await stat(west.site.dataDir)).uid,
+    (await stat(west.site.dataDir)).gid,
+  )
   await west.place.supervise('unmask')
   await west.place.supervise('start')
   expect((await inspectSite(west.site)).role).toBe('standby')
-  expect(await runRebuild()).toMatchObject({ outcome: 'success', primary: 'east', standby: 'west', lostWrites: { transactions: 1 } })
+  expect(await runRebuild()).toMatchObject({
+    outcome: 'success',
+    primary: 'east',
+    standby: 'west',
+    lostWrites: { transactions: 1 },
+  })
   expect(await exported()).toEqual([expect.stringMatching(/lost\.shop\.public\.t\.csv/)])
   await catchUp(east, west)
   expect(await ids(west)).toEqual([0, 1, 2, 3])
@@ -277,7 +315,10 @@ test('rewinds a primary that was fenced without a crash, and drops its replicati
 
 test('is rejected and changes nothing if both sites accept writes', async () => {
   await east.place.query('select pg_promote()')
-  await until(async () => (await inspectSite(east.site)).role === 'primary', { timeoutMs: 30_000, label: 'the promotion' })
+  await until(async () => (await inspectSite(east.site)).role === 'primary', {
+    timeoutMs: 30_000,
+    label: 'the promotion',
+  })
   const failed = await stage.play(activities(), async () => failureOf((await start()).result()))
   expect(failed).toMatchObject({ code: 'NOT_READY', message: expect.stringContaining('accept writes') })
   expect([(await inspectSite(east.site)).role, (await inspectSite(west.site)).role]).toEqual(['primary', 'primary'])
@@ -302,6 +343,9 @@ test('exports the lost writes of a manually promoted standby and does not follow
   await catchUp(west, east)
   expect(await ids(east)).toEqual([0, 1, 2, 3, 4])
   await failOver(west, east, await nextEpoch())
-  await until(async () => (await inspectSite(east.site)).role === 'primary', { timeoutMs: 30_000, label: 'the promotion' })
+  await until(async () => (await inspectSite(east.site)).role === 'primary', {
+    timeoutMs: 30_000,
+    label: 'the promotion',
+  })
   expect((await inspectSite(east.site)).timeline, 'a number that nobody had').toBeGreaterThan(histories.length + 1)
 })

@@ -59,10 +59,20 @@ describe('an HTTP check', () => {
   })
 
   test('passes only on the expected status and does not follow redirects', async () => {
-    expect(await check({ http: `${url}/well`, status: 200 })).toMatchObject({ name: `GET ${url}/well`, ok: true, detail: 'status 200' })
-    expect(await check({ http: `${url}/ill`, status: 200 })).toMatchObject({ ok: false, detail: 'status 503, expected 200' })
+    expect(await check({ http: `${url}/well`, status: 200 })).toMatchObject({
+      name: `GET ${url}/well`,
+      ok: true,
+      detail: 'status 200',
+    })
+    expect(await check({ http: `${url}/ill`, status: 200 })).toMatchObject({
+      ok: false,
+      detail: 'status 503, expected 200',
+    })
     expect(await check({ http: `${url}/ill`, status: 503 })).toMatchObject({ ok: true })
-    expect(await check({ http: `${url}/moved`, status: 200 })).toMatchObject({ ok: false, detail: 'status 302, expected 200' })
+    expect(await check({ http: `${url}/moved`, status: 200 })).toMatchObject({
+      ok: false,
+      detail: 'status 302, expected 200',
+    })
   })
 
   test('does not wait for the response body to end', async () => {
@@ -117,8 +127,14 @@ describe('a SQL check', () => {
   })
 
   test('does not put the content of a row into its result, in a failover or in a verification', async () => {
-    for (const sql of [`select 'ana@example.com'`, `select mail::int > 0 from (values ('ana@example.com')) as users (mail)`]) {
-      const results = [await check({ sql }, options), ...(await runUserChecks(cluster.connection(), [{ name: 'mail', sql }]))]
+    for (const sql of [
+      `select 'ana@example.com'`,
+      `select mail::int > 0 from (values ('ana@example.com')) as users (mail)`,
+    ]) {
+      const results = [
+        await check({ sql }, options),
+        ...(await runUserChecks(cluster.connection(), [{ name: 'mail', sql }])),
+      ]
       expect(results).toMatchObject([{ ok: false }, { ok: false }])
       expect(JSON.stringify(results.map((result) => ({ ...result, name: '' })))).not.toContain('ana@')
     }
@@ -130,8 +146,14 @@ describe('a SQL check', () => {
       ok: true,
       detail: 'true',
     })
-    expect(await check({ sql: 'select count(*) > 0 from orders' }, options)).toMatchObject({ ok: false, detail: 'false' })
-    expect(await check({ sql: 'select 1' }, options)).toMatchObject({ ok: false, detail: 'a value that is not a boolean' })
+    expect(await check({ sql: 'select count(*) > 0 from orders' }, options)).toMatchObject({
+      ok: false,
+      detail: 'false',
+    })
+    expect(await check({ sql: 'select 1' }, options)).toMatchObject({
+      ok: false,
+      detail: 'a value that is not a boolean',
+    })
     expect(await check({ sql: 'select null::boolean' }, options)).toMatchObject({ ok: false })
     expect(await check({ sql: 'select true from generate_series(1, 2)' }, options)).toMatchObject({ ok: false })
     expect(await check({ sql: 'select true, true' }, options)).toMatchObject({ ok: false })
@@ -162,14 +184,19 @@ describe('a SQL check', () => {
   test('times out on a slow query or a silent server, and leaves no session', async () => {
     const slow = await check({ sql: 'select pg_sleep(60) is null' }, { ...options, timeoutMs: 700 })
     expect(slow.ok).toBe(false)
-    const silent = await check({ sql: 'select true' }, { connection: `host=127.0.0.1 port=${mutePort} user=x`, timeoutMs: 500 })
+    const silent = await check(
+      { sql: 'select true' },
+      { connection: `host=127.0.0.1 port=${mutePort} user=x`, timeoutMs: 500 },
+    )
     expect(silent.ok).toBe(false)
     const left = () => cluster.query("select pid from pg_stat_activity where application_name = 'holdfast check'")
     await until(async () => (await left()).length === 0, { timeoutMs: 30_000, label: 'the slow query to be gone' })
   })
 
   test('fails if the server is down', async () => {
-    expect(await check({ sql: 'select true' }, { connection: `host=127.0.0.1 port=${await freePort()} user=x` })).toMatchObject({
+    expect(
+      await check({ sql: 'select true' }, { connection: `host=127.0.0.1 port=${await freePort()} user=x` }),
+    ).toMatchObject({
       ok: false,
     })
   })

@@ -1,4 +1,7 @@
-/** Tests that a worker acts only on the site that its machine really has, if both sites have the same paths, port and system identifier. */
+/**
+ * Tests that a worker acts only on the site that its machine really has, if both sites have the same paths, port and
+ * system identifier.
+ */
 import { rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { asyncLocalStorage } from '@temporalio/activity'
@@ -29,7 +32,13 @@ const WRONG_HOST = { code: 'WRONG_HOST', retryable: false }
 function configureOnWest(addresses: { east: string; west: string }, east: Partial<SiteConfig> = {}): Config {
   const west = { ...pair.standby.config, address: addresses.west }
   const sites = { east: { ...west, host: 'east', address: addresses.east, ...east }, west }
-  const group = { primary: 'east', source: 'shop', sites, database: pair.database, fence: [{ type: 'stop-instance', timeout: '20s' }] }
+  const group = {
+    primary: 'east',
+    source: 'shop',
+    sites,
+    database: pair.database,
+    fence: [{ type: 'stop-instance', timeout: '20s' }],
+  }
   const sources = {
     shop: { driver: 'postgres-physical', host: 'east' },
     files: { driver: 'files', host: 'app' },
@@ -39,7 +48,10 @@ function configureOnWest(addresses: { east: string; west: string }, east: Partia
 }
 
 function runStep(config: Config, step: string, site: string) {
-  const activities = createHostActivities({ config } as Services) as unknown as Record<string, (input: object) => Promise<unknown>>
+  const activities = createHostActivities({ config } as Services) as unknown as Record<
+    string,
+    (input: object) => Promise<unknown>
+  >
   const other = site === 'east' ? 'west' : 'east'
   const sites = step === 'awaitStreaming' ? { site: other, primary: site } : { site, primary: other }
   return inActivity(async () => activities[step]?.({ group: 'shop', ...sites, epoch: 1, mode: 'unplanned' }))
@@ -64,7 +76,8 @@ describe("a worker for east on west's machine, while west runs", () => {
     const steps = Object.keys(createHostActivities({ config } as Services)).filter(
       (name) => !/signsOfLife|isAcceptingWrites|PlanStep/.test(name),
     )
-    for (const step of ['fenceStandby', ...steps]) await expect(runStep(config, step, 'east'), step).rejects.toMatchObject(WRONG_HOST)
+    for (const step of ['fenceStandby', ...steps])
+      await expect(runStep(config, step, 'east'), step).rejects.toMatchObject(WRONG_HOST)
     expect(await pair.standby.query('select pg_is_in_recovery() as standby')).toEqual([{ standby: true }])
     expect(await runStep(config, 'inspect', 'west')).toMatchObject({ role: 'standby' })
     expect(await listHosts(config)).toEqual(['nas', 'west'])
@@ -74,7 +87,13 @@ describe("a worker for east on west's machine, while west runs", () => {
     const { previewRestore } = createRestoreActivities({ config: configureOnWest(NAT) } as Services)
     const onEast = () => {
       Object.assign(asyncLocalStorage.getStore()?.info ?? {}, { taskQueue: hostQueue('east') })
-      return previewRestore({ source: 'shop', id: 'any', destination: { kind: 'in-place' }, safetyBackup: false, isRefresh: false })
+      return previewRestore({
+        source: 'shop',
+        id: 'any',
+        destination: { kind: 'in-place' },
+        safetyBackup: false,
+        isRefresh: false,
+      })
     }
     await expect(inActivity(onEast)).rejects.toMatchObject(WRONG_HOST)
   })
@@ -103,7 +122,9 @@ describe('holdfast up', () => {
   it('is suggested only for a Temporal address on this machine', () => {
     expect(temporalUnreachableError('127.0.0.1:1', 'refused').next).toContain('holdfast up')
     expect(temporalUnreachableError('temporal.example.com:7233', 'refused').next).not.toContain('holdfast up')
-    expect(temporalUnreachableError('127.0.0.1:1', 'refused', { address: '127.0.0.1:2' }).next).toContain('holdfast take-over, with --back')
+    expect(temporalUnreachableError('127.0.0.1:1', 'refused', { address: '127.0.0.1:2' }).next).toContain(
+      'holdfast take-over, with --back',
+    )
   })
 })
 
@@ -117,13 +138,17 @@ describe("on west's machine, with west stopped", () => {
   })
 
   it("refuses east if the machine has west's address", async () => {
-    await expect(runStep(configureOnWest({ east: LOST.east, west: '127.0.0.3' }), 'fenceStandby', 'east')).rejects.toMatchObject(WRONG_HOST)
+    await expect(
+      runStep(configureOnWest({ east: LOST.east, west: '127.0.0.3' }), 'fenceStandby', 'east'),
+    ).rejects.toMatchObject(WRONG_HOST)
   })
 
   it('asks for a declaration if nothing shows which site the machine is', async () => {
     const config = configureOnWest(LOST)
     const file = join(epochFolder(pair.standby.config), 'site')
-    await expect(runStep(config, 'fenceStandby', 'west')).rejects.toMatchObject({ next: expect.stringContaining(`echo west >${file}`) })
+    await expect(runStep(config, 'fenceStandby', 'west')).rejects.toMatchObject({
+      next: expect.stringContaining(`echo west >${file}`),
+    })
     expect(await listHosts(config)).toEqual(['nas'])
     await writeFile(file, 'west\n')
     expect(await listHosts(config)).toEqual(['nas', 'west'])

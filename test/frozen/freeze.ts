@@ -1,6 +1,6 @@
 /**
- * `npm run freeze`: writes the frozen repositories and histories of the current version. It needs root, and refuses once that version has
- * a tag. With `--only repositories` or `--only histories`, it keeps the other part.
+ * `npm run freeze`: writes the frozen repositories and histories of the current version. It needs root, and refuses
+ * once that version has a tag. With `--only repositories` or `--only histories`, it keeps the other part.
  */
 import { spawnSync } from 'node:child_process'
 import { cp, mkdir, readdir, rm, writeFile } from 'node:fs/promises'
@@ -43,14 +43,17 @@ async function replace(name: string, source: string): Promise<void> {
   await cp(source, join(dir, name), { recursive: true })
 }
 
-if (only !== undefined && only !== 'repositories' && only !== 'histories') fail('--only takes repositories or histories')
+if (only !== undefined && only !== 'repositories' && only !== 'histories')
+  fail('--only takes repositories or histories')
 if (await isTagged(VERSION, process.cwd()))
   fail(
     `Version ${VERSION} has a tag, so its frozen files must never change. Fix the code that cannot read them, or set a new version first.`,
   )
 if (only !== 'histories' && hostname() !== HOST_NAME) {
   const script = `echo ${HOST_NAME} > /proc/sys/kernel/hostname && exec "$@"`
-  process.exit(spawnSync('unshare', ['--uts', 'sh', '-c', script, 'sh', ...process.argv], { stdio: 'inherit' }).status ?? 1)
+  process.exit(
+    spawnSync('unshare', ['--uts', 'sh', '-c', script, 'sh', ...process.argv], { stdio: 'inherit' }).status ?? 1,
+  )
 }
 
 await mkdir(dir, { recursive: true })

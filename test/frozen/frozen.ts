@@ -1,4 +1,7 @@
-/** Locates the frozen files of the released versions, and defines the sources that only they have. CONTRIBUTING.md explains their purpose. */
+/**
+ * Locates the frozen files of the released versions, and defines the sources that only they have. CONTRIBUTING.md
+ * explains their purpose.
+ */
 import { hash } from 'node:crypto'
 import { readdirSync, readFileSync } from 'node:fs'
 import { join, relative } from 'node:path'
@@ -19,7 +22,10 @@ export const ORDERS_SQL = `select count(*) || ' ' || md5(string_agg(orders::text
 
 /** The file `contents.json` of a version: what the sources contained when they were backed up. */
 export interface FrozenContents {
-  /** For a sample source, `contents` is the SHA-256 of its `contents()`. For PostgreSQL, it is the result of {@link ORDERS_SQL}. */
+  /**
+   * For a sample source, `contents` is the SHA-256 of its `contents()`. For PostgreSQL, it is the result of
+   * {@link ORDERS_SQL}.
+   */
   points: { source: string; id: string; contents?: string }[]
   /** The result of {@link ORDERS_SQL} at the end of the archived WAL, by source. */
   endOfWal: Record<string, string>
@@ -34,7 +40,9 @@ export const readFrozenContents = (version: string): FrozenContents =>
 /** Returns the checksums of all other files in the folder of a version, in the format of `sha256sum`. */
 export function listChecksums(dir: string): string {
   const entries = readdirSync(dir, { recursive: true, withFileTypes: true }).filter((entry) => !entry.isDirectory())
-  const files = entries.map(({ parentPath, name }) => relative(dir, join(parentPath, name))).filter((file) => file !== CHECKSUM_FILE)
+  const files = entries
+    .map(({ parentPath, name }) => relative(dir, join(parentPath, name)))
+    .filter((file) => file !== CHECKSUM_FILE)
   return files
     .sort()
     .map((file) => `${hash('sha256', readFileSync(join(dir, file)))}  ${file}\n`)
@@ -43,7 +51,9 @@ export function listChecksums(dir: string): string {
 
 /** Returns true if the Git repository in `cwd` has the tag of a version. Returns false outside a Git repository. */
 export async function isTagged(version: string, cwd = import.meta.dirname): Promise<boolean> {
-  return (await run({ program: 'git', args: ['tag', '--list', `v${version}`], cwd }, { accept: [0, 128] })).stdout !== ''
+  return (
+    (await run({ program: 'git', args: ['tag', '--list', `v${version}`], cwd }, { accept: [0, 128] })).stdout !== ''
+  )
 }
 
 /** Returns a sample that only configures a source. The caller provides its server, if it needs one. */
@@ -51,7 +61,16 @@ export const configureSource =
   (driver: string, config: Record<string, unknown>): OpenSample =>
   async () => {
     const unused = async () => {}
-    return { driver, config, env: {}, contents: async () => '', change: unused, destroy: unused, leftovers: async () => [], close: unused }
+    return {
+      driver,
+      config,
+      env: {},
+      contents: async () => '',
+      change: unused,
+      destroy: unused,
+      leftovers: async () => [],
+      close: unused,
+    }
   }
 
 /** A source of the driver `command`. Unlike the sample, it records no path of the checkout. */
@@ -73,9 +92,19 @@ export const configureBasebackup = (connection: string): OpenSample =>
   })
 
 export const configurePgbackrest = (connection: string, pgbackrestConfig: string): OpenSample =>
-  configureSource('postgres-physical', { connection, osUser: OS_USER, host: 'here', stanza: STANZA, pgbackrestConfig, barrier: true })
+  configureSource('postgres-physical', {
+    connection,
+    osUser: OS_USER,
+    host: 'here',
+    stanza: STANZA,
+    pgbackrestConfig,
+    barrier: true,
+  })
 
-/** Returns the sections of holdfast.yaml for a copy of the frozen files in `home`. PostgreSQL's user writes the repository `wal`. */
+/**
+ * Returns the sections of holdfast.yaml for a copy of the frozen files in `home`. PostgreSQL's user writes the
+ * repository `wal`.
+ */
 export const configureRepositories = (home: string) => ({
   home,
   repositories: { wal: { type: 'folder', path: join(home, 'wal') } },

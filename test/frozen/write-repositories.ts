@@ -41,7 +41,8 @@ interface Session {
   contents: FrozenContents
 }
 
-const readOrders = async (cluster: Cluster, database?: string) => String((await cluster.query(ORDERS_SQL, database))[0]?.['rows'])
+const readOrders = async (cluster: Cluster, database?: string) =>
+  String((await cluster.query(ORDERS_SQL, database))[0]?.['rows'])
 const createOrders = (cluster: Cluster, rows: number, database?: string) =>
   cluster.query(
     `create table orders (id int primary key, note text);
@@ -49,14 +50,17 @@ const createOrders = (cluster: Cluster, rows: number, database?: string) =>
     database,
   )
 
-/** Writes the repositories, the keys, the recovery kit and `contents.json` into `into`. `home` must be an empty folder. */
+/**
+ * Writes the repositories, the keys, the recovery kit and `contents.json` into `into`. `home` must be an empty folder.
+ */
 export async function writeRepositories(into: string, home: string, cleanup: Cleanup): Promise<void> {
   const session = { home, cleanup, contents: { points: [], endOfWal: {}, vaultEnv: {}, publicKey: '' } }
   const chains = await writeChains(session)
   await replaceIdentity(session)
   await writeOtherSources(session, chains)
 
-  for (const name of ['hot', 'wal', 'pgbackrest', 'keys', 'recovery.kit']) await cp(join(home, name), join(into, name), { recursive: true })
+  for (const name of ['hot', 'wal', 'pgbackrest', 'keys', 'recovery.kit'])
+    await cp(join(home, name), join(into, name), { recursive: true })
   for (const unused of ['hot/.uploads', 'wal/.uploads', `pgbackrest/backup/${STANZA}/latest`])
     await rm(join(into, unused), { recursive: true, force: true })
   await writeFile(join(into, 'contents.json'), `${JSON.stringify(session.contents, null, 2)}\n`)
@@ -81,11 +85,17 @@ async function writeChains(session: Session): Promise<Record<string, OpenSample>
   const stack = await openSourceStack({ orders, files: openFiles }, { home: session.home })
   try {
     const files = stack.samples['files']
-    const lines = Array.from({ length: 40_000 }, (_, line) => `line ${line} of a file that is large enough for deltas\n`)
+    const lines = Array.from(
+      { length: 40_000 },
+      (_, line) => `line ${line} of a file that is large enough for deltas\n`,
+    )
     for (let round = 0; round < 4; round++) {
       lines[round * 10_000] = `changed in round ${round}\n`
       await writeFile(join(String(files?.config['root']), 'large.txt'), lines.join(''))
-      await cluster.query(`update orders set note = 'changed in round ${round}' where id = ${round * 2_000 + 1}`, 'orders')
+      await cluster.query(
+        `update orders set note = 'changed in round ${round}' where id = ${round * 2_000 + 1}`,
+        'orders',
+      )
       await backUp(session, stack, 'orders', await readOrders(cluster, 'orders'))
       await backUp(session, stack, 'files', hash('sha256', (await files?.contents()) ?? ''))
     }
@@ -106,18 +116,29 @@ async function replaceIdentity({ home, contents }: Session): Promise<void> {
   await writeFile(file, JSON.stringify(kept))
 }
 
-/** Rotates the keys of the chains, backs up every other kind of source, writes the other types of record, and exports the kit. */
+/**
+ * Rotates the keys of the chains, backs up every other kind of source, writes the other types of record, and exports
+ * the kit.
+ */
 async function writeOtherSources(session: Session, chains: Record<string, OpenSample>): Promise<void> {
   const { home, cleanup, contents } = session
-  const clusters = { basebackup: await startBasebackupCluster(session), pgbackrest: await startPgbackrestCluster(session) }
+  const clusters = {
+    basebackup: await startBasebackupCluster(session),
+    pgbackrest: await startPgbackrestCluster(session),
+  }
   const { files: _files, command: _command, ...others } = SAMPLES
-  const samples = Object.fromEntries(await Promise.all(Object.entries(others).map(async ([name, load]) => [name, await load()] as const)))
+  const samples = Object.fromEntries(
+    await Promise.all(Object.entries(others).map(async ([name, load]) => [name, await load()] as const)),
+  )
   const physical = {
     basebackup: configureBasebackup(clusters.basebackup.connection()),
     pgbackrest: configurePgbackrest(clusters.pgbackrest.connection(), join(home, 'backrest/pgbackrest.conf')),
   }
   const options = { ...configureRepositories(home), sets: { notes: { sources: ['note', 'sqlite'] } } }
-  const stack = await openSourceStack({ ...chains, ...samples, ...physical, note: openNote, vault: openVaultSample }, options)
+  const stack = await openSourceStack(
+    { ...chains, ...samples, ...physical, note: openNote, vault: openVaultSample },
+    options,
+  )
   cleanup.add(() => stack.close())
   await stack.run('rotateKeys', {})
   await rename(join(home, 'new-identity.txt'), join(home, 'keys/identity.txt'))
@@ -126,7 +147,8 @@ async function writeOtherSources(session: Session, chains: Record<string, OpenSa
   const { config: { url } = {}, env: { SAMPLE_REDIS_PASSWORD: password } = {} } = stack.samples['redis'] ?? {}
   const redis = new Redis(String(url), { password })
   await redis.persist('session').finally(() => redis.disconnect())
-  for (const name of Object.keys(samples)) await backUp(session, stack, name, hash('sha256', (await stack.samples[name]?.contents()) ?? ''))
+  for (const name of Object.keys(samples))
+    await backUp(session, stack, name, hash('sha256', (await stack.samples[name]?.contents()) ?? ''))
   await backUp(session, stack, 'vault')
   const vaultEnv = Object.entries(stack.samples['vault']?.env ?? {})
   contents.vaultEnv = Object.fromEntries(vaultEnv.filter(([name]) => /ROOT|KEY/.test(name)))
@@ -148,7 +170,10 @@ async function writeOtherSources(session: Session, chains: Record<string, OpenSa
   await run(holdfastCommand(args, { HOLDFAST_KIT_PASSPHRASE: KIT_PASSPHRASE }), { accept: [0, 3] })
 }
 
-/** Starts a cluster that archives with `holdfast wal push`. That command has its own configuration, which PostgreSQL's user can read. */
+/**
+ * Starts a cluster that archives with `holdfast wal push`. That command has its own configuration, which PostgreSQL's
+ * user can read.
+ */
 async function startBasebackupCluster({ home, cleanup }: Session): Promise<Cluster> {
   const { encryption, signing } = JSON.parse(await readFile(join(home, 'kept.json'), 'utf8'))
   const dir = join(home, 'archiver')

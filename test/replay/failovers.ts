@@ -49,7 +49,8 @@ const homeFakes = (own: Fakes = {}): Fakes => ({
 
 export const viewed = (run: WorkflowHandle, label: string, check: (view: RunView) => boolean) =>
   until(async () => check(await run.query(viewQuery)), { timeoutMs: 120_000, label })
-const parkedAt = (run: WorkflowHandle, step: string) => viewed(run, `${step} parked`, (view) => view.awaiting?.subject === step)
+const parkedAt = (run: WorkflowHandle, step: string) =>
+  viewed(run, `${step} parked`, (view) => view.awaiting?.subject === step)
 const approval = async (run: WorkflowHandle) => {
   await viewed(run, 'the approval', (view) => view.phase === 'approval' && view.plan !== undefined)
   await run.executeUpdate(approve, { args: [{ ...by, planHash: 'abc123' }] })
@@ -62,7 +63,11 @@ export function failovers(): Scenario[] {
       name: 'rehearseSwitch',
       type: 'rehearseSwitch',
       isChild: true,
-      input: { scratch: { host: 'db2', source: 'shop', instance: 'rehearsal-1' }, type: 'evaluateReadiness', input: { group: 'shop' } },
+      input: {
+        scratch: { host: 'db2', source: 'shop', instance: 'rehearsal-1' },
+        type: 'evaluateReadiness',
+        input: { group: 'shop' },
+      },
       fakes: { runOnScratchGroup: async ({ name, input }) => failoverGroupFakes()[name]?.(input) },
     },
     { name: 'failover', type: 'failover', input: FAILOVER, fakes: failoverGroupFakes(), meanwhile: approval },
@@ -85,7 +90,10 @@ export function failovers(): Scenario[] {
       input: FAILOVER,
       fakes: failoverGroupFakes(
         { ...noApproval, fromReachable: false },
-        { updateDns: failing(2, { changed: true, confirmedBy: ['ns'], dnsCacheExpiresAt: '', previous: [] }), firstWrite: fail },
+        {
+          updateDns: failing(2, { changed: true, confirmedBy: ['ns'], dnsCacheExpiresAt: '', previous: [] }),
+          firstWrite: fail,
+        },
       ),
       meanwhile: async (run) => {
         await parkedAt(run, 'fenceOldPrimary')
@@ -129,7 +137,11 @@ function rebuilds(): Scenario[] {
   const away = { name: 'standby streams', ok: false, blocking: true, detail: 'west does not stream from east' }
   const input = { group: 'shop', requestedBy: 'ana' }
   const fakes = (checks: object[], had = 'standby') => ({
-    ...homeFakes({ fenceStandby: async () => undefined, classifySiteData: async () => ({ kind: had }), removeOldData: async () => ({}) }),
+    ...homeFakes({
+      fenceStandby: async () => undefined,
+      classifySiteData: async () => ({ kind: had }),
+      removeOldData: async () => ({}),
+    }),
     planSwitch: async () => ({ ...PLAN, checks }),
   })
   return [

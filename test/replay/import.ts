@@ -29,7 +29,14 @@ export function importScenario(): Scenario {
         skippedCount: 1,
         damagedCount: 0,
       }),
-      importBackup: async () => ({ attempt: 1, digest: 'd'.repeat(64), sizeBytes: 1000, storedBytes: 400, fileCount: 1, warnings: [] }),
+      importBackup: async () => ({
+        attempt: 1,
+        digest: 'd'.repeat(64),
+        sizeBytes: 1000,
+        storedBytes: 400,
+        fileCount: 1,
+        warnings: [],
+      }),
     }),
   }
 }

@@ -1,7 +1,7 @@
 /**
- * Runs the scenarios against a real Temporal server, and saves each history in the format of `temporal workflow show -o json`.
- * Usage: node test/replay/record.ts [name …]
- * These histories describe the current code. Those of released versions are in test/frozen, and are never recorded again.
+ * Runs the scenarios against a real Temporal server, and saves each history in the format of
+ * `temporal workflow show -o json`. Usage: node test/replay/record.ts [name …] These histories describe the current
+ * code. Those of released versions are in test/frozen, and are never recorded again.
  */
 import { mkdir, writeFile } from 'node:fs/promises'
 import { hostname } from 'node:os'
@@ -49,7 +49,18 @@ function rootMessage(error: unknown): string {
 
 async function show(stage: Stage, workflowId: string): Promise<string> {
   const { address, namespace } = stage.temporal
-  const args = ['workflow', 'show', '--address', address, '--namespace', namespace, '--workflow-id', workflowId, '--output', 'json']
+  const args = [
+    'workflow',
+    'show',
+    '--address',
+    address,
+    '--namespace',
+    namespace,
+    '--workflow-id',
+    workflowId,
+    '--output',
+    'json',
+  ]
   const { stdout } = await run({ program: findProgram('temporal'), args }, { maxOutputBytes: 64 * 1024 * 1024 })
   const { events } = JSON.parse(withoutMachine(stdout.replaceAll(namespace, 'default'))) as { events: unknown[] }
   // One event per line keeps the files small and their diffs readable.

@@ -18,7 +18,9 @@ const NAMES = readdirSync(HISTORIES)
   .sort()
 const read = (name: string) => readHistory(join(HISTORIES, `${name}.json`))
 const typeOf = (history: History): string => {
-  const first = history.events?.[0] as { workflowExecutionStartedEventAttributes?: { workflowType?: { name?: string } } } | undefined
+  const first = history.events?.[0] as
+    | { workflowExecutionStartedEventAttributes?: { workflowType?: { name?: string } } }
+    | undefined
   return first?.workflowExecutionStartedEventAttributes?.workflowType?.name ?? ''
 }
 let today: { code: string }
@@ -37,7 +39,8 @@ describe('recorded histories replay on the current workflows (to record again: n
   beforeAll(async () => {
     // One worker replays all histories, because creating a worker costs more than a replay.
     const histories = NAMES.map((name) => ({ workflowId: name, history: read(name) }))
-    for await (const result of Worker.runReplayHistories({ workflowBundle: today }, histories)) results.set(result.workflowId, result)
+    for await (const result of Worker.runReplayHistories({ workflowBundle: today }, histories))
+      results.set(result.workflowId, result)
   })
 
   test.each(NAMES)('%s', (name) => {
@@ -49,10 +52,15 @@ describe('recorded histories replay on the current workflows (to record again: n
 describe.each(FROZEN_VERSIONS)('the frozen histories of %s', (version) => {
   test('replay on the current workflows (do not record them again: use patched(), as CONTRIBUTING.md explains)', async () => {
     const dir = join(getFrozenDir(version), 'histories')
-    const histories = readdirSync(dir).map((file) => ({ workflowId: file.replace('.json', ''), history: readHistory(join(dir, file)) }))
+    const histories = readdirSync(dir).map((file) => ({
+      workflowId: file.replace('.json', ''),
+      history: readHistory(join(dir, file)),
+    }))
     const results = await Array.fromAsync(Worker.runReplayHistories({ workflowBundle: today }, histories))
     expect(results.length).toBeGreaterThan(60)
-    expect(results.filter(({ error }) => error).map(({ workflowId, error }) => `${workflowId}: ${error?.message}`)).toEqual([])
+    expect(
+      results.filter(({ error }) => error).map(({ workflowId, error }) => `${workflowId}: ${error?.message}`),
+    ).toEqual([])
   })
 })
 
@@ -86,7 +94,9 @@ describe('a backup of 200 tables', () => {
 
 test('recorded histories contain no identity of the recording machine', () => {
   for (const name of NAMES) {
-    const identities = [...readFileSync(join(HISTORIES, `${name}.json`), 'utf8').matchAll(/"identity":"([^"]*)"/g)].map((match) => match[1])
+    const identities = [...readFileSync(join(HISTORIES, `${name}.json`), 'utf8').matchAll(/"identity":"([^"]*)"/g)].map(
+      (match) => match[1],
+    )
     expect(identities, name).not.toEqual([])
     expect(
       [...new Set(identities)].filter((identity) => identity !== '1@worker' && identity !== 'history-service'),

@@ -1,4 +1,7 @@
-/** Scenarios that run each workflow type with fake activities. Their recorded histories are the input of the replay tests. */
+/**
+ * Scenarios that run each workflow type with fake activities. Their recorded histories are the input of the replay
+ * tests.
+ */
 import { createBackupActivities } from '../../activities/backup/backup.ts'
 import type { Services } from '../../activities/runtime/services.ts'
 import { type Config, logicalSource } from '../../src/config/schema.ts'
@@ -37,7 +40,9 @@ function manyTables(): Fakes {
     }),
   }
   const config = {
-    sources: { orders: logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot' }) },
+    sources: {
+      orders: logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot' }),
+    },
     repositories: { hot: {} },
     encryption: { recipients: [] },
     failoverGroups: {},
@@ -143,7 +148,13 @@ function recoveries(): Scenario[] {
       },
     },
     { name: 'restore-new-instance', type: 'restore', input: restore, fakes: sourceFakes() },
-    { name: 'restore-failed', ends: 'FAILED', type: 'restore', input: live, fakes: sourceFakes({ commitRestore: fail }) },
+    {
+      name: 'restore-failed',
+      ends: 'FAILED',
+      type: 'restore',
+      input: live,
+      fakes: sourceFakes({ commitRestore: fail }),
+    },
     { name: 'pointInTimeRecovery', type: 'pointInTimeRecovery', input: pitr, fakes: sourceFakes() },
     {
       name: 'pointInTimeRecovery-failed',
@@ -164,7 +175,12 @@ function recoveries(): Scenario[] {
       input: { ...source, database: 'old', confirm: 'old/1', requestedBy: 'ana' },
       fakes: sourceFakes(),
     },
-    { name: 'keepInstance', type: 'keepInstance', input: { ...source, instance: 'pitr-1', requestedBy: 'ana' }, fakes: sourceFakes() },
+    {
+      name: 'keepInstance',
+      type: 'keepInstance',
+      input: { ...source, instance: 'pitr-1', requestedBy: 'ana' },
+      fakes: sourceFakes(),
+    },
     { name: 'listInstances', type: 'listInstances', input: { queues: ['holdfast-data'] }, fakes: sourceFakes() },
     {
       name: 'readWindows',
@@ -203,10 +219,23 @@ function recoveries(): Scenario[] {
     {
       name: 'recordFence',
       type: 'recordFence',
-      input: { group: 'shop', site: 'east', primary: 'west', primaryHost: 'db2', epoch: 2, method: 'attested', wasWritable: true },
+      input: {
+        group: 'shop',
+        site: 'east',
+        primary: 'west',
+        primaryHost: 'db2',
+        epoch: 2,
+        method: 'attested',
+        wasWritable: true,
+      },
       fakes: sourceFakes({ removePendingFence: async () => undefined }),
     },
-    { name: 'discardInstance', type: 'discardInstance', input: { ...source, instance: 'pitr-1' }, fakes: sourceFakes() },
+    {
+      name: 'discardInstance',
+      type: 'discardInstance',
+      input: { ...source, instance: 'pitr-1' },
+      fakes: sourceFakes(),
+    },
   ]
 }
 
@@ -226,7 +255,10 @@ function migrations(): Scenario[] {
 }
 
 /** Imports two backups. A third is already imported, and one file is not a backup. */
-/** Scenarios for replicas: standalone replication, replication after a backup, and fallback from a corrupt recovery point. */
+/**
+ * Scenarios for replicas: standalone replication, replication after a backup, and fallback from a corrupt recovery
+ * point.
+ */
 function replicas(): Scenario[] {
   const copied: Fakes = { resolveSource: async () => ({ driver: 'postgres-logical', replicas: ['dr'] }) }
   const whole = (place: object) => 'repository' in place
@@ -259,7 +291,12 @@ function replicas(): Scenario[] {
       }),
     },
     { name: 'backup-replicated', type: 'backup', input: source, fakes: sourceFakes(copied) },
-    { name: 'verifyRestore-replica', type: 'verifyRestore', input: { ...source, depth: 'read' }, fakes: sourceFakes(damaged) },
+    {
+      name: 'verifyRestore-replica',
+      type: 'verifyRestore',
+      input: { ...source, depth: 'read' },
+      fakes: sourceFakes(damaged),
+    },
     {
       name: 'restore-replica',
       type: 'restore',
@@ -285,7 +322,10 @@ function archived(): Scenario[] {
   const resolvePoint = async () => ({ id: POINT, archived: 'GLACIER' })
   const retrievalFakes = (): Fakes => {
     let looks = 0
-    return { resolvePoint, retrievePoint: async () => ({ archived: 3, remaining: looks++ < 3 ? 3 : 0, tier: 'Standard', pollSeconds: 1 }) }
+    return {
+      resolvePoint,
+      retrievePoint: async () => ({ archived: 3, remaining: looks++ < 3 ? 3 : 0, tier: 'Standard', pollSeconds: 1 }),
+    }
   }
   const copiedLater = (): Fakes => {
     let plans = 0
@@ -293,7 +333,8 @@ function archived(): Scenario[] {
     const planned = { unverified: [], skipped: [], remaining: 0 }
     return {
       ...retrievalFakes(),
-      planReplication: async () => (plans++ === 0 ? { ...planned, points: [], toRetrieve } : { ...planned, points: [{ id: POINT }] }),
+      planReplication: async () =>
+        plans++ === 0 ? { ...planned, points: [], toRetrieve } : { ...planned, points: [{ id: POINT }] },
     }
   }
   const rotatedLater = (): Fakes => {
@@ -318,12 +359,29 @@ function archived(): Scenario[] {
   const walRetention = [{ archive: 'log', keep: '30d' }]
   const logging: Fakes = {
     planRetention: async ({ source }) => ({ source, keep: [], delete: [], locked: [], held: [], walRetention }),
-    planWalPruning: async ({ archive, keep }) => ({ archive, keep, segments: 2, bytes: 80, first: '1-10.wal', last: '11-20.wal' }),
+    planWalPruning: async ({ archive, keep }) => ({
+      archive,
+      keep,
+      segments: 2,
+      bytes: 80,
+      first: '1-10.wal',
+      last: '11-20.wal',
+    }),
     deleteWal: async () => ({}),
   }
   return [
-    { name: 'replicate-archived', type: 'replicate', input: { ...source, retrieve: true }, fakes: sourceFakes(copiedLater()) },
-    { name: 'rotateKeys-archived', type: 'rotateKeys', input: { ...source, retrieve: true }, fakes: sourceFakes(rotatedLater()) },
+    {
+      name: 'replicate-archived',
+      type: 'replicate',
+      input: { ...source, retrieve: true },
+      fakes: sourceFakes(copiedLater()),
+    },
+    {
+      name: 'rotateKeys-archived',
+      type: 'rotateKeys',
+      input: { ...source, retrieve: true },
+      fakes: sourceFakes(rotatedLater()),
+    },
     { name: 'retention-moves', type: 'retention', input: source, fakes: sourceFakes(moving) },
     { name: 'retention-wal', type: 'retention', input: source, fakes: sourceFakes(logging) },
     {
@@ -341,7 +399,13 @@ function archived(): Scenario[] {
         planRecovery: async () => ({ id: POINT, timeline: 1, walSwitched: true, warnings: [], archived: 'GLACIER' }),
       }),
     },
-    { name: 'verifyRestore-archived', ends: 'FAILED', type: 'verifyRestore', input: source, fakes: sourceFakes(retrievalFakes()) },
+    {
+      name: 'verifyRestore-archived',
+      ends: 'FAILED',
+      type: 'verifyRestore',
+      input: source,
+      fakes: sourceFakes(retrievalFakes()),
+    },
   ]
 }
 
@@ -352,7 +416,12 @@ function points(): Scenario[] {
     ...replicas(),
     { name: 'retention', type: 'retention', input: {}, fakes: sourceFakes(prunes) },
     ...archived(),
-    { name: 'deleteRecoveryPoint', type: 'deleteRecoveryPoint', input: { ...point, confirm: POINT }, fakes: sourceFakes() },
+    {
+      name: 'deleteRecoveryPoint',
+      type: 'deleteRecoveryPoint',
+      input: { ...point, confirm: POINT },
+      fakes: sourceFakes(),
+    },
     {
       name: 'holdRecoveryPoint',
       type: 'holdRecoveryPoint',

@@ -3,7 +3,15 @@ import { POINT, sourceFakes } from '../support/workflows/source.ts'
 import type { Scenario } from '../support/workflows/stage.ts'
 
 const source = 'orders'
-const state = { source, server: 'dr', database: 'shop', recoveryPoint: POINT, dataTime: '2026-01-15T12:00:00Z', notes: [], warnings: [] }
+const state = {
+  source,
+  server: 'dr',
+  database: 'shop',
+  recoveryPoint: POINT,
+  dataTime: '2026-01-15T12:00:00Z',
+  notes: [],
+  warnings: [],
+}
 
 const fakes = sourceFakes({
   resolveWarmStandby: async () => ({ server: 'dr', objectives: {}, steps: [] }),
@@ -23,5 +31,10 @@ const fakes = sourceFakes({
 
 export const warmStandbys = (): Scenario[] => [
   { name: 'updateWarmStandby', type: 'updateWarmStandby', input: { source }, fakes },
-  { name: 'promoteWarmStandby', type: 'promoteWarmStandby', input: { source, confirm: source, requestedBy: 'ana' }, fakes },
+  {
+    name: 'promoteWarmStandby',
+    type: 'promoteWarmStandby',
+    input: { source, confirm: source, requestedBy: 'ana' },
+    fakes,
+  },
 ]

@@ -1,12 +1,18 @@
 /**
- * Tests that the Neumann stand-in has the documented backup behaviour: WAL archiving, point-in-time recovery, total loss and corruption.
+ * Tests that the Neumann stand-in has the documented backup behaviour: WAL archiving, point-in-time recovery, total
+ * loss and corruption.
  */
 import { appendFile, cp, mkdir, mkdtemp, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { until } from '../../src/util/concurrency/wait.ts'
-import { type Neumann, type NeumannNode, type NeumannOptions, startNeumann } from '../support/stand-ins/neumann/start.ts'
+import {
+  type Neumann,
+  type NeumannNode,
+  type NeumannOptions,
+  startNeumann,
+} from '../support/stand-ins/neumann/start.ts'
 
 let folder: string
 let archive: string
@@ -61,7 +67,9 @@ describe('WAL archiving', () => {
     expect(await readdir(archive)).toEqual([])
     await writeFile(join(folder, 'open'), '')
     await archivedThrough(cluster, 11)
-    const spans = (await readdir(archive)).sort().map((name) => /^0*(\d+)-0*(\d+)\.wal$/.exec(name)?.slice(1).map(Number))
+    const spans = (await readdir(archive))
+      .sort()
+      .map((name) => /^0*(\d+)-0*(\d+)\.wal$/.exec(name)?.slice(1).map(Number))
     expect(spans.flat()).toEqual(expect.arrayContaining([1, 11]))
     for (const [place, span] of spans.entries()) expect(span?.[0]).toBe((spans[place - 1]?.[1] ?? 0) + 1)
   })
@@ -73,9 +81,9 @@ describe('WAL archiving', () => {
     const leader = await cluster.leader()
     const { index } = await cluster.put('b', '2')
     await archivedThrough(cluster, index, leader)
-    expect((await Promise.all((await readdir(archive)).map((name) => readFile(join(archive, name), 'utf8')))).join('')).toContain(
-      '"key":"b"',
-    )
+    expect(
+      (await Promise.all((await readdir(archive)).map((name) => readFile(join(archive, name), 'utf8')))).join(''),
+    ).toContain('"key":"b"')
   })
 })
 
@@ -163,7 +171,10 @@ describe('total loss', () => {
       label: 'a healthy cluster',
     })
     expect(status.stdout).toMatch(/^node 3 \S+ healthy index \d+$/m)
-    expect(JSON.parse((await cluster.admin(['cluster-info'])).stdout)).toMatchObject({ initialized: true, total_entries: 5 })
+    expect(JSON.parse((await cluster.admin(['cluster-info'])).stdout)).toMatchObject({
+      initialized: true,
+      total_entries: 5,
+    })
     await expect(cluster.admin(['init-cluster', '--bootstrap'])).rejects.toThrow('already a member of cluster')
   })
 })

@@ -1,4 +1,7 @@
-/** Tests that the Neumann stand-in behaves like a replicated store: acknowledged writes are never lost, and one node is the leader. */
+/**
+ * Tests that the Neumann stand-in behaves like a replicated store: acknowledged writes are never lost, and one node is
+ * the leader.
+ */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterEach, describe, expect, it } from 'vitest'
@@ -21,11 +24,15 @@ const on = (place: number) => {
   return node
 }
 const waitOnAllNodes = (key: string, value: string) =>
-  until(async () => (await Promise.all(cluster.nodes.map((node) => cluster.get(key, node)))).every((found) => found === value), {
-    timeoutMs: 60_000,
-    everyMs: 200,
-    label: `${key} on every node`,
-  })
+  until(
+    async () =>
+      (await Promise.all(cluster.nodes.map((node) => cluster.get(key, node)))).every((found) => found === value),
+    {
+      timeoutMs: 60_000,
+      everyMs: 200,
+      label: `${key} on every node`,
+    },
+  )
 const snapshot = async () => {
   const leader = await cluster.leader()
   expect((await post(`${leader.url}/admin/snapshot`)).status).toBe(202)
@@ -89,7 +96,8 @@ describe('a killed leader', () => {
     expect((await cluster.admin(['pause-writes'])).stdout).toMatch(/^writes paused at index \d+$/m)
     await expect(cluster.put('b', '2')).rejects.toThrow('HTTP 503: writes are paused')
     // The longest log wins an election, so both followers need the entry of the pause.
-    const lastIndex = async (url: string) => ((await (await fetch(`${url}/raft/status`)).json()) as { last: { index: number } }).last.index
+    const lastIndex = async (url: string) =>
+      ((await (await fetch(`${url}/raft/status`)).json()) as { last: { index: number } }).last.index
     const last = await lastIndex(on(id - 1).url)
     for (const { url } of cluster.nodes) await expect.poll(() => lastIndex(url), { interval: 200 }).toBe(last)
     await on(id - 1).kill()

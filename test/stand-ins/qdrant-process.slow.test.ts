@@ -20,7 +20,9 @@ const start = async (options: { apiKey?: string } = {}) => {
 beforeEach(async () => {
   dir = await mkdtemp(join(tmpdir(), 'holdfast-qdrant-test-'))
   await start()
-  await client.createCollection('docs', { vectors: { a: { size: 2, distance: 'Dot' }, b: { size: 2, distance: 'Dot' } } })
+  await client.createCollection('docs', {
+    vectors: { a: { size: 2, distance: 'Dot' }, b: { size: 2, distance: 'Dot' } },
+  })
   await client.createPayloadIndex('docs', { field_name: 'n', field_schema: 'integer', wait: true })
   await write([1, 2, 3])
 })
@@ -29,7 +31,10 @@ afterEach(async () => {
   await rm(dir, { recursive: true, force: true })
 })
 const write = (ids: number[]) =>
-  client.upsert('docs', { wait: true, points: ids.map((id) => ({ id, vector: { a: [id, 0.1], b: [1, 2] }, payload: { n: id } })) })
+  client.upsert('docs', {
+    wait: true,
+    points: ids.map((id) => ({ id, vector: { a: [id, 0.1], b: [1, 2] }, payload: { n: id } })),
+  })
 const snapshotUrl = (name = '') => `${server.url}/collections/docs/snapshots/${name}`
 
 it('keeps collections, points, indexes, aliases and snapshots after a kill', async () => {
@@ -59,13 +64,20 @@ it('keeps 64-bit integers in ids and payloads', async () => {
   const body = `{"points":[{"id":${big},"vector":{},"payload":{"big":${2n ** 60n + 1n}}}]}`
   const headers = { 'content-type': 'application/json' }
   await fetch(`${server.url}/collections/docs/points?wait=true`, { method: 'PUT', headers, body })
-  const reply = await fetch(`${server.url}/collections/docs/points/scroll`, { method: 'POST', headers, body: `{"offset":${big}}` })
+  const reply = await fetch(`${server.url}/collections/docs/points/scroll`, {
+    method: 'POST',
+    headers,
+    body: `{"offset":${big}}`,
+  })
   expect(await reply.text()).toContain(`{"id":${big},"payload":{"big":${2n ** 60n + 1n}}}`)
 })
 
 it('returns vector names in varying order, like the real server', async () => {
   const raw = async () => {
-    const reply = await fetch(`${server.url}/collections/docs/points`, { method: 'POST', body: '{"ids":[1],"with_vector":true}' })
+    const reply = await fetch(`${server.url}/collections/docs/points`, {
+      method: 'POST',
+      body: '{"ids":[1],"with_vector":true}',
+    })
     return Object.keys(((await reply.json()) as { result: { vector: object }[] }).result[0]?.vector ?? {}).join()
   }
   expect(new Set([await raw(), await raw()])).toEqual(new Set(['a,b', 'b,a']))
@@ -82,7 +94,9 @@ it('counts deferred points in points_count only, like Qdrant 1.19.0', async () =
   await client.createCollection('late', { vectors: { size: 4, distance: 'Dot' }, optimizers_config })
   await client.upsert('late', { points: Array.from({ length: 70 }, (_, id) => ({ id, vector: [id, 1, 2, 3] })) })
   expect(await client.getCollection('late')).toMatchObject({ points_count: 70, update_queue: { deferred_points: 6 } })
-  expect([(await client.count('late')).count, (await client.scroll('late', { limit: 100 })).points.length]).toEqual([64, 64])
+  expect([(await client.count('late')).count, (await client.scroll('late', { limit: 100 })).points.length]).toEqual([
+    64, 64,
+  ])
 })
 
 it('requires the API key, except for /readyz', async () => {
@@ -90,7 +104,10 @@ it('requires the API key, except for /readyz', async () => {
   await start({ apiKey: 'a key' })
   expect((await fetch(`${server.url}/readyz`)).status).toBe(200)
   const without = await fetch(`${server.url}/collections`)
-  expect([without.status, await without.text()]).toEqual([401, 'Must provide an API key or an Authorization bearer token'])
+  expect([without.status, await without.text()]).toEqual([
+    401,
+    'Must provide an API key or an Authorization bearer token',
+  ])
   expect((await fetch(`${server.url}/collections`, { headers: { 'api-key': 'another' } })).status).toBe(401)
   expect((await fetch(`${server.url}/collections`, { headers: { 'api-key': 'a key' } })).status).toBe(200)
 })
@@ -115,10 +132,17 @@ async function sendFile(file: string, bytes: number): Promise<string> {
   const head = '--X\r\ncontent-disposition: form-data; name="snapshot"; filename="large.snapshot"\r\n\r\n'
   const whole = (await stat(file)).size
   return new Promise((resolve, reject) => {
-    const headers = { 'content-type': 'multipart/form-data; boundary=X', 'content-length': head.length + whole + '\r\n--X--\r\n'.length }
-    const sending = request(`${server.url}/collections/other/snapshots/upload`, { method: 'POST', headers }, async (reply) => {
-      resolve(Buffer.concat(await reply.toArray()).toString('utf8'))
-    })
+    const headers = {
+      'content-type': 'multipart/form-data; boundary=X',
+      'content-length': head.length + whole + '\r\n--X--\r\n'.length,
+    }
+    const sending = request(
+      `${server.url}/collections/other/snapshots/upload`,
+      { method: 'POST', headers },
+      async (reply) => {
+        resolve(Buffer.concat(await reply.toArray()).toString('utf8'))
+      },
+    )
     sending.on('error', reject)
     sending.write(head)
     const body = createReadStream(file, { end: bytes - 1 })

@@ -1,6 +1,6 @@
 /**
- * Tests that the Qdrant stand-in returns the responses that were recorded from Qdrant 1.19.0. If QDRANT_URL is set, the tests run against
- * that server instead. Fault injection is tested in qdrant-process.slow.test.ts.
+ * Tests that the Qdrant stand-in returns the responses that were recorded from Qdrant 1.19.0. If QDRANT_URL is set, the
+ * tests run against that server instead. Fault injection is tested in qdrant-process.slow.test.ts.
  */
 import { createHash } from 'node:crypto'
 import { createServer } from 'node:http'
@@ -20,12 +20,17 @@ async function uploadTo(path: string, bytes: Buffer, query = 'priority=snapshot'
   const form = new FormData()
   form.set('snapshot', new Blob([new Uint8Array(bytes)]), 'uploaded.snapshot')
   const reply = await fetch(`${path}/snapshots/upload?wait=true&${query}`, { method: 'POST', headers, body: form })
-  return { status: reply.status, body: (await reply.json()) as { result?: unknown; status: string | { error: string } } }
+  return {
+    status: reply.status,
+    body: (await reply.json()) as { result?: unknown; status: string | { error: string } },
+  }
 }
 
 /** Creates, downloads and deletes a snapshot of the collection or shard at `path`. */
 async function takeSnapshot(path: string): Promise<Buffer> {
-  const { result } = (await (await fetch(`${path}/snapshots`, { method: 'POST', headers })).json()) as { result: { name: string } }
+  const { result } = (await (await fetch(`${path}/snapshots`, { method: 'POST', headers })).json()) as {
+    result: { name: string }
+  }
   const bytes = Buffer.from(await (await fetch(`${path}/snapshots/${result.name}`, { headers })).arrayBuffer())
   await fetch(`${path}/snapshots/${result.name}`, { method: 'DELETE', headers })
   return bytes
@@ -37,7 +42,9 @@ describe('one node', () => {
   let client: QdrantClient
   const name = `${PREFIX}check`
   const other = `${name}-restored`
-  /** Creates a collection whose only shard has a replica on every node, so that the first node's snapshot is complete. */
+  /**
+   * Creates a collection whose only shard has a replica on every node, so that the first node's snapshot is complete.
+   */
   const create = (collection: string, settings: object = PLAIN) =>
     client.createCollection(collection, { ...settings, shard_number: 1, replication_factor: REAL_URLS.length || 1 })
   const at = (collection: string) => `${url}/collections/${collection}`
@@ -77,10 +84,12 @@ describe('one node', () => {
     const { points } = await client.scroll(collection, { limit: 1000, with_payload: true, with_vector: true })
     return points.map(({ id, payload, vector }) => ({ id, payload, vector }))
   }
-  const download = (collection: string, snapshot: string) => fetch(`${url}/collections/${collection}/snapshots/${snapshot}`, { headers })
+  const download = (collection: string, snapshot: string) =>
+    fetch(`${url}/collections/${collection}/snapshots/${snapshot}`, { headers })
   const upload = async (collection: string, bytes: Buffer, query = '') => {
     const reply = await uploadTo(at(collection), bytes, `priority=snapshot${query}`)
-    const listStates = async () => (await client.collectionClusterInfo(collection)).local_shards.map(({ state }) => state)
+    const listStates = async () =>
+      (await client.collectionClusterInfo(collection)).local_shards.map(({ state }) => state)
     if (reply.status === 200) await expect.poll(listStates).toEqual(['Active'])
     return reply
   }
@@ -110,17 +119,24 @@ describe('one node', () => {
   })
 
   it('returns 409 for a duplicate collection and 404 for an unknown one', async () => {
-    await expect(client.createCollection(name, { vectors: { size: 4, distance: 'Dot' } })).rejects.toMatchObject({ status: 409 })
+    await expect(client.createCollection(name, { vectors: { size: 4, distance: 'Dot' } })).rejects.toMatchObject({
+      status: 409,
+    })
     const reply = await fetch(`${url}/collections/${name}-none`, { headers })
     expect(reply.status).toBe(404)
-    expect(await reply.json()).toMatchObject({ status: { error: `Not found: Collection \`${name}-none\` doesn't exist!` } })
+    expect(await reply.json()).toMatchObject({
+      status: { error: `Not found: Collection \`${name}-none\` doesn't exist!` },
+    })
   })
 
   it('scrolls through all points in pages, numbers before UUIDs', async () => {
     const seen: unknown[] = []
     let offset: unknown
     do {
-      const page = await client.scroll(name, { limit: 10, ...(offset === undefined ? {} : { offset: offset as number }) })
+      const page = await client.scroll(name, {
+        limit: 10,
+        ...(offset === undefined ? {} : { offset: offset as number }),
+      })
       seen.push(...page.points.map(({ id }) => id))
       offset = page.next_page_offset
     } while (offset !== null && offset !== undefined)
@@ -129,7 +145,11 @@ describe('one node', () => {
 
   it('normalizes Cosine vectors and returns other kinds unchanged', async () => {
     const [point] = await client.retrieve(name, { ids: [0], with_vector: true })
-    const { text, parts, words } = Object(point?.vector) as { text: number[]; parts: number[][]; words: { indices: number[] } }
+    const { text, parts, words } = Object(point?.vector) as {
+      text: number[]
+      parts: number[][]
+      words: { indices: number[] }
+    }
     expect(Math.hypot(...text)).toBeCloseTo(1, 6)
     expect(parts).toEqual([
       [1.5, 0],
@@ -146,15 +166,21 @@ describe('one node', () => {
   })
 
   it('counts the points that match a filter', async () => {
-    expect(await client.count(name, { exact: true, filter: { must: [{ key: 'city', match: { value: 'Rom' } }] } })).toEqual({ count: 13 })
+    expect(
+      await client.count(name, { exact: true, filter: { must: [{ key: 'city', match: { value: 'Rom' } }] } }),
+    ).toEqual({ count: 13 })
   })
 
   it('creates and renames aliases, and lists them by collection', async () => {
-    await client.updateCollectionAliases({ actions: [{ create_alias: { collection_name: name, alias_name: `${name}-a` } }] })
+    await client.updateCollectionAliases({
+      actions: [{ create_alias: { collection_name: name, alias_name: `${name}-a` } }],
+    })
     await client.updateCollectionAliases({
       actions: [{ rename_alias: { old_alias_name: `${name}-a`, new_alias_name: `${name}-b` } }],
     })
-    expect((await client.getCollectionAliases(name)).aliases).toEqual([{ alias_name: `${name}-b`, collection_name: name }])
+    expect((await client.getCollectionAliases(name)).aliases).toEqual([
+      { alias_name: `${name}-b`, collection_name: name },
+    ])
     expect(await client.count(`${name}-b`, { exact: true })).toEqual({ count: 25 })
   })
 
@@ -171,7 +197,10 @@ describe('one node', () => {
 
   it('restores an uploaded snapshot under a new name: points, configuration and indexes, but no aliases', async () => {
     const { made, bytes } = await snapshotBytes()
-    expect(await upload(other, bytes, `&checksum=${made?.checksum}`)).toMatchObject({ status: 200, body: { result: true, status: 'ok' } })
+    expect(await upload(other, bytes, `&checksum=${made?.checksum}`)).toMatchObject({
+      status: 200,
+      body: { result: true, status: 'ok' },
+    })
     expect(await everything(other)).toEqual(await everything(name))
     expect((await client.getCollection(other)).payload_schema['city']).toMatchObject({ data_type: 'keyword' })
     expect((await client.getCollectionAliases(other)).aliases).toEqual([])
@@ -196,7 +225,9 @@ describe('one node', () => {
     const wrong = await upload(nowhere, bytes, `&checksum=${'0'.repeat(64)}`)
     expect(wrong.status).toBe(400)
     // The real server also swaps the expected and the actual value.
-    expect(wrong.body.status).toEqual({ error: `Checksum mismatch: expected ${sha256(bytes)}, actual ${'0'.repeat(64)}` })
+    expect(wrong.body.status).toEqual({
+      error: `Checksum mismatch: expected ${sha256(bytes)}, actual ${'0'.repeat(64)}`,
+    })
     const cut = await upload(nowhere, bytes.subarray(0, bytes.length >> 1))
     expect(cut.status).toBe(500)
     expect(JSON.stringify(cut.body.status)).toMatch(/Malformed tar archive|failed to unpack/)
@@ -206,7 +237,9 @@ describe('one node', () => {
   })
 
   it('refuses to recover from a file outside its snapshot directory', async () => {
-    await expect(client.recoverSnapshot(name, { location: 'file:///etc/hostname' })).rejects.toMatchObject({ status: 403 })
+    await expect(client.recoverSnapshot(name, { location: 'file:///etc/hostname' })).rejects.toMatchObject({
+      status: 403,
+    })
   })
 
   it('tries to recover from an HTTP address', async () => {
@@ -214,7 +247,9 @@ describe('one node', () => {
     await new Promise<void>((resolve) => empty.listen(0, '127.0.0.1', resolve))
     const location = `http://127.0.0.1:${(empty.address() as AddressInfo).port}/some.snapshot`
     // A server on another machine cannot connect, and responds with 500.
-    const failure = await client.recoverSnapshot(`${name}-http`, { location }).catch((error: { status: number }) => error.status)
+    const failure = await client
+      .recoverSnapshot(`${name}-http`, { location })
+      .catch((error: { status: number }) => error.status)
     empty.close()
     expect([400, 500]).toContain(failure)
   })
@@ -233,13 +268,19 @@ describe('one node', () => {
 
   it('enforces strict mode until it is turned off, and keeps the limits meanwhile', async () => {
     const strict = `${name}-strict`
-    await create(strict, { ...PLAIN, strict_mode_config: { enabled: true, max_query_limit: 5, search_allow_exact: false } })
+    await create(strict, {
+      ...PLAIN,
+      strict_mode_config: { enabled: true, max_query_limit: 5, search_allow_exact: false },
+    })
     await expect(client.scroll(strict, { limit: 6 })).rejects.toMatchObject({ status: 400 })
     await expect(client.count(strict, { exact: true })).rejects.toMatchObject({ status: 400 })
     await client.scroll(strict, { limit: 5 })
     await client.updateCollection(strict, { strict_mode_config: { enabled: false } })
     expect(await client.count(strict, { exact: true })).toEqual({ count: 0 })
-    expect((await client.getCollection(strict)).config.strict_mode_config).toMatchObject({ enabled: false, max_query_limit: 5 })
+    expect((await client.getCollection(strict)).config.strict_mode_config).toMatchObject({
+      enabled: false,
+      max_query_limit: 5,
+    })
   })
 
   it('responds with 429 and Retry-After above a rate limit', async () => {
@@ -253,7 +294,9 @@ describe('one node', () => {
   })
 
   it('takes a named multivector of two rows for a sparse vector, unless its first row has a decimal point', async () => {
-    await create(`${name}-rows`, { vectors: { parts: { size: 2, distance: 'Dot', multivector_config: { comparator: 'max_sim' } } } })
+    await create(`${name}-rows`, {
+      vectors: { parts: { size: 2, distance: 'Dot', multivector_config: { comparator: 'max_sim' } } },
+    })
     const write = (first: number[]) =>
       client.upsert(`${name}-rows`, { wait: true, points: [{ id: 1, vector: { parts: [first, [3, 4]] } }] })
     await expect(write([1, 2])).rejects.toMatchObject({ status: 400 })
@@ -265,20 +308,33 @@ describe('one node', () => {
     const alias = (alias_name: string, collection_name: string) => ({ create_alias: { alias_name, collection_name } })
     const [target, first] = [`${name}-aliased`, `${name}-first`]
     await create(target)
-    await expect(client.updateCollectionAliases({ actions: [alias(first, name), alias(target, name)] })).rejects.toMatchObject({
+    await expect(
+      client.updateCollectionAliases({ actions: [alias(first, name), alias(target, name)] }),
+    ).rejects.toMatchObject({
       status: 409,
     })
-    expect((await client.getCollectionAliases(name)).aliases).toContainEqual({ alias_name: first, collection_name: name })
+    expect((await client.getCollectionAliases(name)).aliases).toContainEqual({
+      alias_name: first,
+      collection_name: name,
+    })
     await client.updateCollectionAliases({ actions: [alias(first, target)] })
-    expect((await client.getCollectionAliases(target)).aliases).toEqual([{ alias_name: first, collection_name: target }])
+    expect((await client.getCollectionAliases(target)).aliases).toEqual([
+      { alias_name: first, collection_name: target },
+    ])
   })
 
   it('rounds float16 vectors, and changes turbo4 vectors at every write', async () => {
-    const vectors = { half: { size: 64, distance: 'Dot', datatype: 'float16' }, turbo: { size: 64, distance: 'Dot', datatype: 'turbo4' } }
+    const vectors = {
+      half: { size: 64, distance: 'Dot', datatype: 'float16' },
+      turbo: { size: 64, distance: 'Dot', datatype: 'turbo4' },
+    }
     await create(`${name}-types`, { vectors })
     const rewrite = async (vector: Record<string, number[]>) => {
       await client.upsert(`${name}-types`, { wait: true, points: [{ id: 1, vector }] })
-      return (await client.retrieve(`${name}-types`, { ids: [1], with_vector: true }))[0]?.vector as Record<string, number[]>
+      return (await client.retrieve(`${name}-types`, { ids: [1], with_vector: true }))[0]?.vector as Record<
+        string,
+        number[]
+      >
     }
     const first = await rewrite({ half: Array(64).fill(0.1), turbo: Array.from({ length: 64 }, (_, n) => Math.sin(n)) })
     expect(first['half']?.[0]).toBeCloseTo(0.0999756, 6)
@@ -288,7 +344,9 @@ describe('one node', () => {
   it('counts the writes to each shard in its telemetry, but not snapshots', async () => {
     const readCounter = async () => {
       const { collections } = (await client.api().telemetry({ details_level: 3 })).data.result?.collections ?? {}
-      const own = (collections as { id: string; shards: { local: { update_queue: { op_num: number } } }[] }[]).find(({ id }) => id === name)
+      const own = (collections as { id: string; shards: { local: { update_queue: { op_num: number } } }[] }[]).find(
+        ({ id }) => id === name,
+      )
       return own?.shards[0]?.local.update_queue.op_num ?? Number.NaN
     }
     const before = await readCounter()
@@ -331,34 +389,46 @@ describe.skipIf(IS_REAL && !isCluster)('a cluster', () => {
     await client.createCollection(name, { ...PLAIN, sharding_method: 'custom', replication_factor: urls.length })
     await client.createShardKey(name, { shard_key: 'a' })
     await client.upsert(name, { wait: true, shard_key: 'a', points: [{ id: 1, vector: [1, 2] }] })
-    const reply = await uploadTo(`${urls[0]}/collections/${name}-new`, await takeSnapshot(`${urls[0]}/collections/${name}`))
+    const reply = await uploadTo(
+      `${urls[0]}/collections/${name}-new`,
+      await takeSnapshot(`${urls[0]}/collections/${name}`),
+    )
     expect([reply.status, await count(`${name}-new`)]).toEqual([200, 0])
   })
 
-  it.skipIf(isSingleNode)('accepts a snapshot that lacks a shard, which a standalone server refuses with 500', async () => {
-    await client.createCollection(`${name}-once`, { ...PLAIN, replication_factor: 1 })
-    await client.upsert(`${name}-once`, { wait: true, points: [{ id: 1, vector: [1, 2] }] })
-    const without = await findEmptyNode(`${name}-once`)
-    const bytes = await takeSnapshot(`${without}/collections/${name}-once`)
-    expect((await uploadTo(`${without}/collections/${name}-partial`, bytes)).status).toBe(200)
-    await expect.poll(() => count(`${name}-partial`)).toBe(0)
-    if (IS_REAL) return
-    const standalone = await startQdrantStandIn()
-    expect((await uploadTo(`${standalone.url}/collections/partial`, bytes).finally(() => standalone.stop())).status).toBe(500)
-  })
+  it.skipIf(isSingleNode)(
+    'accepts a snapshot that lacks a shard, which a standalone server refuses with 500',
+    async () => {
+      await client.createCollection(`${name}-once`, { ...PLAIN, replication_factor: 1 })
+      await client.upsert(`${name}-once`, { wait: true, points: [{ id: 1, vector: [1, 2] }] })
+      const without = await findEmptyNode(`${name}-once`)
+      const bytes = await takeSnapshot(`${without}/collections/${name}-once`)
+      expect((await uploadTo(`${without}/collections/${name}-partial`, bytes)).status).toBe(200)
+      await expect.poll(() => count(`${name}-partial`)).toBe(0)
+      if (IS_REAL) return
+      const standalone = await startQdrantStandIn()
+      expect(
+        (await uploadTo(`${standalone.url}/collections/partial`, bytes).finally(() => standalone.stop())).status,
+      ).toBe(500)
+    },
+  )
 
   async function findEmptyNode(collection: string): Promise<string | undefined> {
-    for (const url of urls) if ((await clientOf(url, key).collectionClusterInfo(collection)).local_shards.length === 0) return url
+    for (const url of urls)
+      if ((await clientOf(url, key).collectionClusterInfo(collection)).local_shards.length === 0) return url
     return undefined
   }
 
-  it.skipIf(isSingleNode)('reports the other replicas as inactive for a while after an upload to one node', async () => {
-    const path = `${urls[0]}/collections/${name}-twice`
-    await client.createCollection(`${name}-twice`, { ...PLAIN, replication_factor: urls.length })
-    await uploadTo(path, await takeSnapshot(path))
-    const isActive = async () =>
-      (await client.collectionClusterInfo(`${name}-twice`)).remote_shards.every(({ state }) => state === 'Active')
-    await expect.poll(isActive, { interval: 10 }).toBe(false)
-    await expect.poll(isActive).toBe(true)
-  })
+  it.skipIf(isSingleNode)(
+    'reports the other replicas as inactive for a while after an upload to one node',
+    async () => {
+      const path = `${urls[0]}/collections/${name}-twice`
+      await client.createCollection(`${name}-twice`, { ...PLAIN, replication_factor: urls.length })
+      await uploadTo(path, await takeSnapshot(path))
+      const isActive = async () =>
+        (await client.collectionClusterInfo(`${name}-twice`)).remote_shards.every(({ state }) => state === 'Active')
+      await expect.poll(isActive, { interval: 10 }).toBe(false)
+      await expect.poll(isActive).toBe(true)
+    },
+  )
 })

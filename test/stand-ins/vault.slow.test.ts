@@ -59,7 +59,9 @@ describe('the stand-in for OpenBao', () => {
     const { url, rootToken } = source
     const may = async (list: string) => {
       const rule = (path: string) => `path "${path}" { capabilities = [${list}] }\n`
-      await requestVault(url, rootToken, 'PUT', 'sys/policies/acl/one', { policy: rule(SNAPSHOT) + rule(`${SNAPSHOT}-force`) })
+      await requestVault(url, rootToken, 'PUT', 'sys/policies/acl/one', {
+        policy: rule(SNAPSHOT) + rule(`${SNAPSHOT}-force`),
+      })
       const { body } = await requestVault(url, rootToken, 'POST', 'auth/token/create', { policies: ['one'] })
       return String((body['auth'] as { client_token: string }).client_token)
     }
@@ -75,9 +77,15 @@ describe('the stand-in for OpenBao', () => {
   it('restores a snapshot of another cluster only by force, and then needs the unseal keys of that cluster', async () => {
     const archive = await snapshotOf(source)
     const { status, body } = await requestVault(other.url, other.rootToken, 'POST', SNAPSHOT, archive)
-    expect([status, body.errors?.join()]).toEqual([400, expect.stringMatching(/different set of unseal keys; use the snapshot-force API/)])
+    expect([status, body.errors?.join()]).toEqual([
+      400,
+      expect.stringMatching(/different set of unseal keys; use the snapshot-force API/),
+    ])
     expect((await requestVault(other.url, other.rootToken, 'POST', `${SNAPSHOT}-force`, archive)).status).toBe(204)
-    expect((await requestVault(other.url, '', 'GET', 'sys/seal-status')).body).toMatchObject({ sealed: true, initialized: true })
+    expect((await requestVault(other.url, '', 'GET', 'sys/seal-status')).body).toMatchObject({
+      sealed: true,
+      initialized: true,
+    })
     expect((await unseal(other.url, other.keys)).body.errors?.join()).toMatch(/message authentication failed/)
     expect((await unseal(other.url, source.keys)).body).toMatchObject({ sealed: false })
     expect((await secret(other.url, source.rootToken)).status).toBe(200)
@@ -87,7 +95,11 @@ describe('the stand-in for OpenBao', () => {
   it('keeps its data across a restart, and starts sealed', async () => {
     await source.stop()
     const again = await startVaultStandIn({ dir: source.dir })
-    expect((await requestVault(again.url, '', 'GET', 'sys/seal-status')).body).toMatchObject({ sealed: true, t: 2, n: 3 })
+    expect((await requestVault(again.url, '', 'GET', 'sys/seal-status')).body).toMatchObject({
+      sealed: true,
+      t: 2,
+      n: 3,
+    })
     await unseal(again.url, source.keys)
     expect((await secret(again.url, source.rootToken)).status).toBe(200)
     await again.stop()

@@ -1,6 +1,6 @@
 /**
- * Runs an activity outside a worker, with a fake context whose client reports this attempt as the current one. By default, heartbeats are
- * discarded and the activity is never cancelled.
+ * Runs an activity outside a worker, with a fake context whose client reports this attempt as the current one. By
+ * default, heartbeats are discarded and the activity is never cancelled.
  */
 import { asyncLocalStorage, type Context } from '@temporalio/activity'
 

@@ -9,7 +9,11 @@ export interface Identity {
 }
 
 /** Generates an identity and writes it to the file `name` in `dir`. */
-export async function makeIdentity(dir: string, name = 'identity.txt', args: readonly string[] = []): Promise<Identity> {
+export async function makeIdentity(
+  dir: string,
+  name = 'identity.txt',
+  args: readonly string[] = [],
+): Promise<Identity> {
   const file = join(dir, name)
   await writeFile(file, (await run({ program: 'age-keygen', args })).stdout, { mode: 0o600 })
   const recipient = /public key: (age1\w+)/.exec(await readFile(file, 'utf8'))?.[1]

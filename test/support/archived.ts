@@ -1,5 +1,6 @@
 /**
- * A stand-in (moto) for S3 with archival storage classes, whose objects must be retrieved before reading. No local S3 server supports them.
+ * A stand-in (moto) for S3 with archival storage classes, whose objects must be retrieved before reading. No local S3
+ * server supports them.
  */
 import { CreateBucketCommand, PutBucketVersioningCommand, S3Client } from '@aws-sdk/client-s3'
 import { type MotoServer, startMoto } from '../../scripts/toolbox/moto.ts'
@@ -41,14 +42,18 @@ export async function startArchivingS3(): Promise<ArchivingS3> {
     client,
     async createBucket(Bucket, { versions = false, locks = false } = {}) {
       await client.send(new CreateBucketCommand({ Bucket, ObjectLockEnabledForBucket: locks }))
-      if (versions) await client.send(new PutBucketVersioningCommand({ Bucket, VersioningConfiguration: { Status: 'Enabled' } }))
+      if (versions)
+        await client.send(new PutBucketVersioningCommand({ Bucket, VersioningConfiguration: { Status: 'Enabled' } }))
     },
     open: (bucket, more = {}) =>
       holding(
-        createRetryingStore(createS3Store({ bucket, region: 'us-east-1', prefix: 'kept here', endpoint, credentials: ACCESS, ...more }), {
-          firstPauseMs: 10,
-          attempts: 2,
-        }),
+        createRetryingStore(
+          createS3Store({ bucket, region: 'us-east-1', prefix: 'kept here', endpoint, credentials: ACCESS, ...more }),
+          {
+            firstPauseMs: 10,
+            attempts: 2,
+          },
+        ),
       ),
     async retrieveAfter(times) {
       const body = JSON.stringify({ model_name: 's3::keyrestore', transition: { progression: 'manual', times } })

@@ -1,7 +1,12 @@
 /** A real cluster that archives its WAL with `holdfast wal push`, and a driver with `engine: basebackup` for it. */
 import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { type Cluster, type ClusterOptions, createCluster, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
+import {
+  type Cluster,
+  type ClusterOptions,
+  createCluster,
+  createAccessibleTempDir,
+} from '../../scripts/toolbox/postgres.ts'
 import { loadConfig } from '../../src/config/load.ts'
 import type { PointKind } from '../../src/core/points/ids.ts'
 import type { Manifest } from '../../src/core/records/schemas.ts'
@@ -41,7 +46,11 @@ export interface BasebackupOptions extends Pick<ClusterOptions, 'version' | 'set
 }
 
 /** WAL segments have 1 MB unless `initdb` is given. Each archived segment starts a Node process, so write little. */
-export async function createBasebackupSource({ keepTemplates, settings, ...options }: BasebackupOptions = {}): Promise<BasebackupSource> {
+export async function createBasebackupSource({
+  keepTemplates,
+  settings,
+  ...options
+}: BasebackupOptions = {}): Promise<BasebackupSource> {
   // The path is as long as that of a container volume, so a socket path below it exceeds the length limit.
   const root = await createAccessibleTempDir('holdfast-basebackup-test-of-long-paths-')
   const store = join(root, 'store')
@@ -50,7 +59,13 @@ export async function createBasebackupSource({ keepTemplates, settings, ...optio
   const file = await writeArchiveConfig(root, { type: 'folder', path: store })
   const cluster = await createCluster({
     dir: join(root, 'primary'),
-    settings: { archive_mode: 'on', archive_command: archiveCommand(file), wal_keep_size: '0', autovacuum: 'off', ...settings },
+    settings: {
+      archive_mode: 'on',
+      archive_command: archiveCommand(file),
+      wal_keep_size: '0',
+      autovacuum: 'off',
+      ...settings,
+    },
     initdb: ['--wal-segsize=1'],
     ...options,
   })
@@ -71,14 +86,21 @@ export async function createBasebackupSource({ keepTemplates, settings, ...optio
     dataDir: cluster.dataDir,
     service,
   })
-  const driver = openPhysicalSource(config, cluster.connection(), (name, options) => openWalArchive(configuration, name, options))
+  const driver = openPhysicalSource(config, cluster.connection(), (name, options) =>
+    openWalArchive(configuration, name, options),
+  )
   const repository = await openRepository()
   const artifacts = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   const scratches: string[] = []
   return {
     ...{ root, store, cluster, driver, repository, artifacts },
     take: (kind, base) =>
-      takePoint(driver, repository, { ...nextRequest(), kind, ...(base && { base, baseSource: artifacts }) }, contextFor()),
+      takePoint(
+        driver,
+        repository,
+        { ...nextRequest(), kind, ...(base && { base, baseSource: artifacts }) },
+        contextFor(),
+      ),
     scratch() {
       scratches.push(join(root, `copy-${scratches.length}`))
       return scratches.at(-1) ?? ''

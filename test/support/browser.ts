@@ -22,7 +22,9 @@ const AXE = createRequire(import.meta.url).resolve('axe-core')
 
 const VIOLATIONS = `axe.run({ resultTypes: ['violations'] }).then(({ violations }) => violations.map(({ id, nodes }) => id + ': ' + nodes.map(({ html }) => html).join(' ')))`
 
-/** Asserts that the page has no axe-core violations and no horizontal scrolling at phone size, in light and dark mode. */
+/**
+ * Asserts that the page has no axe-core violations and no horizontal scrolling at phone size, in light and dark mode.
+ */
 export async function expectAccessible(page: Page): Promise<void> {
   await page.setViewportSize({ width: 390, height: 844 })
   // The Content Security Policy blocks foreign scripts, so inject axe-core through the debugger protocol.
@@ -31,6 +33,9 @@ export async function expectAccessible(page: Page): Promise<void> {
     await page.emulateMedia({ colorScheme })
     const found = await page.evaluate(VIOLATIONS)
     expect(found, `${page.url()}, ${colorScheme}`).toEqual([])
-    expect(await page.evaluate('Math.max(0, document.documentElement.scrollWidth - innerWidth)'), `${page.url()} scrolls sideways`).toBe(0)
+    expect(
+      await page.evaluate('Math.max(0, document.documentElement.scrollWidth - innerWidth)'),
+      `${page.url()} scrolls sideways`,
+    ).toBe(0)
   }
 }

@@ -2,7 +2,13 @@
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { DeleteBucketCommand, DeleteObjectCommand, GetObjectCommand, ListObjectVersionsCommand, S3Client } from '@aws-sdk/client-s3'
+import {
+  DeleteBucketCommand,
+  DeleteObjectCommand,
+  GetObjectCommand,
+  ListObjectVersionsCommand,
+  S3Client,
+} from '@aws-sdk/client-s3'
 import { expect, vi } from 'vitest'
 import {
   type BucketAccess,
@@ -49,7 +55,8 @@ export function driverOn(access: BucketAccess, more: object): Source {
     segmentSize: '1MB',
     ...more,
   })
-  // References with the prefix `other ` resolve to the same values, but the driver treats them as different credentials.
+  // References with the prefix `other ` resolve to the same values, but the driver treats them as different
+  // credentials.
   const secret = async (reference: string) => keys[reference.replace('other ', '') as keyof typeof keys]
   return openTestSource(bucketDriver, config, { secret })
 }
@@ -74,7 +81,8 @@ export async function openShop(photos = 12): Promise<Shop> {
   const { access, createBucket, stop } = await realServer()
   await createBucket(SHOP_BUCKET)
   const client = createShopClient(access)
-  // The large object exceeds both the segment size and the 1 MiB limit up to which the driver buffers an object in memory.
+  // The large object exceeds both the segment size and the 1 MiB limit up to which the driver buffers an object in
+  // memory.
   await fillBucket(client, { photos, largeBytes: 1_100_000 })
   const scratchRoot = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
   return {
@@ -144,11 +152,16 @@ export async function openBench(photos?: number) {
 }
 export type Bench = Awaited<ReturnType<typeof openBench>>
 
-/** Runs `work`, and returns the sorted keys that it downloaded. `beforeRequest` runs before each request for an object. */
+/**
+ * Runs `work`, and returns the sorted keys that it downloaded. `beforeRequest` runs before each request for an object.
+ */
 export async function recordDownloads<T>(work: () => Promise<T>, beforeRequest?: (key: string) => Promise<void>) {
   const downloaded: string[] = []
   const { send } = S3Client.prototype
-  const spy = vi.spyOn(S3Client.prototype, 'send').mockImplementation(async function (this: S3Client, ...args: unknown[]) {
+  const spy = vi.spyOn(S3Client.prototype, 'send').mockImplementation(async function (
+    this: S3Client,
+    ...args: unknown[]
+  ) {
     const { Key } = (args[0] as GetObjectCommand).input
     if (Key) await beforeRequest?.(Key)
     if (Key && args[0] instanceof GetObjectCommand) downloaded.push(Key)

@@ -1,6 +1,12 @@
 /** Catalog fixtures: test signing keys, and builders for manifests and verification records. */
 import { createCatalog, type Catalog } from '../../src/repository/catalog/catalog.ts'
-import { blake3Hex, createSigner, createVerifier, generateSigningKey, canonicalBytes } from '../../src/repository/catalog/signing.ts'
+import {
+  blake3Hex,
+  createSigner,
+  createVerifier,
+  generateSigningKey,
+  canonicalBytes,
+} from '../../src/repository/catalog/signing.ts'
 import { dataPrefix } from '../../src/repository/catalog/layout.ts'
 import { createCatalogCache } from '../../src/repository/catalog/memory-cache.ts'
 import { parsePointId } from '../../src/core/points/ids.ts'
@@ -20,7 +26,8 @@ export function catalogOn(store: Store, by = signer): Catalog {
 }
 
 /** Creates a catalog that remembers its listings, as the catalog of a worker does. */
-export const cachingCatalogOn = (store: Store): Catalog => createCatalog({ store, signer, verifier, cache: createCatalogCache() })
+export const cachingCatalogOn = (store: Store): Catalog =>
+  createCatalog({ store, signer, verifier, cache: createCatalogCache() })
 
 /** Stores an artifact and returns its manifest entry, as the backup pipeline does. */
 export async function putArtifact(
@@ -76,7 +83,12 @@ export function manifestOf(source: string, id: string, artifacts: Artifact[], mo
 }
 
 /** Publishes a recovery point with one artifact. */
-export async function addPoint(store: Store, id: string, more: Partial<Manifest> = {}, catalog = catalogOn(store)): Promise<Manifest> {
+export async function addPoint(
+  store: Store,
+  id: string,
+  more: Partial<Manifest> = {},
+  catalog = catalogOn(store),
+): Promise<Manifest> {
   const source = more.source ?? 'orders'
   const manifest = manifestOf(source, id, [await putArtifact(store, source, id)], more)
   await catalog.publishManifest(manifest)
@@ -114,7 +126,10 @@ export async function keysIn(store: Store, prefix = ''): Promise<string[]> {
   return keys
 }
 
-/** Replaces a stored record by one with other fields and a valid signature, as a newer version of Holdfast could have written it. */
+/**
+ * Replaces a stored record by one with other fields and a valid signature, as a newer version of Holdfast could have
+ * written it.
+ */
 export async function rewriteRecord(store: Store, key: string, changes: object, by = signer): Promise<void> {
   const record = JSON.parse(String(await readObject(store, key)))
   await store.put(key, canonicalBytes(by.sign({ ...record, ...changes })), { ifAbsent: false })

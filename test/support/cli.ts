@@ -1,4 +1,7 @@
-/** Runs the command line in tests: in the test's process where possible, because starting Node costs more than most commands. */
+/**
+ * Runs the command line in tests: in the test's process where possible, because starting Node costs more than most
+ * commands.
+ */
 import { spawn } from 'node:child_process'
 import { fileURLToPath } from 'node:url'
 import { expect } from 'vitest'
@@ -24,7 +27,10 @@ export interface CliResult {
   stderr: string
 }
 
-/** Runs a command to its end. It gets its own process if it has its own environment or is one of {@link STANDALONE_COMMANDS}. */
+/**
+ * Runs a command to its end. It gets its own process if it has its own environment or is one of
+ * {@link STANDALONE_COMMANDS}.
+ */
 export async function holdfast(args: string[], env: Record<string, string> = {}): Promise<CliResult> {
   const needsProcess = Object.keys(env).length > 0 || STANDALONE_COMMANDS.includes(findCommandWords(args)[0] ?? '')
   return needsProcess ? runAsChild(args, env) : runInProcess(args)
@@ -46,7 +52,11 @@ async function runAsChild(args: string[], env: Record<string, string>): Promise<
 }
 
 /** Runs a command with --json and returns the parsed output. Asserts the exit code and an empty stderr. */
-export async function answer<T = Record<string, unknown>>(args: string[], code = 0, env: Record<string, string> = {}): Promise<T> {
+export async function answer<T = Record<string, unknown>>(
+  args: string[],
+  code = 0,
+  env: Record<string, string> = {},
+): Promise<T> {
   const said = await holdfast(['--json', ...args], env)
   expect(said, args.join(' ')).toMatchObject({ code, stderr: '' })
   return JSON.parse(said.stdout) as T
@@ -72,7 +82,11 @@ export interface Interrupt {
 }
 
 /** Starts a command, sends it a signal once its output matches `word`, and returns its exit code and full output. */
-export async function interrupt(args: string[], word: RegExp, { signal = 'SIGINT', env, meanwhile }: Interrupt = {}): Promise<CliResult> {
+export async function interrupt(
+  args: string[],
+  word: RegExp,
+  { signal = 'SIGINT', env, meanwhile }: Interrupt = {},
+): Promise<CliResult> {
   const child = spawn(process.execPath, [ENTRY, ...args], {
     stdio: ['ignore', 'pipe', 'pipe'],
     env: { ...process.env, HOLDFAST_LOG_LEVEL: 'warn', ...env },
@@ -90,7 +104,10 @@ export async function interrupt(args: string[], word: RegExp, { signal = 'SIGINT
   })
   early.catch(() => {})
   try {
-    const spoken = until(() => word.test(said.stdout + said.stderr), { timeoutMs: 180_000, label: `${args.join(' ')} to say ${word}` })
+    const spoken = until(() => word.test(said.stdout + said.stderr), {
+      timeoutMs: 180_000,
+      label: `${args.join(' ')} to say ${word}`,
+    })
     await Promise.race([spoken, early])
     await meanwhile?.(said.stdout)
     child.kill(signal)
@@ -101,10 +118,19 @@ export async function interrupt(args: string[], word: RegExp, { signal = 'SIGINT
   }
 }
 
-/** Runs a command in a pseudo-terminal created by `script`. In `text()`, `<replaced>` marks where a line was overwritten. */
-export function inTerminal(args: string[]): { pid?: number; text(): string; type(text: string): void; ended: Promise<number> } {
+/**
+ * Runs a command in a pseudo-terminal created by `script`. In `text()`, `<replaced>` marks where a line was
+ * overwritten.
+ */
+export function inTerminal(args: string[]): {
+  pid?: number
+  text(): string
+  type(text: string): void
+  ended: Promise<number>
+} {
   const words = [process.execPath, ENTRY, ...args].map((word) => `'${word}'`).join(' ')
-  // Without `exec`, dash stays in the terminal's foreground, and Ctrl-C ends it with code 130 whatever the command returns.
+  // Without `exec`, dash stays in the terminal's foreground, and Ctrl-C ends it with code 130 whatever the command
+  // returns.
   const child = spawn('script', ['-qefc', `exec ${words}`, '/dev/null'], {
     stdio: ['pipe', 'pipe', 'ignore'],
     env: { ...process.env, SHELL: '/bin/sh', HOLDFAST_LOG_LEVEL: 'warn' },

@@ -32,14 +32,22 @@ export async function mistake(before: string, after: string): Promise<void> {
 export const newReceipt = (): string => join(cluster.socketDir, randomUUID())
 
 const orderOf = (tables: string[], more: Partial<CopyTablesOptions> = {}): CopyTablesOptions => ({
-  ...{ restored: cluster.connection('copy'), live: async () => cluster.connection('live'), suffix: '0a1b2c', tables, triggers: true },
+  ...{
+    restored: cluster.connection('copy'),
+    live: async () => cluster.connection('live'),
+    suffix: '0a1b2c',
+    tables,
+    triggers: true,
+  },
   binDir: cluster.binDir,
   ...{ signal: new AbortController().signal, receipt: newReceipt(), beforeCommit: async () => {}, ...more },
 })
 
-export const copyBack = (tables: string | string[], more?: Partial<CopyTablesOptions>) => copyTablesBack(orderOf([tables].flat(), more))
+export const copyBack = (tables: string | string[], more?: Partial<CopyTablesOptions>) =>
+  copyTablesBack(orderOf([tables].flat(), more))
 export const previewNamedTables = (...names: string[]) => previewTables(orderOf(names), names)
-export const previewDependents = async (name: string) => (await previewTables(orderOf([name], { dependents: 'with' }), [name])).dependents
+export const previewDependents = async (name: string) =>
+  (await previewTables(orderOf([name], { dependents: 'with' }), [name])).dependents
 /** Returns the preview of changes that a user sees before copying the table back. */
 export const preview = async (name: string, more?: Partial<CopyTablesOptions>) =>
   (await previewTables(orderOf([name], more), [name])).tables[0]?.changes.join('\n')

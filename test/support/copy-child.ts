@@ -1,6 +1,6 @@
 /**
- * A child process that replicates a recovery point between two folders. It hangs at a given step and prints `stands`, so that a test can
- * kill it there.
+ * A child process that replicates a recovery point between two folders. It hangs at a given step and prints `stands`,
+ * so that a test can kill it there.
  */
 import { replicatePoint } from '../../src/repository/catalog/replicate.ts'
 import { createVerifier } from '../../src/repository/catalog/signing.ts'

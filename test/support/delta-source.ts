@@ -1,4 +1,6 @@
-/** A fake driver that stores one buffer in chunks, as any driver with deltas would, with the real activities around it. */
+/**
+ * A fake driver that stores one buffer in chunks, as any driver with deltas would, with the real activities around it.
+ */
 import { createCipheriv } from 'node:crypto'
 import { Readable } from 'node:stream'
 import { buffer } from 'node:stream/consumers'
@@ -38,12 +40,19 @@ interface DeltaSourceOptions {
   flags?: { increments: Increments | undefined }
 }
 
-export function createDeltaSource({ identity, hot = createMemoryStore(), dr = createMemoryStore(), ...options }: DeltaSourceOptions) {
+export function createDeltaSource({
+  identity,
+  hot = createMemoryStore(),
+  dr = createMemoryStore(),
+  ...options
+}: DeltaSourceOptions) {
   const config = configSchema.parse({
     repositories: { hot: { type: 's3', bucket: 'hot', ...options.repository }, dr: { type: 's3', bucket: 'dr' } },
     encryption: { recipients: [identity.recipient], identityFile: identity.file },
     signing: { keyId: SIGNING.keyId, publicKeys },
-    sources: { orders: { driver: 'files', root: '/srv/orders', repository: 'hot', replicas: ['dr'], ...options.settings } },
+    sources: {
+      orders: { driver: 'files', root: '/srv/orders', repository: 'hot', replicas: ['dr'], ...options.settings },
+    },
   })
   const noise = createCipheriv('aes-128-ctr', Buffer.alloc(16), Buffer.alloc(16))
   const state = {
@@ -65,7 +74,13 @@ export function createDeltaSource({ identity, hot = createMemoryStore(), dr = cr
     async backup(_: unknown, { base }: BackupRequest, sink: ArtifactSink) {
       const part = { part: 'data', role: 'data', required: true, stream: Readable.from([state.data]) }
       const artifacts = driver.increments === 'native' && base ? base.artifacts : [await sink.storeChunked(part)]
-      return { artifacts, consistency: { time: new Date().toISOString() }, sizeBytes: state.data.length, fileCount: 1, warnings: [] }
+      return {
+        artifacts,
+        consistency: { time: new Date().toISOString() },
+        sizeBytes: state.data.length,
+        fileCount: 1,
+        warnings: [],
+      }
     },
   }
   const storeOf = (repository: string) => (repository === 'hot' ? hot : dr)
@@ -90,12 +105,18 @@ export function createDeltaSource({ identity, hot = createMemoryStore(), dr = cr
     ...createRetentionActivities(services),
     ...createKeyActivities(services),
   }
-  const uploader = createBackupActivities({ ...services, catalog: async (repository) => catalogOf(repository, state.uploadKey) })
+  const uploader = createBackupActivities({
+    ...services,
+    catalog: async (repository) => catalogOf(repository, state.uploadKey),
+  })
   const run = { workflowId: 'workflow', runId: 'run' }
   return {
     ...{ hot, dr, config, state, services, activities, catalogOf },
 
-    /** Overwrites `changedBytes` of the data from the byte `at`, and takes a backup. Returns its manifest with the note of the run and the content. */
+    /**
+     * Overwrites `changedBytes` of the data from the byte `at`, and takes a backup. Returns its manifest with the note
+     * of the run and the content.
+     */
     async backUp(kind: PointKind = 'scheduled', changedBytes = 10, workflowId = run.workflowId, at = 0) {
       state.data = Buffer.concat([
         state.data.subarray(0, at),
@@ -112,7 +133,11 @@ export function createDeltaSource({ identity, hot = createMemoryStore(), dr = cr
 
     /** Returns true if the recovery point has the content that was backed up. */
     async isRestorable({ id, data }: { id: string; data: Buffer }, repository?: string): Promise<boolean> {
-      const { manifest, artifacts } = await openRecoveryPoint(services, { source, id, repository }, new AbortController().signal)
+      const { manifest, artifacts } = await openRecoveryPoint(
+        services,
+        { source, id, repository },
+        new AbortController().signal,
+      )
       return data.equals(await buffer(await artifacts.read(manifest.artifacts[0] as Artifact)))
     },
 

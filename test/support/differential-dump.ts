@@ -20,12 +20,14 @@ const SPLIT_SIZES = { own: 32 * 1024, object: 256 * 1024 }
 async function readRows(binDir: string, archive: string): Promise<Record<string, string>> {
   const command = { program: join(binDir, 'pg_restore'), args: ['--data-only', '--file=-', archive] }
   const { stdout } = await run(command, { maxOutputBytes: 256 * 1024 ** 2 })
-  return Object.fromEntries(Array.from(stdout.matchAll(/^(COPY .*)\n([\s\S]*?)^\\\.$/gm), ([, copy, rows]) => [copy, rows]))
+  return Object.fromEntries(
+    Array.from(stdout.matchAll(/^(COPY .*)\n([\s\S]*?)^\\\.$/gm), ([, copy, rows]) => [copy, rows]),
+  )
 }
 
 /**
- * Takes a delta of `base`, or else a full backup, which tests the page index of `previous`. `differences` has the COPY statements whose rows
- * differ from those of pg_dump.
+ * Takes a delta of `base`, or else a full backup, which tests the page index of `previous`. `differences` has the COPY
+ * statements whose rows differ from those of pg_dump.
  */
 export async function backUpAndCompare(
   server: Pick<Cluster, 'binDir' | 'connection'>,
@@ -38,7 +40,14 @@ export async function backUpAndCompare(
   const connection = server.connection(database)
   const dumpPlainly: Parameters<typeof backUpDatabase>[1] = ({ read }) =>
     read(async (client) => {
-      const args = ['-Fc', '-Z0', `--snapshot=${await queryValue(client, 'select pg_export_snapshot()')}`, '-f', plain, connection]
+      const args = [
+        '-Fc',
+        '-Z0',
+        `--snapshot=${await queryValue(client, 'select pg_export_snapshot()')}`,
+        '-f',
+        plain,
+        connection,
+      ]
       await run({ program: join(server.binDir, 'pg_dump'), args, env: { PGTZ: 'UTC' } })
       return { artifacts: [] }
     })
@@ -55,8 +64,16 @@ export async function backUpAndCompare(
   return { manifest, differences, pages: manifest.consistency.pages ?? {}, driver: opened }
 }
 
-/** Updates a row so that its page looks unchanged: pg_surgery replaces the `xmin` of the new version, which must fit on the same page. */
-export async function updateInvisibly(query: Cluster['query'], table: string, assignment: string, condition: string): Promise<void> {
+/**
+ * Updates a row so that its page looks unchanged: pg_surgery replaces the `xmin` of the new version, which must fit on
+ * the same page.
+ */
+export async function updateInvisibly(
+  query: Cluster['query'],
+  table: string,
+  assignment: string,
+  condition: string,
+): Promise<void> {
   const [{ ctid } = {}] = await query(`update ${table} set ${assignment} where ${condition} returning ctid`)
   await query(`select heap_force_freeze('${table}', array['${ctid}'::tid])`)
 }

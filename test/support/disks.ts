@@ -22,10 +22,22 @@ export function mountSmallDisk(path: string, size: string) {
   }
 }
 
-/** Mounts a FUSE file system at `path` whose server reads no request, like an NFS server that is gone. Returns a function that removes it. */
+/**
+ * Mounts a FUSE file system at `path` whose server reads no request, like an NFS server that is gone. Returns a
+ * function that removes it.
+ */
 export function mountSilentDisk(path: string): () => void {
   const device = openSync('/dev/fuse', 'r+')
-  const args = ['--internal-only', '--no-canonicalize', '-t', 'fuse', '-o', 'fd=3,rootmode=40000,user_id=0,group_id=0', 'silent', path]
+  const args = [
+    '--internal-only',
+    '--no-canonicalize',
+    '-t',
+    'fuse',
+    '-o',
+    'fd=3,rootmode=40000,user_id=0,group_id=0',
+    'silent',
+    path,
+  ]
   execFileSync('mount', args, { stdio: ['ignore', 'ignore', 'inherit', device] })
   return () => {
     closeSync(device)

@@ -1,4 +1,6 @@
-/** Helpers for failover and failback tests: set up two sites, make the standby lag, and kill a worker during a rewind. */
+/**
+ * Helpers for failover and failback tests: set up two sites, make the standby lag, and kill a worker during a rewind.
+ */
 import { spawn } from 'node:child_process'
 import { createWriteStream } from 'node:fs'
 import { appendFile, chmod, mkdir, readdir, readFile, rm, stat, symlink, writeFile } from 'node:fs/promises'
@@ -33,7 +35,10 @@ export async function openSides(): Promise<{ pair: Pair; east: Side; west: Side 
   return { pair, east, west: sideOf(pair, pair.standby) }
 }
 
-/** Moves each site's addresses outside its data directory, as on Debian. A rebuilt data directory has only the primary's settings. */
+/**
+ * Moves each site's addresses outside its data directory, as on Debian. A rebuilt data directory has only the primary's
+ * settings.
+ */
 export async function ownSettings({ primary, standby }: Pair): Promise<void> {
   await appendFile(join(primary.config.dataDir, 'postgresql.conf'), "include_if_exists = '../site.conf'\n")
   for (const { dir, name, config } of [primary, standby]) {
@@ -74,7 +79,8 @@ export async function failOver(from: Side, to: Side, epoch: number): Promise<voi
 export async function binDirWith(folder: string, program: string, script: string): Promise<string> {
   await rm(folder, { recursive: true, force: true })
   await mkdir(folder, { recursive: true })
-  for (const name of await readdir(POSTGRES_BIN)) if (name !== program) await symlink(join(POSTGRES_BIN, name), join(folder, name))
+  for (const name of await readdir(POSTGRES_BIN))
+    if (name !== program) await symlink(join(POSTGRES_BIN, name), join(folder, name))
   await script_(join(folder, program), script)
   await chmod(folder, 0o755)
   return folder
@@ -97,7 +103,10 @@ async function script_(path: string, text: string): Promise<void> {
 
 const CHILD = fileURLToPath(new URL('./rewind-child.ts', import.meta.url))
 
-/** Runs a rewind in a child process and kills it with SIGKILL when it reaches the hanging script. Returns the script's pid. */
+/**
+ * Runs a rewind in a child process and kills it with SIGKILL when it reaches the hanging script. Returns the script's
+ * pid.
+ */
 export async function killedAt(request: RewindRequest, reached: string, path = process.env['PATH']): Promise<number> {
   const env = { ...process.env, PATH: path, HOLDFAST_REWIND: JSON.stringify(request) }
   const child = spawn(process.execPath, [CHILD], { env, stdio: ['ignore', 'ignore', 'pipe'] })

@@ -21,7 +21,10 @@ const VALUES = [
   "day: date('2024-02-29'), moment: localdatetime('2024-02-29T10:11:12'), hour: localtime('23:59:58'), span: duration('P2Y1M3DT4H')",
 ].join(', ')
 
-/** Creates graphs with every value type, isolated and unlabelled nodes, loops, parallel edges, every index type and a constraint. */
+/**
+ * Creates graphs with every value type, isolated and unlabelled nodes, loops, parallel edges, every index type and a
+ * constraint.
+ */
 export async function fillGraphs(url: string): Promise<void> {
   await withRedis(url, async (client) => {
     const query = (graph: string, cypher: string) => client.call('GRAPH.QUERY', graph, cypher)
@@ -33,7 +36,10 @@ export async function fillGraphs(url: string): Promise<void> {
     )
     await query('social', 'CREATE INDEX FOR (n:Person) ON (n.name)')
     await query('social', 'CREATE INDEX FOR ()-[e:KNOWS]-() ON (e.since)')
-    await query('social', "CREATE VECTOR INDEX FOR (n:All) ON (n.vector) OPTIONS {dimension: 2, similarityFunction: 'cosine', M: 8}")
+    await query(
+      'social',
+      "CREATE VECTOR INDEX FOR (n:All) ON (n.vector) OPTIONS {dimension: 2, similarityFunction: 'cosine', M: 8}",
+    )
     await query(
       'social',
       "CALL db.idx.fulltext.createNodeIndex({label: 'All', language: 'german', stopwords: ['und', 'oder']}, {field: 'text', weight: 2.0})",
@@ -46,12 +52,16 @@ export async function fillGraphs(url: string): Promise<void> {
   })
 }
 
-async function settled(client: { call(command: string, ...words: string[]): Promise<unknown> }, graph: string): Promise<void> {
+async function settled(
+  client: { call(command: string, ...words: string[]): Promise<unknown> },
+  graph: string,
+): Promise<void> {
   for (;;) {
-    const [, rows] = (await client.call('GRAPH.RO_QUERY', graph, 'CALL db.constraints() YIELD status RETURN status')) as [
-      unknown,
-      string[][],
-    ]
+    const [, rows] = (await client.call(
+      'GRAPH.RO_QUERY',
+      graph,
+      'CALL db.constraints() YIELD status RETURN status',
+    )) as [unknown, string[][]]
     if (rows.every(([status]) => status === 'OPERATIONAL')) return
   }
 }
@@ -66,8 +76,8 @@ const QUERIES = [
 ]
 
 /**
- * Returns digests of all graphs, or of the graph `only`, computed independently of the driver. If `text` is an earlier result for all
- * graphs, returns the digest of `only` from it.
+ * Returns digests of all graphs, or of the graph `only`, computed independently of the driver. If `text` is an earlier
+ * result for all graphs, returns the digest of `only` from it.
  */
 export async function graphContents(url: string, only?: string, text?: string): Promise<string> {
   if (only !== undefined && text !== undefined) return (JSON.parse(text) as Record<string, string>)[only] ?? ''
@@ -86,6 +96,8 @@ export async function graphContents(url: string, only?: string, text?: string): 
       )
     if (only !== undefined) return contents(only)
     const names = ((await client.call('GRAPH.LIST')) as string[]).sort()
-    return JSON.stringify(Object.fromEntries(await Promise.all(names.map(async (name) => [name, await contents(name)]))))
+    return JSON.stringify(
+      Object.fromEntries(await Promise.all(names.map(async (name) => [name, await contents(name)]))),
+    )
   })
 }

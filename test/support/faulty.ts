@@ -3,7 +3,17 @@ import { Readable } from 'node:stream'
 import { HoldfastError } from '../../src/core/errors.ts'
 import type { Store, MultipartUpload } from '../../src/repository/stores/store.ts'
 
-export type Operation = 'list' | 'head' | 'get' | 'put' | 'startUpload' | 'part' | 'complete' | 'pendingUploads' | 'abortUpload' | 'delete'
+export type Operation =
+  | 'list'
+  | 'head'
+  | 'get'
+  | 'put'
+  | 'startUpload'
+  | 'part'
+  | 'complete'
+  | 'pendingUploads'
+  | 'abortUpload'
+  | 'delete'
 export type Fault = 'busy' | 'lost reply' | 'cut' | 'denied'
 
 export interface FaultyStore extends Store {

@@ -139,7 +139,10 @@ function once(id: string, act: () => Promise<boolean>, end: () => Promise<unknow
   }
 }
 
-/** Speaks the wire protocol directly: sends the startup message, waits for ReadyForQuery, inserts, and waits for CommandComplete. */
+/**
+ * Speaks the wire protocol directly: sends the startup message, waits for ReadyForQuery, inserts, and waits for
+ * CommandComplete.
+ */
 function logInAndInsert(socket: Socket, database: string, id: string): Promise<boolean> {
   if (socket.destroyed) return Promise.resolve(false)
   return new Promise((resolve) => {
@@ -147,7 +150,11 @@ function logInAndInsert(socket: Socket, database: string, id: string): Promise<b
     let sent = false
     socket.on('data', (chunk: Buffer) => {
       seen = Buffer.concat([seen, chunk])
-      for (; seen.length >= 5 && seen.length >= 1 + seen.readUInt32BE(1); seen = seen.subarray(1 + seen.readUInt32BE(1))) {
+      for (
+        ;
+        seen.length >= 5 && seen.length >= 1 + seen.readUInt32BE(1);
+        seen = seen.subarray(1 + seen.readUInt32BE(1))
+      ) {
         const kind = String.fromCharCode(seen[0] as number)
         if (kind === 'E') resolve(false)
         if (kind === 'C') resolve(true)

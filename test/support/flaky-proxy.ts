@@ -15,7 +15,15 @@ import { REPOSITORY_ID_KEY } from '../../src/repository/stores/repository-id.ts'
  * - `no next page`: removes the continuation token and the next markers from a listing.
  * - `truncated`: marks a complete listing as truncated.
  */
-export type ProxyFault = 'busy' | 'denied' | 'no effect' | 'lost reply' | 'cut' | 'silent' | 'no next page' | 'truncated'
+export type ProxyFault =
+  | 'busy'
+  | 'denied'
+  | 'no effect'
+  | 'lost reply'
+  | 'cut'
+  | 'silent'
+  | 'no next page'
+  | 'truncated'
 
 export interface FlakyProxy {
   endpoint: string
@@ -27,7 +35,8 @@ export interface FlakyProxy {
   stop(): Promise<void>
 }
 
-const SLOW_DOWN = '<?xml version="1.0"?><Error><Code>SlowDown</Code><Message>Please reduce your request rate.</Message></Error>'
+const SLOW_DOWN =
+  '<?xml version="1.0"?><Error><Code>SlowDown</Code><Message>Please reduce your request rate.</Message></Error>'
 const ACCESS_DENIED = '<?xml version="1.0"?><Error><Code>AccessDenied</Code><Message>Access Denied</Message></Error>'
 
 export async function startFlakyProxy(upstream: string): Promise<FlakyProxy> {
@@ -65,7 +74,8 @@ export async function startFlakyProxy(upstream: string): Promise<FlakyProxy> {
     incoming.pipe(onward)
   }
 
-  // Closing an idle connection would reset a request that reuses it at that moment, which is a fault that no test has asked for.
+  // Closing an idle connection would reset a request that reuses it at that moment, which is a fault that no test has
+  // asked for.
   const server = createServer({ keepAliveTimeout: 0 }, handle)
   await new Promise<void>((resolve) => server.listen(0, '127.0.0.1', resolve))
   return {
@@ -90,7 +100,9 @@ function reply(answer: IncomingMessage, outgoing: ServerResponse, fault: ProxyFa
   }
   if (fault === 'no next page' || fault === 'truncated') {
     const edit = (xml: string) =>
-      fault === 'truncated' ? xml.replace('<IsTruncated>false', '<IsTruncated>true') : xml.replace(/<(Next\w+)>[^<]*<\/\1>/g, '')
+      fault === 'truncated'
+        ? xml.replace('<IsTruncated>false', '<IsTruncated>true')
+        : xml.replace(/<(Next\w+)>[^<]*<\/\1>/g, '')
     void text(answer).then((xml) => outgoing.writeHead(200, { 'content-type': 'application/xml' }).end(edit(xml)))
     return
   }

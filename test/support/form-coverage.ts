@@ -1,6 +1,6 @@
 /**
- * Finds the forms of the web UI that a browser test has not submitted. Import this module before any module of src/web: it adds the
- * call stack to each `<form>` tag, which tells apart two uses of the same helper.
+ * Finds the forms of the web UI that a browser test has not submitted. Import this module before any module of src/web:
+ * it adds the call stack to each `<form>` tag, which tells apart two uses of the same helper.
  */
 import { globSync, readFileSync } from 'node:fs'
 import { registerHooks } from 'node:module'
@@ -8,14 +8,19 @@ import { join } from 'node:path'
 import type { Locator, Page } from 'playwright-core'
 
 const ROOT = join(import.meta.dirname, '../..')
-/** A form tag, or a call of a function whose name ends in `Form` or `Dialog`. `formDialog` only wraps a finished form. */
+/**
+ * A form tag, or a call of a function whose name ends in `Form` or `Dialog`. `formDialog` only wraps a finished form.
+ */
 const RENDERS_FORM = /<form\b|(?<!function )\b(?!formDialog)\w+(Form|Dialog)\(/
 
 registerHooks({
   load(url, context, nextLoad) {
     const loaded = nextLoad(url, context)
     if (!/\/src\/web\/.*\.ts$/.test(url) || url.includes('node_modules')) return loaded
-    return { ...loaded, source: String(loaded.source).replace(/<form\b/g, '<form data-origin="${globalThis.readFormOrigin()}"') }
+    return {
+      ...loaded,
+      source: String(loaded.source).replace(/<form\b/g, '<form data-origin="${globalThis.readFormOrigin()}"'),
+    }
   },
 })
 Error.stackTraceLimit = 50
@@ -34,7 +39,9 @@ const submitted = new Set<string>()
 
 /** Returns the labels of the buttons, and the radio buttons as `name=value`. */
 const describeControls = (controls: Locator): Promise<string[]> =>
-  controls.evaluateAll((all) => all.map((control) => (control.type === 'radio' ? `${control.name}=${control.value}` : control.textContent)))
+  controls.evaluateAll((all) =>
+    all.map((control) => (control.type === 'radio' ? `${control.name}=${control.value}` : control.textContent)),
+  )
 
 /**
  * Clicks a submit button, and waits for the response. The form counts as tested only if the server accepts it.
@@ -52,13 +59,19 @@ export async function submitForm(tab: Page, label: string, within: Page | Locato
     ...`${await form.getAttribute('data-origin')}`.split(' '),
   ]
 
-  const [response] = await Promise.all([tab.waitForResponse((response) => response.request().isNavigationRequest()), button.click()])
+  const [response] = await Promise.all([
+    tab.waitForResponse((response) => response.request().isNavigationRequest()),
+    button.click(),
+  ])
   if (response.status() >= 400)
     throw new Error(`"${label}" was refused with ${response.status()}: ${await tab.locator('main').textContent()}`)
   for (const item of used) submitted.add(item)
   await tab.waitForLoadState()
 }
 
-/** Returns the untested lines of code that render a form, and the untested buttons and choices of the pages that the test has used. */
+/**
+ * Returns the untested lines of code that render a form, and the untested buttons and choices of the pages that the
+ * test has used.
+ */
 export const listUntestedForms = (...requiredButtons: string[]): string[] =>
   [...listFormLines(), ...seen, ...requiredButtons].filter((item) => !submitted.has(item))

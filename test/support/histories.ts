@@ -68,8 +68,14 @@ export const anyRules: fc.Arbitrary<RetentionRules> = fc
   .map(([general, own, pitrWindow]) => ({ ...general, keepLast: 1 + (general.keepLast ?? 0), kinds: own, pitrWindow }))
 
 /** Adds `more` to the first rules. The result has every original rule, and no count is lower. */
-export function withMore({ kinds: own = {}, pitrWindow, ...general }: RetentionRules, more: RetentionRules): RetentionRules {
-  const added = Object.entries(own).map(([kind, rules]) => [kind, sum(rules, more.kinds?.[kind as keyof typeof own] ?? more)])
+export function withMore(
+  { kinds: own = {}, pitrWindow, ...general }: RetentionRules,
+  more: RetentionRules,
+): RetentionRules {
+  const added = Object.entries(own).map(([kind, rules]) => [
+    kind,
+    sum(rules, more.kinds?.[kind as keyof typeof own] ?? more),
+  ])
   return { ...sum(general, more), kinds: Object.fromEntries(added), pitrWindow: pitrWindow ?? more.pitrWindow }
 }
 

@@ -27,7 +27,12 @@ export async function importWithDriver(
   const manifests: Manifest[] = []
   for (const backup of (await findIn(driver, from)).backups) {
     const id = `20250101_000000_imported_${++points + 1}`
-    const sink = createArtifactSink({ store, prefix: `holdfast/v1/orders/${id}/data/`, attempt: 1, recipients: [identity.recipient] })
+    const sink = createArtifactSink({
+      store,
+      prefix: `holdfast/v1/orders/${id}/data/`,
+      attempt: 1,
+      recipients: [identity.recipient],
+    })
     const captured = await driver.importer?.import(contextFor(), backup, id, sink)
     if (!captured) throw new Error(`${driver.kind} imports nothing`)
     const { kind, createdAt, completedAt, origin, tags } = backup

@@ -1,4 +1,7 @@
-/** Prints the result of one process or file inspection as JSON. Tests run it with fewer privileges: `inspect-processes.ts WHAT PATH [UID]`. */
+/**
+ * Prints the result of one process or file inspection as JSON. Tests run it with fewer privileges:
+ * `inspect-processes.ts WHAT PATH [UID]`.
+ */
 import { findLockHolders as storeHolders } from '../../src/drivers/rocksdb/store-directory.ts'
 import { isStartBlocked } from '../../src/failover/control-data.ts'
 import { listLockHolders as lockHolders } from '../../src/failover/epoch.ts'

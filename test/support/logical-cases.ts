@@ -11,7 +11,14 @@ import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
 import { driver as logicalDriver } from '../../src/drivers/postgres-logical/driver.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import { contextFor, nextRequest, openRepository, openTestSource, type Repository, takePoint } from '../conformance/driver.ts'
+import {
+  contextFor,
+  nextRequest,
+  openRepository,
+  openTestSource,
+  type Repository,
+  takePoint,
+} from '../conformance/driver.ts'
 import { CACHED_INITDB_BIN } from './postgres-programs.ts'
 import { withClient } from './session.ts'
 import { FEW_ORDERS, fillShop } from './shop.ts'
@@ -48,29 +55,50 @@ export async function closeLogicalCases(): Promise<void> {
 }
 
 export const configOf = (more: Partial<LogicalSourceConfig> = {}): LogicalSourceConfig =>
-  logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', binDir: CACHED_INITDB_BIN, ...more })
+  logicalSource.parse({
+    driver: 'postgres-logical',
+    connection: '${env:UNUSED}',
+    repository: 'hot',
+    binDir: CACHED_INITDB_BIN,
+    ...more,
+  })
 
 type Tuning = Pick<LogicalSourceConfig, 'lockWaitMs' | 'settleMs' | 'splitSizes' | 'minParallelBytes'>
 
 /** Binds the logical driver to a database. */
-export const openLogicalSource = (config: LogicalSourceConfig, connection: string, tuning: Tuning = {}, source = 'orders'): Source =>
-  openTestSource(logicalDriver, { ...config, ...tuning }, { connection, source })
-export const driverOf = (more: Partial<LogicalSourceConfig> = {}, connection = cluster.connection('shop'), tuning: Tuning = {}) =>
-  openLogicalSource(configOf(more), connection, tuning)
+export const openLogicalSource = (
+  config: LogicalSourceConfig,
+  connection: string,
+  tuning: Tuning = {},
+  source = 'orders',
+): Source => openTestSource(logicalDriver, { ...config, ...tuning }, { connection, source })
+export const driverOf = (
+  more: Partial<LogicalSourceConfig> = {},
+  connection = cluster.connection('shop'),
+  tuning: Tuning = {},
+) => openLogicalSource(configOf(more), connection, tuning)
 
-/** Returns the steps of a restore in place, with scratch directories in the temporary folder. `commit` uses the last staged database. */
+/**
+ * Returns the steps of a restore in place, with scratch directories in the temporary folder. `commit` uses the last
+ * staged database.
+ */
 export function inPlaceOf(driver: Source, from: Repository = repository) {
   const steps = driver.inPlace as NonNullable<Source['inPlace']>
   const request = (manifest: Manifest, options?: DriverRestoreOptions, context: DriverContext = contextFor()) => {
     const dir = join(tmpdir(), `holdfast-in-place-${process.pid}`)
     onTestFinished(() => rm(dir, { recursive: true, force: true }))
-    const artifacts = createArtifactSource({ store: from.store, identityFile: from.identity.file, signal: context.signal })
+    const artifacts = createArtifactSource({
+      store: from.store,
+      identityFile: from.identity.file,
+      signal: context.signal,
+    })
     return { context, manifest, artifacts, dir, options }
   }
   let staged: unknown
   return {
     fingerprint: (options?: DriverRestoreOptions) => steps.fingerprint(contextFor(), options),
-    check: (manifest: Manifest, confirm: string, options?: DriverRestoreOptions) => steps.check(request(manifest, options), confirm),
+    check: (manifest: Manifest, confirm: string, options?: DriverRestoreOptions) =>
+      steps.check(request(manifest, options), confirm),
     preview: (manifest: Manifest, options?: DriverRestoreOptions) => steps.preview(request(manifest, options)),
     async stage(manifest: Manifest, options?: DriverRestoreOptions, context?: DriverContext) {
       const result = await steps.stage(request(manifest, options, context))
@@ -84,40 +112,59 @@ export function inPlaceOf(driver: Source, from: Repository = repository) {
 }
 export type InPlaceSteps = ReturnType<typeof inPlaceOf>
 
-/** Runs all steps of a restore in place or to a server. Returns the limits that were known beforehand, and the warnings and notes. */
+/**
+ * Runs all steps of a restore in place or to a server. Returns the limits that were known beforehand, and the warnings
+ * and notes.
+ */
 export async function runInPlace(steps: InPlaceSteps, manifest: Manifest, options?: DriverRestoreOptions) {
   const confirm = await steps.fingerprint(options)
   const limits = (await steps.check(manifest, confirm, options)) ?? []
   const results = [await steps.stage(manifest, options), await steps.commit(manifest, confirm, options)]
-  return { limits, warnings: results.flatMap(({ warnings = [] }) => warnings), notes: results.flatMap(({ notes = [] }) => notes) }
+  return {
+    limits,
+    warnings: results.flatMap(({ warnings = [] }) => warnings),
+    notes: results.flatMap(({ notes = [] }) => notes),
+  }
 }
 
 export const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 export const sessions = async () =>
-  (await cluster.query("select query from pg_stat_activity where application_name like 'holdfast%'")).map(({ query }) => query)
+  (await cluster.query("select query from pg_stat_activity where application_name like 'holdfast%'")).map(
+    ({ query }) => query,
+  )
 
 export async function stored(id: string): Promise<string[]> {
   const keys: string[] = []
   for await (const { key } of repository.store.list(`holdfast/v1/orders/${id}/`))
     keys.push(key.slice(`holdfast/v1/orders/${id}/data/`.length))
-  for await (const { key } of repository.store.pendingUploads(`holdfast/v1/orders/${id}/`)) keys.push(`upload of ${key}`)
+  for await (const { key } of repository.store.pendingUploads(`holdfast/v1/orders/${id}/`))
+    keys.push(`upload of ${key}`)
   return keys
 }
 
 /**
- * Returns a `binDir` whose pg_dump runs the shell command `first` beforehand, to simulate activity between the snapshot and pg_dump's
- * locks.
+ * Returns a `binDir` whose pg_dump runs the shell command `first` beforehand, to simulate activity between the snapshot
+ * and pg_dump's locks.
  */
 export async function programsWith(first: string): Promise<string> {
   const binDir = join(root, 'bin')
   await mkdir(binDir)
-  for (const name of await readdir(POSTGRES_BIN)) if (name !== 'pg_dump') await symlink(join(POSTGRES_BIN, name), join(binDir, name))
+  for (const name of await readdir(POSTGRES_BIN))
+    if (name !== 'pg_dump') await symlink(join(POSTGRES_BIN, name), join(binDir, name))
   await writeFile(join(binDir, 'pg_dump'), `#!/bin/sh\n${first}\nexec ${POSTGRES_BIN}/pg_dump "$@"\n`, { mode: 0o755 })
   return binDir
 }
 
-/** Restores a recovery point, verifies it in full unless `verify` is false, and runs the query `ask` in the restored database. */
-export async function restoreAndAsk(driver: Source, manifest: Manifest, ask = 'select 1 as one', { verify = true } = {}) {
+/**
+ * Restores a recovery point, verifies it in full unless `verify` is false, and runs the query `ask` in the restored
+ * database.
+ */
+export async function restoreAndAsk(
+  driver: Source,
+  manifest: Manifest,
+  ask = 'select 1 as one',
+  { verify = true } = {},
+) {
   const dir = join(root, manifest.id)
   try {
     const { target, warnings = [] } = await driver.restore(contextFor(), manifest, source(), { dir })

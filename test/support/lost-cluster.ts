@@ -1,4 +1,7 @@
-/** A sample cluster that archives to S3 through pgBackRest, or the empty location that an operator provides after a total loss. */
+/**
+ * A sample cluster that archives to S3 through pgBackRest, or the empty location that an operator provides after a
+ * total loss.
+ */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { OpenSample, SampleSource } from '../../scripts/sources/sample.ts'
@@ -61,7 +64,8 @@ function sampleOf({ dir, port, configFile, service }: Placed): SampleSource {
       barrier: true,
     },
     env: { SHOP_DSN: cluster.connection() },
-    contents: async () => JSON.stringify(await cluster.query('select * from orders order by id').catch(() => 'nothing answers')),
+    contents: async () =>
+      JSON.stringify(await cluster.query('select * from orders order by id').catch(() => 'nothing answers')),
     async change() {
       await cluster.query(`insert into orders (note) values ('after the set')`)
       await cluster.query('select pg_switch_wal()')

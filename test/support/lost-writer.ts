@@ -3,10 +3,15 @@ import { createHash } from 'node:crypto'
 import type pg from 'pg'
 import type { Side } from './failback.ts'
 
-const BIG = Array.from({ length: 4000 }, (_, index) => createHash('sha256').update(String(index)).digest('hex')).join('')
+const BIG = Array.from({ length: 4000 }, (_, index) => createHash('sha256').update(String(index)).digest('hex')).join(
+  '',
+)
 const ODD = 'with , and "quotes"\nand a second line'
 
-/** Makes acknowledged writes after the timelines diverge. Returns the values, by id, that must exist only on the old primary. */
+/**
+ * Makes acknowledged writes after the timelines diverge. Returns the values, by id, that must exist only on the old
+ * primary.
+ */
 export async function writeBehindTheFork(side: Side, begunBefore: pg.Client): Promise<Map<number, string>> {
   const query = (sql: string, db?: string) => side.place.query(sql, db)
   const written = new Map<number, string>()

@@ -1,9 +1,9 @@
 /**
- * IMITATIONS of Amazon RDS and Supabase on stock PostgreSQL. They have the providers' roles, databases and schemas, and none of their
- * patches. For example, the administrator owns an event trigger, but cannot create one.
+ * IMITATIONS of Amazon RDS and Supabase on stock PostgreSQL. They have the providers' roles, databases and schemas, and
+ * none of their patches. For example, the administrator owns an event trigger, but cannot create one.
  *
- * As at the providers, the bootstrap superuser gets the provider's name and `postgres` becomes an administrator who is not a superuser. So
- * `cluster.query` and `cluster.connection` act as that administrator afterwards.
+ * As at the providers, the bootstrap superuser gets the provider's name and `postgres` becomes an administrator who is
+ * not a superuser. So `cluster.query` and `cluster.connection` act as that administrator afterwards.
  */
 import { copyFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -13,7 +13,10 @@ import { PROVIDERS, type Provider } from '../../src/postgres/server/providers.ts
 /** A cluster that imitates a provider. */
 export interface ManagedImitation {
   provider: Provider
-  /** The customer's database. The administrator owns it, its table `public.orders` with 100 rows, and the event trigger `log_ddl`. */
+  /**
+   * The customer's database. The administrator owns it, its table `public.orders` with 100 rows, and the event trigger
+   * `log_ddl`.
+   */
   database: string
   /** The administrator's connection to `database`. The role has CREATEDB, CREATEROLE and BYPASSRLS. */
   connection: string
@@ -22,7 +25,8 @@ export interface ManagedImitation {
 }
 
 /**
- * Returns SQL that records an extension whose files exist nowhere, so that pg_dump writes a CREATE EXTENSION that no server can run.
+ * Returns SQL that records an extension whose files exist nowhere, so that pg_dump writes a CREATE EXTENSION that no
+ * server can run.
  *
  * @param members - Existing objects, such as `function aws_s3.export(text)`.
  */
@@ -65,19 +69,25 @@ async function imitate(cluster: Cluster, superuser: string, database: string): P
   return { provider, database, connection: cluster.connection(database), asProvider }
 }
 
-/** Makes the server preload a library that the worker lacks: a copy of a harmless one, under the provider's name. Restarts the server. */
+/**
+ * Makes the server preload a library that the worker lacks: a copy of a harmless one, under the provider's name.
+ * Restarts the server.
+ */
 async function preloadLibrary(cluster: Cluster, { asProvider }: ManagedImitation, name: string): Promise<void> {
   const [{ setting } = {}] = await asProvider(`select setting from pg_config where name = 'PKGLIBDIR'`)
   const file = join(cluster.dir, `${name}.so`)
   await copyFile(join(String(setting), 'auth_delay.so'), file)
   const [{ shared_preload_libraries: others } = {}] = await asProvider('show shared_preload_libraries')
-  await asProvider(`alter system set shared_preload_libraries = '${[...String(others).split(/, */).filter(Boolean), file].join("', '")}'`)
+  await asProvider(
+    `alter system set shared_preload_libraries = '${[...String(others).split(/, */).filter(Boolean), file].join("', '")}'`,
+  )
   await cluster.stop()
   await cluster.start()
 }
 
 /**
- * Turns a new cluster into an imitation of Amazon RDS, with the database `shop` and the extensions `aws_commons` and `aws_s3`.
+ * Turns a new cluster into an imitation of Amazon RDS, with the database `shop` and the extensions `aws_commons` and
+ * `aws_s3`.
  *
  * As on RDS, the administrator has the CONNECT privilege on the database `rdsadmin`, and pg_hba.conf rejects the login.
  */
@@ -95,15 +105,21 @@ export async function imitateRds(cluster: Cluster): Promise<ManagedImitation> {
     ${imitateExtensionSql('aws_s3', 'public', ['schema aws_s3', 'function aws_s3.query_export_to_s3'])}
     comment on extension aws_s3 is 'Imitation of an extension of Amazon RDS';
     grant usage on schema aws_commons, aws_s3 to rds_superuser`)
-  const rules = ['host rdsadmin rdsadmin all trust', 'host rdsadmin all all reject', 'local all all trust', 'host all all all trust']
+  const rules = [
+    'host rdsadmin rdsadmin all trust',
+    'host rdsadmin all all reject',
+    'local all all trust',
+    'host all all all trust',
+  ]
   await writeFile(join(cluster.dataDir, 'pg_hba.conf'), `${rules.join('\n')}\n`)
   await preloadLibrary(cluster, imitation, 'rdsutils')
   return imitation
 }
 
 /**
- * Turns a new cluster into an imitation of Supabase. The customer's database is `postgres`. It has accounts in `auth.users`, a policy that
- * calls `auth.uid()`, and the extensions `pg_graphql` and `supabase_vault`. Dumps include the rows of the latter's table `vault.secrets`.
+ * Turns a new cluster into an imitation of Supabase. The customer's database is `postgres`. It has accounts in
+ * `auth.users`, a policy that calls `auth.uid()`, and the extensions `pg_graphql` and `supabase_vault`. Dumps include
+ * the rows of the latter's table `vault.secrets`.
  */
 export async function imitateSupabase(cluster: Cluster): Promise<ManagedImitation> {
   const imitation = await imitate(cluster, 'supabase_admin', 'postgres')

@@ -3,7 +3,12 @@ import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { BackupRequest } from '../../src/driver-kit/job.ts'
 import type { BackupOutput } from '../../src/core/records/driver-results.ts'
 
-export function manifestOf(driver: string, request: BackupRequest, captured: BackupOutput, versions: Record<string, string>): Manifest {
+export function manifestOf(
+  driver: string,
+  request: BackupRequest,
+  captured: BackupOutput,
+  versions: Record<string, string>,
+): Manifest {
   const now = new Date().toISOString()
   return {
     format: 'holdfast/v1',

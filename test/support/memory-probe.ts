@@ -1,4 +1,7 @@
-/** Sends the given number of MiB of random data through the sink to a store that discards it. Prints the peak RSS in MiB. */
+/**
+ * Sends the given number of MiB of random data through the sink to a store that discards it. Prints the peak RSS in
+ * MiB.
+ */
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { createMemoryStore } from './memory-store.ts'
 
@@ -19,7 +22,11 @@ const store = {
           for (const answer of waiting.splice(0)) answer()
         }, 1_500)
       })
-    return { ...upload, part, complete: async (whole: { size: number }) => ({ key, size: whole.size, modified: new Date() }) }
+    return {
+      ...upload,
+      part,
+      complete: async (whole: { size: number }) => ({ key, size: whole.size, modified: new Date() }),
+    }
   },
 }
 const sink = createArtifactSink({ store, prefix: 'probe/', attempt: 1, recipients: [recipient] })

@@ -1,4 +1,7 @@
-/** Replaces a folder or S3 store with an in-memory `Store`, so that tests are fast and can simulate locks and corruption. */
+/**
+ * Replaces a folder or S3 store with an in-memory `Store`, so that tests are fast and can simulate locks and
+ * corruption.
+ */
 import { Readable } from 'node:stream'
 import {
   compareKeys,
@@ -90,7 +93,9 @@ export function createMemoryStore(options: { minPartBytes?: number; now?: () => 
     },
 
     async *pendingUploads(prefix): AsyncIterable<PendingUpload> {
-      const found = [...uploads].filter(([, { key }]) => key.startsWith(prefix)).sort(([, a], [, b]) => compareKeys(a.key, b.key))
+      const found = [...uploads]
+        .filter(([, { key }]) => key.startsWith(prefix))
+        .sort(([, a], [, b]) => compareKeys(a.key, b.key))
       for (const [id, { key, started }] of found) yield { key, id, started }
     },
 

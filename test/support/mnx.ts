@@ -1,6 +1,7 @@
 /**
- * Stand-in for MNX, the system of examples/mnx-event-store, whose services are not packaged: a schema with pgvector and Apache AGE, three
- * projectors, and the rebuild endpoint. The names of the projectors and graphs, and the answers of the endpoint, are those of the system.
+ * Stand-in for MNX, the system of examples/mnx-event-store, whose services are not packaged: a schema with pgvector and
+ * Apache AGE, three projectors, and the rebuild endpoint. The names of the projectors and graphs, and the answers of
+ * the endpoint, are those of the system.
  */
 import { once } from 'node:events'
 import { createServer } from 'node:http'
@@ -83,7 +84,8 @@ export async function startGateway(cluster: Cluster, database: string) {
     gateway.requests.push(body)
     const projector = PROJECTORS[request.url?.split('/')[4] as LensKey]
     if (!projector) return void reply.writeHead(400).end('{"detail":"Invalid lens"}')
-    if (!/^[0-9a-f-]{36}$/.test(body.world_id)) return void reply.writeHead(422).end('{"detail":[{"msg":"Input should be a valid UUID"}]}')
+    if (!/^[0-9a-f-]{36}$/.test(body.world_id))
+      return void reply.writeHead(422).end('{"detail":[{"msg":"Input should be a valid UUID"}]}')
     reply.end('{"status":"accepted"}')
     if (gateway.isIdle) return
     const clear = `delete from event_core.projector_watermarks where (projector_name, world_id) = ('${projector}', '${body.world_id}')`

@@ -18,8 +18,20 @@ const store = {
   },
 }
 const sink = createArtifactSink({ store, prefix: 'probe/', attempt: 1, recipients: [recipient] })
-const config = natsSource.parse({ driver: 'nats', repository: 'hot', servers: [url], streams: { include: [stream] }, digestUpTo: '1TB' })
+const config = natsSource.parse({
+  driver: 'nats',
+  repository: 'hot',
+  servers: [url],
+  streams: { include: [stream] },
+  digestUpTo: '1TB',
+})
 const context = { signal: new AbortController().signal, onProgress: () => {} }
-const source = { source: 'probe', config, connection: '', secret: async () => '', orchestrator: { address: '', namespace: '' } }
+const source = {
+  source: 'probe',
+  config,
+  connection: '',
+  secret: async () => '',
+  orchestrator: { address: '', namespace: '' },
+}
 await driver.backup({ ...source, ...context, request: { id: 'probe', kind: 'manual', attempt: 1 }, sink })
 process.stdout.write(String(Math.round(process.resourceUsage().maxRSS / 1024)))

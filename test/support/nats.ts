@@ -62,7 +62,10 @@ export async function openNats(options: NatsOptions = {}): Promise<Nats> {
   }
 }
 
-/** Snapshots a scratch server's stream and returns a function that restores it. Deleted messages cannot be re-added in any other way. */
+/**
+ * Snapshots a scratch server's stream and returns a function that restores it. Deleted messages cannot be re-added in
+ * any other way.
+ */
 export async function keepStream(dir: string, name: string): Promise<() => Promise<void>> {
   const folder = await mkdtemp(join(tmpdir(), 'holdfast-kept-'))
   const file = join(folder, 'snapshot')

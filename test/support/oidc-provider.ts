@@ -1,4 +1,7 @@
-/** Runs oidc-provider, a certified OpenID provider, on loopback. Its sign-in form accepts the name of any account without a password. */
+/**
+ * Runs oidc-provider, a certified OpenID provider, on loopback. Its sign-in form accepts the name of any account
+ * without a password.
+ */
 import { generateKeyPairSync } from 'node:crypto'
 import { once } from 'node:events'
 import { createServer } from 'node:http'
@@ -8,12 +11,13 @@ import Provider from 'oidc-provider'
 
 /** The client secret. It has characters that must be encoded. */
 export const CLIENT_SECRET = 'se+cr/et=%'
-const FORM = '<!doctype html><title>Provider</title><form method="post"><label>Account <input name="login"></label><button>Log in</button>'
+const FORM =
+  '<!doctype html><title>Provider</title><form method="post"><label>Account <input name="login"></label><button>Log in</button>'
 const KEY = generateKeyPairSync('rsa', { modulusLength: 2048 }).privateKey.export({ format: 'jwk' })
 
 /**
- * Starts a provider with the client `holdfast`. It requires PKCE, and sends email addresses and groups only through its UserInfo endpoint.
- * Its host name is `localhost`, so that browsers treat it as another site than a page on 127.0.0.1.
+ * Starts a provider with the client `holdfast`. It requires PKCE, and sends email addresses and groups only through its
+ * UserInfo endpoint. Its host name is `localhost`, so that browsers treat it as another site than a page on 127.0.0.1.
  *
  * @param accounts - The claims of each account, by subject.
  */
@@ -38,7 +42,10 @@ export async function startOidcProvider(redirectUrl: string, accounts: Record<st
     if (!accountId) return provider.interactionFinished(request, response, { error: 'access_denied' })
     const grant = new provider.Grant({ accountId, clientId: 'holdfast' })
     grant.addOIDCScope('openid email profile')
-    await provider.interactionFinished(request, response, { login: { accountId }, consent: { grantId: await grant.save() } })
+    await provider.interactionFinished(request, response, {
+      login: { accountId },
+      consent: { grantId: await grant.save() },
+    })
   })
   return { issuer, stop: () => server.close().closeAllConnections() }
 }

@@ -2,7 +2,10 @@
 
 export const OWNED_ROLES_SQL = `create role app login password 'app-word'; create role "Étl"; create role reader; create role web login in role reader`
 
-/** Needs the rights of `app` and `Étl`, in a database of `app`. `loaded_by` records the login that loads a row, and its attributes. */
+/**
+ * Needs the rights of `app` and `Étl`, in a database of `app`. `loaded_by` records the login that loads a row, and its
+ * attributes.
+ */
 export const OWNED_SCHEMA_SQL = `
   set role app;
   create extension pgcrypto;

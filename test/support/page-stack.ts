@@ -12,10 +12,16 @@ import { openSourceStack } from './source-stack.ts'
 
 export type PageStack = Awaited<ReturnType<typeof openPageStack>>
 
-/** The source has a table `orders` with 1,000 rows. `tokens` has a viewer (`vi`), an operator (`op`), an admin and an agent (`bot`). */
+/**
+ * The source has a table `orders` with 1,000 rows. `tokens` has a viewer (`vi`), an operator (`op`), an admin and an
+ * agent (`bot`).
+ */
 export async function openPageStack() {
   const cluster = await createCluster({ dbname: 'shop' })
-  await cluster.query('create table orders as select i as id, md5(i::text) as note from generate_series(1, 1000) i', 'shop')
+  await cluster.query(
+    'create table orders as select i as id, md5(i::text) as note from generate_series(1, 1000) i',
+    'shop',
+  )
   const openShop: OpenSample = async () => {
     const nothing = async () => {}
     return {

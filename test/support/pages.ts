@@ -1,6 +1,6 @@
 /**
- * Configuration and services for the raft cluster source `pages`, with separate repositories for recovery points, WAL and replicas. Uses
- * the real driver without a running cluster.
+ * Configuration and services for the raft cluster source `pages`, with separate repositories for recovery points, WAL
+ * and replicas. Uses the real driver without a running cluster.
  */
 import { join } from 'node:path'
 import type { Services } from '../../activities/runtime/services.ts'

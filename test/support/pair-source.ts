@@ -1,4 +1,7 @@
-/** A failover group with physical and logical sources and a real worker per role. Tests stop workers to simulate outages. */
+/**
+ * A failover group with physical and logical sources and a real worker per role. Tests stop workers to simulate
+ * outages.
+ */
 import { chmod, mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Client } from '@temporalio/client'
@@ -51,7 +54,11 @@ export async function createPairSource(): Promise<PairSource> {
     const dir = await createAccessibleTempDir('hfp-')
     const backrest = (site: string) => join(dir, site, 'backrest', 'pgbackrest.conf')
     const program = `${findProgram('pgbackrest')} --config=$PWD/../backrest/pgbackrest.conf --stanza=${STANZA}`
-    const archive = { archive_mode: 'on', archive_command: `${program} archive-push %p`, restore_command: `${program} archive-get %f "%p"` }
+    const archive = {
+      archive_mode: 'on',
+      archive_command: `${program} archive-push %p`,
+      restore_command: `${program} archive-get %f "%p"`,
+    }
     const pair = await createPair({ dir, dbname: 'shop', settings: { ...archive, ...QUIET } })
     cleanup.add(() => pair.destroy())
     await dropTemplate0(pair.primary)
@@ -100,7 +107,8 @@ export async function createPairSource(): Promise<PairSource> {
       async served(roles, act) {
         const wanted = roles.split(',')
         await stopWorkers([...workers.keys()].filter((role) => !wanted.includes(role)))
-        for (const role of wanted) if (!workers.has(role)) workers.set(role, await startWorker(onOwnDisk(config, role), parseRoles(role)))
+        for (const role of wanted)
+          if (!workers.has(role)) workers.set(role, await startWorker(onOwnDisk(config, role), parseRoles(role)))
         return act()
       },
       destroy: cleanup.end,
@@ -115,13 +123,20 @@ export async function createPairSource(): Promise<PairSource> {
 function onOwnDisk(config: Config, role: string): Config {
   const host = role.split(':')[1]
   if (host === undefined) return config
-  const own = Object.entries(config.sources).map(([name, source]) => [name, { ...source, scratchDir: join(source.scratchDir ?? '', host) }])
+  const own = Object.entries(config.sources).map(([name, source]) => [
+    name,
+    { ...source, scratchDir: join(source.scratchDir ?? '', host) },
+  ])
   return { ...config, sources: Object.fromEntries(own) }
 }
 
 let runs = 0
 async function runWorkflow<T>(client: Client, type: string, input: object): Promise<T> {
-  const handle = await client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++runs}`, args: [input] })
+  const handle = await client.workflow.start(type, {
+    taskQueue: 'holdfast',
+    workflowId: `${type}-${++runs}`,
+    args: [input],
+  })
   return (await handle.result()) as T
 }
 
@@ -167,7 +182,13 @@ async function writeConfig({ dir, pair, scratchDir, address, backrest, slowUntil
       encryption: { recipients: [identity.recipient], identityFile: identity.file },
       signing: { keyId: 'test', privateKeyFile, publicKeys: { test: signing.publicKey } },
       sources: {
-        shop: { driver: 'postgres-physical', ...common, host: 'east', stanza: STANZA, pgbackrestConfig: backrest('east') },
+        shop: {
+          driver: 'postgres-physical',
+          ...common,
+          host: 'east',
+          stanza: STANZA,
+          pgbackrestConfig: backrest('east'),
+        },
         dumps: { driver: 'postgres-logical', ...common },
         ...Object.fromEntries([1, 2, 3, 4, 5].map((n) => [`slow${n}`, slow])),
       },

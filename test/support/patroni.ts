@@ -10,7 +10,13 @@ import { findProgram } from '../../scripts/toolbox/find.ts'
 import { ensurePatroni } from '../../scripts/toolbox/patroni.ts'
 import { writePgbackrestConfig } from '../../scripts/toolbox/pgbackrest.ts'
 import { freePort, freePortOn } from '../../scripts/toolbox/ports.ts'
-import { createAccessibleTempDir, createPostgresDir, OS_USER, POSTGRES_BIN, queryOnce } from '../../scripts/toolbox/postgres.ts'
+import {
+  createAccessibleTempDir,
+  createPostgresDir,
+  OS_USER,
+  POSTGRES_BIN,
+  queryOnce,
+} from '../../scripts/toolbox/postgres.ts'
 import { initFolderRepository } from '../../scripts/toolbox/repositories.ts'
 import { startServer } from '../../scripts/toolbox/server.ts'
 import { startTemporal } from '../../scripts/toolbox/temporal.ts'
@@ -54,7 +60,11 @@ export async function createPatroniBed(cleanup: Cleanup) {
 }
 
 /** Starts etcd and two nodes in synchronous mode. With `primary`, they form a standby cluster. */
-export async function startCluster(bed: PatroniBed, name: 'east' | 'west', primary?: TestNode[]): Promise<[TestNode, TestNode]> {
+export async function startCluster(
+  bed: PatroniBed,
+  name: 'east' | 'west',
+  primary?: TestNode[],
+): Promise<[TestNode, TestNode]> {
   const [client, peer] = [`http://127.0.0.1:${await freePort()}`, `http://127.0.0.1:${await freePort()}`]
   const urls = ['--listen-client-urls', client, '--advertise-client-urls', client, '--listen-peer-urls', peer]
   const etcd = await startServer({
@@ -66,7 +76,11 @@ export async function startCluster(bed: PatroniBed, name: 'east' | 'west', prima
   })
   bed.cleanup.add(() => etcd.stop())
 
-  const standby = primary && { host: primary.map(({ address }) => address).join(), port: bed.port, primary_slot_name: SLOT }
+  const standby = primary && {
+    host: primary.map(({ address }) => address).join(),
+    port: bed.port,
+    primary_slot_name: SLOT,
+  }
   const first = await createNode(bed, name, 1, { etcd: new URL(client).host, standby })
   const second = await createNode(bed, name, 2, { etcd: new URL(client).host, standby })
   await first.supervise('start')
@@ -80,7 +94,12 @@ export async function startCluster(bed: PatroniBed, name: 'east' | 'west', prima
 const awaitAnswer = (node: TestNode, path: string) =>
   until(() => node.answers(path), { timeoutMs: POLL.timeout, everyMs: POLL.interval, label: `${path} of ${node.host}` })
 
-async function createNode(bed: PatroniBed, cluster: string, number: number, { etcd, standby }: { etcd: string; standby?: object }) {
+async function createNode(
+  bed: PatroniBed,
+  cluster: string,
+  number: number,
+  { etcd, standby }: { etcd: string; standby?: object },
+) {
   const host = `${cluster}-${number}`
   const address = ADDRESSES[(cluster === 'east' ? -1 : 1) + number] as string
   const dir = await createPostgresDir(join(bed.dir, host), 0o755)
@@ -92,7 +111,10 @@ async function createNode(bed: PatroniBed, cluster: string, number: number, { et
     repo: { type: 'posix', path: join(bed.dir, 'repo') },
   })
   const pgbackrestConfig = join(dir, 'backrest', 'pgbackrest.conf')
-  await writeFile(file, stringify(buildPatroniConfig(bed, { cluster, host, address, dir, etcd, standby, pgbackrestConfig })))
+  await writeFile(
+    file,
+    stringify(buildPatroniConfig(bed, { cluster, host, address, dir, etcd, standby, pgbackrestConfig })),
+  )
   await writeFile(service, buildServiceScript(dir, bed.python), { mode: 0o755 })
   const supervise = (verb: string) => run({ program: service, args: [verb] })
   bed.cleanup.add(async () => {
@@ -102,7 +124,15 @@ async function createNode(bed: PatroniBed, cluster: string, number: number, { et
 
   const api = { host, address, patroni: bed.patroni }
   const supervisor = Object.fromEntries(['start', 'stop', 'mask', 'unmask'].map((verb) => [verb, [service, verb]]))
-  const ctl = ['env', `PYTHONPATH=${bed.python}`, '/usr/bin/python3', '-S', join(bed.python, 'bin/patronictl'), '-c', file]
+  const ctl = [
+    'env',
+    `PYTHONPATH=${bed.python}`,
+    '/usr/bin/python3',
+    '-S',
+    join(bed.python, 'bin/patronictl'),
+    '-c',
+    file,
+  ]
   return {
     host,
     address,
@@ -134,7 +164,9 @@ async function createNode(bed: PatroniBed, cluster: string, number: number, { et
   }
 }
 
-type NodeSettings = Record<'cluster' | 'host' | 'address' | 'dir' | 'etcd' | 'pgbackrestConfig', string> & { standby?: object }
+type NodeSettings = Record<'cluster' | 'host' | 'address' | 'dir' | 'etcd' | 'pgbackrestConfig', string> & {
+  standby?: object
+}
 
 function buildPatroniConfig({ port, patroni, certificate }: PatroniBed, node: NodeSettings) {
   const { cluster, host, address, dir, etcd, standby, pgbackrestConfig } = node
@@ -147,7 +179,10 @@ function buildPatroniConfig({ port, patroni, certificate }: PatroniBed, node: No
     restapi: { listen: api, connect_address: api, authentication: patroni, ...toRestTls(certificate) },
     ctl: { cacert: certificate.caFile },
     etcd3: { host: etcd },
-    bootstrap: { dcs: { ttl: 20, loop_wait: 2, retry_timeout: 5, synchronous_mode: true, ...role }, initdb: ['data-checksums', 'no-sync'] },
+    bootstrap: {
+      dcs: { ttl: 20, loop_wait: 2, retry_timeout: 5, synchronous_mode: true, ...role },
+      initdb: ['data-checksums', 'no-sync'],
+    },
     watchdog: { mode: 'off' },
     postgresql: {
       listen: server,
@@ -157,8 +192,15 @@ function buildPatroniConfig({ port, patroni, certificate }: PatroniBed, node: No
       pgpass: join(dir, 'pgpass'),
       use_pg_rewind: true,
       basebackup: { checkpoint: 'fast' },
-      authentication: { superuser: { username: 'postgres' }, replication: { username: 'repl', password: 'repl-secret' } },
-      pg_hba: ['local all all trust', 'host all all 127.0.0.0/8 trust', 'host replication repl 127.0.0.0/8 scram-sha-256'],
+      authentication: {
+        superuser: { username: 'postgres' },
+        replication: { username: 'repl', password: 'repl-secret' },
+      },
+      pg_hba: [
+        'local all all trust',
+        'host all all 127.0.0.0/8 trust',
+        'host replication repl 127.0.0.0/8 scram-sha-256',
+      ],
       recovery_conf: { restore_command: `${pgbackrest} archive-get %f "%p"` },
       parameters: {
         unix_socket_directories: dir,
@@ -173,7 +215,11 @@ function buildPatroniConfig({ port, patroni, certificate }: PatroniBed, node: No
   }
 }
 
-const toRestTls = ({ certFile, keyFile, caFile }: Certificate) => ({ certfile: certFile, keyfile: keyFile, cafile: caFile })
+const toRestTls = ({ certFile, keyFile, caFile }: Certificate) => ({
+  certfile: certFile,
+  keyfile: keyFile,
+  cafile: caFile,
+})
 
 /** A stand-in for a systemd unit with `KillMode=process`. `kill` ends Patroni as a crash would. */
 const buildServiceScript = (dir: string, python: string) => `#!/bin/sh

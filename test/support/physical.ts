@@ -3,10 +3,19 @@ import { readdirSync, readFileSync } from 'node:fs'
 import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { onTestFinished } from 'vitest'
-import { archiveCommand, type BackrestRepo, createStanza, writePgbackrestConfig } from '../../scripts/toolbox/pgbackrest.ts'
+import {
+  archiveCommand,
+  type BackrestRepo,
+  createStanza,
+  writePgbackrestConfig,
+} from '../../scripts/toolbox/pgbackrest.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createCluster, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
-import { type PgbackrestConfig, type PhysicalSourceConfig, pgbackrestSource } from '../../src/drivers/postgres-physical/config.ts'
+import {
+  type PgbackrestConfig,
+  type PhysicalSourceConfig,
+  pgbackrestSource,
+} from '../../src/drivers/postgres-physical/config.ts'
 import type { PointKind } from '../../src/core/points/ids.ts'
 import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { ReplayStopTarget, SourceContext } from '../../src/driver-kit/job.ts'
@@ -25,8 +34,11 @@ import { openTestSource } from '../conformance/driver.ts'
 /** A physical source with all its optional capabilities. The engine `basebackup` has no `externalRepository`. */
 export type PhysicalDriver = Source & { [K in 'pointInTime' | 'externalRepository']: Required<NonNullable<Source[K]>> }
 
-export const openPhysicalSource = (config: PhysicalSourceConfig, connection: string, archive?: SourceContext<unknown>['archive']) =>
-  openTestSource(physicalDriver, config, { connection, archive }) as PhysicalDriver
+export const openPhysicalSource = (
+  config: PhysicalSourceConfig,
+  connection: string,
+  archive?: SourceContext<unknown>['archive'],
+) => openTestSource(physicalDriver, config, { connection, archive }) as PhysicalDriver
 
 export interface PhysicalSource {
   root: string
@@ -38,7 +50,11 @@ export interface PhysicalSource {
   artifacts: ArtifactSource
   identity: Identity
   /** Takes a recovery point. The test chooses the id, so it can repeat an id to simulate a retry. */
-  take(id: string, kind: PointKind, options?: { attempt?: number; driver?: PhysicalDriver } & Partial<DriverContext>): Promise<Manifest>
+  take(
+    id: string,
+    kind: PointKind,
+    options?: { attempt?: number; driver?: PhysicalDriver } & Partial<DriverContext>,
+  ): Promise<Manifest>
   /** Returns a directory for a restored instance. `destroy` removes it if the test does not. */
   scratch(): string
   destroy(): Promise<void>
@@ -131,7 +147,12 @@ export async function createPhysicalSource(
     artifacts: createArtifactSource({ store, identityFile: identity.file }),
     async take(id, kind, given = {}) {
       const attempt = given.attempt ?? 1
-      const sink = createArtifactSink({ store, prefix: `holdfast/v1/orders/${id}/data/`, attempt, recipients: [identity.recipient] })
+      const sink = createArtifactSink({
+        store,
+        prefix: `holdfast/v1/orders/${id}/data/`,
+        attempt,
+        recipients: [identity.recipient],
+      })
       const context = { ...quiet(given.signal), ...(given.onProgress && { onProgress: given.onProgress }) }
       const startedAt = new Date().toISOString()
       const captured = await (given.driver ?? driver).backup(context, { id, kind, attempt }, sink)
@@ -196,14 +217,21 @@ export async function withRestoredInstance<T>(
   source: PhysicalSource,
   manifest: Manifest,
   options: { to?: ReplayStopTarget; promote?: boolean; driver?: PhysicalDriver },
-  look: (copy: Awaited<ReturnType<PhysicalDriver['restore']>>, rows: (sql: string) => Promise<Record<string, unknown>[]>) => Promise<T>,
+  look: (
+    copy: Awaited<ReturnType<PhysicalDriver['restore']>>,
+    rows: (sql: string) => Promise<Record<string, unknown>[]>,
+  ) => Promise<T>,
 ): Promise<T> {
   const { driver = source.driver, ...restoring } = options
   const dir = source.scratch()
   try {
     const copy = await driver.restore(quiet(), manifest, source.artifacts, { dir, ...restoring })
     return await look(copy, (sql) =>
-      withClient(copy.target.connection, {}, async (client) => (await client.query(sql)).rows as Record<string, unknown>[]),
+      withClient(
+        copy.target.connection,
+        {},
+        async (client) => (await client.query(sql)).rows as Record<string, unknown>[],
+      ),
     )
   } finally {
     await driver.destroy({ dir })
@@ -217,7 +245,8 @@ export async function backrestPids(configFile: string, command: string): Promise
   for (const entry of readdirSync('/proc')) {
     if (!/^\d+$/.test(entry)) continue
     const words = commandLineOf(entry).split('\0')
-    if (words[0]?.endsWith('pgbackrest') && words.includes(`--config=${configFile}`) && words.includes(command)) found.push(Number(entry))
+    if (words[0]?.endsWith('pgbackrest') && words.includes(`--config=${configFile}`) && words.includes(command))
+      found.push(Number(entry))
   }
   return found
 }
@@ -231,7 +260,10 @@ function commandLineOf(pid: string): string {
   }
 }
 
-/** Pauses the archiver, so that no backup can finish. Returns the function that resumes it; the end of the test does so too. */
+/**
+ * Pauses the archiver, so that no backup can finish. Returns the function that resumes it; the end of the test does so
+ * too.
+ */
 export async function pauseArchiver(source: PhysicalSource): Promise<() => void> {
   // First archive any segment left by an earlier test.
   await source.driver.pointInTime.switchWal()

@@ -1,4 +1,7 @@
-/** PostgreSQL's programs for tests that restore many dumps, where `initdb` would be the most expensive step of each restore. */
+/**
+ * PostgreSQL's programs for tests that restore many dumps, where `initdb` would be the most expensive step of each
+ * restore.
+ */
 import { existsSync } from 'node:fs'
 import { chmod, mkdir, mkdtemp, readdir, rename, rm, symlink, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -42,7 +45,7 @@ async function createBinDir(): Promise<string> {
 }
 
 /**
- * A `binDir` with the programs of `POSTGRES_BIN`. Its `initdb` copies a data directory that is created once per test run.
- * Outside a test run it is `POSTGRES_BIN` itself.
+ * A `binDir` with the programs of `POSTGRES_BIN`. Its `initdb` copies a data directory that is created once per test
+ * run. Outside a test run it is `POSTGRES_BIN` itself.
  */
 export const CACHED_INITDB_BIN = await createBinDir()

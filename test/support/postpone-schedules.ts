@@ -5,7 +5,8 @@ import type { AdjustableConfig } from '../../scripts/quickstart/config-text.ts'
 const HALF_DAY_MS = 12 * 3_600_000
 
 /** Returns a daily calendar whose next run is twelve hours from now. */
-export const getPostponedCalendar = (): string => `daily ${new Date(Date.now() + HALF_DAY_MS).toISOString().slice(11, 16)}`
+export const getPostponedCalendar = (): string =>
+  `daily ${new Date(Date.now() + HALF_DAY_MS).toISOString().slice(11, 16)}`
 
 /** Moves every schedule of every source to a daily run twelve hours from now, including schedules with an interval. */
 export function postponeSchedules(config: AdjustableConfig): void {

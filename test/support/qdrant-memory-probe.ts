@@ -1,6 +1,6 @@
 /**
- * Uploads the given number of MiB of filler as a snapshot, downloads it again, and prints the peak RSS in MiB. The server rejects the
- * snapshot as invalid but keeps the file.
+ * Uploads the given number of MiB of filler as a snapshot, downloads it again, and prints the peak RSS in MiB. The
+ * server rejects the snapshot as invalid but keeps the file.
  */
 import { createHash } from 'node:crypto'
 import { Readable } from 'node:stream'
@@ -20,15 +20,29 @@ function* noise() {
     yield Buffer.from(block)
   }
 }
-const job = { config: qdrantConfig(url, '/tmp'), secret: async (reference: string) => reference, signal: new AbortController().signal }
+const job = {
+  config: qdrantConfig(url, '/tmp'),
+  secret: async (reference: string) => reference,
+  signal: new AbortController().signal,
+}
 const server = await openServer(job, { url })
-const upload = { collection: 'docs', file: 'probe.snapshot', bytes: size, stream: Readable.from(noise(), { objectMode: false }) }
+const upload = {
+  collection: 'docs',
+  file: 'probe.snapshot',
+  bytes: size,
+  stream: Readable.from(noise(), { objectMode: false }),
+}
 const refused = await uploadSnapshot(server, upload).catch((error: unknown) => error)
 if (!(refused instanceof HoldfastError) || refused.code !== 'INTEGRITY')
   throw new Error('the noise was taken for a snapshot', { cause: refused })
 let received = 0
-await downloadSnapshot(server, { collection: 'docs' }, { name: 'probe.snapshot', size, checksum: hash.digest('hex') }, async (body) => {
-  for await (const chunk of body as AsyncIterable<Buffer>) received += chunk.length
-})
+await downloadSnapshot(
+  server,
+  { collection: 'docs' },
+  { name: 'probe.snapshot', size, checksum: hash.digest('hex') },
+  async (body) => {
+    for await (const chunk of body as AsyncIterable<Buffer>) received += chunk.length
+  },
+)
 if (received !== size) throw new Error(`${received} bytes came back`)
 process.stdout.write(String(Math.round(process.resourceUsage().maxRSS / 1024)))

@@ -3,4 +3,7 @@ import { qdrantConfig, qdrantDriver } from './qdrant.ts'
 
 const [url, id] = process.argv.slice(2) as [string, string]
 const driver = qdrantDriver(qdrantConfig(url, '/tmp'))
-await driver.snapshots?.create({ signal: new AbortController().signal, onProgress() {} }, { id, kind: 'manual', attempt: 1 })
+await driver.snapshots?.create(
+  { signal: new AbortController().signal, onProgress() {} },
+  { id, kind: 'manual', attempt: 1 },
+)

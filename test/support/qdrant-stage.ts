@@ -11,7 +11,18 @@ import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
-import { clientOf, fillPlain, fillRich, IS_REAL, PREFIX, qdrantConfig, qdrantDriver, REAL_KEY, REAL_URLS, removeOwn } from './qdrant.ts'
+import {
+  clientOf,
+  fillPlain,
+  fillRich,
+  IS_REAL,
+  PREFIX,
+  qdrantConfig,
+  qdrantDriver,
+  REAL_KEY,
+  REAL_URLS,
+  removeOwn,
+} from './qdrant.ts'
 import { type QdrantStandIn, startQdrantStandIn } from './stand-ins/qdrant/start.ts'
 
 export interface Stage {
@@ -29,7 +40,10 @@ export interface Stage {
   /** A recovery point of the initial data, taken once. Call it before changing the data or the configuration. */
   initialPoint(): Promise<Manifest>
   artifacts(): ReturnType<typeof createArtifactSource>
-  /** Restores a recovery point, verifies it in full, and destroys the instance. `tamper` may change the restored collections. */
+  /**
+   * Restores a recovery point, verifies it in full, and destroys the instance. `tamper` may change the restored
+   * collections.
+   */
   verification(manifest: Manifest, tamper?: (prefix: string) => Promise<unknown>): Promise<VerificationCheck[]>
   /** Stages a restore in place. The returned `swap` commits it and may be called repeatedly. */
   aside(
@@ -60,8 +74,8 @@ interface StageOptions {
 }
 
 /**
- * Provides one server for the enclosing suite. The returned function resets it to two collections: `docs` with every feature, and a simple
- * `images`.
+ * Provides one server for the enclosing suite. The returned function resets it to two collections: `docs` with every
+ * feature, and a simple `images`.
  */
 export function useStage(options: StageOptions = {}): () => Promise<Stage> {
   const isReal = IS_REAL && options.allowsReal === true
@@ -80,7 +94,12 @@ export function useStage(options: StageOptions = {}): () => Promise<Stage> {
   return () => openStage(server, repository, { ...options, apiKey, allowsReal: isReal }, cache)
 }
 
-async function openStage(server: QdrantStandIn, repository: Repository, options: StageOptions, cache: Cache): Promise<Stage> {
+async function openStage(
+  server: QdrantStandIn,
+  repository: Repository,
+  options: StageOptions,
+  cache: Cache,
+): Promise<Stage> {
   const { apiKey, allowsReal: isReal } = options
   const prefix = isReal ? PREFIX : ''
   const client = clientOf(server.url, apiKey)
@@ -98,8 +117,14 @@ async function openStage(server: QdrantStandIn, repository: Repository, options:
     await fillRich(client, `${prefix}docs`)
     await fillPlain(client, `${prefix}images`)
   }
-  const createDriver = (more: Record<string, unknown>, at: string | string[] = server.urls.length > 1 ? server.urls : server.url) =>
-    qdrantDriver(qdrantConfig(at, scratchRoot, { apiKey, collections: { include: [`${prefix}*`] }, ...more }), `${prefix}vectors`)
+  const createDriver = (
+    more: Record<string, unknown>,
+    at: string | string[] = server.urls.length > 1 ? server.urls : server.url,
+  ) =>
+    qdrantDriver(
+      qdrantConfig(at, scratchRoot, { apiKey, collections: { include: [`${prefix}*`] }, ...more }),
+      `${prefix}vectors`,
+    )
   const stage: Stage = {
     server,
     client,
@@ -139,7 +164,11 @@ async function openStage(server: QdrantStandIn, repository: Repository, options:
       await server.fail({ method, path, hold: true })
       return {
         arrived: async () =>
-          void (await until(async () => (await control('held')) > 0, { timeoutMs: 120_000, everyMs: 100, label: `${method} ${path}` })),
+          void (await until(async () => (await control('held')) > 0, {
+            timeoutMs: 120_000,
+            everyMs: 100,
+            label: `${method} ${path}`,
+          })),
         release: async () => void (await control('release')),
       }
     },

@@ -8,11 +8,15 @@ import { openSource, type Source } from '../../src/drivers/source.ts'
 export const clientOf = (url: string, apiKey?: string): QdrantClient =>
   new QdrantClient({ url, checkCompatibility: false, ...(apiKey && { headers: { 'api-key': apiKey } }) })
 
-/** The real server of this test run: the address of each node, from QDRANT_URL. Empty if the tests use only stand-ins. */
+/**
+ * The real server of this test run: the address of each node, from QDRANT_URL. Empty if the tests use only stand-ins.
+ */
 export const REAL_URLS = process.env['QDRANT_URL']?.split(',').filter(Boolean) ?? []
 export const REAL_KEY = process.env['QDRANT_API_KEY'] || undefined
 export const IS_REAL = REAL_URLS.length > 0
-/** The start of every name that this test file uses on a real server. Tests neither read nor change other collections. */
+/**
+ * The start of every name that this test file uses on a real server. Tests neither read nor change other collections.
+ */
 export const PREFIX = IS_REAL ? `test${crypto.randomUUID().slice(0, 8)}_` : ''
 
 /** Returns true if QDRANT_URL names a server in cluster mode. */
@@ -38,7 +42,11 @@ export async function removeOwn([client, ...others]: QdrantClient[], prefix: str
   }
 }
 
-export function qdrantConfig(at: string | string[], scratchDir: string, more: Record<string, unknown> = {}): QdrantSourceConfig {
+export function qdrantConfig(
+  at: string | string[],
+  scratchDir: string,
+  more: Record<string, unknown> = {},
+): QdrantSourceConfig {
   const place = typeof at === 'string' ? { url: at } : { nodes: at }
   return qdrantSource.parse({ driver: 'qdrant', repository: 'hot', scratchDir, ...place, ...more })
 }
@@ -51,8 +59,12 @@ export function qdrantDriver(config: QdrantSourceConfig, source = 'vectors'): So
 
 export const uuid = (n: number): string => `6f1e7d5c-0000-4000-8000-${String(n).padStart(12, '0')}`
 
-/** Returns a whole number that is serialized with a decimal point. Qdrant needs that in the first row of a multivector with two rows. */
-export const decimal = (whole: number): number => (JSON as unknown as { rawJSON(text: string): number }).rawJSON(`${whole}.0`)
+/**
+ * Returns a whole number that is serialized with a decimal point. Qdrant needs that in the first row of a multivector
+ * with two rows.
+ */
+export const decimal = (whole: number): number =>
+  (JSON as unknown as { rawJSON(text: string): number }).rawJSON(`${whole}.0`)
 
 /** Creates a collection with every vector type, integer ids (including 64-bit) and UUIDs, and two payload indexes. */
 export async function fillRich(client: QdrantClient, name: string, points = 60): Promise<void> {
@@ -65,7 +77,11 @@ export async function fillRich(client: QdrantClient, name: string, points = 60):
     hnsw_config: { m: 24 },
   })
   await client.createPayloadIndex(name, { field_name: 'city', field_schema: 'keyword', wait: true })
-  await client.createPayloadIndex(name, { field_name: 'about', field_schema: { type: 'text', lowercase: true }, wait: true })
+  await client.createPayloadIndex(name, {
+    field_name: 'about',
+    field_schema: { type: 'text', lowercase: true },
+    wait: true,
+  })
   const all = Array.from({ length: points }, (_, n) => ({
     id: n % 10 === 9 ? uuid(n) : n,
     vector: {
@@ -79,7 +95,11 @@ export async function fillRich(client: QdrantClient, name: string, points = 60):
     payload: { city: n % 2 ? 'Bern' : 'Rom', n, about: `The point ${n}`, nested: { list: [1, { a: n }], none: null } },
   }))
   await client.upsert(name, { points: all, wait: true })
-  const big = { id: (2n ** 63n + 5n) as unknown as number, vector: {}, payload: { big: (2n ** 60n + 1n) as unknown as number } }
+  const big = {
+    id: (2n ** 63n + 5n) as unknown as number,
+    vector: {},
+    payload: { big: (2n ** 60n + 1n) as unknown as number },
+  }
   await client.upsert(name, { points: [big], wait: true })
 }
 
@@ -92,7 +112,10 @@ export async function fillPlain(client: QdrantClient, name: string, points = 20)
 
 async function listShards(client: QdrantClient, name: string) {
   const { local_shards: local, remote_shards: remote } = await client.collectionClusterInfo(name)
-  return { local, keys: [...new Set([...local, ...remote].map(({ shard_key }) => (shard_key ?? undefined) as string | undefined))] }
+  return {
+    local,
+    keys: [...new Set([...local, ...remote].map(({ shard_key }) => (shard_key ?? undefined) as string | undefined))],
+  }
 }
 
 /** Returns the points of a collection as text, by shard key and ID. */
@@ -100,7 +123,9 @@ export async function pointsOf(client: QdrantClient, name: string): Promise<stri
   const strict = (await client.getCollection(name)).config.strict_mode_config
   const limit = Number(strict?.max_query_limit ?? 10_000)
   const lines: string[] = []
-  for (const shard_key of (await listShards(client, name)).keys.sort((a, b) => (canonicalJson(a) < canonicalJson(b) ? -1 : 1))) {
+  for (const shard_key of (await listShards(client, name)).keys.sort((a, b) =>
+    canonicalJson(a) < canonicalJson(b) ? -1 : 1,
+  )) {
     let offset: number | undefined
     do {
       const page = await client.scroll(name, { shard_key, limit, offset, with_payload: true, with_vector: true })
@@ -117,10 +142,16 @@ export async function contentsOf(client: QdrantClient, wanted?: readonly string[
   const lines: string[] = []
   for (const name of [...names].sort()) {
     const { config, payload_schema } = await client.getCollection(name)
-    lines.push(`${name} ${canonicalJson(config)} ${Object.keys(payload_schema).sort().join()}`, ...(await pointsOf(client, name)))
+    lines.push(
+      `${name} ${canonicalJson(config)} ${Object.keys(payload_schema).sort().join()}`,
+      ...(await pointsOf(client, name)),
+    )
   }
   const aliases = await aliasesOf(client, prefix)
-  return [...lines, ...aliases.map(({ alias_name, collection_name }) => `${alias_name} -> ${collection_name}`).sort()].join('\n')
+  return [
+    ...lines,
+    ...aliases.map(({ alias_name, collection_name }) => `${alias_name} -> ${collection_name}`).sort(),
+  ].join('\n')
 }
 
 export const aliasesOf = async (client: QdrantClient, prefix: string) =>
@@ -129,14 +160,19 @@ export const aliasesOf = async (client: QdrantClient, prefix: string) =>
 /**
  * Lists leftovers on a node: Holdfast's own collections, and all snapshots of collections and shards.
  *
- * @param first - The node through which collections are deleted. Other nodes still list a deleted collection for a moment.
+ * @param first - The node through which collections are deleted. Other nodes still list a deleted collection for a
+ *   moment.
  */
 export async function leftOn(client: QdrantClient, prefix = '', first = client): Promise<string[]> {
   const names = await listOwn(first, prefix)
   const left = names.filter((name) => name.startsWith('holdfast_'))
   for (const name of names) {
-    const ofShards = (await listShards(client, name)).local.map(({ shard_id }) => client.listShardSnapshots(name, shard_id))
-    left.push(...(await Promise.all([client.listSnapshots(name), ...ofShards])).flat().map((one) => `${name}/${one.name}`))
+    const ofShards = (await listShards(client, name)).local.map(({ shard_id }) =>
+      client.listShardSnapshots(name, shard_id),
+    )
+    left.push(
+      ...(await Promise.all([client.listSnapshots(name), ...ofShards])).flat().map((one) => `${name}/${one.name}`),
+    )
   }
   return left
 }

@@ -1,4 +1,7 @@
-/** Takes a cold snapshot in a process that the test kills midway. Arguments: the configuration as JSON and the recovery point's id. */
+/**
+ * Takes a cold snapshot in a process that the test kills midway. Arguments: the configuration as JSON and the recovery
+ * point's id.
+ */
 import { driver } from '../../src/drivers/raft-cluster/driver.ts'
 import { raftClusterSource } from '../../src/drivers/raft-cluster/config.ts'
 import { createSilentContext } from '../../src/core/progress.ts'

@@ -8,7 +8,13 @@ import { raftClusterSource, type RaftClusterConfig } from '../../src/drivers/raf
 import type { Source } from '../../src/drivers/source.ts'
 import { run } from '../../src/util/process/run.ts'
 import { openTestSource } from '../conformance/driver.ts'
-import { NEUMANN_BIN, type Neumann, type NeumannNode, type NeumannOptions, startNeumann } from './stand-ins/neumann/start.ts'
+import {
+  NEUMANN_BIN,
+  type Neumann,
+  type NeumannNode,
+  type NeumannOptions,
+  startNeumann,
+} from './stand-ins/neumann/start.ts'
 
 export const ADMIN = join(NEUMANN_BIN, 'neumann-admin')
 const MAIN = join(NEUMANN_BIN, 'main.ts')
@@ -33,7 +39,10 @@ export const SCRATCH = {
   start: [process.execPath, MAIN, '{dataDir}'],
   // The stand-in imports Holdfast's sources and libraries.
   readable: [join(import.meta.dirname, '../..')],
-  config: { 'config.toml': '[node]\nid = 1\n[[cluster.members]]\nid = 1\naddr = "{addr}"\n[raft]\nheartbeat_ms = 50\nelection_ms = 200\n' },
+  config: {
+    'config.toml':
+      '[node]\nid = 1\n[[cluster.members]]\nid = 1\naddr = "{addr}"\n[raft]\nheartbeat_ms = 50\nelection_ms = 200\n',
+  },
 }
 
 export const configFor = (cluster: Neumann, more: object = {}): RaftClusterConfig =>
@@ -51,7 +60,12 @@ export const nodesFor = (cluster: Neumann) =>
   Object.fromEntries(
     cluster.nodes.map(({ id, url, dir }) => [
       `node-${id}`,
-      { url, dataDir: dir, configDir: join(dir, 'etc'), service: { stop: [SERVICE, 'stop', dir], start: [SERVICE, 'start', dir] } },
+      {
+        url,
+        dataDir: dir,
+        configDir: join(dir, 'etc'),
+        service: { stop: [SERVICE, 'stop', dir], start: [SERVICE, 'start', dir] },
+      },
     ]),
   )
 
@@ -91,7 +105,11 @@ export async function openClusterSource(options: NeumannOptions = {}): Promise<C
 const KEYS = 20
 
 /** Writes a key through the given node's HTTP API, regardless of how the node was started. */
-export async function put(node: Pick<NeumannNode, 'url'>, key: string, value: string): Promise<{ index: number; time: string }> {
+export async function put(
+  node: Pick<NeumannNode, 'url'>,
+  key: string,
+  value: string,
+): Promise<{ index: number; time: string }> {
   const reply = await fetch(`${node.url}/kv`, { method: 'POST', body: JSON.stringify({ key, value }) })
   if (!reply.ok) throw new Error(`HTTP ${reply.status}: ${await reply.text()}`)
   return (await reply.json()) as { index: number; time: string }
@@ -108,6 +126,8 @@ async function contentsOf(node: Pick<NeumannNode, 'url'>): Promise<string> {
     return reply.ok ? `${key}=${((await reply.json()) as { value: string }).value}` : undefined
   }
   const keys = ['orders', 'later'].flatMap((prefix) => Array.from({ length: KEYS }, (_, count) => `${prefix}/${count}`))
-  const count = await (await fetch(`${node.url}/admin/query?sql=${encodeURIComponent('SELECT COUNT(*) FROM kv')}`)).text()
+  const count = await (
+    await fetch(`${node.url}/admin/query?sql=${encodeURIComponent('SELECT COUNT(*) FROM kv')}`)
+  ).text()
   return [count.trim(), ...(await Promise.all(keys.map(read))).filter((line) => line !== undefined)].join('\n')
 }

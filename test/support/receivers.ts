@@ -25,7 +25,11 @@ export async function startHttpReceiver(): Promise<HttpReceiver> {
   const server = createServer(async (request, response) => {
     const sent = await text(request)
     const { status, body = 'ok', headers } = receiver.answer
-    receiver.received.push({ path: request.url ?? '', headers: request.headers, body: sent === '' ? undefined : JSON.parse(sent) })
+    receiver.received.push({
+      path: request.url ?? '',
+      headers: request.headers,
+      body: sent === '' ? undefined : JSON.parse(sent),
+    })
     response.writeHead(status, headers).end(body)
   }).listen(0, '127.0.0.1')
   await once(server, 'listening')
@@ -71,4 +75,6 @@ export async function startMailServer(options: SMTPServerOptions = {}, port = 0)
 
 /** One header of a mail, unfolded. */
 export const headerOf = (mail: string, name: string): string | undefined =>
-  new RegExp(`^${name}: (.*(?:\\r\\n[ \\t].*)*)`, 'im').exec(mail.split('\r\n\r\n')[0] ?? '')?.[1]?.replace(/\r\n[ \t]/g, ' ')
+  new RegExp(`^${name}: (.*(?:\\r\\n[ \\t].*)*)`, 'im')
+    .exec(mail.split('\r\n\r\n')[0] ?? '')?.[1]
+    ?.replace(/\r\n[ \t]/g, ' ')

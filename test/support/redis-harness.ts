@@ -64,9 +64,24 @@ export async function openHarness({ start, programs }: Engine): Promise<DriverHa
       })
     },
     tamperings: [
-      { name: 'one altered value', change: changed('SET', 'user:7', 'nobody'), undo: changed('SET', 'user:7', 'name 7'), red: /^content$/ },
-      { name: 'one missing key', change: changed('DEL', 'user:7'), undo: changed('SET', 'user:7', 'name 7'), red: /^(content|db 0)$/ },
-      { name: 'one added key', change: changed('SET', 'extra', '1'), undo: changed('DEL', 'extra'), red: /^(content|db 0)$/ },
+      {
+        name: 'one altered value',
+        change: changed('SET', 'user:7', 'nobody'),
+        undo: changed('SET', 'user:7', 'name 7'),
+        red: /^content$/,
+      },
+      {
+        name: 'one missing key',
+        change: changed('DEL', 'user:7'),
+        undo: changed('SET', 'user:7', 'name 7'),
+        red: /^(content|db 0)$/,
+      },
+      {
+        name: 'one added key',
+        change: changed('SET', 'extra', '1'),
+        undo: changed('DEL', 'extra'),
+        red: /^(content|db 0)$/,
+      },
       {
         name: 'a key that will end',
         change: changed('EXPIRE', 'user:7', '9999'),
@@ -87,7 +102,11 @@ export async function openHarness({ start, programs }: Engine): Promise<DriverHa
       },
       {
         name: 'another function',
-        change: changed('FUNCTION', 'LOAD', '#!lua name=more\nredis.register_function("three", function() return 3 end)'),
+        change: changed(
+          'FUNCTION',
+          'LOAD',
+          '#!lua name=more\nredis.register_function("three", function() return 3 end)',
+        ),
         undo: changed('FUNCTION', 'DELETE', 'more'),
         red: /^functions$/,
       },

@@ -30,7 +30,9 @@ export const redisDriver = (config: RedisSourceConfig): Source =>
 /** Runs `use` with a client for a server URL or a scratch server's `unix://` socket. */
 export async function withRedis<T>(at: string, use: (client: Redis) => Promise<T>): Promise<T> {
   const options = { retryStrategy: () => null, maxRetriesPerRequest: 0 }
-  const client = at.startsWith('unix://') ? new Redis({ path: at.slice('unix://'.length), ...options }) : new Redis(at, options)
+  const client = at.startsWith('unix://')
+    ? new Redis({ path: at.slice('unix://'.length), ...options })
+    : new Redis(at, options)
   client.on('error', () => {})
   try {
     return await use(client)
@@ -90,4 +92,5 @@ export async function contentsOf(url: string): Promise<string> {
 }
 
 /** Lists Holdfast's temporary entries in a scratch directory. */
-export const leftIn = async (dir: string): Promise<string[]> => (await readdir(dir)).filter((name) => name.startsWith('holdfast-'))
+export const leftIn = async (dir: string): Promise<string[]> =>
+  (await readdir(dir)).filter((name) => name.startsWith('holdfast-'))

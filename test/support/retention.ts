@@ -28,5 +28,11 @@ export function point(daysAgo: number, more: Partial<PointSummary> = {}): PointS
     ...more,
   }
 }
-export const verified = { verified: true, verification: { depth: 'full', at: NOW.toISOString(), ok: true } as Verification }
-export const failed = { verified: false, verification: { depth: 'full', at: NOW.toISOString(), ok: false } as Verification }
+export const verified = {
+  verified: true,
+  verification: { depth: 'full', at: NOW.toISOString(), ok: true } as Verification,
+}
+export const failed = {
+  verified: false,
+  verification: { depth: 'full', at: NOW.toISOString(), ok: false } as Verification,
+}

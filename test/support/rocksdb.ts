@@ -36,7 +36,9 @@ async function readTemplate(): Promise<[string, Buffer][]> {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-rocksdb-'))
   try {
     await fillStore(dir, 2000)
-    return await Promise.all((await readdir(dir)).map(async (name): Promise<[string, Buffer]> => [name, await readFile(join(dir, name))]))
+    return await Promise.all(
+      (await readdir(dir)).map(async (name): Promise<[string, Buffer]> => [name, await readFile(join(dir, name))]),
+    )
   } finally {
     await rm(dir, { recursive: true })
   }
@@ -65,7 +67,14 @@ export async function makeStore(): Promise<Store> {
 /** Starts a process that writes consecutive keys from 0 and flushes often, until it is stopped. */
 export async function startWriter(path: string): Promise<{ child: ChildProcess; stop(): Promise<void> }> {
   const often = ['--write_buffer_size=131072', '--benchmark_write_rate_limit=100000']
-  const args = [`--db=${path}`, '--benchmarks=fillseq', '--num=100000000', '--value_size=100', '--compression_type=none', ...often]
+  const args = [
+    `--db=${path}`,
+    '--benchmarks=fillseq',
+    '--num=100000000',
+    '--value_size=100',
+    '--compression_type=none',
+    ...often,
+  ]
   const child = spawn(findProgram('db_bench'), args, { stdio: 'ignore' })
   const stop = await untilOpen(child, path)
   // A newly opened store may not have any SST files yet.

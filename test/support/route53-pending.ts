@@ -1,7 +1,7 @@
 /**
  * STUB for Route 53 behaviour that the stand-in moto lacks: PENDING changes and denied access.
- * It forwards everything except GetChange to moto. GetChange returns PENDING for PENDING_TIMES calls and then INSYNC, each after
- * LATENCY_MS. If PENDING_TIMES is `denied`, all requests are denied.
+ * It forwards everything except GetChange to moto. GetChange returns PENDING for PENDING_TIMES calls and then INSYNC,
+ * each after LATENCY_MS. If PENDING_TIMES is `denied`, all requests are denied.
  * Usage: node route53-pending.ts PORT MOTO_ENDPOINT PENDING_TIMES LATENCY_MS
  */
 import { createServer, type IncomingMessage, request, type ServerResponse } from 'node:http'
@@ -37,10 +37,14 @@ function deny(reply: ServerResponse): void {
 }
 
 function passOn(incoming: IncomingMessage, reply: ServerResponse): void {
-  const onward = request(new URL(incoming.url ?? '/', moto), { method: incoming.method, headers: incoming.headers }, (answer) => {
-    reply.writeHead(answer.statusCode ?? 502, answer.headers)
-    answer.pipe(reply)
-  })
+  const onward = request(
+    new URL(incoming.url ?? '/', moto),
+    { method: incoming.method, headers: incoming.headers },
+    (answer) => {
+      reply.writeHead(answer.statusCode ?? 502, answer.headers)
+      answer.pipe(reply)
+    },
+  )
   onward.on('error', () => reply.writeHead(502).end())
   incoming.pipe(onward)
 }

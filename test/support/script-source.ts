@@ -1,4 +1,7 @@
-/** Takes recovery points that hold an SQL script, like an imported one, but with the statistics that let a test compare every row. */
+/**
+ * Takes recovery points that hold an SQL script, like an imported one, but with the statistics that let a test compare
+ * every row.
+ */
 import { Readable } from 'node:stream'
 import { POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import { findSplitArchive, streamArchive } from '../../src/drivers/postgres-logical/dump/split-archive.ts'
@@ -16,9 +19,16 @@ export const storingScripts = (driver: Source, binDir = POSTGRES_BIN): Source =>
     const { dump = [], others = [] } = Object.groupBy(split?.others ?? output.artifacts, ({ role }) =>
       role === 'database' ? 'dump' : 'others',
     )
-    const stdin = Readable.from(split ? streamArchive(split, source()) : readSegments(source(), dump), { objectMode: false })
+    const stdin = Readable.from(split ? streamArchive(split, source()) : readSegments(source(), dump), {
+      objectMode: false,
+    })
     const convert = { program: 'sh', args: ['-c', '"$0" --file=- && cat >/dev/null', `${binDir}/pg_restore`] }
-    const script = await sink.storeStream({ part: 'plain', role: 'plain', required: true, stream: startChain([convert], { stdin }).stdout })
+    const script = await sink.storeStream({
+      part: 'plain',
+      role: 'plain',
+      required: true,
+      stream: startChain([convert], { stdin }).stdout,
+    })
     return { ...output, artifacts: [...others, script] }
   },
 })

@@ -1,4 +1,7 @@
-/** Simulates the scheduled backups of a source through the real delta, replication and retention rules. No data is stored. */
+/**
+ * Simulates the scheduled backups of a source through the real delta, replication and retention rules. No data is
+ * stored.
+ */
 import { parseConfig } from '../../src/config/load.ts'
 import { getSourceConfig, listReplicaTargets } from '../../src/config/lookup.ts'
 import { resolveRetentionRules } from '../../src/config/merge-retention-settings.ts'
@@ -26,9 +29,13 @@ export interface Workload {
   increments?: Increments | 'none'
 }
 
-export const sumBytes = (points: readonly PointSummary[]) => points.reduce((sum, { storedBytes }) => sum + storedBytes, 0)
+export const sumBytes = (points: readonly PointSummary[]) =>
+  points.reduce((sum, { storedBytes }) => sum + storedBytes, 0)
 
-/** @param source - Settings of the source `orders`, as in holdfast.yaml. Its own repository is `hot`, and `dr` is available for replicas. */
+/**
+ * @param source - Settings of the source `orders`, as in holdfast.yaml. Its own repository is `hot`, and `dr` is
+ *   available for replicas.
+ */
 export function simulateSchedule(source: object, workload: Workload, more: object = {}) {
   const config = parseConfig(
     JSON.stringify({
@@ -51,8 +58,10 @@ export function simulateSchedule(source: object, workload: Workload, more: objec
 
   function planBackup(kind: PointKind, at: number): { chain?: PointSummary[]; number?: number } {
     if (increments === 'none') return {}
-    if (increments !== 'native') return canUseBase(kind, increments) ? planDelta(stored.hot, settings.deltas, 'key', at) : {}
-    const base = kind === 'full' ? undefined : stored.hot.find(({ parents }) => kind === 'incremental' || parents.length === 0)
+    if (increments !== 'native')
+      return canUseBase(kind, increments) ? planDelta(stored.hot, settings.deltas, 'key', at) : {}
+    const base =
+      kind === 'full' ? undefined : stored.hot.find(({ parents }) => kind === 'incremental' || parents.length === 0)
     return { chain: base && [...stored.hot.filter(({ id }) => base.parents.includes(id)).reverse(), base] }
   }
 
@@ -78,7 +87,10 @@ export function simulateSchedule(source: object, workload: Workload, more: objec
   }
 
   function verify(at: number) {
-    Object.assign(stored.hot[0] ?? {}, { verified: true, verification: { depth: 'full', at: new Date(at).toISOString(), ok: true } })
+    Object.assign(stored.hot[0] ?? {}, {
+      verified: true,
+      verification: { depth: 'full', at: new Date(at).toISOString(), ok: true },
+    })
   }
 
   function replicate(at: number) {
@@ -89,7 +101,9 @@ export function simulateSchedule(source: object, workload: Workload, more: objec
 
   function prune(at: number) {
     for (const name of ['hot', 'dr'] as const) {
-      const { keep } = planRetention(stored[name], resolveRetentionRules(settings, name), new Date(at), { healthy: true })
+      const { keep } = planRetention(stored[name], resolveRetentionRules(settings, name), new Date(at), {
+        healthy: true,
+      })
       const kept = new Set(keep.map(({ id }) => id))
       stored[name] = stored[name].filter(({ id }) => kept.has(id))
       peaks[name].push(sumBytes(stored[name]))
@@ -101,12 +115,17 @@ export function simulateSchedule(source: object, workload: Workload, more: objec
     config,
     stored,
 
-    /** Runs the schedules, and returns the most bytes that each repository held after a prune. To save time, it prunes at most every 6 hours. */
+    /**
+     * Runs the schedules, and returns the most bytes that each repository held after a prune. To save time, it prunes
+     * at most every 6 hours.
+     */
     run(days: number) {
       Object.assign(peaks, { hot: [], dr: [] })
       let prunedAt = 0
       for (const end = day + days * DAY; day < end; day += DAY) {
-        const runs = jobs.flatMap(([name, { calendar }]) => listRunTimes(parseCalendar(calendar), day).map((at) => ({ name, at })))
+        const runs = jobs.flatMap(([name, { calendar }]) =>
+          listRunTimes(parseCalendar(calendar), day).map((at) => ({ name, at })),
+        )
         for (const { name, at } of runs.sort((a, b) => a.at - b.at)) {
           const kind = kindOfSchedule(name)
           if (name === 'verify') verify(at)

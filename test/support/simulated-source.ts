@@ -26,30 +26,61 @@ export function openRepository(settings: object = {}) {
   onTestFinished(() => void vi.useRealTimers())
   const store = createMemoryStore()
   const catalog = cachingCatalogOn(store)
-  const base = { driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', retention: { keepLast: 2 } }
+  const base = {
+    driver: 'postgres-logical',
+    connection: '${env:UNUSED}',
+    repository: 'hot',
+    retention: { keepLast: 2 },
+  }
   const services = {
-    config: { sources: { orders: logicalSource.parse({ ...base, ...settings }) }, repositories: {}, encryption: { recipients: ['age1'] } },
+    config: {
+      sources: { orders: logicalSource.parse({ ...base, ...settings }) },
+      repositories: {},
+      encryption: { recipients: ['age1'] },
+    },
     store: async () => store,
     catalog: async () => catalog,
     repositoryDriver: async () => ({}),
   } as unknown as Services
   const retention = createRetentionActivities(services)
   const points = () => catalog.listPoints(source)
-  const request = (id: string) => ({ source, id, held: false, actor: 'ana', reason: 'intended', at: new Date().toISOString() })
+  const request = (id: string) => ({
+    source,
+    id,
+    held: false,
+    actor: 'ana',
+    reason: 'intended',
+    at: new Date().toISOString(),
+  })
 
   /** Publishes, verifies and prunes, as the backup workflow does. */
-  async function backUp(keys: number, { kind = 'manual', hoursLater = 1, passes = true, ...captured }: BackupOptions = {}) {
+  async function backUp(
+    keys: number,
+    { kind = 'manual', hoursLater = 1, passes = true, ...captured }: BackupOptions = {},
+  ) {
     vi.setSystemTime(Date.now() + hoursLater * 3_600_000)
     const time = new Date().toISOString()
     const place = { source, id: await catalog.reserveId(source, kind, new Date()), attempt: 1 }
     const artifacts = [await putArtifact(store, source, place.id)]
-    const staged = { artifacts, consistency: { time }, counts: { keys }, sizeBytes: 100, fileCount: 1, warnings: [], versions: {} }
+    const staged = {
+      artifacts,
+      consistency: { time },
+      counts: { keys },
+      sizeBytes: 100,
+      fileCount: 1,
+      warnings: [],
+      versions: {},
+    }
     const digest = await writeStagedBackup(store, place, { ...staged, startedAt: time, ...captured })
     const input = { ...place, digest, kind, tags: [], description: 'by hand', workflowId: 'w', runId: 'r' }
     await inActivity(() => createPublishActivities(services).publish(input))
     const published = await catalog.readManifest(source, place.id)
     await catalog.appendVerification(
-      buildTestVerificationRecord(published.manifest, published.digest, { depth: 'full', ok: passes, completedAt: time }),
+      buildTestVerificationRecord(published.manifest, published.digest, {
+        depth: 'full',
+        ok: passes,
+        completedAt: time,
+      }),
     )
     await inActivity(async () => retention.deletePoints(await retention.planRetention({ source })))
     return place.id
@@ -62,7 +93,14 @@ export function openRepository(settings: object = {}) {
     request,
     accept: (id: string) => retention.holdPoint({ ...request(id), acceptShrink: true }),
     latest: (query: Partial<PointQuery> = {}) =>
-      inActivity(() => createPointSelectionActivities(services).resolvePoint({ source, recoveryPoint: 'latest', usable: true, ...query })),
+      inActivity(() =>
+        createPointSelectionActivities(services).resolvePoint({
+          source,
+          recoveryPoint: 'latest',
+          usable: true,
+          ...query,
+        }),
+      ),
     ids: async () => (await points()).map(({ id }) => id),
     held: async () => (await points()).filter(({ held }) => held).map(({ id }) => id),
     shrink: async () => computeSourceStatus(source, await points()).shrink,

@@ -27,7 +27,10 @@ export interface SourceStack {
 }
 
 export interface StackOptions {
-  /** A directory for the repository and the keys. A later stack reuses them, which simulates a recovery after a total loss. */
+  /**
+   * A directory for the repository and the keys. A later stack reuses them, which simulates a recovery after a total
+   * loss.
+   */
   home?: string
   /** As in holdfast.yaml. */
   sets?: object
@@ -42,7 +45,10 @@ export interface StackOptions {
 }
 
 /** Opens each sample, and starts a worker that serves all of their sources. */
-export async function openSourceStack(openers: Record<string, OpenSample>, options: StackOptions = {}): Promise<SourceStack> {
+export async function openSourceStack(
+  openers: Record<string, OpenSample>,
+  options: StackOptions = {},
+): Promise<SourceStack> {
   const cleanup = createCleanup()
   try {
     const dir = await createAccessibleTempDir('hfs-')
@@ -78,7 +84,15 @@ export async function openSourceStack(openers: Record<string, OpenSample>, optio
       wrapper: options.wrapper,
     })
     cleanup.add(() => worker.stop())
-    return { configFile, client, samples, run: runOn(client), workerPid: worker.pid, workerEnded: worker.exited, close: cleanup.end }
+    return {
+      configFile,
+      client,
+      samples,
+      run: runOn(client),
+      workerPid: worker.pid,
+      workerEnded: worker.exited,
+      close: cleanup.end,
+    }
   } catch (error) {
     await cleanup.end()
     throw error
@@ -89,7 +103,11 @@ let runs = 0
 const runOn =
   (client: Client): WorkflowRunner =>
   (type, input) =>
-    client.workflow.execute(type, { taskQueue: 'holdfast', workflowId: `${type}-${++runs}`, args: [input] }) as Promise<never>
+    client.workflow.execute(type, {
+      taskQueue: 'holdfast',
+      workflowId: `${type}-${++runs}`,
+      args: [input],
+    }) as Promise<never>
 
 interface PersistentState {
   hot: string

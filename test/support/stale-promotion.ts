@@ -1,6 +1,6 @@
 /**
- * A child process that promotes a standby, so that a test can suspend it to simulate a stale attempt. It prints `recorded` at the point of
- * no return, waits until the `go` file exists, and prints the outcome.
+ * A child process that promotes a standby, so that a test can suspend it to simulate a stale attempt. It prints
+ * `recorded` at the point of no return, waits until the `go` file exists, and prints the outcome.
  */
 import { access } from 'node:fs/promises'
 import { messageOf } from '../../src/core/errors.ts'

@@ -3,7 +3,10 @@ import { type AddressInfo, connect, createServer, type Socket } from 'node:net'
 
 export interface StallingProxy {
   port: number
-  /** A connection stalls when its client sends matching bytes. With `everything`, all other connections stall too, also new ones. */
+  /**
+   * A connection stalls when its client sends matching bytes. With `everything`, all other connections stall too, also
+   * new ones.
+   */
   stallAt(pattern: RegExp, options?: { everything?: boolean }): void
   /** New connections are forwarded again. */
   recover(): void

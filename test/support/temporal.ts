@@ -8,7 +8,13 @@ import type { Manifest } from '../../src/core/records/schemas.ts'
 import { requireManifestPart } from '../../src/driver-kit/manifest.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import type { ArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import { type BundleIndexLine, getHistoryCoverage, historiesPath, indexPart, readIndexLines } from '../../src/drivers/temporal/bundles.ts'
+import {
+  type BundleIndexLine,
+  getHistoryCoverage,
+  historiesPath,
+  indexPart,
+  readIndexLines,
+} from '../../src/drivers/temporal/bundles.ts'
 import { temporalSource, type TemporalSourceConfig } from '../../src/drivers/temporal/config.ts'
 import { driver as temporalDriver } from '../../src/drivers/temporal/driver.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
@@ -24,7 +30,10 @@ export interface TemporalBench {
   /** By default the orchestrator is the `default` namespace of the same server. */
   driver(more?: object, orchestrator?: { address: string; namespace: string }, limits?: BundleLimits): Source
   take(base?: Manifest, more?: object, limits?: BundleLimits): Promise<Manifest>
-  /** Downloads the bundles of the recovery point into a temporary directory and runs the callback on them. Starts no server. */
+  /**
+   * Downloads the bundles of the recovery point into a temporary directory and runs the callback on them. Starts no
+   * server.
+   */
   withHistories<T>(
     manifest: Manifest,
     look: (place: { dir: string; lines: (BundleIndexLine & { part: string })[] }) => Promise<T>,
@@ -49,10 +58,16 @@ export async function openTemporalBench(): Promise<TemporalBench> {
     source,
     driver,
     take: (base, more, limits) =>
-      takePoint(driver(more, undefined, limits), repository, { ...nextRequest(), ...(base && { base, kind: 'incremental' as const }) }),
+      takePoint(driver(more, undefined, limits), repository, {
+        ...nextRequest(),
+        ...(base && { base, kind: 'incremental' as const }),
+      }),
     async withHistories(manifest, look) {
       const dir = await mkdtemp(join(scratch, 'histories-'))
-      for (const part of Object.keys(getHistoryCoverage(manifest).bundles).flatMap((bundle) => [bundle, indexPart(bundle)])) {
+      for (const part of Object.keys(getHistoryCoverage(manifest).bundles).flatMap((bundle) => [
+        bundle,
+        indexPart(bundle),
+      ])) {
         await mkdir(dirname(historiesPath(dir, part)), { recursive: true })
         await source.toFile(requireManifestPart(manifest, part), historiesPath(dir, part))
       }
@@ -69,8 +84,8 @@ export async function openTemporalBench(): Promise<TemporalBench> {
 }
 
 /**
- * Returns the paused state, notes and spec of each sample schedule that exists. Describes them by ID, because the schedule list is
- * eventually consistent.
+ * Returns the paused state, notes and spec of each sample schedule that exists. Describes them by ID, because the
+ * schedule list is eventually consistent.
  */
 export async function describeSampleSchedules(
   { connection: { workflowService } }: Client,
@@ -80,7 +95,12 @@ export async function describeSampleSchedules(
   for (const scheduleId of ['campaign', 'cleanup', 'report']) {
     const described = await workflowService.describeSchedule({ namespace, scheduleId }).catch(() => undefined)
     const { paused, notes } = described?.schedule?.state ?? {}
-    if (described) found[scheduleId] = { paused: paused === true, notes: notes ?? '', spec: JSON.stringify(described.schedule?.spec) }
+    if (described)
+      found[scheduleId] = {
+        paused: paused === true,
+        notes: notes ?? '',
+        spec: JSON.stringify(described.schedule?.spec),
+      }
   }
   return found
 }

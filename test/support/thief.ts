@@ -19,7 +19,12 @@ export async function createVersionedBucket(server: S3Server, Bucket: string, is
   const client = createS3Client(options)
   const Rule = { DefaultRetention: { Mode: 'COMPLIANCE', Days: 1 } } as const
   if (isLocked)
-    await client.send(new PutObjectLockConfigurationCommand({ Bucket, ObjectLockConfiguration: { ObjectLockEnabled: 'Enabled', Rule } }))
+    await client.send(
+      new PutObjectLockConfigurationCommand({
+        Bucket,
+        ObjectLockConfiguration: { ObjectLockEnabled: 'Enabled', Rule },
+      }),
+    )
   const listKeys = async (Prefix = '') =>
     (await client.send(new ListObjectsV2Command({ Bucket, Prefix }))).Contents?.map(({ Key = '' }) => Key) ?? []
   return {
@@ -29,13 +34,18 @@ export async function createVersionedBucket(server: S3Server, Bucket: string, is
     overwrite: (Key: string, Body: string | Buffer = 'marker') =>
       client.send(new PutObjectCommand({ Bucket, Key, Body, ChecksumAlgorithm: 'CRC32' })),
     listVersionIds: async () =>
-      (await client.send(new ListObjectVersionsCommand({ Bucket }))).Versions?.map(({ Key, VersionId }) => `${Key} ${VersionId}`) ?? [],
+      (await client.send(new ListObjectVersionsCommand({ Bucket }))).Versions?.map(
+        ({ Key, VersionId }) => `${Key} ${VersionId}`,
+      ) ?? [],
     getRetention: async (Key: string) => (await client.send(new GetObjectRetentionCommand({ Bucket, Key }))).Retention,
     close: () => client.destroy(),
   }
 }
 
-/** Returns a time that is after every earlier write and before every later one, even if the server rounds its dates down to seconds. */
+/**
+ * Returns a time that is after every earlier write and before every later one, even if the server rounds its dates down
+ * to seconds.
+ */
 export async function markTime(): Promise<string> {
   const next = Math.floor(Date.now() / 1000) * 1000 + 1000
   // The margin covers file systems, whose clock lags by a few milliseconds.

@@ -1,7 +1,7 @@
 /**
- * Simulates a search_path attack by a database owner who is not a superuser. PostgreSQL's functions, operators and views are shadowed in a
- * schema that precedes pg_catalog in the search path. A shadowing object (a trap) raises a harmless error if any role other than the owner
- * runs it.
+ * Simulates a search_path attack by a database owner who is not a superuser. PostgreSQL's functions, operators and
+ * views are shadowed in a schema that precedes pg_catalog in the search path. A shadowing object (a trap) raises a
+ * harmless error if any role other than the owner runs it.
  */
 import { readFile } from 'node:fs/promises'
 import type { Cluster } from '../../scripts/toolbox/postgres.ts'
@@ -18,13 +18,17 @@ export async function setTraps(cluster: Pick<Cluster, 'query'>, database: string
   if (!there) await cluster.query(`create role ${owner} login`)
   await cluster.query(`alter database "${database}" owner to ${owner}`)
   await cluster.query(TRAPS(owner), database)
-  for (const setting of ['search_path = traps, pg_catalog, public', 'standard_conforming_strings = off', `datestyle = 'German, DMY'`])
+  for (const setting of [
+    'search_path = traps, pg_catalog, public',
+    'standard_conforming_strings = off',
+    `datestyle = 'German, DMY'`,
+  ])
     await cluster.query(`alter database "${database}" set ${setting}`)
 }
 
 /**
- * Applies hostile database settings (short timeouts, another role, a missing library, read-only) that break every later connection that
- * does not override them.
+ * Applies hostile database settings (short timeouts, another role, a missing library, read-only) that break every later
+ * connection that does not override them.
  */
 export async function lockOut(cluster: Pick<Cluster, 'query'>, database: string, owner = 'trapper'): Promise<void> {
   const timeouts = ['statement', 'idle_in_transaction_session', 'lock'].map((name) => `${name}_timeout = '20ms'`)

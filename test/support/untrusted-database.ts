@@ -1,6 +1,7 @@
 /**
- * Backs up and verifies a database whose owner has put code into a table's definition. The code lists the reachable resources, and changes
- * nothing but marker files. Run as a program, this file prints the result for each kind of backup as JSON.
+ * Backs up and verifies a database whose owner has put code into a table's definition. The code lists the reachable
+ * resources, and changes nothing but marker files. Run as a program, this file prints the result for each kind of
+ * backup as JSON.
  */
 import { existsSync } from 'node:fs'
 import { chmod, mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
@@ -18,7 +19,10 @@ import { storingScripts } from './script-source.ts'
 
 const VARIABLE = 'HOLDFAST_TEST_MARKER'
 
-/** Returns a shell command that prints its user, and the name of each resource that it can reach. Every user may read and write `shared`. */
+/**
+ * Returns a shell command that prints its user, and the name of each resource that it can reach. Every user may read
+ * and write `shared`.
+ */
 const buildProbe = (cluster: Cluster, shared: string) =>
   [
     'id -un',
@@ -61,7 +65,10 @@ const FIXTURES = {
   },
 }
 
-/** Returns the lines that the owner's code printed in the restored server, whether any code wrote the marker, and the failed checks. */
+/**
+ * Returns the lines that the owner's code printed in the restored server, whether any code wrote the marker, and the
+ * failed checks.
+ */
 export async function verifyUntrustedDatabase(kind: keyof typeof FIXTURES) {
   const { cluster, root, driver, backUp, artifacts, destroy }: Fixture = await FIXTURES[kind](() => probe)
   const shared = await mkdtemp(join(tmpdir(), 'holdfast-shared-'))
@@ -95,4 +102,5 @@ export async function verifyUntrustedDatabase(kind: keyof typeof FIXTURES) {
   }
 }
 
-if (import.meta.main) console.log(JSON.stringify([await verifyUntrustedDatabase('logical'), await verifyUntrustedDatabase('physical')]))
+if (import.meta.main)
+  console.log(JSON.stringify([await verifyUntrustedDatabase('logical'), await verifyUntrustedDatabase('physical')]))

@@ -34,7 +34,10 @@ export function spawnServer(args: string[]) {
 export async function startServer(args: string[]): Promise<RunningUp> {
   const started = spawnServer(args)
   const { output, getExitCode } = started
-  await until(() => output().includes('Ctrl-C') || getExitCode() !== null, { timeoutMs: 180_000, label: 'holdfast up to be ready' })
+  await until(() => output().includes('Ctrl-C') || getExitCode() !== null, {
+    timeoutMs: 180_000,
+    label: 'holdfast up to be ready',
+  })
   if (getExitCode() !== null) throw new Error(`holdfast up exited with ${getExitCode()}:\n${output()}`)
   return started
 }

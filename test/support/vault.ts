@@ -22,7 +22,13 @@ export interface Reply {
 }
 
 /** Sends one request. An error status is returned, not thrown. */
-export async function requestVault(url: string, token: string, method: string, path: string, body?: object | Buffer): Promise<Reply> {
+export async function requestVault(
+  url: string,
+  token: string,
+  method: string,
+  path: string,
+  body?: object | Buffer,
+): Promise<Reply> {
   const given = body === undefined ? {} : { body: Buffer.isBuffer(body) ? new Uint8Array(body) : JSON.stringify(body) }
   const reply = await fetch(`${url}/v1/${path}`, { method, headers: { 'x-vault-token': token }, ...given })
   const text = await reply.text()
@@ -47,7 +53,10 @@ export type VaultProgram = (typeof REAL)[number] | 'stand-in'
 export const VAULTS: readonly VaultProgram[] = REAL.length > 0 ? REAL : ['stand-in']
 
 /** Starts a server, initialises it with three key shares (threshold two) and unseals it. */
-export async function openVault(dir?: string, program: VaultProgram = VAULTS[0] ?? 'stand-in'): Promise<InitializedVault> {
+export async function openVault(
+  dir?: string,
+  program: VaultProgram = VAULTS[0] ?? 'stand-in',
+): Promise<InitializedVault> {
   const options = dir === undefined ? {} : { dir }
   if (program === 'stand-in') return openStandIn(options)
   const { unsealKeys: keys, token: rootToken, ...server } = await startVault({ ...options, program })
@@ -70,7 +79,10 @@ export async function fillVault({ url, rootToken }: InitializedVault): Promise<v
   await requestVault(url, rootToken, 'POST', 'sys/auth/approle', { type: 'approle' })
   // A newly mounted engine briefly rejects all requests.
   const write = (path: string, data: object) =>
-    until(async () => (await requestVault(url, rootToken, 'POST', path, { data })).status === 200, { timeoutMs: 30_000, label: path })
+    until(async () => (await requestVault(url, rootToken, 'POST', path, { data })).status === 200, {
+      timeoutMs: 30_000,
+      label: path,
+    })
   for (const name of ['db/orders', 'db/users', 'api']) await write(`secret/data/${name}`, { password: `of ${name}` })
   await write('team/apps/data/web', { token: 'of web' })
 }
@@ -112,7 +124,10 @@ export const vaultDriver = (config: VaultSourceConfig): Source =>
   openTestSource(driver, config, { source: 'secrets', secret: async (reference) => reference })
 
 /** Returns a sorted text dump of the mounts, auth methods and every KV secret with its path. */
-export async function contentsOfVault({ url, rootToken }: Pick<InitializedVault, 'url' | 'rootToken'>): Promise<string> {
+export async function contentsOfVault({
+  url,
+  rootToken,
+}: Pick<InitializedVault, 'url' | 'rootToken'>): Promise<string> {
   const mounts = (await requestVault(url, rootToken, 'GET', 'sys/mounts')).body.data ?? {}
   const auth = (await requestVault(url, rootToken, 'GET', 'sys/auth')).body.data ?? {}
   const lines = [`mounts ${Object.keys(mounts).sort()}`, `auth ${Object.keys(auth).sort()}`]

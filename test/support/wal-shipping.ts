@@ -24,7 +24,11 @@ const ENTRY = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url
 export const ARCHIVE = 'shop'
 
 /** Writes the configuration and keys, owned by the user that PostgreSQL runs as. Returns the configuration path. */
-export async function writeArchiveConfig(root: string, repository: object, more: { identityFile?: string } = {}): Promise<string> {
+export async function writeArchiveConfig(
+  root: string,
+  repository: object,
+  more: { identityFile?: string } = {},
+): Promise<string> {
   const dir = join(root, 'etc')
   await mkdir(dir, { recursive: true })
   const identity = await makeIdentity(dir, 'age-identity.txt')
@@ -77,7 +81,8 @@ export async function switchWalAndAwaitArchive(cluster: Cluster): Promise<string
   const [row] = await cluster.query('select pg_walfile_name(pg_switch_wal()) as name')
   const name = String(row?.['name'])
   await until(
-    async () => String((await cluster.query('select last_archived_wal from pg_stat_archiver'))[0]?.['last_archived_wal']) >= name,
+    async () =>
+      String((await cluster.query('select last_archived_wal from pg_stat_archiver'))[0]?.['last_archived_wal']) >= name,
     {
       timeoutMs: 60_000,
       label: `${name} to be archived`,
@@ -112,11 +117,14 @@ export async function baseBackup(cluster: Cluster, root: string, settings: Recor
 /** Lists all files under the directory recursively, as relative paths. */
 export async function filesBelow(dir: string): Promise<string[]> {
   const found = await readdir(dir, { recursive: true, withFileTypes: true })
-  return found.filter((entry) => entry.isFile()).map((entry) => join(entry.parentPath, entry.name).slice(dir.length + 1))
+  return found
+    .filter((entry) => entry.isFile())
+    .map((entry) => join(entry.parentPath, entry.name).slice(dir.length + 1))
 }
 
 /**
- * Runs the CLI and sends it a signal when the condition becomes true. Returns the exit code and stderr. `env` is added to its environment.
+ * Runs the CLI and sends it a signal when the condition becomes true. Returns the exit code and stderr. `env` is added
+ * to its environment.
  */
 export async function runAndSignal(
   args: string[],
@@ -124,12 +132,17 @@ export async function runAndSignal(
   signal: NodeJS.Signals,
   env: Record<string, string> = {},
 ): Promise<{ code: number | null; stderr: string }> {
-  const child = spawn(process.execPath, [ENTRY, ...args], { stdio: ['ignore', 'ignore', 'pipe'], env: { ...process.env, ...env } })
+  const child = spawn(process.execPath, [ENTRY, ...args], {
+    stdio: ['ignore', 'ignore', 'pipe'],
+    env: { ...process.env, ...env },
+  })
   let stderr = ''
   child.stderr.on('data', (chunk) => {
     stderr += chunk
   })
-  const ended = new Promise<{ code: number | null; stderr: string }>((done) => child.once('close', (code) => done({ code, stderr })))
+  const ended = new Promise<{ code: number | null; stderr: string }>((done) =>
+    child.once('close', (code) => done({ code, stderr })),
+  )
   try {
     await until(when, { timeoutMs: 120_000, label: `${args.join(' ')} to be under way` })
     child.kill(signal)

@@ -1,6 +1,14 @@
-/** Two PostgreSQL servers and a worker, for sources that have a warm standby. Holdfast has no superuser unless a test asks for one. */
+/**
+ * Two PostgreSQL servers and a worker, for sources that have a warm standby. Holdfast has no superuser unless a test
+ * asks for one.
+ */
 import type { BackupResult } from '../../src/contract/results.ts'
-import { type Cluster, type PostgresVersion, createAccessibleTempDir, createCluster } from '../../scripts/toolbox/postgres.ts'
+import {
+  type Cluster,
+  type PostgresVersion,
+  createAccessibleTempDir,
+  createCluster,
+} from '../../scripts/toolbox/postgres.ts'
 import type { Snapshot } from '../../scripts/applications/oracle.ts'
 import type { WarmStandbyPromotion, WarmStandbyUpdate } from '../../src/contract/warm-standby.ts'
 import { compareSnapshots, takeSnapshot } from '../../scripts/applications/oracle.ts'
@@ -12,7 +20,9 @@ import { rm } from 'node:fs/promises'
 
 /** The roles that both servers have. `app` owns the databases, and `reader` has privileges in them. */
 const ROLES_SQL = `create role app login; create role reader login`
-/** The logins of the standby's server, by the name of their entry in `servers`. `owner` cannot create a temporary role. */
+/**
+ * The logins of the standby's server, by the name of their entry in `servers`. `owner` cannot create a temporary role.
+ */
 const LOGINS = { dr: 'admin', owner: 'creator', root: 'postgres' }
 
 interface LabOptions {
@@ -29,7 +39,14 @@ interface LabOptions {
 
 export type StandbyLab = Awaited<ReturnType<typeof openStandbyLab>>
 
-export async function openStandbyLab({ sources, version, sourceVersion, settings, repositories, sections }: LabOptions) {
+export async function openStandbyLab({
+  sources,
+  version,
+  sourceVersion,
+  settings,
+  repositories,
+  sections,
+}: LabOptions) {
   const cleanup = createCleanup()
   try {
     const dir = await createAccessibleTempDir('hfw-')
@@ -42,17 +59,32 @@ export async function openStandbyLab({ sources, version, sourceVersion, settings
     vi.stubEnv('PATH', `${process.env['PATH']}:${dr.binDir}`)
     cleanup.add(async () => void vi.unstubAllEnvs())
     await primary.query(`${ROLES_SQL}; create role backup login bypassrls in role pg_read_all_data`)
-    await dr.query(`${ROLES_SQL}; create role admin login createdb createrole in role app; create role creator login createdb in role app`)
+    await dr.query(
+      `${ROLES_SQL}; create role admin login createdb createrole in role app; create role creator login createdb in role app`,
+    )
 
     const connect = ({ address, port }: Cluster, user: string, database: string) =>
       `host=${address} port=${port} user=${user} dbname=${database}`
     const configured: Record<string, object> = {}
     for (const [name, own] of Object.entries(sources)) {
       await primary.query(`create database ${name} owner app`)
-      const common = { driver: 'postgres-logical', repository: 'hot', scratchDir: dir, freshness: 'off', rolePasswords: false }
-      configured[name] = { ...common, connection: connect(primary, 'backup', name), warmStandby: { server: 'dr' }, ...own }
+      const common = {
+        driver: 'postgres-logical',
+        repository: 'hot',
+        scratchDir: dir,
+        freshness: 'off',
+        rolePasswords: false,
+      }
+      configured[name] = {
+        ...common,
+        connection: connect(primary, 'backup', name),
+        warmStandby: { server: 'dr' },
+        ...own,
+      }
     }
-    const servers = Object.fromEntries(Object.entries(LOGINS).map(([name, user]) => [name, { connection: connect(dr, user, 'postgres') }]))
+    const servers = Object.fromEntries(
+      Object.entries(LOGINS).map(([name, user]) => [name, { connection: connect(dr, user, 'postgres') }]),
+    )
     const stack = await openSourceStack({}, { repositories, sections: { sources: configured, servers, ...sections } })
     cleanup.add(() => stack.close())
 
@@ -84,12 +116,14 @@ export async function openStandbyLab({ sources, version, sourceVersion, settings
       /** Runs SQL as the owner of the source's database. */
       write: (source: string, sql: string) => primary.query(`set role app; ${sql}`, source),
       /** Takes a backup, and waits for the update that it has started. */
-      backUp: async (source: string, ...args: string[]): Promise<WarmStandbyUpdate> => (await startBackup(source, ...args)).update.result(),
+      backUp: async (source: string, ...args: string[]): Promise<WarmStandbyUpdate> =>
+        (await startBackup(source, ...args)).update.result(),
       promote: (source: string, ...args: string[]) =>
         run<WarmStandbyPromotion>('warm-standby', 'promote', source, ...args, '--confirm', source),
       /** Lists the differences between the promoted database and `expected`, by default the source as it is now. */
       compare: async (source: string, expected?: Snapshot) =>
-        compareSnapshots(expected ?? (await takeSnapshot(primary, {}, source)), await takeSnapshot(dr, {}, source)).differences,
+        compareSnapshots(expected ?? (await takeSnapshot(primary, {}, source)), await takeSnapshot(dr, {}, source))
+          .differences,
     }
   } catch (error) {
     await cleanup.end()
@@ -98,8 +132,8 @@ export async function openStandbyLab({ sources, version, sourceVersion, settings
 }
 
 /**
- * A schema with objects that react to writes, and tables that are hard to match. `orders` is large enough for a dump in several objects,
- * and for foreign keys that are validated after the promotion.
+ * A schema with objects that react to writes, and tables that are hard to match. `orders` is large enough for a dump in
+ * several objects, and for foreign keys that are validated after the promotion.
  */
 export const SHOP_SQL = `
   create extension citext; create extension btree_gist;

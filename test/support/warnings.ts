@@ -2,4 +2,5 @@
 import { formatWarning, type Warning } from '../../src/core/warnings.ts'
 
 /** Returns the text of each warning of a result. */
-export const warningsOf = ({ warnings = [] }: { warnings?: readonly Warning[] }): string[] => warnings.map(formatWarning)
+export const warningsOf = ({ warnings = [] }: { warnings?: readonly Warning[] }): string[] =>
+  warnings.map(formatWarning)

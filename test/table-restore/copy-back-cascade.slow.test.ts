@@ -1,4 +1,6 @@
-/** Tests that a copy-back finds the rows and objects that were lost together with a table, and restores them on request. */
+/**
+ * Tests that a copy-back finds the rows and objects that were lost together with a table, and restores them on request.
+ */
 import { describe, expect, it } from 'vitest'
 import { withClient } from '../../src/postgres/connection/client.ts'
 import { listReferencingTables } from '../../src/restore/tables/related-tables.ts'
@@ -29,7 +31,9 @@ describe('rows that were lost by cascade', () => {
 
   it('are offered transitively, unlike rows that were deleted for another reason', async () => {
     await mistake(INVOICES, DELETE)
-    const referencing = await withClient(cluster.connection('live'), {}, (client) => listReferencingTables(client, ['invoices']))
+    const referencing = await withClient(cluster.connection('live'), {}, (client) =>
+      listReferencingTables(client, ['invoices']),
+    )
     expect(referencing).toEqual(['public.lines', 'public.notes', 'public.taxes'])
     const { tables } = await previewNamedTables('invoices')
     expect(tables.slice(1).map(({ changes }) => changes[0])).toEqual([
@@ -45,9 +49,14 @@ describe('rows that were lost by cascade', () => {
     const receipt = newReceipt()
     const first = await copyBack('invoices', { receipt })
     expect(first.relatedTables).toEqual(['public.lines', 'public.taxes'])
-    expect(first.warnings[0]?.message).toBe('public.lines lost 300 rows together with public.invoices, and was not copied back')
+    expect(first.warnings[0]?.message).toBe(
+      'public.lines lost 300 rows together with public.invoices, and was not copied back',
+    )
     expect(await copyBack('invoices', { receipt })).toEqual(first)
-    expect(await copyBack(first.relatedTables ?? [])).toMatchObject({ tables: [{ rows: 300 }, { rows: 1 }], warnings: [] })
+    expect(await copyBack(first.relatedTables ?? [])).toMatchObject({
+      tables: [{ rows: 300 }, { rows: 1 }],
+      warnings: [],
+    })
   })
 
   it('cause a warning if the instance lacks them, or if their live table cannot be read', async () => {
@@ -103,14 +112,19 @@ describe('rows that were lost by cascade', () => {
     expect((await copyBack('a')).relatedTables).toEqual(['public.keyless', 'public.c'])
   })
 
-  it.each(['SET NULL', 'SET DEFAULT'])('cause a warning if ON DELETE %s changed them, and stay unchanged', async (action) => {
-    await mistake(
-      `create table staff (id int primary key, boss int references staff on delete ${action}); insert into staff values (1, null), (2, 1), (3, 1)`,
-      'delete from staff where id = 1',
-    )
-    expect(warningsOf(await copyBack('staff'))).toEqual([expect.stringContaining(`${action} changed boss in 2 rows of public.staff`)])
-    expect(await values('select count(*) as rows, count(boss) from staff')).toEqual(['3 0'])
-  })
+  it.each(['SET NULL', 'SET DEFAULT'])(
+    'cause a warning if ON DELETE %s changed them, and stay unchanged',
+    async (action) => {
+      await mistake(
+        `create table staff (id int primary key, boss int references staff on delete ${action}); insert into staff values (1, null), (2, 1), (3, 1)`,
+        'delete from staff where id = 1',
+      )
+      expect(warningsOf(await copyBack('staff'))).toEqual([
+        expect.stringContaining(`${action} changed boss in 2 rows of public.staff`),
+      ])
+      expect(await values('select count(*) as rows, count(boss) from staff')).toEqual(['3 0'])
+    },
+  )
 })
 
 describe('objects that were dropped with a table', () => {
@@ -170,12 +184,19 @@ describe('objects that were dropped with a table', () => {
     const other = await connect(cluster.connection('live'))
     await other.query('begin; lock table lines in row exclusive mode')
     const blocked = await copyBack('t', { dependents: 'with' }).finally(() => other.end())
-    expect(blocked).toMatchObject({ createdDependents: ['view public.v'], dependents: ['foreign key to_t of public.lines'] })
+    expect(blocked).toMatchObject({
+      createdDependents: ['view public.v'],
+      dependents: ['foreign key to_t of public.lines'],
+    })
     const violated = await copyBack('t', { dependents: 'only' })
     expect(violated.warnings[0]?.message).toMatch(/^cannot complete the foreign key to_t .* violates/)
     expect(violated.dependentsSql).toMatch(/lines\nalter table public.lines validate constraint to_t;$/)
     await live('delete from lines')
-    expect(await copyBack('t', { dependents: 'only' })).toEqual({ tables: [], warnings: [], createdDependents: blocked.dependents })
+    expect(await copyBack('t', { dependents: 'only' })).toEqual({
+      tables: [],
+      warnings: [],
+      createdDependents: blocked.dependents,
+    })
   })
 
   it('are all listed in the preview of a request to recreate them, even if their table exists', async () => {
@@ -194,7 +215,9 @@ describe('objects that were dropped with a table', () => {
     )
     await copyBack('t', { dependents: 'with' })
     expect(await values('select size, m.* from t, m')).toEqual(['1 1'])
-    expect(await values(`select count(*) from pg_depend where refobjid = 'public.cardinality(text[])'::regprocedure`)).toEqual(['0'])
+    expect(
+      await values(`select count(*) from pg_depend where refobjid = 'public.cardinality(text[])'::regprocedure`),
+    ).toEqual(['0'])
   })
 
   it("run the owner's functions without additional privileges", async () => {

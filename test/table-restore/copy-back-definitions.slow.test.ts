@@ -1,4 +1,7 @@
-/** Tests a copy-back on PostgreSQL 18 with virtual columns, NOT VALID constraints and policies, and from a backup of an older version. */
+/**
+ * Tests a copy-back on PostgreSQL 18 with virtual columns, NOT VALID constraints and policies, and from a backup of an
+ * older version.
+ */
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { cluster, copyBack, live, mistake, preview, useDatabases, values } from '../support/copy-back.ts'
@@ -63,7 +66,9 @@ describe('rows that violate a constraint of the live database', () => {
 
   it('are counted for a dropped table if the constraint belongs to a domain', async () => {
     await mistake(`${TABLE}; ${DOMAIN}`, 'drop table t')
-    expect(await preview('t')).toContain('would be refused: 1 row violates the check rule of the domain public.positive')
+    expect(await preview('t')).toContain(
+      'would be refused: 1 row violates the check rule of the domain public.positive',
+    )
   })
 
   it('are not counted if the check calls a user-defined function, which the preview says', async () => {
@@ -128,7 +133,9 @@ describe('a backup of PostgreSQL 15', () => {
   })
   afterAll(() => old?.destroy())
 
-  /** Runs `before` on the old server and `now` on the live server, and returns the options of a copy-back between them. */
+  /**
+   * Runs `before` on the old server and `now` on the live server, and returns the options of a copy-back between them.
+   */
   async function upgrade(before: string, now: string) {
     const database = `copy_${++count}`
     await old.query(`create database ${database} strategy file_copy`)
@@ -155,16 +162,21 @@ describe('a backup of PostgreSQL 15', () => {
     expect(await preview('system_user.json', options)).toMatch(/^Copying it back inserts 2 rows [^\n]*$/)
     const { tables, relatedTables = [] } = await copyBack('system_user.json', options)
     expect([tables, relatedTables.length]).toMatchObject([[{ method: 'merge', rows: 2 }], 1])
-    expect(await copyBack(relatedTables, options)).toMatchObject({ tables: [{ method: 'merge', rows: 1 }], warnings: [] })
+    expect(await copyBack(relatedTables, options)).toMatchObject({
+      tables: [{ method: 'merge', rows: 1 }],
+      warnings: [],
+    })
   })
 
   it('is recreated with its dependents and statistics if names have become keywords', async () => {
     const options = await upgrade(KEYWORDS, 'select')
     expect(await copyBack(NAMES, { ...options, restoredTables, dependents: 'with' })).toMatchObject({ warnings: [] })
     expect(await values('select v."system_user" from v order by 1')).toEqual(['1', '2'])
-    expect(await values(`select reltuples, has_table_privilege('app', oid, 'maintain') from pg_class where relname = 'json'`)).toEqual([
-      '2 true',
-    ])
+    expect(
+      await values(
+        `select reltuples, has_table_privilege('app', oid, 'maintain') from pg_class where relname = 'json'`,
+      ),
+    ).toEqual(['2 true'])
   })
 
   it('keeps its privileges and policies in a new table if names have become keywords', async () => {
@@ -181,7 +193,10 @@ describe('a backup of PostgreSQL 15', () => {
     'create policy few on t as restrictive to guest, reader using (id = 1)',
   ])('is only for its owner if the live database lacks an object of a restrictive policy (%s)', async (policy) => {
     const options = await upgrade(`${SECURED}; ${policy}`, 'select')
-    await expect(copyBack('t', options)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', next: expect.stringContaining('--into') })
+    await expect(copyBack('t', options)).rejects.toMatchObject({
+      code: 'SOURCE_UNFIT',
+      next: expect.stringContaining('--into'),
+    })
     expect(await values(`select to_regclass('t')`)).toEqual([''])
     const copied = await copyBack('t', { ...options, into: 'before' })
     expect(copied).toMatchObject({
@@ -195,7 +210,8 @@ describe('a backup of PostgreSQL 15', () => {
 describe('a condition that PostgreSQL prints differently after a restore', () => {
   const TABLE = `create table t (id int primary key, stars int); insert into t values (1, 1); grant select on t to reader;
     alter table t enable row level security`
-  const define = (condition: string) => `alter table t add check (${condition}); create policy p on t using (${condition})`
+  const define = (condition: string) =>
+    `alter table t add check (${condition}); create policy p on t using (${condition})`
   const RESTORED = define('stars >= 1 and stars <= 5 and id > 0')
 
   it.each([

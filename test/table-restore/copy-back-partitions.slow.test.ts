@@ -15,7 +15,11 @@ it.each([
   ['drop table low', 'public.low no longer exists', '--table public.low'],
   ['drop table teens', 'public.teens no longer exists', '--table public.teens'],
   ['alter table t detach partition low', 'public.low is detached', 'attach'],
-  ['drop table low; create table low partition of t for values from (0) to (5)', 'public.low has other bounds', '--into'],
+  [
+    'drop table low; create table low partition of t for values from (0) to (5)',
+    'public.low has other bounds',
+    '--into',
+  ],
 ])('refuses to put the rows of a changed partition into a default partition (%s)', async (sql, change, next) => {
   await mistake(TABLE, `${sql}; delete from rest`)
   const before = await listRows()
@@ -36,7 +40,8 @@ it('names the dropped partition if there is no default partition, and recreates 
 })
 
 it('warns if the rows go to partitions that have replaced their own', async () => {
-  const halves = 'create table a partition of t for values from (0) to (5); create table b partition of t for values from (5) to (10)'
+  const halves =
+    'create table a partition of t for values from (0) to (5); create table b partition of t for values from (5) to (10)'
   await mistake(TABLE, `drop table low; ${halves}; delete from rest`)
   expect(warningsOf(await copyBack('t'))).toEqual([expect.stringMatching(/2 rows .*public\.low no longer exists/)])
   expect(await listRows()).toEqual(['1 a', '6 b', '11 teens', '21 high_rest', '99 rest'])

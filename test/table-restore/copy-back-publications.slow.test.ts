@@ -35,11 +35,17 @@ describe.skipIf(!lookUpProgram('postgres-19'))('a table that a publication exclu
     await mistake(`${tables}; ${EXCEPT}`, `drop table ${name} cascade`)
     expect(await preview(name)).toContain('stays excluded from the publication p')
     expect(await sendsRows(async () => expect((await copyBack(name)).warnings).toEqual([]))).toBe(false)
-    expect([await listPublished(), await values('select puballsequences from pg_publication')]).toEqual([['open '], ['true']])
+    expect([await listPublished(), await values('select puballsequences from pg_publication')]).toEqual([
+      ['open '],
+      ['true'],
+    ])
   })
 
   it('stays excluded if the publication was renamed', async () => {
-    await mistake(`${TABLES}; ${EXCEPT}; alter publication p rename to old`, 'drop table secret; alter publication old rename to p')
+    await mistake(
+      `${TABLES}; ${EXCEPT}; alter publication p rename to old`,
+      'drop table secret; alter publication old rename to p',
+    )
     expect(await sendsRows(() => copyBack('secret'))).toBe(false)
   })
 
@@ -51,9 +57,15 @@ describe.skipIf(!lookUpProgram('postgres-19'))('a table that a publication exclu
 
   it('is refused if the login cannot change the publication', async () => {
     await cluster.query('grant app to backup')
-    await mistake(`${TABLES}; ${EXCEPT}; alter table secret owner to app; grant create on schema public to app`, 'drop table secret')
+    await mistake(
+      `${TABLES}; ${EXCEPT}; alter table secret owner to app; grant create on schema public to app`,
+      'drop table secret',
+    )
     const copy = copyBack('secret', { live: async () => `${cluster.connection('live')} user=backup` })
-    await expect(copy).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('the publication p') })
+    await expect(copy).rejects.toMatchObject({
+      code: 'SOURCE_UNFIT',
+      message: expect.stringContaining('the publication p'),
+    })
     expect(await listPublished()).toEqual(['open '])
   })
 })
@@ -62,16 +74,22 @@ describe('a publication of a schema or of all tables', () => {
   useDatabases({ settings: { wal_level: 'logical' } })
   const FILTERED = `${TABLES}; create publication p for table secret where (id = 1)`
 
-  it.each(['all tables', 'tables in schema public'])('publishes a recreated table again, as the preview says (%s)', async (scope) => {
-    await mistake(`${TABLES}; create publication p for ${scope}`, 'drop table secret')
-    expect(await preview('secret')).toContain('The publication p publishes the copied rows')
-    expect(await sendsRows(() => copyBack('secret'))).toBe(true)
-  })
+  it.each(['all tables', 'tables in schema public'])(
+    'publishes a recreated table again, as the preview says (%s)',
+    async (scope) => {
+      await mistake(`${TABLES}; create publication p for ${scope}`, 'drop table secret')
+      expect(await preview('secret')).toContain('The publication p publishes the copied rows')
+      expect(await sendsRows(() => copyBack('secret'))).toBe(true)
+    },
+  )
 
   it('prevents the recreation of a table that had a row filter', async () => {
     await mistake(FILTERED, 'drop table secret; alter publication p add tables in schema public')
     expect(await preview('secret')).toContain('the publication p would publish')
-    await expect(copyBack('secret')).rejects.toMatchObject({ code: 'SOURCE_UNFIT', next: expect.stringContaining('--into') })
+    await expect(copyBack('secret')).rejects.toMatchObject({
+      code: 'SOURCE_UNFIT',
+      next: expect.stringContaining('--into'),
+    })
     expect(await sendsRows(() => copyBack('secret', { into: 'before' }))).toBe(false)
   })
 

@@ -1,4 +1,6 @@
-/** Tests that a copy-back grants no additional privileges, is atomic and idempotent, and does not block applications. */
+/**
+ * Tests that a copy-back grants no additional privileges, is atomic and idempotent, and does not block applications.
+ */
 import { mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { beforeAll, describe, expect, it, vi } from 'vitest'
@@ -11,7 +13,8 @@ import { warningsOf } from '../support/warnings.ts'
 
 useDatabases()
 
-const T = 'create table t (id serial primary key, secret text); insert into t values (default), (default); alter table t owner to app'
+const T =
+  'create table t (id serial primary key, secret text); insert into t values (default), (default); alter table t owner to app'
 const GUARDED = `${T}; create table allowed (id int); grant select (id) on t to reader; grant insert on t to reader with grant option;
   alter table t enable row level security, force row level security; create policy few on t using (exists (select from allowed a where a.id = t.id));
   create policy never on t as restrictive for insert to reader with check (false); alter default privileges grant all on tables to public`
@@ -77,7 +80,10 @@ describe('privileges in a copy-back', () => {
   it('copies all rows even if row security is forced on the owner', async () => {
     await mistake(GUARDED, 'delete from t')
     await copyBack('t')
-    expect([await values('select count(*) from t'), await values(`select from pg_roles where rolname ~ 'holdfast'`)]).toEqual([['2'], []])
+    expect([
+      await values('select count(*) from t'),
+      await values(`select from pg_roles where rolname ~ 'holdfast'`),
+    ]).toEqual([['2'], []])
   })
 
   it('runs triggers, including deferred ones, as the owner and not as the superuser', async () => {
@@ -103,7 +109,10 @@ describe('privileges in a copy-back', () => {
       const asBackup = { live: async () => `${cluster.connection('live')} user=backup` }
       const advice = 'restore.connection in holdfast.yaml'
       expect(await preview('t', asBackup)).toContain(advice)
-      await expect(copyBack('t', asBackup)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', next: expect.stringContaining(advice) })
+      await expect(copyBack('t', asBackup)).rejects.toMatchObject({
+        code: 'SOURCE_UNFIT',
+        next: expect.stringContaining(advice),
+      })
       await live('grant app to backup')
       await copyBack('t', asBackup).finally(() => live('revoke app from backup'))
       expect(await values('insert into t default values returning id, (select count(*) from t)')).toEqual(['3 2'])
@@ -114,7 +123,8 @@ describe('privileges in a copy-back', () => {
 describe('copy-back of related tables', () => {
   const LINES = `${T}; create table lines (id int primary key, t int constraint to_t references t); insert into lines values (1, 1);
     comment on constraint to_t on lines is 'why'`
-  const keys = () => values(`select convalidated, obj_description(oid, 'pg_constraint') from pg_constraint where contype = 'f'`)
+  const keys = () =>
+    values(`select convalidated, obj_description(oid, 'pg_constraint') from pg_constraint where contype = 'f'`)
 
   it.each(['truncate t, lines', 'drop table t, lines'])('restores tables in foreign key order (%s)', async (sql) => {
     await mistake(LINES, sql)
@@ -162,14 +172,16 @@ describe('copy-back of related tables', () => {
 it('a stale attempt writes nothing, and a retry after the commit returns the first result', async () => {
   await mistake('create table t (n int); insert into t values (1)', 'drop table t')
   const receipt = newReceipt()
-  await expect(copyBack('t', { receipt, beforeCommit: () => Promise.reject(new Error('stale')) })).rejects.toThrow('stale')
+  await expect(copyBack('t', { receipt, beforeCommit: () => Promise.reject(new Error('stale')) })).rejects.toThrow(
+    'stale',
+  )
   const first = await copyBack('t', { receipt })
   expect([first.tables[0]?.method, await copyBack('t', { receipt })]).toEqual(['recreate', first])
   expect(await values(`select tablename from pg_tables where schemaname = 'public'`)).toEqual(['t'])
 })
 
-// A copy-back must not fill the disk of the live server. A script stands in for the server's `df`, because a test cannot rely on mounting a
-// small disk.
+// A copy-back must not fill the disk of the live server. A script stands in for the server's `df`, because a test
+// cannot rely on mounting a small disk.
 describe('free space', () => {
   beforeAll(async () => {
     await cluster.stop()
@@ -210,7 +222,19 @@ it('previews the tables of a recovered instance while its failover group has no 
   await mkdir(join(cluster.socketDir, 'pitr-1'))
   const noPrimary = () => Promise.reject(errors.sourceUnreachable('no site accepts writes'))
   const config = { sources: { shop: { driver: 'postgres-physical' } } }
-  const services = { config, scratchRoot: () => cluster.socketDir, driver: noPrimary, liveConnection: noPrimary } as unknown as Services
-  const instance = { source: 'shop', instance: 'pitr-1', connection: cluster.connection('copy'), signal: new AbortController().signal }
-  expect(await prepareCopyBack(services, { ...instance, tables: ['t'] })).toMatchObject({ tables: [{ name: 'public.t', rows: 2 }] })
+  const services = {
+    config,
+    scratchRoot: () => cluster.socketDir,
+    driver: noPrimary,
+    liveConnection: noPrimary,
+  } as unknown as Services
+  const instance = {
+    source: 'shop',
+    instance: 'pitr-1',
+    connection: cluster.connection('copy'),
+    signal: new AbortController().signal,
+  }
+  expect(await prepareCopyBack(services, { ...instance, tables: ['t'] })).toMatchObject({
+    tables: [{ name: 'public.t', rows: 2 }],
+  })
 })

@@ -40,7 +40,10 @@ describe('triggers and rules of the live table', () => {
   ])('writes nothing if a trigger %s, and the owner can copy back with --no-triggers', async (_, sql) => {
     await mistake(SECRETS, `delete from t; ${sql}; alter role app login`)
     const asOwner = { live: async () => `${cluster.connection('live')} user=app` }
-    const refusal = { message: expect.stringContaining('differ from the backup'), next: expect.stringContaining('--no-triggers') }
+    const refusal = {
+      message: expect.stringContaining('differ from the backup'),
+      next: expect.stringContaining('--no-triggers'),
+    }
     for (const login of [{}, asOwner]) await expect(copyBack('t', login)).rejects.toMatchObject(refusal)
     expect(await values('table t')).toEqual([])
     await copyBack('t', { ...asOwner, triggers: false })
@@ -64,16 +67,19 @@ describe('triggers and rules of the live table', () => {
     expect(await copyBack('t')).toMatchObject({ tables: [{ rows: 2 }], warnings: [] })
   })
 
-  it.each([[['t', 'profile']], [['t']]])('writes nothing if a trigger creates default rows in place of lost ones (%s)', async (tables) => {
-    await mistake(
-      `${T}; create table profile (id serial primary key, t int not null unique references t on delete cascade, name text);
+  it.each([[['t', 'profile']], [['t']]])(
+    'writes nothing if a trigger creates default rows in place of lost ones (%s)',
+    async (tables) => {
+      await mistake(
+        `${T}; create table profile (id serial primary key, t int not null unique references t on delete cascade, name text);
        insert into profile (t, name) values (1, 'Ana'), (2, 'Bo')`,
-      `delete from t where id = 2; ${trigger('welcome', 'insert into profile (t) values (new.id)').replace('before', 'after')}`,
-    )
-    await expect(copyBack(tables)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'public.profile' })
-    await copyBack(['t', 'profile'], { triggers: false })
-    expect(await values('select t, name from profile order by 1')).toEqual(['1 Ana', '2 Bo'])
-  })
+        `delete from t where id = 2; ${trigger('welcome', 'insert into profile (t) values (new.id)').replace('before', 'after')}`,
+      )
+      await expect(copyBack(tables)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'public.profile' })
+      await copyBack(['t', 'profile'], { triggers: false })
+      expect(await values('select t, name from profile order by 1')).toEqual(['1 Ana', '2 Bo'])
+    },
+  )
 
   it('the preview includes the triggers of partitions', async () => {
     await mistake(

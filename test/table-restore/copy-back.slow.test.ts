@@ -1,6 +1,15 @@
 /** Tests copying rows from a restored table into the live database without changing any live row. */
 import { describe, expect, it } from 'vitest'
-import { cluster, copyBack, live, previewNamedTables, mistake, preview, useDatabases, values } from '../support/copy-back.ts'
+import {
+  cluster,
+  copyBack,
+  live,
+  previewNamedTables,
+  mistake,
+  preview,
+  useDatabases,
+  values,
+} from '../support/copy-back.ts'
 import { connect } from '../support/session.ts'
 import { setTraps, readTriggeredTraps } from '../support/traps.ts'
 import { warningsOf } from '../support/warnings.ts'
@@ -28,7 +37,10 @@ describe('copy-back of a table without a key', () => {
   it('refuses a second copy-back and keeps the first new table', async () => {
     await mistake(KEYLESS, 'delete from victims')
     await copyBack('victims')
-    await expect(copyBack('victims')).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('already exists') })
+    await expect(copyBack('victims')).rejects.toMatchObject({
+      code: 'SOURCE_UNFIT',
+      message: expect.stringContaining('already exists'),
+    })
     expect(await values('select count(*) from victims_recovered_0a1b2c')).toEqual(['4'])
   })
 
@@ -41,7 +53,10 @@ describe('copy-back of a table without a key', () => {
 
   it.each([
     ['a unique column that may be null', 'create table t (a int unique, b text)'],
-    ['a key of a part of its rows', 'create table t (a int not null, b text); create unique index on t (a) where a > 1'],
+    [
+      'a key of a part of its rows',
+      'create table t (a int not null, b text); create unique index on t (a) where a > 1',
+    ],
     ['a key of an expression', 'create table t (a int, b text); create unique index on t ((a + 1))'],
     ['a key that is checked at the end only', 'create table t (a int primary key deferrable, b text)'],
     ['an exclusion', 'create table t (a int not null, b text, exclude using btree (a with =))'],
@@ -71,7 +86,9 @@ describe('copy-back of a table without a key', () => {
     const name = 'é'.repeat(31)
     await mistake(`create table "${name}" (a int); insert into "${name}" values (1)`, 'select 1')
     await copyBack(`"${name}"`)
-    expect(await values(`select relname from pg_class where relname like '%recovered%'`)).toEqual([`${'é'.repeat(23)}_recovered_0a1b2c`])
+    expect(await values(`select relname from pg_class where relname like '%recovered%'`)).toEqual([
+      `${'é'.repeat(23)}_recovered_0a1b2c`,
+    ])
   })
 })
 
@@ -85,9 +102,14 @@ describe('copy-back of a table with a key', () => {
       `delete from orders where id between 10 and 900; update orders set v = 'new' where id = 1; insert into orders (v) values ('since')`,
     )
     expect(await preview('orders')).toMatch(/inserts 891 rows .* key \(id\)\nIt skips 1 changed row[^\n]*$/)
-    for (const rows of [891, 0]) expect(await copyBack('orders')).toMatchObject({ tables: [{ method: 'merge', rows }], warnings: [] })
+    for (const rows of [891, 0])
+      expect(await copyBack('orders')).toMatchObject({ tables: [{ method: 'merge', rows }], warnings: [] })
     expect(await values('select count(*), min(id), max(id) from orders')).toEqual(['1201 1 1201'])
-    expect(await values('select v, up from orders where id in (1, 10, 1201) order by id')).toEqual(['new NEW', 'v10 V10', 'since SINCE'])
+    expect(await values('select v, up from orders where id in (1, 10, 1201) order by id')).toEqual([
+      'new NEW',
+      'v10 V10',
+      'since SINCE',
+    ])
   })
 
   it('does not move the sequence if it is ahead of the restored rows', async () => {
@@ -133,7 +155,9 @@ describe('copy-back of a table with a key', () => {
   it('copies into a new table and warns if a column was renamed', async () => {
     await mistake(ORDERS, 'delete from orders; alter table orders rename v to w')
     expect(warningsOf(await copyBack('orders'))).toEqual([expect.stringContaining('no longer has the column v')])
-    expect(await values('select count(v), (select count(*) from orders) as live from orders_recovered_0a1b2c')).toEqual(['1200 0'])
+    expect(await values('select count(v), (select count(*) from orders) as live from orders_recovered_0a1b2c')).toEqual(
+      ['1200 0'],
+    )
   })
 
   it('inserts the rows if the sequence was dropped', async () => {
@@ -164,7 +188,9 @@ describe('copy-back of a table with a key', () => {
       `create table t (id int primary key, mail text unique); insert into t values (1, 'a'), (2, 'b')`,
       `delete from t; insert into t values (3, 'a')`,
     )
-    expect(warningsOf(await copyBack('t'))).toEqual([expect.stringContaining('1 row of public.t could not be inserted')])
+    expect(warningsOf(await copyBack('t'))).toEqual([
+      expect.stringContaining('1 row of public.t could not be inserted'),
+    ])
     expect(await values('select id, mail from t order by id')).toEqual(['2 b', '3 a'])
   })
 
@@ -210,7 +236,10 @@ it('refuses to write to a read-only live database', async () => {
   await mistake('create table t (id int primary key); insert into t values (1)', 'delete from t')
   await cluster.query('alter database live set default_transaction_read_only = on')
   expect(await preview('t')).toContain('inserts 1 row')
-  await expect(copyBack('t')).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('read-only transaction') })
+  await expect(copyBack('t')).rejects.toMatchObject({
+    code: 'SOURCE_UNFIT',
+    message: expect.stringContaining('read-only transaction'),
+  })
 })
 
 describe('names with special characters', () => {
@@ -324,7 +353,9 @@ describe('values in a copy-back', () => {
 
   it('warns that a new table lacks the extra columns of inheriting tables', async () => {
     await mistake('create table t (n int); create table k (extra text) inherits (t)', 'select')
-    expect(warningsOf(await copyBack('t', { into: 'before' }))).toEqual([expect.stringMatching(/lacks any columns .*: public\.k$/)])
+    expect(warningsOf(await copyBack('t', { into: 'before' }))).toEqual([
+      expect.stringMatching(/lacks any columns .*: public\.k$/),
+    ])
   })
 
   it('refuses --no-triggers if it would fire an ENABLE REPLICA trigger', async () => {
@@ -382,8 +413,12 @@ describe('values in a copy-back', () => {
      alter table t add constraint is_known check (known(c)) not valid, add constraint is_dollar check (c = 'USD') not valid`,
       `drop table t; insert into currencies values ('EUR')`,
     )
-    expect(warningsOf(await copyBack('t'))).toEqual([expect.stringContaining('the check is_dollar of public.t is NOT VALID')])
-    expect(await values(`select conname from pg_constraint where conrelid = 't'::regclass and convalidated`)).toEqual(['is_known'])
+    expect(warningsOf(await copyBack('t'))).toEqual([
+      expect.stringContaining('the check is_dollar of public.t is NOT VALID'),
+    ])
+    expect(await values(`select conname from pg_constraint where conrelid = 't'::regclass and convalidated`)).toEqual([
+      'is_known',
+    ])
   })
 
   it.each([
@@ -396,7 +431,9 @@ describe('values in a copy-back', () => {
       `drop table t1; ${since}`,
     )
     expect((await copyBack('t1')).warnings).toEqual([])
-    expect(await values(`select id, convalidated from t, pg_constraint where conrelid = 't1'::regclass`)).toEqual([`1 ${isValid}`])
+    expect(await values(`select id, convalidated from t, pg_constraint where conrelid = 't1'::regclass`)).toEqual([
+      `1 ${isValid}`,
+    ])
   })
 
   it('does not treat a cycled sequence as restarted', async () => {

@@ -1,6 +1,6 @@
 /**
- * Tests stopping and starting dependent applications. kubectl and systemctl are fakes on PATH, because the test machine has no cluster and
- * no systemd.
+ * Tests stopping and starting dependent applications. kubectl and systemctl are fakes on PATH, because the test machine
+ * has no cluster and no systemd.
  */
 import { mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -91,7 +91,10 @@ describe('a systemd unit', () => {
 
   it('causes CHECK_FAILED if it does not start', async () => {
     await set({ 'resonant-api': 'active', 'resonant-api.fails': true })
-    await expect(open(UNIT).start({ running: true }, signal)).rejects.toMatchObject({ code: 'CHECK_FAILED', object: 'resonant-api' })
+    await expect(open(UNIT).start({ running: true }, signal)).rejects.toMatchObject({
+      code: 'CHECK_FAILED',
+      object: 'resonant-api',
+    })
   })
 })
 
@@ -115,13 +118,17 @@ describe('an application with custom commands', () => {
 
   it('causes CHECK_FAILED if a command succeeds without effect', async () => {
     const api = open({ ...commands(), stop: ['true'], start: ['true'] })
-    await expect(api.start({ running: true }, signal)).rejects.toThrow('The start command succeeded, but the application is stopped')
+    await expect(api.start({ running: true }, signal)).rejects.toThrow(
+      'The start command succeeded, but the application is stopped',
+    )
     await writeFile(join(dir, 'up'), '')
     await expect(api.stop(signal)).rejects.toThrow('The stop command succeeded, but the application is running')
   })
 
   it('is not taken for stopped if the shell cannot find the program of its status command', async () => {
-    await expect(open({ ...commands(), running: ['sh', '-c', 'no-such-program'] }).inspect(signal)).rejects.toThrow('not found')
+    await expect(open({ ...commands(), running: ['sh', '-c', 'no-such-program'] }).inspect(signal)).rejects.toThrow(
+      'not found',
+    )
   })
 
   it('is assumed to be running if it has no status command', async () => {

@@ -66,6 +66,9 @@ describe('resolving an archived recovery point', () => {
     for (const wanted of ['latest', 'random'])
       expect(await find([old, cold(young)], [])(wanted, { readable: true })).toMatchObject({ id: old.id })
     expect(await find([old, cold(young)], [])('latest')).toMatchObject({ id: young.id, archived: 'GLACIER' })
-    expect(await find([cold(young)], [])('latest', { readable: true })).toMatchObject({ id: young.id, archived: 'GLACIER' })
+    expect(await find([cold(young)], [])('latest', { readable: true })).toMatchObject({
+      id: young.id,
+      archived: 'GLACIER',
+    })
   })
 })

@@ -105,7 +105,11 @@ describe('a delta', () => {
 
   it('is followed by a full backup if it is no longer small', async () => {
     const { backUp } = open()
-    const [full, small, large] = [await backUp(), await backUp('scheduled', 450_000), await backUp('scheduled', 650_000)]
+    const [full, small, large] = [
+      await backUp(),
+      await backUp('scheduled', 450_000),
+      await backUp('scheduled', 650_000),
+    ]
     expect([small.parents, large.parents]).toEqual([[full.id], [full.id]])
     expect(await backUp()).toMatchObject({ parents: [], warnings: [], note: expect.stringContaining('deltas.maxSize') })
   })
@@ -126,11 +130,14 @@ describe('a delta', () => {
     expect([next.parents, next.chunkIndex]).toEqual([[], undefined])
   })
 
-  it.each(['pre_restore', 'pre_migration'] as const)('is neither taken for a backup of kind %s nor built on it', async (kind) => {
-    const { backUp } = open()
-    const [full, safety, next] = [await backUp(), await backUp(kind), await backUp()]
-    expect([safety.parents, safety.chunkIndex, next.parents]).toEqual([[], undefined, [full.id]])
-  })
+  it.each(['pre_restore', 'pre_migration'] as const)(
+    'is neither taken for a backup of kind %s nor built on it',
+    async (kind) => {
+      const { backUp } = open()
+      const [full, safety, next] = [await backUp(), await backUp(kind), await backUp()]
+      expect([safety.parents, safety.chunkIndex, next.parents]).toEqual([[], undefined, [full.id]])
+    },
+  )
 
   it('builds on a backup of kind full, which never is a delta', async () => {
     const { backUp } = open()
@@ -141,7 +148,11 @@ describe('a delta', () => {
 
   it('of a driver with incremental backups builds on an incremental backup that became a full one', async () => {
     const { backUp } = open({ flags: { increments: 'requested-deltas' } })
-    const [first, second, scheduled] = [await backUp('incremental'), await backUp('incremental'), await backUp('scheduled')]
+    const [first, second, scheduled] = [
+      await backUp('incremental'),
+      await backUp('incremental'),
+      await backUp('scheduled'),
+    ]
     expect([first.parents, second.parents, scheduled.parents]).toEqual([[], [first.id], []])
   })
 
@@ -186,7 +197,10 @@ describe('a delta', () => {
     const { backUp, state, hot } = open()
     const full = await backUp()
     state.beforePublish = () => hot.delete(manifestKey(source, full.id))
-    await expect(backUp()).rejects.toMatchObject({ code: 'INTEGRITY', message: expect.stringContaining(`its base ${full.id} was deleted`) })
+    await expect(backUp()).rejects.toMatchObject({
+      code: 'INTEGRITY',
+      message: expect.stringContaining(`its base ${full.id} was deleted`),
+    })
     expect((await keysIn(hot)).filter((key) => key.endsWith('manifest.json'))).toEqual([])
   })
 
@@ -201,7 +215,8 @@ describe('a delta', () => {
   })
 })
 
-const corrupt = async (store: Store, key = '') => store.put(key, (await readObject(store, key)).reverse(), { ifAbsent: false })
+const corrupt = async (store: Store, key = '') =>
+  store.put(key, (await readObject(store, key)).reverse(), { ifAbsent: false })
 
 it.each<[string, (orders: Orders, full: Point, delta: Point) => Promise<unknown>]>([
   ['an object of the base is missing', ({ hot }, full) => hot.delete(full.key)],
@@ -226,7 +241,8 @@ describe.each([true, false])('in a store where checksums are %s', (hasChecksums)
     const downloads: string[] = []
     const hot: Store = {
       ...memory,
-      head: (key) => memory.head(key).then((found) => found && { ...found, ...(!hasChecksums && { crc32: undefined }) }),
+      head: (key) =>
+        memory.head(key).then((found) => found && { ...found, ...(!hasChecksums && { crc32: undefined }) }),
       get(key, options) {
         downloads.push(key)
         return memory.get(key, options)
@@ -234,7 +250,8 @@ describe.each([true, false])('in a store where checksums are %s', (hasChecksums)
     }
     const orders = open({ hot })
     const points: Point[] = []
-    for (let number = 0; number <= 6; number++) points.push(await orders.backUp('scheduled', 10, undefined, number * 100_000))
+    for (let number = 0; number <= 6; number++)
+      points.push(await orders.backUp('scheduled', 10, undefined, number * 100_000))
     return { ...orders, downloads, points, at: (number: number) => points[number] as Point }
   }
 
@@ -253,7 +270,10 @@ describe.each([true, false])('in a store where checksums are %s', (hasChecksums)
     const { backUp, hot, catalogOf, isRestorable, at } = await openChain()
     await damage(hot, at(4).key)
     const next = await backUp()
-    expect(next).toMatchObject({ parents: [], warnings: [{ message: expect.stringContaining(`${at(4).id} is damaged`) }] })
+    expect(next).toMatchObject({
+      parents: [],
+      warnings: [{ message: expect.stringContaining(`${at(4).id} is damaged`) }],
+    })
     const failed = (await catalogOf('hot').listPoints(source)).filter(({ verification }) => verification?.ok === false)
     expect(failed.map(({ id }) => id)).toEqual([4, 5, 6].map((number) => at(number).id))
     for (const point of [at(0), at(1), at(2), at(3), next]) expect(await isRestorable(point)).toBe(true)
@@ -269,13 +289,25 @@ describe.each([true, false])('in a store where checksums are %s', (hasChecksums)
 it('a delta depends on at most ten recovery points, however many deltas a full backup has', () => {
   const settings = { enabled: true, fullEvery: '7d', maxSize: '50%' }
   const now = Date.now()
-  const describePoint = (number: number) => ({ id: String(number), createdAt: new Date(now - 5000 + number).toISOString() })
+  const describePoint = (number: number) => ({
+    id: String(number),
+    createdAt: new Date(now - 5000 + number).toISOString(),
+  })
   let chain = [point(0, { ...describePoint(0), indexKeyId: 'key', storedBytes: 100 })]
   let longest = 0
   for (let number = 1; number <= 4200; number++) {
     const { chain: links = [], number: deltaNumber = 0 } = planDelta(chain, settings, 'key', now)
     const indexKeyId = willBeBase(deltaNumber) ? 'key' : undefined
-    chain = [...links, point(0, { ...describePoint(number), parents: links.map(({ id }) => id), deltaNumber, indexKeyId, storedBytes: 1 })]
+    chain = [
+      ...links,
+      point(0, {
+        ...describePoint(number),
+        parents: links.map(({ id }) => id),
+        deltaNumber,
+        indexKeyId,
+        storedBytes: 1,
+      }),
+    ]
     longest = Math.max(longest, links.length)
     expect(deltaNumber).toBe(number)
   }

@@ -41,5 +41,7 @@ it('sends the checkpoint with heartbeats, and the next attempt receives and forw
 
 it('ignores a malformed checkpoint in the heartbeat details', async () => {
   const heartbeatDetails = { phase: 'objects', checkpoint: { key: 'no digest' } }
-  await inActivity(() => withProgress(async ({ checkpoint }) => expect(checkpoint).toBeUndefined()), 2, { heartbeatDetails })
+  await inActivity(() => withProgress(async ({ checkpoint }) => expect(checkpoint).toBeUndefined()), 2, {
+    heartbeatDetails,
+  })
 })

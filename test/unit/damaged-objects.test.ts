@@ -1,4 +1,7 @@
-/** Tests that damage to a shared object is recorded on every recovery point that uses it, and that retention keeps an alternative. */
+/**
+ * Tests that damage to a shared object is recorded on every recovery point that uses it, and that retention keeps an
+ * alternative.
+ */
 import { mkdir, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -37,10 +40,15 @@ async function open() {
     },
     async failRestore(manifest: typeof base) {
       const error = await isRestorable(manifest).catch((error: unknown) => error)
-      return markPointIfDamaged(services, { workflowId: 'w', runId: 'r' } as AttemptContext, error, { manifest, isPlain: true })
+      return markPointIfDamaged(services, { workflowId: 'w', runId: 'r' } as AttemptContext, error, {
+        manifest,
+        isPlain: true,
+      })
     },
     listFailed: async () =>
-      (await catalogOf('hot').listPoints(source)).flatMap(({ id, verification }) => (verification?.ok === false ? id : [])),
+      (await catalogOf('hot').listPoints(source)).flatMap(({ id, verification }) =>
+        verification?.ok === false ? id : [],
+      ),
     resolveDefault: () => activities.resolvePoint({ source, recoveryPoint: 'latest', usable: true }),
   }
 }
@@ -106,7 +114,9 @@ it('a restore prefers the intact replica of a damaged recovery point to older da
 it('a failed restore advises only a recovery point that is not known to be damaged', async () => {
   const { older, base, second, corrupt, failRestore } = await open()
   await corrupt(base)
-  expect(await failRestore(second)).toMatchObject({ next: expect.stringContaining(`holdfast restore ${source} ${older.id}`) })
+  expect(await failRestore(second)).toMatchObject({
+    next: expect.stringContaining(`holdfast restore ${source} ${older.id}`),
+  })
   await corrupt(older)
   expect(await failRestore(older)).toMatchObject({ next: expect.stringContaining('No intact recovery point') })
 })

@@ -14,13 +14,20 @@ it.each([
   ['xy', 'xyz', false, 'from 2 to 3'],
   ['xy', 'xz', false, 'z would now be'],
   ['xy', 'x', false, undefined],
-])('compares the shown items "%s" with the current items "%s" (safety backup: %s)', (shown, current, isBackedUp, problem) => {
-  expect(findGreaterLoss(preview(shown, isBackedUp), preview(current, isBackedUp))).toEqual(problem && expect.stringContaining(problem))
-})
+])(
+  'compares the shown items "%s" with the current items "%s" (safety backup: %s)',
+  (shown, current, isBackedUp, problem) => {
+    expect(findGreaterLoss(preview(shown, isBackedUp), preview(current, isBackedUp))).toEqual(
+      problem && expect.stringContaining(problem),
+    )
+  },
+)
 
 it('asks again if a preview only overwrote items, and items would now be removed', () => {
   const { atRisk } = preview('vwxyz', true)
-  expect(findGreaterLoss({ atRisk }, { atRisk: { ...atRisk, count: 8, removed: 3 } })).toContain('to remove has grown from 0 to 3')
+  expect(findGreaterLoss({ atRisk }, { atRisk: { ...atRisk, count: 8, removed: 3 } })).toContain(
+    'to remove has grown from 0 to 3',
+  )
 })
 
 it('does not apply a confirmation to another target, or if the items can no longer be listed', () => {

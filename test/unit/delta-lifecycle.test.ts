@@ -51,7 +51,10 @@ it('the verification of a delta finds damage to its base, and a download is refu
   await flipLastByte(hot, full.key)
   expect(await verify(delta.id, 'read')).toMatchObject({ ok: false, failures: [expect.stringContaining(full.key)] })
   await hot.delete(full.key)
-  expect(await verify(delta.id, 'list')).toMatchObject({ ok: false, failures: [expect.stringContaining(`object data of ${full.id}`)] })
+  expect(await verify(delta.id, 'list')).toMatchObject({
+    ok: false,
+    failures: [expect.stringContaining(`object data of ${full.id}`)],
+  })
   const request = {
     source,
     id: delta.id,
@@ -60,7 +63,10 @@ it('the verification of a delta finds damage to its base, and a download is refu
     address: '::1',
     signal: new AbortController().signal,
   }
-  await expect(prepareDownload(services, config, request)).rejects.toMatchObject({ code: 'INTEGRITY', object: full.key })
+  await expect(prepareDownload(services, config, request)).rejects.toMatchObject({
+    code: 'INTEGRITY',
+    object: full.key,
+  })
 })
 
 it('the chunk index survives the cleanup, and its loss affects no verification, replication or restore', async () => {
@@ -77,13 +83,18 @@ it('a restore that finds the base damaged marks it, so that the next restore ski
   const [full, , delta] = [await backUp('full'), await backUp(), await backUp()]
   await flipLastByte(hot, full.key)
   const error = await isRestorable(delta).catch((error: unknown) => error)
-  await markPointIfDamaged(services, { workflowId: 'w', runId: 'r' } as AttemptContext, error, { manifest: delta, isPlain: true })
+  await markPointIfDamaged(services, { workflowId: 'w', runId: 'r' } as AttemptContext, error, {
+    manifest: delta,
+    isPlain: true,
+  })
   expect(intact.parents).toEqual([older.id])
   expect(selectDefaultPoint(await catalogOf('hot').listPoints(source))?.id).toBe(intact.id)
 })
 
 it('a replica of the newest delta includes the base and its index, and a repair replaces a damaged base', async () => {
-  const { hot, dr, full, delta, replicate, isRestorable, activities } = await open({ replicas: [{ to: 'dr', newest: 1 }] })
+  const { hot, dr, full, delta, replicate, isRestorable, activities } = await open({
+    replicas: [{ to: 'dr', newest: 1 }],
+  })
   await replicate()
   expect(await keysIn(dr, dataPrefix(source, full.id))).toEqual(await keysIn(hot, dataPrefix(source, full.id)))
   await flipLastByte(dr, full.key)
@@ -92,7 +103,10 @@ it('a replica of the newest delta includes the base and its index, and a repair 
 })
 
 it('a hold on a delta keeps its base in both repositories, and retention prunes both after the release', async () => {
-  const { full, delta, backUp, replicate, prune, isRestorable, verify, activities } = await open({ retention: { keepLast: 1 } }, 'manual')
+  const { full, delta, backUp, replicate, prune, isRestorable, verify, activities } = await open(
+    { retention: { keepLast: 1 } },
+    'manual',
+  )
   const hold = (held: boolean) =>
     activities.holdPoint({ source, id: delta.id, held, actor: 'ana', reason: 'audit', at: new Date().toISOString() })
   await hold(true)
@@ -127,7 +141,10 @@ it('a delta and its base are readable with the new key alone after a rotation, a
   const both = join(dir, 'both.txt')
   await writeFile(both, [await readFile(identity.file), await readFile(next.file)])
   Object.assign(config.encryption, { recipients: [next.recipient], identityFile: both })
-  expect(await inActivity(() => activities.rotateKeys({ source, dryRun: false }))).toMatchObject({ rotated: 2, problems: [] })
+  expect(await inActivity(() => activities.rotateKeys({ source, dryRun: false }))).toMatchObject({
+    rotated: 2,
+    problems: [],
+  })
   await replicate()
   config.encryption.identityFile = next.file
   expect([await isRestorable(delta), await isRestorable(delta, 'dr')]).toEqual([true, true])
@@ -138,19 +155,31 @@ it('a delta and its base are readable with the new key alone after a rotation, a
 async function openChain(options: Partial<Parameters<typeof createDeltaSource>[0]> = {}) {
   const orders = createDeltaSource({ identity, ...options })
   const points: Awaited<ReturnType<typeof orders.backUp>>[] = []
-  for (let number = 0; number <= 7; number++) points.push(await orders.backUp('manual', 10, undefined, number * 100_000))
+  for (let number = 0; number <= 7; number++)
+    points.push(await orders.backUp('manual', 10, undefined, number * 100_000))
   const newest = points[7] as (typeof points)[number]
   return { ...orders, points, newest, chain: points.filter((_, number) => [0, 4, 6, 7].includes(number)) }
 }
 
 it('retention, a hold and a replica keep the whole chain of a delta, and no other delta', async () => {
   const settings = { retention: { keepLast: 1 }, replicas: [{ to: 'dr', newest: 1 }] }
-  const { newest, chain, backUp, replicate, prune, verify, isRestorable, activities, catalogOf } = await openChain({ settings })
+  const { newest, chain, backUp, replicate, prune, verify, isRestorable, activities, catalogOf } = await openChain({
+    settings,
+  })
   const ids = chain.map(({ id }) => id)
-  await activities.holdPoint({ source, id: newest.id, held: true, actor: 'ana', reason: 'audit', at: new Date().toISOString() })
+  await activities.holdPoint({
+    source,
+    id: newest.id,
+    held: true,
+    actor: 'ana',
+    reason: 'audit',
+    at: new Date().toISOString(),
+  })
   expect(await replicate()).toEqual([])
   expect((await catalogOf('dr').listPoints(source)).map(({ id }) => id)).toEqual(ids)
-  await expect(activities.checkDeletable({ source, id: ids[2] as string })).rejects.toThrow(`it is the base of ${newest.id}`)
+  await expect(activities.checkDeletable({ source, id: ids[2] as string })).rejects.toThrow(
+    `it is the base of ${newest.id}`,
+  )
 
   const next = await backUp('full')
   await verify(next.id, 'read')
@@ -162,7 +191,10 @@ it('the verification of a delta reads every object of its chain', async () => {
   const { hot, newest, chain, verify } = await openChain()
   for (const { key } of chain) {
     await flipLastByte(hot, key)
-    expect(await verify(newest.id, 'read')).toMatchObject({ ok: false, failures: expect.arrayContaining([expect.stringContaining(key)]) })
+    expect(await verify(newest.id, 'read')).toMatchObject({
+      ok: false,
+      failures: expect.arrayContaining([expect.stringContaining(key)]),
+    })
     await flipLastByte(hot, key)
   }
   expect(await verify(newest.id, 'read')).toMatchObject({ ok: true })
@@ -190,7 +222,9 @@ it('a delta extends the object locks of its whole chain', async () => {
   const eighth = await backUp()
   locked.clear()
   await backUp()
-  expect([...locked].sort()).toEqual([points[0], eighth].flatMap((link) => [link?.key, manifestKey(source, link?.id ?? '')]).sort())
+  expect([...locked].sort()).toEqual(
+    [points[0], eighth].flatMap((link) => [link?.key, manifestKey(source, link?.id ?? '')]).sort(),
+  )
 })
 
 it('a backup that takes days extends the locks of its base again before it is published', async () => {
@@ -212,10 +246,17 @@ it('the command line and the page name the base of a delta', async () => {
   const repositories = { hot: { type: 'folder', path: join(root, 'hot') } }
   const sources = { orders: { driver: 'files', root: '/srv/orders', repository: 'hot' } }
   const file = join(root, 'holdfast.yaml')
-  await writeFile(file, JSON.stringify({ repositories, encryption: config.encryption, signing: config.signing, sources }))
+  await writeFile(
+    file,
+    JSON.stringify({ repositories, encryption: config.encryption, signing: config.signing, sources }),
+  )
   const print = async (...args: string[]) => {
     const streams = catchStreams()
-    const entryPoints = { serve: async () => {}, up: async () => {}, openServices: async (own: typeof config) => openServices(own) }
+    const entryPoints = {
+      serve: async () => {},
+      up: async () => {},
+      openServices: async (own: typeof config) => openServices(own),
+    }
     await createProgram(entryPoints, streams).run(['--config', file, 'point', ...args])
     return streams.stdout
   }

@@ -10,7 +10,9 @@ it('extrapolates the remaining time from the speed within the current phase', ()
   const activity = {} as Context
   notePhase(activity, { phase: 'restore', bytes: 100, totalBytes: 1000 })
   vi.advanceTimersByTime(10_000)
-  expect(estimateCompletion(activity, { phase: 'restore', bytes: 400, totalBytes: 1000 })).toMatchObject({ secondsLeft: 20 })
+  expect(estimateCompletion(activity, { phase: 'restore', bytes: 400, totalBytes: 1000 })).toMatchObject({
+    secondsLeft: 20,
+  })
   expect(estimateCompletion(activity, { phase: 'restore', bytes: 1001, totalBytes: 1000 })).toEqual({ bytes: 1001 })
 })
 

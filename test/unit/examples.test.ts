@@ -40,10 +40,12 @@ const SCHEDULES: Record<string, [string, string, string][]> = {
     ['streams/scheduled', 'hourly', 'backup scheduled'],
     ['vectors/scheduled', 'daily', 'backup scheduled'],
     ['workflows/scheduled', 'daily', 'backup scheduled'],
-    ...['graph', 'postgres', 'secrets', 'streams', 'vectors', 'workflows'].flatMap((source): [string, string, string][] => [
-      [`${source}/verify-read`, 'weekly', 'verifyRestore read'],
-      [`${source}/verify-restore`, 'monthly', 'verifyRestore restore'],
-    ]),
+    ...['graph', 'postgres', 'secrets', 'streams', 'vectors', 'workflows'].flatMap(
+      (source): [string, string, string][] => [
+        [`${source}/verify-read`, 'weekly', 'verifyRestore read'],
+        [`${source}/verify-restore`, 'monthly', 'verifyRestore restore'],
+      ],
+    ),
   ],
   'neumann/holdfast.yaml': [
     ['neumann/replicate-offsite', 'Sun 04:00', 'replicate offsite'],
@@ -149,7 +151,8 @@ describe('example configurations', () => {
   })
 
   it('have the PITR window of their plan', async () => {
-    const checkBackupWindow = ({ sources }: Config, name: string) => (sources[name] as { pitrWindow?: string }).pitrWindow
+    const checkBackupWindow = ({ sources }: Config, name: string) =>
+      (sources[name] as { pitrWindow?: string }).pitrWindow
     expect(checkBackupWindow(await load('resonant-genesis/holdfast.yaml'), 'database')).toBe('7d')
     expect(checkBackupWindow(await load('mind-v5/holdfast.yaml'), 'postgres')).toBe('30d')
   })
@@ -162,7 +165,9 @@ describe('example configurations', () => {
 
   it('are each mentioned on the page of their plan', () => {
     for (const file of files)
-      expect(readFileSync(new URL(`../../examples/${file.split('/')[0]}/README.md`, import.meta.url), 'utf8')).toContain(`examples/${file}`)
+      expect(
+        readFileSync(new URL(`../../examples/${file.split('/')[0]}/README.md`, import.meta.url), 'utf8'),
+      ).toContain(`examples/${file}`)
   })
 })
 

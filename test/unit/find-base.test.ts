@@ -1,6 +1,6 @@
 /**
- * Tests base backup selection for point-in-time recovery when recovery points and WAL are in several repositories. Uses the real driver for
- * a Raft cluster.
+ * Tests base backup selection for point-in-time recovery when recovery points and WAL are in several repositories. Uses
+ * the real driver for a Raft cluster.
  */
 import { mkdir, mkdtemp, rename, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -27,7 +27,8 @@ beforeEach(async () => {
   dir = await mkdtemp(join(tmpdir(), 'holdfast-base-'))
   for (const repository of REPOSITORIES) await mkdir(join(dir, repository))
   for (const repository of ['hot', 'dr']) for (const id of [OLD, YOUNG]) await point(repository, id)
-  for (const name of ['1-10.wal', '11-20.wal']) await pushWal(under.on(await store('logs'), 'pages'), await under.file(name, name))
+  for (const name of ['1-10.wal', '11-20.wal'])
+    await pushWal(under.on(await store('logs'), 'pages'), await under.file(name, name))
 })
 afterEach(async () => {
   await under.destroy()
@@ -36,7 +37,10 @@ afterEach(async () => {
 
 const store = (repository: string) => createFolderStore(join(dir, repository))
 const point = async (repository: string, id: string) =>
-  addPoint(await store(repository), id, { source: 'pages', inventory: { wal: { archive: 'pages' }, snapshot: { index: 5 } } })
+  addPoint(await store(repository), id, {
+    source: 'pages',
+    inventory: { wal: { archive: 'pages' }, snapshot: { index: 5 } },
+  })
 const lose = (repository: string) => rename(join(dir, repository), join(dir, `${repository}-gone`))
 
 const LOG: PagesLog = { archives: { pages: { repository: 'logs' } }, wal: { archive: 'pages' } }
@@ -50,22 +54,37 @@ describe('base backup selection for a Raft cluster', () => {
   })
 
   it('uses the replica if the primary and WAL repositories are both lost', async () => {
-    await inActivity(() => createReplicationActivities(services(['dr'])).replicateWalArchives({ source: 'pages', to: 'dr' }))
+    await inActivity(() =>
+      createReplicationActivities(services(['dr'])).replicateWalArchives({ source: 'pages', to: 'dr' }),
+    )
     for (const repository of ['hot', 'logs']) await lose(repository)
-    expect(await find()).toMatchObject({ id: OLD, repository: 'dr', fallbackWarning: expect.stringContaining('the replica in dr is used') })
+    expect(await find()).toMatchObject({
+      id: OLD,
+      repository: 'dr',
+      fallbackWarning: expect.stringContaining('the replica in dr is used'),
+    })
   })
 
   it('fails if the lost WAL was not replicated, and suggests the replica closest to the target', async () => {
     for (const repository of ['hot', 'logs']) await lose(repository)
-    const refusal = { code: 'NOT_FOUND', message: expect.stringMatching(/^Cannot read the WAL of pages from any repository: /) }
+    const refusal = {
+      code: 'NOT_FOUND',
+      message: expect.stringMatching(/^Cannot read the WAL of pages from any repository: /),
+    }
     const next = (id: string) => expect.stringContaining(`: holdfast restore pages ${id} --repository dr; or wait`)
     await expect(find([{ to: 'dr', wal: false }])).rejects.toMatchObject({ ...refusal, next: next(OLD) })
-    await expect(find([{ to: 'dr', wal: false }], { endOfLog: true })).rejects.toMatchObject({ ...refusal, next: next(YOUNG) })
+    await expect(find([{ to: 'dr', wal: false }], { endOfLog: true })).rejects.toMatchObject({
+      ...refusal,
+      next: next(YOUNG),
+    })
   })
 
   it('suggests a recovery point in the primary repository if only the WAL is lost', async () => {
     await lose('logs')
-    const refusal = { code: 'NOT_FOUND', next: expect.stringContaining(`holdfast restore pages ${OLD} --repository hot`) }
+    const refusal = {
+      code: 'NOT_FOUND',
+      next: expect.stringContaining(`holdfast restore pages ${OLD} --repository hot`),
+    }
     await expect(find([{ to: 'dr', wal: false }])).rejects.toMatchObject(refusal)
   })
 
@@ -77,7 +96,9 @@ describe('base backup selection for a Raft cluster', () => {
   })
 
   it('uses replicated WAL if older WAL was pruned from the WAL repository', async () => {
-    await inActivity(() => createReplicationActivities(services(['dr'])).replicateWalArchives({ source: 'pages', to: 'dr' }))
+    await inActivity(() =>
+      createReplicationActivities(services(['dr'])).replicateWalArchives({ source: 'pages', to: 'dr' }),
+    )
     await catalogOn(await store('hot')).deletePoint('pages', OLD)
     const logs = { archive: 'pages', store: await store('logs') }
     await pushWal(under.on(logs.store, 'pages'), await under.file('21-30.wal', 'new'))

@@ -24,7 +24,10 @@ function findSet(repositories: Record<string, Listing>, recoverySet?: string) {
     },
     catalog: async (name: string) => ({ listSets: repositories[name] }),
   }
-  return createSetActivities(services as unknown as Services).findSet({ set: 'all', ...(recoverySet !== undefined && { recoverySet }) })
+  return createSetActivities(services as unknown as Services).findSet({
+    set: 'all',
+    ...(recoverySet !== undefined && { recoverySet }),
+  })
 }
 
 it('finds a recovery set in a replica repository if the primary hangs, and reports the unread repository', async () => {
@@ -36,7 +39,8 @@ it('finds a recovery set in a replica repository if the primary hangs, and repor
     warnings: [
       {
         id: 'repository-unreadable',
-        message: 'Cannot read the repository hot, which may have a newer recovery set: the repository hot did not answer within 45 s',
+        message:
+          'Cannot read the repository hot, which may have a newer recovery set: the repository hot did not answer within 45 s',
       },
     ],
   })
@@ -57,11 +61,20 @@ it('finds a recovery set by ID in any repository, and never substitutes a newer 
 
 it('skips an invalid set record with a warning, and fails only if no valid record matches', async () => {
   const store = createMemoryStore()
-  const fields = { format: 'holdfast/v1', type: 'set', completedAt: newer.createdAt, workflowId: 'w', runId: 'r' } as const
+  const fields = {
+    format: 'holdfast/v1',
+    type: 'set',
+    completedAt: newer.createdAt,
+    workflowId: 'w',
+    runId: 'r',
+  } as const
   await catalogOn(store).publishSet({ ...fields, ...older, members: [], checks: [] })
   await catalogOn(store, stranger).publishSet({ ...fields, ...newer, members: [], checks: [] })
   const repositories = { hot: catalogOn(store).listSets, dr: async () => [] }
-  await expect(findSet(repositories)).resolves.toMatchObject({ id: older.id, warnings: [{ message: expect.stringContaining(newer.id) }] })
+  await expect(findSet(repositories)).resolves.toMatchObject({
+    id: older.id,
+    warnings: [{ message: expect.stringContaining(newer.id) }],
+  })
   await expect(findSet(repositories, older.id)).resolves.toMatchObject({ id: older.id })
   await expect(findSet(repositories, newer.id)).rejects.toMatchObject({ code: 'SIGNATURE_INVALID' })
 })

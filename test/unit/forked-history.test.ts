@@ -1,4 +1,7 @@
-/** Tests which recovery points are outside the current history of their source, and how the rules that select recovery points treat them. */
+/**
+ * Tests which recovery points are outside the current history of their source, and how the rules that select recovery
+ * points treat them.
+ */
 import { describe, expect, it } from 'vitest'
 import { planDelta } from '../../src/core/points/delta-policy.ts'
 import { markForks } from '../../src/core/points/forked-history.ts'
@@ -19,20 +22,38 @@ const timeline = (number: number, ends?: Record<number, number>) => ({
   forks: ends && Object.entries(ends).map(([ancestor, end]) => ({ timeline: Number(ancestor), lsn: lsn(end) })),
 })
 const [FIRST, WEST, EAST] = [timeline(1, {}), timeline(2, { 1: 20 }), timeline(2, { 1: 25 })]
-const backup = (daysAgo: number, on: Omit<TimelinePosition, 'lsn'>, megabytes: number, more: Partial<PointSummary> = {}) =>
-  point(daysAgo, { position: { ...on, lsn: lsn(megabytes) }, ...more })
+const backup = (
+  daysAgo: number,
+  on: Omit<TimelinePosition, 'lsn'>,
+  megabytes: number,
+  more: Partial<PointSummary> = {},
+) => point(daysAgo, { position: { ...on, lsn: lsn(megabytes) }, ...more })
 const listStates = (...points: PointSummary[]) => markForks(points).map(({ fork }) => fork?.state ?? 'current')
-const sighting = (daysAgo: number, isArchived?: true) => ({ ...WEST, lsn: lsn(20), at: point(daysAgo).createdAt, isArchived })
+const sighting = (daysAgo: number, isArchived?: true) => ({
+  ...WEST,
+  lsn: lsn(20),
+  at: point(daysAgo).createdAt,
+  isArchived,
+})
 
 describe('markForks', () => {
   it('marks the backups after the fork, whether they are older or newer than the backup of the new timeline', () => {
-    const points = [backup(5, FIRST, 10), backup(4, FIRST, 20), backup(3, FIRST, 21), backup(2, WEST, 30), backup(1, FIRST, 22)]
+    const points = [
+      backup(5, FIRST, 10),
+      backup(4, FIRST, 20),
+      backup(3, FIRST, 21),
+      backup(2, WEST, 30),
+      backup(1, FIRST, 22),
+    ]
     expect(listStates(...points)).toEqual(['current', 'current', 'abandoned', 'current', 'abandoned'])
   })
 
   it('does not count the header of an empty WAL page as a write after the fork', () => {
     const promoted = { ...WEST, forks: [{ timeline: 1, lsn: '0/3000000' }] }
-    expect(listStates(point(2, { position: { ...FIRST, lsn: '0/3000028' } }), backup(1, promoted, 60))).toEqual(['current', 'current'])
+    expect(listStates(point(2, { position: { ...FIRST, lsn: '0/3000028' } }), backup(1, promoted, 60))).toEqual([
+      'current',
+      'current',
+    ])
   })
 
   it('marks nothing after a switchover and a failback', () => {
@@ -42,11 +63,17 @@ describe('markForks', () => {
 
   it('moves the mark if a restore in place is undone', () => {
     const points = [backup(3, FIRST, 22), backup(2, WEST, 30), backup(1, timeline(3, { 1: 25 }), 26)]
-    expect(markForks(markForks(points.slice(0, 2)), points).map(({ fork }) => fork?.state)).toEqual([undefined, 'abandoned'])
+    expect(markForks(markForks(points.slice(0, 2)), points).map(({ fork }) => fork?.state)).toEqual([
+      undefined,
+      'abandoned',
+    ])
   })
 
   it('uses the record of a restore in place before the new timeline has a backup', () => {
-    expect(listStates(backup(9, FIRST, 10, { sightings: [sighting(7)] }), backup(1, FIRST, 22))).toEqual(['current', 'abandoned'])
+    expect(listStates(backup(9, FIRST, 10, { sightings: [sighting(7)] }), backup(1, FIRST, 22))).toEqual([
+      'current',
+      'abandoned',
+    ])
   })
 
   it('uses a timeline in the archive, but only warns once that timeline has been silent for a day', () => {
@@ -57,7 +84,12 @@ describe('markForks', () => {
   it('warns about two timelines with the same number, until a later timeline continues one of them', () => {
     const points = [backup(4, FIRST, 10), backup(3, WEST, 30), backup(2, EAST, 35)]
     expect(listStates(...points)).toEqual(['current', 'undecided', 'undecided'])
-    expect(listStates(...points, backup(1, timeline(3, { 1: 20, 2: 40 }), 50))).toEqual(['current', 'current', 'abandoned', 'current'])
+    expect(listStates(...points, backup(1, timeline(3, { 1: 20, 2: 40 }), 50))).toEqual([
+      'current',
+      'current',
+      'abandoned',
+      'current',
+    ])
   })
 
   it('does not prefer the higher number of a server that chose its numbers on its own, while the other one is in use', () => {
@@ -84,7 +116,12 @@ describe('markForks', () => {
 
 describe('a recovery point on an abandoned timeline', () => {
   const more = { ...verified, indexKeyId: 'key' }
-  const points = markForks([backup(4, FIRST, 10, more), backup(3, WEST, 30, more), backup(2, FIRST, 21, more), backup(1, FIRST, 22, more)])
+  const points = markForks([
+    backup(4, FIRST, 10, more),
+    backup(3, WEST, 30, more),
+    backup(2, FIRST, 21, more),
+    backup(1, FIRST, 22, more),
+  ])
   const [, west, , east] = points as [PointSummary, PointSummary, PointSummary, PointSummary]
   const listKept = (all: PointSummary[], rules: RetentionRules) =>
     planRetention(all, rules, NOW, { healthy: true }).keep.map(({ id }) => id)
@@ -96,7 +133,9 @@ describe('a recovery point on an abandoned timeline', () => {
     })
     expect(choosePoint(points, 'orders', 'latest').id).toBe(west.id)
     expect(choosePoint([west, east], 'orders', 'random').id).toBe(west.id)
-    expect(warningsOf(choosePoint(points, 'orders', east.id))).toEqual([expect.stringContaining('abandoned timeline 1')])
+    expect(warningsOf(choosePoint(points, 'orders', east.id))).toEqual([
+      expect.stringContaining('abandoned timeline 1'),
+    ])
   })
 
   it('is not the default even if no other exists', () => {
@@ -107,7 +146,9 @@ describe('a recovery point on an abandoned timeline', () => {
 
   it('is not a base', () => {
     expect(selectIncrementalBase(points)).toBe(west)
-    expect(planDelta(points, { enabled: true, fullEvery: '7d', maxSize: '50%' }, 'key', NOW.getTime()).chain).toEqual([west])
+    expect(planDelta(points, { enabled: true, fullEvery: '7d', maxSize: '50%' }, 'key', NOW.getTime()).chain).toEqual([
+      west,
+    ])
   })
 
   it('does not make the source fresh', () => {
@@ -122,14 +163,18 @@ describe('a recovery point on an abandoned timeline', () => {
     expect(findReplicaLagStart(points, points, undefined)).toBeUndefined()
   })
 
-  it.each([NONE, { keepLast: 2 }, { daily: 3 }, { pitrWindow: '12h' }])('displaces nothing and expires no sooner with %o', (rules) => {
-    const unmarked = points.map((marked) => ({ ...marked, fork: undefined }))
-    const expected = new Set([...listKept(unmarked, rules), ...listKept(points.slice(0, 2), rules)])
-    expect(new Set(listKept(points, rules))).toEqual(expected)
-  })
+  it.each([NONE, { keepLast: 2 }, { daily: 3 }, { pitrWindow: '12h' }])(
+    'displaces nothing and expires no sooner with %o',
+    (rules) => {
+      const unmarked = points.map((marked) => ({ ...marked, fork: undefined }))
+      const expected = new Set([...listKept(unmarked, rules), ...listKept(points.slice(0, 2), rules)])
+      expect(new Set(listKept(points, rules))).toEqual(expected)
+    },
+  )
 
   it('keeps the newest backup of each possible history for 30 days', () => {
-    const countKept = (daysAgo: number) => listKept(markForks([backup(daysAgo, WEST, 30), backup(1, EAST, 35)]), NONE).length
+    const countKept = (daysAgo: number) =>
+      listKept(markForks([backup(daysAgo, WEST, 30), backup(1, EAST, 35)]), NONE).length
     expect([countKept(29), countKept(31)]).toEqual([2, 1])
   })
 })

@@ -1,4 +1,6 @@
-/** Simulates a month with the configuration of `init --frequent`, through the real delta, retention and health rules. */
+/**
+ * Simulates a month with the configuration of `init --frequent`, through the real delta, retention and health rules.
+ */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -36,7 +38,11 @@ const beforeVerifications: { at: number; points: PointSummary[] }[] = []
 
 function addBackup(earlier: PointSummary[], at: number): PointSummary[] {
   const { chain, number = 0 } = planDelta(earlier, settings.deltas, 'key', at)
-  const delta = { parents: chain?.map(({ id }) => id), deltaNumber: number, indexKeyId: willBeBase(number) ? 'key' : undefined }
+  const delta = {
+    parents: chain?.map(({ id }) => id),
+    deltaNumber: number,
+    indexKeyId: willBeBase(number) ? 'key' : undefined,
+  }
   const content = chain ? delta : { indexKeyId: 'key', storedBytes: 100 }
   const id = formatPointId(new Date(at), 'scheduled')
   return [point(0, { id, createdAt: iso(at), completedAt: iso(at), isScheduled: true, ...content }), ...earlier]
@@ -54,7 +60,15 @@ function prune(all: PointSummary[], at: number): PointSummary[] {
 
 function assess(all: PointSummary[], now: number) {
   const { driver, freshness } = settings
-  const facts = buildSourceFacts('orders', { driver, freshness, settings, points: all, runs: [], restoreSeconds: 600, now })
+  const facts = buildSourceFacts('orders', {
+    driver,
+    freshness,
+    settings,
+    points: all,
+    runs: [],
+    restoreSeconds: 600,
+    now,
+  })
   return assessHealth({ ...emptyObservations(), at: iso(now), sources: [facts] })
 }
 const listProblems = (all: PointSummary[], now: number) => assess(all, now).reasons.map(({ code }) => code)
@@ -103,7 +117,9 @@ describe('after a month of backups every 15 minutes', () => {
 
   it('the status shows the newest backup and the newest verified one', () => {
     const { sources } = assess(points, END)
-    expect(formatSourceTable(sources, END)[1]).toMatch(/recoverable .* 20260401_120000_scheduled +0 s +20260401_033000_scheduled \(8 h\)/)
+    expect(formatSourceTable(sources, END)[1]).toMatch(
+      /recoverable .* 20260401_120000_scheduled +0 s +20260401_033000_scheduled \(8 h\)/,
+    )
     expect(sources.flatMap((source) => listSourceFigures(source, END).slice(0, 2))).toEqual([
       ['Newest backup', expect.stringContaining('2026-04-01T12:00')],
       ['Verified up to', expect.stringContaining('2026-04-01T03:30')],
@@ -124,13 +140,17 @@ describe('after a month of backups every 15 minutes', () => {
     expect(listProblems(addBackup(points, late), late)).toEqual(['verificationStale'])
     let later = points
     for (let at = END + DAY; at < END + 40 * DAY; at += DAY) later = prune(addBackup(later, at), at)
-    expect(later.map(({ id }) => id)).toEqual(expect.arrayContaining(['20260401_033000_scheduled', '20260329_033000_scheduled']))
+    expect(later.map(({ id }) => id)).toEqual(
+      expect.arrayContaining(['20260401_033000_scheduled', '20260329_033000_scheduled']),
+    )
   })
 
   it('a failed verification counts until another one passes, despite newer backups', () => {
     const at = END + 15 * MINUTE
     const later = addBackup(verifyNewest(points, END, false), at)
-    expect(assess(later, at).reasons).toMatchObject([{ code: 'verificationFailed', remedy: { input: { verify: 'full' } } }])
+    expect(assess(later, at).reasons).toMatchObject([
+      { code: 'verificationFailed', remedy: { input: { verify: 'full' } } },
+    ])
     expect(listProblems(verifyNewest(later, at), at)).toEqual([])
   })
 })

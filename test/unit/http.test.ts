@@ -19,7 +19,10 @@ afterAll(() => server.close().closeAllConnections())
 
 it('follows a redirect only on request', async () => {
   expect(await requestText(`http://${host}/moved`, {})).toMatchObject({ status: 302, ok: false })
-  expect(await requestText(`http://${host}/moved`, { followRedirects: true })).toMatchObject({ status: 200, text: 'anonymous' })
+  expect(await requestText(`http://${host}/moved`, { followRedirects: true })).toMatchObject({
+    status: 200,
+    text: 'anonymous',
+  })
 })
 
 it('sends the credentials of a URL as basic authentication', async () => {
@@ -27,13 +30,17 @@ it('sends the credentials of a URL as basic authentication', async () => {
 })
 
 it('names only the origin of the URL in a connection error', async () => {
-  const error = await requestText(`http://user:secret@${host}/broken/secret?secret`, {}).catch((thrown: unknown) => thrown)
+  const error = await requestText(`http://user:secret@${host}/broken/secret?secret`, {}).catch(
+    (thrown: unknown) => thrown,
+  )
   expect(error).toMatchObject({ code: 'SOURCE_UNREACHABLE', retryable: true, object: `http://${host}` })
   expect(String(error)).not.toContain('secret')
 })
 
 it('fails with the name of the setting if the server stops sending', async () => {
-  await expect(requestText(`http://${host}/endless`, { idleMs: 100, timeoutKey: 'timeouts.idle' })).rejects.toMatchObject({
+  await expect(
+    requestText(`http://${host}/endless`, { idleMs: 100, timeoutKey: 'timeouts.idle' }),
+  ).rejects.toMatchObject({
     message: expect.stringContaining('did not answer within 0.1 s'),
     next: expect.stringContaining('timeouts.idle'),
   })

@@ -27,7 +27,11 @@ function activities(
     cap,
     stanza,
     known,
-  }: { cap?: number; stanza?: string; known?: (origins: ReadonlySet<string>, own: ReadonlySet<string> | undefined) => unknown } = {},
+  }: {
+    cap?: number
+    stanza?: string
+    known?: (origins: ReadonlySet<string>, own: ReadonlySet<string> | undefined) => unknown
+  } = {},
 ) {
   const store = createMemoryStore()
   const driver: Partial<Source> = {
@@ -47,8 +51,16 @@ function activities(
   const services = {
     config: {
       sources: {
-        orders: { driver: driver.kind, repository: 'hot', ...(stanza !== undefined && { driver: 'postgres-physical', stanza }) },
-        users: { driver: driver.kind, repository: 'hot', ...(stanza !== undefined && { driver: 'postgres-physical', stanza }) },
+        orders: {
+          driver: driver.kind,
+          repository: 'hot',
+          ...(stanza !== undefined && { driver: 'postgres-physical', stanza }),
+        },
+        users: {
+          driver: driver.kind,
+          repository: 'hot',
+          ...(stanza !== undefined && { driver: 'postgres-physical', stanza }),
+        },
       },
       repositories: { hot: cap === undefined ? {} : { limit: { max: `${cap}MB` } } },
       encryption: { recipients: [] },
@@ -66,8 +78,14 @@ const input = { source: 'orders', from: ['/srv/dumps'] }
 it('neither scans nor imports a path outside access.importDirs', async () => {
   const { findBackups, importBackup } = activities({ backups: many(1) })
   const refusal = { code: 'PERMISSION_DENIED', next: expect.stringContaining('access.importDirs') }
-  await expect(inActivity(() => findBackups({ ...input, from: [...input.from, '/srv/other'] }))).rejects.toMatchObject(refusal)
-  const request = { source: 'orders', id: '20250101_000000_imported', backup: { ...backup(1), from: '/srv/dumps/../1.dump' } }
+  await expect(inActivity(() => findBackups({ ...input, from: [...input.from, '/srv/other'] }))).rejects.toMatchObject(
+    refusal,
+  )
+  const request = {
+    source: 'orders',
+    id: '20250101_000000_imported',
+    backup: { ...backup(1), from: '/srv/dumps/../1.dump' },
+  }
   await expect(inActivity(() => importBackup(request))).rejects.toMatchObject(refusal)
 })
 
@@ -90,7 +108,10 @@ describe('findBackups', () => {
   it('passes the origins of already imported backups to the driver', async () => {
     const told: string[] = []
     const { findBackups, store } = activities({}, { known: (origins) => told.push(...origins) })
-    await addPoint(store, '20250101_000000_imported', { tags: ['imported'], imported: { from: '/var/backups/1.dump', origin: 'digest 1' } })
+    await addPoint(store, '20250101_000000_imported', {
+      tags: ['imported'],
+      imported: { from: '/var/backups/1.dump', origin: 'digest 1' },
+    })
     await addPoint(store, '20250102_000000_manual')
     await inActivity(() => findBackups(input))
     expect(told).toEqual(['digest 1'])
@@ -98,7 +119,10 @@ describe('findBackups', () => {
 
   it('passes two label sets to the driver: all labels of the stanza, and the labels of this source', async () => {
     const told: string[][] = []
-    const { findBackups, store } = activities({}, { stanza: 'main', known: (...sets) => told.push(...sets.map((set) => [...(set ?? [])])) })
+    const { findBackups, store } = activities(
+      {},
+      { stanza: 'main', known: (...sets) => told.push(...sets.map((set) => [...(set ?? [])])) },
+    )
     const rest = { engine: 'pgbackrest' as const, stanza: 'main', repoPath: '/', walStart: '', walStop: '' }
     const reference = (label: string) => ({
       reference: { ...rest, label, dependsOn: [], type: 'full' as const, manifestDigest: '0'.repeat(64) },
@@ -111,7 +135,10 @@ describe('findBackups', () => {
 
   it('rejects a driver that does not support import', async () => {
     const { findBackups } = activities(undefined)
-    await expect(inActivity(() => findBackups(input))).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'orders' })
+    await expect(inActivity(() => findBackups(input))).rejects.toMatchObject({
+      code: 'INPUT_INVALID',
+      object: 'orders',
+    })
   })
 })
 

@@ -1,4 +1,6 @@
-/** Tests key rotation and key checks for recovery points that exist only as replicas or are in an archive storage class. */
+/**
+ * Tests key rotation and key checks for recovery points that exist only as replicas or are in an archive storage class.
+ */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -24,7 +26,11 @@ let next: Identity
 let third: Identity
 beforeAll(async () => {
   dir = await mkdtemp(join(tmpdir(), 'holdfast-keys-of-copies-'))
-  ;[old, next, third] = [await makeIdentity(dir, 'old'), await makeIdentity(dir, 'next'), await makeIdentity(dir, 'third')]
+  ;[old, next, third] = [
+    await makeIdentity(dir, 'old'),
+    await makeIdentity(dir, 'next'),
+    await makeIdentity(dir, 'third'),
+  ]
 })
 afterAll(() => rm(dir, { recursive: true, force: true }))
 
@@ -65,9 +71,21 @@ function archiving(store: Store): Store {
 async function take(id: string, ...repositories: ('hot' | 'dr')[]): Promise<void> {
   for (const repository of repositories) {
     const store = stores[repository]
-    const sink = createArtifactSink({ store, prefix: dataPrefix('orders', id), attempt: 1, recipients: [old.recipient] })
-    const artifact = await sink.storeBytes({ part: 'database', role: 'database', required: true, bytes: Buffer.from(`of ${id}`) })
-    await catalogOn(store).publishManifest(manifestOf('orders', id, [artifact], { encryption: { recipients: [old.recipient] } }))
+    const sink = createArtifactSink({
+      store,
+      prefix: dataPrefix('orders', id),
+      attempt: 1,
+      recipients: [old.recipient],
+    })
+    const artifact = await sink.storeBytes({
+      part: 'database',
+      role: 'database',
+      required: true,
+      bytes: Buffer.from(`of ${id}`),
+    })
+    await catalogOn(store).publishManifest(
+      manifestOf('orders', id, [artifact], { encryption: { recipients: [old.recipient] } }),
+    )
   }
 }
 
@@ -82,23 +100,35 @@ sources: { orders: { driver: files, root: /srv, repository: hot, replicas: [dr] 
     'holdfast.yaml',
   )
   const of = (repository: string) => stores[repository as 'hot' | 'dr']
-  const services = { config, store: async (name: string) => of(name), catalog: async (name: string) => catalogOn(of(name)) }
+  const services = {
+    config,
+    store: async (name: string) => of(name),
+    catalog: async (name: string) => catalogOn(of(name)),
+  }
   const keys = createKeyActivities(services as unknown as Services)
   const moves = createStorageClassActivities(services as unknown as Services)
   return {
-    rotate: (dryRun = false, retrieve = false) => inActivity(() => keys.rotateKeys({ source: 'orders', dryRun, retrieve })),
+    rotate: (dryRun = false, retrieve = false) =>
+      inActivity(() => keys.rotateKeys({ source: 'orders', dryRun, retrieve })),
     move: (id: string, storageClass: StorageClass) =>
       inActivity(() => moves.movePoints({ source: 'orders', repository: 'dr', transitions: [{ id, storageClass }] })),
     check: () => inActivity(() => keys.checkKeys({ source: 'orders' })),
   }
 }
-const notesIn = async (repository: 'hot' | 'dr', id: string) => (await catalogOn(stores[repository]).listKeyRotations('orders', id)).length
+const notesIn = async (repository: 'hot' | 'dr', id: string) =>
+  (await catalogOn(stores[repository]).listKeyRotations('orders', id)).length
 
 describe('a recovery point that exists only as a replica', () => {
   it('has its key rotated in the replica repository, and other recovery points only in the primary repository', async () => {
     await take(OLD, 'dr')
     await take(YOUNG, 'hot', 'dr')
-    const expected = { points: 2, rotated: 2, ids: [YOUNG, OLD], problems: [], formerRecipients: { [old.recipient]: 2 } }
+    const expected = {
+      points: 2,
+      rotated: 2,
+      ids: [YOUNG, OLD],
+      problems: [],
+      formerRecipients: { [old.recipient]: 2 },
+    }
     expect(await worker(next, old).rotate(true)).toMatchObject(expected)
     expect(await worker(next, old).rotate()).toMatchObject(expected)
     expect([await notesIn('dr', OLD), await notesIn('hot', YOUNG), await notesIn('dr', YOUNG)]).toEqual([1, 1, 0])
@@ -109,7 +139,13 @@ describe('a recovery point that exists only as a replica', () => {
     await take(OLD, 'dr')
     await take(YOUNG, 'hot')
     const replicas = [{ repository: 'dr', point: OLD, part: 'database', extent: 'whole' }]
-    expect(await worker(old, old).check()).toEqual({ source: 'orders', point: YOUNG, part: 'database', extent: 'whole', replicas })
+    expect(await worker(old, old).check()).toEqual({
+      source: 'orders',
+      point: YOUNG,
+      part: 'database',
+      extent: 'whole',
+      replicas,
+    })
     await worker(next, old).rotate()
     expect(await worker(next, next).check()).toMatchObject({ point: YOUNG, replicas })
     await take(MIDDLE, 'dr')
@@ -134,7 +170,11 @@ describe('a recovery point in an archive class', () => {
     ])
     expect(report.problems[0]?.message).toContain('holdfast keys rotate orders --retrieve')
     const asked = await worker(next, old).rotate(false, true)
-    expect(asked).toMatchObject({ rotated: 0, problems: [], toRetrieve: [{ id: OLD, repository: 'dr', archived: 'GLACIER' }] })
+    expect(asked).toMatchObject({
+      rotated: 0,
+      problems: [],
+      toRetrieve: [{ id: OLD, repository: 'dr', archived: 'GLACIER' }],
+    })
     archived.clear()
     expect(await worker(next, old).rotate()).toMatchObject({ rotated: 1, ids: [OLD], problems: [] })
   })
@@ -162,10 +202,9 @@ describe('a recovery point in an archive class', () => {
     }
     expect(archived).toEqual(new Set([MIDDLE]))
     expect(await rotate()).toMatchObject({ points: 2, rotated: 2, problems: [] })
-    expect((await catalogOn(stores.dr).listKeyRotations('orders', MIDDLE)).map(({ recipients }) => recipients)).toEqual([
-      [old.recipient],
-      [next.recipient],
-    ])
+    expect((await catalogOn(stores.dr).listKeyRotations('orders', MIDDLE)).map(({ recipients }) => recipients)).toEqual(
+      [[old.recipient], [next.recipient]],
+    )
     archived.clear()
     expect(await worker(next, next).check()).toMatchObject({ replicas: [{ point: OLD }] })
     await catalogOn(stores.dr).deletePoint('orders', OLD)
@@ -176,7 +215,9 @@ describe('a recovery point in an archive class', () => {
     await take(OLD, 'dr')
     await take(MIDDLE, 'dr')
     archived.add(OLD)
-    expect(await worker(old, old).check()).toMatchObject({ replicas: [{ repository: 'dr', point: MIDDLE, archived: 1 }] })
+    expect(await worker(old, old).check()).toMatchObject({
+      replicas: [{ repository: 'dr', point: MIDDLE, archived: 1 }],
+    })
     archived.add(MIDDLE)
     expect(await worker(old, old).check()).toEqual({ source: 'orders', replicas: [{ repository: 'dr', archived: 2 }] })
   })

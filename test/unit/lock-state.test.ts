@@ -19,7 +19,15 @@ const createRequest = (runId: string, operation: OperationKind, options: Partial
 const requests = fc
   .array(
     fc.record({
-      operation: fc.constantFrom<OperationKind>('failover', 'failover', 'restore', 'migrate', 'drill', 'backup', 'retention'),
+      operation: fc.constantFrom<OperationKind>(
+        'failover',
+        'failover',
+        'restore',
+        'migrate',
+        'drill',
+        'backup',
+        'retention',
+      ),
       wait: fc.boolean(),
       isHostLost: fc.boolean(),
       yieldsToRestore: fc.constantFrom(true as const, undefined),
@@ -80,13 +88,16 @@ test('answers or queues each request exactly once, also if it is repeated', () =
     const pending = new Set(listWaiting(before))
     if (event.type === 'acquire') pending.add(event.run.runId)
     if (event.type === 'release') pending.delete(event.run.runId)
-    expect([...listWaiting(state), ...listAnswered(messages, true), ...listAnswered(messages, false)].sort()).toEqual([...pending].sort())
+    expect([...listWaiting(state), ...listAnswered(messages, true), ...listAnswered(messages, false)].sort()).toEqual(
+      [...pending].sort(),
+    )
   })
 })
 
 test('never refuses a request that may wait, and never queues another request behind a second run', () => {
   checkTransitions(({ state: { holder, waiting }, messages }) => {
-    for (const message of messages) if ('answer' in message && !message.answer.granted) expect(message.to).toMatchObject({ wait: false })
+    for (const message of messages)
+      if ('answer' in message && !message.answer.granted) expect(message.to).toMatchObject({ wait: false })
     expect(waiting.slice(1).filter(({ wait }) => !wait)).toEqual([])
     if (waiting[0]?.wait === false) expect(holder?.preemptedAt).toBeDefined()
   })
@@ -95,14 +106,20 @@ test('never refuses a request that may wait, and never queues another request be
 test('serves requests by priority, and then in order of arrival', () => {
   checkTransitions(({ before, state }) => {
     const rank = ({ runId }: LockRequest) => [...listWaiting(before), runId].indexOf(runId)
-    const line = state.holder && state.holder.runId !== before.holder?.runId ? [state.holder, ...state.waiting] : state.waiting
+    const line =
+      state.holder && state.holder.runId !== before.holder?.runId ? [state.holder, ...state.waiting] : state.waiting
     expect(line).toEqual(line.toSorted((a, b) => b.priority - a.priority || rank(a) - rank(b)))
   })
 })
 
 test('takes the lock by force only for a failover or a restore, after the grace period, and never from a drill', () => {
   checkTransitions(({ before: { holder }, event, state, now }) => {
-    if (!holder || holder.runId === state.holder?.runId || (event.type === 'release' && event.run.runId === holder.runId)) return
+    if (
+      !holder ||
+      holder.runId === state.holder?.runId ||
+      (event.type === 'release' && event.run.runId === holder.runId)
+    )
+      return
     expect(holder.operation).not.toBe('drill')
     expect(holder.yieldsToRestore ? ['failover', 'restore'] : ['failover']).toContain(state.holder?.operation)
     expect(state.holder?.priority).toBeGreaterThan(holder.priority)

@@ -7,7 +7,10 @@ import { expect, it, onTestFinished } from 'vitest'
 import { findDeadLinks } from '../../scripts/markdown-links.ts'
 
 const ROOT = join(import.meta.dirname, '../..')
-const files = execFileSync('git', ['ls-files', '--cached', '--others', '--exclude-standard', '*.md'], { cwd: ROOT, encoding: 'utf8' })
+const files = execFileSync('git', ['ls-files', '--cached', '--others', '--exclude-standard', '*.md'], {
+  cwd: ROOT,
+  encoding: 'utf8',
+})
   .trim()
   .split('\n')
 
@@ -16,7 +19,9 @@ it('recognizes missing files and anchors, and ignores code and absolute URLs', (
   onTestFinished(() => rmSync(dir, { recursive: true }))
   const page = join(dir, 'page.md')
   const dead = ['other.md', '#comment', 'page.md#1-run-pg_dump-2']
-  const links = [...dead, '#1-run-pg_dump', 'page.md#1-run-pg_dump-1', 'https://example.com/a.md'].map((link) => `[\`a\`](${link})`)
+  const links = [...dead, '#1-run-pg_dump', 'page.md#1-run-pg_dump-1', 'https://example.com/a.md'].map(
+    (link) => `[\`a\`](${link})`,
+  )
   const code = ['`[a](span.md)`', '```sh', '# comment', '[a](block.md)', '```']
   writeFileSync(page, ['# 1. Run `pg_dump`', '## 1. Run `pg_dump`', ...code, ...links].join('\n'))
   expect(findDeadLinks([page])).toEqual(dead.map((link) => `${page}: ${link}`))

@@ -12,11 +12,17 @@ test('takes the objectives of the scenario, and the remaining ones from the sour
   expect(resolveObjectives(config, own)).toEqual({ rtoSeconds: 14_400, rpoSeconds: 900 })
   expect(resolveObjectives(config, own, 'server')).toEqual({ scenario: 'server', rtoSeconds: 300, rpoSeconds: 0 })
   expect(resolveObjectives(config, own, 'region')).toEqual({ scenario: 'region', rtoSeconds: 3600, rpoSeconds: 900 })
-  expect(() => resolveObjectives(config, own, 'flood')).toThrow('There is no scenario "flood"; the configuration has server, region')
+  expect(() => resolveObjectives(config, own, 'flood')).toThrow(
+    'There is no scenario "flood"; the configuration has server, region',
+  )
 })
 
 test('meets an objective up to its limit, and misses an RPO of zero with any loss', () => {
-  const measurement = measureRecovery(resolveObjectives(config, own, 'server'), time, { seconds: 0.4, rows: 3, basis: 'a writer' })
+  const measurement = measureRecovery(resolveObjectives(config, own, 'server'), time, {
+    seconds: 0.4,
+    rows: 3,
+    basis: 'a writer',
+  })
   expect(formatMeasurement(measurement)).toEqual([
     'Recovery time: 5 min, including 4 min of waiting for people; within the objective of 5 min (scenario server)',
     'Data loss: 0.4 s of writes, 3 rows; OVER the objective of 0 s (scenario server)',
@@ -24,10 +30,22 @@ test('meets an objective up to its limit, and misses an RPO of zero with any los
 })
 
 test('does not round a missed objective to the objective', () => {
-  const measurement = measureRecovery({ rtoSeconds: 300, rpoSeconds: 0 }, { ...time, seconds: 304 }, { seconds: 0.02, basis: '' })
+  const measurement = measureRecovery(
+    { rtoSeconds: 300, rpoSeconds: 0 },
+    { ...time, seconds: 304 },
+    { seconds: 0.02, basis: '' },
+  )
   expect(
-    listDrillProblems({ summary: '', checks: [], skipped: [], recoveries: [{ kind: 'switch', name: 'failover', measurement }] }),
-  ).toEqual(['failover: the recovery time of 5 min 4 s misses the RTO of 5 min', 'failover: the data loss of 0.02 s misses the RPO of 0 s'])
+    listDrillProblems({
+      summary: '',
+      checks: [],
+      skipped: [],
+      recoveries: [{ kind: 'switch', name: 'failover', measurement }],
+    }),
+  ).toEqual([
+    'failover: the recovery time of 5 min 4 s misses the RTO of 5 min',
+    'failover: the data loss of 0.02 s misses the RPO of 0 s',
+  ])
   expect(formatMeasurement(measurement).join()).toMatch(/5 min 4 s.*0\.02 s/)
 })
 
@@ -40,7 +58,11 @@ test('shows a value that was not measured neither as zero nor as met', () => {
 })
 
 test('a missed or unmeasured loss of one source decides for the set', () => {
-  const [large, unknown, missed] = [{ seconds: 900, met: true, basis: '' }, { basis: '' }, { seconds: 5, met: false, basis: '' }]
+  const [large, unknown, missed] = [
+    { seconds: 900, met: true, basis: '' },
+    { basis: '' },
+    { seconds: 5, met: false, basis: '' },
+  ]
   expect(selectWorstLoss([large, unknown, missed])).toBe(missed)
   expect(selectWorstLoss([large, unknown])).toBe(unknown)
   expect(selectWorstLoss([{ seconds: 1, basis: '' }, large])).toBe(large)

@@ -47,12 +47,19 @@ describe('a migration', () => {
       config: { sources: { orders: { driver: 'command', migrations: { good: { run: ['true'] } } } } },
       driver: async () => ({ kind: 'demo' }),
     } as unknown as Services)
-    await expect(none.planMigration(migration('good'))).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'orders' })
+    await expect(none.planMigration(migration('good'))).rejects.toMatchObject({
+      code: 'INPUT_INVALID',
+      object: 'orders',
+    })
   })
 
   it('is rejected for the persistence database of the Temporal server that runs it', async () => {
     const own = createMigrateActivities({
-      config: { sources: { orders: { driver: 'postgres-logical', temporalPersistence: true, migrations: { good: { run: ['true'] } } } } },
+      config: {
+        sources: {
+          orders: { driver: 'postgres-logical', temporalPersistence: true, migrations: { good: { run: ['true'] } } },
+        },
+      },
       driver: async () => ({ kind: 'demo', inPlace: { fingerprint: async () => 'it' } }),
     } as unknown as Services)
     await expect(own.planMigration(migration('good'))).rejects.toMatchObject({
@@ -66,7 +73,9 @@ describe('a migration', () => {
     expect(await inActivity(() => activities().runMigration(migration('good')))).toEqual({ output: 'to 3' })
     expect(await readFile(join(dir, 'ran'), 'utf8')).toBe('to 3\n')
     await inActivity(() => activities().checkMigration(migration('good')))
-    await expect(inActivity(() => activities().checkMigration(migration('good', 4)))).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
+    await expect(inActivity(() => activities().checkMigration(migration('good', 4)))).rejects.toMatchObject({
+      code: 'PROCESS_FAILED',
+    })
   })
 
   it('reports the stderr of its command on failure', async () => {

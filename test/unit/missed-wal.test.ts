@@ -6,11 +6,22 @@ import { segmentName, type WalArchiveListing } from '../../src/core/wal/lsns.ts'
 
 const wal = (timeline: number, number: number) => segmentName({ timeline, number }, 2 ** 24)
 const at = (minute: number) => new Date(minute * 60_000).toISOString()
-const on = (timeline: number, ...numbers: number[]) => numbers.map((number) => ({ wal: wal(timeline, number), storedAt: at(number) }))
+const on = (timeline: number, ...numbers: number[]) =>
+  numbers.map((number) => ({ wal: wal(timeline, number), storedAt: at(number) }))
 const FORK_IN_5 = { 2: [{ timeline: 1, lsn: '0/5000100' }] }
-const listing = (segments: WalArchiveListing['segments'], histories = {}) => ({ segmentBytes: 2 ** 24, segments, histories })
+const listing = (segments: WalArchiveListing['segments'], histories = {}) => ({
+  segmentBytes: 2 ** 24,
+  segments,
+  histories,
+})
 const backupIn = (number: number) =>
-  ({ label: `b${number}`, timeline: 1, walStart: wal(1, number), walStop: wal(1, number), lsnStop: `0/${number}000100` }) as PitrBase
+  ({
+    label: `b${number}`,
+    timeline: 1,
+    walStart: wal(1, number),
+    walStop: wal(1, number),
+    lsnStop: `0/${number}000100`,
+  }) as PitrBase
 
 test('lists the WAL since the oldest backup, except pruned segments and segments that are still being archived', () => {
   const own = { archive: listing(on(1, 2, 4, 5, 8)), backups: [backupIn(2), backupIn(4)] }

@@ -1,6 +1,6 @@
 /**
- * Tests the `pitrWindow` guarantee over random histories of backups, verifications, timeline switches and lost WAL, with pruning every
- * minute.
+ * Tests the `pitrWindow` guarantee over random histories of backups, verifications, timeline switches and lost WAL,
+ * with pruning every minute.
  */
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
@@ -37,7 +37,8 @@ class Cluster {
 
   write(lost: boolean): void {
     this.minute += 1
-    if (!lost) this.archive.segments.push({ wal: wal(this.timeline, this.segment), storedAt: at(this.minute).toISOString() })
+    if (!lost)
+      this.archive.segments.push({ wal: wal(this.timeline, this.segment), storedAt: at(this.minute).toISOString() })
     this.segment += 1
   }
 
@@ -60,14 +61,26 @@ class Cluster {
         lsnStop: lsn(this.segment),
         stoppedAt: time.toISOString(),
       },
-      summary: point(0, { id, kind: type, createdAt: time.toISOString(), completedAt: time.toISOString(), label: id, parents: needs }),
+      summary: point(0, {
+        id,
+        kind: type,
+        createdAt: time.toISOString(),
+        completedAt: time.toISOString(),
+        label: id,
+        parents: needs,
+      }),
     })
     this.write(false)
   }
 
   verify(pick: number, ok: boolean): void {
     const one = this.taken[pick % Math.max(1, this.taken.length)]
-    if (one) one.summary = { ...one.summary, verified: ok, verification: { depth: 'full', at: at(this.minute).toISOString(), ok } }
+    if (one)
+      one.summary = {
+        ...one.summary,
+        verified: ok,
+        verification: { depth: 'full', at: at(this.minute).toISOString(), ok },
+      }
   }
 
   /** Simulates a restore in place to `back` minutes ago. */
@@ -82,11 +95,14 @@ class Cluster {
 
   summaries = () => this.taken.map(({ summary }) => summary)
   backups = () =>
-    this.taken.map(({ backup, summary }) => ({ ...backup, base: describeVerificationFailure(summary, this.summaries()) === undefined }))
+    this.taken.map(({ backup, summary }) => ({
+      ...backup,
+      base: describeVerificationFailure(summary, this.summaries()) === undefined,
+    }))
 
   /**
-   * Prunes in the same order as retention: recovery points, WAL before the oldest backup, then WAL before the window. A dry run does not
-   * ask the archive which base backups it needs.
+   * Prunes in the same order as retention: recovery points, WAL before the oldest backup, then WAL before the window. A
+   * dry run does not ask the archive which base backups it needs.
    */
   prune(keepLast: number, asksArchive: boolean): number {
     const now = at(this.minute)
@@ -111,7 +127,9 @@ class Cluster {
   /** Lists sample times in the window, per timeline, that are reachable from a backup without a failed verification. */
   reachable(): string[] {
     const bases = this.backups().filter(({ base }) => base)
-    const moments = Array.from({ length: WINDOW_MINUTES / 3 }, (_, index) => at(this.minute - index * 3 - 0.2).toISOString())
+    const moments = Array.from({ length: WINDOW_MINUTES / 3 }, (_, index) =>
+      at(this.minute - index * 3 - 0.2).toISOString(),
+    )
     const leads = (time: string, timeline: number) => {
       try {
         return choosePitrBase(bases, { time, timeline }, this.archive) !== undefined
@@ -125,10 +143,24 @@ class Cluster {
   }
 }
 
-const EVENTFUL = ['write', 'write', 'full', 'full', 'incremental', 'passed', 'passed', 'failed', 'recover', 'lose'] as const
+const EVENTFUL = [
+  'write',
+  'write',
+  'full',
+  'full',
+  'incremental',
+  'passed',
+  'passed',
+  'failed',
+  'recover',
+  'lose',
+] as const
 const QUIET = EVENTFUL.filter((act) => act !== 'recover' && act !== 'lose')
 
-/** The window's base backup fails verification after older WAL was pruned, so an older backup no longer reaches the window. */
+/**
+ * The window's base backup fails verification after older WAL was pruned, so an older backup no longer reaches the
+ * window.
+ */
 const BASE_FAILS_AFTER_PRUNING =
   `full write full ${'write '.repeat(7)}full passed:1 passed incremental write failed:5 full passed full write`
     .split(' ')
@@ -138,7 +170,10 @@ it.each([
   ['also with gaps in the WAL and timeline switches', EVENTFUL, true],
   ['without consulting the archive if the WAL has no gaps', QUIET, false],
 ] as const)('pruning keeps every recoverable time within pitrWindow recoverable, %s', (_, acts, asksArchive) => {
-  const history = fc.array(fc.record({ act: fc.constantFrom(...acts), pick: fc.nat(9) }), { minLength: 10, maxLength: 40 })
+  const history = fc.array(fc.record({ act: fc.constantFrom(...acts), pick: fc.nat(9) }), {
+    minLength: 10,
+    maxLength: 40,
+  })
   let deleted = 0
   fc.assert(
     fc.property(history, fc.integer({ min: 1, max: 3 }), (steps, keepLast) => {

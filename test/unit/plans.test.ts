@@ -1,4 +1,7 @@
-/** Tests that the commands, options, configuration keys, error codes and tests that the plans in examples/ refer to exist. */
+/**
+ * Tests that the commands, options, configuration keys, error codes and tests that the plans in examples/ refer to
+ * exist.
+ */
 import { existsSync, readdirSync, readFileSync } from 'node:fs'
 import { describe, expect, it } from 'vitest'
 import { createProgram } from '../../src/cli/program.ts'
@@ -12,7 +15,11 @@ const read = (path: string) => readFileSync(at(path), 'utf8')
 const pages = readdirSync(at('examples'))
   .filter((name) => name !== 'README.md')
   .map((name) => `${name}/README.md`)
-const { command: program } = createProgram({ serve: async () => {}, up: async () => {}, openServices: () => ({}) as never })
+const { command: program } = createProgram({
+  serve: async () => {},
+  up: async () => {},
+  openServices: () => ({}) as never,
+})
 
 /** Matches one test reference in the third column. References are separated by "; ". */
 const TEST = /(?:; )?`(test\/[^`]+)` "([^"]+)"/g
@@ -36,10 +43,13 @@ function rowsOf(page: string): Row[] {
 }
 /** Returns the code spans. Lines are parsed separately, so that an unclosed backtick affects only its own line. */
 const spansOf = (text: string): string[] =>
-  text.split('\n').flatMap((line) => [...line.matchAll(/`([^`]+)`/g)].map(([, span]) => (span ?? '').replaceAll('\\|', '|')))
+  text
+    .split('\n')
+    .flatMap((line) => [...line.matchAll(/`([^`]+)`/g)].map(([, span]) => (span ?? '').replaceAll('\\|', '|')))
 
 /** Matches only a complete quoted title, because a fragment could match unrelated tests. */
-const titled = (source: string, name: string): boolean => ["'", '`', '"'].some((quote) => source.includes(`${quote}${name}${quote}`))
+const titled = (source: string, name: string): boolean =>
+  ["'", '`', '"'].some((quote) => source.includes(`${quote}${name}${quote}`))
 
 /** Returns the reason why the CLI would reject the command line, or undefined if it is valid. */
 function findCommandError(line: string): string | undefined {
@@ -53,7 +63,8 @@ function findCommandError(line: string): string | undefined {
     const option = options.find(({ long, short }) => word === long || word === short)
     if (!option) return `no option ${word} of ${verb}`
     const value = words[index + 1]
-    if (option.argChoices && value && !/[<…]/.test(value) && !option.argChoices.includes(value)) return `${word} takes no ${value}`
+    if (option.argChoices && value && !/[<…]/.test(value) && !option.argChoices.includes(value))
+      return `${word} takes no ${value}`
   }
   return undefined
 }
@@ -61,7 +72,9 @@ function findCommandError(line: string): string | undefined {
 /** Accepts a key (`sources.orders.freshness`) or a key with its value (`sources.orders.freshness: 25h`). */
 function hasKey(config: Config, span: string): boolean {
   const [path = '', ...value] = span.split(': ')
-  const found = path.split('.').reduce<unknown>((here, key) => (here as Record<string, unknown> | undefined)?.[key], config)
+  const found = path
+    .split('.')
+    .reduce<unknown>((here, key) => (here as Record<string, unknown> | undefined)?.[key], config)
   return found !== undefined && (value.length === 0 || String(found) === value.join(': '))
 }
 
@@ -128,6 +141,7 @@ describe('examples/README.md', () => {
   const text = read('examples/README.md')
   it('links to every page, and uses only valid commands', () => {
     for (const page of pages) expect(text).toContain(`](${page})`)
-    for (const line of spansOf(text).filter((span) => span.startsWith('holdfast '))) expect(findCommandError(line), line).toBeUndefined()
+    for (const line of spansOf(text).filter((span) => span.startsWith('holdfast ')))
+      expect(findCommandError(line), line).toBeUndefined()
   })
 })

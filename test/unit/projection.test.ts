@@ -38,7 +38,10 @@ beforeEach(async () => {
 })
 afterEach(() => void server.close())
 
-type Overrides = Partial<Pick<ProjectionRebuild, 'isRetry' | 'parameters' | 'watermarks'>> & { status?: object | null; config?: object }
+type Overrides = Partial<Pick<ProjectionRebuild, 'isRetry' | 'parameters' | 'watermarks'>> & {
+  status?: object | null
+  config?: object
+}
 
 const rebuild = (more: Overrides = {}) => {
   const url = `http://127.0.0.1:${(server.address() as AddressInfo).port}/v1/admin/events/replay`
@@ -51,7 +54,17 @@ const rebuild = (more: Overrides = {}) => {
   const { signal } = new AbortController()
   return {
     seen,
-    done: rebuildProjection({ name: 'graph', config, parameters, isRetry, watermarks, pollMs: 1, token: 'a-token', signal, onProgress }),
+    done: rebuildProjection({
+      name: 'graph',
+      config,
+      parameters,
+      isRetry,
+      watermarks,
+      pollMs: 1,
+      token: 'a-token',
+      signal,
+      onProgress,
+    }),
   }
 }
 const posts = () => asked.filter(({ method }) => method === 'POST')
@@ -109,9 +122,15 @@ it('does not take the end of another running rebuild for its own', async () => {
 
 it('does not retry a refusal in a successful response, an internal error or a timeout', async () => {
   states = ['running']
-  await expect(rebuild({ config: { timeout: '0s' } }).done).rejects.toMatchObject({ code: 'PROCESS_TIMEOUT', retryable: false })
+  await expect(rebuild({ config: { timeout: '0s' } }).done).rejects.toMatchObject({
+    code: 'PROCESS_TIMEOUT',
+    retryable: false,
+  })
   ;[states, answer] = [['idle'], '{"error":"no such world"}']
-  await expect(rebuild().done).rejects.toMatchObject({ message: expect.stringContaining('no such world'), retryable: false })
+  await expect(rebuild().done).rejects.toMatchObject({
+    message: expect.stringContaining('no such world'),
+    retryable: false,
+  })
   code = 500
   await expect(rebuild({ status: null }).done).rejects.toMatchObject({
     message: expect.stringContaining('no such world'),
@@ -120,17 +139,28 @@ it('does not retry a refusal in a successful response, an internal error or a ti
 })
 
 it('fails if the check fails after the rebuild, or if a check that had already passed is the only evidence', async () => {
-  await expect(rebuild({ config: { check: ['sh', '-c', 'echo 7 missing; false'] } }).done).rejects.toThrow('check exits with 1: 7 missing')
-  await expect(rebuild({ status: null, config: { check: ['true'], stallTimeout: '0s' } }).done).rejects.toThrow('was not seen to start')
+  await expect(rebuild({ config: { check: ['sh', '-c', 'echo 7 missing; false'] } }).done).rejects.toThrow(
+    'check exits with 1: 7 missing',
+  )
+  await expect(rebuild({ status: null, config: { check: ['true'], stallTimeout: '0s' } }).done).rejects.toThrow(
+    'was not seen to start',
+  )
 })
 
-/** Rebuilds a log that ends at event 100. The lists have the successive watermarks as `position` or `position/row version`. */
+/**
+ * Rebuilds a log that ends at event 100. The lists have the successive watermarks as `position` or
+ * `position/row version`.
+ */
 function rebuildWithWatermarks(before: string[], after: string[], more: Overrides = {}) {
   const read = async () => {
     const version = next(before, after)
     return [{ position: BigInt(Number.parseInt(version, 10)), version }]
   }
-  return rebuild({ status: null, watermarks: { projector: 'p', streams: [{ key: {}, lastEvent: 100n }], read }, ...more }).done
+  return rebuild({
+    status: null,
+    watermarks: { projector: 'p', streams: [{ key: {}, lastEvent: 100n }], read },
+    ...more,
+  }).done
 }
 
 it.each([
@@ -167,7 +197,9 @@ it('status 403 is not retryable and does not reveal the token, and status 503 is
 })
 
 it('points to status.field if the status response lacks that field', async () => {
-  await expect(rebuild({ status: { field: 'state' } }).done).rejects.toMatchObject({ next: expect.stringContaining('status.field') })
+  await expect(rebuild({ status: { field: 'state' } }).done).rejects.toMatchObject({
+    next: expect.stringContaining('status.field'),
+  })
 })
 
 it('fails with SOURCE_UNREACHABLE if the API is down', async () => {

@@ -31,7 +31,8 @@ beforeEach(async () => {
 })
 afterEach(() => rm(dir, { recursive: true, force: true }))
 
-const publish = async (id: string) => catalogOn(store).publishManifest(manifestOf('orders', id, [await putArtifact(store, 'orders', id)]))
+const publish = async (id: string) =>
+  catalogOn(store).publishManifest(manifestOf('orders', id, [await putArtifact(store, 'orders', id)]))
 
 function servicesWith(privateKeyFile?: string): Services {
   const config = {
@@ -45,19 +46,29 @@ function servicesWith(privateKeyFile?: string): Services {
 
 const verify = (services: Services) =>
   inActivity(() =>
-    createVerifyActivities(services).verifyPoint({ source: 'orders', id: ID, depth: 'list', keep: false, workflowId: 'w', runId: 'r' }),
+    createVerifyActivities(services).verifyPoint({
+      source: 'orders',
+      id: ID,
+      depth: 'list',
+      keep: false,
+      workflowId: 'w',
+      runId: 'r',
+    }),
   )
 
-it.each(['SPACE_SHORT', 'STORE_DENIED', 'STORE_UNREACHABLE'] as const)('lists and verifies if every write fails with %s', async (code) => {
-  // With more than 16 recovery points, a listing updates the index.
-  for (let day = 2; day <= 18; day++) await publish(idOf(day))
-  const catalog = catalogOn({ ...store, put: () => Promise.reject(new HoldfastError(code, 'the write failed')) })
-  expect(await catalog.listPoints('orders')).toHaveLength(18)
-  expect(await verify({ ...servicesWith(), catalog: async () => catalog })).toMatchObject({
-    ok: true,
-    notRecorded: { code, message: 'the write failed' },
-  })
-})
+it.each(['SPACE_SHORT', 'STORE_DENIED', 'STORE_UNREACHABLE'] as const)(
+  'lists and verifies if every write fails with %s',
+  async (code) => {
+    // With more than 16 recovery points, a listing updates the index.
+    for (let day = 2; day <= 18; day++) await publish(idOf(day))
+    const catalog = catalogOn({ ...store, put: () => Promise.reject(new HoldfastError(code, 'the write failed')) })
+    expect(await catalog.listPoints('orders')).toHaveLength(18)
+    expect(await verify({ ...servicesWith(), catalog: async () => catalog })).toMatchObject({
+      ok: true,
+      notRecorded: { code, message: 'the write failed' },
+    })
+  },
+)
 
 it.each([
   ['not configured', undefined, 'KEY_MISSING'],
@@ -67,7 +78,9 @@ it.each([
   await writeFile(join(dir, 'other.pem'), generateSigningKey().privateKeyPem)
   const services = servicesWith(file && join(dir, file))
   expect(await verify(services)).toMatchObject({ ok: true, notRecorded: { code } })
-  await expect((await services.catalog('hot')).reserveId('orders', 'manual', new Date())).rejects.toMatchObject({ code })
+  await expect((await services.catalog('hot')).reserveId('orders', 'manual', new Date())).rejects.toMatchObject({
+    code,
+  })
 
   const manifest = join(dir, `hot/holdfast/v1/orders/${ID}/manifest.json`)
   await writeFile(manifest, JSON.stringify({ ...JSON.parse(await readFile(manifest, 'utf8')), description: 'forged' }))
@@ -77,7 +90,10 @@ it.each([
 it('verifies with a signing key if the repository ID is missing', async () => {
   await writeFile(join(dir, 'signing.pem'), SIGNING.privateKeyPem)
   await store.delete(REPOSITORY_ID_KEY)
-  expect(await verify(servicesWith(join(dir, 'signing.pem')))).toMatchObject({ ok: true, notRecorded: { code: 'REPOSITORY_MISMATCH' } })
+  expect(await verify(servicesWith(join(dir, 'signing.pem')))).toMatchObject({
+    ok: true,
+    notRecorded: { code: 'REPOSITORY_MISMATCH' },
+  })
 })
 
 it('records verifications again without a restart once the signing key exists', async () => {

@@ -13,7 +13,10 @@ import { inActivity } from '../support/activity.ts'
 
 const config = (failoverGroups: object = {}) =>
   ({
-    sources: { orders: { driver: 'postgres-logical' }, shop: { driver: 'postgres-physical', applications: [], projections: [] } },
+    sources: {
+      orders: { driver: 'postgres-logical' },
+      shop: { driver: 'postgres-physical', applications: [], projections: [] },
+    },
     repositories: {},
     encryption: {},
     failoverGroups,
@@ -49,7 +52,9 @@ describe('request validation', () => {
 
   it('rejects an unsupported physical restore in place, and suggests a new instance instead of a failover', async () => {
     const check = () =>
-      inActivity(() => createRestoreActivities(services).checkRestore({ source: 'shop', id: 'x', destination: { kind: 'in-place' } }))
+      inActivity(() =>
+        createRestoreActivities(services).checkRestore({ source: 'shop', id: 'x', destination: { kind: 'in-place' } }),
+      )
     const { code, next } = await refusalOf(check)
     expect(code).toBe('INPUT_INVALID')
     expect(next).toContain('to a new instance')
@@ -57,19 +62,29 @@ describe('request validation', () => {
   })
 
   it('rejects a restore in place of the Temporal persistence database, and suggests --offline', async () => {
-    const own = { ...config(), sources: { temporal: { driver: 'postgres-logical', temporalPersistence: true } } } as unknown as Config
+    const own = {
+      ...config(),
+      sources: { temporal: { driver: 'postgres-logical', temporalPersistence: true } },
+    } as unknown as Config
     const touched: string[] = []
     const driver = async () => ({
       kind: 'postgres-logical',
       requireOptions: () => {},
       inPlace: { check: async () => touched.push('check'), commit: async () => touched.push('swap') },
     })
-    const { checkRestore } = createRestoreActivities({ ...services, config: own, driver, repositoryDriver: driver } as unknown as Services)
+    const { checkRestore } = createRestoreActivities({
+      ...services,
+      config: own,
+      driver,
+      repositoryDriver: driver,
+    } as unknown as Services)
     const over = await refusalOf(() =>
       inActivity(() => checkRestore({ source: 'temporal', id: 'x', destination: { kind: 'in-place' }, confirm: 'y' })),
     )
     expect([over.code, over.next]).toEqual(['SOURCE_UNFIT', expect.stringContaining('--offline')])
-    expect(await inActivity(() => checkRestore({ source: 'temporal', id: 'x', destination: { kind: 'new-instance' } }))).toEqual({})
+    expect(
+      await inActivity(() => checkRestore({ source: 'temporal', id: 'x', destination: { kind: 'new-instance' } })),
+    ).toEqual({})
     expect(touched).toEqual([])
   })
 
@@ -80,9 +95,15 @@ describe('request validation', () => {
       pointInTime: { switchWal: async () => asked.push('switchWal') },
       inPlace: { check: async () => asked.push('check'), restoresProjections: () => false, postChecks: [] },
     })
-    const { checkRestore } = createRestoreActivities({ ...services, driver, repositoryDriver: driver } as unknown as Services)
+    const { checkRestore } = createRestoreActivities({
+      ...services,
+      driver,
+      repositoryDriver: driver,
+    } as unknown as Services)
     const options = { time: '2026-12-22T10:00:00Z' }
-    await inActivity(() => checkRestore({ source: 'shop', id: 'x', destination: { kind: 'in-place' }, confirm: 'east/1', options }))
+    await inActivity(() =>
+      checkRestore({ source: 'shop', id: 'x', destination: { kind: 'in-place' }, confirm: 'east/1', options }),
+    )
     expect(asked).toEqual(['switchWal', 'check'])
   })
 
@@ -106,7 +127,9 @@ describe('request validation', () => {
       } as unknown as Services)
       const options = { time: '2026-12-22T10:00:00Z' }
       expect(
-        await refusalOf(() => inActivity(() => checkRestore({ source: 'photos', id: 'x', destination: { kind: target }, options }))),
+        await refusalOf(() =>
+          inActivity(() => checkRestore({ source: 'photos', id: 'x', destination: { kind: target }, options })),
+        ),
       ).toMatchObject({
         code: 'INPUT_INVALID',
         message: 'Cannot restore photos with "time": the bucket driver does not support this option',

@@ -28,7 +28,10 @@ const sumBytes = (objects: { storedBytes: number }[]) => objects.reduce((sum, { 
 const getOwnBytes = ({ artifacts }: Manifest) => sumBytes(artifacts)
 const getChainBytes = (manifest: Manifest) => sumBytes(listStoredObjects(manifest))
 
-/** Opens a source whose replica repository is a folder, which has no checksums, and counts the data that is downloaded from it. */
+/**
+ * Opens a source whose replica repository is a folder, which has no checksums, and counts the data that is downloaded
+ * from it.
+ */
 async function open() {
   const root = join(await mkdtemp(join(dir, 'source-')), 'dr')
   await mkdir(root)
@@ -45,7 +48,15 @@ async function open() {
   const readBack = async ({ id }: Manifest) => {
     downloadedBytes = 0
     await orders.replicate()
-    const input = { source, id, repository: 'dr', isReadBack: true, keep: false, workflowId: 'w', runId: `run-${++runs}` }
+    const input = {
+      source,
+      id,
+      repository: 'dr',
+      isReadBack: true,
+      keep: false,
+      workflowId: 'w',
+      runId: `run-${++runs}`,
+    }
     const { ok, depth } = await inActivity(() => orders.activities.verifyPoint({ ...input, depth: 'read' }))
     return { ok, depth, bytes: downloadedBytes }
   }
@@ -70,7 +81,13 @@ it('downloads only the objects of each new delta, and does not record that as a 
     expect(getOwnBytes(delta)).toBeLessThan(getOwnBytes(full) / 4)
     expect(await readBack(delta)).toEqual(partial(delta))
   }
-  expect((await listReplicas()).map(({ verification }) => verification?.depth)).toEqual(['read', 'list', 'list', 'list', 'list'])
+  expect((await listReplicas()).map(({ verification }) => verification?.depth)).toEqual([
+    'read',
+    'list',
+    'list',
+    'list',
+    'list',
+  ])
 })
 
 it('reads the whole chain once a day, also if the record of the last complete read is deleted', async () => {
@@ -115,7 +132,9 @@ it('records damage to a new object as a failed read, and reads the whole chain a
   await corrupt(delta.key)
   expect(await readBack(delta)).toMatchObject({ ok: false, depth: 'read' })
   expect((await listReplicas()).map(({ verification }) => verification?.ok)).toEqual([true, false])
-  expect(await inActivity(() => activities.planReplication({ source, to: 'dr' }))).toMatchObject({ points: [{ isRepair: true }] })
+  expect(await inActivity(() => activities.planReplication({ source, to: 'dr' }))).toMatchObject({
+    points: [{ isRepair: true }],
+  })
   expect(await readBack(delta)).toMatchObject({ ok: true, depth: 'read' })
   expect(findUnclearedFailures(await listReplicas())).toEqual([])
 })

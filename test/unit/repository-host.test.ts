@@ -6,7 +6,8 @@ import { freePort } from '../../scripts/toolbox/ports.ts'
 import { parseConfig } from '../../src/config/load.ts'
 
 it('prefers the host whose server is stopped to the configured host, which may be lost', async () => {
-  // Stands in for a proxy in front of a lost host. A silent host fails in the same way, but only after the connection timeout.
+  // Stands in for a proxy in front of a lost host. A silent host fails in the same way, but only after the connection
+  // timeout.
   const lost = createServer((socket) => socket.destroy()).listen(0, '127.0.0.1')
   onTestFinished(() => void lost.close())
   await once(lost, 'listening')

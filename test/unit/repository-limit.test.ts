@@ -23,7 +23,9 @@ const configOf = (limit?: { warn?: string; max?: string }) =>
     repositories: { hot: { type: 'folder', path: join(dir, 'repository'), ...(limit && { limit }) } },
     encryption: { recipients: ['age1unused'] },
     signing: { keyId: SIGNING.keyId, publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
-    sources: { orders: { driver: 'postgres-logical', connection: 'host=/nowhere', repository: 'hot', freshness: 'off' } },
+    sources: {
+      orders: { driver: 'postgres-logical', connection: 'host=/nowhere', repository: 'hot', freshness: 'off' },
+    },
   })
 
 beforeAll(async () => {
@@ -49,7 +51,12 @@ async function preflight(limit: { warn?: string; max?: string } | undefined, kin
 describe('the preflight of a backup', () => {
   it('does not warn without a limit or well below it', async () => {
     expect(await preflight(undefined)).toEqual({ estimateBytes: 1, versions: {}, warnings: [], notes: [] })
-    expect(await preflight({ warn: '7MB', max: '9MB' })).toEqual({ estimateBytes: 1, versions: {}, warnings: [], notes: [] })
+    expect(await preflight({ warn: '7MB', max: '9MB' })).toEqual({
+      estimateBytes: 1,
+      versions: {},
+      warnings: [],
+      notes: [],
+    })
   })
 
   it('warns near the limit, and fails above the cap except for a safety backup', async () => {
@@ -57,14 +64,21 @@ describe('the preflight of a backup', () => {
       quotaWarning: expect.stringMatching(/4MB of recovery points, and about 6MB/),
     })
     await expect(preflight({ max: '5MB' })).rejects.toMatchObject({ code: 'REPOSITORY_FULL', object: 'hot' })
-    expect(await preflight({ max: '5MB', warn: '4MB' }, 'pre_restore')).toMatchObject({ quotaWarning: expect.stringMatching(/about 6MB/) })
+    expect(await preflight({ max: '5MB', warn: '4MB' }, 'pre_restore')).toMatchObject({
+      quotaWarning: expect.stringMatching(/about 6MB/),
+    })
   })
 })
 
 describe('status', () => {
   it.each([
     [{ warn: '5MB' }, 0, 'ok', 'repository hot: 4MB of recovery points, warning above 5MB'],
-    [{ warn: '3MB', max: '5MB' }, 3, 'warn', 'NEARLY FULL repository hot: 4MB of recovery points, warning above 3MB, backups stop at 5MB'],
+    [
+      { warn: '3MB', max: '5MB' },
+      3,
+      'warn',
+      'NEARLY FULL repository hot: 4MB of recovery points, warning above 3MB, backups stop at 5MB',
+    ],
     [{ max: '4MB' }, 3, 'full', 'FULL repository hot: 4MB of recovery points, backups stop at 4MB'],
   ])('of a repository with the limit %j exits %i', async (limit, code, state, line) => {
     const config = join(dir, `${state}.yaml`)
@@ -72,7 +86,10 @@ describe('status', () => {
     const asked = async (...options: string[]) => {
       const streams = catchStreams()
       const program = createProgram({ serve: async () => {}, up: async () => {}, openServices }, streams)
-      return { code: await program.run([...options, '--config', config, 'status', '--repo-only']), text: streams.stdout }
+      return {
+        code: await program.run([...options, '--config', config, 'status', '--repo-only']),
+        text: streams.stdout,
+      }
     }
     const json = await asked('--json')
     expect(json.code).toBe(code)

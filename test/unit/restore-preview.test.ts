@@ -5,7 +5,13 @@ import type { Manifest } from '../../src/core/records/schemas.ts'
 
 it('does not present omitted role passwords as a loss', () => {
   const omissions = [
-    { id: 'role-passwords', cause: 'unavailable', reason: 'only a superuser may read them', count: 1, names: ['role passwords'] },
+    {
+      id: 'role-passwords',
+      cause: 'unavailable',
+      reason: 'only a superuser may read them',
+      count: 1,
+      names: ['role passwords'],
+    },
   ]
   const manifest = { id: 'id', driver: 'postgres-logical', createdAt: new Date().toISOString(), omissions } as Manifest
   const target = { name: 'shop', fingerprint: 'shop', condition: 'this is the right server' }

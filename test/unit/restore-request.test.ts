@@ -15,7 +15,7 @@ it.each([
 })
 
 it('suggests a command that keeps the options and the reason of the request', () => {
-  expect(formatRestoreCommand({ ...request, inPlace: true, target: { sequence: 0 }, roles: { a: 'b' }, reason: 'INC 42' })).toBe(
-    "holdfast restore orders latest --in-place --role a=b --target sequence=0 --reason 'INC 42'",
-  )
+  expect(
+    formatRestoreCommand({ ...request, inPlace: true, target: { sequence: 0 }, roles: { a: 'b' }, reason: 'INC 42' }),
+  ).toBe("holdfast restore orders latest --in-place --role a=b --target sequence=0 --reason 'INC 42'")
 })

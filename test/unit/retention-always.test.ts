@@ -9,11 +9,12 @@ import { NOW, point, verified } from '../support/retention.ts'
 const always = (promise: (points: PointSummary[], rules: RetentionRules) => void) =>
   fc.assert(fc.property(histories, anyRules, promise), { numRuns: 400 })
 const ids = (points: readonly { id: string }[]) => points.map(({ id }) => id)
-const planned = (points: PointSummary[], rules: RetentionRules, healthy = true) => planRetention(points, rules, NOW, { healthy })
+const planned = (points: PointSummary[], rules: RetentionRules, healthy = true) =>
+  planRetention(points, rules, NOW, { healthy })
 
 /**
- * Returns the kept recovery points of kinds other than full, with their reasons. Omits "needed by" reasons, which depend on the full
- * backups that are kept.
+ * Returns the kept recovery points of kinds other than full, with their reasons. Omits "needed by" reasons, which
+ * depend on the full backups that are kept.
  */
 const byThemselves = (points: PointSummary[], rules: RetentionRules) => {
   const full = new Set(ids(points.filter(({ kind }) => kind === 'full')))
@@ -36,8 +37,11 @@ describe('for any history and rules, retention', () => {
       for (const source of SOURCES) {
         const good = points.filter((one) => one.source === source && one.verified)
         if (good.length > 0) expect(good.some(({ id }) => !gone.has(id))).toBe(true)
-        const newest = good.filter(({ kind }) => kind !== 'pre_restore').sort((a, b) => (a.createdAt < b.createdAt ? 1 : -1))[0]
-        if (newest && good.filter(({ createdAt }) => createdAt === newest.createdAt).length === 1) expect(gone.has(newest.id)).toBe(false)
+        const newest = good
+          .filter(({ kind }) => kind !== 'pre_restore')
+          .sort((a, b) => (a.createdAt < b.createdAt ? 1 : -1))[0]
+        if (newest && good.filter(({ createdAt }) => createdAt === newest.createdAt).length === 1)
+          expect(gone.has(newest.id)).toBe(false)
       }
     }))
 
@@ -63,7 +67,10 @@ describe('for any history and rules, retention', () => {
       const own = Object.entries(rules.kinds ?? {})
       const groups = [
         ...own.map(([name, { keepLast = 0 }]) => ({ keepLast, has: (kind: string) => kind === name })),
-        { keepLast: rules.keepLast ?? 0, has: (kind: string) => kind !== 'pre_restore' && !own.some(([name]) => name === kind) },
+        {
+          keepLast: rules.keepLast ?? 0,
+          has: (kind: string) => kind !== 'pre_restore' && !own.some(([name]) => name === kind),
+        },
       ]
       for (const source of SOURCES)
         for (const { keepLast, has } of groups) {
@@ -103,25 +110,31 @@ describe('for any history and rules, retention', () => {
         const sound = older.filter(({ verification }) => verification?.ok !== false)
         const bases = sound.length > 0 ? sound : older
         const newest = Math.max(...bases.map(({ completedAt }) => Date.parse(completedAt)))
-        if (bases.length > 0) expect(bases.some(({ id, completedAt }) => Date.parse(completedAt) === newest && kept.has(id))).toBe(true)
+        if (bases.length > 0)
+          expect(bases.some(({ id, completedAt }) => Date.parse(completedAt) === newest && kept.has(id))).toBe(true)
       }
     }))
 
   it('deletes no recovery point of an earlier day because of backups of today, or because of imports', () =>
     fc.assert(
-      fc.property(histories, anyRules, fc.array(fc.constantFrom(...POINT_KINDS), { minLength: 1 }), (points, rules, kinds) => {
-        const today = NOW.toISOString().slice(0, 10)
-        const earlier = points.filter(({ createdAt }) => createdAt < today)
-        const added = SOURCES.flatMap((source) =>
-          kinds.map((kind, index) =>
-            kind === 'imported'
-              ? point(index, { source, kind, tags: [kind], ...verified })
-              : point(index / 100, { source, kind, ...verified }),
-          ),
-        )
-        const kept = ids(planned([...earlier, ...added], rules).keep)
-        expect(kept).toEqual(expect.arrayContaining(ids(planned(earlier, rules).keep)))
-      }),
+      fc.property(
+        histories,
+        anyRules,
+        fc.array(fc.constantFrom(...POINT_KINDS), { minLength: 1 }),
+        (points, rules, kinds) => {
+          const today = NOW.toISOString().slice(0, 10)
+          const earlier = points.filter(({ createdAt }) => createdAt < today)
+          const added = SOURCES.flatMap((source) =>
+            kinds.map((kind, index) =>
+              kind === 'imported'
+                ? point(index, { source, kind, tags: [kind], ...verified })
+                : point(index / 100, { source, kind, ...verified }),
+            ),
+          )
+          const kept = ids(planned([...earlier, ...added], rules).keep)
+          expect(kept).toEqual(expect.arrayContaining(ids(planned(earlier, rules).keep)))
+        },
+      ),
       { numRuns: 400 },
     ))
 

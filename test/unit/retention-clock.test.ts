@@ -52,15 +52,28 @@ it('keeps a safety backup after a jump, and still applies count rules', async ()
 it('prunes no WAL after a jump', async () => {
   const { activities } = await open()
   skipDays(365)
-  const report = await inActivity(() => activities.planWalPruning({ source, archive: 'wal', keep: '7d', prunedIds: [] }))
-  expect(report).toMatchObject({ segments: 0, unhealthy: true, skipReason: expect.stringContaining('deletion by age waits') })
+  const report = await inActivity(() =>
+    activities.planWalPruning({ source, archive: 'wal', keep: '7d', prunedIds: [] }),
+  )
+  expect(report).toMatchObject({
+    segments: 0,
+    unhealthy: true,
+    skipReason: expect.stringContaining('deletion by age waits'),
+  })
 })
 
 it.each([0, 1])('deletes by age again once a person accepts the gap, after %i new backups', async (count) => {
   const { ids, backUpAfter, activities, plan, catalogOf } = await open()
   skipDays(365)
   const newest = count > 0 ? await backUpAfter(0) : (ids[2] ?? '')
-  await activities.holdPoint({ source, id: newest, held: true, actor: 'ana', reason: 'audit', at: new Date().toISOString() })
+  await activities.holdPoint({
+    source,
+    id: newest,
+    held: true,
+    actor: 'ana',
+    reason: 'audit',
+    at: new Date().toISOString(),
+  })
   skipDays(0.01)
   await activities.acceptGap({ source, actor: 'ana' })
   expect((await plan()).delete.map(({ id }) => id)).toContain(ids[0])

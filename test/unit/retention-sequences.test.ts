@@ -1,4 +1,7 @@
-/** Plays sequences of backups against retention and the shrink guard. The oracle restates docs/retention.md and shares no code with them. */
+/**
+ * Plays sequences of backups against retention and the shrink guard. The oracle restates docs/retention.md and shares
+ * no code with them.
+ */
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
 import type { PointSummary } from '../../src/core/records/schemas.ts'
@@ -16,13 +19,22 @@ const steps = fc.array(
   }),
   { minLength: 3, maxLength: 30, size: 'max' },
 )
-const anyRules = fc.record({ keepLast: fc.integer({ min: 1, max: 4 }), daily: fc.nat(3), monthly: fc.nat(2), withinHours: fc.nat(30) })
+const anyRules = fc.record({
+  keepLast: fc.integer({ min: 1, max: 4 }),
+  daily: fc.nat(3),
+  monthly: fc.nat(2),
+  withinHours: fc.nat(30),
+})
 type Rules = typeof anyRules extends fc.Arbitrary<infer T> ? T : never
 
 const timeOf = ({ createdAt }: PointSummary) => Date.parse(createdAt)
 
 /** Applies the rules table and the always-kept rules of docs/retention.md. `points` are in chronological order. */
-function keptByDocs(points: PointSummary[], { keepLast, daily, monthly, withinHours }: Rules, now: number): PointSummary[] {
+function keptByDocs(
+  points: PointSummary[],
+  { keepLast, daily, monthly, withinHours }: Rules,
+  now: number,
+): PointSummary[] {
   const lastOfPeriods = (some: PointSummary[], dateLength: number, count: number) =>
     [...new Map(some.map((one) => [one.createdAt.slice(0, dateLength), one])).values()].reverse().slice(0, count)
   const byCounts = (some: PointSummary[]) => [
@@ -34,7 +46,10 @@ function keptByDocs(points: PointSummary[], { keepLast, daily, monthly, withinHo
   return [...young, ...byCounts(points), ...byCounts(points.filter(({ verified }) => verified))]
 }
 
-/** Applies the shrink rule of docs/retention.md: returns the reference backups that are more than twice as large as the newest. */
+/**
+ * Applies the shrink rule of docs/retention.md: returns the reference backups that are more than twice as large as the
+ * newest.
+ */
 function referencesByDocs(points: PointSummary[], newest: PointSummary, acceptedAt: number): PointSummary[] {
   const earlier = points.filter((one) => timeOf(one) >= acceptedAt)
   const hoursOld = (one: PointSummary) => (timeOf(newest) - timeOf(one)) / HOUR
@@ -53,7 +68,11 @@ it('no sequence of backups, failed verifications and emptied sources deletes a r
       now += hoursLater * HOUR
       size = growth === 'refill' ? 1000 : Math.floor(size * growth)
       const verdict = { none: {}, passed: verified, failed }[verification]
-      const newest = point((NOW.getTime() - now) / (24 * HOUR), { sizeBytes: size, createdAt: new Date(now).toISOString(), ...verdict })
+      const newest = point((NOW.getTime() - now) / (24 * HOUR), {
+        sizeBytes: size,
+        createdAt: new Date(now).toISOString(),
+        ...verdict,
+      })
       const references = referencesByDocs(points, newest, acceptedAt).map(({ id }) => id)
       Object.assign(newest, checkShrink(newest, points, 0.5))
       points.push(newest)
@@ -61,7 +80,10 @@ it('no sequence of backups, failed verifications and emptied sources deletes a r
         heldId = findShrinkHold(points)?.id
         expect(references).toContain(heldId)
       }
-      const expected = [...keptByDocs(points, rules, now).map(({ id }) => id), ...(heldId === undefined ? [] : [heldId])]
+      const expected = [
+        ...keptByDocs(points, rules, now).map(({ id }) => id),
+        ...(heldId === undefined ? [] : [heldId]),
+      ]
       const configured = { ...rules, keepWithin: `${rules.withinHours}h`, keepDeclineReference: true }
       const { keep } = planRetention(points, configured, new Date(now), { healthy: true })
       points = points.filter(({ id }) => keep.some((kept) => kept.id === id))

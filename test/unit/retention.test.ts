@@ -7,7 +7,8 @@ import { failed, NONE, NOW, point, verified } from '../support/retention.ts'
 const MIDNIGHT = new Date('2026-04-01T00:00:00Z')
 const plan = (points: PointSummary[], rules: Partial<RetentionRules> = {}, healthy = true) =>
   planRetention(points, { ...NONE, ...rules }, MIDNIGHT, { healthy })
-const deleted = (points: PointSummary[], rules: Partial<RetentionRules> = {}) => plan(points, rules).delete.map(({ id }) => id)
+const deleted = (points: PointSummary[], rules: Partial<RetentionRules> = {}) =>
+  plan(points, rules).delete.map(({ id }) => id)
 const ids = (points: PointSummary[]) => points.map(({ id }) => id)
 
 describe('retention keeps', () => {
@@ -16,7 +17,9 @@ describe('retention keeps', () => {
     const earlier = [1, 2, 3].map((days) => point(days, verified))
     const burst = Array.from({ length: 9 }, (_, index) => point(index / 86_400, { kind: 'manual', ...verified }))
     for (const now of [NOW, MIDNIGHT])
-      expect(planRetention([...burst, ...earlier], rules, now, { healthy: true }).delete.map(({ id }) => id)).toEqual(ids(burst.slice(7)))
+      expect(planRetention([...burst, ...earlier], rules, now, { healthy: true }).delete.map(({ id }) => id)).toEqual(
+        ids(burst.slice(7)),
+      )
   })
 
   it.each(['manual', 'scheduled', 'full'] as const)(
@@ -24,12 +27,16 @@ describe('retention keeps', () => {
     (kind) => {
       const scheduled = [10, 11, 12, 13].map((days) => point(days, { isScheduled: true }))
       const requested = [0, 1, 2, 3].map((days) => point(days, { kind }))
-      expect(deleted([...requested, ...scheduled], { keepLast: 3 })).toEqual(ids([requested[3], scheduled[3]] as PointSummary[]))
+      expect(deleted([...requested, ...scheduled], { keepLast: 3 })).toEqual(
+        ids([requested[3], scheduled[3]] as PointSummary[]),
+      )
     },
   )
 
   it('backups of the kind scheduled that another scheduler started, despite newer manual ones', () => {
-    expect(deleted([point(0, { kind: 'manual' }), point(1, { kind: 'manual' }), point(2), point(3)], { keepLast: 2 })).toEqual([])
+    expect(
+      deleted([point(0, { kind: 'manual' }), point(1, { kind: 'manual' }), point(2), point(3)], { keepLast: 2 }),
+    ).toEqual([])
   })
 
   it('the last N recovery points', () => {
@@ -82,7 +89,9 @@ describe('retention keeps', () => {
     const daily = Array.from({ length: 50 }, (_, days) => point(days + 0.5, { kind: 'incremental' }))
     const manual = [1.2, 2.2, 3.2].map((days) => point(days, { kind: 'manual' }))
     const kinds = { full: { keepWithin: '90d', yearly: 2 }, incremental: { keepLast: 10 } }
-    const kept = new Map(plan([...weekly, ...daily, ...manual], { keepLast: 2, kinds }).keep.map(({ id, reasons }) => [id, reasons]))
+    const kept = new Map(
+      plan([...weekly, ...daily, ...manual], { keepLast: 2, kinds }).keep.map(({ id, reasons }) => [id, reasons]),
+    )
     const of = (points: PointSummary[]) => ids(points).filter((id) => kept.has(id))
     expect(of(weekly)).toEqual(ids(weekly.slice(0, 14)))
     expect(of(daily)).toEqual(ids(daily.slice(0, 10)))
@@ -147,6 +156,8 @@ describe('retention keeps', () => {
       point(50, { source, ...verified }),
       point(60, { source }),
     ])
-    expect(plan(points).delete).toEqual(['orders', 'users'].map((source) => ({ source, id: point(60).id, reason: 'no rule keeps it' })))
+    expect(plan(points).delete).toEqual(
+      ['orders', 'users'].map((source) => ({ source, id: point(60).id, reason: 'no rule keeps it' })),
+    )
   })
 })

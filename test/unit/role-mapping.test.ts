@@ -6,7 +6,10 @@ const rename = (sql: string) => replaceRoles(sql, (role) => ({ app: 'new', 'A "b
 it.each([
   ['ALTER TABLE app.app OWNER TO app;', 'ALTER TABLE app.app OWNER TO "new";'],
   ['ALTER TABLE public."x TO app" OWNER TO "A ""b"" TO c";', 'ALTER TABLE public."x TO app" OWNER TO "other";'],
-  ['GRANT SELECT(app) ON TABLE app.t TO app WITH GRANT OPTION;', 'GRANT SELECT(app) ON TABLE app.t TO "new" WITH GRANT OPTION;'],
+  [
+    'GRANT SELECT(app) ON TABLE app.t TO app WITH GRANT OPTION;',
+    'GRANT SELECT(app) ON TABLE app.t TO "new" WITH GRANT OPTION;',
+  ],
   [
     'REVOKE ALL ON SCHEMA app FROM PUBLIC;\nGRANT ALL ON SCHEMA app TO app;',
     'REVOKE ALL ON SCHEMA app FROM PUBLIC;\nGRANT ALL ON SCHEMA app TO "new";',

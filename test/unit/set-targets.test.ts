@@ -7,11 +7,15 @@ import { inActivity } from '../support/activity.ts'
 
 const readTargetFingerprint = (driver: object) =>
   inActivity(() =>
-    createSetActivities({ config: {}, driver: async () => driver } as unknown as Services).readTargetFingerprint({ source: 'orders' }),
+    createSetActivities({ config: {}, driver: async () => driver } as unknown as Services).readTargetFingerprint({
+      source: 'orders',
+    }),
   )
 
 it('returns the fingerprint of the live system for a driver that restores in place', async () => {
-  expect(await readTargetFingerprint({ kind: 'redis', inPlace: { fingerprint: async () => 'cache:6379/7' } })).toBe('cache:6379/7')
+  expect(await readTargetFingerprint({ kind: 'redis', inPlace: { fingerprint: async () => 'cache:6379/7' } })).toBe(
+    'cache:6379/7',
+  )
 })
 
 it('returns the new-instance fingerprint for a driver that cannot restore in place', async () => {

@@ -12,7 +12,10 @@ it.each([
 ])('%s', async (_, ageMs, expected) => {
   vi.useFakeTimers({ toFake: ['Date'] })
   const client = { workflowService: { describeWorkflowExecution: async () => ({ pendingActivities: [] }) } }
-  const context = { client, info: { attempt: 1, currentAttemptScheduledTimestampMs: Date.now() - ageMs } } as unknown as Context
+  const context = {
+    client,
+    info: { attempt: 1, currentAttemptScheduledTimestampMs: Date.now() - ageMs },
+  } as unknown as Context
   const execute = () => new StaleAttemptInterceptor().execute({ args: [], headers: {} }, async () => 'started')
   expect(await asyncLocalStorage.run(context, execute).catch(({ code }) => code)).toBe(expected)
 })

@@ -18,7 +18,11 @@ const services = {
   scratchRoot: () => '/scratch',
   driver: async () => ({ inPlace: live }),
   store: async () => ({}),
-  catalog: async () => ({ readManifest: async () => ({ manifest }), headers: () => undefined, scan: async () => ({ points: [] }) }),
+  catalog: async () => ({
+    readManifest: async () => ({ manifest }),
+    headers: () => undefined,
+    scan: async () => ({ points: [] }),
+  }),
 } as unknown as Services
 /** Runs the commit activity as `attempt`, while Temporal reports attempt 2 as current. */
 const commitRestore = (attempt: number) =>

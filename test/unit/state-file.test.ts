@@ -38,6 +38,9 @@ it('does not take a locked file for a damaged one', async () => {
   const database = new DatabaseSync(file)
   onTestFinished(() => database.close())
   database.exec('begin exclusive')
-  await expect(prepareStateFile(file)).rejects.toMatchObject({ code: 'TEMPORAL_UNREACHABLE', message: expect.stringContaining('locked') })
+  await expect(prepareStateFile(file)).rejects.toMatchObject({
+    code: 'TEMPORAL_UNREACHABLE',
+    message: expect.stringContaining('locked'),
+  })
   expect(await readdir(dir)).toEqual(['temporal.db'])
 })

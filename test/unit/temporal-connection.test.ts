@@ -1,4 +1,7 @@
-/** Tests closing a Temporal connection. A stand-in replaces the Temporal server, because a real one cannot fail a chosen call. */
+/**
+ * Tests closing a Temporal connection. A stand-in replaces the Temporal server, because a real one cannot fail a chosen
+ * call.
+ */
 import { once } from 'node:events'
 import { createServer } from 'node:http2'
 import type { AddressInfo } from 'node:net'
@@ -13,7 +16,9 @@ it('retries a failed call, and cancels the call instead of crashing if the conne
     const isHandshake = String(headers[':path']).endsWith('/GetSystemInfo')
     if (!isHandshake) attempts++
     const status = isHandshake ? GRPC.unimplemented : GRPC.unavailable
-    stream.on('error', () => {}).respond({ 'content-type': 'application/grpc', 'grpc-status': status }, { endStream: true })
+    stream
+      .on('error', () => {})
+      .respond({ 'content-type': 'application/grpc', 'grpc-status': status }, { endStream: true })
   })
   onTestFinished(() => void server.close())
   await once(server.listen(0, '127.0.0.1'), 'listening')

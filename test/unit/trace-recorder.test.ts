@@ -6,7 +6,8 @@ import { traceStep } from '../../workflows/lib/trace-recorder.ts'
 
 function record(statuses: StepStatus[]) {
   const trace: RunTrace = { startedAt: '', children: [], steps: [], waits: [], rollbacks: [] }
-  for (const [index, status] of statuses.entries()) traceStep(trace, { id: 'updateDns', name: 'updateDns', status, detail: `${index}` })
+  for (const [index, status] of statuses.entries())
+    traceStep(trace, { id: 'updateDns', name: 'updateDns', status, detail: `${index}` })
   return trace.steps
 }
 

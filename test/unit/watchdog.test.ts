@@ -1,4 +1,6 @@
-/** Tests that the progress watchdog fails a stalled attempt, but not an attempt that makes progress or waits for a slot. */
+/**
+ * Tests that the progress watchdog fails a stalled attempt, but not an attempt that makes progress or waits for a slot.
+ */
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -25,7 +27,9 @@ const pause = (ms: number) => new Promise((resolve) => setTimeout(resolve, ms))
 
 /** Resolves with the result or the error. */
 const attempt = (body: (context: AttemptContext) => Promise<unknown>, timeout = '15m') =>
-  inActivity(() => withWatchdog(Context.current(), { source: 'shop', timeout }, () => withProgress(body))).catch((error: unknown) => error)
+  inActivity(() => withWatchdog(Context.current(), { source: 'shop', timeout }, () => withProgress(body))).catch(
+    (error: unknown) => error,
+  )
 
 describe('with a simulated clock', () => {
   afterEach(() => vi.useRealTimers())
@@ -66,13 +70,20 @@ describe('with a simulated clock', () => {
   })
 
   test('does not count polling requests as progress', async () => {
-    const poll = () => until(() => void setInterval(noteProgress, MINUTE), { timeoutMs: 600 * MINUTE, everyMs: 600 * MINUTE, label: 'it' })
+    const poll = () =>
+      until(() => void setInterval(noteProgress, MINUTE), {
+        timeoutMs: 600 * MINUTE,
+        everyMs: 600 * MINUTE,
+        label: 'it',
+      })
     expect(await afterAnHour(poll)).toMatchObject({ code: 'STALLED' })
   })
 
   test('names the pending repository request in the error', async () => {
     const store = createRetryingStore({ ...createMemoryStore(), head: never })
-    expect(await afterAnHour(() => store.head('a/key'))).toMatchObject({ message: expect.stringContaining('repository to check a/key') })
+    expect(await afterAnHour(() => store.head('a/key'))).toMatchObject({
+      message: expect.stringContaining('repository to check a/key'),
+    })
   })
 
   test('does not treat waiting for a slot as a stall, and frees the slot of a stalled attempt', async () => {
@@ -81,7 +92,10 @@ describe('with a simulated clock', () => {
     void slots.run(() => pause(30 * MINUTE))
     const outcomes = Promise.all([attempt(() => slots.run(never)), attempt(() => slots.run(async () => 'done'))])
     await vi.advanceTimersByTimeAsync(60 * MINUTE)
-    expect(await Promise.race([outcomes, pause(0), vi.advanceTimersByTimeAsync(1)])).toMatchObject([{ code: 'STALLED' }, 'done'])
+    expect(await Promise.race([outcomes, pause(0), vi.advanceTimersByTimeAsync(1)])).toMatchObject([
+      { code: 'STALLED' },
+      'done',
+    ])
   })
 
   test('counts reading chunks of a local file as progress', async () => {
@@ -105,7 +119,8 @@ describe('with a simulated clock', () => {
     [40, 'STALLED'],
     [5, 'PROCESS_TIMEOUT'],
   ])('a step that fails after its own time limit of %i minutes ends with %s', async (minutes, code) => {
-    const late = () => pause(minutes * MINUTE).then(() => Promise.reject(new HoldfastError('PROCESS_TIMEOUT', 'too late')))
+    const late = () =>
+      pause(minutes * MINUTE).then(() => Promise.reject(new HoldfastError('PROCESS_TIMEOUT', 'too late')))
     expect(await afterAnHour(() => allowSilence(late()))).toMatchObject({ code })
   })
 })
@@ -122,11 +137,15 @@ test('kills a program that was started without the abort signal', async () => {
 })
 
 test('detects the CPU usage of a silent program in its child process', async () => {
-  const daemon = await startDaemon({ program: 'sh', args: ['-c', 'cat /dev/zero >/dev/null; true'] }, { logFile: '/dev/null' })
+  const daemon = await startDaemon(
+    { program: 'sh', args: ['-c', 'cat /dev/zero >/dev/null; true'] },
+    { logFile: '/dev/null' },
+  )
   try {
     const isBusy = createUsageProbe('server')
     // Starting the shell also uses CPU time, so a single positive result is not enough.
-    for (let seen = 0; seen < 4; seen += 1) await until(() => isBusy(daemon.pid), { timeoutMs: 30_000, label: 'the work to be seen' })
+    for (let seen = 0; seen < 4; seen += 1)
+      await until(() => isBusy(daemon.pid), { timeoutMs: 30_000, label: 'the work to be seen' })
   } finally {
     await daemon.stop()
   }

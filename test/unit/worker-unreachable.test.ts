@@ -10,7 +10,8 @@ const timedOut = (type: TimeoutType) => {
   const cause = new TimeoutFailure(`activity ${type} timeout`, undefined, type)
   return new ActivityFailure('Activity task timed out', 'readTargetFingerprint', '7', 'TIMEOUT', 'worker', cause)
 }
-const shown = (error: unknown) => toFailure(new WorkflowFailedError('Workflow execution failed', error as Error, 'NON_RETRYABLE_FAILURE'))
+const shown = (error: unknown) =>
+  toFailure(new WorkflowFailedError('Workflow execution failed', error as Error, 'NON_RETRYABLE_FAILURE'))
 
 test('a schedule-to-start timeout names the host or source, and the command to start a worker', () => {
   expect(shown(explainMissingWorker(timedOut('SCHEDULE_TO_START'), 'shop', 'db-east'))).toEqual({
@@ -34,10 +35,14 @@ test('a restore on a lost host names that host, and the offline restore of the s
   const error = timedOut('SCHEDULE_TO_START')
   recordFailedHost(error, 'east')
   expect(
-    shown(explainMissingWorker(error, 'shop', undefined, formatOfflineAdvice({ time: '2026-02-21T03:00:00Z' }, 'shop'))),
+    shown(
+      explainMissingWorker(error, 'shop', undefined, formatOfflineAdvice({ time: '2026-02-21T03:00:00Z' }, 'shop')),
+    ),
   ).toMatchObject({
     object: 'east',
-    next: expect.stringMatching(/--roles host:east.*holdfast restore shop --time 2026-02-21T03:00:00Z --offline --into/),
+    next: expect.stringMatching(
+      /--roles host:east.*holdfast restore shop --time 2026-02-21T03:00:00Z --offline --into/,
+    ),
   })
 })
 

@@ -13,7 +13,8 @@ const oldArchive = archive && resolve(process.env['INIT_CWD'] ?? '', archive)
 
 try {
   if (!oldArchive || others.length > 0) throw new Error('usage: npm run upgrade -- holdfast-VERSION-linux-x64.tar.gz')
-  if (!existsSync(oldArchive)) throw new Error(`${oldArchive} does not exist. Download a release, or build one with: npm run release`)
+  if (!existsSync(oldArchive))
+    throw new Error(`${oldArchive} does not exist. Download a release, or build one with: npm run release`)
   await ensureToolbox({ progress: say })
   await testUpgrade({ oldArchive, installNew: (dir) => installHoldfast(dir), say })
 } catch (error) {

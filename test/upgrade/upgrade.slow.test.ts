@@ -21,7 +21,10 @@ const upgradeTo = (workflows: string) =>
     oldArchive,
     async installNew(folder) {
       await unpackRelease(oldArchive, folder)
-      await writeFile(join(folder, 'dist/workflows.cjs'), await bundleWorkflows(undefined, join(import.meta.dirname, workflows)))
+      await writeFile(
+        join(folder, 'dist/workflows.cjs'),
+        await bundleWorkflows(undefined, join(import.meta.dirname, workflows)),
+      )
     },
   })
 

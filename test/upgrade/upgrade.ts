@@ -46,7 +46,8 @@ async function upgrade({ oldArchive, installNew, say = () => {} }: UpgradeOption
   await cluster.query('delete from orders where id > 900', 'orders')
   const [, confirm] = /To confirm: holdfast (.+)/.exec(await holdfast(['restore', 'orders', '--in-place'], [9])) ?? []
   const [, , workflowId] = confirm?.split(' ') ?? []
-  if (!confirm || !workflowId || schedules.length === 0) throw new Error('The old version has no waiting restore, or no schedules')
+  if (!confirm || !workflowId || schedules.length === 0)
+    throw new Error('The old version has no waiting restore, or no schedules')
   say(`the old version has ${schedules.length} schedules, and ${workflowId} waits for its confirmation`)
 
   await old.stop()
@@ -68,18 +69,23 @@ async function upgrade({ oldArchive, installNew, say = () => {} }: UpgradeOption
   say('the schedules are intact, and a new backup is verified')
 }
 
-const listSchedules = async (client: Client) => (await Array.fromAsync(client.schedule.list())).map(({ scheduleId }) => scheduleId)
+const listSchedules = async (client: Client) =>
+  (await Array.fromAsync(client.schedule.list())).map(({ scheduleId }) => scheduleId)
 
 /** Throws as soon as a worker cannot continue the run. Temporal would retry that task for ever. */
 async function watchForFailedTask(client: Client, workflowId: string, signal: AbortSignal): Promise<void> {
   for (; !signal.aborted; await delay(1_000)) {
     const { events } = await client.workflow.getHandle(workflowId).fetchHistory()
-    const failure = events?.find((event) => event.workflowTaskFailedEventAttributes?.failure)?.workflowTaskFailedEventAttributes?.failure
+    const failure = events?.find((event) => event.workflowTaskFailedEventAttributes?.failure)
+      ?.workflowTaskFailedEventAttributes?.failure
     if (failure) throw new Error(`The new version cannot continue ${workflowId}: ${failure.message}`)
   }
 }
 
-/** Returns the commands of an installation in `dir`. They use only what is in its `folder`, and nothing of this checkout. */
+/**
+ * Returns the commands of an installation in `dir`. They use only what is in its `folder`, and nothing of this
+ * checkout.
+ */
 async function createInstallation(dir: string, cleanup: Cleanup) {
   const folder = join(dir, 'holdfast')
   const address = `127.0.0.1:${await freePort()}`
@@ -103,7 +109,10 @@ async function createInstallation(dir: string, cleanup: Cleanup) {
       cleanup.add(async () => void (await stop()))
       const readLog = () => readFile(logFile, 'utf8')
       const isReady = async () => (await readLog()).includes(text)
-      await Promise.race([until(isReady, { timeoutMs: TIMEOUT_MS, everyMs: 200, label: text, signal: stopped.signal }), daemon.exited])
+      await Promise.race([
+        until(isReady, { timeoutMs: TIMEOUT_MS, everyMs: 200, label: text, signal: stopped.signal }),
+        daemon.exited,
+      ])
       if (!(await isReady())) throw new Error(`holdfast up has stopped:\n${await readLog()}`)
 
       const client = await connectClient({ address, namespace: 'default' })

@@ -1,4 +1,6 @@
-/** Tests `holdfast apply`. After a total loss, --no-schedules prepares a new namespace without starting scheduled runs. */
+/**
+ * Tests `holdfast apply`. After a total loss, --no-schedules prepares a new namespace without starting scheduled runs.
+ */
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -26,7 +28,10 @@ afterAll(async () => {
 const ID = 'holdfast/orders/logical'
 const runApply = async (...words: string[]) => {
   const { code, stdout } = await program('--config', join(dir, 'holdfast.yaml'), '--json', 'apply', ...words)
-  return { code, ...(JSON.parse(stdout) as { searchAttributes: string[]; create: string[]; update: string[]; delete: string[] }) }
+  return {
+    code,
+    ...(JSON.parse(stdout) as { searchAttributes: string[]; create: string[]; update: string[]; delete: string[] }),
+  }
 }
 async function configure(schedules: string): Promise<void> {
   await writeFile(

@@ -14,7 +14,14 @@ let url: string
 const group = { group: 'shop', command: '' }
 beforeAll(async () => {
   ;[stage, browser] = await Promise.all([openStage(), openBrowser()])
-  const look = () => ({ at: new Date().toISOString(), sources: [], groups: [group], waiting: [], runs: [], problems: [] })
+  const look = () => ({
+    at: new Date().toISOString(),
+    sources: [],
+    groups: [group],
+    waiting: [],
+    runs: [],
+    problems: [],
+  })
   page = await openSamplePage(look, { client: async () => stage.client })
   // The activities are fakes, so only the name of the group matters.
   page.config.failoverGroups['shop'] = { sites: {} } as never
@@ -42,10 +49,14 @@ test('a failover started in the web UI can be approved by a second person, but n
     await bo.goto('/runs/failover%2Fshop')
     await bo.getByText('Approved by nobody yet; 1 needed').waitFor()
     const request = await bo.locator('.panel', { hasText: 'Approval required' }).textContent()
-    expect(request).toMatch(/Unplanned switch of shop .*What would be lost.*Requested by.*ana.*Expires.*Reason.*east is down/s)
+    expect(request).toMatch(
+      /Unplanned switch of shop .*What would be lost.*Requested by.*ana.*Expires.*Reason.*east is down/s,
+    )
     await bo.getByLabel('Reason').first().fill('looks right')
     await bo.getByRole('button', { name: 'Approve this plan' }).click()
-    await expect.poll(() => bo.locator('h1').textContent(), { timeout: 60_000 }).toMatch(/^Failover of shop (has succeeded|is done)/)
+    await expect
+      .poll(() => bo.locator('h1').textContent(), { timeout: 60_000 })
+      .toMatch(/^Failover of shop (has succeeded|is done)/)
     await bo.getByText('bo, approve: looks right').waitFor()
 
     const report = (await stage.client.workflow.getHandle('failover/shop').result()) as FailoverReport

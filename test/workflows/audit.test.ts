@@ -3,7 +3,14 @@ import type { WorkflowHandle } from '@temporalio/client'
 import { ApplicationFailure } from '@temporalio/common'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
-import { createGate, awaitFailureDetails, FINGERPRINT, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
+import {
+  createGate,
+  awaitFailureDetails,
+  FINGERPRINT,
+  POINT,
+  nonRetryableFailure,
+  sourceFakes,
+} from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 interface AuditEntry {
@@ -20,11 +27,19 @@ beforeAll(async () => {
 afterAll(() => stage?.close())
 
 const start = (type: string, input: object): Promise<WorkflowHandle> =>
-  stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `record-${crypto.randomUUID()}`, args: [input] })
-const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
+  stage.client.workflow.start(type, {
+    taskQueue: 'holdfast',
+    workflowId: `record-${crypto.randomUUID()}`,
+    args: [input],
+  })
+const outcomeOf = async (run: WorkflowHandle) =>
+  (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 
 /** Runs `play` with the list of records that were passed to `writeAuditRecord`. */
-async function recording(fakes: Parameters<typeof sourceFakes>[0], play: (told: AuditEntry[]) => Promise<void>): Promise<void> {
+async function recording(
+  fakes: Parameters<typeof sourceFakes>[0],
+  play: (told: AuditEntry[]) => Promise<void>,
+): Promise<void> {
   const told: AuditEntry[] = []
   const writeAuditRecord = async (audit: AuditEntry) => {
     told.push(audit)
@@ -41,7 +56,11 @@ test.each([
   ['restore', { stageRestore: fail }, { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana' }],
   ['pointInTimeRecovery', { stageRestore: fail }, { source: 'orders', target: { endOfLog: true } }],
   ['verifyRestore', { verifyPoint: fail }, { source: 'orders' }],
-  ['deleteRecoveryPoint', { deletePoints: fail }, { source: 'orders', recoveryPoint: POINT, confirm: POINT, requestedBy: 'ana' }],
+  [
+    'deleteRecoveryPoint',
+    { deletePoints: fail },
+    { source: 'orders', recoveryPoint: POINT, confirm: POINT, requestedBy: 'ana' },
+  ],
 ])('records a failed %s with its error and steps', async (workflow, fakes, input) => {
   await recording(fakes, async (told) => {
     await awaitFailureDetails((await start(workflow, input)).result())
@@ -61,7 +80,9 @@ test.each([
 
 test('records the repository and the depth of a failed verification', async () => {
   await recording({ verifyPoint: fail }, async (told) => {
-    await awaitFailureDetails((await start('verifyRestore', { source: 'orders', repository: 'dr', depth: 'read' })).result())
+    await awaitFailureDetails(
+      (await start('verifyRestore', { source: 'orders', repository: 'dr', depth: 'read' })).result(),
+    )
     expect(told).toMatchObject([{ outcome: 'failed', report: { repository: 'dr', depth: 'read' } }])
   })
 })
@@ -69,9 +90,17 @@ test('records the repository and the depth of a failed verification', async () =
 test.each([true, false])('records who set the hold of a recovery point to %s, and why', async (held) => {
   await recording({}, async (told) => {
     await (
-      await start('holdRecoveryPoint', { source: 'orders', recoveryPoint: POINT, held, requestedBy: 'ana', reason: 'legal case' })
+      await start('holdRecoveryPoint', {
+        source: 'orders',
+        recoveryPoint: POINT,
+        held,
+        requestedBy: 'ana',
+        reason: 'legal case',
+      })
     ).result()
-    expect(told).toMatchObject([{ outcome: 'success', report: { recoveryPoint: POINT, held, requestedBy: 'ana', reason: 'legal case' } }])
+    expect(told).toMatchObject([
+      { outcome: 'success', report: { recoveryPoint: POINT, held, requestedBy: 'ana', reason: 'legal case' } },
+    ])
   })
 })
 
@@ -91,29 +120,41 @@ test('records a cancelled backup as aborted, after discarding its data', async (
 test.each([
   ['refuses it', nonRetryableFailure('STORE_DENIED', 'the store failed')],
   ['is unreachable', ApplicationFailure.retryable('the store failed', 'STORE_UNREACHABLE')],
-])('a backup ends as degraded without waiting, and its record is written later, if the repository %s', async (_, failure) => {
-  const attempts: AuditEntry[] = []
-  const repaired = Promise.withResolvers<void>()
-  const writeAuditRecord = async (audit: AuditEntry) => {
-    attempts.push(audit)
-    if (!audit.deferred) throw failure
-    await repaired.promise
-  }
-  await stage.play(sourceFakes({ writeAuditRecord }), async () => {
-    const run = await start('backup', { source: 'orders' })
-    expect(await run.result()).toMatchObject({ id: POINT, outcome: 'degraded', recordMissing: expect.stringContaining('the store failed') })
-    expect(await outcomeOf(run)).toBe('degraded')
-    expect(stage.ran).not.toContain('discard')
-    repaired.resolve()
-    const { runId, workflowId } = await run.describe()
-    await stage.client.workflow.getHandle(await findDeferredWrite(run)).result()
-    expect(attempts).toEqual([attempts[0], { ...attempts[0], deferred: { runId, workflowId, at: expect.any(String) } }])
-  })
-})
+])(
+  'a backup ends as degraded without waiting, and its record is written later, if the repository %s',
+  async (_, failure) => {
+    const attempts: AuditEntry[] = []
+    const repaired = Promise.withResolvers<void>()
+    const writeAuditRecord = async (audit: AuditEntry) => {
+      attempts.push(audit)
+      if (!audit.deferred) throw failure
+      await repaired.promise
+    }
+    await stage.play(sourceFakes({ writeAuditRecord }), async () => {
+      const run = await start('backup', { source: 'orders' })
+      expect(await run.result()).toMatchObject({
+        id: POINT,
+        outcome: 'degraded',
+        recordMissing: expect.stringContaining('the store failed'),
+      })
+      expect(await outcomeOf(run)).toBe('degraded')
+      expect(stage.ran).not.toContain('discard')
+      repaired.resolve()
+      const { runId, workflowId } = await run.describe()
+      await stage.client.workflow.getHandle(await findDeferredWrite(run)).result()
+      expect(attempts).toEqual([
+        attempts[0],
+        { ...attempts[0], deferred: { runId, workflowId, at: expect.any(String) } },
+      ])
+    })
+  },
+)
 
 async function findDeferredWrite(run: WorkflowHandle): Promise<string> {
   const children = (await run.fetchHistory()).events?.map((event) => event.childWorkflowExecutionStartedEventAttributes)
-  return children?.find((child) => child?.workflowType?.name === 'writeDeferredRecord')?.workflowExecution?.workflowId ?? ''
+  return (
+    children?.find((child) => child?.workflowType?.name === 'writeDeferredRecord')?.workflowExecution?.workflowId ?? ''
+  )
 }
 
 const notRecorded = { code: 'SPACE_SHORT', message: 'the disk is full' }
@@ -127,7 +168,9 @@ test.each([
   await stage.play(sourceFakes({ verifyPoint }), async () => {
     expect(await (await start(workflow, input)).result()).toMatchObject({
       outcome: 'degraded',
-      warnings: [{ id: 'not-recorded', message: `no record of the verification of ${POINT} was written: the disk is full` }],
+      warnings: [
+        { id: 'not-recorded', message: `no record of the verification of ${POINT} was written: the disk is full` },
+      ],
     })
   })
 })

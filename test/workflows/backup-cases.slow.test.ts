@@ -12,7 +12,13 @@ import { EXIT } from '../../src/core/errors.ts'
 import { createFolderStore } from '../../src/repository/stores/folder.ts'
 import { openServices } from '../../workers/services.ts'
 import { addPoint, catalogOn, buildTestVerificationRecord, SIGNING } from '../support/catalog.ts'
-import { createGate, awaitFailureDetails, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
+import {
+  createGate,
+  awaitFailureDetails,
+  POINT,
+  nonRetryableFailure,
+  sourceFakes,
+} from '../support/workflows/source.ts'
 import { startAsChild } from '../support/workflows/child-run.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 import { catchStreams } from '../unit/cli/support.ts'
@@ -25,8 +31,13 @@ afterAll(async () => stage?.close())
 
 let count = 0
 const start = (input: object): Promise<WorkflowHandle> =>
-  stage.client.workflow.start('backup', { taskQueue: 'holdfast', workflowId: `backup-${++count}`, args: [{ source: 'orders', ...input }] })
-const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
+  stage.client.workflow.start('backup', {
+    taskQueue: 'holdfast',
+    workflowId: `backup-${++count}`,
+    args: [{ source: 'orders', ...input }],
+  })
+const outcomeOf = async (run: WorkflowHandle) =>
+  (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 const steps = () => stage.ran.filter((name) => !['acquireLock', 'isRunOpen', 'resolveSource'].includes(name))
 
 test('a nearly full repository degrades the backup, and a full repository fails it before the dump', async () => {
@@ -37,7 +48,10 @@ test('a nearly full repository degrades the backup, and a full repository fails 
   }
   await stage.play(sourceFakes({ preflight: crowded }), async () => {
     const run = await start({ kind: 'full' })
-    expect(await run.result()).toMatchObject({ outcome: 'degraded', warnings: [{ id: 'quota', message: 'the repository hot holds 85GB' }] })
+    expect(await run.result()).toMatchObject({
+      outcome: 'degraded',
+      warnings: [{ id: 'quota', message: 'the repository hot holds 85GB' }],
+    })
     expect(asked).toEqual([{ source: 'orders', kind: 'full' }])
   })
   const full = async () => {
@@ -56,7 +70,15 @@ test.each([
   ['secret', 'degraded'],
 ])('an omission with the cause %s is reported, and the outcome is %s', async (cause, outcome) => {
   const omissions = [{ cause, reason: 'a reason', count: 1, names: ['pitch.key'] }]
-  const dump = async () => ({ attempt: 1, digest: 'd', sizeBytes: 1, storedBytes: 1, fileCount: 1, warnings: [], omissions })
+  const dump = async () => ({
+    attempt: 1,
+    digest: 'd',
+    sizeBytes: 1,
+    storedBytes: 1,
+    fileCount: 1,
+    warnings: [],
+    omissions,
+  })
   await stage.play(sourceFakes({ dump }), async () => {
     expect(await (await start({})).result()).toMatchObject({ outcome, omissions })
   })
@@ -65,7 +87,12 @@ test.each([
 test('passes the kind, tags, description and schema version to the recovery point', async () => {
   const published: unknown[] = []
   await stage.play(sourceFakes({ publish: async (input) => published.push(input) }), async () => {
-    const run = await start({ tags: ['before-migration'], description: 'by hand', schemaVersion: '42', kind: 'pre_migration' })
+    const run = await start({
+      tags: ['before-migration'],
+      description: 'by hand',
+      schemaVersion: '42',
+      kind: 'pre_migration',
+    })
     await run.result()
     expect(published).toMatchObject([
       {
@@ -114,7 +141,9 @@ test('creates, uploads and removes an engine snapshot in separate activities', a
     expect(await (await start({})).result()).toMatchObject({ outcome: 'success', storedBytes: 400 })
     const own = ['snapshot', 'upload', 'publish', 'removeSnapshot']
     expect(steps()).toEqual(['reserveId', 'preflight', ...own, 'planRetention', 'writeAuditRecord'])
-    expect(uploaded).toEqual([{ source: 'orders', id: POINT, kind: 'manual', estimateBytes: 1000, snapshot: { name: 'left' } }])
+    expect(uploaded).toEqual([
+      { source: 'orders', id: POINT, kind: 'manual', estimateBytes: 1000, snapshot: { name: 'left' } },
+    ])
   })
 })
 
@@ -176,14 +205,17 @@ test('retries a failed discard until it succeeds', async () => {
 test('includes a successful verification and its notes in the result', async () => {
   const notes = ['extension pgq (not checked)']
   const verify = sourceFakes()['verifyPoint'] as (input: unknown) => Promise<object>
-  await stage.play(sourceFakes({ verifyPoint: async (input: unknown) => ({ ...(await verify(input)), notes }) }), async () => {
-    expect(await (await start({ verify: 'restore' })).result()).toMatchObject({
-      outcome: 'success',
-      notes,
-      verification: { ok: true, depth: 'restore' },
-    })
-    expect(stage.ran.indexOf('publish')).toBeLessThan(stage.ran.indexOf('verifyPoint'))
-  })
+  await stage.play(
+    sourceFakes({ verifyPoint: async (input: unknown) => ({ ...(await verify(input)), notes }) }),
+    async () => {
+      expect(await (await start({ verify: 'restore' })).result()).toMatchObject({
+        outcome: 'success',
+        notes,
+        verification: { ok: true, depth: 'restore' },
+      })
+      expect(stage.ran.indexOf('publish')).toBeLessThan(stage.ran.indexOf('verifyPoint'))
+    },
+  )
 })
 
 test('ends as degraded if the dump returns warnings', async () => {
@@ -214,7 +246,9 @@ test('does not warn if retention is blocked by another run', async () => {
     await gate.reached()
     const run = await start({})
     expect(await run.result()).toMatchObject({ outcome: 'success', warnings: [] })
-    expect((await awaitFailureDetails(stage.client.workflow.getHandle(`${run.workflowId}/retention`).result())).code).toBe('BUSY')
+    expect(
+      (await awaitFailureDetails(stage.client.workflow.getHandle(`${run.workflowId}/retention`).result())).code,
+    ).toBe('BUSY')
     gate.open()
     await verification.result()
   })
@@ -299,7 +333,16 @@ sources: { orders: { driver: postgres-logical, connection: "host=127.0.0.1", rep
         asked.push(`${id} ${depth}`)
         if (outcomes[id] === 'no key') throw nonRetryableFailure('KEY_MISSING', 'no identity here')
         const ok = outcomes[id] !== 'fails'
-        return { ok, source, id, depth, seconds: 1, checks: 3, passed: ok ? 3 : 2, failures: ok ? [] : ['rows: expected 2, found 1'] }
+        return {
+          ok,
+          source,
+          id,
+          depth,
+          seconds: 1,
+          checks: 3,
+          passed: ok ? 3 : 2,
+          failures: ok ? [] : ['rows: expected 2, found 1'],
+        }
       },
     })
     return { asked, fakes }

@@ -17,7 +17,8 @@ beforeAll(async () => {
 })
 afterAll(async () => stage?.close())
 
-// A stale publish attempt must not make a recovery point visible, so it checks its run directly before it writes the manifest.
+// A stale publish attempt must not make a recovery point visible, so it checks its run directly before it writes the
+// manifest.
 describe('publishing', () => {
   const KEY = manifestKey('orders', POINT)
 
@@ -148,7 +149,10 @@ describe('publishing', () => {
         await frozen.reached
         expect(await awaitFailureDetails(run.result())).toMatchObject({ code: 'INTEGRITY' })
         frozen.retrieve()
-        expect(await first.ended).toMatchObject({ code: 'INTEGRITY', message: expect.stringContaining('the manifest was deleted') })
+        expect(await first.ended).toMatchObject({
+          code: 'INTEGRITY',
+          message: expect.stringContaining('the manifest was deleted'),
+        })
       })
       expect(await listed(store)).toEqual([])
     }

@@ -1,6 +1,12 @@
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import type { PlannedSetMember, SetMemberBackup } from '../../activities/backup/sets.ts'
-import { createGate, awaitFailureDetails, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
+import {
+  createGate,
+  awaitFailureDetails,
+  POINT,
+  nonRetryableFailure,
+  sourceFakes,
+} from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -9,7 +15,12 @@ beforeAll(async () => {
 })
 afterAll(async () => stage?.close())
 
-const member = (name: string, more: Partial<PlannedSetMember> = {}): PlannedSetMember => ({ name, required: true, after: [], ...more })
+const member = (name: string, more: Partial<PlannedSetMember> = {}): PlannedSetMember => ({
+  name,
+  required: true,
+  after: [],
+  ...more,
+})
 
 interface Recorded {
   taken: SetMemberBackup[]
@@ -31,7 +42,11 @@ function setFakes(members: PlannedSetMember[], own: Fakes = {}): { fakes: Fakes;
 
 let count = 0
 const start = () =>
-  stage.client.workflow.start('backupSet', { taskQueue: 'holdfast', workflowId: `set-${++count}`, args: [{ set: 'everything' }] })
+  stage.client.workflow.start('backupSet', {
+    taskQueue: 'holdfast',
+    workflowId: `set-${++count}`,
+    args: [{ set: 'everything' }],
+  })
 const failFor = (name: string): Fakes => ({
   preflight: async ({ source }) => {
     if (source === name) throw nonRetryableFailure('SOURCE_UNREACHABLE', `${name} is away`)
@@ -42,17 +57,25 @@ const failFor = (name: string): Fakes => ({
 test('marks the barrier on all members before the first dump, and records every member', async () => {
   const { fakes, recorded } = setFakes([member('orders'), member('graph'), member('bus')])
   await stage.play(fakes, async () => {
-    expect(await (await start()).result()).toMatchObject({ outcome: 'success', id: '20260115_120000_everything', warnings: [] })
+    expect(await (await start()).result()).toMatchObject({
+      outcome: 'success',
+      id: '20260115_120000_everything',
+      warnings: [],
+    })
     const ran = stage.ran.filter((name) => ['markBarrier', 'dump', 'recordSet'].includes(name))
     expect(ran).toEqual(['markBarrier', 'markBarrier', 'markBarrier', 'dump', 'dump', 'dump', 'recordSet'])
     const taken = [...(recorded[0]?.taken ?? [])].sort((a, b) => (a.source < b.source ? -1 : 1))
-    expect(taken).toMatchObject(['bus', 'graph', 'orders'].map((source) => ({ source, barrier: { lsn: `0/${source}` }, id: POINT })))
+    expect(taken).toMatchObject(
+      ['bus', 'graph', 'orders'].map((source) => ({ source, barrier: { lsn: `0/${source}` }, id: POINT })),
+    )
   })
 })
 
 test('respects the concurrency limit of the set', async () => {
   const gate = createGate()
-  const { fakes } = setFakes([member('a'), member('b'), member('c')], { dump: gate.wait(sourceFakes()['dump'] as never) })
+  const { fakes } = setFakes([member('a'), member('b'), member('c')], {
+    dump: gate.wait(sourceFakes()['dump'] as never),
+  })
   await stage.play(fakes, async () => {
     const run = await start()
     await gate.reached()
@@ -107,10 +130,15 @@ test('does not back up a member whose barrier cannot be marked', async () => {
 
 test('ends as degraded if a consistency check between members fails', async () => {
   const checks = [{ name: 'events', ok: false, expected: 'db events rows <= bus 9', actual: 'db events rows 12' }]
-  const { fakes } = setFakes([member('orders')], { recordSet: async () => ({ id: '20260115_120000_everything', complete: true, checks }) })
+  const { fakes } = setFakes([member('orders')], {
+    recordSet: async () => ({ id: '20260115_120000_everything', complete: true, checks }),
+  })
   await stage.play(fakes, async () => {
     const warning = 'events: expected db events rows <= bus 9, found db events rows 12'
-    expect(await (await start()).result()).toMatchObject({ outcome: 'degraded', warnings: [{ id: 'check-failed', message: warning }] })
+    expect(await (await start()).result()).toMatchObject({
+      outcome: 'degraded',
+      warnings: [{ id: 'check-failed', message: warning }],
+    })
   })
 })
 

@@ -11,7 +11,11 @@ afterAll(async () => stage?.close())
 
 let count = 0
 const run = (type: string, input: object): Promise<unknown> =>
-  stage.client.workflow.execute(type, { taskQueue: 'holdfast', workflowId: `${type}-entries-${++count}`, args: [input] })
+  stage.client.workflow.execute(type, {
+    taskQueue: 'holdfast',
+    workflowId: `${type}-entries-${++count}`,
+    args: [input],
+  })
 
 test('takes no backup and writes no audit record if too few entries were written', async () => {
   await stage.play(sourceFakes({ isDue: async () => ({ due: false, detail: '3 entries' }) }), async () => {
@@ -27,7 +31,11 @@ test('takes a snapshot once enough entries were written, with the reason as its 
     return { id: POINT }
   }
   await stage.play(sourceFakes({ publish, isDue: async () => ({ due: true, detail: '10004 entries' }) }), async () => {
-    expect(await run('backupWhenDue', { source: 'orders' })).toEqual({ due: true, detail: '10004 entries', backup: POINT })
+    expect(await run('backupWhenDue', { source: 'orders' })).toEqual({
+      due: true,
+      detail: '10004 entries',
+      backup: POINT,
+    })
     expect(published).toMatchObject([{ source: 'orders', kind: 'snapshot', description: '10004 entries' }])
     expect(stage.ran).toContain('writeAuditRecord')
   })
@@ -49,7 +57,9 @@ test('retention prunes old snapshots on nodes and writes an audit record, and a 
     return { removed: 2, unverified: 1 }
   }
   await stage.play(sourceFakes({ planRetention, expireSnapshots }), async () => {
-    expect(await run('retention', { source: 'orders', dryRun: true })).toMatchObject([{ snapshots: { removed: 2, unverified: 1 } }])
+    expect(await run('retention', { source: 'orders', dryRun: true })).toMatchObject([
+      { snapshots: { removed: 2, unverified: 1 } },
+    ])
     expect(stage.ran).not.toContain('writeAuditRecord')
     expect(await run('retention', { source: 'orders' })).toMatchObject([{ snapshots: { removed: 2, unverified: 1 } }])
     expect(stage.ran).toContain('writeAuditRecord')

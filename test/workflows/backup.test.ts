@@ -4,7 +4,13 @@ import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { viewQuery } from '../../src/contract/updates-and-signals.ts'
 import type { Config } from '../../src/config/schema.ts'
 import { createFirstBackupQueue } from '../../src/temporal/first-backups.ts'
-import { createGate, awaitFailureDetails, nonRetryableFailure, POINT, sourceFakes } from '../support/workflows/source.ts'
+import {
+  createGate,
+  awaitFailureDetails,
+  nonRetryableFailure,
+  POINT,
+  sourceFakes,
+} from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -15,8 +21,13 @@ afterAll(async () => stage?.close())
 
 let count = 0
 const start = (input: object): Promise<WorkflowHandle> =>
-  stage.client.workflow.start('backup', { taskQueue: 'holdfast', workflowId: `backup-${++count}`, args: [{ source: 'orders', ...input }] })
-const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
+  stage.client.workflow.start('backup', {
+    taskQueue: 'holdfast',
+    workflowId: `backup-${++count}`,
+    args: [{ source: 'orders', ...input }],
+  })
+const outcomeOf = async (run: WorkflowHandle) =>
+  (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 const steps = () => stage.ran.filter((name) => !['acquireLock', 'isRunOpen', 'resolveSource'].includes(name))
 
 test('publishes the recovery point after the dump, and writes an audit record last', async () => {
@@ -128,7 +139,14 @@ test('reports a recovery point that the worker cannot check as not verified, and
 
 test('the message about a first backup says that it is incomplete, and what it lacks', async () => {
   const omissions = [{ cause: 'unavailable', reason: 'unreadable', count: 1, names: ['uploads'] }]
-  const dump = async () => ({ attempt: 1, digest: 'd'.repeat(64), sizeBytes: 1000, storedBytes: 400, warnings: [], omissions })
+  const dump = async () => ({
+    attempt: 1,
+    digest: 'd'.repeat(64),
+    sizeBytes: 1000,
+    storedBytes: 400,
+    warnings: [],
+    omissions,
+  })
   await stage.play(sourceFakes({ dump }), async () => {
     const messages: string[] = []
     createFirstBackupQueue({

@@ -48,10 +48,17 @@ test('a backlog of backups waits in Temporal, and a safety backup passes it', as
 
   const runs = await Promise.all(SOURCES.map((name) => start(name, 'manual')))
   const countDumps = async () => {
-    const pending = (await Promise.all(runs.map((run) => run.describe()))).flatMap(({ raw }) => raw.pendingActivities ?? [])
-    const states = pending.filter(({ activityType }) => activityType?.name === 'dump').map(({ state }) => STATE_NAMES[state ?? 0])
+    const pending = (await Promise.all(runs.map((run) => run.describe()))).flatMap(
+      ({ raw }) => raw.pendingActivities ?? [],
+    )
+    const states = pending
+      .filter(({ activityType }) => activityType?.name === 'dump')
+      .map(({ state }) => STATE_NAMES[state ?? 0])
     const running = (await readdir(dir)).filter((name) => name.startsWith('gate.')).length
-    return { running, ...Object.fromEntries([...Map.groupBy(states, String)].map(([state, { length }]) => [state, length])) }
+    return {
+      running,
+      ...Object.fromEntries([...Map.groupBy(states, String)].map(([state, { length }]) => [state, length])),
+    }
   }
   await expect.poll(countDumps, POLLING).toEqual({ running: 2, 'in the worker': 8, 'in Temporal': 2 })
   const urgent = await startAsChild(stage.client, 'backup', 'urgent', { source: 'urgent', kind: 'pre_restore' })

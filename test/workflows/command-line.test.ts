@@ -44,7 +44,10 @@ const start = (type: string, workflowId: string, input: object) =>
 test('follow prints the recovery point, and exits with 3 and the warning if the backup is degraded', async () => {
   await stage.play(sourceFakes(), async () => {
     await start('backup', 'well', { source: 'orders' })
-    expect(await holdfast('run', 'follow', 'well')).toMatchObject({ code: EXIT.ok, stdout: `well has finished\nrecovery point ${POINT}\n` })
+    expect(await holdfast('run', 'follow', 'well')).toMatchObject({
+      code: EXIT.ok,
+      stdout: `well has finished\nrecovery point ${POINT}\n`,
+    })
   })
   const planRetention = async () => {
     throw new Error('the rules contradict each other')
@@ -53,7 +56,9 @@ test('follow prints the recovery point, and exits with 3 and the warning if the 
     await start('backup', 'lacking', { source: 'orders' })
     const { code, stdout } = await holdfast('run', 'follow', 'lacking')
     expect(code).toBe(EXIT.degraded)
-    expect(stdout).toMatch(/^lacking has finished, but something needs attention\nrecovery point .*\nwarning: retention: .*contradict/)
+    expect(stdout).toMatch(
+      /^lacking has finished, but something needs attention\nrecovery point .*\nwarning: retention: .*contradict/,
+    )
   })
 })
 
@@ -73,21 +78,37 @@ test('cancel stops a running backup, rejects a finished run, and suggests abort 
     })
   })
   await stage.play(failoverGroupFakes({ approvals: { count: 1, withinMs: 60_000 } }), async () => {
-    const run = await start('failover', 'failover/shop', { group: 'shop', mode: 'planned', reason: 'drill', requestedBy: 'ana' })
+    const run = await start('failover', 'failover/shop', {
+      group: 'shop',
+      mode: 'planned',
+      reason: 'drill',
+      requestedBy: 'ana',
+    })
     const refused = await holdfast('run', 'cancel', 'failover/shop')
-    expect(refused).toMatchObject({ code: EXIT.usage, stderr: expect.stringContaining('holdfast run cancel failover/shop --reason') })
+    expect(refused).toMatchObject({
+      code: EXIT.usage,
+      stderr: expect.stringContaining('holdfast run cancel failover/shop --reason'),
+    })
     await expect.poll(async () => (await run.query(viewQuery)).decision?.kind, { timeout: 60_000 }).toBe('approval')
-    expect(await holdfast('run', 'cancel', 'failover/shop', '--reason', 'false alarm', '--by', 'bo')).toMatchObject({ code: EXIT.ok })
-    await expect(run.result()).rejects.toMatchObject({ cause: { type: 'ABORTED', message: expect.stringContaining('false alarm') } })
+    expect(await holdfast('run', 'cancel', 'failover/shop', '--reason', 'false alarm', '--by', 'bo')).toMatchObject({
+      code: EXIT.ok,
+    })
+    await expect(run.result()).rejects.toMatchObject({
+      cause: { type: 'ABORTED', message: expect.stringContaining('false alarm') },
+    })
   })
 })
 
 test('cancel records the actor and the reason in the history of a run that needs no reason', async () => {
   await stage.play(sourceFakes(), async () => {
     const run = await start('dropKeptDatabase', 'unwanted', { source: 'orders', database: 'old', requestedBy: 'ana' })
-    expect(await holdfast('run', 'cancel', 'unwanted', '--reason', 'typo', '--by', 'bo')).toMatchObject({ code: EXIT.ok })
+    expect(await holdfast('run', 'cancel', 'unwanted', '--reason', 'typo', '--by', 'bo')).toMatchObject({
+      code: EXIT.ok,
+    })
     await expect(run.result()).rejects.toThrow()
-    const requests = (await run.fetchHistory()).events?.flatMap((event) => event.workflowExecutionCancelRequestedEventAttributes ?? [])
+    const requests = (await run.fetchHistory()).events?.flatMap(
+      (event) => event.workflowExecutionCancelRequestedEventAttributes ?? [],
+    )
     expect(requests).toMatchObject([{ identity: 'bo', cause: 'typo' }])
   })
 })
@@ -105,14 +126,24 @@ test('a kept database is dropped only with the fingerprint that its preview prin
 test('accept gap records the person who confirmed the clock', async () => {
   const accepted: unknown[] = []
   const planRetention = async () => ({ source: 'orders', keep: [], delete: [], locked: [], held: [] })
-  await stage.play(sourceFakes({ planRetention, acceptGap: async (input: unknown) => void accepted.push(input) }), async () => {
-    expect(await holdfast('accept', 'gap', 'orders', '--by', 'bo')).toMatchObject({ code: EXIT.ok })
-  })
+  await stage.play(
+    sourceFakes({ planRetention, acceptGap: async (input: unknown) => void accepted.push(input) }),
+    async () => {
+      expect(await holdfast('accept', 'gap', 'orders', '--by', 'bo')).toMatchObject({ code: EXIT.ok })
+    },
+  )
   expect(accepted).toEqual([{ source: 'orders', actor: 'bo' }])
 })
 
 test('prune and follow exit with 3 if a source has an unresolved failed verification', async () => {
-  const planRetention = async ({ source }: { source: string }) => ({ source, keep: [], delete: [], locked: [], held: [], failed: [POINT] })
+  const planRetention = async ({ source }: { source: string }) => ({
+    source,
+    keep: [],
+    delete: [],
+    locked: [],
+    held: [],
+    failed: [POINT],
+  })
   await stage.play(sourceFakes({ planRetention, listSources: async () => ['orders'] }), async () => {
     await holdfast('apply')
     const { code, stdout } = await holdfast('prune')
@@ -172,7 +203,10 @@ test('rotate-keys prints counts and recipients, and check-keys prints which reco
       code: EXIT.refused,
       stderr: expect.stringMatching(/^KEY_WRONG: .*oldest point/m),
     })
-    expect(await holdfast('keys', 'check', 'users')).toMatchObject({ code: EXIT.ok, stdout: 'users: no encrypted data to check\n' })
+    expect(await holdfast('keys', 'check', 'users')).toMatchObject({
+      code: EXIT.ok,
+      stdout: 'users: no encrypted data to check\n',
+    })
     expect((await holdfast('keys', 'check', 'plans')).stdout).toBe(
       `plans: no readable encrypted data to check; 2 recovery points in an archive storage class were not checked
 plans in dr: ${POINT} can be decrypted (a, read completely)
@@ -187,8 +221,11 @@ test.each([
   ['restore', 'orders', '--table', 'public.t', '--time', '2026-01-15T12:00:00Z'],
 ])('%s stores the requester and the reason in its audit record', async (...args) => {
   const reports: object[] = []
-  await stage.play(sourceFakes({ writeAuditRecord: async ({ report }: { report: object }) => void reports.push(report) }), async () => {
-    await holdfast(...args, '--reason', 'INC-42', '--by', 'bo')
-    expect(reports).toContainEqual(expect.objectContaining({ requestedBy: 'bo', reason: 'INC-42' }))
-  })
+  await stage.play(
+    sourceFakes({ writeAuditRecord: async ({ report }: { report: object }) => void reports.push(report) }),
+    async () => {
+      await holdfast(...args, '--reason', 'INC-42', '--by', 'bo')
+      expect(reports).toContainEqual(expect.objectContaining({ requestedBy: 'bo', reason: 'INC-42' }))
+    },
+  )
 })

@@ -1,4 +1,6 @@
-/** Tests switches and restores that overlap: two failovers, a failback and a backup, and runs that share an application. */
+/**
+ * Tests switches and restores that overlap: two failovers, a failback and a backup, and runs that share an application.
+ */
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { createLockActivities } from '../../activities/runtime/lock-client.ts'
@@ -19,7 +21,8 @@ const start = (type: string, input: object): Promise<WorkflowHandle> =>
   stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [input] })
 const startSwitch = (type: string, group: string) =>
   start(type, { group, reason: 'move', requestedBy: 'ana', ...(type === 'failover' && { mode: 'planned' }) })
-const waitFor = <T>(label: string, check: () => Promise<T | false>) => until(check, { timeoutMs: 60_000, everyMs: 100, label })
+const waitFor = <T>(label: string, check: () => Promise<T | false>) =>
+  until(check, { timeoutMs: 60_000, everyMs: 100, label })
 const readLock = (resource: string) => stage.client.workflow.getHandle(`lock/${resource}`).query(lockQuery)
 
 /** Fakes a group whose source has the group's name, and whose primary moves with each promotion. */
@@ -28,16 +31,35 @@ function createGroupFakes(plan: object = {}): Fakes {
   return failoverGroupFakes(
     {},
     {
-      describeGroup: async ({ group }) => ({ source: group, sources: [group], from, sites: { east: 'db1', west: 'db2' } }),
+      describeGroup: async ({ group }) => ({
+        source: group,
+        sources: [group],
+        from,
+        sites: { east: 'db1', west: 'db2' },
+      }),
       inspect: async ({ site }) => ({ ...FACTS, role: site === from ? 'primary' : 'standby' }),
       planSwitch: async ({ group }) => {
-        return { ...PLAN, group, from, to: from === 'east' ? 'west' : 'east', approvals: { count: 0, withinMs: 60_000 }, ...plan }
+        return {
+          ...PLAN,
+          group,
+          from,
+          to: from === 'east' ? 'west' : 'east',
+          approvals: { count: 0, withinMs: 60_000 },
+          ...plan,
+        }
       },
       promoteReplica: async ({ site }) => {
         from = site
         return { timeline: 2, forkLsn: '0/2' }
       },
-      exportLostWrites: async () => ({ known: true, transactions: 0, tables: [], exported: [], bytes: 0, warnings: [] }),
+      exportLostWrites: async () => ({
+        known: true,
+        transactions: 0,
+        tables: [],
+        exported: [],
+        bytes: 0,
+        warnings: [],
+      }),
       rewindOldPrimary: async () => ({ method: 'rewind' }),
       removeOldData: async () => ({}),
     },
@@ -50,7 +72,11 @@ describe('switches', () => {
     const [fencing, checking] = [createGate(), createGate()]
     const group = createGroupFakes()
     const { isRunOpen } = createLockActivities(stage)
-    const fakes = { ...group, fenceOldPrimary: fencing.wait(group['fenceOldPrimary'] as never), isRunOpen: checking.wait(isRunOpen) }
+    const fakes = {
+      ...group,
+      fenceOldPrimary: fencing.wait(group['fenceOldPrimary'] as never),
+      isRunOpen: checking.wait(isRunOpen),
+    }
     await stage.play(fakes, async () => {
       const holder = await startSwitch('failover', 'together')
       await fencing.reached()
@@ -82,7 +108,10 @@ describe('switches', () => {
       await gate.reached()
       await (await startSwitch('failover', type)).result()
       gate.open()
-      expect(await failureOf(delayed.result())).toEqual({ code: 'NOT_READY', message: expect.stringContaining('has moved to west') })
+      expect(await failureOf(delayed.result())).toEqual({
+        code: 'NOT_READY',
+        message: expect.stringContaining('has moved to west'),
+      })
       expect(stage.ran.filter((name) => /fenceOld|rewind/.test(name))).toEqual(['fenceOldPrimary'])
     })
   })
@@ -90,7 +119,10 @@ describe('switches', () => {
   test('the backup after a failback waits for a backup that was queued', async () => {
     const [fencing, dumping] = [createGate(), createGate()]
     const fakes = { ...sourceFakes(), ...createGroupFakes() }
-    const gated = { fenceOldPrimary: fencing.wait(fakes['fenceOldPrimary'] as never), dump: dumping.wait(fakes['dump'] as never) }
+    const gated = {
+      fenceOldPrimary: fencing.wait(fakes['fenceOldPrimary'] as never),
+      dump: dumping.wait(fakes['dump'] as never),
+    }
     const hasQueue = async () => (await readLock('source/queued')).waiting.length > 0
     await stage.play({ ...fakes, ...gated }, async () => {
       const failback = await startSwitch('failback', 'queued')
@@ -140,10 +172,21 @@ test.each([
     const holder = await start('backup', { source })
     await gate.reached()
     const action = { type: 'startWorkflow' as const, workflowType, taskQueue: 'holdfast', args: [input] }
-    const schedule = await stage.client.schedule.create({ scheduleId: workflowType, spec: {}, action, state: { triggerImmediately: true } })
-    const started = await waitFor('the scheduled run', async () => (await schedule.describe()).info.recentActions[0] ?? false)
+    const schedule = await stage.client.schedule.create({
+      scheduleId: workflowType,
+      spec: {},
+      action,
+      state: { triggerImmediately: true },
+    })
+    const started = await waitFor(
+      'the scheduled run',
+      async () => (await schedule.describe()).info.recentActions[0] ?? false,
+    )
     const run = stage.client.workflow.getHandle(started.action.workflow.workflowId)
-    await waitFor('its request', async () => (await readLock(`source/${source}`)).waiting.length > 0 || (await run.describe()).closeTime)
+    await waitFor(
+      'its request',
+      async () => (await readLock(`source/${source}`)).waiting.length > 0 || (await run.describe()).closeTime,
+    )
     gate.open()
     await holder.result()
     await expect(run.result()).resolves.toBeDefined()
@@ -152,8 +195,8 @@ test.each([
 
 describe('a shared application', () => {
   /**
-   * Fakes two sources with one application of five replicas. The first source has a projection. Each restore waits at its own gate before
-   * it stages the data. With `action`, a switch has a step that stops or starts the application.
+   * Fakes two sources with one application of five replicas. The first source has a projection. Each restore waits at
+   * its own gate before it stages the data. With `action`, a switch has a step that stops or starts the application.
    */
   function createStack(action?: 'stop' | 'start') {
     const name = `api-${++count}`
@@ -170,8 +213,17 @@ describe('a shared application', () => {
       return {}
     }
     const application = { name, running: action === 'start', replicas: 1 }
-    const steps = action ? [{ name: 'api', phase: 'after', stage: 0, text: action, timeoutSeconds: 60, application }] : []
-    const members = [first, second].map(({ source }) => ({ source, name: source, id: POINT, required: true, after: [], applications }))
+    const steps = action
+      ? [{ name: 'api', phase: 'after', stage: 0, text: action, timeoutSeconds: 60, application }]
+      : []
+    const members = [first, second].map(({ source }) => ({
+      source,
+      name: source,
+      id: POINT,
+      required: true,
+      after: [],
+      applications,
+    }))
     const fakes = sourceFakes({
       ...createGroupFakes({ steps }),
       checkPlanStep: async () => ({ ok: true, blocking: false, detail: '' }),
@@ -187,7 +239,8 @@ describe('a shared application', () => {
       stopApplication: async () => scale(0),
       startApplication: async ({ state }) => state.replicas > 0 && scale(state.replicas),
       rebuildProjection: async () => ({ response: events.push('rebuild') }),
-      stageRestore: (input) => (input.source === first.source ? first : second).gate.wait(sourceFakes()['stageRestore'] as never)(input),
+      stageRestore: (input) =>
+        (input.source === first.source ? first : second).gate.wait(sourceFakes()['stageRestore'] as never)(input),
       commitRestore: async (input) => {
         events.push('commit')
         return sourceFakes()['commitRestore']?.(input)
@@ -195,12 +248,20 @@ describe('a shared application', () => {
     })
 
     // Opens the gates after a failure too, because the workers wait for their activities.
-    const play = (act: () => Promise<void>) => stage.play(fakes, () => act().finally(first.gate.open).finally(second.gate.open))
+    const play = (act: () => Promise<void>) =>
+      stage.play(fakes, () => act().finally(first.gate.open).finally(second.gate.open))
     return { first, second, events, play }
   }
 
   async function startRestore({ source, gate }: ReturnType<typeof createStack>['first' | 'second']) {
-    const input = { source, recoveryPoint: 'latest', requestedBy: 'ana', inPlace: true, confirm: FINGERPRINT, safetyBackup: false }
+    const input = {
+      source,
+      recoveryPoint: 'latest',
+      requestedBy: 'ana',
+      inPlace: true,
+      confirm: FINGERPRINT,
+      safetyBackup: false,
+    }
     const handle = await start('restore', input)
     await gate.reached()
     const finish = () => {
@@ -221,16 +282,19 @@ describe('a shared application', () => {
     })
   })
 
-  test.each(['cancel', 'terminate', 'preempt'] as const)('starts after the second restore if the first ends early: %s', async (end) => {
-    const { first, second, events, play } = createStack()
-    await play(async () => {
-      const [early, late] = [await startRestore(first), await startRestore(second)]
-      await (end === 'preempt' ? (await startSwitch('failover', first.source)).result() : early.handle[end]())
-      await failureOf(early.handle.result())
-      await late.finish()
-      expect(events).toEqual(['scale 0', 'commit', 'scale 5'])
-    })
-  })
+  test.each(['cancel', 'terminate', 'preempt'] as const)(
+    'starts after the second restore if the first ends early: %s',
+    async (end) => {
+      const { first, second, events, play } = createStack()
+      await play(async () => {
+        const [early, late] = [await startRestore(first), await startRestore(second)]
+        await (end === 'preempt' ? (await startSwitch('failover', first.source)).result() : early.handle[end]())
+        await failureOf(early.handle.result())
+        await late.finish()
+        expect(events).toEqual(['scale 0', 'commit', 'scale 5'])
+      })
+    },
+  )
 
   test('starts in the rollback of the last restore', async () => {
     const { first, second, events, play } = createStack()
@@ -258,14 +322,17 @@ describe('a shared application', () => {
   test.each([
     ['start', 'degraded', ['scale 0', 'commit', 'scale 5']],
     ['stop', 'success', ['scale 0', 'commit']],
-  ] as const)('a failover with a %s step does not wait for a restore, which applies that state', async (action, outcome, expected) => {
-    const { second, events, play } = createStack(action)
-    await play(async () => {
-      const restore = await startRestore(second)
-      const report = await (await startSwitch('failover', action)).result()
-      await restore.finish()
-      expect(events).toEqual(expected)
-      expect(report).toMatchObject({ outcome })
-    })
-  })
+  ] as const)(
+    'a failover with a %s step does not wait for a restore, which applies that state',
+    async (action, outcome, expected) => {
+      const { second, events, play } = createStack(action)
+      await play(async () => {
+        const restore = await startRestore(second)
+        const report = await (await startSwitch('failover', action)).result()
+        await restore.finish()
+        expect(events).toEqual(expected)
+        expect(report).toMatchObject({ outcome })
+      })
+    },
+  )
 })

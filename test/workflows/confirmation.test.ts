@@ -28,15 +28,26 @@ afterAll(async () => stage?.close())
 
 let count = 0
 const start = (type: string, input: object): Promise<WorkflowHandle> =>
-  stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [{ requestedBy: 'ana', ...input }] })
-const requestRestore = (input: object = {}) => start('restore', { source: 'orders', recoveryPoint: 'latest', inPlace: true, ...input })
-const confirm = (run: WorkflowHandle, preview: number) => run.executeUpdate(confirmUpdate, { args: [{ actor: 'bo', preview }] })
+  stage.client.workflow.start(type, {
+    taskQueue: 'holdfast',
+    workflowId: `${type}-${++count}`,
+    args: [{ requestedBy: 'ana', ...input }],
+  })
+const requestRestore = (input: object = {}) =>
+  start('restore', { source: 'orders', recoveryPoint: 'latest', inPlace: true, ...input })
+const confirm = (run: WorkflowHandle, preview: number) =>
+  run.executeUpdate(confirmUpdate, { args: [{ actor: 'bo', preview }] })
 
 /** Returns fakes in which a restore would remove the files in `live`. */
 function filesAtRisk(live: string[]) {
   const list = (isBackedUp: boolean) => ({ count: live.length, removed: live.length, names: [...live], isBackedUp })
   return sourceFakes({
-    previewRestore: async ({ safetyBackup }) => ({ action: 'Restore', loss: [], fingerprint: FINGERPRINT, atRisk: list(safetyBackup) }),
+    previewRestore: async ({ safetyBackup }) => ({
+      action: 'Restore',
+      loss: [],
+      fingerprint: FINGERPRINT,
+      atRisk: list(safetyBackup),
+    }),
     listItemsAtRisk: async () => list(false),
   })
 }
@@ -44,12 +55,16 @@ function filesAtRisk(live: string[]) {
 test('a restore in place waits without a lock, restores the recovery point that was shown, and records who confirmed', async () => {
   const audit: unknown[] = []
   let newest = POINT
-  const resolvePoint = async ({ recoveryPoint }: { recoveryPoint: string }) => ({ id: recoveryPoint === 'latest' ? newest : recoveryPoint })
+  const resolvePoint = async ({ recoveryPoint }: { recoveryPoint: string }) => ({
+    id: recoveryPoint === 'latest' ? newest : recoveryPoint,
+  })
   await stage.play(sourceFakes({ resolvePoint, writeAuditRecord: async (record) => audit.push(record) }), async () => {
     const run = await requestRestore({ reason: 'bad deploy' })
     expect(await awaitDecision(run)).toMatchObject({ kind: 'confirmation', requestedBy: 'ana', reason: 'bad deploy' })
     expect(stage.ran).toEqual(['resolveSource', 'resolvePoint', 'previewRestore'])
-    await expect(confirmRun(stage.client, run.workflowId, { actor: 'bo', preview: 7 })).rejects.toMatchObject({ code: 'INPUT_INVALID' })
+    await expect(confirmRun(stage.client, run.workflowId, { actor: 'bo', preview: 7 })).rejects.toMatchObject({
+      code: 'INPUT_INVALID',
+    })
     await expect(updateRun(stage.client, run.workflowId, 'pause', { actor: 'bo', reason: 'x' })).rejects.toThrow(
       'does not accept the action',
     )
@@ -57,7 +72,9 @@ test('a restore in place waits without a lock, restores the recovery point that 
     await confirm(run, 1)
     expect(await run.result()).toMatchObject({ id: POINT, outcome: 'success' })
     const actions = [{ actor: 'bo', authentication: 'declared', action: 'confirm' }]
-    expect(audit.at(-1)).toMatchObject({ report: { requestedBy: 'ana', authentication: 'declared', reason: 'bad deploy', actions } })
+    expect(audit.at(-1)).toMatchObject({
+      report: { requestedBy: 'ana', authentication: 'declared', reason: 'bad deploy', actions },
+    })
     const { steps, isIrreversible } = await run.query(viewQuery)
     expect(steps.map(({ id }) => id).slice(-4)).toEqual(['safetyBackup', 'stage', 'commit', 'closingBackup'])
     expect(isIrreversible).toBe(true)
@@ -91,7 +108,10 @@ test('without a safety backup, replaces nothing if a file appears while the data
     const run = await requestRestore({ safetyBackup: false })
     await awaitDecision(run)
     await confirm(run, 1)
-    expect(await awaitFailureDetails(run.result())).toMatchObject({ code: 'CONFIRM_MISMATCH', message: expect.stringContaining('1 to 2') })
+    expect(await awaitFailureDetails(run.result())).toMatchObject({
+      code: 'CONFIRM_MISMATCH',
+      message: expect.stringContaining('1 to 2'),
+    })
     expect(stage.ran).not.toContain('commitRestore')
     expect(stage.ran).toContain('rollBackRestore')
   })
@@ -102,33 +122,42 @@ test('the page computes an old preview again, and cancels the request; only an a
   onTestFinished(() => page.close())
   const tokens = { operator: await page.token('op', 'operator'), admin: await page.token('ad', 'admin') }
   const send = (role: keyof typeof tokens, url: string, payload?: object) =>
-    page.server.inject({ method: payload ? 'POST' : 'GET', url, headers: { authorization: `Bearer ${tokens[role]}` }, payload })
+    page.server.inject({
+      method: payload ? 'POST' : 'GET',
+      url,
+      headers: { authorization: `Bearer ${tokens[role]}` },
+      payload,
+    })
   let previews = 0
-  await stage.play(sourceFakes({ previewDeletion: async () => ({ action: `Preview ${++previews}`, loss: [] }) }), async () => {
-    const requestDeletion = () => start('deleteRecoveryPoint', { source: 'orders', recoveryPoint: POINT })
-    const declined = await requestDeletion()
-    await awaitDecision(declined)
-    const realNow = Date.now
-    const clock = vi.spyOn(Date, 'now').mockImplementation(() => realNow() + 60_000)
-    const shown = await send('admin', `/runs/${declined.workflowId}`).finally(() => clock.mockRestore())
-    expect(shown.body).toMatch(/Preview 2.*name="preview" value="2"/s)
-    await send('operator', `/runs/${declined.workflowId}/cancel`, {})
-    expect((await awaitFailureDetails(declined.result())).code).toBe('CancelledFailure')
-    expect(stage.ran).not.toContain('deletePoints')
+  await stage.play(
+    sourceFakes({ previewDeletion: async () => ({ action: `Preview ${++previews}`, loss: [] }) }),
+    async () => {
+      const requestDeletion = () => start('deleteRecoveryPoint', { source: 'orders', recoveryPoint: POINT })
+      const declined = await requestDeletion()
+      await awaitDecision(declined)
+      const realNow = Date.now
+      const clock = vi.spyOn(Date, 'now').mockImplementation(() => realNow() + 60_000)
+      const shown = await send('admin', `/runs/${declined.workflowId}`).finally(() => clock.mockRestore())
+      expect(shown.body).toMatch(/Preview 2.*name="preview" value="2"/s)
+      await send('operator', `/runs/${declined.workflowId}/cancel`, {})
+      expect((await awaitFailureDetails(declined.result())).code).toBe('CancelledFailure')
+      expect(stage.ran).not.toContain('deletePoints')
 
-    const run = await requestDeletion()
-    await awaitDecision(run)
-    expect((await send('operator', `/api/v1/runs/${run.workflowId}/confirm`, { preview: 1 })).statusCode).toBe(403)
-    expect((await send('admin', `/api/v1/runs/${run.workflowId}/confirm`, { preview: 1 })).statusCode).toBe(200)
-    expect(await run.result()).toMatchObject({ delete: [{ id: POINT }] })
-  })
+      const run = await requestDeletion()
+      await awaitDecision(run)
+      expect((await send('operator', `/api/v1/runs/${run.workflowId}/confirm`, { preview: 1 })).statusCode).toBe(403)
+      expect((await send('admin', `/api/v1/runs/${run.workflowId}/confirm`, { preview: 1 })).statusCode).toBe(200)
+      expect(await run.result()).toMatchObject({ delete: [{ id: POINT }] })
+    },
+  )
 })
 
 test('the audit log says how the server authenticated a name, and a caller cannot change that', async () => {
   const page = await openSamplePage(() => ({}), { client: async () => stage.client, config: ORDERS_CONFIG })
   onTestFinished(() => page.close())
   const headers = { authorization: `Bearer ${await page.token('op', 'operator')}` }
-  const post = (path: string, payload: object) => page.server.inject({ method: 'POST', url: `/api/v1/${path}`, headers, payload })
+  const post = (path: string, payload: object) =>
+    page.server.inject({ method: 'POST', url: `/api/v1/${path}`, headers, payload })
   const audit: unknown[] = []
   await stage.play(sourceFakes({ writeAuditRecord: async (record) => audit.push(record) }), async () => {
     const request = { source: 'orders', recoveryPoint: 'latest', inPlace: true }
@@ -172,7 +201,11 @@ test('the page and the API refuse to cancel a restore that is replacing the live
     await confirm(run, 1)
     await gate.reached()
     for (const prefix of ['', '/api/v1']) {
-      const response = await page.server.inject({ method: 'POST', url: `${prefix}/runs/${run.workflowId}/cancel`, headers })
+      const response = await page.server.inject({
+        method: 'POST',
+        url: `${prefix}/runs/${run.workflowId}/cancel`,
+        headers,
+      })
       expect(response.json()).toMatchObject({ code: 'PAST_NO_RETURN' })
     }
     gate.open()
@@ -199,10 +232,18 @@ test('a refresh that fails leaves the request waiting', async () => {
 
 test('a request that nobody confirms expires, and does not count as failed', async () => {
   await stage.play(sourceFakes(), async () => {
-    const run = await start('copyBack', { source: 'orders', instance: 'restore-1', tables: ['t'], review: true, confirmWithinSeconds: 1 })
+    const run = await start('copyBack', {
+      source: 'orders',
+      instance: 'restore-1',
+      tables: ['t'],
+      review: true,
+      confirmWithinSeconds: 1,
+    })
     expect((await awaitFailureDetails(run.result())).code).toBe('CONFIRM_EXPIRED')
     expect((await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)).toBe('aborted')
-    await expect(confirmRun(stage.client, run.workflowId, { actor: 'bo', preview: 1 })).rejects.toThrow('has expired or ended')
+    await expect(confirmRun(stage.client, run.workflowId, { actor: 'bo', preview: 1 })).rejects.toThrow(
+      'has expired or ended',
+    )
     expect(stage.ran).not.toContain('copyBack')
   })
 })

@@ -1,4 +1,6 @@
-/** Runs the `temporal` commands of docs/workflows.md as they are written, against real workflows with fake activities. */
+/**
+ * Runs the `temporal` commands of docs/workflows.md as they are written, against real workflows with fake activities.
+ */
 import { readFileSync } from 'node:fs'
 import { dirname } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
@@ -13,7 +15,8 @@ import { failoverGroupFakes } from '../support/workflows/pair.ts'
 import { sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
-const COMMANDS = readFileSync(new URL('../../docs/workflows.md', import.meta.url), 'utf8').match(/^temporal workflow .*/gm) ?? []
+const COMMANDS =
+  readFileSync(new URL('../../docs/workflows.md', import.meta.url), 'utf8').match(/^temporal workflow .*/gm) ?? []
 
 let stage: Stage
 beforeAll(async () => {
@@ -26,7 +29,11 @@ async function runDocumented(text: string, planHash = ''): Promise<string> {
   const command = COMMANDS.find((line) => line.includes(text))
   expect(command, text).toBeDefined()
   const { address: TEMPORAL_ADDRESS, namespace: TEMPORAL_NAMESPACE } = stage.temporal
-  const env = { TEMPORAL_ADDRESS, TEMPORAL_NAMESPACE, PATH: `${dirname(findProgram('temporal'))}:${process.env['PATH']}` }
+  const env = {
+    TEMPORAL_ADDRESS,
+    TEMPORAL_NAMESPACE,
+    PATH: `${dirname(findProgram('temporal'))}:${process.env['PATH']}`,
+  }
   return (await run({ program: 'sh', args: ['-c', String(command).replace('HASH', planHash)], env })).stdout
 }
 
@@ -40,10 +47,13 @@ test('every public workflow has a start command with a valid input, and accepts 
       validateWorkflowInput(type as WorkflowType, { ...JSON.parse(String(input)), ...requester })
 })
 
-test.each(Object.entries({ ...UPDATES, ...DRILL_UPDATES }))('the update %s has a command with a valid input', (name, { schema }) => {
-  const pattern = new RegExp(` update execute --workflow-id \\S+ --name ${name} --input '([^']*)'$`, 'm')
-  schema.parse(JSON.parse(pattern.exec(COMMANDS.join('\n'))?.[1] ?? 'null'))
-})
+test.each(Object.entries({ ...UPDATES, ...DRILL_UPDATES }))(
+  'the update %s has a command with a valid input',
+  (name, { schema }) => {
+    const pattern = new RegExp(` update execute --workflow-id \\S+ --name ${name} --input '([^']*)'$`, 'm')
+    schema.parse(JSON.parse(pattern.exec(COMMANDS.join('\n'))?.[1] ?? 'null'))
+  },
+)
 
 test('reads the steps and the hash of a failover, pauses and resumes it, and approves its plan', async () => {
   await stage.play({ ...sourceFakes(), ...failoverGroupFakes() }, async () => {

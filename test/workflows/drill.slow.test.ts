@@ -1,4 +1,7 @@
-/** Tests drills with a real Temporal server, real receivers, a real audit log and the command line. The PostgreSQL sites are fakes. */
+/**
+ * Tests drills with a real Temporal server, real receivers, a real audit log and the command line. The PostgreSQL sites
+ * are fakes.
+ */
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
 import { createDrillActivities } from '../../activities/drills/resolve-drill.ts'
 import { createNotifyActivities } from '../../activities/notify/detect-and-send.ts'
@@ -31,7 +34,10 @@ beforeAll(async () => {
 })
 afterAll(async () => stage?.close())
 
-/** Creates an installation with these drills. `fakes` are its real activities, and `audited` collects the reports of its drills. */
+/**
+ * Creates an installation with these drills. `fakes` are its real activities, and `audited` collects the reports of its
+ * drills.
+ */
 async function install(drills: object = {}) {
   const chat = await startHttpReceiver()
   onTestFinished(() => chat.close())
@@ -42,7 +48,11 @@ async function install(drills: object = {}) {
     scenarios: { region: { people: { ana: [], bo: ['bo'] }, questions: QUESTIONS } },
     drills,
   })
-  const services = { config: fixture.config, client: stage.client, catalog: async () => catalogOn(fixture.hot) } as unknown as Services
+  const services = {
+    config: fixture.config,
+    client: stage.client,
+    catalog: async () => catalogOn(fixture.hot),
+  } as unknown as Services
   const audit = createAuditActivities(services)
   const audited: unknown[] = []
   const fakes = withFailureConversion({
@@ -53,13 +63,18 @@ async function install(drills: object = {}) {
       return audit.writeAuditRecord(record)
     },
   })
-  const listMessages = (path = '/all') => chat.received.filter((sent) => sent.path === path).map(({ body }) => String(body.summary))
+  const listMessages = (path = '/all') =>
+    chat.received.filter((sent) => sent.path === path).map(({ body }) => String(body.summary))
   return { ...fixture, chat, fakes, audited, listMessages }
 }
 
 let count = 0
 const start = (type: string, input: object, workflowId = `${type}/test/${++count}`) =>
-  stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId, args: [{ requestedBy: 'ana', reason: 'test', ...input }] })
+  stage.client.workflow.start(type, {
+    taskQueue: 'holdfast',
+    workflowId,
+    args: [{ requestedBy: 'ana', reason: 'test', ...input }],
+  })
 
 const awaitView = (id: string, check: (view: RunView) => unknown) =>
   until(
@@ -76,7 +91,10 @@ const awaitView = (id: string, check: (view: RunView) => unknown) =>
 const awaitStep = (id: string, name: string) =>
   awaitView(id, ({ steps }) => steps.some((step) => step.name === name && step.status === 'running'))
 const awaitOpenDrill = (name: string) =>
-  until(async () => (await listOpenDrills(stage.client)).find((id) => id.startsWith(`drill/${name}/`)), { ...WAIT, label: name })
+  until(async () => (await listOpenDrills(stage.client)).find((id) => id.startsWith(`drill/${name}/`)), {
+    ...WAIT,
+    label: name,
+  })
 
 describe('a tabletop exercise', () => {
   const exam = { scope: 'tabletop', scenario: 'region', channels: ['chat'] }
@@ -86,7 +104,8 @@ describe('a tabletop exercise', () => {
     await stage.play(fakes, async () => {
       const running = holdfast('drill', 'run', 'exam')
       const id = await awaitOpenDrill('exam')
-      const answer = (number: string, by: string) => holdfast('drill', 'answer', 'exam', number, `${by} knows`, '--by', by)
+      const answer = (number: string, by: string) =>
+        holdfast('drill', 'answer', 'exam', number, `${by} knows`, '--by', by)
       await awaitStep(id, 'question 1')
       expect((await answer('1', 'bo')).stderr).toContain('question 1 is for ana, not for bo')
       expect((await answer('2', 'bo')).stderr).toContain('question 2 is not open')
@@ -94,11 +113,23 @@ describe('a tabletop exercise', () => {
       await awaitStep(id, 'question 2')
       await answer('2', 'bo')
       const { code, stdout } = await running
-      expect([code, stdout]).toEqual([EXIT.ok, expect.stringMatching(/"exam" of region: passed\n.*\/reports\/.*holdfast report /s)])
+      expect([code, stdout]).toEqual([
+        EXIT.ok,
+        expect.stringMatching(/"exam" of region: passed\n.*\/reports\/.*holdfast report /s),
+      ])
     })
-    const answers = ['ana', 'bo'].map((by) => ({ by, answer: `${by} knows`, at: expect.any(String), seconds: expect.any(Number) }))
+    const answers = ['ana', 'bo'].map((by) => ({
+      by,
+      answer: `${by} knows`,
+      at: expect.any(String),
+      seconds: expect.any(Number),
+    }))
     expect(audited).toMatchObject([{ drill: 'exam', verdict: 'passed', answers }])
-    expect(listMessages()).toEqual([expect.stringContaining('Who decides'), expect.any(String), expect.stringContaining('Result: passed')])
+    expect(listMessages()).toEqual([
+      expect.stringContaining('Who decides'),
+      expect.any(String),
+      expect.stringContaining('Result: passed'),
+    ])
     expect(listMessages('/bo')).toEqual(['Question 2 of 2, for bo: Where is the key?'])
     expect((await holdfast('drill', 'list')).stdout).toMatch(/exam +tabletop +region +passed .* ago +on request/)
   })
@@ -109,7 +140,9 @@ describe('a tabletop exercise', () => {
       holdfast('drill', 'run', '--scope', 'tabletop', 'region', '--answer-within', '1s'),
     )
     expect(code).toBe(EXIT.integrity)
-    expect(stdout).toContain('To fix:\n  Who decides to fail over?: expected an answer from ana within 1s, found no answer')
+    expect(stdout).toContain(
+      'To fix:\n  Who decides to fail over?: expected an answer from ana within 1s, found no answer',
+    )
   })
 })
 
@@ -119,7 +152,9 @@ describe('a scheduled drill', () => {
 
   /** Makes a schedule start the run that is due at `at`. */
   const fire = (name: string, at: Date) =>
-    stage.client.schedule.getHandle(`holdfast/${name}/drill`).backfill({ start: new Date(+at - 1000), end: new Date(+at + 2000) })
+    stage.client.schedule
+      .getHandle(`holdfast/${name}/drill`)
+      .backfill({ start: new Date(+at - 1000), end: new Date(+at + 2000) })
 
   test('starts in time for its notice, and announces and records a postponement and a cancellation', async () => {
     const { config, fakes, holdfast, audited, listMessages } = await install({ spring: settings })
@@ -129,9 +164,12 @@ describe('a scheduled drill', () => {
       await fire('spring', new Date('2026-02-27T10:00+09:00'))
       const id = await awaitOpenDrill('spring')
       await awaitStep(id, 'wait')
-      const postpone = (until: string) => holdfast('drill', 'postpone', 'spring', '--until', until, '--reason', 'release', '--by', 'bo')
+      const postpone = (until: string) =>
+        holdfast('drill', 'postpone', 'spring', '--until', until, '--reason', 'release', '--by', 'bo')
       // The due time is long past, so the drill waits for the whole notice period.
-      expect((await postpone(new Date(Date.now() + 47 * HOUR_MS).toISOString())).stderr).toContain('choose a time after')
+      expect((await postpone(new Date(Date.now() + 47 * HOUR_MS).toISOString())).stderr).toContain(
+        'choose a time after',
+      )
       expect((await postpone('2099-01-01T09:00:00+09:00')).stdout).toContain('to 2099-01-01 09:00 (Asia/Tokyo)')
       await expect.poll(() => listMessages()).toHaveLength(2)
       expect((await holdfast('drill', 'list')).stdout).toContain('the drill starts at 2099-01-01 09:00')
@@ -148,7 +186,9 @@ describe('a scheduled drill', () => {
       { actor: 'bo', action: 'postpone', reason: expect.stringContaining('release') },
       { actor: 'cy', action: 'cancel', reason: 'outage' },
     ]
-    expect(audited).toMatchObject([{ drill: 'spring', verdict: 'cancelled', dueAt: '2026-03-01T01:00:00.000Z', actions }])
+    expect(audited).toMatchObject([
+      { drill: 'spring', verdict: 'cancelled', dueAt: '2026-03-01T01:00:00.000Z', actions },
+    ])
   })
 
   test('can be cancelled before its notice, and is then skipped by its schedule', async () => {
@@ -159,15 +199,29 @@ describe('a scheduled drill', () => {
     const [next = new Date(0)] = (await handle.describe()).info.nextActionTimes
     await stage.play(fakes, async () => {
       expect((await holdfast('run', 'cancel', 'drill/early', '--reason', 'freeze')).stderr).toContain('add --next')
-      const tooEarly = await holdfast('drill', 'postpone', 'early', '--reason', 'typo', '--next', '--until', '2020-01-01T00:00:00Z')
+      const tooEarly = await holdfast(
+        'drill',
+        'postpone',
+        'early',
+        '--reason',
+        'typo',
+        '--next',
+        '--until',
+        '2020-01-01T00:00:00Z',
+      )
       expect(tooEarly.stderr).toContain('choose a time after')
       const unknown = await holdfast('drill', 'run', 'orders')
       expect(unknown.stderr).toMatch(/^NOT_FOUND.*holdfast drill run --scope restore orders/s)
       expect(await listOpenDrills(stage.client)).toEqual([])
-      expect(await holdfast('run', 'cancel', 'drill/early', '--reason', 'freeze', '--next')).toMatchObject({ code: EXIT.ok })
+      expect(await holdfast('run', 'cancel', 'drill/early', '--reason', 'freeze', '--next')).toMatchObject({
+        code: EXIT.ok,
+      })
       await expect.poll(() => listOpenDrills(stage.client)).toEqual([])
       await fire('early', next)
-      const { action } = await until(async () => (await handle.describe()).info.recentActions[0], { ...WAIT, label: 'the scheduled run' })
+      const { action } = await until(async () => (await handle.describe()).info.recentActions[0], {
+        ...WAIT,
+        label: 'the scheduled run',
+      })
       const { message } = await failureOf(stage.client.workflow.getHandle(action.workflow.workflowId).result())
       expect(message).toContain('already postponed or cancelled')
     })
@@ -188,12 +242,21 @@ describe('a scheduled drill', () => {
 describe('a failover drill', () => {
   const REAL = { group: 'shop', mode: 'planned' }
 
-  /** Runs `act` with a failover drill of the fake group, and returns the reports that drills have written to the audit log. */
+  /**
+   * Runs `act` with a failover drill of the fake group, and returns the reports that drills have written to the audit
+   * log.
+   */
   async function playDrill(own: Fakes, stay: string, act: () => Promise<void>): Promise<unknown[]> {
     const { fakes, audited } = await install()
     let version = 0
     const settings = { scope: 'failover', group: 'shop', stay }
-    const resolveDrill = async () => ({ settings, subject: 'shop', planHash: `plan ${++version}`, channels: [], questions: [] })
+    const resolveDrill = async () => ({
+      settings,
+      subject: 'shop',
+      planHash: `plan ${++version}`,
+      channels: [],
+      questions: [],
+    })
     await stage.play({ ...own, ...fakes, resolveDrill }, act)
     return audited
   }
@@ -201,7 +264,10 @@ describe('a failover drill', () => {
   const CANCEL = { args: [{ actor: 'bo', reason: 'alarm' }] as [object] }
 
   test('is refused before anything changes if a readiness check fails', async () => {
-    const planSwitch = async () => ({ ...PLAN, checks: [{ name: 'archive', ok: false, blocking: false, detail: 'it is behind' }] })
+    const planSwitch = async () => ({
+      ...PLAN,
+      checks: [{ name: 'archive', ok: false, blocking: false, detail: 'it is behind' }],
+    })
     const audited = await playDrill({ ...switchingGroupFakes(), planSwitch }, '1s', async () => {
       const { message } = await failureOf((await startDrill()).result())
       expect(message).toMatch(/archive: it is behind.*holdfast standby check shop/s)
@@ -222,7 +288,8 @@ describe('a failover drill', () => {
   test('removes its fence before it yields to a real failover', async () => {
     const [fakes, gate] = [switchingGroupFakes(), createGate()]
     const { awaitReplay } = fakes as Record<'awaitReplay', Fakes[string]>
-    const blockOnce: Fakes[string] = (input) => (gate.cancelled === 0 ? gate.wait(awaitReplay)(input) : awaitReplay(input))
+    const blockOnce: Fakes[string] = (input) =>
+      gate.cancelled === 0 ? gate.wait(awaitReplay)(input) : awaitReplay(input)
     await playDrill({ ...fakes, awaitReplay: blockOnce }, '1h', async () => {
       const drill = await startDrill()
       await gate.reached()
@@ -235,14 +302,20 @@ describe('a failover drill', () => {
 
   test('is stopped by neither a real failover nor a cancellation after its point of no return, and then fails back', async () => {
     const [fakes, gate] = [switchingGroupFakes(), createGate()]
-    const audited = await playDrill({ ...fakes, promoteReplica: gate.wait(fakes['promoteReplica'] as Fakes[string]) }, '1h', async () => {
-      const drill = await startDrill()
-      await gate.reached()
-      expect(await failureOf((await start('failover', REAL)).result())).toMatchObject({ code: 'BUSY' })
-      await drill.executeUpdate('abort', CANCEL)
-      gate.open()
-      expect((await failureOf(drill.result())).message).toContain('Cancelled by bo: alarm. east is the primary of shop')
-    })
+    const audited = await playDrill(
+      { ...fakes, promoteReplica: gate.wait(fakes['promoteReplica'] as Fakes[string]) },
+      '1h',
+      async () => {
+        const drill = await startDrill()
+        await gate.reached()
+        expect(await failureOf((await start('failover', REAL)).result())).toMatchObject({ code: 'BUSY' })
+        await drill.executeUpdate('abort', CANCEL)
+        gate.open()
+        expect((await failureOf(drill.result())).message).toContain(
+          'Cancelled by bo: alarm. east is the primary of shop',
+        )
+      },
+    )
     const recoveries = [{ name: 'failover from east to west' }, { name: 'failback from west to east' }]
     expect(audited).toMatchObject([{ verdict: 'cancelled', recoveries, cleanup: { ok: true } }])
   })
@@ -263,8 +336,17 @@ describe('a failover drill', () => {
     await playDrill({ ...switchingGroupFakes(), resolveSource }, '1h', async () => {
       const drill = await startDrill()
       await awaitStep(drill.workflowId, 'stay')
-      const restore = await start('restore', { source: 'orders', recoveryPoint: 'latest', inPlace: true, confirm: 'system' })
-      expect(await drill.result()).toMatchObject({ verdict: 'interrupted', interruptedBy: 'restore of orders', recoveries: { length: 1 } })
+      const restore = await start('restore', {
+        source: 'orders',
+        recoveryPoint: 'latest',
+        inPlace: true,
+        confirm: 'system',
+      })
+      expect(await drill.result()).toMatchObject({
+        verdict: 'interrupted',
+        interruptedBy: 'restore of orders',
+        recoveries: { length: 1 },
+      })
       await Promise.allSettled([restore.result()])
     })
   })

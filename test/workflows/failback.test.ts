@@ -23,9 +23,19 @@ beforeAll(async () => {
 afterAll(async () => stage?.close())
 
 const KEPT = '/srv/east/data.before-rewind'
-const WHOLE: LostWrites = { known: true, transactions: 3, tables: [], exported: ['lost/t.csv'], bytes: 12, warnings: [] }
+const WHOLE: LostWrites = {
+  known: true,
+  transactions: 3,
+  tables: [],
+  exported: ['lost/t.csv'],
+  bytes: 12,
+  warnings: [],
+}
 const UNKNOWN: LostWrites = { ...WHOLE, known: false, reason: 'the WAL is damaged', transactions: 0, exported: [] }
-const WARNED: LostWrites = { ...WHOLE, warnings: [{ id: 'lost-writes', message: 'shop: the lost transactions changed the schema' }] }
+const WARNED: LostWrites = {
+  ...WHOLE,
+  warnings: [{ id: 'lost-writes', message: 'shop: the lost transactions changed the schema' }],
+}
 const STEP = 'exportLostWrites'
 const by = { actor: 'bo', reason: 'looked at it' }
 
@@ -71,7 +81,10 @@ for (const [what, lost, why] of [
       async () => {
         const run = await start()
         const { awaiting } = await waitUntilPaused(run)
-        expect(awaiting).toMatchObject({ reason: expect.stringContaining(why), actions: expect.arrayContaining(['retryStep', 'skipStep']) })
+        expect(awaiting).toMatchObject({
+          reason: expect.stringContaining(why),
+          actions: expect.arrayContaining(['retryStep', 'skipStep']),
+        })
         expect(stage.ran).not.toContain('rewindOldPrimary')
         await run.executeUpdate(skipStep, { args: [{ ...by, step: STEP }] })
         const report = await resultOf(run)
@@ -116,7 +129,12 @@ test('keeps the old data if the export was skipped, even after a reclone', async
     const run = await start()
     await waitUntilPaused(run)
     await run.executeUpdate(skipStep, { args: [{ ...by, step: STEP }] })
-    expect(await resultOf(run)).toMatchObject({ outcome: 'degraded', method: 'reclone', keptDataDir: KEPT, lostWrites: { known: false } })
+    expect(await resultOf(run)).toMatchObject({
+      outcome: 'degraded',
+      method: 'reclone',
+      keptDataDir: KEPT,
+      lostWrites: { known: false },
+    })
     expect(stage.ran).not.toContain('removeOldData')
   })
 })

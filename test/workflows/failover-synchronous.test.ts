@@ -11,7 +11,10 @@ beforeAll(async () => {
 })
 afterAll(async () => stage?.close())
 
-const PLAN = { synchronous: { names: 'ANY 1 (east, west)', isLifted: false }, approvals: { count: 0, withinMs: 60_000 } }
+const PLAN = {
+  synchronous: { names: 'ANY 1 (east, west)', isLifted: false },
+  approvals: { count: 0, withinMs: 60_000 },
+}
 let count = 0
 const start = (type: string, input: object = {}) =>
   stage.client.workflow.start(type, {
@@ -36,10 +39,17 @@ test('a planned switch lifts the setting only after an operator has skipped the 
 
 test('a rebuild restores a lifted setting even if the standby is healthy, and is degraded if the setting stays lifted', async () => {
   const awaitStreaming = async () => ({ streaming: true, slot: 'slot', liftedNames: 'north' })
-  const fakes = failoverGroupFakes({ synchronous: { names: 'north', isLifted: true } }, { awaitStreaming, removeOldData: async () => ({}) })
+  const fakes = failoverGroupFakes(
+    { synchronous: { names: 'north', isLifted: true } },
+    { awaitStreaming, removeOldData: async () => ({}) },
+  )
   await stage.play(fakes, async () => {
     const guaranteesLost = [expect.stringContaining("'north' stays lifted on east")]
-    expect(await (await start('rebuildStandby')).result()).toMatchObject({ outcome: 'degraded', method: 'none', guaranteesLost })
+    expect(await (await start('rebuildStandby')).result()).toMatchObject({
+      outcome: 'degraded',
+      method: 'none',
+      guaranteesLost,
+    })
   })
 })
 

@@ -33,7 +33,10 @@ beforeAll(async () => {
     repositories: { hot: { type: 'folder', path: dir } },
     encryption: { recipients: ['age1x'], check: false },
     signing: { keyId: 'a', publicKeys: { a: 'QQ==' } },
-    notifications: { channels: { chat: { type: 'slack', url: 'https://hooks.example.com/x' } }, severities: { P2: { after: '0s' } } },
+    notifications: {
+      channels: { chat: { type: 'slack', url: 'https://hooks.example.com/x' } },
+      severities: { P2: { after: '0s' } },
+    },
     sources: { orders: { driver: 'files', root: '/etc', repository: 'hot', schedules: { scheduled: { calendar } } } },
   }
   await writeFile(file, JSON.stringify(config))
@@ -44,7 +47,16 @@ afterAll(async () => {
 })
 
 const createdAt = new Date().toISOString()
-const point = { source: 'orders', id: POINT, createdAt, completedAt: createdAt, verified: true, sizeBytes: 1, storedBytes: 1, parents: [] }
+const point = {
+  source: 'orders',
+  id: POINT,
+  createdAt,
+  completedAt: createdAt,
+  verified: true,
+  sizeBytes: 1,
+  storedBytes: 1,
+  parents: [],
+}
 const services = {
   catalog: async () => ({
     poll: async () => ({ points: [point], problems: [] }),
@@ -67,7 +79,8 @@ async function status(): Promise<(string | number)[]> {
 
 const execute = (type: string, workflowId: string, input: object = {}) =>
   stage.client.workflow.execute(type, { taskQueue: 'holdfast', workflowId, args: [{ source: 'orders', ...input }] })
-const outcomeOf = async (workflowId: string) => (await listRuns(stage.client, `WorkflowId = '${workflowId}'`, 1))[0]?.outcome
+const outcomeOf = async (workflowId: string) =>
+  (await listRuns(stage.client, `WorkflowId = '${workflowId}'`, 1))[0]?.outcome
 
 test('status exits with 0 only if workers run and the schedules exist and are not paused', async () => {
   expect(await status()).toEqual([3, 'workerMissing', 'workerMissing', 'scheduleMissing'])
@@ -107,7 +120,12 @@ test('a stalled backup makes status exit with 3, and is reported with its cause'
     client: stage.client,
   } as unknown as Services)
   expect((await detectIncidents(null)).messages).toMatchObject([
-    { channel: 'chat', event: 'opened', id: 'source/orders', summary: expect.stringContaining('dump of orders made no progress for 1s') },
+    {
+      channel: 'chat',
+      event: 'opened',
+      id: 'source/orders',
+      summary: expect.stringContaining('dump of orders made no progress for 1s'),
+    },
   ])
 })
 

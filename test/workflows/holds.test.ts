@@ -24,7 +24,9 @@ test('a retried release is recorded once, and its stale attempt does not release
     stage.client.workflow.execute('holdRecoveryPoint', {
       taskQueue: 'holdfast',
       workflowId: `hold-${held}`,
-      args: [{ source: 'orders', recoveryPoint: POINT, held, requestedBy: 'ana', reason: held ? 'legal case' : 'over' }],
+      args: [
+        { source: 'orders', recoveryPoint: POINT, held, requestedBy: 'ana', reason: held ? 'legal case' : 'over' },
+      ],
     })
   const given: Parameters<typeof holdPoint>[0][] = []
   const hold: typeof holdPoint = async (input) => {

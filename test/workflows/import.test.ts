@@ -20,7 +20,14 @@ const old = (day: number) => ({
   sizeBytes: 1000,
   warnings: [],
 })
-const found = { backups: [old(1), old(2)], alreadyImported: 0, remaining: 0, skipped: [], skippedCount: 0, damagedCount: 0 }
+const found = {
+  backups: [old(1), old(2)],
+  alreadyImported: 0,
+  remaining: 0,
+  skipped: [],
+  skippedCount: 0,
+  damagedCount: 0,
+}
 const captured = { attempt: 1, digest: 'd'.repeat(64), sizeBytes: 1000, storedBytes: 400, fileCount: 1, warnings: [] }
 
 let serial = 0
@@ -28,7 +35,11 @@ async function runImport(fakes: Fakes, input: object = {}) {
   const own = sourceFakes({ findBackups: async () => found, importBackup: async () => captured, ...fakes })
   return stage.play(own, async () => {
     const args = [{ source: 'orders', from: ['/var/backups'], requestedBy: 'ana', ...input }]
-    const run = await stage.client.workflow.start('importBackups', { taskQueue: 'holdfast', workflowId: `import-${++serial}`, args })
+    const run = await stage.client.workflow.start('importBackups', {
+      taskQueue: 'holdfast',
+      workflowId: `import-${++serial}`,
+      args,
+    })
     return (await run.result().catch(() => awaitFailureDetails(run.result()))) as ImportResult & {
       outcome: string
       code?: string
@@ -46,7 +57,10 @@ describe('import workflow', () => {
       publish: async (input) => void published.push(input),
     })
     expect(done).toMatchObject({ outcome: 'success', imported: [{ id: 'point-1' }, { id: 'point-2' }] })
-    expect(reserved).toMatchObject([{ at: '2025-01-01T02:00:00.000Z', kind: 'imported' }, { at: '2025-01-02T02:00:00.000Z' }])
+    expect(reserved).toMatchObject([
+      { at: '2025-01-01T02:00:00.000Z', kind: 'imported' },
+      { at: '2025-01-02T02:00:00.000Z' },
+    ])
     expect(published).toMatchObject([
       { id: 'point-1', description: 'imported', tags: ['imported'] },
       { id: 'point-2', digest: captured.digest },

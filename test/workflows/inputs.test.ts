@@ -57,7 +57,11 @@ test.each(TYPES)('%s accepts its own example', (type) => {
 
 test('an unknown workflow type fails immediately and lists the valid types', async () => {
   await stage.play(sourceFakes(), async () => {
-    const run = await stage.client.workflow.start('bakup', { taskQueue: 'holdfast', workflowId: `bakup-${++count}`, args: [{}] })
+    const run = await stage.client.workflow.start('bakup', {
+      taskQueue: 'holdfast',
+      workflowId: `bakup-${++count}`,
+      args: [{}],
+    })
     expect(await awaitFailureDetails(run.result())).toMatchObject({
       code: 'INPUT_INVALID',
       object: 'bakup',
@@ -77,7 +81,11 @@ test.each(['writeDeferredRecord', 'rehearseSwitch'])('a client cannot start the 
 describe('a run fails before any activity and names the invalid input', () => {
   test('with an unknown field', async () => {
     await stage.play(sourceFakes(), async () => {
-      await Promise.all(TYPES.map((type) => expectInvalid(type, [{ ...exampleOf(type), sauce: 'orders' }], 'Unrecognized key: "sauce"')))
+      await Promise.all(
+        TYPES.map((type) =>
+          expectInvalid(type, [{ ...exampleOf(type), sauce: 'orders' }], 'Unrecognized key: "sauce"'),
+        ),
+      )
       expect(stage.ran).toEqual([])
     })
   })
@@ -131,17 +139,52 @@ describe('a run fails before any activity and names the invalid input', () => {
       { source: 'orders', target: { time: '2026-01-15T12:00:00' } },
       'write a time with its offset',
     ],
-    ['two targets', 'pointInTimeRecovery', { source: 'orders', target: { lsn: '0/1', endOfLog: true } }, 'specify exactly one of'],
+    [
+      'two targets',
+      'pointInTimeRecovery',
+      { source: 'orders', target: { lsn: '0/1', endOfLog: true } },
+      'specify exactly one of',
+    ],
     ['an unknown mode', 'failover', { group: 'shop', mode: 'quick', reason: 'x', requestedBy: 'ana' }, 'at mode'],
-    ['a person without a name', 'restore', { source: 'orders', recoveryPoint: 'latest', requestedBy: '' }, 'at requestedBy'],
-    ['a version with a space', 'migrate', { source: 'orders', run: 'default', schemaVersion: '3 marker' }, 'at schemaVersion'],
-    ['a version like an option', 'migrate', { source: 'orders', run: 'default', schemaVersion: '--marker' }, 'at schemaVersion'],
-    ['an internal flag', 'rebuildStandby', { group: 'shop', requestedBy: 'ana', discardOldData: true }, 'of discardOldData is internal'],
+    [
+      'a person without a name',
+      'restore',
+      { source: 'orders', recoveryPoint: 'latest', requestedBy: '' },
+      'at requestedBy',
+    ],
+    [
+      'a version with a space',
+      'migrate',
+      { source: 'orders', run: 'default', schemaVersion: '3 marker' },
+      'at schemaVersion',
+    ],
+    [
+      'a version like an option',
+      'migrate',
+      { source: 'orders', run: 'default', schemaVersion: '--marker' },
+      'at schemaVersion',
+    ],
+    [
+      'an internal flag',
+      'rebuildStandby',
+      { group: 'shop', requestedBy: 'ana', discardOldData: true },
+      'of discardOldData is internal',
+    ],
     ['an internal kind', 'backup', { source: 'orders', kind: 'pre_restore' }, 'of kind is internal'],
-    ['an internal kind for its children', 'backupSet', { set: 'everything', kind: 'post_failover' }, 'of kind is internal'],
+    [
+      'an internal kind for its children',
+      'backupSet',
+      { set: 'everything', kind: 'post_failover' },
+      'of kind is internal',
+    ],
     ['an internal tag', 'backup', { source: 'orders', tags: ['mine', 'fallback'] }, 'of tags is internal'],
     ['an unknown depth', 'verifyRestore', { source: 'orders', depth: 'deep' }, 'at depth'],
-    ['an unknown target', 'restore', { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana', target: 'over' }, 'at target'],
+    [
+      'an unknown target',
+      'restore',
+      { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana', target: 'over' },
+      'at target',
+    ],
   ] as const)('with %s', async (_, type, input, names) => {
     await stage.play(sourceFakes(), () => expectInvalid(type, [input], names))
   })

@@ -1,4 +1,6 @@
-/** Tests backups without a private key, key rotation and key checks, with real activities and a real folder repository. */
+/**
+ * Tests backups without a private key, key rotation and key checks, with real activities and a real folder repository.
+ */
 import { cp, mkdir, mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -79,7 +81,11 @@ function configOf({ recipients, breakGlass, identityFile }: Keys) {
   return {
     repositories: { hot },
     encryption: named,
-    signing: { keyId: SIGNING.keyId, privateKeyFile: join(keys, 'signing.pem'), publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
+    signing: {
+      keyId: SIGNING.keyId,
+      privateKeyFile: join(keys, 'signing.pem'),
+      publicKeys: { [SIGNING.keyId]: SIGNING.publicKey },
+    },
     sources: { plans: source('plans'), settings: source('settings') },
   }
 }
@@ -114,7 +120,8 @@ async function start(worker: Worker, type: string, input: object) {
   serving = worker
   return stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [input] })
 }
-const runWorkflow = async (worker: Worker, type: string, input: object = {}) => (await start(worker, type, input)).result()
+const runWorkflow = async (worker: Worker, type: string, input: object = {}) =>
+  (await start(worker, type, input)).result()
 async function runUntilFailure(worker: Worker, type: string, input: object = {}) {
   const run = await start(worker, type, input)
   const end = await awaitFailureDetails(run.result())
@@ -145,7 +152,9 @@ async function canDecrypt(identity: Identity, source = 'settings'): Promise<bool
 
 testWithWorkers('a worker without an identity takes backups that the break-glass key alone can decrypt', async () => {
   const blind = workerWith({ recipients: [old], breakGlass: safe })
-  expect(await runUntilFailure(blind, 'verifyRestore', { source: 'settings', depth: 'read' })).toMatchObject({ code: 'KEY_MISSING' })
+  expect(await runUntilFailure(blind, 'verifyRestore', { source: 'settings', depth: 'read' })).toMatchObject({
+    code: 'KEY_MISSING',
+  })
   const catalog = await blind.services.catalog('hot')
   const { manifest } = await catalog.readManifest('settings', id)
   expect(manifest.encryption.recipients).toEqual([old.recipient, safe.recipient])
@@ -182,31 +191,39 @@ testWithWorkers('rotation lets the new recipients and break-glass key decrypt, w
   expect(await data()).toEqual(before)
 
   // Rotation is idempotent: a repeated run wraps no key again.
-  expect(await runWorkflow(worker, 'rotateKeys', { source: 'settings' })).toMatchObject({ sources: [{ points: 1, rotated: 0, ids: [] }] })
+  expect(await runWorkflow(worker, 'rotateKeys', { source: 'settings' })).toMatchObject({
+    sources: [{ points: 1, rotated: 0, ids: [] }],
+  })
   expect(await keysIn(store, rotationsPrefix('settings', id))).toHaveLength(1)
 })
 
 testWithWorkers('a second rotation needs only the key of the previous rotation', async () => {
   await runWorkflow(workerWith({ recipients: [next], identityFile: old.file }), 'rotateKeys')
   expect(await canDecrypt(newSafe)).toBe(false)
-  expect(await runWorkflow(workerWith({ recipients: [newSafe], identityFile: next.file }), 'rotateKeys')).toMatchObject({
-    sources: [{ rotated: 1 }, { rotated: 1 }],
-  })
+  expect(await runWorkflow(workerWith({ recipients: [newSafe], identityFile: next.file }), 'rotateKeys')).toMatchObject(
+    {
+      sources: [{ rotated: 1 }, { rotated: 1 }],
+    },
+  )
   expect(await canDecrypt(newSafe)).toBe(true)
 })
 
 testWithWorkers('rotation with a wrong or missing identity fails and grants no access', async () => {
-  expect(await runUntilFailure(workerWith({ recipients: [next], identityFile: next.file }), 'rotateKeys')).toMatchObject({
+  expect(
+    await runUntilFailure(workerWith({ recipients: [next], identityFile: next.file }), 'rotateKeys'),
+  ).toMatchObject({
     code: 'KEY_WRONG',
     outcome: 'failed',
     message: expect.stringMatching(
       new RegExp(`plans: Cannot rotate the keys of 1 recovery point,.*settings: Cannot rotate .*${id}.*Cannot decrypt`),
     ),
   })
-  expect(await runUntilFailure(workerWith({ recipients: [next] }), 'rotateKeys', { source: 'settings' })).toMatchObject({
-    code: 'KEY_MISSING',
-    next: expect.stringContaining('identityFile'),
-  })
+  expect(await runUntilFailure(workerWith({ recipients: [next] }), 'rotateKeys', { source: 'settings' })).toMatchObject(
+    {
+      code: 'KEY_MISSING',
+      next: expect.stringContaining('identityFile'),
+    },
+  )
   expect(await canDecrypt(next)).toBe(false)
 })
 
@@ -275,7 +292,8 @@ testWithWorkers('status shows a failed key check until a check of all sources su
 
   const one = await look(old, { source: 'settings' })
   const listed = async () => {
-    for await (const { closeTime } of stage.client.workflow.list({ query: `WorkflowId = '${one}'` })) if (closeTime) return true
+    for await (const { closeTime } of stage.client.workflow.list({ query: `WorkflowId = '${one}'` }))
+      if (closeTime) return true
     return false
   }
   await until(listed, { timeoutMs: 60_000, everyMs: 250, label: one })

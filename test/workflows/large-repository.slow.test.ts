@@ -1,4 +1,7 @@
-/** Retention and replication of large repositories, with the real workflows and activities. No payload may grow with the repository. */
+/**
+ * Retention and replication of large repositories, with the real workflows and activities. No payload may grow with the
+ * repository.
+ */
 import { mkdirSync, writeFileSync } from 'node:fs'
 import { dirname } from 'node:path'
 import { afterAll, beforeAll, expect, onTestFinished, test } from 'vitest'
@@ -29,14 +32,28 @@ afterAll(() => stage?.close())
  *
  * @param locate - Returns the repositories that get the recovery point of an age, in hours.
  */
-async function addPoints(source: CopiedSource, count: number, chainLength: number, locate: (age: number) => Repository[] = () => ['hot']) {
+async function addPoints(
+  source: CopiedSource,
+  count: number,
+  chainLength: number,
+  locate: (age: number) => Repository[] = () => ['hot'],
+) {
   const now = Date.now() - HOUR_MS / 2
-  const ids = Array.from({ length: count }, (_, at) => formatPointId(new Date(now - (count - 1 - at) * HOUR_MS), 'scheduled'))
+  const ids = Array.from({ length: count }, (_, at) =>
+    formatPointId(new Date(now - (count - 1 - at) * HOUR_MS), 'scheduled'),
+  )
   const store = createMemoryStore()
   for (const [at, id] of ids.entries()) {
     const body = Buffer.from(id)
-    const artifact = { ...(await putArtifact(store, 'orders', id, 'files', body)), compression: 'none', encryption: 'none' } as const
-    const manifest = manifestOf('orders', id, [artifact], { driver: 'files', parents: ids.slice(at - (at % chainLength), at) })
+    const artifact = {
+      ...(await putArtifact(store, 'orders', id, 'files', body)),
+      compression: 'none',
+      encryption: 'none',
+    } as const
+    const manifest = manifestOf('orders', id, [artifact], {
+      driver: 'files',
+      parents: ids.slice(at - (at % chainLength), at),
+    })
     const files = {
       [artifact.key]: body,
       [manifestKey('orders', id)]: signRecord({ store, signer, verifier }, manifestSchema, manifest).bytes,
@@ -57,7 +74,10 @@ async function openSource(...lines: string[]): Promise<CopiedSource> {
 }
 
 let runCount = 0
-/** Runs a workflow. Returns its result, and the IDs that its audit records name as deleted. Fails if any payload is large. */
+/**
+ * Runs a workflow. Returns its result, and the IDs that its audit records name as deleted. Fails if any payload is
+ * large.
+ */
 async function runWorkflow({ fakes }: CopiedSource, type: string, input: object = {}) {
   const audited: string[] = []
   let largest = 0
@@ -72,7 +92,9 @@ async function runWorkflow({ fakes }: CopiedSource, type: string, input: object 
     async (request: unknown) => measure(await activity(measure(request))),
   ])
   const options = { taskQueue: 'holdfast', workflowId: `${type}-${++runCount}`, args: [{ source: 'orders', ...input }] }
-  const result = measure(await stage.play(Object.fromEntries(measured), () => stage.client.workflow.execute(type, options)))
+  const result = measure(
+    await stage.play(Object.fromEntries(measured), () => stage.client.workflow.execute(type, options)),
+  )
   expect(largest).toBeLessThan(MAX_PAYLOAD_BYTES)
   return { result, audited }
 }
@@ -89,27 +111,42 @@ test('plans a month of hourly incremental backups with a weekly full backup', as
 })
 
 test('replicates and prunes 20,000 recovery points, and records each deletion', { timeout: 1_200_000 }, async () => {
-  const source = await openSource('replicas: [dr, offsite]', 'retention: { keepWithin: 700d, repositories: { dr: { keepWithin: 780d } } }')
+  const source = await openSource(
+    'replicas: [dr, offsite]',
+    'retention: { keepWithin: 700d, repositories: { dr: { keepWithin: 780d } } }',
+  )
   const ids = await addPoints(source, 20_000, 8, (age) => (age < 2 ? ['hot'] : ['hot', 'dr']))
 
-  // The replicas were written without verifications. A run catches up on 500 of those, which would take most of this test's time.
+  // The replicas were written without verifications. A run catches up on 500 of those, which would take most of this
+  // test's time.
   const planReplication = async (request: unknown) => {
     const plan = (await source.fakes['planReplication']?.(request)) as object
     expect(plan).toMatchObject({ unverified: { length: 500 } })
     return { ...plan, unverified: [] }
   }
-  const replication = (await runWorkflow({ ...source, fakes: { ...source.fakes, planReplication } }, 'replicate', { to: 'dr' })).result
-  const replica = { replicated: ids.slice(-2), verified: 2, pruned: [{ recoveryPoints: { length: 100 }, unlisted: 1180 }] }
+  const replication = (
+    await runWorkflow({ ...source, fakes: { ...source.fakes, planReplication } }, 'replicate', { to: 'dr' })
+  ).result
+  const replica = {
+    replicated: ids.slice(-2),
+    verified: 2,
+    pruned: [{ recoveryPoints: { length: 100 }, unlisted: 1180 }],
+  }
   expect(replication).toMatchObject({ outcome: 'success', replicas: [replica] })
   expect(await source.idsIn('dr')).toEqual(ids.slice(1280))
 
   // An empty replica is filled by several runs.
-  const plan = await inActivity(() => source.fakes['planReplication']?.({ source: 'orders', to: 'offsite' }) as Promise<object>)
+  const plan = await inActivity(
+    () => source.fakes['planReplication']?.({ source: 'orders', to: 'offsite' }) as Promise<object>,
+  )
   expect(plan).toMatchObject({ points: { length: 500 }, remaining: 16_300 })
 
   const [planned] = (await runWorkflow(source, 'retention', { dryRun: true })).result
   const lines = formatRetentionReport(planned, true)
-  expect([lines[0], lines.at(-1)]).toEqual(['orders: 16800 kept, 3200 would be deleted', '  delete and 3100 older ones'])
+  expect([lines[0], lines.at(-1)]).toEqual([
+    'orders: 16800 kept, 3200 would be deleted',
+    '  delete and 3100 older ones',
+  ])
 
   const { result, audited } = await runWorkflow(source, 'retention')
   expect(formatRetentionReport(result[0], false)[0]).toBe('orders: 16800 kept, 3200 deleted')

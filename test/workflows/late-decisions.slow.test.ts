@@ -1,4 +1,7 @@
-/** Tests confirmations and approvals that arrive after their deadline, while no worker was running to notice the deadline. */
+/**
+ * Tests confirmations and approvals that arrive after their deadline, while no worker was running to notice the
+ * deadline.
+ */
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { until } from '../../src/util/concurrency/wait.ts'
 import { confirmRun, updateRun } from '../../src/temporal/runs/control.ts'
@@ -18,7 +21,11 @@ afterAll(async () => stage?.close())
 
 /** Starts a run, stops the workers while it waits for a person, and returns after its deadline has passed. */
 async function expireDuringOutage(fakes: Fakes, type: string, input: object) {
-  const run = await stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: type, args: [{ requestedBy: 'ana', ...input }] })
+  const run = await stage.client.workflow.start(type, {
+    taskQueue: 'holdfast',
+    workflowId: type,
+    args: [{ requestedBy: 'ana', ...input }],
+  })
   const { plan } = await stage.play(fakes, () =>
     until(
       async () => {
@@ -47,8 +54,14 @@ test('refuses a late confirmation, and deletes nothing', async () => {
 
 test('refuses a late approval of a failover', async () => {
   const fakes = failoverGroupFakes({ approvals: { count: 1, withinMs: DEADLINE_SECONDS * 1000 } })
-  const { run, planHash } = await expireDuringOutage(fakes, 'failover', { group: 'shop', mode: 'planned', reason: 'drill' })
-  const refusal = updateRun(stage.client, run.workflowId, 'approve', { actor: 'bo', reason: 'seen', planHash }).catch(toFailure)
+  const { run, planHash } = await expireDuringOutage(fakes, 'failover', {
+    group: 'shop',
+    mode: 'planned',
+    reason: 'drill',
+  })
+  const refusal = updateRun(stage.client, run.workflowId, 'approve', { actor: 'bo', reason: 'seen', planHash }).catch(
+    toFailure,
+  )
   await stage.play(fakes, async () => {
     expect(await refusal).toMatchObject({ code: 'APPROVAL_REFUSED', message: expect.stringContaining('expired') })
     await run.terminate()

@@ -5,7 +5,13 @@ import { lockQuery, type LockView, type RunView, viewQuery } from '../../src/con
 import { PRIORITY } from '../../src/contract/queues-and-roles.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
 import { failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
-import { createGate, awaitFailureDetails, FINGERPRINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
+import {
+  createGate,
+  awaitFailureDetails,
+  FINGERPRINT,
+  nonRetryableFailure,
+  sourceFakes,
+} from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -20,7 +26,8 @@ describe('locks', () => {
   const start = (type: string, input: object): Promise<WorkflowHandle> =>
     stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [input] })
   const restoreInput = (source: string) => ({ source, recoveryPoint: 'latest', requestedBy: 'ana' })
-  const lockOf = async (resource: string): Promise<LockView> => stage.client.workflow.getHandle(`lock/${resource}`).query(lockQuery)
+  const lockOf = async (resource: string): Promise<LockView> =>
+    stage.client.workflow.getHandle(`lock/${resource}`).query(lockQuery)
   const waitForQueue = (resource: string, waiting: string[]) =>
     until(async () => expect.objectContaining({ waiting }).asymmetricMatch(await lockOf(resource)), {
       timeoutMs: 60_000,
@@ -28,10 +35,13 @@ describe('locks', () => {
       label: `${waiting} before ${resource}`,
     })
   const waitUntilFree = (resource: string) =>
-    until(async () => (await stage.client.workflow.getHandle(`lock/${resource}`).describe()).status.name === 'COMPLETED', {
-      timeoutMs: 60_000,
-      label: `${resource} free`,
-    })
+    until(
+      async () => (await stage.client.workflow.getHandle(`lock/${resource}`).describe()).status.name === 'COMPLETED',
+      {
+        timeoutMs: 60_000,
+        label: `${resource} free`,
+      },
+    )
   const failoverOf = (source: string, own: Fakes = {}, others: string[] = []): Fakes =>
     failoverGroupFakes(
       { approvals: { count: 0, withinMs: 1 } },
@@ -49,8 +59,8 @@ describe('locks', () => {
   const secondsOf = (time?: { seconds?: unknown; nanos?: number | null } | null): number =>
     Number(time?.seconds ?? 0) + (time?.nanos ?? 0) / 1e9
   /**
-   * Reads the grace period of a preempted lock holder from the history, in seconds: `given` by the server's clock, and `meant` by the
-   * lock's timers.
+   * Reads the grace period of a preempted lock holder from the history, in seconds: `given` by the server's clock, and
+   * `meant` by the lock's timers.
    */
   const readGracePeriod = async (resource: string): Promise<{ given: number; meant: number }> => {
     const { events } = await stage.client.workflow.getHandle(`lock/${resource}`).fetchHistory()
@@ -61,7 +71,9 @@ describe('locks', () => {
       )
     const preempted = signalled(-1, 'preempt')
     const granted = signalled(preempted)
-    const timers = all.slice(preempted, granted).map(({ timerStartedEventAttributes: timer }) => secondsOf(timer?.startToFireTimeout))
+    const timers = all
+      .slice(preempted, granted)
+      .map(({ timerStartedEventAttributes: timer }) => secondsOf(timer?.startToFireTimeout))
     // The lock counts from the start of its workflow task. The event of the signal has the time of that task's end.
     const decided = all.slice(0, preempted).findLast(({ workflowTaskStartedEventAttributes: started }) => started)
     return {
@@ -69,7 +81,8 @@ describe('locks', () => {
       meant: timers.reduce((sum, seconds) => sum + seconds, 0),
     }
   }
-  const failover = (group: string) => start('failover', { group, mode: 'unplanned', reason: 'east is down', requestedBy: 'ana' })
+  const failover = (group: string) =>
+    start('failover', { group, mode: 'unplanned', reason: 'east is down', requestedBy: 'ana' })
 
   test('refuses a second backup of a source with BUSY, and names the lock holder', async () => {
     const gate = createGate()
@@ -78,7 +91,11 @@ describe('locks', () => {
       await gate.reached()
       const second = await start('backup', { source: 'orders' })
       const end = await awaitFailureDetails(second.result())
-      expect(end).toMatchObject({ code: 'BUSY', object: 'source/orders', next: expect.stringContaining(first.workflowId) })
+      expect(end).toMatchObject({
+        code: 'BUSY',
+        object: 'source/orders',
+        next: expect.stringContaining(first.workflowId),
+      })
       expect(end.message).toContain(`backup of orders (${first.workflowId})`)
       gate.open()
       expect(await first.result()).toMatchObject({ outcome: 'success' })
@@ -96,7 +113,10 @@ describe('locks', () => {
       async () => {
         const first = await start('backup', { source: 'one' })
         await gate.reached()
-        expect(await (await start('backup', { source: 'two' })).result()).toMatchObject({ outcome: 'success', source: 'two' })
+        expect(await (await start('backup', { source: 'two' })).result()).toMatchObject({
+          outcome: 'success',
+          source: 'two',
+        })
         expect(gate.waiting).toBe(1)
         gate.open()
         await first.result()
@@ -109,7 +129,8 @@ describe('locks', () => {
     const verification = sourceFakes()['verifyPoint'] as (input: { depth: string }) => Promise<unknown>
     await stage.play(
       sourceFakes({
-        verifyPoint: (input: { depth: string }) => (input.depth === 'full' ? gate.wait(verification)(input) : verification(input)),
+        verifyPoint: (input: { depth: string }) =>
+          input.depth === 'full' ? gate.wait(verification)(input) : verification(input),
       }),
       async () => {
         const held = await start('verifyRestore', { source: 'waits', depth: 'full' })
@@ -124,24 +145,31 @@ describe('locks', () => {
     )
   })
 
-  test.each(['restore', 'verifyRestore'])('%s refuses an unknown recovery point while another run holds the lock', async (type) => {
-    const gate = createGate()
-    const fakes = sourceFakes({
-      verifyPoint: gate.wait(async () => ({ ok: true, failures: [] })),
-      resolvePoint: async ({ recoveryPoint }) => {
-        if (recoveryPoint === 'typo') throw nonRetryableFailure('NOT_FOUND', 'no such recovery point')
-        return { id: recoveryPoint }
-      },
-    })
-    await stage.play(fakes, async () => {
-      const held = await start('verifyRestore', { source: type })
-      await gate.reached()
-      const refused = await start(type, { source: type, recoveryPoint: 'typo', ...(type === 'restore' && { requestedBy: 'ana' }) })
-      await expect(refused.result()).rejects.toMatchObject({ cause: { cause: { type: 'NOT_FOUND' } } })
-      gate.open()
-      await held.result()
-    })
-  })
+  test.each(['restore', 'verifyRestore'])(
+    '%s refuses an unknown recovery point while another run holds the lock',
+    async (type) => {
+      const gate = createGate()
+      const fakes = sourceFakes({
+        verifyPoint: gate.wait(async () => ({ ok: true, failures: [] })),
+        resolvePoint: async ({ recoveryPoint }) => {
+          if (recoveryPoint === 'typo') throw nonRetryableFailure('NOT_FOUND', 'no such recovery point')
+          return { id: recoveryPoint }
+        },
+      })
+      await stage.play(fakes, async () => {
+        const held = await start('verifyRestore', { source: type })
+        await gate.reached()
+        const refused = await start(type, {
+          source: type,
+          recoveryPoint: 'typo',
+          ...(type === 'restore' && { requestedBy: 'ana' }),
+        })
+        await expect(refused.result()).rejects.toMatchObject({ cause: { cause: { type: 'NOT_FOUND' } } })
+        gate.open()
+        await held.result()
+      })
+    },
+  )
 
   test('a restore in place waits for a running backup, and takes its safety backup under its own lock', async () => {
     const gate = createGate()
@@ -159,7 +187,11 @@ describe('locks', () => {
       })
       gate.open()
       await held.result()
-      expect(await restore.result()).toMatchObject({ target: 'in-place', keptAs: 'shop_pre_restore', safetyBackup: expect.any(String) })
+      expect(await restore.result()).toMatchObject({
+        target: 'in-place',
+        keptAs: 'shop_pre_restore',
+        safetyBackup: expect.any(String),
+      })
       await waitUntilFree('source/live')
     })
   })
@@ -187,7 +219,13 @@ describe('locks', () => {
   test('a repair preempts the closing backup of the previous one, and takes its own', async () => {
     const gate = createGate()
     const dump = gate.wait(sourceFakes()['dump'] as never)
-    const copyBack: Fakes['copyBack'] = async ({ source, instance }) => ({ source, instance, tables: [], warnings: [], isRepair: true })
+    const copyBack: Fakes['copyBack'] = async ({ source, instance }) => ({
+      source,
+      instance,
+      tables: [],
+      warnings: [],
+      isRepair: true,
+    })
     await stage.play(sourceFakes({ dump, copyBack }), async () => {
       const input = { source: 'repaired', instance: 'restore-1', tables: ['orders'], requestedBy: 'ana' }
       const first = await start('copyBack', input)
@@ -246,17 +284,19 @@ describe('locks', () => {
         .filter(({ input }) => /"resource":"source\/(left|right)"/.test(String(input?.payloads?.[0]?.data)))
         .map(({ workflowTaskCompletedEventId }) => String(workflowTaskCompletedEventId))
       expect(requests).toEqual([expect.any(String), requests[0]])
-      expect((await Promise.all(backups.map((run) => awaitFailureDetails(run.result())))).map(({ code }) => code)).toEqual([
-        'PREEMPTED',
-        'PREEMPTED',
-      ])
+      expect(
+        (await Promise.all(backups.map((run) => awaitFailureDetails(run.result())))).map(({ code }) => code),
+      ).toEqual(['PREEMPTED', 'PREEMPTED'])
     })
   })
 
   test('a failover preempts a restore that holds the source lock while it waits for the group lock', async () => {
     const [planning, fencing] = [createGate(), createGate()]
     const { planSwitch, fenceOldPrimary } = failoverOf('nested')
-    const own = { planSwitch: planning.wait(planSwitch as never), fenceOldPrimary: fencing.wait(fenceOldPrimary as never) }
+    const own = {
+      planSwitch: planning.wait(planSwitch as never),
+      fenceOldPrimary: fencing.wait(fenceOldPrimary as never),
+    }
     const resolveSource = async () => ({ driver: 'postgres-physical', group: 'nested' })
     await stage.play({ ...sourceFakes({ resolveSource }), ...failoverOf('nested', own) }, async () => {
       const takes = await failover('nested')
@@ -265,7 +305,10 @@ describe('locks', () => {
       await waitForQueue('group/nested', ['restore of nested'])
       planning.open()
       // The failover still holds the group lock that the restore waits for.
-      expect(await awaitFailureDetails(restore.result())).toMatchObject({ code: 'PREEMPTED', object: 'failover of nested' })
+      expect(await awaitFailureDetails(restore.result())).toMatchObject({
+        code: 'PREEMPTED',
+        object: 'failover of nested',
+      })
       fencing.open()
       expect(await takes.result()).toMatchObject({ outcome: 'success' })
     })
@@ -274,19 +317,22 @@ describe('locks', () => {
   test('refuses a second failover of a group with BUSY, before it requests the source lock', async () => {
     const gate = createGate()
     const fenceOldPrimary = failoverGroupFakes()['fenceOldPrimary'] as never
-    await stage.play({ ...sourceFakes(), ...failoverOf('twice', { fenceOldPrimary: gate.wait(fenceOldPrimary) }) }, async () => {
-      const first = await failover('twice')
-      await gate.reached()
-      const second = await failover('twice')
-      expect(await awaitFailureDetails(second.result())).toMatchObject({
-        code: 'BUSY',
-        object: 'group/twice',
-        next: expect.stringContaining(first.workflowId),
-      })
-      expect((await lockOf('source/twice')).waiting).toEqual([])
-      gate.open()
-      await first.result()
-    })
+    await stage.play(
+      { ...sourceFakes(), ...failoverOf('twice', { fenceOldPrimary: gate.wait(fenceOldPrimary) }) },
+      async () => {
+        const first = await failover('twice')
+        await gate.reached()
+        const second = await failover('twice')
+        expect(await awaitFailureDetails(second.result())).toMatchObject({
+          code: 'BUSY',
+          object: 'group/twice',
+          next: expect.stringContaining(first.workflowId),
+        })
+        expect((await lockOf('source/twice')).waiting).toEqual([])
+        gate.open()
+        await first.result()
+      },
+    )
   })
 
   test('a failover that fails with NOT_READY does not preempt a running backup', async () => {
@@ -312,7 +358,9 @@ describe('locks', () => {
     const dump = sourceFakes()['dump'] as never
     let held = true
     await stage.play(
-      sourceFakes({ dump: (input) => (held ? gate.wait(dump)(input) : sourceFakes()['dump']?.(input)) as Promise<unknown> }),
+      sourceFakes({
+        dump: (input) => (held ? gate.wait(dump)(input) : sourceFakes()['dump']?.(input)) as Promise<unknown>,
+      }),
       async () => {
         const first = await start('backup', { source: 'gone' })
         await gate.reached()
@@ -389,7 +437,8 @@ describe('locks', () => {
       return verification(input)
     }
     const fakes = sourceFakes({
-      verifyPoint: (input: { depth: string; runId: string }) => (input.depth === 'full' ? gate.wait(verification)(input) : noted(input)),
+      verifyPoint: (input: { depth: string; runId: string }) =>
+        input.depth === 'full' ? gate.wait(verification)(input) : noted(input),
     })
     await stage.play(fakes, async () => {
       const held = await start('verifyRestore', { source: 'order', depth: 'full' })
@@ -411,7 +460,9 @@ describe('locks', () => {
       throw nonRetryableFailure('PROCESS_FAILED', 'pg_dump exited with 1')
     }
     await stage.play(sourceFakes({ dump: (input) => dump(input) }), async () => {
-      expect((await awaitFailureDetails((await start('backup', { source: 'freed' })).result())).code).toBe('PROCESS_FAILED')
+      expect((await awaitFailureDetails((await start('backup', { source: 'freed' })).result())).code).toBe(
+        'PROCESS_FAILED',
+      )
       await waitUntilFree('source/freed')
       dump = gate.wait(sourceFakes()['dump'] as never)
       const run = await start('backup', { source: 'freed' })

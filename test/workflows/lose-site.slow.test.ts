@@ -48,7 +48,8 @@ test('a machine with an unrelated pgBackRest configuration shows the window of t
   const config = structuredClone(stack.config)
   setPgbackrestConfig(config, unrelatedFile)
   const services = openServices(config)
-  const readSource = async (options: Parameters<typeof createOverviewCollector>[0]) => (await createOverviewCollector(options)()).sources[0]
+  const readSource = async (options: Parameters<typeof createOverviewCollector>[0]) =>
+    (await createOverviewCollector(options)()).sources[0]
   try {
     const onHost = await readSource({ config: stack.config, services: stack.services })
     expect(onHost?.window?.windows).toHaveLength(1)
@@ -56,7 +57,10 @@ test('a machine with an unrelated pgBackRest configuration shows the window of t
     const readOnControl = async () => (await readSource({ config, services, client: async () => stack.client }))?.window
     await expect.poll(readOnControl, { timeout: 120_000 }).toEqual(onHost?.window)
     const withoutTemporal = await readSource({ config, services })
-    expect([withoutTemporal?.window, withoutTemporal?.windowProblem]).toEqual([undefined, expect.stringContaining('no worker on east')])
+    expect([withoutTemporal?.window, withoutTemporal?.windowProblem]).toEqual([
+      undefined,
+      expect.stringContaining('no worker on east'),
+    ])
   } finally {
     await services.close()
   }
@@ -65,21 +69,33 @@ test('a machine with an unrelated pgBackRest configuration shows the window of t
 test('a group whose backups are in one site is not ready, and fails a rehearsal without that site', async () => {
   const { ready, checks } = await stack.run<WorkflowResult<'evaluateReadiness'>>('evaluateReadiness', { group: 'shop' })
   expect(ready).toBe(false)
-  expect(checks).toContainEqual({ id: 'site-loss', name: 'shop without east', ok: false, blocking: false, detail: 'LOST: hot is in east' })
+  expect(checks).toContainEqual({
+    id: 'site-loss',
+    name: 'shop without east',
+    ok: false,
+    blocking: false,
+    detail: 'LOST: hot is in east',
+  })
   const failure = await runDrill('rehearsal', 'region').then(() => undefined, toFailure)
   expect(failure?.message).toContain('Cannot recover without east: the backups of shop are only in hot (east)')
 })
 
-test.each(['restore', 'rehearsal'])('a %s drill does not pass for a scenario that does not say which site is lost', async (scope) => {
-  const failure = await runDrill(scope, 'vague').then(() => undefined, toFailure)
-  expect(failure?.message).toContain('The scenario vague was not tested')
-})
+test.each(['restore', 'rehearsal'])(
+  'a %s drill does not pass for a scenario that does not say which site is lost',
+  async (scope) => {
+    const failure = await runDrill(scope, 'vague').then(() => undefined, toFailure)
+    expect(failure?.message).toContain('The scenario vague was not tested')
+  },
+)
 
 test('drills without east use only the replica and the host in west', async () => {
-  // The repository with the backup becomes the replica in west. East keeps its primary, but has no worker and no backup.
+  // The repository with the backup becomes the replica in west. East keeps its primary, but has no worker and no
+  // backup.
   const { config, pair } = stack
   await stack.served('data', async () => {})
-  const main = configSchema.shape.repositories.parse({ main: { ...(await initFolderRepository(join(pair.dir, 'main'))), site: 'east' } })
+  const main = configSchema.shape.repositories.parse({
+    main: { ...(await initFolderRepository(join(pair.dir, 'main'))), site: 'east' },
+  })
   Object.assign(config.repositories, main, { hot: { ...config.repositories['hot'], site: 'west' } })
   const replicas = [{ to: 'hot', pgbackrestConfig: stack.configFile, wal: true, verify: 'read' }]
   Object.assign(config.sources['shop'] ?? {}, { repository: 'main', replicas })

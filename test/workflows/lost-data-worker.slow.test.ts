@@ -1,4 +1,7 @@
-/** Tests the names of a data worker, and a restore in place whose data worker stops polling after it has staged the data. */
+/**
+ * Tests the names of a data worker, and a restore in place whose data worker stops polling after it has staged the
+ * data.
+ */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -21,7 +24,9 @@ beforeAll(async () => {
 })
 afterAll(() => stage?.close())
 
-test('the restore moves only if its commit has not begun and another data worker runs', { timeout: 240_000 }, async () => {
+test('the restore moves only if its commit has not begun and another data worker runs', {
+  timeout: 240_000,
+}, async () => {
   const commits: string[] = []
   const asked: string[] = []
   const commitRestore = async ({ source }: { source: string }) => {
@@ -51,7 +56,14 @@ test('the restore moves only if its commit has not begun and another data worker
       activities: { commitRestore: commit },
     })
   const restore = (source: string) => {
-    const input = { source, recoveryPoint: 'latest', requestedBy: 'ana', inPlace: true, confirm: FINGERPRINT, safetyBackup: false }
+    const input = {
+      source,
+      recoveryPoint: 'latest',
+      requestedBy: 'ana',
+      inPlace: true,
+      confirm: FINGERPRINT,
+      safetyBackup: false,
+    }
     return stage.client.workflow.execute('restore', { taskQueue: 'holdfast', workflowId: source, args: [input] })
   }
   await stage.play(fakes, async () => {
@@ -62,13 +74,20 @@ test('the restore moves only if its commit has not begun and another data worker
     })
     await dying.run()
     const [moved, waiting] = [restore('moved'), restore('only')]
-    expect(await moved).toMatchObject({ outcome: 'success', notes: [expect.stringContaining('moved@node did not answer')] })
+    expect(await moved).toMatchObject({
+      outcome: 'success',
+      notes: [expect.stringContaining('moved@node did not answer')],
+    })
     await expect.poll(() => asked.toSorted(), { timeout: 60_000 }).toEqual(['moved@node', 'only@node'])
     await (await createWorker('begun', commitRestore)).runUntil(interrupted)
     await (await createWorker('only', commitRestore)).runUntil(waiting)
   })
   await connection.close()
-  expect(commits).toEqual(['moved on holdfast-data', 'begun on holdfast-host-begun@node', 'only on holdfast-host-only@node'])
+  expect(commits).toEqual([
+    'moved on holdfast-data',
+    'begun on holdfast-host-begun@node',
+    'only on holdfast-host-only@node',
+  ])
   expect(stage.ran.filter((name) => name === 'rollBackRestore')).toHaveLength(1)
 })
 
@@ -85,7 +104,10 @@ test('a reload adds the name of a new scratch directory, and the process still c
     signing: { keyId: SIGNING.keyId, publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
   }
   const configure = (...names: string[]) => {
-    const sources = names.map((name) => [name, { driver: 'sqlite', repository: 'hot', path: '/a.db', scratchDir: join(dir, name) }])
+    const sources = names.map((name) => [
+      name,
+      { driver: 'sqlite', repository: 'hot', path: '/a.db', scratchDir: join(dir, name) },
+    ])
     return parseConfig(JSON.stringify({ ...shared, sources: Object.fromEntries(sources) }), 'holdfast.yaml')
   }
   const worker = await startWorker(configure('first'), parseRoles('data'))

@@ -1,4 +1,7 @@
-/** A switch that loses contact with the old primary's site: the way forward, the reported loss and the protection of the new primary. */
+/**
+ * A switch that loses contact with the old primary's site: the way forward, the reported loss and the protection of the
+ * new primary.
+ */
 import type { WorkflowHandle } from '@temporalio/client'
 import { expect, test } from 'vitest'
 import type { FailoverPlan } from '../../src/contract/failover.ts'
@@ -23,14 +26,27 @@ const failureOf = (promise: Promise<unknown>) => promise.then(() => undefined, t
 const fail = (code: string) => () => Promise.reject(nonRetryableFailure(code, 'no answer'))
 const withSource = (plan: Partial<FailoverPlan>, own: Fakes = {}): Fakes => ({
   ...sourceFakes(),
-  ...failoverGroupFakes({ ...NO_APPROVAL, source: 'shop', ...plan }, { switchWal: async () => ({ segment: 'segment-1' }), ...own }),
+  ...failoverGroupFakes(
+    { ...NO_APPROVAL, source: 'shop', ...plan },
+    { switchWal: async () => ({ segment: 'segment-1' }), ...own },
+  ),
 })
 
 test('a planned switch whose old host is cut off continues as an unplanned failover, with a new approval and an unknown loss', async () => {
   const plan = { ...PLAN, ...NO_APPROVAL, source: 'shop', fromHost: 'cut-off' }
-  const unplanned = { fromReachable: false, epoch: 1, hash: 'new', approvals: PLAN.approvals, lag: { known: false, text: 'unknown lag' } }
+  const unplanned = {
+    fromReachable: false,
+    epoch: 1,
+    hash: 'new',
+    approvals: PLAN.approvals,
+    lag: { known: false, text: 'unknown lag' },
+  }
   const planSwitch = async ({ mode }: { mode: string }) => ({ ...plan, ...(mode === 'unplanned' && unplanned) })
-  const describeGroup = async () => ({ sources: ['shop'], sites: { east: 'db1', west: 'db2' }, objectives: { rpoSeconds: 3600 } })
+  const describeGroup = async () => ({
+    sources: ['shop'],
+    sites: { east: 'db1', west: 'db2' },
+    objectives: { rpoSeconds: 3600 },
+  })
   await stage.play(withSource({}, { planSwitch, describeGroup }), async () => {
     const run = await startRun(stage.client, 'failover', PLANNED)
     const parked = await parkedAt(run, 'fenceOldPrimary')
@@ -54,14 +70,22 @@ test('a planned switch whose old host is cut off continues as an unplanned failo
     await parkedAt(run, 'fenceOldPrimary', 'REJECTED')
     await act(run, 'continueUnplanned', 'bo', { acceptLoss: true })
     const { decision, phase } = await awaitView(run, (view) => view.decision !== undefined)
-    expect([phase, decision?.preview.loss.at(-1)]).toEqual(['fence', expect.stringContaining('may still accept writes')])
+    expect([phase, decision?.preview.loss.at(-1)]).toEqual([
+      'fence',
+      expect.stringContaining('may still accept writes'),
+    ])
     expect(await failureOf(act(run, 'approve', 'bo', { planHash: 'new' }))).toMatchObject({ code: 'APPROVAL_REFUSED' })
     await act(run, 'approve', 'cy', { planHash: 'new' })
     await awaitView(run, ({ awaiting }) => awaiting?.actions[0] === 'attestFenced')
     await act(run, 'attestFenced', 'bo', { secondPerson: 'cy' })
 
     const report = await run.result()
-    expect(report).toMatchObject({ mode: 'unplanned', epoch: PLAN.epoch, approvals: ['cy'], loss: { isZero: false, isUnknown: true } })
+    expect(report).toMatchObject({
+      mode: 'unplanned',
+      epoch: PLAN.epoch,
+      approvals: ['cy'],
+      loss: { isZero: false, isUnknown: true },
+    })
     expect(report.measurement.rpo).toEqual({ objectiveSeconds: 3600, basis: expect.stringContaining('unknown') })
     expect(report.protection).toEqual({ segment: 'segment-1', backup: expect.any(String) })
   })
@@ -70,7 +94,11 @@ test('a planned switch whose old host is cut off continues as an unplanned failo
 test('a switch that continues after a verified fence needs no attestation, and counts its loss up to that fence', async () => {
   const awaitReplay = async ({ mayMiss }: { mayMiss?: boolean }) =>
     mayMiss ? { replayedLsn: '0/0', reached: false } : fail('LAG_TOO_LARGE')()
-  const planSwitch = async ({ mode }: { mode: string }) => ({ ...PLAN, ...NO_APPROVAL, fromReachable: mode === 'planned' })
+  const planSwitch = async ({ mode }: { mode: string }) => ({
+    ...PLAN,
+    ...NO_APPROVAL,
+    fromReachable: mode === 'planned',
+  })
   await stage.play(failoverGroupFakes({}, { awaitReplay, planSwitch }), async () => {
     const run = await start(PLANNED)
     await parkedAt(run, 'awaitReplay')
@@ -110,7 +138,11 @@ test.each([
   ['FENCE_UNVERIFIED', true],
   ['ABORTED', false],
 ])('an abort without contact to the old primary ends as %s, and says how to fail over', async (code, fromReachable) => {
-  const own = { fenceOldPrimary: fail('PROCESS_FAILED'), fenceByCommand: fail('FENCE_UNVERIFIED'), unfence: fail('PROCESS_FAILED') }
+  const own = {
+    fenceOldPrimary: fail('PROCESS_FAILED'),
+    fenceByCommand: fail('FENCE_UNVERIFIED'),
+    unfence: fail('PROCESS_FAILED'),
+  }
   await stage.play(failoverGroupFakes({ ...NO_APPROVAL, fromReachable }, own), async () => {
     const run = await start()
     await parkedAt(run, 'fenceOldPrimary')
@@ -125,12 +157,21 @@ test.each([
 
 test('a failover waits neither for the worker of a silent site, nor for its steps, nor for a fence command that hangs', async () => {
   const [probe, command] = [createGate(), createGate()]
-  const step = { name: 'app', phase: 'before', stage: 0, text: 'stop app', host: 'db1', timeoutSeconds: 60, isInLostSite: true }
+  const step = {
+    name: 'app',
+    phase: 'before',
+    stage: 0,
+    text: 'stop app',
+    host: 'db1',
+    timeoutSeconds: 60,
+    isInLostSite: true,
+  }
   const requests: { facts: Record<string, object> }[] = []
   const own: Fakes = {
     inspect: async ({ site }) => (site === 'east' ? probe.wait(async () => FACTS)({}) : FACTS),
     probePorts: async () => ({ east: 'no answer', west: 'answers' }),
-    planSwitch: async (request) => requests.push(request) && { ...PLAN, ...NO_APPROVAL, fromReachable: false, steps: [step] },
+    planSwitch: async (request) =>
+      requests.push(request) && { ...PLAN, ...NO_APPROVAL, fromReachable: false, steps: [step] },
     fenceByCommand: command.wait(async () => ({})),
   }
   await stage.play(failoverGroupFakes({}, own), async () => {
@@ -139,7 +180,10 @@ test('a failover waits neither for the worker of a silent site, nor for its step
     // A probe that had timed out would have a reason.
     expect(requests[0]?.facts['east']).toEqual(expect.not.objectContaining({ reason: expect.anything() }))
     await act(run, 'attestFenced', 'bo', { secondPerson: 'cy' })
-    expect(await run.result()).toMatchObject({ fence: { method: 'attested' }, guaranteesLost: ['app: not done: stop app'] })
+    expect(await run.result()).toMatchObject({
+      fence: { method: 'attested' },
+      guaranteesLost: ['app: not done: stop app'],
+    })
   })
 })
 
@@ -148,10 +192,13 @@ test('the backup after a failover holds no lock of the failover, and continues i
   await stage.play(withSource({}, { dump: dump.wait(sourceFakes()['dump'] as Fakes[string]) }), async () => {
     const run = await start()
     await dump.reached()
-    expect((await stage.client.workflow.getHandle('lock/group/shop').query<{ holder?: object }>('holder')).holder).toBeUndefined()
+    expect(
+      (await stage.client.workflow.getHandle('lock/group/shop').query<{ holder?: object }>('holder')).holder,
+    ).toBeUndefined()
     await cancelRun(stage.client, run.workflowId)
     expect((await run.result()).guaranteesLost).toContainEqual(expect.stringContaining('backup: it has not finished'))
-    const readListed = async () => (await listRuns(stage.client, `WorkflowId = '${run.workflowId}'`, 1))[0]?.unprotected?.source
+    const readListed = async () =>
+      (await listRuns(stage.client, `WorkflowId = '${run.workflowId}'`, 1))[0]?.unprotected?.source
     await expect.poll(readListed).toBe('shop')
     dump.open()
     await stage.client.workflow.getHandle(`${run.workflowId}/backup-${PLAN.epoch}`).result()

@@ -14,23 +14,39 @@ afterAll(async () => stage?.close())
 
 let count = 0
 const start = (type: string, input: object) =>
-  stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [{ requestedBy: 'ana', ...input }] })
+  stage.client.workflow.start(type, {
+    taskQueue: 'holdfast',
+    workflowId: `${type}-${++count}`,
+    args: [{ requestedBy: 'ana', ...input }],
+  })
 const secondsAgo = (seconds: number) => new Date(Date.now() - seconds * 1000).toISOString()
 
 test('a restore in place records its waiting time, and the age of the restored data against the scenario', async () => {
   const audit: unknown[] = []
   const dataTime = secondsAgo(7200)
   const fakes = sourceFakes({
-    resolveSource: async ({ scenario }) => ({ driver: 'files', objectives: { scenario, rtoSeconds: 14_400, rpoSeconds: 3600 } }),
+    resolveSource: async ({ scenario }) => ({
+      driver: 'files',
+      objectives: { scenario, rtoSeconds: 14_400, rpoSeconds: 3600 },
+    }),
     stageRestore: async ({ source, id }) => ({ source, id, bytes: 1, dataTime }),
     writeAuditRecord: async (record) => audit.push(record),
   })
   await stage.play(fakes, async () => {
-    const run = await start('restore', { source: 'orders', recoveryPoint: 'latest', inPlace: true, scenario: 'corruption' })
+    const run = await start('restore', {
+      source: 'orders',
+      recoveryPoint: 'latest',
+      inPlace: true,
+      scenario: 'corruption',
+    })
     await awaitDecision(run)
     await run.executeUpdate(confirmUpdate, { args: [{ actor: 'bo', preview: 1 }] })
     const { measurement } = await run.result()
-    expect(measurement).toMatchObject({ scenario: 'corruption', rto: { met: true }, rpo: { met: false, objectiveSeconds: 3600 } })
+    expect(measurement).toMatchObject({
+      scenario: 'corruption',
+      rto: { met: true },
+      rpo: { met: false, objectiveSeconds: 3600 },
+    })
     expect(measurement.rpo.seconds).toBeGreaterThanOrEqual(7199)
     expect(measurement.rto.waitingSeconds).toBeGreaterThan(0)
     expect(measurement.rto.waitingSeconds).toBeLessThan(measurement.rto.seconds)
@@ -46,10 +62,19 @@ test('the loss of a restore in place includes the writes up to the replacement o
       stageRestore: async ({ source, id }) => ({ source, id, bytes: 1, dataTime }),
       commitRestore,
     })
-    const request = { source: 'orders', recoveryPoint: 'latest', inPlace: true, confirm: 'shop@127.0.0.2:5432/7301', ...input }
+    const request = {
+      source: 'orders',
+      recoveryPoint: 'latest',
+      inPlace: true,
+      confirm: 'shop@127.0.0.2:5432/7301',
+      ...input,
+    }
     return stage.play(fakes, async () => (await start('restore', request)).result())
   }
-  const commitLate = async () => ({ database: 'shop', replacedAt: new Date(Date.parse(dataTime) + 900_000).toISOString() })
+  const commitLate = async () => ({
+    database: 'shop',
+    replacedAt: new Date(Date.parse(dataTime) + 900_000).toISOString(),
+  })
   expect((await restore({}, commitLate)).measurement.rpo).toMatchObject({ seconds: 900, met: false })
   expect((await restore({ into: 'copy' }, commitLate)).measurement.rpo).toMatchObject({ met: true })
 
@@ -63,7 +88,10 @@ test('the loss of a restore in place includes the writes up to the replacement o
 })
 
 /** Runs a failover that a second person approves. */
-const failOver = (input: object, own: Fakes = {}): Promise<{ measurement: RecoveryMeasurement; waitingSeconds: number }> =>
+const failOver = (
+  input: object,
+  own: Fakes = {},
+): Promise<{ measurement: RecoveryMeasurement; waitingSeconds: number }> =>
   stage.play(failoverGroupFakes({}, own), async () => {
     const run = await start('failover', { group: 'shop', reason: 'test', ...input })
     await awaitDecision(run)
@@ -92,7 +120,11 @@ test('after a crash, the loss runs from the last replayed commit to the verified
   expect(measurement.rpo).not.toHaveProperty('rows')
 })
 
-const describeGroup = async () => ({ sources: ['shop'], sites: { east: 'db1', west: 'db2' }, objectives: { rtoSeconds: 300 } })
+const describeGroup = async () => ({
+  sources: ['shop'],
+  sites: { east: 'db1', west: 'db2' },
+  objectives: { rtoSeconds: 300 },
+})
 const withOutage = (outage?: object): Fakes => ({ describeGroup, planSwitch: async () => ({ ...PLAN, outage }) })
 
 test('an unplanned failover counts from the start of the outage, unless the request gives another time', async () => {
@@ -108,10 +140,15 @@ test('an unplanned failover counts from the start of the outage, unless the requ
 
 test('an outage with an unknown start does not count as within the objective', async () => {
   const { measurement } = await failOver({ mode: 'unplanned' }, withOutage())
-  expect(formatMeasurement(measurement)[0]).toMatch(/not measured \(the start of the outage is unknown.*not checked against/)
+  expect(formatMeasurement(measurement)[0]).toMatch(
+    /not measured \(the start of the outage is unknown.*not checked against/,
+  )
 })
 
 test('the outage of a primary that still serves begins after the approval', async () => {
-  const { measurement } = await failOver({ mode: 'unplanned' }, withOutage({ at: secondsAgo(600), evidence: 'serving' }))
+  const { measurement } = await failOver(
+    { mode: 'unplanned' },
+    withOutage({ at: secondsAgo(600), evidence: 'serving' }),
+  )
   expect(measurement.rto).toMatchObject({ met: true, waitingSeconds: 0 })
 })

@@ -3,7 +3,14 @@ import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { failoverGroupFakes } from '../support/workflows/pair.ts'
-import { createGate, awaitFailureDetails, FINGERPRINT, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
+import {
+  createGate,
+  awaitFailureDetails,
+  FINGERPRINT,
+  POINT,
+  nonRetryableFailure,
+  sourceFakes,
+} from '../support/workflows/source.ts'
 import { startAsChild } from '../support/workflows/child-run.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
@@ -15,11 +22,17 @@ afterAll(async () => stage?.close())
 
 let count = 0
 const start = (type: string, input: object): Promise<WorkflowHandle> =>
-  stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [{ source: 'orders', ...input }] })
-const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
+  stage.client.workflow.start(type, {
+    taskQueue: 'holdfast',
+    workflowId: `${type}-${++count}`,
+    args: [{ source: 'orders', ...input }],
+  })
+const outcomeOf = async (run: WorkflowHandle) =>
+  (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 
 describe('migrations and autoVerify', () => {
-  const migrate = (input: object = {}) => start('migrate', { schemaVersion: 3, run: 'default', requestedBy: 'ana', ...input })
+  const migrate = (input: object = {}) =>
+    start('migrate', { schemaVersion: 3, run: 'default', requestedBy: 'ana', ...input })
   const order = (...names: string[]) => stage.ran.filter((name) => names.includes(name))
   const fail = async () => {
     throw nonRetryableFailure(
@@ -65,10 +78,21 @@ describe('migrations and autoVerify', () => {
     test('is not run if its recovery point fails verification', async () => {
       const fakes = sourceFakes({
         resolveSource: async () => ({ driver: 'rocksdb', autoVerify: true }),
-        verifyPoint: async ({ source, id, depth }) => ({ ok: false, source, id, depth, failures: ['files'], passed: 0, checks: 1 }),
+        verifyPoint: async ({ source, id, depth }) => ({
+          ok: false,
+          source,
+          id,
+          depth,
+          failures: ['files'],
+          passed: 0,
+          checks: 1,
+        }),
       })
       await stage.play(fakes, async () => {
-        expect(await awaitFailureDetails((await migrate()).result())).toMatchObject({ code: 'VERIFY_FAILED', object: POINT })
+        expect(await awaitFailureDetails((await migrate()).result())).toMatchObject({
+          code: 'VERIFY_FAILED',
+          object: POINT,
+        })
         expect(order('runMigration', ...ROLLBACK_STEPS)).toEqual([])
       })
     })
@@ -97,7 +121,10 @@ describe('migrations and autoVerify', () => {
           const failover = { group: 'shop', mode: 'unplanned', reason: 'east is down', requestedBy: 'ana' }
           await (await start('failover', { ...failover, source: undefined })).result()
           const end = await awaitFailureDetails(run.result())
-          expect(end).toMatchObject({ code: 'PREEMPTED', next: expect.stringContaining(`holdfast restore shop ${POINT} --in-place`) })
+          expect(end).toMatchObject({
+            code: 'PREEMPTED',
+            next: expect.stringContaining(`holdfast restore shop ${POINT} --in-place`),
+          })
           expect(end.message).toContain('may be partially applied')
           expect(gate.cancelled).toBe(1)
           expect(order(...ROLLBACK_STEPS)).toEqual([])
@@ -125,7 +152,9 @@ describe('migrations and autoVerify', () => {
     test('verifies backups at depth full, unless another depth is requested', async () => {
       await stage.play(sourceFakes(autoVerify), async () => {
         expect(await (await start('backup', {})).result()).toMatchObject({ verification: { ok: true, depth: 'full' } })
-        expect(await (await start('backup', { verify: 'read' })).result()).toMatchObject({ verification: { ok: true, depth: 'read' } })
+        expect(await (await start('backup', { verify: 'read' })).result()).toMatchObject({
+          verification: { ok: true, depth: 'read' },
+        })
       })
     })
 
@@ -138,9 +167,17 @@ describe('migrations and autoVerify', () => {
   })
 
   test('a restore in place ends as degraded if its commit step returns warnings', async () => {
-    const commitRestore = async () => ({ database: 'shop', warnings: [{ id: 'step-failed', message: 'its program could not be started' }] })
+    const commitRestore = async () => ({
+      database: 'shop',
+      warnings: [{ id: 'step-failed', message: 'its program could not be started' }],
+    })
     await stage.play(sourceFakes({ commitRestore }), async () => {
-      const run = await start('restore', { recoveryPoint: 'latest', requestedBy: 'ana', inPlace: true, confirm: FINGERPRINT })
+      const run = await start('restore', {
+        recoveryPoint: 'latest',
+        requestedBy: 'ana',
+        inPlace: true,
+        confirm: FINGERPRINT,
+      })
       expect(await run.result()).toMatchObject({
         outcome: 'degraded',
         warnings: [{ id: 'step-failed', message: 'its program could not be started' }],

@@ -1,7 +1,13 @@
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
-import { awaitFailureDetails, FINGERPRINT, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
+import {
+  awaitFailureDetails,
+  FINGERPRINT,
+  POINT,
+  nonRetryableFailure,
+  sourceFakes,
+} from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -12,9 +18,15 @@ afterAll(async () => stage?.close())
 
 let count = 0
 const start = (type: string, input: object): Promise<WorkflowHandle> =>
-  stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [{ source: 'orders', ...input }] })
-const migrate = (input: object = {}) => start('migrate', { schemaVersion: 3, run: 'default', requestedBy: 'ana', ...input })
-const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
+  stage.client.workflow.start(type, {
+    taskQueue: 'holdfast',
+    workflowId: `${type}-${++count}`,
+    args: [{ source: 'orders', ...input }],
+  })
+const migrate = (input: object = {}) =>
+  start('migrate', { schemaVersion: 3, run: 'default', requestedBy: 'ana', ...input })
+const outcomeOf = async (run: WorkflowHandle) =>
+  (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 const order = (...names: string[]) => stage.ran.filter((name) => names.includes(name))
 const fail = async () => {
   throw nonRetryableFailure(

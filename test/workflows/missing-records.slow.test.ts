@@ -1,4 +1,6 @@
-/** Removes records from a folder repository behind Holdfast's back, with the real workflows, activities and commands. */
+/**
+ * Removes records from a folder repository behind Holdfast's back, with the real workflows, activities and commands.
+ */
 import { mkdir, readdir, readFile, rename, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
@@ -8,7 +10,13 @@ import { createPointSelectionActivities } from '../../activities/restore/resolve
 import { createCleanup } from '../../scripts/quickstart/stack.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
 import { getLocalAuditWriter } from '../../src/repository/catalog/audit-log.ts'
-import { AUDIT_ROOT, auditRecordKey, manifestKey, pointPrefix, SETS_PREFIX } from '../../src/repository/catalog/layout.ts'
+import {
+  AUDIT_ROOT,
+  auditRecordKey,
+  manifestKey,
+  pointPrefix,
+  SETS_PREFIX,
+} from '../../src/repository/catalog/layout.ts'
 import { createOverviewCollector } from '../../src/monitoring/status/collect.ts'
 import { createRecordWitness } from '../../src/temporal/record-witness.ts'
 import { holdfast } from '../support/cli.ts'
@@ -39,7 +47,14 @@ async function install(source: object = {}) {
     return createOverviewCollector({ config: services.config, services, client: async () => stage.client })()
   }
   const listMissing = async () => (await status()).missingRecords?.flatMap(({ keys }) => keys)
-  return { ...installation, hot, hide, status, listMissing, cli: (...args: string[]) => holdfast(['--config', configFile, ...args]) }
+  return {
+    ...installation,
+    hot,
+    hide,
+    status,
+    listMissing,
+    cli: (...args: string[]) => holdfast(['--config', configFile, ...args]),
+  }
 }
 
 test('a hidden recovery point is a P1, fails audit verify and makes a restore warn, until the loss is accepted', async () => {
@@ -52,7 +67,10 @@ test('a hidden recovery point is a P1, fails audit verify and makes a restore wa
   const { state } = await createNotifyActivities(restart()).detectIncidents(null)
   expect(state.threads.filter(({ severity }) => severity === 'P1')).toMatchObject([{ id: 'loss/hot' }])
   const verified = await cli('audit', 'verify')
-  expect(verified).toMatchObject({ code: 7, stdout: expect.stringContaining(`documents/${newest.id}/manifest.json is missing`) })
+  expect(verified).toMatchObject({
+    code: 7,
+    stdout: expect.stringContaining(`documents/${newest.id}/manifest.json is missing`),
+  })
   const chosen = await createPointSelectionActivities(restart()).resolvePoint({
     source: 'documents',
     recoveryPoint: 'latest',
@@ -78,14 +96,26 @@ test('a hidden recovery point is a P1, fails audit verify and makes a restore wa
 test('retention raises no alarm, and does not delete a recovery point whose hold was hidden', async () => {
   const { backUp, run, hide, hot, listMissing, cli } = await install({ retention: { keepLast: 1 } })
   const { id } = await backUp()
-  await run('holdRecoveryPoint', { source: 'documents', recoveryPoint: id, held: true, requestedBy: 'ana', reason: 'audit' })
+  await run('holdRecoveryPoint', {
+    source: 'documents',
+    recoveryPoint: id,
+    held: true,
+    requestedBy: 'ana',
+    reason: 'audit',
+  })
   const reveal = await hide(`${pointPrefix('documents', id)}holds`)
   expect(warningsOf(await backUp())).toEqual([expect.stringContaining('while records are missing')])
   expect(await readdir(join(hot, pointPrefix('documents', id)))).toContain('manifest.json')
   expect(await listMissing()).toEqual([expect.stringContaining(`${id}/holds/`)])
 
   await reveal()
-  await run('holdRecoveryPoint', { source: 'documents', recoveryPoint: id, held: false, requestedBy: 'ana', reason: 'done' })
+  await run('holdRecoveryPoint', {
+    source: 'documents',
+    recoveryPoint: id,
+    held: false,
+    requestedBy: 'ana',
+    reason: 'done',
+  })
   expect((await backUp()).pruned?.[0]?.recoveryPoints).toContainEqual(expect.objectContaining({ id }))
   expect(await listMissing()).toEqual([])
   expect(await cli('audit', 'verify')).toMatchObject({ code: 0 })
@@ -117,17 +147,33 @@ test('finds a hidden or overwritten key rotation record, without which the new i
 
 test('finds a hidden recovery set, and a restore of the newest set warns, until the loss is accepted', async () => {
   const { hide, config, restart, listMissing, cli } = await install()
-  const services = restart({ ...config, sets: { all: { sources: ['documents'], order: 'dependency', parallel: 1, checks: [] } } })
+  const services = restart({
+    ...config,
+    sets: { all: { sources: ['documents'], order: 'dependency', parallel: 1, checks: [] } },
+  })
   const at = new Date().toISOString()
-  const fields = { set: 'all', createdAt: at, completedAt: at, complete: true, members: [], checks: [], workflowId: 'w', runId: 'r' }
+  const fields = {
+    set: 'all',
+    createdAt: at,
+    completedAt: at,
+    complete: true,
+    members: [],
+    checks: [],
+    workflowId: 'w',
+    runId: 'r',
+  }
   const [older, newest] = ['20260101_120000_all', '20260102_120000_all']
-  for (const id of [older, newest]) await (await services.catalog('hot')).publishSet({ format: 'holdfast/v1', type: 'set', id, ...fields })
+  for (const id of [older, newest])
+    await (await services.catalog('hot')).publishSet({ format: 'holdfast/v1', type: 'set', id, ...fields })
   expect(await listMissing()).toEqual([])
   await hide(`${SETS_PREFIX}${newest}.json`)
 
   const findSet = () => createSetActivities(services).findSet({ set: 'all' })
   expect(await listMissing()).toEqual([`${newest}.json`])
-  expect(await findSet()).toMatchObject({ id: older, warnings: [{ message: expect.stringContaining(`${newest}.json is missing`) }] })
+  expect(await findSet()).toMatchObject({
+    id: older,
+    warnings: [{ message: expect.stringContaining(`${newest}.json is missing`) }],
+  })
   expect(await cli('accept', 'missing-records', 'hot', '--confirm', '1', '--reason', 'lost')).toMatchObject({ code: 0 })
   expect(await listMissing()).toEqual([])
   expect(await findSet()).not.toHaveProperty('warnings')
@@ -148,7 +194,9 @@ test('the cleanup keeps the data of a recovery point whose manifest was hidden',
   const { id } = await backUp()
   await hide(manifestKey('documents', id))
   const catalog = await restart().catalog('hot')
-  expect(await catalog.sweepOrphans('documents', { olderThan: new Date(Date.now() + 60_000), inUse: [] })).toMatchObject({ deleted: [] })
+  expect(
+    await catalog.sweepOrphans('documents', { olderThan: new Date(Date.now() + 60_000), inUse: [] }),
+  ).toMatchObject({ deleted: [] })
 })
 
 test('finds garbage, a shorter audit log and an emptied repository, and continues the audit chain after hidden records', async () => {
@@ -181,12 +229,18 @@ test('after Temporal lost its state, the audit log names a hidden recovery point
   const [older, newest] = [await backUp(), await backUp()]
   const empty = await openStage()
   cleanup.add(() => empty.close())
-  await writeFile(configFile, String(await readFile(configFile)).replace(stage.temporal.namespace, empty.temporal.namespace))
+  await writeFile(
+    configFile,
+    String(await readFile(configFile)).replace(stage.temporal.namespace, empty.temporal.namespace),
+  )
   await hide(pointPrefix('documents', newest.id))
-  const verify = async () => JSON.parse((await holdfast(['--config', configFile, '--json', 'audit', 'verify'])).stdout).missingRecords
+  const verify = async () =>
+    JSON.parse((await holdfast(['--config', configFile, '--json', 'audit', 'verify'])).stdout).missingRecords
   expect(await verify()).toMatchObject([{ keys: [`${newest.id}/manifest.json`] }])
   await hide(`${pointPrefix('documents', older.id)}verifications`)
-  expect(await verify()).toMatchObject([{ keys: [expect.stringContaining(`${older.id}/verifications/`), `${newest.id}/manifest.json`] }])
+  expect(await verify()).toMatchObject([
+    { keys: [expect.stringContaining(`${older.id}/verifications/`), `${newest.id}/manifest.json`] },
+  ])
 })
 
 test('the expected records survive the compaction of their workflow', async () => {
@@ -196,7 +250,10 @@ test('the expected records survive the compaction of their workflow', async () =
     const { workflow } = stage.client
     const isCompacted = async () => (await workflow.count("WorkflowId = 'expectedRecords/compacted/orders'")).count > 1
     await until(isCompacted, { timeoutMs: 60_000, label: 'the second run' })
-    await until(async () => Object.keys(await witness.read('orders')).length === 54, { timeoutMs: 60_000, label: 'all keys' })
+    await until(async () => Object.keys(await witness.read('orders')).length === 54, {
+      timeoutMs: 60_000,
+      label: 'all keys',
+    })
   })
 })
 
@@ -209,5 +266,8 @@ test('audit verify finds the removal of the newest records after the numbers hav
     await catalog.appendAuditRecord(writer, { ...run, at: new Date().toISOString(), outcome: 'success', report: {} })
   }
   for (let number = 10; number <= 17; number++) await rm(join(hot, auditRecordKey(writer, number)))
-  expect(await cli('audit', 'verify')).toMatchObject({ code: 7, stdout: expect.stringContaining('000000000017.json is missing') })
+  expect(await cli('audit', 'verify')).toMatchObject({
+    code: 7,
+    stdout: expect.stringContaining('000000000017.json is missing'),
+  })
 })

@@ -13,7 +13,11 @@ beforeAll(async () => {
 afterAll(async () => stage?.close())
 
 const start = (type: string, input: object) =>
-  stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: type, args: [{ requestedBy: 'ana', ...input }] })
+  stage.client.workflow.start(type, {
+    taskQueue: 'holdfast',
+    workflowId: type,
+    args: [{ requestedBy: 'ana', ...input }],
+  })
 
 test('a restore that waits for a lost host names its worker and --offline', async () => {
   await stage.play(sourceFakes({ resolveSource: async () => ({ driver: 'files', host: 'lost' }) }), async () => {

@@ -11,7 +11,13 @@ import { until } from '../../src/util/concurrency/wait.ts'
 import { createMemoryStore } from '../support/memory-store.ts'
 import { reconcileSchedules } from '../../src/temporal/schedules.ts'
 import { addPoint, catalogOn, buildTestVerificationRecord } from '../support/catalog.ts'
-import { type HttpReceiver, headerOf, type MailServer, startHttpReceiver, startMailServer } from '../support/receivers.ts'
+import {
+  type HttpReceiver,
+  headerOf,
+  type MailServer,
+  startHttpReceiver,
+  startMailServer,
+} from '../support/receivers.ts'
 import { withFailureConversion } from '../support/workflows/failing.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
@@ -37,10 +43,14 @@ afterEach(async () => {
   await mail.close()
 })
 
-/** Hides runs that started before now. Each run continues from the state of the previous run, which must not leak between tests. */
+/**
+ * Hides runs that started before now. Each run continues from the state of the previous run, which must not leak
+ * between tests.
+ */
 function hideEarlierRuns({ workflow }: Client): Client {
   const begun = new Date().toISOString()
-  const list = (options: { query: string }) => workflow.list({ ...options, query: `${options.query} AND StartTime > '${begun}'` })
+  const list = (options: { query: string }) =>
+    workflow.list({ ...options, query: `${options.query} AND StartTime > '${begun}'` })
   return Object.create(stage.client, { workflow: { value: Object.create(workflow, { list: { value: list } }) } })
 }
 
@@ -73,7 +83,9 @@ function activitiesOf(config: Config): Fakes {
   return withFailureConversion(createNotifyActivities(services) as unknown as Fakes)
 }
 
-/** Creates the schedule like `holdfast apply`, and pauses it so that it runs only when triggered. Each run checks once. */
+/**
+ * Creates the schedule like `holdfast apply`, and pauses it so that it runs only when triggered. Each run checks once.
+ */
 async function schedule(config: Config): Promise<ScheduleHandle> {
   expect(await reconcileSchedules(stage.client, config, { dryRun: false })).toMatchObject({ create: [ID] })
   const handle = stage.client.schedule.getHandle(ID)
@@ -84,7 +96,8 @@ async function schedule(config: Config): Promise<ScheduleHandle> {
 
 /** Triggers the schedule and returns the workflow ID of the new run. */
 async function start(handle: ScheduleHandle): Promise<string> {
-  const started = async () => (await handle.describe()).info.recentActions.map(({ action }) => action.workflow.firstExecutionRunId)
+  const started = async () =>
+    (await handle.describe()).info.recentActions.map(({ action }) => action.workflow.firstExecutionRunId)
   const before = await started()
   await handle.trigger()
   const runs = await until(async () => (await started()).length > before.length && handle.describe(), {
@@ -98,7 +111,8 @@ const runOnce = async (handle: ScheduleHandle): Promise<WorkflowResult<'notify'>
   stage.client.workflow.getHandle(await start(handle)).result() as Promise<WorkflowResult<'notify'>>
 
 /** Filters for source incidents, because the paused schedule is an incident too. */
-const sourceThreads = async (handle: ScheduleHandle) => (await runOnce(handle)).threads.filter(({ id }) => id.startsWith('source/'))
+const sourceThreads = async (handle: ScheduleHandle) =>
+  (await runOnce(handle)).threads.filter(({ id }) => id.startsWith('source/'))
 
 /** The first line of each message that Slack received. */
 const posts = (): string[] => chat.received.map(({ body }) => body.text.split('\n')[0])
@@ -114,7 +128,8 @@ test('notifies each channel once when an incident opens and once when it resolve
   const config = configOf()
   await stage.play(activitiesOf(config), async () => {
     const handle = await schedule(config)
-    for (let looks = 0; looks < 3; looks++) expect(await runOnce(handle)).toMatchObject({ outcome: 'success', deliveryFailures: [] })
+    for (let looks = 0; looks < 3; looks++)
+      expect(await runOnce(handle)).toMatchObject({ outcome: 'success', deliveryFailures: [] })
     expect(posts()).toEqual([NEVER])
     expect(mail.mails.map((one) => headerOf(one, 'Subject'))).toEqual([NEVER])
     await backUp()
@@ -131,7 +146,10 @@ test('one run repeats its check while there is nothing to send, and ends after a
     stage.ran.length = 0
     const args = [{ repeatFor: '30m', interval: '1s' }]
     const run = await stage.client.workflow.start('notify', { taskQueue: 'holdfast', workflowId: 'repeating', args })
-    await until(() => stage.ran.filter((name) => name === 'detectIncidents').length >= 2, { ...WAIT, label: 'a second check' })
+    await until(() => stage.ran.filter((name) => name === 'detectIncidents').length >= 2, {
+      ...WAIT,
+      label: 'a second check',
+    })
     await backUp()
     expect(await run.result()).toMatchObject({ outcome: 'success' })
     expect(posts()).toEqual([NEVER, `Resolved: ${NEVER}`])
@@ -147,7 +165,10 @@ test('an unreachable mail server degrades the run, does not block other channels
     const run = await start(handle)
     await until(() => chat.received.length > 0, { ...WAIT, label: 'the other channel' })
     const result = (await stage.client.workflow.getHandle(run).result()) as WorkflowResult<'notify'>
-    expect(result).toMatchObject({ outcome: 'degraded', deliveryFailures: [{ to: 'mail', code: 'RECEIVER_UNREACHABLE' }] })
+    expect(result).toMatchObject({
+      outcome: 'degraded',
+      deliveryFailures: [{ to: 'mail', code: 'RECEIVER_UNREACHABLE' }],
+    })
     mail = await startMailServer({}, port)
     expect(await runOnce(handle)).toMatchObject({ outcome: 'success' })
     expect(mail.mails).toHaveLength(1)

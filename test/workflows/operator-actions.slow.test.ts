@@ -2,11 +2,30 @@
 import { ApplicationFailure, type WorkflowHandle } from '@temporalio/client'
 import { describe, expect, test } from 'vitest'
 import type { FailoverReport } from '../../src/contract/failover.ts'
-import { abort, approve, attestFenced, pause, reject, resume, retryStep, skipStep } from '../../src/contract/updates-and-signals.ts'
+import {
+  abort,
+  approve,
+  attestFenced,
+  pause,
+  reject,
+  resume,
+  retryStep,
+  skipStep,
+} from '../../src/contract/updates-and-signals.ts'
 import { toFailure } from '../../src/temporal/runs/convert-failure.ts'
 import { failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
 import { failureOf } from '../support/workflows/stage.ts'
-import { APPROVAL, atApproval, awaitView, INPUT, rejectionMessage, stage, start, useStage, view } from '../support/workflows/operator.ts'
+import {
+  APPROVAL,
+  atApproval,
+  awaitView,
+  INPUT,
+  rejectionMessage,
+  stage,
+  start,
+  useStage,
+  view,
+} from '../support/workflows/operator.ts'
 
 useStage()
 
@@ -21,9 +40,9 @@ test('rejects and logs self-approval, approval of another plan and duplicate app
     expect(await rejectionMessage(handle.executeUpdate(approve, { args: [{ actor: 'ana', ...APPROVAL }] }))).toContain(
       'another person must approve it',
     )
-    expect(await rejectionMessage(handle.executeUpdate(approve, { args: [{ actor: 'bo', ...APPROVAL, planHash: 'old' }] }))).toContain(
-      'it is now abc123',
-    )
+    expect(
+      await rejectionMessage(handle.executeUpdate(approve, { args: [{ actor: 'bo', ...APPROVAL, planHash: 'old' }] })),
+    ).toContain('it is now abc123')
     await handle.executeUpdate(approve, { args: [{ actor: 'bo', ...APPROVAL }] })
     expect(await rejectionMessage(handle.executeUpdate(approve, { args: [{ actor: 'bo', ...APPROVAL }] }))).toContain(
       'has already approved',
@@ -66,28 +85,38 @@ test('a rejected plan changes nothing', async () => {
     const handle = await start()
     await atApproval(handle)
     await handle.executeUpdate(reject, { args: [{ actor: 'bo', reason: 'no' }] })
-    expect(await failureOf(handle.result())).toMatchObject({ code: 'REJECTED', message: expect.stringContaining('bo: no') })
+    expect(await failureOf(handle.result())).toMatchObject({
+      code: 'REJECTED',
+      message: expect.stringContaining('bo: no'),
+    })
     expect(stage.ran).not.toContain('fenceOldPrimary')
   })
 })
 
 test('an abort before the promotion revokes the promotion, then unfences the old primary', async () => {
-  await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }, { awaitReplay: failWithLag }), async () => {
-    const handle = await start({ ...INPUT, mode: 'planned' })
-    const { awaiting } = await awaitView(handle, (v) => v.awaiting?.subject === 'awaitReplay')
-    expect(awaiting?.actions).toEqual(['retryStep', 'continueUnplanned', 'abort'])
-    await handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'the primary is well' }] })
-    expect((await failureOf(handle.result())).code).toBe('ABORTED')
-    expect(stage.ran.slice(-3)).toEqual(['revokePromotion', 'unfence', 'writeAuditRecord'])
-    // Archiving a partial WAL segment cannot be undone.
-    expect(stage.ran).not.toContain('drainArchive')
-  })
+  await stage.play(
+    failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }, { awaitReplay: failWithLag }),
+    async () => {
+      const handle = await start({ ...INPUT, mode: 'planned' })
+      const { awaiting } = await awaitView(handle, (v) => v.awaiting?.subject === 'awaitReplay')
+      expect(awaiting?.actions).toEqual(['retryStep', 'continueUnplanned', 'abort'])
+      await handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'the primary is well' }] })
+      expect((await failureOf(handle.result())).code).toBe('ABORTED')
+      expect(stage.ran.slice(-3)).toEqual(['revokePromotion', 'unfence', 'writeAuditRecord'])
+      // Archiving a partial WAL segment cannot be undone.
+      expect(stage.ran).not.toContain('drainArchive')
+    },
+  )
 })
 
 test('after a clean stop and complete replay, archives the remaining WAL only once the new primary accepts writes', async () => {
   await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }), async () => {
     const report = (await (await start()).result()) as FailoverReport
-    expect(report).toMatchObject({ outcome: 'success', loss: { isZero: true }, drain: { reachable: true, segments: 1 } })
+    expect(report).toMatchObject({
+      outcome: 'success',
+      loss: { isZero: true },
+      drain: { reachable: true, segments: 1 },
+    })
     const steps = ['fenceOldPrimary', 'awaitReplay', 'drainArchive', 'promoteReplica', 'updateDns', 'firstWrite']
     expect(stage.ran.filter((step) => steps.includes(step))).toEqual([
       'fenceOldPrimary',
@@ -104,7 +133,10 @@ describe('an unplanned failover whose standby does not reach the end of the old 
   const fakes = (lag: object = {}) =>
     failoverGroupFakes(
       { approvals: { count: 0, withinMs: 1 }, ...lag },
-      { awaitReplay: async (input: { mayMiss?: boolean }) => (input.mayMiss ? { replayedLsn: '0/1', reached: false } : failWithLag()) },
+      {
+        awaitReplay: async (input: { mayMiss?: boolean }) =>
+          input.mayMiss ? { replayedLsn: '0/1', reached: false } : failWithLag(),
+      },
     )
 
   test('waits for an operator to retry or skip the step, and reports the loss if it is skipped', async () => {
@@ -114,7 +146,9 @@ describe('an unplanned failover whose standby does not reach the end of the old 
       expect(awaiting?.actions).toEqual(['retryStep', 'skipStep'])
       expect(stage.ran).toContain('drainArchive')
       expect(stage.ran).not.toContain('promoteReplica')
-      await handle.executeUpdate(skipStep, { args: [{ actor: 'bo', reason: 'we need the service', step: 'awaitReplay' }] })
+      await handle.executeUpdate(skipStep, {
+        args: [{ actor: 'bo', reason: 'we need the service', step: 'awaitReplay' }],
+      })
       expect(await handle.result()).toMatchObject({
         outcome: 'degraded',
         loss: { isZero: false },
@@ -140,14 +174,17 @@ test('ignores a cancellation after the point of no return, and completes the fai
     return { reachable: true, segments: 1, detail: '1 segment' }
   }
   const unclean = async () => ({ ...((await failoverGroupFakes()['fenceOldPrimary']?.({})) as object), clean: false })
-  await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }, { drainArchive, fenceOldPrimary: unclean }), async () => {
-    const handle = await start()
-    await draining.promise
-    await handle.cancel()
-    go.resolve()
-    expect(((await handle.result()) as FailoverReport).to).toBe('west')
-    expect(stage.ran).toContain('firstWrite')
-  })
+  await stage.play(
+    failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }, { drainArchive, fenceOldPrimary: unclean }),
+    async () => {
+      const handle = await start()
+      await draining.promise
+      await handle.cancel()
+      go.resolve()
+      expect(((await handle.result()) as FailoverReport).to).toBe('west')
+      expect(stage.ran).toContain('firstWrite')
+    },
+  )
 })
 
 test('inspects unresponsive sites again before it fails with NOT_READY', async () => {
@@ -194,7 +231,8 @@ test('retries an unconfirmed fence in an unplanned failover before asking an ope
   const verified = failoverGroupFakes()['fenceOldPrimary']
   let tries = 0
   const fenceOldPrimary = async (input: object) => {
-    if (++tries === 1) throw ApplicationFailure.nonRetryable('the test socket remained open after the stop', 'FENCE_UNVERIFIED')
+    if (++tries === 1)
+      throw ApplicationFailure.nonRetryable('the test socket remained open after the stop', 'FENCE_UNVERIFIED')
     return verified?.(input)
   }
   await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }, { fenceOldPrimary }), async () => {
@@ -227,7 +265,10 @@ test('does not promote if the fence command succeeds but the old primary is stil
     method: 'command',
     clean: false,
   })
-  const fakes = failoverGroupFakes({ approvals: { count: 0, withinMs: 1 }, fromReachable: false }, { fenceByCommand, signsOfLife })
+  const fakes = failoverGroupFakes(
+    { approvals: { count: 0, withinMs: 1 }, fromReachable: false },
+    { fenceByCommand, signsOfLife },
+  )
   await stage.play(fakes, async () => {
     const handle = await start({ ...INPUT, acceptLoss: true })
     const { awaiting } = await awaitView(handle, (v) => v.awaiting?.subject === 'fenceOldPrimary')
@@ -246,7 +287,9 @@ test('fences on the host itself if it is reachable when an operator retries the 
   await stage.play(fakes, async () => {
     const handle = await start({ ...INPUT, acceptLoss: true })
     await awaitView(handle, (v) => v.awaiting?.subject === 'fenceOldPrimary')
-    await handle.executeUpdate(retryStep, { args: [{ actor: 'bo', reason: 'its worker is back', step: 'fenceOldPrimary' }] })
+    await handle.executeUpdate(retryStep, {
+      args: [{ actor: 'bo', reason: 'its worker is back', step: 'fenceOldPrimary' }],
+    })
     expect(await handle.result()).toMatchObject({ fenceVerified: true, fence: { method: 'stop-instance' } })
   })
 })
@@ -268,17 +311,23 @@ test('an abort after a fence command releases the fence', async () => {
 test.each([
   [true, 'ABORTED'],
   [false, 'FENCE_UNVERIFIED'],
-])('if a failed fence command cannot be released and the primary accepts writes (%s), an abort ends as %s', async (isAccepting, code) => {
-  const fail = () => Promise.reject(ApplicationFailure.nonRetryable('the cloud API is down', 'FENCE_UNVERIFIED'))
-  const own = { fenceByCommand: fail, releaseFence: fail, isAcceptingWrites: async () => isAccepting }
-  await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 }, fromReachable: false }, own), async () => {
-    const handle = await start({ ...INPUT, acceptLoss: true })
-    await awaitView(handle, (v) => v.awaiting?.subject === 'fenceOldPrimary')
-    await handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'it is back' }] })
-    const failure = toFailure(await handle.result().catch((error: unknown) => error))
-    expect([failure.code, failure.message.includes('Rollback failed')]).toEqual([code, !isAccepting])
-  })
-})
+])(
+  'if a failed fence command cannot be released and the primary accepts writes (%s), an abort ends as %s',
+  async (isAccepting, code) => {
+    const fail = () => Promise.reject(ApplicationFailure.nonRetryable('the cloud API is down', 'FENCE_UNVERIFIED'))
+    const own = { fenceByCommand: fail, releaseFence: fail, isAcceptingWrites: async () => isAccepting }
+    await stage.play(
+      failoverGroupFakes({ approvals: { count: 0, withinMs: 1 }, fromReachable: false }, own),
+      async () => {
+        const handle = await start({ ...INPUT, acceptLoss: true })
+        await awaitView(handle, (v) => v.awaiting?.subject === 'fenceOldPrimary')
+        await handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'it is back' }] })
+        const failure = toFailure(await handle.result().catch((error: unknown) => error))
+        expect([failure.code, failure.message.includes('Rollback failed')]).toEqual([code, !isAccepting])
+      },
+    )
+  },
+)
 
 test('a late approval needs a new approval if the plan has changed, and is accepted otherwise', async () => {
   let looks = 0
@@ -323,9 +372,13 @@ test('an unreachable host needs an attestation by two people, and its fence is r
     const handle = await start()
     await awaitView(handle, (v) => v.awaiting?.subject === 'fenceOldPrimary')
     expect(
-      await rejectionMessage(handle.executeUpdate(attestFenced, { args: [{ actor: 'bo', secondPerson: 'bo', reason: 'off' }] })),
+      await rejectionMessage(
+        handle.executeUpdate(attestFenced, { args: [{ actor: 'bo', secondPerson: 'bo', reason: 'off' }] }),
+      ),
     ).toContain('two different people')
-    await handle.executeUpdate(attestFenced, { args: [{ actor: 'bo', secondPerson: 'cy', reason: 'powered off by hand' }] })
+    await handle.executeUpdate(attestFenced, {
+      args: [{ actor: 'bo', secondPerson: 'cy', reason: 'powered off by hand' }],
+    })
     const report = (await handle.result()) as FailoverReport
     expect(report).toMatchObject({
       outcome: 'degraded',
@@ -348,11 +401,14 @@ test('does not accept an attestation while the old primary shows signs of life',
   )
   await stage.play(fakes, async () => {
     const handle = await start()
-    const attest = () => handle.executeUpdate(attestFenced, { args: [{ actor: 'bo', secondPerson: 'cy', reason: 'it is off' }] })
+    const attest = () =>
+      handle.executeUpdate(attestFenced, { args: [{ actor: 'bo', secondPerson: 'cy', reason: 'it is off' }] })
     await awaitView(handle, (v) => v.awaiting?.subject === 'fenceOldPrimary')
     await attest()
     const { awaiting } = await awaitView(handle, (v) => v.awaiting?.reason.includes('still runs') === true)
-    expect(awaiting?.reason).toMatch(/east still runs: its server answers at 127.0.0.2:5432. Start a worker there with --roles host:db1/)
+    expect(awaiting?.reason).toMatch(
+      /east still runs: its server answers at 127.0.0.2:5432. Start a worker there with --roles host:db1/,
+    )
     expect(awaiting?.actions).toContain('retryStep')
     expect(promoted).toEqual([])
     signs = []
@@ -381,17 +437,28 @@ test.each([
   [3_600, true],
   [4, false],
 ])('reports whether a failover of 5 s met an RTO of %i s: %s', async (seconds, met) => {
-  const describeGroup = async () => ({ sources: ['shop'], sites: { east: 'db1', west: 'db2' }, objectives: { rtoSeconds: seconds } })
+  const describeGroup = async () => ({
+    sources: ['shop'],
+    sites: { east: 'db1', west: 'db2' },
+    objectives: { rtoSeconds: seconds },
+  })
   await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }, { describeGroup }), async () => {
-    const report = (await (await start({ ...INPUT, failedAt: new Date(Date.now() - 5_000).toISOString() })).result()) as FailoverReport
+    const report = (await (
+      await start({ ...INPUT, failedAt: new Date(Date.now() - 5_000).toISOString() })
+    ).result()) as FailoverReport
     expect(report.measurement.rto).toMatchObject({ objectiveSeconds: seconds, met })
   })
 })
 
 test('the phases of the report add up to its recovery time', async () => {
   await stage.play(failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }), async () => {
-    const report = (await (await start({ ...INPUT, failedAt: new Date(Date.now() - 5_000).toISOString() })).result()) as FailoverReport
-    expect(Object.values(report.phases).reduce((sum, seconds) => sum + seconds, 0)).toBeCloseTo(report.measurement.rto.seconds as number, 3)
+    const report = (await (
+      await start({ ...INPUT, failedAt: new Date(Date.now() - 5_000).toISOString() })
+    ).result()) as FailoverReport
+    expect(Object.values(report.phases).reduce((sum, seconds) => sum + seconds, 0)).toBeCloseTo(
+      report.measurement.rto.seconds as number,
+      3,
+    )
     expect(report.phases.detect).toBeGreaterThanOrEqual(5)
     expect(report.measurement.rto).not.toHaveProperty('met')
   })

@@ -18,22 +18,30 @@ afterAll(async () => source?.destroy())
 
 const recover = (target: object = { endOfLog: true }, tables = ['public.kept']) =>
   source.run<RecoveryReport & RunCompletion>('pointInTimeRecovery', { source: 'shop', target, tables })
-const discard = (instance: string, name = 'shop') => source.run<{ host?: string }>('discardInstance', { source: name, instance })
-const folderOf = ({ instance, host = '' }: { instance: string; host?: string }) => join(source.scratchDir, host, instance)
+const discard = (instance: string, name = 'shop') =>
+  source.run<{ host?: string }>('discardInstance', { source: name, instance })
+const folderOf = ({ instance, host = '' }: { instance: string; host?: string }) =>
+  join(source.scratchDir, host, instance)
 const pathExists = (path: string) =>
   access(path).then(
     () => true,
     () => false,
   )
 const notes = (connection: string) =>
-  withClient(connection, {}, async (client) => (await client.query<{ n: number }>('select count(*)::int as n from kept')).rows[0]?.n)
+  withClient(
+    connection,
+    {},
+    async (client) => (await client.query<{ n: number }>('select count(*)::int as n from kept')).rows[0]?.n,
+  )
 
 test('four backups on the primary host block neither readiness checks nor recovery, and a fifth waits for a slot', async () => {
   await source.served(ALL_ROLES, async () => {
     await source.run('backup', { source: 'shop', kind: 'full' })
     const pending = async ({ workflowId, runId }: { workflowId: string; runId: string }) => {
       const { raw } = await source.client.workflow.getHandle(workflowId, runId).describe()
-      return (raw.pendingActivities ?? []).map(({ heartbeatDetails }) => String(heartbeatDetails?.payloads?.[0]?.data ?? ''))
+      return (raw.pendingActivities ?? []).map(({ heartbeatDetails }) =>
+        String(heartbeatDetails?.payloads?.[0]?.data ?? ''),
+      )
     }
     const backups = [1, 2, 3, 4, 5].map((n) => source.run<RunCompletion>('backup', { source: `slow${n}` }))
     let waiting: string[] = []
@@ -47,7 +55,10 @@ test('four backups on the primary host block neither readiness checks nor recove
     await until(fifthWaits, { timeoutMs: 120_000, everyMs: 500, label: 'four backups at work and a fifth behind them' })
     expect(JSON.parse(waiting[0] ?? '').behind).toHaveLength(4)
 
-    expect(await source.run('evaluateReadiness', { group: 'shop' })).toMatchObject({ from: 'east', fromReachable: true })
+    expect(await source.run('evaluateReadiness', { group: 'shop' })).toMatchObject({
+      from: 'east',
+      fromReachable: true,
+    })
     expect(await discard((await recover()).instance)).toMatchObject({ host: 'east' })
 
     await writeFile(source.slowUntil, '')
@@ -65,7 +76,10 @@ test('discards an instance on the host where it was created, after the primary h
 
     await source.pair.primary.supervise('stop')
     const beside = await recover()
-    expect(beside, 'the standby answers, the configured host does not').toMatchObject({ host: 'west', walSwitched: false })
+    expect(beside, 'the standby answers, the configured host does not').toMatchObject({
+      host: 'west',
+      walSwitched: false,
+    })
     expect(await discard(beside.instance)).toMatchObject({ host: 'west' })
 
     await source.pair.standby.query('select pg_promote()')
@@ -77,7 +91,10 @@ test('discards an instance on the host where it was created, after the primary h
 
 test('discarding an unknown instance fails with NOT_FOUND', async () => {
   await source.served(ALL_ROLES, async () => {
-    expect(await awaitFailureDetails(discard('pitr-000000000000'))).toMatchObject({ code: 'NOT_FOUND', object: 'pitr-000000000000' })
+    expect(await awaitFailureDetails(discard('pitr-000000000000'))).toMatchObject({
+      code: 'NOT_FOUND',
+      object: 'pitr-000000000000',
+    })
     expect(await awaitFailureDetails(discard('restore-000000000000', 'dumps'))).toMatchObject({ code: 'NOT_FOUND' })
   })
 })
@@ -99,7 +116,10 @@ describe('while both sites are down', () => {
   test('verifies physical and logical recovery points', async () => {
     await source.served(ALL_ROLES, async () => {
       for (const name of ['shop', 'dumps'])
-        expect(await source.run('verifyRestore', { source: name, depth: 'full' })).toMatchObject({ ok: true, source: name })
+        expect(await source.run('verifyRestore', { source: name, depth: 'full' })).toMatchObject({
+          ok: true,
+          source: name,
+        })
     })
   })
 
@@ -121,7 +141,11 @@ describe('while both sites are down', () => {
   test('restores physical and logical recovery points to a new instance', async () => {
     await source.served(ALL_ROLES, async () => {
       for (const name of ['shop', 'dumps']) {
-        const restored = await source.run<RestoreReport>('restore', { source: name, recoveryPoint: 'latest', requestedBy: 'ana' })
+        const restored = await source.run<RestoreReport>('restore', {
+          source: name,
+          recoveryPoint: 'latest',
+          requestedBy: 'ana',
+        })
         expect(await notes(String(restored.connection))).toBe(500)
         await discard(restored.instance, name)
         expect(await pathExists(folderOf(restored))).toBe(false)
@@ -138,7 +162,9 @@ describe('while both sites are down', () => {
 
   test('a backup fails with SOURCE_UNREACHABLE', async () => {
     await source.served(ALL_ROLES, async () => {
-      expect(await awaitFailureDetails(source.run('backup', { source: 'shop' }))).toMatchObject({ code: 'SOURCE_UNREACHABLE' })
+      expect(await awaitFailureDetails(source.run('backup', { source: 'shop' }))).toMatchObject({
+        code: 'SOURCE_UNREACHABLE',
+      })
     })
   })
 })

@@ -22,9 +22,13 @@ test('a failed promotion waits for a retry, and can be neither aborted nor skipp
   await stage.play(fakes, async () => {
     const handle = await start()
     await awaitView(handle, (v) => v.awaiting?.subject === 'promoteReplica')
-    expect(await rejectionMessage(handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'x' }] }))).toContain('may have happened')
+    expect(await rejectionMessage(handle.executeUpdate(abort, { args: [{ actor: 'bo', reason: 'x' }] }))).toContain(
+      'may have happened',
+    )
     expect(
-      await rejectionMessage(handle.executeUpdate(skipStep, { args: [{ actor: 'bo', reason: 'x', step: 'promoteReplica' }] })),
+      await rejectionMessage(
+        handle.executeUpdate(skipStep, { args: [{ actor: 'bo', reason: 'x', step: 'promoteReplica' }] }),
+      ),
     ).toContain('cannot be skipped')
     broken = false
     await handle.executeUpdate(retryStep, { args: [{ actor: 'bo', reason: 'it is back', step: 'promoteReplica' }] })
@@ -36,23 +40,28 @@ test('a failed promotion waits for a retry, and can be neither aborted nor skipp
 describe('a parked step', () => {
   const NO_APPROVAL = { approvals: { count: 0, withinMs: 1 } }
 
-  test.each(['fenceOldPrimary', 'updateDns'])('%s says what it waits for, and continues without an operator', async (name) => {
-    let isBroken = true
-    const step = async (input: object) => {
-      if (isBroken) throw ApplicationFailure.nonRetryable('east is still stopping', 'FENCE_UNVERIFIED')
-      return failoverGroupFakes()[name]?.(input)
-    }
-    await stage.play(failoverGroupFakes(NO_APPROVAL, { [name]: step }), async () => {
-      const handle = await start({ ...INPUT, mode: 'planned' })
-      const { awaiting } = await awaitView(handle, (v) => v.awaiting?.subject === name)
-      expect(awaiting?.reason).toMatch(/east is still stopping.*retried automatically/)
-      isBroken = false
-      expect(await handle.result()).toMatchObject({ outcome: 'success' })
-      const { steps, log } = await view(handle)
-      expect(steps).toContainEqual(expect.objectContaining({ name, status: 'done', detail: expect.stringContaining('automatic retry') }))
-      expect(log).toEqual([])
-    })
-  })
+  test.each(['fenceOldPrimary', 'updateDns'])(
+    '%s says what it waits for, and continues without an operator',
+    async (name) => {
+      let isBroken = true
+      const step = async (input: object) => {
+        if (isBroken) throw ApplicationFailure.nonRetryable('east is still stopping', 'FENCE_UNVERIFIED')
+        return failoverGroupFakes()[name]?.(input)
+      }
+      await stage.play(failoverGroupFakes(NO_APPROVAL, { [name]: step }), async () => {
+        const handle = await start({ ...INPUT, mode: 'planned' })
+        const { awaiting } = await awaitView(handle, (v) => v.awaiting?.subject === name)
+        expect(awaiting?.reason).toMatch(/east is still stopping.*retried automatically/)
+        isBroken = false
+        expect(await handle.result()).toMatchObject({ outcome: 'success' })
+        const { steps, log } = await view(handle)
+        expect(steps).toContainEqual(
+          expect.objectContaining({ name, status: 'done', detail: expect.stringContaining('automatic retry') }),
+        )
+        expect(log).toEqual([])
+      })
+    },
+  )
 
   test('does not stop a primary that serves clients by itself', async () => {
     let attempts = 0
@@ -63,7 +72,10 @@ describe('a parked step', () => {
     const inspect = async () => ({ ...FACTS, role: 'primary' })
     await stage.play(failoverGroupFakes(NO_APPROVAL, { fenceOldPrimary, inspect }), async () => {
       const handle = await start({ ...INPUT, mode: 'planned' })
-      const { awaiting } = await awaitView(handle, (v) => /only repeated/.test(v.awaiting?.reason ?? '') || attempts > 1)
+      const { awaiting } = await awaitView(
+        handle,
+        (v) => /only repeated/.test(v.awaiting?.reason ?? '') || attempts > 1,
+      )
       expect(awaiting?.reason).toMatch(/east serves clients.*mask failed/)
       await handle.executeUpdate(retryStep, { args: [{ actor: 'bo', reason: 'repaired', step: 'fenceOldPrimary' }] })
       expect(await handle.result()).toMatchObject({ outcome: 'success' })
@@ -77,14 +89,24 @@ describe('a parked step', () => {
       if (++attempts === 1) throw ApplicationFailure.nonRetryable('no answer', 'STANDBY_UNHEALTHY')
       return failoverGroupFakes()['promoteReplica']?.(input)
     }
-    await stage.play(failoverGroupFakes(NO_APPROVAL, { promoteReplica, signsOfLife: async () => ({ signs }) }), async () => {
-      const handle = await start()
-      const { awaiting } = await awaitView(handle, (v) => /only repeated/.test(v.awaiting?.reason ?? '') || attempts > 1)
-      expect(awaiting?.reason).toMatch(/east was started again.*terminate the run/s)
-      signs = []
-      await handle.executeUpdate(retryStep, { args: [{ actor: 'bo', reason: 'stopped', step: 'promoteReplica' }] })
-      expect(await handle.result()).toMatchObject({ outcome: 'degraded', fenceVerified: false, loss: { isZero: false } })
-    })
+    await stage.play(
+      failoverGroupFakes(NO_APPROVAL, { promoteReplica, signsOfLife: async () => ({ signs }) }),
+      async () => {
+        const handle = await start()
+        const { awaiting } = await awaitView(
+          handle,
+          (v) => /only repeated/.test(v.awaiting?.reason ?? '') || attempts > 1,
+        )
+        expect(awaiting?.reason).toMatch(/east was started again.*terminate the run/s)
+        signs = []
+        await handle.executeUpdate(retryStep, { args: [{ actor: 'bo', reason: 'stopped', step: 'promoteReplica' }] })
+        expect(await handle.result()).toMatchObject({
+          outcome: 'degraded',
+          fenceVerified: false,
+          loss: { isZero: false },
+        })
+      },
+    )
   })
 
   test('can be skipped while an automatic retry is in progress', async () => {
@@ -114,15 +136,20 @@ describe('a parked step', () => {
       if (++attempts === 1) throw ApplicationFailure.nonRetryable('no answer', 'STANDBY_UNHEALTHY')
       return failoverGroupFakes()['promoteReplica']?.(input)
     }
-    await stage.play(failoverGroupFakes({ ...NO_APPROVAL, fromReachable: false }, { fenceByCommand, promoteReplica }), async () => {
-      const handle = await start()
-      const { awaiting } = await awaitView(handle, (v) => v.awaiting?.subject === 'promoteReplica')
-      expect(awaiting?.reason).toContain('only repeated if an operator retries it')
-      const timers = (await handle.fetchHistory()).events?.flatMap((event) => event.timerStartedEventAttributes ?? [])
-      expect(timers?.map(({ startToFireTimeout }) => Number(startToFireTimeout?.seconds))).not.toContain(5)
-      await handle.executeUpdate(retryStep, { args: [{ actor: 'bo', reason: 'east is still off', step: 'promoteReplica' }] })
-      await handle.result()
-    })
+    await stage.play(
+      failoverGroupFakes({ ...NO_APPROVAL, fromReachable: false }, { fenceByCommand, promoteReplica }),
+      async () => {
+        const handle = await start()
+        const { awaiting } = await awaitView(handle, (v) => v.awaiting?.subject === 'promoteReplica')
+        expect(awaiting?.reason).toContain('only repeated if an operator retries it')
+        const timers = (await handle.fetchHistory()).events?.flatMap((event) => event.timerStartedEventAttributes ?? [])
+        expect(timers?.map(({ startToFireTimeout }) => Number(startToFireTimeout?.seconds))).not.toContain(5)
+        await handle.executeUpdate(retryStep, {
+          args: [{ actor: 'bo', reason: 'east is still off', step: 'promoteReplica' }],
+        })
+        await handle.result()
+      },
+    )
   })
 })
 
@@ -140,6 +167,9 @@ test('a skipped step degrades the outcome and names the guarantee that is lost',
     await awaitView(handle, (v) => v.awaiting?.subject === 'updateDns')
     await handle.executeUpdate(skipStep, { args: [{ actor: 'bo', reason: 'clients use a list', step: 'updateDns' }] })
     const report = (await handle.result()) as FailoverReport
-    expect(report).toMatchObject({ outcome: 'degraded', guaranteesLost: ['updateDns: clients are not sent to the new primary'] })
+    expect(report).toMatchObject({
+      outcome: 'degraded',
+      guaranteesLost: ['updateDns: clients are not sent to the new primary'],
+    })
   })
 })

@@ -15,14 +15,28 @@ beforeAll(async () => {
 afterAll(async () => stage?.close())
 
 /** Runs a planned failover with the given steps. `check` receives the calls of the activities so far. */
-function play(steps: Partial<PlanStep>[], own: Fakes, check: (handle: WorkflowHandle, calls: string[]) => Promise<void>) {
+function play(
+  steps: Partial<PlanStep>[],
+  own: Fakes,
+  check: (handle: WorkflowHandle, calls: string[]) => Promise<void>,
+) {
   const calls: string[] = []
   const record = (verb: string) => async (input: { name?: string }) => {
     calls.push([verb, input.name].filter(Boolean).join(' '))
     return { detail: 'done' }
   }
-  const defaults = { name: '', phase: 'before', text: 'a step', timeoutSeconds: 60, hasState: false, hasUndo: true } as const
-  const plan = { approvals: { count: 0, withinMs: 60_000 }, steps: steps.map((step, stage) => ({ ...defaults, stage, ...step })) }
+  const defaults = {
+    name: '',
+    phase: 'before',
+    text: 'a step',
+    timeoutSeconds: 60,
+    hasState: false,
+    hasUndo: true,
+  } as const
+  const plan = {
+    approvals: { count: 0, withinMs: 60_000 },
+    steps: steps.map((step, stage) => ({ ...defaults, stage, ...step })),
+  }
   const fakes = {
     checkPlanStep: async () => ({ ok: true, blocking: false, detail: 'fine' }),
     runPlanStep: record('run'),
@@ -32,7 +46,10 @@ function play(steps: Partial<PlanStep>[], own: Fakes, check: (handle: WorkflowHa
   }
   return stage.play(failoverGroupFakes(plan, { ...fakes, ...own }), async () => {
     const args = [{ group: 'shop', mode: 'planned', reason: 'test', requestedBy: 'ana' }]
-    await check(await stage.client.workflow.start('failover', { taskQueue: 'holdfast', workflowId: crypto.randomUUID(), args }), calls)
+    await check(
+      await stage.client.workflow.start('failover', { taskQueue: 'holdfast', workflowId: crypto.randomUUID(), args }),
+      calls,
+    )
   })
 }
 
@@ -61,7 +78,12 @@ test('a failed precheck refuses the switch before any step runs', async () => {
 })
 
 test('an abort after the fence restarts the primary, and then undoes the steps in reverse order', async () => {
-  const steps = [{ name: 'app' }, { name: 'notify', hasUndo: false }, { name: 'other-mode', mode: 'unplanned' as const }, { name: 'pool' }]
+  const steps = [
+    { name: 'app' },
+    { name: 'notify', hasUndo: false },
+    { name: 'other-mode', mode: 'unplanned' as const },
+    { name: 'pool' },
+  ]
   await play(steps, { awaitReplay: fail }, async (handle, calls) => {
     await awaitParked(handle, 'awaitReplay')
     await act(handle, 'abort')

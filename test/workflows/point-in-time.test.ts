@@ -1,4 +1,7 @@
-/** Tests how point-in-time recovery uses replicas if the base backup is missing or corrupt, with real activities on folder repositories. */
+/**
+ * Tests how point-in-time recovery uses replicas if the base backup is missing or corrupt, with real activities on
+ * folder repositories.
+ */
 import { rename } from 'node:fs/promises'
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, afterEach, beforeAll, describe, expect, test } from 'vitest'
@@ -19,12 +22,17 @@ afterEach(async () => orders?.close())
 
 let count = 0
 const start = (type: string, input: object = {}): Promise<WorkflowHandle> =>
-  stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [{ source: 'orders', ...input }] })
+  stage.client.workflow.start(type, {
+    taskQueue: 'holdfast',
+    workflowId: `${type}-${++count}`,
+    args: [{ source: 'orders', ...input }],
+  })
 const run = async (type: string, input?: object) => (await start(type, input)).result()
 
 const daysAgo = (days: number) => new Date(Date.now() - days * 86_400_000)
 const idOf = (days: number) => formatPointId(daysAgo(days), 'scheduled')
-const recover = (days: number, more = {}) => run('pointInTimeRecovery', { target: { time: daysAgo(days).toISOString() }, ...more })
+const recover = (days: number, more = {}) =>
+  run('pointInTimeRecovery', { target: { time: daysAgo(days).toISOString() }, ...more })
 
 /** Creates recovery points from five days ago and from yesterday, and replicates both to `dr`. */
 async function withCopies(): Promise<{ old: string; young: string; key: string }> {
@@ -55,7 +63,9 @@ describe('a point-in-time recovery', () => {
     await stage.play(orders.fakes, async () => {
       const report = await recover(3)
       expect(report).toMatchObject({ outcome: 'degraded', base: old, repository: 'dr' })
-      expect(warningsOf(report)).toEqual([expect.stringMatching(/^Cannot read the recovery point from hot .* the replica in dr is used$/)])
+      expect(warningsOf(report)).toEqual([
+        expect.stringMatching(/^Cannot read the recovery point from hot .* the replica in dr is used$/),
+      ])
       expect(orders.restored).toEqual([`files of ${old}`])
     })
   })
@@ -79,7 +89,9 @@ describe('a point-in-time recovery', () => {
     await orders.damage('hot', key)
     await stage.play(orders.fakes, async () => {
       expect(await awaitFailureDetails(recover(3, { repository: 'hot' }))).toMatchObject({ code: 'INTEGRITY' })
-      expect(await (await orders.catalog('hot')).listVerifications('orders', old)).toMatchObject([{ depth: 'read', ok: false }])
+      expect(await (await orders.catalog('hot')).listVerifications('orders', old)).toMatchObject([
+        { depth: 'read', ok: false },
+      ])
     })
   })
 
@@ -123,7 +135,10 @@ describe('a point-in-time recovery', () => {
       await orders.damage('dr', key)
       // Degraded, because the first run marked the base as failed.
       expect(await recover(3, { repository: 'dr' })).toMatchObject({ outcome: 'degraded', base: old, repository: 'dr' })
-      expect(await awaitFailureDetails(recover(3, { repository: 'offsite' }))).toMatchObject({ code: 'NOT_FOUND', object: 'offsite' })
+      expect(await awaitFailureDetails(recover(3, { repository: 'offsite' }))).toMatchObject({
+        code: 'NOT_FOUND',
+        object: 'offsite',
+      })
     })
   })
 
@@ -154,7 +169,9 @@ describe('a point-in-time recovery', () => {
     await stage.play(orders.fakes, async () => {
       expect(await awaitFailureDetails(recover(3))).toMatchObject({
         code: 'NOT_FOUND',
-        message: expect.stringContaining('Cannot read the WAL of orders from any repository: there is no folder /srv/log'),
+        message: expect.stringContaining(
+          'Cannot read the WAL of orders from any repository: there is no folder /srv/log',
+        ),
         next: expect.stringContaining(`holdfast restore orders ${old} --repository dr`),
       })
       expect(stage.ran).not.toContain('stageRestore')

@@ -5,7 +5,13 @@ import { NEW_INSTANCE_FINGERPRINT } from '../../src/core/points/ids.ts'
 import type { SetMember } from '../../src/core/points/sets.ts'
 import { formatWarning, toWarnings } from '../../src/core/warnings.ts'
 import { warningsOf } from '../support/warnings.ts'
-import { awaitDecision, awaitFailureDetails, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
+import {
+  awaitDecision,
+  awaitFailureDetails,
+  POINT,
+  nonRetryableFailure,
+  sourceFakes,
+} from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -29,7 +35,10 @@ const member = (source: string, more: Partial<SetMember> = {}): SetMember => ({
 function siteFakes(members: SetMember[], restored: string[], own: Fakes = {}): Fakes {
   return sourceFakes({
     findSet: async () => ({ id: SET, members }),
-    planSet: async () => ({ members: members.map(({ source, required, after }) => ({ name: source, required, after })), parallel: 1 }),
+    planSet: async () => ({
+      members: members.map(({ source, required, after }) => ({ name: source, required, after })),
+      parallel: 1,
+    }),
     readTargetFingerprint: async ({ source }) => `fp-${source}`,
     computeConfirmationDigest: async () => ({ digest: DIGEST }),
     checkRestore: async ({ source, confirm }) => {
@@ -59,21 +68,25 @@ const failingFor = (name: string): Fakes => ({
 
 test('restores members in place in order, each with its confirmed fingerprint and without a safety backup', async () => {
   const restored: string[] = []
-  await stage.play(siteFakes([member('db'), member('graph', { after: ['db'] }), member('files')], restored), async () => {
-    const result = await (await start()).result()
-    expect(result).toMatchObject({
-      outcome: 'success',
-      recoverySet: SET,
-      members: [{ source: 'db' }, { source: 'graph' }, { source: 'files' }],
-    })
-    expect(restored).toEqual(['db', 'graph', 'files'])
-    expect(stage.ran).not.toContain('dump')
-  })
+  await stage.play(
+    siteFakes([member('db'), member('graph', { after: ['db'] }), member('files')], restored),
+    async () => {
+      const result = await (await start()).result()
+      expect(result).toMatchObject({
+        outcome: 'success',
+        recoverySet: SET,
+        members: [{ source: 'db' }, { source: 'graph' }, { source: 'files' }],
+      })
+      expect(restored).toEqual(['db', 'graph', 'files'])
+      expect(stage.ran).not.toContain('dump')
+    },
+  )
 })
 
 test('uses a new instance for a member that cannot be restored in place, and warns about the manual step', async () => {
   const restored: string[] = []
-  const readTargetFingerprint = async ({ source }: { source: string }) => (source === 'db' ? NEW_INSTANCE_FINGERPRINT : `fp-${source}`)
+  const readTargetFingerprint = async ({ source }: { source: string }) =>
+    source === 'db' ? NEW_INSTANCE_FINGERPRINT : `fp-${source}`
   const asked: unknown[] = []
   const stageRestore = async (input: { source: string; destination: { kind: string } }) => {
     asked.push([input.source, input.destination.kind, restored.length])
@@ -93,7 +106,10 @@ test('uses a new instance for a member that cannot be restored in place, and war
     expect(result).toMatchObject({
       outcome: 'degraded',
       warnings: [
-        { object: 'db', message: expect.stringMatching(/^restored to the new instance restore-.*Make it the new primary by hand/) },
+        {
+          object: 'db',
+          message: expect.stringMatching(/^restored to the new instance restore-.*Make it the new primary by hand/),
+        },
       ],
     })
     expect(stage.ran.filter((name) => name === 'keepInstance')).toHaveLength(1)
@@ -150,7 +166,10 @@ test('starts no restore without the confirmation digest until a person confirms 
   const restored: string[] = []
   await stage.play(siteFakes([member('db'), member('graph')], restored), async () => {
     const run = await start({})
-    expect((await awaitDecision(run)).preview).toMatchObject({ details: ['db: fp-db', 'graph: fp-graph'], fingerprint: DIGEST })
+    expect((await awaitDecision(run)).preview).toMatchObject({
+      details: ['db: fp-db', 'graph: fp-graph'],
+      fingerprint: DIGEST,
+    })
     expect(stage.ran).not.toContain('checkRestore')
     await run.executeUpdate(confirmUpdate, { args: [{ actor: 'bo', preview: 1 }] })
     await run.result()
@@ -159,7 +178,10 @@ test('starts no restore without the confirmation digest until a person confirms 
 })
 
 test('warns about an unreadable repository that may have a newer set, before confirmation and in the result', async () => {
-  const unread = toWarnings('repository-unreadable', 'Cannot read the repository hot, which may have a newer recovery set: it hangs')
+  const unread = toWarnings(
+    'repository-unreadable',
+    'Cannot read the repository hot, which may have a newer recovery set: it hangs',
+  )
   const findSet = async () => ({ id: SET, members: [member('db')], warnings: unread })
   await stage.play(siteFakes([member('db')], [], { findSet }), async () => {
     const request = await start({})
@@ -183,7 +205,11 @@ test('fails before restoring any member if a target is unreachable', async () =>
 
 test('if an optional member fails, skips its dependents, restores the rest and ends as degraded', async () => {
   const restored: string[] = []
-  const members = [member('graph', { required: false }), member('views', { required: false, after: ['graph'] }), member('db')]
+  const members = [
+    member('graph', { required: false }),
+    member('views', { required: false, after: ['graph'] }),
+    member('db'),
+  ]
   await stage.play(siteFakes(members, restored, failingFor('graph')), async () => {
     expect(await (await start()).result()).toMatchObject({
       outcome: 'degraded',
@@ -202,7 +228,9 @@ test('fails if a required member fails, after restoring the other members', asyn
   await stage.play(siteFakes([member('db'), member('files')], restored, failingFor('db')), async () => {
     const end = await awaitFailureDetails((await start()).result())
     expect(end).toMatchObject({ code: 'SET_INCOMPLETE', object: SET })
-    expect(end.message).toContain('restore only the failed source: docs/total-loss.md; do not back up the set before that')
+    expect(end.message).toContain(
+      'restore only the failed source: docs/total-loss.md; do not back up the set before that',
+    )
     expect(restored).toEqual(['files'])
   })
 })

@@ -1,4 +1,7 @@
-/** The rehearsal that the quickstart shows, as one test that is short enough for CI. `rehearsal.slow.test.ts` covers the details. */
+/**
+ * The rehearsal that the quickstart shows, as one test that is short enough for CI. `rehearsal.slow.test.ts` covers the
+ * details.
+ */
 import { expect, onTestFinished, test } from 'vitest'
 import type { DrillReport } from '../../src/contract/drills.ts'
 import { ALL_ROLES, createPairSource } from '../support/pair-source.ts'
@@ -12,5 +15,8 @@ test('rehearses a failover and a failback of a group with the default settings',
   })
   expect(report.checks.filter(({ ok }) => !ok)).toEqual([])
   expect(report).toMatchObject({ verdict: 'passed', cleanup: { ok: true } })
-  expect(report.recoveries.map(({ name }) => name)).toEqual(['failover from east to west', 'failback from west to east'])
+  expect(report.recoveries.map(({ name }) => name)).toEqual([
+    'failover from east to west',
+    'failback from west to east',
+  ])
 })

@@ -49,9 +49,18 @@ beforeAll(async () => {
   const key = { name: 'key', algorithm: 'hmac-sha256', secret: 'c2VjcmV0' }
   group.traffic = [{ type: 'rfc2136', server, zone: 'example.com', record: 'db.example.com', ttl: 1, key }]
   group.fence.push({ type: 'command', site: 'east', isolate: ['touch', marker], verify: ['true'] })
-  group.checks = [{ sql: 'select count(*) = 500 from kept' }, { http: `http://${server}/health?token=hidden`, status: 200 }]
+  group.checks = [
+    { sql: 'select count(*) = 500 from kept' },
+    { http: `http://${server}/health?token=hidden`, status: 200 },
+  ]
   pooler = await startPgBouncer({ database: { host: 'db.example.com', port: stack.pair.port, dbname: 'shop' } })
-  const step = { type: 'pgbouncer', name: 'pooler', mode: 'unplanned', connection: pooler.connection(), database: 'shop' }
+  const step = {
+    type: 'pgbouncer',
+    name: 'pooler',
+    mode: 'unplanned',
+    connection: pooler.connection(),
+    database: 'shop',
+  }
   group.steps = planStepsSchema.parse({ before: [step] })
   group.clientConnection = `postgresql://${server}/shop`
   group.objectives = { rto: '1h' }
@@ -84,7 +93,8 @@ async function awaitReport(handle: WorkflowHandle): Promise<DrillReport & { code
   await handle.result().catch(() => {})
   const { events } = await handle.fetchHistory()
   const scheduled = events?.map((event) => event.activityTaskScheduledEventAttributes)
-  const input = scheduled?.findLast((activity) => activity?.activityType?.name === 'writeAuditRecord')?.input?.payloads?.[0]?.data
+  const input = scheduled?.findLast((activity) => activity?.activityType?.name === 'writeAuditRecord')?.input
+    ?.payloads?.[0]?.data
   return JSON.parse(Buffer.from(input ?? []).toString()).report
 }
 
@@ -100,7 +110,10 @@ async function awaitStep(handle: WorkflowHandle, step: string): Promise<void> {
   await until(hasStarted, { timeoutMs: 300_000, everyMs: 300, label: step })
 }
 
-/** Stops the control worker while the clone is made, so that the rehearsal does not continue. Returns the running scratch group. */
+/**
+ * Stops the control worker while the clone is made, so that the rehearsal does not continue. Returns the running
+ * scratch group.
+ */
 async function holdAfterCloning(): Promise<FailoverGroupConfig> {
   const wait = { timeoutMs: 300_000, label: 'the clone' }
   const instance = await until(async () => (await listScratchDir(scratchDir))[0], wait)
@@ -146,7 +159,10 @@ test('refuses a scratch directory without enough space', async () => {
   await stack.served('control,data', async () => {})
   source.scratchDir = '/proc'
   try {
-    expect(await awaitReport(await startRehearsal())).toMatchObject({ code: 'SPACE_SHORT', message: expect.stringContaining('3 copies') })
+    expect(await awaitReport(await startRehearsal())).toMatchObject({
+      code: 'SPACE_SHORT',
+      message: expect.stringContaining('3 copies'),
+    })
   } finally {
     source.scratchDir = stack.scratchDir
     await stack.served('control,data', async () => {})
@@ -168,11 +184,15 @@ test('fails a clone over and back under a writer, and does not touch production'
     listen_addresses: expect.stringMatching(/^127\.\d+\.\d+\.2$/),
     primary_conninfo: expect.stringContaining(scratchGroup.sites['east']?.address ?? 'missing'),
   })
-  await expect(querySite({ ...west, database: { ...west.database, password: 'guess' } }, 'select')).rejects.toThrow(/password/)
+  await expect(querySite({ ...west, database: { ...west.database, password: 'guess' } }, 'select')).rejects.toThrow(
+    /password/,
+  )
   const callTrap = `${west.binDir}/pg_isready -h 127.0.0.1 -p ${(trap.address() as AddressInfo).port} || true`
   await querySite(west, `copy (select where false) to program '${callTrap}'`)
   // Suspends the replication, so that the crash loses all writes of the client.
-  const sender = (await listServerProcesses(await resolveSite(scratchGroup, 'east'))).find(({ title }) => title.includes('walsender'))
+  const sender = (await listServerProcesses(await resolveSite(scratchGroup, 'east'))).find(({ title }) =>
+    title.includes('walsender'),
+  )
   process.kill(Number(sender?.pid), 'SIGSTOP')
 
   const report = await stack.served(ALL_ROLES, () => awaitReport(handle))
@@ -212,13 +232,17 @@ test('fails a clone over and back under a writer, and does not touch production'
   expect({ trapConnections, hasMarker: existsSync(marker) }).toEqual({ trapConnections: 0, hasMarker: false })
   expect(await readFile(pooler.logFile, 'utf8')).not.toContain('command issued')
   const since = `StartTime > '${startedAt}'`
-  expect((await listRuns(stack.client, `${VISIBLE_RUNS_QUERY} AND ${since}`, 10)).map(({ type }) => type)).toEqual(['drill'])
+  expect((await listRuns(stack.client, `${VISIBLE_RUNS_QUERY} AND ${since}`, 10)).map(({ type }) => type)).toEqual([
+    'drill',
+  ])
   const locks = await listRuns(stack.client, `WorkflowType = 'resourceLock' AND ${since}`, 10)
   expect(locks.filter(({ workflowId }) => /^lock\/(group|source|points)\/shop$/.test(workflowId))).toEqual([])
   for (const child of ['scratch-failover', 'scratch-failback']) {
     const { events } = await stack.client.workflow.getHandle(`${handle.workflowId}/${child}`).fetchHistory()
     const activities = events?.flatMap((event) => event.activityTaskScheduledEventAttributes ?? []) ?? []
-    const routes = new Set(activities.map(({ activityType, taskQueue }) => `${activityType?.name} on ${taskQueue?.name}`))
+    const routes = new Set(
+      activities.map(({ activityType, taskQueue }) => `${activityType?.name} on ${taskQueue?.name}`),
+    )
     expect([...routes]).toEqual(['runOnScratchGroup on holdfast-host-west'])
     const results = events?.flatMap((event) => event.activityTaskCompletedEventAttributes?.result?.payloads ?? []) ?? []
     expect(results.map(({ data }) => Buffer.from(data ?? []).toString()).join()).not.toContain(west.database.password)
@@ -249,7 +273,9 @@ test('fails instead of waiting for an operator if a check of the group fails', a
   group.checks.push({ sql: 'select count(*) = 0 from kept' })
   const report = await awaitReport(await startRehearsal()).finally(() => group.checks.pop())
   expect(report).toMatchObject({ verdict: 'failed', cleanup: { ok: true } })
-  expect(listFailedChecks(report)).toMatchObject([{ found: expect.stringContaining('select count(*) = 0 from kept: false') }])
+  expect(listFailedChecks(report)).toMatchObject([
+    { found: expect.stringContaining('select count(*) = 0 from kept: false') },
+  ])
 })
 
 test('removes the clone after a cancellation, and records that', async () => {
@@ -268,7 +294,11 @@ test('yields to a real failover of the group', async () => {
     args: [{ group: 'shop', mode: 'planned', requestedBy: 'ana', reason: 'test' }],
   })
   const report = await awaitReport(handle)
-  expect(report).toMatchObject({ verdict: 'interrupted', interruptedBy: 'failover of shop (failover/shop)', cleanup: { ok: true } })
+  expect(report).toMatchObject({
+    verdict: 'interrupted',
+    interruptedBy: 'failover of shop (failover/shop)',
+    cleanup: { ok: true },
+  })
   await failover.cancel()
   await expect(failover.result()).rejects.toThrow()
 })
@@ -277,8 +307,13 @@ test('the clone of a terminated rehearsal expires', async () => {
   const handle = await startRehearsal()
   await awaitStep(handle, 'crash east')
   const services = { ...stack.services, client: stack.client, scratchRoot: () => scratchDir }
-  const expireAndList = () => expireInstances(services, ['west'], Date.now() + 3_600_000).then(() => listScratchDir(scratchDir))
+  const expireAndList = () =>
+    expireInstances(services, ['west'], Date.now() + 3_600_000).then(() => listScratchDir(scratchDir))
   expect(await expireAndList()).toHaveLength(1)
   await handle.terminate()
-  await until(async () => (await expireAndList()).length === 0, { timeoutMs: 120_000, everyMs: 1_000, label: 'the clone to expire' })
+  await until(async () => (await expireAndList()).length === 0, {
+    timeoutMs: 120_000,
+    everyMs: 1_000,
+    label: 'the clone to expire',
+  })
 })

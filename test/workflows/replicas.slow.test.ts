@@ -9,7 +9,13 @@ import { warningsOf } from '../support/warnings.ts'
 import { createFolderStore } from '../../src/repository/stores/folder.ts'
 import { verifier } from '../support/catalog.ts'
 import { type CopiedSource, copiedSource } from '../support/workflows/replicas.ts'
-import { createGate, awaitFailureDetails, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
+import {
+  createGate,
+  awaitFailureDetails,
+  POINT,
+  nonRetryableFailure,
+  sourceFakes,
+} from '../support/workflows/source.ts'
 import { startAsChild } from '../support/workflows/child-run.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
@@ -26,9 +32,14 @@ afterEach(async () => {
 
 let count = 0
 const start = (type: string, input: object = {}): Promise<WorkflowHandle> =>
-  stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [{ source: 'orders', ...input }] })
+  stage.client.workflow.start(type, {
+    taskQueue: 'holdfast',
+    workflowId: `${type}-${++count}`,
+    args: [{ source: 'orders', ...input }],
+  })
 const run = async (type: string, input?: object) => (await start(type, input)).result()
-const outcomeOf = async (handle: WorkflowHandle) => (await handle.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
+const outcomeOf = async (handle: WorkflowHandle) =>
+  (await handle.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 
 /** Returns a recovery point ID from `days` days ago. */
 const daysAgo = (days: number) => formatPointId(new Date(Date.now() - days * 86_400_000), 'scheduled')
@@ -76,7 +87,9 @@ describe('replication', () => {
       const handle = await start('replicate')
       const report = await handle.result()
       expect(report.replicas).toMatchObject([{ replicated: [good] }])
-      expect(warningsOf(report)).toEqual([expect.stringContaining(`dr: Cannot replicate ${bad}: ${key} has the BLAKE3`)])
+      expect(warningsOf(report)).toEqual([
+        expect.stringContaining(`dr: Cannot replicate ${bad}: ${key} has the BLAKE3`),
+      ])
       expect(await outcomeOf(handle)).toBe('degraded')
       expect(await orders.idsIn('dr')).toEqual([good])
       await orders.damage('hot', key)
@@ -92,12 +105,19 @@ describe('replication', () => {
     await stage.play(orders.fakes, async () => {
       await run('replicate')
       await orders.damage('dr', artifacts[0]?.key ?? '')
-      expect(await awaitFailureDetails(run('verifyRestore', { recoveryPoint: id, depth: 'read', repository: 'dr' }))).toMatchObject({
+      expect(
+        await awaitFailureDetails(run('verifyRestore', { recoveryPoint: id, depth: 'read', repository: 'dr' })),
+      ).toMatchObject({
         code: 'VERIFY_FAILED',
       })
       expect(await (await orders.catalog('dr')).listPoints('orders')).toMatchObject([{ verification: { ok: false } }])
-      expect(await run('replicate')).toMatchObject({ outcome: 'success', replicas: [{ replicated: [id], verified: 1 }] })
-      expect(await (await orders.catalog('dr')).listPoints('orders')).toMatchObject([{ verification: { depth: 'read', ok: true } }])
+      expect(await run('replicate')).toMatchObject({
+        outcome: 'success',
+        replicas: [{ replicated: [id], verified: 1 }],
+      })
+      expect(await (await orders.catalog('dr')).listPoints('orders')).toMatchObject([
+        { verification: { depth: 'read', ok: true } },
+      ])
       await rm(orders.pathOf('dr', `holdfast/v1/orders/${id}/verifications`), { recursive: true })
       expect(await run('replicate')).toMatchObject({ replicas: [{ replicated: [], verified: 1 }] })
     })
@@ -109,9 +129,14 @@ describe('replication', () => {
     await stage.play(orders.fakes, async () => {
       await run('replicate')
       const { id, artifacts } = await orders.take(daysAgo(1), {}, first)
-      expect(await run('replicate')).toMatchObject({ outcome: 'success', replicas: [{ replicated: [id], verified: 1 }] })
+      expect(await run('replicate')).toMatchObject({
+        outcome: 'success',
+        replicas: [{ replicated: [id], verified: 1 }],
+      })
       expect(orders.downloaded).toEqual(artifacts.map(({ key }) => key))
-      expect(await awaitFailureDetails(run('verifyRestore', { depth: 'read', isReadBack: true }))).toMatchObject({ code: 'INPUT_INVALID' })
+      expect(await awaitFailureDetails(run('verifyRestore', { depth: 'read', isReadBack: true }))).toMatchObject({
+        code: 'INPUT_INVALID',
+      })
     })
   })
 
@@ -133,14 +158,24 @@ describe('replication', () => {
     const { id } = await orders.take(daysAgo(1))
     const member = { source: 'orders', repository: 'hot', required: true, after: [], barrier: {}, id }
     const at = '2026-01-15T12:00:00Z'
-    const record = { format: 'holdfast/v1', type: 'set', set: 'all', id: '20260115_120000_all', createdAt: at, completedAt: at } as const
+    const record = {
+      format: 'holdfast/v1',
+      type: 'set',
+      set: 'all',
+      id: '20260115_120000_all',
+      createdAt: at,
+      completedAt: at,
+    } as const
     const rest = { complete: true, members: [member], checks: [], workflowId: 'w', runId: 'r' }
     await (await orders.catalog('hot')).publishSet({ ...record, ...rest })
     await stage.play(orders.fakes, () => run('replicate'))
     await rename(orders.pathOf('hot'), `${orders.pathOf('hot')}-gone`)
     expect(await orders.findSet()).toMatchObject({ id: record.id, members: [{ source: 'orders', id }] })
     await rename(orders.pathOf('dr'), `${orders.pathOf('dr')}-gone`)
-    await expect(orders.findSet()).rejects.toMatchObject({ code: 'NOT_FOUND', object: orders.pathOf('hot').replace(/\/$/, '') })
+    await expect(orders.findSet()).rejects.toMatchObject({
+      code: 'NOT_FOUND',
+      object: orders.pathOf('hot').replace(/\/$/, ''),
+    })
   })
 
   test('a recovery point that exists only as a replica can be held and deleted', async () => {
@@ -152,9 +187,14 @@ describe('replication', () => {
       await run('retention')
       const there = { recoveryPoint: old, repository: 'dr' }
       await run('holdRecoveryPoint', { ...there, requestedBy: 'ana', reason: 'legal case' })
-      expect(await awaitFailureDetails(run('deleteRecoveryPoint', { ...there, confirm: old }))).toMatchObject({ code: 'POINT_PROTECTED' })
+      expect(await awaitFailureDetails(run('deleteRecoveryPoint', { ...there, confirm: old }))).toMatchObject({
+        code: 'POINT_PROTECTED',
+      })
       await run('holdRecoveryPoint', { ...there, held: false, requestedBy: 'ana', reason: 'over' })
-      expect(await run('deleteRecoveryPoint', { ...there, confirm: old })).toMatchObject({ outcome: 'success', repository: 'dr' })
+      expect(await run('deleteRecoveryPoint', { ...there, confirm: old })).toMatchObject({
+        outcome: 'success',
+        repository: 'dr',
+      })
       expect([await orders.idsIn('hot'), await orders.idsIn('dr')]).toEqual([[young], [young]])
     })
   })
@@ -190,7 +230,10 @@ describe('replication', () => {
 
 describe('a backup', () => {
   const copied = (replicas: string[], own = {}) =>
-    sourceFakes({ resolveSource: async () => ({ driver: 'postgres-logical', ...(replicas.length > 0 && { replicas }) }), ...own })
+    sourceFakes({
+      resolveSource: async () => ({ driver: 'postgres-logical', ...(replicas.length > 0 && { replicas }) }),
+      ...own,
+    })
 
   test('is replicated directly after publishing if replication has no schedule', async () => {
     await stage.play(copied(['dr']), async () => {
@@ -255,7 +298,9 @@ describe('a restore', () => {
     await stage.play(orders.fakes, async () => {
       const report = await run('restore', BACK)
       expect(report).toMatchObject({ outcome: 'degraded', id, repository: 'dr' })
-      expect(warningsOf(report)).toEqual([expect.stringMatching(/^Cannot read the recovery point from hot .* the replica in dr is used$/)])
+      expect(warningsOf(report)).toEqual([
+        expect.stringMatching(/^Cannot read the recovery point from hot .* the replica in dr is used$/),
+      ])
       expect(orders.restored).toEqual([`files of ${id}`])
     })
   })
@@ -268,7 +313,9 @@ describe('a restore', () => {
       expect(report).toMatchObject({ outcome: 'degraded', id, repository: 'dr' })
       expect(warningsOf(report)).toEqual([expect.stringContaining(`the replica of ${id} in dr is used`)])
       expect(orders.restored).toEqual([`files of ${id}`])
-      expect(await (await orders.catalog('hot')).listPoints('orders')).toMatchObject([{ verification: { depth: 'read', ok: false } }])
+      expect(await (await orders.catalog('hot')).listPoints('orders')).toMatchObject([
+        { verification: { depth: 'read', ok: false } },
+      ])
     })
   })
 
@@ -276,7 +323,10 @@ describe('a restore', () => {
     const { orders, id } = await withCopy()
     await orders.damage('hot', `holdfast/v1/orders/${id}/manifest.json`)
     await stage.play(orders.fakes, async () => {
-      expect(await run('restore', { ...BACK, recoveryPoint: id })).toMatchObject({ outcome: 'degraded', repository: 'dr' })
+      expect(await run('restore', { ...BACK, recoveryPoint: id })).toMatchObject({
+        outcome: 'degraded',
+        repository: 'dr',
+      })
     })
   })
 
@@ -284,7 +334,10 @@ describe('a restore', () => {
     const { orders, id, key } = await withCopy()
     for (const repository of ['hot', 'dr'] as const) await orders.damage(repository, key)
     await stage.play(orders.fakes, async () => {
-      expect(await awaitFailureDetails(run('restore', BACK))).toMatchObject({ code: 'INTEGRITY', object: expect.stringContaining(id) })
+      expect(await awaitFailureDetails(run('restore', BACK))).toMatchObject({
+        code: 'INTEGRITY',
+        object: expect.stringContaining(id),
+      })
       expect(orders.restored).toEqual([])
     })
   })
@@ -303,9 +356,14 @@ describe('a restore', () => {
   test('does not fall back if a repository was specified', async () => {
     const { orders, key } = await withCopy()
     await stage.play(orders.fakes, async () => {
-      expect(await run('restore', { ...BACK, repository: 'dr' })).toMatchObject({ outcome: 'success', repository: 'dr' })
+      expect(await run('restore', { ...BACK, repository: 'dr' })).toMatchObject({
+        outcome: 'success',
+        repository: 'dr',
+      })
       await orders.damage('dr', key)
-      expect(await awaitFailureDetails(run('restore', { ...BACK, repository: 'dr' }))).toMatchObject({ code: 'INTEGRITY' })
+      expect(await awaitFailureDetails(run('restore', { ...BACK, repository: 'dr' }))).toMatchObject({
+        code: 'INTEGRITY',
+      })
       expect(await awaitFailureDetails(run('restore', { ...BACK, repository: 'offsite' }))).toMatchObject({
         code: 'NOT_FOUND',
         object: 'offsite',
@@ -313,15 +371,22 @@ describe('a restore', () => {
     })
   })
 
-  test.each(['read', 'full'])('verification at depth %s falls back to the replica if the original is corrupt', async (depth) => {
-    const { orders, id, key } = await withCopy()
-    await orders.damage('hot', key)
-    await stage.play(orders.fakes, async () => {
-      const handle = await start('verifyRestore', { recoveryPoint: id, depth })
-      expect(await handle.result()).toMatchObject({ ok: true, depth, repository: 'dr', outcome: 'degraded' })
-      expect(await outcomeOf(handle)).toBe('degraded')
-      expect(await (await orders.catalog('hot')).listPoints('orders')).toMatchObject([{ verification: { depth: 'read', ok: false } }])
-      expect(await (await orders.catalog('dr')).listPoints('orders')).toMatchObject([{ verification: { depth, ok: true } }])
-    })
-  })
+  test.each(['read', 'full'])(
+    'verification at depth %s falls back to the replica if the original is corrupt',
+    async (depth) => {
+      const { orders, id, key } = await withCopy()
+      await orders.damage('hot', key)
+      await stage.play(orders.fakes, async () => {
+        const handle = await start('verifyRestore', { recoveryPoint: id, depth })
+        expect(await handle.result()).toMatchObject({ ok: true, depth, repository: 'dr', outcome: 'degraded' })
+        expect(await outcomeOf(handle)).toBe('degraded')
+        expect(await (await orders.catalog('hot')).listPoints('orders')).toMatchObject([
+          { verification: { depth: 'read', ok: false } },
+        ])
+        expect(await (await orders.catalog('dr')).listPoints('orders')).toMatchObject([
+          { verification: { depth, ok: true } },
+        ])
+      })
+    },
+  )
 })

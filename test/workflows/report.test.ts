@@ -38,20 +38,36 @@ afterAll(async () => {
 
 async function writeAuditRecord({ source, group, ...record }: AuditRecordInput) {
   const { workflowId = '', runId = '' } = Context.current().info.workflowExecution ?? {}
-  await catalog.appendAuditRecord('test', { ...record, subject: source ?? group, workflowId, runId, at: new Date().toISOString() })
+  await catalog.appendAuditRecord('test', {
+    ...record,
+    subject: source ?? group,
+    workflowId,
+    runId,
+    at: new Date().toISOString(),
+  })
 }
 
 async function report(...args: string[]) {
   const streams = catchStreams()
   const wiring = { openServices: () => ({ catalog: async () => catalog, close: async () => {} }) }
-  const code = await createProgram(wiring as never, streams).run(['--config', join(dir, 'holdfast.yaml'), 'report', ...args])
+  const code = await createProgram(wiring as never, streams).run([
+    '--config',
+    join(dir, 'holdfast.yaml'),
+    'report',
+    ...args,
+  ])
   return { code, stdout: streams.stdout, stderr: streams.stderr }
 }
 const readReport = async (name: string): Promise<RunReport> => JSON.parse((await report(name, '--json')).stdout)
 
 const start = (type: string, input: object) =>
-  stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}/${crypto.randomUUID()}`, args: [input] })
-const startFailover = () => start('failover', { group: 'shop', mode: 'unplanned', requestedBy: 'ana', reason: 'east is down' })
+  stage.client.workflow.start(type, {
+    taskQueue: 'holdfast',
+    workflowId: `${type}/${crypto.randomUUID()}`,
+    args: [input],
+  })
+const startFailover = () =>
+  start('failover', { group: 'shop', mode: 'unplanned', requestedBy: 'ana', reason: 'east is down' })
 const awaitView = (run: WorkflowHandle, select: (view: RunView) => unknown) =>
   expect.poll(async () => select(await run.query(viewQuery)), { timeout: 60_000 }).toBeTruthy()
 const act = (run: WorkflowHandle, action: string, input: object) =>
@@ -85,17 +101,26 @@ test('reports the approval of a failover, a retried step, a skipped step and wha
   })
 
   const data = await readReport(run.firstExecutionRunId)
-  expect(data).toMatchObject({ verdict: 'degraded', requestedBy: 'ana', reason: 'east is down', approvals: [{ actor: 'bo' }] })
+  expect(data).toMatchObject({
+    verdict: 'degraded',
+    requestedBy: 'ana',
+    reason: 'east is down',
+    approvals: [{ actor: 'bo' }],
+  })
   expect(data.timeline.map(({ title, status = '' }) => `${title} ${status}`).join('\n')).toMatch(
     /Wait for approval.*Approval by ana refused.*Approval by bo.*Fence.*Point of no return.*Promote.*Update DNS failed.*Wait for an operator.*Retry of “Update DNS” by bo.*Update DNS done/s,
   )
-  expect(data.checks).toContainEqual(expect.objectContaining({ name: 'west accepts writes', ok: false, found: 'not tested' }))
+  expect(data.checks).toContainEqual(
+    expect.objectContaining({ name: 'west accepts writes', ok: false, found: 'not tested' }),
+  )
   expect(data.skipped).toEqual([expect.stringContaining('no write on the new primary was tested')])
   for (const text of ['the slot cdc is lost', 'the key has expired', 'holdfast failback shop'])
     expect(JSON.stringify(data.fixes)).toContain(text)
 
   for (const name of ['latest', run.workflowId]) expect(await readReport(name)).toEqual(data)
-  expect((await report('latest')).stdout).toMatch(/^# Unplanned failover of shop\n.*\*\*Completed with problems\.\*\*.*## Post-mortem/s)
+  expect((await report('latest')).stdout).toMatch(
+    /^# Unplanned failover of shop\n.*\*\*Completed with problems\.\*\*.*## Post-mortem/s,
+  )
   await report('latest', '--output', join(dir, 'report.html'))
   expect(await readFile(join(dir, 'report.html'), 'utf8')).toContain('<h1>Unplanned failover of shop</h1>')
 })
@@ -129,7 +154,11 @@ test('puts a failed rollback before the cause of a failed restore', async () => 
   }
   await stage.play(fakes, async () => failureOf((await start('restore', input)).result()))
   const { title, verdict, cleanup, fixes, timeline } = await readReport('latest')
-  expect({ title, verdict, ok: cleanup?.ok }).toEqual({ title: 'In-place restore of orders', verdict: 'failed', ok: false })
+  expect({ title, verdict, ok: cleanup?.ok }).toEqual({
+    title: 'In-place restore of orders',
+    verdict: 'failed',
+    ok: false,
+  })
   expect(fixes.map(({ problem }) => problem)).toEqual([
     expect.stringContaining('the folder is busy'),
     expect.stringContaining('the disk is full'),
@@ -146,11 +175,18 @@ test.each([
   ],
 ])('does not call the stored objects intact if %s found damage', async (_, damaged) => {
   const input = { source: 'orders', recoveryPoint: POINT, requestedBy: 'ana', skipUnrestorable: true }
-  await stage.play(sourceFakes({ writeAuditRecord, ...damaged }), async () => (await start('restore', input)).result().catch(() => {}))
+  await stage.play(sourceFakes({ writeAuditRecord, ...damaged }), async () =>
+    (await start('restore', input)).result().catch(() => {}),
+  )
   const { checks } = await readReport('latest')
-  expect(checks).toMatchObject([{ name: 'the stored objects are intact', ok: false, found: expect.stringContaining('data/3 is') }])
+  expect(checks).toMatchObject([
+    { name: 'the stored objects are intact', ok: false, found: expect.stringContaining('data/3 is') },
+  ])
 })
 
 test('explains that an unknown run has no report', async () => {
-  expect(await report('failover/nowhere')).toMatchObject({ code: EXIT.notFound, stderr: expect.stringContaining('holdfast report latest') })
+  expect(await report('failover/nowhere')).toMatchObject({
+    code: EXIT.notFound,
+    stderr: expect.stringContaining('holdfast report latest'),
+  })
 })

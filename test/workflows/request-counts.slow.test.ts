@@ -55,7 +55,13 @@ beforeAll(async () => {
   proxy = await startFlakyProxy(server.endpoint)
   cleanup.add(() => proxy.stop())
   const bucket = { bucket: 'backups', region: 'us-east-1' }
-  directOptions = { ...bucket, prefix: '', endpoint: server.endpoint, credentials: { ...server }, conditionalWrites: 'native' }
+  directOptions = {
+    ...bucket,
+    prefix: '',
+    endpoint: server.endpoint,
+    credentials: { ...server },
+    conditionalWrites: 'native',
+  }
   direct = createS3Store(directOptions)
   cleanup.add(async () => direct.close())
 
@@ -70,13 +76,25 @@ beforeAll(async () => {
     temporal: stage.temporal,
     repositories: { hot: { type: 's3', ...bucket, endpoint: proxy.endpoint, ...credentials } },
     encryption: { recipients: [(await makeIdentity(dir)).recipient] },
-    signing: { keyId: SIGNING.keyId, privateKeyFile: 'signing.pem', publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
-    sources: { orders: { ...source, retention: { keepLast: KEEP_LAST } }, users: { ...source, retention: { keepLast: 1000 } }, documents },
+    signing: {
+      keyId: SIGNING.keyId,
+      privateKeyFile: 'signing.pem',
+      publicKeys: { [SIGNING.keyId]: SIGNING.publicKey },
+    },
+    sources: {
+      orders: { ...source, retention: { keepLast: KEEP_LAST } },
+      users: { ...source, retention: { keepLast: 1000 } },
+      documents,
+    },
   }
   await writeFile(join(dir, 'holdfast.yaml'), stringify(settings))
   config = await loadConfig(await initRepositories(join(dir, 'holdfast.yaml')))
   const services = openWorkerServices()
-  activities = { ...createBackupActivities(services), ...createRetentionActivities(services), ...createAuditActivities(services) }
+  activities = {
+    ...createBackupActivities(services),
+    ...createRetentionActivities(services),
+    ...createAuditActivities(services),
+  }
 })
 afterAll(() => cleanup.end())
 afterEach(() => void vi.useRealTimers())
@@ -90,7 +108,11 @@ function openWorkerServices(own = config) {
 let runs = 0
 const backUp = (source: string): Promise<BackupResult> =>
   stage.play(activities, () =>
-    stage.client.workflow.execute('backup', { taskQueue: 'holdfast', workflowId: `backup-${++runs}`, args: [{ source }] }),
+    stage.client.workflow.execute('backup', {
+      taskQueue: 'holdfast',
+      workflowId: `backup-${++runs}`,
+      args: [{ source }],
+    }),
   )
 
 /** Returns the number of requests of a backup. The clock is stopped, because a check of the repository ID expires. */
@@ -115,7 +137,10 @@ test('a small backup makes 18 requests, and 29 if it prunes a recovery point, an
 test('the count does not depend on earlier recovery points, other sources or audit records', async () => {
   const hours = Array.from({ length: 60 }, (_, hour) => formatPointId(new Date(Date.UTC(2025, 0, 1, hour)), 'manual'))
   for (const id of hours) await addPoint(direct, id, { source: 'users', driver: 'files' })
-  const keys = Array.from({ length: 1100 }, (_, at) => [`${AUDIT_ROOT}other/${at}.json`, `${dataPrefix('large', hours[0] ?? '')}${at}`])
+  const keys = Array.from({ length: 1100 }, (_, at) => [
+    `${AUDIT_ROOT}other/${at}.json`,
+    `${dataPrefix('large', hours[0] ?? '')}${at}`,
+  ])
   await mapConcurrently(keys.flat(), (key) => direct.put(key, Buffer.from('x'), { ifAbsent: false }))
   await backUp('users')
   expect([await countBackup('users', 0), await countBackup('orders', 1)]).toEqual([18, 29])
@@ -135,7 +160,9 @@ test('the status makes 18 requests in ten minutes, shows a backup of another wor
   // The page and the notifier of another process.
   const copy = { ...config }
   const client = async () => stage.client
-  const collectors = [1, 2].map(() => createOverviewCollector({ config: copy, services: openWorkerServices(copy), client }))
+  const collectors = [1, 2].map(() =>
+    createOverviewCollector({ config: copy, services: openWorkerServices(copy), client }),
+  )
   const collect = async () => (await Promise.all(collectors.map((read) => read())))[0]
   const countPoints = async () => (await collect())?.sources.find(({ source }) => source === 'users')?.points
   const rest = async (minutes: number) => {
@@ -147,7 +174,10 @@ test('the status makes 18 requests in ten minutes, shows a backup of another wor
   vi.useFakeTimers({ toFake: ['Date'] })
   const before = (await countPoints()) ?? 0
   const { id } = await backUp('users')
-  await until(async () => (await countPoints()) === before + 1, { timeoutMs: 60_000, label: 'the backup in the status' })
+  await until(async () => (await countPoints()) === before + 1, {
+    timeoutMs: 60_000,
+    label: 'the backup in the status',
+  })
 
   proxy.requests.length = 0
   await rest(10)
@@ -168,10 +198,14 @@ test('the status makes 18 requests in ten minutes, shows a backup of another wor
 test('a deletion leaves no hidden version if versioning was enabled after the last write of this process', async () => {
   const client = createS3Client(directOptions)
   cleanup.add(async () => client.destroy())
-  await client.send(new PutBucketVersioningCommand({ Bucket: 'backups', VersioningConfiguration: { Status: 'Enabled' } }))
+  await client.send(
+    new PutBucketVersioningCommand({ Bucket: 'backups', VersioningConfiguration: { Status: 'Enabled' } }),
+  )
   await client.send(new PutObjectCommand({ Bucket: 'backups', Key: 'late', Body: 'x' }))
   expect(await direct.delete('late', { isExpected: true })).toBe('deleted')
-  const { Versions = [], DeleteMarkers = [] } = await client.send(new ListObjectVersionsCommand({ Bucket: 'backups', Prefix: 'late' }))
+  const { Versions = [], DeleteMarkers = [] } = await client.send(
+    new ListObjectVersionsCommand({ Bucket: 'backups', Prefix: 'late' }),
+  )
   expect([...Versions, ...DeleteMarkers]).toEqual([])
 })
 

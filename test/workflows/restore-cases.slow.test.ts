@@ -5,7 +5,14 @@ import { type RunCompletion, lockQuery, type LockView } from '../../src/contract
 import type { RestoreReport } from '../../src/contract/results.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
-import { createGate, awaitFailureDetails, FINGERPRINT, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
+import {
+  createGate,
+  awaitFailureDetails,
+  FINGERPRINT,
+  POINT,
+  nonRetryableFailure,
+  sourceFakes,
+} from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 import { toWarnings } from '../../src/core/warnings.ts'
 import { warningsOf } from '../support/warnings.ts'
@@ -18,10 +25,15 @@ afterAll(async () => stage?.close())
 
 let count = 0
 const start = (type: string, input: object): Promise<WorkflowHandle> =>
-  stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [{ source: 'orders', ...input }] })
+  stage.client.workflow.start(type, {
+    taskQueue: 'holdfast',
+    workflowId: `${type}-${++count}`,
+    args: [{ source: 'orders', ...input }],
+  })
 const restore = (input: object) => start('restore', { recoveryPoint: 'latest', requestedBy: 'ana', ...input })
 const LIVE = { inPlace: true, confirm: FINGERPRINT }
-const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
+const outcomeOf = async (run: WorkflowHandle) =>
+  (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 const steps = () => stage.ran.filter((name) => !['acquireLock', 'isRunOpen', 'resolveSource'].includes(name))
 const fail = async () => {
   throw nonRetryableFailure('SPACE_SHORT', 'the disk is full')
@@ -54,10 +66,19 @@ test('skips the safety backup if safetyBackup is false', async () => {
     const result = await (await restore({ ...LIVE, safetyBackup: false })).result()
     expect(result).toMatchObject({ keptAs: 'shop_pre_restore' })
     expect(result).not.toHaveProperty('safetyBackup')
-    expect(steps().slice(0, 5)).toEqual(['resolvePoint', 'checkRestore', 'verifyPoint', 'stageRestore', 'commitRestore'])
+    expect(steps().slice(0, 5)).toEqual([
+      'resolvePoint',
+      'checkRestore',
+      'verifyPoint',
+      'stageRestore',
+      'commitRestore',
+    ])
 
     // The closing backup fails for the same reason, which only degrades the run.
-    expect(result).toMatchObject({ outcome: 'degraded', warnings: [{ message: expect.stringContaining('No backup has this repair yet') }] })
+    expect(result).toMatchObject({
+      outcome: 'degraded',
+      warnings: [{ message: expect.stringContaining('No backup has this repair yet') }],
+    })
   })
 })
 
@@ -111,16 +132,19 @@ test('stops dependent applications for the restore, restarts them as they were, 
   })
 })
 
-test.each(['stopApplication', 'stageRestore', 'commitRestore'])('restarts the dependent applications if %s fails', async (name) => {
-  const did: string[] = []
-  const failing = async (input: { application?: string }) => {
-    if (input.application !== 'api') return fail()
-  }
-  await stage.play(fakesWithDependents(did, { [name]: failing }), async () => {
-    expect((await awaitFailureDetails((await restore(LIVE)).result())).code).toBe('SPACE_SHORT')
-    expect(did.filter((word) => word.startsWith('start'))).toEqual(['start jobs 1', 'start api 5'])
-  })
-})
+test.each(['stopApplication', 'stageRestore', 'commitRestore'])(
+  'restarts the dependent applications if %s fails',
+  async (name) => {
+    const did: string[] = []
+    const failing = async (input: { application?: string }) => {
+      if (input.application !== 'api') return fail()
+    }
+    await stage.play(fakesWithDependents(did, { [name]: failing }), async () => {
+      expect((await awaitFailureDetails((await restore(LIVE)).result())).code).toBe('SPACE_SHORT')
+      expect(did.filter((word) => word.startsWith('start'))).toEqual(['start jobs 1', 'start api 5'])
+    })
+  },
+)
 
 test('keeps the restored data and ends as degraded if an application start or a projection rebuild fails', async () => {
   const fakes = fakesWithDependents([], {
@@ -188,7 +212,9 @@ test('restores from a replica if the restore finds corrupt data', async () => {
 describe('a corrupt recovery point whose replica is in an archive storage class', () => {
   const verifyPoint = async ({ repository }: { repository?: string }) => {
     if (repository === 'cold') throw nonRetryableFailure('POINT_ARCHIVED', 'cold has it in GLACIER')
-    return repository === 'far' ? { ok: true, failures: [] } : { ok: false, failures: ['read database: expected aa, found bb'] }
+    return repository === 'far'
+      ? { ok: true, failures: [] }
+      : { ok: false, failures: ['read database: expected aa, found bb'] }
   }
   const nextOf =
     (...places: string[]) =>
@@ -263,7 +289,9 @@ test('a cancelled restore holds the lock until its cleanup has finished', async 
     await removing.reached()
     // The first restore is still cleaning up, so it still holds the lock.
     const lock = (): Promise<LockView> => stage.client.workflow.getHandle('lock/points/orders').query(lockQuery)
-    await expect.poll(lock, { interval: 200 }).toMatchObject({ holder: { workflowId: first.workflowId }, waiting: ['restore of orders'] })
+    await expect
+      .poll(lock, { interval: 200 })
+      .toMatchObject({ holder: { workflowId: first.workflowId }, waiting: ['restore of orders'] })
     expect(stage.ran.filter((name) => name === 'checkRestore')).toHaveLength(1)
     removing.open()
     expect((await awaitFailureDetails(first.result())).code).toBe('CancelledFailure')
@@ -286,11 +314,14 @@ test('a point-in-time recovery keeps its instance and ends as degraded if a requ
 
 test('a failed verification names the missing objects and the kept instance', async () => {
   const red = { ok: false, id: POINT, depth: 'full', failures: ['definitions'], notes: ['missing: extension postgis'] }
-  await stage.play(sourceFakes({ verifyPoint: async () => ({ ...red, connection: 'host=/scratch', instance: 'verify-1' }) }), async () => {
-    const end = await awaitFailureDetails((await start('verifyRestore', { keep: true })).result())
-    expect(end.message).toContain('missing: extension postgis')
-    expect(end.next).toMatch(/"host=\/scratch".*holdfast instance discard \w+ verify-1$/)
-  })
+  await stage.play(
+    sourceFakes({ verifyPoint: async () => ({ ...red, connection: 'host=/scratch', instance: 'verify-1' }) }),
+    async () => {
+      const end = await awaitFailureDetails((await start('verifyRestore', { keep: true })).result())
+      expect(end.message).toContain('missing: extension postgis')
+      expect(end.next).toMatch(/"host=\/scratch".*holdfast instance discard \w+ verify-1$/)
+    },
+  )
 })
 
 // Tests the order and the rollback of the steps that a restore in place performs on the standby site.
@@ -307,9 +338,16 @@ describe('a restore in a failover group', () => {
   const fakes = (own: Fakes = {}, west: object = side('standby')): Fakes => ({
     ...sourceFakes(),
     ...failoverGroupFakes(),
-    resolveSource: async ({ inPlace }) => ({ driver: 'postgres-physical', host: 'db1', ...(inPlace && { group: 'shop' }) }),
+    resolveSource: async ({ inPlace }) => ({
+      driver: 'postgres-physical',
+      host: 'db1',
+      ...(inPlace && { group: 'shop' }),
+    }),
     inspect: async ({ site }) => (site === 'east' ? side('primary') : west),
-    planSwitch: async () => ({ ...PLAN, checks: [{ name: 'standby streams', ok: false, blocking: true, detail: 'it does not' }] }),
+    planSwitch: async () => ({
+      ...PLAN,
+      checks: [{ name: 'standby streams', ok: false, blocking: true, detail: 'it does not' }],
+    }),
     fenceStandby: async () => undefined,
     classifySiteData: async () => ({ kind: 'own' }),
     exportLostWrites: async () => ({ known: true, transactions: 0, tables: [], exported: [], bytes: 0 }),
@@ -337,7 +375,16 @@ describe('a restore in a failover group', () => {
     stage.client.workflow.start('restore', {
       taskQueue: 'holdfast',
       workflowId: `restore-pair-${++count}`,
-      args: [{ source: 'shop', recoveryPoint: POINT, requestedBy: 'ana', inPlace: true, confirm: FINGERPRINT, safetyBackup: false }],
+      args: [
+        {
+          source: 'shop',
+          recoveryPoint: POINT,
+          requestedBy: 'ana',
+          inPlace: true,
+          confirm: FINGERPRINT,
+          safetyBackup: false,
+        },
+      ],
     })
   const done = async () => (await (await restore()).result()) as RestoreReport & RunCompletion
   const failed = async () => awaitFailureDetails((await restore()).result())
@@ -349,7 +396,14 @@ describe('a restore in a failover group', () => {
     }
     await stage.play(fakes({ fenceStandby }), async () => {
       expect(await done()).toMatchObject({ outcome: 'success', notes: ['west streams from east again, by rewind'] })
-      expect(steps()).toEqual(['stageRestore', 'fenceStandby', 'commitRestore', 'fenceStandby', 'rewindOldPrimary', 'awaitStreaming'])
+      expect(steps()).toEqual([
+        'stageRestore',
+        'fenceStandby',
+        'commitRestore',
+        'fenceStandby',
+        'rewindOldPrimary',
+        'awaitStreaming',
+      ])
       expect(epochs[0]).toBe(5)
     })
   })
@@ -368,7 +422,14 @@ describe('a restore in a failover group', () => {
   test('rolls back the restore before unfencing the standby if the commit fails', async () => {
     await stage.play(fakes({ commitRestore: fail }), async () => {
       expect((await failed()).code).toBe('SPACE_SHORT')
-      expect(steps()).toEqual(['stageRestore', 'fenceStandby', 'commitRestore', 'rollBackRestore', 'checkDivergence', 'unfence'])
+      expect(steps()).toEqual([
+        'stageRestore',
+        'fenceStandby',
+        'commitRestore',
+        'rollBackRestore',
+        'checkDivergence',
+        'unfence',
+      ])
     })
   })
 
@@ -377,7 +438,13 @@ describe('a restore in a failover group', () => {
     await stage.play(fakes({ commitRestore: gate.wait(async () => ({ database: 'shop' })) }), async () => {
       const run = await restore()
       await gate.reached()
-      const failover = await start('failover', { source: undefined, group: 'shop', mode: 'unplanned', reason: 'test', requestedBy: 'ana' })
+      const failover = await start('failover', {
+        source: undefined,
+        group: 'shop',
+        mode: 'unplanned',
+        reason: 'test',
+        requestedBy: 'ana',
+      })
       await awaitFailureDetails(failover.result())
       gate.open()
       const warnings = [
@@ -398,7 +465,10 @@ describe('a restore in a failover group', () => {
 
   test.each([
     ['nothing was fenced', fakes({ stageRestore: fail })],
-    ['it was down before, and may be a primary of before', fakes({ commitRestore: fail }, side('down', { isFenced: true }))],
+    [
+      'it was down before, and may be a primary of before',
+      fakes({ commitRestore: fail }, side('down', { isFenced: true })),
+    ],
   ])('a rollback does not start the standby if %s', async (_, played) => {
     await stage.play(played, async () => {
       expect((await failed()).code).toBe('SPACE_SHORT')
@@ -425,7 +495,13 @@ describe('a restore in a failover group', () => {
   })
 
   test('warns about transactions that existed only on a former primary', async () => {
-    const exportLostWrites = async () => ({ known: true, transactions: 3, tables: [], exported: ['lost.csv'], bytes: 1 })
+    const exportLostWrites = async () => ({
+      known: true,
+      transactions: 3,
+      tables: [],
+      exported: ['lost.csv'],
+      bytes: 1,
+    })
     await stage.play(fakes({ exportLostWrites }, side('down', { isFenced: true })), async () => {
       expect(await done()).toMatchObject({
         outcome: 'degraded',
@@ -451,7 +527,8 @@ describe('a restore in a failover group', () => {
 
   test('probes the sites again if the worker of one site is restarting', async () => {
     const answers = [side('down', { reachable: false, reason: 'no worker' })]
-    const inspect = async ({ site }: { site: string }) => (site === 'east' ? side('primary') : (answers.shift() ?? side('standby')))
+    const inspect = async ({ site }: { site: string }) =>
+      site === 'east' ? side('primary') : (answers.shift() ?? side('standby'))
     await stage.play(fakes({ inspect }), async () => {
       await done()
       expect(stage.ran).toContain('commitRestore')
@@ -474,7 +551,8 @@ describe('a restore in a failover group', () => {
     ['a standby that may have what no archive has', side('standby')],
     ['data that a stopped server has left', side('down')],
   ])('without a primary, refuses the restore and suggests a failover to %s', async (_, west) => {
-    const inspect = async ({ site }: { site: string }) => (site === 'east' ? side('down', { walReadable: false }) : west)
+    const inspect = async ({ site }: { site: string }) =>
+      site === 'east' ? side('down', { walReadable: false }) : west
     await stage.play(fakes({ inspect }), async () => {
       const end = await failed()
       expect(end.code).toBe('NOT_READY')
@@ -486,7 +564,11 @@ describe('a restore in a failover group', () => {
   test('a restore to a new instance ignores the failover group', async () => {
     await stage.play(fakes(), async () => {
       const input = { source: 'shop', recoveryPoint: POINT, requestedBy: 'ana' }
-      const run = await stage.client.workflow.start('restore', { taskQueue: 'holdfast', workflowId: `beside-${++count}`, args: [input] })
+      const run = await stage.client.workflow.start('restore', {
+        taskQueue: 'holdfast',
+        workflowId: `beside-${++count}`,
+        args: [input],
+      })
       await run.result()
       expect(stage.ran).not.toContain('describeGroup')
     })

@@ -13,7 +13,11 @@ afterAll(async () => stage?.close())
 
 let count = 0
 const start = (type: string, input: object): Promise<WorkflowHandle> =>
-  stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [{ source: 'orders', ...input }] })
+  stage.client.workflow.start(type, {
+    taskQueue: 'holdfast',
+    workflowId: `${type}-${++count}`,
+    args: [{ source: 'orders', ...input }],
+  })
 const restore = (input: object) => start('restore', { recoveryPoint: 'latest', requestedBy: 'ana', ...input })
 const LIVE = { inPlace: true, confirm: FINGERPRINT }
 const steps = () => stage.ran.filter((name) => !['acquireLock', 'isRunOpen', 'resolveSource'].includes(name))
@@ -21,20 +25,29 @@ const steps = () => stage.ran.filter((name) => !['acquireLock', 'isRunOpen', 're
 test('a failover does not wait for a commit, which is finished and reported', async () => {
   const gate = createGate()
   const commitRestore = gate.wait(async () => ({ database: 'shop' }))
-  await stage.play({ ...sourceFakes({ commitRestore }), ...failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }) }, async () => {
-    const run = await restore({ ...LIVE, source: 'shop', safetyBackup: false })
-    await gate.reached()
-    await (
-      await start('failover', { source: undefined, group: 'shop', mode: 'unplanned', reason: 'east is down', requestedBy: 'ana' })
-    ).result()
-    gate.open()
-    expect(await run.result()).toMatchObject({
-      outcome: 'degraded',
-      warnings: [{ message: expect.stringContaining('failover of shop began during the commit') }],
-    })
-    expect(gate.cancelled).toBe(0)
-    expect(stage.ran).not.toContain('rollBackRestore')
-  })
+  await stage.play(
+    { ...sourceFakes({ commitRestore }), ...failoverGroupFakes({ approvals: { count: 0, withinMs: 1 } }) },
+    async () => {
+      const run = await restore({ ...LIVE, source: 'shop', safetyBackup: false })
+      await gate.reached()
+      await (
+        await start('failover', {
+          source: undefined,
+          group: 'shop',
+          mode: 'unplanned',
+          reason: 'east is down',
+          requestedBy: 'ana',
+        })
+      ).result()
+      gate.open()
+      expect(await run.result()).toMatchObject({
+        outcome: 'degraded',
+        warnings: [{ message: expect.stringContaining('failover of shop began during the commit') }],
+      })
+      expect(gate.cancelled).toBe(0)
+      expect(stage.ran).not.toContain('rollBackRestore')
+    },
+  )
 })
 
 test('the journal of a commit is removed after its result is recorded', async () => {
@@ -42,6 +55,9 @@ test('the journal of a commit is removed after its result is recorded', async ()
     const result = await (await restore({ ...LIVE, safetyBackup: false })).result()
     expect(result).toMatchObject({ outcome: 'success' })
     expect(result).not.toHaveProperty('needsCleanup')
-    expect(steps().slice(steps().indexOf('commitRestore'), steps().indexOf('reserveId'))).toEqual(['commitRestore', 'rollBackRestore'])
+    expect(steps().slice(steps().indexOf('commitRestore'), steps().indexOf('reserveId'))).toEqual([
+      'commitRestore',
+      'rollBackRestore',
+    ])
   })
 })

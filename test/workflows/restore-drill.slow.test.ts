@@ -19,10 +19,17 @@ const PASSED = { checks: [], passed: 1, total: 1, location: 'here' }
 
 const drillFakes = (own: Fakes, choice: object = { id: POINT }) =>
   sourceFakes({
-    resolveDrill: async () => ({ settings: { scope: 'restore', set: 'all', from: 'newest' }, subject: 'all', planHash: 'abc' }),
+    resolveDrill: async () => ({
+      settings: { scope: 'restore', set: 'all', from: 'newest' },
+      subject: 'all',
+      planHash: 'abc',
+    }),
     listDrillSources: async () => ({ sources: ['orders', 'users'], objectives: {} }),
     inspectRestoreOptions: async () => ({ windows: [] }),
-    planRestoreDrill: async () => ({ description: 'a set', choices: ['orders', 'users'].map((source) => ({ source, ...choice })) }),
+    planRestoreDrill: async () => ({
+      description: 'a set',
+      choices: ['orders', 'users'].map((source) => ({ source, ...choice })),
+    }),
     verifyInstance: async () => PASSED,
     findInstance: async () => ({ found: false }),
     ...own,
@@ -30,28 +37,44 @@ const drillFakes = (own: Fakes, choice: object = { id: POINT }) =>
 
 test('a failed check fails the drill, its instance is removed, and the next source is still tested', async () => {
   const check = { name: 'table a', ok: false, expected: '2 rows', found: '1 row' }
-  const verifyInstance = async ({ source }: { source: string }) => ({ ...PASSED, checks: source === 'orders' ? [check] : [] })
+  const verifyInstance = async ({ source }: { source: string }) => ({
+    ...PASSED,
+    checks: source === 'orders' ? [check] : [],
+  })
   const report = await stage.play(drillFakes({ verifyInstance }), async () => (await start()).result())
-  expect(report).toMatchObject({ verdict: 'failed', cleanup: { ok: true, detail: expect.stringContaining('2 scratch instances') } })
+  expect(report).toMatchObject({
+    verdict: 'failed',
+    cleanup: { ok: true, detail: expect.stringContaining('2 scratch instances') },
+  })
   expect(report.checks).toContainEqual({ ...check, name: 'orders: table a' })
-  await expect.poll(() => listRuns(stage.client, `WorkflowId = 'drill-${count}'`, 1)).toMatchObject([{ outcome: 'failed' }])
+  await expect
+    .poll(() => listRuns(stage.client, `WorkflowId = 'drill-${count}'`, 1))
+    .toMatchObject([{ outcome: 'failed' }])
 })
 
 test('an instance that remains fails the drill, with the command that removes it', async () => {
-  const report = await stage.play(drillFakes({ findInstance: async () => ({ found: true }) }), async () => (await start()).result())
+  const report = await stage.play(drillFakes({ findInstance: async () => ({ found: true }) }), async () =>
+    (await start()).result(),
+  )
   const detail = expect.stringContaining('holdfast instance discard orders restore-')
   expect(report).toMatchObject({ verdict: 'failed', cleanup: { ok: false, detail } })
 })
 
 test('a failed restore that cannot remove its files is reported as a failed clean-up', async () => {
   const fail = () => Promise.reject(nonRetryableFailure('PROCESS_FAILED', 'the disk is read-only'))
-  const report = await stage.play(drillFakes({ stageRestore: fail, discardInstance: fail }), async () => (await start()).result())
-  expect(report).toMatchObject({ verdict: 'failed', cleanup: { ok: false, detail: expect.stringContaining('may have left files') } })
+  const report = await stage.play(drillFakes({ stageRestore: fail, discardInstance: fail }), async () =>
+    (await start()).result(),
+  )
+  expect(report).toMatchObject({
+    verdict: 'failed',
+    cleanup: { ok: false, detail: expect.stringContaining('may have left files') },
+  })
 })
 
 test('restores the end of the archive, and says so, if no commit follows the random moment', async () => {
   const stageRestore = async (input: { replay: { target: { time?: string } } }) => {
-    if (input.replay.target.time) throw nonRetryableFailure('TARGET_NOT_REACHED', 'the archived WAL ends before the target')
+    if (input.replay.target.time)
+      throw nonRetryableFailure('TARGET_NOT_REACHED', 'the archived WAL ends before the target')
     return { ...input, bytes: 1, stoppedAt: {} }
   }
   const fakes = drillFakes({ stageRestore }, { moment: { time: '2026-01-15T12:00:00Z', timeline: 1 } })
@@ -76,31 +99,44 @@ test.each([
   expect(await stage.play(fakes, async () => (await start()).result())).toMatchObject({ verdict })
 })
 
-test.each(['stageRestore', 'verifyInstance'])('a real restore interrupts a drill in %s, which removes its instance', async (step) => {
-  const [fakes, gate] = [drillFakes({}), createGate()]
-  const activity = fakes[step] as Fakes[string]
-  const blockOnce: Fakes[string] = (input) => (gate.cancelled === 0 ? gate.wait(activity)(input) : activity(input))
-  await stage.play({ ...fakes, [step]: blockOnce }, async () => {
-    const drill = await start()
-    await gate.reached()
-    const args = [{ source: 'orders', recoveryPoint: POINT, requestedBy: 'bo' }]
-    await stage.client.workflow.execute('restore', { taskQueue: 'holdfast', workflowId: `real-${step}`, args })
-    expect(await drill.result()).toMatchObject({ verdict: 'interrupted', interruptedBy: 'restore of orders', cleanup: { ok: true } })
-    const order = stage.ran.filter((name) => ['stageRestore', 'discardInstance'].includes(name))
-    expect(order).toEqual(['stageRestore', 'discardInstance', 'stageRestore'])
-  })
-})
+test.each(['stageRestore', 'verifyInstance'])(
+  'a real restore interrupts a drill in %s, which removes its instance',
+  async (step) => {
+    const [fakes, gate] = [drillFakes({}), createGate()]
+    const activity = fakes[step] as Fakes[string]
+    const blockOnce: Fakes[string] = (input) => (gate.cancelled === 0 ? gate.wait(activity)(input) : activity(input))
+    await stage.play({ ...fakes, [step]: blockOnce }, async () => {
+      const drill = await start()
+      await gate.reached()
+      const args = [{ source: 'orders', recoveryPoint: POINT, requestedBy: 'bo' }]
+      await stage.client.workflow.execute('restore', { taskQueue: 'holdfast', workflowId: `real-${step}`, args })
+      expect(await drill.result()).toMatchObject({
+        verdict: 'interrupted',
+        interruptedBy: 'restore of orders',
+        cleanup: { ok: true },
+      })
+      const order = stage.ran.filter((name) => ['stageRestore', 'discardInstance'].includes(name))
+      expect(order).toEqual(['stageRestore', 'discardInstance', 'stageRestore'])
+    })
+  },
+)
 
 test('a cancelled drill removes its instance, starts no other restore, and records the clean-up', async () => {
   const gate = createGate()
   const audit: unknown[] = []
-  const fakes = drillFakes({ verifyInstance: gate.wait(async () => PASSED), writeAuditRecord: async (record) => audit.push(record) })
+  const fakes = drillFakes({
+    verifyInstance: gate.wait(async () => PASSED),
+    writeAuditRecord: async (record) => audit.push(record),
+  })
   await stage.play(fakes, async () => {
     const run = await start()
     await gate.reached()
     await run.cancel()
     await expect(run.result()).rejects.toThrow()
-    expect(stage.ran.filter((name) => ['stageRestore', 'discardInstance'].includes(name))).toEqual(['stageRestore', 'discardInstance'])
+    expect(stage.ran.filter((name) => ['stageRestore', 'discardInstance'].includes(name))).toEqual([
+      'stageRestore',
+      'discardInstance',
+    ])
     expect(audit.at(-1)).toMatchObject({ workflow: 'drill', report: { verdict: 'cancelled', cleanup: { ok: true } } })
   })
 })

@@ -30,12 +30,13 @@ beforeAll(async () => {
   await ownSettings(source.pair)
   systemId = String((await east.query('select system_identifier::text as id from pg_control_system()'))[0]?.['id'])
   await east.query("create table notes (note text primary key); insert into notes values ('before')")
-  point = (await source.served(ALL_ROLES, () => source.run<{ id: string }>('backup', { source: 'shop', kind: 'full' }))).id
+  point = (await source.served(ALL_ROLES, () => source.run<{ id: string }>('backup', { source: 'shop', kind: 'full' })))
+    .id
 }, 240_000)
 afterAll(() => source?.destroy())
 
-// A backup that fails after pgBackRest has finished must leave no backup there. A recovery point is not deleted while another pgBackRest
-// backup depends on it.
+// A backup that fails after pgBackRest has finished must leave no backup there. A recovery point is not deleted while
+// another pgBackRest backup depends on it.
 describe('abandoned backups', () => {
   const engine = () => openStanza({ pgbackrestConfig: source.configFile, stanza: 'shop', osUser: OS_USER })
   const labels = async () => (await engine().info()).backups.map(({ label }) => label)
@@ -101,14 +102,16 @@ const restoreInPlace = (input: object) =>
       ...input,
     }),
   )
-const notes = async (site: PairSite) => (await site.query('select note from notes order by 1')).map(({ note }) => String(note))
+const notes = async (site: PairSite) =>
+  (await site.query('select note from notes order by 1')).map(({ note }) => String(note))
 const waitForStandbyNotes = (wanted: string[]) =>
   until(async () => (await notes(west).catch(() => [])).join() === wanted.join(), {
     timeoutMs: 60_000,
     everyMs: 250,
     label: 'the standby to have it',
   })
-const listLeftoverDataDirs = async ({ dir }: PairSite) => (await readdir(dir)).filter((name) => /^data\..*(rewind|rebuild)/.test(name))
+const listLeftoverDataDirs = async ({ dir }: PairSite) =>
+  (await readdir(dir)).filter((name) => /^data\..*(rewind|rebuild)/.test(name))
 
 it('restores both sites to the recovery point, and replication resumes', async () => {
   await east.query("insert into notes values ('after')")
@@ -133,9 +136,10 @@ const destroySiteData = async (site: PairSite) => {
 it('refuses to restore while only the standby has data, and restores both sites once both are lost', async () => {
   await source.services.driver('shop').then((driver) => driver.pointInTime?.switchWal?.())
   await destroySiteData(east)
-  const refusal = await restoreInPlace({ target: { endOfLog: true }, confirm: `east:${east.config.dataDir}:absent` }).catch(
-    (error: unknown) => formatErrorChain(error),
-  )
+  const refusal = await restoreInPlace({
+    target: { endOfLog: true },
+    confirm: `east:${east.config.dataDir}:absent`,
+  }).catch((error: unknown) => formatErrorChain(error))
   expect(refusal).toContain('west may have data that no archive has')
   expect(await notes(west)).toEqual(['before', 'since'])
   await destroySiteData(west)

@@ -3,7 +3,13 @@ import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
-import { awaitFailureDetails, FINGERPRINT, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
+import {
+  awaitFailureDetails,
+  FINGERPRINT,
+  POINT,
+  nonRetryableFailure,
+  sourceFakes,
+} from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -14,10 +20,15 @@ afterAll(async () => stage?.close())
 
 let count = 0
 const start = (type: string, input: object): Promise<WorkflowHandle> =>
-  stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [{ source: 'orders', ...input }] })
+  stage.client.workflow.start(type, {
+    taskQueue: 'holdfast',
+    workflowId: `${type}-${++count}`,
+    args: [{ source: 'orders', ...input }],
+  })
 const restore = (input: object) => start('restore', { recoveryPoint: 'latest', requestedBy: 'ana', ...input })
 const LIVE = { inPlace: true, confirm: FINGERPRINT }
-const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
+const outcomeOf = async (run: WorkflowHandle) =>
+  (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 const steps = () => stage.ran.filter((name) => !['acquireLock', 'isRunOpen', 'resolveSource'].includes(name))
 const fail = async () => {
   throw nonRetryableFailure('SPACE_SHORT', 'the disk is full')
@@ -33,7 +44,9 @@ test('a restore in place with a wrong confirmation suggests the command that pre
       repository: 'dr',
       safetyBackup: false,
     }
-    const { next, message } = await awaitFailureDetails((await restore({ ...LIVE, confirm: 'other', ...chosen })).result())
+    const { next, message } = await awaitFailureDetails(
+      (await restore({ ...LIVE, confirm: 'other', ...chosen })).result(),
+    )
     const command = `holdfast restore orders latest --in-place --part a.txt --part 'of ana' --into other/deep/ --mode replace --target sequence=12 --repository dr --no-safety-backup`
     expect(next).toBe(command)
     expect(message).toBe(`confirm is "other", the live target is ${FINGERPRINT}. Next: ${command}`)
@@ -54,8 +67,20 @@ test('a restore in place runs its checks, the safety backup, staging, the commit
       keptAs: 'shop_pre_restore',
       safetyBackup: POINT,
     })
-    const order = ['checkRestore', 'verifyPoint', 'dump', 'publish', 'stageRestore', 'commitRestore', 'dump', 'publish', 'writeAuditRecord']
-    expect(steps().filter((step, at, all) => order.includes(step) && (step !== 'writeAuditRecord' || at === all.length - 1))).toEqual(order)
+    const order = [
+      'checkRestore',
+      'verifyPoint',
+      'dump',
+      'publish',
+      'stageRestore',
+      'commitRestore',
+      'dump',
+      'publish',
+      'writeAuditRecord',
+    ]
+    expect(
+      steps().filter((step, at, all) => order.includes(step) && (step !== 'writeAuditRecord' || at === all.length - 1)),
+    ).toEqual(order)
     expect(stage.ran).not.toContain('rollBackRestore')
     expect(await outcomeOf(run)).toBe('success')
   })
@@ -63,12 +88,17 @@ test('a restore in place runs its checks, the safety backup, staging, the commit
 
 test('says that the old data is in the safety backup only if one was taken', async () => {
   const notes = ['the ACL users are in the safety backup of another server']
-  await stage.play(sourceFakes({ commitRestore: async () => ({ database: 'shop', overwritten: 'the old data', notes }) }), async () => {
-    expect(await (await restore(LIVE)).result()).toMatchObject({ notes: [...notes, 'the old data is only in the safety backup'] })
-    expect(await (await restore({ ...LIVE, safetyBackup: false })).result()).toMatchObject({
-      notes: [...notes, 'the old data is lost, because no safety backup was taken'],
-    })
-  })
+  await stage.play(
+    sourceFakes({ commitRestore: async () => ({ database: 'shop', overwritten: 'the old data', notes }) }),
+    async () => {
+      expect(await (await restore(LIVE)).result()).toMatchObject({
+        notes: [...notes, 'the old data is only in the safety backup'],
+      })
+      expect(await (await restore({ ...LIVE, safetyBackup: false })).result()).toMatchObject({
+        notes: [...notes, 'the old data is lost, because no safety backup was taken'],
+      })
+    },
+  )
 })
 
 test('restores nothing if the safety backup fails', async () => {
@@ -105,7 +135,9 @@ test('a point-in-time recovery discards its instance on failure, and keeps it on
     expect(await outcomeOf(run)).toBe('failed')
   })
   await stage.play(sourceFakes(), async () => {
-    expect(await (await start('pointInTimeRecovery', target)).result()).toMatchObject({ stoppedAt: { time: '2026-01-15T12:00:00Z' } })
+    expect(await (await start('pointInTimeRecovery', target)).result()).toMatchObject({
+      stoppedAt: { time: '2026-01-15T12:00:00Z' },
+    })
     expect(stage.ran).not.toContain('discardInstance')
   })
 })
@@ -140,10 +172,16 @@ test('an instance is discarded on the host that has it, even if that host answer
     const { taskQueue, workflowExecution } = Context.current().info
     if (taskQueue.endsWith('db1')) return { found: false }
     const run = stage.client.workflow.getHandle(workflowExecution?.workflowId ?? '')
-    await until(async () => (await run.describe()).raw.pendingActivities?.length === 1, { timeoutMs: 60_000, label: 'the other host' })
+    await until(async () => (await run.describe()).raw.pendingActivities?.length === 1, {
+      timeoutMs: 60_000,
+      label: 'the other host',
+    })
     return { found: true }
   }
-  await stage.play(sourceFakes({ listInstanceHosts: async () => ({ hosts: ['db1', 'db2'] }), findInstance }), async () => {
-    expect(await (await start('discardInstance', { instance: 'restore-1' })).result()).toMatchObject({ host: 'db2' })
-  })
+  await stage.play(
+    sourceFakes({ listInstanceHosts: async () => ({ hosts: ['db1', 'db2'] }), findInstance }),
+    async () => {
+      expect(await (await start('discardInstance', { instance: 'restore-1' })).result()).toMatchObject({ host: 'db2' })
+    },
+  )
 })

@@ -1,7 +1,13 @@
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
-import { createGate, awaitFailureDetails, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
+import {
+  createGate,
+  awaitFailureDetails,
+  POINT,
+  nonRetryableFailure,
+  sourceFakes,
+} from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -13,7 +19,8 @@ afterAll(async () => stage?.close())
 let count = 0
 const start = (type: string, input: object): Promise<WorkflowHandle> =>
   stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [input] })
-const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
+const outcomeOf = async (run: WorkflowHandle) =>
+  (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 const OLD = [
   { id: '20250101_120000_manual', reason: 'older than 30d' },
   { id: '20250102_120000_manual', reason: 'older than 30d' },
@@ -42,7 +49,9 @@ test('retention deletes exactly what its report lists', async () => {
 
 test('a dry run lists the expired recovery points and deletes nothing', async () => {
   await stage.play(sourceFakes({ planRetention }), async () => {
-    expect(await (await start('retention', { source: 'orders', dryRun: true })).result()).toMatchObject([{ delete: OLD }])
+    expect(await (await start('retention', { source: 'orders', dryRun: true })).result()).toMatchObject([
+      { delete: OLD },
+    ])
     expect(stage.ran).not.toContain('deletePoints')
   })
 })
@@ -116,7 +125,11 @@ test('does not prune the WAL of an expired recovery point that is held, locked o
     asked.push(request)
     return { segments: 0, bytes: 0 }
   }
-  for (const stayed of [{ held: [first] }, { locked: [first] }, { withDependents: [{ id: first, dependents: ['20250103-120000F'] }] }]) {
+  for (const stayed of [
+    { held: [first] },
+    { locked: [first] },
+    { withDependents: [{ id: first, dependents: ['20250103-120000F'] }] },
+  ]) {
     const deletePoints = async (report: object) => ({ ...report, ...stayed })
     await stage.play(sourceFakes({ planRetention: withWindow, deletePoints, expireArchive }), async () => {
       await (await start('retention', { source: 'orders' })).result()
@@ -136,7 +149,12 @@ test('a dry run reports how much WAL would be pruned, and writes no audit record
 })
 
 test('ends as degraded if WAL is kept because the archive is unhealthy, and succeeds if it is healthy', async () => {
-  const kept = (unhealthy: boolean) => async () => ({ segments: 0, bytes: 0, skipReason: 'why', ...(unhealthy && { unhealthy }) })
+  const kept = (unhealthy: boolean) => async () => ({
+    segments: 0,
+    bytes: 0,
+    skipReason: 'why',
+    ...(unhealthy && { unhealthy }),
+  })
   for (const [unhealthy, outcome] of [
     [true, 'degraded'],
     [false, 'success'],
@@ -200,7 +218,11 @@ test('prunes engine-shipped WAL after the recovery points, by the rule of each a
 test('plans and prunes replicated WAL in the replica repository', async () => {
   const asked: unknown[] = []
   const fakes = sourceFakes({
-    planRetention: async (request: { source: string }) => ({ ...(await withLogs(request)), delete: [], repository: 'dr' }),
+    planRetention: async (request: { source: string }) => ({
+      ...(await withLogs(request)),
+      delete: [],
+      repository: 'dr',
+    }),
     planWalPruning: async (request: { archive: string; keep: string; repository: string }) => {
       asked.push(request.repository)
       return planWalPruning(request)
@@ -236,7 +258,15 @@ test('a dry run plans WAL pruning as if the expired recovery points were deleted
 
 test('ends as degraded if engine-shipped WAL is locked or its archive is unhealthy', async () => {
   const locked = { planWalPruning, deleteWal: async () => ({ locked: '11-20.wal' }) }
-  const unwell = { planWalPruning: async (request: object) => ({ ...request, segments: 0, bytes: 0, skipReason: 'why', unhealthy: true }) }
+  const unwell = {
+    planWalPruning: async (request: object) => ({
+      ...request,
+      segments: 0,
+      bytes: 0,
+      skipReason: 'why',
+      unhealthy: true,
+    }),
+  }
   for (const fakes of [locked, unwell])
     await stage.play(sourceFakes({ planRetention: withLogs, ...fakes } as never), async () => {
       const run = await start('retention', { source: 'orders' })
@@ -255,7 +285,12 @@ test('deletes a recovery point only if the confirmation repeats its ID', async (
     })
     expect(stage.ran).toEqual(['writeAuditRecord'])
     expect(await outcomeOf(wrong)).toBe('aborted')
-    const right = await start('deleteRecoveryPoint', { source: 'orders', recoveryPoint: POINT, confirm: POINT, requestedBy: 'ana' })
+    const right = await start('deleteRecoveryPoint', {
+      source: 'orders',
+      recoveryPoint: POINT,
+      confirm: POINT,
+      requestedBy: 'ana',
+    })
     expect(await right.result()).toMatchObject({ delete: [{ id: POINT, reason: 'requested by ana' }] })
     expect(await outcomeOf(right)).toBe('success')
   })
@@ -270,7 +305,10 @@ test('a delete stays bound to the repository that was checked', async () => {
 
 test('refuses to delete a protected recovery point', async () => {
   const mayDelete = async () => {
-    throw nonRetryableFailure('POINT_PROTECTED', `${POINT}: it is the last recovery point of orders that is known to be good`)
+    throw nonRetryableFailure(
+      'POINT_PROTECTED',
+      `${POINT}: it is the last recovery point of orders that is known to be good`,
+    )
   }
   await stage.play(sourceFakes({ checkDeletable: mayDelete }), async () => {
     const run = await start('deleteRecoveryPoint', { source: 'orders', recoveryPoint: POINT, confirm: POINT })
@@ -300,7 +338,12 @@ test('during a restore, a delete fails with BUSY and a hold waits', async () => 
       object: 'points/orders',
       next: expect.stringContaining(restore.workflowId),
     })
-    const hold = await start('holdRecoveryPoint', { source: 'orders', recoveryPoint: POINT, requestedBy: 'ana', reason: 'legal case' })
+    const hold = await start('holdRecoveryPoint', {
+      source: 'orders',
+      recoveryPoint: POINT,
+      requestedBy: 'ana',
+      reason: 'legal case',
+    })
     gate.open()
     await restore.result()
     expect(await hold.result()).toEqual({ source: 'orders', recoveryPoint: POINT, held: true, outcome: 'success' })
@@ -313,17 +356,26 @@ test('a WAL switch is degraded if a pgBackRest repository may lack WAL', async (
     { repository: 'hot', copied: 0, problem: 'it does not answer' },
     { repository: 'dr', copied: 0 },
   ]
-  await stage.play(sourceFakes({ switchWal: async () => ({ segment: '000000010000000000000003', repositories }) }), async () => {
-    const run = await start('walSwitch', { source: 'orders' })
-    expect(await run.result()).toMatchObject({ warnings: [{ id: 'wal-missing', message: 'hot may lack WAL: it does not answer' }] })
-    expect(await outcomeOf(run)).toBe('degraded')
-  })
+  await stage.play(
+    sourceFakes({ switchWal: async () => ({ segment: '000000010000000000000003', repositories }) }),
+    async () => {
+      const run = await start('walSwitch', { source: 'orders' })
+      expect(await run.result()).toMatchObject({
+        warnings: [{ id: 'wal-missing', message: 'hot may lack WAL: it does not answer' }],
+      })
+      expect(await outcomeOf(run)).toBe('degraded')
+    },
+  )
 })
 
 test.each([
   ['walSwitch', { source: 'orders' }, 'switchWal'],
   ['discardInstance', { source: 'orders', instance: 'pitr-1' }, 'discardInstance'],
-  ['holdRecoveryPoint', { source: 'orders', recoveryPoint: POINT, requestedBy: 'ana', reason: 'legal case' }, 'holdPoint'],
+  [
+    'holdRecoveryPoint',
+    { source: 'orders', recoveryPoint: POINT, requestedBy: 'ana', reason: 'legal case' },
+    'holdPoint',
+  ],
 ])('a failed %s sets its outcome search attribute to failed', async (type, input, activity) => {
   const fail = async () => {
     throw nonRetryableFailure('NOT_FOUND', 'there is none')

@@ -23,8 +23,8 @@ notifications: { heartbeat: "https://a.example" }`,
 const DAY_SECONDS = 86_400
 
 /**
- * Moves all recent Protobuf timestamps in Temporal's state file 52 weeks back, because the clock of a Go program cannot be faked. The
- * seconds of a timestamp are the tag 0x08 and a varint of five bytes.
+ * Moves all recent Protobuf timestamps in Temporal's state file 52 weeks back, because the clock of a Go program cannot
+ * be faked. The seconds of a timestamp are the tag 0x08 and a varint of five bytes.
  */
 function ageState(file: string): void {
   const shift = (blob: Uint8Array) => {
@@ -61,7 +61,8 @@ it('replaces a frequent schedule that is a year behind', { timeout: 300_000 }, a
   const dbFile = join(dir, 'temporal.db')
   await withTemporal(dbFile, async (client) => {
     await reconcileSchedules(client, config, { dryRun: false })
-    const isListed = async () => (await Array.fromAsync(client.schedule.list())).filter(({ info }) => info.nextActionTimes[0]).length === 1
+    const isListed = async () =>
+      (await Array.fromAsync(client.schedule.list())).filter(({ info }) => info.nextActionTimes[0]).length === 1
     await until(isListed, { timeoutMs: 60_000, label: 'the listing of the schedule' })
     await client.schedule.getHandle('holdfast/incidents').describe()
   })
@@ -71,7 +72,9 @@ it('replaces a frequent schedule that is a year behind', { timeout: 300_000 }, a
     const incidents = client.schedule.getHandle('holdfast/incidents')
     // Wakes the schedule, as its overdue timer would.
     await incidents.unpause()
-    expect(await reconcileSchedules(client, config, { dryRun: false })).toMatchObject({ create: ['holdfast/incidents'] })
+    expect(await reconcileSchedules(client, config, { dryRun: false })).toMatchObject({
+      create: ['holdfast/incidents'],
+    })
     const { info } = await incidents.describe()
     expect(info.createdAt.getTime()).toBeGreaterThanOrEqual(stoppedAt)
   })

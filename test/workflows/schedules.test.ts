@@ -71,7 +71,10 @@ const ids = async (): Promise<string[]> => {
   return found.sort()
 }
 const listed = (wanted: string[]): Promise<true> =>
-  until(async () => JSON.stringify(await ids()) === JSON.stringify(wanted), { timeoutMs: 60_000, label: `the listing of ${wanted}` })
+  until(async () => JSON.stringify(await ids()) === JSON.stringify(wanted), {
+    timeoutMs: 60_000,
+    label: `the listing of ${wanted}`,
+  })
 
 describe('planSchedules', () => {
   it('plans existing workflow types with valid input', () => {
@@ -94,7 +97,13 @@ describe('planSchedules', () => {
       const text = `${base.replace(', check: false', check)}sources: { orders: { driver: files, root: /etc, repository: hot } }`
       return planSchedules(parseConfig(text, 'holdfast.yaml'))
     }
-    const planned = { id: 'holdfast/keys', workflowType: 'checkKeys', workflowId: 'checkKeys/keys', input: {}, summary: 'keys, weekly UTC' }
+    const planned = {
+      id: 'holdfast/keys',
+      workflowType: 'checkKeys',
+      workflowId: 'checkKeys/keys',
+      input: {},
+      summary: 'keys, weekly UTC',
+    }
     expect(keys('')).toMatchObject([{ ...planned, calendar: { comment: 'weekly' } }])
     expect(keys(', check: "daily 05:00"')).toMatchObject([{ ...planned, summary: 'keys, daily 05:00 UTC' }])
     expect(keys(', check: false')).toEqual([])
@@ -107,7 +116,12 @@ describe('planSchedules', () => {
       const text = `${base}sources: { orders: { driver: files, root: /etc, repository: hot${source} } }\nnotifications: ${more}`
       return planSchedules(parseConfig(text, 'holdfast.yaml'))
     }
-    const planned = { id: 'holdfast/incidents', workflowType: 'notify', input: { repeatFor: '30m' }, calendar: { comment: 'every 1m' } }
+    const planned = {
+      id: 'holdfast/incidents',
+      workflowType: 'notify',
+      input: { repeatFor: '30m' },
+      calendar: { comment: 'every 1m' },
+    }
     expect(notifying('{ channels: { chat: { type: slack, url: "https://a.example" } } }')).toMatchObject([planned])
     expect(notifying('{ heartbeat: "https://a.example" }')).toMatchObject([planned])
     expect(notifying('{}', ', ping: "https://a.example"')).toMatchObject([planned])
@@ -116,13 +130,16 @@ describe('planSchedules', () => {
 
   it('plans valid workflow input for every kind of schedule', () => {
     const all = ['full', 'incremental', 'differential', 'walSwitch', 'retention', 'verify']
-    const planned = planSchedules(config(`schedules: { ${all.map((name) => `${name}: { calendar: hourly }`).join(', ')} }`))
+    const planned = planSchedules(
+      config(`schedules: { ${all.map((name) => `${name}: { calendar: hourly }`).join(', ')} }`),
+    )
     expect(planned).toHaveLength(all.length)
     for (const { workflowType, input } of planned) WORKFLOWS[workflowType].schema.parse(input)
   })
 })
 
-// Temporal answers a describe call only after the schedule's own workflow has processed it. On a busy machine this takes many seconds.
+// Temporal answers a describe call only after the schedule's own workflow has processed it. On a busy machine this
+// takes many seconds.
 describe('reconcileSchedules', { timeout: 300_000 }, () => {
   afterEach(async () => {
     for (const id of await ids())
@@ -146,7 +163,10 @@ describe('reconcileSchedules', { timeout: 300_000 }, () => {
 
   it('creates the schedules as configured, and is idempotent', async () => {
     const wanted = planSchedules(everything).map(({ id }) => id)
-    expect(await reconcileSchedules(client, everything, { dryRun: false })).toMatchObject({ create: wanted, unchanged: [] })
+    expect(await reconcileSchedules(client, everything, { dryRun: false })).toMatchObject({
+      create: wanted,
+      unchanged: [],
+    })
     expect(await reconcileSchedules(client, everything, { dryRun: false })).toEqual({
       create: [],
       update: [],
@@ -185,7 +205,8 @@ describe('reconcileSchedules', { timeout: 300_000 }, () => {
   })
 
   it('runs exactly once per day or week across daylight saving time changes', async () => {
-    // Gaza's changes in 2037 follow no yearly rule. Use only zones on which the time zone data of Node and of Temporal agree.
+    // Gaza's changes in 2037 follow no yearly rule. Use only zones on which the time zone data of Node and of Temporal
+    // agree.
     for (const timezone of ['Europe/Berlin', 'America/New_York', 'Asia/Gaza']) {
       const schedules = `{ full: { calendar: "Sun 02:00", timezone: ${timezone} }, incremental: { calendar: "daily 02:30", timezone: ${timezone} } }`
       await reconcileSchedules(client, config(`schedules: ${schedules}`), { dryRun: false })
@@ -208,12 +229,18 @@ describe('reconcileSchedules', { timeout: 300_000 }, () => {
   })
 
   it('updates a changed schedule and keeps it paused', async () => {
-    await reconcileSchedules(client, config('schedules: { full: { calendar: "Sun 02:00" }, retention: { calendar: hourly } }'), {
-      dryRun: false,
-    })
+    await reconcileSchedules(
+      client,
+      config('schedules: { full: { calendar: "Sun 02:00" }, retention: { calendar: hourly } }'),
+      {
+        dryRun: false,
+      },
+    )
     await client.schedule.getHandle('holdfast/orders/full').pause('the disk is being replaced')
     const later = config('schedules: { full: { calendar: "Sat 23:30" }, retention: { calendar: hourly } }')
-    expect(await reconcileSchedules(client, later, { dryRun: true })).toMatchObject({ update: ['holdfast/orders/full'] })
+    expect(await reconcileSchedules(client, later, { dryRun: true })).toMatchObject({
+      update: ['holdfast/orders/full'],
+    })
     expect(await reconcileSchedules(client, later, { dryRun: false })).toEqual({
       create: [],
       update: ['holdfast/orders/full'],
@@ -230,15 +257,30 @@ describe('reconcileSchedules', { timeout: 300_000 }, () => {
   })
 
   it('deletes only its own schedules that are no longer configured', async () => {
-    await reconcileSchedules(client, config('schedules: { full: { calendar: "Sun 02:00" }, retention: { calendar: hourly } }'), {
-      dryRun: false,
-    })
+    await reconcileSchedules(
+      client,
+      config('schedules: { full: { calendar: "Sun 02:00" }, retention: { calendar: hourly } }'),
+      {
+        dryRun: false,
+      },
+    )
     const action = { type: 'startWorkflow', workflowType: 'other', taskQueue: 'other', workflowId: 'other' } as const
-    await client.schedule.create({ scheduleId: 'of-somebody-else', spec: {}, action: { ...action, taskQueue: 'holdfast' } })
+    await client.schedule.create({
+      scheduleId: 'of-somebody-else',
+      spec: {},
+      action: { ...action, taskQueue: 'holdfast' },
+    })
     await client.schedule.create({ scheduleId: 'holdfast/of/another-installation', spec: {}, action })
-    await listed(['holdfast/of/another-installation', 'holdfast/orders/full', 'holdfast/orders/retention', 'of-somebody-else'])
+    await listed([
+      'holdfast/of/another-installation',
+      'holdfast/orders/full',
+      'holdfast/orders/retention',
+      'of-somebody-else',
+    ])
     const less = config('schedules: { full: { calendar: "Sun 02:00" } }')
-    expect(await reconcileSchedules(client, less, { dryRun: true })).toMatchObject({ delete: ['holdfast/orders/retention'] })
+    expect(await reconcileSchedules(client, less, { dryRun: true })).toMatchObject({
+      delete: ['holdfast/orders/retention'],
+    })
     expect(await reconcileSchedules(client, less, { dryRun: false })).toEqual({
       create: [],
       update: [],
@@ -265,7 +307,9 @@ describe('reconcileSchedules', { timeout: 300_000 }, () => {
     await expect(reconcileSchedules(client, first, { dryRun: true })).rejects.toMatchObject(refusal)
     // An installation stays the same while it replaces its keys one by one.
     for (const keys of [['a', 'b'], ['b']])
-      expect(await reconcileSchedules(client, withKeys(...keys), { dryRun: false })).toMatchObject({ unchanged: ['holdfast/orders/full'] })
+      expect(await reconcileSchedules(client, withKeys(...keys), { dryRun: false })).toMatchObject({
+        unchanged: ['holdfast/orders/full'],
+      })
   })
 
   it('lets several processes create the same schedule at once', async () => {
@@ -286,14 +330,19 @@ describe('reconcileSchedules', { timeout: 300_000 }, () => {
     // This schedule is configured, but `holdfast apply` has not created it yet.
     expect(full).toMatchObject({ schedule: 'orders/full', missedAt: expect.any(String) })
     expect(retention).toEqual({ schedule: 'orders/retention', sources: ['orders'], isPaused: true })
-    expect((await look(Date.now() + 3 * 3_600_000))[1]).toMatchObject({ schedule: 'orders/retention', missedAt: expect.any(String) })
+    expect((await look(Date.now() + 3 * 3_600_000))[1]).toMatchObject({
+      schedule: 'orders/retention',
+      missedAt: expect.any(String),
+    })
   })
 
   it('creates a schedule that starts the workflow on its task queue when triggered', async () => {
     await reconcileSchedules(client, config('schedules: { full: { calendar: "Sun 02:00" } }'), { dryRun: false })
     await client.schedule.getHandle('holdfast/orders/full').trigger()
     const workflowId = await until(
-      async () => (await client.schedule.getHandle('holdfast/orders/full').describe()).info.recentActions[0]?.action.workflow.workflowId,
+      async () =>
+        (await client.schedule.getHandle('holdfast/orders/full').describe()).info.recentActions[0]?.action.workflow
+          .workflowId,
       { timeoutMs: 60_000, label: 'the run' },
     )
     expect(workflowId).toMatch(/^backup\/orders\/full-\d{4}-/)
@@ -327,7 +376,10 @@ describe('search attributes', () => {
     const other = await startTemporal({ searchAttributes: { [SEARCH_ATTRIBUTES.source.name]: 'Int' } })
     const second = await connectClient(other)
     try {
-      await expect(registerSearchAttributes(second)).rejects.toMatchObject({ code: 'NOT_READY', object: SEARCH_ATTRIBUTES.source.name })
+      await expect(registerSearchAttributes(second)).rejects.toMatchObject({
+        code: 'NOT_READY',
+        object: SEARCH_ATTRIBUTES.source.name,
+      })
     } finally {
       await second.connection.close()
       await other.stop()
@@ -346,7 +398,10 @@ describe('connectClient', () => {
   it('rejects a missing TEMPORAL_CONFIG_FILE, which the SDK would ignore', async () => {
     process.env.TEMPORAL_CONFIG_FILE = '/nowhere/temporal.toml'
     try {
-      await expect(connectClient(server)).rejects.toMatchObject({ code: 'CONFIG_INVALID', object: '/nowhere/temporal.toml' })
+      await expect(connectClient(server)).rejects.toMatchObject({
+        code: 'CONFIG_INVALID',
+        object: '/nowhere/temporal.toml',
+      })
     } finally {
       delete process.env.TEMPORAL_CONFIG_FILE
     }
@@ -370,13 +425,18 @@ describe('connectClient', () => {
 })
 
 it('ends the check for incidents that a deleted schedule has left running, when it creates that schedule again', async () => {
-  const notifying = config('', 'notifications: { channels: { chat: { type: webhook, url: "https://example.com/hook" } } }')
+  const notifying = config(
+    '',
+    'notifications: { channels: { chat: { type: webhook, url: "https://example.com/hook" } } }',
+  )
   await registerSearchAttributes(client)
   await reconcileSchedules(client, notifying, { dryRun: false })
   const schedule = client.schedule.getHandle(NOTIFY_SCHEDULE_ID)
   await schedule.trigger()
   const findRun = async () =>
-    (await Array.fromAsync(client.workflow.list({ query: "WorkflowType = 'notify' AND ExecutionStatus = 'Running'" })))[0]
+    (
+      await Array.fromAsync(client.workflow.list({ query: "WorkflowType = 'notify' AND ExecutionStatus = 'Running'" }))
+    )[0]
   const { workflowId } = await until(findRun, { timeoutMs: 60_000, label: 'a check for incidents' })
   await schedule.delete()
 

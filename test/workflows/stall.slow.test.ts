@@ -63,7 +63,11 @@ beforeAll(async () => {
       slow: sample('postgres-logical', { connection: cluster.connection('slow') }),
       cache: sample('redis', { url: `redis://127.0.0.1:${toRedis.port}` }),
       remote: sample('postgres-logical', { connection: cluster.connection('shop'), repository: 'far' }, keys),
-      patient: sample('postgres-logical', { connection: cluster.connection('shop'), repository: 'far', stallTimeout: '15m' }, keys),
+      patient: sample(
+        'postgres-logical',
+        { connection: cluster.connection('shop'), repository: 'far', stallTimeout: '15m' },
+        keys,
+      ),
     },
     { repositories: { far } },
   )

@@ -1,4 +1,6 @@
-/** Tests moving recovery points to archive storage classes and retrieving them, with real activities on an S3 stand-in. */
+/**
+ * Tests moving recovery points to archive storage classes and retrieving them, with real activities on an S3 stand-in.
+ */
 import { ListObjectVersionsCommand, PutObjectCommand } from '@aws-sdk/client-s3'
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
@@ -22,7 +24,11 @@ afterAll(async () => stage?.close())
 
 let count = 0
 const start = (type: string, input: object = {}): Promise<WorkflowHandle> =>
-  stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: `${type}-${++count}`, args: [{ source: 'orders', ...input }] })
+  stage.client.workflow.start(type, {
+    taskQueue: 'holdfast',
+    workflowId: `${type}-${++count}`,
+    args: [{ source: 'orders', ...input }],
+  })
 const run = async (type: string, input?: object) => (await start(type, input)).result()
 
 /** Returns a recovery point ID from `days` days ago. */
@@ -100,7 +106,9 @@ describe('storage classes', () => {
         const { typedSearchAttributes } = await retention.describe()
         expect(typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)).toBe('degraded')
         expect(await orders.classes(old)).toEqual([undefined, 'GLACIER'])
-        const { Versions = [] } = await s3.client.send(new ListObjectVersionsCommand({ Bucket: orders.bucket, Prefix: Key }))
+        const { Versions = [] } = await s3.client.send(
+          new ListObjectVersionsCommand({ Bucket: orders.bucket, Prefix: Key }),
+        )
         expect(Versions.map(({ StorageClass }) => StorageClass)).toEqual(['STANDARD', 'STANDARD'])
       })
     })
@@ -114,11 +122,18 @@ describe('storage classes', () => {
       await stage.play(orders.fakes, async () => {
         await orders.archive(old)
         const refused = await awaitFailureDetails(run('verifyRestore', { recoveryPoint: old }))
-        expect(refused).toMatchObject({ code: 'POINT_ARCHIVED', object: old, next: expect.stringContaining('--retrieve') })
+        expect(refused).toMatchObject({
+          code: 'POINT_ARCHIVED',
+          object: old,
+          next: expect.stringContaining('--retrieve'),
+        })
         expect(stage.ran).not.toContain('verifyPoint')
         expect(await run('verifyRestore', { recoveryPoint: old, depth: 'list' })).toMatchObject({ id: old, ok: true })
         for (let tries = 0; tries < 4; tries++)
-          expect(await run('verifyRestore', { recoveryPoint: 'random', depth: 'read' })).toMatchObject({ id: young, ok: true })
+          expect(await run('verifyRestore', { recoveryPoint: 'random', depth: 'read' })).toMatchObject({
+            id: young,
+            ok: true,
+          })
         expect((await orders.catalog.listPoints('orders')).every(({ verification }) => verification?.ok)).toBe(true)
       })
     })
@@ -155,8 +170,11 @@ describe('storage classes', () => {
       await stage.play(orders.fakes, async () => {
         await orders.archive(old)
         s3.hold()
-        const recovery = await start('pointInTimeRecovery', { target: { time: new Date(Date.now() - 50 * 86_400_000).toISOString() } })
-        const waits = async () => (await recovery.query(viewQuery)).steps.find(({ name }) => name === 'retrieve')?.detail
+        const recovery = await start('pointInTimeRecovery', {
+          target: { time: new Date(Date.now() - 50 * 86_400_000).toISOString() },
+        })
+        const waits = async () =>
+          (await recovery.query(viewQuery)).steps.find(({ name }) => name === 'retrieve')?.detail
         await until(async () => (await waits()) !== undefined, {
           label: 'the run to wait for the retrieve',
           timeoutMs: 120_000,
@@ -201,13 +219,19 @@ describe('storage classes', () => {
           timeoutMs: 120_000,
           everyMs: 500,
         })
-        expect(await waits()).toContain(`${ids[1]}: 0 of 2 objects are retrieved from GLACIER (Standard), and 1 more recovery points`)
+        expect(await waits()).toContain(
+          `${ids[1]}: 0 of 2 objects are retrieved from GLACIER (Standard), and 1 more recovery points`,
+        )
         expect(await there()).toEqual([ids[2], newest])
         // The waiting run does not block other replication runs.
         expect(await run('replicate')).toMatchObject({ outcome: 'success' })
         s3.release()
         const report = await copy.result()
-        expect(report).toMatchObject({ outcome: 'success', replicas: [{ to: 'dr', verified: 3, skipped: [] }], warnings: [] })
+        expect(report).toMatchObject({
+          outcome: 'success',
+          replicas: [{ to: 'dr', verified: 3, skipped: [] }],
+          warnings: [],
+        })
         expect(report.replicas[0].replicated).toEqual([newest, ids[1], ids[0]])
         expect(await there()).toEqual([...ids, newest])
       })
@@ -232,7 +256,9 @@ describe('storage classes', () => {
           everyMs: 500,
         })
         // The run waits for two recovery points: `dr` is missing both, and `offsite` is missing one.
-        expect(await waits()).toMatch(/0 of 2 objects are retrieved from GLACIER \(Standard\), and 1 more recovery points;/)
+        expect(await waits()).toMatch(
+          /0 of 2 objects are retrieved from GLACIER \(Standard\), and 1 more recovery points;/,
+        )
         expect([await orders.idsIn('dr'), await orders.idsIn('offsite')]).toEqual([
           [young, newest],
           [first, young, newest],
@@ -247,7 +273,8 @@ describe('storage classes', () => {
           ],
           warnings: [],
         })
-        for (const repository of ['dr', 'offsite'] as const) expect(await orders.idsIn(repository)).toEqual([first, second, young, newest])
+        for (const repository of ['dr', 'offsite'] as const)
+          expect(await orders.idsIn(repository)).toEqual([first, second, young, newest])
       })
     })
 
@@ -258,7 +285,10 @@ describe('storage classes', () => {
       const copied = (to: string, ids: string[]) => ({ to, replicated: ids, verified: ids.length, skipped: [] })
       await stage.play(orders.fakes, async () => {
         // The replicas are verified in `icy`, then moved by the transition rules of `icy`.
-        expect(await run('replicate', { to: 'icy' })).toMatchObject({ outcome: 'success', replicas: [copied('icy', [young, old])] })
+        expect(await run('replicate', { to: 'icy' })).toMatchObject({
+          outcome: 'success',
+          replicas: [copied('icy', [young, old])],
+        })
         expect(await orders.classesIn('icy', old)).toEqual(['GLACIER', 'GLACIER'])
         expect(await orders.classes(old)).toEqual([undefined, undefined])
         for (const [retrieve, brought] of [
@@ -313,7 +343,9 @@ describe('storage classes', () => {
         expect(report).toMatchObject({
           outcome: 'degraded',
           replicas: [{ replicated: [young] }],
-          warnings: [{ id: 'not-replicated', object: 'dr', message: expect.stringContaining('nobody here may retrieve') }],
+          warnings: [
+            { id: 'not-replicated', object: 'dr', message: expect.stringContaining('nobody here may retrieve') },
+          ],
         })
       })
     })

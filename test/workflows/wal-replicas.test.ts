@@ -17,7 +17,8 @@ const start = (input: object = {}): Promise<WorkflowHandle> =>
     workflowId: `replicate-${++count}`,
     args: [{ source: 'orders', ...input }],
   })
-const outcomeOf = async (run: WorkflowHandle) => (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
+const outcomeOf = async (run: WorkflowHandle) =>
+  (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 const listReplicaTargets = async () => ({ targets: [{ to: 'dr', verify: 'read', wal: true }] })
 
 test('replicates the WAL after the recovery points, to the same repository', async () => {
@@ -31,13 +32,13 @@ test('replicates the WAL after the recovery points, to the same repository', asy
   }
   await stage.play(sourceFakes({ listReplicaTargets, replicateWalArchives }), async () => {
     const run = await start()
-    expect(await run.result()).toMatchObject({ replicas: [{ to: 'dr', walArchives: [{ archive: 'pages-2', segments: 4, bytes: 64 }] }] })
+    expect(await run.result()).toMatchObject({
+      replicas: [{ to: 'dr', walArchives: [{ archive: 'pages-2', segments: 4, bytes: 64 }] }],
+    })
     expect(asked).toEqual([{ source: 'orders', to: 'dr' }])
-    expect(stage.ran.filter((name) => /^(listReplicaTargets|replicatePoint|replicateWalArchives)$/.test(name))).toEqual([
-      'listReplicaTargets',
-      'replicatePoint',
-      'replicateWalArchives',
-    ])
+    expect(stage.ran.filter((name) => /^(listReplicaTargets|replicatePoint|replicateWalArchives)$/.test(name))).toEqual(
+      ['listReplicaTargets', 'replicatePoint', 'replicateWalArchives'],
+    )
     expect(await outcomeOf(run)).toBe('success')
   })
 })

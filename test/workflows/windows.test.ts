@@ -45,7 +45,10 @@ test('a scheduled backup waits for its window to open before it acquires the loc
 
 test('a scheduled backup is stopped and discarded with WINDOW_CLOSED when its window closes', async () => {
   const gate = createGate()
-  const fakes = sourceFakes({ checkBackupWindow: async () => ({ closesAt: soon(4_000) }), dump: gate.wait(sourceFakes()['dump'] as never) })
+  const fakes = sourceFakes({
+    checkBackupWindow: async () => ({ closesAt: soon(4_000) }),
+    dump: gate.wait(sourceFakes()['dump'] as never),
+  })
   await stage.play(fakes, async () => {
     const run = await startScheduledBackup()
     expect(await awaitFailureDetails(run.result())).toMatchObject({ code: 'WINDOW_CLOSED', object: 'orders' })

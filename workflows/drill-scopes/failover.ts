@@ -17,8 +17,9 @@ import { withLocks } from '../lib/with-locks.ts'
 const CANCELLATION = 'the cancellation of the drill'
 
 /**
- * Runs the workflows `failover` and `failback` as children, each with its own approval. A cancellation shortens the stay, but does not
- * prevent the failback. After a real failover has preempted the drill, the drill changes nothing more.
+ * Runs the workflows `failover` and `failback` as children, each with its own approval. A cancellation shortens the
+ * stay, but does not prevent the failback. After a real failover has preempted the drill, the drill changes nothing
+ * more.
  *
  * @param request - With `isUnattended`, the failover needs an approval even if the group requires none.
  * @throws NOT_READY if a readiness check fails, or if the group is not at its configured primary site.
@@ -39,7 +40,12 @@ export async function runFailoverDrill(
   }
   const input = { group, requestedBy, reason, scenario }
   try {
-    const failover = await runSwitch(run, 'failover', { ...input, mode: 'planned' }, { minApprovals: isUnattended ? 1 : 0 })
+    const failover = await runSwitch(
+      run,
+      'failover',
+      { ...input, mode: 'planned' },
+      { minApprovals: isUnattended ? 1 : 0 },
+    )
     recordSwitch(findings, 'failover', failover, failover.guaranteesLost)
     findings.summary = `Failed ${group} over from ${primary} to ${standby}, but not back.`
     const hasStayed = await stayAtOtherSite(run, group, stay)
@@ -53,30 +59,50 @@ export async function runFailoverDrill(
     const detail = `The drill left ${group} to the ${findings.interruptedBy}. When that has ended, run: holdfast standby check ${group}`
     return { ...findings, cleanup: { ok: false, detail } }
   }
-  return { ...findings, cleanup: await CancellationScope.nonCancellable(() => checkReturn(group, sites, primary, standby)) }
+  return {
+    ...findings,
+    cleanup: await CancellationScope.nonCancellable(() => checkReturn(group, sites, primary, standby)),
+  }
 }
 
 /** Returns the name of the standby site. */
 async function requireReadyGroup(group: string, primary: string): Promise<string> {
   const { ready, checks, from, to } = await runChild('evaluateReadiness', 'readiness', { group })
   const refuse = (problem: string, next: string) =>
-    workflowFailure('NOT_READY', `Cannot start a failover drill of ${group}: ${problem}. Nothing was changed`, { object: group, next })
-  if (from !== primary) throw refuse(`${from} is the primary instead of ${primary}`, `holdfast failback ${group} --reason <text>`)
+    workflowFailure('NOT_READY', `Cannot start a failover drill of ${group}: ${problem}. Nothing was changed`, {
+      object: group,
+      next,
+    })
+  if (from !== primary)
+    throw refuse(`${from} is the primary instead of ${primary}`, `holdfast failback ${group} --reason <text>`)
   if (ready) return to
   const failed = checks.filter(({ ok }) => !ok).map(({ name, detail }) => `${name}: ${detail}`)
   throw refuse(failed.join('; '), `fix the reported problem, then check again: holdfast standby check ${group}`)
 }
 
-/** Runs a switch to its end. A cancellation stops a failover as a preemption does, which means only before its point of no return. */
-function runSwitch<T extends 'failover' | 'failback'>(run: Run, type: T, input: WorkflowInput<T> & { group: string }, drill: DrillRules) {
+/**
+ * Runs a switch to its end. A cancellation stops a failover as a preemption does, which means only before its point of
+ * no return.
+ */
+function runSwitch<T extends 'failover' | 'failback'>(
+  run: Run,
+  type: T,
+  input: WorkflowInput<T> & { group: string },
+  drill: DrillRules,
+) {
   const { cancelRequested } = CancellationScope.current()
   run.phase(type)
   const execute = async () => {
     // Terminating the drill must not terminate a switch halfway.
     const child = await startChildRun(type, type, input, { memo: { drill }, parentClosePolicy: 'ABANDON' })
     const id = child.workflowId
-    run.setStep(type, 'running', `to watch it: holdfast run follow ${id}; to approve it: holdfast run approve ${id} --reason <text>`)
-    const stop = () => child.signal(preemptSignal, { resource: `group/${input.group}`, by: CANCELLATION }).catch(() => undefined)
+    run.setStep(
+      type,
+      'running',
+      `to watch it: holdfast run follow ${id}; to approve it: holdfast run approve ${id} --reason <text>`,
+    )
+    const stop = () =>
+      child.signal(preemptSignal, { resource: `group/${input.group}`, by: CANCELLATION }).catch(() => undefined)
     let hasEnded = false
     cancelRequested.catch(() => (type === 'failover' && !hasEnded ? CancellationScope.nonCancellable(stop) : undefined))
     return child.result().finally(() => {
@@ -87,8 +113,8 @@ function runSwitch<T extends 'failover' | 'failback'>(run: Run, type: T, input: 
 }
 
 /**
- * Waits while the other site serves. Holds the lock of the group, so that the drill learns of any real failover or failback. Returns false
- * if a cancellation ended the stay early.
+ * Waits while the other site serves. Holds the lock of the group, so that the drill learns of any real failover or
+ * failback. Returns false if a cancellation ended the stay early.
  *
  * @throws PREEMPTED or BUSY if another run has taken the group.
  */
@@ -109,9 +135,19 @@ function recordSwitch(findings: DrillFindings, name: string, report: SwitchRepor
   const { from, to, fenceVerified, loss, firstWrite, measurement } = report
   const hasWritten = firstWrite.at !== ''
   const checks: CheckOutcome[] = [
-    { name: `${from} is fenced`, ok: fenceVerified, expected: 'verified', found: fenceVerified ? 'verified' : 'not verified' },
+    {
+      name: `${from} is fenced`,
+      ok: fenceVerified,
+      expected: 'verified',
+      found: fenceVerified ? 'verified' : 'not verified',
+    },
     { name: 'no write is lost', ok: loss.isZero, expected: 'no loss', found: loss.text },
-    { name: `${to} accepts writes`, ok: hasWritten, expected: 'a test write', found: hasWritten ? 'a test write' : 'no test write' },
+    {
+      name: `${to} accepts writes`,
+      ok: hasWritten,
+      expected: 'a test write',
+      found: hasWritten ? 'a test write' : 'no test write',
+    },
     ...firstWrite.checks.map(({ name, ok, detail }) => ({ name, ok, expected: 'success', found: detail })),
     ...guaranteesLost.map((found) => ({ name: 'no step is skipped', ok: false, expected: 'all steps', found })),
   ]
@@ -122,9 +158,11 @@ function recordSwitch(findings: DrillFindings, name: string, report: SwitchRepor
 function recordFailure(run: Run, findings: DrillFindings, error: unknown): void {
   const { code, message, details } = rootFailure(error)
   const { phase } = run.view
-  if (code === 'PREEMPTED' && (phase === 'failover' || phase === 'stay' || phase === 'failback')) run.setStep(phase, 'stopped')
+  if (code === 'PREEMPTED' && (phase === 'failover' || phase === 'stay' || phase === 'failback'))
+    run.setStep(phase, 'stopped')
   if (code === 'PREEMPTED' && details.object === CANCELLATION) return
-  if (code === 'PREEMPTED' || code === 'BUSY') findings.interruptedBy = (details as { holder?: string }).holder ?? String(details.object)
+  if (code === 'PREEMPTED' || code === 'BUSY')
+    findings.interruptedBy = (details as { holder?: string }).holder ?? String(details.object)
   else if (phase === 'failover' && ['REJECTED', 'ABORTED'].includes(code)) findings.cancelledBy = String(details.object)
   else findings.checks.push({ name: `the ${phase} completes`, ok: false, expected: 'no error', found: message })
 }
@@ -133,7 +171,10 @@ function recordFailure(run: Run, findings: DrillFindings, error: unknown): void 
 async function checkReturn(group: string, sites: Record<string, string | string[]>, primary: string, standby: string) {
   const facts = await probeAllSites(group, sites)
   if (facts[standby]?.role === 'primary')
-    return { ok: false, detail: `${standby} is still the primary of ${group}. To return: holdfast failback ${group} --reason <text>` }
+    return {
+      ok: false,
+      detail: `${standby} is still the primary of ${group}. To return: holdfast failback ${group} --reason <text>`,
+    }
   if (facts[primary]?.role === 'primary' && facts[standby]?.role === 'standby')
     return { ok: true, detail: `${primary} is the primary of ${group}, and ${standby} is its standby.` }
   const found = `${primary} is ${facts[primary]?.role}, and ${standby} is ${facts[standby]?.role}`

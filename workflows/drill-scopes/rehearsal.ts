@@ -1,4 +1,7 @@
-/** The drill scope `rehearsal`: clones a failover group from its backup, and runs the real failover and failback on the clone. */
+/**
+ * The drill scope `rehearsal`: clones a failover group from its backup, and runs the real failover and failback on the
+ * clone.
+ */
 import { CancellationScope, executeChild, workflowInfo } from '@temporalio/workflow'
 import type { RehearsalActivities } from '../../activities/rehearsal/clone-group.ts'
 import type { ScratchGroupRef, SwitchObservation } from '../../activities/rehearsal/scratch-steps.ts'
@@ -27,7 +30,8 @@ interface Rehearsal {
 }
 
 /**
- * Rehearses the crash of the primary, the failover and the failback under a writer, on scratch servers. Always removes these servers.
+ * Rehearses the crash of the primary, the failover and the failback under a writer, on scratch servers. Always removes
+ * these servers.
  *
  * @throws NOT_FOUND, SPACE_SHORT, TOOL_MISSING or the errors of `planRehearsal`, before anything is created.
  */
@@ -55,7 +59,8 @@ export async function runRehearsalDrill(
   const requested = { host, source, instance: `rehearsal-${workflowInfo().runId.slice(-12)}` }
   const rehearse = async () => {
     run.phase('restore')
-    const clone = () => worker.cloneGroup({ ...point, group, settings, instance: requested.instance, replaysWal: hasOutage }, id)
+    const clone = () =>
+      worker.cloneGroup({ ...point, group, settings, instance: requested.instance, replaysWal: hasOutage }, id)
     const { instance } = await run.step('clone', clone, { detail: id, describe: () => `from ${id}, on ${host}` })
     await switchUnderWriter({ run, plan, request, findings }, { ...requested, instance })
   }
@@ -66,7 +71,12 @@ export async function runRehearsalDrill(
     const step = last ? getStepTitle(last) : 'unknown'
     findings.summary = `The rehearsal on ${subject} ended early, at the step "${step}".`
     if (!run.isCancelled && findings.interruptedBy === undefined)
-      findings.checks.push({ name: `${step} completes`, ok: false, expected: 'no error', found: rootFailure(error).message })
+      findings.checks.push({
+        name: `${step} completes`,
+        ok: false,
+        expected: 'no error',
+        found: rootFailure(error).message,
+      })
   }
   return { ...findings, cleanup: await CancellationScope.nonCancellable(() => removeScratchGroup(run, requested)) }
 }
@@ -74,12 +84,17 @@ export async function runRehearsalDrill(
 /** Checks the group's own steps against production, as the readiness check does. A rehearsal never runs them. */
 async function precheckOwnSteps({ direction, steps }: RehearsalPlan): Promise<CheckOutcome[]> {
   const results = await Promise.all(steps.map((step) => precheckStep(direction, step, 'planned')))
-  return results.map(({ name, ok, detail }) => ({ name: `precheck of the ${name}`, ok, expected: 'ready to run', found: detail }))
+  return results.map(({ name, ok, detail }) => ({
+    name: `precheck of the ${name}`,
+    ok,
+    expected: 'ready to run',
+    found: detail,
+  }))
 }
 
 /**
- * Cancels `body` if a real failover of the group starts, which may need the disk of the scratch host. A rehearsal holds no lock of the
- * group, so it has to watch for the failover.
+ * Cancels `body` if a real failover of the group starts, which may need the disk of the scratch host. A rehearsal holds
+ * no lock of the group, so it has to watch for the failover.
  */
 async function yieldToRealFailover(group: string, findings: DrillFindings, body: () => Promise<void>): Promise<void> {
   const scope = new CancellationScope()
@@ -116,12 +131,17 @@ async function crashAndFailOver(rehearsal: Rehearsal, scratch: ScratchGroupRef):
   const { primary, standby, acceptLoss } = plan
   const group = scratch.instance
   run.phase('recover')
-  // A synchronous group must show that nothing is lost. As in production, a readiness check records the evidence for that.
+  // A synchronous group must show that nothing is lost. As in production, a readiness check records the evidence for
+  // that.
   if (!acceptLoss) await run.step('readiness', () => runOnScratchGroup(scratch, 'evaluateReadiness', { group }))
   const { at } = await run.step(['crash', primary], () => scratchWorker(scratch).crash({ group, site: primary }))
   const failover = { ...request, group, mode: 'unplanned', failedAt: new Date(at).toISOString(), acceptLoss } as const
-  const report = await run.step('failover', () => runOnScratchGroup(scratch, 'failover', failover), { describe: describePhases })
-  const seen = await run.step('checkFailover', () => scratchWorker(scratch).observeSwitch({ group, site: standby, since: 0 }))
+  const report = await run.step('failover', () => runOnScratchGroup(scratch, 'failover', failover), {
+    describe: describePhases,
+  })
+  const seen = await run.step('checkFailover', () =>
+    scratchWorker(scratch).observeSwitch({ group, site: standby, since: 0 }),
+  )
   recordSwitch(rehearsal, 'failover', report, seen)
   if (!acceptLoss) findings.checks.push(checkNoLoss('failover', seen))
   return seen
@@ -132,7 +152,9 @@ async function failBack(rehearsal: Rehearsal, scratch: ScratchGroupRef, afterCra
   const group = scratch.instance
   const report = await run.step('failback', () => runOnScratchGroup(scratch, 'failback', { ...request, group }), {
     describe: (result) =>
-      [`${result.method} of ${plan.primary}, then ${describePhases(result.switch)}`, result.methodReason].filter(Boolean).join('. '),
+      [`${result.method} of ${plan.primary}, then ${describePhases(result.switch)}`, result.methodReason]
+        .filter(Boolean)
+        .join('. '),
   })
   const observe = () => scratchWorker(scratch).observeSwitch({ group, site: plan.primary, since: afterCrash.resumedAt })
   const seen = await run.step('checkFailback', observe)
@@ -157,7 +179,10 @@ function runOnScratchGroup<T extends RehearsedWorkflow>(
   type: T,
   input: WorkflowInput<T>,
 ): Promise<WorkflowResult<T>> {
-  return executeChild('rehearseSwitch', { workflowId: `${workflowInfo().workflowId}/scratch-${type}`, args: [{ scratch, type, input }] })
+  return executeChild('rehearseSwitch', {
+    workflowId: `${workflowInfo().workflowId}/scratch-${type}`,
+    args: [{ scratch, type, input }],
+  })
 }
 
 const describePhases = ({ phases: { fence, drain, promote, traffic } }: SwitchReport): string =>
@@ -166,7 +191,12 @@ const describePhases = ({ phases: { fence, drain, promote, traffic } }: SwitchRe
     .join(', ')
 
 /** Adds the measurement and the checks that apply to both switches. */
-function recordSwitch({ plan, findings }: Rehearsal, name: string, report: SwitchReport, seen: SwitchObservation): void {
+function recordSwitch(
+  { plan, findings }: Rehearsal,
+  name: string,
+  report: SwitchReport,
+  seen: SwitchObservation,
+): void {
   const { from, to, firstWrite } = report
   const checks: CheckOutcome[] = [
     {
@@ -175,11 +205,20 @@ function recordSwitch({ plan, findings }: Rehearsal, name: string, report: Switc
       expected: 'refused',
       found: seen.oldPrimaryRefusal ? `refused: ${seen.oldPrimaryRefusal}` : 'a write was accepted',
     },
-    { name: 'the DNS record points to the new primary', ok: seen.recordTarget === to, expected: to, found: seen.recordTarget },
+    {
+      name: 'the DNS record points to the new primary',
+      ok: seen.recordTarget === to,
+      expected: to,
+      found: seen.recordTarget,
+    },
     ...firstWrite.checks.map(({ name, ok, detail }) => ({ name, ok, expected: 'true', found: detail })),
   ]
   findings.checks.push(...checks.map((check) => ({ ...check, name: `${name}: ${check.name}` })))
-  findings.recoveries.push({ kind: 'switch', name: `${name} from ${from} to ${to}`, measurement: measureAtClient(plan, seen) })
+  findings.recoveries.push({
+    kind: 'switch',
+    name: `${name} from ${from} to ${to}`,
+    measurement: measureAtClient(plan, seen),
+  })
 }
 
 const checkNoLoss = (name: string, { acknowledged, lostRows }: SwitchObservation): CheckOutcome => ({
@@ -191,7 +230,8 @@ const checkNoLoss = (name: string, { acknowledged, lostRows }: SwitchObservation
 
 function measureAtClient({ objectives }: RehearsalPlan, seen: SwitchObservation): RecoveryMeasurement {
   const { outageSeconds, acknowledged, lostRows, lostSeconds } = seen
-  const timeBasis = "from the client's last write on the old primary to its first write on the new primary, including its DNS cache"
+  const timeBasis =
+    "from the client's last write on the old primary to its first write on the new primary, including its DNS cache"
   const lossBasis = `${plural(acknowledged, 'acknowledged write')} of the client, compared with the rows on the new primary`
   return measureRecovery(
     objectives,
@@ -201,7 +241,10 @@ function measureAtClient({ objectives }: RehearsalPlan, seen: SwitchObservation)
 }
 
 /** Removes the scratch group, and then checks that it is gone. */
-async function removeScratchGroup(run: Run, { host, source, instance }: ScratchGroupRef): Promise<NonNullable<DrillFindings['cleanup']>> {
+async function removeScratchGroup(
+  run: Run,
+  { host, source, instance }: ScratchGroupRef,
+): Promise<NonNullable<DrillFindings['cleanup']>> {
   const worker = cleanupWorker(host, { scheduleToStartTimeout: '90s' })
   const remove = async () => {
     await worker.discardInstance({ source, instance }, instance)
@@ -211,7 +254,8 @@ async function removeScratchGroup(run: Run, { host, source, instance }: ScratchG
     ({ found }) => (found ? 'its folder still exists' : undefined),
     (error: unknown) => rootFailure(error).reason,
   )
-  if (problem === undefined) return { ok: true, detail: `The servers and files of ${instance} were removed from ${host}.` }
+  if (problem === undefined)
+    return { ok: true, detail: `The servers and files of ${instance} were removed from ${host}.` }
   const next = `The worker on ${host} removes it when it expires. To remove it now: holdfast instance discard ${source} ${instance} --host ${host}`
   return { ok: false, detail: `Cannot remove ${instance}: ${problem}. ${next}` }
 }

@@ -1,4 +1,6 @@
-/** The drill scope `restore`: restores a source or a set to scratch instances, checks the instances, and removes them. */
+/**
+ * The drill scope `restore`: restores a source or a set to scratch instances, checks the instances, and removes them.
+ */
 import { CancellationScope, isCancellation, workflowInfo } from '@temporalio/workflow'
 import type { DrillChoice, RestoreDrillConfig } from '../../activities/drills/plan-restore-drill.ts'
 import type { CheckOutcome, DrillFindings } from '../../src/contract/drills.ts'
@@ -34,22 +36,35 @@ interface RestoreDrill {
 }
 
 /**
- * Tests the sources one after another, so that only one scratch instance needs disk space at a time. A failed source does not stop the
- * others, but a real restore of the source that is being tested ends the drill.
+ * Tests the sources one after another, so that only one scratch instance needs disk space at a time. A failed source
+ * does not stop the others, but a real restore of the source that is being tested ends the drill.
  *
  * @throws NOT_FOUND or TARGET_OUT_OF_RANGE if the drill has no state to restore.
  * @throws SOURCE_UNFIT if no source can be restored without its live server.
  */
-export async function runRestoreDrill(run: Run, settings: RestoreDrillConfig, request: RestoreDrill['request']): Promise<DrillFindings> {
+export async function runRestoreDrill(
+  run: Run,
+  settings: RestoreDrillConfig,
+  request: RestoreDrill['request'],
+): Promise<DrillFindings> {
   const subject = settings.source ?? settings.set ?? ''
   run.phase('check')
   const { sources, objectives } = await control.listDrillSources(settings)
-  const plan = await run.step('choosePoint', () => planDrill(settings, sources), { describe: (plan) => plan.description })
+  const plan = await run.step('choosePoint', () => planDrill(settings, sources), {
+    describe: (plan) => plan.description,
+  })
 
-  const findings = { checks: [], skipped: (plan.warnings ?? []).map(formatWarning), removed: [], abandoned: [], cleanupProblems: [] }
+  const findings = {
+    checks: [],
+    skipped: (plan.warnings ?? []).map(formatWarning),
+    removed: [],
+    abandoned: [],
+    cleanupProblems: [],
+  }
   const drill: RestoreDrill = { run, settings, request, ...findings, measurements: new Map(), hosts: new Set() }
   for (const choice of plan.choices) {
-    if (run.isCancelled || drill.interruptedBy) drill.skipped.push(`${choice.source} was not restored: the drill was stopped`)
+    if (run.isCancelled || drill.interruptedBy)
+      drill.skipped.push(`${choice.source} was not restored: the drill was stopped`)
     else await testSource(drill, choice, plan.liveServerHints.get(choice.source))
   }
 
@@ -66,7 +81,10 @@ export async function runRestoreDrill(run: Run, settings: RestoreDrillConfig, re
     summary: `Tested the restore of ${subject} from ${plan.description}; ${measurements.size} of ${plural(sources.length, 'source')} restored.`,
     recoveries: listRecoveries(drill, sources, objectives),
     checks,
-    skipped: [...skipped, 'No live data was replaced and no application was stopped or started: the drill uses scratch instances'],
+    skipped: [
+      ...skipped,
+      'No live data was replaced and no application was stopped or started: the drill uses scratch instances',
+    ],
     host: hosts.size > 0 ? formatList([...hosts]) : undefined,
     cleanup: { ok: cleanupProblems.length === 0, detail: cleanupProblems.join('; ') || removal },
     interruptedBy,
@@ -98,21 +116,31 @@ async function testSource(drill: RestoreDrill, choice: DrillChoice, liveServerHi
   const restoreCheck = { name: `${source}: restore`, expected: 'a complete restore' }
   let attempted = restoreCheck
   if (id === undefined && !moment) {
-    if (choice.isOptional) skipped.push(`${source} was not restored: the recovery set has no recovery point of this optional source`)
-    else checks.push({ ...attempted, ok: false, found: `no recovery point in the set. Next: holdfast backup --set ${drill.settings.set}` })
+    if (choice.isOptional)
+      skipped.push(`${source} was not restored: the recovery set has no recovery point of this optional source`)
+    else
+      checks.push({
+        ...attempted,
+        ok: false,
+        found: `no recovery point in the set. Next: holdfast backup --set ${drill.settings.set}`,
+      })
     return
   }
   const test = async () => {
     if (liveServerHint) {
       skipped.push(`${source} was only read, because a restore would write to its live server: ${liveServerHint}`)
       attempted = { name: `${source}: stored objects`, expected: 'intact' }
-      await run.step(['read', source], () => runChild('verifyRestore', source, { source, recoveryPoint: id, depth: 'read' }))
+      await run.step(['read', source], () =>
+        runChild('verifyRestore', source, { source, recoveryPoint: id, depth: 'read' }),
+      )
       return void checks.push({ ...attempted, ok: true, found: 'intact' })
     }
     run.phase('restore')
     attempted = restoreCheck
     if (await testOnServer(drill, choice, restoreCheck)) return
-    const restored = await run.step(['restore', source], () => restoreSource(drill, choice), { describe: ({ instance }) => instance })
+    const restored = await run.step(['restore', source], () => restoreSource(drill, choice), {
+      describe: ({ instance }) => instance,
+    })
     const checkCount = checks.length
     try {
       drill.measurements.set(source, restored.measurement)
@@ -131,11 +159,17 @@ async function testSource(drill: RestoreDrill, choice: DrillChoice, liveServerHi
     await removeInstance(drill, restored)
   }
   // The lock keeps retention from pruning the recovery point between the restore and its checks.
-  const lock = { resources: [`points/${source}`], operation: 'drill' as const, wait: true, description: `restore drill of ${source}` }
+  const lock = {
+    resources: [`points/${source}`],
+    operation: 'drill' as const,
+    wait: true,
+    description: `restore drill of ${source}`,
+  }
   await withLocks(run, lock, () => withWorkerFallback(run, undefined, test)).catch((error: unknown) => {
     const { code, message, details } = rootFailure(error)
     if (code === 'PREEMPTED') drill.interruptedBy = String(details.object)
-    if (code === 'PREEMPTED' || isCancellation(error)) skipped.push(`${source} was not tested completely: the drill was stopped`)
+    if (code === 'PREEMPTED' || isCancellation(error))
+      skipped.push(`${source} was not tested completely: the drill was stopped`)
     else checks.push({ ...attempted, ok: false, found: message })
     if ('isRollbackFailed' in details)
       drill.cleanupProblems.push(`The failed restore of ${source} may have left files: holdfast instance list`)
@@ -143,10 +177,14 @@ async function testSource(drill: RestoreDrill, choice: DrillChoice, liveServerHi
 }
 
 /**
- * Restores a dump into a new database on the drill's server, runs the source's SQL checks there, and drops the database. Returns false, and
- * does nothing, if the drill has no server or the source makes no dumps.
+ * Restores a dump into a new database on the drill's server, runs the source's SQL checks there, and drops the
+ * database. Returns false, and does nothing, if the drill has no server or the source makes no dumps.
  */
-async function testOnServer(drill: RestoreDrill, { source, id = '' }: DrillChoice, restoreCheck: { name: string; expected: string }) {
+async function testOnServer(
+  drill: RestoreDrill,
+  { source, id = '' }: DrillChoice,
+  restoreCheck: { name: string; expected: string },
+) {
   const { run, request, checks } = drill
   const { server, scenario } = drill.settings
   if (server === undefined) return false
@@ -158,8 +196,13 @@ async function testOnServer(drill: RestoreDrill, { source, id = '' }: DrillChoic
   const copy = { source, server, database: `holdfast_drill_${workflowInfo().runId.slice(-12)}_${checks.length}` }
   const name = `${copy.database} on ${server}`
   try {
-    const restore = () => runChild('restore', source, { ...request, source, scenario, recoveryPoint: id, server, into: copy.database })
-    const { measurement, warnings = [], notes = [] } = await run.step(['restore', source], restore, { describe: () => name })
+    const restore = () =>
+      runChild('restore', source, { ...request, source, scenario, recoveryPoint: id, server, into: copy.database })
+    const {
+      measurement,
+      warnings = [],
+      notes = [],
+    } = await run.step(['restore', source], restore, { describe: () => name })
     drill.measurements.set(source, measurement)
     drill.skipped.push(...attributeWarnings(source, warnings).map(formatWarning))
     checks.push({ ...restoreCheck, ok: true, found: notes.join('; ') })
@@ -168,17 +211,27 @@ async function testOnServer(drill: RestoreDrill, { source, id = '' }: DrillChoic
     checks.push(...results.map((check) => ({ ...check, name: `${source}: ${check.name}` })))
     drill.hosts.add(server)
   } finally {
-    await CancellationScope.nonCancellable(() => run.step(['remove', source], () => cleanupWorker(host).dropDrillCopy(copy, name))).then(
+    await CancellationScope.nonCancellable(() =>
+      run.step(['remove', source], () => cleanupWorker(host).dropDrillCopy(copy, name)),
+    ).then(
       () => drill.removed.push(name),
       (error: unknown) =>
-        drill.cleanupProblems.push(`${name} may remain: ${rootFailure(error).reason}. Run: drop database ${copy.database}`),
+        drill.cleanupProblems.push(
+          `${name} may remain: ${rootFailure(error).reason}. Run: drop database ${copy.database}`,
+        ),
     )
   }
   return true
 }
 
-/** Runs the restore workflow that an operator would run. It neither connects to the live server nor makes it archive its current WAL. */
-async function restoreSource(drill: RestoreDrill, { source, id = '', replaysWal, moment }: DrillChoice): Promise<RestoredSource> {
+/**
+ * Runs the restore workflow that an operator would run. It neither connects to the live server nor makes it archive its
+ * current WAL.
+ */
+async function restoreSource(
+  drill: RestoreDrill,
+  { source, id = '', replaysWal, moment }: DrillChoice,
+): Promise<RestoredSource> {
   const { request, settings, skipped } = drill
   const { scenario } = settings
   if (!moment)
@@ -195,17 +248,27 @@ async function restoreSource(drill: RestoreDrill, { source, id = '', replaysWal,
   } catch (error) {
     // PostgreSQL recognizes a target time only by a later commit, which the archive of a quiet database may not have.
     if (rootFailure(error).code !== 'TARGET_NOT_REACHED') throw error
-    skipped.push(`${source} was restored to the end of its WAL archive, because replay found no commit after ${moment.time}`)
-    return runChild('pointInTimeRecovery', `${source}-latest`, { ...input, target: { endOfLog: true, timeline: moment.timeline } })
+    skipped.push(
+      `${source} was restored to the end of its WAL archive, because replay found no commit after ${moment.time}`,
+    )
+    return runChild('pointInTimeRecovery', `${source}-latest`, {
+      ...input,
+      target: { endOfLog: true, timeline: moment.timeline },
+    })
   }
 }
 
 /** Runs the checks of a full verification on the restored instance. */
-async function checkInstance({ run, checks, skipped, hosts }: RestoreDrill, choice: DrillChoice, restored: RestoredSource): Promise<void> {
+async function checkInstance(
+  { run, checks, skipped, hosts }: RestoreDrill,
+  choice: DrillChoice,
+  restored: RestoredSource,
+): Promise<void> {
   const { source, instance, host, repository, connection = '', database } = restored
   const isReplayed = choice.replaysWal === true || choice.moment !== undefined
   const id = 'base' in restored ? restored.base : restored.id
-  if (isReplayed) skipped.push(`${source}: the contents were not compared with ${id}, because the replayed WAL has changed them`)
+  if (isReplayed)
+    skipped.push(`${source}: the contents were not compared with ${id}, because the replayed WAL has changed them`)
   if ('base' in restored && restored.target.time && restored.stoppedAt.time) {
     const time = restored.target.time
     const last = restored.stoppedAt.time
@@ -214,8 +277,13 @@ async function checkInstance({ run, checks, skipped, hosts }: RestoreDrill, choi
   }
   run.phase('verification')
   const verify = () =>
-    dataWorker(host, 'verify').verifyInstance({ source, id, repository, instance, connection, database, isReplayed }, instance)
-  const result = await run.step(['check', source], verify, { describe: ({ passed, total }) => `${passed} of ${total} checks passed` })
+    dataWorker(host, 'verify').verifyInstance(
+      { source, id, repository, instance, connection, database, isReplayed },
+      instance,
+    )
+  const result = await run.step(['check', source], verify, {
+    describe: ({ passed, total }) => `${passed} of ${total} checks passed`,
+  })
   checks.push(...result.checks.map((check) => ({ ...check, name: `${source}: ${check.name}` })))
   hosts.add(result.location)
 }
@@ -234,19 +302,27 @@ async function removeInstance(
     removed.push(instance)
   } catch (error) {
     if (isWorkerLost(error)) return void abandoned.push(`${instance} on ${host}`)
-    cleanupProblems.push(`${instance} was not removed: ${rootFailure(error).reason}. Run: holdfast instance discard ${source} ${instance}`)
+    cleanupProblems.push(
+      `${instance} was not removed: ${rootFailure(error).reason}. Run: holdfast instance discard ${source} ${instance}`,
+    )
   }
 }
 
 /** Returns the measurement of each restored source and, for a set, of the whole set. */
-function listRecoveries({ run, settings, measurements }: RestoreDrill, sources: string[], objectives: RecoveryObjectives) {
+function listRecoveries(
+  { run, settings, measurements }: RestoreDrill,
+  sources: string[],
+  objectives: RecoveryObjectives,
+) {
   const members = sources.map((source) => ({ source, measurement: measurements.get(source) }))
   const recoveries = members.flatMap(({ source, measurement }) =>
     measurement ? [{ kind: 'restore' as const, name: `restore of ${source}`, measurement }] : [],
   )
   const isComplete = measurements.size === sources.length
   if (settings.set !== undefined || !isComplete) {
-    const seconds = isComplete ? recoveries.reduce((sum, { measurement }) => sum + (measurement.rto.seconds ?? 0), 0) : undefined
+    const seconds = isComplete
+      ? recoveries.reduce((sum, { measurement }) => sum + (measurement.rto.seconds ?? 0), 0)
+      : undefined
     const basis = isComplete ? 'the sum of the restores, which run one after another' : 'a source was not restored'
     const { rpo } = measureSetRestore(run, objectives, members)
     const measurement = { ...measureRecovery(objectives, { seconds, waitingSeconds: 0, basis }, rpo), rpo }

@@ -15,7 +15,8 @@ interface Exercise {
 }
 
 /**
- * Asks one question at a time. An unanswered question fails its check, and the exercise continues. Holdfast does not judge the answers.
+ * Asks one question at a time. An unanswered question fails its check, and the exercise continues. Holdfast does not
+ * judge the answers.
  *
  * @throws INPUT_INVALID if the scenario has no questions.
  */
@@ -25,14 +26,19 @@ export async function runTabletopDrill(
   { questions, announce }: Exercise,
 ): Promise<DrillFindings> {
   if (questions.length === 0)
-    throw workflowFailure('INPUT_INVALID', `Cannot hold a tabletop exercise: the scenario ${scenario} has no questions`, {
-      object: scenario,
-      next: `add them to scenarios.${scenario}.questions in holdfast.yaml`,
-    })
+    throw workflowFailure(
+      'INPUT_INVALID',
+      `Cannot hold a tabletop exercise: the scenario ${scenario} has no questions`,
+      {
+        object: scenario,
+        next: `add them to scenarios.${scenario}.questions in holdfast.yaml`,
+      },
+    )
   run.phase('questions')
   const answers: TabletopAnswer[] = []
   try {
-    for (const index of questions.keys()) answers.push(await askQuestion(run, { questions, announce }, index + 1, answerWithin))
+    for (const index of questions.keys())
+      answers.push(await askQuestion(run, { questions, announce }, index + 1, answerWithin))
   } catch (error) {
     if (!isCancellation(error)) throw error
   }
@@ -46,10 +52,21 @@ export async function runTabletopDrill(
   )
   const answered = checks.filter(({ ok }) => ok).length
   const summary = `${answered} of ${plural(questions.length, 'question')} about the scenario ${scenario} received an answer in time.`
-  return { summary, recoveries: [], checks, skipped: ['The recovery itself: a tabletop exercise changes no system.'], answers }
+  return {
+    summary,
+    recoveries: [],
+    checks,
+    skipped: ['The recovery itself: a tabletop exercise changes no system.'],
+    answers,
+  }
 }
 
-async function askQuestion(run: Run, { questions, announce }: Exercise, number: number, within: string): Promise<TabletopAnswer> {
+async function askQuestion(
+  run: Run,
+  { questions, announce }: Exercise,
+  number: number,
+  within: string,
+): Promise<TabletopAnswer> {
   const { ask, to, channels } = questions[number - 1] as Exercise['questions'][number]
   const result: TabletopAnswer = { question: ask, askedOf: to }
   const step = ['question', String(number)] as const
@@ -60,8 +77,11 @@ async function askQuestion(run: Run, { questions, announce }: Exercise, number: 
     'answer',
     ({ actor, question }) => {
       // After an outage of the workers, an update is delivered before a timer that fired earlier.
-      if (question !== number || result.by !== undefined || Date.now() >= deadline) return `question ${question} is not open`
-      return to.some((person) => isSamePerson(person, actor)) ? undefined : `question ${number} is for ${people}, not for ${actor}`
+      if (question !== number || result.by !== undefined || Date.now() >= deadline)
+        return `question ${question} is not open`
+      return to.some((person) => isSamePerson(person, actor))
+        ? undefined
+        : `question ${number} is for ${people}, not for ${actor}`
     },
     ({ actor, answer }) => {
       Object.assign(result, { answer, by: actor, at: new Date().toISOString(), seconds: (Date.now() - askedAt) / 1000 })
@@ -71,7 +91,10 @@ async function askQuestion(run: Run, { questions, announce }: Exercise, number: 
   const command = `holdfast drill answer ${workflowInfo().workflowId} ${number} <text>`
   run.setStep(step, 'running', `for ${people}: ${ask} To answer: ${command}`)
   const summary = `Question ${number} of ${questions.length}, for ${people}: ${ask}`
-  await announce({ summary, impact: `This is an exercise. Please answer within ${within}.`, commands: [command] }, channels)
+  await announce(
+    { summary, impact: `This is an exercise. Please answer within ${within}.`, commands: [command] },
+    channels,
+  )
   // A slow delivery must not shorten the time for the answer.
   deadline = Date.now() + parseDurationMs(within)
   await condition(() => result.by !== undefined, Math.max(1, deadline - Date.now()))

@@ -30,7 +30,11 @@ export async function runWarmStandbyDrill(
   const { recoveryPoint, dataTime, seconds, checked, warnings } = await withLocks(run, lock, promote)
 
   const basis = 'from the start of the promotion of the copy to its first write'
-  const measurement = measureRecovery(objectives, { seconds, waitingSeconds: 0, basis }, measureRestoreLoss(run, dataTime))
+  const measurement = measureRecovery(
+    objectives,
+    { seconds, waitingSeconds: 0, basis },
+    measureRestoreLoss(run, dataTime),
+  )
   const promoted = {
     name: `${source}: promotion`,
     ok: true,

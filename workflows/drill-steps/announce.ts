@@ -13,12 +13,18 @@ const { sendMessage } = controlWith({
 })
 
 /**
- * Sends one message of a drill to its channels and to `moreChannels`, and returns the channels that accepted it. A failed delivery adds a
- * warning to the run.
+ * Sends one message of a drill to its channels and to `moreChannels`, and returns the channels that accepted it. A
+ * failed delivery adds a warning to the run.
  */
-export type Announce = (text: Pick<IncidentText, 'summary' | 'impact' | 'commands'>, moreChannels?: string[]) => Promise<string[]>
+export type Announce = (
+  text: Pick<IncidentText, 'summary' | 'impact' | 'commands'>,
+  moreChannels?: string[],
+) => Promise<string[]>
 
-/** Creates the function that sends the messages of a drill. All messages have the same title and key, so that they form one thread. */
+/**
+ * Creates the function that sends the messages of a drill. All messages have the same title and key, so that they form
+ * one thread.
+ */
 export function createAnnouncer(run: Run, title: string, drill: Pick<ResolvedDrill, 'channels' | 'pageUrl'>): Announce {
   const { workflowId, runId } = workflowInfo()
   const counts = new Map<string, number>()
@@ -28,7 +34,14 @@ export function createAnnouncer(run: Run, title: string, drill: Pick<ResolvedDri
     const deliveries = [...new Set([...drill.channels, ...moreChannels])].map((channel) => {
       const count = (counts.get(channel) ?? 0) + 1
       counts.set(channel, count)
-      const message = { ...thread, ...text, channel, first: count === 1, state: String(count), openedAt: new Date().toISOString() }
+      const message = {
+        ...thread,
+        ...text,
+        channel,
+        first: count === 1,
+        state: String(count),
+        openedAt: new Date().toISOString(),
+      }
       const warn = (problem: string) => run.warn('step-failed', `a message to ${channel} was not delivered: ${problem}`)
       return sendMessage(message, channel).then(
         ({ problem }) => {

@@ -28,7 +28,10 @@ export async function awaitStart(run: Run, settings: DrillConfig, dueAt: string,
   // The Swedish locale writes dates in the ISO 8601 order.
   const formatTime = (at: number) => `${new Date(at).toLocaleString('sv-SE', { timeZone }).slice(0, 16)} (${timeZone})`
   const id = workflowInfo().workflowId
-  const commands = [`holdfast drill postpone ${id} --until <time> --reason <text>`, `holdfast run cancel ${id} --reason <text>`]
+  const commands = [
+    `holdfast drill postpone ${id} --until <time> --reason <text>`,
+    `holdfast run cancel ${id} --reason <text>`,
+  ]
   const announceStart = (summary: string) => announce({ summary, impact: describeImpact(settings), commands })
   const postponements: string[] = []
   let startAt = Date.parse(dueAt)
@@ -37,7 +40,8 @@ export async function awaitStart(run: Run, settings: DrillConfig, dueAt: string,
   run.phase('notice')
   handleDrillUpdate(
     'postpone',
-    ({ until }) => (Date.parse(until) > Math.max(startAt, Date.now()) ? undefined : `choose a time after ${formatTime(startAt)}`),
+    ({ until }) =>
+      Date.parse(until) > Math.max(startAt, Date.now()) ? undefined : `choose a time after ${formatTime(startAt)}`,
     ({ actor, reason, until }) => {
       const change = `from ${formatTime(startAt)} to ${formatTime(Date.parse(until))}`
       startAt = Date.parse(until)

@@ -21,7 +21,8 @@ export function handleDrillUpdate<Name extends keyof typeof DRILL_UPDATES>(
   const validator = (input: UpdateInput<Name>) => {
     const { error } = schema.safeParse(input)
     const problem = error ? z.prettifyError(error) : findProblem(input)
-    if (problem !== undefined) throw workflowFailure('INPUT_INVALID', `Cannot ${name}: ${problem}`, { next: 'holdfast drill list' })
+    if (problem !== undefined)
+      throw workflowFailure('INPUT_INVALID', `Cannot ${name}: ${problem}`, { next: 'holdfast drill list' })
   }
   const handler = (input: UpdateInput<Name>): UpdateResponse => ({ accepted: true, message: handle(input) })
   setHandler(defineUpdate<UpdateResponse, [UpdateInput<Name>]>(name), handler, { description, validator })

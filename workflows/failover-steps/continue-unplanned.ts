@@ -9,14 +9,22 @@ import type { SwitchJob } from './step-runner.ts'
  *
  * @throws NOT_READY, LAG_TOO_LARGE or REJECTED. `job` is then unchanged.
  */
-export async function continueUnplanned(job: SwitchJob, { actor: requestedBy, reason, acceptLoss = false }: Continuation): Promise<void> {
+export async function continueUnplanned(
+  job: SwitchJob,
+  { actor: requestedBy, reason, acceptLoss = false }: Continuation,
+): Promise<void> {
   const { run, operator, plan } = job
   const { group, from, to, epoch } = plan
   if (run.view.isIrreversible) {
     const text = [`do not wait for ${from}`, `lift synchronous replication on ${to} until a standby streams`]
-    const loss = [`Nothing so far: ${to} is promoted, and has all writes of ${from}. No standby confirms its later commits.`]
+    const loss = [
+      `Nothing so far: ${to} is promoted, and has all writes of ${from}. No standby confirms its later commits.`,
+    ]
     const preview = { action: `Finish the switch of ${group} to ${to} without ${from}`, loss, details: text }
-    await operator.awaitApproval({ ...plan, hash: `${plan.hash}u`, text }, { requestedBy, reason, preview, refresh: async () => preview })
+    await operator.awaitApproval(
+      { ...plan, hash: `${plan.hash}u`, text },
+      { requestedBy, reason, preview, refresh: async () => preview },
+    )
     job.isOldHostLost = true
   } else {
     const request = { ...job, mode: 'unplanned', acceptLoss, requestedBy, reason } as const

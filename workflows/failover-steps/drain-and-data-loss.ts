@@ -1,6 +1,12 @@
 /** Transfers the last WAL of the fenced primary to the standby and the archive, and reports any data loss. */
 import { isCancellation } from '@temporalio/workflow'
-import type { DrainSummary, FailoverPlan, FenceSummary, PromoteSummary, SwitchReport } from '../../src/contract/failover.ts'
+import type {
+  DrainSummary,
+  FailoverPlan,
+  FenceSummary,
+  PromoteSummary,
+  SwitchReport,
+} from '../../src/contract/failover.ts'
 import { siteWorker } from '../lib/activity-options.ts'
 import { getPromotionRetryOptions } from './fence-or-attest.ts'
 import { type RejoinOutcome, runOnOldHost } from './rejoin.ts'
@@ -10,19 +16,25 @@ import type { SwitchJob } from './step-runner.ts'
 const STREAMED_REPLAY_TIMEOUT_MS = { planned: 60_000, unplanned: 5_000 }
 
 /**
- * Waits until the standby has replayed all WAL of the old primary through streaming replication. Changes nothing, so the failover can still
- * be rolled back.
+ * Waits until the standby has replayed all WAL of the old primary through streaming replication. Changes nothing, so
+ * the failover can still be rolled back.
  *
  * If the wait fails, a planned switchover pauses for an operator's decision, and an unplanned failover continues.
  *
- * @returns A summary. Undefined if the old primary did not shut down cleanly, or if the run continues after a failed wait.
+ * @returns A summary. Undefined if the old primary did not shut down cleanly, or if the run continues after a failed
+ *   wait.
  */
 export async function awaitStreamedWal(job: SwitchJob, fence: FenceSummary): Promise<DrainSummary | undefined> {
   const { steps, plan } = job
   const { clean, lsn, timeline } = fence
   if (!clean || lsn === undefined || timeline === undefined) return undefined
   const awaitReplay = async (): Promise<DrainSummary> => {
-    const input = { group: plan.group, site: plan.to, mustReach: { lsn, timeline }, timeoutMs: STREAMED_REPLAY_TIMEOUT_MS[job.mode] }
+    const input = {
+      group: plan.group,
+      site: plan.to,
+      mustReach: { lsn, timeline },
+      timeoutMs: STREAMED_REPLAY_TIMEOUT_MS[job.mode],
+    }
     const { replayedLsn } = await siteWorker(plan.toHost).awaitReplay(input, `${plan.to}, past ${lsn}`)
     return { reachable: true, segments: 0, replayedLsn, detail: 'the standby had received all WAL' }
   }
@@ -31,15 +43,17 @@ export async function awaitStreamedWal(job: SwitchJob, fence: FenceSummary): Pro
     return undefined
   }
   const describe = (drain?: DrainSummary) =>
-    drain ? `replayed up to ${drain.replayedLsn}, past the clean stop at ${lsn}` : 'the standby has not received all WAL yet'
+    drain
+      ? `replayed up to ${drain.replayedLsn}, past the clean stop at ${lsn}`
+      : 'the standby has not received all WAL yet'
   return steps.required('awaitReplay', () => awaitReplay().catch(tolerateIfUnplanned), describe, { canContinue: true })
 }
 
 /**
  * Archives the remaining WAL of the old primary, and waits for the standby to replay that WAL.
  *
- * Call this function only once the failover can no longer be rolled back. A rollback would restart the old primary, which would then append
- * to a WAL segment that is already archived.
+ * Call this function only once the failover can no longer be rolled back. A rollback would restart the old primary,
+ * which would then append to a WAL segment that is already archived.
  */
 export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<DrainSummary> {
   const { steps, plan, acceptLoss } = job
@@ -59,7 +73,11 @@ export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<Dra
   const replay = await steps.skippable(
     'awaitReplay',
     loss,
-    () => siteWorker(plan.toHost).awaitReplay({ group: plan.group, site: plan.to, mayMiss: acceptLoss, mustPass, timeoutMs }, plan.to),
+    () =>
+      siteWorker(plan.toHost).awaitReplay(
+        { group: plan.group, site: plan.to, mayMiss: acceptLoss, mustPass, timeoutMs },
+        plan.to,
+      ),
     ({ replayedLsn, reached }) => `${replayedLsn}${reached ? '' : ', the end was not reached'}`,
     getPromotionRetryOptions(fence),
   )
@@ -74,24 +92,37 @@ export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<Dra
 }
 
 /**
- * Archives the remaining WAL of the old primary after the promotion. The standby has already received that WAL, but point-in-time recovery
- * needs it in the archive.
+ * Archives the remaining WAL of the old primary after the promotion. The standby has already received that WAL, but
+ * point-in-time recovery needs it in the archive.
  */
-export async function archiveRemainingWal(job: SwitchJob, drain: DrainSummary, rejoined?: RejoinOutcome): Promise<DrainSummary> {
+export async function archiveRemainingWal(
+  job: SwitchJob,
+  drain: DrainSummary,
+  rejoined?: RejoinOutcome,
+): Promise<DrainSummary> {
   const options = { arrived: true, rejoined: rejoined?.isStarted ? rejoined : undefined }
   const lostIfSkipped = 'the last writes of the old primary may be missing from the archive'
   const pushed = await runOnOldHost(job, 'drainArchive', lostIfSkipped, () => pushRemainingWal(job, options), {
     describe: ({ detail }) => detail,
   })
-  if (!pushed && job.isOldHostLost) return { ...(await archiveInheritedWal(job, { ...drain, reachable: false })), reachable: true }
-  return { ...drain, segments: pushed?.segments ?? 0, detail: `${drain.detail}; ${pushed?.detail ?? 'its remaining WAL was not archived'}` }
+  if (!pushed && job.isOldHostLost)
+    return { ...(await archiveInheritedWal(job, { ...drain, reachable: false })), reachable: true }
+  return {
+    ...drain,
+    segments: pushed?.segments ?? 0,
+    detail: `${drain.detail}; ${pushed?.detail ?? 'its remaining WAL was not archived'}`,
+  }
 }
 
 /**
- * Makes the new primary archive the WAL that it received from the old primary by streaming. This closes the gap in the archive if the old
- * primary could not archive its last segments. Does nothing if `drain` reports that no WAL is missing.
+ * Makes the new primary archive the WAL that it received from the old primary by streaming. This closes the gap in the
+ * archive if the old primary could not archive its last segments. Does nothing if `drain` reports that no WAL is
+ * missing.
  */
-export async function archiveInheritedWal({ steps, plan: { group, to, toHost } }: SwitchJob, drain: DrainSummary): Promise<DrainSummary> {
+export async function archiveInheritedWal(
+  { steps, plan: { group, to, toHost } }: SwitchJob,
+  drain: DrainSummary,
+): Promise<DrainSummary> {
   if (drain.reachable) return drain
   const archived = await steps.skippable(
     'archiveInherited',
@@ -102,8 +133,10 @@ export async function archiveInheritedWal({ steps, plan: { group, to, toHost } }
   return { ...drain, segments: drain.segments + (archived?.segments ?? 0) }
 }
 
-const pushRemainingWal = ({ plan: { group, from, fromHost } }: SwitchJob, options: { arrived?: boolean; rejoined?: RejoinOutcome } = {}) =>
-  siteWorker(fromHost, { scheduleToStartTimeout: '10s' }).drainArchive({ group, site: from, ...options }, from)
+const pushRemainingWal = (
+  { plan: { group, from, fromHost } }: SwitchJob,
+  options: { arrived?: boolean; rejoined?: RejoinOutcome } = {},
+) => siteWorker(fromHost, { scheduleToStartTimeout: '10s' }).drainArchive({ group, site: from, ...options }, from)
 
 /** Describes the worst-case data loss of a failover for its report. */
 export function describeDataLoss(
@@ -119,7 +152,11 @@ export function describeDataLoss(
     return { isZero: false, isUnknown: true, lastCanary, text }
   }
   if (fence.clean && drain.reachable)
-    return { isZero: true, lastCanary, text: 'nothing was lost: the old primary stopped cleanly, and the new primary has all its writes' }
+    return {
+      isZero: true,
+      lastCanary,
+      text: 'nothing was lost: the old primary stopped cleanly, and the new primary has all its writes',
+    }
   if (lag.isConfirmed) return { isZero: true, lastCanary, text: `no acknowledged commit was lost: ${lag.text}` }
   if (drain.reachable) {
     const text = `only writes that were not in the WAL of the old primary when it failed: ${drain.segments} WAL segments were archived, and replayed up to ${drain.replayedLsn}`

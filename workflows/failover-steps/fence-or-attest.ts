@@ -1,4 +1,7 @@
-/** Ensures that the old primary accepts no more writes: by stopping it, by a fence command, or by the confirmation of two people. */
+/**
+ * Ensures that the old primary accepts no more writes: by stopping it, by a fence command, or by the confirmation of
+ * two people.
+ */
 import { CancellationScope, condition } from '@temporalio/workflow'
 import type { FailoverPlan, FenceSummary } from '../../src/contract/failover.ts'
 import type { Attestation } from '../../src/contract/updates-and-signals.ts'
@@ -8,14 +11,20 @@ import type { RetryOptions, SwitchJob } from './step-runner.ts'
 import { listSiteHosts, runOnHosts, unfenceHosts } from './patroni-nodes.ts'
 
 const STEP_NAME = 'fenceOldPrimary'
-/** The age after which a fence is probed again, even if the run has not waited for people. Temporal or a worker may have been down. */
+/**
+ * The age after which a fence is probed again, even if the run has not waited for people. Temporal or a worker may have
+ * been down.
+ */
 const MAX_FENCE_AGE_MS = 60_000
 /** How long a fence command may run before operators can attest the fence instead. */
 const COMMAND_PATIENCE_MS = 6_000
 /** How long the worker on the old primary's host may take to start a step. */
 const WORKER_TIMEOUT = '10s'
 
-/** The ways in which a run has tried to fence. A failed attempt may have had an effect, so a rollback undoes each of them. */
+/**
+ * The ways in which a run has tried to fence. A failed attempt may have had an effect, so a rollback undoes each of
+ * them.
+ */
 interface FenceAttempts {
   onHost?: boolean
   byCommand?: boolean
@@ -24,8 +33,9 @@ interface FenceAttempts {
 }
 
 /**
- * Fences the old primary: ensures that it accepts no more writes. Retries until that succeeds or an operator aborts the failover. If the
- * host is unreachable in an unplanned failover, operators may instead confirm that the server is down. Registers the rollback.
+ * Fences the old primary: ensures that it accepts no more writes. Retries until that succeeds or an operator aborts the
+ * failover. If the host is unreachable in an unplanned failover, operators may instead confirm that the server is down.
+ * Registers the rollback.
  */
 export async function fenceOldPrimarySite(job: SwitchJob): Promise<FenceSummary> {
   const { run, operator, steps } = job
@@ -59,7 +69,12 @@ export async function fenceOldPrimarySite(job: SwitchJob): Promise<FenceSummary>
         // Retries once without an operator. Fencing is idempotent, and the second attempt may succeed.
         canAutoRetry = false
       } else {
-        const step = { name: STEP_NAME, action: () => finishFence(job, problem), describe: describeFence, canContinue: true } as const
+        const step = {
+          name: STEP_NAME,
+          action: () => finishFence(job, problem),
+          describe: describeFence,
+          canContinue: true,
+        } as const
         const outcome = await steps.park(step, error)
         if (typeof outcome === 'object') return outcome.result
       }
@@ -75,8 +90,8 @@ function showFailure({ run }: SwitchJob, error: unknown): string {
 }
 
 /**
- * Fences an unreachable host with the fence command, or by the confirmation of two operators. They may confirm while a slow command still
- * runs. A confirmation is rejected if probes show that the server is alive.
+ * Fences an unreachable host with the fence command, or by the confirmation of two operators. They may confirm while a
+ * slow command still runs. A confirmation is rejected if probes show that the server is alive.
  *
  * @returns Undefined if an operator retries the step.
  */
@@ -128,38 +143,53 @@ async function fenceLostHost(job: SwitchJob): Promise<FenceSummary | undefined> 
 }
 
 /**
- * Retries a failed fence automatically, unless the primary serves clients. Stopping it would start an outage at a time that nobody has
- * chosen, and the standby may no longer be ready.
+ * Retries a failed fence automatically, unless the primary serves clients. Stopping it would start an outage at a time
+ * that nobody has chosen, and the standby may no longer be ready.
  */
 async function finishFence(job: SwitchJob, problem: string): Promise<FenceSummary> {
   const { group, from, fromHost } = job.plan
-  const facts = await runOnHosts(listSiteHosts(job.plan, from, fromHost), (host) => siteWorker(host).inspect({ group, site: from }, from))
+  const facts = await runOnHosts(listSiteHosts(job.plan, from, fromHost), (host) =>
+    siteWorker(host).inspect({ group, site: from }, from),
+  )
   if (facts.every(({ role }) => role !== 'primary')) return fenceOnHost(job)
-  throw workflowFailure('NOT_READY', `${from} serves clients, and a retry would stop it. The fence had failed with ${problem}`, {
-    details: { needsOperator: true },
-  })
+  throw workflowFailure(
+    'NOT_READY',
+    `${from} serves clients, and a retry would stop it. The fence had failed with ${problem}`,
+    {
+      details: { needsOperator: true },
+    },
+  )
 }
 
 /**
- * Returns a function that throws FENCE_UNVERIFIED if the old primary runs again, because people may undo a fence while the run waits. The
- * function then also marks `fence` as unverified and unclean. It probes nothing in a switch that has not been delayed.
+ * Returns a function that throws FENCE_UNVERIFIED if the old primary runs again, because people may undo a fence while
+ * the run waits. The function then also marks `fence` as unverified and unclean. It probes nothing in a switch that has
+ * not been delayed.
  */
-export function watchFence({ run, steps, plan: { group, from, to, toHost } }: SwitchJob, fence: FenceSummary): () => Promise<void> {
+export function watchFence(
+  { run, steps, plan: { group, from, to, toHost } }: SwitchJob,
+  fence: FenceSummary,
+): () => Promise<void> {
   const fencedAt = Date.now()
   const waitedSeconds = run.waitingSeconds
   return async () => {
     if (run.waitingSeconds === waitedSeconds && Date.now() - fencedAt < MAX_FENCE_AGE_MS) return
     const { signs } = await siteWorker(toHost).signsOfLife({ group, site: from, standby: to, brief: true }, from)
     if (signs.length === 0) return
-    if (fence.verified) steps.waive(STEP_NAME, `${from} was started after its fence, so ${to} may lack its later writes`)
+    if (fence.verified)
+      steps.waive(STEP_NAME, `${from} was started after its fence, so ${to} may lack its later writes`)
     Object.assign(fence, { verified: false, clean: false })
-    throw workflowFailure('FENCE_UNVERIFIED', `Cannot promote ${to}: ${from} was started again after its fence: ${signs.join('; ')}`, {
-      object: from,
-      details: { needsOperator: true },
-      next: run.view.isIrreversible
-        ? `stop ${from} and prevent its restart, then retry the step. To keep ${from} as the primary, check that ${to} is a standby, and terminate the run in Temporal`
-        : `check the group, then start the failover again if it is still needed: holdfast standby check ${group}`,
-    })
+    throw workflowFailure(
+      'FENCE_UNVERIFIED',
+      `Cannot promote ${to}: ${from} was started again after its fence: ${signs.join('; ')}`,
+      {
+        object: from,
+        details: { needsOperator: true },
+        next: run.view.isIrreversible
+          ? `stop ${from} and prevent its restart, then retry the step. To keep ${from} as the primary, check that ${to} is a standby, and terminate the run in Temporal`
+          : `check the group, then start the failover again if it is still needed: holdfast standby check ${group}`,
+      },
+    )
   }
 }
 
@@ -168,26 +198,31 @@ function describeFence({ clean, disconnected = [] }: FenceSummary): string {
 }
 
 /**
- * Returns the retry options of the steps that lead to the promotion. Only a fence on the host blocks a restart. After any other fence, the
- * old primary may come back while the run is parked, so a person must decide to continue.
+ * Returns the retry options of the steps that lead to the promotion. Only a fence on the host blocks a restart. After
+ * any other fence, the old primary may come back while the run is parked, so a person must decide to continue.
  */
-export const getPromotionRetryOptions = ({ method }: FenceSummary): RetryOptions => ({ needsOperator: method !== 'stop-instance' })
+export const getPromotionRetryOptions = ({ method }: FenceSummary): RetryOptions => ({
+  needsOperator: method !== 'stop-instance',
+})
 
 /**
- * Checks an operator's claim that the old primary is down, by probing it from the standby's host and from the control worker. Returns a
- * message if the old primary still runs, and otherwise undefined.
+ * Checks an operator's claim that the old primary is down, by probing it from the standby's host and from the control
+ * worker. Returns a message if the old primary still runs, and otherwise undefined.
  */
 async function probeOldPrimary({ group, from, fromHost, to, toHost }: FailoverPlan): Promise<string | undefined> {
   const input = { group, site: from, standby: to }
-  const probes = await Promise.all([siteWorker(toHost).signsOfLife(input, from), control.signsOfLife({ ...input, brief: true }, from)])
+  const probes = await Promise.all([
+    siteWorker(toHost).signsOfLife(input, from),
+    control.signsOfLife({ ...input, brief: true }, from),
+  ])
   const signs = [...new Set(probes.flatMap((probe) => probe.signs))]
   if (signs.length === 0) return undefined
   return `${from} still runs: ${signs.join('; ')}. Start a worker there with --roles host:${fromHost}, then retry the step; or power off its host, then confirm again`
 }
 
 /**
- * Stops the old primary and blocks further writes (fencing), through the Holdfast worker on its host. Only that worker can shut the server
- * down cleanly.
+ * Stops the old primary and blocks further writes (fencing), through the Holdfast worker on its host. Only that worker
+ * can shut the server down cleanly.
  */
 function fenceOnHost(job: SwitchJob): Promise<FenceSummary> {
   return job.plan.nodes?.[job.plan.from] ? fenceAllNodes(job) : fenceServer(job, job.plan.fromHost)
@@ -198,7 +233,10 @@ function fenceServer({ plan: { group, from, epoch }, mode }: SwitchJob, host: st
   return worker.fenceOldPrimary({ group, site: from, epoch, mode }, `${from}, epoch ${epoch}`)
 }
 
-/** Fences every node of a Patroni cluster. Returns the result of its last leader, which becomes `plan.fromHost`: it may have changed. */
+/**
+ * Fences every node of a Patroni cluster. Returns the result of its last leader, which becomes `plan.fromHost`: it may
+ * have changed.
+ */
 async function fenceAllNodes(job: SwitchJob): Promise<FenceSummary> {
   const { plan, mode } = job
   const fences = await runOnHosts(listSiteHosts(plan, plan.from, plan.fromHost), async (host) => ({
@@ -207,15 +245,22 @@ async function fenceAllNodes(job: SwitchJob): Promise<FenceSummary> {
   }))
   const leaders = fences.filter(({ isReplica }) => !isReplica).sort((a, b) => (b.timeline ?? 0) - (a.timeline ?? 0))
   if (mode === 'planned' && leaders.length === 0)
-    throw workflowFailure('FENCE_UNVERIFIED', `${plan.from} is fenced, but had no leader, so the end of its WAL is unknown`, {
-      next: 'holdfast run continue-unplanned <run> --reason <text>',
-    })
+    throw workflowFailure(
+      'FENCE_UNVERIFIED',
+      `${plan.from} is fenced, but had no leader, so the end of its WAL is unknown`,
+      {
+        next: 'holdfast run continue-unplanned <run> --reason <text>',
+      },
+    )
   const { host, ...fence } = (leaders[0] ?? fences[0]) as (typeof fences)[number]
   plan.fromHost = host
   return fence
 }
 
-/** Fences the nodes of a partly lost cluster that still answer, because Patroni could promote them. The probes find any that fails. */
+/**
+ * Fences the nodes of a partly lost cluster that still answer, because Patroni could promote them. The probes find any
+ * that fails.
+ */
 async function fenceAnsweringNodes(job: SwitchJob, attempts: FenceAttempts): Promise<void> {
   const { nodes, from, silentHosts = [] } = job.plan
   const hosts = nodes?.[from]?.filter((host) => !silentHosts.includes(host)) ?? []
@@ -228,8 +273,8 @@ async function fenceAnsweringNodes(job: SwitchJob, attempts: FenceAttempts): Pro
 }
 
 /**
- * Runs the user's fence command, which must stop the old primary, and then probes the old primary from the standby's host. The probe
- * detects a misconfigured command that stopped the wrong host and reported success.
+ * Runs the user's fence command, which must stop the old primary, and then probes the old primary from the standby's
+ * host. The probe detects a misconfigured command that stopped the wrong host and reported success.
  */
 async function fenceByCommand({ group, from, to, toHost }: FailoverPlan): Promise<FenceSummary> {
   const fence = await control.fenceByCommand({ group, site: from }, from)
@@ -247,12 +292,21 @@ async function fenceByCommand({ group, from, to, toHost }: FailoverPlan): Promis
 
 function toAttestedFence({ actor, secondPerson, reason }: Attestation): FenceSummary {
   const attestedBy = `${actor} and ${secondPerson}: ${reason}`
-  return { verified: false, method: 'attested', clean: false, killed: 0, preparedTransactions: [], attestedBy, seconds: {} }
+  return {
+    verified: false,
+    method: 'attested',
+    clean: false,
+    killed: 0,
+    preparedTransactions: [],
+    attestedBy,
+    seconds: {},
+  }
 }
 
 /**
- * Lets the old primary accept writes again when a failover is rolled back. First increments the epoch (fencing token) on the standby. The
- * standby then rejects any delayed promotion request from this failover, which would otherwise create a second primary.
+ * Lets the old primary accept writes again when a failover is rolled back. First increments the epoch (fencing token)
+ * on the standby. The standby then rejects any delayed promotion request from this failover, which would otherwise
+ * create a second primary.
  *
  * @throws PAST_NO_RETURN if the standby is already promoted.
  */
@@ -265,8 +319,11 @@ async function rollBackFence({ run, plan }: SwitchJob, attempts: FenceAttempts):
   // One failure does not prevent the other undo.
   const failures: unknown[] = []
   const collect = (error: unknown) => failures.push(error)
-  if (attempts.byCommand) await controlWith({ scheduleToCloseTimeout: '1m' }).releaseFence({ group, site: from }).catch(collect)
-  const hosts = listSiteHosts(plan, from, fromHost).sort((a, b) => Number(isSilent(plan, a)) - Number(isSilent(plan, b)))
+  if (attempts.byCommand)
+    await controlWith({ scheduleToCloseTimeout: '1m' }).releaseFence({ group, site: from }).catch(collect)
+  const hosts = listSiteHosts(plan, from, fromHost).sort(
+    (a, b) => Number(isSilent(plan, a)) - Number(isSilent(plan, b)),
+  )
   if (attempts.onHost) await unfenceHosts(hosts, { group, site: from, epoch }).catch(collect)
   if (failures.length === 0) return
 
@@ -286,7 +343,9 @@ async function rollBackFence({ run, plan }: SwitchJob, attempts: FenceAttempts):
 
 const isSilent = ({ silentHosts = [] }: FailoverPlan, host: string): boolean => silentHosts.includes(host)
 
-/** Probes the old primary from the control worker and from the standby's host, because either may be cut off from it. */
+/**
+ * Probes the old primary from the control worker and from the standby's host, because either may be cut off from it.
+ */
 async function isAcceptingWrites({ group, from, toHost }: FailoverPlan): Promise<boolean> {
   const once = { retry: { maximumAttempts: 1 } }
   const probes = [controlWith(once), siteWorker(toHost, once)].map((worker) =>
@@ -295,7 +354,10 @@ async function isAcceptingWrites({ group, from, toHost }: FailoverPlan): Promise
   return (await Promise.all(probes)).includes(true)
 }
 
-/** Describes a group whose switch has ended before the promotion and without contact to the old primary, and the way forward. */
+/**
+ * Describes a group whose switch has ended before the promotion and without contact to the old primary, and the way
+ * forward.
+ */
 export const describeAbandonedSwitch = ({ group, from, to }: FailoverPlan) => ({
   state: `${to} was not promoted, and it is unknown whether ${from} accepts writes`,
   failover: `if no site accepts writes: holdfast failover ${group} --accept-loss --reason <text>`,

@@ -1,4 +1,7 @@
-/** Lets operators control a running failover: approve its plan, pause or abort it, retry or skip a step, and confirm a fence. */
+/**
+ * Lets operators control a running failover: approve its plan, pause or abort it, retry or skip a step, and confirm a
+ * fence.
+ */
 import { CancellationScope, condition, defineUpdate, setHandler, workflowInfo } from '@temporalio/workflow'
 import { z } from 'zod'
 import type { Preview } from '../../src/contract/decisions.ts'
@@ -27,13 +30,28 @@ type StepDecision = 'retry' | 'skip' | Continuation
 interface OperatorState {
   rejectedBy?: string
   abortedBy?: string
-  approval?: FailoverPlan['approvals'] & { hash: string; requestedBy: string; approvers: string[]; deadline: number; isExpired: boolean }
-  waitingStep?: { name: string; actions: string[]; decision?: StepDecision; attestation?: Attestation; completedBy?: string }
+  approval?: FailoverPlan['approvals'] & {
+    hash: string
+    requestedBy: string
+    approvers: string[]
+    deadline: number
+    isExpired: boolean
+  }
+  waitingStep?: {
+    name: string
+    actions: string[]
+    decision?: StepDecision
+    attestation?: Attestation
+    completedBy?: string
+  }
 }
 
 type WaitingStep = NonNullable<OperatorState['waitingStep']>
 
-/** The facts that approvers see next to the plan. `refresh` computes the preview again from the current state of the sites. */
+/**
+ * The facts that approvers see next to the plan. `refresh` computes the preview again from the current state of the
+ * sites.
+ */
 interface ApprovalRequest {
   requestedBy: string
   reason: string
@@ -53,8 +71,15 @@ export function createOperatorControl(run: Run) {
   const throwIfAborted = () => {
     if (state.abortedBy) throw workflowFailure('ABORTED', `Aborted by ${state.abortedBy}`, { object: state.abortedBy })
   }
-  const waitForOperator = async (subject: string, reason: string, actions: string[], isAnswered: () => boolean, timeoutMs?: number) => {
-    if (isRehearsal()) throw workflowFailure('CHECK_FAILED', `a real run would wait for an operator at ${subject}: ${reason}`)
+  const waitForOperator = async (
+    subject: string,
+    reason: string,
+    actions: string[],
+    isAnswered: () => boolean,
+    timeoutMs?: number,
+  ) => {
+    if (isRehearsal())
+      throw workflowFailure('CHECK_FAILED', `a real run would wait for an operator at ${subject}: ${reason}`)
     view.awaiting = { subject, reason: fillAdvice(reason, subject), actions }
     run.showOutcome('awaiting-operator')
     const isOver = () => isAnswered() || state.abortedBy !== undefined
@@ -64,13 +89,18 @@ export function createOperatorControl(run: Run) {
     throwIfAborted()
   }
   /**
-   * Waits until operators decide how to continue after a failed step. Each call requires new input, and ignores the decisions and
-   * confirmations that operators sent during an earlier call.
+   * Waits until operators decide how to continue after a failed step. Each call requires new input, and ignores the
+   * decisions and confirmations that operators sent during an earlier call.
    */
   const waitAtStep = async (name: string, problem: string, actions: string[], isResolved = () => false) => {
     const step: WaitingStep = { name, actions }
     state.waitingStep = step
-    await waitForOperator(name, problem, actions, () => step.decision !== undefined || step.attestation !== undefined || isResolved())
+    await waitForOperator(
+      name,
+      problem,
+      actions,
+      () => step.decision !== undefined || step.attestation !== undefined || isResolved(),
+    )
     state.waitingStep = undefined
     return step
   }
@@ -79,14 +109,17 @@ export function createOperatorControl(run: Run) {
     /** Waits while the run is paused, and throws ABORTED if it was aborted. Call it before each step. */
     async gate(): Promise<void> {
       throwIfAborted()
-      // A cancellation can arrive together with the result of the last step, and must be noticed before the point of no return.
+      // A cancellation can arrive together with the result of the last step, and must be noticed before the point of no
+      // return.
       const scope = CancellationScope.current()
       if (scope.consideredCancelled) await scope.cancelRequested
-      if (view.paused) await waitForOperator('pause', 'an operator paused the run', ['resume', 'abort'], () => !view.paused)
+      if (view.paused)
+        await waitForOperator('pause', 'an operator paused the run', ['resume', 'abort'], () => !view.paused)
     },
 
     /**
-     * Shows the plan and waits for enough approvals from people other than the requester. Throws REJECTED if an operator rejects the plan.
+     * Shows the plan and waits for enough approvals from people other than the requester. Throws REJECTED if an
+     * operator rejects the plan.
      */
     async awaitApproval({ hash, text, approvals }: FailoverPlan, request: ApprovalRequest): Promise<void> {
       const drill = getDrillRules()
@@ -96,15 +129,29 @@ export function createOperatorControl(run: Run) {
       const approvers: string[] = []
       view.plan = { hash, text, approvals: approvers, requiredApprovals: count }
       if (count === 0) return
-      const approval = { hash, requestedBy, count, withinMs, approvers, deadline: Date.now() + withinMs, isExpired: false }
-      const isDecided = () => approvers.length >= count || state.rejectedBy !== undefined || state.abortedBy !== undefined
+      const approval = {
+        hash,
+        requestedBy,
+        count,
+        withinMs,
+        approvers,
+        deadline: Date.now() + withinMs,
+        isExpired: false,
+      }
+      const isDecided = () =>
+        approvers.length >= count || state.rejectedBy !== undefined || state.abortedBy !== undefined
       const isReopened = () => !approval.isExpired || state.rejectedBy !== undefined
       state.approval = approval
       state.rejectedBy = undefined
       // The phase of a parked switch stays, because it tells the status that clients may be unable to write.
       const isParked = view.phase !== 'approval'
       const getExpiry = () => new Date(approval.deadline).toISOString()
-      const { decision } = openDecision(run, { kind: 'approval', requestedBy, reason, expiresAt: getExpiry() }, preview, refresh)
+      const { decision } = openDecision(
+        run,
+        { kind: 'approval', requestedBy, reason, expiresAt: getExpiry() },
+        preview,
+        refresh,
+      )
       view.decision = decision
       while (!isDecided()) {
         decision.expiresAt = getExpiry()
@@ -114,18 +161,29 @@ export function createOperatorControl(run: Run) {
         // A drill must not block backups until an operator notices it.
         if (drill) throw workflowFailure('CONFIRM_EXPIRED', `Nobody approved within ${formatDuration(withinMs / 1000)}`)
         approval.isExpired = true
-        await waitForOperator('approval', `nobody approved within ${withinMs / 60_000} minutes`, ['resume', 'reject', 'abort'], isReopened)
+        await waitForOperator(
+          'approval',
+          `nobody approved within ${withinMs / 60_000} minutes`,
+          ['resume', 'reject', 'abort'],
+          isReopened,
+        )
       }
       state.approval = undefined
       view.decision = undefined
       if (isParked) run.showOutcome('running')
       run.refresh()
       throwIfAborted()
-      if (state.rejectedBy) throw workflowFailure('REJECTED', `Rejected by ${state.rejectedBy}`, { object: state.rejectedBy })
+      if (state.rejectedBy)
+        throw workflowFailure('REJECTED', `Rejected by ${state.rejectedBy}`, { object: state.rejectedBy })
     },
 
     /** Waits until an operator takes one of the `choices` for a failed step, or until `isResolved` returns true. */
-    async awaitDecision(step: string, problem: string, choices: string[], isResolved?: () => boolean): Promise<StepDecision> {
+    async awaitDecision(
+      step: string,
+      problem: string,
+      choices: string[],
+      isResolved?: () => boolean,
+    ): Promise<StepDecision> {
       const actions = [...choices, ...(view.isIrreversible ? [] : ['abort'])]
       return (await waitAtStep(step, problem, actions, isResolved)).decision ?? 'retry'
     },
@@ -147,9 +205,14 @@ export function createOperatorControl(run: Run) {
       })
     },
 
-    /** Waits until two people confirm that the old primary accepts no writes, an operator retries the step, or `isResolved` returns true. */
+    /**
+     * Waits until two people confirm that the old primary accepts no writes, an operator retries the step, or
+     * `isResolved` returns true.
+     */
     async awaitAttestation(step: string, problem: string, isResolved: () => boolean): Promise<Attestation | 'retry'> {
-      return (await waitAtStep(step, problem, ['attestFenced', 'retryStep', 'abort'], isResolved)).attestation ?? 'retry'
+      return (
+        (await waitAtStep(step, problem, ['attestFenced', 'retryStep', 'abort'], isResolved)).attestation ?? 'retry'
+      )
     },
 
     /** Replaces the problem that is shown while the run waits at `step`. */
@@ -166,11 +229,13 @@ function registerUpdates(run: Run, state: OperatorState): void {
     const { approval } = state
     if (!approval) throw refuse('no plan is waiting for approval')
     if (planHash !== approval.hash) throw refuse(`the plan has changed: it is now ${approval.hash}, not ${planHash}`)
-    if (isSamePerson(actor, approval.requestedBy)) throw refuse(`${actor} started this run, so another person must approve it`)
+    if (isSamePerson(actor, approval.requestedBy))
+      throw refuse(`${actor} started this run, so another person must approve it`)
     // After an outage of the workers, an update is delivered before the timer that sets `isExpired`.
     if (approval.isExpired || Date.now() >= approval.deadline)
       throw refuse('the approval period has expired: reopen it with holdfast run resume')
-    if (approval.approvers.some((approver) => isSamePerson(actor, approver))) throw refuse(`${actor} has already approved`)
+    if (approval.approvers.some((approver) => isSamePerson(actor, approver)))
+      throw refuse(`${actor} has already approved`)
     approval.approvers.push(actor)
     return `${approval.approvers.length} of ${approval.count}`
   })
@@ -196,11 +261,15 @@ function registerUpdates(run: Run, state: OperatorState): void {
   })
   const getWaitingStep = (action: string, { step }: StepAction, refuse: Refuse): WaitingStep => {
     const { waitingStep } = state
-    if (waitingStep?.name !== step) throw refuse(waitingStep ? `the waiting step is ${waitingStep.name}` : 'no step waits for an operator')
+    if (waitingStep?.name !== step)
+      throw refuse(waitingStep ? `the waiting step is ${waitingStep.name}` : 'no step waits for an operator')
     if (waitingStep.actions.includes(action)) return waitingStep
-    if (waitingStep.actions.includes('completeStep')) throw refuse(`${step} waits for a person: use holdfast run complete-step`)
+    if (waitingStep.actions.includes('completeStep'))
+      throw refuse(`${step} waits for a person: use holdfast run complete-step`)
     throw refuse(
-      action === 'skipStep' ? `${step} cannot be skipped: later steps need it` : `${step} has failed: use holdfast run retry-step`,
+      action === 'skipStep'
+        ? `${step} cannot be skipped: later steps need it`
+        : `${step} has failed: use holdfast run retry-step`,
     )
   }
   for (const decision of ['retry', 'skip'] as const)
@@ -213,7 +282,8 @@ function registerUpdates(run: Run, state: OperatorState): void {
     return input.step
   })
   handleUpdate(run, 'continueUnplanned', (continuation, refuse) => {
-    if (!state.waitingStep?.actions.includes('continueUnplanned')) throw refuse('no planned switch waits for its old primary')
+    if (!state.waitingStep?.actions.includes('continueUnplanned'))
+      throw refuse('no planned switch waits for its old primary')
     state.waitingStep.decision = continuation
     return `the run makes a new plan, which needs a new approval: holdfast run show ${workflowInfo().workflowId}`
   })
@@ -230,10 +300,12 @@ type UpdateInput<Name extends keyof typeof UPDATES> = z.infer<(typeof UPDATES)[N
 type Refuse = (problem: string, code?: ErrorCode) => Error
 
 /**
- * Registers the Temporal update handler of an operator action, and logs each call. `handle` returns the message for the operator.
+ * Registers the Temporal update handler of an operator action, and logs each call. `handle` returns the message for the
+ * operator.
  *
- * The update validator checks only the shape of the input, because Temporal does not record updates that a validator rejects. Any other
- * refusal, such as for a self-approval, belongs in `handle`, so that the refusal appears in the workflow history.
+ * The update validator checks only the shape of the input, because Temporal does not record updates that a validator
+ * rejects. Any other refusal, such as for a self-approval, belongs in `handle`, so that the refusal appears in the
+ * workflow history.
  */
 function handleUpdate<Name extends keyof typeof UPDATES>(
   run: Run,
@@ -247,13 +319,30 @@ function handleUpdate<Name extends keyof typeof UPDATES>(
   }
   const handler = (input: UpdateInput<Name>): UpdateResponse => {
     const log = (refused?: string) => {
-      const { actor, authentication, reason, step, secondPerson }: OperatorActionInput & Partial<StepAction & Attestation> = input
-      run.view.log.push({ at: new Date().toISOString(), actor, authentication, action, reason, step, secondPerson, refused })
+      const {
+        actor,
+        authentication,
+        reason,
+        step,
+        secondPerson,
+      }: OperatorActionInput & Partial<StepAction & Attestation> = input
+      run.view.log.push({
+        at: new Date().toISOString(),
+        actor,
+        authentication,
+        action,
+        reason,
+        step,
+        secondPerson,
+        refused,
+      })
       run.refresh()
     }
     const message = handle(input, (problem, code = 'APPROVAL_REFUSED') => {
       log(problem)
-      return workflowFailure(code, `${action} refused: ${problem}`, { next: formatRunAdvice(workflowInfo().workflowId, run.view) })
+      return workflowFailure(code, `${action} refused: ${problem}`, {
+        next: formatRunAdvice(workflowInfo().workflowId, run.view),
+      })
     })
     log()
     return { accepted: true, message }

@@ -1,4 +1,7 @@
-/** The steps for a site that is a Patroni cluster. One node stands for the site in all other steps: its leader, or its last leader. */
+/**
+ * The steps for a site that is a Patroni cluster. One node stands for the site in all other steps: its leader, or its
+ * last leader.
+ */
 import type { FailoverPlan, SiteFacts } from '../../src/contract/failover.ts'
 import { parseLsn } from '../../src/core/wal/lsns.ts'
 import { siteWorker } from '../lib/activity-options.ts'
@@ -19,7 +22,8 @@ export function mergeNodeFacts(nodes: [host: string, facts: SiteFacts][]): SiteF
   const silent = nodes.filter(([, { reachable }]) => !reachable)
 
   // If only replicas answer, the silent node may be the leader, and may have later writes.
-  const [host, facts] = best[1].role === 'down' && (best[1].isReplica || !best[1].walReadable) ? (silent[0] ?? best) : best
+  const [host, facts] =
+    best[1].role === 'down' && (best[1].isReplica || !best[1].walReadable) ? (silent[0] ?? best) : best
   const findHighest = (key: 'epoch' | 'promotedEpoch') => Math.max(...nodes.map(([, node]) => node[key] ?? 0))
   const stopped = nodes.filter(([, { reachable, running }]) => reachable && !running)
   return {
@@ -27,7 +31,9 @@ export function mergeNodeFacts(nodes: [host: string, facts: SiteFacts][]): SiteF
     epoch: findHighest('epoch'),
     promotedEpoch: findHighest('promotedEpoch') || undefined,
     patroniProblems: [
-      ...new Set(nodes.flatMap(([name, node]) => (name === host || facts.role !== 'down' ? (node.patroniProblems ?? []) : []))),
+      ...new Set(
+        nodes.flatMap(([name, node]) => (name === host || facts.role !== 'down' ? (node.patroniProblems ?? []) : [])),
+      ),
     ],
     cluster: { host, silentHosts: silent.map(([name]) => name), stoppedHosts: stopped.map(([name]) => name) },
   }
@@ -42,16 +48,29 @@ export async function runOnHosts<T>(hosts: string[], action: (host: string) => P
   })
 }
 
-/** Starts the servers of a fenced site again. The first host has the newest data, and starts first, so that Patroni elects it. */
-export async function unfenceHosts(hosts: string[], input: { group: string; site: string; epoch: number }): Promise<void> {
+/**
+ * Starts the servers of a fenced site again. The first host has the newest data, and starts first, so that Patroni
+ * elects it.
+ */
+export async function unfenceHosts(
+  hosts: string[],
+  input: { group: string; site: string; epoch: number },
+): Promise<void> {
   for (const host of hosts) {
     const awaitsLeader = hosts.length > 1 ? host === hosts.at(-1) : undefined
     await siteWorker(host, { startToCloseTimeout: '10m' }).unfence({ ...input, awaitsLeader })
   }
 }
 
-/** Starts the other nodes of a standby cluster, after the node on `host` streams. Does nothing for a site that is a single server. */
-export async function joinOtherNodes({ steps, plan }: GroupJob, sites: { site: string; primary: string }, host: string): Promise<void> {
+/**
+ * Starts the other nodes of a standby cluster, after the node on `host` streams. Does nothing for a site that is a
+ * single server.
+ */
+export async function joinOtherNodes(
+  { steps, plan }: GroupJob,
+  sites: { site: string; primary: string },
+  host: string,
+): Promise<void> {
   const { group, epoch } = plan
   for (const other of listSiteHosts(plan, sites.site, host).slice(1))
     await steps.skippable(
@@ -62,7 +81,10 @@ export async function joinOtherNodes({ steps, plan }: GroupJob, sites: { site: s
     )
 }
 
-/** Records a promotion on the other nodes of the promoted cluster. A failure is ignored, because the leader has the record. */
+/**
+ * Records a promotion on the other nodes of the promoted cluster. A failure is ignored, because the leader has the
+ * record.
+ */
 export async function recordPromotionOnNodes(plan: FailoverPlan): Promise<void> {
   const { group, to: site, toHost, epoch, silentHosts = [] } = plan
   for (const host of listSiteHosts(plan, site, toHost).slice(1))

@@ -1,4 +1,7 @@
-/** Runs the user's own steps of a failover plan: their prechecks, the steps before the fence, and the steps after the promotion. */
+/**
+ * Runs the user's own steps of a failover plan: their prechecks, the steps before the fence, and the steps after the
+ * promotion.
+ */
 import { type ActivityOptions, CancellationScope, sleep } from '@temporalio/workflow'
 import type { ApplicationState } from '../../src/contract/application-holds.ts'
 import type { FailoverPlan, PlanStep, ReadinessCheck } from '../../src/contract/failover.ts'
@@ -20,7 +23,9 @@ interface StepsJob extends Pick<SwitchJob, 'run' | 'operator' | 'steps' | 'mode'
 interface StepTask {
   name: Step
   lostIfSkipped: string
-  /** If true, a failed task is not retried automatically, because a repetition may disturb clients or have side effects. */
+  /**
+   * If true, a failed task is not retried automatically, because a repetition may disturb clients or have side effects.
+   */
   needsOperator?: boolean
   action(): Promise<string | undefined>
   canContinue?: boolean
@@ -36,7 +41,11 @@ interface ClientHold {
 
 const stepWorker = ({ host, timeoutSeconds }: PlanStep, overrides: ActivityOptions = {}) => {
   // The activity applies the step's timeout itself, and then needs time to clean up.
-  const options = { startToCloseTimeout: (timeoutSeconds + 30) * 1000, retry: { initialInterval: '1s', maximumAttempts: 3 }, ...overrides }
+  const options = {
+    startToCloseTimeout: (timeoutSeconds + 30) * 1000,
+    retry: { initialInterval: '1s', maximumAttempts: 3 },
+    ...overrides,
+  }
   return host ? siteWorker(host, options as ActivityOptions) : controlWith(options as ActivityOptions)
 }
 
@@ -51,7 +60,8 @@ const toStepRef = ({ group, from, to, isWarmStandby }: SwitchDirection, { name }
 
 type StepRef = ReturnType<typeof toStepRef>
 
-const selectSteps = ({ steps = [] }: StepsJob['plan'], mode: SwitchMode) => steps.filter((step) => (step.mode ?? mode) === mode)
+const selectSteps = ({ steps = [] }: StepsJob['plan'], mode: SwitchMode) =>
+  steps.filter((step) => (step.mode ?? mode) === mode)
 
 /** Runs the precheck of a step, which changes nothing. `mode` applies unless the step runs in only one mode. */
 export async function precheckStep(
@@ -86,7 +96,11 @@ export async function precheckStep(
  *
  * @param hasBothModes - If true, also checks the steps that run only in the other mode.
  */
-export async function addStepChecks(plan: FailoverPlan, mode: SwitchMode, hasBothModes: boolean): Promise<FailoverPlan> {
+export async function addStepChecks(
+  plan: FailoverPlan,
+  mode: SwitchMode,
+  hasBothModes: boolean,
+): Promise<FailoverPlan> {
   const check = async (step: PlanStep) => {
     const { isLeftOut, ...result } = await precheckStep(plan, step, mode)
     step.isLeftOut = isLeftOut
@@ -107,11 +121,15 @@ export class PlanSteps {
     this.#job = job
   }
 
-  /** Runs the steps of a phase that have not run yet, stage by stage. Steps before the fence register their undo first. */
+  /**
+   * Runs the steps of a phase that have not run yet, stage by stage. Steps before the fence register their undo first.
+   */
   async run(phase: PlanStep['phase']): Promise<void> {
     while (true) {
       // Selected again for each stage, because the mode can change while a step is parked.
-      const pending = selectSteps(this.#job.plan, this.#job.mode).filter((step) => step.phase === phase && !this.#started.has(step.name))
+      const pending = selectSteps(this.#job.plan, this.#job.mode).filter(
+        (step) => step.phase === phase && !this.#started.has(step.name),
+      )
       const stage = pending.filter((step) => step.stage === pending[0]?.stage)
       if (stage.length === 0) return
       for (const { name } of stage) this.#started.add(name)
@@ -119,7 +137,10 @@ export class PlanSteps {
     }
   }
 
-  /** Releases the held clients to the new primary. `dnsCacheExpiresAt` is an ISO 8601 time, or empty if no record was changed. */
+  /**
+   * Releases the held clients to the new primary. `dnsCacheExpiresAt` is an ISO 8601 time, or empty if no record was
+   * changed.
+   */
   async releaseClients(dnsCacheExpiresAt = ''): Promise<void> {
     const tasks = [...this.#holds]
       .filter(([step]) => !this.#isLeftOut(step))
@@ -136,7 +157,10 @@ export class PlanSteps {
     if (tasks.length > 0) await this.#runParallel(tasks)
   }
 
-  /** Runs tasks at the same time. Failed tasks then wait for an operator one by one, because a run has one pending decision at a time. */
+  /**
+   * Runs tasks at the same time. Failed tasks then wait for an operator one by one, because a run has one pending
+   * decision at a time.
+   */
   async #runParallel(tasks: StepTask[]): Promise<void> {
     const { run, operator, steps } = this.#job
     const describe = (detail = '') => detail
@@ -172,33 +196,59 @@ export class PlanSteps {
         const held = await requestApplicationState(name, plan.group, wanted)
         heldState ??= held?.previous
         if (wanted.running && held?.holder) {
-          steps.waive(['named', step.name], `${name} stays stopped, because ${held.holder} needs that. The last restore starts it`)
+          steps.waive(
+            ['named', step.name],
+            `${name} stays stopped, because ${held.holder} needs that. The last restore starts it`,
+          )
           return `left to ${held.holder}`
         }
       }
-      if (step.instructions) return `completed by ${await operator.awaitCompletion(step.name, step.instructions, step.timeoutSeconds)}`
+      if (step.instructions)
+        return `completed by ${await operator.awaitCompletion(step.name, step.instructions, step.timeoutSeconds)}`
       this.#holds.get(step)?.timer.cancel()
       const attempt = stepWorker(step).runPlanStep(input, step.name)
       // A failed attempt may have paused the pooler too.
-      if (step.maxPauseSeconds !== undefined) this.#limitHold(step, input, (await attempt.catch(() => undefined))?.releaseAt)
+      if (step.maxPauseSeconds !== undefined)
+        this.#limitHold(step, input, (await attempt.catch(() => undefined))?.releaseAt)
       return (await attempt).detail
     }
-    return { name: ['named', step.name], lostIfSkipped, needsOperator: true, canContinue: step.phase === 'before', action }
+    return {
+      name: ['named', step.name],
+      lostIfSkipped,
+      needsOperator: true,
+      canContinue: step.phase === 'before',
+      action,
+    }
   }
 
-  /** Returns true if the host of a step is lost. The job's plan is newer than the step if the switch has continued as unplanned. */
+  /**
+   * Returns true if the host of a step is lost. The job's plan is newer than the step if the switch has continued as
+   * unplanned.
+   */
   #isLeftOut({ name, host }: PlanStep): boolean {
     const { plan, isOldHostLost } = this.#job
-    return Boolean((isOldHostLost && host === plan.fromHost) || plan.steps?.find((step) => step.name === name)?.isLeftOut)
+    return Boolean(
+      (isOldHostLost && host === plan.fromHost) || plan.steps?.find((step) => step.name === name)?.isLeftOut,
+    )
   }
 
   async #undo(step: PlanStep, input: StepRef, state?: unknown): Promise<void> {
-    if (step.application && (await requestApplicationState(step.application.name, input.group, state as ApplicationState))?.holder) return
-    await stepWorker(step, { retry: { initialInterval: '1s', maximumAttempts: 6 } }).undoPlanStep({ ...input, state }, step.name)
+    if (
+      step.application &&
+      (await requestApplicationState(step.application.name, input.group, state as ApplicationState))?.holder
+    )
+      return
+    await stepWorker(step, { retry: { initialInterval: '1s', maximumAttempts: 6 } }).undoPlanStep(
+      { ...input, state },
+      step.name,
+    )
     this.#holds.get(step)?.timer.cancel()
   }
 
-  /** Starts the timer that resumes a pooler if the switch does not finish, for example because a step waits for an operator. */
+  /**
+   * Starts the timer that resumes a pooler if the switch does not finish, for example because a step waits for an
+   * operator.
+   */
   #limitHold(step: PlanStep, input: StepRef, releaseAt = 0): void {
     const { name, maxPauseSeconds = 0 } = step
     const { steps } = this.#job
@@ -211,7 +261,9 @@ export class PlanSteps {
         ['named', name],
         `clients were released after ${maxPauseSeconds} s, before the switch had finished, and may have seen errors`,
       )
-      await this.#undo(step, input).catch(tolerate(({ message }) => steps.waive(['named', name], `it may still be paused: ${message}`)))
+      await this.#undo(step, input).catch(
+        tolerate(({ message }) => steps.waive(['named', name], `it may still be paused: ${message}`)),
+      )
     }
     // Only a cancellation rejects.
     timer.run(resumeLater).catch(() => {})

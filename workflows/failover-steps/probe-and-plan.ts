@@ -1,4 +1,7 @@
-/** Prepares the plan of a failover: probes both sites, builds and checks the plan, and waits for operators to approve it. */
+/**
+ * Prepares the plan of a failover: probes both sites, builds and checks the plan, and waits for operators to approve
+ * it.
+ */
 import { condition } from '@temporalio/workflow'
 import type { Preview } from '../../src/contract/decisions.ts'
 import type { FailoverMode, FailoverPlan, SiteFacts } from '../../src/contract/failover.ts'
@@ -12,7 +15,10 @@ import { addStepChecks } from './plan-steps.ts'
 import type { SwitchRequest } from './step-runner.ts'
 import { mergeNodeFacts } from './patroni-nodes.ts'
 
-/** Activity options for probing a site. A failed probe is retried once, because a crashed worker may already have been replaced. */
+/**
+ * Activity options for probing a site. A failed probe is retried once, because a crashed worker may already have been
+ * replaced.
+ */
 const PROBE_OPTIONS = {
   scheduleToStartTimeout: '6s',
   startToCloseTimeout: '30s',
@@ -20,13 +26,19 @@ const PROBE_OPTIONS = {
   retry: { initialInterval: '500ms', maximumAttempts: 2 },
 } as const
 /**
- * The maximum number of attempts to probe the sites while a required site does not respond. A brief stall of the site's worker should not
- * be mistaken for a lost host.
+ * The maximum number of attempts to probe the sites while a required site does not respond. A brief stall of the site's
+ * worker should not be mistaken for a lost host.
  */
 const MAX_PROBE_ROUNDS = 3
-/** How long the worker of a site may still answer after its database port has stayed silent and the standby has answered. */
+/**
+ * How long the worker of a site may still answer after its database port has stayed silent and the standby has
+ * answered.
+ */
 const SILENT_SITE_GRACE_MS = 1_500
-/** The age after which a failover plan may be outdated. If approval takes longer, the plan is recomputed and checked for changes. */
+/**
+ * The age after which a failover plan may be outdated. If approval takes longer, the plan is recomputed and checked for
+ * changes.
+ */
 const MAX_PLAN_AGE_MS = 60_000
 
 const UNREACHABLE_SITE: SiteFacts = {
@@ -41,16 +53,23 @@ const UNREACHABLE_SITE: SiteFacts = {
 type SiteHosts = SwitchRequest['sites']
 
 /**
- * Probes one site through its worker, or a Patroni cluster through the workers of all nodes. If the worker does not respond in time, the
- * result has `reachable: false`.
+ * Probes one site through its worker, or a Patroni cluster through the workers of all nodes. If the worker does not
+ * respond in time, the result has `reachable: false`.
  */
-export function probeSite(group: string, site: string, hosts: SiteHosts[string], probesPeer?: boolean): Promise<SiteFacts> {
+export function probeSite(
+  group: string,
+  site: string,
+  hosts: SiteHosts[string],
+  probesPeer?: boolean,
+): Promise<SiteFacts> {
   const probe = (host: string): Promise<SiteFacts> =>
     siteWorker(host, PROBE_OPTIONS)
       .inspect({ group, site, probesPeer }, site)
       .catch(tolerate(({ message }) => ({ ...UNREACHABLE_SITE, reason: message })))
   if (typeof hosts === 'string') return probe(hosts)
-  return Promise.all(hosts.map(async (host): Promise<[string, SiteFacts]> => [host, await probe(host)])).then(mergeNodeFacts)
+  return Promise.all(hosts.map(async (host): Promise<[string, SiteFacts]> => [host, await probe(host)])).then(
+    mergeNodeFacts,
+  )
 }
 
 /**
@@ -59,7 +78,9 @@ export function probeSite(group: string, site: string, hosts: SiteHosts[string],
  */
 export async function probeAllSites(group: string, sites: SiteHosts): Promise<Record<string, SiteFacts>> {
   for (let round = 1; ; round++) {
-    const probes = Object.entries(sites).map(async ([site, host]) => [site, await probeSite(group, site, host)] as const)
+    const probes = Object.entries(sites).map(
+      async ([site, host]) => [site, await probeSite(group, site, host)] as const,
+    )
     const facts = Object.fromEntries(await Promise.all(probes))
     if (round === MAX_PROBE_ROUNDS || Object.values(facts).every(({ reachable }) => reachable)) return facts
     // If its database port is silent too, the host is cut off, and another round would only wait again.
@@ -69,8 +90,8 @@ export async function probeAllSites(group: string, sites: SiteHosts): Promise<Re
 }
 
 /**
- * Probes the workers and the database ports of all sites at the same time. Once a standby has answered, a site with a silent port gets
- * only a little more time. The probes are repeated until a standby answers.
+ * Probes the workers and the database ports of all sites at the same time. Once a standby has answered, a site with a
+ * silent port gets only a little more time. The probes are repeated until a standby answers.
  */
 async function probeForFailover(group: string, sites: SiteHosts) {
   for (let round = 1; ; round++) {
@@ -88,7 +109,10 @@ async function probeForFailover(group: string, sites: SiteHosts) {
     await condition(() => listPending().every((site) => hasStandby() && ports[site] === 'no answer'))
     if (listPending().length > 0) await condition(() => listPending().length === 0, SILENT_SITE_GRACE_MS)
     if (round < MAX_PROBE_ROUNDS && !hasStandby()) continue
-    return { ports, facts: Object.fromEntries(Object.keys(sites).map((site) => [site, facts[site] ?? toSilentSite(sites[site])])) }
+    return {
+      ports,
+      facts: Object.fromEntries(Object.keys(sites).map((site) => [site, facts[site] ?? toSilentSite(sites[site])])),
+    }
   }
 }
 
@@ -104,9 +128,14 @@ export async function probeAndPlan(
   group: string,
   sites: SiteHosts,
   mode: FailoverMode,
-  { isReadinessCheck = false, skipSteps, from }: { isReadinessCheck?: boolean; from?: string; skipSteps?: string[] } = {},
+  {
+    isReadinessCheck = false,
+    skipSteps,
+    from,
+  }: { isReadinessCheck?: boolean; from?: string; skipSteps?: string[] } = {},
 ): Promise<FailoverPlan> {
-  const probed = mode === 'unplanned' ? await probeForFailover(group, sites) : { facts: await probeAllSites(group, sites) }
+  const probed =
+    mode === 'unplanned' ? await probeForFailover(group, sites) : { facts: await probeAllSites(group, sites) }
   const plan = await control.planSwitch({ group, mode, ...probed, skipSteps, isReadinessCheck }, `${group} ${mode}`)
   // If both sites are in recovery, the direction is a guess, and no evidence of a promotion.
   if (from !== undefined && plan.from !== from && probed.facts[plan.from]?.role !== 'standby')
@@ -127,9 +156,18 @@ export async function probeAndPlan(
  * @throws NOT_READY if a blocking check failed, or if the primary has moved.
  * @throws LAG_TOO_LARGE if an unplanned failover exceeds the lag limit and `acceptLoss` is not set.
  */
-export async function buildReadyPlan({ group, sites, from, mode, acceptLoss, skipSteps }: SwitchRequest): Promise<FailoverPlan> {
+export async function buildReadyPlan({
+  group,
+  sites,
+  from,
+  mode,
+  acceptLoss,
+  skipSteps,
+}: SwitchRequest): Promise<FailoverPlan> {
   const plan = await probeAndPlan(group, sites, mode, { skipSteps, from })
-  const blocking = plan.checks.filter(({ blocking, ok }) => blocking && !ok).map(({ name, detail }) => `${name}: ${detail}`)
+  const blocking = plan.checks
+    .filter(({ blocking, ok }) => blocking && !ok)
+    .map(({ name, detail }) => `${name}: ${detail}`)
   if (blocking.length > 0)
     throw workflowFailure('NOT_READY', `Cannot fail over ${group}: ${blocking.join('; ')}`, {
       object: group,
@@ -145,8 +183,16 @@ export async function buildReadyPlan({ group, sites, from, mode, acceptLoss, ski
   })
 }
 
-/** Waits for operators to approve a failover plan, and returns the plan. If the plan changes during the wait, asks for approval again. */
-export async function awaitApprovedPlan(run: Run, operator: OperatorControl, request: SwitchRequest, first: FailoverPlan) {
+/**
+ * Waits for operators to approve a failover plan, and returns the plan. If the plan changes during the wait, asks for
+ * approval again.
+ */
+export async function awaitApprovedPlan(
+  run: Run,
+  operator: OperatorControl,
+  request: SwitchRequest,
+  first: FailoverPlan,
+) {
   const { group, sites, mode, skipSteps, requestedBy, reason } = request
   const refresh = async () => describeSwitch(request, await probeAndPlan(group, sites, mode, { skipSteps }))
   let plan = first
@@ -175,14 +221,18 @@ function describeSwitch({ mode, acceptLoss }: SwitchRequest, plan: FailoverPlan)
 }
 
 function describePossibleLoss(mode: SwitchRequest['mode'], { from, to, lag }: FailoverPlan): string {
-  if (mode === 'planned') return `Nothing: ${to} is promoted only after it has received all writes of ${from} (now ${lag.text}).`
+  if (mode === 'planned')
+    return `Nothing: ${to} is promoted only after it has received all writes of ${from} (now ${lag.text}).`
   if (lag.isConfirmed) return `No acknowledged commit: ${lag.text}.`
-  if (!lag.known) return `Every write that ${to} has not received from ${from}. The amount cannot be measured (${lag.text}).`
+  if (!lag.known)
+    return `Every write that ${to} has not received from ${from}. The amount cannot be measured (${lag.text}).`
   if (lag.bytes === undefined) return `Probably nothing: ${lag.text}.`
   return `If the remaining WAL of ${from} cannot be fetched, the writes that ${to} lacks: now ${formatBytes(lag.bytes)} of WAL, and more until the fence.`
 }
 
-/** Serializes a failover plan, so that two plans can be compared. Omits volatile values, such as the replication lag. */
+/**
+ * Serializes a failover plan, so that two plans can be compared. Omits volatile values, such as the replication lag.
+ */
 const serializeStableParts = ({ lag, outage, text, hash, checks, ...rest }: FailoverPlan): string =>
   JSON.stringify({
     ...rest,

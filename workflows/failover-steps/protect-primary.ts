@@ -7,10 +7,16 @@ import { rootFailure } from '../lib/failure.ts'
 import { isRehearsal } from '../lib/run-context.ts'
 import type { SwitchJob } from './step-runner.ts'
 
-/** How long a failover waits for the backup. A longer backup continues alone, so that the failover can report its result. */
+/**
+ * How long a failover waits for the backup. A longer backup continues alone, so that the failover can report its
+ * result.
+ */
 const MAX_WAIT_MS = 120_000
 
-/** Records in the memo of the run that the new primary needs a backup. The status reports a P1 until one exists, however the run ends. */
+/**
+ * Records in the memo of the run that the new primary needs a backup. The status reports a P1 until one exists, however
+ * the run ends.
+ */
 export function markUnprotected(job: SwitchJob): void {
   const { source } = job.plan
   if (source === undefined || isRehearsal() || job.isUnprotected) return
@@ -19,8 +25,8 @@ export function markUnprotected(job: SwitchJob): void {
 }
 
 /**
- * Backs up the new primary, and also archives a segment if it has no standby. A failure degrades the run. Call this function without
- * holding locks, so that the next switch can preempt the backup.
+ * Backs up the new primary, and also archives a segment if it has no standby. A failure degrades the run. Call this
+ * function without holding locks, so that the next switch can preempt the backup.
  *
  * @param source - The source to back up. By default, a backup is taken only if `markUnprotected` was called.
  */
@@ -33,12 +39,18 @@ export async function protectNewPrimary(
   run.phase('backup')
   const protection: FailoverReport['protection'] = {}
   const pending = new Set<StepId>()
-  const start = <T>(name: StepId, startChild: (id: string) => Promise<{ result(): Promise<T> }>, record: (result: T) => string) => {
+  const start = <T>(
+    name: StepId,
+    startChild: (id: string) => Promise<{ result(): Promise<T> }>,
+    record: (result: T) => string,
+  ) => {
     pending.add(name)
     // The epoch makes the ID unique, because the child of an earlier failover may still run.
     const execute = async () => (await startChild(`${name}-${epoch}`)).result()
     CancellationScope.nonCancellable(() => run.step(name, execute, { describe: record }))
-      .catch((error: unknown) => steps.waive(name, `${rootFailure(error).reason}. To protect ${to}: holdfast backup ${source}`))
+      .catch((error: unknown) =>
+        steps.waive(name, `${rootFailure(error).reason}. To protect ${to}: holdfast backup ${source}`),
+      )
       .finally(() => pending.delete(name))
   }
   const options = { parentClosePolicy: 'ABANDON' } as const
@@ -57,6 +69,7 @@ export async function protectNewPrimary(
   // With a standby there is no emergency, so a long backup must not degrade the run.
   const isDone = () => pending.size === 0
   await run.waitCancellably(() => (isUnprotected ? condition(isDone, MAX_WAIT_MS) : condition(isDone)))
-  for (const name of pending) steps.waive(name, `it has not finished yet, and continues. To see when ${to} is protected: holdfast status`)
+  for (const name of pending)
+    steps.waive(name, `it has not finished yet, and continues. To see when ${to} is protected: holdfast status`)
   return protection
 }

@@ -1,6 +1,6 @@
 /**
- * Turns a fenced site into a streaming standby. Exports the writes that exist only on that site, and then rewinds the site. If the rewind
- * fails, clones the primary instead.
+ * Turns a fenced site into a streaming standby. Exports the writes that exist only on that site, and then rewinds the
+ * site. If the rewind fails, clones the primary instead.
  */
 import type { LostWrites } from '../../src/contract/failover.ts'
 import { siteWorker } from '../lib/activity-options.ts'
@@ -11,8 +11,8 @@ import { formatWarning } from '../../src/core/warnings.ts'
 import { joinOtherNodes } from './patroni-nodes.ts'
 
 /**
- * Returns the activities that rebuild a site on `host`. An activity may copy a whole data directory, and a worker can need a minute to
- * reconnect after a partition.
+ * Returns the activities that rebuild a site on `host`. An activity may copy a whole data directory, and a worker can
+ * need a minute to reconnect after a partition.
  */
 const rebuildWorker = (host: string) => siteWorker(host, { scheduleToStartTimeout: '90s', startToCloseTimeout: '12h' })
 
@@ -20,9 +20,11 @@ const rebuildWorker = (host: string) => siteWorker(host, { scheduleToStartTimeou
 export const NO_LOST_WRITES: LostWrites = { known: true, transactions: 0, tables: [], exported: [], bytes: 0 }
 
 /**
- * Rebuilds the site `plan.to` as a standby of the primary `plan.from`. First exports any transactions that exist only on `plan.to`.
+ * Rebuilds the site `plan.to` as a standby of the primary `plan.from`. First exports any transactions that exist only
+ * on `plan.to`.
  *
- * Set `isDisposable` if the data on `plan.to` is no longer needed. The export is then skipped, and the data may be deleted.
+ * Set `isDisposable` if the data on `plan.to` is no longer needed. The export is then skipped, and the data may be
+ * deleted.
  */
 export async function rebuildSite(job: GroupJob, { isDisposable = false } = {}) {
   const { run, steps, plan } = job
@@ -50,15 +52,16 @@ export async function rebuildSite(job: GroupJob, { isDisposable = false } = {}) 
   await steps.required(['awaitStreaming', site], () => awaitStreaming(job, { site, primary }, fromHost))
   await recordEvidence(plan, site, toHost)
 
-  // Deletes the old data as soon as the site streams. If a later step ended the run first, the leftover would block the next rebuild.
+  // Deletes the old data as soon as the site streams. If a later step ended the run first, the leftover would block the
+  // next rebuild.
   const kept = isComplete ? await removeOldData(job) : rebuilt?.kept
   await joinOtherNodes(job, { site, primary }, toHost)
   return { method: getMethod(), methodReason, lostWrites: lost, keptDataDir: kept }
 }
 
 /**
- * Exports the writes that exist only on the site being rebuilt. If the export is incomplete, waits for an operator to retry or skip the
- * step.
+ * Exports the writes that exist only on the site being rebuilt. If the export is incomplete, waits for an operator to
+ * retry or skip the step.
  */
 async function exportLostWrites({ steps, plan: { group, epoch, from: primary, to: site, toHost } }: GroupJob) {
   const skipped = { ...NO_LOST_WRITES, known: false, reason: 'skipped by an operator' }
@@ -82,16 +85,23 @@ function requireCompleteExport(site: string, { known, reason, transactions, warn
   const next =
     'fix the reported problem, then run: holdfast run retry-step <run> <step> --reason <text>; or skip the export and keep the old data: holdfast run skip-step <run> <step> --reason <text>'
   if (!known)
-    throw workflowFailure('SOURCE_UNFIT', `Holdfast cannot tell which writes exist only on ${site}: ${reason}`, { object: site, next })
+    throw workflowFailure('SOURCE_UNFIT', `Holdfast cannot tell which writes exist only on ${site}: ${reason}`, {
+      object: site,
+      next,
+    })
   if (warnings.length === 0) return
   const message = `Cannot export all of the ${transactions} transactions that exist only on ${site}: ${warnings.map(formatWarning).join('; ')}`
   throw workflowFailure('SOURCE_UNFIT', message, { object: site, next, details: { warnings } })
 }
 
 /**
- * Deletes the old data directory of a rebuilt site. If the export of lost writes was incomplete, keeps the directory and returns its path.
+ * Deletes the old data directory of a rebuilt site. If the export of lost writes was incomplete, keeps the directory
+ * and returns its path.
  */
-export async function removeOldData({ steps, plan: { group, to: site, toHost } }: GroupJob): Promise<string | undefined> {
+export async function removeOldData({
+  steps,
+  plan: { group, to: site, toHost },
+}: GroupJob): Promise<string | undefined> {
   const removal = await steps.skippable(
     'removeOldData',
     'the copy of the old data was not deleted: it uses disk space and blocks the next failback',

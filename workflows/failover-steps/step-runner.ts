@@ -1,4 +1,7 @@
-/** Runs the steps of a failover. A failed step parks the run until an automatic retry succeeds, or an operator retries or skips it. */
+/**
+ * Runs the steps of a failover. A failed step parks the run until an automatic retry succeeds, or an operator retries
+ * or skips it.
+ */
 import { CancellationScope, condition, isCancellation, sleep } from '@temporalio/workflow'
 import type { FailoverPlan } from '../../src/contract/failover.ts'
 import type { Continuation } from '../../src/contract/updates-and-signals.ts'
@@ -29,7 +32,10 @@ export interface SwitchRequest {
   reason: string
 }
 
-/** The context of the steps that move the primary. `mode`, `acceptLoss` and `plan` change if a planned switch continues as unplanned. */
+/**
+ * The context of the steps that move the primary. `mode`, `acceptLoss` and `plan` change if a planned switch continues
+ * as unplanned.
+ */
 export interface SwitchJob extends GroupJob, SwitchRequest {
   operator: OperatorControl
   objectives: RecoveryObjectives
@@ -41,9 +47,15 @@ export interface SwitchJob extends GroupJob, SwitchRequest {
 
 /** Controls how a failed step is retried. */
 export interface RetryOptions {
-  /** If true, only an operator repeats the step. Set it if a repetition is expensive, or has side effects that a person must weigh. */
+  /**
+   * If true, only an operator repeats the step. Set it if a repetition is expensive, or has side effects that a person
+   * must weigh.
+   */
   needsOperator?: boolean
-  /** If true, an operator may continue a planned switch as an unplanned failover while this step is parked. The step is then retried. */
+  /**
+   * If true, an operator may continue a planned switch as an unplanned failover while this step is parked. The step is
+   * then retried.
+   */
   canContinue?: boolean
   /** If this function returns true for a failure, the step is skipped without an operator. */
   shouldSkip?(error: unknown): Promise<boolean>
@@ -60,33 +72,38 @@ interface ParkedStep<T> extends RetryOptions {
 }
 
 /**
- * The delays before the automatic retries of a parked step: from 5 seconds up to 15 minutes, and about one day in total. The number of
- * retries is limited, because each one adds events to the workflow history.
+ * The delays before the automatic retries of a parked step: from 5 seconds up to 15 minutes, and about one day in
+ * total. The number of retries is limited, because each one adds events to the workflow history.
  */
 const RETRY_DELAYS_MS = Array.from({ length: 120 }, (_, index) => Math.round(Math.min(5_000 * 1.2 ** index, 900_000)))
 
 /**
- * Creates the functions that run failover steps. After a step fails, the run parks: it retries the step with backoff, and an operator can
- * retry or skip it. If `operator` is undefined, the run fails instead.
+ * Creates the functions that run failover steps. After a step fails, the run parks: it retries the step with backoff,
+ * and an operator can retry or skip it. If `operator` is undefined, the run fails instead.
  */
 export function createStepRunner(run: Run, operator: OperatorControl | undefined) {
   const guaranteesLost: string[] = []
   let continueUnplanned: ((request: Continuation) => Promise<void>) | undefined
 
-  /** Sets the function that continues a planned switch as an unplanned failover. It is called until it has succeeded once. */
+  /**
+   * Sets the function that continues a planned switch as an unplanned failover. It is called until it has succeeded
+   * once.
+   */
   function onContinue(handler: typeof continueUnplanned): void {
     continueUnplanned = handler
   }
 
-  /** Records that the failover no longer provides a guarantee, such as zero data loss. The run then ends as degraded. */
+  /**
+   * Records that the failover no longer provides a guarantee, such as zero data loss. The run then ends as degraded.
+   */
   function waive(step: Step, guarantee: string): void {
     guaranteesLost.push(`${identifyStep(step).name}: ${guarantee}`)
     run.degradeIf(true)
   }
 
   /**
-   * Parks the run after `step` failed with `error`. The run stays parked during automatic retries, so an operator can decide at any time.
-   * A decision cancels the attempt in progress.
+   * Parks the run after `step` failed with `error`. The run stays parked during automatic retries, so an operator can
+   * decide at any time. A decision cancels the attempt in progress.
    *
    * @param refusal - Explains why the last request to continue as an unplanned failover had no effect.
    * @returns The result of an automatic retry, or the operator's decision.
@@ -95,12 +112,14 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
     if (!operator || isCancellation(error)) throw error
     const { name } = identifyStep(step.name)
     const choices = step.isSkippable ? ['retryStep', 'skipStep'] : ['retryStep']
-    if (step.canContinue && continueUnplanned) choices[isActivityTimeout(error) ? 'unshift' : 'push']('continueUnplanned')
+    if (step.canContinue && continueUnplanned)
+      choices[isActivityTimeout(error) ? 'unshift' : 'push']('continueUnplanned')
     const needsOperator = step.needsOperator || isLeftToOperator(error)
     let success: { result: T } | undefined
     const scope = new CancellationScope()
     const retry = async () => {
-      if (!needsOperator) success = await retryWithBackoff(run, step, (problem) => operator.showProblem(name, problem + refusal))
+      if (!needsOperator)
+        success = await retryWithBackoff(run, step, (problem) => operator.showProblem(name, problem + refusal))
     }
     const retries = scope.run(retry).catch((cause: unknown) => {
       if (!isCancellation(cause)) throw cause
@@ -127,7 +146,8 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
   /**
    * Runs a failover step and returns its result, or undefined if an operator skipped the step.
    *
-   * @param lostIfSkipped - The guarantee that is lost if an operator skips the step. If undefined, the step cannot be skipped.
+   * @param lostIfSkipped - The guarantee that is lost if an operator skips the step. If undefined, the step cannot be
+   *   skipped.
    * @param action - Must be idempotent, unless `options.needsOperator` is set.
    * @param describe - Summarizes the result for the progress display.
    */
@@ -155,23 +175,35 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
   }
 
   /** Runs a step that an operator can retry, but not skip. */
-  const required = <T>(name: Step, action: () => Promise<T>, describe?: (result: T) => string, options?: RetryOptions) =>
-    skippable(name, undefined, action, describe, options) as Promise<T>
+  const required = <T>(
+    name: Step,
+    action: () => Promise<T>,
+    describe?: (result: T) => string,
+    options?: RetryOptions,
+  ) => skippable(name, undefined, action, describe, options) as Promise<T>
 
   return { guaranteesLost, waive, onContinue, park, skippable, required }
 }
 
 /**
- * Repeats a parked step until it succeeds, and shows its latest error. Waits while the run is paused. Returns undefined if all retries
- * failed, or after a failure with `needsOperator` in its details.
+ * Repeats a parked step until it succeeds, and shows its latest error. Waits while the run is paused. Returns undefined
+ * if all retries failed, or after a failure with `needsOperator` in its details.
  */
-async function retryWithBackoff<T>(run: Run, { name, action, describe }: ParkedStep<T>, showProblem: (problem: string) => void) {
+async function retryWithBackoff<T>(
+  run: Run,
+  { name, action, describe }: ParkedStep<T>,
+  showProblem: (problem: string) => void,
+) {
   for (const [index, delayMs] of RETRY_DELAYS_MS.entries()) {
     await sleep(delayMs)
     await condition(() => !run.view.paused)
     try {
       const result = await action()
-      run.setStep(name, 'done', [describe?.(result), `succeeded on automatic retry ${index + 1}`].filter(Boolean).join('; '))
+      run.setStep(
+        name,
+        'done',
+        [describe?.(result), `succeeded on automatic retry ${index + 1}`].filter(Boolean).join('; '),
+      )
       return { result }
     } catch (error) {
       if (isCancellation(error)) throw error
@@ -187,6 +219,8 @@ const isLeftToOperator = (error: unknown): boolean => rootFailure(error).details
 
 function describeProblem(error: unknown, isRetried: boolean): string {
   const { code, message } = rootFailure(error)
-  const outlook = isRetried ? 'The step is retried automatically until it succeeds' : 'The step is only repeated if an operator retries it'
+  const outlook = isRetried
+    ? 'The step is retried automatically until it succeeds'
+    : 'The step is only repeated if an operator retries it'
   return `${code}: ${message.replace(/\.$/, '')}. ${outlook}`
 }

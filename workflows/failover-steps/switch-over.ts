@@ -7,8 +7,19 @@ import { control, controlWith, siteWorker } from '../lib/activity-options.ts'
 import { rootFailure, tolerate, workflowFailure } from '../lib/failure.ts'
 import { unlessEmpty } from '../lib/run-state.ts'
 import { continueUnplanned } from './continue-unplanned.ts'
-import { archiveInheritedWal, archiveRemainingWal, awaitStreamedWal, describeDataLoss, drainWal } from './drain-and-data-loss.ts'
-import { describeAbandonedSwitch, fenceOldPrimarySite, getPromotionRetryOptions, watchFence } from './fence-or-attest.ts'
+import {
+  archiveInheritedWal,
+  archiveRemainingWal,
+  awaitStreamedWal,
+  describeDataLoss,
+  drainWal,
+} from './drain-and-data-loss.ts'
+import {
+  describeAbandonedSwitch,
+  fenceOldPrimarySite,
+  getPromotionRetryOptions,
+  watchFence,
+} from './fence-or-attest.ts'
 import { measureSwitchLoss, type PhaseTimer } from './measure-switch.ts'
 import { PlanSteps } from './plan-steps.ts'
 import { markUnprotected } from './protect-primary.ts'
@@ -17,9 +28,10 @@ import type { SwitchJob } from './step-runner.ts'
 import { joinOtherNodes, recordPromotionOnNodes } from './patroni-nodes.ts'
 
 /**
- * Executes an approved failover plan: fences (stops) the old primary, waits for its WAL, and promotes the standby. A failure or
- * cancellation before the first irreversible step restarts the old primary. From that step on, the run cannot be cancelled.
- * A planned switch also makes the old primary a standby, which rejects clients until `openOldSite` is called.
+ * Executes an approved failover plan: fences (stops) the old primary, waits for its WAL, and promotes the standby. A
+ * failure or cancellation before the first irreversible step restarts the old primary. From that step on, the run
+ * cannot be cancelled. A planned switch also makes the old primary a standby, which rejects clients until `openOldSite`
+ * is called.
  */
 export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<SwitchReport> {
   const { run, operator, steps, plan } = job
@@ -43,8 +55,8 @@ export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<Swi
     // If the switch has continued as an unplanned failover, the steps of only that mode have not run yet.
     await ownSteps.run('before')
 
-    // The point of no return is passed before any irreversible activity is scheduled. Otherwise a lost reply could lead to unfencing the
-    // old primary after a promotion.
+    // The point of no return is passed before any irreversible activity is scheduled. Otherwise a lost reply could lead
+    // to unfencing the old primary after a promotion.
     await operator.gate()
     await requireFence().catch((error: unknown) => {
       // A probe that could not run is repeated before the promotion.
@@ -54,7 +66,9 @@ export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<Swi
     await operator.gate()
     run.passPointOfNoReturn()
     // A cancellation from here on would leave the old primary fenced and no site promoted.
-    return CancellationScope.nonCancellable(() => completeSwitchOver(job, clock, { ownSteps, requireFence, fence, streamed }))
+    return CancellationScope.nonCancellable(() =>
+      completeSwitchOver(job, clock, { ownSteps, requireFence, fence, streamed }),
+    )
   } catch (error) {
     const { code, reason } = rootFailure(error)
     if (code !== 'ABORTED' || !job.isOldHostLost) throw error
@@ -64,22 +78,33 @@ export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<Swi
 }
 
 /**
- * Prepares the primary for a quick shutdown, to shorten a planned switchover. A failure is ignored, because it only costs time.
+ * Prepares the primary for a quick shutdown, to shorten a planned switchover. A failure is ignored, because it only
+ * costs time.
  *
- * @throws NOT_READY if the standby no longer receives WAL. A stop of the primary would then be an outage without a switch.
+ * @throws NOT_READY if the standby no longer receives WAL. A stop of the primary would then be an outage without a
+ *   switch.
  */
 async function prepareStop({ run, plan: { group, from: site, fromHost, to } }: SwitchJob): Promise<void> {
   const prepared = await run
-    .step('prepareStop', () => siteWorker(fromHost, { scheduleToStartTimeout: '6s' }).prepareStop({ group, site }, site), {
-      detail: site,
-      describe: ({ waiting }) => (waiting > 1 ? `${waiting} WAL segments will be archived after the switchover` : undefined),
-    })
+    .step(
+      'prepareStop',
+      () => siteWorker(fromHost, { scheduleToStartTimeout: '6s' }).prepareStop({ group, site }, site),
+      {
+        detail: site,
+        describe: ({ waiting }) =>
+          waiting > 1 ? `${waiting} WAL segments will be archived after the switchover` : undefined,
+      },
+    )
     .catch(tolerate(() => undefined))
   if (prepared?.isStandbyCutOff)
-    throw workflowFailure('NOT_READY', `Cannot switch: ${to} has stopped receiving the WAL of ${site}, which is still the primary`, {
-      object: to,
-      next: `repair the replication, and start again: holdfast standby check ${group}`,
-    })
+    throw workflowFailure(
+      'NOT_READY',
+      `Cannot switch: ${to} has stopped receiving the WAL of ${site}, which is still the primary`,
+      {
+        object: to,
+        next: `repair the replication, and start again: holdfast standby check ${group}`,
+      },
+    )
 }
 
 async function completeSwitchOver(
@@ -157,7 +182,11 @@ async function completeSwitchOver(
     from,
     to,
     epoch,
-    measurement: measureRecovery(job.objectives, recoveryTime, measureSwitchLoss({ loss, drain, promote }, clock.getFenceTime())),
+    measurement: measureRecovery(
+      job.objectives,
+      recoveryTime,
+      measureSwitchLoss({ loss, drain, promote }, clock.getFenceTime()),
+    ),
     phases: clock.phases,
     fence,
     fenceVerified: fence.verified,

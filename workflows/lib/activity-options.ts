@@ -1,6 +1,14 @@
-/** Typed proxies through which workflows call activities, with the task queue, timeouts and retry policy of each kind of activity. */
+/**
+ * Typed proxies through which workflows call activities, with the task queue, timeouts and retry policy of each kind of
+ * activity.
+ */
 import type { Duration } from '@temporalio/common'
-import { ActivityCancellationType, type ActivityOptions, proxyActivities, proxyLocalActivities } from '@temporalio/workflow'
+import {
+  ActivityCancellationType,
+  type ActivityOptions,
+  proxyActivities,
+  proxyLocalActivities,
+} from '@temporalio/workflow'
 import type { BackupActivities } from '../../activities/backup/backup.ts'
 import type { ImportActivities } from '../../activities/backup/import.ts'
 import type { SetActivities } from '../../activities/backup/sets.ts'
@@ -56,12 +64,20 @@ type DataActivities = ApplicationActivities &
   SetActivities &
   VerifyActivities &
   WarmStandbyActivities
-type ControlActivities = DataActivities & AuditActivities & DrillActivities & FailoverActivities & LockActivities & NotifyActivities
+type ControlActivities = DataActivities &
+  AuditActivities &
+  DrillActivities &
+  FailoverActivities &
+  LockActivities &
+  NotifyActivities
 
 /**
- * A set of activities as a workflow calls them. Each method takes the input of the activity, and optionally a summary for the Temporal UI.
+ * A set of activities as a workflow calls them. Each method takes the input of the activity, and optionally a summary
+ * for the Temporal UI.
  */
-type ActivityProxy<A> = { [K in keyof A]: A[K] extends (...args: infer P) => infer R ? (...args: [...P, summary?: string]) => R : never }
+type ActivityProxy<A> = {
+  [K in keyof A]: A[K] extends (...args: infer P) => infer R ? (...args: [...P, summary?: string]) => R : never
+}
 
 /** The activities that a workflow can run on the shared data queue or on the task queue of a host. */
 export type DataWorker = ActivityProxy<DataActivities>
@@ -69,17 +85,23 @@ export type DataWorker = ActivityProxy<DataActivities>
 /** Temporal runs lower keys first. */
 const toPriorityKey = (work: OperationKind): number => Math.max(1, 1 + PRIORITY.restore - PRIORITY[work])
 
-/** Moves routine long activities from the data queue to the bulk queue. An upload stays, because its snapshot uses space on the source. */
+/**
+ * Moves routine long activities from the data queue to the bulk queue. An upload stays, because its snapshot uses space
+ * on the source.
+ */
 function selectQueue(name: string, { taskQueue, priority }: ActivityOptions): string | undefined {
   const isRoutine = (priority?.priorityKey ?? 0) >= toPriorityKey('backup')
   return taskQueue === DATA_QUEUE && isRoutine && isLongActivity(name) && name !== 'upload' ? BULK_QUEUE : taskQueue
 }
 
-/** How long a step waits for the data worker that has its files, before the worker counts as lost. Enough for a restart. */
+/**
+ * How long a step waits for the data worker that has its files, before the worker counts as lost. Enough for a restart.
+ */
 const DATA_WORKER_WAIT_MS = 30_000
 
 /**
- * Runs an activity on one data worker. Waits for as long as no other data worker could take over, unless `options` limit the total time.
+ * Runs an activity on one data worker. Waits for as long as no other data worker could take over, unless `options`
+ * limit the total time.
  *
  * @throws WORKER_UNREACHABLE, with the worker as its object, if the worker is lost.
  */
@@ -114,7 +136,12 @@ function createProxy<A>(options: ActivityOptions, scratchGroup?: ScratchGroupRef
       if (!scratch && isDataWorker(host) && !options.scheduleToStartTimeout)
         return runOnDataWorker(host, { ...options, cancellationType, summary }, name, input)
       if (!scratch) {
-        const activities = proxyActivities({ ...options, taskQueue: selectQueue(name, options), cancellationType, summary })
+        const activities = proxyActivities({
+          ...options,
+          taskQueue: selectQueue(name, options),
+          cancellationType,
+          summary,
+        })
         const result = activities[name]?.(addRunContext(input))
         // Runs before the caller's handlers, and leaves the type of the failure unchanged.
         if (host && !isDataWorker(host)) result?.catch((error: unknown) => recordFailedHost(error, host))
@@ -122,7 +149,11 @@ function createProxy<A>(options: ActivityOptions, scratchGroup?: ScratchGroupRef
       }
       // The timeout allows for a restart of the worker.
       const routing = { taskQueue: hostQueue(scratch.host), scheduleToStartTimeout: '90s', summary: name } as const
-      return proxyActivities({ ...options, ...routing, cancellationType })['runOnScratchGroup']?.({ scratch, name, input })
+      return proxyActivities({ ...options, ...routing, cancellationType })['runOnScratchGroup']?.({
+        scratch,
+        name,
+        input,
+      })
     },
   })
 }
@@ -132,11 +163,18 @@ export const scratchWorker = (scratch: ScratchGroupRef) =>
   createProxy<ScratchSteps>({ startToCloseTimeout: '48h', heartbeatTimeout: '10s', retry: CONTROL_RETRY }, scratch)
 
 /** The retry policy of activities on the control queue. */
-export const CONTROL_RETRY = { initialInterval: '500ms', backoffCoefficient: 2, maximumInterval: '20s', maximumAttempts: 6 } as const
+export const CONTROL_RETRY = {
+  initialInterval: '500ms',
+  backoffCoefficient: 2,
+  maximumInterval: '20s',
+  maximumAttempts: 6,
+} as const
 const DATA_RETRY = { initialInterval: '2s', backoffCoefficient: 3, maximumInterval: '1m', maximumAttempts: 4 } as const
 const ROLLBACK_RETRY = { initialInterval: '1s', maximumInterval: '30s' } as const
 
-/** Returns a proxy for the activities on the control queue. `overrides` replaces the default timeouts and retry policy. */
+/**
+ * Returns a proxy for the activities on the control queue. `overrides` replaces the default timeouts and retry policy.
+ */
 export const controlWith = (overrides: ActivityOptions) =>
   createProxy<ControlActivities>({
     taskQueue: CONTROL_QUEUE,
@@ -150,8 +188,8 @@ export const controlWith = (overrides: ActivityOptions) =>
 export const control = controlWith({})
 
 /**
- * The proxy for read-only lookups in the configuration. They run as local activities, inside the workflow task and without a round trip to
- * Temporal. Not for rehearsals, because it ignores the confinement to a scratch group.
+ * The proxy for read-only lookups in the configuration. They run as local activities, inside the workflow task and
+ * without a round trip to Temporal. Not for rehearsals, because it ignores the confinement to a scratch group.
  */
 export const lookup = proxyLocalActivities<
   Pick<BackupActivities, 'checkBackupWindow' | 'resolveSource'> & Pick<WarmStandbyActivities, 'resolveWarmStandby'>
@@ -160,16 +198,20 @@ export const lookup = proxyLocalActivities<
   retry: CONTROL_RETRY,
 })
 
-/** Selects the task queue of `host`. `timeout` does not apply to a data worker, which {@link runOnDataWorker} waits for. */
+/**
+ * Selects the task queue of `host`. `timeout` does not apply to a data worker, which {@link runOnDataWorker} waits for.
+ */
 const routeTo = (host: string, timeout: Duration): ActivityOptions => ({
   taskQueue: hostQueue(host),
   scheduleToStartTimeout: isDataWorker(host) ? undefined : timeout,
 })
 
 /**
- * Returns a proxy that runs data transfer activities on `host`, which can be the name of a data worker, or on any data worker if `host` is undefined.
+ * Returns a proxy that runs data transfer activities on `host`, which can be the name of a data worker, or on any data
+ * worker if `host` is undefined.
  *
- * @param work - The kind of operation, which determines the priority of the activities when a worker is at its concurrency limit.
+ * @param work - The kind of operation, which determines the priority of the activities when a worker is at its
+ *   concurrency limit.
  */
 export const dataWorker = (host: string | undefined, work?: OperationKind, overrides: ActivityOptions = {}) =>
   createProxy<DataActivities>({
@@ -185,7 +227,8 @@ export const dataWorker = (host: string | undefined, work?: OperationKind, overr
   })
 
 /**
- * Returns the host and the activity proxy for work that needs only a source's repository. Also works while a failover group has no primary.
+ * Returns the host and the activity proxy for work that needs only a source's repository. Also works while a failover
+ * group has no primary.
  */
 export async function findRepositoryWorker(source: string, work: OperationKind) {
   const resolved = await control.resolveSource({ source, repositoryOnly: true })
@@ -193,7 +236,8 @@ export async function findRepositoryWorker(source: string, work: OperationKind) 
 }
 
 /**
- * Returns a proxy that runs activities on the host of a failover site. A short schedule-to-start timeout detects a missing worker quickly.
+ * Returns a proxy that runs activities on the host of a failover site. A short schedule-to-start timeout detects a
+ * missing worker quickly.
  */
 export const siteWorker = (host: string, overrides: ActivityOptions = {}) =>
   createProxy<HostActivities & DataActivities>({
@@ -206,22 +250,25 @@ export const siteWorker = (host: string, overrides: ActivityOptions = {}) =>
   })
 
 /**
- * Returns a proxy that runs rollback activities with unlimited retries on `host`, or on any data worker if `host` is undefined.
+ * Returns a proxy that runs rollback activities with unlimited retries on `host`, or on any data worker if `host` is
+ * undefined.
  *
- * An activity fails without a retry if no worker on `host` starts it within 15 seconds. The workflow holds its locks while it waits, so a
- * longer wait could block a failover.
+ * An activity fails without a retry if no worker on `host` starts it within 15 seconds. The workflow holds its locks
+ * while it waits, so a longer wait could block a failover.
  */
 export const rollbackWorker = (host: string | undefined, overrides: ActivityOptions = {}) =>
   createProxy<DataActivities>({
-    ...(host ? { ...routeTo(host, '15s'), heartbeatTimeout: '10s' } : { taskQueue: DATA_QUEUE, heartbeatTimeout: '30s' }),
+    ...(host
+      ? { ...routeTo(host, '15s'), heartbeatTimeout: '10s' }
+      : { taskQueue: DATA_QUEUE, heartbeatTimeout: '30s' }),
     startToCloseTimeout: '5m',
     retry: ROLLBACK_RETRY,
     ...overrides,
   })
 
 /**
- * Returns a proxy for rollback activities that are retried for at most six minutes. Without this limit, an unreachable source or repository
- * could keep a failed run and its locks open forever.
+ * Returns a proxy for rollback activities that are retried for at most six minutes. Without this limit, an unreachable
+ * source or repository could keep a failed run and its locks open forever.
  */
 export const cleanupWorker = (host: string | undefined, overrides: ActivityOptions = {}) =>
   rollbackWorker(host, { scheduleToCloseTimeout: '6m', ...overrides })
@@ -232,7 +279,8 @@ export const controlCleanup = cleanupWorker(undefined, { taskQueue: CONTROL_QUEU
 /**
  * Returns the proxies for one backup and its cleanup.
  *
- * @param hasAlternative - True if another repository has the backup or can take it. An unreachable repository is then not retried.
+ * @param hasAlternative - True if another repository has the backup or can take it. An unreachable repository is then
+ *   not retried.
  */
 export function backupWorkers(host: string | undefined, work: OperationKind, hasAlternative: boolean) {
   const nonRetryableErrorTypes = hasAlternative ? ['STORE_UNREACHABLE'] : []

@@ -1,9 +1,15 @@
 /**
- * Keeps an application stopped for as long as any run needs that. The workflow `lock/application/NAME` stores the holds. A run takes that
- * lock only to add or remove its hold, so restores that share an application still run concurrently.
+ * Keeps an application stopped for as long as any run needs that. The workflow `lock/application/NAME` stores the
+ * holds. A run takes that lock only to add or remove its hold, so restores that share an application still run
+ * concurrently.
  */
 import { getExternalWorkflowHandle, workflowInfo } from '@temporalio/workflow'
-import { type ApplicationHolds, type ApplicationState, type FollowUp, updateHoldsSignal } from '../../src/contract/application-holds.ts'
+import {
+  type ApplicationHolds,
+  type ApplicationState,
+  type FollowUp,
+  updateHoldsSignal,
+} from '../../src/contract/application-holds.ts'
 import { control, controlWith, type DataWorker } from './activity-options.ts'
 import { tolerate } from './failure.ts'
 import { isSameRun } from './lock-state.ts'
@@ -30,7 +36,10 @@ export function createApplicationHold(run: Run, application: string, subject?: s
   const read = () => control.readApplicationHolds({ application }, application)
   let state: ApplicationState | undefined
   return {
-    /** Adds the hold. Pass `worker` if the application is about to be stopped. Returns its state from before the first stop. */
+    /**
+     * Adds the hold. Pass `worker` if the application is about to be stopped. Returns its state from before the first
+     * stop.
+     */
     acquire: (worker?: DataWorker) =>
       withLocks(run, lock, async () => {
         // The data that a terminated run has left is outdated.
@@ -48,8 +57,8 @@ export function createApplicationHold(run: Run, application: string, subject?: s
     /**
      * Removes the hold, and starts the application if no other hold remains. Idempotent.
      *
-     * @param followUps - The work that this run has to do after the start. It is moved to the remaining holders. If none remains, the work
-     *   that other runs have left is added.
+     * @param followUps - The work that this run has to do after the start. It is moved to the remaining holders. If
+     *   none remains, the work that other runs have left is added.
      * @returns The workflow ID of a run that still needs the application stopped, if any.
      */
     release: (worker: DataWorker, followUps: FollowUp[]) =>
@@ -76,11 +85,13 @@ export function createApplicationHold(run: Run, application: string, subject?: s
 }
 
 /**
- * Tells the restores that have stopped an application in which state a switch wants it. Takes no lock, and treats unreadable holds as
- * absent, because a failover must not wait.
+ * Tells the restores that have stopped an application in which state a switch wants it. Takes no lock, and treats
+ * unreadable holds as absent, because a failover must not wait.
  *
- * @param group - The failover group or source that is switched. Its own restores do not delay a start, because their data is abandoned.
- * @returns `holder`, the workflow ID of a run that will apply the state, and `previous`, the state that it would have applied.
+ * @param group - The failover group or source that is switched. Its own restores do not delay a start, because their
+ *   data is abandoned.
+ * @returns `holder`, the workflow ID of a run that will apply the state, and `previous`, the state that it would have
+ *   applied.
  */
 export async function requestApplicationState(application: string, group: string, wanted: ApplicationState) {
   const read = () => controlWith({ scheduleToCloseTimeout: '3s' }).readApplicationHolds({ application }, application)

@@ -1,4 +1,7 @@
-/** Writes the signed audit record of a run. If no repository accepts it, the run ends as degraded, and the record is written later. */
+/**
+ * Writes the signed audit record of a run. If no repository accepts it, the run ends as degraded, and the record is
+ * written later.
+ */
 import { CancellationScope, startChild, uuid4, workflowInfo } from '@temporalio/workflow'
 import type { AuditRecordInput } from '../../activities/runtime/audit-log.ts'
 import type { WorkflowType } from '../../src/contract/inputs.ts'
@@ -13,7 +16,10 @@ import { type Run, unlessEmpty } from './run-state.ts'
 import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
 
 /** An unreachable repository is not tried again, because the retries would delay a recovery or the next run. */
-const activities = controlWith({ scheduleToCloseTimeout: '2m', retry: { ...CONTROL_RETRY, nonRetryableErrorTypes: ['STORE_UNREACHABLE'] } })
+const activities = controlWith({
+  scheduleToCloseTimeout: '2m',
+  retry: { ...CONTROL_RETRY, nonRetryableErrorTypes: ['STORE_UNREACHABLE'] },
+})
 
 /** Identifies a run in its audit record. */
 interface AuditSubject {
@@ -31,17 +37,31 @@ interface AuditSubject {
 /** Returns the user who started this run or its parent, if the client recorded one in the memo. */
 export const getStartedBy = (): string | undefined => workflowInfo().memo?.['startedBy'] as string | undefined
 
-/** Writes one audit record, even if the run was cancelled. Returns the error message if that fails, otherwise undefined. */
-export async function writeAuditRecord(run: Run, subject: AuditSubject, outcome: RunOutcome, report: object): Promise<string | undefined> {
+/**
+ * Writes one audit record, even if the run was cancelled. Returns the error message if that fails, otherwise undefined.
+ */
+export async function writeAuditRecord(
+  run: Run,
+  subject: AuditSubject,
+  outcome: RunOutcome,
+  report: object,
+): Promise<string | undefined> {
   const { requestedBy = getStartedBy(), reason, recoveryPoint, details: known, ...identity } = subject
-  // The memo is not part of the input, so a caller of the API cannot set it. It applies only to the name that it accompanies.
+  // The memo is not part of the input, so a caller of the API cannot set it. It applies only to the name that it
+  // accompanies.
   const method = requestedBy === getStartedBy() ? workflowInfo().memo?.['authentication'] : undefined
   const requester = { requestedBy, authentication: requestedBy && (method ?? 'declared') }
-  const actions = unlessEmpty(run.view.log.map((entry) => ({ ...entry, authentication: entry.authentication ?? 'declared' })))
+  const actions = unlessEmpty(
+    run.view.log.map((entry) => ({ ...entry, authentication: entry.authentication ?? 'declared' })),
+  )
   // The audit log is not encrypted, so it must not contain definitions from the database.
   const details = { recoveryPoint, ...known, ...report, dependentsSql: undefined, ...requester, reason, actions }
   const trace = REPORTED_WORKFLOWS.includes(subject.workflow) ? run.trace : undefined
-  const record = { ...identity, outcome, report: { ...details, waitingSeconds: run.waitingSeconds || undefined, trace } }
+  const record = {
+    ...identity,
+    outcome,
+    report: { ...details, waitingSeconds: run.waitingSeconds || undefined, trace },
+  }
   const at = new Date().toISOString()
   try {
     await CancellationScope.nonCancellable(() => activities.writeAuditRecord(record, `audit: ${outcome}`))
@@ -58,17 +78,31 @@ export async function writeAuditRecord(run: Run, subject: AuditSubject, outcome:
 async function deferRecord(record: AuditRecordInput, at: string): Promise<void> {
   const { workflowId, runId } = workflowInfo()
   const args = [{ ...record, deferred: { workflowId, runId, at } }]
-  await startChild('writeDeferredRecord', { workflowId: `writeDeferredRecord/${uuid4()}`, args, parentClosePolicy: 'ABANDON' })
+  await startChild('writeDeferredRecord', {
+    workflowId: `writeDeferredRecord/${uuid4()}`,
+    args,
+    parentClosePolicy: 'ABANDON',
+  })
 }
 
 /** Returns a warning if the result of a verification could not be stored. */
 export const describeMissingRecord = ({ id, notRecorded }: VerificationResult): string | undefined =>
   notRecorded && `no record of the verification of ${id} was written: ${notRecorded.message}`
 
-export async function withAuditRecord(run: Run, subject: AuditSubject, body: () => Promise<object>): Promise<RunCompletion> {
+export async function withAuditRecord(
+  run: Run,
+  subject: AuditSubject,
+  body: () => Promise<object>,
+): Promise<RunCompletion> {
   const result = await body().catch(async (cause: unknown) => {
-    const alternative = run.trace.restore && formatOfflineAdvice(run.trace.restore, subject.source, subject.recoveryPoint)
-    const error = explainMissingWorker(cause, subject.source ?? subject.group ?? subject.workflow, undefined, alternative)
+    const alternative =
+      run.trace.restore && formatOfflineAdvice(run.trace.restore, subject.source, subject.recoveryPoint)
+    const error = explainMissingWorker(
+      cause,
+      subject.source ?? subject.group ?? subject.workflow,
+      undefined,
+      alternative,
+    )
     const { code, message, reason, next } = rootFailure(error)
     run.trace.failure = { reason, next }
     const outcome = getFailureOutcome(error)

@@ -1,4 +1,7 @@
-/** Lets a run wait for a person, with a preview that can be computed again while it waits. A confirmation holds no lock while it waits. */
+/**
+ * Lets a run wait for a person, with a preview that can be computed again while it waits. A confirmation holds no lock
+ * while it waits.
+ */
 import { HandlerUnfinishedPolicy } from '@temporalio/common'
 import { condition, setHandler, workflowInfo } from '@temporalio/workflow'
 import { z } from 'zod'
@@ -18,8 +21,8 @@ import type { Run } from './run-state.ts'
 const now = (): string => new Date().toISOString()
 
 /**
- * Creates a pending decision, and registers the update that refreshes its preview. The update is accepted while the caller shows the
- * decision in `run.view.decision`.
+ * Creates a pending decision, and registers the update that refreshes its preview. The update is accepted while the
+ * caller shows the decision in `run.view.decision`.
  *
  * @returns The decision, all its previews in order, and a function that computes the next preview.
  */
@@ -30,7 +33,11 @@ export function openDecision(
   compute: () => Promise<Preview>,
 ) {
   const previews = [first]
-  const decision: PendingDecision = { ...request, preview: { ...first, number: 1, computedAt: now() }, refreshedAt: now() }
+  const decision: PendingDecision = {
+    ...request,
+    preview: { ...first, number: 1, computedAt: now() },
+    refreshedAt: now(),
+  }
   const recompute = async (): Promise<Preview> => {
     decision.refreshedAt = now()
     const preview = await compute().finally(() => {
@@ -56,11 +63,19 @@ export function openDecision(
   }
   const validator = () => {
     // A page that stays open must not fill the history, because Temporal terminates a run whose history is too long.
-    if (run.view.decision !== decision || Date.parse(decision.expiresAt) <= Date.now() || workflowInfo().continueAsNewSuggested)
+    if (
+      run.view.decision !== decision ||
+      Date.parse(decision.expiresAt) <= Date.now() ||
+      workflowInfo().continueAsNewSuggested
+    )
       throw workflowFailure('APPROVAL_REFUSED', 'the preview of this run can no longer be refreshed')
   }
   const description = 'compute again what the waiting request would change'
-  setHandler(refreshPreviewUpdate, refresh, { description, validator, unfinishedPolicy: HandlerUnfinishedPolicy.ABANDON })
+  setHandler(refreshPreviewUpdate, refresh, {
+    description,
+    validator,
+    unfinishedPolicy: HandlerUnfinishedPolicy.ABANDON,
+  })
   return { decision, previews, recompute }
 }
 
@@ -72,25 +87,35 @@ interface ConfirmableRequest {
 }
 
 /**
- * Shows a preview and waits until a person confirms it. After the confirmation, the preview is computed again. If the target has changed
- * or materially more would be lost, the run asks again.
+ * Shows a preview and waits until a person confirms it. After the confirmation, the preview is computed again. If the
+ * target has changed or materially more would be lost, the run asks again.
  *
  * @returns The preview that the person confirmed.
  * @throws CONFIRM_EXPIRED if no confirmation arrives in time.
  */
-export async function awaitConfirmation(run: Run, request: ConfirmableRequest, compute: () => Promise<Preview>): Promise<Preview> {
+export async function awaitConfirmation(
+  run: Run,
+  request: ConfirmableRequest,
+  compute: () => Promise<Preview>,
+): Promise<Preview> {
   const { requestedBy, reason, confirmWithinSeconds } = request
   run.phase('confirmation')
   const first = await run.step('preview', compute)
   const deadline = Date.now() + confirmWithinSeconds * 1000
   const expiresAt = new Date(deadline).toISOString()
-  const { decision, previews, recompute } = openDecision(run, { kind: 'confirmation', requestedBy, reason, expiresAt }, first, compute)
+  const { decision, previews, recompute } = openDecision(
+    run,
+    { kind: 'confirmation', requestedBy, reason, expiresAt },
+    first,
+    compute,
+  )
 
   const received: Confirmation[] = []
   const validator = (input: Confirmation) => {
     const { error } = confirmationInput.safeParse(input)
     if (error) throw workflowFailure('INPUT_INVALID', `confirm: ${z.prettifyError(error)}`)
-    if (input.preview > previews.length) throw workflowFailure('INPUT_INVALID', `This run has no preview ${input.preview}`)
+    if (input.preview > previews.length)
+      throw workflowFailure('INPUT_INVALID', `This run has no preview ${input.preview}`)
     // After an outage of the workers, an update is delivered before a timer that fired earlier.
     if (Date.now() >= deadline) throw workflowFailure('CONFIRM_EXPIRED', `This request expired at ${expiresAt}`)
   }

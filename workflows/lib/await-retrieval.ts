@@ -1,4 +1,7 @@
-/** Waits for recovery points to be retrieved from an archive storage class. This takes hours, so no lock is held during the wait. */
+/**
+ * Waits for recovery points to be retrieved from an archive storage class. This takes hours, so no lock is held during
+ * the wait.
+ */
 import { isCancellation, sleep } from '@temporalio/workflow'
 import type { RetrievalStatus } from '../../activities/restore/retrieve-archived.ts'
 import { dataWorker } from './activity-options.ts'
@@ -18,8 +21,8 @@ export interface ArchivedPoint {
 }
 
 /**
- * An internal error that reports an archived recovery point. `withLocksAndRetrieval` catches the error, releases its locks, retrieves the
- * recovery point and repeats the operation.
+ * An internal error that reports an archived recovery point. `withLocksAndRetrieval` catches the error, releases its
+ * locks, retrieves the recovery point and repeats the operation.
  */
 class RetrievalNeededError extends Error {
   readonly point: ArchivedPoint
@@ -30,14 +33,16 @@ class RetrievalNeededError extends Error {
 }
 
 /**
- * Timeout of a retrieval from an archive storage class. The slowest retrieval tier may take 48 hours, and the timeout allows twice that.
+ * Timeout of a retrieval from an archive storage class. The slowest retrieval tier may take 48 hours, and the timeout
+ * allows twice that.
  */
 const RETRIEVAL_TIMEOUT_MS = 96 * 3600 * 1000
 
 /**
  * Checks that a recovery point is readable now, without first being retrieved from cold storage such as Glacier.
  *
- * @throws RetrievalNeededError if a retrieval is needed and `canRetrieve` is true. `withLocksAndRetrieval` handles this error.
+ * @throws RetrievalNeededError if a retrieval is needed and `canRetrieve` is true. `withLocksAndRetrieval` handles this
+ *   error.
  * @throws POINT_ARCHIVED if a retrieval is needed and `canRetrieve` is false.
  */
 export async function requireReadable(
@@ -49,20 +54,28 @@ export async function requireReadable(
   if (remaining === 0) return
   if (canRetrieve) throw new RetrievalNeededError({ source, id, repository, archived })
   const option = repository === undefined ? '' : ` --repository ${repository}`
-  throw workflowFailure('POINT_ARCHIVED', `Cannot read ${id}: ${remaining} of its objects are in ${archived}, an archive storage class`, {
-    object: id,
-    next: `retrieve it, which takes hours and costs money (tier ${tier}): holdfast verify ${source} ${id}${option} --retrieve; or choose a recovery point that is not archived`,
-  })
+  throw workflowFailure(
+    'POINT_ARCHIVED',
+    `Cannot read ${id}: ${remaining} of its objects are in ${archived}, an archive storage class`,
+    {
+      object: id,
+      next: `retrieve it, which takes hours and costs money (tier ${tier}): holdfast verify ${source} ${id}${option} --retrieve; or choose a recovery point that is not archived`,
+    },
+  )
 }
 
 /**
- * Runs `body` while holding the locks, and retries `body` if it needs a recovery point from cold storage such as Glacier. `body` reports
- * that need by calling `requireReadable`.
+ * Runs `body` while holding the locks, and retries `body` if it needs a recovery point from cold storage such as
+ * Glacier. `body` reports that need by calling `requireReadable`.
  *
- * The locks are released while the recovery point is retrieved. The retry receives the ID of the retrieved recovery point.
+ * The locks are released while the recovery point is retrieved. The retry receives the ID of the retrieved recovery
+ * point.
  */
-export const withLocksAndRetrieval = <T>(run: Run, lock: LockOptions, body: (retrievedId?: string) => Promise<T>): Promise<T> =>
-  withRetrieval(run, (retrievedId) => withLocks(run, lock, () => body(retrievedId)))
+export const withLocksAndRetrieval = <T>(
+  run: Run,
+  lock: LockOptions,
+  body: (retrievedId?: string) => Promise<T>,
+): Promise<T> => withRetrieval(run, (retrievedId) => withLocks(run, lock, () => body(retrievedId)))
 
 /** Like {@link withLocksAndRetrieval}, without locks. */
 export async function withRetrieval<T>(run: Run, body: (retrievedId?: string) => Promise<T>): Promise<T> {
@@ -92,7 +105,8 @@ export async function retrievePoints(run: Run, points: readonly ArchivedPoint[])
     const status = await pollRetrieval(point)
     if (status?.remaining !== 0) pending.push({ point, status })
   }
-  // Polls only the first unreadable recovery point, because all were requested together and each poll adds history events.
+  // Polls only the first unreadable recovery point, because all were requested together and each poll adds history
+  // events.
   for (const [index, { point, status: requested }] of pending.entries()) {
     const more = index + 1 < pending.length ? `, and ${pending.length - index - 1} more recovery points` : ''
     let status = index === 0 ? requested : ((await pollRetrieval(point)) ?? requested)
@@ -108,7 +122,11 @@ export async function retrievePoints(run: Run, points: readonly ArchivedPoint[])
       status = (await pollRetrieval(point)) ?? status
     }
   }
-  run.setStep('retrieve', 'done', points.length === 1 ? `${points[0]?.id} can be read` : `${points.length} recovery points can be read`)
+  run.setStep(
+    'retrieve',
+    'done',
+    points.length === 1 ? `${points[0]?.id} can be read` : `${points.length} recovery points can be read`,
+  )
   run.phase(phase)
 }
 
@@ -118,8 +136,8 @@ function describeRetrieval(point: ArchivedPoint, status: RetrievalStatus | undef
 }
 
 /**
- * Requests the retrieval of one recovery point from cold storage, and returns the progress. Returns undefined if the store is unreachable,
- * so that the caller can poll again.
+ * Requests the retrieval of one recovery point from cold storage, and returns the progress. Returns undefined if the
+ * store is unreachable, so that the caller can poll again.
  */
 async function pollRetrieval({ source, id, repository }: ArchivedPoint): Promise<RetrievalStatus | undefined> {
   try {

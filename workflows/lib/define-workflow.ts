@@ -1,6 +1,6 @@
 /**
- * Helpers that define public workflows and start child workflows. Every defined workflow gets input validation, progress reporting,
- * locking, rollback and an audit record.
+ * Helpers that define public workflows and start child workflows. Every defined workflow gets input validation,
+ * progress reporting, locking, rollback and an audit record.
  */
 import { type ChildWorkflowOptions, startChild, workflowInfo } from '@temporalio/workflow'
 import { z } from 'zod'
@@ -27,17 +27,23 @@ interface WorkflowDefinition<T extends WorkflowType> {
   kind?: string | ((input: ParsedInput<T>) => string)
   /** If false, the workflow writes no audit record, and its result has no `outcome` or `recordMissing` field. */
   isAudited?: false
-  /** The locks to hold during the whole of `execute`. A workflow that needs them only for some steps calls `withLocks` itself. */
+  /**
+   * The locks to hold during the whole of `execute`. A workflow that needs them only for some steps calls `withLocks`
+   * itself.
+   */
   lock?(input: ParsedInput<T>): LockOptions
   execute(input: ParsedInput<T>, run: Run): Promise<WithoutCompletion<WorkflowResult<T>>>
 }
 
 /**
- * Creates a Temporal workflow function that validates its input, acquires the resource locks, calls `execute`, and writes an audit record
- * on success, failure or cancellation. If the work succeeds but the audit record cannot be written, the result has the outcome `degraded`,
- * with the reason in `recordMissing`.
+ * Creates a Temporal workflow function that validates its input, acquires the resource locks, calls `execute`, and
+ * writes an audit record on success, failure or cancellation. If the work succeeds but the audit record cannot be
+ * written, the result has the outcome `degraded`, with the reason in `recordMissing`.
  */
-export function defineWorkflow<T extends WorkflowType>(workflow: T, { kind, isAudited, lock, execute }: WorkflowDefinition<T>) {
+export function defineWorkflow<T extends WorkflowType>(
+  workflow: T,
+  { kind, isAudited, lock, execute }: WorkflowDefinition<T>,
+) {
   return async (rawInput: WorkflowInput<T>): Promise<WorkflowResult<T>> => {
     const input = parseInput(workflow, rawInput)
     const { source, group, set, recoveryPoint, requestedBy, reason, asOf, depth } = input as TextFields
@@ -47,7 +53,15 @@ export function defineWorkflow<T extends WorkflowType>(workflow: T, { kind, isAu
     currentRun = run
     const body = () => (lock ? withLocks(run, lock(input), () => execute(input, run)) : execute(input, run))
     const repository = (input as TextFields)[workflow === 'replicate' ? 'to' : 'repository']
-    const subject = { workflow, source, group, recoveryPoint, requestedBy, reason, details: { asOf, depth, repository } }
+    const subject = {
+      workflow,
+      source,
+      group,
+      recoveryPoint,
+      requestedBy,
+      reason,
+      details: { asOf, depth, repository },
+    }
     const result = isAudited === false ? withOutcome(run, body) : withAuditRecord(run, subject, body)
     return result as Promise<WorkflowResult<T>>
   }
@@ -56,7 +70,8 @@ export function defineWorkflow<T extends WorkflowType>(workflow: T, { kind, isAu
 /**
  * Validates the input of a workflow and applies its defaults.
  *
- * @throws INPUT_INVALID with the invalid fields and a valid example. Internal values are invalid in a run without a parent.
+ * @throws INPUT_INVALID with the invalid fields and a valid example. Internal values are invalid in a run without a
+ *   parent.
  */
 export function parseInput<T extends WorkflowType>(type: T, input: unknown): ParsedInput<T> {
   const { schema, example } = WORKFLOWS[type]
@@ -70,7 +85,8 @@ export function parseInput<T extends WorkflowType>(type: T, input: unknown): Par
 /** Throws INPUT_INVALID if a client has started an internal workflow, whose whole input is trusted. */
 export function requireParent(): void {
   const { parent, workflowType } = workflowInfo()
-  if (!parent) throw workflowFailure('INPUT_INVALID', `Cannot start ${workflowType}: only Holdfast's own workflows may start it`)
+  if (!parent)
+    throw workflowFailure('INPUT_INVALID', `Cannot start ${workflowType}: only Holdfast's own workflows may start it`)
 }
 
 async function withOutcome(run: Run, body: () => Promise<object>): Promise<object> {
@@ -83,7 +99,11 @@ async function withOutcome(run: Run, body: () => Promise<object>): Promise<objec
 }
 
 /** Runs a child workflow with the id `<parent id>/<name>` and returns its result. Throws if the child fails. */
-export async function runChild<T extends WorkflowType>(type: T, name: string, input: WorkflowInput<T>): Promise<WorkflowResult<T>> {
+export async function runChild<T extends WorkflowType>(
+  type: T,
+  name: string,
+  input: WorkflowInput<T>,
+): Promise<WorkflowResult<T>> {
   const child = await startChildRun(type, name, input)
   const result = await child.result()
   currentRun?.addWaitingTime(result as Partial<RunCompletion>)

@@ -1,21 +1,45 @@
-/** Creates and unwraps workflow failures, using the error codes of the shared registry, and decides the outcome of a failed run. */
-import { ActivityFailure, ApplicationFailure, ChildWorkflowFailure, TemporalFailure, TimeoutFailure } from '@temporalio/common'
+/**
+ * Creates and unwraps workflow failures, using the error codes of the shared registry, and decides the outcome of a
+ * failed run.
+ */
+import {
+  ActivityFailure,
+  ApplicationFailure,
+  ChildWorkflowFailure,
+  TemporalFailure,
+  TimeoutFailure,
+} from '@temporalio/common'
 import { isCancellation, workflowInfo } from '@temporalio/workflow'
-import { asFailure, ERRORS, type ErrorCode, type FailureParts, messageOf, readFailureParts } from '../../src/core/errors.ts'
+import {
+  asFailure,
+  ERRORS,
+  type ErrorCode,
+  type FailureParts,
+  messageOf,
+  readFailureParts,
+} from '../../src/core/errors.ts'
 import { quoteShellArg } from '../../src/core/shell.ts'
 
 /**
- * Creates a non-retryable failure. Workflows must throw such a failure, because Temporal retries the workflow task forever after a plain
- * `Error`.
+ * Creates a non-retryable failure. Workflows must throw such a failure, because Temporal retries the workflow task
+ * forever after a plain `Error`.
  *
  * `options.next` tells the operator what to do next. It defaults to the standard advice for the error code.
  */
 export function workflowFailure(
   code: ErrorCode,
   message: string,
-  { object, next = ERRORS[code].next, details }: { object?: string; next?: string; details?: Record<string, unknown> } = {},
+  {
+    object,
+    next = ERRORS[code].next,
+    details,
+  }: { object?: string; next?: string; details?: Record<string, unknown> } = {},
 ): ApplicationFailure {
-  return ApplicationFailure.create({ type: code, nonRetryable: true, ...asFailure(message, { object, next, ...details }) })
+  return ApplicationFailure.create({
+    type: code,
+    nonRetryable: true,
+    ...asFailure(message, { object, next, ...details }),
+  })
 }
 
 /** The innermost cause of a failure. */
@@ -34,7 +58,9 @@ interface RootFailure {
 /** Temporal's failure of an activity does not name its task queue. */
 const hostsOfFailures = new WeakMap<object, string>()
 
-/** Records that `error` is the failure of an activity on `host`, so that {@link rootFailure} can name a missing worker. */
+/**
+ * Records that `error` is the failure of an activity on `host`, so that {@link rootFailure} can name a missing worker.
+ */
 export function recordFailedHost(error: unknown, host: string): void {
   if (error instanceof ActivityFailure) hostsOfFailures.set(error, host)
 }
@@ -53,7 +79,13 @@ export function rootFailure(error: unknown): RootFailure {
     const { reason, next, ...details } = readFailureParts(cause)
     return { code: cause.type ?? 'FAILED', message: cause.message, reason, next, details }
   }
-  const describe = (code: string, message: string, next?: string) => ({ code, message, reason: message, next, details: {} })
+  const describe = (code: string, message: string, next?: string) => ({
+    code,
+    message,
+    reason: message,
+    next,
+    details: {},
+  })
   const worker = host ? `worker on the host ${host}` : 'worker'
   // A schedule-to-start timeout means that no worker is running, so it gets its own error code.
   if (cause instanceof TimeoutFailure && cause.timeoutType === 'SCHEDULE_TO_START') {
@@ -70,14 +102,17 @@ export function rootFailure(error: unknown): RootFailure {
 
 /** Replaces the placeholders `<run>` and `<step>` in the advice of an activity, which knows neither. */
 export const fillAdvice = (text: string, step: string): string =>
-  text.replaceAll('<run>', () => quoteShellArg(workflowInfo().workflowId)).replaceAll('<step>', () => quoteShellArg(step))
+  text
+    .replaceAll('<run>', () => quoteShellArg(workflowInfo().workflowId))
+    .replaceAll('<step>', () => quoteShellArg(step))
 
 /** Returns true if an activity failed because its worker did not start it, or stopped answering. */
-export const isActivityTimeout = (error: unknown): boolean => error instanceof ActivityFailure && error.cause instanceof TimeoutFailure
+export const isActivityTimeout = (error: unknown): boolean =>
+  error instanceof ActivityFailure && error.cause instanceof TimeoutFailure
 
 /**
- * Creates a `catch` handler for a step whose failure must not end the run. The handler rethrows a cancellation, and passes the innermost
- * cause of any other error to `handle`.
+ * Creates a `catch` handler for a step whose failure must not end the run. The handler rethrows a cancellation, and
+ * passes the innermost cause of any other error to `handle`.
  *
  * @example await control.ping(input).catch(tolerate(({ message }) => run.warn(message)))
  */
@@ -89,21 +124,29 @@ export const tolerate =
   }
 
 /**
- * Returns `code` if it is a Holdfast error code, and otherwise `fallback`. Temporal's own failures, such as timeouts, have no Holdfast
- * code.
+ * Returns `code` if it is a Holdfast error code, and otherwise `fallback`. Temporal's own failures, such as timeouts,
+ * have no Holdfast code.
  */
-export const toErrorCode = (code: string, fallback: ErrorCode): ErrorCode => (code in ERRORS ? (code as ErrorCode) : fallback)
+export const toErrorCode = (code: string, fallback: ErrorCode): ErrorCode =>
+  code in ERRORS ? (code as ErrorCode) : fallback
 
 /**
- * Extends a WORKER_UNREACHABLE error with the name of the affected source or group, and the host if known. Returns other errors unchanged.
+ * Extends a WORKER_UNREACHABLE error with the name of the affected source or group, and the host if known. Returns
+ * other errors unchanged.
  *
  * @param alternative - Advice on how to go on without the worker.
  */
-export function explainMissingWorker(error: unknown, subject: string, expectedHost?: string, alternative?: string): unknown {
+export function explainMissingWorker(
+  error: unknown,
+  subject: string,
+  expectedHost?: string,
+  alternative?: string,
+): unknown {
   const { code, reason, details, host = expectedHost } = rootFailure(error)
   if (code !== 'WORKER_UNREACHABLE' || details.object !== undefined) return error
   const next =
-    host && `start a worker there: holdfast worker --roles host:${host}; then start the run again${alternative ? `. ${alternative}` : ''}`
+    host &&
+    `start a worker there: holdfast worker --roles host:${host}; then start the run again${alternative ? `. ${alternative}` : ''}`
   return workflowFailure(code, `${subject}: ${reason}`, { object: host ?? subject, next })
 }
 
@@ -111,8 +154,8 @@ export function explainMissingWorker(error: unknown, subject: string, expectedHo
 const ABORT_CODES = ['ABORTED', 'CONFIRM_MISMATCH', 'CONFIRM_EXPIRED']
 
 /**
- * Workflow types whose automatic runs end as `skipped` instead of `failed` if a lock is busy. Skipping is safe because the next run does
- * the same work. A run is automatic if a schedule or a parent workflow started it.
+ * Workflow types whose automatic runs end as `skipped` instead of `failed` if a lock is busy. Skipping is safe because
+ * the next run does the same work. A run is automatic if a schedule or a parent workflow started it.
  */
 const POSTPONABLE_WORKFLOWS = ['retention', 'replicate']
 

@@ -11,7 +11,11 @@ import { rootFailure, workflowFailure } from './failure.ts'
  * @throws SOURCE_UNREACHABLE if the instance was not found and some hosts did not respond.
  * @throws NOT_FOUND if no host has the instance.
  */
-export async function findInstanceHost({ source, instance, host: named }: ParsedInput<'discardInstance'>): Promise<string | undefined> {
+export async function findInstanceHost({
+  source,
+  instance,
+  host: named,
+}: ParsedInput<'discardInstance'>): Promise<string | undefined> {
   const { hosts } = named === undefined ? await control.listInstanceHosts({ source }) : { hosts: [named] }
   const candidates = hosts.length > 0 ? hosts : [undefined]
   // The only data worker gets time to restart.
@@ -19,19 +23,30 @@ export async function findInstanceHost({ source, instance, host: named }: Parsed
   const probes = candidates.map((host) => probeHost(host, { source, instance }, isOnlyDataWorker))
   // A silent worker must not delay the search once another one has the instance.
   const all = Promise.all(probes)
-  const results = await Promise.race([all, ...probes.map((probe) => probe.then((result) => (result.found ? [result] : all)))])
+  const results = await Promise.race([
+    all,
+    ...probes.map((probe) => probe.then((result) => (result.found ? [result] : all))),
+  ])
   const hit = results.find(({ found }) => found)
   if (hit) return hit.host
   const problems = results.flatMap(({ problem }) => problem ?? [])
   if (problems.length > 0)
-    throw workflowFailure('SOURCE_UNREACHABLE', `Cannot find ${instance}: some hosts did not answer (${problems.join('; ')})`, {
+    throw workflowFailure(
+      'SOURCE_UNREACHABLE',
+      `Cannot find ${instance}: some hosts did not answer (${problems.join('; ')})`,
+      {
+        object: instance,
+        next: 'start a worker there, then run the command again',
+      },
+    )
+  throw workflowFailure(
+    'NOT_FOUND',
+    `There is no instance "${instance}" of ${source} on ${hosts.join(', ') || 'the data worker'}`,
+    {
       object: instance,
-      next: 'start a worker there, then run the command again',
-    })
-  throw workflowFailure('NOT_FOUND', `There is no instance "${instance}" of ${source} on ${hosts.join(', ') || 'the data worker'}`, {
-    object: instance,
-    next: 'it may have expired, or its data worker stopped more than five minutes ago. To see the instances: holdfast instance list',
-  })
+      next: 'it may have expired, or its data worker stopped more than five minutes ago. To see the instances: holdfast instance list',
+    },
+  )
 }
 
 async function probeHost(

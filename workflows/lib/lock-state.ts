@@ -1,10 +1,13 @@
-/** The rules of a resource lock, as a pure state machine. The `resourceLock` workflow supplies its events and sends its messages. */
+/**
+ * The rules of a resource lock, as a pure state machine. The `resourceLock` workflow supplies its events and sends its
+ * messages.
+ */
 import { PRIORITY } from '../../src/contract/queues-and-roles.ts'
 import type { LockAnswer, LockRequest, RunRef } from '../../src/contract/updates-and-signals.ts'
 
 /**
- * The time that a lock holder has to stop before a failover takes its lock by force. A failover must get the lock within ten seconds, of
- * which two are reserved for timer rounding and signal delivery.
+ * The time that a lock holder has to stop before a failover takes its lock by force. A failover must get the lock
+ * within ten seconds, of which two are reserved for timer rounding and signal delivery.
  */
 const PREEMPT_GRACE_MS = 8_000
 
@@ -16,27 +19,38 @@ export interface LockState {
   waiting: LockRequest[]
 }
 
-/** `release` also withdraws a waiting request, and reports a run that has ended. `tick` only reports that time has passed. */
-export type LockEvent = { type: 'acquire'; run: LockRequest } | { type: 'release' | 'declinePreemption'; run: RunRef } | { type: 'tick' }
+/**
+ * `release` also withdraws a waiting request, and reports a run that has ended. `tick` only reports that time has
+ * passed.
+ */
+export type LockEvent =
+  | { type: 'acquire'; run: LockRequest }
+  | { type: 'release' | 'declinePreemption'; run: RunRef }
+  | { type: 'tick' }
 
 /** The answer to a request, or the demand that the holder stops. */
 export type LockMessage = { to: RunRef; answer: LockAnswer } | { to: RunRef; preemptedBy: string }
 
 /** Returns true if both references name the same workflow execution. */
-export const isSameRun = (a: RunRef, b: RunRef | undefined): boolean => a.workflowId === b?.workflowId && a.runId === b.runId
+export const isSameRun = (a: RunRef, b: RunRef | undefined): boolean =>
+  a.workflowId === b?.workflowId && a.runId === b.runId
 
 /** Returns true if the requesting run or its parent holds the lock. */
 export const isReentrant = (request: LockRequest, holder: RunRef): boolean =>
   isSameRun(holder, request) || isSameRun(holder, request.parent)
 
 /** A failover preempts holders of lower priority. A restore preempts drills and the closing backups of repairs. */
-export const canPreempt = ({ operation, priority }: Pick<LockRequest, 'operation' | 'priority'>, holder: LockRequest): boolean =>
+export const canPreempt = (
+  { operation, priority }: Pick<LockRequest, 'operation' | 'priority'>,
+  holder: LockRequest,
+): boolean =>
   priority > holder.priority &&
-  (operation === 'failover' || (operation === 'restore' && (holder.operation === 'drill' || holder.yieldsToRestore === true)))
+  (operation === 'failover' ||
+    (operation === 'restore' && (holder.operation === 'drill' || holder.yieldsToRestore === true)))
 
 /**
- * Returns the time at which the next run takes the lock by force, in epoch milliseconds, or infinity. A drill is never forced, because it
- * may be rolling back its fence or promoting a site.
+ * Returns the time at which the next run takes the lock by force, in epoch milliseconds, or infinity. A drill is never
+ * forced, because it may be rolling back its fence or promoting a site.
  */
 export function getTakeoverTime({ holder, waiting: [next] }: LockState): number {
   if (holder?.preemptedAt === undefined || holder.operation === 'drill' || !next || !canPreempt(next, holder))
@@ -50,7 +64,11 @@ export function getTakeoverTime({ holder, waiting: [next] }: LockState): number 
  * @param now - The time in epoch milliseconds.
  * @returns The next state, and the messages to send, in order.
  */
-export function applyLockEvent(state: LockState, event: LockEvent, now: number): { state: LockState; messages: LockMessage[] } {
+export function applyLockEvent(
+  state: LockState,
+  event: LockEvent,
+  now: number,
+): { state: LockState; messages: LockMessage[] } {
   const { resource } = state
   let { holder } = state
   let waiting = [...state.waiting]
@@ -67,7 +85,8 @@ export function applyLockEvent(state: LockState, event: LockEvent, now: number):
   } else if (event.type === 'release') {
     waiting = waiting.filter((request) => !isSameRun(request, event.run))
     if (isSameRun(event.run, holder)) holder = undefined
-  } else if (holder && isSameRun(event.run, holder)) holder = { ...holder, priority: PRIORITY.failover, preemptedAt: undefined }
+  } else if (holder && isSameRun(event.run, holder))
+    holder = { ...holder, priority: PRIORITY.failover, preemptedAt: undefined }
 
   // A free lock is granted in the same transition, so that the next request always finds the holder.
   if (!holder) {
@@ -84,7 +103,8 @@ export function applyLockEvent(state: LockState, event: LockEvent, now: number):
     messages.push({ to: holder, preemptedBy: preemptor.description })
   }
 
-  // A request without `wait` stays only as the successor of a preempted holder. Otherwise a second failover would undo the first.
+  // A request without `wait` stays only as the successor of a preempted holder. Otherwise a second failover would undo
+  // the first.
   const canStay = (request: LockRequest) => request.wait || request === preemptor
   const { description, workflowId } = preemptor ?? holder
   const since = new Date((preemptor && holder.preemptedAt) ?? holder.since).toISOString()

@@ -1,6 +1,6 @@
 /**
- * Loads zod once per worker. Without this, every workflow run would initialize its own copy, which takes longer than most workflow tasks.
- * Temporal freezes the exports of preloaded modules, so the schemas themselves cannot be shared.
+ * Loads zod once per worker. Without this, every workflow run would initialize its own copy, which takes longer than
+ * most workflow tasks. Temporal freezes the exports of preloaded modules, so the schemas themselves cannot be shared.
  */
 import { z } from 'zod'
 

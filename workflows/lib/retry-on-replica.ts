@@ -19,15 +19,18 @@ export interface PointLocation {
 }
 
 /**
- * Selects a recovery point and its repository. Only the database host can tell which of several pgBackRest repositories answers, and the
- * proposal for a table restore reads the live database.
+ * Selects a recovery point and its repository. Only the database host can tell which of several pgBackRest repositories
+ * answers, and the proposal for a table restore reads the live database.
  */
 export function resolvePoint({ host, isBackedUpSeparately }: ResolvedSource, query: PointQuery) {
   if (isBackedUpSeparately) return dataWorker(host, 'restore').resolvePoint({ ...query, host })
   return (query.tables && query.recoveryPoint === 'latest' ? dataWorker(host, 'restore') : control).resolvePoint(query)
 }
 
-/** Throws NOT_FOUND if a request names a recovery point that does not exist. Other failures are left to the selection under the lock. */
+/**
+ * Throws NOT_FOUND if a request names a recovery point that does not exist. Other failures are left to the selection
+ * under the lock.
+ */
 export async function requireNamedPoint({ source, recoveryPoint, repository }: PointQuery): Promise<void> {
   if (isPointAlias(recoveryPoint)) return
   await control.resolvePoint({ source, recoveryPoint, repository }).catch((error: unknown) => {
@@ -42,8 +45,8 @@ interface RepositoryFault {
 }
 
 /**
- * Runs `action` against the repository of a recovery point. If that repository is faulty, warns and uses each replica in turn. If no
- * replica works, the outcome of the first attempt is returned or thrown.
+ * Runs `action` against the repository of a recovery point. If that repository is faulty, warns and uses each replica
+ * in turn. If no replica works, the outcome of the first attempt is returned or thrown.
  *
  * @param findProblem - Inspects a result of `action`, and describes the repository fault that the result shows, if any.
  * @throws POINT_ARCHIVED if no attempt works and one of the replicas is in an archive storage class.
@@ -66,22 +69,27 @@ export async function withReplicaFallback<T>(
       return { result: await attempt, repository }
     }
     faults.push({ ...fault, repository })
-    repository = (await control.findNextReplica({ source, id, tried: faults.map((tried) => tried.repository ?? '') })).repository
+    repository = (await control.findNextReplica({ source, id, tried: faults.map((tried) => tried.repository ?? '') }))
+      .repository
     if (repository === undefined) break
     warnings.push(`${fault.problem}: the replica of ${id} in ${repository} is used`)
   }
   const archived = faults.slice(1).find(({ isArchived }) => isArchived)?.repository
   if (archived === undefined) return { result: await firstAttempt, repository: point.repository }
   // The suggested commands name the repository, which makes the run retrieve that replica.
-  throw workflowFailure('POINT_ARCHIVED', `${faults[0]?.problem}; the replica of ${id} in ${archived} is in an archive storage class`, {
-    object: id,
-    next: `retrieve and restore it: holdfast restore ${source} ${id} --repository ${archived}; or retrieve and verify it: holdfast verify ${source} ${id} --repository ${archived} --retrieve`,
-  })
+  throw workflowFailure(
+    'POINT_ARCHIVED',
+    `${faults[0]?.problem}; the replica of ${id} in ${archived} is in an archive storage class`,
+    {
+      object: id,
+      next: `retrieve and restore it: holdfast restore ${source} ${id} --repository ${archived}; or retrieve and verify it: holdfast verify ${source} ${id} --repository ${archived} --retrieve`,
+    },
+  )
 }
 
 /**
- * Awaits an operation, and returns a description of its failure if the repository was at fault. Returns undefined on success. Rethrows
- * other errors, because trying a replica would not fix them.
+ * Awaits an operation, and returns a description of its failure if the repository was at fault. Returns undefined on
+ * success. Rethrows other errors, because trying a replica would not fix them.
  */
 async function findRepositoryFault<T>(
   attempt: Promise<T>,

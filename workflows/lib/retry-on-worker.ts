@@ -20,10 +20,14 @@ export function isWorkerLost(error: unknown): boolean {
 }
 
 /**
- * Runs `steps`. If their data worker is lost, runs the rollback actions that they registered, and then the steps again, on any data
- * worker. The lost worker removes its own files when it returns.
+ * Runs `steps`. If their data worker is lost, runs the rollback actions that they registered, and then the steps again,
+ * on any data worker. The lost worker removes its own files when it returns.
  */
-export async function withWorkerFallback<T>(run: Run, host: string | undefined, steps: (placement: Placement) => Promise<T>): Promise<T> {
+export async function withWorkerFallback<T>(
+  run: Run,
+  host: string | undefined,
+  steps: (placement: Placement) => Promise<T>,
+): Promise<T> {
   const firstRollback = run.rollbackCount
   for (let restarts = 0; ; restarts += 1) {
     const placement = { host, restarts }
@@ -33,8 +37,11 @@ export async function withWorkerFallback<T>(run: Run, host: string | undefined, 
       if (!isWorkerLost(error) || restarts === MAX_RESTARTS) throw error
       placement.host = host
       run.view.isIrreversible = false
-      run.notes.push(`${rootFailure(error).reason}, so its work was started again. It removes its temporary files when it returns`)
-      for (const { name, message } of await run.rollBack(firstRollback)) run.warn('step-failed', `${name} failed: ${message}`)
+      run.notes.push(
+        `${rootFailure(error).reason}, so its work was started again. It removes its temporary files when it returns`,
+      )
+      for (const { name, message } of await run.rollBack(firstRollback))
+        run.warn('step-failed', `${name} failed: ${message}`)
     }
   }
 }

@@ -4,7 +4,10 @@ import type { ScratchGroupRef } from '../../activities/rehearsal/scratch-steps.t
 import type { SiteOutage } from '../../src/contract/drills.ts'
 import type { RunContext } from '../../src/contract/run-context.ts'
 
-/** `scratch` is the scratch group whose host runs all activities of a rehearsal's switch, without the production configuration. */
+/**
+ * `scratch` is the scratch group whose host runs all activities of a rehearsal's switch, without the production
+ * configuration.
+ */
 type ContextMemo = RunContext & { scratch?: ScratchGroupRef }
 
 const readMemo = (): ContextMemo => workflowInfo().memo ?? {}
@@ -20,7 +23,10 @@ export const getOutage = (): SiteOutage | undefined => readMemo().outage
 /** Returns true if this run acts on the scratch group of a rehearsal. */
 export const isRehearsal = (): boolean => workflowInfo().workflowType === 'rehearseSwitch'
 
-/** Returns the scratch group to which this run is confined. A client can set any memo, but cannot start the switch of a rehearsal. */
+/**
+ * Returns the scratch group to which this run is confined. A client can set any memo, but cannot start the switch of a
+ * rehearsal.
+ */
 export const getScratchGroup = (): ScratchGroupRef | undefined => (isRehearsal() ? readMemo().scratch : undefined)
 
 /** Adds the context of this run to the input of an activity. */

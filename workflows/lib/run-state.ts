@@ -10,7 +10,13 @@ import {
   upsertSearchAttributes,
   workflowInfo,
 } from '@temporalio/workflow'
-import { type RunCompletion, type RunView, type StepStatus, type StepView, viewQuery } from '../../src/contract/updates-and-signals.ts'
+import {
+  type RunCompletion,
+  type RunView,
+  type StepStatus,
+  type StepView,
+  viewQuery,
+} from '../../src/contract/updates-and-signals.ts'
 import type { RunTrace } from '../../src/contract/run-trace.ts'
 import { type RunOutcome, type RunPhase, SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { identifyStep, type Step } from '../../src/contract/steps.ts'
@@ -39,9 +45,15 @@ interface RollbackAction {
   failureCode?: ErrorCode
 }
 
-/** One workflow run. Its progress is published through a query, the details pane of the Temporal UI, and search attributes. */
+/**
+ * One workflow run. Its progress is published through a query, the details pane of the Temporal UI, and search
+ * attributes.
+ */
 export class Run {
-  /** The run's progress, as returned by the progress query. Call `refresh` after changing a field, to update the Temporal UI. */
+  /**
+   * The run's progress, as returned by the progress query. Call `refresh` after changing a field, to update the
+   * Temporal UI.
+   */
   readonly view: RunView = { phase: 'starting', steps: [], paused: false, log: [], isIrreversible: false }
   /** Warnings for the operator. A run with any warning ends as degraded. */
   readonly warnings: Warning[] = []
@@ -59,7 +71,9 @@ export class Run {
   #waitedMs = 0
   #waitingSince: number | undefined
 
-  /** Creates the state of a run. Registers the handler of the progress query, and sets `labels` as search attributes. */
+  /**
+   * Creates the state of a run. Registers the handler of the progress query, and sets `labels` as search attributes.
+   */
   constructor(labels: { source?: string; group?: string; kind?: string }) {
     this.trace = startTrace({ subject: labels.source ?? labels.group, kind: labels.kind })
     setHandler(viewQuery, () => this.view, { description: 'the phase, the steps, and any pending operator decision' })
@@ -74,8 +88,8 @@ export class Run {
   }
 
   /**
-   * Seconds that the run and its completed children have waited for people. The run counts as waiting while `view.awaiting` or
-   * `view.decision` is set.
+   * Seconds that the run and its completed children have waited for people. The run counts as waiting while
+   * `view.awaiting` or `view.decision` is set.
    */
   get waitingSeconds(): number {
     const currentMs = this.#waitingSince === undefined ? 0 : Date.now() - this.#waitingSince
@@ -88,7 +102,10 @@ export class Run {
     this.#waitedMs += waitingSeconds * 1000
   }
 
-  /** True if the whole workflow was cancelled. False if only an inner scope was cancelled, for example because a failover took a lock. */
+  /**
+   * True if the whole workflow was cancelled. False if only an inner scope was cancelled, for example because a
+   * failover took a lock.
+   */
   get isCancelled(): boolean {
     return this.#scope.consideredCancelled
   }
@@ -104,7 +121,9 @@ export class Run {
     this.refresh()
   }
 
-  /** Runs `action` as a named step, and shows the step's status in the progress display. Rethrows any error of `action`. */
+  /**
+   * Runs `action` as a named step, and shows the step's status in the progress display. Rethrows any error of `action`.
+   */
   async step<T>(step: Step, action: () => Promise<T>, { detail, describe }: StepOptions<T> = {}): Promise<T> {
     this.setStep(step, 'running', detail)
     try {
@@ -118,7 +137,10 @@ export class Run {
     }
   }
 
-  /** Sets the status of a step in the progress display. Use this method if the step is not run through the `step` method. */
+  /**
+   * Sets the status of a step in the progress display. Use this method if the step is not run through the `step`
+   * method.
+   */
   setStep(step: Step, status: StepStatus, text?: string): void {
     const identity = identifyStep(step)
     const { name } = identity
@@ -138,11 +160,13 @@ export class Run {
   showOutcome(outcome: RunOutcome): void {
     const hasEnded = outcome !== 'running' && outcome !== 'awaiting-operator'
     for (const { id, subject, status, detail } of this.view.steps)
-      if (hasEnded && status === 'running') this.setStep([id, subject], outcome === 'failed' ? 'failed' : 'stopped', detail)
+      if (hasEnded && status === 'running')
+        this.setStep([id, subject], outcome === 'failed' ? 'failed' : 'stopped', detail)
     upsertSearchAttributes([{ key: SEARCH_ATTRIBUTES.outcome, value: outcome }])
     // The command line reads the final steps from the memo, because a query of an ended run replays its whole history.
     const { steps } = this.view
-    if (hasEnded && !workflowInfo().parent && steps.length > 0 && JSON.stringify(steps).length < MAX_MEMO_LENGTH) upsertMemo({ steps })
+    if (hasEnded && !workflowInfo().parent && steps.length > 0 && JSON.stringify(steps).length < MAX_MEMO_LENGTH)
+      upsertMemo({ steps })
     this.refresh()
   }
 
@@ -171,7 +195,10 @@ export class Run {
     this.addWarnings(toWarnings(id, ...messages))
   }
 
-  /** Adds the warnings of an activity or a child workflow to the run. Ignores duplicates, and only counts the excess of one kind. */
+  /**
+   * Adds the warnings of an activity or a child workflow to the run. Ignores duplicates, and only counts the excess of
+   * one kind.
+   */
   addWarnings(warnings: readonly Warning[] = []): void {
     for (const warning of warnings) {
       if (this.warnings.some((known) => formatWarning(known) === formatWarning(warning))) continue
@@ -191,15 +218,16 @@ export class Run {
   }
 
   /**
-   * Marks the run as degraded if `condition` is true, without adding a warning. Use this method if the result already reports the problem.
+   * Marks the run as degraded if `condition` is true, without adding a warning. Use this method if the result already
+   * reports the problem.
    */
   degradeIf(condition: boolean | undefined): void {
     if (condition) this.#isDegraded = true
   }
 
   /**
-   * Registers a rollback action (the saga pattern). Register the action before the step that it undoes. The action must be harmless if that
-   * step never ran.
+   * Registers a rollback action (the saga pattern). Register the action before the step that it undoes. The action must
+   * be harmless if that step never ran.
    *
    * @param failureCode - If this action fails, the run ends with this error code and with the action's advice.
    */
@@ -220,8 +248,8 @@ export class Run {
   }
 
   /**
-   * Runs `body`, and on failure runs the rollback actions that `body` registered. Then rethrows the error, extended with any rollback
-   * failures.
+   * Runs `body`, and on failure runs the rollback actions that `body` registered. Then rethrows the error, extended
+   * with any rollback failures.
    */
   async withRollback<T>(body: () => Promise<T>): Promise<T> {
     const first = this.#rollbacks.length
@@ -236,8 +264,8 @@ export class Run {
   }
 
   /**
-   * Runs the registered rollback actions in reverse order, and returns their failures. Skips the actions before index `first`. Continues if
-   * an action fails or the run is cancelled.
+   * Runs the registered rollback actions in reverse order, and returns their failures. Skips the actions before index
+   * `first`. Continues if an action fails or the run is cancelled.
    */
   rollBack(first = 0): Promise<RollbackFailure[]> {
     return CancellationScope.nonCancellable(async () => {
@@ -293,7 +321,11 @@ const PANE_LINES = 6
 function renderDetails({ awaiting, phase, paused, blockedBy, decision, plan, steps }: RunView): string {
   if (decision?.kind === 'confirmation') {
     const { number, action, loss } = decision.preview
-    return [`**waiting for a confirmation** of preview ${number}, until ${decision.expiresAt}`, `${action}.`, ...loss].join('\n\n')
+    return [
+      `**waiting for a confirmation** of preview ${number}, until ${decision.expiresAt}`,
+      `${action}.`,
+      ...loss,
+    ].join('\n\n')
   }
   const head = awaiting
     ? `**waiting for an operator** ${awaiting.subject}: ${awaiting.reason} (${awaiting.actions.join(', ')})`

@@ -18,10 +18,22 @@ export function traceChildRun(workflow: string, runId: string): void {
 export function startTrace(labels: Pick<RunTrace, 'subject' | 'kind'>): RunTrace {
   const { parent, searchAttributes } = workflowInfo()
   const schedule = searchAttributes['TemporalScheduledById']?.[0]?.toString()
-  return { ...labels, startedAt: now(), schedule, parentRunId: parent?.runId, children, steps: [], waits: [], rollbacks: [] }
+  return {
+    ...labels,
+    startedAt: now(),
+    schedule,
+    parentRunId: parent?.runId,
+    children,
+    steps: [],
+    waits: [],
+    rollbacks: [],
+  }
 }
 
-/** Records the new status of a step. Consecutive failures of a step share one entry, so that retries cannot grow the trace. */
+/**
+ * Records the new status of a step. Consecutive failures of a step share one entry, so that retries cannot grow the
+ * trace.
+ */
 export function traceStep({ steps }: RunTrace, { status, detail, ...identity }: StepView): void {
   const { name } = identity
   const open = steps.find((step) => step.name === name && step.status === 'running')
@@ -40,7 +52,10 @@ export function traceStep({ steps }: RunTrace, { status, detail, ...identity }: 
   steps.splice(steps.indexOf(open), 1)
 }
 
-/** Records the start or end of a wait, the plan and the point of no return. Call it after each change of the run's progress. */
+/**
+ * Records the start or end of a wait, the plan and the point of no return. Call it after each change of the run's
+ * progress.
+ */
 export function traceProgress(trace: RunTrace, view: RunView): void {
   if (view.isIrreversible) trace.irreversibleAt ??= now()
   trace.plan = view.plan
@@ -51,7 +66,8 @@ export function traceProgress(trace: RunTrace, view: RunView): void {
   if (!current) return
   // A parked step that retries by itself continues its wait.
   const last = trace.waits.at(-1)
-  if (last?.cause === 'operator' && last.subject !== 'pause' && last.subject === current.subject) last.seconds = undefined
+  if (last?.cause === 'operator' && last.subject !== 'pause' && last.subject === current.subject)
+    last.seconds = undefined
   else trace.waits.push({ ...current, startedAt: now() })
 }
 

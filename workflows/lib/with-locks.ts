@@ -1,5 +1,12 @@
 /** Acquires and releases resource locks from a workflow. Each lock is a `resourceLock` workflow. */
-import { CancellationScope, condition, getExternalWorkflowHandle, isCancellation, setHandler, workflowInfo } from '@temporalio/workflow'
+import {
+  CancellationScope,
+  condition,
+  getExternalWorkflowHandle,
+  isCancellation,
+  setHandler,
+  workflowInfo,
+} from '@temporalio/workflow'
 import { type OperationKind, PRIORITY } from '../../src/contract/queues-and-roles.ts'
 import {
   declinePreemptionSignal,
@@ -26,13 +33,15 @@ export interface LockOptions {
   isHostLost?: boolean
   /** If true, a restore preempts this run. */
   yieldsToRestore?: true
-  /** Called if a lock is held, before the run waits for it. Throws to refuse a request that would fail after the wait. */
+  /**
+   * Called if a lock is held, before the run waits for it. Throws to refuse a request that would fail after the wait.
+   */
   beforeWait?(): Promise<void>
 }
 
 /**
- * The responses to this run's lock requests, by resource name. The responses arrive as a Temporal signal, and a signal can have only one
- * handler, so nested `withLocks` calls share this map.
+ * The responses to this run's lock requests, by resource name. The responses arrive as a Temporal signal, and a signal
+ * can have only one handler, so nested `withLocks` calls share this map.
  */
 const answers = new Map<string, LockAnswer>()
 const preemptHandlers = new Map<string, (by: string) => void>()
@@ -41,8 +50,8 @@ const preemptHandlers = new Map<string, (by: string) => void>()
 let deferred: { by: string; preempt: () => void }[] | undefined
 
 /**
- * Keeps a failover from cancelling this run, for work that must not stop halfway. The failover is not delayed beyond the grace period,
- * after which it takes the lock.
+ * Keeps a failover from cancelling this run, for work that must not stop halfway. The failover is not delayed beyond
+ * the grace period, after which it takes the lock.
  *
  * @returns A function that applies the deferred preemptions, and returns the description of the preempting run, if any.
  */
@@ -57,8 +66,9 @@ export function deferPreemption(): () => string | undefined {
 }
 
 /**
- * Runs `body` while holding the locks of all resources, and always releases the locks. The acquisition order is fixed to prevent deadlocks.
- * If `body` fails, its rollback actions run before the release, so that no other run sees a partial rollback.
+ * Runs `body` while holding the locks of all resources, and always releases the locks. The acquisition order is fixed
+ * to prevent deadlocks. If `body` fails, its rollback actions run before the release, so that no other run sees a
+ * partial rollback.
  *
  * In a drill, a failover or failback preempts no other run, and can be preempted until its point of no return.
  *
@@ -67,7 +77,9 @@ export function deferPreemption(): () => string | undefined {
  */
 export async function withLocks<T>(run: Run, lock: LockOptions, body: () => Promise<T>): Promise<T> {
   const isDrill = getDrillRules() !== undefined
-  const options: LockOptions = isDrill ? { ...lock, operation: 'drill', description: `${lock.description} in a drill` } : lock
+  const options: LockOptions = isDrill
+    ? { ...lock, operation: 'drill', description: `${lock.description} in a drill` }
+    : lock
   const resources = options.resources.toSorted()
   const scope = new CancellationScope()
   const requested: string[] = []
@@ -123,7 +135,16 @@ async function acquireLock(run: Run, resource: string, options: LockOptions): Pr
     run.refresh()
   }
   answers.delete(resource)
-  const lockRequest = { resource, ...requester, operation, priority: PRIORITY[operation], wait, description, isHostLost, yieldsToRestore }
+  const lockRequest = {
+    resource,
+    ...requester,
+    operation,
+    priority: PRIORITY[operation],
+    wait,
+    description,
+    isHostLost,
+    yieldsToRestore,
+  }
   const response = await control.acquireLock(lockRequest, `lock ${resource}`)
   if (wait && response?.behind !== undefined && !answers.has(resource)) await options.beforeWait?.()
   if (!answers.has(resource)) showHolder(response?.behind)

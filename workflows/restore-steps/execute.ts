@@ -25,18 +25,27 @@ import { preparePatroniForRestore } from './patroni.ts'
 export function executeRestore(run: Run, request: RestoreRequest) {
   const { source, destination, replay } = request
 
-  // The first lock keeps retention from pruning the recovery point. The second blocks backups and other restores of the destination.
-  const lock = { operation: 'restore', wait: true, description: `${replay ? 'point-in-time recovery' : 'restore'} of ${source}` } as const
+  // The first lock keeps retention from pruning the recovery point. The second blocks backups and other restores of the
+  // destination.
+  const lock = {
+    operation: 'restore',
+    wait: true,
+    description: `${replay ? 'point-in-time recovery' : 'restore'} of ${source}`,
+  } as const
   const resources = [`points/${source}`]
   if (destination.kind === 'in-place') resources.push(`source/${source}`)
   if (destination.kind === 'server') resources.push(`server/${destination.server.name}/${destination.server.database}`)
 
   const beforeWait = () => requireNamedPoint(request)
-  return withLocksAndRetrieval(run, { ...lock, resources, beforeWait }, async (recoveryPoint = request.recoveryPoint) => {
-    const job = await resolveRestoreJob(run, { ...request, recoveryPoint })
-    if (destination.kind !== 'in-place' || job.group === undefined) return runSteps(job)
-    return withLocks(run, { ...lock, resources: [`group/${job.group}`] }, () => runSteps(job))
-  })
+  return withLocksAndRetrieval(
+    run,
+    { ...lock, resources, beforeWait },
+    async (recoveryPoint = request.recoveryPoint) => {
+      const job = await resolveRestoreJob(run, { ...request, recoveryPoint })
+      if (destination.kind !== 'in-place' || job.group === undefined) return runSteps(job)
+      return withLocks(run, { ...lock, resources: [`group/${job.group}`] }, () => runSteps(job))
+    },
+  )
 }
 
 async function runSteps(job: RestoreJob) {
@@ -113,6 +122,14 @@ async function runSteps(job: RestoreJob) {
 
   // The source accepts writes until the commit, and the restore discards those too.
   const end =
-    replacesSourceData(request) && !point.isMissing && replacedAt ? { at: replacedAt, event: 'the replacement of the old data' } : undefined
-  return { point, report: { ...report, measurement: measureRestore(run, job.objectives, measureRestoreLoss(run, report.dataTime, end)) } }
+    replacesSourceData(request) && !point.isMissing && replacedAt
+      ? { at: replacedAt, event: 'the replacement of the old data' }
+      : undefined
+  return {
+    point,
+    report: {
+      ...report,
+      measurement: measureRestore(run, job.objectives, measureRestoreLoss(run, report.dataTime, end)),
+    },
+  }
 }

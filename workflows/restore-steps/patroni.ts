@@ -1,19 +1,22 @@
 /**
- * Handles a Patroni cluster while its leader is restored in place. Patroni stays paused until every replica has the restored data, because
- * a replica with the old data looks healthy, and would undo the restore at the next failover.
+ * Handles a Patroni cluster while its leader is restored in place. Patroni stays paused until every replica has the
+ * restored data, because a replica with the old data looks healthy, and would undo the restore at the next failover.
  */
 import { dataWorker, siteWorker } from '../lib/activity-options.ts'
 import { tolerate, workflowFailure } from '../lib/failure.ts'
 import type { RestoreJob } from './request.ts'
 
 /**
- * Checks that the worker of every node answers, and registers the rollback of the pause. Call this function before registering the
- * rollback of the data, so that Patroni resumes only after the leader has its old data again.
+ * Checks that the worker of every node answers, and registers the rollback of the pause. Call this function before
+ * registering the rollback of the data, so that Patroni resumes only after the leader has its old data again.
  *
  * @param hosts - The hosts of all nodes. `job.host` is the one that is restored.
  * @returns The operations on the cluster, in the order in which a restore calls them.
  */
-export async function preparePatroniForRestore({ run, request: { source }, host: leader = '' }: RestoreJob, hosts: string[]) {
+export async function preparePatroniForRestore(
+  { run, request: { source }, host: leader = '' }: RestoreJob,
+  hosts: string[],
+) {
   const replicas = hosts.filter((host) => host !== leader)
   const on = (host: string) => dataWorker(host, 'restore')
   const inspect = (host: string) => on(host).inspectPatroniNode({ source }, host)
@@ -22,7 +25,11 @@ export async function preparePatroniForRestore({ run, request: { source }, host:
 
   let isPaused = false
   run.onRollback('resumePatroni', async () => {
-    if (!isPaused || (await siteWorker(leader, { startToCloseTimeout: '15m' }).undoPatroniPause({ source, before }, leader))) return
+    if (
+      !isPaused ||
+      (await siteWorker(leader, { startToCloseTimeout: '15m' }).undoPatroniPause({ source, before }, leader))
+    )
+      return
     throw workflowFailure('STANDBY_UNHEALTHY', `${leader} has the restored data, and its replicas may not. ${byHand}`, {
       object: leader,
       next: 'see the timeline of each replica: patronictl list',
@@ -46,18 +53,23 @@ export async function preparePatroniForRestore({ run, request: { source }, host:
       await run.step('returnToPatroni', () => on(leader).returnToPatroni({ source }, leader)).catch(recordFailure)
     },
 
-    /** Rebuilds the replicas, and resumes Patroni. A failure becomes a warning, because the leader has the restored data. */
+    /**
+     * Rebuilds the replicas, and resumes Patroni. A failure becomes a warning, because the leader has the restored
+     * data.
+     */
     async resume(): Promise<void> {
       run.phase('standby')
       const describe = ({ timeline }: { timeline: number }) => `streams on timeline ${timeline}`
       const rebuild = (host: string) =>
         run.step(['rebuild', host], () => on(host).reinitializeReplica({ source, leader }, host), { describe })
       if (failure === undefined) await Promise.all(replicas.map((host) => rebuild(host).catch(recordFailure)))
-      const resume = () => run.step('resumePatroni', () => on(leader).resumePatroni({ source }, leader)).catch(recordFailure)
+      const resume = () =>
+        run.step('resumePatroni', () => on(leader).resumePatroni({ source }, leader)).catch(recordFailure)
       const resumed = failure === undefined ? await resume() : undefined
       isPaused = false
       if (!resumed) run.warn('step-failed', `${failure}. ${byHand}`)
-      else if (resumed.lacksSynchronous) run.warn('settings', 'Patroni is resumed, but no replica is synchronous yet: see patronictl list')
+      else if (resumed.lacksSynchronous)
+        run.warn('settings', 'Patroni is resumed, but no replica is synchronous yet: see patronictl list')
     },
   }
 }

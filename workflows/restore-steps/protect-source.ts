@@ -1,4 +1,6 @@
-/** The steps around a restore in place: they stop and start the applications of the source, and back up its live data. */
+/**
+ * The steps around a restore in place: they stop and start the applications of the source, and back up its live data.
+ */
 import { workflowInfo } from '@temporalio/workflow'
 import type { FollowUp } from '../../src/contract/application-holds.ts'
 import { formatRestoreCommand } from '../../src/contract/restore-request.ts'
@@ -15,10 +17,11 @@ import type { RestoreJob, RestoreRequest } from './request.ts'
 /**
  * Keeps other runs from starting the applications. A rollback releases them.
  *
- * @param subject - The failover group or source whose data is replaced. If it is set, the applications are also stopped, in order. A parent
- *   workflow omits it, and leaves the stop to its restores.
- * @returns A function to call after the live data has been replaced. It starts the applications in reverse order, and then runs the given
- *   follow-ups. If another run still needs an application stopped, that run starts it and takes over the follow-ups.
+ * @param subject - The failover group or source whose data is replaced. If it is set, the applications are also
+ *   stopped, in order. A parent workflow omits it, and leaves the stop to its restores.
+ * @returns A function to call after the live data has been replaced. It starts the applications in reverse order, and
+ *   then runs the given follow-ups. If another run still needs an application stopped, that run starts it and takes
+ *   over the follow-ups.
  */
 export async function holdApplications(run: Run, applications: SourceDependents['applications'], subject?: string) {
   const releases: ((followUps: FollowUp[]) => Promise<void>)[] = []
@@ -30,7 +33,8 @@ export async function holdApplications(run: Run, applications: SourceDependents[
     run.onRollback(['start', application], async () => {
       const inherited: FollowUp[] = []
       await hold.release(rollbackWorker(host), inherited)
-      for (const followUp of inherited) run.setStep(toStep(followUp), 'skipped', 'another restore left this step to this run')
+      for (const followUp of inherited)
+        run.setStep(toStep(followUp), 'skipped', 'another restore left this step to this run')
     })
     releases.unshift(async (followUps) => {
       const names = followUps.map((followUp) => identifyStep(toStep(followUp)).name).join(', ')
@@ -40,7 +44,10 @@ export async function holdApplications(run: Run, applications: SourceDependents[
       if (holder === workflowInfo().parent?.workflowId) return
       run.notes.push(`${application} stays stopped, because ${holder} needs that. The last restore starts it.`)
       if (names)
-        run.warn('dependents', `These steps need ${application}, and have not run yet: ${names}. Check them: holdfast run show ${holder}`)
+        run.warn(
+          'dependents',
+          `These steps need ${application}, and have not run yet: ${names}. Check them: holdfast run show ${holder}`,
+        )
     })
 
     const stop = async () => {
@@ -48,7 +55,9 @@ export async function holdApplications(run: Run, applications: SourceDependents[
       await worker.stopApplication({ application }, application)
       return state?.replicas === undefined ? undefined : `${state.replicas} replicas before`
     }
-    await (subject === undefined ? hold.acquire() : run.step(['stop', application], stop, { describe: (detail) => detail }))
+    await (subject === undefined
+      ? hold.acquire()
+      : run.step(['stop', application], stop, { describe: (detail) => detail }))
   }
 
   return async (ownFollowUps: FollowUp[] = []): Promise<void> => {
@@ -69,7 +78,10 @@ export async function holdApplications(run: Run, applications: SourceDependents[
 
 const toStep = ({ name, check }: FollowUp): Step => [check ? 'named' : 'rebuild', name]
 
-/** Runs a step that follows the commit of a restore. A failure becomes a warning, because the restore itself has succeeded. */
+/**
+ * Runs a step that follows the commit of a restore. A failure becomes a warning, because the restore itself has
+ * succeeded.
+ */
 function runStepAfterCommit<T>(run: Run, step: Step, action: () => Promise<T>): Promise<T | undefined> {
   return run
     .step(step, action)
@@ -91,10 +103,15 @@ export async function takeSafetyBackup({ run, request }: RestoreJob, id: string)
 }
 
 /**
- * Builds the error for a restore in place that cannot back up the live data first. The error has the same code as its cause, and suggests
- * the command that restores without that safety backup. That command asks again, because the confirmation assumed a safety backup.
+ * Builds the error for a restore in place that cannot back up the live data first. The error has the same code as its
+ * cause, and suggests the command that restores without that safety backup. That command asks again, because the
+ * confirmation assumed a safety backup.
  */
-export function safetyBackupError(request: RestoreRequest, id: string, cause: { code: string; reason: string; next?: string }): Error {
+export function safetyBackupError(
+  request: RestoreRequest,
+  id: string,
+  cause: { code: string; reason: string; next?: string },
+): Error {
   const message = `Cannot restore ${request.source} in place, and nothing was replaced: the safety backup cannot be taken: ${cause.reason}`
   const command = formatRestoreCommand({ ...request, recoveryPoint: id, safetyBackup: false, confirm: undefined })
   return workflowFailure(toErrorCode(cause.code, 'PROCESS_FAILED'), message, {

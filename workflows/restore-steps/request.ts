@@ -24,7 +24,10 @@ export interface RestoreJob extends ResolvedSource {
   request: RestoreRequest
 }
 
-/** Locates the source. Only a restore in place needs the live source, so every other restore also works while the source is down. */
+/**
+ * Locates the source. Only a restore in place needs the live source, so every other restore also works while the source
+ * is down.
+ */
 export async function resolveRestoreJob(run: Run, request: RestoreRequest): Promise<RestoreJob> {
   const { source, scenario, destination } = request
   const inPlace = destination.kind === 'in-place'

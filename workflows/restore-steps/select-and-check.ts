@@ -20,10 +20,30 @@ export interface RestorePoint extends PointLocation, RestorePreconditions {
 /** Selects the requested recovery point or, for a point-in-time recovery, the base backup that leads to the target. */
 export async function selectPoint(job: RestoreJob): Promise<RestorePoint> {
   const { run, request, host } = job
-  const { source, recoveryPoint, repository, target: { time, endOfLog } = {}, switchWal, replay, notAfter, tables } = request
+  const {
+    source,
+    recoveryPoint,
+    repository,
+    target: { time, endOfLog } = {},
+    switchWal,
+    replay,
+    notAfter,
+    tables,
+  } = request
   const selection = replay
-    ? dataWorker(host, 'restore').planRecovery({ source, repository, target: replay.target, switchWal }, JSON.stringify(replay.target))
-    : resolvePoint(job, { source, recoveryPoint, usable: true, repository, replaysWal: endOfLog ?? time !== undefined, notAfter, tables })
+    ? dataWorker(host, 'restore').planRecovery(
+        { source, repository, target: replay.target, switchWal },
+        JSON.stringify(replay.target),
+      )
+    : resolvePoint(job, {
+        source,
+        recoveryPoint,
+        usable: true,
+        repository,
+        replaysWal: endOfLog ?? time !== undefined,
+        notAfter,
+        tables,
+      })
   const { fallbackWarning, warnings, note, ...selected } = await selection
   await requireReadable({ source, ...selected })
 
@@ -39,7 +59,10 @@ export async function checkRequest({ run, request, host }: RestoreJob, point: Re
   run.phase('check')
   run.setStep('checkRequest', 'running', id)
   const { result, repository } = await withReplicaFallback(run, point, (repository) =>
-    dataWorker(host, 'restore').checkRestore({ ...toActivityInput(request, { id, repository }), confirm: request.confirm }, id),
+    dataWorker(host, 'restore').checkRestore(
+      { ...toActivityInput(request, { id, repository }), confirm: request.confirm },
+      id,
+    ),
   )
   run.setStep('checkRequest', 'done', id)
 
@@ -50,7 +73,8 @@ export async function checkRequest({ run, request, host }: RestoreJob, point: Re
 }
 
 /**
- * Finds a repository with an intact copy of the recovery point. A copy counts as intact if every object has the expected size and checksum.
+ * Finds a repository with an intact copy of the recovery point. A copy counts as intact if every object has the
+ * expected size and checksum.
  *
  * @throws INTEGRITY if no copy is intact, unless the request accepts the intact part of a damaged copy.
  */
@@ -63,7 +87,10 @@ export async function checkStoredObjects(
   run.phase('verify')
   run.setStep('checkObjects', 'running')
   const verifyIn = (repository?: string) =>
-    dataWorker(host, 'restore').verifyPoint({ source, id, repository, depth: 'list', keep: false, workflowId, runId }, `${id} list`)
+    dataWorker(host, 'restore').verifyPoint(
+      { source, id, repository, depth: 'list', keep: false, workflowId, runId },
+      `${id} list`,
+    )
   const { result, repository } = await withReplicaFallback(run, point, verifyIn, ({ ok, failures }) =>
     ok ? undefined : failures.join('; '),
   )
@@ -79,7 +106,8 @@ export async function checkStoredObjects(
     })
   run.setStep('checkObjects', 'done', damage && 'damaged: only the intact part is restored')
 
-  // Without replicas, the safety backup goes to the repository that has just refused a record. Refusing here keeps the applications running.
+  // Without replicas, the safety backup goes to the repository that has just refused a record. Refusing here keeps the
+  // applications running.
   const { notRecorded } = result
   run.warn('not-recorded', describeMissingRecord(result))
   if (notRecorded && repositories.length <= 1 && request.safetyBackup && !point.isMissing)

@@ -13,7 +13,10 @@ import type { Placement } from '../lib/retry-on-worker.ts'
 import { type RestoreJob, toActivityInput } from './request.ts'
 import type { RestorePoint } from './select-and-check.ts'
 
-/** The location of the staged data. `stageData` keeps it up to date, so that a rollback also finds the data of a failed attempt. */
+/**
+ * The location of the staged data. `stageData` keeps it up to date, so that a rollback also finds the data of a failed
+ * attempt.
+ */
 export interface StagingArea extends Placement {
   instance?: string
   repository?: string
@@ -23,7 +26,11 @@ export interface StagingArea extends Placement {
 export const getCleanupActivity = ({ request }: RestoreJob) =>
   isLiveDestination(request.destination) ? 'rollBackRestore' : 'discardInstance'
 
-const locateStagedData = ({ request }: RestoreJob, { id }: RestorePoint, { instance = '', repository }: StagingArea) => ({
+const locateStagedData = (
+  { request }: RestoreJob,
+  { id }: RestorePoint,
+  { instance = '', repository }: StagingArea,
+) => ({
   ...toActivityInput(request, { id, repository }),
   instance,
 })
@@ -33,8 +40,9 @@ export const rollBackData = (job: RestoreJob, point: RestorePoint, area: Staging
   cleanupWorker(area.host)[getCleanupActivity(job)](locateStagedData(job, point, area))
 
 /**
- * Restores a recovery point to a new instance, or to a staging location for a later commit. Verifies checksums and does not change the
- * live data. If reading from one repository fails, falls back to the other repositories that have a copy of the recovery point.
+ * Restores a recovery point to a new instance, or to a staging location for a later commit. Verifies checksums and does
+ * not change the live data. If reading from one repository fails, falls back to the other repositories that have a copy
+ * of the recovery point.
  */
 export async function stageData(job: RestoreJob, point: RestorePoint, area: StagingArea) {
   const { run, request, host } = job
@@ -52,11 +60,15 @@ export async function stageData(job: RestoreJob, point: RestorePoint, area: Stag
     area.instance = attempts === 0 ? name : `${name}${attempts}`
     attempts += 1
     const input = { ...locateStagedData(job, point, area), relatedTables, owner, replay }
-    return dataWorker(host, 'restore').stageRestore(input, replay ? JSON.stringify(replay.target) : `${point.id} ${destination.kind}`)
+    return dataWorker(host, 'restore').stageRestore(
+      input,
+      replay ? JSON.stringify(replay.target) : `${point.id} ${destination.kind}`,
+    )
   }
   run.phase('restore')
   const { result, repository } = await run.step('stage', () => withReplicaFallback(run, point, stageFrom), {
-    describe: ({ result: { stoppedAt, bytes } }) => (stoppedAt ? `stopped at ${formatStopPosition(stoppedAt)}` : formatBytes(bytes)),
+    describe: ({ result: { stoppedAt, bytes } }) =>
+      stoppedAt ? `stopped at ${formatStopPosition(stoppedAt)}` : formatBytes(bytes),
   })
 
   // The later steps must run on the machine that has the staged data.
@@ -71,22 +83,29 @@ export async function stageData(job: RestoreJob, point: RestorePoint, area: Stag
 export type StagedData = Awaited<ReturnType<typeof stageData>>
 
 /**
- * Compares the live data once more if no safety backup protects it, because waiting for locks and staging can take hours.
+ * Compares the live data once more if no safety backup protects it, because waiting for locks and staging can take
+ * hours.
  *
  * @throws CONFIRM_MISMATCH if the commit would destroy items that the confirmed preview did not show.
  */
-export async function requireNoGreaterLoss({ request, host }: RestoreJob, { id }: RestorePoint, { repository }: StagingArea) {
+export async function requireNoGreaterLoss(
+  { request, host }: RestoreJob,
+  { id }: RestorePoint,
+  { repository }: StagingArea,
+) {
   const shown = request.confirmedPreview?.atRisk
   if (!shown || shown.isBackedUp) return
   const atRisk = await dataWorker(host, 'restore').listItemsAtRisk(toActivityInput(request, { id, repository }), id)
   const problem = findGreaterLoss({ atRisk: shown }, { atRisk })
   if (problem)
-    throw workflowFailure('CONFIRM_MISMATCH', `Nothing was replaced: since the confirmation, ${problem}`, { object: request.source })
+    throw workflowFailure('CONFIRM_MISMATCH', `Nothing was replaced: since the confirmation, ${problem}`, {
+      object: request.source,
+    })
 }
 
 /**
- * Puts the staged data in place. Returns the name of the restored data, that of the old data if the driver has kept it, and the ISO time
- * by which the old data had stopped accepting writes.
+ * Puts the staged data in place. Returns the name of the restored data, that of the old data if the driver has kept it,
+ * and the ISO time by which the old data had stopped accepting writes.
  */
 export async function commitData(job: RestoreJob, point: RestorePoint, area: StagingArea, { token }: StagedData) {
   const { run, request } = job
@@ -97,11 +116,21 @@ export async function commitData(job: RestoreJob, point: RestorePoint, area: Sta
   // The rollback actions stay registered, because they undo a commit that fails part-way.
   run.phase('commit')
   run.view.isIrreversible = true
-  const onInterrupted = () => run.setStep(step, 'running', `interrupted; only the data worker ${area.host} can continue`)
-  const result = await run.step(step, () => commitOnHost(area.host, (worker) => worker.commitRestore(input, confirm), onInterrupted))
+  const onInterrupted = () =>
+    run.setStep(step, 'running', `interrupted; only the data worker ${area.host} can continue`)
+  const result = await run.step(step, () =>
+    commitOnHost(area.host, (worker) => worker.commitRestore(input, confirm), onInterrupted),
+  )
 
   // A driver does not know whether a safety backup was taken.
-  const { needsCleanup, overwritten, warnings, notes = [], replacedAt = new Date().toISOString(), ...committed } = result
+  const {
+    needsCleanup,
+    overwritten,
+    warnings,
+    notes = [],
+    replacedAt = new Date().toISOString(),
+    ...committed
+  } = result
   run.addWarnings(warnings)
   run.notes.push(...notes)
   if (overwritten)
@@ -118,8 +147,9 @@ export async function commitData(job: RestoreJob, point: RestorePoint, area: Sta
 }
 
 /**
- * Runs the commit where the data was staged. The restore can start again elsewhere only if the commit has provably not begun, so the first
- * attempt on a data worker is an activity of its own. Later attempts wait for that worker, whose disk records the commit's progress.
+ * Runs the commit where the data was staged. The restore can start again elsewhere only if the commit has provably not
+ * begun, so the first attempt on a data worker is an activity of its own. Later attempts wait for that worker, whose
+ * disk records the commit's progress.
  */
 async function commitOnHost<T>(
   host: string | undefined,
@@ -130,7 +160,12 @@ async function commitOnHost<T>(
   try {
     return await commit(dataWorker(host, 'restore', { retry: { maximumAttempts: 1 } }))
   } catch (error) {
-    if (!(error instanceof ActivityFailure) || error.retryState === RetryState.NON_RETRYABLE_FAILURE || isCancellation(error)) throw error
+    if (
+      !(error instanceof ActivityFailure) ||
+      error.retryState === RetryState.NON_RETRYABLE_FAILURE ||
+      isCancellation(error)
+    )
+      throw error
     onInterrupted()
     return commit(dataWorker(host, 'restore', { scheduleToStartTimeout: '30d' }))
   }

@@ -45,5 +45,8 @@ export const djangoRls: Application = {
     await runDjango(deployment, CREATE)
   },
   change: (deployment) => runDjango(deployment, ADD_NOTES),
-  check: { description: 'migration status; users see only their own rows', run: (deployment) => runDjango(deployment, CHECK) },
+  check: {
+    description: 'migration status; users see only their own rows',
+    run: (deployment) => runDjango(deployment, CHECK),
+  },
 }

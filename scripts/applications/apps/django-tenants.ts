@@ -57,5 +57,8 @@ export const djangoTenants: Application = {
     await runDjango(deployment, CREATE)
   },
   change: (deployment) => runDjango(deployment, CHANGE),
-  check: { description: 'migration status of each tenant; adds a tenant', run: (deployment) => runDjango(deployment, CHECK) },
+  check: {
+    description: 'migration status of each tenant; adds a tenant',
+    run: (deployment) => runDjango(deployment, CHECK),
+  },
 }

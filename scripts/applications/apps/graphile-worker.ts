@@ -1,4 +1,6 @@
-/** Graphile Worker, a job queue whose tables have row security without policies, so that only their owner can use them. */
+/**
+ * Graphile Worker, a job queue whose tables have row security without policies, so that only their owner can use them.
+ */
 import { type Application, runNode } from '../application.ts'
 import { fromNpm } from '../install.ts'
 

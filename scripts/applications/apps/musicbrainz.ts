@@ -6,7 +6,8 @@ import { fromPyPI } from '../install.ts'
 
 const VERSION = '28.0.0'
 
-const ADD_ARTIST = "insert into artist (gid, name, sort_name, comment) values (gen_random_uuid(), 'New Artist', 'Artist, New', now());"
+const ADD_ARTIST =
+  "insert into artist (gid, name, sort_name, comment) values (gen_random_uuid(), 'New Artist', 'Artist, New', now());"
 
 /** Uses a sequence, the ICU collation, a view and the text search configuration. */
 const CHECK = `${ADD_ARTIST}
@@ -36,5 +37,8 @@ export const musicbrainz: Application = {
     for (const file of ['InsertTestData.sql', 'SetSequences.sql']) await runMbslave(deployment, 'psql', '-f', file)
   },
   change: (deployment) => runSql(deployment, ADD_ARTIST),
-  check: { description: 'adds and searches artists with `mbslave psql`', run: (deployment) => runSql(deployment, CHECK) },
+  check: {
+    description: 'adds and searches artists with `mbslave psql`',
+    run: (deployment) => runSql(deployment, CHECK),
+  },
 }

@@ -25,7 +25,11 @@ export const pgBoss: Application = {
   name: 'pg-boss',
   title: `pg-boss ${VERSION}`,
   install: fromNpm(`pg-boss@${VERSION}`),
-  create: (deployment) => runWithBoss(deployment, `await boss.createQueue('mail', { partition: true })\n${SEND}`, { migrate: true }),
+  create: (deployment) =>
+    runWithBoss(deployment, `await boss.createQueue('mail', { partition: true })\n${SEND}`, { migrate: true }),
   change: (deployment) => runWithBoss(deployment, SEND),
-  check: { description: 'schema version; completes a job and adds a queue', run: (deployment) => runWithBoss(deployment, CHECK) },
+  check: {
+    description: 'schema version; completes a job and adds a queue',
+    run: (deployment) => runWithBoss(deployment, CHECK),
+  },
 }

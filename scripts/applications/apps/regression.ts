@@ -17,10 +17,18 @@ async function download(folder: string, signal: AbortSignal): Promise<void> {
   const url = `${await findDebianMirror(signal)}/pool/main/p/postgresql-15/${ARCHIVE}`
   const file = join(folder, ARCHIVE)
   // apt's own downloader uses the proxy settings of apt, and compares the checksum.
-  await run({ program: '/usr/lib/apt/apt-helper', args: ['download-file', url, file, `SHA256:${SHA256}`] }, { signal }).catch((cause) => {
-    throw new Error(`Cannot download ${ARCHIVE}. If Debian has replaced it, update the version and the checksum`, { cause })
+  await run(
+    { program: '/usr/lib/apt/apt-helper', args: ['download-file', url, file, `SHA256:${SHA256}`] },
+    { signal },
+  ).catch((cause) => {
+    throw new Error(`Cannot download ${ARCHIVE}. If Debian has replaced it, update the version and the checksum`, {
+      cause,
+    })
   })
-  await run({ program: 'tar', args: ['-xf', file, '-C', folder, '--strip-components=4', '--wildcards', '*/src/test/regress'] }, { signal })
+  await run(
+    { program: 'tar', args: ['-xf', file, '-C', folder, '--strip-components=4', '--wildcards', '*/src/test/regress'] },
+    { signal },
+  )
   await rm(file)
 }
 
@@ -43,7 +51,8 @@ export const regression: Application = {
       PGDATESTYLE: 'Postgres, MDY',
     }
     const schedule = await readFile(join(dir, 'parallel_schedule'), 'utf8')
-    // psql continues after errors. Many are intended, and the others are statements that need regress.so, which is not built.
+    // psql continues after errors. Many are intended, and the others are statements that need regress.so, which is not
+    // built.
     for (const test of [...schedule.matchAll(/^test: (.*)/gm)].flatMap(([, tests = '']) => tests.split(' '))) {
       const command = buildCommand(
         { ...deployment, role: cluster.user },

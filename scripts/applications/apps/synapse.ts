@@ -1,4 +1,6 @@
-/** Synapse, the Matrix homeserver. It checks its schema version, its sequences and the database's locale at every start. */
+/**
+ * Synapse, the Matrix homeserver. It checks its schema version, its sequences and the database's locale at every start.
+ */
 import assert from 'node:assert/strict'
 import { randomUUID } from 'node:crypto'
 import { writeFile } from 'node:fs/promises'
@@ -36,9 +38,17 @@ async function sendMessages(deployment: Deployment, { isFirstStart = false } = {
   await writeConfig(deployment, port)
   let token = ''
   async function request<Result>(method: string, path: string, body?: object): Promise<Result> {
-    const options = { method, body: JSON.stringify(body), headers: token ? { authorization: `Bearer ${token}` } : undefined }
-    const response = await fetch(`http://127.0.0.1:${port}/_matrix/client/v3/${path}`, { ...options, signal: deployment.signal })
-    if (!response.ok) throw new Error(`Synapse answered ${method} ${path} with ${response.status}: ${await response.text()}`)
+    const options = {
+      method,
+      body: JSON.stringify(body),
+      headers: token ? { authorization: `Bearer ${token}` } : undefined,
+    }
+    const response = await fetch(`http://127.0.0.1:${port}/_matrix/client/v3/${path}`, {
+      ...options,
+      signal: deployment.signal,
+    })
+    if (!response.ok)
+      throw new Error(`Synapse answered ${method} ${path} with ${response.status}: ${await response.text()}`)
     return (await response.json()) as Result
   }
   const server = await startServer({
@@ -49,13 +59,17 @@ async function sendMessages(deployment: Deployment, { isFirstStart = false } = {
     cleanUp: async () => {},
   })
   try {
-    if (isFirstStart) await request('POST', 'register', { username: 'ada', password: PASSWORD, auth: { type: 'm.login.dummy' } })
+    if (isFirstStart)
+      await request('POST', 'register', { username: 'ada', password: PASSWORD, auth: { type: 'm.login.dummy' } })
     const login = { type: 'm.login.password', identifier: { type: 'm.id.user', user: 'ada' }, password: PASSWORD }
     token = (await request<{ access_token: string }>('POST', 'login', login)).access_token
     if (isFirstStart) await request('POST', 'createRoom', { name: 'Lobby' })
     const [room] = (await request<{ joined_rooms: string[] }>('GET', 'joined_rooms')).joined_rooms
     for (let number = 0; number < 10; number++)
-      await request('PUT', `rooms/${room}/send/m.room.message/${randomUUID()}`, { msgtype: 'm.text', body: `Message ${number}` })
+      await request('PUT', `rooms/${room}/send/m.room.message/${randomUUID()}`, {
+        msgtype: 'm.text',
+        body: `Message ${number}`,
+      })
     const { chunk } = await request<{ chunk: { type: string }[] }>('GET', `rooms/${room}/messages?dir=b&limit=100`)
     return chunk.filter(({ type }) => type === 'm.room.message').length
   } finally {
@@ -71,7 +85,12 @@ export const synapse: Application = {
   async create(deployment) {
     await writeConfig(deployment)
     await runProgram(deployment, [...HOMESERVER, '--generate-keys'])
-    await runProgram(deployment, ['update_synapse_database', '--database-config', 'homeserver.yaml', '--run-background-updates'])
+    await runProgram(deployment, [
+      'update_synapse_database',
+      '--database-config',
+      'homeserver.yaml',
+      '--run-background-updates',
+    ])
     await sendMessages(deployment, { isFirstStart: true })
   },
   change: (deployment) => sendMessages(deployment),

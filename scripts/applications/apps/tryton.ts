@@ -23,7 +23,12 @@ const CHECK = `${ADD_PARTIES}
 export const tryton: Application = {
   name: 'tryton',
   title: `Tryton ${VERSION}`,
-  install: fromPyPI(`trytond==${VERSION}`, 'trytond-party==8.2.3', 'trytond-country==8.2.0', 'psycopg[binary,pool]==3.3.11'),
+  install: fromPyPI(
+    `trytond==${VERSION}`,
+    'trytond-party==8.2.3',
+    'trytond-country==8.2.0',
+    'psycopg[binary,pool]==3.3.11',
+  ),
   async create(deployment) {
     const args = ['-d', DATABASE, '-u', 'party', '--activate-dependencies', '--email', 'admin@example.com']
     await writeFile(join(deployment.dir, 'password'), 'only-for-tests')
@@ -31,5 +36,8 @@ export const tryton: Application = {
     await runPython(deployment, ADD_PARTIES, ENVIRONMENT)
   },
   change: (deployment) => runPython(deployment, ADD_PARTIES, ENVIRONMENT),
-  check: { description: 'loads its modules; adds and searches parties', run: (deployment) => runPython(deployment, CHECK, ENVIRONMENT) },
+  check: {
+    description: 'loads its modules; adds and searches parties',
+    run: (deployment) => runPython(deployment, CHECK, ENVIRONMENT),
+  },
 }

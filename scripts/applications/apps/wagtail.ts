@@ -32,5 +32,8 @@ export const wagtail: Application = {
     await runDjango(deployment, `call_command('migrate')${PUBLISH}`)
   },
   change: (deployment) => runDjango(deployment, PUBLISH),
-  check: { description: 'migration status; publishes and searches pages', run: (deployment) => runDjango(deployment, CHECK) },
+  check: {
+    description: 'migration status; publishes and searches pages',
+    run: (deployment) => runDjango(deployment, CHECK),
+  },
 }

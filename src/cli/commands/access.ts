@@ -10,7 +10,8 @@ import { byOption, type CommandContext, oneOf } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { formatColumns } from '../output.ts'
 
-const getTokensFile = async ({ options }: CommandContext): Promise<string> => (await loadConfig(options.config)).access.tokensFile
+const getTokensFile = async ({ options }: CommandContext): Promise<string> =>
+  (await loadConfig(options.config)).access.tokensFile
 
 /** Registers `sign-in`, `token create`, `token list` and `token revoke`. */
 export function addAccessCommands(program: CliCommand): void {
@@ -49,26 +50,43 @@ export function addAccessCommands(program: CliCommand): void {
     })
 }
 
-async function printSignInLink({ options, output }: CommandContext, { requestedBy, page }: OptionValues): Promise<void> {
+async function printSignInLink(
+  { options, output }: CommandContext,
+  { requestedBy, page }: OptionValues,
+): Promise<void> {
   const config = await loadConfig(options.config)
-  const link = await createSignInLink(config.access, { name: validateName(requestedBy), pageUrl: page ?? (await findPageUrl(config)) })
+  const link = await createSignInLink(config.access, {
+    name: validateName(requestedBy),
+    pageUrl: page ?? (await findPageUrl(config)),
+  })
   output.result(link, [link.url])
   output.note(`Open this link to sign in as ${requestedBy}, with the role admin. It ${SIGN_IN_LINK_TERMS}.`)
 }
 
 /** Prints only the token on stdout, so that scripts can capture it. The instructions go to stderr. */
-async function printNewToken({ options, output }: CommandContext, { name, role, expires, agent }: OptionValues): Promise<void> {
+async function printNewToken(
+  { options, output }: CommandContext,
+  { name, role, expires, agent }: OptionValues,
+): Promise<void> {
   const config = await loadConfig(options.config)
-  const expiresAt = expires === undefined ? undefined : new Date(Date.now() + 1000 * parseDurationSeconds(expires)).toISOString()
+  const expiresAt =
+    expires === undefined ? undefined : new Date(Date.now() + 1000 * parseDurationSeconds(expires)).toISOString()
   const pageUrl = await findPageUrl(config)
   const token = await createToken(config.access.tokensFile, { name: validateName(name), role, expiresAt, agent })
   output.result({ name, role, token, expiresAt, pageUrl }, [token])
-  output.note(`Store this token now: it is shown only once. It ${expiresAt ? `expires at ${expiresAt}` : 'does not expire'}.`)
+  output.note(
+    `Store this token now: it is shown only once. It ${expiresAt ? `expires at ${expiresAt}` : 'does not expire'}.`,
+  )
   if (!agent) output.note(`Web UI: enter it at ${pageUrl}/sign-in`)
-  output.note(`${agent ? 'MCP:' : 'API:   '} send "Authorization: Bearer <token>" to ${pageUrl}${agent ? '/mcp' : '/api/v1'}`)
+  output.note(
+    `${agent ? 'MCP:' : 'API:   '} send "Authorization: Bearer <token>" to ${pageUrl}${agent ? '/mcp' : '/api/v1'}`,
+  )
 }
 
-/** Returns a user name if it is one short line, and throws otherwise. The name appears in logs, records and notifications. */
+/**
+ * Returns a user name if it is one short line, and throws otherwise. The name appears in logs, records and
+ * notifications.
+ */
 function validateName(name: string): string {
   if (/^[\p{L}\p{N}][\p{L}\p{N} ._@-]{0,63}$/u.test(name)) return name
   throw errors.inputInvalid(`"${name}" is not a valid user name`, {

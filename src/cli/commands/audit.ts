@@ -1,7 +1,14 @@
-/** Implements `audit verify`, which checks the audit log and the set of records, and the acceptance of missing records. */
+/**
+ * Implements `audit verify`, which checks the audit log and the set of records, and the acceptance of missing records.
+ */
 import { randomUUID } from 'node:crypto'
 import type { OptionValues } from 'commander'
-import { AUDIT_SCOPE, formatUndeleteCommand, listMissingKeys, type MissingRecords } from '../../contract/expected-records.ts'
+import {
+  AUDIT_SCOPE,
+  formatUndeleteCommand,
+  listMissingKeys,
+  type MissingRecords,
+} from '../../contract/expected-records.ts'
 import { errors, EXIT, ERRORS } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import { listMissingObjectKeys } from '../../repository/catalog/layout.ts'
@@ -11,14 +18,23 @@ import type { CliCommand } from '../global-options-and-errors.ts'
 /** Registers the `audit` commands. */
 export function addAuditCommands(program: CliCommand): void {
   const audit = program.command('audit').description('check the audit log')
-  audit.command('verify').description('check the signed chains, and find changed and missing records').handle(verifyAuditLog)
+  audit
+    .command('verify')
+    .description('check the signed chains, and find changed and missing records')
+    .handle(verifyAuditLog)
 }
 
 async function verifyAuditLog(context: CommandContext): Promise<number> {
-  const { describeChain, isChainDamaged, listIntegrityProblems } = await import('../../monitoring/reports/audit-integrity.ts')
-  const integrity = await withServices(context, (await import('../../monitoring/reports/record-completeness.ts')).verifyRecords)
+  const { describeChain, isChainDamaged, listIntegrityProblems } = await import(
+    '../../monitoring/reports/audit-integrity.ts'
+  )
+  const integrity = await withServices(
+    context,
+    (await import('../../monitoring/reports/record-completeness.ts')).verifyRecords,
+  )
   const { ok, chains, missingRecords, temporal } = integrity
-  const isShortened = (writer: string) => listMissingKeys(missingRecords).some((key) => key.startsWith(`${AUDIT_SCOPE}/${writer}/`))
+  const isShortened = (writer: string) =>
+    listMissingKeys(missingRecords).some((key) => key.startsWith(`${AUDIT_SCOPE}/${writer}/`))
   const isDamaged = chains.some(isChainDamaged)
   const total = chains.reduce((sum, { records }) => sum + records, 0)
   context.output.result(integrity, [
@@ -26,7 +42,9 @@ async function verifyAuditLog(context: CommandContext): Promise<number> {
     ...listIntegrityProblems(integrity).map((problem) => `PROBLEM ${problem}`),
     ...[...Map.groupBy(missingRecords, ({ repository }) => repository)].flatMap(describeLoss),
     temporal && `Only the recovery points that the audit log names were checked. ${temporal}`,
-    isDamaged ? 'The audit log is damaged or was altered. Keep the repository as it is, and find out who can write to it.' : undefined,
+    isDamaged
+      ? 'The audit log is damaged or was altered. Keep the repository as it is, and find out who can write to it.'
+      : undefined,
     ok && total > 0 ? `Checked ${plural(total, 'record')}: none is changed, and the chains have no gap.` : undefined,
     ok && total === 0 ? 'The audit log has no records.' : undefined,
   ])
@@ -51,18 +69,27 @@ function describeLoss([repository, missing]: [string, MissingRecords[]]): string
  *
  * @throws CONFIRM_MISMATCH unless `confirm` is the number of missing records, which `audit verify` prints.
  */
-export function acceptMissingRecords(context: CommandContext, { name: repository, confirm, reason }: OptionValues): Promise<void> {
+export function acceptMissingRecords(
+  context: CommandContext,
+  { name: repository, confirm, reason }: OptionValues,
+): Promise<void> {
   return withServices(context, async (services, config) => {
     const catalog = await services.catalog(repository)
     await catalog.checkRepositoryId()
-    const { missingRecords } = await (await import('../../monitoring/reports/record-completeness.ts')).verifyRecords(services, config)
+    const { missingRecords } = await (await import('../../monitoring/reports/record-completeness.ts')).verifyRecords(
+      services,
+      config,
+    )
     const missing = missingRecords.filter((found) => found.repository === repository)
     const keys = listMissingKeys(missing)
     if (String(keys.length) !== confirm)
-      throw errors.confirmMismatch(`Cannot accept the loss: ${repository} lacks ${plural(keys.length, 'record')}, not ${confirm}`, {
-        object: repository,
-        next: 'holdfast audit verify',
-      })
+      throw errors.confirmMismatch(
+        `Cannot accept the loss: ${repository} lacks ${plural(keys.length, 'record')}, not ${confirm}`,
+        {
+          object: repository,
+          next: 'holdfast audit verify',
+        },
+      )
     const runId = randomUUID()
     const report = { repository, keys, reason, requestedBy: context.actor }
     const record = {

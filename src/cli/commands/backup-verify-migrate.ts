@@ -79,16 +79,25 @@ export function addBackupCommands(program: CliCommand): void {
     .option(...DETACH_OPTION)
     .handle(async (context, { source, to, run, detach, ...rest }) => {
       const input = { source, schemaVersion: to, run: run ?? (await selectOnlyMigration(context, source)), ...rest }
-      await runAndPrint(context, 'migrate', input, { detach, format: (result) => formatMigrationResult(source, to, result) })
+      await runAndPrint(context, 'migrate', input, {
+        detach,
+        format: (result) => formatMigrationResult(source, to, result),
+      })
     })
 }
 
-async function runBackup(context: CommandContext, { all, detach, tag: tags, ...options }: OptionValues): Promise<number> {
+async function runBackup(
+  context: CommandContext,
+  { all, detach, tag: tags, ...options }: OptionValues,
+): Promise<number> {
   const input = { ...options, tags }
   if (all === (options['source'] !== undefined))
-    throw errors.inputInvalid(all ? '--all cannot be combined with a source' : "missing required argument 'source', or --all", {
-      next: 'holdfast backup --help',
-    })
+    throw errors.inputInvalid(
+      all ? '--all cannot be combined with a source' : "missing required argument 'source', or --all",
+      {
+        next: 'holdfast backup --help',
+      },
+    )
   if (!all) return runAndPrint(context, 'backup', input, { detach }).then(() => EXIT.ok)
   if (detach)
     throw errors.inputInvalid('--all cannot be combined with --detach, because it starts one backup after another', {
@@ -98,13 +107,17 @@ async function runBackup(context: CommandContext, { all, detach, tag: tags, ...o
   return backUpAllSources(context, input)
 }
 
-/** Backs up every source, and returns the exit code of the first failure. Stops if Temporal is unreachable or the user presses Ctrl-C. */
+/**
+ * Backs up every source, and returns the exit code of the first failure. Stops if Temporal is unreachable or the user
+ * presses Ctrl-C.
+ */
 async function backUpAllSources(context: CommandContext, options: OptionValues): Promise<number> {
   const config = await loadCommandConfig(context)
   const { isDropped, requireInventories } = await import('../../config/discovery/server-sources.ts')
   requireInventories(config)
   const sources = Object.keys(config.sources).filter((source) => !isDropped(config, source))
-  if (sources.length === 0) throw errors.notFound('The configuration has no source', { next: 'add one to sources in holdfast.yaml' })
+  if (sources.length === 0)
+    throw errors.notFound('The configuration has no source', { next: 'add one to sources in holdfast.yaml' })
   validateWorkflowInput('backup', { ...options, source: sources[0] })
   const backups: BackupResult[] = []
   const failed: (Failure & { source: string })[] = []
@@ -119,8 +132,14 @@ async function backUpAllSources(context: CommandContext, options: OptionValues):
     }
   }
   context.output.result({ backups, failed }, [
-    ...backups.flatMap((backup) => [`${backup.source}:`, ...formatWorkflowResult('backup', backup).map((line) => line && `  ${line}`)]),
-    ...failed.flatMap(({ source, code, message, next }) => [`${source}: FAILED: ${code}: ${message}`, `  next: ${next}`]),
+    ...backups.flatMap((backup) => [
+      `${backup.source}:`,
+      ...formatWorkflowResult('backup', backup).map((line) => line && `  ${line}`),
+    ]),
+    ...failed.flatMap(({ source, code, message, next }) => [
+      `${source}: FAILED: ${code}: ${message}`,
+      `  next: ${next}`,
+    ]),
     `Backed up ${backups.length} of ${plural(sources.length, 'source')}`,
   ])
   return failed[0]?.exitCode ?? EXIT.ok
@@ -138,15 +157,23 @@ async function selectOnlyMigration(context: CommandContext, source: string): Pro
   const { sources } = await loadCommandConfig(context)
   const names = Object.keys(sources[source]?.migrations ?? {})
   if (names[0] !== undefined && names.length === 1) return names[0]
-  throw errors.inputInvalid(`${source} has ${names.length === 0 ? 'no migration' : `the migrations ${names.join(', ')}`}`, {
-    object: source,
-    next: names.length === 0 ? `add one to sources.${source}.migrations in holdfast.yaml` : `choose one: --run ${names[0]}`,
-  })
+  throw errors.inputInvalid(
+    `${source} has ${names.length === 0 ? 'no migration' : `the migrations ${names.join(', ')}`}`,
+    {
+      object: source,
+      next:
+        names.length === 0
+          ? `add one to sources.${source}.migrations in holdfast.yaml`
+          : `choose one: --run ${names[0]}`,
+    },
+  )
 }
 
 function formatMigrationResult(source: string, schemaVersion: string, result: MigrationResult): string[] {
   const { run, recoveryPoint, verification, output, seconds, warnings } = result
-  const verificationNote = verification ? `, verification (${verification.depth}) ${verification.ok ? 'passed' : 'FAILED'}` : ''
+  const verificationNote = verification
+    ? `, verification (${verification.depth}) ${verification.ok ? 'passed' : 'FAILED'}`
+    : ''
   return [
     `${source} was migrated to ${schemaVersion} by ${run} in ${seconds.toFixed(1)} s`,
     ...(output ? output.split('\n').map((line) => `  ${line}`) : []),
@@ -158,7 +185,10 @@ function formatMigrationResult(source: string, schemaVersion: string, result: Mi
 async function runVerify(context: CommandContext, { unverified, detach, ...input }: OptionValues): Promise<number> {
   const { source } = input
   if (!unverified) {
-    const result = await runAndPrint(context, 'verifyRestore', input, { detach, format: (result) => formatVerification(source, result) })
+    const result = await runAndPrint(context, 'verifyRestore', input, {
+      detach,
+      format: (result) => formatVerification(source, result),
+    })
     return result?.ok === false ? EXIT.integrity : EXIT.ok
   }
   if (input['recoveryPoint'] !== undefined || input['keep'] || detach)
@@ -175,7 +205,11 @@ function formatVerification(source: string, result: VerificationResult): string[
   const { connection, instance } = result
   const lines = formatWorkflowResult('verifyRestore', result)
   if (!connection || !instance) return lines
-  return [...lines, `The restored instance is running: ${formatConnectCommand({ connection })}`, formatDiscardHint({ source, instance })]
+  return [
+    ...lines,
+    `The restored instance is running: ${formatConnectCommand({ connection })}`,
+    formatDiscardHint({ source, instance }),
+  ]
 }
 
 interface BulkVerifyOptions {
@@ -189,8 +223,8 @@ interface BulkVerifyOptions {
 type VerifiedPoint = Pick<VerificationResult, 'id' | 'passed' | 'checks' | 'warnings'>
 
 /**
- * Verifies every unverified recovery point of a source, newest first, and returns the exit code. Continues after a failed verification.
- * Stops if Temporal is unreachable or the user presses Ctrl-C.
+ * Verifies every unverified recovery point of a source, newest first, and returns the exit code. Continues after a
+ * failed verification. Stops if Temporal is unreachable or the user presses Ctrl-C.
  */
 export async function verifyUnverifiedPoints(
   context: CommandContext,
@@ -201,7 +235,9 @@ export async function verifyUnverifiedPoints(
   const { points, problems } = await listPointsToVerify(context, options)
   const unverified = points.filter((point) => !isVerifiedAtDepth(point, depth as VerificationDepth)).sort(newestFirst)
   const skipsArchived = !options.retrieve && depth !== 'list'
-  const archived = unverified.filter((point) => skipsArchived && findArchiveClass(point, points) !== undefined).map(({ id }) => id)
+  const archived = unverified
+    .filter((point) => skipsArchived && findArchiveClass(point, points) !== undefined)
+    .map(({ id }) => id)
   const verified: VerifiedPoint[] = []
   const failed: { id: string; code: string; message: string; next: string }[] = []
   let exitCode: number = EXIT.ok
@@ -244,8 +280,9 @@ function listPointsToVerify(context: CommandContext, { source, repository }: Bul
 }
 
 /**
- * Returns true if a backup has passed a verification that is at least as thorough as `depth`. The depths are, in ascending order, `list`,
- * `read`, `restore` and `full`. As an exception, a passed `restore` verification also satisfies `full`.
+ * Returns true if a backup has passed a verification that is at least as thorough as `depth`. The depths are, in
+ * ascending order, `list`, `read`, `restore` and `full`. As an exception, a passed `restore` verification also
+ * satisfies `full`.
  */
 const isVerifiedAtDepth = ({ verified, verification }: PointSummary, depth: VerificationDepth): boolean =>
   isRestoreDepth(depth) ? verified : verification?.ok === true && getDepthRank(verification) >= getDepthRank({ depth })

@@ -15,8 +15,16 @@ export function addDatabaseCommands(program: CliCommand): void {
       const config = await loadCommandConfig(context)
       requireInventories(config)
       const databases = [...(config.discovered?.values() ?? [])]
-      const rows = databases.map(({ source, server, database: name, droppedAt = '-' }) => [source, server, printable(name), droppedAt])
+      const rows = databases.map(({ source, server, database: name, droppedAt = '-' }) => [
+        source,
+        server,
+        printable(name),
+        droppedAt,
+      ])
       const table = formatColumns([['source', 'server source', 'database', 'dropped'], ...rows])
-      context.output.result({ databases }, rows.length > 0 ? table : ['No source with allDatabases has discovered a database'])
+      context.output.result(
+        { databases },
+        rows.length > 0 ? table : ['No source with allDatabases has discovered a database'],
+      )
     })
 }

@@ -1,6 +1,6 @@
 /**
- * Implements `point diff`, which previews a restore in place or compares two recovery points. The command is read-only and does not need
- * Temporal.
+ * Implements `point diff`, which previews a restore in place or compares two recovery points. The command is read-only
+ * and does not need Temporal.
  */
 import { hostname } from 'node:os'
 import { Option } from 'commander'
@@ -57,20 +57,28 @@ function previewRestore(context: CommandContext, options: DiffOptions, signal: A
         next: `restore to a new instance and compare there: holdfast restore ${source}`,
       })
     let selected: PointSelection | undefined
-    const compared = await readWithReplicaFallback(services, config, { source, repository }, async ({ catalog, repository }) => {
-      // Resolve `latest` only once, so that a fallback to a replica uses the same recovery point.
-      selected ??= await selectDiffPoint(catalog, source, recoveryPoint)
-      const { manifest } = await catalog.readManifest(source, selected.id)
-      const store = await services.store(repository)
-      const artifacts = createArtifactSource({
-        store,
-        identityFile: config.encryption.identityFile,
-        findHeaders: catalog.headers(),
-        signal,
-      })
-      const options = { ...(parts && { parts }), ...(mode && { mode }) }
-      return { ...(await diff({ context: createSilentContext(signal), manifest, artifacts, options })), id: manifest.id }
-    })
+    const compared = await readWithReplicaFallback(
+      services,
+      config,
+      { source, repository },
+      async ({ catalog, repository }) => {
+        // Resolve `latest` only once, so that a fallback to a replica uses the same recovery point.
+        selected ??= await selectDiffPoint(catalog, source, recoveryPoint)
+        const { manifest } = await catalog.readManifest(source, selected.id)
+        const store = await services.store(repository)
+        const artifacts = createArtifactSource({
+          store,
+          identityFile: config.encryption.identityFile,
+          findHeaders: catalog.headers(),
+          signal,
+        })
+        const options = { ...(parts && { parts }), ...(mode && { mode }) }
+        return {
+          ...(await diff({ context: createSilentContext(signal), manifest, artifacts, options })),
+          id: manifest.id,
+        }
+      },
+    )
     const warnings = [...(selected?.warnings ?? []), ...compared.warnings]
     const { id, target, added, changed, removed, same, changes, estimate = [] } = compared.found
     const more = added + changed + removed - changes.length
@@ -93,15 +101,23 @@ async function selectDiffPoint(catalog: Catalog, source: string, recoveryPoint: 
   throw errors.notFound(`${source} has no recovery point`, { object: source, next: `holdfast backup ${source}` })
 }
 
-/** Prints the difference between two recovery points. Reads only the repository, so it works without the source and without Temporal. */
+/**
+ * Prints the difference between two recovery points. Reads only the repository, so it works without the source and
+ * without Temporal.
+ */
 async function comparePoints(context: CommandContext, points: [string, string], options: DiffOptions): Promise<void> {
   const ignored = (options.part && '--part') || (options.mode && '--mode')
   if (ignored)
-    throw errors.inputInvalid(`${ignored} cannot be used to compare two recovery points: they are compared as a whole`, {
-      object: ignored,
-      next: `leave ${ignored} out`,
-    })
-  const difference = await withServices(context, (services, config) => diffRecoveryPoints(services, config, options, points))
+    throw errors.inputInvalid(
+      `${ignored} cannot be used to compare two recovery points: they are compared as a whole`,
+      {
+        object: ignored,
+        next: `leave ${ignored} out`,
+      },
+    )
+  const difference = await withServices(context, (services, config) =>
+    diffRecoveryPoints(services, config, options, points),
+  )
   context.output.result(difference, formatPointDifference(difference))
 }
 
@@ -116,11 +132,17 @@ export function formatPointDifference(difference: PointDifference & { warnings?:
   return [
     `${source} from ${from} to ${to}: ${unknown.length > 0 ? 'the data cannot be compared file by file' : counts}`,
     ...formatTruncated(added, ({ name, after = 0 }) => `+ ${name}  ${formatBytes(after)}`),
-    ...formatTruncated(changed, ({ name, before = 0, after = 0 }) => `~ ${name}  ${formatBytes(before)}, then ${formatBytes(after)}`),
+    ...formatTruncated(
+      changed,
+      ({ name, before = 0, after = 0 }) => `~ ${name}  ${formatBytes(before)}, then ${formatBytes(after)}`,
+    ),
     ...formatTruncated(removed, ({ name, before = 0 }) => `- ${name}  ${formatBytes(before)}`),
     ...formatTruncated(unknown, (name) => `? ${name}  stored as a stream: compare the recorded values below`),
     ...formatTruncated(columns, ({ table, changes }) => `  table ${printable(table)}: ${changes.join('; ')}`),
-    ...formatTruncated(facts, ({ item, metric, before = 'none', after = 'none' }) => `  ${item}: ${metric} ${before}, then ${after}`),
+    ...formatTruncated(
+      facts,
+      ({ item, metric, before = 'none', after = 'none' }) => `  ${item}: ${metric} ${before}, then ${after}`,
+    ),
     ...formatWarnings(warnings),
   ]
 }

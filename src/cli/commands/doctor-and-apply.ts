@@ -11,11 +11,20 @@ import { readNotices, writeNotice } from '../../temporal/notices.ts'
 import { listUpcomingClockChanges, reconcileSchedules } from '../../temporal/schedules.ts'
 import { registerSearchAttributes } from '../../temporal/search-attributes.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { collectRepeated, type CommandContext, loadCommandConfig, withServices, withTemporalClient } from '../context.ts'
+import {
+  collectRepeated,
+  type CommandContext,
+  loadCommandConfig,
+  withServices,
+  withTemporalClient,
+} from '../context.ts'
 import { DOCTOR_AREAS, type DoctorArea, type DoctorCheck, formatDoctorReport } from '../../monitoring/doctor/report.ts'
 import { resolveStateDir } from '../../util/process/state-lock.ts'
 import { runChecks } from '../../monitoring/doctor/doctor.ts'
-import { formatRecoveryPrerequisites, listRecoveryPrerequisites } from '../../monitoring/doctor/recovery-prerequisites.ts'
+import {
+  formatRecoveryPrerequisites,
+  listRecoveryPrerequisites,
+} from '../../monitoring/doctor/recovery-prerequisites.ts'
 
 /** Registers `doctor` and `apply`. */
 export function addSetupCommands(program: CliCommand): void {
@@ -26,11 +35,10 @@ export function addSetupCommands(program: CliCommand): void {
     .option('--bare', 'list only what a recovery from a total loss needs, and what is missing', false)
     .option('--only <area>', `one of ${DOCTOR_AREAS.join(', ')}`, collectRepeated)
     .addOption(
-      new Option('--notify [channel]', 'only send a test message through each notification channel, or through one').conflicts([
-        'all',
-        'bare',
-        'only',
-      ]),
+      new Option(
+        '--notify [channel]',
+        'only send a test message through each notification channel, or through one',
+      ).conflicts(['all', 'bare', 'only']),
     )
     .handle((context, { bare, only, all, notify }) => {
       if (notify) return testChannels(context, notify === true ? undefined : notify)
@@ -54,7 +62,9 @@ async function runDoctor(context: CommandContext, only: readonly string[] = DOCT
   const unknown = only.find((area) => !DOCTOR_AREAS.includes(area as DoctorArea))
   const next = `choose from ${DOCTOR_AREAS.join(', ')}`
   if (unknown) throw errors.inputInvalid(`holdfast doctor has no area "${unknown}"`, { object: unknown, next })
-  return withServices(context, (services, config) => runChecks(services, config, only, resolveStateDir(context.options.config)))
+  return withServices(context, (services, config) =>
+    runChecks(services, config, only, resolveStateDir(context.options.config)),
+  )
 }
 
 async function checkInstallation(context: CommandContext, showAll: boolean, areas?: string[]): Promise<number> {
@@ -75,7 +85,10 @@ async function discover({ wiring }: CommandContext, config: Config) {
   return discoverDatabases(config, services).finally(() => services.close())
 }
 
-/** Applies the configuration to Temporal. With `takeOver`, first claims the repositories, and also replaces the schedules of another installation. */
+/**
+ * Applies the configuration to Temporal. With `takeOver`, first claims the repositories, and also replaces the
+ * schedules of another installation.
+ */
 export function applyConfig(
   context: CommandContext,
   { dryRun, schedules }: OptionValues,
@@ -93,15 +106,20 @@ export function applyConfig(
     if (hasAcknowledgedStateLoss) await writeNotice(client, 'stateLost', '')
     const byDefault = listDefaultRetentionRules(config)
     const clockChanges = schedules ? listUpcomingClockChanges(config, Date.now()) : []
-    context.output.result({ searchAttributes, ...changes, byDefault, clockChanges, discoveryProblems: problems, ...claim }, [
-      ...lines,
-      ...problems.map((problem) => `warning: cannot look for new databases of ${problem}`),
-      ...searchAttributes.map((name) => `create    search attribute ${name}`),
-      ...(['create', 'update', 'delete', 'unchanged'] as const).flatMap((kind) => changes[kind].map((id) => `${kind.padEnd(9)} ${id}`)),
-      ...clockChanges.map(({ schedule, description }) => `clocks    ${schedule}: ${description}`),
-      ...Object.entries(byDefault).map(([name, rules]) => `default   retention of ${name}: ${rules.join(', ')}`),
-      hasAcknowledgedStateLoss ? "cleared   the notice that Temporal's state was lost; retention resumes" : undefined,
-      schedules ? undefined : 'No schedule was changed. To create them: holdfast apply',
-    ])
+    context.output.result(
+      { searchAttributes, ...changes, byDefault, clockChanges, discoveryProblems: problems, ...claim },
+      [
+        ...lines,
+        ...problems.map((problem) => `warning: cannot look for new databases of ${problem}`),
+        ...searchAttributes.map((name) => `create    search attribute ${name}`),
+        ...(['create', 'update', 'delete', 'unchanged'] as const).flatMap((kind) =>
+          changes[kind].map((id) => `${kind.padEnd(9)} ${id}`),
+        ),
+        ...clockChanges.map(({ schedule, description }) => `clocks    ${schedule}: ${description}`),
+        ...Object.entries(byDefault).map(([name, rules]) => `default   retention of ${name}: ${rules.join(', ')}`),
+        hasAcknowledgedStateLoss ? "cleared   the notice that Temporal's state was lost; retention resumes" : undefined,
+        schedules ? undefined : 'No schedule was changed. To create them: holdfast apply',
+      ],
+    )
   })
 }

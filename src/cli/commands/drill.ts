@@ -16,13 +16,25 @@ import { updateRun } from '../../temporal/runs/control.ts'
 import { describeRun } from '../../temporal/runs/describe.ts'
 import { findNextDrillTime, findOpenDrill, listOpenDrills, takeOverNextDrill } from '../../temporal/runs/find-drill.ts'
 import { formatDrillReport } from '../../temporal/runs/format-drill.ts'
-import { byOption, type CommandContext, DETACH_OPTION, oneOf, REASON_OPTION, withServices, withTemporalClient } from '../context.ts'
+import {
+  byOption,
+  type CommandContext,
+  DETACH_OPTION,
+  oneOf,
+  REASON_OPTION,
+  withServices,
+  withTemporalClient,
+} from '../context.ts'
 import { formatRunPhase, runAndPrint } from '../follow.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { formatColumns } from '../output.ts'
 
 /** The `--next` option, for commands that change a drill before its notice. */
-export const NEXT_OPTION = ['--next', 'if the drill is neither announced nor running, apply this to its next due time', false] as const
+export const NEXT_OPTION = [
+  '--next',
+  'if the drill is neither announced nor running, apply this to its next due time',
+  false,
+] as const
 
 /** Registers `drill` and its subcommands. */
 export function addDrillCommands(program: CliCommand): void {
@@ -41,7 +53,10 @@ export function addDrillCommands(program: CliCommand): void {
     .addOption(byOption())
     .option(...DETACH_OPTION)
     .handle(runDrill)
-  drill.command('list').description('list the drills with their last result, their next due time and their open runs').handle(listDrills)
+  drill
+    .command('list')
+    .description('list the drills with their last result, their next due time and their open runs')
+    .handle(listDrills)
 
   drill
     .command('postpone <name>')
@@ -89,7 +104,9 @@ export function updateDrill(
   const { error } = DRILL_UPDATES[update].schema.safeParse(input)
   if (error) throw errors.inputInvalid(z.prettifyError(error), { object: name })
   return withTemporalClient(context, async (client, config) => {
-    const run = (await findOpenDrill(client, name)) ?? (next ? await takeOverNextDrill(client, config, name, input.until) : undefined)
+    const run =
+      (await findOpenDrill(client, name)) ??
+      (next ? await takeOverNextDrill(client, config, name, input.until) : undefined)
     if (run === undefined) {
       const dueAt = next === false && config.drills[name] && findNextDrillTime(config.drills[name])
       throw errors.notFound(`The drill ${name} is neither announced nor running`, {
@@ -106,10 +123,17 @@ function listDrills(context: CommandContext): Promise<void> {
   return withTemporalClient(context, async (client, config) => {
     const now = Date.now()
     const firstStarts = findFirstDrillStarts(config, await Array.fromAsync(client.schedule.list()))
-    const states = await withServices(context, (services) => createDrillInspector(services, config)(now, { runs: [], firstStarts }))
+    const states = await withServices(context, (services) =>
+      createDrillInspector(services, config)(now, { runs: [], firstStarts }),
+    )
     const drills = states.map((state) => {
       const settings = config.drills[state.drill] as DrillConfig
-      return { ...state, schedule: settings.schedule, notice: settings.notice, nextDueAt: findNextDrillTime(settings, now) }
+      return {
+        ...state,
+        schedule: settings.schedule,
+        notice: settings.notice,
+        nextDueAt: findNextDrillTime(settings, now),
+      }
     })
     const describeOpen = async (workflowId: string) => {
       const { view } = await describeRun(client, workflowId)
@@ -118,7 +142,14 @@ function listDrills(context: CommandContext): Promise<void> {
     const open = await Promise.all((await listOpenDrills(client)).map(describeOpen))
     const rows = drills.map((entry) => {
       const { drill, scope, subject, nextDueAt, notice = '-' } = entry
-      return [drill, scope, subject, describeDrillState(entry, now), nextDueAt ? formatLocalTime(nextDueAt) : 'on request', notice]
+      return [
+        drill,
+        scope,
+        subject,
+        describeDrillState(entry, now),
+        nextDueAt ? formatLocalTime(nextDueAt) : 'on request',
+        notice,
+      ]
     })
     context.output.result({ drills, open }, [
       ...(rows.length > 0

@@ -3,7 +3,14 @@ import type { OptionValues } from 'commander'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { byOption, type CommandContext, DETACH_OPTION, REASON_OPTION, SCENARIO_OPTION, loadCommandConfig } from '../context.ts'
+import {
+  byOption,
+  type CommandContext,
+  DETACH_OPTION,
+  REASON_OPTION,
+  SCENARIO_OPTION,
+  loadCommandConfig,
+} from '../context.ts'
 import { runWorkflow } from '../follow.ts'
 import { usesPatroni } from '../../config/nodes.ts'
 
@@ -41,7 +48,10 @@ export function addFailoverCommands(program: CliCommand): void {
     .handle(printPlan)
 
   const standby = program.command('standby').description('check or rebuild the standby site of a failover group')
-  standby.command('check <group>').description('run the readiness checks of a failover, without changing anything').handle(checkReadiness)
+  standby
+    .command('check <group>')
+    .description('run the readiness checks of a failover, without changing anything')
+    .handle(checkReadiness)
   standby
     .command('rebuild <group>')
     .description('rebuild the standby site from any state, while the primary keeps serving')
@@ -54,28 +64,39 @@ async function checkReadiness(context: CommandContext, { group }: OptionValues):
   const result = await runWorkflow(context, 'evaluateReadiness', { group })
   context.output.result(result, [
     `${group}: ${result.ready ? 'ready' : 'NOT ready'}: ${result.from} to ${result.to}, ${result.lag.text}`,
-    ...result.checks.map(({ ok, isAdvice, name, detail }) => `  ${ok ? (isAdvice ? 'note' : 'ok  ') : 'FAIL'} ${name}: ${detail}`),
+    ...result.checks.map(
+      ({ ok, isAdvice, name, detail }) => `  ${ok ? (isAdvice ? 'note' : 'ok  ') : 'FAIL'} ${name}: ${detail}`,
+    ),
   ])
   return result.ready ? EXIT.ok : EXIT.degraded
 }
 
-async function printPlan({ options, output }: CommandContext, { group: name, to: site, runbook }: OptionValues): Promise<void> {
+async function printPlan(
+  { options, output }: CommandContext,
+  { group: name, to: site, runbook }: OptionValues,
+): Promise<void> {
   const { buildProcedure } = await import('../../failover/runbook/procedure.ts')
   const { renderPlan, renderRunbook } = await import('../../failover/runbook/render.ts')
   const config = await loadCommandConfig({ options })
   const group = getConfigEntry('failover group', config.failoverGroups, name)
   const hasCommands = !usesPatroni(group)
   if (runbook && !hasCommands)
-    throw errors.inputInvalid(`Cannot print the commands for ${name}: they are for single servers, and would work against Patroni`, {
-      object: name,
-      next: 'to switch without Holdfast, follow docs/patroni.md#without-holdfast',
-    })
+    throw errors.inputInvalid(
+      `Cannot print the commands for ${name}: they are for single servers, and would work against Patroni`,
+      {
+        object: name,
+        next: 'to switch without Holdfast, follow docs/patroni.md#without-holdfast',
+      },
+    )
   const getOtherSite = (one: string) => Object.keys(group.sites).find((other) => other !== one) ?? ''
   const to: string = site ?? getOtherSite(group.primary)
   getConfigEntry('site', group.sites, to)
   const from = getOtherSite(to)
-  const procedures = (['planned', 'unplanned'] as const).map((mode) => buildProcedure({ config, group, from, to, mode }))
-  if (!hasCommands) for (const { steps, rollback } of procedures) for (const step of [...steps, ...rollback]) step.commands = []
+  const procedures = (['planned', 'unplanned'] as const).map((mode) =>
+    buildProcedure({ config, group, from, to, mode }),
+  )
+  if (!hasCommands)
+    for (const { steps, rollback } of procedures) for (const step of [...steps, ...rollback]) step.commands = []
   const plan = { group: name, from, to, procedures }
   output.result(plan, runbook ? renderRunbook(plan).split('\n') : renderPlan(plan))
 }

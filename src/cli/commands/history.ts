@@ -1,4 +1,7 @@
-/** Implements `point history`, which shows a table in all recovery points. The command reads only manifests, and does not need Temporal. */
+/**
+ * Implements `point history`, which shows a table in all recovery points. The command reads only manifests, and does
+ * not need Temporal.
+ */
 import { EXIT } from '../../core/errors.ts'
 import { printable } from '../../core/format.ts'
 import { formatTableRestoreCommand } from '../../core/shell.ts'

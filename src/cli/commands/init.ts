@@ -11,14 +11,24 @@ import { formatBytes, printable } from '../../core/format.ts'
 import { errors, EXIT, messageOf } from '../../core/errors.ts'
 import { findBinDir } from '../../postgres/programs.ts'
 import { ensureBackupPrograms } from '../../util/programs/required-programs.ts'
-import { findRepositoryId, findRepositoryMarker, initRepository, replaceRepositoryMarker } from '../../repository/stores/open.ts'
+import {
+  findRepositoryId,
+  findRepositoryMarker,
+  initRepository,
+  replaceRepositoryMarker,
+} from '../../repository/stores/open.ts'
 import { repositoryMovedError } from '../../repository/stores/repository-id.ts'
 import { prompt } from '../confirm.ts'
 import { AS_OF_OPTION, collectRepeated, type CommandContext, EarlyExit } from '../context.ts'
 import { runMove } from './move.ts'
 import { runUndelete } from './undelete.ts'
 import { createInstallation, planInitPaths } from '../init/create-installation.ts'
-import { addRestoreLogin, type DiscoveredServer, findServer, INIT_EXAMPLE } from '../../monitoring/doctor/find-server-and-databases.ts'
+import {
+  addRestoreLogin,
+  type DiscoveredServer,
+  findServer,
+  INIT_EXAMPLE,
+} from '../../monitoring/doctor/find-server-and-databases.ts'
 import { parseNewLocation } from '../../repository/new-location.ts'
 import { formatColumns } from '../output.ts'
 import { formatWarnings } from '../../temporal/runs/format.ts'
@@ -89,9 +99,13 @@ async function runInit(context: CommandContext, options: InitOptions): Promise<v
     throw errors.inputInvalid('--setting needs --repository', { object: '--setting', next: 'add --repository <url>' })
   const location = repository === undefined ? undefined : parseNewLocation(repository, setting)
   const files = await planInitPaths({ config: context.options.config, keys })
-  let server = connection === false ? undefined : await findServer({ connection: connection && (await readConnectionOption(connection)) })
+  let server =
+    connection === false
+      ? undefined
+      : await findServer({ connection: connection && (await readConnectionOption(connection)) })
   if (restoreConnection !== undefined) {
-    if (!server) throw errors.inputInvalid('--restore-connection needs a server', { object: '--connection', next: INIT_EXAMPLE })
+    if (!server)
+      throw errors.inputInvalid('--restore-connection needs a server', { object: '--connection', next: INIT_EXAMPLE })
     server = await addRestoreLogin(server, await readConnectionOption(restoreConnection))
   }
   const isServerMissing = !server && connection !== false
@@ -99,23 +113,26 @@ async function runInit(context: CommandContext, options: InitOptions): Promise<v
   await ensureBackupPrograms()
   const installation = await createInstallation(files, server, { isFrequent, location, isOneByOne: options.oneByOne })
   const { address, version, provider, databases, warnings } = server ?? {}
-  context.output.result({ ...installation, isFrequent, server: server && { address, version, provider, databases, warnings } }, [
-    ...(server ? await formatServerSummary(server, installation.sources) : []),
-    isServerMissing
-      ? `Found no PostgreSQL server on this machine. To have the sources filled in, remove the new files and run ${INIT_EXAMPLE}`
-      : undefined,
-    `Wrote ${installation.config}`,
-    isFrequent
-      ? 'Each database is backed up every 15 minutes. Its first backup is verified by a restore, and then one backup a day'
-      : 'Each database is backed up and verified once a day. For a backup every 15 minutes, see docs/sources.md#frequent-backups',
-    server && !options.oneByOne
-      ? 'A database that is created later gets the same backups, without a change of the configuration'
-      : undefined,
-    `The repository is ${installation.repository}, with the ID ${installation.repositoryId}`,
-    `Wrote the keys${installation.passwordFile || installation.restorePasswordFile ? ' and passwords' : ''} to ${dirname(installation.identityFile)}, where only you can read them`,
-    ...installation.keepSafe,
-    ...installation.next,
-  ])
+  context.output.result(
+    { ...installation, isFrequent, server: server && { address, version, provider, databases, warnings } },
+    [
+      ...(server ? await formatServerSummary(server, installation.sources) : []),
+      isServerMissing
+        ? `Found no PostgreSQL server on this machine. To have the sources filled in, remove the new files and run ${INIT_EXAMPLE}`
+        : undefined,
+      `Wrote ${installation.config}`,
+      isFrequent
+        ? 'Each database is backed up every 15 minutes. Its first backup is verified by a restore, and then one backup a day'
+        : 'Each database is backed up and verified once a day. For a backup every 15 minutes, see docs/sources.md#frequent-backups',
+      server && !options.oneByOne
+        ? 'A database that is created later gets the same backups, without a change of the configuration'
+        : undefined,
+      `The repository is ${installation.repository}, with the ID ${installation.repositoryId}`,
+      `Wrote the keys${installation.passwordFile || installation.restorePasswordFile ? ' and passwords' : ''} to ${dirname(installation.identityFile)}, where only you can read them`,
+      ...installation.keepSafe,
+      ...installation.next,
+    ],
+  )
 }
 
 /**
@@ -125,29 +142,42 @@ async function runInit(context: CommandContext, options: InitOptions): Promise<v
  */
 async function askForFrequentBackups({ output }: CommandContext): Promise<boolean> {
   if (!output.live || !process.stdin.isTTY) return false
-  output.note('Frequent backups store only what has changed, and one of them is verified each day. They add load on the server.')
+  output.note(
+    'Frequent backups store only what has changed, and one of them is verified each day. They add load on the server.',
+  )
   const answer = await prompt('Back up every 15 minutes instead of once a day? [y/N] ')
-  if (answer === undefined) throw new EarlyExit(EXIT.unconfirmed, { outcome: 'declined' }, ['Cancelled. Nothing was written.'])
+  if (answer === undefined)
+    throw new EarlyExit(EXIT.unconfirmed, { outcome: 'declined' }, ['Cancelled. Nothing was written.'])
   return /^y(es)?$/i.test(answer.trim())
 }
 
-/** Resolves an option that consists of one secret reference, which keeps a password out of the process list and the shell history. */
-const readConnectionOption = async (text: string): Promise<string> => (/^\$\{[^}]*\}$/.test(text) ? resolveArgumentSecret(text) : text)
+/**
+ * Resolves an option that consists of one secret reference, which keeps a password out of the process list and the
+ * shell history.
+ */
+const readConnectionOption = async (text: string): Promise<string> =>
+  /^\$\{[^}]*\}$/.test(text) ? resolveArgumentSecret(text) : text
 
 function describeRestoreLogin({ params, restoreLogin, superuser, canCreateDatabases }: DiscoveredServer): string {
   if (restoreLogin) return `Backups log in as ${params['user']}, and restores as ${restoreLogin['user']}`
-  if (superuser) return `Backups and restores log in as ${params['user']}, a superuser. Backups need less: see docs/sources.md`
+  if (superuser)
+    return `Backups and restores log in as ${params['user']}, a superuser. Backups need less: see docs/sources.md`
   if (canCreateDatabases)
     return `Backups and restores log in as ${params['user']}, which can restore a database if it has the rights of its owners`
   return `${params['user']} can back up, but not restore in place or copy tables back. For that, fill in restore.connection in the configuration`
 }
 
-async function formatServerSummary(server: DiscoveredServer, sources: { source: string; database: string }[]): Promise<string[]> {
+async function formatServerSummary(
+  server: DiscoveredServer,
+  sources: { source: string; database: string }[],
+): Promise<string[]> {
   const { address, version, provider, databases, warnings } = server
   const rows = databases.map(({ name, bytes: size, leftOut }) => [
     `  ${printable(name)}`,
     size === undefined ? '' : formatBytes(size),
-    leftOut === undefined ? `source ${sources.find(({ database }) => database === name)?.source}` : `left out: ${leftOut}`,
+    leftOut === undefined
+      ? `source ${sources.find(({ database }) => database === name)?.source}`
+      : `left out: ${leftOut}`,
   ])
   return [
     `PostgreSQL ${version} at ${address}${provider ? `, managed by ${provider}: see docs/managed.md` : ''}`,
@@ -159,8 +189,8 @@ async function formatServerSummary(server: DiscoveredServer, sources: { source: 
 }
 
 /**
- * Returns a warning if the PostgreSQL programs for this version are missing. Backups need `pg_dump`, and verification needs the server
- * programs.
+ * Returns a warning if the PostgreSQL programs for this version are missing. Backups need `pg_dump`, and verification
+ * needs the server programs.
  */
 async function warnAboutMissingPrograms(version: string): Promise<string[]> {
   try {
@@ -176,7 +206,10 @@ function parseRepositoryId(text: string): string {
   throw new InvalidArgumentError('a UUID, as uuidgen prints it')
 }
 
-async function runRepositoryInit(context: CommandContext, { name, ...options }: { name: string; id?: string }): Promise<number> {
+async function runRepositoryInit(
+  context: CommandContext,
+  { name, ...options }: { name: string; id?: string },
+): Promise<number> {
   const config = getConfigEntry('repository', (await loadConfig(context.options.config)).repositories, name)
   const refuse = (reason: string, next: string) =>
     errors.repositoryMismatch(`Cannot initialize the repository ${name}: ${reason}`, { object: name, next })
@@ -194,7 +227,10 @@ async function runRepositoryInit(context: CommandContext, { name, ...options }: 
   return saveAndReport(context, { name, id, configuredId: config.id, summary })
 }
 
-async function runRepositoryAttach(context: CommandContext, { name, force }: { name: string; force?: true }): Promise<number> {
+async function runRepositoryAttach(
+  context: CommandContext,
+  { name, force }: { name: string; force?: true },
+): Promise<number> {
   const config = getConfigEntry('repository', (await loadConfig(context.options.config)).repositories, name)
   const { id, movedTo } = (await findRepositoryMarker(config)) ?? {}
   if (id === undefined)
@@ -215,10 +251,13 @@ interface IdChange {
 }
 
 /**
- * Saves the repository ID in the configuration file and prints the result. Returns exit code 3 (degraded) if the operator has to edit the
- * file by hand.
+ * Saves the repository ID in the configuration file and prints the result. Returns exit code 3 (degraded) if the
+ * operator has to edit the file by hand.
  */
-async function saveAndReport({ options, output }: CommandContext, { name, id, configuredId, summary }: IdChange): Promise<number> {
+async function saveAndReport(
+  { options, output }: CommandContext,
+  { name, id, configuredId, summary }: IdChange,
+): Promise<number> {
   const file = options.config
   const report = (isConfigured: boolean, ...lines: string[]) => {
     output.result({ repository: name, id, isConfigured }, [`${summary}, with the ID ${id}`, ...lines])
@@ -230,7 +269,17 @@ async function saveAndReport({ options, output }: CommandContext, { name, id, co
     await saveRepositoryId(file, name, id)
   } catch (error) {
     const warning = `warning: cannot change ${file}: ${messageOf(error)}`
-    return report(false, warning, `Writes are refused until you set this key of repositories.${name}:`, `  id: ${id}`, next)
+    return report(
+      false,
+      warning,
+      `Writes are refused until you set this key of repositories.${name}:`,
+      `  id: ${id}`,
+      next,
+    )
   }
-  return report(true, `Wrote repositories.${name}.id to ${file}${configuredId ? `, replacing ${configuredId}` : ''}`, next)
+  return report(
+    true,
+    `Wrote repositories.${name}.id to ${file}${configuredId ? `, replacing ${configuredId}` : ''}`,
+    next,
+  )
 }

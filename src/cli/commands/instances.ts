@@ -28,7 +28,9 @@ const HOST_OPTION = ['--host <name>', 'search only this host'] as const
 
 /** Registers `instance copy-back`, `instance list`, `instance keep` and `instance discard`. */
 export function addInstanceCommands(program: CliCommand): void {
-  const instances = program.command('instance').description('list, keep and discard restored instances, or copy tables from one')
+  const instances = program
+    .command('instance')
+    .description('list, keep and discard restored instances, or copy tables from one')
   instances
     .command('copy-back <source> <instance>')
     .description('copy dropped tables or missing rows from a restored instance')
@@ -36,7 +38,10 @@ export function addInstanceCommands(program: CliCommand): void {
     .option('--into <name>', 'copy all rows into this new table, and leave the live table unchanged')
     .option('--with-dependents', 'also recreate the views, keys and other objects dropped with the tables')
     .addOption(
-      new Option('--only-dependents', 'recreate only those objects, for tables that exist again').conflicts(['withDependents', 'into']),
+      new Option('--only-dependents', 'recreate only those objects, for tables that exist again').conflicts([
+        'withDependents',
+        'into',
+      ]),
     )
     .option('--no-triggers', 'skip triggers; a superuser also skips foreign key checks')
     .option(...CREDENTIALS_OPTION)
@@ -82,7 +87,9 @@ async function printKeptDatabases(context: CommandContext, { source }: OptionVal
   const databases = await withServices(context, (services, config) =>
     listKeptDatabases(services, config, source, () => services.liveConnection(source)),
   )
-  const lines = databases.map(({ name, bytes, keptAt }) => `${name}  kept at ${keptAt}  ${bytes === null ? '' : formatBytes(bytes)}`)
+  const lines = databases.map(
+    ({ name, bytes, keptAt }) => `${name}  kept at ${keptAt}  ${bytes === null ? '' : formatBytes(bytes)}`,
+  )
   context.output.result({ databases }, lines.length > 0 ? lines : [`${source} has no kept databases`])
 }
 
@@ -90,7 +97,9 @@ async function printInstances(context: CommandContext, { source }: OptionValues)
   const { listInstances } = await import('../../temporal/list-instances.ts')
   const listing = await withTemporalClient(context, async (client, config) => {
     if (source !== undefined)
-      await withServices(context, async (services) => getSourceConfig(await includeIfRetired(services, config, source), source))
+      await withServices(context, async (services) =>
+        getSourceConfig(await includeIfRetired(services, config, source), source),
+      )
     return listInstances(client, config, source)
   })
   const { instances, problems } = listing

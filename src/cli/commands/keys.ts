@@ -12,7 +12,9 @@ import { PASSPHRASE_OPTION, runKitExport } from '../recovery-kit.ts'
 
 /** Registers `keys export`, `keys check`, `keys rotate` and `keys generate`. */
 export function addKeyCommands(program: CliCommand): void {
-  const keys = program.command('keys').description('export a recovery kit, check and rotate encryption keys, generate signing keys')
+  const keys = program
+    .command('keys')
+    .description('export a recovery kit, check and rotate encryption keys, generate signing keys')
   keys
     .command('export [file]')
     .description('write a recovery kit: the keys and the configuration, with a passphrase')
@@ -37,12 +39,15 @@ export function addKeyCommands(program: CliCommand): void {
 }
 
 /**
- * Matches a valid ID for a new signing key. An ID must be safe in YAML, in signed records and in `--public-key id=base64`. Existing IDs are
- * not restricted.
+ * Matches a valid ID for a new signing key. An ID must be safe in YAML, in signed records and in
+ * `--public-key id=base64`. Existing IDs are not restricted.
  */
 const KEY_ID = /^[A-Za-z][A-Za-z0-9._-]{0,62}$/
 
-async function writeSigningKey(context: CommandContext, { file: path, id }: { file: string; id: string }): Promise<void> {
+async function writeSigningKey(
+  context: CommandContext,
+  { file: path, id }: { file: string; id: string },
+): Promise<void> {
   if (!KEY_ID.test(id))
     throw errors.inputInvalid(
       `${JSON.stringify(id)} is not a valid key ID: use a letter, then up to 62 letters, digits, ".", "_" and "-"`,
@@ -74,7 +79,11 @@ function formatRotationResult({ sources }: WorkflowResult<'rotateKeys'>, dryRun:
   ])
 }
 
-function formatKeyCheckResult({ source, replicas = [], ...own }: WorkflowResult<'checkKeys'>['sources'][number]): string[] {
+function formatKeyCheckResult({
+  source,
+  replicas = [],
+  ...own
+}: WorkflowResult<'checkKeys'>['sources'][number]): string[] {
   return [
     `${source}: ${formatOldestPoint(own)}`,
     ...replicas.map(({ repository, ...replica }) => `${source} in ${repository}: ${formatOldestPoint(replica)}`),
@@ -82,7 +91,8 @@ function formatKeyCheckResult({ source, replicas = [], ...own }: WorkflowResult<
 }
 
 function formatOldestPoint({ point, part, extent, archived }: DecryptionCheck): string {
-  const skippedNote = archived === undefined ? '' : `; ${archived} recovery points in an archive storage class were not checked`
+  const skippedNote =
+    archived === undefined ? '' : `; ${archived} recovery points in an archive storage class were not checked`
   if (point === undefined) return `no ${archived === undefined ? '' : 'readable '}encrypted data to check${skippedNote}`
   return `${point} can be decrypted (${part}, ${extent === 'whole' ? 'read completely' : 'only its beginning was read'})${skippedNote}`
 }

@@ -34,9 +34,20 @@ interface MoveRequest {
 }
 
 /** The workflows that would fail if the old store were closed while they run. */
-const WRITING_WORKFLOWS: WorkflowType[] = ['backup', 'backupSet', 'verifyRestore', 'retention', 'replicate', 'importBackups', 'rotateKeys']
+const WRITING_WORKFLOWS: WorkflowType[] = [
+  'backup',
+  'backupSet',
+  'verifyRestore',
+  'retention',
+  'replicate',
+  'importBackups',
+  'rotateKeys',
+]
 
-/** Moves a repository, and switches the configuration to the new store. Returns exit code 3 (degraded) if the user has to act. */
+/**
+ * Moves a repository, and switches the configuration to the new store. Returns exit code 3 (degraded) if the user has
+ * to act.
+ */
 export async function runMove(context: CommandContext, request: MoveRequest): Promise<number> {
   const { name, url, setting } = request
   const file = context.options.config
@@ -52,26 +63,37 @@ export async function runMove(context: CommandContext, request: MoveRequest): Pr
     return EXIT.ok
   }
   const written: object = parse(await readFile(file, 'utf8')).repositories[name]
-  const removed = Object.keys(written).filter((key) => !STORE_INDEPENDENT_SETTINGS.includes(key) && !(key in location.settings))
+  const removed = Object.keys(written).filter(
+    (key) => !STORE_INDEPENDENT_SETTINGS.includes(key) && !(key in location.settings),
+  )
   const removals = Object.fromEntries(removed.map((key) => [key, undefined]))
   const refuseEdit = (cause: unknown): never => {
-    const next = 'repeat the command with a configuration file that it can change, such as a copy, and deploy that file afterwards'
+    const next =
+      'repeat the command with a configuration file that it can change, such as a copy, and deploy that file afterwards'
     throw errors.configInvalid(`Cannot change ${file}: ${messageOf(cause)}`, { object: file, next, cause })
   }
   const preview = await previewRepositoryChanges(file, name, { ...location.settings, ...removals }).catch(refuseEdit)
   await loadConfigText(preview, file)
-  const keysDir = config.signing.privateKeyFile ? dirname(config.signing.privateKeyFile) : join(dirname(resolve(file)), 'keys')
+  const keysDir = config.signing.privateKeyFile
+    ? dirname(config.signing.privateKeyFile)
+    : join(dirname(resolve(file)), 'keys')
   const saveCredentials = () => storeCredentials(location, keysDir, name)
 
-  const copied = await withInterruptSignal((signal) => copyRepository(context, { ...request, config, location, saveCredentials, signal }))
+  const copied = await withInterruptSignal((signal) =>
+    copyRepository(context, { ...request, config, location, saveCredentials, signal }),
+  )
   const { objects, bytes, leftovers = [] } = copied ?? {}
   const text = await saveRepositoryChanges(file, name, { ...(await saveCredentials()), ...removals }).catch(refuseEdit)
   const stateDir = resolveStateDir(file)
   const isUp = (await findLockHolder(stateDir)) !== undefined
-  const isApplied = isUp && (await becomesTrue(() => isLastValid(file, stateDir, text), { timeoutMs: 60_000, label: 'the reload' }))
+  const isApplied =
+    isUp && (await becomesTrue(() => isLastValid(file, stateDir, text), { timeoutMs: 60_000, label: 'the reload' }))
   const warnings = [
     ...(isUp && !isApplied
-      ? toWarnings('settings', `holdfast up has not applied ${file}, and cannot write until it does. Run: holdfast status`)
+      ? toWarnings(
+          'settings',
+          `holdfast up has not applied ${file}, and cannot write until it does. Run: holdfast status`,
+        )
       : []),
     ...(leftovers.length > 0
       ? toWarnings('leftover', `Deleted during the move, but not deletable in ${to}: ${formatShortList(leftovers)}`)
@@ -98,7 +120,10 @@ interface CopyRequest extends MoveRequest {
 }
 
 /** Returns the result of `moveRepository`, or undefined if an earlier command has finished the copy. */
-async function copyRepository(context: CommandContext, { name, wait, config, location, saveCredentials, signal }: CopyRequest) {
+async function copyRepository(
+  context: CommandContext,
+  { name, wait, config, location, saveCredentials, signal }: CopyRequest,
+) {
   const { output } = context
   const old = getConfigEntry('repository', config.repositories, name)
   const movedTo = formatRepositoryLocation(location.config)
@@ -139,7 +164,11 @@ async function copyRepository(context: CommandContext, { name, wait, config, loc
     return await moveRepository(from, to, id, steps, { signal, onProgress })
   } catch (cause) {
     if (!signal.aborted) throw cause
-    throw errors.cancelled(`The move of ${name} was stopped`, { object: name, next: 'repeat the command to continue', cause })
+    throw errors.cancelled(`The move of ${name} was stopped`, {
+      object: name,
+      next: 'repeat the command to continue',
+      cause,
+    })
   } finally {
     from.close()
     to.close()

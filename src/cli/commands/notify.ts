@@ -9,7 +9,9 @@ export async function testChannels({ options, output }: CommandContext, channel?
   const { sendTestMessages } = await import('../../monitoring/notify/test-message.ts')
   const results = await sendTestMessages(config, channel)
   const ok = results.every((result) => result.ok)
-  const lines = results.map(({ channel, ok, problem }) => (ok ? `sent    ${channel}` : `FAILED  ${channel}: ${problem}`))
+  const lines = results.map(({ channel, ok, problem }) =>
+    ok ? `sent    ${channel}` : `FAILED  ${channel}: ${problem}`,
+  )
   output.result({ ok, channels: results }, lines)
   return ok ? EXIT.ok : EXIT.degraded
 }

@@ -1,4 +1,7 @@
-/** Implements the `pgbackrest` commands, which need neither holdfast.yaml nor Temporal. They run once per WAL file, so keep imports light. */
+/**
+ * Implements the `pgbackrest` commands, which need neither holdfast.yaml nor Temporal. They run once per WAL file, so
+ * keep imports light.
+ */
 import { existsSync } from 'node:fs'
 import { resolve } from 'node:path'
 import { EXIT } from '../../core/errors.ts'
@@ -32,7 +35,9 @@ export function addPgbackrestCommands(program: CliCommand): void {
     .requiredOption('--file <name>', 'the file to fetch: %f')
     .requiredOption('--to <path>', 'the destination: %p')
     .handle<Repositories & { file: string; to: string }>(async ({ output }, values) => {
-      const { isFound, failures } = await fetchFromAny(createClients(values), values.file, resolve(values.to), { pgPath: findDataDir() })
+      const { isFound, failures } = await fetchFromAny(createClients(values), values.file, resolve(values.to), {
+        pgPath: findDataDir(),
+      })
       // The exit code of an error is below 126, so a standby keeps running and asks again.
       if (!isFound && failures.length > 0) throw failures[0]
       output.result({ isFound }, [])
@@ -43,5 +48,7 @@ export function addPgbackrestCommands(program: CliCommand): void {
 const createClients = ({ stanza, configs }: Repositories) =>
   configs.map((file) => createPgbackrestClient({ stanza, pgbackrestConfig: resolve(file) }))
 
-/** PostgreSQL runs both commands in its data directory, which can differ from `pg1-path` in a file that two hosts share. */
+/**
+ * PostgreSQL runs both commands in its data directory, which can differ from `pg1-path` in a file that two hosts share.
+ */
 const findDataDir = () => (existsSync('global/pg_control') ? process.cwd() : undefined)

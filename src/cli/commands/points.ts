@@ -4,7 +4,13 @@ import type { Config } from '../../config/schema.ts'
 import type { ImportResult, ReplicationReport } from '../../contract/results.ts'
 import { describePages } from '../../core/points/page-report.ts'
 import { describeParents } from '../../core/points/delta-policy.ts'
-import { abbreviateRecipient, formatBytes, formatLocalTime, formatShortList, getLocalTimeZone } from '../../core/format.ts'
+import {
+  abbreviateRecipient,
+  formatBytes,
+  formatLocalTime,
+  formatShortList,
+  getLocalTimeZone,
+} from '../../core/format.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import { POINT_KINDS } from '../../core/points/ids.ts'
 import { omissionLines } from '../../core/points/omissions.ts'
@@ -55,7 +61,9 @@ import { describeNewerRecords } from '../../core/points/verification-failures.ts
 
 /** Registers `point` and its subcommands. */
 export function addPointCommands(program: CliCommand): void {
-  const point = program.command('point').description('list, compare, protect, replicate, import and delete recovery points')
+  const point = program
+    .command('point')
+    .description('list, compare, protect, replicate, import and delete recovery points')
   point
     .command('list [source]')
     .description('list recovery points, oldest first')
@@ -117,12 +125,17 @@ export function addPointCommands(program: CliCommand): void {
     .startsWorkflow('deleteRecoveryPoint')
 }
 
-async function listPoints(context: CommandContext, { source, kind, verified, tag, signedBy }: OptionValues): Promise<number> {
+async function listPoints(
+  context: CommandContext,
+  { source, kind, verified, tag, signedBy }: OptionValues,
+): Promise<number> {
   if (signedBy !== undefined) await requireSigningKey(context, signedBy)
   const { points, byRepository, problems, replicas, retired, config } = await loadPointListing(context, source)
   const matching = points
     .filter((point) => !signedBy || point.signers?.includes(signedBy))
-    .filter((point) => (!kind || point.kind === kind) && (!verified || point.verified) && (!tag || point.tags.includes(tag)))
+    .filter(
+      (point) => (!kind || point.kind === kind) && (!verified || point.verified) && (!tag || point.tags.includes(tag)),
+    )
   const shown = addFreedBytes(config, byRepository, matching)
   const isSuspect = points.length === 0 || problems.length > 0
   const next = isSuspect ? await suggestUndelete(config.repositories) : undefined
@@ -136,14 +149,21 @@ async function listPoints(context: CommandContext, { source, kind, verified, tag
   return problems.length > 0 ? EXIT.degraded : EXIT.ok
 }
 
-function showPoint(context: CommandContext, { source, recoveryPoint, repository: requested }: OptionValues): Promise<void> {
+function showPoint(
+  context: CommandContext,
+  { source, recoveryPoint, repository: requested }: OptionValues,
+): Promise<void> {
   return withServices(context, async (services, config) => {
     const findLatest = async () => {
       const { points, byRepository } = await listRecoveryPoints(services, config, source)
       return choosePoint([...(byRepository.get(requested) ?? points)], source, 'latest').id
     }
     const id: string = recoveryPoint === 'latest' ? await findLatest() : recoveryPoint
-    const { catalog, manifest, digest, repository, others } = await openPoint(services, config, { source, id, repository: requested })
+    const { catalog, manifest, digest, repository, others } = await openPoint(services, config, {
+      source,
+      id,
+      repository: requested,
+    })
     const [points, verifications, holds, readers] = await Promise.all([
       catalog.listPoints(source),
       catalog.listVerifications(source, id),
@@ -155,7 +175,18 @@ function showPoint(context: CommandContext, { source, recoveryPoint, repository:
     const shrink = findUnacceptedShrink(points)
     const dependents = points.filter(({ parents }) => parents.includes(id)).map((point) => point.id)
     context.output.result(
-      { manifest, digest, repository, replicas: others, storageClasses, fork, dependents, verifications, holds, readers },
+      {
+        manifest,
+        digest,
+        repository,
+        replicas: others,
+        storageClasses,
+        fork,
+        dependents,
+        verifications,
+        holds,
+        readers,
+      },
       [
         ...formatManifest(manifest),
         summary && describeFork(summary),
@@ -180,23 +211,32 @@ async function showStats(context: CommandContext, { source }: OptionValues): Pro
   if (!source) throw errors.inputInvalid('--stats needs a source', { next: 'holdfast point list --help' })
   const { points, problems, config } = await loadPointListing(context, source)
   const stats = computeSourceStats(points, config.sources[source])
-  context.output.result({ ...stats, problems }, [...formatSourceStats(source, stats), ...formatUntrustedRecords(problems)])
+  context.output.result({ ...stats, problems }, [
+    ...formatSourceStats(source, stats),
+    ...formatUntrustedRecords(problems),
+  ])
   return stats.alerts.length + problems.length > 0 ? EXIT.degraded : EXIT.ok
 }
 
 /**
- * Lists the recovery points of one source or of all sources. Records that cannot be read or validated are reported in `problems`.
+ * Lists the recovery points of one source or of all sources. Records that cannot be read or validated are reported in
+ * `problems`.
  *
  * @throws NOT_FOUND if the source is neither configured nor present in a repository.
  */
-async function loadPointListing(context: CommandContext, source?: string): Promise<PointListing & { retired: string[]; config: Config }> {
+async function loadPointListing(
+  context: CommandContext,
+  source?: string,
+): Promise<PointListing & { retired: string[]; config: Config }> {
   return withServices(context, async (services, config) => {
     // Only the archives of some sources need Temporal, whose client takes long to load.
     const needsTemporal = Object.values(config.sources).some(hasSeparateArchives)
     const connection = needsTemporal
       ? (await import('../../util/network/temporal-connection.ts')).createConnection(config.temporal)
       : undefined
-    const found = await listPointsWithForks({ config, services, client: connection?.connected }, source).finally(() => connection?.close())
+    const found = await listPointsWithForks({ config, services, client: connection?.connected }, source).finally(() =>
+      connection?.close(),
+    )
     if (source !== undefined && !config.sources[source] && found.points.length === 0) {
       const next = `use one of ${Object.keys(config.sources).join(', ') || 'none'}`
       throw errors.notFound(`There is no source "${source}", neither in the configuration nor in a repository`, {
@@ -209,7 +249,10 @@ async function loadPointListing(context: CommandContext, source?: string): Promi
   })
 }
 
-/** Throws INPUT_INVALID if no signing key has this ID. Otherwise a typo would produce an empty list and suggest that the key is unused. */
+/**
+ * Throws INPUT_INVALID if no signing key has this ID. Otherwise a typo would produce an empty list and suggest that the
+ * key is unused.
+ */
 async function requireSigningKey(context: CommandContext, id: string): Promise<void> {
   const { publicKeys } = (await loadCommandConfig(context)).signing
   if (Object.hasOwn(publicKeys, id)) return
@@ -244,7 +287,17 @@ function formatPointTable(points: PointWithCost[]): string[] {
   const repositoryHeading = points.some(({ repositories }) => repositories) ? 'in' : ''
   const classHeading = points.some(({ storageClasses }) => storageClasses) ? 'class' : ''
   const baseHeading = points.some(({ parents }) => parents.length > 0) ? 'delta of' : ''
-  const headings = ['source', 'id', `taken (${getLocalTimeZone()})`, 'kind', 'stored', 'deletion frees', 'verification', 'hold', 'tags']
+  const headings = [
+    'source',
+    'id',
+    `taken (${getLocalTimeZone()})`,
+    'kind',
+    'stored',
+    'deletion frees',
+    'verification',
+    'hold',
+    'tags',
+  ]
   return formatColumns([[...headings, repositoryHeading, classHeading, baseHeading], ...rows])
 }
 
@@ -256,7 +309,8 @@ function formatManifest(manifest: Manifest): Lines {
     `created ${manifest.createdAt}, completed ${manifest.completedAt}, signed by ${manifest.signature?.keyId}`,
     manifest.description && `description: ${manifest.description}`,
     `${formatBytes(manifest.sizeBytes)} in ${manifest.fileCount} files, ${formatBytes(manifest.storedBytes)} compressed and encrypted`,
-    delta && `${delta}; a restore reads ${formatBytes(listStoredObjects(manifest).reduce((sum, { storedBytes }) => sum + storedBytes, 0))}`,
+    delta &&
+      `${delta}; a restore reads ${formatBytes(listStoredObjects(manifest).reduce((sum, { storedBytes }) => sum + storedBytes, 0))}`,
     ...describePages(manifest.sizeBytes, consistency.pages),
     `consistent at ${[consistency.lsn, consistency.restorePoint, consistency.time].filter(Boolean).join(', ')}`,
     ...(consistency.dataTime ? [`read from a replica that had all writes up to ${consistency.dataTime}`] : []),
@@ -275,9 +329,19 @@ function formatArtifact({ key, part, role, storedBytes, blake3, bases = [] }: Ar
   return `artifact ${part} (${role}): ${formatBytes(storedBytes)}${origin}, blake3 ${blake3.slice(0, 16)}…`
 }
 
-function formatVerificationRecord({ depth, ok, completedAt, checks, method, schemaVerifiedIn }: VerificationRecord): string[] {
-  const schema = schemaVerifiedIn ? `${schemaVerifiedIn} has the same schema, and was` : 'no recovery point with this schema was'
-  if (method) return [`applied to the warm standby at ${completedAt}: its digests match; ${schema} verified from scratch`]
+function formatVerificationRecord({
+  depth,
+  ok,
+  completedAt,
+  checks,
+  method,
+  schemaVerifiedIn,
+}: VerificationRecord): string[] {
+  const schema = schemaVerifiedIn
+    ? `${schemaVerifiedIn} has the same schema, and was`
+    : 'no recovery point with this schema was'
+  if (method)
+    return [`applied to the warm standby at ${completedAt}: its digests match; ${schema} verified from scratch`]
   const failed = checks.filter((check) => !check.ok)
   return [
     `verification (${depth}) ${ok ? 'passed' : 'FAILED'} at ${completedAt}: ${checks.length - failed.length} of ${checks.length} checks`,
@@ -287,13 +351,22 @@ function formatVerificationRecord({ depth, ok, completedAt, checks, method, sche
 
 function formatHold({ acceptsShrink, acceptsGap, sighting, repair, promotion, held, actor, at, reason }: Hold): string {
   if (promotion) return `the warm standby was promoted to ${promotion.database} on ${promotion.server} at ${at}`
-  if (repair) return `the source was repaired at ${at}: ${reason}${repair.from === undefined ? '' : ` from ${repair.from}`}`
+  if (repair)
+    return `the source was repaired at ${at}: ${reason}${repair.from === undefined ? '' : ` from ${repair.from}`}`
   if (sighting) return `the cluster was on timeline ${sighting.timeline} at ${at}: ${reason}`
   const action = held ? 'held' : 'released'
   return `${acceptsShrink ? 'shrink accepted' : acceptsGap ? 'gap accepted' : action} by ${actor} at ${at}: ${reason}`
 }
 
-function formatImportResult({ source, dryRun, imported, alreadyImported, remaining, skipped, skippedCount }: ImportResult): string[] {
+function formatImportResult({
+  source,
+  dryRun,
+  imported,
+  alreadyImported,
+  remaining,
+  skipped,
+  skippedCount,
+}: ImportResult): string[] {
   return [
     `${source}: ${imported.length} ${dryRun ? 'would be imported' : 'imported'}, ${alreadyImported} imported before, ${skippedCount} skipped`,
     ...imported.flatMap(({ id, from, kind, createdAt, sizeBytes, warnings }) => [
@@ -304,7 +377,9 @@ function formatImportResult({ source, dryRun, imported, alreadyImported, remaini
     ...(skippedCount > skipped.length ? [`  skipped ${skippedCount - skipped.length} more`] : []),
     ...(remaining > 0 ? [`${remaining} more remain: run the command again to import them`] : []),
     ...(imported.length > 0 && !dryRun
-      ? [`To verify them: holdfast verify ${source} --unverified. To see which ones retention keeps: holdfast prune ${source} --dry-run`]
+      ? [
+          `To verify them: holdfast verify ${source} --unverified. To see which ones retention keeps: holdfast prune ${source} --dry-run`,
+        ]
       : []),
   ]
 }
@@ -312,11 +387,23 @@ function formatImportResult({ source, dryRun, imported, alreadyImported, remaini
 function formatReplicationReport({ replicas, warnings }: ReplicationReport): string[] {
   return [
     ...replicas.flatMap(
-      ({ to, replicated, returned = [], bytes: sent, verified, skipped, unlistedSkips = 0, walArchives = [], pruned }) => [
+      ({
+        to,
+        replicated,
+        returned = [],
+        bytes: sent,
+        verified,
+        skipped,
+        unlistedSkips = 0,
+        walArchives = [],
+        pruned,
+      }) => [
         `${to}: ${replicated.length} replicated, ${formatBytes(sent)}, ${verified} verified there`,
         ...replicated.map((id) => `  replicated ${id}`),
         ...returned.map((id) => `  copied ${id} to the source's own repository`),
-        ...walArchives.map(({ archive, segments, bytes: size }) => `  WAL    ${archive}: ${segments} segments, ${formatBytes(size)}`),
+        ...walArchives.map(
+          ({ archive, segments, bytes: size }) => `  WAL    ${archive}: ${segments} segments, ${formatBytes(size)}`,
+        ),
         ...skipped.map(({ id, reason }) => `  skipped ${id}  ${reason}`),
         ...(unlistedSkips > 0 ? [`  skipped ${unlistedSkips} more`] : []),
         ...formatPruned(pruned),

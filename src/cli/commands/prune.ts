@@ -12,7 +12,9 @@ export function addPruneCommand(program: CliCommand): void {
     .description('delete the recovery points and WAL that the retention rules do not keep')
     .option('--dry-run', 'show what would be deleted', false)
     .option('--repository <name>', 'prune the replicas in this repository, by its own rules')
-    .startsWorkflow('retention', (reports, { dryRun }) => reports.flatMap((report) => formatRetentionReport(report, dryRun)))
+    .startsWorkflow('retention', (reports, { dryRun }) =>
+      reports.flatMap((report) => formatRetentionReport(report, dryRun)),
+    )
 }
 
 /** Formats a retention report: which recovery points of a source are kept or deleted, and how much WAL is pruned. */
@@ -33,7 +35,9 @@ export function formatRetentionReport(report: RetentionReport, dryRun: boolean):
     ...formatUnlisted('keep', 'keep'),
     ...report.delete.map(({ id, reason }) => `  delete ${id}  ${reason}`),
     ...formatUnlisted('delete', 'delete'),
-    ...(report.postponed ? [`  WAITS  ${report.postponed.count} more expired recovery points are left for the next run`] : []),
+    ...(report.postponed
+      ? [`  WAITS  ${report.postponed.count} more expired recovery points are left for the next run`]
+      : []),
     ...report.locked.map((id) => `  locked ${id}`),
     ...formatUnlisted('locked', 'locked'),
     ...report.held.map((id) => `  held   ${id}`),
@@ -43,9 +47,13 @@ export function formatRetentionReport(report: RetentionReport, dryRun: boolean):
         `  needed ${id}  by ${dependents.join(', ')}, which Holdfast did not take. To delete one: pgbackrest expire --set=…`,
     ),
     ...formatUnlisted('withDependents', 'needed'),
-    ...(report.transitions ?? []).map(({ id, storageClass }) => `  ${dryRun ? 'move  ' : 'moved '} ${id}  to ${storageClass}`),
+    ...(report.transitions ?? []).map(
+      ({ id, storageClass }) => `  ${dryRun ? 'move  ' : 'moved '} ${id}  to ${storageClass}`,
+    ),
     ...formatUnlisted('transitions', dryRun ? 'move' : 'moved'),
-    ...(report.skippedTransitions ?? []).map(({ id, reason }) => `  stays  ${id}  not moved to the archive storage class: ${reason}`),
+    ...(report.skippedTransitions ?? []).map(
+      ({ id, reason }) => `  stays  ${id}  not moved to the archive storage class: ${reason}`,
+    ),
     ...formatUnlisted('skippedTransitions', 'stays'),
     ...(report.transitioned ? formatMovedObjects(report.transitioned) : []),
     ...(report.archive ? [formatWalPruning(report.archive, dryRun)] : []),
@@ -53,15 +61,25 @@ export function formatRetentionReport(report: RetentionReport, dryRun: boolean):
   ]
 }
 
-function formatMovedObjects({ objects, bytes: size, locked, mismatched }: NonNullable<RetentionReport['transitioned']>): string[] {
+function formatMovedObjects({
+  objects,
+  bytes: size,
+  locked,
+  mismatched,
+}: NonNullable<RetentionReport['transitioned']>): string[] {
   const remaining = locked > 0 ? `; ${locked} objects are moved after their object lock expires` : ''
   const mismatches = mismatched
-    ? [`  left   ${mismatched.objects} objects that differ from what was stored; verify their recovery points: ${mismatched.first}`]
+    ? [
+        `  left   ${mismatched.objects} objects that differ from what was stored; verify their recovery points: ${mismatched.first}`,
+      ]
     : []
   return [`  moved  ${objects} objects, ${formatBytes(size)}${remaining}`, ...mismatches]
 }
 
-function formatWalPruning({ segments, bytes: size, skipReason }: NonNullable<RetentionReport['archive']>, dryRun: boolean): string {
+function formatWalPruning(
+  { segments, bytes: size, skipReason }: NonNullable<RetentionReport['archive']>,
+  dryRun: boolean,
+): string {
   if (skipReason !== undefined) return `  WAL    nothing deleted: ${skipReason}`
   return `  WAL    ${segments} segments, ${formatBytes(size)}, ${dryRun ? 'would be deleted' : 'deleted'}`
 }

@@ -15,10 +15,20 @@ import { resolveRelativeTime } from '../../core/format.ts'
 import { quoteShellArg, parseNameValuePairs } from '../../core/shell.ts'
 import { SQL_FORMATS, type SqlFormat } from '../../core/points/sql-formats.ts'
 import { isAccessiblePath } from '../../util/filesystem/missing-files.ts'
-import { type OfflineOptions, incompleteOfflineError, isConnectionString, restoreOffline } from '../../restore/offline/run-request.ts'
+import {
+  type OfflineOptions,
+  incompleteOfflineError,
+  isConnectionString,
+  restoreOffline,
+} from '../../restore/offline/run-request.ts'
 import { validateWorkflowInput } from '../../temporal/runs/control.ts'
 import { formatProgress } from '../../temporal/runs/describe.ts'
-import { formatCopyBackResult, formatDiscardHint, formatWarnings, formatWorkflowResult } from '../../temporal/runs/format.ts'
+import {
+  formatCopyBackResult,
+  formatDiscardHint,
+  formatWarnings,
+  formatWorkflowResult,
+} from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import {
   AS_OF_OPTION,
@@ -45,7 +55,10 @@ interface OfflineFlags {
 
 type RestoreCommandOptions = Omit<RestoreInput, 'target'> &
   OfflineFlags &
-  Partial<Record<'table' | 'part' | 'role' | 'acceptDifference' | 'target', string[]>> & { time?: string; offline?: true }
+  Partial<Record<'table' | 'part' | 'role' | 'acceptDifference' | 'target', string[]>> & {
+    time?: string
+    offline?: true
+  }
 
 const RESTORE_EXAMPLES = `
 Examples:
@@ -60,7 +73,8 @@ Examples:
 export function addRestoreCommands(program: CliCommand): void {
   program
     .command('restore [source] [recovery-point]')
-    // `source` is required. The parser treats it as optional so that `--offline` can print a complete example if it is missing.
+    // `source` is required. The parser treats it as optional so that `--offline` can print a complete example if it is
+    // missing.
     .usage('[options] <source> [recovery-point]')
     .description('restore a recovery point (by default the newest), a point in time, or a table')
     .optionsGroup('Where to restore to (by default, a new instance):')
@@ -70,18 +84,34 @@ export function addRestoreCommands(program: CliCommand): void {
     .optionsGroup('What to restore (by default, everything):')
     .option('--table <name>', 'restore this table, and show what a copy-back would change; repeatable', collectRepeated)
     .option('--no-related-tables', 'do not also restore the tables that refer to --table by foreign keys')
-    .option('--part <name>', 'restore only this part, such as a file, a collection or a schema; repeatable', collectRepeated)
+    .option(
+      '--part <name>',
+      'restore only this part, such as a file, a collection or a schema; repeatable',
+      collectRepeated,
+    )
     .option('--skip-unrestorable', 'go on without damaged files, or objects that PostgreSQL rejects; list them')
-    .option('--accept-difference <table>', 'keep this table even if its loaded rows differ; repeatable', collectRepeated)
+    .option(
+      '--accept-difference <table>',
+      'keep this table even if its loaded rows differ; repeatable',
+      collectRepeated,
+    )
     .optionsGroup('Point-in-time recovery (choose one target):')
     .option('--time <time>', 'like 2026-01-15T12:00:00Z or "20m ago"; without WAL, the last backup by then', (text) =>
       resolveRelativeTime(text),
     )
-    .option('--target <kind=value>', 'lsn=, xid=, name=, sequence= or end-of-log; repeat it to add timeline=', collectRepeated)
+    .option(
+      '--target <kind=value>',
+      'lsn=, xid=, name=, sequence= or end-of-log; repeat it to add timeline=',
+      collectRepeated,
+    )
     .optionsGroup('Replacing existing data:')
     .option(...CONFIRM_OPTION)
     .option('--no-safety-backup', 'do not back up the live data first')
-    .addOption(new Option('--mode <mode>', 'refuse existing data (empty), replace it, or add to it (upsert)').choices(RESTORE_MODES))
+    .addOption(
+      new Option('--mode <mode>', 'refuse existing data (empty), replace it, or add to it (upsert)').choices(
+        RESTORE_MODES,
+      ),
+    )
     .option(...CREDENTIALS_OPTION)
     .optionsGroup('Adapting a PostgreSQL database to its server:')
     .option('--role <old=new>', "give a role's objects to another role; repeatable", collectRepeated)
@@ -94,7 +124,10 @@ export function addRestoreCommands(program: CliCommand): void {
     .option('--identity <file>', 'age identity to decrypt with')
     .option('--public-key <id=base64>', 'trust records that this key signed; repeatable', collectRepeated)
     .addOption(
-      new Option('--format <format>', 'write a PostgreSQL dump as SQL: all of it (plain), its schema or its data').choices(SQL_FORMATS),
+      new Option(
+        '--format <format>',
+        'write a PostgreSQL dump as SQL: all of it (plain), its schema or its data',
+      ).choices(SQL_FORMATS),
     )
     .option('--engine-setting <name=value>', 'pgBackRest option, such as repo1-path=/mnt; repeatable', collectRepeated)
     .optionsGroup('For the audit log and the report:')
@@ -123,7 +156,11 @@ function buildRequest({
   ...fields
 }: RestoreCommandOptions): RestoreInput {
   if (time !== undefined && !/^\d{4}-/.test(time))
-    throw refuse('--time', `cannot be "${time}"`, "write a time with its offset, like 2026-01-15T12:00:00+01:00, or like '20m ago'")
+    throw refuse(
+      '--time',
+      `cannot be "${time}"`,
+      "write a time with its offset, like 2026-01-15T12:00:00+01:00, or like '20m ago'",
+    )
   const targets = [...(time === undefined ? [] : [['time', time]]), ...target.map(parseTarget)]
   return {
     ...fields,
@@ -148,7 +185,9 @@ function parseTarget(text: string): [string, unknown] {
   return [kind, kind === 'sequence' || kind === 'timeline' ? Number(value) : value]
 }
 
-/** Checks a request, and returns the type of its workflow. Conflicts are reported first, with the names of the options. */
+/**
+ * Checks a request, and returns the type of its workflow. Conflicts are reported first, with the names of the options.
+ */
 function validateRequest(request: RestoreInput) {
   const conflict = findRestoreConflict(request, toCommandOption)
   if (conflict) throw errors.inputInvalid(conflict.message, conflict)
@@ -158,14 +197,18 @@ function validateRequest(request: RestoreInput) {
 }
 
 /**
- * Runs the restore workflow and prints its result. With `--table` and `--into`, also copies the restored rows into a new table in the live
- * database, and then discards the restored instance.
+ * Runs the restore workflow and prints its result. With `--table` and `--into`, also copies the restored rows into a
+ * new table in the live database, and then discards the restored instance.
  */
 async function runRestore(context: CommandContext, request: RestoreInput, flags: OfflineFlags): Promise<void> {
   const { source, tables, into, requestedBy, reason, credentials } = request
   if (source === undefined)
-    throw errors.inputInvalid("missing required argument 'source'", { object: 'source', next: 'holdfast restore --help' })
-  for (const [flag, value] of Object.entries(flags)) if (value) throw refuse(`--${toKebabCase(flag)}`, 'needs --offline', 'add --offline')
+    throw errors.inputInvalid("missing required argument 'source'", {
+      object: 'source',
+      next: 'holdfast restore --help',
+    })
+  for (const [flag, value] of Object.entries(flags))
+    if (value) throw refuse(`--${toKebabCase(flag)}`, 'needs --offline', 'add --offline')
   if (request.repository?.includes(':'))
     throw refuse(
       '--repository',
@@ -174,17 +217,23 @@ async function runRestore(context: CommandContext, request: RestoreInput, flags:
     )
   // A connection string can have a password, which must not enter the history of a workflow.
   if (isConnectionString(request.server))
-    throw refuse('--server', 'takes the name of a server, unless you add --offline', 'add the connection to servers in holdfast.yaml')
+    throw refuse(
+      '--server',
+      'takes the name of a server, unless you add --offline',
+      'add the connection to servers in holdfast.yaml',
+    )
 
   // An invalid copy-back is refused before the restore creates an instance.
   const copyBack = tables && into !== undefined ? { source, tables, into, requestedBy, reason, credentials } : undefined
   const input = copyBack ? { ...request, into: undefined, credentials: undefined, relatedTables: false } : request
   const type = validateRequest(input)
-  if (copyBack && copyBack.tables.length > 1) throw refuse('--into', 'takes the rows of one table only', 'name one --table')
+  if (copyBack && copyBack.tables.length > 1)
+    throw refuse('--into', 'takes the rows of one table only', 'name one --table')
   if (copyBack) validateWorkflowInput('copyBack', { ...copyBack, instance: 'pending' })
 
   const restored = await runWorkflow(context, type, input)
-  if (!copyBack || !restored.tables?.length) return context.output.result(restored, formatWorkflowResult(type, restored))
+  if (!copyBack || !restored.tables?.length)
+    return context.output.result(restored, formatWorkflowResult(type, restored))
 
   const instance = { source, instance: restored.instance, host: restored.host }
   const copied = await runWorkflow(context, 'copyBack', { ...copyBack, ...instance }).catch((error: unknown) => {
@@ -202,7 +251,8 @@ async function runRestore(context: CommandContext, request: RestoreInput, flags:
 function refuseOfflineConflicts(request: RestoreInput, { format }: OfflineFlags): void {
   const used = listUsedFields(request)
   const exclude = (fields: RestoreField[], other: string) => {
-    for (const field of fields) if (used.has(field)) throw refuse(toCommandOption(field), `cannot be combined with ${other}`)
+    for (const field of fields)
+      if (used.has(field)) throw refuse(toCommandOption(field), `cannot be combined with ${other}`)
   }
   exclude(['parts', 'mode', 'tables', 'target.sequence'], '--offline, which restores the whole recovery point')
   exclude(['reason', 'scenario'], '--offline, which writes no audit record')
@@ -223,7 +273,8 @@ async function runOfflineRestore(context: CommandContext, request: RestoreInput,
     format: flags.format,
     identityFile: flags.identity,
     publicKeys: flags.publicKey && parsePublicKeys(flags.publicKey),
-    engineSettings: flags.engineSetting && parseNameValuePairs(flags.engineSetting, '--engine-setting', 'repo1-path=/mnt/backups'),
+    engineSettings:
+      flags.engineSetting && parseNameValuePairs(flags.engineSetting, '--engine-setting', 'repo1-path=/mnt/backups'),
     hasConfig: await isAccessiblePath(context.options.config),
     withServices: (use) => withServices(context, use),
     onLimit: (limit) => output.note(`note: ${limit}`),
@@ -243,7 +294,8 @@ async function runOfflineRestore(context: CommandContext, request: RestoreInput,
 /**
  * Parses the `--public-key id=base64` arguments.
  *
- * @throws INPUT_INVALID if an ID is missing. The message omits the argument, in case the user passed a private key by mistake.
+ * @throws INPUT_INVALID if an ID is missing. The message omits the argument, in case the user passed a private key by
+ *   mistake.
  */
 function parsePublicKeys(pairs: string[]): Record<string, string> {
   // In a key without an ID, the base64 padding must not be mistaken for the separator.
@@ -261,7 +313,11 @@ function addProjectionCommands(program: CliCommand): void {
     .description('rebuild a projection from its events')
     .command('rebuild <projection>')
     .description('rebuild a projection through the admin API of its application')
-    .option('--parameter <key=value>', 'override a value of the configured body, such as from_sequence=0; repeatable', collectRepeated)
+    .option(
+      '--parameter <key=value>',
+      'override a value of the configured body, such as from_sequence=0; repeatable',
+      collectRepeated,
+    )
     .addOption(byOption())
     .option(...DETACH_OPTION)
     .startsWorkflow(

@@ -14,11 +14,17 @@ import { byOption, type CommandContext, REASON_OPTION, withTemporalClient } from
 import { followRun, formatRunCommands, formatRunPhase, formatStep } from '../follow.ts'
 import { NEXT_OPTION, updateDrill } from './drill.ts'
 
-/** Registers `run show`, `run follow`, `run confirm`, `run cancel`, and one subcommand per workflow update, such as `run approve`. */
+/**
+ * Registers `run show`, `run follow`, `run confirm`, `run cancel`, and one subcommand per workflow update, such as
+ * `run approve`.
+ */
 export function addRunCommands(program: CliCommand): void {
   const runs = program.command('run').description('show, follow, confirm, approve, pause or stop a run')
   runs.command('show <run>').description('show the phase and steps of a run, and what it waits for').handle(showRun)
-  runs.command('follow <run>').description('watch a run until it ends; Ctrl-C does not stop the run').handle(followToEnd)
+  runs
+    .command('follow <run>')
+    .description('watch a run until it ends; Ctrl-C does not stop the run')
+    .handle(followToEnd)
   runs
     .command('confirm <run>')
     .description('confirm a waiting restore in place, copy-back or deletion, and follow it')
@@ -46,15 +52,24 @@ export function addRunCommands(program: CliCommand): void {
   addUpdate('skipStep', 'skip-step <run> <step>')
   addUpdate('completeStep', 'complete-step <run> <step>')
   addUpdate('attestFenced', 'attest-fenced <run>').requiredOption('--second <name>', 'name of the second person')
-  addUpdate('continueUnplanned', 'continue-unplanned <run>').option('--accept-loss', 'continue even if the standby may lack writes')
+  addUpdate('continueUnplanned', 'continue-unplanned <run>').option(
+    '--accept-loss',
+    'continue even if the standby may lack writes',
+  )
 }
 
-async function stopRun(context: CommandContext, { run, next, reason, requestedBy: actor }: OptionValues): Promise<void> {
+async function stopRun(
+  context: CommandContext,
+  { run, next, reason, requestedBy: actor }: OptionValues,
+): Promise<void> {
   const name = /^drill\/([^/]+)$/.exec(run)?.[1]
   if (name) return updateDrill(context, { name, next }, 'abort', { actor, reason })
-  if (next) throw errors.inputInvalid('--next needs drill/NAME instead of a run', { next: 'holdfast run cancel --help' })
+  if (next)
+    throw errors.inputInvalid('--next needs drill/NAME instead of a run', { next: 'holdfast run cancel --help' })
   await withTemporalClient(context, (client) => cancelRun(client, run, reason && { actor, reason }))
-  context.output.result({ workflowId: run, cancelRequested: true }, [`${run} is stopping. To watch it: holdfast run follow ${run}`])
+  context.output.result({ workflowId: run, cancelRequested: true }, [
+    `${run} is stopping. To watch it: holdfast run follow ${run}`,
+  ])
 }
 
 function sendUpdate(context: CommandContext, update: keyof typeof UPDATES, values: OptionValues): Promise<void> {
@@ -63,7 +78,8 @@ function sendUpdate(context: CommandContext, update: keyof typeof UPDATES, value
     let planHash: string | undefined
     if (update === 'approve') {
       planHash = plan ?? (await client.workflow.getHandle(run).query(viewQuery)).plan?.hash
-      if (!planHash) throw errors.approvalRefused('Cannot approve this run: it has no plan', { next: `holdfast run show ${run}` })
+      if (!planHash)
+        throw errors.approvalRefused('Cannot approve this run: it has no plan', { next: `holdfast run show ${run}` })
     }
     const response = await updateRun(client, run, update, { actor, reason, step, secondPerson, planHash, acceptLoss })
     context.output.result(response, [`${update}: ${response.message}`])
@@ -75,14 +91,23 @@ function confirmAndFollow(context: CommandContext, { run, preview, requestedBy: 
     const { type, view } = await describeRunNow(client, run)
     if (preview !== undefined) await confirmRun(client, run, { actor, preview })
     else if (view && view.decision?.kind !== 'confirmation')
-      throw errors.notFound(`${run} is not waiting for a confirmation`, { object: run, next: `holdfast run show ${run}` })
+      throw errors.notFound(`${run} is not waiting for a confirmation`, {
+        object: run,
+        next: `holdfast run show ${run}`,
+      })
     const result = await followRun(context, client.workflow.getHandle(run))
     context.output.result(result, formatWorkflowResult(type, result))
   })
 }
 
 /** The result fields that several workflow types share. Only the result of a verification has `ok`. */
-type CommonRunResult = Partial<{ id: string; ok: boolean; warnings: Warning[]; failures: string[]; guaranteesLost: string[] }>
+type CommonRunResult = Partial<{
+  id: string
+  ok: boolean
+  warnings: Warning[]
+  failures: string[]
+  guaranteesLost: string[]
+}>
 
 async function followToEnd(context: CommandContext, { run }: OptionValues): Promise<number> {
   const result = await withTemporalClient(context, async (client) => {
@@ -102,8 +127,15 @@ async function followToEnd(context: CommandContext, { run }: OptionValues): Prom
 }
 
 async function showRun(context: CommandContext, { run }: OptionValues): Promise<void> {
-  if (run.trim() === '') throw errors.inputInvalid('The ID of the run is empty', { object: 'run', next: 'list the runs: holdfast status' })
-  const { startedAt, endedAt, view, result: _, ...description } = await withTemporalClient(context, (client) => describeRunNow(client, run))
+  if (run.trim() === '')
+    throw errors.inputInvalid('The ID of the run is empty', { object: 'run', next: 'list the runs: holdfast status' })
+  const {
+    startedAt,
+    endedAt,
+    view,
+    result: _,
+    ...description
+  } = await withTemporalClient(context, (client) => describeRunNow(client, run))
   const { status, origin, failure, viewProblem, progress = [] } = description
   const decision = view?.decision
   const commands = view ? listRunCommands(run, view) : []
@@ -127,7 +159,8 @@ function formatRunView(view: RunView): string[] {
     formatRunPhase(view),
     ...view.steps.map(formatStep),
     ...view.log.map(
-      ({ at, actor, action, reason, refused }) => `  ${at} ${actor}: ${action} (${reason})${refused ? ` REFUSED: ${refused}` : ''}`,
+      ({ at, actor, action, reason, refused }) =>
+        `  ${at} ${actor}: ${action} (${reason})${refused ? ` REFUSED: ${refused}` : ''}`,
     ),
   ]
 }

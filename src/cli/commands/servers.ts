@@ -41,10 +41,15 @@ const addListenOptions = (command: CliCommand): CliCommand =>
 export const ADD_SERVER_OPTIONS = {
   up: (command: CliCommand) =>
     addListenOptions(command)
-      .option('--state-dir <folder>', "folder for Temporal's state (default: state, next to the configuration)", toAbsolutePath)
+      .option(
+        '--state-dir <folder>',
+        "folder for Temporal's state (default: state, next to the configuration)",
+        toAbsolutePath,
+      )
       .option('--ui-port <port>', 'also serve the Temporal UI, for this user and root, on this loopback port')
       .option('--no-schedules', 'create no schedules and take no first backups, as after a total loss'),
-  worker: (command: CliCommand) => command.option('--roles <list>', 'comma-separated roles: control, data, host:<name>', 'control,data'),
+  worker: (command: CliCommand) =>
+    command.option('--roles <list>', 'comma-separated roles: control, data, host:<name>', 'control,data'),
   serve: addListenOptions,
 }
 
@@ -75,8 +80,14 @@ export function addServerCommands(program: CliCommand): void {
  */
 export function parseListenOptions({ host, port, tlsCert: cert, tlsKey: key }: OptionValues): ListenOptions {
   if ((cert === undefined) !== (key === undefined))
-    throw errors.inputInvalid('--tls-cert and --tls-key must be used together', { next: 'give both, or leave both out' })
-  return { host, port: parsePort(port, { least: 0, next: `use a number, like --port ${DEFAULT_WEB_PORT}` }), tls: cert && { cert, key } }
+    throw errors.inputInvalid('--tls-cert and --tls-key must be used together', {
+      next: 'give both, or leave both out',
+    })
+  return {
+    host,
+    port: parsePort(port, { least: 0, next: `use a number, like --port ${DEFAULT_WEB_PORT}` }),
+    tls: cert && { cert, key },
+  }
 }
 
 function runUp({ wiring, options, output }: CommandContext, values: OptionValues): Promise<void> {
@@ -89,7 +100,8 @@ function runUp({ wiring, options, output }: CommandContext, values: OptionValues
     page: parseListenOptions(values),
     uiPort: values['uiPort'] && parsePort(values['uiPort'], { next: 'holdfast up --ui-port 8233' }),
     hasSchedules: values['schedules'],
-    report: (text) => process.stderr.write(`${options.json ? JSON.stringify({ message: redact(text) }) : redact(text)}\n`),
+    report: (text) =>
+      process.stderr.write(`${options.json ? JSON.stringify({ message: redact(text) }) : redact(text)}\n`),
     async onReady({ config, ...info }) {
       const { address, namespace } = config.temporal
       const sources = Object.keys(config.sources).length
@@ -104,7 +116,8 @@ function runUp({ wiring, options, output }: CommandContext, values: OptionValues
         `Page:      ${info.pageUrl}`,
         `Sign in:   ${link ? `${link.url} (${SIGN_IN_LINK_TERMS})` : 'holdfast sign-in prints a link'}`,
         `Temporal:  ${address}${info.uiUrl ? ` and ${temporalUiUrl(info.uiUrl, namespace)}` : ''}, ${problem ? 'open to all users of this machine' : 'only for this user and root'}; state in ${info.stateFile}`,
-        problem && `Warning:   no sandbox (${problem.reason}). ${NO_SANDBOX_RISK}\n  next: ${problem.next}; then restart`,
+        problem &&
+          `Warning:   no sandbox (${problem.reason}). ${NO_SANDBOX_RISK}\n  next: ${problem.next}; then restart`,
         notifyReady ? undefined : 'Ctrl-C stops it. To keep it running, also after a reboot: holdfast service install',
       ])
       await notifyReady?.()
@@ -139,8 +152,15 @@ async function runServer(context: CommandContext, values: OptionValues): Promise
   )
 }
 
-/** Follows the discovered databases and the takeovers, for as long as the process runs. A failed reload is repeated in the next round. */
-async function followConfig({ wiring, options }: CommandContext, page: RunningWebServer, initial: Config): Promise<never> {
+/**
+ * Follows the discovered databases and the takeovers, for as long as the process runs. A failed reload is repeated in
+ * the next round.
+ */
+async function followConfig(
+  { wiring, options }: CommandContext,
+  page: RunningWebServer,
+  initial: Config,
+): Promise<never> {
   const { DISCOVERY_INTERVAL_MS, loadInventories } = await import('../../config/discovery/load-inventories.ts')
   const { endpoint: written } = await readConfigSummary(options.config).catch(() => ({ endpoint: initial.temporal }))
   let shown = initial

@@ -8,14 +8,23 @@ import { run } from '../../util/process/run.ts'
 import { resolveStateDir } from '../../util/process/state-lock.ts'
 import { findPageUrl } from '../../web/sessions.ts'
 import { installService, uninstallService } from '../systemd/install.ts'
-import { ENVIRONMENT_FILE, findHardeningObstacle, type ServiceCommand, type ServiceDefinition, UNIT_NAMES } from '../systemd/unit-file.ts'
+import {
+  ENVIRONMENT_FILE,
+  findHardeningObstacle,
+  type ServiceCommand,
+  type ServiceDefinition,
+  UNIT_NAMES,
+} from '../systemd/unit-file.ts'
 import { listRequiredQueues } from '../../temporal/task-queues.ts'
 import { type CommandContext, loadCommandConfig } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { ADD_SERVER_OPTIONS, parseListenOptions } from './servers.ts'
 
 const COMMANDS = Object.keys(UNIT_NAMES) as ServiceCommand[]
-/** Variables that the service takes from the installing shell, so that it finds the same programs and restored instances. */
+/**
+ * Variables that the service takes from the installing shell, so that it finds the same programs and restored
+ * instances.
+ */
 const INHERITED_VARIABLES = ['PATH', 'TMPDIR', 'HOLDFAST_CACHE', 'LANG']
 
 /** Registers `service install` and `service uninstall`. */
@@ -42,7 +51,11 @@ export function addServiceCommands(program: CliCommand): void {
     })
 }
 
-async function defineService({ options }: CommandContext, cliCommand: CliCommand, values: OptionValues): Promise<ServiceDefinition> {
+async function defineService(
+  { options }: CommandContext,
+  cliCommand: CliCommand,
+  values: OptionValues,
+): Promise<ServiceDefinition> {
   const command: ServiceCommand = values['command']
   const allowed = ADD_SERVER_OPTIONS[command](cliCommand.createCommand()).options.map(({ long }) => long)
   const given = cliCommand.checkOptions(command, allowed)
@@ -60,11 +73,16 @@ async function defineService({ options }: CommandContext, cliCommand: CliCommand
     stateDir: command === 'up' ? resolveStateDir(configFile, values['stateDir']) : undefined,
     user: await findServiceUser(configFile),
     hasHostRole: roles.join().includes('host:'),
-    environment: Object.fromEntries(INHERITED_VARIABLES.flatMap((name) => (process.env[name] ? [[name, process.env[name]]] : []))),
+    environment: Object.fromEntries(
+      INHERITED_VARIABLES.flatMap((name) => (process.env[name] ? [[name, process.env[name]]] : [])),
+    ),
   }
 }
 
-/** Returns the owner of the configuration. Its commands run as the service's user, so a more privileged user would be an escalation. */
+/**
+ * Returns the owner of the configuration. Its commands run as the service's user, so a more privileged user would be an
+ * escalation.
+ */
 async function findServiceUser(configFile: string): Promise<string> {
   const { uid } = await stat(configFile)
   const user = (await run({ program: 'id', args: ['--name', '--user', String(uid)] })).stdout.trim()

@@ -19,7 +19,9 @@ import type { Warning } from '../../core/warnings.ts'
 
 /** Registers `set restore` and `set list`. */
 export function addSetCommands(program: CliCommand): void {
-  const sets = program.command('set').description('list and restore the backups of several sources that belong together')
+  const sets = program
+    .command('set')
+    .description('list and restore the backups of several sources that belong together')
   sets
     .command('restore <set> [recovery-set]')
     .description('restore a set in place after a total loss; by default the newest complete one')
@@ -43,7 +45,8 @@ async function listRecoverySets(context: CommandContext, { set }: { set?: string
     const repositories = Object.keys(config.repositories)
     const warnings: Warning[] = []
     const warn = (message: string) => warnings.push({ id: 'repository-unreadable', message })
-    const list = async (name: string) => (await services.catalog(name)).listSets(set, ({ message }) => warn(`${name}: ${message}`))
+    const list = async (name: string) =>
+      (await services.catalog(name)).listSets(set, ({ message }) => warn(`${name}: ${message}`))
     const results = await Promise.allSettled(repositories.map(list))
     const found = results.flatMap((result, at) => {
       if (result.status === 'fulfilled') return [result.value]
@@ -52,7 +55,9 @@ async function listRecoverySets(context: CommandContext, { set }: { set?: string
       return []
     })
     // Remove duplicates: a set record is stored in every repository that holds one of its recovery points.
-    const records = [...new Map(found.flat().map((record) => [record.id, record])).values()].sort((a, b) => (a.id < b.id ? 1 : -1))
+    const records = [...new Map(found.flat().map((record) => [record.id, record])).values()].sort((a, b) =>
+      a.id < b.id ? 1 : -1,
+    )
     context.output.result(records, [...formatSetTable(records), ...formatWarnings(warnings)])
     return warnings.length > 0 ? EXIT.degraded : EXIT.ok
   })

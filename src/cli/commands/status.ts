@@ -29,8 +29,8 @@ import {
 } from '../format-status.ts'
 
 /**
- * The data that `holdfast status` prints. `slotWaits` maps the workflow ID of each run that waits for a concurrency slot to a text like
- * `waiting for a free slot behind backup/orders`.
+ * The data that `holdfast status` prints. `slotWaits` maps the workflow ID of each run that waits for a concurrency
+ * slot to a text like `waiting for a free slot behind backup/orders`.
  */
 type Status = Overview & { slotWaits?: ReadonlyMap<string, string>; kitReminder?: string }
 
@@ -43,7 +43,9 @@ export function addStatusCommand(program: CliCommand): void {
     .option('--window', 'show the recoverable window of each source, with its gaps', false)
     .handle(async (context, { repoOnly, window }) => {
       const status = await withServices(context, async (services, config) => {
-        const overview = await (repoOnly ? createOverviewCollector({ config, services })() : collectStatus(services, config))
+        const overview = await (repoOnly
+          ? createOverviewCollector({ config, services })()
+          : collectStatus(services, config))
         return { ...overview, kitReminder: await findKitReminder(config, services, overview.unreachable) }
       })
       return showStatus(context, status, { window })
@@ -80,7 +82,11 @@ async function findSlotWaits({ workflow }: Client, runs: readonly RunListing[]):
 }
 
 /** Prints the overview as text or JSON, and returns the exit code. */
-export function showStatus({ output }: Pick<CommandContext, 'output'>, overview: Status, { window }: { window: boolean }): number {
+export function showStatus(
+  { output }: Pick<CommandContext, 'output'>,
+  overview: Status,
+  { window }: { window: boolean },
+): number {
   const { runs, failures: _, slotWaits, ...shown } = overview
   const sources = overview.sources.map(({ days: _, ...source }) => source)
   const repositories = overview.repositories.filter(
@@ -103,12 +109,15 @@ export function showStatus({ output }: Pick<CommandContext, 'output'>, overview:
     ...sources.flatMap(formatReplicas),
     ...overview.sources.flatMap(formatWarmStandby),
     ...formatSiteLosses(overview.sources),
-    ...sources.flatMap(({ source, tableShrinks = [] }) => describeTableShrinks(source, tableShrinks).map((line) => `${source}: ${line}`)),
+    ...sources.flatMap(({ source, tableShrinks = [] }) =>
+      describeTableShrinks(source, tableShrinks).map((line) => `${source}: ${line}`),
+    ),
     ...repositories.flatMap((usage) => [formatRepositoryUsage(usage), formatProjection(usage)]),
     ...overview.drills.map((status) => `drill ${status.drill}: ${describeDrillState(status, Date.parse(overview.at))}`),
     ...(window && windows.length === 0 ? ['no recoverable window: no source archives its WAL'] : windows),
     ...running.map(
-      ({ type, workflowId, since, waiting }) => `running ${type} ${workflowId} since ${since}${waiting ? `: ${waiting}` : ''}`,
+      ({ type, workflowId, since, waiting }) =>
+        `running ${type} ${workflowId} since ${since}${waiting ? `: ${waiting}` : ''}`,
     ),
     '',
     overview.kitReminder && `REMINDER ${overview.kitReminder}. Run: ${EXPORT_KIT_COMMAND}`,
@@ -119,8 +128,8 @@ export function showStatus({ output }: Pick<CommandContext, 'output'>, overview:
 }
 
 /**
- * Returns the exit code of `holdfast status`. With `--repo-only`, the health is `unknown` because Temporal is not queried, but that alone
- * does not cause a non-zero exit code.
+ * Returns the exit code of `holdfast status`. With `--repo-only`, the health is `unknown` because Temporal is not
+ * queried, but that alone does not cause a non-zero exit code.
  */
 function getStatusExitCode({ reasons, sources, temporal }: Overview): number {
   if (reasons.every(({ code }) => code === 'temporalNotChecked')) return EXIT.ok

@@ -37,7 +37,16 @@ interface TakeOverOptions {
 }
 
 /** The runs that change a live system, and must not be abandoned halfway while their control plane still works. */
-const LIVE_TYPES = ['failover', 'failback', 'rebuildStandby', 'restore', 'pointInTimeRecovery', 'recoverSite', 'copyBack', 'migrate']
+const LIVE_TYPES = [
+  'failover',
+  'failback',
+  'rebuildStandby',
+  'restore',
+  'pointInTimeRecovery',
+  'recoverSite',
+  'copyBack',
+  'migrate',
+]
 const FORMER_TIMEOUT_MS = 3_000
 const ALARM_INTERVAL_MS = 2_000
 const ROLES = 'control,data'
@@ -63,8 +72,16 @@ export function addTakeOverCommand(program: CliCommand): void {
     })
 }
 
-/** Claims the repositories, and describes which of them have the record. The command is degraded if any repository lacks it. */
-async function claimFor(context: CommandContext, client: Client, config: Config, options: Parameters<typeof claimRepositories>[1]) {
+/**
+ * Claims the repositories, and describes which of them have the record. The command is degraded if any repository lacks
+ * it.
+ */
+async function claimFor(
+  context: CommandContext,
+  client: Client,
+  config: Config,
+  options: Parameters<typeof claimRepositories>[1],
+) {
   const services = await context.wiring.openServices(config)
   const claim = await claimRepositories({ ...services, config, client }, options).finally(() => services.close())
   const { takeover, repositories } = claim
@@ -72,7 +89,9 @@ async function claimFor(context: CommandContext, client: Client, config: Config,
   const lines = [
     `The Temporal at ${takeover.address} now owns the repositories (takeover ${takeover.number}).`,
     ...repositories.map(({ repository, problem }) =>
-      problem === undefined ? `  ${repository}: recorded` : `  ${repository}: NOT recorded; a control worker keeps trying. ${problem}`,
+      problem === undefined
+        ? `  ${repository}: recorded`
+        : `  ${repository}: NOT recorded; a control worker keeps trying. ${problem}`,
     ),
   ]
   return { claim, lines }
@@ -110,7 +129,11 @@ async function takeOver(context: CommandContext, options: TakeOverOptions): Prom
     const isInUse = newest ? newest === own : options.back
     const terminated = isInUse ? [] : await terminateRuns(client)
 
-    const { claim, lines } = await claimFor(context, client, config, { person: options.requestedBy, known, keepsOwn: true })
+    const { claim, lines } = await claimFor(context, client, config, {
+      person: options.requestedBy,
+      known,
+      keepsOwn: true,
+    })
     // The workers of this machine also learn of the takeover from Temporal.
     await saveSeenTakeover(stateDir, claim.takeover).catch(() => {})
     const { create, update, unchanged } = await reconcileSchedules(client, config, { dryRun: false })
@@ -119,22 +142,31 @@ async function takeOver(context: CommandContext, options: TakeOverOptions): Prom
     output.result({ ...claim, schedules, terminated, config: configFile }, [
       ...lines,
       `Applied ${plural(schedules, 'schedule')}. Runs in progress and pauses of schedules stay with the former Temporal.`,
-      terminated.length > 0 ? `Terminated the runs that were open when this Temporal was last in use: ${terminated.join(', ')}` : undefined,
+      terminated.length > 0
+        ? `Terminated the runs that were open when this Temporal was last in use: ${terminated.join(', ')}`
+        : undefined,
       'Running workers follow within seconds. No database was changed or fenced.',
     ])
     if (options.worker && !options.back) await runWorker(context, client, config, configFile)
   })
 }
 
-async function findConfigFile({ options }: CommandContext, { kit, into, passphraseFile }: TakeOverOptions): Promise<string> {
+async function findConfigFile(
+  { options }: CommandContext,
+  { kit, into, passphraseFile }: TakeOverOptions,
+): Promise<string> {
   if (kit === undefined && into !== undefined)
-    throw errors.inputInvalid('--into needs a recovery kit', { next: 'name the kit, or select a configuration with --config' })
+    throw errors.inputInvalid('--into needs a recovery kit', {
+      next: 'name the kit, or select a configuration with --config',
+    })
   if (kit === undefined) return options.config
   const opened = await openKit(kit, await readPassphrase(passphraseFile))
   return (await unpackKit(opened, resolve(into ?? '.'), { awaitsRecovery: false })).file
 }
 
-/** @throws TEMPORAL_UNREACHABLE if the server that is to take over does not answer. `setting` is the key of its address. */
+/**
+ * @throws TEMPORAL_UNREACHABLE if the server that is to take over does not answer. `setting` is the key of its address.
+ */
 async function requireServer(server: Config['temporal'], setting: string): Promise<void> {
   const { connectClient } = await import('../../util/network/temporal-connection.ts')
   const client = await connectClient(server).catch((cause: unknown) => {
@@ -174,17 +206,28 @@ async function inspectFormerServer(server: Config['temporal']): Promise<(Takeove
   })
 }
 
-/** Terminates the open runs, their locks, and the probes, whose last observations are outdated. Returns the IDs of the runs. */
+/**
+ * Terminates the open runs, their locks, and the probes, whose last observations are outdated. Returns the IDs of the
+ * runs.
+ */
 async function terminateRuns({ workflow }: Client): Promise<string[]> {
   const query = `${typesQuery([...VISIBLE_TYPES, 'resourceLock', WATCH_GROUPS])} AND ExecutionStatus = 'Running'`
   const open = await Array.fromAsync(workflow.list({ query }))
   for (const { workflowId, runId } of open)
-    await workflow.getHandle(workflowId, runId).terminate('another control plane was in use meanwhile').catch(ignoreMissingWorkflow)
+    await workflow
+      .getHandle(workflowId, runId)
+      .terminate('another control plane was in use meanwhile')
+      .catch(ignoreMissingWorkflow)
   return open.flatMap(({ type, workflowId }) => (VISIBLE_TYPES.includes(type) ? workflowId : []))
 }
 
 /** Runs a control and data worker until the process is stopped, and prints the alarms of the failover groups. */
-async function runWorker({ wiring, options, output }: CommandContext, client: Client, config: Config, configFile: string): Promise<void> {
+async function runWorker(
+  { wiring, options, output }: CommandContext,
+  client: Client,
+  config: Config,
+  configFile: string,
+): Promise<void> {
   const stopped = new AbortController()
   const holdfast = configFile === options.config ? 'holdfast' : `holdfast --config ${quoteShellArg(configFile)}`
   // The log would bury the messages for the user.
@@ -197,7 +240,8 @@ async function runWorker({ wiring, options, output }: CommandContext, client: Cl
     shown = alarms.map(({ text }) => text)
   }
   const followAlarms = async () => {
-    while (await delay(ALARM_INTERVAL_MS, true, { signal: stopped.signal }).catch(() => false)) await showAlarms().catch(() => {})
+    while (await delay(ALARM_INTERVAL_MS, true, { signal: stopped.signal }).catch(() => false))
+      await showAlarms().catch(() => {})
   }
   const hasGroups = Object.keys(config.failoverGroups).length > 0
   const onReady = async ({ address }: { address: string }) => {
@@ -209,7 +253,9 @@ async function runWorker({ wiring, options, output }: CommandContext, client: Cl
     output.note(`To keep it running: ${holdfast} service install worker (on a database host, add its role to --roles).`)
     output.note(`For the page: ${holdfast} service install serve`)
     if (hasGroups)
-      output.note('If a failover group has no primary, its P1 message follows within a minute. Run its command in another terminal.')
+      output.note(
+        'If a failover group has no primary, its P1 message follows within a minute. Run its command in another terminal.',
+      )
   }
   if (hasGroups) void followAlarms()
   await wiring.serve({ configFile, roles: ROLES, onReady }).finally(() => stopped.abort())

@@ -1,4 +1,7 @@
-/** Implements the `wal` commands, which do not need Temporal. A database runs them once per WAL segment, so keep the imports light. */
+/**
+ * Implements the `wal` commands, which do not need Temporal. A database runs them once per WAL segment, so keep the
+ * imports light.
+ */
 import { constants } from 'node:os'
 import { InvalidArgumentError, type OptionValues } from 'commander'
 import { createVerifier } from '../../repository/catalog/signing.ts'
@@ -28,7 +31,10 @@ const EXIT_NOT_ARCHIVED = 1
 /** Registers `wal push`, `wal fetch`, `wal list` and `wal prune`. */
 export function addWalCommands(program: CliCommand): void {
   const wal = program.command('wal').description('archive, fetch, list and prune WAL segments')
-  wal.command('push <archive> <path>').description('archive one file; for archive_command').handle(withArchive(pushFile))
+  wal
+    .command('push <archive> <path>')
+    .description('archive one file; for archive_command')
+    .handle(withArchive(pushFile))
   wal
     .command('fetch <archive> <name> <destination>')
     .description('fetch one file; for restore_command')
@@ -37,7 +43,11 @@ export function addWalCommands(program: CliCommand): void {
   wal
     .command('list <archive>')
     .description('summarize an archive; exits with 3 if segments are missing')
-    .option('--within <duration>', 'also exit with 3 if the newest file is older than this, such as 5m', parseDurationOption)
+    .option(
+      '--within <duration>',
+      'also exit with 3 if the newest file is older than this, such as 5m',
+      parseDurationOption,
+    )
     .option('--records', 'read every record, and also exit with 3 if one is unreadable', false)
     .option(...AS_OF_OPTION)
     .handle(withArchive(listArchive))
@@ -63,20 +73,30 @@ async function pushFile({ wal, config, output, signal }: OpenedArchive, { path }
   return EXIT.ok
 }
 
-async function fetchFile({ wal, output, signal }: OpenedArchive, { archive, name, destination }: OptionValues): Promise<number> {
-  // PostgreSQL runs restore_command in the data directory. pg_rewind runs it elsewhere, but with a destination in pg_wal.
+async function fetchFile(
+  { wal, output, signal }: OpenedArchive,
+  { archive, name, destination }: OptionValues,
+): Promise<number> {
+  // PostgreSQL runs restore_command in the data directory. pg_rewind runs it elsewhere, but with a destination in
+  // pg_wal.
   const systemId = (await readDataDirSystemId(getDataDirOfWalFile(destination))) ?? (await readDataDirSystemId('.'))
   const record = await fetchWal(wal, qualifyWalName(name, systemId), destination, signal)
   if (record) {
     output.result({ name, destination, plainBytes: record.artifact.plainBytes }, [])
     return EXIT.ok
   }
-  const failure = createFailure('NOT_FOUND', `${archive} has no ${name}`, { object: name, next: `holdfast wal list ${archive}` })
+  const failure = createFailure('NOT_FOUND', `${archive} has no ${name}`, {
+    object: name,
+    next: `holdfast wal list ${archive}`,
+  })
   output.failure({ ...failure, exitCode: EXIT_NOT_ARCHIVED })
   return EXIT_NOT_ARCHIVED
 }
 
-async function listArchive({ wal, config, output, signal }: OpenedArchive, { archive, within, records }: OptionValues): Promise<number> {
+async function listArchive(
+  { wal, config, output, signal }: OpenedArchive,
+  { archive, within, records }: OptionValues,
+): Promise<number> {
   const summary = await summarizeWalArchive(wal, { names: getSegmentNamePattern(config, archive), records, signal })
   const { newestAt, series, unreadable = [] } = summary
   const stale = within !== undefined && (newestAt === null || Date.now() - Date.parse(newestAt) > within * 1000)
@@ -86,7 +106,10 @@ async function listArchive({ wal, config, output, signal }: OpenedArchive, { arc
   return hasGaps || stale || unreadable.length > 0 ? EXIT.degraded : EXIT.ok
 }
 
-async function pruneArchive({ wal, config, output, signal }: OpenedArchive, { archive, oldest, dryRun }: OptionValues): Promise<number> {
+async function pruneArchive(
+  { wal, config, output, signal }: OpenedArchive,
+  { archive, oldest, dryRun }: OptionValues,
+): Promise<number> {
   requireNoOwner(config, archive)
   await wal.store.checkId?.()
   // PostgreSQL runs archive_cleanup_command in the data directory.
@@ -104,7 +127,10 @@ async function pruneArchive({ wal, config, output, signal }: OpenedArchive, { ar
   return locked === undefined ? EXIT.ok : EXIT.degraded
 }
 
-/** Parses a duration to seconds. Runs during argument parsing, so an invalid value fails before the repository is opened. */
+/**
+ * Parses a duration to seconds. Runs during argument parsing, so an invalid value fails before the repository is
+ * opened.
+ */
 function parseDurationOption(text: string): number {
   try {
     return parseDurationSeconds(text)
@@ -114,20 +140,38 @@ function parseDurationOption(text: string): number {
 }
 
 /**
- * Throws POINT_PROTECTED if the WAL archive belongs to a source. Only retention may prune such an archive, because retention knows which
- * segments the recovery points need.
+ * Throws POINT_PROTECTED if the WAL archive belongs to a source. Only retention may prune such an archive, because
+ * retention knows which segments the recovery points need.
  */
 function requireNoOwner(config: Config, archive: string): void {
   const [owner] = listArchiveOwners(config, archive)
   if (owner === undefined) return
-  throw errors.pointProtected(`Cannot prune ${archive} manually: it is the WAL archive of ${owner}, whose recovery points may need it`, {
-    object: archive,
-    next: `set archives.${archive}.keepWithin; preview the result: holdfast prune ${owner} --dry-run`,
-  })
+  throw errors.pointProtected(
+    `Cannot prune ${archive} manually: it is the WAL archive of ${owner}, whose recovery points may need it`,
+    {
+      object: archive,
+      next: `set archives.${archive}.keepWithin; preview the result: holdfast prune ${owner} --dry-run`,
+    },
+  )
 }
 
-function formatArchiveContents({ timelines, gaps, series, unread, others, unrecorded, unreadable }: WalArchiveSummary): string[] {
-  const rows = timelines.map((t) => [String(t.timeline), t.first, t.last, String(t.segments), formatBytes(t.storedBytes), t.lastAt])
+function formatArchiveContents({
+  timelines,
+  gaps,
+  series,
+  unread,
+  others,
+  unrecorded,
+  unreadable,
+}: WalArchiveSummary): string[] {
+  const rows = timelines.map((t) => [
+    String(t.timeline),
+    t.first,
+    t.last,
+    String(t.segments),
+    formatBytes(t.storedBytes),
+    t.lastAt,
+  ])
   const table = [['timeline', 'first', 'last', 'segments', 'stored', 'last archived'], ...rows]
   const clusters = ['cluster', ...timelines.flatMap(({ systemId }) => systemId ?? [])]
   if (clusters.length > 1) for (const [index, row] of table.entries()) row.unshift(clusters[index] ?? '')
@@ -140,7 +184,9 @@ function formatArchiveContents({ timelines, gaps, series, unread, others, unreco
     ),
     ...series.flatMap(formatSeries),
     ...(rows.length + series.length + unread === 0 ? ['no segments'] : []),
-    ...(unread > 0 ? [`${unread} files without numbers in their names: Holdfast cannot tell whether any are missing`] : []),
+    ...(unread > 0
+      ? [`${unread} files without numbers in their names: Holdfast cannot tell whether any are missing`]
+      : []),
     ...(rest > 0 ? [`${rest} other files`] : []),
     ...(unrecorded > 0
       ? [`${unrecorded} unfinished files: they are being archived now, or the process that archived them was killed`]
@@ -164,8 +210,9 @@ function formatSeries({ form, counts, files, first, last, gaps }: WalArchiveSumm
 const STOP_SIGNALS = ['SIGINT', 'SIGTERM', 'SIGHUP'] as const
 
 /**
- * Returns a command handler that opens the repository of a WAL archive, runs `use`, and closes the repository. After a termination signal,
- * the exit code is 128 plus the signal number, as in a shell. PostgreSQL recognizes its own shutdown by that code.
+ * Returns a command handler that opens the repository of a WAL archive, runs `use`, and closes the repository. After a
+ * termination signal, the exit code is 128 plus the signal number, as in a shell. PostgreSQL recognizes its own
+ * shutdown by that code.
  *
  * @throws NOT_FOUND if the archive or its repository is not configured.
  */
@@ -186,7 +233,12 @@ function withArchive(use: (opened: OpenedArchive, values: OptionValues) => Promi
     let store: Store | undefined
     try {
       store = await openStore(name, { ...repository, asOf: options.asOf })
-      const wal = { archive, store, verifier: createVerifier(config.signing.publicKeys), identityFile: config.encryption.identityFile }
+      const wal = {
+        archive,
+        store,
+        verifier: createVerifier(config.signing.publicKeys),
+        identityFile: config.encryption.identityFile,
+      }
       return await use({ wal, config, output, signal: controller.signal }, values)
     } catch (error) {
       if (!controller.signal.aborted) throw error

@@ -6,7 +6,9 @@ import type { CliCommand } from '../global-options-and-errors.ts'
 
 /** Registers `warm-standby update` and `warm-standby promote`. */
 export function addWarmStandbyCommands(program: CliCommand): void {
-  const standby = program.command('warm-standby').description('update or promote the warm standby of a PostgreSQL dump source')
+  const standby = program
+    .command('warm-standby')
+    .description('update or promote the warm standby of a PostgreSQL dump source')
   standby
     .command('update <source>')
     .description('bring the warm standby to the newest backup now, as each backup does')
@@ -17,9 +19,15 @@ export function addWarmStandbyCommands(program: CliCommand): void {
   standby
     .command('promote <source> [recoveryPoint]')
     .description('open the warm standby to applications, by default with the newest backup')
-    .option('--confirm <fingerprint>', 'do not ask: the fingerprint of the preview; without its /ID, any recovery point')
+    .option(
+      '--confirm <fingerprint>',
+      'do not ask: the fingerprint of the preview; without its /ID, any recovery point',
+    )
     .addOption(
-      new Option('--offline', 'promote from this machine, without Temporal, a worker or an audit record').conflicts(['reason', 'scenario']),
+      new Option('--offline', 'promote from this machine, without Temporal, a worker or an audit record').conflicts([
+        'reason',
+        'scenario',
+      ]),
     )
     .option(...SCENARIO_OPTION)
     .option(...REASON_OPTION)

@@ -28,7 +28,8 @@ type InitPaths = Awaited<ReturnType<typeof planInitPaths>>
 type InstallationOptions = { isFrequent?: boolean; isOneByOne?: boolean; location?: NewLocation }
 
 /**
- * Resolves the paths of the files that `init` writes. `keys` is a directory, by default `keys` next to the configuration file.
+ * Resolves the paths of the files that `init` writes. `keys` is a directory, by default `keys` next to the
+ * configuration file.
  *
  * @throws INPUT_INVALID if any of the files exists.
  */
@@ -47,16 +48,26 @@ export async function planInitPaths(options: { config: string; keys?: string }) 
 }
 
 /**
- * Creates the keys, a repository and the configuration file. If `server` is given, adds a server source for its databases.
- * An existing repository ID is not changed.
+ * Creates the keys, a repository and the configuration file. If `server` is given, adds a server source for its
+ * databases. An existing repository ID is not changed.
  *
- * @param options - With `isFrequent`, the databases are backed up every 15 minutes instead of once a day. `location` replaces the
- *   folder `repository` next to the configuration file. With `isOneByOne`, each database gets its own entry instead.
- * @returns The paths and public keys, the sources, and the advice to print. A password file is set only if its login has a password.
+ * @param options - With `isFrequent`, the databases are backed up every 15 minutes instead of once a day. `location`
+ *   replaces the folder `repository` next to the configuration file. With `isOneByOne`, each database gets its own
+ *   entry instead.
+ * @returns The paths and public keys, the sources, and the advice to print. A password file is set only if its login
+ *   has a password.
  */
-export async function createInstallation(files: InitPaths, server?: DiscoveredServer, options: InstallationOptions = {}) {
+export async function createInstallation(
+  files: InitPaths,
+  server?: DiscoveredServer,
+  options: InstallationOptions = {},
+) {
   const { config, keys, identityFile, signingKeyFile } = files
-  const { isFrequent, isOneByOne, location = parseNewLocation(`folder:${join(dirname(config), 'repository')}`) } = options
+  const {
+    isFrequent,
+    isOneByOne,
+    location = parseNewLocation(`folder:${join(dirname(config), 'repository')}`),
+  } = options
   // This goes first, so that wrong credentials leave no files that would prevent another attempt.
   if (options.location) await initNewLocation(location)
   const identity = (await run({ program: 'age-keygen', args: [] })).stdout
@@ -120,7 +131,10 @@ async function createFolder(path: string, mode?: number): Promise<void> {
   })
 }
 
-/** Writes the password of a login, escaped for single quotes in a connection string. Returns undefined if there is no password. */
+/**
+ * Writes the password of a login, escaped for single quotes in a connection string. Returns undefined if there is no
+ * password.
+ */
 async function storePassword(login: ConnectionParams | undefined, file: string): Promise<string | undefined> {
   if (!login?.['password']) return undefined
   await writeNewFile(file, login['password'].replace(/[\\']/g, '\\$&'), 0o600)
@@ -151,7 +165,11 @@ export async function nameSources(databases: readonly DiscoveredDatabase[]): Pro
 async function recordDatabases(file: string, databases: readonly NamedDatabase[]): Promise<void> {
   const { repositories, signing } = await loadConfig(file)
   const store = await openStore('hot', getConfigEntry('repository', repositories, 'hot'))
-  const catalog = createCatalog({ store, signer: await openSigner(signing), verifier: createVerifier(signing.publicKeys) })
+  const catalog = createCatalog({
+    store,
+    signer: await openSigner(signing),
+    verifier: createVerifier(signing.publicKeys),
+  })
   const entries = databases.map(({ name, source }) => ({ database: name, source }))
   await catalog.appendInventory(SERVER_SOURCE, entries, undefined).finally(() => store.close())
 }
@@ -169,7 +187,10 @@ function renderSourcesYaml(
 ): string {
   const { params, restoreLogin, superuser } = server
   const connection = formatLogin(params, files.passwordFile)
-  const login = { superuser, restore: restoreLogin && JSON.stringify(formatLogin(restoreLogin, files.restorePasswordFile)) }
+  const login = {
+    superuser,
+    restore: restoreLogin && JSON.stringify(formatLogin(restoreLogin, files.restorePasswordFile)),
+  }
   const unreadable = JSON.stringify(server.databases.flatMap(({ name, isUnreadable }) => (isUnreadable ? name : [])))
   if (!listed) {
     const selection = `    allDatabases:                # each database is a source with these settings, also one that is created later
@@ -177,18 +198,27 @@ function renderSourcesYaml(
 #      settings:                 # settings of single databases
 #        orders: { retention: { keepLast: 30 } }
 `
-    return renderSourceEntry(SERVER_SOURCE, JSON.stringify(connection), policy, { ...login, scope: 'each database', selection })
+    return renderSourceEntry(SERVER_SOURCE, JSON.stringify(connection), policy, {
+      ...login,
+      scope: 'each database',
+      selection,
+    })
   }
   const entries = listed.map(({ name, source, bytes: size }, index) => {
     const scope = `one database${size === undefined ? '' : `, ${formatBytes(size)} when this was written`}`
     const selection = index === 0 && unreadable !== '[]' ? `    ignoreDatabases: ${unreadable}\n` : ''
-    return renderSourceEntry(source, JSON.stringify(appendDatabase(connection, name)), policy, { ...login, scope, selection })
+    return renderSourceEntry(source, JSON.stringify(appendDatabase(connection, name)), policy, {
+      ...login,
+      scope,
+      selection,
+    })
   })
   return entries.join('\n')
 }
 
 /** The connection of the placeholder source that is written if no server was found. */
-const EXAMPLE_CONNECTION = '$' + '{env:ORDERS_DSN}   # host=db.example.com dbname=orders user=backup password=… sslmode=verify-full'
+const EXAMPLE_CONNECTION =
+  '$' + '{env:ORDERS_DSN}   # host=db.example.com dbname=orders user=backup password=… sslmode=verify-full'
 
 /** The settings that say how often a database is backed up and verified, and how long its backups are kept. */
 const DAILY_POLICY = `    schedules:
@@ -226,7 +256,15 @@ ${policy}
 }
 
 type TemplateValues = Record<
-  'config' | 'settings' | 'repositoryId' | 'recipient' | 'identityFile' | 'signingKeyFile' | 'publicKey' | 'keyId' | 'sources',
+  | 'config'
+  | 'settings'
+  | 'repositoryId'
+  | 'recipient'
+  | 'identityFile'
+  | 'signingKeyFile'
+  | 'publicKey'
+  | 'keyId'
+  | 'sources',
   string
 >
 

@@ -1,20 +1,31 @@
-/** Installs and removes Holdfast's systemd services. Only the steps that need root use sudo, so the user's environment stays available. */
+/**
+ * Installs and removes Holdfast's systemd services. Only the steps that need root use sudo, so the user's environment
+ * stays available.
+ */
 import { readFile } from 'node:fs/promises'
 import { errors, messageOf } from '../../core/errors.ts'
 import { findLockHolder } from '../../util/process/state-lock.ts'
 import { runAsRoot } from '../../util/process/systemd.ts'
 import { until } from '../../util/concurrency/wait.ts'
 import { ifMissing, pathExists } from '../../util/filesystem/missing-files.ts'
-import { ENVIRONMENT_FILE, renderUnit, type ServiceCommand, type ServiceDefinition, UNIT_HEADER, UNIT_NAMES } from './unit-file.ts'
+import {
+  ENVIRONMENT_FILE,
+  renderUnit,
+  type ServiceCommand,
+  type ServiceDefinition,
+  UNIT_HEADER,
+  UNIT_NAMES,
+} from './unit-file.ts'
 
 /** Matches variables that libraries and programs read without a reference in the configuration. */
-const IMPLICIT_VARIABLE = /^((AWS|TEMPORAL|OTEL)_\w+|PG[A-Z]+|NODE_EXTRA_CA_CERTS|KUBECONFIG|(HTTPS?|NO)_PROXY|(https?|no)_proxy)$/
+const IMPLICIT_VARIABLE =
+  /^((AWS|TEMPORAL|OTEL)_\w+|PG[A-Z]+|NODE_EXTRA_CA_CERTS|KUBECONFIG|(HTTPS?|NO)_PROXY|(https?|no)_proxy)$/
 
 const unitPath = (command: ServiceCommand): string => `/etc/systemd/system/${UNIT_NAMES[command]}.service`
 
 /**
- * Writes, enables and starts a service, and waits until it reports that it is ready. Stops a `holdfast up` that runs in a terminal first.
- * Idempotent: a second call replaces the unit and restarts the service.
+ * Writes, enables and starts a service, and waits until it reports that it is ready. Stops a `holdfast up` that runs in
+ * a terminal first. Idempotent: a second call replaces the unit and restarts the service.
  *
  * @param report - Receives a message for each step that the user should know about.
  * @returns The path of the unit file.
@@ -78,10 +89,18 @@ async function readInstalledConfigPath(command: ServiceCommand): Promise<string 
   })
 }
 
-/** Appends the variables that the service needs from this process's environment to the environment file. Keeps existing entries. */
-async function saveEnvironment({ command, config }: ServiceDefinition, report: (message: string) => void): Promise<void> {
+/**
+ * Appends the variables that the service needs from this process's environment to the environment file. Keeps existing
+ * entries.
+ */
+async function saveEnvironment(
+  { command, config }: ServiceDefinition,
+  report: (message: string) => void,
+): Promise<void> {
   const referenced = [...JSON.stringify(config).matchAll(/\$\{env:(\w+)\}/g)].map(([, name = '']) => name)
-  const wanted = [...new Set([...referenced, ...Object.keys(process.env).filter((name) => IMPLICIT_VARIABLE.test(name))])]
+  const wanted = [
+    ...new Set([...referenced, ...Object.keys(process.env).filter((name) => IMPLICIT_VARIABLE.test(name))]),
+  ]
   if (wanted.length === 0) return
   const saved = await runAsRoot(['sh', '-c', '[ ! -e "$0" ] || cat "$0"', ENVIRONMENT_FILE])
   const isSaved = (name: string) => new RegExp(`^\\s*${name}\\s*=`, 'm').test(saved)
@@ -126,10 +145,13 @@ async function startUnit(unit: string): Promise<void> {
   } catch (cause) {
     const script = 'journalctl --sync; journalctl --unit "$0" --since "$1" --lines 15 --output cat'
     const log = await runAsRoot(['sh', '-c', script, unit, since]).catch(messageOf)
-    throw errors.notReady(`The service ${unit} is installed, but failed to start. Its log:\n${log.trim().replace(/^/gm, '  ')}`, {
-      object: unit,
-      next: 'correct the cause, and repeat this command. Until then, or until holdfast service uninstall, systemd retries every 5 seconds',
-      cause,
-    })
+    throw errors.notReady(
+      `The service ${unit} is installed, but failed to start. Its log:\n${log.trim().replace(/^/gm, '  ')}`,
+      {
+        object: unit,
+        next: 'correct the cause, and repeat this command. Until then, or until holdfast service uninstall, systemd retries every 5 seconds',
+        cause,
+      },
+    )
   }
 }

@@ -7,7 +7,10 @@ import { errors } from '../../core/errors.ts'
 export const UNIT_NAMES = { up: 'holdfast', worker: 'holdfast-worker', serve: 'holdfast-serve' } as const
 export type ServiceCommand = keyof typeof UNIT_NAMES
 
-/** The file with the environment variables of all services. Unit files are readable by every user, so they contain no secrets. */
+/**
+ * The file with the environment variables of all services. Unit files are readable by every user, so they contain no
+ * secrets.
+ */
 export const ENVIRONMENT_FILE = '/etc/holdfast/environment'
 
 /** The beginning of every unit file that Holdfast writes. */
@@ -32,8 +35,9 @@ export interface ServiceDefinition {
 }
 
 /**
- * The hardening restricts the service's access to the system, but not to data: a reload can add a repository or a source anywhere, and a
- * restore must not be the first to find a path read-only. These common settings are left out on purpose:
+ * The hardening restricts the service's access to the system, but not to data: a reload can add a repository or a
+ * source anywhere, and a restore must not be the first to find a path read-only. These common settings are left out on
+ * purpose:
  *
  * - `PrivateTmp` would hide the sockets of restored instances from the user.
  * - `ProtectProc` would hide the servers that a restore in place must check for.
@@ -58,7 +62,10 @@ const HARDENING = [
   'SystemCallErrorNumber=EPERM',
 ]
 
-/** Workers need these namespaces and system calls for bubblewrap. Without capabilities, they can mount only inside their own sandboxes. */
+/**
+ * Workers need these namespaces and system calls for bubblewrap. Without capabilities, they can mount only inside their
+ * own sandboxes.
+ */
 const SANDBOX_RIGHTS = ['RestrictNamespaces=user mnt pid net ipc', 'SystemCallFilter=@mount']
 
 /** The directories that `ProtectSystem=full` makes read-only. */
@@ -78,7 +85,9 @@ export function findHardeningObstacle({ command, config, user, hasHostRole }: Se
  */
 export function renderUnit(service: ServiceDefinition): string {
   const { command, args, executable, configFile, stateDir, user, environment } = service
-  const commandLine = [executable, '--config', configFile, command, ...args].map((word) => quote(word).replaceAll('$', () => '$$'))
+  const commandLine = [executable, '--config', configFile, command, ...args].map((word) =>
+    quote(word).replaceAll('$', () => '$$'),
+  )
   const hardening = [
     ...HARDENING,
     ...(command === 'serve' ? ['RestrictNamespaces=yes'] : SANDBOX_RIGHTS),
@@ -118,7 +127,9 @@ export function renderUnit(service: ServiceDefinition): string {
     'WantedBy=multi-user.target',
   ]
   if (lines.some((line) => /[\r\n]/.test(line)))
-    throw errors.inputInvalid('Cannot write a systemd unit: a path contains a line break', { next: 'rename that file or folder' })
+    throw errors.inputInvalid('Cannot write a systemd unit: a path contains a line break', {
+      next: 'rename that file or folder',
+    })
   return `${lines.join('\n')}\n`
 }
 
@@ -127,17 +138,27 @@ const quote = (word: string): string => (/^[\w/.,:=-]+$/.test(word) ? word : JSO
 
 /** Returns the protected directories that contain the service's own files, a repository or the data of a source. */
 function listWritableSystemDirs({ configFile, config, stateDir }: ServiceDefinition): string[] {
-  const dirs = [dirname(configFile), dirname(config.access.tokensFile), dirname(config.access.sessionsDir), stateDir && dirname(stateDir)]
+  const dirs = [
+    dirname(configFile),
+    dirname(config.access.tokensFile),
+    dirname(config.access.sessionsDir),
+    stateDir && dirname(stateDir),
+  ]
   dirs.push(...config.access.restoreDirs)
-  for (const repository of Object.values(config.repositories)) if (repository.type === 'folder') dirs.push(repository.path)
+  for (const repository of Object.values(config.repositories))
+    if (repository.type === 'folder') dirs.push(repository.path)
   for (const source of Object.values(config.sources)) {
-    const { scratchDir, root, path, dataDir } = source as Partial<Record<'scratchDir' | 'root' | 'path' | 'dataDir', string>>
+    const { scratchDir, root, path, dataDir } = source as Partial<
+      Record<'scratchDir' | 'root' | 'path' | 'dataDir', string>
+    >
     // A restore in place stages the data next to the live data, so it needs the parent directory.
     dirs.push(scratchDir, ...[root, path, dataDir].flatMap((data) => (data ? [data, dirname(data)] : [])))
     if (root === '/') dirs.push(...PROTECTED_DIRS)
   }
   const isBelow = (dir: string, parent: string) => dir.startsWith(`${parent}/`)
-  const needed = [...new Set(dirs)].flatMap((dir) => (dir && PROTECTED_DIRS.some((parent) => isBelow(`${dir}/`, parent)) ? dir : []))
+  const needed = [...new Set(dirs)].flatMap((dir) =>
+    dir && PROTECTED_DIRS.some((parent) => isBelow(`${dir}/`, parent)) ? dir : [],
+  )
   // Each entry becomes a mount point, which a restore could not rename. Keep only the outermost directories.
   return needed.filter((dir) => !needed.some((parent) => isBelow(dir, parent)))
 }

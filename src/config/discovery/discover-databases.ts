@@ -26,19 +26,26 @@ import { loadInventories } from './load-inventories.ts'
 const LIST_TIMEOUT_MS = 20_000
 const COPY_WAIT_MS = 5_000
 
-/** The services of a configuration whose `sources` are those of `listWrittenSources`, so that a server source has a connection too. */
+/**
+ * The services of a configuration whose `sources` are those of `listWrittenSources`, so that a server source has a
+ * connection too.
+ */
 interface DiscoveryServices {
   catalog(repository: string): Promise<Catalog>
   liveConnection(source: string): Promise<string>
 }
 
 /**
- * Gives each new database a source, and marks the databases that were dropped or have come back. Only a server's answer changes its
- * inventory. Safe to run in several processes at once. Never throws.
+ * Gives each new database a source, and marks the databases that were dropped or have come back. Only a server's answer
+ * changes its inventory. Safe to run in several processes at once. Never throws.
  *
- * @returns The current configuration, which is `previous` itself if nothing has changed, and a message for each server that was not checked.
+ * @returns The current configuration, which is `previous` itself if nothing has changed, and a message for each server
+ *   that was not checked.
  */
-export async function discoverDatabases(previous: Config, services: DiscoveryServices): Promise<{ config: Config; problems: string[] }> {
+export async function discoverDatabases(
+  previous: Config,
+  services: DiscoveryServices,
+): Promise<{ config: Config; problems: string[] }> {
   let config = await loadInventories(previous)
   const problems: string[] = []
   for (const [name, server] of config.serverSources ?? []) {
@@ -80,12 +87,27 @@ export async function acceptDrop(
   await saveInventory(config, services, found.server, changed)
 }
 
-/** Stores `entries`, if given, as the next version of an inventory, and copies the newest version to each repository that lacks it. */
-async function saveInventory(config: Config, { catalog }: Pick<DiscoveryServices, 'catalog'>, name: string, entries?: InventoryEntry[]) {
-  const { settings, inventory: previous } = getConfigEntry('server source', Object.fromEntries(config.serverSources ?? []), name)
-  const inventory = entries ? await (await catalog(settings.repository)).appendInventory(name, entries, previous) : previous
+/**
+ * Stores `entries`, if given, as the next version of an inventory, and copies the newest version to each repository
+ * that lacks it.
+ */
+async function saveInventory(
+  config: Config,
+  { catalog }: Pick<DiscoveryServices, 'catalog'>,
+  name: string,
+  entries?: InventoryEntry[],
+) {
+  const { settings, inventory: previous } = getConfigEntry(
+    'server source',
+    Object.fromEntries(config.serverSources ?? []),
+    name,
+  )
+  const inventory = entries
+    ? await (await catalog(settings.repository)).appendInventory(name, entries, previous)
+    : previous
 
-  // The status reports a repository that fails, and the next discovery repeats the copy. A silent one must not delay the new sources.
+  // The status reports a repository that fails, and the next discovery repeats the copy. A silent one must not delay
+  // the new sources.
   const copy = async (repository: string) => inventory && (await catalog(repository)).copyInventory(inventory)
   const copying = Promise.allSettled(listInventoryRepositories(settings).map(copy))
   await Promise.race([copying, delay(COPY_WAIT_MS, undefined, { ref: false })])
@@ -95,7 +117,12 @@ async function saveInventory(config: Config, { catalog }: Pick<DiscoveryServices
 }
 
 /** Returns the entries that the inventory of a server source should have now. */
-async function planInventory(config: Config, services: DiscoveryServices, name: string, server: ServerSource): Promise<InventoryEntry[]> {
+async function planInventory(
+  config: Config,
+  services: DiscoveryServices,
+  name: string,
+  server: ServerSource,
+): Promise<InventoryEntry[]> {
   const { settings, inventory, problem } = server
   if (problem !== undefined) throw new Error(problem)
   const known = inventory?.databases ?? []
@@ -104,19 +131,25 @@ async function planInventory(config: Config, services: DiscoveryServices, name: 
   const fallbacks = known.flatMap(({ database, droppedAt }) => (droppedAt ? [] : database))
   const listing = await listDatabases(connection, { fallbacks, signal: AbortSignal.timeout(LIST_TIMEOUT_MS) })
   const databases = [
-    ...new Set([...known.map(({ database }) => database), ...listing.eligible.filter((found) => !isExcluded(settings, found))]),
+    ...new Set([
+      ...known.map(({ database }) => database),
+      ...listing.eligible.filter((found) => !isExcluded(settings, found)),
+    ]),
   ]
 
-  // A database takes the name of an ordinary source that backs up all of it. It loses its name only to a source of other data.
+  // A database takes the name of an ordinary source that backs up all of it. It loses its name only to a source of
+  // other data.
   const { listed, unrelated } = await classifyOrdinarySources(config, services, connection, databases)
   const isLost = (source: string) => unrelated.has(source) || (config.discovered?.get(source)?.server ?? name) !== name
   const names = new Map(known.flatMap(({ database, source }) => (isLost(source) ? [] : [[database, source] as const])))
-  for (const [source, database] of listed) if (listed.get(names.get(database) ?? '') !== database) names.set(database, source)
+  for (const [source, database] of listed)
+    if (listed.get(names.get(database) ?? '') !== database) names.set(database, source)
   for (const [database, source] of names) if ((listed.get(source) ?? database) !== database) names.delete(database)
 
   const taken = new Set(listTakenNames(config))
   const isFree = async (source: string, database: string) =>
-    !taken.has(source) && !(await hasBackupsOfOtherData(services, buildDatabaseSource(settings, database), source, database))
+    !taken.has(source) &&
+    !(await hasBackupsOfOtherData(services, buildDatabaseSource(settings, database), source, database))
   const assigned = await assignSourceNames(
     databases.filter((database) => !names.has(database)),
     isFree,
@@ -131,7 +164,10 @@ async function planInventory(config: Config, services: DiscoveryServices, name: 
   })
 }
 
-/** A database with its own connection may be on another server, and one that awaits its recovery is expected to be absent. */
+/**
+ * A database with its own connection may be on another server, and one that awaits its recovery is expected to be
+ * absent.
+ */
 const isMissing = (settings: LogicalSourceConfig, { existing }: DatabaseListing, database: string): boolean => {
   const { connection, awaitingRecovery } = getDatabaseOverrides(settings, database)
   return !existing.includes(database) && connection === undefined && !awaitingRecovery
@@ -140,20 +176,31 @@ const isMissing = (settings: LogicalSourceConfig, { existing }: DatabaseListing,
 /** Runs and incidents are named after sources, sets and failover groups alike. */
 const listTakenNames = ({ sources, sets, failoverGroups, serverSources }: Config): string[] => [
   ...Object.keys({ ...sources, ...sets, ...failoverGroups }),
-  ...Array.from(serverSources ?? [], ([name, { inventory }]) => [name, ...(inventory?.databases ?? []).map(({ source }) => source)]).flat(),
+  ...Array.from(serverSources ?? [], ([name, { inventory }]) => [
+    name,
+    ...(inventory?.databases ?? []).map(({ source }) => source),
+  ]).flat(),
 ]
 
 /**
  * Finds out which ordinary sources dump one of `databases` as a whole, on the server of `connection`.
  *
- * @returns `listed` has the database of each such source, and `unrelated` the sources that back up other data or only a part. A source
- *   is in neither if this worker lacks its secret.
+ * @returns `listed` has the database of each such source, and `unrelated` the sources that back up other data or only a
+ *   part. A source is in neither if this worker lacks its secret.
  */
-async function classifyOrdinarySources(config: Config, services: DiscoveryServices, connection: string, databases: string[]) {
+async function classifyOrdinarySources(
+  config: Config,
+  services: DiscoveryServices,
+  connection: string,
+  databases: string[],
+) {
   const listed = new Map<string, string>()
   const unrelated = new Set<string>()
   for (const [name, source] of Object.entries(listOrdinarySources(config))) {
-    const other = isDump(source) && listUsedSettings(source).length === 0 ? await services.liveConnection(name).catch(() => undefined) : ''
+    const other =
+      isDump(source) && listUsedSettings(source).length === 0
+        ? await services.liveConnection(name).catch(() => undefined)
+        : ''
     if (other === undefined) continue
     const { user = '', dbname = user } = parseConnection(other)
     if (databases.includes(dbname) && (await isOnServer(connection, other, source.host))) listed.set(name, dbname)
@@ -167,10 +214,15 @@ const isOnServer = async (connection: string, other: string, host: string | unde
   formatAddress(connection) === formatAddress(other) || (host === undefined && isSameServer(connection, other))
 
 /**
- * Returns true if a name has recovery points that are not dumps of this database, such as those of a retired source. If the inventory is
- * lost, this check also gives each database its former name again.
+ * Returns true if a name has recovery points that are not dumps of this database, such as those of a retired source. If
+ * the inventory is lost, this check also gives each database its former name again.
  */
-async function hasBackupsOfOtherData(services: DiscoveryServices, settings: LogicalSourceConfig, source: string, database: string) {
+async function hasBackupsOfOtherData(
+  services: DiscoveryServices,
+  settings: LogicalSourceConfig,
+  source: string,
+  database: string,
+) {
   const catalog = await services.catalog(settings.repository)
   const [newest] = (await catalog.listPoints(source)).toSorted(newestFirst)
   if (!newest) return false

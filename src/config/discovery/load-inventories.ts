@@ -1,4 +1,7 @@
-/** Reads the inventories of the server sources from the repositories, and adds their databases to a configuration. Needs no database server. */
+/**
+ * Reads the inventories of the server sources from the repositories, and adds their databases to a configuration. Needs
+ * no database server.
+ */
 import { isDeepStrictEqual } from 'node:util'
 import { until } from '../../util/concurrency/wait.ts'
 import { viewConfigAsOf } from '../as-of.ts'
@@ -15,13 +18,17 @@ export const DISCOVERY_INTERVAL_MS = 30_000
 const READ_TIMEOUT_MS = 8_000
 
 /**
- * Returns the configuration with a source for each database that the repositories record. Returns `config` itself if nothing has changed.
- * Never throws: an unreadable inventory is reported in `problem` of its server source.
+ * Returns the configuration with a source for each database that the repositories record. Returns `config` itself if
+ * nothing has changed. Never throws: an unreadable inventory is reported in `problem` of its server source.
  *
- * @param options - `asOf` reads the inventories of that time. `known` is an earlier configuration of this process. Its inventories are
- *   kept unless a repository has newer ones, so that neither an outage nor a hidden record removes a source.
+ * @param options - `asOf` reads the inventories of that time. `known` is an earlier configuration of this process. Its
+ *   inventories are kept unless a repository has newer ones, so that neither an outage nor a hidden record removes a
+ *   source.
  */
-export async function loadInventories(config: Config, { asOf, known = config }: { asOf?: string; known?: Config } = {}): Promise<Config> {
+export async function loadInventories(
+  config: Config,
+  { asOf, known = config }: { asOf?: string; known?: Config } = {},
+): Promise<Config> {
   if (!config.serverSources) return config
   const load = async ([name, { settings }]: [string, ServerSource]): Promise<[string, ServerSource]> => {
     const { found, problem } = await readNewest(viewConfigAsOf(config, asOf), name, listInventoryRepositories(settings))
@@ -29,13 +36,18 @@ export async function loadInventories(config: Config, { asOf, known = config }: 
     return [name, { settings, inventory, problem: inventory ? undefined : problem }]
   }
   const serverSources = new Map(await Promise.all(Array.from(config.serverSources, load)))
-  return config.discovered && isDeepStrictEqual(serverSources, config.serverSources) ? config : expandServerSources(config, serverSources)
+  return config.discovered && isDeepStrictEqual(serverSources, config.serverSources)
+    ? config
+    : expandServerSources(config, serverSources)
 }
 
 const selectNewest = (inventories: (DatabaseInventory | undefined)[]): DatabaseInventory | undefined =>
   inventories.filter((inventory) => inventory !== undefined).sort((a, b) => b.number - a.number)[0]
 
-/** Reads the first repository, which receives each version first. The others count only if it is unreadable or has no inventory. */
+/**
+ * Reads the first repository, which receives each version first. The others count only if it is unreadable or has no
+ * inventory.
+ */
 async function readNewest(config: Config, server: string, [own, ...replicas]: [string, ...string[]]) {
   const read = (repository: string): Promise<{ found?: DatabaseInventory; problem?: string }> =>
     until(async () => ({ found: await readInventory(config, server, repository) }), {
@@ -46,7 +58,11 @@ async function readNewest(config: Config, server: string, [own, ...replicas]: [s
   return { found: found ?? selectNewest((await Promise.all(replicas.map(read))).map((copy) => copy.found)), problem }
 }
 
-async function readInventory(config: Config, server: string, repository: string): Promise<DatabaseInventory | undefined> {
+async function readInventory(
+  config: Config,
+  server: string,
+  repository: string,
+): Promise<DatabaseInventory | undefined> {
   const store = await openStore(repository, getConfigEntry('repository', config.repositories, repository))
   try {
     const found = await findInventory({ store, verifier: createVerifier(config.signing.publicKeys) }, server)

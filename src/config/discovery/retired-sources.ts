@@ -1,4 +1,7 @@
-/** Finds retired sources, which were removed from the configuration but still have recovery points in a configured repository. */
+/**
+ * Finds retired sources, which were removed from the configuration but still have recovery points in a configured
+ * repository.
+ */
 import { type Config, logicalSource, type LogicalSourceConfig } from '../schema.ts'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
@@ -13,19 +16,30 @@ type CatalogOpener = { catalog(repository: string): Promise<Catalog> }
 /** A source that exists only in the repositories. */
 export interface RetiredSource {
   source: string
-  /** True if its newest recovery point is a PostgreSQL dump. Other formats need the lost settings of the source for most restores. */
+  /**
+   * True if its newest recovery point is a PostgreSQL dump. Other formats need the lost settings of the source for most
+   * restores.
+   */
   isDump: boolean
-  /** The repositories that have its recovery points, the one with the newest first. Those that did not answer come last. */
+  /**
+   * The repositories that have its recovery points, the one with the newest first. Those that did not answer come last.
+   */
   repositories: string[]
 }
 
 /** The workflows that accept a retired source. None of them needs the live source, or deletes a recovery point. */
-export const RETIRED_SOURCE_WORKFLOWS: readonly string[] = ['restore', 'verifyRestore', 'discardInstance', 'keepInstance']
+export const RETIRED_SOURCE_WORKFLOWS: readonly string[] = [
+  'restore',
+  'verifyRestore',
+  'discardInstance',
+  'keepInstance',
+]
 
 /**
  * Searches all repositories for a source that is not configured. Never throws.
  *
- * @returns `retired` if a repository has recovery points of the source. `isComplete` is false if a repository did not answer.
+ * @returns `retired` if a repository has recovery points of the source. `isComplete` is false if a repository did not
+ *   answer.
  */
 export async function findRetiredSource(
   { catalog }: CatalogOpener,
@@ -44,18 +58,39 @@ export async function findRetiredSource(
   await Promise.all(names.map((repository) => search(repository).catch(() => silent.push(repository))))
 
   // Ties keep the configured order, so that every worker takes the same repository for the source's own.
-  found.sort((a, b) => Date.parse(b.createdAt) - Date.parse(a.createdAt) || names.indexOf(a.repository) - names.indexOf(b.repository))
+  found.sort(
+    (a, b) =>
+      Date.parse(b.createdAt) - Date.parse(a.createdAt) || names.indexOf(a.repository) - names.indexOf(b.repository),
+  )
   const repositories = [...found.map(({ repository }) => repository), ...silent]
-  return { retired: found[0] && { source, isDump: getFormat(found[0]) === 'dump', repositories }, isComplete: silent.length === 0 }
+  return {
+    retired: found[0] && { source, isDump: getFormat(found[0]) === 'dump', repositories },
+    isComplete: silent.length === 0,
+  }
 }
 
-/** Returns the settings that stand in for those of a retired source: the defaults of a dump, and the scratch directory of other sources. */
-export function buildRetiredSettings({ sources }: Config, [repository = 'none', ...replicas]: readonly string[] = []): LogicalSourceConfig {
+/**
+ * Returns the settings that stand in for those of a retired source: the defaults of a dump, and the scratch directory
+ * of other sources.
+ */
+export function buildRetiredSettings(
+  { sources }: Config,
+  [repository = 'none', ...replicas]: readonly string[] = [],
+): LogicalSourceConfig {
   const scratchDir = Object.values(sources).find(({ host, scratchDir }) => host === undefined && scratchDir)?.scratchDir
-  return logicalSource.parse({ driver: 'postgres-logical', connection: 'dbname=retired', repository, replicas, scratchDir })
+  return logicalSource.parse({
+    driver: 'postgres-logical',
+    connection: 'dbname=retired',
+    repository,
+    replicas,
+    scratchDir,
+  })
 }
 
-/** Returns a configuration that also has the retired source. It serves only to read recovery points: never schedule or prune with it. */
+/**
+ * Returns a configuration that also has the retired source. It serves only to read recovery points: never schedule or
+ * prune with it.
+ */
 export const addRetiredSource = (config: Config, { source, repositories }: RetiredSource): Config => ({
   ...config,
   sources: { ...config.sources, [source]: buildRetiredSettings(config, repositories) },
@@ -77,7 +112,10 @@ export const formatRetiredRestoreCommand = ({ source, isDump }: RetiredSource): 
 
 /** Returns the INPUT_INVALID error for an operation that needs the settings or the live system of a retired source. */
 export const retiredSourceError = (retired: RetiredSource): HoldfastError =>
-  errors.inputInvalid(`${retired.source} is retired: it has recovery points, but this operation needs its entry in the configuration`, {
-    object: retired.source,
-    next: `add the source to holdfast.yaml again, or restore a copy: ${formatRetiredRestoreCommand(retired)}${retired.isDump ? ' [--server NAME --into DATABASE]' : ''}`,
-  })
+  errors.inputInvalid(
+    `${retired.source} is retired: it has recovery points, but this operation needs its entry in the configuration`,
+    {
+      object: retired.source,
+      next: `add the source to holdfast.yaml again, or restore a copy: ${formatRetiredRestoreCommand(retired)}${retired.isDump ? ' [--server NAME --into DATABASE]' : ''}`,
+    },
+  )

@@ -1,6 +1,6 @@
 /**
- * Turns each server source, which is an entry of `sources` with `allDatabases`, into one ordinary source per database. Performs no I/O:
- * the databases come from the inventory in the repository.
+ * Turns each server source, which is an entry of `sources` with `allDatabases`, into one ordinary source per database.
+ * Performs no I/O: the databases come from the inventory in the repository.
  */
 import { errors } from '../../core/errors.ts'
 import { appendDatabase } from '../../postgres/connection/conninfo.ts'
@@ -24,15 +24,20 @@ export function separateServerSources(config: Config): Config {
 export const listOrdinarySources = ({ sources, discovered }: Config): Config['sources'] =>
   Object.fromEntries(Object.entries(sources).filter(([name]) => !discovered?.has(name)))
 
-/** Returns `sources` as the configuration file has it: with the server sources, and without the sources of their databases. */
+/**
+ * Returns `sources` as the configuration file has it: with the server sources, and without the sources of their
+ * databases.
+ */
 export const listWrittenSources = (config: Config): Record<string, SourceConfig> => ({
   ...listOrdinarySources(config),
   ...Object.fromEntries(Array.from(config.serverSources ?? [], ([name, { settings }]) => [name, settings])),
 })
 
 /** Returns the settings that one database has instead of those of its server source. */
-export const getDatabaseOverrides = ({ allDatabases }: LogicalSourceConfig, database: string): Partial<LogicalSourceConfig> =>
-  new Map(Object.entries(allDatabases?.settings ?? {})).get(database) ?? {}
+export const getDatabaseOverrides = (
+  { allDatabases }: LogicalSourceConfig,
+  database: string,
+): Partial<LogicalSourceConfig> => new Map(Object.entries(allDatabases?.settings ?? {})).get(database) ?? {}
 
 /** Returns true if the user has excluded a database from a server source. */
 export const isExcluded = ({ allDatabases }: LogicalSourceConfig, database: string): boolean =>
@@ -47,9 +52,14 @@ export function buildDatabaseSource(server: LogicalSourceConfig, database: strin
   return { ...settings, connection: appendDatabase(settings.connection, database) }
 }
 
-/** Returns the repositories that store the inventory: the server source's own first, then all others that one of its databases uses. */
+/**
+ * Returns the repositories that store the inventory: the server source's own first, then all others that one of its
+ * databases uses.
+ */
 export function listInventoryRepositories(server: LogicalSourceConfig): [string, ...string[]] {
-  const overridden = Object.keys(server.allDatabases?.settings ?? {}).map((database) => buildDatabaseSource(server, database))
+  const overridden = Object.keys(server.allDatabases?.settings ?? {}).map((database) =>
+    buildDatabaseSource(server, database),
+  )
   const others = new Set([server, ...overridden].flatMap(listSourceRepositories))
   others.delete(server.repository)
   return [server.repository, ...others]
@@ -75,14 +85,18 @@ export function expandServerSources(config: Config, serverSources = config.serve
 export function requireInventories({ serverSources }: Config): void {
   for (const [server, { problem }] of serverSources ?? [])
     if (problem !== undefined)
-      throw errors.storeUnreachable(`Cannot read the list of the databases of ${server}: ${problem}`, { object: server })
+      throw errors.storeUnreachable(`Cannot read the list of the databases of ${server}: ${problem}`, {
+        object: server,
+      })
 }
 
 /** Returns true if a server source has found that the database of this source no longer exists. */
-export const isDropped = ({ discovered }: Config, source: string): boolean => discovered?.get(source)?.droppedAt !== undefined
+export const isDropped = ({ discovered }: Config, source: string): boolean =>
+  discovered?.get(source)?.droppedAt !== undefined
 
 /**
- * Gives each database a valid source name that `isFree` accepts. A database whose own name is valid has the first claim to it.
+ * Gives each database a valid source name that `isFree` accepts. A database whose own name is valid has the first claim
+ * to it.
  *
  * @returns The source names, by database.
  */
@@ -96,7 +110,8 @@ export async function assignSourceNames(
   for (const database of databases.toSorted((a, b) => isInvalid(a) - isInvalid(b))) {
     const plain = toSourceName(database)
     let source = plain
-    for (let count = 2; taken.has(source) || !(await isFree(source, database)); count++) source = `${plain.slice(0, 58)}-${count}`
+    for (let count = 2; taken.has(source) || !(await isFree(source, database)); count++)
+      source = `${plain.slice(0, 58)}-${count}`
     taken.add(source)
     names.set(database, source)
   }
@@ -113,7 +128,10 @@ function toSourceName(name: string): string {
   return plain.slice(0, 63) || 'database'
 }
 
-/** Lists the settings that name a source that does not exist. With a server source, the validation of the file cannot know that. */
+/**
+ * Lists the settings that name a source that does not exist. With a server source, the validation of the file cannot
+ * know that.
+ */
 export function listUnknownSourceReferences(config: Config): string[] {
   const list = <T>(section: string, entries: Record<string, T>, getNames: (entry: T) => (string | undefined)[]) =>
     Object.entries(entries).flatMap(([key, entry]) =>
@@ -122,7 +140,9 @@ export function listUnknownSourceReferences(config: Config): string[] {
       ),
     )
   return [
-    ...list('sets', config.sets, ({ sources }) => sources.map((member) => (typeof member === 'string' ? member : member.name))),
+    ...list('sets', config.sets, ({ sources }) =>
+      sources.map((member) => (typeof member === 'string' ? member : member.name)),
+    ),
     ...list('drills', config.drills, (drill) => ('source' in drill ? [drill.source] : [])),
     ...list('servers', config.servers, ({ sqlFiles }) => Object.keys(sqlFiles)),
   ]

@@ -20,25 +20,39 @@ import { checkNodes, nodeSchema, patroniSchema } from '../../postgres/patroni/co
 const supervisor = z.strictObject({ start: command, stop: command, mask: command, unmask: command })
 
 const siteFields = z.strictObject({
-  host: taskHost.optional().describe('host of the server; requires a worker with the role host:<name>. Not needed with nodes'),
+  host: taskHost
+    .optional()
+    .describe('host of the server; requires a worker with the role host:<name>. Not needed with nodes'),
   address: z
     .string()
-    .describe('address for clients and the other site; DNS points to it. With nodes, that of the load balancer or virtual IP'),
+    .describe(
+      'address for clients and the other site; DNS points to it. With nodes, that of the load balancer or virtual IP',
+    ),
   port: z.number().int().default(5432),
   dataDir: serverPath.describe('data directory of PostgreSQL on that host'),
   binDir,
   osUser,
   configDir: serverPath.optional().describe('folder of postgresql.conf, if that is outside the data directory'),
-  pgbackrestConfig: programConfig.optional().describe('pgBackRest configuration of this site, if it differs from that of the source'),
-  supervisor: supervisor.describe('commands that control the server, or its Patroni, like systemctl. mask must prevent any start'),
+  pgbackrestConfig: programConfig
+    .optional()
+    .describe('pgBackRest configuration of this site, if it differs from that of the source'),
+  supervisor: supervisor.describe(
+    'commands that control the server, or its Patroni, like systemctl. mask must prevent any start',
+  ),
   nodes: z
-    .array(nodeSchema.extend({ supervisor: supervisor.optional().describe('commands that control Patroni, if they differ on this node') }))
+    .array(
+      nodeSchema.extend({
+        supervisor: supervisor.optional().describe('commands that control Patroni, if they differ on this node'),
+      }),
+    )
     .min(1)
     .optional()
     .describe('every member, if the site is a Patroni cluster'),
   patroni: patroniSchema
     .extend({
-      ctl: command.default(['patronictl', '-c', '/etc/patroni/config.yml']).describe('patronictl with its options, for a stopped Patroni'),
+      ctl: command
+        .default(['patronictl', '-c', '/etc/patroni/config.yml'])
+        .describe('patronictl with its options, for a stopped Patroni'),
     })
     .optional()
     .describe('makes the site a Patroni cluster, which is a standby cluster while the other site is the primary'),
@@ -48,17 +62,22 @@ const site = siteFields
   .superRefine((settings, context) => {
     checkNodes(settings, context)
     const { host, nodes, patroni } = settings
-    if (!host && !nodes) context.addIssue({ code: 'custom', path: ['host'], message: 'is missing: name the host, or list nodes' })
+    if (!host && !nodes)
+      context.addIssue({ code: 'custom', path: ['host'], message: 'is missing: name the host, or list nodes' })
     if (nodes && !patroni)
-      context.addIssue({ code: 'custom', path: ['nodes'], message: 'a site with nodes needs patroni; write {} for the defaults' })
+      context.addIssue({
+        code: 'custom',
+        path: ['nodes'],
+        message: 'a site with nodes needs patroni; write {} for the defaults',
+      })
   })
   .transform((settings) => ({ ...settings, host: settings.host ?? settings.nodes?.[0]?.host ?? '' }))
 /** One site of a failover group: a PostgreSQL server or a Patroni cluster, and the commands that control it. */
 export type SiteConfig = z.infer<typeof site>
 
 /**
- * Reports a site that a Patroni standby cluster could not follow. `standby_cluster` takes several hosts, but only one port: Patroni 4.1 would
- * copy a list of ports into each line of its password file, which then matches no server.
+ * Reports a site that a Patroni standby cluster could not follow. `standby_cluster` takes several hosts, but only one
+ * port: Patroni 4.1 would copy a list of ports into each line of its password file, which then matches no server.
  */
 function checkNodePorts(sites: Record<string, SiteConfig>, context: z.RefinementCtx): void {
   if (!Object.values(sites).every(({ patroni }) => patroni)) return
@@ -108,7 +127,10 @@ export const failoverGroup = z.strictObject({
     replicationUser: z.string().describe('role that the standby uses to stream'),
     replicationPassword: secret.optional(),
     slot: z.string().describe('physical replication slot of the standby'),
-    canary: z.boolean().default(true).describe('periodically write a timestamp row, to measure the data loss of a failover'),
+    canary: z
+      .boolean()
+      .default(true)
+      .describe('periodically write a timestamp row, to measure the data loss of a failover'),
     sslmode: z.string().default('prefer').describe('sslmode of libpq, like require or verify-full'),
   }),
   source: name.optional().describe('the postgres-physical source that backs up this group'),
@@ -117,11 +139,16 @@ export const failoverGroup = z.strictObject({
     .record(name, site)
     .refine((sites) => Object.keys(sites).length === 2, 'a failover group must have two sites')
     .superRefine(checkNodePorts),
-  fence: z.array(fence).min(1).describe('how to fence the old primary: stop-instance if its host is reachable, command otherwise'),
+  fence: z
+    .array(fence)
+    .min(1)
+    .describe('how to fence the old primary: stop-instance if its host is reachable, command otherwise'),
   traffic: z.array(trafficSchema).default([]),
   clientConnection: address
     .optional()
-    .describe('libpq connection string that reaches the primary as clients do, such as through a pooler; the final test write uses it'),
+    .describe(
+      'libpq connection string that reaches the primary as clients do, such as through a pooler; the final test write uses it',
+    ),
   steps: planStepsSchema.prefault({}),
   checks: withKind('verbatim', z.array(check)).default([]),
   objectives: z
@@ -134,11 +161,21 @@ export const failoverGroup = z.strictObject({
     .string()
     .regex(/^\d+(kB|MB|GB|s|m|h|d)$/, 'must be an amount of WAL, like 256MB, or a duration, like 5m')
     .default('16MB')
-    .describe('maximum standby lag, like 256MB or 5m. If the lag is larger or unknown, an operator must accept the data loss'),
+    .describe(
+      'maximum standby lag, like 256MB or 5m. If the lag is larger or unknown, an operator must accept the data loss',
+    ),
   approvals: z
     .strictObject({
-      count: z.number().int().min(0).max(5).default(1).describe('number of approvals required from other people; 0 disables approval'),
-      within: duration.default('30m').describe('time allowed for the approvals; afterwards the run waits for an operator'),
+      count: z
+        .number()
+        .int()
+        .min(0)
+        .max(5)
+        .default(1)
+        .describe('number of approvals required from other people; 0 disables approval'),
+      within: duration
+        .default('30m')
+        .describe('time allowed for the approvals; afterwards the run waits for an operator'),
     })
     .default({ count: 1, within: '30m' }),
 })

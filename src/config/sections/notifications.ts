@@ -26,7 +26,9 @@ const email = z.strictObject({
 })
 const slack = z.strictObject({
   type: z.literal('slack'),
-  url: withKind('secret', url).describe('URL of the incoming webhook. It grants permission to post, so use a secret reference'),
+  url: withKind('secret', url).describe(
+    'URL of the incoming webhook. It grants permission to post, so use a secret reference',
+  ),
   audience,
 })
 const webhook = z.strictObject({
@@ -59,7 +61,10 @@ const severity = (after: string, types: string) =>
   z
     .strictObject({
       after: duration.default(after).describe('how long an incident must last before a message is sent'),
-      channels: z.array(name).optional().describe(`by default the channels of type ${types}, or all channels if none has such a type`),
+      channels: z
+        .array(name)
+        .optional()
+        .describe(`by default the channels of type ${types}, or all channels if none has such a type`),
     })
     .prefault({})
 
@@ -83,6 +88,9 @@ export const notificationsSchema = z.strictObject({
   heartbeat: url
     .optional()
     .describe('URL to ping every minute, so that an external monitor detects a dead worker; may be a secret reference'),
-  allowPrivateAddresses: z.boolean().default(false).describe('allow receivers on loopback and private network addresses'),
+  allowPrivateAddresses: z
+    .boolean()
+    .default(false)
+    .describe('allow receivers on loopback and private network addresses'),
 })
 export type NotificationsConfig = z.infer<typeof notificationsSchema>

@@ -7,10 +7,15 @@ import { address, file, name, taskHost } from '../../util/settings/values.ts'
 export const serverSchema = z.strictObject({
   connection: address.describe('connection string (libpq) of a role with CREATEDB, to any database of the server'),
   ssh: bastionSchema,
-  host: taskHost.optional().describe('host whose worker can reach the server; by default the one that restores the source'),
+  host: taskHost
+    .optional()
+    .describe('host whose worker can reach the server; by default the one that restores the source'),
   roles: z
     .record(z.string().min(1), z.string().min(1))
     .default({})
     .describe('role that replaces each role of a source in a copy; * stands for all that cannot be kept'),
-  sqlFiles: z.record(name, file.min(1)).default({}).describe('SQL file, by source, that runs in a copy before it gets its name'),
+  sqlFiles: z
+    .record(name, file.min(1))
+    .default({})
+    .describe('SQL file, by source, that runs in a copy before it gets its name'),
 })

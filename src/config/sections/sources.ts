@@ -22,7 +22,8 @@ export const isDump = (source: SourceConfig): source is Extract<SourceConfig, { 
 /** True if the source is on a PostgreSQL server. */
 export const isPostgres = (source: SourceConfig): source is PostgresSourceConfig => isDump(source) || isCluster(source)
 /** True if the source is a folder. */
-export const isFolder = (source: SourceConfig): source is Extract<SourceConfig, { driver: 'files' }> => getFormat(source) === 'tree'
+export const isFolder = (source: SourceConfig): source is Extract<SourceConfig, { driver: 'files' }> =>
+  getFormat(source) === 'tree'
 export { logicalSource, type LogicalSourceConfig } from '../../drivers/postgres-logical/config.ts'
 export { physicalSource, type PhysicalSourceConfig, usesPgbackrest } from '../../drivers/postgres-physical/config.ts'
 
@@ -38,7 +39,10 @@ const member = z.union([
 const operand = z.strictObject({
   source: name,
   item: z.string().describe('a table, or another item that `holdfast point show` lists, like "stream EVENTS"'),
-  metric: z.string().default('rows').describe('number to compare: rows of a table, or for example messages of a stream'),
+  metric: z
+    .string()
+    .default('rows')
+    .describe('number to compare: rows of a table, or for example messages of a stream'),
 })
 
 const setCheck = z.strictObject({
@@ -60,6 +64,9 @@ export const setSchema = z.strictObject({
     .default([])
     .describe('comparisons between two sources, like the events in a table and the messages of a stream'),
   schedule: z
-    .strictObject({ calendar: z.string().describe('days and time, like "daily 02:00"'), timezone: z.string().default('UTC') })
+    .strictObject({
+      calendar: z.string().describe('days and time, like "daily 02:00"'),
+      timezone: z.string().default('UTC'),
+    })
     .optional(),
 })

@@ -1,4 +1,6 @@
-/** Decides from the listing of a source whether a backup is a full backup, or which earlier recovery point it builds on. */
+/**
+ * Decides from the listing of a source whether a backup is a full backup, or which earlier recovery point it builds on.
+ */
 import { parseDurationMs, plural } from '../format.ts'
 import { type PointKind, getRequestedMethod } from './ids.ts'
 import type { PointSummary } from '../records/schemas.ts'
@@ -10,11 +12,17 @@ export interface DeltaSettings {
   enabled: boolean
   /** The maximum age of the full backup of a chain, such as `7d`. */
   fullEvery: string
-  /** The maximum stored size of a delta, and of the deltas of a chain together, relative to their full backup, such as `50%`. */
+  /**
+   * The maximum stored size of a delta, and of the deltas of a chain together, relative to their full backup, such as
+   * `50%`.
+   */
   maxSize: string
 }
 
-/** The kinds that are neither deltas nor bases. A safety backup may soon be the only copy of the data, and has its own retention. */
+/**
+ * The kinds that are neither deltas nor bases. A safety backup may soon be the only copy of the data, and has its own
+ * retention.
+ */
 const ISOLATED_KINDS: readonly PointKind[] = ['pre_restore', 'pre_migration', 'imported']
 
 /** Returns true if later backups may build on a full backup of this kind. */
@@ -25,11 +33,13 @@ export const canBeBase = (kind: PointKind): boolean => !ISOLATED_KINDS.includes(
  *
  * - `deltas`: the driver stores its data with `storeChunked` or `openChunked`, and any backup may be a delta.
  * - `requested-deltas`: the same, but only for the methods `incremental` and `differential`.
- * - `native`: with the method `incremental`, the driver gets the previous backup as `BackupRequest.base`, and uses the engine's own method.
+ * - `native`: with the method `incremental`, the driver gets the previous backup as `BackupRequest.base`, and uses the
+ *   engine's own method.
  */
 export type Increments = 'deltas' | 'requested-deltas' | 'native'
 
-export const usesDeltas = (increments: Increments | undefined): boolean => increments !== undefined && increments !== 'native'
+export const usesDeltas = (increments: Increments | undefined): boolean =>
+  increments !== undefined && increments !== 'native'
 
 /** Returns true if a backup of this kind may be a delta, for a driver that uses deltas. */
 export function canUseBase(kind: PointKind, increments: Increments | undefined): boolean {
@@ -37,7 +47,10 @@ export function canUseBase(kind: PointKind, increments: Increments | undefined):
   return method ? method !== 'full' : increments === 'deltas' && canBeBase(kind)
 }
 
-/** The chain of a delta, or else the reason for a full backup: a `note` if it is routine, and a `warning` if it needs attention. */
+/**
+ * The chain of a delta, or else the reason for a full backup: a `note` if it is routine, and a `warning` if it needs
+ * attention.
+ */
 export interface BasePlan {
   /** The recovery points that the backup builds on, oldest first: a full backup, and up to nine deltas. */
   chain?: PointSummary[]
@@ -47,17 +60,26 @@ export interface BasePlan {
   warning?: string
 }
 
-/** A backup that is due at the end of the interval may start slightly earlier than its base did. 0.1% of 7 days is 10 minutes. */
+/**
+ * A backup that is due at the end of the interval may start slightly earlier than its base did. 0.1% of 7 days is 10
+ * minutes.
+ */
 export const INTERVAL_TOLERANCE = 0.999
 
-/** A full backup renews an outdated page index after this many deltas in a row, which would otherwise read all data until `fullEvery`. */
+/**
+ * A full backup renews an outdated page index after this many deltas in a row, which would otherwise read all data
+ * until `fullEvery`.
+ */
 const OUTDATED_DELTAS = 4
 /** Limits these full backups if a large table is rewritten all the time. */
 const MIN_INDEX_AGE_MS = 6 * 3_600_000
 
 /** The number of other recovery points that a restore may depend on. */
 const MAX_CHAIN_LENGTH = 10
-/** A power of two, so that a differential backup builds on the full backup. It is large, so that the next backups build on it. */
+/**
+ * A power of two, so that a differential backup builds on the full backup. It is large, so that the next backups build
+ * on it.
+ */
 const DIFFERENTIAL_NUMBER = 1024
 
 /** Returns true if a later backup will build on the delta with this number. Only such a delta gets a chunk index. */
@@ -66,22 +88,33 @@ export const willBeBase = (deltaNumber: number): boolean => deltaNumber % 2 === 
 /**
  * Selects the chain of a delta, unless a new full backup is due.
  *
- * The delta with the number n builds on the backup whose number is n without its lowest set bit, where the full backup is 0. For example, 7
- * builds on 6, which builds on 4, and both 4 and 8 build on the full backup. So a change is stored again only a logarithmic number of times,
- * chains stay short, and most deltas can be deleted without affecting others.
+ * The delta with the number n builds on the backup whose number is n without its lowest set bit, where the full backup
+ * is 0. For example, 7 builds on 6, which builds on 4, and both 4 and 8 build on the full backup. So a change is stored
+ * again only a logarithmic number of times, chains stay short, and most deltas can be deleted without affecting others.
  *
- * @param keyId - The signing key of this worker. Only the key of the worker that uploaded a backup can read its chunk index. A full backup
- *   with this signature is preferred, but any other may be readable too, because another worker may have published it.
+ * @param keyId - The signing key of this worker. Only the key of the worker that uploaded a backup can read its chunk
+ *   index. A full backup with this signature is preferred, but any other may be readable too, because another worker
+ *   may have published it.
  * @param now - Epoch milliseconds.
  */
-export function planDelta(all: readonly PointSummary[], settings: DeltaSettings, keyId: string, now: number, kind?: PointKind): BasePlan {
+export function planDelta(
+  all: readonly PointSummary[],
+  settings: DeltaSettings,
+  keyId: string,
+  now: number,
+  kind?: PointKind,
+): BasePlan {
   if (!settings.enabled) return {}
-  const points = all.filter((point) => canBeBase(point.kind) && !isAbandonedPoint(point) && !isFutureDated(point, now)).sort(newestFirst)
+  const points = all
+    .filter((point) => canBeBase(point.kind) && !isAbandonedPoint(point) && !isFutureDated(point, now))
+    .sort(newestFirst)
   const lost = points[0]?.parents.find((parent) => !all.some(({ id }) => id === parent))
   if (lost) return { warning: `${lost}, the base of ${points[0]?.id}, is missing or not trusted` }
   const fulls = points.filter(({ parents }) => parents.length === 0)
-  const isExpired = ({ createdAt }: PointSummary) => now - Date.parse(createdAt) >= parseDurationMs(settings.fullEvery) * INTERVAL_TOLERANCE
-  // A full backup without an index also ends the search. Otherwise a damaged base before it would cause a warning in every backup.
+  const isExpired = ({ createdAt }: PointSummary) =>
+    now - Date.parse(createdAt) >= parseDurationMs(settings.fullEvery) * INTERVAL_TOLERANCE
+  // A full backup without an index also ends the search. Otherwise a damaged base before it would cause a warning in
+  // every backup.
   const base = fulls.find((full) => (full.indexKeyId ?? keyId) === keyId && !isExpired(full)) ?? fulls[0]
   if (!base?.indexKeyId) return {}
   const deltas = points.filter(({ parents }) => parents.includes(base.id))
@@ -103,12 +136,14 @@ export function planDelta(all: readonly PointSummary[], settings: DeltaSettings,
   const isLarge = (bytes: number) => bytes * 100 > base.storedBytes * Number.parseInt(settings.maxSize, 10)
   if (previous && isLarge(previous.storedBytes))
     return { note: `the delta ${previous.id} exceeded ${settings.maxSize} of its full backup (deltas.maxSize)` }
-  if (isLarge(sumStoredBytes(links))) return { note: `the deltas since ${base.id} exceeded ${settings.maxSize} of it (deltas.maxSize)` }
+  if (isLarge(sumStoredBytes(links)))
+    return { note: `the deltas since ${base.id} exceeded ${settings.maxSize} of it (deltas.maxSize)` }
   return { chain: [base, ...links], number }
 }
 
 /**
- * Returns the deltas that the delta with this number builds on, oldest first. They are the start of the previous delta's chain.
+ * Returns the deltas that the delta with this number builds on, oldest first. They are the start of the previous
+ * delta's chain.
  *
  * @param deltas - The deltas of one full backup, newest first.
  */
@@ -123,12 +158,15 @@ function selectChainDeltas(deltas: readonly PointSummary[], number: number): Poi
 }
 
 /** Returns the IDs of a recovery point's chain, oldest first and ending with its own. */
-export const listChainIds = (point?: Pick<PointSummary, 'id' | 'parents'>): string[] => (point ? [...point.parents, point.id] : [])
+export const listChainIds = (point?: Pick<PointSummary, 'id' | 'parents'>): string[] =>
+  point ? [...point.parents, point.id] : []
 
-const sumStoredBytes = (points: readonly PointSummary[]): number => points.reduce((sum, { storedBytes }) => sum + storedBytes, 0)
+const sumStoredBytes = (points: readonly PointSummary[]): number =>
+  points.reduce((sum, { storedBytes }) => sum + storedBytes, 0)
 
 /**
- * Estimates the stored size of the next backup in bytes from the earlier ones. Returns undefined for a first full backup.
+ * Estimates the stored size of the next backup in bytes from the earlier ones. Returns undefined for a first full
+ * backup.
  *
  * @param chain - The IDs of the recovery points that it builds on, oldest first. Empty for a full backup.
  */
@@ -136,13 +174,19 @@ export function estimateNextBackup(all: readonly PointSummary[], chain: readonly
   const points = all.toSorted(newestFirst)
   if (chain.length === 0) return points.find(({ parents }) => parents.length === 0)?.storedBytes
 
-  // A delta stores the changes of the deltas that it takes out of the chain again. Otherwise it resembles the last one that took out none.
+  // A delta stores the changes of the deltas that it takes out of the chain again. Otherwise it resembles the last one
+  // that took out none.
   const deltas = points.filter(({ parents }) => parents[0] === chain[0])
   const replaced = deltas.filter(({ id }) => listChainIds(deltas[0]).includes(id) && !chain.includes(id))
-  return sumStoredBytes(replaced.length > 0 ? replaced : deltas.filter(({ deltaNumber = 1 }) => !willBeBase(deltaNumber)).slice(0, 1))
+  return sumStoredBytes(
+    replaced.length > 0 ? replaced : deltas.filter(({ deltaNumber = 1 }) => !willBeBase(deltaNumber)).slice(0, 1),
+  )
 }
 
-/** Describes the recovery points that a backup builds on, oldest first, like `delta of 20251018_214530_manual`. Undefined if none. */
+/**
+ * Describes the recovery points that a backup builds on, oldest first, like `delta of 20251018_214530_manual`.
+ * Undefined if none.
+ */
 export function describeParents([full, ...later]: readonly string[] = []): string | undefined {
   return full && `delta of ${full}${later.length > 0 ? ` and ${plural(later.length, 'later backup')}` : ''}`
 }

@@ -1,4 +1,7 @@
-/** Selects the code that computes digests in the way that a recovery point records. docs/format.md specifies the methods. */
+/**
+ * Selects the code that computes digests in the way that a recovery point records. docs/format.md specifies the
+ * methods.
+ */
 import { errors, type HoldfastError } from '../errors.ts'
 import type { Manifest } from '../records/schemas.ts'
 import { VERSION } from '../version.ts'
@@ -10,9 +13,11 @@ type DigestMethod = (typeof KNOWN_DIGEST_METHODS)[number]
 /**
  * Returns the entry of `methods` that the manifest's `content.digestMethod` names.
  *
- * A change of a digest needs a new method, and the code of the old one must stay, because its backups are kept for years.
+ * A change of a digest needs a new method, and the code of the old one must stay, because its backups are kept for
+ * years.
  *
- * @throws UPGRADE_REQUIRED if the method is unknown. Comparing its digests with those of another method would report damage.
+ * @throws UPGRADE_REQUIRED if the method is unknown. Comparing its digests with those of another method would report
+ *   damage.
  */
 export function selectDigestMethod<T>(manifest: Manifest, methods: Partial<Record<DigestMethod, T>>): T {
   const method = manifest.content?.digestMethod ?? ''
@@ -23,7 +28,8 @@ export function selectDigestMethod<T>(manifest: Manifest, methods: Partial<Recor
 /** Throws UPGRADE_REQUIRED if the manifest names a digest method that this version does not know. */
 export function requireKnownDigestMethod(manifest: Manifest): void {
   const method = manifest.content?.digestMethod
-  if (method !== undefined && !KNOWN_DIGEST_METHODS.includes(method as DigestMethod)) throw unknownMethodError(manifest, method)
+  if (method !== undefined && !KNOWN_DIGEST_METHODS.includes(method as DigestMethod))
+    throw unknownMethodError(manifest, method)
 }
 
 function unknownMethodError({ source, id }: Manifest, method: string): HoldfastError {

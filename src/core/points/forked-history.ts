@@ -1,6 +1,6 @@
 /**
- * Finds the recovery points of a PostgreSQL source that are outside its current history. After a promotion or a restore in place, the
- * newest backup by the clock can belong to a timeline that the source has left.
+ * Finds the recovery points of a PostgreSQL source that are outside its current history. After a promotion or a restore
+ * in place, the newest backup by the clock can belong to a timeline that the source has left.
  *
  * @see https://www.postgresql.org/docs/current/continuous-archiving.html#BACKUP-TIMELINES
  */
@@ -25,20 +25,28 @@ interface Branch extends Pick<TimelinePosition, 'timeline' | 'forks'> {
   isOnlyArchived: boolean
 }
 
-/** Returns true if the source has left the history of the recovery point, by a new timeline or by a restore in place. */
-export const isAbandonedPoint = ({ fork }: Pick<PointSummary, 'fork'>): boolean => fork !== undefined && fork.state !== 'undecided'
+/**
+ * Returns true if the source has left the history of the recovery point, by a new timeline or by a restore in place.
+ */
+export const isAbandonedPoint = ({ fork }: Pick<PointSummary, 'fork'>): boolean =>
+  fork !== undefined && fork.state !== 'undecided'
 
 /** Returns a key that is equal for positions with the same system identifier, timeline and ancestry. */
-export const getBranchKey = ({ systemId, timeline, forks }: TimelinePosition): string => JSON.stringify([systemId, timeline, forks])
+export const getBranchKey = ({ systemId, timeline, forks }: TimelinePosition): string =>
+  JSON.stringify([systemId, timeline, forks])
 
 /**
- * Returns the recovery points in the same order, with `fork` set on those that are, or may be, outside the current history of their source.
- * The current history is that of the highest timeline which the records show. Earlier values of `fork` are replaced.
+ * Returns the recovery points in the same order, with `fork` set on those that are, or may be, outside the current
+ * history of their source. The current history is that of the highest timeline which the records show. Earlier values
+ * of `fork` are replaced.
  *
  * @param points - Recovery points of any sources, in any order.
  * @param others - Further evidence, such as the recovery points in other repositories.
  */
-export function markForks<Point extends PointSummary>(points: readonly Point[], others: readonly PointSummary[] = []): Point[] {
+export function markForks<Point extends PointSummary>(
+  points: readonly Point[],
+  others: readonly PointSummary[] = [],
+): Point[] {
   const positioned = [...points, ...others].filter((point): point is PositionedPoint => point.position !== undefined)
   const marks = new Map<PointSummary, ForkMark | undefined>()
   for (const ofSource of Map.groupBy(positioned, ({ source }) => source).values()) {
@@ -46,7 +54,8 @@ export function markForks<Point extends PointSummary>(points: readonly Point[], 
     for (const [index, ofSystem] of systems.entries()) {
       const judge = createJudge(ofSystem)
       const rewound = findRewoundPoints(ofSystem)
-      // Systems share no history, so nothing shows whether a server that is backed up after its replacement is in use again.
+      // Systems share no history, so nothing shows whether a server that is backed up after its replacement is in use
+      // again.
       const replacedAt = Date.parse(systems[index + 1]?.[0]?.completedAt ?? '')
       for (const point of ofSystem) {
         const isContested = rewound.has(point) || Date.parse(point.createdAt) > replacedAt
@@ -57,13 +66,14 @@ export function markForks<Point extends PointSummary>(points: readonly Point[], 
 
   // A restore in place of anything but a cluster starts no timeline, so only its record shows it.
   for (const ofSource of Map.groupBy([...points, ...others], ({ source }) => source).values())
-    for (const [point, mark] of findReplacedPoints(ofSource)) if (marks.get(point)?.state !== 'abandoned') marks.set(point, mark)
+    for (const [point, mark] of findReplacedPoints(ofSource))
+      if (marks.get(point)?.state !== 'abandoned') marks.set(point, mark)
   return points.map((point) => (marks.get(point) || point.fork ? { ...point, fork: marks.get(point) } : point))
 }
 
 /**
- * Like {@link markForks} for one source, with the timelines in its WAL archives as further evidence. A promoted standby archives WAL long
- * before its first backup, and the backups of an old primary that was cut off cannot know of it.
+ * Like {@link markForks} for one source, with the timelines in its WAL archives as further evidence. A promoted standby
+ * archives WAL long before its first backup, and the backups of an old primary that was cut off cannot know of it.
  *
  * @param copies - The recovery points of the source in all its repositories.
  */
@@ -73,19 +83,26 @@ export function markArchivedForks<Point extends PointSummary>(
   archives: readonly ({ newestTimeline?: TimelineSighting } | undefined)[],
 ): Point[] {
   const sightings = archives.flatMap((archive) => archive?.newestTimeline ?? [])
-  const carriers = sightings.flatMap(({ systemId }) => copies.find(({ position }) => position?.systemId === systemId) ?? [])
+  const carriers = sightings.flatMap(
+    ({ systemId }) => copies.find(({ position }) => position?.systemId === systemId) ?? [],
+  )
   return markForks(points, [...copies, ...carriers.map((point) => ({ ...point, sightings }))])
 }
 
 const oldestFirst = (a: PointSummary, b: PointSummary): number => Date.parse(a.createdAt) - Date.parse(b.createdAt)
 
-/** Returns a function that compares a recovery point with the highest timelines of its system. `points` must be sorted oldest first. */
+/**
+ * Returns a function that compares a recovery point with the highest timelines of its system. `points` must be sorted
+ * oldest first.
+ */
 function createJudge(points: readonly PositionedPoint[]): (point: PositionedPoint) => ForkMark | undefined {
   const branches = collectBranches(points)
 
-  // A copy of the server that was promoted with archiving on also leaves a timeline in the archive, but does not keep writing to it.
+  // A copy of the server that was promoted with archiving on also leaves a timeline in the archive, but does not keep
+  // writing to it.
   const lastBackupAt = Date.parse(points.at(-1)?.createdAt ?? '')
-  const isSilent = ({ isOnlyArchived, lastSeenAt }: Branch) => isOnlyArchived && lastBackupAt - lastSeenAt > ARCHIVE_SILENCE_MS
+  const isSilent = ({ isOnlyArchived, lastSeenAt }: Branch) =>
+    isOnlyArchived && lastBackupAt - lastSeenAt > ARCHIVE_SILENCE_MS
   const active = [...branches.values()].filter((branch) => !isSilent(branch))
   const timeline = Math.max(...active.map((branch) => branch.timeline))
   const silent = [...branches.values()].filter((branch) => isSilent(branch) && branch.timeline >= timeline)
@@ -98,7 +115,9 @@ function createJudge(points: readonly PositionedPoint[]): (point: PositionedPoin
     const own = branches.get(getBranchKey(point.position)) as Branch
     const states = heads.map((head) => compareWithBranch(point, own, head))
     if (states.every((state) => state === 'abandoned')) return { state: 'abandoned', currentTimeline: timeline }
-    return states.some(Boolean) || silent.some((branch) => compareWithBranch(point, own, branch)) ? { state: 'undecided' } : undefined
+    return states.some(Boolean) || silent.some((branch) => compareWithBranch(point, own, branch))
+      ? { state: 'undecided' }
+      : undefined
   }
 }
 
@@ -125,20 +144,29 @@ function collectBranches(points: readonly PositionedPoint[]): Map<string, Branch
   return branches
 }
 
-/** Compares a recovery point on the branch `own` with a branch whose number is no lower. Returns undefined unless they conflict. */
-function compareWithBranch({ position, createdAt }: PositionedPoint, own: Branch, head: Branch): ForkMark['state'] | undefined {
+/**
+ * Compares a recovery point on the branch `own` with a branch whose number is no lower. Returns undefined unless they
+ * conflict.
+ */
+function compareWithBranch(
+  { position, createdAt }: PositionedPoint,
+  own: Branch,
+  head: Branch,
+): ForkMark['state'] | undefined {
   const { timeline, forks, isStandby } = position
   if (!head.forks) {
     if (timeline === head.timeline) return undefined
     if (getRecordEnd(position.lsn) > head.firstLsn) return 'abandoned'
     if (Date.parse(createdAt) <= head.firstSeenAt) return undefined
-    // The server was still on its timeline after a later one had begun. A standby may only be slow to report the switch.
+    // The server was still on its timeline after a later one had begun. A standby may only be slow to report the
+    // switch.
     return isStandby ? 'undecided' : 'abandoned'
   }
   if (isInHistory(position, head)) return undefined
   if (timeline === head.timeline) return 'undecided'
 
-  // If two servers chose the same number, they did not know of each other, and the higher number need not be the later promotion.
+  // If two servers chose the same number, they did not know of each other, and the higher number need not be the later
+  // promotion.
   const listStarts = (branch: Branch) =>
     (branch.forks ?? []).map((fork, index, all) => ({ fork, timeline: all[index + 1]?.timeline ?? branch.timeline }))
   const isNumberReused = listStarts(own).some((a) =>
@@ -148,24 +176,34 @@ function compareWithBranch({ position, createdAt }: PositionedPoint, own: Branch
 }
 
 /** Returns true if `position` is in the history of the timeline `head`, as far as their ancestries are known. */
-export function isInHistory(position: Omit<TimelinePosition, 'systemId'>, head: Pick<TimelinePosition, 'timeline' | 'forks'>): boolean {
+export function isInHistory(
+  position: Omit<TimelinePosition, 'systemId'>,
+  head: Pick<TimelinePosition, 'timeline' | 'forks'>,
+): boolean {
   if (!head.forks) return position.timeline <= head.timeline
-  const depth = position.timeline === head.timeline ? head.forks.length : head.forks.findIndex((f) => f.timeline === position.timeline)
+  const depth =
+    position.timeline === head.timeline
+      ? head.forks.length
+      : head.forks.findIndex((f) => f.timeline === position.timeline)
   if (depth < 0) return false
   if (position.forks && JSON.stringify(position.forks) !== JSON.stringify(head.forks.slice(0, depth))) return false
   const end = head.forks[depth]
   return end === undefined || getRecordEnd(position.lsn) <= parseLsn(end.lsn)
 }
 
-/** The insert position on an empty WAL page follows the page header, but a timeline that forks there begins before the header. */
+/**
+ * The insert position on an empty WAL page follows the page header, but a timeline that forks there begins before the
+ * header.
+ */
 function getRecordEnd(text: string): bigint {
   const lsn = parseLsn(text)
   return lsn % WAL_PAGE_BYTES <= MAX_PAGE_HEADER_BYTES ? lsn - (lsn % WAL_PAGE_BYTES) : lsn
 }
 
 /**
- * Returns the recovery points that have a lower position than an earlier backup with the same timeline number, and those earlier backups.
- * One server never goes back on a timeline. This finds two servers whose histories are equal or unknown. `points` must be oldest first.
+ * Returns the recovery points that have a lower position than an earlier backup with the same timeline number, and
+ * those earlier backups. One server never goes back on a timeline. This finds two servers whose histories are equal or
+ * unknown. `points` must be oldest first.
  */
 function findRewoundPoints(points: readonly PositionedPoint[]): Set<PointSummary> {
   const rewound = new Set<PointSummary>()
@@ -187,7 +225,10 @@ export const FORK_LABELS: Record<ForkMark['state'], string> = {
   undecided: 'history in doubt',
 }
 
-/** Returns the warning about a recovery point that is, or may be, outside the current history. Returns undefined for any other. */
+/**
+ * Returns the warning about a recovery point that is, or may be, outside the current history. Returns undefined for any
+ * other.
+ */
 export function describeFork({ source, id, fork, position }: PointSummary): string | undefined {
   if (fork?.state === 'replaced')
     return `${id} has data that the restore in place at ${fork.at} replaced, so it may contain the mistake that was repaired`

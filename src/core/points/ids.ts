@@ -1,7 +1,19 @@
 /** Kinds and IDs of recovery points. An ID contains its creation time and kind, and sorts chronologically. */
 
-/** Why a backup was taken. `pre_restore` is the safety backup before a restore in place, and `post_restore` the backup after a repair. The driver chooses how. */
-const REASONS = ['manual', 'scheduled', 'snapshot', 'pre_migration', 'pre_restore', 'post_restore', 'post_failover', 'imported'] as const
+/**
+ * Why a backup was taken. `pre_restore` is the safety backup before a restore in place, and `post_restore` the backup
+ * after a repair. The driver chooses how.
+ */
+const REASONS = [
+  'manual',
+  'scheduled',
+  'snapshot',
+  'pre_migration',
+  'pre_restore',
+  'post_restore',
+  'post_failover',
+  'imported',
+] as const
 /** How a backup must be taken. The `isScheduled` of its recovery point then says why. */
 const METHODS = ['full', 'incremental', 'differential'] as const
 /** The kinds of recovery points, by which retention groups them. A kind is either a reason or a method. */
@@ -25,8 +37,8 @@ export function kindOfSchedule(name: string): PointKind | undefined {
 const POINT_ID_PATTERN = /^(\d{4})(\d{2})(\d{2})_(\d{2})(\d{2})(\d{2})_([a-z_]+?)(?:_(\d+))?$/
 
 /**
- * Returns a recovery point ID like `20251018_214530_manual`, in UTC. An `attempt` above 1 is appended, to resolve a collision within one
- * second.
+ * Returns a recovery point ID like `20251018_214530_manual`, in UTC. An `attempt` above 1 is appended, to resolve a
+ * collision within one second.
  */
 export function formatPointId(at: Date, kind: PointKind, attempt = 1): string {
   const stamp = at.toISOString().replace(/[-:]/g, '').replace('T', '_').slice(0, 15)
@@ -42,13 +54,16 @@ export function parsePointId(id: string): { at: Date; kind: PointKind } | undefi
   return { at: new Date(`${y}-${mo}-${d}T${h}:${mi}:${s}Z`), kind: kind as PointKind }
 }
 
-/** Formats a time like `20251018T214530123Z`, which sorts chronologically and is valid in the object keys of every store. */
+/**
+ * Formats a time like `20251018T214530123Z`, which sorts chronologically and is valid in the object keys of every
+ * store.
+ */
 export function formatKeyTimestamp(at: Date): string {
   return at.toISOString().replace(/[-:.]/g, '')
 }
 
 /**
- * The fingerprint reported for a source that can only be restored to a new instance. A fingerprint normally identifies the live system that
- * a restore will overwrite, but such a restore overwrites nothing.
+ * The fingerprint reported for a source that can only be restored to a new instance. A fingerprint normally identifies
+ * the live system that a restore will overwrite, but such a restore overwrites nothing.
  */
 export const NEW_INSTANCE_FINGERPRINT = 'new-instance'

@@ -22,7 +22,9 @@ export interface PointDifference {
   from: string
   to: string
   files: { added: FileChange[]; changed: FileChange[]; removed: FileChange[]; same: number }
-  /** Artifacts in both recovery points that cannot be compared because a content digest is missing, as for piped dumps. */
+  /**
+   * Artifacts in both recovery points that cannot be compared because a content digest is missing, as for piped dumps.
+   */
   unknown: string[]
   facts: FactChange[]
   /** The tables in both recovery points whose columns differ. */
@@ -30,8 +32,8 @@ export interface PointDifference {
 }
 
 /**
- * Returns the differences between two manifests. Compares artifacts by content digest, and tables, sequences and other recorded items by
- * name.
+ * Returns the differences between two manifests. Compares artifacts by content digest, and tables, sequences and other
+ * recorded items by name.
  */
 export function diffManifests(from: Manifest, to: Manifest): PointDifference {
   const facts = diffFacts(collectFacts(from), collectFacts(to))
@@ -39,7 +41,10 @@ export function diffManifests(from: Manifest, to: Manifest): PointDifference {
   return { source: to.source, from: from.id, to: to.id, ...diffArtifacts(from, to), facts, columns }
 }
 
-/** Treats the segments of a stream (`part/000001` and so on) as one artifact, because a delta and its base are split differently. */
+/**
+ * Treats the segments of a stream (`part/000001` and so on) as one artifact, because a delta and its base are split
+ * differently.
+ */
 function joinSegments({ artifacts }: Manifest): { part: string; key: string; bytes: number; contentBlake3?: string }[] {
   return [...Map.groupBy(artifacts, ({ part }) => part.replace(/\/\d{6}$/, ''))].map(([part, segments]) => ({
     part,
@@ -58,7 +63,8 @@ function diffArtifacts(from: Manifest, to: Manifest): Pick<PointDifference, 'fil
     const old = before.get(name)
     before.delete(name)
     if (!old) files.added.push({ name, after })
-    else if (old.key === artifact.key || (contentBlake3 !== undefined && old.contentBlake3 === contentBlake3)) files.same += 1
+    else if (old.key === artifact.key || (contentBlake3 !== undefined && old.contentBlake3 === contentBlake3))
+      files.same += 1
     else if (contentBlake3 === undefined || old.contentBlake3 === undefined) unknown.push(name)
     else files.changed.push({ name, before: old.bytes, after })
   }
@@ -68,7 +74,10 @@ function diffArtifacts(from: Manifest, to: Manifest): Pick<PointDifference, 'fil
 
 /** Collects the comparable values of a manifest, such as row counts, digests and the schema version, by item name. */
 function collectFacts({ inventory = {}, content, schemaVersion }: Manifest): Inventory {
-  const facts: Inventory = { ...inventory, ...(schemaVersion !== undefined && { application: { 'schema version': schemaVersion } }) }
+  const facts: Inventory = {
+    ...inventory,
+    ...(schemaVersion !== undefined && { application: { 'schema version': schemaVersion } }),
+  }
   if (!content) return facts
   for (const [name, { rows, digest }] of Object.entries(content.tables)) facts[`table ${name}`] = { rows, digest }
   for (const [name, { value }] of Object.entries(content.sequences)) facts[`sequence ${name}`] = { value }
@@ -82,7 +91,9 @@ function diffFacts(from: Inventory, to: Inventory): FactChange[] {
   return items.flatMap((item) => {
     const before = from[item] ?? {}
     const after = to[item] ?? {}
-    const changed = [...new Set([...Object.keys(before), ...Object.keys(after)])].filter((metric) => before[metric] !== after[metric])
+    const changed = [...new Set([...Object.keys(before), ...Object.keys(after)])].filter(
+      (metric) => before[metric] !== after[metric],
+    )
     return changed.map((metric) => ({ item, metric, before: before[metric], after: after[metric] }))
   })
 }

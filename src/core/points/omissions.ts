@@ -4,8 +4,8 @@ import type { Omission } from '../records/schemas.ts'
 import type { Warning } from '../warnings.ts'
 
 /**
- * Limits on how many reasons and names of omitted items are recorded, which keep manifests and workflow histories small. Counts remain
- * exact.
+ * Limits on how many reasons and names of omitted items are recorded, which keep manifests and workflow histories
+ * small. Counts remain exact.
  */
 const MAX_REASONS = 20
 const MAX_NAMES = 20
@@ -21,7 +21,9 @@ export interface OmissionCollector {
    * @param count - The number of items, if the caller has not kept every name. With 0, nothing is recorded.
    */
   add(reason: OmissionReason, names: readonly string[], count?: number): void
-  /** Returns the recorded omissions for the result of the backup. Omissions that mark the run as degraded come first. */
+  /**
+   * Returns the recorded omissions for the result of the backup. Omissions that mark the run as degraded come first.
+   */
   list(): Omission[]
 }
 
@@ -32,7 +34,9 @@ export function createOmissions(): OmissionCollector {
     add(given, names, count = names.length) {
       if (count === 0) return
       const fits = groups.size < MAX_REASONS || groups.has(toGroupKey(given))
-      const { id, cause, reason, next }: OmissionReason = fits ? given : { id: 'other', cause: given.cause, reason: 'other reasons' }
+      const { id, cause, reason, next }: OmissionReason = fits
+        ? given
+        : { id: 'other', cause: given.cause, reason: 'other reasons' }
       const key = toGroupKey({ cause, reason })
       const group = groups.get(key) ?? { id, cause, reason: printable(reason), next, count: 0, names: [] }
       groups.set(key, group)
@@ -46,8 +50,8 @@ export function createOmissions(): OmissionCollector {
 const toGroupKey = ({ cause, reason }: Pick<Omission, 'cause' | 'reason'>): string => `${cause} ${reason}`
 
 /**
- * Returns the omission reason for items that the configuration excludes from a backup. `setting` is the name of the setting in
- * holdfast.yaml.
+ * Returns the omission reason for items that the configuration excludes from a backup. `setting` is the name of the
+ * setting in holdfast.yaml.
  */
 export const excludedBy = (setting: string): OmissionReason => ({
   id: 'excluded',
@@ -59,9 +63,11 @@ export const excludedBy = (setting: string): OmissionReason => ({
 export const VANISHED: OmissionReason = { id: 'vanished', cause: 'vanished', reason: 'deleted during the backup' }
 
 /**
- * Returns true if the user would expect the omitted items to be in the backup. Such an omission marks the run as degraded (exit code 3).
+ * Returns true if the user would expect the omitted items to be in the backup. Such an omission marks the run as
+ * degraded (exit code 3).
  */
-export const isDegrading = ({ cause }: Pick<Omission, 'cause'>): boolean => cause !== 'configured' && cause !== 'unsupported'
+export const isDegrading = ({ cause }: Pick<Omission, 'cause'>): boolean =>
+  cause !== 'configured' && cause !== 'unsupported'
 
 /** Formats the names of the items that a backup left out, like `a.key, b.key and 3 more`. */
 export function omittedNames({ names, count }: Omission): string {
@@ -78,6 +84,9 @@ function describeOmission(omission: Omission): string {
 export const omissionLines = (omissions: readonly Omission[] = []): string[] =>
   omissions.map((omission) => `${isDegrading(omission) ? 'warning: ' : ''}${describeOmission(omission)}`)
 
-/** Returns a warning for each group of items that a backup left out unexpectedly. Use it for results that have no field for omissions. */
+/**
+ * Returns a warning for each group of items that a backup left out unexpectedly. Use it for results that have no field
+ * for omissions.
+ */
 export const omissionWarnings = (omissions: readonly Omission[] = []): Warning[] =>
   omissions.filter(isDegrading).map((omission) => ({ id: 'left-out', message: describeOmission(omission) }))

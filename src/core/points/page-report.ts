@@ -19,11 +19,18 @@ export const pageReportSchema = z.object({
   sampleRound: z.number().optional(),
   /** The reason why a large table was read whole, by its name or under `ALL_TABLES`. */
   readWhole: z.record(z.string(), z.string()).optional(),
-  /** The reason why a full backup could not compare a table with the pages that earlier deltas may have skipped, by the table's name. */
+  /**
+   * The reason why a full backup could not compare a table with the pages that earlier deltas may have skipped, by the
+   * table's name.
+   */
   notCompared: z.record(z.string(), z.string()).optional(),
-  /** True if most pages were read only because the page index is outdated, for example after a restart of the server. */
+  /**
+   * True if most pages were read only because the page index is outdated, for example after a restart of the server.
+   */
   isOutdated: z.boolean().optional(),
-  /** Every later backup repeats the violation and skips nothing, until a full backup is taken with `skipPages: false`. */
+  /**
+   * Every later backup repeats the violation and skips nothing, until a full backup is taken with `skipPages: false`.
+   */
   violation: pageViolationSchema.optional(),
 })
 export type PageReport = z.infer<typeof pageReportSchema>
@@ -31,7 +38,10 @@ export type PageReport = z.infer<typeof pageReportSchema>
 /** The key in `readWhole` for a reason that applies to the whole backup. */
 export const ALL_TABLES = 'all tables'
 
-/** The name of the failed check that marks a delta after a violation. No later verification clears it, because a restore cannot see it. */
+/**
+ * The name of the failed check that marks a delta after a violation. No later verification clears it, because a restore
+ * cannot see it.
+ */
 export const SKIPPED_PAGES_CHECK = 'skipped-pages'
 
 export const describeHiddenChanges = ({ tables }: PageViolation): string =>
@@ -40,9 +50,13 @@ export const describeHiddenChanges = ({ tables }: PageViolation): string =>
 export const describeViolation = (violation: PageViolation): string =>
   `${violation.foundBy} found ${describeHiddenChanges(violation)}, so the deltas of ${violation.base} may lack them`
 
-const groupByReason = (reasons: Record<string, string>) => [...Map.groupBy(Object.keys(reasons), (table) => reasons[table])]
+const groupByReason = (reasons: Record<string, string>) => [
+  ...Map.groupBy(Object.keys(reasons), (table) => reasons[table]),
+]
 
-/** Returns a sentence for each reason why a full backup could not check the pages that earlier deltas may have skipped. */
+/**
+ * Returns a sentence for each reason why a full backup could not check the pages that earlier deltas may have skipped.
+ */
 export const describeMissedComparisons = ({ notCompared = {} }: PageReport = {}): string[] =>
   groupByReason(notCompared).map(
     ([reason, tables]) =>
@@ -56,7 +70,9 @@ export function describePages(sizeBytes: number, report: PageReport = {}): strin
   return [
     ...(skippedPages === undefined
       ? []
-      : [`read ${readBytes} from the server, and skipped ${skippedPages} unchanged pages, of which it checked ${sampledPages}`]),
+      : [
+          `read ${readBytes} from the server, and skipped ${skippedPages} unchanged pages, of which it checked ${sampledPages}`,
+        ]),
     ...groupByReason(readWhole).map(([reason, tables]) => `read whole: ${formatShortList(tables)} (${reason})`),
     ...describeMissedComparisons(report),
     ...(violation ? [`skipping pages is turned off: ${describeViolation(violation)}`] : []),

@@ -3,7 +3,10 @@ import type { PointSummary } from '../records/schemas.ts'
 
 const indexes = new WeakMap<readonly PointSummary[], ReadonlyMap<string, PointSummary>>()
 
-/** Returns the recovery points of one source by ID. The result is cached for the array, which the caller must not change afterwards. */
+/**
+ * Returns the recovery points of one source by ID. The result is cached for the array, which the caller must not change
+ * afterwards.
+ */
 export function indexPoints(points: readonly PointSummary[]): ReadonlyMap<string, PointSummary> {
   const index = indexes.get(points) ?? new Map(points.map((point) => [point.id, point]))
   indexes.set(points, index)

@@ -1,13 +1,16 @@
 /**
- * Finds the recovery points that a repair has outdated. A repair is a restore in place or a copy-back. The backups from before it still
- * contain the mistake that it corrected.
+ * Finds the recovery points that a repair has outdated. A repair is a restore in place or a copy-back. The backups from
+ * before it still contain the mistake that it corrected.
  */
 import { formatShortList } from '../format.ts'
 import type { ForkMark, PointSummary, Repair } from '../records/schemas.ts'
 import { describeVerificationFailure } from './verification-failures.ts'
 import { toWarnings, type Warning } from '../warnings.ts'
 
-/** Returns the repairs of one source that are in effect, newest first. A restore in place undoes the repairs since its recovery point. */
+/**
+ * Returns the repairs of one source that are in effect, newest first. A restore in place undoes the repairs since its
+ * recovery point.
+ */
 export function listRepairs(points: readonly PointSummary[]): Repair[] {
   const recorded = points.flatMap(({ repairs = [] }) => repairs).sort((a, b) => Date.parse(b.at) - Date.parse(a.at))
   const repairs: Repair[] = []
@@ -20,37 +23,65 @@ export function listRepairs(points: readonly PointSummary[]): Repair[] {
   return repairs
 }
 
-/** Adds the repairs of `copies` to the recovery points of the same source. A repository that was unreachable has missed their records. */
-export function addRepairs<Point extends PointSummary>([first, ...others]: readonly Point[], copies: readonly PointSummary[]): Point[] {
+/**
+ * Adds the repairs of `copies` to the recovery points of the same source. A repository that was unreachable has missed
+ * their records.
+ */
+export function addRepairs<Point extends PointSummary>(
+  [first, ...others]: readonly Point[],
+  copies: readonly PointSummary[],
+): Point[] {
   return first ? [{ ...first, repairs: [first, ...copies].flatMap(({ repairs = [] }) => repairs) }, ...others] : []
 }
 
 const isReplacedBy = ({ createdAt }: PointSummary, { replacesAfter, at }: Repair): boolean =>
-  replacesAfter !== undefined && Date.parse(createdAt) > Date.parse(replacesAfter) && Date.parse(createdAt) < Date.parse(at)
+  replacesAfter !== undefined &&
+  Date.parse(createdAt) > Date.parse(replacesAfter) &&
+  Date.parse(createdAt) < Date.parse(at)
 
-/** Returns a mark for each recovery point whose data a restore in place has replaced. `points` are those of one source. */
+/**
+ * Returns a mark for each recovery point whose data a restore in place has replaced. `points` are those of one source.
+ */
 export function findReplacedPoints(points: readonly PointSummary[]): Map<PointSummary, ForkMark> {
   const regular = points.filter(({ kind }) => kind !== 'pre_restore')
   return new Map(
     listRepairs(points).flatMap((repair) =>
-      regular.filter((point) => isReplacedBy(point, repair)).map((point) => [point, { state: 'replaced', at: repair.at }] as const),
+      regular
+        .filter((point) => isReplacedBy(point, repair))
+        .map((point) => [point, { state: 'replaced', at: repair.at }] as const),
     ),
   )
 }
 
-/** Returns the repairs that a new manifest must repeat, so that a replaced recovery point keeps its mark for as long as it exists. */
+/**
+ * Returns the repairs that a new manifest must repeat, so that a replaced recovery point keeps its mark for as long as
+ * it exists.
+ */
 export function listRepairsToCarry(points: readonly PointSummary[]): Repair[] | undefined {
   const repairs = listRepairs(points).filter((repair) => points.some((point) => isReplacedBy(point, repair)))
   return repairs.length > 0 ? repairs : undefined
 }
 
-/** Returns a warning if a recovery point lacks the last repair, and no usable backup has been taken since that repair. */
-export function warnIfLacksRepair({ source, id, createdAt, fork }: PointSummary, points: readonly PointSummary[]): Warning[] {
+/**
+ * Returns a warning if a recovery point lacks the last repair, and no usable backup has been taken since that repair.
+ */
+export function warnIfLacksRepair(
+  { source, id, createdAt, fork }: PointSummary,
+  points: readonly PointSummary[],
+): Warning[] {
   const [repair] = listRepairs(points)
-  if (!repair || repair.restoredId === id || fork?.state === 'replaced' || Date.parse(createdAt) >= Date.parse(repair.at)) return []
+  if (
+    !repair ||
+    repair.restoredId === id ||
+    fork?.state === 'replaced' ||
+    Date.parse(createdAt) >= Date.parse(repair.at)
+  )
+    return []
 
   const hasRepair = (point: PointSummary) =>
-    point.kind !== 'pre_restore' && Date.parse(point.createdAt) >= Date.parse(repair.at) && !describeVerificationFailure(point, points)
+    point.kind !== 'pre_restore' &&
+    Date.parse(point.createdAt) >= Date.parse(repair.at) &&
+    !describeVerificationFailure(point, points)
   if (points.some(hasRepair)) return []
 
   const action = repair.tables ? `the copy-back of ${formatShortList(repair.tables)}` : 'the restore in place'

@@ -10,8 +10,13 @@ export function listRestoreNeeds({ versions, artifacts, reference, consistency }
   )
 
   // pg_restore cannot read the archive of a newer pg_dump.
-  const majors = [versions['postgresql'], versions['pg_dump']].map((version = '') => Number.parseInt(version, 10)).filter(Number.isFinite)
-  const programs = [...(reference ? [reference.engine] : []), ...(artifacts.some(({ inner }) => inner === 'gpg') ? ['gpg'] : [])]
+  const majors = [versions['postgresql'], versions['pg_dump']]
+    .map((version = '') => Number.parseInt(version, 10))
+    .filter(Number.isFinite)
+  const programs = [
+    ...(reference ? [reference.engine] : []),
+    ...(artifacts.some(({ inner }) => inner === 'gpg') ? ['gpg'] : []),
+  ]
   if (majors.length + programs.length === 0) return undefined
   return {
     ...(majors.length > 0 && { postgresql: Math.max(...majors) }),

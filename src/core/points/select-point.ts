@@ -8,7 +8,10 @@ import { findReplacedPoints, warnIfLacksRepair } from './repairs.ts'
 import { dedupeWarnings, toWarnings, type Warning } from '../warnings.ts'
 
 /** Comparator that sorts recovery points from newest to oldest. For equal times, the greater ID comes first. */
-export function newestFirst(a: Pick<PointSummary, 'createdAt' | 'id'>, b: Pick<PointSummary, 'createdAt' | 'id'>): number {
+export function newestFirst(
+  a: Pick<PointSummary, 'createdAt' | 'id'>,
+  b: Pick<PointSummary, 'createdAt' | 'id'>,
+): number {
   return Date.parse(b.createdAt) - Date.parse(a.createdAt) || (a.id < b.id ? 1 : -1)
 }
 
@@ -16,15 +19,16 @@ export function newestFirst(a: Pick<PointSummary, 'createdAt' | 'id'>, b: Pick<P
 const CLOCK_TOLERANCE_MS = 3_600_000
 
 /**
- * Returns true if the recovery point is dated more than an hour after `now` (epoch milliseconds). Such a date comes from a wrong clock, so
- * the real age is unknown.
+ * Returns true if the recovery point is dated more than an hour after `now` (epoch milliseconds). Such a date comes
+ * from a wrong clock, so the real age is unknown.
  */
 export const isFutureDated = ({ createdAt }: Pick<PointSummary, 'createdAt'>, now: number): boolean =>
   Date.parse(createdAt) > now + CLOCK_TOLERANCE_MS
 
 /**
- * Returns the newest recovery point. Skips the safety backups taken before restores unless no other recovery point exists, because they
- * contain data that was deliberately replaced. Never returns a recovery point on an abandoned timeline.
+ * Returns the newest recovery point. Skips the safety backups taken before restores unless no other recovery point
+ * exists, because they contain data that was deliberately replaced. Never returns a recovery point on an abandoned
+ * timeline.
  */
 export function findNewestPoint(points: readonly PointSummary[]): PointSummary | undefined {
   const sorted = points.filter((point) => !isAbandonedPoint(point)).sort(newestFirst)
@@ -35,12 +39,16 @@ export function findNewestPoint(points: readonly PointSummary[]): PointSummary |
 export const findNewestVerified = (points: readonly PointSummary[]): PointSummary | undefined =>
   findNewestPoint(points.filter((point) => point.verified && point.kind !== 'pre_restore'))
 
-/** Like {@link findNewestVerified}, but a recovery point that a warm standby has applied counts too. Only for the status and the RPO. */
+/**
+ * Like {@link findNewestVerified}, but a recovery point that a warm standby has applied counts too. Only for the status
+ * and the RPO.
+ */
 export const findNewestVerifiedOrApplied = (points: readonly PointSummary[]): PointSummary | undefined =>
   findNewestPoint(
     points.filter(
       (point) =>
-        point.kind !== 'pre_restore' && (point.verified || (point.applied?.isVerified && !describeVerificationFailure(point, points))),
+        point.kind !== 'pre_restore' &&
+        (point.verified || (point.applied?.isVerified && !describeVerificationFailure(point, points))),
     ),
   )
 
@@ -55,14 +63,18 @@ export interface PointSelection {
 }
 
 /**
- * Selects the default recovery point for a restore: the newest that has not failed verification, or the newest if all have failed. The
- * warnings name the skipped recovery points. Recovery points dated after `now` (epoch milliseconds) rank last, because their real age is
- * unknown. Never selects a safety backup, or a recovery point on an abandoned timeline.
+ * Selects the default recovery point for a restore: the newest that has not failed verification, or the newest if all
+ * have failed. The warnings name the skipped recovery points. Recovery points dated after `now` (epoch milliseconds)
+ * rank last, because their real age is unknown. Never selects a safety backup, or a recovery point on an abandoned
+ * timeline.
  *
- * A newer unverified recovery point is preferred to an older verified one, which would silently lose all writes between the two. See
- * {@link describeUnverifiedChoice}.
+ * A newer unverified recovery point is preferred to an older verified one, which would silently lose all writes between
+ * the two. See {@link describeUnverifiedChoice}.
  */
-export function selectDefaultPoint(points: readonly PointSummary[], now = Number.POSITIVE_INFINITY): PointSelection | undefined {
+export function selectDefaultPoint(
+  points: readonly PointSummary[],
+  now = Number.POSITIVE_INFINITY,
+): PointSelection | undefined {
   const { regular = [], abandoned = [] } = Object.groupBy(
     points.filter(({ kind }) => kind !== 'pre_restore'),
     (point) => (isAbandonedPoint(point) ? 'abandoned' : 'regular'),
@@ -74,17 +86,31 @@ export function selectDefaultPoint(points: readonly PointSummary[], now = Number
   if (!chosen) return undefined
   const skipped = sorted
     .slice(0, Math.max(at, 0))
-    .map((point) => `${point.id} ${isFuture(chosen) ? '' : 'is newer, but '}was not used: ${describeVerificationFailure(point, points)}`)
+    .map(
+      (point) =>
+        `${point.id} ${isFuture(chosen) ? '' : 'is newer, but '}was not used: ${describeVerificationFailure(point, points)}`,
+    )
   const future = sorted.find(isFuture)
-  const wrongClock = future ? [`${future.id} is dated in the future. Check this machine's clock, and specify a recovery point`] : []
+  const wrongClock = future
+    ? [`${future.id} is dated in the future. Check this machine's clock, and specify a recovery point`]
+    : []
   const [forked] = abandoned.filter((point) => newestFirst(point, chosen) < 0).sort(newestFirst)
   if (forked?.fork?.state === 'replaced')
     skipped.push(`${forked.id} is newer, but was not used: the restore in place at ${forked.fork.at} replaced its data`)
-  else if (forked) skipped.push(`${forked.id} is newer, but was not used: it is on the abandoned timeline ${forked.position?.timeline}`)
-  return { id: chosen.id, warnings: [...toWarnings('point-choice', ...wrongClock, ...skipped), ...listPointWarnings(chosen, points)] }
+  else if (forked)
+    skipped.push(
+      `${forked.id} is newer, but was not used: it is on the abandoned timeline ${forked.position?.timeline}`,
+    )
+  return {
+    id: chosen.id,
+    warnings: [...toWarnings('point-choice', ...wrongClock, ...skipped), ...listPointWarnings(chosen, points)],
+  }
 }
 
-/** Returns the backups of one source as they were at `time` (ISO 8601): without the later ones, and without the later repairs. */
+/**
+ * Returns the backups of one source as they were at `time` (ISO 8601): without the later ones, and without the later
+ * repairs.
+ */
 function listPointsAt(points: readonly PointSummary[], time: string): PointSummary[] {
   if (isFutureDated({ createdAt: time }, Date.now()))
     throw errors.targetOutOfRange(`Cannot restore the state at ${time}: that time is in the future`, {
@@ -95,7 +121,10 @@ function listPointsAt(points: readonly PointSummary[], time: string): PointSumma
   const known = points.map((point) => ({ ...point, repairs: point.repairs?.filter(({ at }) => isPast(at)) }))
   const replaced = findReplacedPoints(known)
   return known
-    .map((point) => ({ ...point, fork: replaced.get(point) ?? (point.fork?.state === 'replaced' ? undefined : point.fork) }))
+    .map((point) => ({
+      ...point,
+      fork: replaced.get(point) ?? (point.fork?.state === 'replaced' ? undefined : point.fork),
+    }))
     .filter((point) => point.kind !== 'pre_restore' && isPast(getDataTime(point)))
 }
 
@@ -106,7 +135,11 @@ function listPointsAt(points: readonly PointSummary[], time: string): PointSumma
  * @throws TARGET_OUT_OF_RANGE if no backup is that old, or if the time is in the future.
  * @throws INPUT_INVALID if `requested` is another recovery point.
  */
-export function choosePointAt(points: readonly PointSummary[], time: string, requested = 'latest'): PointSelection & { note: string } {
+export function choosePointAt(
+  points: readonly PointSummary[],
+  time: string,
+  requested = 'latest',
+): PointSelection & { note: string } {
   const earlier = listPointsAt(points, time)
   requireDefaultPoint(earlier)
   const choice = selectDefaultPoint(earlier)
@@ -116,16 +149,22 @@ export function choosePointAt(points: readonly PointSummary[], time: string, req
       .filter(({ kind }) => kind !== 'pre_restore')
       .sort(newestFirst)
       .at(-1)
-    throw errors.targetOutOfRange(`There is no backup at or before ${time}${oldest ? `. The oldest is from ${oldest.createdAt}` : ''}`, {
-      object: time,
-      next: `choose a later time, or a recovery point: holdfast point list ${points[0]?.source}`,
-    })
+    throw errors.targetOutOfRange(
+      `There is no backup at or before ${time}${oldest ? `. The oldest is from ${oldest.createdAt}` : ''}`,
+      {
+        object: time,
+        next: `choose a later time, or a recovery point: holdfast point list ${points[0]?.source}`,
+      },
+    )
   }
   if (requested !== 'latest' && requested !== point.id)
-    throw errors.inputInvalid(`Cannot restore ${requested} to ${time}: without WAL, a time only selects a backup, which is ${point.id}`, {
-      object: requested,
-      next: 'name either the time or the recovery point',
-    })
+    throw errors.inputInvalid(
+      `Cannot restore ${requested} to ${time}: without WAL, a time only selects a backup, which is ${point.id}`,
+      {
+        object: requested,
+        next: 'name either the time or the recovery point',
+      },
+    )
   const distance = formatTimeSpan(getDataTime(point), time)
   const warnings = dedupeWarnings([...choice.warnings, ...listPointWarnings(point, points)])
   return {
@@ -162,7 +201,10 @@ function refuseOnlyAbandoned(points: readonly PointSummary[]): void {
   })
 }
 
-/** Throws NOT_FOUND if a source has only safety backups and backups on abandoned timelines, which are restored only if the user names them. */
+/**
+ * Throws NOT_FOUND if a source has only safety backups and backups on abandoned timelines, which are restored only if
+ * the user names them.
+ */
 export function requireDefaultPoint(points: readonly PointSummary[]): void {
   refuseOnlyAbandoned(points)
   const newest = findNewestPoint(points)
@@ -173,7 +215,10 @@ export function requireDefaultPoint(points: readonly PointSummary[]): void {
   })
 }
 
-/** Returns warnings about restoring a recovery point that failed verification, is outside the current history, or is a safety backup. */
+/**
+ * Returns warnings about restoring a recovery point that failed verification, is outside the current history, or is a
+ * safety backup.
+ */
 export function listPointWarnings(point: PointSummary, points: readonly PointSummary[]): Warning[] {
   const failure = describeVerificationFailure(point, points)
   return [

@@ -10,8 +10,8 @@ export const setMemberSchema = z.looseObject({
   /** The sources of the set that must be restored before this source. */
   after: z.array(z.string()),
   /**
-   * The source's position when the backup of the set began, in a driver-specific format. The recovery point contains all data up to this
-   * position.
+   * The source's position when the backup of the set began, in a driver-specific format. The recovery point contains
+   * all data up to this position.
    */
   barrier: z.record(z.string(), z.string()),
   /** The recovery point ID. Absent if the backup failed, in which case `problem` has the reason. */
@@ -28,8 +28,8 @@ export const setRecordSchema = defineRecord('set', {
   set: z.string(),
   id: z.string(),
   /**
-   * The time at which the positions of all sources were recorded. Each recovery point of the set contains the data that its source had at
-   * this time.
+   * The time at which the positions of all sources were recorded. Each recovery point of the set contains the data that
+   * its source had at this time.
    */
   createdAt: isoTime,
   completedAt: isoTime,
@@ -44,7 +44,8 @@ export const setRecordSchema = defineRecord('set', {
 export type SetRecord = z.infer<typeof setRecordSchema>
 
 /**
- * Sorts the sources of a set so that each follows its dependencies, which `after` lists. Otherwise the given order is kept.
+ * Sorts the sources of a set so that each follows its dependencies, which `after` lists. Otherwise the given order is
+ * kept.
  *
  * @throws CONFIG_INVALID if there is a cycle, or a dependency that is not a member.
  */
@@ -78,10 +79,13 @@ interface SetCheck {
 }
 
 /**
- * Compares two values, such as row counts, from two sources of a set. `points` has the manifests by source name. The check fails if either
- * value is unknown.
+ * Compares two values, such as row counts, from two sources of a set. `points` has the manifests by source name. The
+ * check fails if either value is unknown.
  */
-export function evaluateSetCheck({ name, left, operator, right }: SetCheck, points: ReadonlyMap<string, Manifest>): VerificationCheck {
+export function evaluateSetCheck(
+  { name, left, operator, right }: SetCheck,
+  points: ReadonlyMap<string, Manifest>,
+): VerificationCheck {
   const read = ({ source, item, metric }: SetCheckOperand) => {
     const manifest = points.get(source)
     const table = manifest?.content?.tables[item]

@@ -9,7 +9,10 @@ type Tables = Pick<DatabaseContent, 'tables' | 'partitionParents'>
 /** The type of each column, by its SQL name. */
 export type Columns = Record<string, string>
 
-/** Removes the quotes around lowercase names, because sessions and versions differ in those. The result is only for comparisons. */
+/**
+ * Removes the quotes around lowercase names, because sessions and versions differ in those. The result is only for
+ * comparisons.
+ */
 export const normalizeQuoting = (sql: string): string =>
   sql.replace(/"(?:[^"]|"")*"/g, (quoted) => (/^"[a-z_][a-z0-9_]*"$/.test(quoted) ? quoted.slice(1, -1) : quoted))
 
@@ -25,7 +28,9 @@ export function countTableRows({ tables, partitionParents = {} }: Tables): Map<s
 /** Like {@link countTableRows}, without the partitions, and with normalized names. */
 export const countRootRows = (content: Tables): RowCounts =>
   new Map(
-    [...countTableRows(content)].flatMap(([name, rows]) => (content.partitionParents?.[name] ? [] : [[normalizeQuoting(name), rows]])),
+    [...countTableRows(content)].flatMap(([name, rows]) =>
+      content.partitionParents?.[name] ? [] : [[normalizeQuoting(name), rows]],
+    ),
   )
 
 /** Returns a function that looks up a table in a record, however its name is quoted. */
@@ -34,7 +39,10 @@ function lookUpTables<T>(entries: Iterable<[string, T]>): (table: string) => T |
   return (table) => byName.get(normalizeQuoting(table))
 }
 
-/** Describes the differences between two definitions of a table, like `column note (text) removed`. Empty if either is unknown. */
+/**
+ * Describes the differences between two definitions of a table, like `column note (text) removed`. Empty if either is
+ * unknown.
+ */
 function listColumnChanges(from: Columns | undefined, to: Columns | undefined): string[] {
   if (!from || !to) return []
   const normalize = (columns: Columns) =>
@@ -44,28 +52,43 @@ function listColumnChanges(from: Columns | undefined, to: Columns | undefined): 
   const changes = [...new Set([...before.keys(), ...after.keys()])].flatMap((name) => {
     if (!after.has(name)) return `column ${name} (${before.get(name)}) removed`
     if (!before.has(name)) return `column ${name} (${after.get(name)}) added`
-    return before.get(name) === after.get(name) ? [] : `column ${name} changed from ${before.get(name)} to ${after.get(name)}`
+    return before.get(name) === after.get(name)
+      ? []
+      : `column ${name} changed from ${before.get(name)} to ${after.get(name)}`
   })
   return changes.map(printable)
 }
 
 /** Lists the tables whose columns differ between two states of a database. */
-export function diffColumns(from: Record<string, Columns> = {}, to: Record<string, Columns> = {}): { table: string; changes: string[] }[] {
+export function diffColumns(
+  from: Record<string, Columns> = {},
+  to: Record<string, Columns> = {},
+): { table: string; changes: string[] }[] {
   const getEarlier = lookUpTables(Object.entries(from))
-  const tables = Object.entries(to).map(([table, columns]) => ({ table, changes: listColumnChanges(getEarlier(table), columns) }))
+  const tables = Object.entries(to).map(([table, columns]) => ({
+    table,
+    changes: listColumnChanges(getEarlier(table), columns),
+  }))
   return tables.filter(({ changes }) => changes.length > 0)
 }
 
 /** Splits an SQL name into its identifiers. Unquoted ones are folded to lowercase, as PostgreSQL does. */
 const parseName = (name: string): string[] =>
   (name.match(/"(?:[^"]|"")*"|[^."\s]+/g) ?? []).map((part) =>
-    part.startsWith('"') ? part.slice(1, -1).replaceAll('""', '"') : part.replace(/[A-Z]+/g, (letters) => letters.toLowerCase()),
+    part.startsWith('"')
+      ? part.slice(1, -1).replaceAll('""', '"')
+      : part.replace(/[A-Z]+/g, (letters) => letters.toLowerCase()),
   )
 
-/** Returns the tables among `known` that a typed name can mean. A name without a schema means the table in `public`, if there is one. */
+/**
+ * Returns the tables among `known` that a typed name can mean. A name without a schema means the table in `public`, if
+ * there is one.
+ */
 export function matchTables(typed: string, known: Iterable<string>): string[] {
   const parts = parseName(typed)
-  const matches = [...known].filter((name) => parts.length > 0 && parseName(name).slice(-parts.length).join('\0') === parts.join('\0'))
+  const matches = [...known].filter(
+    (name) => parts.length > 0 && parseName(name).slice(-parts.length).join('\0') === parts.join('\0'),
+  )
   const inPublic = matches.filter((name) => parseName(name)[0] === 'public')
   return inPublic.length > 0 ? inPublic : matches
 }
@@ -92,7 +115,9 @@ export function extractTableFacts(content: DatabaseContent, typed: string): Tabl
   const counts = countTableRows(content)
   const getColumns = lookUpTables(Object.entries(content.columns ?? {}))
   const names = matchTables(typed, counts.keys())
-  return new Map(names.map((name) => [normalizeQuoting(name), { rows: counts.get(name) ?? 0, columns: getColumns(name) }]))
+  return new Map(
+    names.map((name) => [normalizeQuoting(name), { rows: counts.get(name) ?? 0, columns: getColumns(name) }]),
+  )
 }
 
 /**
@@ -101,7 +126,10 @@ export function extractTableFacts(content: DatabaseContent, typed: string): Tabl
  * @param points - The recovery points that record their tables, oldest first.
  * @throws INPUT_INVALID if the name has no schema, and several schemas have such a table.
  */
-export function buildTableHistory(typed: string, points: readonly (PointSummary & { facts: TableFacts })[]): TableHistory | undefined {
+export function buildTableHistory(
+  typed: string,
+  points: readonly (PointSummary & { facts: TableFacts })[],
+): TableHistory | undefined {
   const matches = matchTables(typed, new Set(points.flatMap(({ facts }) => [...facts.keys()])))
   const [table] = matches
   if (table === undefined) return undefined
@@ -152,13 +180,22 @@ export function findLikelyMistake({ table, states }: TableHistory, live: { rows?
     const to = states[index + 1]
     const next = to ?? live
     if (from.rows === undefined || !next || (next.rows ?? -1) >= from.rows) return []
-    const drop = { table, from, to, before: from.rows, after: next.rows ?? 0, isDropped: next.rows === undefined || undefined }
-    const isRepaired = ({ kind, rows = -1 }: TableState) => kind === 'post_restore' && rows >= drop.before - countLost(drop) / 10
+    const drop = {
+      table,
+      from,
+      to,
+      before: from.rows,
+      after: next.rows ?? 0,
+      isDropped: next.rows === undefined || undefined,
+    }
+    const isRepaired = ({ kind, rows = -1 }: TableState) =>
+      kind === 'post_restore' && rows >= drop.before - countLost(drop) / 10
     return states.slice(index + 1).some(isRepaired) ? [] : [drop]
   })
 
   // An old loss weighs less, because it was probably intended. Otherwise one cleanup would hide every later mistake.
-  const getWeight = (drop: TableDrop) => countLost(drop) / (1 + Math.max(0, now - Date.parse(drop.from.createdAt)) / 86_400_000)
+  const getWeight = (drop: TableDrop) =>
+    countLost(drop) / (1 + Math.max(0, now - Date.parse(drop.from.createdAt)) / 86_400_000)
   const heaviest = Math.max(...drops.map(getWeight))
   const drop = drops.findLast((candidate) => isLargeDrop(candidate) || countLost(candidate) * 10 >= heaviest)
   if (!drop) return undefined

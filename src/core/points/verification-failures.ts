@@ -1,10 +1,13 @@
-/** Decides which recovery points count as failed after a verification, and when a later verification clears the failure. */
+/**
+ * Decides which recovery points count as failed after a verification, and when a later verification clears the failure.
+ */
 import { indexPoints } from './point-index.ts'
 import type { PointSummary } from '../records/schemas.ts'
 import { isRestoreDepth, VERIFICATION_DEPTHS, type VerificationDepth } from './verification-depths.ts'
 
 /**
- * Returns a message if the recovery point failed verification, or if it is unverified and a dependency failed. Otherwise returns undefined.
+ * Returns a message if the recovery point failed verification, or if it is unverified and a dependency failed.
+ * Otherwise returns undefined.
  */
 export function describeVerificationFailure(
   { verification, verified, parents }: PointSummary,
@@ -20,8 +23,8 @@ export function describeVerificationFailure(
 const listsWithFailures = new WeakMap<readonly PointSummary[], boolean>()
 
 /**
- * Returns the first recovery point that failed verification among `ids` and their dependencies. Visits each recovery point once, because an
- * incremental backup may list all its predecessors, which makes the number of paths exponential.
+ * Returns the first recovery point that failed verification among `ids` and their dependencies. Visits each recovery
+ * point once, because an incremental backup may list all its predecessors, which makes the number of paths exponential.
  */
 function findFailed(ids: readonly string[], points: readonly PointSummary[]): PointSummary | undefined {
   if (ids.length === 0) return undefined
@@ -40,7 +43,8 @@ function findFailed(ids: readonly string[], points: readonly PointSummary[]): Po
 
 /** Returns a warning if a recovery point has records that only a newer version can read. */
 export const describeNewerRecords = ({ id, hasNewerRecords }: PointSummary): string | undefined =>
-  hasNewerRecords && `${id} has records of a newer version, so this version cannot tell whether it is verified. Upgrade Holdfast`
+  hasNewerRecords &&
+  `${id} has records of a newer version, so this version cannot tell whether it is verified. Upgrade Holdfast`
 
 /** The depth, time and result of one verification. */
 export type VerificationOutcome = NonNullable<PointSummary['verification']>
@@ -50,24 +54,29 @@ export function getDepthRank({ depth }: { depth: VerificationDepth }): number {
   return VERIFICATION_DEPTHS.indexOf(depth)
 }
 
-/** Returns true if the verification `later` clears an earlier failure: it passed afterwards, at the same or a greater depth. */
+/**
+ * Returns true if the verification `later` clears an earlier failure: it passed afterwards, at the same or a greater
+ * depth.
+ */
 export function clearsFailure(later: VerificationOutcome, failure: VerificationOutcome): boolean {
   return later.ok && getDepthRank(later) >= getDepthRank(failure) && Date.parse(later.at) > Date.parse(failure.at)
 }
 
 /**
- * Returns the recovery points of one source whose verification failure still counts. A failure is cleared when any recovery point of the
- * source later passes at the same or a greater depth. Until then, the source is unhealthy.
+ * Returns the recovery points of one source whose verification failure still counts. A failure is cleared when any
+ * recovery point of the source later passes at the same or a greater depth. Until then, the source is unhealthy.
  */
 export function findUnclearedFailures(points: readonly PointSummary[]): PointSummary[] {
   const verifications = points.flatMap(({ verification }) => verification ?? [])
   return points.filter(
-    ({ verification }) => verification && !verification.ok && !verifications.some((later) => clearsFailure(later, verification)),
+    ({ verification }) =>
+      verification && !verification.ok && !verifications.some((later) => clearsFailure(later, verification)),
   )
 }
 
 /**
- * Returns true if a recovery point failed a verification that only lists or reads its stored objects. Such a failure means that objects are
- * missing or corrupt in this repository, so a copy in another repository may be intact.
+ * Returns true if a recovery point failed a verification that only lists or reads its stored objects. Such a failure
+ * means that objects are missing or corrupt in this repository, so a copy in another repository may be intact.
  */
-export const isDamaged = ({ verification }: PointSummary): boolean => verification?.ok === false && !isRestoreDepth(verification.depth)
+export const isDamaged = ({ verification }: PointSummary): boolean =>
+  verification?.ok === false && !isRestoreDepth(verification.depth)

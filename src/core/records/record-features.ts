@@ -1,14 +1,16 @@
 /**
  * The features that a record can require of its reader. docs/format.md lists them.
  *
- * Add a feature whenever an earlier version would misunderstand a record, or could not restore its data. A field that earlier versions can
- * ignore needs none.
+ * Add a feature whenever an earlier version would misunderstand a record, or could not restore its data. A field that
+ * earlier versions can ignore needs none.
  */
 import type { Hold, Manifest, VerificationRecord } from './schemas.ts'
 
 type Tests<T> = Record<string, (record: T) => unknown>
 
-/** For each type of record, the features and the test of whether a record needs them. Never remove or rename a feature. */
+/**
+ * For each type of record, the features and the test of whether a record needs them. Never remove or rename a feature.
+ */
 const FEATURE_TESTS: Record<string, Tests<never>> = {
   manifest: {
     deltas: ({ artifacts }) => artifacts.some(({ bases }) => bases),
@@ -47,6 +49,8 @@ export const isHoldOrRelease = ({ acceptsShrink, acceptsGap, sighting, repair, p
 
 /** Returns the features that a reader of a valid record needs, or undefined if the basic format is enough. */
 export function listRequiredFeatures(record: { type?: string }): string[] | undefined {
-  const features = Object.entries(FEATURE_TESTS[record.type ?? ''] ?? {}).flatMap(([name, isUsed]) => (isUsed(record as never) ? name : []))
+  const features = Object.entries(FEATURE_TESTS[record.type ?? ''] ?? {}).flatMap(([name, isUsed]) =>
+    isUsed(record as never) ? name : [],
+  )
   return features.length > 0 ? features : undefined
 }

@@ -1,8 +1,9 @@
 /**
- * Schemas of the records in a repository: manifests, verifications, holds and key rotations. docs/format.md specifies them.
+ * Schemas of the records in a repository: manifests, verifications, holds and key rotations. docs/format.md specifies
+ * them.
  *
- * Records keep unknown top-level fields when they are parsed, so that an older Holdfast can read a newer record. A change that an older
- * version must not ignore needs a feature: see record-features.ts.
+ * Records keep unknown top-level fields when they are parsed, so that an older Holdfast can read a newer record. A
+ * change that an older version must not ignore needs a feature: see record-features.ts.
  */
 import { z } from 'zod'
 import { type PageReport, pageReportSchema } from '../points/page-report.ts'
@@ -32,7 +33,9 @@ export function defineRecord<const Type extends string, Shape extends z.ZodRawSh
   })
 }
 
-/** The data of one entry in a pg_dump archive: its dump ID, pg_dump's block type, and its length in the stored stream. */
+/**
+ * The data of one entry in a pg_dump archive: its dump ID, pg_dump's block type, and its length in the stored stream.
+ */
 const blockSchema = z.tuple([z.number().int(), z.number().int(), bytes])
 export type DumpBlock = z.infer<typeof blockSchema>
 
@@ -62,9 +65,15 @@ export const artifactSchema = z.looseObject({
   /** The artifact's purpose for the driver, such as `database`, `globals`, `settings` or `passphrase`. */
   role: z.string(),
   required: z.boolean(),
-  /** Set if the object is a delta: the objects of earlier backups that its instructions copy from. They are never rebuilt first. */
+  /**
+   * Set if the object is a delta: the objects of earlier backups that its instructions copy from. They are never
+   * rebuilt first.
+   */
   bases: z.array(storedObjectSchema).optional(),
-  /** For the first segment of a stream of pg_dump data, the archive entries (such as tables) in the whole stream, in order. */
+  /**
+   * For the first segment of a stream of pg_dump data, the archive entries (such as tables) in the whole stream, in
+   * order.
+   */
   blocks: z.array(blockSchema).optional(),
 })
 /** One part of a recovery point, and the object that stores it. */
@@ -78,7 +87,10 @@ export function listStoredObjects({ artifacts }: { artifacts: readonly Artifact[
 
 /** Row counts and digests of a PostgreSQL database at the consistency point of the backup. */
 const contentSchema = z.object({
-  /** The method that computed the digests: `copy-1` for a dump, or `sql-2` for a physical backup. Only digests of one method are comparable. */
+  /**
+   * The method that computed the digests: `copy-1` for a dump, or `sql-2` for a physical backup. Only digests of one
+   * method are comparable.
+   */
   digestMethod: z.string().optional(),
   /** Row count and order-independent digest, by `schema.table`. */
   tables: z.record(
@@ -87,21 +99,30 @@ const contentSchema = z.object({
       rows: z.number().int(),
       digest: z.string(),
       /**
-       * The column order that the digest used, as an SQL list. Only set for a table that inherits from another table, because a restore may
-       * reorder its columns.
+       * The column order that the digest used, as an SQL list. Only set for a table that inherits from another table,
+       * because a restore may reorder its columns.
        */
       columns: z.string().optional(),
     }),
   ),
-  /** The parent table of each partition, by `schema.table`. Recorded only for logical backups of databases that have partitions. */
+  /**
+   * The parent table of each partition, by `schema.table`. Recorded only for logical backups of databases that have
+   * partitions.
+   */
   partitionParents: z.record(z.string(), z.string()).optional(),
-  /** The type of each column, by table and column. Partitions are left out. Defaults are never recorded, because they can be secrets. */
+  /**
+   * The type of each column, by table and column. Partitions are left out. Defaults are never recorded, because they
+   * can be secrets.
+   */
   columns: z.record(z.string(), z.record(z.string(), z.string())).optional(),
   /**
-   * The state of each sequence, by name. `value` is the next result of `nextval`. Sequences ignore snapshots, so `endValue` is set if the
-   * sequence advanced during the dump.
+   * The state of each sequence, by name. `value` is the next result of `nextval`. Sequences ignore snapshots, so
+   * `endValue` is set if the sequence advanced during the dump.
    */
-  sequences: z.record(z.string(), z.object({ value: z.string(), increment: z.string(), endValue: z.string().optional() })),
+  sequences: z.record(
+    z.string(),
+    z.object({ value: z.string(), increment: z.string(), endValue: z.string().optional() }),
+  ),
   largeObjects: z.object({ count: z.number().int(), digest: z.string() }),
   /** SHA-256 of the normalised DDL. */
   schema: z.string(),
@@ -109,8 +130,9 @@ const contentSchema = z.object({
 export type DatabaseContent = z.infer<typeof contentSchema>
 
 /**
- * A summary of a recovery point's contents as named values, like `{ "stream ORDERS": { messages: 10 } }`. A verification compares these
- * values with the restored data. Keep the summary small: store a long list as an artifact, and only its digest here.
+ * A summary of a recovery point's contents as named values, like `{ "stream ORDERS": { messages: 10 } }`. A
+ * verification compares these values with the restored data. Keep the summary small: store a long list as an artifact,
+ * and only its digest here.
  */
 const inventorySchema = z.record(z.string(), z.record(z.string(), z.union([z.string(), z.number()])))
 export type Inventory = z.infer<typeof inventorySchema>
@@ -131,15 +153,22 @@ export const referenceSchema = z.looseObject({
 })
 export type EngineBackupReference = z.infer<typeof referenceSchema>
 
-/** A shrink: a drop in the size of a source between backups that exceeds `shrinkThreshold`, and may be an accidental data loss. */
+/**
+ * A shrink: a drop in the size of a source between backups that exceeds `shrinkThreshold`, and may be an accidental
+ * data loss.
+ */
 const shrinkSchema = z.object({
   /** The ID of the first recovery point in which the source was much smaller than before. */
   id: z.string(),
   at: isoTime,
-  /** The ID of a recovery point from before the drop in size. Holdfast keeps this recovery point until an operator confirms the drop. */
+  /**
+   * The ID of a recovery point from before the drop in size. Holdfast keeps this recovery point until an operator
+   * confirms the drop.
+   */
   heldId: z.string(),
   /**
-   * The unit in which the source's size dropped: `bytes`, or a counted unit such as `rows`. `before` and `after` are sizes in this unit.
+   * The unit in which the source's size dropped: `bytes`, or a counted unit such as `rows`. `before` and `after` are
+   * sizes in this unit.
    */
   unit: z.string(),
   before: z.number(),
@@ -156,7 +185,8 @@ export type Shrink = z.infer<typeof shrinkSchema>
 const tableShrinkSchema = shrinkSchema.omit({ unit: true, tables: true }).extend({
   table: z.string(),
   /**
-   * The class of the loss, according to the table's history. Only `unusual` raises an alarm, and only `routine` holds no backup.
+   * The class of the loss, according to the table's history. Only `unusual` raises an alarm, and only `routine` holds
+   * no backup.
    * - `unusual`: the table has kept its rows for long enough, until now.
    * - `unknown`: its history is too short, or another table may have taken its place.
    * - `volatile`: it was as small recently, or its rows go up and down.
@@ -173,7 +203,10 @@ export type TableShrink = z.infer<typeof tableShrinkSchema>
 const tableWatchSchema = z.object({
   /** The number of backups that this history covers. */
   backups: z.number().int(),
-  /** For each table that is below its largest size of the last day: that size, its time, and the last backup that nearly had it. */
+  /**
+   * For each table that is below its largest size of the last day: that size, its time, and the last backup that nearly
+   * had it.
+   */
   peaks: z.record(z.string(), z.object({ id: z.string(), at: isoTime, rows: z.number() })),
   /** For each table whose rows went down and up again: when that last happened. */
   volatile: z.record(z.string(), isoTime),
@@ -200,9 +233,14 @@ const gapSchema = z.object({ since: isoTime, backupDays: z.number().int() })
 /** A long time without a backup, which began at `since`. `backupDays` counts the days (UTC) with a backup after it. */
 export type BackupGap = z.infer<typeof gapSchema>
 
-/** A group of items that a backup left out for the same reason. omissions.ts limits how many groups and names are recorded. */
+/**
+ * A group of items that a backup left out for the same reason. omissions.ts limits how many groups and names are
+ * recorded.
+ */
 export const omissionSchema = z.object({
-  /** The stable ID of this kind of omission, such as `role-passwords`. Code decides by the ID, and people read `reason`. */
+  /**
+   * The stable ID of this kind of omission, such as `role-passwords`. Code decides by the ID, and people read `reason`.
+   */
   id: z.string(),
   /**
    * The reason category for leaving the items out of the backup:
@@ -239,17 +277,22 @@ export type TimelinePosition = z.infer<typeof timelinePositionSchema>
 
 const timelineSightingSchema = timelinePositionSchema.extend({
   at: isoTime,
-  /** True if the timeline was seen in the WAL archive and not on a server. `at` is then the time of its last segment. */
+  /**
+   * True if the timeline was seen in the WAL archive and not on a server. `at` is then the time of its last segment.
+   */
   isArchived: z.literal(true).optional(),
 })
 /** Evidence that a timeline was in use at the time `at`. */
 export type TimelineSighting = z.infer<typeof timelineSightingSchema>
 
 /**
- * Marks a recovery point that is outside the current history of its source, or that may be (`undecided`). It is either on an `abandoned`
- * timeline, or its data was `replaced` by a restore in place at the time `at`.
+ * Marks a recovery point that is outside the current history of its source, or that may be (`undecided`). It is either
+ * on an `abandoned` timeline, or its data was `replaced` by a restore in place at the time `at`.
  */
-export type ForkMark = { state: 'abandoned'; currentTimeline: number } | { state: 'replaced'; at: string } | { state: 'undecided' }
+export type ForkMark =
+  | { state: 'abandoned'; currentTimeline: number }
+  | { state: 'replaced'; at: string }
+  | { state: 'undecided' }
 
 /** The record that describes a recovery point. A recovery point exists once its manifest is published. */
 export const manifestSchema = defineRecord('manifest', {
@@ -263,20 +306,22 @@ export const manifestSchema = defineRecord('manifest', {
   schemaVersion: z.union([z.string(), z.number()]).optional(),
   tags: z.array(z.string()),
   holdfastVersion: z.string(),
-  /** The size of the backup in bytes: the uncompressed size if known, otherwise the size that the backup tool reports. */
+  /**
+   * The size of the backup in bytes: the uncompressed size if known, otherwise the size that the backup tool reports.
+   */
   sizeBytes: bytes,
   storedBytes: bytes,
   fileCount: z.number().int(),
   /** Number of items in the whole source by unit, such as `{ rows: 1200 }`. */
   counts: z.record(z.string(), z.number()).optional(),
   /**
-   * A large drop in the source's size, which may be a data loss. Set if no operator had confirmed the drop as intentional when this
-   * manifest was published.
+   * A large drop in the source's size, which may be a data loss. Set if no operator had confirmed the drop as
+   * intentional when this manifest was published.
    */
   shrink: shrinkSchema.optional(),
   /**
-   * The creation time of the newest recovery point whose reduced size an operator had confirmed as intentional when this manifest was
-   * published. Drops in the source's size up to this time no longer count as a possible data loss.
+   * The creation time of the newest recovery point whose reduced size an operator had confirmed as intentional when
+   * this manifest was published. Drops in the source's size up to this time no longer count as a possible data loss.
    */
   shrinkAcceptedUpTo: isoTime.optional(),
   tableWatch: tableWatchSchema.optional(),
@@ -308,15 +353,23 @@ export const manifestSchema = defineRecord('manifest', {
   encryption: z.object({ recipients: z.array(z.string()) }),
   /** The recovery points that this one builds on, oldest first. */
   parents: z.array(z.string()),
-  /** Counts the deltas of one full backup, from 1. It determines on which of them the next delta builds; see `planDelta`. */
+  /**
+   * Counts the deltas of one full backup, from 1. It determines on which of them the next delta builds; see
+   * `planDelta`.
+   */
   deltaNumber: z.number().int().positive().optional(),
   /** The number of the takeover of the control plane that took the backup. Absent before the first takeover. */
   takeover: z.number().int().positive().optional(),
   // Any ID is accepted, because a later version may add IDs.
-  warnings: z.array(z.object({ id: z.string() as z.ZodType<WarningId>, message: z.string(), object: z.string().optional() })),
+  warnings: z.array(
+    z.object({ id: z.string() as z.ZodType<WarningId>, message: z.string(), object: z.string().optional() }),
+  ),
   /** The data of the source that the backup left out. Absent for an imported backup, whose omissions are unknown. */
   omissions: z.array(omissionSchema).optional(),
-  /** The provenance of an imported backup: `from` is the location where the backup was found, and `origin` identifies it uniquely. */
+  /**
+   * The provenance of an imported backup: `from` is the location where the backup was found, and `origin` identifies it
+   * uniquely.
+   */
   imported: z.object({ from: z.string(), origin: z.string() }).optional(),
   workflowId: z.string(),
   runId: z.string(),
@@ -339,11 +392,17 @@ export const checkResultSchema = z.object({
   isMissing: z.literal(true).optional(),
   /** Set if the item is a table that was restored without any rows. */
   isEmpty: z.literal(true).optional(),
-  /** Set if the item is a table of a dump that has all its rows after a load, but with other values. A new dump would not load better. */
+  /**
+   * Set if the item is a table of a dump that has all its rows after a load, but with other values. A new dump would
+   * not load better.
+   */
   hasOtherValues: z.literal(true).optional(),
   /** Set if the item could not be checked. `ok` is then true, and `actual` gives the reason. */
   isSkipped: z.literal(true).optional(),
-  /** For a stored object: when it was last read completely in this repository, and its modification time in the store at that moment. */
+  /**
+   * For a stored object: when it was last read completely in this repository, and its modification time in the store at
+   * that moment.
+   */
   lastRead: z.object({ at: isoTime, modifiedAt: isoTime }).optional(),
 })
 /** The result of one check in a verification. */
@@ -354,9 +413,15 @@ export const verificationRecordSchema = defineRecord('verification', {
   source: z.string(),
   id: z.string(),
   depth: z.enum(VERIFICATION_DEPTHS),
-  /** Set if the recovery point was applied to a warm standby. The depth is then `list`, because most objects were not read. */
+  /**
+   * Set if the recovery point was applied to a warm standby. The depth is then `list`, because most objects were not
+   * read.
+   */
   method: z.literal('warm-standby').optional(),
-  /** With `method`: a recovery point that has the same schema, and was verified from scratch. Only then does the record count. */
+  /**
+   * With `method`: a recovery point that has the same schema, and was verified from scratch. Only then does the record
+   * count.
+   */
   schemaVerifiedIn: z.string().optional(),
   ok: z.boolean(),
   startedAt: isoTime,
@@ -379,8 +444,9 @@ export const holdSchema = defineRecord('hold', {
   /** True places a hold on the recovery point. False releases all earlier holds. */
   held: z.boolean(),
   /**
-   * The ID of a recovery point that was automatically protected from deletion because the source's size dropped sharply. Set only if this
-   * record is an operator's confirmation that the drop was intentional. The `held` field is then ignored.
+   * The ID of a recovery point that was automatically protected from deletion because the source's size dropped
+   * sharply. Set only if this record is an operator's confirmation that the drop was intentional. The `held` field is
+   * then ignored.
    */
   acceptsShrink: z.string().optional(),
   /** Set if an operator confirms the clock after a gap in the backups. `held` is then ignored. */
@@ -405,8 +471,8 @@ export const keyRotationRecordSchema = defineRecord('keys', {
   id: z.string(),
   at: isoTime,
   /**
-   * The age public keys for which this key rotation re-encrypted the `headers`. Any matching private key can use those headers to decrypt
-   * every artifact in the recovery point's own `data/` folder.
+   * The age public keys for which this key rotation re-encrypted the `headers`. Any matching private key can use those
+   * headers to decrypt every artifact in the recovery point's own `data/` folder.
    */
   recipients: z.array(z.string()).min(1),
   headers: z.array(z.object({ key: z.string(), header: z.string() })),
@@ -423,10 +489,19 @@ export interface RestoreNeeds {
   programs?: string[]
 }
 
-/** The summary of a recovery point in listings. The repository's index caches the summary, which can always be rebuilt from the records. */
+/**
+ * The summary of a recovery point in listings. The repository's index caches the summary, which can always be rebuilt
+ * from the records.
+ */
 export interface PointSummary
-  extends Pick<Manifest, 'source' | 'id' | 'kind' | 'driver' | 'createdAt' | 'completedAt' | 'description' | 'schemaVersion' | 'tags'>,
-    Pick<Manifest, 'sizeBytes' | 'storedBytes' | 'fileCount' | 'counts' | 'parents' | 'deltaNumber' | 'takeover' | 'gap'> {
+  extends Pick<
+      Manifest,
+      'source' | 'id' | 'kind' | 'driver' | 'createdAt' | 'completedAt' | 'description' | 'schemaVersion' | 'tags'
+    >,
+    Pick<
+      Manifest,
+      'sizeBytes' | 'storedBytes' | 'fileCount' | 'counts' | 'parents' | 'deltaNumber' | 'takeover' | 'gap'
+    > {
   /** The repairs that the records of this recovery point name. */
   repairs?: Repair[]
   /** The shrunken tables that held a backup when this one was published. Use `listTableShrinks`. */
@@ -435,13 +510,13 @@ export interface PointSummary
   gapAcceptedAt?: string
   promotion?: Hold['promotion']
   /**
-   * A large drop in the source's size (a possible data loss), as recorded in the manifest. An operator may since have confirmed the drop as
-   * intentional. `findUnacceptedShrink` takes such confirmations into account.
+   * A large drop in the source's size (a possible data loss), as recorded in the manifest. An operator may since have
+   * confirmed the drop as intentional. `findUnacceptedShrink` takes such confirmations into account.
    */
   shrink?: Shrink
   /**
-   * The time (ISO 8601) up to which drops in the source's size are confirmed as intentional. If an operator confirmed the size of this
-   * recovery point, the value is `createdAt`. Otherwise the value comes from the manifest.
+   * The time (ISO 8601) up to which drops in the source's size are confirmed as intentional. If an operator confirmed
+   * the size of this recovery point, the value is `createdAt`. Otherwise the value comes from the manifest.
    */
   shrinkAcceptedUpTo?: string
   /** As in the manifest's `consistency`. Use {@link getDataTime}. */
@@ -452,7 +527,9 @@ export interface PointSummary
   unavailable?: number
   /** True if the backup lists its tables, and has none. */
   isEmpty?: true
-  /** True if a schedule started the backup. The kind does not show this, because a backup on request can have any kind. */
+  /**
+   * True if a schedule started the backup. The kind does not show this, because a backup on request can have any kind.
+   */
   isScheduled?: true
   /** The ID of the key that signed the manifest. Absent if the recovery point has no chunk index. */
   indexKeyId?: string
@@ -467,34 +544,44 @@ export interface PointSummary
   needs?: RestoreNeeds
   /** The pgBackRest label, if any. */
   label?: string
-  /** True if the recovery point is protected from deletion, either by a person or automatically because the source shrank. */
+  /**
+   * True if the recovery point is protected from deletion, either by a person or automatically because the source
+   * shrank.
+   */
   held: boolean
   /**
-   * The storage classes, such as `GLACIER`, of the objects stored under this recovery point. Absent if all are in the standard class. Not
-   * cached with the rest of the summary, because a storage class can change without any write by Holdfast.
+   * The storage classes, such as `GLACIER`, of the objects stored under this recovery point. Absent if all are in the
+   * standard class. Not cached with the rest of the summary, because a storage class can change without any write by
+   * Holdfast.
    */
   storageClasses?: string[]
   /**
-   * The deepest verification that the recovery point passed. After a failed verification, `ok` is false until a verification of at least
-   * the same depth passes.
+   * The deepest verification that the recovery point passed. After a failed verification, `ok` is false until a
+   * verification of at least the same depth passes.
    */
   verification?: { depth: VerificationDepth; at: string; ok: boolean }
   /**
-   * True if the recovery point passed a test restore (verification depth `restore` or `full`) and has no unresolved verification failure. A
-   * failure is resolved when a later verification passes at the same or a greater depth.
+   * True if the recovery point passed a test restore (verification depth `restore` or `full`) and has no unresolved
+   * verification failure. A failure is resolved when a later verification passes at the same or a greater depth.
    */
   verified: boolean
   /**
-   * Set if the recovery point was applied to a warm standby, last at `at`. With `isVerified`, it counts as verified for the status and the
-   * RPO, and for nothing else.
+   * Set if the recovery point was applied to a warm standby, last at `at`. With `isVerified`, it counts as verified for
+   * the status and the RPO, and for nothing else.
    */
   applied?: { at: string; isVerified: boolean }
-  /** True if its digest method, or a verification, hold or key rotation, needs a newer version. No backup may then build on it. */
+  /**
+   * True if its digest method, or a verification, hold or key rotation, needs a newer version. No backup may then build
+   * on it.
+   */
   hasNewerRecords?: true
   /** IDs of the keys that signed the recovery point's manifest, verifications and holds. */
   signers?: string[]
 }
 
-/** Returns the moment (ISO 8601) that the data of a recovery point is from. For a replica, that can be long before the backup. */
+/**
+ * Returns the moment (ISO 8601) that the data of a recovery point is from. For a replica, that can be long before the
+ * backup.
+ */
 export const getDataTime = ({ dataTime, createdAt }: Pick<PointSummary, 'dataTime' | 'createdAt'>): string =>
   dataTime !== undefined && Date.parse(dataTime) < Date.parse(createdAt) ? dataTime : createdAt

@@ -1,6 +1,6 @@
 /**
- * Orders and describes takeovers. A control plane is a Temporal namespace with its workers. The one with the newest takeover owns the
- * repositories. Before the first takeover, every control plane counts as the owner.
+ * Orders and describes takeovers. A control plane is a Temporal namespace with its workers. The one with the newest
+ * takeover owns the repositories. Before the first takeover, every control plane counts as the owner.
  */
 import { errors, type HoldfastError } from '../errors.ts'
 
@@ -32,4 +32,6 @@ export const describeTakeover = ({ number, createdAt, address, actor }: Takeover
 
 /** Creates the TAKEN_OVER error for an action that only the owner of the repositories may take. */
 export const takenOverError = (action: string, takeover: Takeover): HoldfastError =>
-  errors.takenOver(`Cannot ${action}: another control plane has taken over. ${describeTakeover(takeover)}`, { object: takeover.address })
+  errors.takenOver(`Cannot ${action}: another control plane has taken over. ${describeTakeover(takeover)}`, {
+    object: takeover.address,
+  })

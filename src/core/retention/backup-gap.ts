@@ -1,6 +1,6 @@
 /**
- * Detects an unusually long time without a backup. A clock that jumped ahead and a long stop look alike: all recovery points seem to have
- * expired at once, and nothing has replaced them.
+ * Detects an unusually long time without a backup. A clock that jumped ahead and a long stop look alike: all recovery
+ * points seem to have expired at once, and nothing has replaced them.
  */
 import { IMPORTED_TAG } from '../points/ids.ts'
 import type { BackupGap, PointSummary } from '../records/schemas.ts'
@@ -17,12 +17,18 @@ export const listDatedBackups = (points: readonly PointSummary[], now: number): 
   points.filter((point) => !point.tags.includes(IMPORTED_TAG) && !isFutureDated(point, now)).sort(newestFirst)
 
 /**
- * Returns the open gap of a source, if any: a time without a backup of more than two days and more than twice the usual interval.
+ * Returns the open gap of a source, if any: a time without a backup of more than two days and more than twice the usual
+ * interval.
  *
  * @param now - Epoch milliseconds.
- * @param intervalSeconds - The usual time between backups. Defaults to the longest interval between the last days with a backup.
+ * @param intervalSeconds - The usual time between backups. Defaults to the longest interval between the last days with
+ *   a backup.
  */
-export function findOpenGap(points: readonly PointSummary[], now: number, intervalSeconds?: number): BackupGap | undefined {
+export function findOpenGap(
+  points: readonly PointSummary[],
+  now: number,
+  intervalSeconds?: number,
+): BackupGap | undefined {
   const backups = listDatedBackups(points, now)
   const [newest] = backups
   if (!newest) return undefined
@@ -37,7 +43,11 @@ export function findOpenGap(points: readonly PointSummary[], now: number, interv
 }
 
 /** Returns the gap to record in the manifest of a backup from `createdAt`. See {@link findOpenGap}. */
-export function advanceGap(points: readonly PointSummary[], createdAt: string, intervalSeconds?: number): BackupGap | undefined {
+export function advanceGap(
+  points: readonly PointSummary[],
+  createdAt: string,
+  intervalSeconds?: number,
+): BackupGap | undefined {
   const now = Date.parse(createdAt)
   const gap = findOpenGap(points, now, intervalSeconds)
   if (!gap) return undefined

@@ -28,7 +28,10 @@ export interface PredictedBackup {
   replicate?: true
 }
 
-/** The backups from one full backup up to a later one, oldest first. The projection assumes that they repeat every `lengthMs`. */
+/**
+ * The backups from one full backup up to a later one, oldest first. The projection assumes that they repeat every
+ * `lengthMs`.
+ */
 export interface BackupPeriod {
   backups: PredictedBackup[]
   lengthMs: number
@@ -41,25 +44,34 @@ const MAX_PERIOD_BACKUPS = 50_000
 const START_DELAY_MS = 600_000
 
 /**
- * Predicts one period of backups at the present size of a source. It follows the rules of `planDelta`, which is too slow to call for every
- * backup. Calendars are read as UTC.
+ * Predicts one period of backups at the present size of a source. It follows the rules of `planDelta`, which is too
+ * slow to call for every backup. Calendars are read as UTC.
  *
  * @param points - The recovery points in the source's own repository.
- * @returns Undefined without a backup schedule, without regular full backups, or if the recovery points do not show the sizes yet.
+ * @returns Undefined without a backup schedule, without regular full backups, or if the recovery points do not show the
+ *   sizes yet.
  */
-export function predictBackups(points: readonly PointSummary[], jobs: ScheduledJob[], deltas: DeltaSettings): BackupPeriod | undefined {
+export function predictBackups(
+  points: readonly PointSummary[],
+  jobs: ScheduledJob[],
+  deltas: DeltaSettings,
+): BackupPeriod | undefined {
   const history = points.filter(({ kind }) => canBeBase(kind)).sort(newestFirst)
   const full = history.find(({ parents }) => parents.length === 0)
   const kinds = jobs.flatMap(({ job }) => (job === 'verify' || job === 'replicate' ? [] : job))
   if (!full || kinds.length === 0) return undefined
 
-  // Without a chunk index, only the engine's own incremental backups build on others, and only a schedule ends their chain.
+  // Without a chunk index, only the engine's own incremental backups build on others, and only a schedule ends their
+  // chain.
   const hasChains = deltas.enabled && full.indexKeyId !== undefined
   const fullKinds = kinds.filter((kind) => isAlwaysFull(kind, history, hasChains))
   if (!hasChains && fullKinds.length === 0) return undefined
 
   // The period covers every calendar at least once.
-  const minLengthMs = Math.max(7 * DAY_MS, ...jobs.map(({ calendar }) => (calendar.dayOfMonth ? longestInterval(calendar) * 1000 : 0)))
+  const minLengthMs = Math.max(
+    7 * DAY_MS,
+    ...jobs.map(({ calendar }) => (calendar.dayOfMonth ? longestInterval(calendar) * 1000 : 0)),
+  )
   const fullEveryMs = parseDurationMs(deltas.fullEvery) * INTERVAL_TOLERANCE
   const maxChainBytes = (full.storedBytes * Number.parseInt(deltas.maxSize, 10)) / 100
   const estimateDelta = createDeltaEstimator(history)
@@ -94,7 +106,10 @@ export function predictBackups(points: readonly PointSummary[], jobs: ScheduledJ
   return undefined
 }
 
-/** Returns true if the backups of a kind never build on others. Some drivers store deltas only on request, which the history shows. */
+/**
+ * Returns true if the backups of a kind never build on others. Some drivers store deltas only on request, which the
+ * history shows.
+ */
 function isAlwaysFull(kind: PointKind, history: readonly PointSummary[], hasChains: boolean): boolean {
   const method = getRequestedMethod(kind)
   if (method === 'full' || (!method && !hasChains)) return true
@@ -118,9 +133,10 @@ const MAX_EXTRAPOLATION = 32
 const SIMILAR_SPAN = 1.5
 
 /**
- * Returns a function that estimates the stored bytes of a delta from its span: the milliseconds since the backup that it builds on. The size
- * grows with the span for appends and scattered changes, and is constant if the same data is rewritten, so the function interpolates between
- * the recent deltas. It returns undefined if they cover too little time.
+ * Returns a function that estimates the stored bytes of a delta from its span: the milliseconds since the backup that
+ * it builds on. The size grows with the span for appends and scattered changes, and is constant if the same data is
+ * rewritten, so the function interpolates between the recent deltas. It returns undefined if they cover too little
+ * time.
  *
  * @param history - Newest first.
  */

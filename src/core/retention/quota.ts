@@ -1,4 +1,7 @@
-/** Size limits of a repository: a warning threshold, and a maximum above which backups are refused. Nothing is deleted to free space. */
+/**
+ * Size limits of a repository: a warning threshold, and a maximum above which backups are refused. Nothing is deleted
+ * to free space.
+ */
 import { parseSizeBytes, formatConfigSize } from '../format.ts'
 import { errors } from '../errors.ts'
 import type { PointKind } from '../points/ids.ts'
@@ -22,9 +25,13 @@ export interface RepositoryUsage {
   maxBytes?: number
   /** The usage compared with the limits. `full` means that `limit.max` is reached and backups are refused. */
   state: 'ok' | 'warn' | 'full'
-  /** The size that the repository will reach. Set only in the status, and only if at least one source can be projected. */
+  /**
+   * The size that the repository will reach. Set only in the status, and only if at least one source can be projected.
+   */
   projection?: {
-    /** The stored bytes once retention keeps all the backups that its rules ask for, at the present size of the sources. */
+    /**
+     * The stored bytes once retention keeps all the backups that its rules ask for, at the present size of the sources.
+     */
     bytes: number
     /** True if backups will be refused before then, because of `limit.max`. */
     exceedsMax: boolean
@@ -34,17 +41,23 @@ export interface RepositoryUsage {
 }
 
 /** Sums the stored bytes of the recovery points in a repository, and compares the total with its limits. */
-export function computeRepositoryUsage(repository: string, limit: RepositoryLimit, points: readonly PointSummary[]): RepositoryUsage {
+export function computeRepositoryUsage(
+  repository: string,
+  limit: RepositoryLimit,
+  points: readonly PointSummary[],
+): RepositoryUsage {
   const usedBytes = points.reduce((sum, { storedBytes }) => sum + storedBytes, 0)
-  const [warnBytes, maxBytes] = [limit.warn, limit.max].map((size) => (size === undefined ? undefined : parseSizeBytes(size)))
+  const [warnBytes, maxBytes] = [limit.warn, limit.max].map((size) =>
+    size === undefined ? undefined : parseSizeBytes(size),
+  )
   const usage = { repository, points: points.length, usedBytes, warnBytes, maxBytes }
   if (maxBytes !== undefined && usedBytes >= maxBytes) return { ...usage, state: 'full' }
   return { ...usage, state: warnBytes !== undefined && usedBytes > warnBytes ? 'warn' : 'ok' }
 }
 
 /**
- * The kinds of backups that may exceed a repository's `limit.max`: the safety backup before a restore, and the first backup after a
- * failback. Recovery from an incident must not wait for space.
+ * The kinds of backups that may exceed a repository's `limit.max`: the safety backup before a restore, and the first
+ * backup after a failback. Recovery from an incident must not wait for space.
  */
 const NEVER_REFUSED: readonly PointKind[] = ['pre_restore', 'post_failover']
 
@@ -52,7 +65,10 @@ const NEVER_REFUSED: readonly PointKind[] = ['pre_restore', 'post_failover']
 export interface PlannedBackup {
   source: string
   kind: PointKind
-  /** The current size of the source in bytes. Used as the size estimate only for the first backup, when no earlier backup exists. */
+  /**
+   * The current size of the source in bytes. Used as the size estimate only for the first backup, when no earlier
+   * backup exists.
+   */
   estimateBytes: number
   /** The expected stored size in bytes, if the caller knows whether the backup will be a delta. */
   storedBytes?: number
@@ -86,15 +102,23 @@ export function checkRepositoryQuota(
   return `${usageText}, and about ${formatConfigSize(projectedBytes)} with this backup: more than ${formatConfigSize(warnBytes)}${end}`
 }
 
-/** Estimates the stored size of a new backup from the last backup of the same kind, or else from the source's largest backup. */
+/**
+ * Estimates the stored size of a new backup from the last backup of the same kind, or else from the source's largest
+ * backup.
+ */
 function estimateStoredBytes(sourcePoints: readonly PointSummary[], kind: PointKind): number | undefined {
   const last = sourcePoints.filter((point) => point.kind === kind).sort(newestFirst)[0]
-  return last?.storedBytes ?? (sourcePoints.length > 0 ? Math.max(...sourcePoints.map(({ storedBytes }) => storedBytes)) : undefined)
+  return (
+    last?.storedBytes ??
+    (sourcePoints.length > 0 ? Math.max(...sourcePoints.map(({ storedBytes }) => storedBytes)) : undefined)
+  )
 }
 
 function describeBlockedPruning(points: readonly PointSummary[]): string {
   const sources = [...new Set(points.map(({ source }) => source))]
-  const unhealthy = sources.filter((source) => findUnclearedFailures(points.filter((point) => point.source === source)).length > 0)
+  const unhealthy = sources.filter(
+    (source) => findUnclearedFailures(points.filter((point) => point.source === source)).length > 0,
+  )
   if (unhealthy.length === 0) return ''
   return `. Nothing of ${unhealthy.join(', ')} is deleted until a newer recovery point passes verification: holdfast verify ${unhealthy[0]}`
 }

@@ -30,17 +30,24 @@ interface RetainedSizeOptions {
   newest?: number
 }
 
-/** A backup in any repetition of the period. `position` counts all backups, and is negative before the predicted period. */
+/**
+ * A backup in any repetition of the period. `position` counts all backups, and is negative before the predicted period.
+ */
 type Occurrence = { at: number; position: number }
 
 /** The backups of a period that a rule counts, with their positions, oldest first. */
 type Series = Occurrence[]
 
 /**
- * Returns the most bytes that a repository holds after pruning, once every rule has all the backups that it asks for. It follows the rules of
- * `planRetention`, but visits only the backups that are kept, so years of frequent backups cost no more time than weeks.
+ * Returns the most bytes that a repository holds after pruning, once every rule has all the backups that it asks for.
+ * It follows the rules of `planRetention`, but visits only the backups that are kept, so years of frequent backups cost
+ * no more time than weeks.
  */
-export function projectRetainedBytes(period: BackupPeriod, rules: RetentionRules, options: RetainedSizeOptions): number {
+export function projectRetainedBytes(
+  period: BackupPeriod,
+  rules: RetentionRules,
+  options: RetainedSizeOptions,
+): number {
   const { backups, lengthMs } = period
   const all = backups.map(({ at }, position) => ({ at, position }))
   const getBackup = ({ position }: Occurrence) => backups[position] as PredictedBackup
@@ -52,18 +59,21 @@ export function projectRetainedBytes(period: BackupPeriod, rules: RetentionRules
   const taken = new Set(runs.flatMap(({ at }) => eligible.filter((backup) => backup.at <= at).slice(-newest)))
   const received = runs.length > 0 ? [...taken] : eligible
 
-  const groups = [...Map.groupBy(received, (backup) => rules.kinds?.[getBackup(backup).kind] ?? rules)].map(([groupRules, series]) => ({
-    rules: groupRules as KeepRules,
-    withinMs: parseDurationMs(groupRules.keepWithin ?? '0s'),
-    series,
-    verified: series.filter((backup) => getBackup(backup).verify),
-  }))
+  const groups = [...Map.groupBy(received, (backup) => rules.kinds?.[getBackup(backup).kind] ?? rules)].map(
+    ([groupRules, series]) => ({
+      rules: groupRules as KeepRules,
+      withinMs: parseDurationMs(groupRules.keepWithin ?? '0s'),
+      series,
+      verified: series.filter((backup) => getBackup(backup).verify),
+    }),
+  )
   const keepAllMs = received.length < all.length ? 0 : Math.min(...groups.map(({ withinMs }) => withinMs))
   const needsSecondChain = !options.isRead && backups.some(({ parent }) => parent !== undefined)
   const timeline = createTimeline(period)
 
   const measure = (now: Occurrence) => {
-    // All backups after `edge` are kept, and are summed without a visit. The first of them needs every earlier backup that any of them needs.
+    // All backups after `edge` are kept, and are summed without a visit. The first of them needs every earlier backup
+    // that any of them needs.
     const edge = timeline.findLatest(all, now.at - keepAllMs) ?? now
     const kept = new Set<number>()
     const keep = (position: number | undefined) => {
@@ -73,7 +83,8 @@ export function projectRetainedBytes(period: BackupPeriod, rules: RetentionRules
     if (rules.pitrWindow) keep(timeline.findLatest(received, now.at - parseDurationMs(rules.pitrWindow))?.position)
 
     if (needsSecondChain)
-      for (const until of [now.at, startOfDay(now.at) - 1]) keep(timeline.findFull(timeline.findLatest(all, until)?.position ?? 0) - 1)
+      for (const until of [now.at, startOfDay(now.at) - 1])
+        keep(timeline.findFull(timeline.findLatest(all, until)?.position ?? 0) - 1)
 
     for (const group of groups) {
       for (const { at, position } of timeline.walk(group.series, edge.at)) {
@@ -89,7 +100,8 @@ export function projectRetainedBytes(period: BackupPeriod, rules: RetentionRules
     }
 
     let bytes = timeline.sumUpTo(now.position) - timeline.sumUpTo(edge.position)
-    for (const position of kept) if (position <= edge.position) bytes += timeline.sumUpTo(position) - timeline.sumUpTo(position - 1)
+    for (const position of kept)
+      if (position <= edge.position) bytes += timeline.sumUpTo(position) - timeline.sumUpTo(position - 1)
     return bytes
   }
   const times = Array.from({ length: SAMPLES }, (_, index) => (all[0]?.at ?? 0) + (index * lengthMs) / SAMPLES)
@@ -123,7 +135,10 @@ function createTimeline({ backups, lengthMs }: BackupPeriod) {
   return {
     findLatest,
 
-    /** Yields the newest backup of each bucket, going back from a time. By default, each backup is a bucket, and there is no end. */
+    /**
+     * Yields the newest backup of each bucket, going back from a time. By default, each backup is a bucket, and there
+     * is no end.
+     */
     *walk(series: Series, time: number, startOf = (at: number) => at, buckets = Number.POSITIVE_INFINITY) {
       for (let count = 0, until = time; count < buckets; count++) {
         const found = findLatest(series, until)

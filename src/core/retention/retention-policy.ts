@@ -1,4 +1,7 @@
-/** Decides which recovery points to keep and which to prune. Planning has no side effects, so a dry run matches a real run. */
+/**
+ * Decides which recovery points to keep and which to prune. Planning has no side effects, so a dry run matches a real
+ * run.
+ */
 import { parseDurationSeconds } from '../format.ts'
 import { IMPORTED_TAG, type PointKind } from '../points/ids.ts'
 import { indexPoints, listDependents } from '../points/point-index.ts'
@@ -25,16 +28,19 @@ export interface KeepRules {
 
 /** The effective retention rules of a source in one repository. */
 export interface RetentionRules extends KeepRules {
-  /** Separate rules for individual kinds of recovery points. Each listed kind is counted on its own and ignores the general rules. */
+  /**
+   * Separate rules for individual kinds of recovery points. Each listed kind is counted on its own and ignores the
+   * general rules.
+   */
   kinds?: Partial<Record<PointKind, KeepRules>>
   /**
-   * The period that point-in-time recovery must cover, such as `7d`. Retention keeps the newest recovery point from before this period, or
-   * the oldest recovery point if none is that old.
+   * The period that point-in-time recovery must cover, such as `7d`. Retention keeps the newest recovery point from
+   * before this period, or the oldest recovery point if none is that old.
    */
   pitrWindow?: string
   /**
-   * If true, keeps the largest recent backup if the source has become smaller since. Comparing later backups with the kept backup reveals a
-   * gradual loss of data.
+   * If true, keeps the largest recent backup if the source has become smaller since. Comparing later backups with the
+   * kept backup reveals a gradual loss of data.
    */
   keepDeclineReference?: boolean
   /** If true, keeps the recovery points that a warm standby needs. */
@@ -47,7 +53,10 @@ export interface RetentionRules extends KeepRules {
 
 interface RetentionPlan {
   keep: { source: string; id: string; reasons: string[] }[]
-  /** The recovery points to delete, newest first. In this order, an interrupted run never deletes a parent before its dependents. */
+  /**
+   * The recovery points to delete, newest first. In this order, an interrupted run never deletes a parent before its
+   * dependents.
+   */
   delete: { source: string; id: string; reason: string }[]
 }
 
@@ -89,17 +98,18 @@ export const isRetentionDegraded = (outcome: RetentionOutcome): boolean =>
 type KeepReasons = Map<PointSummary, string[]>
 
 /**
- * Decides which recovery points of each source to keep and which to delete. Deletes nothing if `healthy` is false, which means that a
- * verification failed. Otherwise keeps:
+ * Decides which recovery points of each source to keep and which to delete. Deletes nothing if `healthy` is false,
+ * which means that a verification failed. Otherwise keeps:
  * - The recovery points that `rules` select.
  * - The newest recovery point, and the newest verified one (verified means that a test restore succeeded).
  * - One recovery point that does not need the base of the newest one, until that base has been read back.
  * - The recovery points that a hold protects from deletion.
  * - All backups that a kept recovery point depends on.
  *
- * A count rule such as `daily: 7` is applied twice: to all recovery points, and to the verified ones only. Backups of the current day (UTC)
- * and imports never displace another recovery point of an earlier day, and backups on request never displace scheduled ones, because taking a
- * backup needs fewer rights than deleting one. Recovery points on an abandoned timeline displace no others, and expire no sooner for it.
+ * A count rule such as `daily: 7` is applied twice: to all recovery points, and to the verified ones only. Backups of
+ * the current day (UTC) and imports never displace another recovery point of an earlier day, and backups on request
+ * never displace scheduled ones, because taking a backup needs fewer rights than deleting one. Recovery points on an
+ * abandoned timeline displace no others, and expire no sooner for it.
  */
 export function planRetention(
   points: readonly PointSummary[],
@@ -122,12 +132,24 @@ export function planRetention(
   return plan
 }
 
-/** Returns the recovery points of one healthy source that {@link planRetention} keeps for a reason other than a dependency. */
-export const selectKeptByRules = (points: readonly PointSummary[], rules: RetentionRules, now: Date): PointSummary[] => [
+/**
+ * Returns the recovery points of one healthy source that {@link planRetention} keeps for a reason other than a
+ * dependency.
+ */
+export const selectKeptByRules = (
+  points: readonly PointSummary[],
+  rules: RetentionRules,
+  now: Date,
+): PointSummary[] => [
   ...collectKeepReasons(points.toSorted(newestFirst), rules, now, { withDependencies: false }).keys(),
 ]
 
-function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Date, { withDependencies = true } = {}): KeepReasons {
+function collectKeepReasons(
+  all: PointSummary[],
+  rules: RetentionRules,
+  now: Date,
+  { withDependencies = true } = {},
+): KeepReasons {
   const kept: KeepReasons = new Map()
   const keep = (point: PointSummary | undefined, reason: string) => {
     if (point && !kept.get(point)?.includes(reason)) kept.set(point, [...(kept.get(point) ?? []), reason])
@@ -147,7 +169,8 @@ function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Dat
   for (const point of tableHolds) keep(point, 'held because a table shrank')
   for (const point of points) if (point.held && point !== shrinkHold && !tableHolds.includes(point)) keep(point, 'held')
   const awaitingReturn = new Set(rules.awaitingReturn)
-  for (const point of points) if (awaitingReturn.has(point.id)) keep(point, "not yet copied to the source's own repository")
+  for (const point of points)
+    if (awaitingReturn.has(point.id)) keep(point, "not yet copied to the source's own repository")
   for (const point of points)
     if (point.kind === 'pre_restore' && ageSeconds(point.createdAt, now) <= SAFETY_BACKUP_DAYS * 86_400)
       keep(point, `safety backup of the last ${SAFETY_BACKUP_DAYS} days`)
@@ -161,18 +184,20 @@ const hasAgeRule = ({ kind }: PointSummary, rules: RetentionRules): boolean =>
   kind === 'pre_restore' || rules.pitrWindow !== undefined || (rules.kinds?.[kind] ?? rules).keepWithin !== undefined
 
 /**
- * Returns all recovery points, and those of each history that may be the current one, with the suffix for their reasons. The rules apply to
- * each list, so a mark can only add to the recovery points that are kept.
+ * Returns all recovery points, and those of each history that may be the current one, with the suffix for their
+ * reasons. The rules apply to each list, so a mark can only add to the recovery points that are kept.
  */
 function listHistories(points: PointSummary[], now: Date): [suffix: string, points: PointSummary[]][] {
   if (points.every(({ fork }) => !fork)) return [['', points]]
-  const getRival = ({ fork, position }: PointSummary) => (fork?.state === 'undecided' && position ? getBranchKey(position) : undefined)
+  const getRival = ({ fork, position }: PointSummary) =>
+    fork?.state === 'undecided' && position ? getBranchKey(position) : undefined
   const rivals = [...new Set(points.flatMap((point) => getRival(point) ?? []))]
   const candidates = [
     points.filter(({ fork }) => !fork),
     ...rivals.map((rival) => points.filter((point) => !point.fork || getRival(point) === rival)),
   ]
-  const isRecent = ([newest]: PointSummary[]) => newest && ageSeconds(newest.createdAt, now) <= RIVAL_HISTORY_DAYS * 86_400
+  const isRecent = ([newest]: PointSummary[]) =>
+    newest && ageSeconds(newest.createdAt, now) <= RIVAL_HISTORY_DAYS * 86_400
   const histories = [points.filter((point) => !isAbandonedPoint(point)), ...candidates.filter(isRecent)]
   return [['', points], ...histories.map((history): [string, PointSummary[]] => [' in its history', history])]
 }
@@ -188,7 +213,10 @@ function listCountedSubsets(points: PointSummary[], now: Date): [suffix: string,
   return subsets.filter(([suffix, subset]) => suffix === '' || subset.length < points.length)
 }
 
-/** Selects the recovery points that others must not displace. The kind `scheduled` also covers backups from a scheduler such as cron. */
+/**
+ * Selects the recovery points that others must not displace. The kind `scheduled` also covers backups from a scheduler
+ * such as cron.
+ */
 const COUNTED_ORIGINS: Record<string, (point: PointSummary) => boolean> = {
   '': () => true,
   'without imports': ({ tags }) => !tags.includes(IMPORTED_TAG),
@@ -197,13 +225,19 @@ const COUNTED_ORIGINS: Record<string, (point: PointSummary) => boolean> = {
 }
 
 /** Applies the rules for which one recovery point can displace another. */
-function* selectByRules(points: PointSummary[], rules: RetentionRules, now: Date): Iterable<[PointSummary | undefined, string]> {
+function* selectByRules(
+  points: PointSummary[],
+  rules: RetentionRules,
+  now: Date,
+): Iterable<[PointSummary | undefined, string]> {
   const regular = points.filter((point) => point.kind !== 'pre_restore')
   yield [regular[0], 'newest']
   yield [regular.find((point) => point.verified) ?? points.find((point) => point.verified), 'newest verified']
   yield [selectIndependentPoint(regular), 'the newer base backup has not been read back by a verification']
-  if (rules.keepDeclineReference) yield [findDeclineReference(points), 'largest recent backup, and the source is smaller now']
-  if (rules.hasWarmStandby) for (const point of listPointsForStandby(regular, now.getTime())) yield [point, 'needed by the warm standby']
+  if (rules.keepDeclineReference)
+    yield [findDeclineReference(points), 'largest recent backup, and the source is smaller now']
+  if (rules.hasWarmStandby)
+    for (const point of listPointsForStandby(regular, now.getTime())) yield [point, 'needed by the warm standby']
   if (rules.pitrWindow)
     for (const point of selectWindowBases(points, rules.pitrWindow, now))
       yield [point, `needed for the ${rules.pitrWindow} point-in-time recovery window`]
@@ -212,8 +246,9 @@ function* selectByRules(points: PointSummary[], rules: RetentionRules, now: Date
 }
 
 /**
- * Returns the newest usable recovery point that shares no backup with the newest one, unless a verification has read their base. One damaged
- * object of a base can ruin all its deltas, however many are kept. `points` must be sorted newest first.
+ * Returns the newest usable recovery point that shares no backup with the newest one, unless a verification has read
+ * their base. One damaged object of a base can ruin all its deltas, however many are kept. `points` must be sorted
+ * newest first.
  */
 function selectIndependentPoint(points: PointSummary[]): PointSummary | undefined {
   const [newest] = points
@@ -222,16 +257,18 @@ function selectIndependentPoint(points: PointSummary[]): PointSummary | undefine
   const needed = new Set([newest.id, ...newest.parents])
   const isRelated = ({ id, parents }: PointSummary) => [id, ...parents].some((used) => needed.has(used))
   const isUsable = (point: PointSummary) => describeVerificationFailure(point, points) === undefined
-  const wasRead = ({ verification }: PointSummary) => verification && getDepthRank(verification) >= getDepthRank({ depth: 'read' })
+  const wasRead = ({ verification }: PointSummary) =>
+    verification && getDepthRank(verification) >= getDepthRank({ depth: 'read' })
   if (points.some((point) => isRelated(point) && wasRead(point) && isUsable(point))) return undefined
   return points.find((point) => !isRelated(point) && isUsable(point))
 }
 
 /**
- * Returns the base backups to keep so that point-in-time recovery can reach any time in the last `window`, such as `7d`.
+ * Returns the base backups to keep so that point-in-time recovery can reach any time in the last `window`, such as
+ * `7d`.
  *
- * Selects the newest backup from before the window, or the oldest backup if all are within the window. Prefers backups without a failed
- * verification. May return two backups if the first choice depends on a damaged backup.
+ * Selects the newest backup from before the window, or the oldest backup if all are within the window. Prefers backups
+ * without a failed verification. May return two backups if the first choice depends on a damaged backup.
  */
 function selectWindowBases(points: readonly PointSummary[], window: string, now: Date): Set<PointSummary> {
   const isOlder = (point: PointSummary) => ageSeconds(point.completedAt, now) >= parseDurationSeconds(window)
@@ -239,11 +276,17 @@ function selectWindowBases(points: readonly PointSummary[], window: string, now:
   const older = points.filter((point) => point.kind !== 'pre_restore' && isOlder(point))
   const newest = older.find(({ verification }) => verification?.ok !== false) ?? older[0]
   const base =
-    older.find(isUsable) ?? points.find((point) => isOlder(point) && isUsable(point)) ?? points.findLast(isUsable) ?? points.at(-1)
+    older.find(isUsable) ??
+    points.find((point) => isOlder(point) && isUsable(point)) ??
+    points.findLast(isUsable) ??
+    points.at(-1)
   return new Set([newest, base].filter((point) => point !== undefined))
 }
 
-/** Groups recovery points by the rules that apply. Each kind with its own rules forms a group, and all other kinds share one group. */
+/**
+ * Groups recovery points by the rules that apply. Each kind with its own rules forms a group, and all other kinds share
+ * one group.
+ */
 function groupByRules(points: PointSummary[], { kinds = {}, ...general }: RetentionRules) {
   const byKind = Object.entries(kinds).map(([kind, rules]) => ({
     label: `${kind}: `,
@@ -258,20 +301,23 @@ function* applyKeepRules(points: PointSummary[], rules: KeepRules, now: Date): I
   if (keepWithin !== undefined)
     for (const point of points)
       if (ageSeconds(point.createdAt, now) <= parseDurationSeconds(keepWithin)) yield [point, `within ${keepWithin}`]
-  // Count rules include recovery points that failed verification, because such a backup may still be the only copy of some data.
+  // Count rules include recovery points that failed verification, because such a backup may still be the only copy of
+  // some data.
   const countedGroups = [points, points.filter(({ verified }) => verified)]
   for (const { rule, bucketOf } of COUNT_RULES) {
     const count = rules[rule]
     if (!count) continue
     const name = rule === 'keepLast' ? `last ${count}${rules.byDefault ? ' by default' : ''}` : `${rule} ${count}`
     for (const counted of countedGroups)
-      for (const [newest] of [...Map.groupBy(counted, bucketOf).values()].slice(0, count)) if (newest) yield [newest, name]
+      for (const [newest] of [...Map.groupBy(counted, bucketOf).values()].slice(0, count))
+        if (newest) yield [newest, name]
   }
 }
 
 /**
- * The retention rules that take a count. For example, `daily: 7` keeps the newest recovery point of each of the last 7 days with a backup.
- * `keepLast` also counts days, so that the many backups of one day cannot displace all earlier days on the next day.
+ * The retention rules that take a count. For example, `daily: 7` keeps the newest recovery point of each of the last 7
+ * days with a backup. `keepLast` also counts days, so that the many backups of one day cannot displace all earlier days
+ * on the next day.
  */
 const COUNT_RULES = [
   { rule: 'keepLast', bucketOf: ({ id }: PointSummary) => id },

@@ -1,9 +1,9 @@
 /**
- * Protects backups after a possible data loss. If a source's size drops sharply between backups (a shrink), one backup from before the drop
- * is protected from deletion until an operator accepts the drop as intended.
+ * Protects backups after a possible data loss. If a source's size drops sharply between backups (a shrink), one backup
+ * from before the drop is protected from deletion until an operator accepts the drop as intended.
  *
- * This state is stored in each backup's manifest (metadata file), so it is saved and replicated together with the backup. Every new
- * manifest copies the state from earlier ones, so deleting old backups does not lose it.
+ * This state is stored in each backup's manifest (metadata file), so it is saved and replicated together with the
+ * backup. Every new manifest copies the state from earlier ones, so deleting old backups does not lose it.
  */
 import { type PointSelection, isFutureDated, newestFirst, selectDefaultPoint } from '../points/select-point.ts'
 import { describeVerificationFailure } from '../points/verification-failures.ts'
@@ -13,20 +13,32 @@ import type { Manifest, PointSummary, Shrink, TableShrink } from '../records/sch
 import { listRepairs, warnIfLacksRepair } from '../points/repairs.ts'
 import { formatTableRestoreCommand } from '../shell.ts'
 import type { RowCounts } from '../points/table-history.ts'
-import { describeTableLoss, listTableShrinks, NEARLY_COMPLETE, selectHoldingShrinks, TABLE_HOLDS } from './table-shrinks.ts'
+import {
+  describeTableLoss,
+  listTableShrinks,
+  NEARLY_COMPLETE,
+  selectHoldingShrinks,
+  TABLE_HOLDS,
+} from './table-shrinks.ts'
 import { toWarnings, type Warning } from '../warnings.ts'
 
 const HOUR_MS = 3_600_000
 const DAY_MS = 24 * HOUR_MS
-/** A new backup's size is compared with a backup from the previous day. That earlier backup must be between 24 hours and this age. */
+/**
+ * A new backup's size is compared with a backup from the previous day. That earlier backup must be between 24 hours and
+ * this age.
+ */
 const MAX_REFERENCE_AGE_MS = 36 * HOUR_MS
 /**
- * The smallest decrease in a source's size, as a fraction, that is not ignored as normal fluctuation. After a larger decrease, retention
- * keeps an earlier backup for later size comparisons.
+ * The smallest decrease in a source's size, as a fraction, that is not ignored as normal fluctuation. After a larger
+ * decrease, retention keeps an earlier backup for later size comparisons.
  */
 const MIN_DECLINE = 0.01
 
-export type MeasuredPoint = Pick<PointSummary, 'id' | 'kind' | 'driver' | 'label' | 'createdAt' | 'sizeBytes' | 'counts'>
+export type MeasuredPoint = Pick<
+  PointSummary,
+  'id' | 'kind' | 'driver' | 'label' | 'createdAt' | 'sizeBytes' | 'counts'
+>
 type Loss = Pick<Shrink, 'unit' | 'before' | 'after'> & { reference: PointSummary; fraction: number }
 
 /** Converts the setting `shrinkThreshold`, such as `50%`, to a fraction. Returns undefined for `off`. */
@@ -34,7 +46,8 @@ export const parseShrinkThreshold = (setting: string): number | undefined =>
   setting === 'off' ? undefined : Number.parseInt(setting, 10) / 100
 
 /**
- * Checks whether a new recovery point is much smaller than earlier ones (a shrink), and returns the manifest fields that record the result.
+ * Checks whether a new recovery point is much smaller than earlier ones (a shrink), and returns the manifest fields
+ * that record the result.
  *
  * @param points - The published recovery points of the same source, in any order.
  * @param threshold - A loss of more than this fraction (0 to 1) is a shrink. If undefined, no new shrink is detected.
@@ -46,9 +59,11 @@ export function checkShrink(
   tables?: TableFindings,
 ): Pick<Manifest, 'shrink' | 'shrinkAcceptedUpTo'> {
   const open = findUnacceptedShrink(points)
-  if (open && !isRepaired(open, point, points, tables)) return { shrink: open, shrinkAcceptedUpTo: findLastAcceptance(points) }
+  if (open && !isRepaired(open, point, points, tables))
+    return { shrink: open, shrinkAcceptedUpTo: findLastAcceptance(points) }
 
-  // Do not check the safety backup before a restore: the user is about to replace that data, often because it was deleted.
+  // Do not check the safety backup before a restore: the user is about to replace that data, often because it was
+  // deleted.
   const isChecked = threshold !== undefined && point.kind !== 'pre_restore'
   const ofSource = isChecked && !open ? detectShrink(point, points, threshold) : undefined
 
@@ -76,30 +91,44 @@ function listTablesToRestore({ id }: Shrink, findings: TableFindings | undefined
   return tables?.length && tables.length <= TABLE_HOLDS.tables && findings?.rows.size ? tables : undefined
 }
 
-const toShrink = ({ verdict: _verdict, isClosed: _isClosed, ...shrink }: TableShrink): Shrink => ({ ...shrink, unit: 'rows' })
+const toShrink = ({ verdict: _verdict, isClosed: _isClosed, ...shrink }: TableShrink): Shrink => ({
+  ...shrink,
+  unit: 'rows',
+})
 
-/** Returns true if the data is back after a repair. The size alone does not show that, because new data may have replaced the lost data. */
-function isRepaired({ at, table, unit, before }: Shrink, point: MeasuredPoint, points: readonly PointSummary[], tables?: TableFindings) {
-  const followsRepair = point.kind === 'post_restore' || listRepairs(points).some((repair) => Date.parse(repair.at) > Date.parse(at))
+/**
+ * Returns true if the data is back after a repair. The size alone does not show that, because new data may have
+ * replaced the lost data.
+ */
+function isRepaired(
+  { at, table, unit, before }: Shrink,
+  point: MeasuredPoint,
+  points: readonly PointSummary[],
+  tables?: TableFindings,
+) {
+  const followsRepair =
+    point.kind === 'post_restore' || listRepairs(points).some((repair) => Date.parse(repair.at) > Date.parse(at))
   const size = table === undefined ? getSizesByUnit(point)[unit] : tables?.rows.get(table)
   return followsRepair && point.kind !== 'pre_restore' && size !== undefined && size >= before * NEARLY_COMPLETE
 }
 
 /**
- * Returns the oldest shrink (a large drop in a source's size) that no person has accepted yet, if any. `points` are the recovery points of
- * one source, in any order. A restore in place of an earlier backup ends a shrink.
+ * Returns the oldest shrink (a large drop in a source's size) that no person has accepted yet, if any. `points` are the
+ * recovery points of one source, in any order. A restore in place of an earlier backup ends a shrink.
  */
 export function findUnacceptedShrink(points: readonly PointSummary[]): Shrink | undefined {
   const accepted = findLastAcceptance(points)
   return listCurrentBackups(points)
-    .flatMap(({ shrink }) => (shrink && (accepted === undefined || Date.parse(shrink.at) > Date.parse(accepted)) ? [shrink] : []))
+    .flatMap(({ shrink }) =>
+      shrink && (accepted === undefined || Date.parse(shrink.at) > Date.parse(accepted)) ? [shrink] : [],
+    )
     .sort((a, b) => Date.parse(a.at) - Date.parse(b.at))[0]
 }
 
 /**
- * Returns the backup that is protected from deletion after a large drop in a source's size, until an operator accepts the drop. `points`
- * are the backups of one source in one repository. If the protected backup was never copied to that repository, returns the newest backup
- * from before the drop instead.
+ * Returns the backup that is protected from deletion after a large drop in a source's size, until an operator accepts
+ * the drop. `points` are the backups of one source in one repository. If the protected backup was never copied to that
+ * repository, returns the newest backup from before the drop instead.
  */
 export function findShrinkHold(points: readonly PointSummary[]): PointSummary | undefined {
   const shrink = findUnacceptedShrink(points)
@@ -121,10 +150,12 @@ export function listOtherTableShrinks(points: readonly PointSummary[]): TableShr
 }
 
 /**
- * Returns the largest backup of about the last day, or undefined if the newest backup is nearly as large. Retention keeps the returned
- * backup for later size comparisons, because a gradual data loss is too small to detect between consecutive backups.
+ * Returns the largest backup of about the last day, or undefined if the newest backup is nearly as large. Retention
+ * keeps the returned backup for later size comparisons, because a gradual data loss is too small to detect between
+ * consecutive backups.
  *
- * While a large drop in size awaits an operator's acceptance, searches all backups since the drop instead of the last day.
+ * While a large drop in size awaits an operator's acceptance, searches all backups since the drop instead of the last
+ * day.
  */
 export function findDeclineReference(points: readonly PointSummary[]): PointSummary | undefined {
   const [newest, ...earlier] = listCurrentBackups(points)
@@ -133,22 +164,24 @@ export function findDeclineReference(points: readonly PointSummary[]): PointSumm
   const references = shrink
     ? earlier.filter((other) => isComparable(other, newest) && Date.parse(other.createdAt) >= Date.parse(shrink.at))
     : selectReferences(newest, points).filter((other) => ageMs(other, newest) <= MAX_REFERENCE_AGE_MS)
-  // If the source is now empty, it lost 100% relative to every earlier backup, so the largest earlier size breaks the tie.
+  // If the source is now empty, it lost 100% relative to every earlier backup, so the largest earlier size breaks the
+  // tie.
   return listLosses(newest, references)
     .filter(({ fraction }) => fraction > MIN_DECLINE)
     .sort((a, b) => b.fraction - a.fraction || b.before - a.before)[0]?.reference
 }
 
 /**
- * Detects a second large drop in a source's size while an operator has not yet accepted the first drop as intended. A second drop raises no
- * alert, so the operator must be told about it when accepting the first.
+ * Detects a second large drop in a source's size while an operator has not yet accepted the first drop as intended. A
+ * second drop raises no alert, so the operator must be told about it when accepting the first.
  *
  * @param threshold - The fraction (0 to 1) of the size that must be lost to count as a drop.
  * @returns The second drop, if any. Its `heldId` identifies the largest backup between the two drops.
  */
 export function findSecondShrink(points: readonly PointSummary[], threshold: number): Shrink | undefined {
   const first = findUnacceptedShrink(points)
-  const isSecond = ({ verdict, at }: TableShrink) => first && verdict === 'unusual' && Date.parse(at) > Date.parse(first.at)
+  const isSecond = ({ verdict, at }: TableShrink) =>
+    first && verdict === 'unusual' && Date.parse(at) > Date.parse(first.at)
   const table = listTableShrinks(points).find(isSecond)
   if (table) return toShrink(table)
 
@@ -161,34 +194,49 @@ export function findSecondShrink(points: readonly PointSummary[], threshold: num
 }
 
 /**
- * Returns a message that states how much a source shrank, and which earlier backup is protected from deletion until an operator accepts the
- * change. The message has no final period.
+ * Returns a message that states how much a source shrank, and which earlier backup is protected from deletion until an
+ * operator accepts the change. The message has no final period.
  */
 export function describeShrink(shrink: Shrink): string {
   const { table, unit, before, after, id, heldId } = shrink
   const amounts = unit === 'bytes' ? `${formatBytes(before)} to ${formatBytes(after)}` : `${before} to ${after} ${unit}`
-  const loss = table === undefined ? `The source shrank from ${amounts}` : `The table ${describeTableLoss({ ...shrink, table })}`
+  const loss =
+    table === undefined ? `The source shrank from ${amounts}` : `The table ${describeTableLoss({ ...shrink, table })}`
   return `${loss} in ${id}. ${heldId} is held until you accept the change`
 }
 
 /**
- * Returns the CLI command with which an operator confirms that a large drop in a source's size was intended. Until then, a backup from
- * before the drop is protected from deletion.
+ * Returns the CLI command with which an operator confirms that a large drop in a source's size was intended. Until
+ * then, a backup from before the drop is protected from deletion.
  */
 export const acceptShrinkCommand = (source: string, { heldId }: Pick<Shrink, 'heldId'>): string =>
   `holdfast accept shrink ${source} --point ${heldId} --reason "…"`
 
-/** Returns the warning that a source shrank, including the commands to accept the change and to restore the earlier data. */
+/**
+ * Returns the warning that a source shrank, including the commands to accept the change and to restore the earlier
+ * data.
+ */
 export const shrinkWarning = (source: string, shrink: Shrink): string =>
   `${describeShrink(shrink)}. If the loss was an accident: ${formatUndoCommand(source, shrink)}. If it was intended: ${acceptShrinkCommand(source, shrink)}`
 
-/** Returns the command that begins the repair of a shrink. It shows a preview, and changes nothing without a further step. */
-export function formatUndoCommand(source: string, { table, tables, heldId }: Pick<Shrink, 'table' | 'tables' | 'heldId'>): string {
+/**
+ * Returns the command that begins the repair of a shrink. It shows a preview, and changes nothing without a further
+ * step.
+ */
+export function formatUndoCommand(
+  source: string,
+  { table, tables, heldId }: Pick<Shrink, 'table' | 'tables' | 'heldId'>,
+): string {
   const names = tables ?? (table === undefined ? [] : [table])
-  return names.length > 0 ? formatTableRestoreCommand(source, heldId, ...names) : `holdfast restore ${source} ${heldId} --in-place`
+  return names.length > 0
+    ? formatTableRestoreCommand(source, heldId, ...names)
+    : `holdfast restore ${source} ${heldId} --in-place`
 }
 
-/** Describes shrunken tables that raise no alarm, in one sentence for each backup, with the command that restores them together. */
+/**
+ * Describes shrunken tables that raise no alarm, in one sentence for each backup, with the command that restores them
+ * together.
+ */
 export function describeTableShrinks(source: string, shrinks: readonly TableShrink[]): string[] {
   // The rows of a queue must not be copied back with those of an ordinary table.
   const groups = Map.groupBy(shrinks, ({ id, heldId, verdict }) => `${id} ${heldId} ${verdict === 'repeated'}`)
@@ -200,23 +248,31 @@ export function describeTableShrinks(source: string, shrinks: readonly TableShri
 }
 
 /**
- * Selects the recovery point to restore if the user names none. Adds a warning if that backup was taken after a large drop in the source's
- * size that no operator has confirmed as intended, because the backup may lack data. `now` is in epoch milliseconds.
+ * Selects the recovery point to restore if the user names none. Adds a warning if that backup was taken after a large
+ * drop in the source's size that no operator has confirmed as intended, because the backup may lack data. `now` is in
+ * epoch milliseconds.
  */
 export function chooseForRestore(points: readonly PointSummary[], now: number): PointSelection | undefined {
   const shrink = findUnacceptedShrink(points)
   const choice = shrink ? selectNonEmptyPoint(points, now, shrink) : selectDefaultPoint(points, now)
   const chosen = points.find(({ id }) => id === choice?.id)
   if (!choice || !chosen) return choice
-  return { ...choice, warnings: [...choice.warnings, ...warnIfLacksRepair(chosen, points), ...warnIfAfterShrink(chosen, points)] }
+  return {
+    ...choice,
+    warnings: [...choice.warnings, ...warnIfLacksRepair(chosen, points), ...warnIfAfterShrink(chosen, points)],
+  }
 }
 
 /** Returns one warning if the backup was taken after the source shrank, or after a table shrank for the first time. */
 export function warnIfAfterShrink({ source, id, createdAt }: PointSummary, points: readonly PointSummary[]): Warning[] {
   const alarm = findUnacceptedShrink(points)
   const tables = listTableShrinks(points)
-  const isFirst = ({ table }: TableShrink) => !tables.some((other) => other.table === table && other.verdict === 'repeated')
-  const candidates = [...(alarm ? [{ ...alarm, heldId: findShrinkHold(points)?.id ?? alarm.heldId }] : []), ...tables.filter(isFirst)]
+  const isFirst = ({ table }: TableShrink) =>
+    !tables.some((other) => other.table === table && other.verdict === 'repeated')
+  const candidates = [
+    ...(alarm ? [{ ...alarm, heldId: findShrinkHold(points)?.id ?? alarm.heldId }] : []),
+    ...tables.filter(isFirst),
+  ]
   const shrink = candidates.find(({ at }) => Date.parse(createdAt) >= Date.parse(at))
   if (!shrink) return []
   const loss = shrink.table === undefined ? 'the source shrank' : describeTableLoss({ ...shrink, table: shrink.table })
@@ -226,7 +282,10 @@ export function warnIfAfterShrink({ source, id, createdAt }: PointSummary, point
   )
 }
 
-/** Like `selectDefaultPoint`, but skips the backups without tables since a shrink: the database was dropped and created again. */
+/**
+ * Like `selectDefaultPoint`, but skips the backups without tables since a shrink: the database was dropped and created
+ * again.
+ */
 function selectNonEmptyPoint(points: readonly PointSummary[], now: number, shrink: Shrink): PointSelection | undefined {
   const usual = selectDefaultPoint(points, now)
   const kept = points.filter(({ isEmpty, createdAt }) => !isEmpty || Date.parse(createdAt) < Date.parse(shrink.at))
@@ -252,8 +311,8 @@ function detectShrink(point: MeasuredPoint, points: readonly PointSummary[], thr
 }
 
 /**
- * Lists the decreases in size from the earlier backups `references` to the backup `point`, largest relative decrease first. Each entry
- * compares one earlier backup in one unit, such as bytes or rows.
+ * Lists the decreases in size from the earlier backups `references` to the backup `point`, largest relative decrease
+ * first. Each entry compares one earlier backup in one unit, such as bytes or rows.
  */
 function listLosses(point: MeasuredPoint, references: readonly PointSummary[]): Loss[] {
   const current = getSizesByUnit(point)
@@ -261,15 +320,17 @@ function listLosses(point: MeasuredPoint, references: readonly PointSummary[]): 
     .flatMap((reference) =>
       Object.entries(getSizesByUnit(reference)).flatMap(([unit, before]) => {
         const after = current[unit]
-        return after !== undefined && after < before ? [{ reference, unit, before, after, fraction: (before - after) / before }] : []
+        return after !== undefined && after < before
+          ? [{ reference, unit, before, after, fraction: (before - after) / before }]
+          : []
       }),
     )
     .sort((a, b) => b.fraction - a.fraction)
 }
 
 /**
- * Selects the backups to compare a new backup's size with, newest first: the previous backup, the backup from one day earlier, and all
- * backups between them. Ignores backups from before a person last accepted a smaller size.
+ * Selects the backups to compare a new backup's size with, newest first: the previous backup, the backup from one day
+ * earlier, and all backups between them. Ignores backups from before a person last accepted a smaller size.
  */
 function selectReferences(point: MeasuredPoint, points: readonly PointSummary[]): PointSummary[] {
   const since = findLastAcceptance(points)
@@ -283,24 +344,31 @@ function selectReferences(point: MeasuredPoint, points: readonly PointSummary[])
 /** Returns the other backups of the current history whose sizes are comparable with that of `point`, newest first. */
 export const listComparableBackups = (point: MeasuredPoint, points: readonly PointSummary[]): PointSummary[] =>
   listCurrentBackups(points).filter(
-    (other) => other.id !== point.id && isComparable(other, point) && !isFutureDated(other, Date.parse(point.createdAt)),
+    (other) =>
+      other.id !== point.id && isComparable(other, point) && !isFutureDated(other, Date.parse(point.createdAt)),
   )
 
 /**
- * Returns true if two backups were made by the same driver and tool, so that their sizes are comparable. `label` distinguishes the tools:
- * only pgBackRest backups have a label.
+ * Returns true if two backups were made by the same driver and tool, so that their sizes are comparable. `label`
+ * distinguishes the tools: only pgBackRest backups have a label.
  */
 const isComparable = (a: MeasuredPoint, b: MeasuredPoint): boolean =>
   a.driver === b.driver && (a.label === undefined) === (b.label === undefined)
 
-const ageMs = (earlier: MeasuredPoint, later: MeasuredPoint): number => Date.parse(later.createdAt) - Date.parse(earlier.createdAt)
+const ageMs = (earlier: MeasuredPoint, later: MeasuredPoint): number =>
+  Date.parse(later.createdAt) - Date.parse(earlier.createdAt)
 
-const getSizesByUnit = ({ counts, sizeBytes }: MeasuredPoint): Record<string, number> => ({ ...counts, bytes: sizeBytes })
+const getSizesByUnit = ({ counts, sizeBytes }: MeasuredPoint): Record<string, number> => ({
+  ...counts,
+  bytes: sizeBytes,
+})
 
 /** Returns the regular backups of the current history, newest first. */
 const listCurrentBackups = (points: readonly PointSummary[]): PointSummary[] =>
   points.filter((point) => point.kind !== 'pre_restore' && !isAbandonedPoint(point)).sort(newestFirst)
 
 function findLastAcceptance(points: readonly PointSummary[]): string | undefined {
-  return points.flatMap(({ shrinkAcceptedUpTo }) => shrinkAcceptedUpTo ?? []).sort((a, b) => Date.parse(b) - Date.parse(a))[0]
+  return points
+    .flatMap(({ shrinkAcceptedUpTo }) => shrinkAcceptedUpTo ?? [])
+    .sort((a, b) => Date.parse(b) - Date.parse(a))[0]
 }

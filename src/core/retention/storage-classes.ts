@@ -1,6 +1,6 @@
 /**
- * S3 storage classes, and the plan for moving old recovery points between them. `STORAGE_CLASSES` lists the possible targets, most
- * expensive first.
+ * S3 storage classes, and the plan for moving old recovery points between them. `STORAGE_CLASSES` lists the possible
+ * targets, most expensive first.
  */
 import { indexPoints, listDependents } from '../points/point-index.ts'
 import { parseDurationSeconds } from '../format.ts'
@@ -30,9 +30,15 @@ export interface Transition {
 
 /** The storage class transitions to perform now, and the postponed transitions. */
 export interface TransitionPlan {
-  /** The recovery points to move and their new storage classes. Sorted newest first, so an incremental backup moves before its base. */
+  /**
+   * The recovery points to move and their new storage classes. Sorted newest first, so an incremental backup moves
+   * before its base.
+   */
   transitions: { id: string; storageClass: StorageClass }[]
-  /** Recovery points that are due for a storage class such as GLACIER, but are not moved because they must stay immediately readable. */
+  /**
+   * Recovery points that are due for a storage class such as GLACIER, but are not moved because they must stay
+   * immediately readable.
+   */
   skippedTransitions: { id: string; reason: string }[]
 }
 
@@ -73,8 +79,15 @@ export function planTransitions(
   return plan
 }
 
-/** Returns the storage class that a recovery point is due for. If several rules match, the rule with the greatest minimum age applies. */
-function selectTargetClass({ kind, createdAt }: PointSummary, transitions: readonly Transition[], now: Date): StorageClass | undefined {
+/**
+ * Returns the storage class that a recovery point is due for. If several rules match, the rule with the greatest
+ * minimum age applies.
+ */
+function selectTargetClass(
+  { kind, createdAt }: PointSummary,
+  transitions: readonly Transition[],
+  now: Date,
+): StorageClass | undefined {
   const age = (now.getTime() - Date.parse(createdAt)) / 1000
   return transitions
     .filter(({ kinds, after }) => (!kinds || kinds.includes(kind)) && age >= parseDurationSeconds(after))
@@ -83,8 +96,8 @@ function selectTargetClass({ kind, createdAt }: PointSummary, transitions: reado
 }
 
 /**
- * Returns true if some artifacts of the recovery point are not in the target storage class yet, for example after an interrupted run.
- * Ignores artifacts in an archive storage class, which are never moved.
+ * Returns true if some artifacts of the recovery point are not in the target storage class yet, for example after an
+ * interrupted run. Ignores artifacts in an archive storage class, which are never moved.
  */
 const needsTransition = ({ storageClasses = ['STANDARD'] }: PointSummary, to: StorageClass): boolean =>
   storageClasses.some((current) => current !== to && !isArchiveClass(current))
@@ -99,7 +112,8 @@ function createReadabilityCheck(sorted: readonly PointSummary[], archived: Reado
       history.find(({ verified }) => verified),
       'it is the newest verified recovery point',
     )
-    for (const [kind, [newest]] of Map.groupBy(history, ({ kind }) => kind)) reasons.set(newest, `it is the newest of kind ${kind}`)
+    for (const [kind, [newest]] of Map.groupBy(history, ({ kind }) => kind))
+      reasons.set(newest, `it is the newest of kind ${kind}`)
   }
   let dependents: ReadonlyMap<string, string[]> | undefined
   return (point: PointSummary): string | undefined => {
@@ -110,10 +124,13 @@ function createReadabilityCheck(sorted: readonly PointSummary[], archived: Reado
 }
 
 /**
- * Returns the archive storage class, such as GLACIER, of a recovery point or one of its direct dependencies. Returns undefined if all the
- * data is readable without retrieval.
+ * Returns the archive storage class, such as GLACIER, of a recovery point or one of its direct dependencies. Returns
+ * undefined if all the data is readable without retrieval.
  */
-export function findArchiveClass({ storageClasses = [], parents }: PointSummary, points: readonly PointSummary[]): string | undefined {
+export function findArchiveClass(
+  { storageClasses = [], parents }: PointSummary,
+  points: readonly PointSummary[],
+): string | undefined {
   const needed = parents.flatMap((id) => indexPoints(points).get(id)?.storageClasses ?? [])
   return [...storageClasses, ...needed].find(isArchiveClass)
 }

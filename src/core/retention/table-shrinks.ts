@@ -1,6 +1,6 @@
 /**
- * Notices a table that has lost most of its rows, and decides from the table's own history whether that is routine, as in a job queue.
- * Each manifest carries that history forward, so it survives retention.
+ * Notices a table that has lost most of its rows, and decides from the table's own history whether that is routine, as
+ * in a job queue. Each manifest carries that history forward, so it survives retention.
  */
 import { isAbandonedPoint } from '../points/forked-history.ts'
 import { formatRowCount, printable } from '../format.ts'
@@ -24,7 +24,10 @@ const MAX_REMEMBERED = 500
 /** The limits of the holds that shrunken tables cause without an alarm. */
 export const TABLE_HOLDS = { days: 14, points: 3, tables: 10 }
 
-/** The row counts of one backup. Partitions are added to their root table, so that dropping an old partition is a small loss. */
+/**
+ * The row counts of one backup. Partitions are added to their root table, so that dropping an old partition is a small
+ * loss.
+ */
 export interface CountedPoint {
   id: string
   at: string
@@ -46,7 +49,10 @@ interface WatchInput {
 const elapsedMs = (from: string, to: string): number => Date.parse(to) - Date.parse(from)
 const countLost = ({ before, after }: TableShrink): number => before - after
 
-/** Selects the backup that shows the usual size of the tables: one from a day and several backups ago. `earlier` is newest first. */
+/**
+ * Selects the backup that shows the usual size of the tables: one from a day and several backups ago. `earlier` is
+ * newest first.
+ */
 export const selectBaseline = (earlier: readonly PointSummary[], at: string): PointSummary | undefined =>
   earlier.slice(MIN_HISTORY.backups - 1).find(({ createdAt }) => elapsedMs(createdAt, at) >= DAY_MS) ?? earlier.at(-1)
 
@@ -57,9 +63,12 @@ export async function watchTables(input: WatchInput): Promise<TableWatch> {
 
   // A repaired loss was a mistake, so it says nothing about the habits of its table.
   const isRepaired = ({ table, at, before }: TableShrink) =>
-    repairedAt !== undefined && elapsedMs(at, repairedAt) > 0 && (current.rows.get(table) ?? 0) >= before * NEARLY_COMPLETE
+    repairedAt !== undefined &&
+    elapsedMs(at, repairedAt) > 0 &&
+    (current.rows.get(table) ?? 0) >= before * NEARLY_COMPLETE
   const isOver = ({ at }: TableShrink) =>
-    elapsedMs(at, current.at) > TABLE_HOLDS.days * DAY_MS || (acceptedUpTo !== undefined && elapsedMs(at, acceptedUpTo) >= 0)
+    elapsedMs(at, current.at) > TABLE_HOLDS.days * DAY_MS ||
+    (acceptedUpTo !== undefined && elapsedMs(at, acceptedUpTo) >= 0)
   let shrinks = remembered
     .filter((shrink) => elapsedMs(shrink.at, current.at) <= MEMORY_MS && !isRepaired(shrink))
     .map((shrink): TableShrink => (isOver(shrink) ? { ...shrink, isClosed: true } : shrink))
@@ -86,11 +95,13 @@ function compareWithPeaks({ current, previous, threshold }: WatchInput) {
   const losses: Loss[] = []
   for (const [table, rows] of previous.rows) {
     const recorded = earlierPeaks.get(table)
-    const peak = recorded && elapsedMs(recorded.at, current.at) <= DAY_MS ? recorded : { id: previous.id, at: previous.at, rows }
+    const peak =
+      recorded && elapsedMs(recorded.at, current.at) <= DAY_MS ? recorded : { id: previous.id, at: previous.at, rows }
     const isComplete = rows >= peak.rows * NEARLY_COMPLETE
     const heldId = isComplete ? previous.id : peak.id
     const after = current.rows.get(table) ?? 0
-    if (recorded && rows < recorded.rows * NEARLY_COMPLETE && after * NEARLY_COMPLETE > rows) volatile[table] = current.at
+    if (recorded && rows < recorded.rows * NEARLY_COMPLETE && after * NEARLY_COMPLETE > rows)
+      volatile[table] = current.at
 
     const lost = peak.rows - after
     if (lost > peak.rows * threshold && (lost >= MIN_ROWS || after === 0)) {
@@ -101,18 +112,30 @@ function compareWithPeaks({ current, previous, threshold }: WatchInput) {
   return { losses, peaks, volatile }
 }
 
-/** Tables whose names differ only in numbers form a series, like the chunks of TimescaleDB or the children of a partitioned log. */
+/**
+ * Tables whose names differ only in numbers form a series, like the chunks of TimescaleDB or the children of a
+ * partitioned log.
+ */
 const getSeries = (table: string): string => table.replace(/\d+/g, '0')
 
-/** Returns the shrinks with a new loss. `getVerdict` receives the earlier shrinks from which the table, or its series, has grown again. */
-function addShrink(shrinks: TableShrink[], loss: Loss, getVerdict: (earlier: TableShrink[]) => TableShrink['verdict']): TableShrink[] {
+/**
+ * Returns the shrinks with a new loss. `getVerdict` receives the earlier shrinks from which the table, or its series,
+ * has grown again.
+ */
+function addShrink(
+  shrinks: TableShrink[],
+  loss: Loss,
+  getVerdict: (earlier: TableShrink[]) => TableShrink['verdict'],
+): TableShrink[] {
   const own = shrinks.filter(({ table }) => table === loss.table)
   const hasRegrown = ({ after }: TableShrink) => loss.before > after * 1.5
 
   // If the table has only kept shrinking, the first loss names the backup that has the rows.
   const continued = own.find((shrink) => !shrink.isClosed && !hasRegrown(shrink))
   if (continued)
-    return shrinks.map((shrink) => (shrink === continued ? { ...shrink, after: loss.after, isDropped: loss.isDropped } : shrink))
+    return shrinks.map((shrink) =>
+      shrink === continued ? { ...shrink, after: loss.after, isDropped: loss.isDropped } : shrink,
+    )
 
   const isEarlierOfSeries = ({ table, id, isDropped }: TableShrink) =>
     isDropped && id !== loss.id && getSeries(table) === getSeries(loss.table)
@@ -121,7 +144,9 @@ function addShrink(shrinks: TableShrink[], loss: Loss, getVerdict: (earlier: Tab
   if (verdict !== 'routine') return [...shrinks, { ...loss, verdict }]
 
   // The earlier shrinks were routine too, apart from a much larger one. The last of them remains as evidence.
-  const settled = earlier.filter((shrink) => shrink.isClosed || (shrink.verdict !== 'unusual' && shrink.before <= loss.before * 10))
+  const settled = earlier.filter(
+    (shrink) => shrink.isClosed || (shrink.verdict !== 'unusual' && shrink.before <= loss.before * 10),
+  )
   const last = settled.toSorted((a, b) => elapsedMs(a.at, b.at)).slice(0, 1)
   const closed = [...last, { ...loss, verdict }].map((shrink): TableShrink => ({ ...shrink, isClosed: true }))
   return [...shrinks.filter((shrink) => !settled.includes(shrink)), ...closed]
@@ -134,24 +159,32 @@ function judge(
   { current, previous, threshold }: WatchInput,
 ): TableShrink['verdict'] {
   if (earlier.length >= 2) return 'routine'
-  if (earlier.some((shrink) => shrink.verdict !== 'unusual' && elapsedMs(shrink.at, at) <= VOLATILE_MS)) return 'repeated'
+  if (earlier.some((shrink) => shrink.verdict !== 'unusual' && elapsedMs(shrink.at, at) <= VOLATILE_MS))
+    return 'repeated'
 
   // No queue is dropped in the normal course of its work, but a table may be renamed, or be the oldest of a series.
   const usual = baseline?.rows.get(table)
   const isSuccessor = ([name, rows]: [string, number]) =>
     getSeries(name) === getSeries(table) || (!previous.rows.has(name) && rows >= before * NEARLY_COMPLETE)
   if (isDropped && [...current.rows].some(isSuccessor)) return 'unknown'
-  if (!isDropped && (Object.hasOwn(volatile, table) || (usual !== undefined && after >= usual * (1 - threshold)))) return 'volatile'
+  if (!isDropped && (Object.hasOwn(volatile, table) || (usual !== undefined && after >= usual * (1 - threshold))))
+    return 'volatile'
 
-  const hasHistory = baseline && usual !== undefined && backups >= MIN_HISTORY.backups && elapsedMs(baseline.at, at) >= MIN_HISTORY.ms
+  const hasHistory =
+    baseline && usual !== undefined && backups >= MIN_HISTORY.backups && elapsedMs(baseline.at, at) >= MIN_HISTORY.ms
   return hasHistory && before >= MIN_ROWS ? 'unusual' : 'unknown'
 }
 
 /**
- * Returns true if tables that are known to fluctuate explain why the source is smaller than in the backup `reference`, while its other
- * tables have most of their rows. Otherwise a large queue would make the whole source seem to shrink.
+ * Returns true if tables that are known to fluctuate explain why the source is smaller than in the backup `reference`,
+ * while its other tables have most of their rows. Otherwise a large queue would make the whole source seem to shrink.
  */
-export function isRoutineDecline(reference: RowCounts, current: RowCounts, { shrinks, volatile }: TableWatch, threshold: number): boolean {
+export function isRoutineDecline(
+  reference: RowCounts,
+  current: RowCounts,
+  { shrinks, volatile }: TableWatch,
+  threshold: number,
+): boolean {
   const fluctuates = (table: string) => {
     const own = shrinks.filter((shrink) => shrink.table === table)
     const isExpected = ({ verdict }: TableShrink) => verdict !== 'unusual' && verdict !== 'unknown'
@@ -161,11 +194,16 @@ export function isRoutineDecline(reference: RowCounts, current: RowCounts, { shr
     const sum = (counts: RowCounts) => tables.reduce((total, table) => total + (counts.get(table) ?? 0), 0)
     return sum(current) < sum(reference) * (1 - threshold)
   }
-  const { queues = [], others = [] } = Object.groupBy(reference.keys(), (table) => (fluctuates(table) ? 'queues' : 'others'))
+  const { queues = [], others = [] } = Object.groupBy(reference.keys(), (table) =>
+    fluctuates(table) ? 'queues' : 'others',
+  )
   return queues.some((table) => hasShrunk([table])) && !hasShrunk(others) && others.some((table) => current.get(table))
 }
 
-/** Selects the shrinks that hold a backup, within {@link TABLE_HOLDS}. The unusual ones come first, and then the largest. */
+/**
+ * Selects the shrinks that hold a backup, within {@link TABLE_HOLDS}. The unusual ones come first, and then the
+ * largest.
+ */
 export function selectHoldingShrinks(shrinks: readonly TableShrink[]): TableShrink[] {
   const open = shrinks
     .filter(({ isClosed }) => !isClosed)
@@ -180,7 +218,10 @@ export function selectHoldingShrinks(shrinks: readonly TableShrink[]): TableShri
 export const findAcceptedSize = (points: readonly PointSummary[]): string | undefined =>
   points.filter(({ shrinkAcceptedUpTo, createdAt }) => shrinkAcceptedUpTo === createdAt).sort(newestFirst)[0]?.createdAt
 
-/** Returns the shrunken tables of one source that are neither accepted nor repaired. `heldId` is a recovery point among `points`. */
+/**
+ * Returns the shrunken tables of one source that are neither accepted nor repaired. `heldId` is a recovery point among
+ * `points`.
+ */
 export function listTableShrinks(points: readonly PointSummary[], now = Date.now()): TableShrink[] {
   if (!points.some(({ tableShrinks }) => tableShrinks)) return []
   const current = points.filter((point) => point.kind !== 'pre_restore' && !isAbandonedPoint(point)).sort(newestFirst)
@@ -189,13 +230,20 @@ export function listTableShrinks(points: readonly PointSummary[], now = Date.now
   return tableShrinks.flatMap((shrink) => {
     if (accepted !== undefined && elapsedMs(shrink.at, accepted) >= 0) return []
     // A replica repository may lack the backup that the shrink names.
-    const held = current.find(({ id }) => id === shrink.heldId) ?? current.find(({ createdAt }) => elapsedMs(createdAt, shrink.at) > 0)
+    const held =
+      current.find(({ id }) => id === shrink.heldId) ??
+      current.find(({ createdAt }) => elapsedMs(createdAt, shrink.at) > 0)
     return held ? { ...shrink, heldId: held.id } : []
   })
 }
 
 /** Describes the loss of a table, like `public.orders shrank from 5,069 rows to 15`. */
-export const describeTableLoss = ({ table, before, after, isDropped }: Pick<TableShrink, 'table' | 'before' | 'after' | 'isDropped'>) =>
+export const describeTableLoss = ({
+  table,
+  before,
+  after,
+  isDropped,
+}: Pick<TableShrink, 'table' | 'before' | 'after' | 'isDropped'>) =>
   isDropped
     ? `${printable(table)} vanished with ${formatRowCount(before)}`
     : `${printable(table)} shrank from ${formatRowCount(before)} to ${after.toLocaleString('en')}`

@@ -1,4 +1,7 @@
-/** Parses calendars such as `Mon-Sat 02:00` or `every 30m`, and computes when they are due, including across daylight saving changes. */
+/**
+ * Parses calendars such as `Mon-Sat 02:00` or `every 30m`, and computes when they are due, including across daylight
+ * saving changes.
+ */
 import { errors, type HoldfastError } from '../errors.ts'
 
 /** Day names as Temporal spells them. The index is the day number, with 0 for Sunday. */
@@ -12,7 +15,8 @@ export const MONTHS = [
 type Month = (typeof MONTHS)[number]
 
 /**
- * Parses a list of days and ranges, such as `Mon,Thu` or `Fri-Mon`, into day numbers (0 is Sunday). Names are full or have three letters.
+ * Parses a list of days and ranges, such as `Mon,Thu` or `Fri-Mon`, into day numbers (0 is Sunday). Names are full or
+ * have three letters.
  *
  * @param invalid - Creates the error to throw.
  */
@@ -63,8 +67,8 @@ const MONTH_ALIASES = new Map([
 const EVERY_HOUR: StepRange = { start: 0, end: 23, step: 1 }
 
 /**
- * Parses a calendar such as `Mon-Sat 02:00`, `daily 03:30`, `hourly :15`, `monthly 1 04:00`, `Mar,Sep 15 10:00` or `every 30m`, or an
- * equivalent cron line such as `0 2 * * 1-6`.
+ * Parses a calendar such as `Mon-Sat 02:00`, `daily 03:30`, `hourly :15`, `monthly 1 04:00`, `Mar,Sep 15 10:00` or
+ * `every 30m`, or an equivalent cron line such as `0 2 * * 1-6`.
  *
  * @throws CONFIG_INVALID with examples if the text is not a valid calendar.
  */
@@ -77,7 +81,11 @@ export function parseCalendar(text: string): Calendar {
   if (month) return { ...parseMonthly(rest, text), month, comment: text }
   if (first === 'daily') return { ...parseTimeOfDay(atMostOne(rest, text) ?? '03:00', text), comment: text }
   if (first === 'weekly')
-    return { ...parseTimeOfDay(atMostOne(rest, text) ?? '04:00', text), dayOfWeek: [{ start: 'SUNDAY', end: 'SUNDAY' }], comment: text }
+    return {
+      ...parseTimeOfDay(atMostOne(rest, text) ?? '04:00', text),
+      dayOfWeek: [{ start: 'SUNDAY', end: 'SUNDAY' }],
+      comment: text,
+    }
   const time = atMostOne(rest, text)
   if (time === undefined) throw invalidCalendarError(text, first.includes(':') ? 'it has no day' : 'it has no time')
   return { ...parseTimeOfDay(time, text), dayOfWeek: parseDayRanges(first, text), comment: text }
@@ -90,7 +98,8 @@ export function parseCalendar(text: string): Calendar {
  * @see https://man7.org/linux/man-pages/man5/crontab.5.html
  */
 function translateCron(text: string): string {
-  const [, minute = '', hour = '', day, month = '', weekday] = /^([\d*]\S*)\s+(\S+)\s+(\S+)\s+(\S+)\s+(\S+)$/.exec(text.trim()) ?? []
+  const [, minute = '', hour = '', day, month = '', weekday] =
+    /^([\d*]\S*)\s+(\S+)\s+(\S+)\s+(\S+)\s+(\S+)$/.exec(text.trim()) ?? []
   if (weekday === undefined) return text.trim()
   const time = `${hour}:${minute.padStart(2, '0')}`
   if (day !== '*' && weekday === '*')
@@ -118,13 +127,21 @@ function listIntervals(calendar: Calendar): number[] {
   return days.slice(1).map((day, index) => (day - (days[index] ?? day)) * 86_400)
 }
 
-/** Returns the days on which a calendar is due in two consecutive years that follow no leap year and are none, as days since 1970. */
+/**
+ * Returns the days on which a calendar is due in two consecutive years that follow no leap year and are none, as days
+ * since 1970.
+ */
 export function listRunDays(calendar: Calendar): number[] {
   const first = Date.UTC(2026, 0) / DAY_MS
-  return Array.from({ length: 2 * 365 }, (_, index) => first + index).filter((day) => matchesDay(calendar, new Date(day * DAY_MS)))
+  return Array.from({ length: 2 * 365 }, (_, index) => first + index).filter((day) =>
+    matchesDay(calendar, new Date(day * DAY_MS)),
+  )
 }
 
-/** Returns the times at which a calendar is due on a day, without regard to time zones. `day` is midnight UTC. All are epoch milliseconds. */
+/**
+ * Returns the times at which a calendar is due on a day, without regard to time zones. `day` is midnight UTC. All are
+ * epoch milliseconds.
+ */
 export function listRunTimes(calendar: Calendar, day: number): number[] {
   if (!matchesDay(calendar, new Date(day))) return []
   const minutes = expandField(calendar.minute)
@@ -133,7 +150,10 @@ export function listRunTimes(calendar: Calendar, day: number): number[] {
 
 function expandField(steps: number | StepRange): number[] {
   if (typeof steps === 'number') return [steps]
-  return Array.from({ length: Math.floor((steps.end - steps.start) / steps.step) + 1 }, (_, index) => steps.start + index * steps.step)
+  return Array.from(
+    { length: Math.floor((steps.end - steps.start) / steps.step) + 1 },
+    (_, index) => steps.start + index * steps.step,
+  )
 }
 
 /** Parses a list of months such as `jan,jul`. Returns undefined if the list does not begin with a month. */
@@ -141,7 +161,8 @@ function parseMonths(words: string, text: string): Month[] | undefined {
   const names = words.split(',')
   const months = names.map((name) => MONTHS.find((full) => [full, full.slice(0, 3)].includes(name.toUpperCase())))
   if (months[0] === undefined) return undefined
-  if (months.includes(undefined)) throw invalidCalendarError(text, `"${names[months.indexOf(undefined)]}" is not a month like Jan`)
+  if (months.includes(undefined))
+    throw invalidCalendarError(text, `"${names[months.indexOf(undefined)]}" is not a month like Jan`)
   return MONTHS.filter((month) => months.includes(month))
 }
 
@@ -159,13 +180,16 @@ function parseEvery(rest: string[], text: string): Pick<Calendar, 'minute' | 'ho
   const whole = found?.[2] === 'h' ? 24 : 60
   if (!found || step < 1 || step >= whole || whole % step !== 0)
     throw invalidCalendarError(text, 'a step must divide the hour or the day, like 15m or 6h')
-  return whole === 60 ? { minute: { start: 0, end: 59, step }, hour: EVERY_HOUR } : { minute: 0, hour: { start: 0, end: 23, step } }
+  return whole === 60
+    ? { minute: { start: 0, end: 59, step }, hour: EVERY_HOUR }
+    : { minute: 0, hour: { start: 0, end: 23, step } }
 }
 
 function parseMonthly(rest: string[], text: string): Pick<Calendar, 'minute' | 'hour' | 'dayOfMonth'> {
   const [day = '1', time = '05:00', ...more] = rest
   if (more.length > 0) throw invalidCalendarError(text, `"${more.join(' ')}" is unexpected`)
-  if (!/^\d+$/.test(day) || Number(day) < 1 || Number(day) > 28) throw invalidCalendarError(text, `"${day}" is not a day from 1 to 28`)
+  if (!/^\d+$/.test(day) || Number(day) < 1 || Number(day) > 28)
+    throw invalidCalendarError(text, `"${day}" is not a day from 1 to 28`)
   return { ...parseTimeOfDay(time, text), dayOfMonth: Number(day) }
 }
 
@@ -173,11 +197,15 @@ function parseTimeOfDay(word: string, text: string): { hour: number; minute: num
   const found = /^(\d?\d):(\d\d)$/.exec(word)
   const hour = Number(found?.[1])
   const minute = Number(found?.[2])
-  if (!found || hour > 23 || minute > 59) throw invalidCalendarError(text, `"${word}" is not a time from 00:00 to 23:59`)
+  if (!found || hour > 23 || minute > 59)
+    throw invalidCalendarError(text, `"${word}" is not a time from 00:00 to 23:59`)
   return { hour, minute }
 }
 
-/** Parses a list of days into ranges that do not wrap, as Temporal requires: `fri-mon` becomes Sunday to Monday and Friday to Saturday. */
+/**
+ * Parses a list of days into ranges that do not wrap, as Temporal requires: `fri-mon` becomes Sunday to Monday and
+ * Friday to Saturday.
+ */
 function parseDayRanges(words: string, text: string): { start: Day; end: Day }[] {
   const chosen = parseDays(words, (reason) => invalidCalendarError(text, reason))
   const ranges: { start: Day; end: Day }[] = []
@@ -208,7 +236,10 @@ const OFFSET_SAMPLE_MS = 5 * DAY_MS
 interface ClockChange {
   /** The first instant with the new UTC offset. */
   at: number
-  /** The local time at which the skipped or repeated period begins. Encoded as the epoch milliseconds of the same date and time in UTC. */
+  /**
+   * The local time at which the skipped or repeated period begins. Encoded as the epoch milliseconds of the same date
+   * and time in UTC.
+   */
   from: number
   minutes: number
   repeated: boolean
@@ -248,21 +279,23 @@ export function createOffsetReader(timeZone: string): (at: number) => number {
 export interface MovedRun {
   change: ClockChange
   /**
-   * The scheduled wall-clock time, encoded as epoch milliseconds as if it were UTC. `movedTo` is the postponed time in the same encoding.
+   * The scheduled wall-clock time, encoded as epoch milliseconds as if it were UTC. `movedTo` is the postponed time in
+   * the same encoding.
    */
   local: number
   movedTo: number
   /**
-   * The two instants, in epoch milliseconds, at which a repeated local time occurs. The run starts at neither, but at the instant `at`.
-   * Empty if the clock change skips the local time.
+   * The two instants, in epoch milliseconds, at which a repeated local time occurs. The run starts at neither, but at
+   * the instant `at`. Empty if the clock change skips the local time.
    */
   skipped: number[]
   at: number
 }
 
 /**
- * Returns the scheduled runs that fall into a period of local time that a clock change skips or repeats. Each such run is postponed by the
- * length of that period, usually one hour. A run is omitted if the calendar already has a run at the postponed time.
+ * Returns the scheduled runs that fall into a period of local time that a clock change skips or repeats. Each such run
+ * is postponed by the length of that period, usually one hour. A run is omitted if the calendar already has a run at
+ * the postponed time.
  */
 export function findMovedRuns(calendar: Calendar, changes: readonly ClockChange[]): MovedRun[] {
   return changes.flatMap((change) => {
@@ -293,14 +326,16 @@ function matchesDay({ dayOfWeek, dayOfMonth, month }: Calendar, local: Date): bo
 }
 
 const matchesField = (steps: number | StepRange, value: number): boolean =>
-  typeof steps === 'number' ? steps === value : steps.start <= value && value <= steps.end && (value - steps.start) % steps.step === 0
+  typeof steps === 'number'
+    ? steps === value
+    : steps.start <= value && value <= steps.end && (value - steps.start) % steps.step === 0
 
 /** How far back to search for the last due time of a calendar. Every calendar matches at least once in this period. */
 const MAX_SEARCH_MS = 367 * DAY_MS
 
 /**
- * Returns the last time at or before `now` at which the calendar was due, in epoch milliseconds. It accounts for runs that a clock change
- * moves.
+ * Returns the last time at or before `now` at which the calendar was due, in epoch milliseconds. It accounts for runs
+ * that a clock change moves.
  */
 export function findLastDueTime(calendar: Calendar, timezone: string, now: number): number | undefined {
   const matched = findLastMatch(calendar, timezone, now)
@@ -310,7 +345,10 @@ export function findLastDueTime(calendar: Calendar, timezone: string, now: numbe
   return moved.skipped.includes(matched) ? findLastMatch(calendar, timezone, Math.min(...moved.skipped) - 1) : matched
 }
 
-/** Returns the first time after `now` at which the calendar is due, in epoch milliseconds. It accounts for clock changes. */
+/**
+ * Returns the first time after `now` at which the calendar is due, in epoch milliseconds. It accounts for clock
+ * changes.
+ */
 export function findNextDueTime(calendar: Calendar, timezone: string, now: number): number {
   let low = now
   let high = now + MAX_SEARCH_MS
@@ -342,7 +380,10 @@ function findLastMatch(calendar: Calendar, timezone: string, now: number): numbe
   return undefined
 }
 
-/** Returns the greatest minute or hour in a calendar's range that does not exceed `limit`, or undefined if all are greater. */
+/**
+ * Returns the greatest minute or hour in a calendar's range that does not exceed `limit`, or undefined if all are
+ * greater.
+ */
 function floorToStep(steps: number | StepRange, limit: number): number | undefined {
   const { start, end, step } = typeof steps === 'number' ? { start: steps, end: steps, step: 1 } : steps
   return limit < start ? undefined : start + Math.floor((Math.min(limit, end) - start) / step) * step

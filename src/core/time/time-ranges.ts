@@ -10,7 +10,9 @@ const isNotEmpty = ({ from, to }: TimeRange): boolean => from < to
 
 /** Returns the periods that are in both lists. */
 export const intersectRanges = (first: TimeRange[], second: TimeRange[]): TimeRange[] =>
-  first.flatMap((a) => second.map((b) => ({ from: Math.max(a.from, b.from), to: Math.min(a.to, b.to) }))).filter(isNotEmpty)
+  first
+    .flatMap((a) => second.map((b) => ({ from: Math.max(a.from, b.from), to: Math.min(a.to, b.to) })))
+    .filter(isNotEmpty)
 
 /** Returns a random moment, with each period weighted by its length. Returns undefined if all periods are empty. */
 export function pickRandomTime(ranges: TimeRange[], random = Math.random()): number | undefined {

@@ -2,7 +2,10 @@
 import { errors } from '../errors.ts'
 import { DAYS, createOffsetReader, parseDays } from './schedule-calendar.ts'
 
-/** A weekly time window. `from` and `to` are minutes after midnight. If `to` is less than `from`, the window ends on the next day. */
+/**
+ * A weekly time window. `from` and `to` are minutes after midnight. If `to` is less than `from`, the window ends on the
+ * next day.
+ */
 interface WeeklyWindow {
   /** The days on which the window starts; 0 is Sunday. */
   days: ReadonlySet<number>
@@ -42,7 +45,8 @@ export function parseWeeklyWindow(text: string): WeeklyWindow {
   const [fromHour = 0, fromMinute = 0, toHour = 0, toMinute = 0] = times.map(Number)
   const from = fromHour * 60 + fromMinute
   const to = toHour * 60 + toMinute
-  if (fromMinute > 59 || toMinute > 59 || from >= DAY_MINUTES || to > DAY_MINUTES) throw invalid('a time must be between 00:00 and 24:00')
+  if (fromMinute > 59 || toMinute > 59 || from >= DAY_MINUTES || to > DAY_MINUTES)
+    throw invalid('a time must be between 00:00 and 24:00')
   if (from === to) throw invalid('it begins and ends at the same time')
   return { days: days.toLowerCase() === 'daily' ? new Set(DAYS.keys()) : parseDays(days, invalid), from, to }
 }
@@ -56,13 +60,23 @@ export function parseDateRange(text: string): { first: string; last: string } {
   const found = /^(\d{4}-\d\d-\d\d)(?: to (\d{4}-\d\d-\d\d))?$/.exec(text.trim())
   const [first = '', last = first] = found?.slice(1) ?? []
   if (found && isDate(first) && isDate(last) && first <= last) return { first, last }
-  throw errors.configInvalid(`"${text}" is not a date: write "2026-12-24" or "2026-12-24 to 2026-12-26"`, { object: text })
+  throw errors.configInvalid(`"${text}" is not a date: write "2026-12-24" or "2026-12-24 to 2026-12-26"`, {
+    object: text,
+  })
 }
 
 const isDate = (text: string) => new Date(`${text}T00:00:00Z`).toJSON()?.startsWith(text) === true
 
 /** Parses the `windows` setting of a source. */
-export function parseWindows({ open, closed, timezone }: { open: string[]; closed: string[]; timezone: string }): WindowSchedule {
+export function parseWindows({
+  open,
+  closed,
+  timezone,
+}: {
+  open: string[]
+  closed: string[]
+  timezone: string
+}): WindowSchedule {
   return { open: open.map(parseWeeklyWindow), closed: closed.map(parseDateRange), timezone }
 }
 
@@ -85,7 +99,10 @@ interface LocalTime {
   minute: number
 }
 
-export function isOpen({ open, closed }: Pick<WindowSchedule, 'open' | 'closed'>, { date, day, minute }: LocalTime): boolean {
+export function isOpen(
+  { open, closed }: Pick<WindowSchedule, 'open' | 'closed'>,
+  { date, day, minute }: LocalTime,
+): boolean {
   if (closed.some(({ first, last }) => first <= date && date <= last)) return false
   return open.length === 0 || open.some((span) => isInWeeklyWindow(span, day, minute))
 }
@@ -101,6 +118,10 @@ export function createLocalClock(timezone: string): (at: Date) => LocalTime {
   const offsetAt = createOffsetReader(timezone)
   return (at) => {
     const local = new Date(at.getTime() + offsetAt(at.getTime()) * 60_000)
-    return { date: local.toISOString().slice(0, 10), day: local.getUTCDay(), minute: local.getUTCHours() * 60 + local.getUTCMinutes() }
+    return {
+      date: local.toISOString().slice(0, 10),
+      day: local.getUTCDay(),
+      minute: local.getUTCHours() * 60 + local.getUTCMinutes(),
+    }
   }
 }

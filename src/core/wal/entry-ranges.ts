@@ -10,8 +10,9 @@ export interface EntryRange {
 }
 
 /**
- * Parses the numbers of a WAL segment's first and last log entry from its file name, such as `101-200.wal`. The regular expression `names`
- * must capture these numbers in the groups `first` and `last`. Returns undefined if the name does not match.
+ * Parses the numbers of a WAL segment's first and last log entry from its file name, such as `101-200.wal`. The regular
+ * expression `names` must capture these numbers in the groups `first` and `last`. Returns undefined if the name does
+ * not match.
  */
 export function parseEntryRange(names: RegExp, name: string): EntryRange | undefined {
   const { first, last } = names.exec(name)?.groups ?? {}

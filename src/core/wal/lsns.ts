@@ -12,7 +12,8 @@ const XLOG_ID_BYTES = 0x1_0000_0000
  */
 export function parseLsn(text: string): bigint {
   const found = /^([0-9A-Fa-f]{1,8})\/([0-9A-Fa-f]{1,8})$/.exec(text)
-  if (!found) throw errors.inputInvalid(`"${text}" is not a WAL position`, { object: text, next: 'write it as 16/B374D848' })
+  if (!found)
+    throw errors.inputInvalid(`"${text}" is not a WAL position`, { object: text, next: 'write it as 16/B374D848' })
   return (BigInt(`0x${found[1]}`) << 32n) | BigInt(`0x${found[2]}`)
 }
 
@@ -21,7 +22,10 @@ export function formatLsn(lsn: bigint): string {
   return `${(lsn >> 32n).toString(16).toUpperCase()}/${(lsn & 0xffff_ffffn).toString(16).toUpperCase()}`
 }
 
-/** Identifies a WAL segment. Consecutive segments have consecutive numbers, even where the low part of the file name wraps around. */
+/**
+ * Identifies a WAL segment. Consecutive segments have consecutive numbers, even where the low part of the file name
+ * wraps around.
+ */
 export interface WalSegmentId {
   timeline: number
   number: number
@@ -35,10 +39,16 @@ export function segmentName({ timeline, number }: WalSegmentId, segmentBytes = D
   return hex8(timeline) + hex8(Math.floor(number / perId)) + hex8(number % perId)
 }
 
-/** Parses a segment file name. Returns undefined for other files, such as `.history`, `.backup` and `.partial` files. */
+/**
+ * Parses a segment file name. Returns undefined for other files, such as `.history`, `.backup` and `.partial` files.
+ */
 export function parseSegmentName(name: string, segmentBytes = DEFAULT_SEGMENT_BYTES): WalSegmentId | undefined {
   if (!/^[0-9A-F]{24}$/.test(name)) return undefined
-  const [timeline, id, rest] = [0, 8, 16].map((at) => Number.parseInt(name.slice(at, at + 8), 16)) as [number, number, number]
+  const [timeline, id, rest] = [0, 8, 16].map((at) => Number.parseInt(name.slice(at, at + 8), 16)) as [
+    number,
+    number,
+    number,
+  ]
   const perId = XLOG_ID_BYTES / segmentBytes
   return rest < perId ? { timeline, number: id * perId + rest } : undefined
 }
@@ -49,7 +59,8 @@ export const parseSegmentTimeline = (wal: string): number => Number.parseInt(wal
 const SEGMENT_SIZES = Array.from({ length: 11 }, (_, power) => 2 ** (20 + power))
 
 /**
- * Infers the segment size from LSNs and the names of the segments that contain them. initdb allows any power of two from 1 MiB to 1 GiB.
+ * Infers the segment size from LSNs and the names of the segments that contain them. initdb allows any power of two
+ * from 1 MiB to 1 GiB.
  *
  * @returns The size in bytes, or undefined unless exactly one size fits.
  */
@@ -65,7 +76,9 @@ export function segmentNumberAt(lsn: bigint, segmentBytes = DEFAULT_SEGMENT_BYTE
   return Number(lsn / BigInt(segmentBytes))
 }
 
-/** Returns the number of the segment that contains the last byte before this LSN. Use it for the end LSN of a record. */
+/**
+ * Returns the number of the segment that contains the last byte before this LSN. Use it for the end LSN of a record.
+ */
 export function segmentNumberBefore(lsn: bigint, segmentBytes = DEFAULT_SEGMENT_BYTES): number {
   return lsn === 0n ? 0 : segmentNumberAt(lsn - 1n, segmentBytes)
 }
@@ -99,8 +112,8 @@ export interface WalArchiveListing {
 }
 
 /**
- * The WAL segments that a recovery reads from one timeline, as inclusive segment numbers. For the timeline on which the recovery ends, `to`
- * is Infinity.
+ * The WAL segments that a recovery reads from one timeline, as inclusive segment numbers. For the timeline on which the
+ * recovery ends, `to` is Infinity.
  */
 interface TimelineSpan {
   timeline: number
@@ -109,10 +122,13 @@ interface TimelineSpan {
 }
 
 /**
- * Returns the timelines that replay follows to reach the given timeline, oldest first, each with its segment range. The segment that
- * contains a fork belongs to the child timeline, which has a copy of the parent's bytes before the fork.
+ * Returns the timelines that replay follows to reach the given timeline, oldest first, each with its segment range. The
+ * segment that contains a fork belongs to the child timeline, which has a copy of the parent's bytes before the fork.
  */
-export function listTimelineSpans(timeline: number, archive: Pick<WalArchiveListing, 'histories' | 'segmentBytes'>): TimelineSpan[] {
+export function listTimelineSpans(
+  timeline: number,
+  archive: Pick<WalArchiveListing, 'histories' | 'segmentBytes'>,
+): TimelineSpan[] {
   let from = 0
   const spans: TimelineSpan[] = []
   for (const fork of archive.histories[timeline] ?? []) {
@@ -142,7 +158,11 @@ export function listContiguousRanges(timeline: number, archive: WalArchiveListin
   const byNumber = new Map<number, { segment: WalSegmentId; storedAt: string }>()
   for (const { wal, storedAt } of archive.segments) {
     const segment = parseSegmentName(wal, archive.segmentBytes)
-    if (!segment || !spans.some((s) => s.timeline === segment.timeline && s.from <= segment.number && segment.number <= s.to)) continue
+    if (
+      !segment ||
+      !spans.some((s) => s.timeline === segment.timeline && s.from <= segment.number && segment.number <= s.to)
+    )
+      continue
     byNumber.set(segment.number, { segment, storedAt })
   }
   const ranges: SegmentRange[] = []
@@ -161,8 +181,9 @@ export function newestSegment({ segments }: Pick<WalArchiveListing, 'segments'>,
 }
 
 /**
- * Returns the timelines that must be followed to cover all archived WAL, in ascending order. An ancestor timeline is included only if it
- * has segments beyond the point where its descendants forked, for example because an old primary kept writing after a failover.
+ * Returns the timelines that must be followed to cover all archived WAL, in ascending order. An ancestor timeline is
+ * included only if it has segments beyond the point where its descendants forked, for example because an old primary
+ * kept writing after a failover.
  */
 export function listBranchTimelines(archive: WalArchiveListing): number[] {
   const newest = new Map<number, number>()
@@ -172,7 +193,8 @@ export function listBranchTimelines(archive: WalArchiveListing): number[] {
   }
   const timelines = [...newest.keys()].sort((a, b) => a - b)
   const covers = (child: number, parent: number) =>
-    child !== parent && listTimelineSpans(child, archive).some((span) => span.timeline === parent && (newest.get(parent) ?? -1) <= span.to)
+    child !== parent &&
+    listTimelineSpans(child, archive).some((span) => span.timeline === parent && (newest.get(parent) ?? -1) <= span.to)
   return timelines.filter((parent) => !timelines.some((child) => covers(child, parent)))
 }
 

@@ -3,8 +3,9 @@ import { computePitrWindows, isInTimelineHistory, type PitrBase } from './pitr-p
 import { listTimelineSpans, parseSegmentName, parseSegmentTimeline, type WalArchiveListing } from './lsns.ts'
 
 /**
- * Lists the files that a repository needs to recover its backups up to the segment `last`, lacks, and can get from `others`. Omits WAL that
- * the repository has pruned, and WAL outside the history of `last`, such as the segments that an old primary wrote after a failover.
+ * Lists the files that a repository needs to recover its backups up to the segment `last`, lacks, and can get from
+ * `others`. Omits WAL that the repository has pruned, and WAL outside the history of `last`, such as the segments that
+ * an old primary wrote after a failover.
  *
  * @returns The timelines whose history file is missing, and the names of the missing segments, each in ascending order.
  */
@@ -13,7 +14,10 @@ export function listMissedWal(
   others: readonly { archive: WalArchiveListing }[],
   last: string,
 ): { timelines: number[]; segments: string[] } {
-  const archive = { ...own.archive, histories: Object.assign({}, ...[...others, own].map((each) => each.archive.histories)) }
+  const archive = {
+    ...own.archive,
+    histories: Object.assign({}, ...[...others, own].map((each) => each.archive.histories)),
+  }
   const numberOf = (wal: string) => parseSegmentName(wal, archive.segmentBytes)?.number ?? -1
   const timeline = parseSegmentTimeline(last)
   const spans = listTimelineSpans(timeline, archive)
@@ -25,7 +29,9 @@ export function listMissedWal(
     if (stored.has(wal) || wal > last) return false
     const number = numberOf(wal)
     const isInHistory = spans.find(({ to }) => number <= to)?.timeline === parseSegmentTimeline(wal)
-    return number >= first && isInHistory && !pruned.some(({ afterWal, beforeWal }) => afterWal < wal && wal < beforeWal)
+    return (
+      number >= first && isInHistory && !pruned.some(({ afterWal, beforeWal }) => afterWal < wal && wal < beforeWal)
+    )
   }
   // pgBackRest prunes the history files that precede its oldest backup.
   const oldestTimeline = Math.min(timeline, ...bases.map((base) => base.timeline))
@@ -34,6 +40,8 @@ export function listMissedWal(
     .filter((each) => each >= oldestTimeline && each <= timeline && !own.archive.histories[each])
   return {
     timelines,
-    segments: [...new Set(others.flatMap((other) => other.archive.segments.map(({ wal }) => wal)))].filter(isMissed).sort(),
+    segments: [...new Set(others.flatMap((other) => other.archive.segments.map(({ wal }) => wal)))]
+      .filter(isMissed)
+      .sort(),
   }
 }

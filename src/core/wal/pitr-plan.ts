@@ -1,4 +1,7 @@
-/** Plans PostgreSQL point-in-time recovery: computes the recovery windows, and selects the base backup and timeline for a target. */
+/**
+ * Plans PostgreSQL point-in-time recovery: computes the recovery windows, and selects the base backup and timeline for
+ * a target.
+ */
 import { errors, type HoldfastError } from '../errors.ts'
 import type { TimelineSighting } from '../records/schemas.ts'
 import {
@@ -37,7 +40,10 @@ export interface PitrBase {
   walStart: string
   walStop: string
   lsnStop: string
-  /** The time at which the backup ended. Backup tools record whole seconds, so the real end may be up to one second later. */
+  /**
+   * The time at which the backup ended. Backup tools record whole seconds, so the real end may be up to one second
+   * later.
+   */
   stoppedAt: string
   /** The first transaction ID that was still unassigned when the backup ended. */
   nextXid?: string
@@ -54,12 +60,15 @@ export interface RecoveryWindow {
   to: { lsn: string; time: string; wal: string }
   /** True if the window consists of a single backup, because the WAL after that backup was pruned. */
   isBackupOnly?: true
-  /** The time (ISO 8601) after which the timeline may hold only discarded writes, because another one has replaced it. */
+  /**
+   * The time (ISO 8601) after which the timeline may hold only discarded writes, because another one has replaced it.
+   */
   replacedAt?: string
 }
 
 /** Returns the time up to which a window recovers the current history of its source, in epoch milliseconds. */
-export const getWindowEnd = ({ to, replacedAt = to.time }: RecoveryWindow): number => Math.min(Date.parse(to.time), Date.parse(replacedAt))
+export const getWindowEnd = ({ to, replacedAt = to.time }: RecoveryWindow): number =>
+  Math.min(Date.parse(to.time), Date.parse(replacedAt))
 
 interface RecoveryGap {
   timeline: number
@@ -91,26 +100,37 @@ export interface PitrChoice {
 
 type TimelineCandidate = Omit<PitrChoice, 'label'>
 
-/** The maximum error of a recorded time. Backup tools and stores record whole seconds, so the real time may be up to one second later. */
+/**
+ * The maximum error of a recorded time. Backup tools and stores record whole seconds, so the real time may be up to one
+ * second later.
+ */
 const WHOLE_SECOND_MS = 1000
 
 /**
- * Returns the point-in-time recovery windows of a WAL archive, and the WAL gaps after the oldest backup. Each window extends from the first
- * backup in a contiguous range of WAL to the end of that range.
+ * Returns the point-in-time recovery windows of a WAL archive, and the WAL gaps after the oldest backup. Each window
+ * extends from the first backup in a contiguous range of WAL to the end of that range.
  *
  * @param archive - The WAL of one cluster.
  * @param bases - The backups of that cluster.
  * @param stored - The subset of `bases` that has recovery points. Only these backups start a window.
  */
-export function computePitrWindows(archive: WalArchiveListing, bases: readonly PitrBase[], stored = bases): RecoveryWindows {
-  const timelines = new Set(archive.segments.flatMap(({ wal }) => parseSegmentName(wal, archive.segmentBytes)?.timeline ?? []))
+export function computePitrWindows(
+  archive: WalArchiveListing,
+  bases: readonly PitrBase[],
+  stored = bases,
+): RecoveryWindows {
+  const timelines = new Set(
+    archive.segments.flatMap(({ wal }) => parseSegmentName(wal, archive.segmentBytes)?.timeline ?? []),
+  )
   const windows: RecoveryWindow[] = []
   const gaps: RecoveryGap[] = []
   for (const timeline of [...timelines].sort((a, b) => a - b)) {
     const ranges = listContiguousRanges(timeline, archive)
     const forkSegment = listTimelineSpans(timeline, archive).at(-1)?.from ?? 0
     const oldest = Math.min(
-      ...bases.filter((base) => isInTimelineHistory(base, timeline, archive)).map((base) => segmentNumber(base.walStart, archive)),
+      ...bases
+        .filter((base) => isInTimelineHistory(base, timeline, archive))
+        .map((base) => segmentNumber(base.walStart, archive)),
     )
     for (const [index, range] of ranges.entries()) {
       const first = listBasesInRange(range, timeline, archive, stored)[0]
@@ -118,7 +138,8 @@ export function computePitrWindows(archive: WalArchiveListing, bases: readonly P
       const expired = after && isPrunedGap(range, after, archive, bases) ? true : undefined
       if (first && range.last.number >= forkSegment)
         windows.push({ ...buildWindow(timeline, range, first, archive), isBackupOnly: expired })
-      if (!after || after.first.number < forkSegment || after.first.number < oldest || isAbandoned(after, archive)) continue
+      if (!after || after.first.number < forkSegment || after.first.number < oldest || isAbandoned(after, archive))
+        continue
       gaps.push({
         timeline,
         missing: after.first.number - range.last.number - 1,
@@ -132,13 +153,15 @@ export function computePitrWindows(archive: WalArchiveListing, bases: readonly P
 }
 
 /**
- * Selects the base backup and timeline for a target: the newest backup that ended before the target and has contiguous WAL up to it.
+ * Selects the base backup and timeline for a target: the newest backup that ended before the target and has contiguous
+ * WAL up to it.
  *
  * @param options - With `systemId`, only the backups of that database system are considered.
  * @throws INPUT_INVALID if the target is malformed.
  * @throws NOT_FOUND if no backup exists.
  * @throws TARGET_OUT_OF_RANGE if the target is not recoverable. The message names the recoverable range.
- * @throws TARGET_AMBIGUOUS if several timelines differ at the target, if only a replaced timeline reaches it, or if all backups belong to another database system.
+ * @throws TARGET_AMBIGUOUS if several timelines differ at the target, if only a replaced timeline reaches it, or if all
+ *   backups belong to another database system.
  */
 export function choosePitrBase(
   all: readonly PitrBase[],
@@ -152,7 +175,8 @@ export function choosePitrBase(
   const candidates = timelines.flatMap((timeline) => findCandidates(goal, timeline, archive, bases))
   // A timeline that has not diverged from an earlier candidate at the target yields the same state.
   const [only, ...others] = candidates.filter(
-    (branch, index) => !candidates.slice(0, index).some((earlier) => isBeforeFork(goal, earlier.timeline, branch.timeline, archive)),
+    (branch, index) =>
+      !candidates.slice(0, index).some((earlier) => isBeforeFork(goal, earlier.timeline, branch.timeline, archive)),
   )
   if (!only) throw outOfRangeError(target, bases, archive, timelines)
   if (others.length > 0) throw ambiguousTargetError(target, [only, ...others])
@@ -162,7 +186,9 @@ export function choosePitrBase(
       timeline > only.timeline &&
       !candidates.some((candidate) => candidate.timeline === timeline) &&
       !isBeforeFork(goal, only.timeline, timeline, archive) &&
-      archive.segments.some(({ wal, storedAt }) => parseSegmentTimeline(wal) === timeline && storedAt > only.window.to.time),
+      archive.segments.some(
+        ({ wal, storedAt }) => parseSegmentTimeline(wal) === timeline && storedAt > only.window.to.time,
+      ),
   )
   if (successor) throw replacedTimelineError(target, only.timeline, successor)
   return { ...only, label: only.base.label }
@@ -201,10 +227,15 @@ export function parseRecoveryTarget(target: RecoveryTargetSpec): ParsedTarget {
 }
 
 /**
- * Finds a base backup from which WAL replay along `timeline` can reach the recovery target, preferring the newest. Returns a list with that
- * one candidate, or an empty list if there is none.
+ * Finds a base backup from which WAL replay along `timeline` can reach the recovery target, preferring the newest.
+ * Returns a list with that one candidate, or an empty list if there is none.
  */
-function findCandidates(goal: ParsedTarget, timeline: number, archive: WalArchiveListing, bases: readonly PitrBase[]): TimelineCandidate[] {
+function findCandidates(
+  goal: ParsedTarget,
+  timeline: number,
+  archive: WalArchiveListing,
+  bases: readonly PitrBase[],
+): TimelineCandidate[] {
   const ranges = listContiguousRanges(timeline, archive)
   let oldestBase: TimelineCandidate | undefined
   for (const range of ranges.toReversed()) {
@@ -216,8 +247,8 @@ function findCandidates(goal: ParsedTarget, timeline: number, archive: WalArchiv
     if (base) return [{ timeline, base, window }]
     oldestBase ??= { timeline, base: first, window }
   }
-  // The position of a transaction ID or of a restore point that Holdfast did not create is unknown. The oldest backup of the newest
-  // WAL range is the most likely to precede such a target.
+  // The position of a transaction ID or of a restore point that Holdfast did not create is unknown. The oldest backup
+  // of the newest WAL range is the most likely to precede such a target.
   return oldestBase && (goal.kind === 'xid' || goal.kind === 'name') ? [oldestBase] : []
 }
 
@@ -235,7 +266,8 @@ function selectBaseInRange(
     case 'lsn':
       if (goal.lsn > segmentEnd(range.last.number, archive.segmentBytes)) return undefined
       return usable.findLast((base) => parseLsn(base.lsnStop) <= goal.lsn)
-    // The end of the log is only reachable in the last range. Otherwise replay would stop at a gap and treat it as the end of the WAL.
+    // The end of the log is only reachable in the last range. Otherwise replay would stop at a gap and treat it as the
+    // end of the WAL.
     case 'endOfLog':
       return isLastRange ? usable.at(-1) : undefined
     // A backup certainly precedes the commit only if it ended before the transaction ID was assigned.
@@ -253,14 +285,16 @@ function isBeforeFork(goal: ParsedTarget, first: number, other: number, archive:
   if (goal.kind !== 'time') return false
   // The time of the fork is unknown, but it is later than the time at which the preceding segment was archived.
   const before = archive.segments.filter(
-    ({ wal }) => parseSegmentName(wal, archive.segmentBytes)?.number === segmentNumberAt(divergence, archive.segmentBytes) - 1,
+    ({ wal }) =>
+      parseSegmentName(wal, archive.segmentBytes)?.number === segmentNumberAt(divergence, archive.segmentBytes) - 1,
   )
   return before.some(({ storedAt }) => goal.at <= Date.parse(storedAt))
 }
 
 /**
- * Returns the base backups that can be recovered on `timeline` with the WAL segments in `range`, sorted by end LSN. A backup qualifies if
- * it was taken on that timeline or an ancestor before the fork, and the range includes all WAL written during the backup.
+ * Returns the base backups that can be recovered on `timeline` with the WAL segments in `range`, sorted by end LSN. A
+ * backup qualifies if it was taken on that timeline or an ancestor before the fork, and the range includes all WAL
+ * written during the backup.
  */
 export function listBasesInRange<Base extends PitrBase>(
   range: SegmentRange,
@@ -286,28 +320,45 @@ export function isInTimelineHistory(base: PitrBase, timeline: number, { historie
 }
 
 /**
- * Returns true if the range starts after a child timeline forked, and archiving continued on that child. An old primary leaves such a range
- * in a repository that it could not reach for a while. The gap before the range does not affect the current history.
+ * Returns true if the range starts after a child timeline forked, and archiving continued on that child. An old primary
+ * leaves such a range in a repository that it could not reach for a while. The gap before the range does not affect the
+ * current history.
  */
-function isAbandoned({ first, lastStoredAt }: SegmentRange, { segments, histories, segmentBytes }: WalArchiveListing): boolean {
+function isAbandoned(
+  { first, lastStoredAt }: SegmentRange,
+  { segments, histories, segmentBytes }: WalArchiveListing,
+): boolean {
   const hasForked = ({ timeline, lsn }: TimelineFork) =>
     timeline === first.timeline && segmentNumberAt(parseLsn(lsn), segmentBytes) <= first.number
-  return segments.some(({ wal, storedAt }) => storedAt > lastStoredAt && histories[parseSegmentTimeline(wal)]?.some(hasForked))
+  return segments.some(
+    ({ wal, storedAt }) => storedAt > lastStoredAt && histories[parseSegmentTimeline(wal)]?.some(hasForked),
+  )
 }
 
 /**
  * Returns true if a gap in the archived WAL was caused by retention, and not by an archiving failure.
  *
- * Retention deletes the WAL between backups, so such a gap extends exactly from the end of one backup to the start of another. An archiving
- * failure cannot leave that pattern, because a backup succeeds only after some later WAL has been archived.
+ * Retention deletes the WAL between backups, so such a gap extends exactly from the end of one backup to the start of
+ * another. An archiving failure cannot leave that pattern, because a backup succeeds only after some later WAL has been
+ * archived.
  */
-function isPrunedGap(range: SegmentRange, after: SegmentRange, archive: WalArchiveListing, bases: readonly PitrBase[]): boolean {
+function isPrunedGap(
+  range: SegmentRange,
+  after: SegmentRange,
+  archive: WalArchiveListing,
+  bases: readonly PitrBase[],
+): boolean {
   const at = (name: 'walStart' | 'walStop', segment: WalSegmentId) =>
     bases.some((base) => base[name] === segmentName(segment, archive.segmentBytes))
   return at('walStop', range.last) && at('walStart', after.first)
 }
 
-function buildWindow(timeline: number, range: SegmentRange, first: PitrBase, archive: WalArchiveListing): RecoveryWindow {
+function buildWindow(
+  timeline: number,
+  range: SegmentRange,
+  first: PitrBase,
+  archive: WalArchiveListing,
+): RecoveryWindow {
   return {
     timeline,
     from: { lsn: first.lsnStop, time: first.stoppedAt, label: first.label },
@@ -330,7 +381,9 @@ function filterBySystemId(all: readonly PitrBase[], systemId: string | undefined
   if (bases.length > 0) return bases
   const other = all[0]
   if (!other)
-    throw errors.notFound('Cannot recover to a point in time: there is no backup to start from', { next: 'holdfast backup <source>' })
+    throw errors.notFound('Cannot recover to a point in time: there is no backup to start from', {
+      next: 'holdfast backup <source>',
+    })
   throw errors.targetAmbiguous(`the backups belong to the database system ${other.systemId}, not to ${systemId}`, {
     object: other.label,
     next: 'choose the recovery point to start from',
@@ -342,15 +395,20 @@ function filterBySystemId(all: readonly PitrBase[], systemId: string | undefined
 const firstTimeAfter = (stoppedAt: string): string => new Date(Date.parse(stoppedAt) + WHOLE_SECOND_MS).toISOString()
 
 /**
- * Returns the first whole second of a window that a restore accepts as its target (ISO 8601). Returns the end of the backup if the window
- * is too short to have one.
+ * Returns the first whole second of a window that a restore accepts as its target (ISO 8601). Returns the end of the
+ * backup if the window is too short to have one.
  */
 export function getWindowStart({ from, to }: Pick<RecoveryWindow, 'from' | 'to'>): string {
   const start = Math.ceil(Date.parse(firstTimeAfter(from.time)) / WHOLE_SECOND_MS) * WHOLE_SECOND_MS
   return start > Date.parse(to.time) ? from.time : new Date(start).toISOString().replace('.000Z', 'Z')
 }
 
-function outOfRangeError(target: RecoveryTargetSpec, bases: PitrBase[], archive: WalArchiveListing, timelines: number[]): HoldfastError {
+function outOfRangeError(
+  target: RecoveryTargetSpec,
+  bases: PitrBase[],
+  archive: WalArchiveListing,
+  timelines: number[],
+): HoldfastError {
   const { windows, gaps } = computePitrWindows(archive, bases)
   const shown = windows.filter((window) => timelines.includes(window.timeline) && !window.isBackupOnly)
   const first = shown[0]?.from
@@ -359,24 +417,34 @@ function outOfRangeError(target: RecoveryTargetSpec, bases: PitrBase[], archive:
     first && last
       ? `the first recoverable moment is ${firstTimeAfter(first.time)} (${first.lsn}), the last ${last.time} (${last.lsn})`
       : 'there is no backup with its WAL'
-  const ancestors = new Set(timelines.flatMap((timeline) => listTimelineSpans(timeline, archive).map((span) => span.timeline)))
+  const ancestors = new Set(
+    timelines.flatMap((timeline) => listTimelineSpans(timeline, archive).map((span) => span.timeline)),
+  )
   const missing = gaps
     .filter((gap) => ancestors.has(gap.timeline) && !gap.expired)
     .map((gap) => `${gap.missing} WAL segments between ${gap.afterWal} and ${gap.beforeWal} are missing`)
-  const prunedNote = windows.some((window) => window.isBackupOnly) ? ['before that, only individual recovery points can be restored'] : []
-  return errors.targetOutOfRange([`Cannot recover to ${describeTarget(target)}: ${range}`, ...missing, ...prunedNote].join('; '), {
-    object: describeTarget(target),
-    details: { windows, gaps },
-  })
+  const prunedNote = windows.some((window) => window.isBackupOnly)
+    ? ['before that, only individual recovery points can be restored']
+    : []
+  return errors.targetOutOfRange(
+    [`Cannot recover to ${describeTarget(target)}: ${range}`, ...missing, ...prunedNote].join('; '),
+    {
+      object: describeTarget(target),
+      details: { windows, gaps },
+    },
+  )
 }
 
 function ambiguousTargetError(target: RecoveryTargetSpec, branches: TimelineCandidate[]): HoldfastError {
   const timelines = branches.map((branch) => branch.timeline)
-  return errors.targetAmbiguous(`${describeTarget(target)} is on the timelines ${timelines.join(' and ')}, which differ at that moment`, {
-    object: describeTarget(target),
-    next: `add --target timeline=${timelines.at(-1)} for the newest history, or --target timeline=${timelines.slice(0, -1).join(' or ')} for the writes that a restore or failover discarded`,
-    details: { timelines, windows: branches.map((branch) => branch.window) },
-  })
+  return errors.targetAmbiguous(
+    `${describeTarget(target)} is on the timelines ${timelines.join(' and ')}, which differ at that moment`,
+    {
+      object: describeTarget(target),
+      next: `add --target timeline=${timelines.at(-1)} for the newest history, or --target timeline=${timelines.slice(0, -1).join(' or ')} for the writes that a restore or failover discarded`,
+      details: { timelines, windows: branches.map((branch) => branch.window) },
+    },
+  )
 }
 
 const replacedTimelineError = (target: RecoveryTargetSpec, timeline: number, successor: number): HoldfastError =>
@@ -407,8 +475,14 @@ function invalidTargetError(message: string): HoldfastError {
   })
 }
 
-/** Returns the target up to which a restore of a recovery point replays WAL, or undefined if its options ask for no replay. */
-export function toWalTarget({ time, endOfLog }: Pick<RecoveryTargetSpec, 'time' | 'endOfLog'>): RecoveryTargetSpec | undefined {
+/**
+ * Returns the target up to which a restore of a recovery point replays WAL, or undefined if its options ask for no
+ * replay.
+ */
+export function toWalTarget({
+  time,
+  endOfLog,
+}: Pick<RecoveryTargetSpec, 'time' | 'endOfLog'>): RecoveryTargetSpec | undefined {
   if (endOfLog) return { endOfLog }
   return time === undefined ? undefined : { time }
 }

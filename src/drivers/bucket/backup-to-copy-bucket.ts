@@ -1,6 +1,6 @@
 /**
- * Backs up a bucket into a second, versioned bucket (the `copyTo` setting). Changed objects are copied, deleted objects get delete markers,
- * and the index records a version for every key.
+ * Backs up a bucket into a second, versioned bucket (the `copyTo` setting). Changed objects are copied, deleted objects
+ * get delete markers, and the index records a version for every key.
  */
 import { Readable } from 'node:stream'
 import { isDeepStrictEqual } from 'node:util'
@@ -14,7 +14,14 @@ import type { BackupOutput } from '../../core/records/driver-results.ts'
 import type { Warning } from '../../core/warnings.ts'
 import { filterItems, type JoinedRow } from '../../driver-kit/sorted-index.ts'
 import { describeBackup, recordAclOmission } from './backup.ts'
-import { type BucketClient, type BucketLocation, getS3ErrorName, ignoreMissingObject, isSameStore, withBucket } from './client.ts'
+import {
+  type BucketClient,
+  type BucketLocation,
+  getS3ErrorName,
+  ignoreMissingObject,
+  isSameStore,
+  withBucket,
+} from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
 import { describeCopyBucket } from './copy-bucket.ts'
 import { type ListedVersion, listObjects, listVersions, warnAboutUnlistedObjects } from './listing.ts'
@@ -33,7 +40,10 @@ import { getObjectTags, hashChunks, headObject, openObject } from './read-object
 import { createKeyFilter, recordingSelection } from './selection.ts'
 import { canCopyServerSide, copyObject, deleteObject, putObject, type WrittenObject } from './write-object.ts'
 
-/** The state of one object key in the source bucket (`listed`), in the base recovery point (`base`) and in the `copyTo` bucket (`copy`). */
+/**
+ * The state of one object key in the source bucket (`listed`), in the base recovery point (`base`) and in the `copyTo`
+ * bucket (`copy`).
+ */
 type KeyState = { listed: ListedObject; base: VersionedEntry; copy: ListedVersion }
 
 interface BucketSync {
@@ -46,9 +56,14 @@ interface BucketSync {
 }
 
 /** Backs up the objects into `copyBucket`, and only the index into the repository. */
-export const backUpToCopyBucket = (job: BackupJob<BucketSourceConfig>, copyBucket: BucketLocation): Promise<BackupOutput> =>
+export const backUpToCopyBucket = (
+  job: BackupJob<BucketSourceConfig>,
+  copyBucket: BucketLocation,
+): Promise<BackupOutput> =>
   withBucket(job, job, (from) =>
-    withBucket(job, copyBucket, (to) => syncBuckets(job, { from, to, omissions: createOmissions(), copiedBytes: 0, foreignObjects: 0 })),
+    withBucket(job, copyBucket, (to) =>
+      syncBuckets(job, { from, to, omissions: createOmissions(), copiedBytes: 0, foreignObjects: 0 }),
+    ),
   )
 
 async function syncBuckets(job: BackupJob<BucketSourceConfig>, sync: BucketSync): Promise<BackupOutput> {
@@ -66,7 +81,9 @@ async function syncBuckets(job: BackupJob<BucketSourceConfig>, sync: BucketSync)
   )
   const partBytes = parseSizeBytes(config.partSize)
   const weight = ({ listed }: JoinedRow<KeyState>) => Math.min(listed?.size ?? 0, partBytes)
-  const entries = mapOrdered(rows, { concurrency: config.concurrency, weight, maxWeight: 4 * partBytes }, (row) => syncObject(sync, row))
+  const entries = mapOrdered(rows, { concurrency: config.concurrency, weight, maxWeight: 4 * partBytes }, (row) =>
+    syncObject(sync, row),
+  )
   const totals = createTotals()
   async function* indexLines() {
     for await (const entry of entries) {
@@ -93,7 +110,9 @@ async function syncBuckets(job: BackupJob<BucketSourceConfig>, sync: BucketSync)
   return { ...output, artifacts: [index], inventory, storedBytes: index.storedBytes + sync.copiedBytes, warnings }
 }
 
-/** Returns the index of the previous backup if that backup also used `copyTo`, and if this worker can decrypt the index. */
+/**
+ * Returns the index of the previous backup if that backup also used `copyTo`, and if this worker can decrypt the index.
+ */
 async function openBaseIndex({ base, baseSource }: BackupRequest, warnings: Warning[]) {
   const index = base?.inventory?.['copies'] && base.artifacts.find(({ role }) => role === 'index')
   try {
@@ -102,13 +121,17 @@ async function openBaseIndex({ base, baseSource }: BackupRequest, warnings: Warn
     if (!hasErrorCode(error, 'KEY_MISSING')) throw error
     warnings.push({
       id: 'base-unusable',
-      message: 'all objects were compared with their copies, because the worker has no age identity to read the previous backup',
+      message:
+        'all objects were compared with their copies, because the worker has no age identity to read the previous backup',
     })
     return undefined
   }
 }
 
-async function syncObject(sync: BucketSync, { key, listed, base, copy }: JoinedRow<KeyState>): Promise<VersionedEntry | undefined> {
+async function syncObject(
+  sync: BucketSync,
+  { key, listed, base, copy }: JoinedRow<KeyState>,
+): Promise<VersionedEntry | undefined> {
   const { from, to } = sync
   if (!listed) {
     if (copy && base) await deleteObject(to, key)
@@ -119,17 +142,21 @@ async function syncObject(sync: BucketSync, { key, listed, base, copy }: JoinedR
     if (!from.config.tags || isDeepStrictEqual(await getObjectTags(from, key, base.version), base.tags)) return base
   }
   const info = await headObject(from, key)
-  if (info && copy && (await isAlreadyCopied(to, info, copy))) return { ...info, at: { version: copy.version, etag: copy.etag } }
+  if (info && copy && (await isAlreadyCopied(to, info, copy)))
+    return { ...info, at: { version: copy.version, etag: copy.etag } }
   const entry =
-    info && (isSameStore(from, to) && canCopyServerSide(to, info) ? await copyServerSide(sync, info) : await copyThroughWorker(sync, key))
+    info &&
+    (isSameStore(from, to) && canCopyServerSide(to, info)
+      ? await copyServerSide(sync, info)
+      : await copyThroughWorker(sync, key))
   if (entry) sync.copiedBytes += entry.size
   else sync.omissions.add(VANISHED, [key])
   return entry
 }
 
 /**
- * Returns true if the `copyTo` bucket already has an identical copy of the source object. Such a copy may come from an interrupted attempt,
- * or from an earlier backup whose index is unreadable.
+ * Returns true if the `copyTo` bucket already has an identical copy of the source object. Such a copy may come from an
+ * interrupted attempt, or from an earlier backup whose index is unreadable.
  */
 async function isAlreadyCopied(to: BucketClient, info: BucketObjectInfo, copy: ListedVersion): Promise<boolean> {
   if (copy.size !== info.size || copy.etag !== info.etag) return false
@@ -138,7 +165,11 @@ async function isAlreadyCopied(to: BucketClient, info: BucketObjectInfo, copy: L
 }
 
 /** Copies an object to the `copyTo` bucket on the server side. Returns undefined if the object was deleted. */
-async function copyServerSide(sync: BucketSync, info: BucketObjectInfo, attemptsLeft = 3): Promise<VersionedEntry | undefined> {
+async function copyServerSide(
+  sync: BucketSync,
+  info: BucketObjectInfo,
+  attemptsLeft = 3,
+): Promise<VersionedEntry | undefined> {
   const { from, to } = sync
   try {
     const written = await ignoreMissingObject(copyObject(from, to, info, { version: info.version, etag: info.etag }))

@@ -1,6 +1,6 @@
 /**
- * Backs up a bucket into the repository as two streams: the data of all objects, and their index. A delta backup copies the data and the
- * index line of an unchanged object from its chain, without downloading the object.
+ * Backs up a bucket into the repository as two streams: the data of all objects, and their index. A delta backup copies
+ * the data and the index line of an unchanged object from its chain, without downloading the object.
  */
 import { json } from 'node:stream/consumers'
 import { GetBucketOwnershipControlsCommand } from '@aws-sdk/client-s3'
@@ -32,7 +32,10 @@ import { recordingSelection, selectionSettings } from './selection.ts'
 type BucketBackupJob = BackupJob<BucketSourceConfig>
 type Streams = Record<'data' | 'index', ChunkWriter>
 
-/** The state of a backup. It is saved as a checkpoint between batches of objects, so that a retry can continue after `lastKey`. */
+/**
+ * The state of a backup. It is saved as a checkpoint between batches of objects, so that a retry can continue after
+ * `lastKey`.
+ */
 interface BackupState {
   /** The base and the settings that an attempt must share with the checkpoint. */
   scope: string
@@ -62,17 +65,23 @@ export function backUpToRepository(job: BucketBackupJob): Promise<BackupOutput> 
     await recordAclOmission(bucket, omissions)
     const isSelected = recordingSelection(job, omissions)
     const { lastKey } = state
-    const remaining = filterItems(listObjects(bucket), ({ key }) => isSelected(key) && (!lastKey || compareKeys(key, lastKey) > 0))
+    const remaining = filterItems(
+      listObjects(bucket),
+      ({ key }) => isSelected(key) && (!lastKey || compareKeys(key, lastKey) > 0),
+    )
     let streams = openBatch(job, state, segmentBytes)
     let batchStart = state.downloadedBytes
-    const isStored = (listed: ListedObject) => streams.data.has(getIdentity(listed)) && streams.index.has(getIdentity(listed))
+    const isStored = (listed: ListedObject) =>
+      streams.data.has(getIdentity(listed)) && streams.index.has(getIdentity(listed))
     const limits = {
       concurrency: config.concurrency,
       weight: (listed: ListedObject) => (isStored(listed) ? 0 : listed.size),
       maxWeight: config.concurrency * MAX_BUFFERED_BYTES,
     }
     try {
-      for await (const { listed, object } of mapOrdered(remaining, limits, (next) => prefetch(bucket, next, isStored(next)))) {
+      for await (const { listed, object } of mapOrdered(remaining, limits, (next) =>
+        prefetch(bucket, next, isStored(next)),
+      )) {
         job.signal.throwIfAborted()
         if (!object) {
           omissions.add(VANISHED, [listed.key])
@@ -114,7 +123,10 @@ interface FetchedObject {
   body?: AsyncIterable<Buffer>
 }
 
-/** Starts the requests that are needed to back up one object. `object` is undefined if it was deleted after the bucket was listed. */
+/**
+ * Starts the requests that are needed to back up one object. `object` is undefined if it was deleted after the bucket
+ * was listed.
+ */
 async function prefetch(
   bucket: BucketClient,
   listed: ListedObject,
@@ -166,7 +178,13 @@ function openBatch({ sink }: BucketBackupJob, state: BackupState, segmentBytes: 
   // The size estimate covers only the first keys, and chunks that are too small would fill the chunk index.
   const minChunkBytes = 256 * 1024
   return {
-    data: sink.openChunked({ part: `objects/${formatBatch(state)}`, role: 'objects', required: true, segmentBytes, minChunkBytes }),
+    data: sink.openChunked({
+      part: `objects/${formatBatch(state)}`,
+      role: 'objects',
+      required: true,
+      segmentBytes,
+      minChunkBytes,
+    }),
     index: sink.openChunked({ part: `index/${formatBatch(state)}`, role: 'index', required: true }),
   }
 }
@@ -177,19 +195,30 @@ async function endBatch(state: BackupState, { data, index }: Streams): Promise<A
   return artifacts
 }
 
-async function saveCheckpoint({ request, sink }: BucketBackupJob, state: BackupState, batch: Artifact[]): Promise<void> {
+async function saveCheckpoint(
+  { request, sink }: BucketBackupJob,
+  state: BackupState,
+  batch: Artifact[],
+): Promise<void> {
   if (!request.saveCheckpoint) return
   const part = `checkpoint/${formatBatch(state)}`
   const chunkIndex = await sink.storeChunkIndex(batch, `${part}-chunk-index`)
   if (chunkIndex) state.chunkIndexes.push(chunkIndex)
-  request.saveCheckpoint(await sink.storeBytes({ part, role: 'checkpoint', required: false, bytes: Buffer.from(JSON.stringify(state)) }))
+  request.saveCheckpoint(
+    await sink.storeBytes({ part, role: 'checkpoint', required: false, bytes: Buffer.from(JSON.stringify(state)) }),
+  )
 }
 
-/** Returns the state at the checkpoint of an earlier attempt, or the initial state if that checkpoint is unreadable or has another scope. */
+/**
+ * Returns the state at the checkpoint of an earlier attempt, or the initial state if that checkpoint is unreadable or
+ * has another scope.
+ */
 async function loadState({ config, request: { previousCheckpoint }, sink }: BucketBackupJob): Promise<BackupState> {
   const scope = JSON.stringify([sink.baseKey, config.endpoint, config.bucket, config.tags, selectionSettings(config)])
   try {
-    const saved = previousCheckpoint && ((await json(await previousCheckpoint.source.read(previousCheckpoint.checkpoint))) as BackupState)
+    const saved =
+      previousCheckpoint &&
+      ((await json(await previousCheckpoint.source.read(previousCheckpoint.checkpoint))) as BackupState)
     if (saved?.scope === scope) {
       for (const chunkIndex of saved.chunkIndexes) await sink.resumeChunkIndex(chunkIndex)
       return saved
@@ -198,24 +227,34 @@ async function loadState({ config, request: { previousCheckpoint }, sink }: Buck
     if (!hasErrorCode(error, 'KEY_MISSING', 'KEY_WRONG', 'NOT_FOUND', 'INTEGRITY')) throw error
   }
   const time = new Date().toISOString()
-  return { scope, time, totals: createTotals(), downloadedBytes: 0, changedCount: 0, batches: 0, artifacts: [], chunkIndexes: [] }
+  return {
+    scope,
+    time,
+    totals: createTotals(),
+    downloadedBytes: 0,
+    changedCount: 0,
+    batches: 0,
+    artifacts: [],
+    chunkIndexes: [],
+  }
 }
 
 /** The name under which a manifest lists the omitted ACLs. */
 export const OBJECT_GRANTS = 'object-grants'
 
 /**
- * Records that the backup lacks the ACLs of objects, unless the bucket is known to have ACLs disabled. Finding the objects that have grants
- * would need another request for each object.
+ * Records that the backup lacks the ACLs of objects, unless the bucket is known to have ACLs disabled. Finding the
+ * objects that have grants would need another request for each object.
  */
 export async function recordAclOmission({ name, send }: BucketClient, omissions: OmissionCollector): Promise<void> {
   const command = new GetBucketOwnershipControlsCommand({ Bucket: name })
   const response = await send('read the object ownership of', name, command).catch(() => undefined)
   if (response?.OwnershipControls?.Rules?.[0]?.ObjectOwnership === 'BucketOwnerEnforced') return
   const next = 'If objects have grants such as public-read, set them again after a restore, or use a bucket policy'
-  omissions.add({ id: OBJECT_GRANTS, cause: 'unsupported', reason: 'the bucket may use ACLs, which are not backed up', next }, [
-    'grants of objects',
-  ])
+  omissions.add(
+    { id: OBJECT_GRANTS, cause: 'unsupported', reason: 'the bucket may use ACLs, which are not backed up', next },
+    ['grants of objects'],
+  )
 }
 
 /** Returns the fields of a backup's result that do not depend on where the objects are stored. */

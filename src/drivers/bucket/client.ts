@@ -1,7 +1,8 @@
 /**
  * The S3 client of the bucket driver: retries, cancellation, and conversion of store errors to source errors.
  *
- * Only errors of S3 requests are converted. Other errors, such as a failed write to the repository, pass through unchanged.
+ * Only errors of S3 requests are converted. Other errors, such as a failed write to the repository, pass through
+ * unchanged.
  */
 import {
   type $Command,
@@ -22,7 +23,10 @@ import { sendHeadersVerbatim } from './verbatim-headers.ts'
 
 export type BucketJob = Job<BucketSourceConfig>
 
-/** A bucket and the settings for accessing it. Pass a `BucketJob` as the location to access the source bucket of that job. */
+/**
+ * A bucket and the settings for accessing it. Pass a `BucketJob` as the location to access the source bucket of that
+ * job.
+ */
 export interface BucketLocation {
   config: BucketSourceConfig
   /** A prefix for every key in this bucket. The functions of this driver take and return keys without the prefix. */
@@ -35,8 +39,8 @@ export function overrideBucket(config: BucketSourceConfig, settings: Partial<Buc
 }
 
 /**
- * An S3 client that one job uses for one bucket. The parameters `action` and `key` of its methods form the error message "Cannot <action>
- * <key>".
+ * An S3 client that one job uses for one bucket. The parameters `action` and `key` of its methods form the error
+ * message "Cannot <action> <key>".
  */
 export interface BucketClient extends Required<BucketLocation>, DriverContext {
   /** The description of the bucket in messages, such as `the bucket shop`. */
@@ -45,7 +49,10 @@ export interface BucketClient extends Required<BucketLocation>, DriverContext {
   client: S3Client
   /** The `Server` header of the latest response. Empty before the first response. */
   server: string
-  /** The number of existing objects that were missing from the store's listings (a SeaweedFS defect), and the key of the first. */
+  /**
+   * The number of existing objects that were missing from the store's listings (a SeaweedFS defect), and the key of the
+   * first.
+   */
   unlisted: { count: number; firstKey?: string }
   /** Sends an S3 request, with retries while the store is unreachable. The job's signal aborts the request. */
   send<Input extends ServiceInputTypes, Output extends ServiceOutputTypes>(
@@ -53,17 +60,23 @@ export interface BucketClient extends Required<BucketLocation>, DriverContext {
     key: string,
     command: $Command<Input, Output, S3ClientResolvedConfig, ServiceInputTypes, ServiceOutputTypes>,
   ): Promise<Output>
-  /** Calls `request`, with retries while the store is unreachable. Use this for requests that cannot go through `send`. */
+  /**
+   * Calls `request`, with retries while the store is unreachable. Use this for requests that cannot go through `send`.
+   */
   retry<T>(action: string, key: string, request: () => Promise<T>): Promise<T>
   /**
-   * Creates the backoff state for retrying an interrupted download. Call `failed` after an error: it waits until the next attempt is due,
-   * or throws if no retry is possible.
+   * Creates the backoff state for retrying an interrupted download. Call `failed` after an error: it waits until the
+   * next attempt is due, or throws if no retry is possible.
    */
   startBackoff(action: string, key: string): { failed(error: unknown): Promise<void>; progressed(): void }
 }
 
 /** Runs `work` with a client for the bucket, and always closes the client afterwards. */
-export async function withBucket<T>(job: BucketJob, location: BucketLocation, work: (bucket: BucketClient) => Promise<T>): Promise<T> {
+export async function withBucket<T>(
+  job: BucketJob,
+  location: BucketLocation,
+  work: (bucket: BucketClient) => Promise<T>,
+): Promise<T> {
   const { bucket, endpoint, region, caFile, accessKeyId, secretAccessKey } = location.config
   const credentials =
     accessKeyId && secretAccessKey
@@ -78,7 +91,11 @@ export async function withBucket<T>(job: BucketJob, location: BucketLocation, wo
   }
 }
 
-function createBucketClient({ signal, onProgress }: BucketJob, { config, keyPrefix = '' }: BucketLocation, client: S3Client): BucketClient {
+function createBucketClient(
+  { signal, onProgress }: BucketJob,
+  { config, keyPrefix = '' }: BucketLocation,
+  client: S3Client,
+): BucketClient {
   const { bucket: name, endpoint } = config
   const title = endpoint ? `the bucket ${name} at ${endpoint}` : `the bucket ${name}`
   const startBackoff: BucketClient['startBackoff'] = (action, key) => {
@@ -98,7 +115,8 @@ function createBucketClient({ signal, onProgress }: BucketJob, { config, keyPref
       }
     }
   }
-  const send: BucketClient['send'] = (action, key, command) => retry(action, key, () => client.send(command, { abortSignal: signal }))
+  const send: BucketClient['send'] = (action, key, command) =>
+    retry(action, key, () => client.send(command, { abortSignal: signal }))
   const bucket = {
     config,
     keyPrefix,
@@ -124,12 +142,15 @@ function createBucketClient({ signal, onProgress }: BucketJob, { config, keyPref
   return bucket
 }
 
-/** Returns true if the `Server` response header identifies the store as SeaweedFS. False until the store has sent its first response. */
+/**
+ * Returns true if the `Server` response header identifies the store as SeaweedFS. False until the store has sent its
+ * first response.
+ */
 export const isSeaweedFs = ({ server }: BucketClient): boolean => /seaweedfs/i.test(server)
 
 /**
- * True if a server-side copy between the two buckets is possible: they have the same endpoint and credentials. All AWS regions count as one
- * store.
+ * True if a server-side copy between the two buckets is possible: they have the same endpoint and credentials. All AWS
+ * regions count as one store.
  */
 export function isSameStore({ config: a }: BucketLocation, { config: b }: BucketLocation): boolean {
   return a.endpoint === b.endpoint && a.accessKeyId === b.accessKeyId && a.secretAccessKey === b.secretAccessKey
@@ -145,7 +166,8 @@ export function getS3ErrorName(error: unknown): string | undefined {
 export function ignoreMissingObject<T>(result: Promise<T>): Promise<T | undefined> {
   return result.catch((error: unknown) => {
     const name = getS3ErrorName(error)
-    if (!hasErrorCode(error, 'NOT_FOUND') || name === undefined || name === 'NoSuchBucket' || name === 'NoSuchUpload') throw error
+    if (!hasErrorCode(error, 'NOT_FOUND') || name === undefined || name === 'NoSuchBucket' || name === 'NoSuchUpload')
+      throw error
     return undefined
   })
 }
@@ -156,7 +178,10 @@ const SOURCE_ERROR_CODES: Record<string, HoldfastError['code']> = {
   STORE_UNSUPPORTED: 'SOURCE_UNFIT',
 }
 
-/** Converts a repository error such as STORE_UNREACHABLE to the matching source error, because the bucket is a source here. */
+/**
+ * Converts a repository error such as STORE_UNREACHABLE to the matching source error, because the bucket is a source
+ * here.
+ */
 function toSourceError(error: unknown, bucket: string): unknown {
   if (!(error instanceof HoldfastError)) return error
   const { code, message, cause, retryable } = error
@@ -164,7 +189,8 @@ function toSourceError(error: unknown, bucket: string): unknown {
     return amendError(error, { object: bucket, cause, next: 'create the bucket, or correct its name' })
   const sourceCode = SOURCE_ERROR_CODES[code]
   if (!sourceCode) return error
-  const generic = sourceCode === 'SOURCE_UNFIT' ? 'grant the permissions listed in docs/drivers/bucket.md' : ERRORS[sourceCode].next
+  const generic =
+    sourceCode === 'SOURCE_UNFIT' ? 'grant the permissions listed in docs/drivers/bucket.md' : ERRORS[sourceCode].next
   const next = error.next === ERRORS[code].next || getS3ErrorName(error) === 'AccessDenied' ? generic : error.next
   return new HoldfastError(sourceCode, message, { object: bucket, cause: error, retryable, next })
 }

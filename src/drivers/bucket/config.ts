@@ -27,7 +27,10 @@ const prefixCheck = z.strictObject({
 const replication = z.strictObject({
   within: duration.default('15m').describe('maximum replication lag'),
   bucket: z.string().min(3).describe('bucket that the store replicates to'),
-  region: z.string().optional().describe('region of that bucket. Region, endpoint, caFile and credentials default to the source'),
+  region: z
+    .string()
+    .optional()
+    .describe('region of that bucket. Region, endpoint, caFile and credentials default to the source'),
   endpoint: plainUrl.optional(),
   caFile: file.optional(),
   accessKeyId: credential.optional(),
@@ -37,8 +40,13 @@ const replication = z.strictObject({
 const copyTo = z.strictObject({
   bucket: z.string().min(3).describe('target bucket, which must have versioning enabled'),
   prefix: z.string().default('').describe('key prefix in the target bucket, like shop/'),
-  region: z.string().optional().describe('region of that bucket. Region, endpoint, caFile and credentials default to the source'),
-  endpoint: plainUrl.optional().describe('URL of the target endpoint. If it is the endpoint of the source, objects are copied server-side'),
+  region: z
+    .string()
+    .optional()
+    .describe('region of that bucket. Region, endpoint, caFile and credentials default to the source'),
+  endpoint: plainUrl
+    .optional()
+    .describe('URL of the target endpoint. If it is the endpoint of the source, objects are copied server-side'),
   caFile: file.optional(),
   accessKeyId: credential.optional(),
   secretAccessKey: secret.optional(),
@@ -59,10 +67,16 @@ export const bucketSource = z.strictObject({
   secretAccessKey: withKind('secret', awsKey),
   restore: buildRestoreSchema('accessKeyId=${env:ID} secretAccessKey=${env:KEY}'),
   prefix: z.string().default('').describe('back up only keys with this prefix'),
-  include: z.array(z.string()).default([]).describe('keys, prefixes that end in "/", or globs to back up; by default all objects'),
+  include: z
+    .array(z.string())
+    .default([])
+    .describe('keys, prefixes that end in "/", or globs to back up; by default all objects'),
   exclude: z.array(z.string()).default([]).describe('objects to exclude, in the same syntax as include'),
   tags: z.boolean().default(true).describe('also back up object tags, which costs one extra request per object'),
-  etags: z.enum(['md5', 'opaque']).default('md5').describe('md5: ETags are MD5 checksums and are verified; opaque: they are not checksums'),
+  etags: z
+    .enum(['md5', 'opaque'])
+    .default('md5')
+    .describe('md5: ETags are MD5 checksums and are verified; opaque: they are not checksums'),
   replication: replication.optional().describe("check the store's own replication before every backup"),
   copyTo: copyTo.optional().describe('copy the objects to this bucket, instead of storing them in the repository'),
   segmentSize: size.default('256MB').describe('size of the files in the repository that contain the objects'),

@@ -1,6 +1,6 @@
 /**
- * The driver for S3-compatible buckets. Each recovery point has an index of all keys. An incremental backup stores only the objects that
- * changed since the last full backup.
+ * The driver for S3-compatible buckets. Each recovery point has an index of all keys. An incremental backup stores only
+ * the objects that changed since the last full backup.
  */
 import type { Driver } from '../../driver-kit/driver.ts'
 import { backUpToRepository } from './backup.ts'

@@ -11,10 +11,19 @@ import type { RestoreJob } from '../../driver-kit/job.ts'
 import { withBucket } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
 import { getRecordedCopyBucket, readVersion, requireVersionedEntries } from './copy-bucket.ts'
-import { corruptPointError, type ObjectIndexEntry, readIndexFile, type StreamEntry, writeIndexFile } from './object-index.ts'
+import {
+  corruptPointError,
+  type ObjectIndexEntry,
+  readIndexFile,
+  type StreamEntry,
+  writeIndexFile,
+} from './object-index.ts'
 import { bufferBody, hashChunks, MAX_BUFFERED_BYTES } from './read-object.ts'
 
-/** Passes the data of each object in `entries`, which must be in index order, to `consume`. That callback must read the whole body. */
+/**
+ * Passes the data of each object in `entries`, which must be in index order, to `consume`. That callback must read the
+ * whole body.
+ */
 export function extractObjects(
   job: RestoreJob<BucketSourceConfig>,
   entries: AsyncIterable<ObjectIndexEntry>,
@@ -28,7 +37,10 @@ export function extractObjects(
   )
 }
 
-/** Calls `work` for each object, and reports progress. Objects up to `maxConcurrentBytes` run concurrently, and larger ones one at a time. */
+/**
+ * Calls `work` for each object, and reports progress. Objects up to `maxConcurrentBytes` run concurrently, and larger
+ * ones one at a time.
+ */
 export async function forEachObject<T extends { size: number }>(
   { config, signal, onProgress }: RestoreJob<BucketSourceConfig>,
   objects: AsyncIterable<T>,
@@ -49,7 +61,10 @@ export async function forEachObject<T extends { size: number }>(
   await forEachConcurrently(smallObjects(), config.concurrency, work)
 }
 
-/** Downloads only the segments that contain the entries. The body of a large object must be read before the next object is requested. */
+/**
+ * Downloads only the segments that contain the entries. The body of a large object must be read before the next object
+ * is requested.
+ */
 async function* readFromSegments(job: RestoreJob<unknown>, entries: AsyncIterable<ObjectIndexEntry>) {
   const { manifest } = job
   // The ranges are needed before the download starts, and the entries may not fit into memory.
@@ -78,8 +93,13 @@ async function* readFromSegments(job: RestoreJob<unknown>, entries: AsyncIterabl
   }
 }
 
-async function* checkDigest(manifest: Manifest, { key, blake3 }: StreamEntry, body: AsyncIterable<Buffer>): AsyncGenerator<Buffer> {
+async function* checkDigest(
+  manifest: Manifest,
+  { key, blake3 }: StreamEntry,
+  body: AsyncIterable<Buffer>,
+): AsyncGenerator<Buffer> {
   const hasher = new Blake3Hasher()
   yield* hashChunks(body, hasher)
-  if (hasher.digest('hex') !== blake3) throw corruptPointError(manifest, `has content for ${key} that does not match its index`)
+  if (hasher.digest('hex') !== blake3)
+    throw corruptPointError(manifest, `has content for ${key} that does not match its index`)
 }

@@ -1,6 +1,6 @@
 /**
- * Restores a bucket in place, or previews the changes. The restore first checks the backed-up objects, then writes the changed objects, and
- * finally deletes keys that are not in the recovery point.
+ * Restores a bucket in place, or previews the changes. The restore first checks the backed-up objects, then writes the
+ * changed objects, and finally deletes keys that are not in the recovery point.
  */
 import { createReadStream } from 'node:fs'
 import { appendFile, writeFile } from 'node:fs/promises'
@@ -17,7 +17,13 @@ import { OBJECT_GRANTS } from './backup.ts'
 import { type BucketClient, getS3ErrorName, getVersioningStatus, isSameStore, withBucket } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
 import { getRecordedCopyBucket, readVersion, requireStoredVersions, requireVersionedEntries } from './copy-bucket.ts'
-import { checkDestination, identifyDestination, notEmptyError, requireValidKeyLength, resolveDestination } from './restore-destination.ts'
+import {
+  checkDestination,
+  identifyDestination,
+  notEmptyError,
+  requireValidKeyLength,
+  resolveDestination,
+} from './restore-destination.ts'
 import { listObjects } from './listing.ts'
 import {
   type BucketRestoreJob,
@@ -48,8 +54,8 @@ export const inPlace = commitOnce<BucketSourceConfig, undefined>({
   isDiffExpensive: true,
 
   /**
-   * Verifies the backed-up objects before the restore writes anything, to detect corruption early. No staging copy is made, because S3
-   * cannot rename a bucket to swap it in.
+   * Verifies the backed-up objects before the restore writes anything, to detect corruption early. No staging copy is
+   * made, because S3 cannot rename a bucket to swap it in.
    */
   async stage(job) {
     const { config, manifest, options } = job
@@ -64,7 +70,8 @@ export const inPlace = commitOnce<BucketSourceConfig, undefined>({
       requested.requireAll()
     }
     const copyBucket = getRecordedCopyBucket(job)
-    if (copyBucket) await withBucket(job, copyBucket, (bucket) => requireStoredVersions(bucket, manifest, requestedEntries()))
+    if (copyBucket)
+      await withBucket(job, copyBucket, (bucket) => requireStoredVersions(bucket, manifest, requestedEntries()))
     else
       await extractObjects(job, requestedEntries(), async (_, body) => {
         for await (const _chunk of body) job.signal.throwIfAborted()
@@ -75,34 +82,47 @@ export const inPlace = commitOnce<BucketSourceConfig, undefined>({
   async commit(job, _staged, applyOnce) {
     await job.requireConfirmed()
     try {
-      return await withBucket(job, resolveDestination(job.config, job.options), (bucket) => applyRestore(job, bucket, applyOnce))
+      return await withBucket(job, resolveDestination(job.config, job.options), (bucket) =>
+        applyRestore(job, bucket, applyOnce),
+      )
     } catch (cause) {
       if (!job.signal.aborted) throw cause
       const next = 'start the restore again: it continues with the objects that still differ'
-      throw errors.cancelled(`the restore into ${job.config.bucket} was cancelled`, { object: job.config.bucket, cause, next })
+      throw errors.cancelled(`the restore into ${job.config.bucket} was cancelled`, {
+        object: job.config.bucket,
+        cause,
+        next,
+      })
     }
   },
 })
 
-/** Previews a restore by comparing the recovery point's index with a listing of the live bucket. No object data is read. */
+/**
+ * Previews a restore by comparing the recovery point's index with a listing of the live bucket. No object data is read.
+ */
 async function compareWithListing(job: BucketRestoreJob, bucket: BucketClient): Promise<RestoreDiff> {
   const { config, options } = job
   const { mode } = resolveDestination(config, options)
   const isSelected = createKeyFilter(job)
   const wasSelected = recordedSelection(job.manifest)
-  // Matches are tracked separately, because a requested key must exist in the recovery point. A match in the live bucket does not count.
+  // Matches are tracked separately, because a requested key must exist in the recovery point. A match in the live
+  // bucket does not count.
   const inIndex = createRequestedKeys(options.parts)
   const inBucket = createRequestedKeys(options.parts)
   const target = `the live bucket ${config.bucket} (only keys, sizes and ETags were compared, not metadata and tags)`
   const diff: RestoreDiff = { target, added: 0, changed: 0, removed: 0, same: 0, changes: [] }
-  for await (const { key, entry, listed } of joinByKey<KeyState>({ entry: streamIndex(job), listed: listLiveObjects(bucket) })) {
+  for await (const { key, entry, listed } of joinByKey<KeyState>({
+    entry: streamIndex(job),
+    listed: listLiveObjects(bucket),
+  })) {
     if (!isSelected(key) || !wasSelected(key) || !(entry ? inIndex : inBucket).matches(key)) continue
     if (!entry && mode !== 'replace') continue
     // A terminal would interpret control characters.
     const name = /\p{Cc}/u.test(key) ? JSON.stringify(key) : key
     if (!entry) recordChange(diff, 'removed', name)
     else if (!listed) recordChange(diff, 'added', name)
-    else if (entry.size !== listed.size) recordChange(diff, 'changed', name, `${listed.size} bytes instead of ${entry.size}`)
+    else if (entry.size !== listed.size)
+      recordChange(diff, 'changed', name, `${listed.size} bytes instead of ${entry.size}`)
     else if (entry.etag !== listed.etag) recordChange(diff, 'changed', name, 'different ETag')
     else recordChange(diff, 'same', name)
   }
@@ -111,8 +131,8 @@ async function compareWithListing(job: BucketRestoreJob, bucket: BucketClient): 
 }
 
 /**
- * Lists the live bucket. A missing bucket is reported as SOURCE_UNFIT, because NOT_FOUND would suggest that the recovery point is missing
- * and cause a fallback to another repository.
+ * Lists the live bucket. A missing bucket is reported as SOURCE_UNFIT, because NOT_FOUND would suggest that the
+ * recovery point is missing and cause a fallback to another repository.
  */
 async function* listLiveObjects(bucket: BucketClient): AsyncGenerator<ListedObject> {
   try {
@@ -124,8 +144,8 @@ async function* listLiveObjects(bucket: BucketClient): AsyncGenerator<ListedObje
 }
 
 /**
- * Writes the objects that differ from the recovery point. In mode `replace`, also deletes keys that the recovery point lacks. Idempotent: a
- * retry handles only the remaining differences.
+ * Writes the objects that differ from the recovery point. In mode `replace`, also deletes keys that the recovery point
+ * lacks. Idempotent: a retry handles only the remaining differences.
  */
 async function applyRestore(job: InPlaceJob, bucket: BucketClient, applyOnce: ApplyOnce) {
   const { mode } = resolveDestination(job.config, job.options)
@@ -166,12 +186,19 @@ async function applyRestore(job: InPlaceJob, bucket: BucketClient, applyOnce: Ap
   return {
     database: bucket.name,
     overwritten: outcome ? undefined : 'the old content of replaced and deleted objects',
-    notes: [...(outcome ? [`objects that were replaced or deleted ${outcome}`] : []), ...grants, ...attributes.listNotes()],
+    notes: [
+      ...(outcome ? [`objects that were replaced or deleted ${outcome}`] : []),
+      ...grants,
+      ...attributes.listNotes(),
+    ],
     warnings: warnings.length > 0 ? warnings : undefined,
   }
 }
 
-/** Returns undefined if the object is missing or unreadable, such as one that was overwritten with a customer key. A write replaces it. */
+/**
+ * Returns undefined if the object is missing or unreadable, such as one that was overwritten with a customer key. A
+ * write replaces it.
+ */
 const headLiveObject = (bucket: BucketClient, key: string) =>
   headObject(bucket, key).catch((error: unknown) => {
     if (error instanceof HoldfastError && !error.retryable && getS3ErrorName(error) !== undefined) return undefined
@@ -179,8 +206,8 @@ const headLiveObject = (bucket: BucketClient, key: string) =>
   })
 
 /**
- * Joins the backup's index with a listing of the live bucket, by object key. Each row has the backed-up object (`entry`), the live object
- * (`listed`), or both.
+ * Joins the backup's index with a listing of the live bucket, by object key. Each row has the backed-up object
+ * (`entry`), the live object (`listed`), or both.
  *
  * Omits live objects that were excluded from the backup, so that the restore does not delete them.
  */
@@ -192,8 +219,8 @@ function joinIndexWithListing(job: InPlaceJob, bucket: BucketClient) {
 }
 
 /**
- * Writes backed-up objects to the bucket `to`. If the backup is itself a bucket (the `copyTo` setting) on the same S3 service, the objects
- * are copied on the server instead of being downloaded and uploaded.
+ * Writes backed-up objects to the bucket `to`. If the backup is itself a bucket (the `copyTo` setting) on the same S3
+ * service, the objects are copied on the server instead of being downloaded and uploaded.
  */
 function writeObjects(
   job: InPlaceJob,
@@ -203,12 +230,17 @@ function writeObjects(
 ): Promise<void> {
   const copyBucket = getRecordedCopyBucket(job)
   if (!copyBucket || !isSameStore(copyBucket, to))
-    return extractObjects(job, entries, (entry, body) => putObject(to, entry, body, entry.storage).then(() => onWritten(entry)))
+    return extractObjects(job, entries, (entry, body) =>
+      putObject(to, entry, body, entry.storage).then(() => onWritten(entry)),
+    )
   const versions = requireVersionedEntries(job.manifest, entries)
   return withBucket(job, copyBucket, (from) => {
     const copy = async (entry: VersionedEntry) => {
       if (!canCopyServerSide(to, entry)) await putObject(to, entry, await readVersion(from, entry), entry.storage)
-      else await withStorageFallback(entry.storage, (storage) => copyObject(from, to, entry, { version: entry.at.version }, storage))
+      else
+        await withStorageFallback(entry.storage, (storage) =>
+          copyObject(from, to, entry, { version: entry.at.version }, storage),
+        )
       await onWritten(entry)
     }
     return forEachObject(job, versions, copy, Number.POSITIVE_INFINITY)
@@ -218,11 +250,15 @@ function writeObjects(
 /** Deletes the keys that `file` lists as JSON strings. */
 async function deleteSurplus(bucket: BucketClient, file: string): Promise<void> {
   let parts = 0
-  await forEachConcurrently(parseLines<string>(createReadStream(file), JSON.parse), bucket.config.concurrency, async (key) => {
-    await deleteObject(bucket, key)
-    parts += 1
-    bucket.onProgress({ phase: 'delete', parts })
-  })
+  await forEachConcurrently(
+    parseLines<string>(createReadStream(file), JSON.parse),
+    bucket.config.concurrency,
+    async (key) => {
+      await deleteObject(bucket, key)
+      parts += 1
+      bucket.onProgress({ phase: 'delete', parts })
+    },
+  )
 }
 
 /** Lists the destination again, and throws VERIFY_FAILED if keys or sizes differ from the index. */
@@ -230,10 +266,13 @@ async function requireRestored(job: InPlaceJob, bucket: BucketClient, deletesSur
   for await (const { key, entry, listed } of joinIndexWithListing(job, bucket)) {
     const object = bucket.keyPrefix + key
     const mismatch = (problem: string) =>
-      errors.verifyFailed(`${JSON.stringify(object)} ${problem} after the restore: another program writes to ${bucket.title}`, {
-        object,
-        next: 'stop that program, add it to applications in holdfast.yaml, and start the restore again',
-      })
+      errors.verifyFailed(
+        `${JSON.stringify(object)} ${problem} after the restore: another program writes to ${bucket.title}`,
+        {
+          object,
+          next: 'stop that program, add it to applications in holdfast.yaml, and start the restore again',
+        },
+      )
     if (!listed) throw mismatch('is missing')
     if (!entry && deletesSurplus) throw mismatch('was recreated')
     if (entry && entry.size !== listed.size) throw mismatch(`has ${listed.size} bytes instead of ${entry.size}`)

@@ -1,6 +1,11 @@
 /** Lists the objects and object versions of a bucket in key order, with workarounds for SeaweedFS. */
 import type { Readable } from 'node:stream'
-import { GetObjectCommand, ListObjectsV2Command, ListObjectVersionsCommand, type ListObjectVersionsCommandOutput } from '@aws-sdk/client-s3'
+import {
+  GetObjectCommand,
+  ListObjectsV2Command,
+  ListObjectVersionsCommand,
+  type ListObjectVersionsCommandOutput,
+} from '@aws-sdk/client-s3'
 import { errors } from '../../core/errors.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
@@ -14,7 +19,10 @@ import {
 import { type BucketClient, ignoreMissingObject, isSeaweedFs, unquoteEtag } from './client.ts'
 import { compareKeys, type ListedObject } from './object-index.ts'
 
-/** Yields the current objects below the configured prefix in key order. Keys whose current version is a delete marker are not included. */
+/**
+ * Yields the current objects below the configured prefix in key order. Keys whose current version is a delete marker
+ * are not included.
+ */
 export async function* listObjects(bucket: BucketClient): AsyncGenerator<ListedObject> {
   let previousKey: string | undefined
   let parts = 0
@@ -30,8 +38,8 @@ export async function* listObjects(bucket: BucketClient): AsyncGenerator<ListedO
 }
 
 /**
- * Yields the pages of a bucket listing in key order. Switches to the SeaweedFS workaround if the first response identifies the store as
- * SeaweedFS.
+ * Yields the pages of a bucket listing in key order. Switches to the SeaweedFS workaround if the first response
+ * identifies the store as SeaweedFS.
  */
 async function* listSortedPages(bucket: BucketClient, prefix: string): AsyncGenerator<ListedObject[]> {
   for await (const page of listPages(bucket, prefix)) {
@@ -42,7 +50,10 @@ async function* listSortedPages(bucket: BucketClient, prefix: string): AsyncGene
 
 interface ListingPage {
   objects: ListedObject[]
-  /** The common key prefixes up to the next slash, which act as subdirectories. Empty unless the request has a delimiter. */
+  /**
+   * The common key prefixes up to the next slash, which act as subdirectories. Empty unless the request has a
+   * delimiter.
+   */
   folders: string[]
   isLast: boolean
 }
@@ -51,7 +62,8 @@ interface ListingPage {
 async function* listPages(bucket: BucketClient, Prefix: string, Delimiter?: '/'): AsyncGenerator<ListingPage> {
   // Keys are URL-encoded, because they may contain characters that XML cannot represent.
   const input = { Bucket: bucket.name, Prefix, Delimiter, EncodingType: 'url' } as const
-  const request = (position: object) => bucket.send('list', Prefix || 'all keys', new ListObjectsV2Command({ ...input, ...position }))
+  const request = (position: object) =>
+    bucket.send('list', Prefix || 'all keys', new ListObjectsV2Command({ ...input, ...position }))
   for await (const page of readObjectPages({ request, createError: incompleteListingError(bucket) }))
     yield {
       objects: (page.Contents ?? []).map((item) => toListedObject(decodeListedKey(page, item.Key), item)),
@@ -73,8 +85,8 @@ function toListedObject(
 }
 
 /**
- * Throws SOURCE_UNFIT if keys are not in byte order. Every comparison of a listing with an index relies on this order, and would treat a
- * misplaced key as deleted.
+ * Throws SOURCE_UNFIT if keys are not in byte order. Every comparison of a listing with an index relies on this order,
+ * and would treat a misplaced key as deleted.
  */
 function requireKeyOrder(bucket: BucketClient, previousKey: string | undefined, key: string): void {
   if (previousKey === undefined || compareKeys(previousKey, key) < 0) return
@@ -87,19 +99,26 @@ function requireKeyOrder(bucket: BucketClient, previousKey: string | undefined, 
   )
 }
 
-/** Number of keys in a full listing page. SeaweedFS may have more keys after a full page, even if the page is marked as the last. */
+/**
+ * Number of keys in a full listing page. SeaweedFS may have more keys after a full page, even if the page is marked as
+ * the last.
+ */
 const FULL_PAGE_SIZE = 1000
 
 /**
  * Lists a SeaweedFS bucket in byte order.
  *
- * SeaweedFS stores keys as files in directories and lists them in directory order: `q/a` before `q-x`. It may also omit a key that is a
- * prefix of other keys, such as `q`. So each directory is listed separately, sorted here, and probed for omitted keys. Memory use depends
- * on the size of each directory, not of the whole subtree.
+ * SeaweedFS stores keys as files in directories and lists them in directory order: `q/a` before `q-x`. It may also omit
+ * a key that is a prefix of other keys, such as `q`. So each directory is listed separately, sorted here, and probed
+ * for omitted keys. Memory use depends on the size of each directory, not of the whole subtree.
  *
  * @param first - The first page of the listing, if the caller has already fetched it.
  */
-async function* listSeaweedFs(bucket: BucketClient, prefix: string, first?: ListingPage): AsyncGenerator<ListedObject[]> {
+async function* listSeaweedFs(
+  bucket: BucketClient,
+  prefix: string,
+  first?: ListingPage,
+): AsyncGenerator<ListedObject[]> {
   const page: ListingPage | undefined = first ?? (await listPages(bucket, prefix).next()).value
   if (!page) return
   if (page.isLast && page.objects.length < FULL_PAGE_SIZE) {
@@ -121,15 +140,18 @@ async function* listSeaweedFs(bucket: BucketClient, prefix: string, first?: List
   yield ready
 }
 
-async function listDirectory(bucket: BucketClient, prefix: string): Promise<{ objects: ListedObject[]; folders: string[] }> {
+async function listDirectory(
+  bucket: BucketClient,
+  prefix: string,
+): Promise<{ objects: ListedObject[]; folders: string[] }> {
   const objects = new Map<string, ListedObject>()
   const folders = new Set<string>()
   const names: string[] = []
   for await (const page of listPages(bucket, prefix, '/')) {
     for (const object of page.objects) objects.set(object.key, object)
     for (const folder of page.folders) folders.add(folder)
-    // At a page boundary, also probe the prefixes of the last key that end before a character from space to slash. Such a key can sort
-    // before the name under which SeaweedFS stores the versions of that prefix.
+    // At a page boundary, also probe the prefixes of the last key that end before a character from space to slash. Such
+    // a key can sort before the name under which SeaweedFS stores the versions of that prefix.
     const last = sortByKey([...page.objects, ...page.folders.map((key) => ({ key }))]).at(-1)
     if (!page.isLast && last) names.push(...getKeyPrefixes(last.key, prefix, /[ -/]/g))
   }
@@ -137,7 +159,10 @@ async function listDirectory(bucket: BucketClient, prefix: string): Promise<{ ob
   return { objects: await addUnlistedObjects(bucket, [...objects.values()], names), folders: [...folders] }
 }
 
-/** Returns the prefixes of `key` that end before each match of `separator`. For `a/b.c` and a slash, the result is `['a']`. */
+/**
+ * Returns the prefixes of `key` that end before each match of `separator`. For `a/b.c` and a slash, the result is
+ * `['a']`.
+ */
 function getKeyPrefixes(key: string, prefix: string, separator: RegExp): string[] {
   const ends = [...key.slice(prefix.length).matchAll(separator)].map(({ index }) => prefix.length + index)
   return ends.filter((end) => end > prefix.length).map((end) => key.slice(0, end))
@@ -146,8 +171,8 @@ function getKeyPrefixes(key: string, prefix: string, separator: RegExp): string[
 const PROBE_CONCURRENCY = 8
 
 /**
- * Completes a SeaweedFS listing, which can omit existing objects. Looks up each key of `names` that is missing from `objects`, and returns
- * `objects` plus the objects found.
+ * Completes a SeaweedFS listing, which can omit existing objects. Looks up each key of `names` that is missing from
+ * `objects`, and returns `objects` plus the objects found.
  */
 async function addUnlistedObjects(
   bucket: BucketClient,
@@ -164,16 +189,19 @@ async function addUnlistedObjects(
 }
 
 /**
- * Looks up one object that SeaweedFS may have left out of a listing. Uses GET, because some SeaweedFS versions answer HEAD with "not found"
- * for such keys. A response without an ETag denotes a directory, and counts as missing.
+ * Looks up one object that SeaweedFS may have left out of a listing. Uses GET, because some SeaweedFS versions answer
+ * HEAD with "not found" for such keys. A response without an ETag denotes a directory, and counts as missing.
  */
 async function probeObject({ name, send }: BucketClient, key: string): Promise<ListedObject | undefined> {
   const found = await ignoreMissingObject(send('check', key, new GetObjectCommand({ Bucket: name, Key: key })))
   ;(found?.Body as Readable | undefined)?.destroy()
-  return found && unquoteEtag(found.ETag) !== '' ? toListedObject(key, { ...found, Size: found.ContentLength }) : undefined
+  return found && unquoteEtag(found.ETag) !== ''
+    ? toListedObject(key, { ...found, Size: found.ContentLength })
+    : undefined
 }
 
-const sortByKey = <T extends { key: string }>(items: readonly T[]): T[] => items.toSorted((a, b) => compareKeys(a.key, b.key))
+const sortByKey = <T extends { key: string }>(items: readonly T[]): T[] =>
+  items.toSorted((a, b) => compareKeys(a.key, b.key))
 
 /** Returns a warning if the store omitted objects from its listing. */
 export function warnAboutUnlistedObjects({ title, unlisted: { count, firstKey } }: BucketClient): Warning[] {
@@ -189,7 +217,10 @@ export interface ListedVersion extends ListedObject {
   isDeleted: boolean
 }
 
-/** Yields all versions below the configured prefix, including delete markers, in key order and newest first within each key. */
+/**
+ * Yields all versions below the configured prefix, including delete markers, in key order and newest first within each
+ * key.
+ */
 export async function* listVersions(bucket: BucketClient): AsyncGenerator<ListedVersion> {
   const Prefix = bucket.keyPrefix + bucket.config.prefix
   const input = { Bucket: bucket.name, Prefix, EncodingType: 'url' } as const
@@ -217,7 +248,10 @@ function mergePageVersions(page: ListObjectVersionsCommandOutput): ListedVersion
     isLatest: item.IsLatest ?? false,
     isDeleted: index >= Versions.length,
   }))
-  return all.sort((a, b) => compareKeys(a.key, b.key) || Number(b.isLatest) - Number(a.isLatest) || compareKeys(b.modified, a.modified))
+  return all.sort(
+    (a, b) =>
+      compareKeys(a.key, b.key) || Number(b.isLatest) - Number(a.isLatest) || compareKeys(b.modified, a.modified),
+  )
 }
 
 /** Groups a sorted listing of object versions by key. Each group maps version IDs to versions. */

@@ -1,4 +1,7 @@
-/** Read-only checks before a bucket backup: access, size estimate, versioning, the `copyTo` bucket, and the store's own replication. */
+/**
+ * Read-only checks before a bucket backup: access, size estimate, versioning, the `copyTo` bucket, and the store's own
+ * replication.
+ */
 import { GetBucketReplicationCommand, HeadBucketCommand } from '@aws-sdk/client-s3'
 import { messageOf } from '../../core/errors.ts'
 import { parseDurationMs } from '../../core/format.ts'
@@ -20,7 +23,10 @@ import type { ListedObject } from './object-index.ts'
 import { headObject } from './read-object.ts'
 import { createKeyFilter } from './selection.ts'
 
-/** Maximum number of objects to list when estimating the size of a backup. The limit keeps the estimate fast for a large bucket. */
+/**
+ * Maximum number of objects to list when estimating the size of a backup. The limit keeps the estimate fast for a large
+ * bucket.
+ */
 const MAX_SAMPLED_KEYS = 20_000
 
 export function preflight(job: BucketJob): Promise<PreflightResult> {
@@ -55,11 +61,21 @@ export function preflight(job: BucketJob): Promise<PreflightResult> {
 async function checkCopyBucket(job: BucketJob, copyBucket: BucketLocation): Promise<SourcePreflightCheck> {
   const { bucket, endpoint } = copyBucket.config
   if (bucket === job.config.bucket && endpoint === job.config.endpoint)
-    return requiredCheck('copyTo', false, `${bucket} is the source itself, so the copies would be lost with it`, 'choose another bucket')
+    return requiredCheck(
+      'copyTo',
+      false,
+      `${bucket} is the source itself, so the copies would be lost with it`,
+      'choose another bucket',
+    )
   return withBucket(job, copyBucket, async (client) => {
     const status = await getVersioningStatus(client)
     const detail = `versioning of ${client.title} (copyTo) is ${status}`
-    return requiredCheck('copyTo', status === 'Enabled', detail, 'enable versioning, or each backup overwrites earlier backups')
+    return requiredCheck(
+      'copyTo',
+      status === 'Enabled',
+      detail,
+      'enable versioning, or each backup overwrites earlier backups',
+    )
   })
 }
 
@@ -67,20 +83,37 @@ const REPLICATION_HINT = 'check the replication of the bucket: its rules, its ro
 const REPLICATION_SAMPLE_SIZE = 20
 
 /** Checks that the source bucket has an enabled S3 replication rule whose destination is the bucket `replica`. */
-async function checkReplicationRules({ name, title, send }: BucketClient, replica: string): Promise<SourcePreflightCheck> {
+async function checkReplicationRules(
+  { name, title, send }: BucketClient,
+  replica: string,
+): Promise<SourcePreflightCheck> {
   try {
-    const response = await ignoreMissingObject(send('read the replication of', name, new GetBucketReplicationCommand({ Bucket: name })))
+    const response = await ignoreMissingObject(
+      send('read the replication of', name, new GetBucketReplicationCommand({ Bucket: name })),
+    )
     const rules = response?.ReplicationConfiguration?.Rules ?? []
-    const { length } = rules.filter(({ Status, Destination }) => Status === 'Enabled' && Destination?.Bucket?.endsWith(`:::${replica}`))
-    return warningCheck('replication', length > 0, `${length} enabled rules replicate ${title} to ${replica}`, REPLICATION_HINT)
+    const { length } = rules.filter(
+      ({ Status, Destination }) => Status === 'Enabled' && Destination?.Bucket?.endsWith(`:::${replica}`),
+    )
+    return warningCheck(
+      'replication',
+      length > 0,
+      `${length} enabled rules replicate ${title} to ${replica}`,
+      REPLICATION_HINT,
+    )
   } catch (error) {
-    return warningCheck('replication', false, `Cannot read the replication rules of ${title}: ${messageOf(error)}`, REPLICATION_HINT)
+    return warningCheck(
+      'replication',
+      false,
+      `Cannot read the replication rules of ${title}: ${messageOf(error)}`,
+      REPLICATION_HINT,
+    )
   }
 }
 
 /**
- * Checks the lag of S3 bucket replication. Samples the newest objects that are older than the allowed lag, and expects each in the replica
- * bucket with the same size. ETags are not compared, because replication may change them.
+ * Checks the lag of S3 bucket replication. Samples the newest objects that are older than the allowed lag, and expects
+ * each in the replica bucket with the same size. ETags are not compared, because replication may change them.
  */
 async function checkReplicationLag(
   job: BucketJob,
@@ -99,6 +132,10 @@ async function checkReplicationLag(
   } catch (error) {
     return check(false, `Cannot read ${replica.bucket}: ${messageOf(error)}`)
   }
-  if (late.length === 0) return check(true, `the newest ${sample.length} objects that are older than ${within} are replicated`)
-  return check(false, `${late.length} of ${sample.length} objects are not replicated after ${within}: ${late.slice(0, 3).join(', ')}`)
+  if (late.length === 0)
+    return check(true, `the newest ${sample.length} objects that are older than ${within} are replicated`)
+  return check(
+    false,
+    `${late.length} of ${sample.length} objects are not replicated after ${within}: ${late.slice(0, 3).join(', ')}`,
+  )
 }

@@ -1,4 +1,7 @@
-/** Reads an object with its headers, metadata and tags. An interrupted download resumes at the same offset of the same version. */
+/**
+ * Reads an object with its headers, metadata and tags. An interrupted download resumes at the same offset of the same
+ * version.
+ */
 import { createHash } from 'node:crypto'
 import type { Readable } from 'node:stream'
 import { buffer } from 'node:stream/consumers'
@@ -14,16 +17,25 @@ import { errors } from '../../core/errors.ts'
 import { type BucketClient, getS3ErrorName, ignoreMissingObject, unquoteEtag } from './client.ts'
 import type { BucketObjectInfo } from './object-index.ts'
 
-/** Maximum size of an object that may be buffered in memory. Buffering allows several small objects to be transferred at once. */
+/**
+ * Maximum size of an object that may be buffered in memory. Buffering allows several small objects to be transferred at
+ * once.
+ */
 export const MAX_BUFFERED_BYTES = 1024 * 1024
 
 interface OpenObject {
   info: BucketObjectInfo
-  /** The data of the object. Reading throws INTEGRITY after the last chunk if the ETag is an MD5 sum and does not match the data. */
+  /**
+   * The data of the object. Reading throws INTEGRITY after the last chunk if the ETag is an MD5 sum and does not match
+   * the data.
+   */
   body: AsyncIterable<Buffer>
 }
 
-/** Opens an object for reading, in the given version or by default the current version. Returns undefined if the version is missing. */
+/**
+ * Opens an object for reading, in the given version or by default the current version. Returns undefined if the version
+ * is missing.
+ */
 export async function openObject(bucket: BucketClient, key: string, version?: string): Promise<OpenObject | undefined> {
   const response = await getObject(bucket, key, { VersionId: version })
   if (!response) return undefined
@@ -38,16 +50,32 @@ function getObject({ name, keyPrefix, send }: BucketClient, key: string, conditi
   return ignoreMissingObject(send('read', Key, new GetObjectCommand({ Bucket: name, Key, ...conditions })))
 }
 
-/** Returns the size, ETag and attributes of an object version without reading its data. Returns undefined if the version is missing. */
-export async function headObject(bucket: BucketClient, key: string, version?: string): Promise<BucketObjectInfo | undefined> {
+/**
+ * Returns the size, ETag and attributes of an object version without reading its data. Returns undefined if the version
+ * is missing.
+ */
+export async function headObject(
+  bucket: BucketClient,
+  key: string,
+  version?: string,
+): Promise<BucketObjectInfo | undefined> {
   const Key = bucket.keyPrefix + key
   const command = new HeadObjectCommand({ Bucket: bucket.name, Key, VersionId: version })
   const response = await ignoreMissingObject(bucket.send('check', Key, command))
-  return response && { ...toObjectInfo(key, response), tags: (bucket.config.tags && (await getObjectTags(bucket, key, version))) || {} }
+  return (
+    response && {
+      ...toObjectInfo(key, response),
+      tags: (bucket.config.tags && (await getObjectTags(bucket, key, version))) || {},
+    }
+  )
 }
 
 /** Returns the tags of an object, or undefined if the object is missing. */
-export async function getObjectTags(bucket: BucketClient, key: string, version?: string): Promise<Record<string, string> | undefined> {
+export async function getObjectTags(
+  bucket: BucketClient,
+  key: string,
+  version?: string,
+): Promise<Record<string, string> | undefined> {
   const Key = bucket.keyPrefix + key
   const command = new GetObjectTaggingCommand({ Bucket: bucket.name, Key, VersionId: version })
   const response = await ignoreMissingObject(bucket.send('read the tags of', Key, command)).catch((error: unknown) => {
@@ -71,8 +99,14 @@ function toObjectInfo(key: string, response: HeadObjectCommandOutput): BucketObj
   const { ContentLength = 0, ETag, VersionId, LastModified, Metadata = {}, ExpiresString } = response
   const headers = Object.fromEntries(HEADERS.flatMap((name) => (response[name] ? [[name, response[name]]] : [])))
   if (ExpiresString) headers['Expires'] = ExpiresString
-  const { ServerSideEncryption, SSEKMSKeyId, BucketKeyEnabled, StorageClass, ObjectLockRetainUntilDate, ObjectLockLegalHoldStatus } =
-    response
+  const {
+    ServerSideEncryption,
+    SSEKMSKeyId,
+    BucketKeyEnabled,
+    StorageClass,
+    ObjectLockRetainUntilDate,
+    ObjectLockLegalHoldStatus,
+  } = response
   const storage = {
     ...(ServerSideEncryption && { ServerSideEncryption, SSEKMSKeyId, BucketKeyEnabled }),
     ...(StorageClass && StorageClass !== 'STANDARD' && { StorageClass }),
@@ -92,9 +126,14 @@ function toObjectInfo(key: string, response: HeadObjectCommandOutput): BucketObj
   }
 }
 
-/** Returns true if the object's ETag is an MD5 sum of its data. That is not the case for SSE-KMS, SSE-C or multipart uploads. */
+/**
+ * Returns true if the object's ETag is an MD5 sum of its data. That is not the case for SSE-KMS, SSE-C or multipart
+ * uploads.
+ */
 function isEtagMd5({ ETag, ServerSideEncryption = 'AES256', SSECustomerAlgorithm }: GetObjectCommandOutput): boolean {
-  return SSECustomerAlgorithm === undefined && ServerSideEncryption === 'AES256' && /^[0-9a-f]{32}$/.test(unquoteEtag(ETag))
+  return (
+    SSECustomerAlgorithm === undefined && ServerSideEncryption === 'AES256' && /^[0-9a-f]{32}$/.test(unquoteEtag(ETag))
+  )
 }
 
 async function* checkMd5(body: AsyncIterable<Buffer>, { key, etag }: BucketObjectInfo): AsyncGenerator<Buffer> {
@@ -138,7 +177,10 @@ async function* readResumableBody(
 }
 
 /** Yields the chunks of a stream unchanged, and adds each chunk to `hash`. */
-export async function* hashChunks(body: AsyncIterable<Buffer>, hash: { update(chunk: Buffer): unknown }): AsyncGenerator<Buffer> {
+export async function* hashChunks(
+  body: AsyncIterable<Buffer>,
+  hash: { update(chunk: Buffer): unknown },
+): AsyncGenerator<Buffer> {
   for await (const chunk of body) {
     hash.update(chunk)
     yield chunk

@@ -1,6 +1,6 @@
 /**
- * Resolves and validates the destination of a restore into a bucket: the source bucket or another one in the same store, with an optional
- * prefix.
+ * Resolves and validates the destination of a restore into a bucket: the source bucket or another one in the same
+ * store, with an optional prefix.
  */
 import { GetBucketAclCommand } from '@aws-sdk/client-s3'
 import { errors, hasErrorCode } from '../../core/errors.ts'
@@ -16,8 +16,14 @@ interface BucketDestination extends Required<BucketLocation> {
   mode: NonNullable<DriverRestoreOptions['mode']>
 }
 
-/** Resolves the destination and the mode of a bucket restore. The option `into` has the form `bucket` or `bucket/prefix/`. */
-export function resolveDestination(config: BucketSourceConfig, { into, mode, parts }: DriverRestoreOptions): BucketDestination {
+/**
+ * Resolves the destination and the mode of a bucket restore. The option `into` has the form `bucket` or
+ * `bucket/prefix/`.
+ */
+export function resolveDestination(
+  config: BucketSourceConfig,
+  { into, mode, parts }: DriverRestoreOptions,
+): BucketDestination {
   // A partial restore keeps the other objects, and a full restore deletes them.
   if (into === undefined) return { config, keyPrefix: '', mode: mode ?? (parts ? 'upsert' : 'replace') }
   const [bucket = '', ...rest] = into.split('/')
@@ -31,24 +37,31 @@ export function resolveDestination(config: BucketSourceConfig, { into, mode, par
 }
 
 /**
- * Returns the bucket fingerprint (host, name, prefix and owner) that the operator must confirm before a restore. The fingerprint describes
- * the bucket to overwrite. Mode `empty` overwrites nothing, and uses the fingerprint of the source bucket.
+ * Returns the bucket fingerprint (host, name, prefix and owner) that the operator must confirm before a restore. The
+ * fingerprint describes the bucket to overwrite. Mode `empty` overwrites nothing, and uses the fingerprint of the
+ * source bucket.
  */
 export function identifyDestination(job: BucketJob, options: DriverRestoreOptions): Promise<LiveTarget> {
   const destination = resolveDestination(job.config, options)
-  return withBucket(job, destination.mode === 'empty' ? job : destination, async ({ name, config, keyPrefix, send }) => {
-    const { Owner } = await send('read the owner of', name, new GetBucketAclCommand({ Bucket: name })).catch((error: unknown) => {
-      // The backups of a deleted bucket can still be restored to another bucket.
-      if (hasErrorCode(error, 'NOT_FOUND')) return { Owner: { ID: 'absent' } }
-      throw error
-    })
-    const host = config.endpoint ? new URL(config.endpoint).host : config.region
-    return {
-      fingerprint: `s3://${host}/${name}/${keyPrefix}${config.prefix}#${Owner?.ID ?? 'unknown'}`,
-      name: `the live bucket ${name}${keyPrefix && ` below ${keyPrefix}`}`,
-      condition: 'this is the bucket to replace',
-    }
-  })
+  return withBucket(
+    job,
+    destination.mode === 'empty' ? job : destination,
+    async ({ name, config, keyPrefix, send }) => {
+      const { Owner } = await send('read the owner of', name, new GetBucketAclCommand({ Bucket: name })).catch(
+        (error: unknown) => {
+          // The backups of a deleted bucket can still be restored to another bucket.
+          if (hasErrorCode(error, 'NOT_FOUND')) return { Owner: { ID: 'absent' } }
+          throw error
+        },
+      )
+      const host = config.endpoint ? new URL(config.endpoint).host : config.region
+      return {
+        fingerprint: `s3://${host}/${name}/${keyPrefix}${config.prefix}#${Owner?.ID ?? 'unknown'}`,
+        name: `the live bucket ${name}${keyPrefix && ` below ${keyPrefix}`}`,
+        condition: 'this is the bucket to replace',
+      }
+    },
+  )
 }
 
 /** The maximum length of an object key in S3. */
@@ -66,11 +79,12 @@ export function requireValidKeyLength({ keyPrefix }: BucketDestination, key: str
 const REPOSITORY_KEY = /(^|\/)holdfast\/v1\//
 
 /**
- * Checks that the destination bucket is safe to restore into. Do not call this on a retry: the objects restored so far would fail the
- * check.
+ * Checks that the destination bucket is safe to restore into. Do not call this on a retry: the objects restored so far
+ * would fail the check.
  *
  * @throws SOURCE_UNFIT if the mode is `empty` and the destination already has objects in the key range to restore.
- * @throws INPUT_INVALID if the restore would overwrite backups: `into` names a Holdfast repository or the source's `copyTo` bucket.
+ * @throws INPUT_INVALID if the restore would overwrite backups: `into` names a Holdfast repository or the source's
+ *   `copyTo` bucket.
  */
 export async function checkDestination(job: BucketRestoreJob): Promise<void> {
   const { config, options } = job
@@ -80,12 +94,18 @@ export async function checkDestination(job: BucketRestoreJob): Promise<void> {
   if (!mustBeEmpty && options.into === undefined) return
   const next = `restore into another bucket, or into an empty prefix: --mode empty --into ${config.bucket}/restored/`
   if (!mustBeEmpty && copyTo?.bucket === destination.config.bucket && (copyTo.endpoint ?? endpoint) === endpoint)
-    throw errors.inputInvalid(`Cannot restore into ${copyTo.bucket}: it is the copyTo bucket that holds the backups of ${job.source}`, {
-      object: copyTo.bucket,
-      next,
-    })
+    throw errors.inputInvalid(
+      `Cannot restore into ${copyTo.bucket}: it is the copyTo bucket that holds the backups of ${job.source}`,
+      {
+        object: copyTo.bucket,
+        next,
+      },
+    )
   // A bucket that is not the source's own is refused even if the restore would spare its repository.
-  const isSelected = createRestoreFilter(options.into === undefined ? job : { ...job, ownStorage: undefined }, destination)
+  const isSelected = createRestoreFilter(
+    options.into === undefined ? job : { ...job, ownStorage: undefined },
+    destination,
+  )
   await withBucket(job, destination, async (bucket) => {
     for await (const { key } of listObjects(bucket)) {
       if (!isSelected(key)) continue

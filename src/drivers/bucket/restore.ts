@@ -1,4 +1,7 @@
-/** Restores a bucket recovery point to a local directory, as an index and one file per object, and defines that directory's layout. */
+/**
+ * Restores a bucket recovery point to a local directory, as an index and one file per object, and defines that
+ * directory's layout.
+ */
 import { createWriteStream } from 'node:fs'
 import { mkdir } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
@@ -17,8 +20,8 @@ import { extractObjects } from './extract-objects.ts'
 import { createRequestedKeys } from './selection.ts'
 
 /**
- * Restores a bucket recovery point to a local directory. If the restore is for a verification and the objects are in a `copyTo` bucket,
- * only the index is downloaded, because the verification reads that bucket directly.
+ * Restores a bucket recovery point to a local directory. If the restore is for a verification and the objects are in a
+ * `copyTo` bucket, only the index is downloaded, because the verification reads that bucket directly.
  */
 export async function restore(job: RestoreJob<BucketSourceConfig>): Promise<RestoreOutput> {
   const { dir } = job
@@ -38,8 +41,13 @@ export async function restore(job: RestoreJob<BucketSourceConfig>): Promise<Rest
   }
 }
 
-/** Writes each requested object to a local file, and returns the total size in bytes. Throws SPACE_SHORT if the objects do not fit. */
-async function writeObjectFiles(job: RestoreJob<BucketSourceConfig>): Promise<Pick<RestoreOutput, 'bytes' | 'warnings'>> {
+/**
+ * Writes each requested object to a local file, and returns the total size in bytes. Throws SPACE_SHORT if the objects
+ * do not fit.
+ */
+async function writeObjectFiles(
+  job: RestoreJob<BucketSourceConfig>,
+): Promise<Pick<RestoreOutput, 'bytes' | 'warnings'>> {
   const { dir } = job
   // The local index lists only the requested objects. It is the only record of their metadata and tags.
   const requested = createRequestedKeys(job.options.parts)
@@ -73,12 +81,15 @@ async function writeObjectFiles(job: RestoreJob<BucketSourceConfig>): Promise<Pi
 export const getObjectsDir = (dir: string): string => join(dir, 'objects')
 export const getObjectPath = (dir: string, key: string): string => join(getObjectsDir(dir), keyToPath(key))
 
-/** Maximum length of a restored file name. Longer names are split into nested directories, because file systems allow only 255 bytes. */
+/**
+ * Maximum length of a restored file name. Longer names are split into nested directories, because file systems allow
+ * only 255 bytes.
+ */
 const MAX_NAME_BYTES = 200
 
 /**
- * Maps an object key to a readable relative path that is unique and cannot escape its directory. Directory names end in `%`, so that the
- * keys `a` and `a/b` can coexist. Unsafe bytes are encoded as `%XX`.
+ * Maps an object key to a readable relative path that is unique and cannot escape its directory. Directory names end in
+ * `%`, so that the keys `a` and `a/b` can coexist. Unsafe bytes are encoded as `%XX`.
  */
 export function keyToPath(key: string): string {
   // The suffix `%~` distinguishes a split segment from a segment that ends here.
@@ -90,7 +101,10 @@ function escapeSegment(segment: string): string {
   if (segment === '') return '%-'
   if (segment === '.' || segment === '..') return segment.replaceAll('.', '%2E')
   const bytes = Buffer.from(segment).toString('latin1')
-  return bytes.replace(/[^A-Za-z0-9._ -]/g, (byte) => `%${byte.charCodeAt(0).toString(16).toUpperCase().padStart(2, '0')}`)
+  return bytes.replace(
+    /[^A-Za-z0-9._ -]/g,
+    (byte) => `%${byte.charCodeAt(0).toString(16).toUpperCase().padStart(2, '0')}`,
+  )
 }
 
 const splitLongName = (name: string): string[] => name.match(new RegExp(`.{1,${MAX_NAME_BYTES}}`, 'g')) ?? []

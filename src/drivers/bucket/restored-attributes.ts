@@ -1,4 +1,7 @@
-/** Compares live objects with their index entries during a restore in place, and names the attributes that did not come back. */
+/**
+ * Compares live objects with their index entries during a restore in place, and names the attributes that did not come
+ * back.
+ */
 import { isDeepStrictEqual } from 'node:util'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { hasErrorCode } from '../../core/errors.ts'
@@ -10,7 +13,10 @@ import { getRecordedCopyBucket, readVersion } from './copy-bucket.ts'
 import type { BucketObjectInfo, BucketRestoreJob, ObjectIndexEntry } from './object-index.ts'
 import { openObject } from './read-object.ts'
 
-/** Returns true if the object was encrypted, and is now unencrypted or has lost its KMS key. A change from SSE-S3 to SSE-KMS is no loss. */
+/**
+ * Returns true if the object was encrypted, and is now unencrypted or has lost its KMS key. A change from SSE-S3 to
+ * SSE-KMS is no loss.
+ */
 function hasLostEncryption({ storage: recorded }: BucketObjectInfo, { storage: live }: BucketObjectInfo): boolean {
   if (recorded?.ServerSideEncryption === undefined) return false
   if (recorded.ServerSideEncryption === 'AES256') return live?.ServerSideEncryption === undefined
@@ -18,17 +24,23 @@ function hasLostEncryption({ storage: recorded }: BucketObjectInfo, { storage: l
 }
 
 /**
- * Returns true if a live object needs no write, which would remove its ACL and its lock. The storage class is not compared, because
- * lifecycle rules change it.
+ * Returns true if a live object needs no write, which would remove its ACL and its lock. The storage class is not
+ * compared, because lifecycle rules change it.
  */
-export async function isAlreadyRestored(job: BucketRestoreJob, bucket: BucketClient, entry: ObjectIndexEntry, live: BucketObjectInfo) {
+export async function isAlreadyRestored(
+  job: BucketRestoreJob,
+  bucket: BucketClient,
+  entry: ObjectIndexEntry,
+  live: BucketObjectInfo,
+) {
   const { size, headers, metadata, tags } = entry
   const found = [live.size, live.headers, live.metadata, bucket.config.tags ? live.tags : tags]
   if (!isDeepStrictEqual([size, headers, metadata, tags], found) || hasLostEncryption(entry, live)) return false
   if (entry.etag === live.etag) return true
   if (hasMd5Etag(bucket, entry) && hasMd5Etag(bucket, live)) return false
 
-  // Other ETags depend on the part size or on the encryption, so an earlier restore has changed them. Only the data can tell.
+  // Other ETags depend on the part size or on the encryption, so an earlier restore has changed them. Only the data can
+  // tell.
   try {
     const object = await openObject(bucket, entry.key)
     return object !== undefined && (await digestBody(object.body)) === (entry.blake3 ?? (await digestCopy(job, entry)))

@@ -32,15 +32,23 @@ export function createKeyFilter(job: SelectionJob): KeyFilter {
 function compileSettings({ include, exclude }: SelectionSettings): KeyFilter {
   const included = include.map(compilePattern)
   const excluded = exclude.map(compilePattern)
-  return (key) => (included.length === 0 || included.some((matches) => matches(key))) && !excluded.some((matches) => matches(key))
+  return (key) =>
+    (included.length === 0 || included.some((matches) => matches(key))) && !excluded.some((matches) => matches(key))
 }
 
 type SelectionSettings = Pick<BucketSourceConfig, 'prefix' | 'include' | 'exclude'>
 
 /** Returns the settings that select keys. A manifest stores them as `consistency.selection`. */
-export const selectionSettings = ({ prefix, include, exclude }: SelectionSettings): SelectionSettings => ({ prefix, include, exclude })
+export const selectionSettings = ({ prefix, include, exclude }: SelectionSettings): SelectionSettings => ({
+  prefix,
+  include,
+  exclude,
+})
 
-/** Returns a filter for the keys that the source selected when the backup was taken. A restore must not delete any other key. */
+/**
+ * Returns a filter for the keys that the source selected when the backup was taken. A restore must not delete any other
+ * key.
+ */
 export function recordedSelection({ consistency }: Manifest): KeyFilter {
   const settings = consistency['selection'] as SelectionSettings | undefined
   if (!settings) return () => true
@@ -66,7 +74,10 @@ export function recordingSelection(job: SelectionJob, omissions: OmissionCollect
   }
 }
 
-/** Returns a filter for keys that both the source configuration and the requested `parts` select, except for a repository in `destination`. */
+/**
+ * Returns a filter for keys that both the source configuration and the requested `parts` select, except for a
+ * repository in `destination`.
+ */
 export function createRestoreFilter(job: BucketRestoreJob, destination: Required<BucketLocation>): KeyFilter {
   const isSelected = compileSettings(job.config)
   const isOwn = createOwnKeyTest(job.ownStorage ?? NO_OWN_STORAGE, destination.config.bucket)
@@ -74,7 +85,10 @@ export function createRestoreFilter(job: BucketRestoreJob, destination: Required
   return (key) => isSelected(key) && requested.matches(key) && !isOwn(destination.keyPrefix + key)
 }
 
-/** Creates a matcher for the key patterns that a restore requests in `parts`. If `parts` is undefined, every key matches. */
+/**
+ * Creates a matcher for the key patterns that a restore requests in `parts`. If `parts` is undefined, every key
+ * matches.
+ */
 export function createRequestedKeys(parts: readonly string[] | undefined) {
   const patterns = (parts ?? []).map((text) => ({ text, matches: compilePattern(text), hasMatched: false }))
   return {

@@ -1,4 +1,7 @@
-/** Verifies a bucket recovery point: checks the index against the manifest, and the restored or copied objects against the index. */
+/**
+ * Verifies a bucket recovery point: checks the index against the manifest, and the restored or copied objects against
+ * the index.
+ */
 import { lstat, opendir, readFile } from 'node:fs/promises'
 import { buffer } from 'node:stream/consumers'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
@@ -15,14 +18,20 @@ import { getObjectPath, getObjectsDir } from './restore.ts'
 type BucketVerifyJob = VerifyJob<BucketSourceConfig>
 
 export async function verify(job: BucketVerifyJob): Promise<VerificationCheck[]> {
-  const index = await runCheck(job, 'index', 'index', String(job.manifest.inventory?.['objects']?.['listing']), async () => {
-    const totals = createTotals()
-    for await (const entry of readIndexFile(getIndexPath(job.dir))) {
-      job.signal.throwIfAborted()
-      addToTotals(totals, entry)
-    }
-    return totals.listing
-  })
+  const index = await runCheck(
+    job,
+    'index',
+    'index',
+    String(job.manifest.inventory?.['objects']?.['listing']),
+    async () => {
+      const totals = createTotals()
+      for await (const entry of readIndexFile(getIndexPath(job.dir))) {
+        job.signal.throwIfAborted()
+        addToTotals(totals, entry)
+      }
+      return totals.listing
+    },
+  )
   // All other checks depend on the index.
   if (!index.ok) return [index]
   const checkObjects = async (bucket?: BucketClient) => {
@@ -42,7 +51,10 @@ interface ObjectTotals {
   differingKey?: string
 }
 
-/** Compares the restored files with the index, in constant memory. The files on disk are also counted, to detect extra files. */
+/**
+ * Compares the restored files with the index, in constant memory. The files on disk are also counted, to detect extra
+ * files.
+ */
 async function checkRestoredFiles(job: BucketVerifyJob): Promise<VerificationCheck[]> {
   const { dir, depth, signal } = job
   const totals: ObjectTotals = { objects: 0, bytes: 0 }
@@ -51,7 +63,8 @@ async function checkRestoredFiles(job: BucketVerifyJob): Promise<VerificationChe
     signal.throwIfAborted()
     const { key } = entry
     const size = await getFileSize(dir, key)
-    const blake3 = size === undefined || depth === 'restore' ? entry.blake3 : await digestOfFile(getObjectPath(dir, key), signal)
+    const blake3 =
+      size === undefined || depth === 'restore' ? entry.blake3 : await digestOfFile(getObjectPath(dir, key), signal)
     if (size !== entry.size || blake3 !== entry.blake3) totals.differingKey ??= key
     totals.bytes += size ?? 0
     parts += 1
@@ -65,12 +78,21 @@ async function checkRestoredFiles(job: BucketVerifyJob): Promise<VerificationChe
   return compareWithManifest(job, totals).filter(({ id, ok }) => id !== 'contents' || depth === 'full' || !ok)
 }
 
-const getFileSize = async (dir: string, key: string) => (await lstat(getObjectPath(dir, key)).catch(() => undefined))?.size
+const getFileSize = async (dir: string, key: string) =>
+  (await lstat(getObjectPath(dir, key)).catch(() => undefined))?.size
 
-function compareWithManifest({ manifest }: BucketVerifyJob, { objects, bytes, differingKey }: ObjectTotals): VerificationCheck[] {
+function compareWithManifest(
+  { manifest }: BucketVerifyJob,
+  { objects, bytes, differingKey }: ObjectTotals,
+): VerificationCheck[] {
   const recorded = manifest.inventory?.['objects'] ?? {}
   const expected = 'all objects match the index'
-  const contents = equalCheck('contents', 'contents', expected, differingKey === undefined ? expected : `${differingKey} differs`)
+  const contents = equalCheck(
+    'contents',
+    'contents',
+    expected,
+    differingKey === undefined ? expected : `${differingKey} differs`,
+  )
   return [
     equalCheck('object-count', 'objects', String(recorded['count']), objects),
     equalCheck('size', 'bytes', String(recorded['bytes']), bytes),
@@ -78,12 +100,15 @@ function compareWithManifest({ manifest }: BucketVerifyJob, { objects, bytes, di
   ]
 }
 
-/** Approximate number of objects that a verification at depth `restore` reads. The sample is spread evenly over the keys. */
+/**
+ * Approximate number of objects that a verification at depth `restore` reads. The sample is spread evenly over the
+ * keys.
+ */
 const SAMPLE_SIZE = 20
 
 /**
- * Verifies a backup whose objects were copied to a second bucket (the `copyTo` setting). Checks that this bucket has every object version
- * that the backup lists. Downloads all objects if `job.depth` is `full`, and a sample otherwise.
+ * Verifies a backup whose objects were copied to a second bucket (the `copyTo` setting). Checks that this bucket has
+ * every object version that the backup lists. Downloads all objects if `job.depth` is `full`, and a sample otherwise.
  */
 async function checkCopyBucket(job: BucketVerifyJob, bucket: BucketClient): Promise<VerificationCheck[]> {
   const { manifest } = job
@@ -92,7 +117,11 @@ async function checkCopyBucket(job: BucketVerifyJob, bucket: BucketClient): Prom
   const problems: string[] = []
   let parts = 0
   let readCount = 0
-  for await (const { entry, found, isIntact } of matchStoredVersions(bucket, manifest, readIndexFile(getIndexPath(job.dir)))) {
+  for await (const { entry, found, isIntact } of matchStoredVersions(
+    bucket,
+    manifest,
+    readIndexFile(getIndexPath(job.dir)),
+  )) {
     job.signal.throwIfAborted()
     const { key } = entry
     if (!isIntact) totals.differingKey ??= key
@@ -120,14 +149,20 @@ async function findReadProblem(bucket: BucketClient, entry: VersionedEntry): Pro
   } catch (error) {
     return describeCorruption(error)
   }
-  return entry.blake3 === undefined || entry.blake3 === hasher.digest('hex') ? undefined : 'its content does not match the index'
+  return entry.blake3 === undefined || entry.blake3 === hasher.digest('hex')
+    ? undefined
+    : 'its content does not match the index'
 }
 
 /**
- * Runs a check from the user's configuration, such as that an object exists with a given size. Objects are read from `bucket` if the backup
- * copied them to a second bucket, and otherwise from the restored files.
+ * Runs a check from the user's configuration, such as that an object exists with a given size. Objects are read from
+ * `bucket` if the backup copied them to a second bucket, and otherwise from the restored files.
  */
-async function runUserCheck(job: BucketVerifyJob, bucket: BucketClient | undefined, check: UserDefinedCheck): Promise<VerificationCheck> {
+async function runUserCheck(
+  job: BucketVerifyJob,
+  bucket: BucketClient | undefined,
+  check: UserDefinedCheck,
+): Promise<VerificationCheck> {
   const { name, key, prefix, bytes, text, atLeast } = check
   if (typeof prefix === 'string') {
     let count = 0
@@ -135,7 +170,13 @@ async function runUserCheck(job: BucketVerifyJob, bucket: BucketClient | undefin
       job.signal.throwIfAborted()
       if (entry.key.startsWith(prefix)) count += 1
     }
-    return { id: 'user-check', name, ok: count >= Number(atLeast), expected: `at least ${atLeast} below ${prefix}`, actual: String(count) }
+    return {
+      id: 'user-check',
+      name,
+      ok: count >= Number(atLeast),
+      expected: `at least ${atLeast} below ${prefix}`,
+      actual: String(count),
+    }
   }
   const object = await findObject(job.dir, bucket, String(key))
   if (!object) return equalCheck('user-check', name, `${key} exists`, 'it is missing')
@@ -144,8 +185,8 @@ async function runUserCheck(job: BucketVerifyJob, bucket: BucketClient | undefin
   if (typeof text !== 'string') return { id: 'user-check', name, ok: true, expected: `${key} exists`, actual }
   // Compare sizes first, so that a large object is not loaded into memory.
   if (object.size !== Buffer.byteLength(text)) return { id: 'user-check', name, ok: false, expected: text, actual }
-  // Only missing or damaged data fails the check. Other errors, such as an unreachable store, say nothing about the recovery point.
-  // The result is stored without encryption, so it does not quote the object.
+  // Only missing or damaged data fails the check. Other errors, such as an unreachable store, say nothing about the
+  // recovery point. The result is stored without encryption, so it does not quote the object.
   const describe = (content: Buffer) => (content.toString() === text ? text : `${actual} of other content`)
   return equalCheck('user-check', name, text, await object.read().then(describe, describeCorruption))
 }

@@ -10,7 +10,13 @@ import {
 } from '@aws-sdk/client-s3'
 import { HoldfastError } from '../../core/errors.ts'
 import { parseSizeBytes } from '../../core/format.ts'
-import { copyInParts, formatCopySource, MAX_S3_PARTS, type MultipartOptions, runMultipartUpload } from '../../repository/stores/s3-copy.ts'
+import {
+  copyInParts,
+  formatCopySource,
+  MAX_S3_PARTS,
+  type MultipartOptions,
+  runMultipartUpload,
+} from '../../repository/stores/s3-copy.ts'
 import { computeCrc32 } from '../../repository/stores/store.ts'
 import { type BucketClient, getS3ErrorName, isSeaweedFs, unquoteEtag } from './client.ts'
 import type { BucketObjectInfo, StorageSettings } from './object-index.ts'
@@ -23,11 +29,15 @@ export interface WrittenObject {
   version: string | undefined
 }
 
-const toWrittenObject = ({ ETag, VersionId }: { ETag?: string; VersionId?: string }) => ({ etag: unquoteEtag(ETag), version: VersionId })
+const toWrittenObject = ({ ETag, VersionId }: { ETag?: string; VersionId?: string }) => ({
+  etag: unquoteEtag(ETag),
+  version: VersionId,
+})
 
 /**
- * Calls `write` with `storage`. If the store rejects the request, for example because the KMS key is lost, tries it with fewer settings and
- * finally with the bucket's defaults, because the data matters more. The caller must check which settings the object has.
+ * Calls `write` with `storage`. If the store rejects the request, for example because the KMS key is lost, tries it
+ * with fewer settings and finally with the bucket's defaults, because the data matters more. The caller must check
+ * which settings the object has.
  *
  * @param canRepeat - Returns false once `write` has consumed data that it cannot read again.
  */
@@ -52,7 +62,8 @@ export async function withStorageFallback<T>(
 /**
  * Uploads `body` with the key, headers, metadata and tags of `info`.
  *
- * @param storage - By default, the bucket chooses the encryption and the storage class. See {@link withStorageFallback}.
+ * @param storage - By default, the bucket chooses the encryption and the storage class. See
+ *   {@link withStorageFallback}.
  */
 export async function putObject(
   bucket: BucketClient,
@@ -86,7 +97,10 @@ export async function putObject(
   return toWrittenObject(await withStorageFallback(storage, put, () => !hasStarted))
 }
 
-function toRequest({ name, keyPrefix }: BucketClient, { key, headers: { Expires, ...headers }, metadata, tags }: BucketObjectInfo) {
+function toRequest(
+  { name, keyPrefix }: BucketClient,
+  { key, headers: { Expires, ...headers }, metadata, tags }: BucketObjectInfo,
+) {
   return {
     Bucket: name,
     Key: keyPrefix + key,
@@ -97,7 +111,10 @@ function toRequest({ name, keyPrefix }: BucketClient, { key, headers: { Expires,
   }
 }
 
-function toMultipartOptions({ client, signal, retry }: BucketClient, create: CreateMultipartUploadCommandInput): MultipartOptions {
+function toMultipartOptions(
+  { client, signal, retry }: BucketClient,
+  create: CreateMultipartUploadCommandInput,
+): MultipartOptions {
   return { client, create, signal, call: (action, request) => retry(action, create.Key ?? '', request) }
 }
 
@@ -117,18 +134,18 @@ async function* splitIntoParts(body: AsyncIterable<Buffer>, bytes: number): Asyn
 }
 
 /**
- * Returns false if an object must pass through the worker although both buckets are in one store. A multipart copy in SeaweedFS 4.18 stores
- * wrong data without an error if the original is encrypted, and never encrypts the copy.
+ * Returns false if an object must pass through the worker although both buckets are in one store. A multipart copy in
+ * SeaweedFS 4.18 stores wrong data without an error if the original is encrypted, and never encrypts the copy.
  */
 export const canCopyServerSide = (to: BucketClient, { size }: BucketObjectInfo): boolean =>
   !isSeaweedFs(to) || size <= parseSizeBytes(to.config.copyPartSize)
 
 /**
- * Copies an object version on the server side, so the data does not pass through this worker. The credentials of the destination `to` must
- * allow access to both buckets.
+ * Copies an object version on the server side, so the data does not pass through this worker. The credentials of the
+ * destination `to` must allow access to both buckets.
  *
- * @param original - The version to copy. If `etag` is set, the copy fails unless the object has this ETag, which detects an overwrite in a
- *   bucket without versioning.
+ * @param original - The version to copy. If `etag` is set, the copy fails unless the object has this ETag, which
+ *   detects an overwrite in a bucket without versioning.
  * @param storage - By default, the destination chooses the encryption and the storage class.
  */
 export async function copyObject(

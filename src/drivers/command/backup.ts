@@ -1,6 +1,6 @@
 /**
- * Runs the preflight and the backup of a `command` source. The output of the `backup` command is stored only if the command exits with code
- * 0.
+ * Runs the preflight and the backup of a `command` source. The output of the `backup` command is stored only if the
+ * command exits with code 0.
  */
 import { errors } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records/schemas.ts'
@@ -20,13 +20,15 @@ const EX_TEMPFAIL = 75
 export async function preflight(job: CommandJob): Promise<PreflightResult> {
   job.onProgress({ phase: 'preflight' })
   const { commands } = job.config
-  for (const [program] of Object.values(commands).filter((argv) => argv !== undefined)) requireProgram({ program: program ?? '' })
+  for (const [program] of Object.values(commands).filter((argv) => argv !== undefined))
+    requireProgram({ program: program ?? '' })
   const versions: Record<string, string> = { backup: requireProgram({ program: commands.backup[0] ?? '' }) }
   if (!commands.check) return { versions, estimateBytes: 0, checks: [] }
 
   const { exitCode, stdout, stderr } = await runCommand(job, commands.check, { target: 'source' }, ANY_EXIT_CODE)
   const output = `${stderr}${stdout}`.trim().slice(-1000)
-  if (exitCode === EX_TEMPFAIL) throw errors.sourceUnreachable(`Cannot back up ${job.source} now: ${output}`, { object: job.source })
+  if (exitCode === EX_TEMPFAIL)
+    throw errors.sourceUnreachable(`Cannot back up ${job.source} now: ${output}`, { object: job.source })
   const lines = stdout.replace(/^\s+|\s+$/gm, '')
   for (const [, name = '', value = ''] of lines.matchAll(/^version (\S+) (.+)$/gm)) versions[name] = value
   const detail = exitCode === 0 ? 'exits with 0' : `exits with ${exitCode}: ${output}`
@@ -37,7 +39,10 @@ export async function preflight(job: CommandJob): Promise<PreflightResult> {
   }
 }
 
-/** Stores the output of the source's `backup` command. Also records the output of the `counts` command before and after the backup. */
+/**
+ * Stores the output of the source's `backup` command. Also records the output of the `counts` command before and after
+ * the backup.
+ */
 export async function backup(job: BackupJob<CommandSourceConfig>): Promise<BackupOutput> {
   const before = await readCounts(job)
   const time = new Date().toISOString()
@@ -49,7 +54,8 @@ export async function backup(job: BackupJob<CommandSourceConfig>): Promise<Backu
   const warnings = bytes === 0 ? toWarnings('source-empty', 'the backup command printed nothing') : []
 
   const names = Object.keys({ ...before, ...after })
-  if (names.length > 0) inventory['counts'] = Object.fromEntries(names.map((name) => [name, before[name] ?? after[name] ?? '']))
+  if (names.length > 0)
+    inventory['counts'] = Object.fromEntries(names.map((name) => [name, before[name] ?? after[name] ?? '']))
   // A count that changed becomes a range, because the backup may contain any value in between.
   const changed = names.filter((name) => before[name] !== after[name])
   if (changed.length > 0) {
@@ -59,7 +65,9 @@ export async function backup(job: BackupJob<CommandSourceConfig>): Promise<Backu
       message: `these counts changed during the backup, and are compared as a range: ${changed.join(', ')}`,
     })
   }
-  const counts = Object.fromEntries(Object.entries(before).flatMap(([name, value]) => (/^\d+$/.test(value) ? [[name, Number(value)]] : [])))
+  const counts = Object.fromEntries(
+    Object.entries(before).flatMap(([name, value]) => (/^\d+$/.test(value) ? [[name, Number(value)]] : [])),
+  )
   return { artifacts: [artifact], consistency: { time }, inventory, counts, sizeBytes: bytes, fileCount: 1, warnings }
 }
 

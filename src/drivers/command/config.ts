@@ -13,7 +13,10 @@ import { withKind } from '../../util/settings/setting-kinds.ts'
 
 const argument = z
   .string()
-  .regex(/^(?![\s\S]*\$\{(?:env|file|command):)/, 'arguments are visible to all users of the machine: put secrets into env')
+  .regex(
+    /^(?![\s\S]*\$\{(?:env|file|command):)/,
+    'arguments are visible to all users of the machine: put secrets into env',
+  )
 const program = withKind('command', z.array(argument).min(1))
 
 /** Schema of a source with `driver: command`, which is backed up, restored and verified by user-supplied commands. */
@@ -24,7 +27,9 @@ export const commandSource = z.strictObject({
   verify: buildVerifySchema(
     z.strictObject({
       name: checkNameSchema,
-      run: program.describe('command that checks the restored store and exits with 0 on success; it has the same environment as verify'),
+      run: program.describe(
+        'command that checks the restored store and exits with 0 on success; it has the same environment as verify',
+      ),
     }),
   ),
   commands: z
@@ -38,17 +43,30 @@ export const commandSource = z.strictObject({
       ),
       check: program
         .optional()
-        .describe('preflight check: exit code 0 to proceed, 75 to retry later. Lines "version name value" and "bytes number" are recorded'),
-      counts: program.optional().describe('prints lines "name value", which are compared between the source and the restored data'),
-      fingerprint: program.optional().describe('prints one line that identifies the live store. Needed to restore in place'),
-      cleanup: program.optional().describe('removes resources that restore created outside HOLDFAST_DIR; must be idempotent'),
+        .describe(
+          'preflight check: exit code 0 to proceed, 75 to retry later. Lines "version name value" and "bytes number" are recorded',
+        ),
+      counts: program
+        .optional()
+        .describe('prints lines "name value", which are compared between the source and the restored data'),
+      fingerprint: program
+        .optional()
+        .describe('prints one line that identifies the live store. Needed to restore in place'),
+      cleanup: program
+        .optional()
+        .describe('removes resources that restore created outside HOLDFAST_DIR; must be idempotent'),
     })
     .describe(
       'your commands. They get the environment variables HOLDFAST_SOURCE, HOLDFAST_POINT, HOLDFAST_TARGET, HOLDFAST_DIR and HOLDFAST_DEPTH',
     ),
   env: z
     .record(
-      z.string().regex(/^(?!HOLDFAST_)[A-Za-z_][A-Za-z0-9_]*$/, 'use letters, digits and "_", and no name that begins with HOLDFAST_'),
+      z
+        .string()
+        .regex(
+          /^(?!HOLDFAST_)[A-Za-z_][A-Za-z0-9_]*$/,
+          'use letters, digits and "_", and no name that begins with HOLDFAST_',
+        ),
       credential,
     )
     .default({})

@@ -33,8 +33,8 @@ export async function restore(job: CommandRestoreJob): Promise<RestoreOutput> {
 }
 
 /**
- * Pipes the backup data to the source's `restore` command. Resolves when the command has exited with code 0 and the data has passed its
- * integrity check.
+ * Pipes the backup data to the source's `restore` command. Resolves when the command has exited with code 0 and the
+ * data has passed its integrity check.
  */
 async function runRestoreCommand(job: CommandRestoreJob, variables: CommandVariables): Promise<void> {
   const { manifest } = job
@@ -63,18 +63,21 @@ export async function cleanup(job: ScratchJob<CommandSourceConfig>): Promise<voi
 }
 
 /**
- * Restores a `command` source over its live data, in two steps. `stage` restores the backup into a temporary directory and verifies it.
- * `commit` runs the user's `restore` command against the live data. That command must be idempotent: it runs again if it was interrupted.
+ * Restores a `command` source over its live data, in two steps. `stage` restores the backup into a temporary directory
+ * and verifies it. `commit` runs the user's `restore` command against the live data. That command must be idempotent:
+ * it runs again if it was interrupted.
  */
 export const inPlace = commitOnce<CommandSourceConfig, undefined>({
   /**
-   * Runs the source's `fingerprint` command, which prints an identifier of the live data store. The operator confirms the identifier before
-   * the store is overwritten. The command must print the same identifier before and after a restore.
+   * Runs the source's `fingerprint` command, which prints an identifier of the live data store. The operator confirms
+   * the identifier before the store is overwritten. The command must print the same identifier before and after a
+   * restore.
    */
   async identify(job) {
     const { stdout } = await runCommand(job, job.config.commands.fingerprint ?? [], { target: 'source' })
     const [fingerprint] = stdout.trim().split('\n')
-    if (fingerprint) return { fingerprint, name: `the live store of ${job.source}`, condition: 'this is the store to replace' }
+    if (fingerprint)
+      return { fingerprint, name: `the live store of ${job.source}`, condition: 'this is the store to replace' }
     throw errors.sourceUnfit(`Cannot identify ${job.source}: its fingerprint command printed nothing`, {
       object: job.source,
       next: 'make the command print one line that identifies the store',
@@ -92,7 +95,9 @@ export const inPlace = commitOnce<CommandSourceConfig, undefined>({
     } catch (error) {
       await removeTestRestore(job).catch((cleanupError: unknown) => {
         if (!(error instanceof HoldfastError)) throw cleanupError
-        throw amendError(error, { message: `${error.message}; removing ${dir} also failed: ${messageOf(cleanupError)}` })
+        throw amendError(error, {
+          message: `${error.message}; removing ${dir} also failed: ${messageOf(cleanupError)}`,
+        })
       })
       throw error
     }
@@ -115,7 +120,10 @@ export const inPlace = commitOnce<CommandSourceConfig, undefined>({
 
 const getTestDir = (job: CommandRestoreJob) => join(job.dir, 'test')
 
-/** Stops and removes the test restore, even after a cancellation. If the `cleanup` command fails, the directory is kept for a retry. */
+/**
+ * Stops and removes the test restore, even after a cancellation. If the `cleanup` command fails, the directory is kept
+ * for a retry.
+ */
 async function removeTestRestore(job: CommandRestoreJob): Promise<void> {
   const dir = getTestDir(job)
   await cleanup({ ...job, ...createSilentContext(), dir })
@@ -128,5 +136,7 @@ async function requireVerified(job: CommandRestoreJob, variables: CommandVariabl
   const failed = (await verifyStore(job, { ...variables, point: id })).filter(({ ok }) => !ok)
   if (failed.length === 0) return
   const descriptions = failed.slice(0, 5).map(formatFailedCheck)
-  throw errors.verifyFailed(`${id} ${stage} failed its checks: ${descriptions.join('; ')}`, { object: `${source}/${id}` })
+  throw errors.verifyFailed(`${id} ${stage} failed its checks: ${descriptions.join('; ')}`, {
+    object: `${source}/${id}`,
+  })
 }

@@ -1,4 +1,6 @@
-/** Runs the commands of a `command` source with its environment and timeout, redacts secrets, and parses their output. */
+/**
+ * Runs the commands of a `command` source with its environment and timeout, redacts secrets, and parses their output.
+ */
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { parseDurationMs } from '../../core/format.ts'
 import type { VerificationCheck } from '../../core/records/schemas.ts'
@@ -20,7 +22,10 @@ export interface CommandVariables {
 
 export const ANY_EXIT_CODE = Array.from({ length: 256 }, (_, code) => code)
 
-/** Runs a command to completion, and returns its redacted output. Throws on a non-zero exit code, unless `accept` lists it. */
+/**
+ * Runs a command to completion, and returns its redacted output. Throws on a non-zero exit code, unless `accept` lists
+ * it.
+ */
 export async function runCommand(
   job: CommandJob,
   argv: readonly string[],
@@ -39,8 +44,8 @@ export async function runCommand(
 }
 
 /**
- * Prepares the source's `backup` or `restore` command, and passes it to the callback `stream` for execution. The callback's signal is
- * aborted after the source's `timeout`, and this function then throws PROCESS_TIMEOUT.
+ * Prepares the source's `backup` or `restore` command, and passes it to the callback `stream` for execution. The
+ * callback's signal is aborted after the source's `timeout`, and this function then throws PROCESS_TIMEOUT.
  */
 export async function withStreamingCommand<T>(
   job: CommandJob,
@@ -79,12 +84,22 @@ async function prepareCommand(
   }
 }
 
-/** Returns a copy of a `HoldfastError` with secrets redacted. The copy has no `cause`, because the cause contains the unredacted text. */
+/**
+ * Returns a copy of a `HoldfastError` with secrets redacted. The copy has no `cause`, because the cause contains the
+ * unredacted text.
+ */
 function redactError(error: unknown, redact: (text: string) => string): unknown {
   if (!(error instanceof HoldfastError)) return error
-  const details = JSON.parse(JSON.stringify(error.details), (_, value: unknown) => (typeof value === 'string' ? redact(value) : value))
+  const details = JSON.parse(JSON.stringify(error.details), (_, value: unknown) =>
+    typeof value === 'string' ? redact(value) : value,
+  )
   const { code, message, next, retryable, object } = error
-  return new HoldfastError(code, redact(message), { object: object && redact(object), next: redact(next), retryable, details })
+  return new HoldfastError(code, redact(message), {
+    object: object && redact(object),
+    next: redact(next),
+    retryable,
+    details,
+  })
 }
 
 /** Parses `name value` lines, where the value is the last word. Ignores other lines and `#` comments. */
@@ -97,8 +112,8 @@ export function parseCounts(text: string): Record<string, string> {
 }
 
 /**
- * Parses Test Anything Protocol (TAP) output into checks: `ok 1 - name`, `not ok name: why` and the plan `1..3`. Adds a failed check if the
- * number of results differs from the plan.
+ * Parses Test Anything Protocol (TAP) output into checks: `ok 1 - name`, `not ok name: why` and the plan `1..3`. Adds a
+ * failed check if the number of results differs from the plan.
  */
 export function parseTapOutput(text: string): VerificationCheck[] {
   const checks: VerificationCheck[] = []

@@ -1,7 +1,9 @@
 /**
- * Turns a directory tree into tar members and index entries. Only paths that the chain lacks are read, in batches, by GNU tar.
+ * Turns a directory tree into tar members and index entries. Only paths that the chain lacks are read, in batches, by
+ * GNU tar.
  *
- * Index entries are computed from the tar stream itself, so they match the archive even if a file changes during the backup.
+ * Index entries are computed from the tar stream itself, so they match the archive even if a file changes during the
+ * backup.
  */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors } from '../../core/errors.ts'
@@ -35,14 +37,20 @@ export interface ArchiveSection {
   header?: Buffer
   /** The bytes after the header, including padding. */
   body: Buffer[]
-  /** Set in the last section of a member. If the member is already stored, the entry has only the fields that `lstat` provides. */
+  /**
+   * Set in the last section of a member. If the member is already stored, the entry has only the fields that `lstat`
+   * provides.
+   */
   entry?: TreeEntry
   /** Set with `entry`, unless a later backup must read the file again. */
   identity?: string
   isStored?: boolean
 }
 
-/** Limits of one run of tar. The byte limit keeps a large file in the page cache between its secret scan and its archiving. */
+/**
+ * Limits of one run of tar. The byte limit keeps a large file in the page cache between its secret scan and its
+ * archiving.
+ */
 const BATCH_PATHS = 4096
 const BATCH_BYTES = 256 * 1024 * 1024
 
@@ -65,7 +73,10 @@ export async function* archiveTree(options: TreeArchiveOptions): AsyncGenerator<
 }
 
 interface Archive extends TreeArchiveOptions {
-  /** The archived path of each inode that has several hard links. Undefined if its first path is not archived yet, or was left out. */
+  /**
+   * The archived path of each inode that has several hard links. Undefined if its first path is not archived yet, or
+   * was left out.
+   */
   linkTargets: Map<string, BytePath | undefined>
   hasher: Blake3Hasher
 }
@@ -91,7 +102,8 @@ function planPath(
   // A file that changed after the mappings were listed may have been mapped since.
   const seenAt = Math.min(walked.seenAt, mappedFiles?.listedAt ?? walked.seenAt)
   const isBeingWritten = stat.isFile() && (mappedFiles?.inodes.has(stat.ino) || isOpenForWriting?.(walked))
-  const identity = isBeingWritten || mayHaveFixedTimes(walked) ? undefined : getIdentity({ path, stat, seenAt }, isScanned)
+  const identity =
+    isBeingWritten || mayHaveFixedTimes(walked) ? undefined : getIdentity({ path, stat, seenAt }, isScanned)
   // The creation time tells a recycled inode number from the deleted file that had it.
   const inode = entry.type === 'file' && stat.nlink > 1n ? `${stat.dev}:${stat.ino}:${stat.birthtimeNs}` : undefined
   if (inode !== undefined) {
@@ -103,12 +115,16 @@ function planPath(
 }
 
 /**
- * Returns true if the path may come from an image whose replacement cannot be noticed, as through FUSE or below an overlay. Such a file
- * system has no block device (major number 0), and the change times in an image are whole seconds.
+ * Returns true if the path may come from an image whose replacement cannot be noticed, as through FUSE or below an
+ * overlay. Such a file system has no block device (major number 0), and the change times in an image are whole seconds.
  */
-const mayHaveFixedTimes = ({ stat }: WalkedPath): boolean => stat.ctimeNs % 1_000_000_000n === 0n && (stat.dev & 0xfff00n) === 0n
+const mayHaveFixedTimes = ({ stat }: WalkedPath): boolean =>
+  stat.ctimeNs % 1_000_000_000n === 0n && (stat.dev & 0xfff00n) === 0n
 
-/** Upper bounds of the timestamp granularity: of file systems that record fractions of a second, and of all others, such as FAT. */
+/**
+ * Upper bounds of the timestamp granularity: of file systems that record fractions of a second, and of all others, such
+ * as FAT.
+ */
 const FINE_GRANULARITY_MS = 100
 const COARSE_GRANULARITY_MS = 2100
 
@@ -116,8 +132,9 @@ const COARSE_GRANULARITY_MS = 2100
 const READER = process.geteuid?.()
 
 /**
- * Returns a string that changes whenever the tar member of the path would change. The change time covers ACLs and extended attributes, and
- * content whose modification time was set back. The device number is left out, because it can change at a reboot.
+ * Returns a string that changes whenever the tar member of the path would change. The change time covers ACLs and
+ * extended attributes, and content whose modification time was set back. The device number is left out, because it can
+ * change at a reboot.
  *
  * Returns undefined if the file changed so recently that another change could leave its timestamps as they are.
  */
@@ -141,23 +158,30 @@ async function* archiveBatch(archive: Archive, batch: readonly PlannedPath[]): A
         if (inode !== undefined) archive.linkTargets.set(inode, entry.path)
         yield { body: [], entry, identity, isStored: true }
       } else if (action === 'link') yield* archiveHardLink(archive, file)
-      else if (secret !== undefined) archive.report?.omissions.add(secretContentReason(secret), [formatPath(entry.path)])
+      else if (secret !== undefined)
+        archive.report?.omissions.add(secretContentReason(secret), [formatPath(entry.path)])
       else if (next?.member.path !== entry.path) archive.report?.omissions.add(VANISHED, [formatPath(entry.path)])
       else {
         yield* readMember(archive, file, next, pieces)
         next = (await pieces.next()).value
       }
     }
-    if (next) throw errors.unexpected(`tar archived ${formatPath(next.member.path)} out of order`, { object: archive.root })
+    if (next)
+      throw errors.unexpected(`tar archived ${formatPath(next.member.path)} out of order`, { object: archive.root })
   } finally {
     await pieces.return()
   }
 }
 
-/** True if the file is too large to buffer. It must be scanned in a separate pass, because stored data cannot be taken back. */
+/**
+ * True if the file is too large to buffer. It must be scanned in a separate pass, because stored data cannot be taken
+ * back.
+ */
 const isScannedFirst = ({ isScanned, entry }: PlannedPath): boolean => isScanned && entry.size > MAX_BUFFERED_SCAN_BYTES
 
-/** Returns the kind of secret that a file contains, if any. Reads through tar, which skips the holes of a sparse file. */
+/**
+ * Returns the kind of secret that a file contains, if any. Reads through tar, which skips the holes of a sparse file.
+ */
 async function findSecret({ root, signal }: Archive, path: BytePath): Promise<string | undefined> {
   const scanner = new SecretScanner()
   for await (const { kind, bytes } of readWithTar([path], { root, signal })) {
@@ -170,7 +194,8 @@ async function findSecret({ root, signal }: Archive, path: BytePath): Promise<st
 
 async function* archiveHardLink(archive: Archive, file: PlannedPath): AsyncGenerator<ArchiveSection> {
   const target = archive.linkTargets.get(file.inode ?? '')
-  // The earlier paths of this inode have vanished, changed or were left out, so this path needs its own copy of the content.
+  // The earlier paths of this inode have vanished, changed or were left out, so this path needs its own copy of the
+  // content.
   if (target === undefined) return yield* archiveBatch(archive, [{ ...file, action: 'read' }])
   const entry: TreeEntry = { ...file.entry, type: 'hard link', size: 0, target }
   const identity = file.identity && `${file.identity}\0${target}`
@@ -216,7 +241,8 @@ async function* readMember(
     section = { body: [] }
     yieldedBytes = tarBytes
   }
-  if (scanner?.found !== undefined) return report?.omissions.add(secretContentReason(scanner.found), [formatPath(member.path)])
+  if (scanner?.found !== undefined)
+    return report?.omissions.add(secretContentReason(scanner.found), [formatPath(member.path)])
   if (file.inode !== undefined && isUnchanged) linkTargets.set(file.inode, member.path)
   if (member.type === 'file') entry.blake3 = hasher.digest('hex')
   entry.tarBytes = tarBytes
@@ -224,8 +250,9 @@ async function* readMember(
 }
 
 /**
- * Returns the identity of a path that tar has read, if it is still that of the walk. After a parent directory was swapped, tar may have read
- * another file with the same size and modification time. The original file is unchanged, and returns if the swap is undone.
+ * Returns the identity of a path that tar has read, if it is still that of the walk. After a parent directory was
+ * swapped, tar may have read another file with the same size and modification time. The original file is unchanged, and
+ * returns if the swap is undone.
  */
 function confirmIdentity(root: string, { entry, identity, isScanned }: PlannedPath): string | undefined {
   const current = statFile(root, entry.path)
@@ -236,8 +263,11 @@ const STAT_FIELDS = ['type', 'mode', 'uid', 'gid', 'size', 'mtime'] as const
 
 /** The error is retryable, because the next attempt finds the secret before it archives the file. */
 const lateSecretError = (root: string, path: BytePath) =>
-  errors.sourceUnfit(`Cannot leave out ${root}/${formatPath(path)}: a secret was written to the file during the backup`, {
-    object: root,
-    retryable: true,
-    next: 'start the backup again, or add the file to exclude or secrets.allow',
-  })
+  errors.sourceUnfit(
+    `Cannot leave out ${root}/${formatPath(path)}: a secret was written to the file during the backup`,
+    {
+      object: root,
+      retryable: true,
+      next: 'start the backup again, or add the file to exclude or secrets.allow',
+    },
+  )

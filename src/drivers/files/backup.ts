@@ -1,4 +1,7 @@
-/** Backs up a directory tree as a tar archive, an index and summary counts. The artifacts are streamed without temporary files. */
+/**
+ * Backs up a directory tree as a tar archive, an index and summary counts. The artifacts are streamed without temporary
+ * files.
+ */
 import { readlink, realpath } from 'node:fs/promises'
 import { resolve } from 'node:path'
 import { messageOf } from '../../core/errors.ts'
@@ -16,7 +19,16 @@ import { compareMounts } from './mounts.ts'
 import { findOpenFiles } from './open-files.ts'
 import { openFileSelection, reportForeignFiles } from './own-folders.ts'
 import { readOwnerNames } from './owners.ts'
-import { type BytePath, formatPath, formatPathList, getParent, isWithin, MAX_LISTED_PATHS, toFsPath, toText } from './paths.ts'
+import {
+  type BytePath,
+  formatPath,
+  formatPathList,
+  getParent,
+  isWithin,
+  MAX_LISTED_PATHS,
+  toFsPath,
+  toText,
+} from './paths.ts'
 import { createWalkReport, type FileSelection, selectionSettings, type WalkReport } from './selection.ts'
 import { END_OF_ARCHIVE, type TarWarnings } from './tar.ts'
 import { openTimestampTrust } from './timestamp-trust.ts'
@@ -29,12 +41,17 @@ export async function backup(job: FilesBackupJob): Promise<BackupOutput> {
   const { config } = job
   const repository = await findGitRepository(config.root, job.signal)
   const selection = await openFileSelection(job)
-  const gitWarnings = repository && config.git.commit ? await commitTree(config, selection, repository, job.request.id) : []
+  const gitWarnings =
+    repository && config.git.commit ? await commitTree(config, selection, repository, job.request.id) : []
   const git = repository && (await readGitState(repository))
   const time = new Date().toISOString()
   const report = createWalkReport()
   const mounts = await compareMounts(config.root, selection, await job.request.readPrevious?.(), report.omissions)
-  const { artifacts, counts, digest, warnings, unreadFiles, timestamps, ownerIds } = await storeTree(job, selection, report)
+  const { artifacts, counts, digest, warnings, unreadFiles, timestamps, ownerIds } = await storeTree(
+    job,
+    selection,
+    report,
+  )
   const owners = await readOwnerNames(ownerIds, job.signal).catch((error: unknown) => {
     if (job.signal.aborted) throw error
     warnings.push({
@@ -71,8 +88,8 @@ export async function backup(job: FilesBackupJob): Promise<BackupOutput> {
 }
 
 /**
- * Size of one object of the archive. The restore of a single file downloads only the objects that contain the file. An object of this size
- * fits into one upload part, so it needs one request and one buffer.
+ * Size of one object of the archive. The restore of a single file downloads only the objects that contain the file. An
+ * object of this size fits into one upload part, so it needs one request and one buffer.
  */
 const SEGMENT_BYTES = 7.25 * 1024 * 1024
 
@@ -85,7 +102,8 @@ async function storeTree(job: FilesBackupJob, selection: FileSelection, report: 
   const { root, include = [] } = job.config
   const findOutsideTarget = await openLinkCheck(root)
   const mappedFiles = await listMappedFiles()
-  // A delta reads every file that its chain has without an identity, so only a backup that gets an index looks for open files.
+  // A delta reads every file that its chain has without an identity, so only a backup that gets an index looks for open
+  // files.
   const isOpenForWriting = job.sink.attachment?.write && (await findOpenFiles())
   const trust = await openTimestampTrust(job)
   job.onProgress({ phase: 'tree', bytes: 0 })
@@ -113,7 +131,8 @@ async function storeTree(job: FilesBackupJob, selection: FileSelection, report: 
     for await (const section of sections) {
       const { entry, identity, header } = section
       const wasRead = !section.isStored && entry !== undefined && entry.type !== 'hard link' && identity !== undefined
-      // A small file is indexed only by its identity, so its unchanged contents would be stored again unless the member is reused.
+      // A small file is indexed only by its identity, so its unchanged contents would be stored again unless the member
+      // is reused.
       const isUnchanged = wasRead && trust.recordRead(entry, identity, isStored(identity))
       writeSection(tree, index, isUnchanged && header ? { ...section, isStored: true } : section)
       await tree.drain()
@@ -135,7 +154,8 @@ async function storeTree(job: FilesBackupJob, selection: FileSelection, report: 
     const { state: timestamps, warnings: missedChanges } = trust.finish()
     const warnings = [...changed.listWarnings(), ...missedChanges]
     const unmatched = include.filter((pattern) => !report.matched.has(pattern))
-    if (unmatched.length > 0) warnings.push({ id: 'left-out', message: `no file matches these include patterns: ${unmatched.join(', ')}` })
+    if (unmatched.length > 0)
+      warnings.push({ id: 'left-out', message: `no file matches these include patterns: ${unmatched.join(', ')}` })
     if (counts.files === 0) warnings.push({ id: 'source-empty', message: 'there was no file to back up' })
     return { artifacts, counts, digest: digest.hex(), warnings, unreadFiles, timestamps, ownerIds }
   } catch (error) {
@@ -151,7 +171,10 @@ const OUTSIDE_LINK: OmissionReason = {
   next: 'To back up a target, add a source for it',
 }
 
-/** Returns a function that describes a link as `name -> target` if its target is outside `root`, and otherwise returns nothing. */
+/**
+ * Returns a function that describes a link as `name -> target` if its target is outside `root`, and otherwise returns
+ * nothing.
+ */
 async function openLinkCheck(root: string): Promise<(link: BytePath) => Promise<string[]>> {
   const roots = [resolve(root), await realpath(root).catch(() => root)]
   return async (link) => {
@@ -169,15 +192,24 @@ function openWriter(job: FilesBackupJob, part: string, role: string, segmentByte
 }
 
 /**
- * From this size, the content of a file is a chunk of its own, so that it is found again after the file was moved or touched. A smaller
- * file is not worth the additional entries in the chunk index.
+ * From this size, the content of a file is a chunk of its own, so that it is found again after the file was moved or
+ * touched. A smaller file is not worth the additional entries in the chunk index.
  */
 const SEPARATE_CONTENT_BYTES = 4 * 1024
-/** From this size, the content of a file is cut into content-defined chunks, so that only its changed parts are stored. */
+/**
+ * From this size, the content of a file is cut into content-defined chunks, so that only its changed parts are stored.
+ */
 const CHUNKED_CONTENT_BYTES = 256 * 1024
 
-/** Appends a section to the archive. The last section of a member also adds its line to the index, under the same identity. */
-function writeSection(tree: StreamWriter, index: StreamWriter, { header, body, entry, identity, isStored }: ArchiveSection): void {
+/**
+ * Appends a section to the archive. The last section of a member also adds its line to the index, under the same
+ * identity.
+ */
+function writeSection(
+  tree: StreamWriter,
+  index: StreamWriter,
+  { header, body, entry, identity, isStored }: ArchiveSection,
+): void {
   if (isStored && identity !== undefined) {
     tree.reuse(identity)
     index.reuse(identity)

@@ -1,6 +1,11 @@
 /** Configuration schema of the `files` driver. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../driver-kit/source-config.ts'
+import {
+  checkNameSchema,
+  commonSourceFields,
+  buildSchedulesSchema,
+  buildVerifySchema,
+} from '../../driver-kit/source-config.ts'
 import { duration, localPath, verbatim } from '../../util/settings/values.ts'
 import { SECRET_NAMES } from './secrets.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
@@ -21,7 +26,10 @@ export const filesSource = z.strictObject({
       }),
       z.strictObject({
         name: checkNameSchema,
-        run: z.array(z.string()).min(1).describe('command that runs in the restored folder and exits with 0 on success'),
+        run: z
+          .array(z.string())
+          .min(1)
+          .describe('command that runs in the restored folder and exits with 0 on success'),
       }),
     ]),
   ),
@@ -40,15 +48,24 @@ export const filesSource = z.strictObject({
   secrets: z
     .strictObject({
       exclude: globs.default(SECRET_NAMES).describe('file names to exclude because they contain secrets'),
-      detect: z.boolean().default(true).describe('scan all files for private keys and tokens, and exclude matching files with a warning'),
-      allow: globs.default([]).describe('files and folders to back up even if they look like secrets; ["*"] backs up all'),
+      detect: z
+        .boolean()
+        .default(true)
+        .describe('scan all files for private keys and tokens, and exclude matching files with a warning'),
+      allow: globs
+        .default([])
+        .describe('files and folders to back up even if they look like secrets; ["*"] backs up all'),
     })
     .prefault({}),
   git: z
     .strictObject({
       commit: z.boolean().default(false).describe('commit changes to git before each backup, except secrets'),
       push: z.string().min(1).optional().describe('remote to push each commit to'),
-      message: z.string().min(1).default('Backup {id}').describe('commit message; {id} is the ID of the recovery point'),
+      message: z
+        .string()
+        .min(1)
+        .default('Backup {id}')
+        .describe('commit message; {id} is the ID of the recovery point'),
     })
     .prefault({})
     .refine(({ commit, push }) => commit || push === undefined, { error: 'push needs commit: true', path: ['push'] }),

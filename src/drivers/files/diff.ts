@@ -25,10 +25,13 @@ import { formatMode, joinTrees, type TreeEntry } from './tree-index.ts'
 
 interface TreeChange {
   /**
-   * The effect of the restore on this path. `kept` marks a live file that backups leave out, which the restore therefore does not delete.
+   * The effect of the restore on this path. `kept` marks a live file that backups leave out, which the restore
+   * therefore does not delete.
    */
   change: 'added' | 'changed' | 'same' | 'removed' | 'kept'
-  /** The file's metadata: from the recovery point's index, or from the live file if the recovery point lacks the path. */
+  /**
+   * The file's metadata: from the recovery point's index, or from the live file if the recovery point lacks the path.
+   */
   entry: TreeEntry
   /** The metadata of the live file. Set only if `change` is `changed`; `reason` then describes the difference. */
   existing?: TreeEntry
@@ -40,8 +43,8 @@ export type TreeComparison = Awaited<ReturnType<typeof createComparison>>
 /**
  * Collects the inputs for comparing a backup with the live directory `root`.
  *
- * The result has both the current include and exclude rules (`selection`) and the rules at backup time (`recorded`). A restore needs
- * `recorded` so that it does not delete live files that the backup excluded.
+ * The result has both the current include and exclude rules (`selection`) and the rules at backup time (`recorded`). A
+ * restore needs `recorded` so that it does not delete live files that the backup excluded.
  */
 export async function createComparison(
   job: TreeReadJob,
@@ -71,11 +74,13 @@ export async function createComparison(
 /**
  * Yields the effect of the restore on each path except the root, with each directory before its contents.
  *
- * @param readsContents - If false, a file of the right size counts as `same`. Never use that result to decide what to replace.
+ * @param readsContents - If false, a file of the right size counts as `same`. Never use that result to decide what to
+ *   replace.
  */
 export async function* listChanges(comparison: TreeComparison, readsContents = true): AsyncGenerator<TreeChange> {
   const { root, selection, recorded, requested, readIndex, newMounts } = comparison
-  const live = (await statIfExists(root, '.')) && filterItems(statTree(root, selection), ({ path }) => requested.isExtracted(path))
+  const live =
+    (await statIfExists(root, '.')) && filterItems(statTree(root, selection), ({ path }) => requested.isExtracted(path))
   let ownFolder: BytePath | undefined
   for await (const { key, expected, actual } of joinTrees(filterRequestedEntries(readIndex(), requested), live)) {
     if (key === '.' || (ownFolder !== undefined && isWithin(key, ownFolder))) continue
@@ -95,30 +100,50 @@ export async function* listChanges(comparison: TreeComparison, readsContents = t
   }
 }
 
-async function compareEntry(root: string, entry: TreeEntry, walked: TreeEntry | undefined, readsContents: boolean): Promise<TreeChange> {
-  // The source may exclude a file now that the backup contains. It must be kept before it is overwritten, like any other.
+async function compareEntry(
+  root: string,
+  entry: TreeEntry,
+  walked: TreeEntry | undefined,
+  readsContents: boolean,
+): Promise<TreeChange> {
+  // The source may exclude a file now that the backup contains. It must be kept before it is overwritten, like any
+  // other.
   const existing = walked ?? (await statEntry(root, entry.path))
   if (!existing) return { change: 'added', entry }
-  const reason = (await describeEntryDifference(root, entry, existing)) ?? (readsContents ? await compareContents(root, entry) : undefined)
+  const reason =
+    (await describeEntryDifference(root, entry, existing)) ??
+    (readsContents ? await compareContents(root, entry) : undefined)
   return reason === undefined ? { change: 'same', entry } : { change: 'changed', entry, existing, reason }
 }
 
 /**
- * Describes how the metadata of a live entry differs from the index, or returns undefined if it does not. A different modification time alone is ignored.
+ * Describes how the metadata of a live entry differs from the index, or returns undefined if it does not. A different
+ * modification time alone is ignored.
  */
-async function describeEntryDifference(root: string, expected: TreeEntry, actual: TreeEntry): Promise<string | undefined> {
+async function describeEntryDifference(
+  root: string,
+  expected: TreeEntry,
+  actual: TreeEntry,
+): Promise<string | undefined> {
   const isHardLink = expected.type === 'hard link'
-  if ((isHardLink ? 'file' : expected.type) !== actual.type) return `a ${actual.type} instead of a ${isHardLink ? 'file' : expected.type}`
-  if (isHardLink && !(await isLinkedToTarget(root, expected))) return `is not a hard link to ${formatPath(expected.target ?? '')}`
+  if ((isHardLink ? 'file' : expected.type) !== actual.type)
+    return `a ${actual.type} instead of a ${isHardLink ? 'file' : expected.type}`
+  if (isHardLink && !(await isLinkedToTarget(root, expected)))
+    return `is not a hard link to ${formatPath(expected.target ?? '')}`
   if (expected.target !== actual.target && !isHardLink) return 'different link target'
   if (expected.mode !== actual.mode && expected.type !== 'link')
     return `mode ${formatMode(actual.mode)} instead of ${formatMode(expected.mode)}`
   if (process.getuid?.() === 0 && (expected.uid !== actual.uid || expected.gid !== actual.gid))
     return `owner ${actual.uid}:${actual.gid} instead of ${expected.uid}:${expected.gid}`
-  return expected.type === 'file' && expected.size !== actual.size ? `${actual.size} bytes instead of ${expected.size}` : undefined
+  return expected.type === 'file' && expected.size !== actual.size
+    ? `${actual.size} bytes instead of ${expected.size}`
+    : undefined
 }
 
-/** Reads every file, because a failing disk or an attacker changes contents without changing the size or the modification time. */
+/**
+ * Reads every file, because a failing disk or an attacker changes contents without changing the size or the
+ * modification time.
+ */
 async function compareContents(root: string, expected: TreeEntry): Promise<string | undefined> {
   if (expected.type !== 'file') return undefined
   const hasher = new Blake3Hasher()
@@ -159,8 +184,9 @@ async function isSecret(root: string, selection: FileSelection, entry: TreeEntry
 }
 
 /**
- * Returns true if the live directory can be replaced as a whole with one rename. This is not possible if it contains anything that the
- * restore must leave where it is, such as a mount, or files that are excluded from backups or were not requested.
+ * Returns true if the live directory can be replaced as a whole with one rename. This is not possible if it contains
+ * anything that the restore must leave where it is, such as a mount, or files that are excluded from backups or were
+ * not requested.
  */
 export async function canReplaceWholeTree(comparison: TreeComparison): Promise<boolean> {
   if (comparison.mounts.length > 0) return false

@@ -1,4 +1,7 @@
-/** The driver for files and configuration. It stores a directory as a tar archive with an index, and verifies restores file by file. */
+/**
+ * The driver for files and configuration. It stores a directory as a tar archive with an index, and verifies restores
+ * file by file.
+ */
 import type { Driver } from '../../driver-kit/driver.ts'
 import { backup } from './backup.ts'
 import type { FilesSourceConfig } from './config.ts'

@@ -1,5 +1,6 @@
 /**
- * Extracts all or selected paths of a recovery point into a scratch or staging directory, and checks each archive member against the index.
+ * Extracts all or selected paths of a recovery point into a scratch or staging directory, and checks each archive
+ * member against the index.
  */
 import { createReadStream, createWriteStream } from 'node:fs'
 import { mkdir, rm, rmdir } from 'node:fs/promises'
@@ -52,19 +53,22 @@ export async function findLostPaths(job: TreeReadJob): Promise<Set<BytePath>> {
 }
 
 /**
- * Returns the path of the restored tree in the scratch directory `dir`. The tree is a subdirectory, so that it can keep its original
- * permissions while `dir` stays private.
+ * Returns the path of the restored tree in the scratch directory `dir`. The tree is a subdirectory, so that it can keep
+ * its original permissions while `dir` stays private.
  */
 export const getTreePath = (dir: string): string => join(dir, 'tree')
 /** Returns the path of the downloaded index. */
 export const getIndexPath = (dir: string): string => join(dir, 'index.jsonl')
 
 /** Reads the index that `extractTree` has downloaded to `dir`. */
-export const readIndexFile = (dir: string) => readEntries(createReadStream(getIndexPath(dir), { highWaterMark: 256 * 1024 }))
+export const readIndexFile = (dir: string) =>
+  readEntries(createReadStream(getIndexPath(dir), { highWaterMark: 256 * 1024 }))
 /** Streams the index from the repository without writing it to disk. */
-export const streamIndex = (job: TreeReadJob) => readEntries(readDecrypted(job, requireArtifactByRole(job.manifest, 'index')))
+export const streamIndex = (job: TreeReadJob) =>
+  readEntries(readDecrypted(job, requireArtifactByRole(job.manifest, 'index')))
 
-export const getRecordedIndexDigest = (manifest: Manifest): string | undefined => manifest.inventory?.['index']?.['digest']?.toString()
+export const getRecordedIndexDigest = (manifest: Manifest): string | undefined =>
+  manifest.inventory?.['index']?.['digest']?.toString()
 
 /** Throws SPACE_SHORT unless the file system has room for the recovery point, plus 4 KiB per file and directory. */
 export function requireSpace(folder: string, { sizeBytes, inventory }: Manifest): Promise<void> {
@@ -73,8 +77,8 @@ export function requireSpace(folder: string, { sizeBytes, inventory }: Manifest)
 }
 
 /**
- * Downloads the index and extracts the requested paths into `dir`. Throws INTEGRITY if the index differs from the manifest, or the archive
- * differs from the index.
+ * Downloads the index and extracts the requested paths into `dir`. Throws INTEGRITY if the index differs from the
+ * manifest, or the archive differs from the index.
  */
 export async function extractTree(job: TreeReadJob, dir: string, owners: OwnerMapping): Promise<RequestedPaths> {
   const { manifest, signal } = job
@@ -82,7 +86,9 @@ export async function extractTree(job: TreeReadJob, dir: string, owners: OwnerMa
   const index = requireArtifactByRole(manifest, 'index')
   await pipeline(readDecrypted(job, index), createWriteStream(getIndexPath(dir)), { signal })
   if ((await digestIndex(readIndexFile(dir))) !== getRecordedIndexDigest(manifest))
-    throw errors.integrity(`the index of ${manifest.source}/${manifest.id} does not match its manifest`, { object: index.key })
+    throw errors.integrity(`the index of ${manifest.source}/${manifest.id} does not match its manifest`, {
+      object: index.key,
+    })
 
   const requested = await resolveRequestedPaths(job, () => readIndexFile(dir))
   const tree = getTreePath(dir)
@@ -97,7 +103,10 @@ export async function extractTree(job: TreeReadJob, dir: string, owners: OwnerMa
   return requested
 }
 
-/** Removes a file that was extracted only as a hard link target, and its unselected parent directories if they are empty. */
+/**
+ * Removes a file that was extracted only as a hard link target, and its unselected parent directories if they are
+ * empty.
+ */
 async function removeLinkTarget(folder: string, path: BytePath, { isExtracted }: RequestedPaths): Promise<void> {
   await rm(toFsPath(folder, path))
   for (const ancestor of listAncestors(path).reverse()) {
@@ -112,8 +121,16 @@ const PROGRESS_BYTES = 8 * 1024 * 1024
 /** Minimum size of a write to tar. Without this batching, each small file would cause several writes. */
 const OUTPUT_CHUNK_BYTES = 256 * 1024
 
-/** Yields a tar archive of the requested members with this machine's owners, and compares each member with its index entry. */
-async function* readCheckedArchive(job: TreeReadJob, dir: string, requested: RequestedPaths, owners: OwnerMapping): AsyncGenerator<Buffer> {
+/**
+ * Yields a tar archive of the requested members with this machine's owners, and compares each member with its index
+ * entry.
+ */
+async function* readCheckedArchive(
+  job: TreeReadJob,
+  dir: string,
+  requested: RequestedPaths,
+  owners: OwnerMapping,
+): AsyncGenerator<Buffer> {
   const index = filterItems(readIndexFile(dir), ({ path }) => requested.isExtracted(path))
   const hasher = new Blake3Hasher()
   const output: Buffer[] = []
@@ -130,7 +147,11 @@ async function* readCheckedArchive(job: TreeReadJob, dir: string, requested: Req
       let { bytes: written } = piece
       if (piece.kind === 'header') {
         expected = (await index.next()).value
-        for (; expected && expected.path !== piece.member.path && isPlainParent(expected, requested); expected = (await index.next()).value)
+        for (
+          ;
+          expected && expected.path !== piece.member.path && isPlainParent(expected, requested);
+          expected = (await index.next()).value
+        )
           output.push(formatMember(owners.mapEntry(expected)))
         const mapped = owners.mapEntry(piece.member)
         if (mapped !== piece.member) written = replaceOwner(written, mapped)
@@ -150,7 +171,8 @@ async function* readCheckedArchive(job: TreeReadJob, dir: string, requested: Req
       reportedBytes = bytes
       job.onProgress({ phase: 'tree', bytes })
     }
-    if (!(await index.next()).done) throw errors.integrity('the archive has fewer files than its index', { object: getIndexPath(dir) })
+    if (!(await index.next()).done)
+      throw errors.integrity('the archive has fewer files than its index', { object: getIndexPath(dir) })
     // The marker is written only now, because the digest of an object is checked at its end.
     yield Buffer.concat([...output, END_OF_ARCHIVE])
   } finally {
@@ -158,11 +180,17 @@ async function* readCheckedArchive(job: TreeReadJob, dir: string, requested: Req
   }
 }
 
-/** True for a parent directory of a requested path that can be created from its index entry. Its member may be in a distant object. */
+/**
+ * True for a parent directory of a requested path that can be created from its index entry. Its member may be in a
+ * distant object.
+ */
 const isPlainParent = ({ path, type, attributes }: TreeEntry, { isRequested, isLost }: RequestedPaths): boolean =>
   type === 'folder' && (attributes === undefined || isLost(path)) && !isRequested(path)
 
-/** Yields a tar archive that contains at least the requested members. Downloads only their objects, unless the archive is a GPG message. */
+/**
+ * Yields a tar archive that contains at least the requested members. Downloads only their objects, unless the archive
+ * is a GPG message.
+ */
 async function* readArchive(job: TreeReadJob, dir: string, requested: RequestedPaths): AsyncGenerator<Buffer> {
   const first = requireArtifactByRole(job.manifest, 'tree')
   const segments = job.manifest.artifacts.filter(({ role }) => role === 'tree')
@@ -184,12 +212,28 @@ async function* readArchive(job: TreeReadJob, dir: string, requested: RequestedP
 
 function requireSameEntry(indexed: TreeEntry | undefined, archived: TreeEntry): void {
   if (indexed && COMPARED_FIELDS.every((field) => indexed[field] === archived[field])) return
-  throw errors.integrity(`${formatPath(archived.path)} in the archive differs from the index`, { object: formatPath(archived.path) })
+  throw errors.integrity(`${formatPath(archived.path)} in the archive differs from the index`, {
+    object: formatPath(archived.path),
+  })
 }
 
-const COMPARED_FIELDS = ['path', 'type', 'mode', 'uid', 'gid', 'size', 'mtime', 'target', 'attributes', 'blake3'] as const
+const COMPARED_FIELDS = [
+  'path',
+  'type',
+  'mode',
+  'uid',
+  'gid',
+  'size',
+  'mtime',
+  'target',
+  'attributes',
+  'blake3',
+] as const
 
-/** The archive members that a restore extracts: the requested paths, their parent directories and their hard link targets. */
+/**
+ * The archive members that a restore extracts: the requested paths, their parent directories and their hard link
+ * targets.
+ */
 export interface RequestedPaths {
   /** Returns true if the user selected the path for the restore. */
   isRequested(path: BytePath): boolean
@@ -198,7 +242,9 @@ export interface RequestedPaths {
   isLost(path: BytePath): boolean
   /** True if the whole recovery point was requested. */
   isWhole: boolean
-  /** Paths that are extracted only because a requested hard link refers to them. They are removed after the extraction. */
+  /**
+   * Paths that are extracted only because a requested hard link refers to them. They are removed after the extraction.
+   */
   linkTargets: ReadonlySet<BytePath>
 }
 
@@ -239,8 +285,9 @@ export async function resolveRequestedPaths(
 /**
  * Yields the index entries of the files that a restore of selected paths creates.
  *
- * A tar archive stores a group of hard-linked paths as one regular file and links to that file. If the selection includes only links, the
- * first selected link becomes the regular file in the result, and the other links point to the new regular file.
+ * A tar archive stores a group of hard-linked paths as one regular file and links to that file. If the selection
+ * includes only links, the first selected link becomes the regular file in the result, and the other links point to the
+ * new regular file.
  */
 export async function* filterRequestedEntries(
   entries: AsyncIterable<TreeEntry>,

@@ -1,4 +1,7 @@
-/** Records the state of the git repository that contains the source, and optionally commits and pushes changes before a backup. */
+/**
+ * Records the state of the git repository that contains the source, and optionally commits and pushes changes before a
+ * backup.
+ */
 import { readFile, realpath, stat } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { join, relative } from 'node:path'
@@ -13,7 +16,12 @@ import { type FileSelection, isSelectedByName } from './selection.ts'
 
 const TIMEOUT_MS = 120_000
 /** Environment for git that disables credential prompts, because backups run unattended. */
-const GIT_ENV = { GIT_TERMINAL_PROMPT: '0', GIT_SSH_COMMAND: 'ssh -o BatchMode=yes', GIT_OPTIONAL_LOCKS: '0', LC_ALL: 'C' }
+const GIT_ENV = {
+  GIT_TERMINAL_PROMPT: '0',
+  GIT_SSH_COMMAND: 'ssh -o BatchMode=yes',
+  GIT_OPTIONAL_LOCKS: '0',
+  LC_ALL: 'C',
+}
 
 interface GitRepository {
   root: string
@@ -23,7 +31,10 @@ interface GitRepository {
   git(args: string[], options?: { accept?: number[]; stdin?: Buffer }): Promise<RunResult>
 }
 
-/** Finds the git repository that contains `root`. Returns undefined if no such repository exists, or if git is not installed. */
+/**
+ * Finds the git repository that contains `root`. Returns undefined if no such repository exists, or if git is not
+ * installed.
+ */
 export async function findGitRepository(root: string, signal: AbortSignal): Promise<GitRepository | undefined> {
   // Git refuses users other than the owner, and the owner could not modify objects that root created.
   const user = process.getuid?.() === 0 ? await getOwnerName(root, signal) : undefined
@@ -47,7 +58,9 @@ async function getOwnerName(root: string, signal: AbortSignal): Promise<string |
 }
 
 /** Returns the commit, the branch, and the number of paths under the source root with uncommitted changes. */
-export async function readGitState(repository: GitRepository): Promise<{ commit: string; branch: string; changed: number }> {
+export async function readGitState(
+  repository: GitRepository,
+): Promise<{ commit: string; branch: string; changed: number }> {
   const query = async (args: string[]) => (await repository.git(args, { accept: [0, 1, 128] })).stdout.trim() || 'none'
   return {
     commit: await query(['rev-parse', '--verify', '--quiet', 'HEAD']),
@@ -58,7 +71,15 @@ export async function readGitState(repository: GitRepository): Promise<{ commit:
 
 /** Returns the modified, new and deleted paths, relative to the source root. */
 async function listChangedPaths({ root, top, git }: GitRepository): Promise<BytePath[]> {
-  const { stdout, truncated } = await git(['status', '--porcelain=v1', '-z', '--untracked-files=all', '--no-renames', '--', '.'])
+  const { stdout, truncated } = await git([
+    'status',
+    '--porcelain=v1',
+    '-z',
+    '--untracked-files=all',
+    '--no-renames',
+    '--',
+    '.',
+  ])
   if (truncated)
     throw errors.sourceUnfit(`Cannot list the changes in ${root}: there are too many`, {
       object: root,
@@ -69,7 +90,10 @@ async function listChangedPaths({ root, top, git }: GitRepository): Promise<Byte
   return stdout.split('\0').flatMap((line) => (line === '' ? [] : [fromText(line.slice(3 + prefix.length))]))
 }
 
-/** Commits the changed files of the source, and pushes if `git.push` is set. Returns warnings for files with secrets and a failed push. */
+/**
+ * Commits the changed files of the source, and pushes if `git.push` is set. Returns warnings for files with secrets and
+ * a failed push.
+ */
 export async function commitTree(
   config: FilesSourceConfig,
   selection: FileSelection,
@@ -87,14 +111,18 @@ export async function commitTree(
     else paths.push(path)
   }
   const warnings =
-    secrets.length > 0 ? toWarnings('step-failed', `not committed to git because of a possible secret: ${formatPathList(secrets)}`) : []
+    secrets.length > 0
+      ? toWarnings('step-failed', `not committed to git because of a possible secret: ${formatPathList(secrets)}`)
+      : []
   if (paths.length > 0) {
     const stdin = Buffer.concat(paths.map((path) => toBytes(`${path}\0`)))
     const fromStdin = ['--pathspec-from-file=-', '--pathspec-file-nul']
     await git(['add', '--all', ...fromStdin], { stdin })
     const hasIdentity = (await git(['config', 'user.email'], { accept: [0, 1] })).exitCode === 0
     const identity = hasIdentity ? [] : ['-c', 'user.name=Holdfast', '-c', `user.email=holdfast@${hostname()}`]
-    await git([...identity, 'commit', '--quiet', '--only', '-m', message.replaceAll('{id}', id), ...fromStdin], { stdin })
+    await git([...identity, 'commit', '--quiet', '--only', '-m', message.replaceAll('{id}', id), ...fromStdin], {
+      stdin,
+    })
   }
   try {
     if (push !== undefined) await git(['push', '--quiet', push, 'HEAD'])

@@ -1,6 +1,7 @@
 /**
- * Optional GPG encryption for backups of files. The data is encrypted with GPG first and then passes through the repository's normal
- * encryption, so only this driver needs to support GPG. Such artifacts are marked with `inner: 'gpg'` and `innerRecipients`.
+ * Optional GPG encryption for backups of files. The data is encrypted with GPG first and then passes through the
+ * repository's normal encryption, so only this driver needs to support GPG. Such artifacts are marked with
+ * `inner: 'gpg'` and `innerRecipients`.
  */
 import { errors, HoldfastError } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records/schemas.ts'
@@ -20,7 +21,10 @@ export const gpgCommand = (gpg: GpgConfig | undefined, args: string[]): Command 
   env: gpg?.home === undefined ? {} : { GNUPGHOME: gpg.home },
 })
 
-/** Returns the commands that compress a stream and encrypt it with GPG. The configured recipient keys are used without a trust check. */
+/**
+ * Returns the commands that compress a stream and encrypt it with GPG. The configured recipient keys are used without a
+ * trust check.
+ */
 function getEncryptCommands(gpg: GpgConfig): Command[] {
   const recipients = gpg.recipients.flatMap((recipient) => ['--recipient', recipient])
   return [
@@ -29,10 +33,18 @@ function getEncryptCommands(gpg: GpgConfig): Command[] {
   ]
 }
 
-export type StreamWriter = Pick<ChunkWriter, 'write' | 'append' | 'cut' | 'endItem' | 'has' | 'reuse' | 'drain' | 'end' | 'abort'>
+export type StreamWriter = Pick<
+  ChunkWriter,
+  'write' | 'append' | 'cut' | 'endItem' | 'has' | 'reuse' | 'drain' | 'end' | 'abort'
+>
 
 /** Opens a stream that is stored whole, as one GPG message. A delta cannot copy from such a message. */
-export function openEncryptedWriter({ sink, signal }: BackupJob<unknown>, gpg: GpgConfig, part: string, role: string): StreamWriter {
+export function openEncryptedWriter(
+  { sink, signal }: BackupJob<unknown>,
+  gpg: GpgConfig,
+  part: string,
+  role: string,
+): StreamWriter {
   const writer = openPartWriter(async (stdin) => {
     const chain = startChain(getEncryptCommands(gpg), { stdin, signal })
     try {
@@ -52,11 +64,27 @@ export function openEncryptedWriter({ sink, signal }: BackupJob<unknown>, gpg: G
     await drain()
     return [await writer.end()]
   }
-  return { write: append, append, cut() {}, endItem() {}, has: () => false, reuse: () => 0, drain, end, abort: writer.abort }
+  return {
+    write: append,
+    append,
+    cut() {},
+    endItem() {},
+    has: () => false,
+    reuse: () => 0,
+    drain,
+    end,
+    abort: writer.abort,
+  }
 }
 
-/** Yields the content of an artifact, decrypting it if it is a GPG message. Throws KEY_MISSING if the keyring lacks the secret key. */
-export async function* readDecrypted(job: Omit<RestoreJob<FilesSourceConfig>, 'dir'>, artifact: Artifact): AsyncGenerator<Buffer> {
+/**
+ * Yields the content of an artifact, decrypting it if it is a GPG message. Throws KEY_MISSING if the keyring lacks the
+ * secret key.
+ */
+export async function* readDecrypted(
+  job: Omit<RestoreJob<FilesSourceConfig>, 'dir'>,
+  artifact: Artifact,
+): AsyncGenerator<Buffer> {
   const stdin = await job.artifacts.read(artifact)
   if (artifact['inner'] !== 'gpg') return yield* stdin
   try {
@@ -64,10 +92,13 @@ export async function* readDecrypted(job: Omit<RestoreJob<FilesSourceConfig>, 'd
     yield* startChain(commands, { stdin, signal: job.signal }).stdout
   } catch (error) {
     if (!(error instanceof HoldfastError) || !/No secret key|decryption failed/.test(error.message)) throw error
-    throw errors.keyMissing(`Cannot decrypt ${artifact.part}: the keyring has no secret key for ${artifact['innerRecipients'] ?? ''}`, {
-      object: artifact.key,
-      next: `import the secret key into the keyring of the worker's user, or set gpg.home to the folder that has it`,
-      cause: error,
-    })
+    throw errors.keyMissing(
+      `Cannot decrypt ${artifact.part}: the keyring has no secret key for ${artifact['innerRecipients'] ?? ''}`,
+      {
+        object: artifact.key,
+        next: `import the secret key into the keyring of the worker's user, or set gpg.home to the folder that has it`,
+        cause: error,
+      },
+    )
   }
 }

@@ -18,8 +18,9 @@ export async function listMounts(root: string): Promise<BytePath[]> {
 }
 
 /**
- * Returns a digest that changes if a file system of the tree is replaced, even by a copy on the same device. Linux gives each medium, such
- * as the image of a loop device, a new `diskseq`. That number restarts at a reboot, so the digest also changes then.
+ * Returns a digest that changes if a file system of the tree is replaced, even by a copy on the same device. Linux
+ * gives each medium, such as the image of a loop device, a new `diskseq`. That number restarts at a reboot, so the
+ * digest also changes then.
  *
  * @see https://www.kernel.org/doc/Documentation/ABI/stable/sysfs-block
  */
@@ -37,9 +38,14 @@ export async function identifyFileSystems(root: string): Promise<string> {
   return hash('sha256', facts.join('\0'), 'hex')
 }
 
-/** Returns the mount points that a backup read, or with `missingMounts` the mount points that it expected and did not find. */
-export const getRecordedMounts = ({ consistency }: Manifest, field: 'mounts' | 'missingMounts' = 'mounts'): BytePath[] =>
-  ((consistency[field] ?? []) as string[]).map(fromText)
+/**
+ * Returns the mount points that a backup read, or with `missingMounts` the mount points that it expected and did not
+ * find.
+ */
+export const getRecordedMounts = (
+  { consistency }: Manifest,
+  field: 'mounts' | 'missingMounts' = 'mounts',
+): BytePath[] => ((consistency[field] ?? []) as string[]).map(fromText)
 
 const UNMOUNTED: OmissionReason = {
   id: 'unmounted',
@@ -54,12 +60,17 @@ const COVERED: OmissionReason = {
 }
 
 /**
- * Records an omission for each mount that came or went since the `previous` backup. A missing mount is reported again by each backup for as
- * long as its folder is empty.
+ * Records an omission for each mount that came or went since the `previous` backup. A missing mount is reported again
+ * by each backup for as long as its folder is empty.
  *
  * @returns The fields for the manifest's `consistency`.
  */
-export async function compareMounts(root: string, selection: FileSelection, previous: Manifest | undefined, omissions: OmissionCollector) {
+export async function compareMounts(
+  root: string,
+  selection: FileSelection,
+  previous: Manifest | undefined,
+  omissions: OmissionCollector,
+) {
   const isSelected = (mount: BytePath) => mount === '.' || isSelectedByName(selection, mount, 'folder')
   const mounts = (await listMounts(root)).filter(isSelected)
   const missing: BytePath[] = []
@@ -71,7 +82,10 @@ export async function compareMounts(root: string, selection: FileSelection, prev
       if (read.includes(mount) || names?.length === 0) missing.push(mount)
     }
     omissions.add(UNMOUNTED, missing.map(formatPath))
-    omissions.add(COVERED, mounts.filter((mount) => !read.includes(mount) && !stillExpected.includes(mount)).map(formatPath))
+    omissions.add(
+      COVERED,
+      mounts.filter((mount) => !read.includes(mount) && !stillExpected.includes(mount)).map(formatPath),
+    )
   }
   return { mounts: mounts.map(toText), missingMounts: [...missing, ...(selection.silentMounts ?? [])].map(toText) }
 }

@@ -9,9 +9,24 @@ import { isAccessiblePath } from '../../util/filesystem/missing-files.ts'
 import { REPOSITORY_ID_KEY } from '../../repository/stores/repository-id.ts'
 import type { SourceContext } from '../../driver-kit/job.ts'
 import { listMountPoints } from '../../driver-kit/directory-swap.ts'
-import { hasOwnMarker, isPgBackRestKey, isPrivateFolder, listOwnFolders, NO_OWN_STORAGE } from '../../driver-kit/own-storage.ts'
+import {
+  hasOwnMarker,
+  isPgBackRestKey,
+  isPrivateFolder,
+  listOwnFolders,
+  NO_OWN_STORAGE,
+} from '../../driver-kit/own-storage.ts'
 import type { FilesSourceConfig } from './config.ts'
-import { type BytePath, formatPath, fromText, isWithin, joinBytePath, listAncestors, toFsPath, toText } from './paths.ts'
+import {
+  type BytePath,
+  formatPath,
+  fromText,
+  isWithin,
+  joinBytePath,
+  listAncestors,
+  toFsPath,
+  toText,
+} from './paths.ts'
 import { createFileSelection, type FileSelection, isSelectedByName, type WalkReport } from './selection.ts'
 
 /** Matches what Holdfast stores directly in a repository or a scratch directory, except for restored instances. */
@@ -32,9 +47,14 @@ const listNames = (root: string, folder: BytePath): Promise<string[]> =>
  *
  * @throws SOURCE_UNFIT if the root is inside a repository.
  */
-export async function openFileSelection({ config, ownStorage = NO_OWN_STORAGE }: SourceContext<FilesSourceConfig>): Promise<FileSelection> {
+export async function openFileSelection({
+  config,
+  ownStorage = NO_OWN_STORAGE,
+}: SourceContext<FilesSourceConfig>): Promise<FileSelection> {
   const roots = [config.root, await realpath(config.root).catch(() => config.root)].map((root) => join(root, '.'))
-  const isConfigured = ownStorage.repositories.some((path) => roots.some((root) => isWithin(root, join(path, 'holdfast'))))
+  const isConfigured = ownStorage.repositories.some((path) =>
+    roots.some((root) => isWithin(root, join(path, 'holdfast'))),
+  )
   if (isConfigured || (await isInRepository(config.root)))
     throw errors.sourceUnfit(`Cannot use ${config.root} as a source: it is inside a repository`, {
       object: config.root,
@@ -48,10 +68,18 @@ export async function openFileSelection({ config, ownStorage = NO_OWN_STORAGE }:
     ![...listAncestors(toTreePath(mount)), toTreePath(mount)].some((path) => selection.findExclusion(path, 'folder'))
   const silentMounts = (await listSilentMounts(resolvedRoot, isRead)).map(toTreePath)
   for (const mount of await listMountPoints(config.root))
-    if (isRead(mount) && !silentMounts.includes(toTreePath(mount)) && (await isInRepository(mount, { isResolved: true })))
+    if (
+      isRead(mount) &&
+      !silentMounts.includes(toTreePath(mount)) &&
+      (await isInRepository(mount, { isResolved: true }))
+    )
       folders.push(mount)
   // The root and the system's temporary folder are never left out as a whole.
-  const shared = [...folders, tmpdir(), ...((await listNames(config.root, '.')).includes(REPOSITORY_ID_KEY) ? roots : [])]
+  const shared = [
+    ...folders,
+    tmpdir(),
+    ...((await listNames(config.root, '.')).includes(REPOSITORY_ID_KEY) ? roots : []),
+  ]
   const isOwnPath = (path: string, has: (name: string) => boolean) =>
     (folders.includes(path) && path !== tmpdir()) ||
     (shared.includes(dirname(path)) && OWN_NAME.test(basename(path))) ||
@@ -104,7 +132,11 @@ const FOREIGN_FILES: OmissionReason = {
 const EXPECTED_NAME = /^(\.?holdfast($|-)|(pitr|rehearsal|restore|verify)-|(\.uploads|lost\+found)$)/
 
 /** Reports the user's files that were left out because they share a folder with a repository or with scratch files. */
-export async function reportForeignFiles(root: string, selection: FileSelection, { ownFolders, omissions }: WalkReport): Promise<void> {
+export async function reportForeignFiles(
+  root: string,
+  selection: FileSelection,
+  { ownFolders, omissions }: WalkReport,
+): Promise<void> {
   for (const folder of ownFolders) {
     const names = await listNames(root, folder)
     const isStanza = names.includes('archive.info') || names.includes('backup.info')

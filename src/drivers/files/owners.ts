@@ -1,11 +1,16 @@
-/** Records the names of the users and groups that own files, and finds their IDs on the machine that restores the files. */
+/**
+ * Records the names of the users and groups that own files, and finds their IDs on the machine that restores the files.
+ */
 import type { Manifest } from '../../core/records/schemas.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import type { Warning } from '../../core/warnings.ts'
 import { run } from '../../util/process/run.ts'
 import type { TreeEntry } from './tree-index.ts'
 
-/** The name of each owner by decimal ID, or null if the ID had no account. Stored in the manifest as `consistency.owners`. */
+/**
+ * The name of each owner by decimal ID, or null if the ID had no account. Stored in the manifest as
+ * `consistency.owners`.
+ */
 type OwnerNames = Record<AccountKind, Record<string, string | null>>
 
 type AccountKind = 'user' | 'group'
@@ -18,7 +23,10 @@ const KINDS = {
 
 const LOOKUP_TIMEOUT_MS = 60_000
 
-/** Returns the existing accounts among `keys`, which are names or IDs. getent also finds the accounts of a directory service such as LDAP. */
+/**
+ * Returns the existing accounts among `keys`, which are names or IDs. getent also finds the accounts of a directory
+ * service such as LDAP.
+ */
 async function findAccounts(kind: AccountKind, keys: readonly (string | number)[], signal: AbortSignal) {
   if (keys.length === 0) return []
   const command = { program: 'getent', args: [KINDS[kind].database, '--', ...keys.map(String)] }
@@ -28,7 +36,10 @@ async function findAccounts(kind: AccountKind, keys: readonly (string | number)[
 }
 
 /** Returns the names that the IDs have on this machine. Throws if getent fails. */
-export async function readOwnerNames(ids: Record<AccountKind, ReadonlySet<number>>, signal: AbortSignal): Promise<OwnerNames> {
+export async function readOwnerNames(
+  ids: Record<AccountKind, ReadonlySet<number>>,
+  signal: AbortSignal,
+): Promise<OwnerNames> {
   const read = async (kind: AccountKind) => {
     const names = new Map((await findAccounts(kind, [...ids[kind]], signal)).map(({ id, name }) => [id, name]))
     return Object.fromEntries([...ids[kind]].map((id) => [id, names.get(id) ?? null]))
@@ -37,7 +48,10 @@ export async function readOwnerNames(ids: Record<AccountKind, ReadonlySet<number
 }
 
 const listRecordedOwners = ({ consistency }: Manifest, kind: AccountKind) =>
-  Object.entries((consistency['owners'] as OwnerNames | undefined)?.[kind] ?? {}).map(([id, name]) => ({ id: Number(id), name }))
+  Object.entries((consistency['owners'] as OwnerNames | undefined)?.[kind] ?? {}).map(([id, name]) => ({
+    id: Number(id),
+    name,
+  }))
 
 /** The owners that the files of a recovery point get on this machine. */
 export interface OwnerMapping {
@@ -48,9 +62,19 @@ export interface OwnerMapping {
   listWarnings(folder: string): Warning[]
 }
 
-/** Maps the recorded owners to this machine's accounts by name. Maps nothing unless the process is root, which alone can set owners. */
-export async function resolveOwners({ manifest, signal }: { manifest: Manifest; signal: AbortSignal }): Promise<OwnerMapping> {
-  const resolve = (kind: AccountKind) => mapAccounts(kind, process.getuid?.() === 0 ? listRecordedOwners(manifest, kind) : [], signal)
+/**
+ * Maps the recorded owners to this machine's accounts by name. Maps nothing unless the process is root, which alone can
+ * set owners.
+ */
+export async function resolveOwners({
+  manifest,
+  signal,
+}: {
+  manifest: Manifest
+  signal: AbortSignal
+}): Promise<OwnerMapping> {
+  const resolve = (kind: AccountKind) =>
+    mapAccounts(kind, process.getuid?.() === 0 ? listRecordedOwners(manifest, kind) : [], signal)
   const [users, groups] = await Promise.all([resolve('user'), resolve('group')])
   const mapEntry = (entry: TreeEntry) => {
     const uid = users.ids.get(entry.uid) ?? entry.uid
@@ -63,22 +87,27 @@ export async function resolveOwners({ manifest, signal }: { manifest: Manifest; 
       for await (const entry of entries) yield mapEntry(entry)
     },
     listWarnings: (folder) =>
-      [...users.problems, ...groups.problems].map((problem) => ({ id: 'privileges', message: `${problem} ${quoteShellArg(folder)}` })),
+      [...users.problems, ...groups.problems].map((problem) => ({
+        id: 'privileges',
+        message: `${problem} ${quoteShellArg(folder)}`,
+      })),
   }
 }
 
 /**
- * The search for an unused ID goes down from here. systemd leaves the IDs below it unassigned, and they are valid in a container with 65,536 IDs.
+ * The search for an unused ID goes down from here. systemd leaves the IDs below it unassigned, and they are valid in a
+ * container with 65,536 IDs.
  *
  * @see https://systemd.io/UIDS-GIDS/
  */
 const HIGHEST_SPARE_ID = 61_183
 
 /**
- * Returns the new ID for each recorded ID, and the problems, each of which ends with a chown command that lacks its folder.
+ * Returns the new ID for each recorded ID, and the problems, each of which ends with a chown command that lacks its
+ * folder.
  *
- * If a name is missing and its ID belongs to another account, its files get an unused ID. Root would be a worse choice: a setuid program would
- * gain root's rights, and chown could no longer tell the files of different owners apart.
+ * If a name is missing and its ID belongs to another account, its files get an unused ID. Root would be a worse choice:
+ * a setuid program would gain root's rights, and chown could no longer tell the files of different owners apart.
  */
 async function mapAccounts(kind: AccountKind, recorded: { id: number; name: string | null }[], signal: AbortSignal) {
   const names = recorded.flatMap(({ name }) => name ?? [])
@@ -98,7 +127,8 @@ async function mapAccounts(kind: AccountKind, recorded: { id: number; name: stri
     if (name === null) {
       // The ID may be that of an account in a container, which needs it unchanged.
       const problem = `the ${kind} ID ${id} had no name at the time of the backup, and belongs to ${other} on this machine`
-      if (other !== undefined) problems.push(`${problem}. If ${other} must not have its files, run: ${formatChown(id, 'OWNER')}`)
+      if (other !== undefined)
+        problems.push(`${problem}. If ${other} must not have its files, run: ${formatChown(id, 'OWNER')}`)
       continue
     }
     if (other !== undefined) {
@@ -121,7 +151,9 @@ export async function describeUnrestoredOwners(job: { manifest: Manifest; signal
   const own = (await findAccounts('user', [uid], job.signal))[0]?.name ?? String(uid)
   const others = recorded.map(({ id, name }) => name ?? String(id)).filter((name) => name !== own)
   if (others.length === 0) return []
-  return [`the files of ${others.join(', ')} belong to ${own} after this restore. To keep their owners, restore as root`]
+  return [
+    `the files of ${others.join(', ')} belong to ${own} after this restore. To keep their owners, restore as root`,
+  ]
 }
 
 /** Returns shell commands that report each missing account, for use before a manual extraction with tar. */

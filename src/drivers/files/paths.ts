@@ -1,12 +1,15 @@
 /**
  * File paths as raw bytes, and glob patterns that match them.
  *
- * File names need not be valid UTF-8, so the driver keeps them as Latin-1 strings, which are lossless and sort in byte order. Messages and
- * patterns use UTF-8.
+ * File names need not be valid UTF-8, so the driver keeps them as Latin-1 strings, which are lossless and sort in byte
+ * order. Messages and patterns use UTF-8.
  */
 import picomatch from 'picomatch'
 
-/** A file path relative to the source directory, as a Latin-1 string with one character per byte. The source directory itself is `.`. */
+/**
+ * A file path relative to the source directory, as a Latin-1 string with one character per byte. The source directory
+ * itself is `.`.
+ */
 export type BytePath = string
 
 export const toBytes = (path: BytePath): Buffer => Buffer.from(path, 'latin1')
@@ -25,15 +28,18 @@ export function formatPath(path: BytePath): string {
 }
 
 /**
- * Returns the absolute path for `fs` calls, as a buffer unless the path is ASCII. The result is typed as a string, because the type
- * declarations of some `fs` functions omit their support for buffers.
+ * Returns the absolute path for `fs` calls, as a buffer unless the path is ASCII. The result is typed as a string,
+ * because the type declarations of some `fs` functions omit their support for buffers.
  */
 export function toFsPath(root: string, path: BytePath): string {
   if (path === '.') return root
-  return (PRINTABLE_ASCII.test(path) ? `${root}/${path}` : Buffer.concat([Buffer.from(`${root}/`), toBytes(path)])) as string
+  return (
+    PRINTABLE_ASCII.test(path) ? `${root}/${path}` : Buffer.concat([Buffer.from(`${root}/`), toBytes(path)])
+  ) as string
 }
 
-export const joinBytePath = (folder: BytePath, name: BytePath): BytePath => (folder === '.' ? name : `${folder}/${name}`)
+export const joinBytePath = (folder: BytePath, name: BytePath): BytePath =>
+  folder === '.' ? name : `${folder}/${name}`
 export const getParent = (path: BytePath): BytePath => {
   const end = path.lastIndexOf('/')
   return end < 0 ? '.' : path.slice(0, end)
@@ -45,7 +51,10 @@ export function listAncestors(path: BytePath): BytePath[] {
   return segments.slice(1).map((_, index) => segments.slice(0, index + 1).join('/'))
 }
 
-/** Compares paths in walk order: a directory before its contents, and siblings in byte order. Negative if `a` comes first. */
+/**
+ * Compares paths in walk order: a directory before its contents, and siblings in byte order. Negative if `a` comes
+ * first.
+ */
 export function compareWalkOrder(a: BytePath, b: BytePath): number {
   if (a === b) return 0
   if (a === '.' || b === '.') return a === '.' ? -1 : 1
@@ -61,8 +70,8 @@ export function formatPathList(paths: readonly BytePath[], count = paths.length)
 }
 
 /**
- * Globs in the style of .gitignore. A pattern without a slash matches a name at any depth, and a pattern with a slash matches a path from
- * the root. A match on a directory applies to all its contents.
+ * Globs in the style of .gitignore. A pattern without a slash matches a name at any depth, and a pattern with a slash
+ * matches a path from the root. A match on a directory applies to all its contents.
  */
 export interface PathPatterns {
   /** Returns the first pattern that matches the path itself, ignoring its ancestors. */
@@ -85,7 +94,9 @@ export function compilePatterns(texts: readonly string[]): PathPatterns {
     },
     reaches(folder) {
       const text = toText(folder)
-      return compiled.some(({ anchored, base }) => !anchored || folder === '.' || isWithin(text, base) || isWithin(base, text))
+      return compiled.some(
+        ({ anchored, base }) => !anchored || folder === '.' || isWithin(text, base) || isWithin(base, text),
+      )
     },
   }
 }
@@ -99,10 +110,16 @@ export function matchPathOrAncestor(patterns: PathPatterns, path: BytePath): str
   return undefined
 }
 
-function compilePattern(text: string): { text: string; anchored: boolean; base: string; matches(path: string): boolean } {
+function compilePattern(text: string): {
+  text: string
+  anchored: boolean
+  base: string
+  matches(path: string): boolean
+} {
   const pattern = text.replace(/^\.?\/+/, '').replace(/\/+$/, '')
   const anchored = /^\.?\//.test(text) || pattern.includes('/')
-  // The expression is several times as fast as picomatch's own matcher, which also accepts a path that equals the pattern.
+  // The expression is several times as fast as picomatch's own matcher, which also accepts a path that equals the
+  // pattern.
   const expression = picomatch.makeRe(pattern, GLOB_OPTIONS)
   const matches = (path: string) => path === pattern || expression.test(path)
   return { text, anchored, base: anchored ? picomatch.scan(pattern).base : '', matches }

@@ -9,7 +9,10 @@ import { gpgCommand } from './gpg.ts'
 import { openFileSelection } from './own-folders.ts'
 import { createWalkReport, walkTree } from './selection.ts'
 
-/** Maximum number of files to inspect in the checks before a backup. The limit keeps the checks fast for a large directory tree. */
+/**
+ * Maximum number of files to inspect in the checks before a backup. The limit keeps the checks fast for a large
+ * directory tree.
+ */
 const MAX_SAMPLED_FILES = 50_000
 
 export async function preflight(job: Job<FilesSourceConfig>): Promise<PreflightResult> {
@@ -30,18 +33,28 @@ export async function preflight(job: Job<FilesSourceConfig>): Promise<PreflightR
   const isComplete = files < MAX_SAMPLED_FILES
 
   // These two checks are not required, because the safety backup must succeed even if the directory has lost its files.
-  const found = files > 0 ? `${isComplete ? '' : 'at least '}${files} found in ${root}` : `${root} has no files to back up`
+  const found =
+    files > 0 ? `${isComplete ? '' : 'at least '}${files} found in ${root}` : `${root} has no files to back up`
   const checks: SourcePreflightCheck[] = [
-    { ...warningCheck('files', files > 0, found, 'check the root, include and exclude settings of the source'), report: 'byBackup' },
+    {
+      ...warningCheck('files', files > 0, found, 'check the root, include and exclude settings of the source'),
+      report: 'byBackup',
+    },
   ]
   if (include && isComplete) {
     const unmatched = include.filter((pattern) => !report.matched.has(pattern))
     const detail = unmatched.length === 0 ? 'every pattern matches' : `nothing matches ${unmatched.join(', ')}`
-    checks.push({ ...warningCheck('include', unmatched.length === 0, detail, 'correct the include patterns'), report: 'byBackup' })
+    checks.push({
+      ...warningCheck('include', unmatched.length === 0, detail, 'correct the include patterns'),
+      report: 'byBackup',
+    })
   }
 
   for (const recipient of gpg?.recipients ?? []) {
-    const problem = await run(gpgCommand(gpg, ['--list-keys', '--', recipient]), { signal }).then(() => undefined, messageOf)
+    const problem = await run(gpgCommand(gpg, ['--list-keys', '--', recipient]), { signal }).then(
+      () => undefined,
+      messageOf,
+    )
     const next = `as the worker's user, import the public key of ${recipient}: gpg --import <file>`
     checks.push(requiredCheck('gpg', problem === undefined, problem ?? `the keyring has ${recipient}`, next))
   }

@@ -18,7 +18,10 @@ import { type FileSelection, SELECT_ALL } from './selection.ts'
 import { identifyDestination, inspectDestination, removeEmptyKeptDir, removeStagingDir, stageTree } from './staging.ts'
 import { commitStagedTree, requireEmpty, resolveMode } from './swap.ts'
 
-/** Restores the files to the scratch directory, or to the directory given by the option `into`. The live tree is never changed. */
+/**
+ * Restores the files to the scratch directory, or to the directory given by the option `into`. The live tree is never
+ * changed.
+ */
 export async function restore(request: RestoreJob<FilesSourceConfig>): Promise<RestoreOutput> {
   const job = { ...request, lostPaths: request.options.skipUnrestorable ? await findLostPaths(request) : undefined }
   const { config, dir, manifest } = job
@@ -29,7 +32,13 @@ export async function restore(request: RestoreJob<FilesSourceConfig>): Promise<R
   const owners = await resolveOwners(job)
   const notes = await describeUnrestoredOwners(job)
   const describe = (kind: RestoredInstance['kind'], tree: string, original: string): RestoreOutput => ({
-    target: { kind, dir, connection: tree, database: basename(original) || '/', connect: `ls -la ${quoteShellArg(tree)}` },
+    target: {
+      kind,
+      dir,
+      connection: tree,
+      database: basename(original) || '/',
+      connect: `ls -la ${quoteShellArg(tree)}`,
+    },
     bytes: manifest.sizeBytes,
     notes,
     // The files of a verification are removed afterwards, so their owners need no repair.
@@ -46,8 +55,9 @@ export async function restore(request: RestoreJob<FilesSourceConfig>): Promise<R
 }
 
 /**
- * Restores files to the new or empty directory given by `--into`: stages and checks them, then moves them into that directory. Returns the directory's
- * path with symlinks resolved. Later cleanup of the restore does not delete the directory.
+ * Restores files to the new or empty directory given by `--into`: stages and checks them, then moves them into that
+ * directory. Returns the directory's path with symlinks resolved. Later cleanup of the restore does not delete the
+ * directory.
  */
 async function restoreInto(job: RestoreJob<FilesSourceConfig>, into: string, owners: OwnerMapping): Promise<string> {
   const destination = await inspectDestination(into)
@@ -81,8 +91,9 @@ async function restoreInto(job: RestoreJob<FilesSourceConfig>, into: string, own
 }
 
 /**
- * The steps that restore a backup over the live directory. `stage` extracts the files to a staging directory on the same file system, and
- * returns a token that identifies the staging directory. `commit` takes the token and moves the files into place.
+ * The steps that restore a backup over the live directory. `stage` extracts the files to a staging directory on the
+ * same file system, and returns a token that identifies the staging directory. `commit` takes the token and moves the
+ * files into place.
  */
 export const inPlace: InPlace<FilesSourceConfig, string> = {
   restoreOptions: ['parts', 'mode'],
@@ -91,7 +102,10 @@ export const inPlace: InPlace<FilesSourceConfig, string> = {
     await openLiveSelection(job)
     const { root, workDir } = await inspectDestination(job.config.root)
     await requireSpace(workDir, job.manifest)
-    return [...(await resolveOwners(job)).listWarnings(root).map(formatWarning), ...(await describeUnrestoredOwners(job))]
+    return [
+      ...(await resolveOwners(job)).listWarnings(root).map(formatWarning),
+      ...(await describeUnrestoredOwners(job)),
+    ]
   },
 
   async diff(job) {
@@ -121,7 +135,10 @@ export const inPlace: InPlace<FilesSourceConfig, string> = {
   rollback: async ({ config, manifest }) => removeStagingDir(await inspectDestination(config.root), manifest.id),
 }
 
-/** Returns the selection of the live tree. Throws SOURCE_UNREACHABLE for a mount that does not answer, because a restore would write to it. */
+/**
+ * Returns the selection of the live tree. Throws SOURCE_UNREACHABLE for a mount that does not answer, because a restore
+ * would write to it.
+ */
 async function openLiveSelection(job: Job<FilesSourceConfig>): Promise<FileSelection> {
   const selection = await openFileSelection(job)
   const [silent] = selection.silentMounts ?? []

@@ -1,13 +1,14 @@
 /**
- * Detects secrets by file name and content, and defines the reasons for omitting such files. The rules are narrow to avoid false positives,
- * and results never contain the matched text.
+ * Detects secrets by file name and content, and defines the reasons for omitting such files. The rules are narrow to
+ * avoid false positives, and results never contain the matched text.
  */
 import { crc32 } from 'node:zlib'
 import { excludedBy, type OmissionReason } from '../../core/points/omissions.ts'
 
 /**
- * File names that usually hold secrets, and the default of `secrets.exclude`. SSH keys are listed by exact name, because `id_*` would also
- * exclude unrelated files from every backup. Keys with other names are detected by their content.
+ * File names that usually hold secrets, and the default of `secrets.exclude`. SSH keys are listed by exact name,
+ * because `id_*` would also exclude unrelated files from every backup. Keys with other names are detected by their
+ * content.
  */
 export const SECRET_NAMES = [
   '.env',
@@ -30,7 +31,10 @@ export const SECRET_NAMES = [
   '**/.docker/config.json',
 ]
 
-/** Maximum size of a file that is buffered until its secret scan is complete. A larger file is scanned before it is archived. */
+/**
+ * Maximum size of a file that is buffered until its secret scan is complete. A larger file is scanned before it is
+ * archived.
+ */
 export const MAX_BUFFERED_SCAN_BYTES = 8 * 1024 * 1024
 
 const SECRET_RULES = [
@@ -41,7 +45,10 @@ const SECRET_RULES = [
     name: 'AWS secret key',
     pattern: /aws_?secret_?(?:access_?)?key["']?\s{0,5}[:=]\s{0,5}["']?[A-Za-z0-9/+]{40}(?![A-Za-z0-9/+=])/i,
   },
-  { name: 'GitHub token', pattern: /(?<![A-Za-z0-9])(?:gh[pousr]_[A-Za-z0-9]{36}|github_pat_[A-Za-z0-9_]{82})(?![A-Za-z0-9_])/ },
+  {
+    name: 'GitHub token',
+    pattern: /(?<![A-Za-z0-9])(?:gh[pousr]_[A-Za-z0-9]{36}|github_pat_[A-Za-z0-9_]{82})(?![A-Za-z0-9_])/,
+  },
   { name: 'GitLab token', pattern: /(?<![A-Za-z0-9])glpat-[A-Za-z0-9_-]{20}(?![A-Za-z0-9_-])/ },
   { name: 'Slack token', pattern: /(?<![A-Za-z0-9])xox[abeprs]-[A-Za-z0-9-]{20,}/ },
   { name: 'Stripe key', pattern: /(?<![A-Za-z0-9])[sr]k_live_[A-Za-z0-9]{24,}/ },
@@ -55,7 +62,10 @@ const SECRET_RULES = [
 /** Changes whenever the rules change, so that files that passed older rules are scanned again. */
 export const SECRET_RULES_VERSION = crc32(SECRET_RULES.map(({ pattern }) => pattern).join('\n')).toString(16)
 
-/** A quick test for text that may contain a secret. It is about four times as fast as the full rules, and most files do not match it. */
+/**
+ * A quick test for text that may contain a secret. It is about four times as fast as the full rules, and most files do
+ * not match it.
+ */
 const PREFILTER =
   /-----BEGIN |AGE-SECRET-KEY-1|A[KS]IA|[Ss][Ee][Cc][Rr][Ee][Tt]|gh[pousr]_|github_pat_|glpat-|xox[abeprs]-|[sr]k_live_|AIza|hv[sb]\.|npm_|pypi-AgEI|SG\./
 
@@ -78,7 +88,9 @@ export class SecretScanner {
     // A chunk without text can only complete a secret that began in the previous chunk.
     const end = hasAsciiRun(bytes) ? bytes.length : MIN_SECRET_BYTES
     this.found = detectSecret(this.#tail + bytes.toString('latin1', 0, end))
-    this.#tail = (this.#tail + bytes.toString('latin1', Math.max(0, bytes.length - OVERLAP_BYTES))).slice(-OVERLAP_BYTES)
+    this.#tail = (this.#tail + bytes.toString('latin1', Math.max(0, bytes.length - OVERLAP_BYTES))).slice(
+      -OVERLAP_BYTES,
+    )
   }
 }
 
@@ -86,8 +98,8 @@ export class SecretScanner {
 const MIN_SECRET_BYTES = 20
 
 /**
- * Returns true if `bytes` has `MIN_SECRET_BYTES` consecutive ASCII characters, which compressed or encrypted data rarely has. Such a run
- * covers the first 8 bytes of some 12-byte block, so only those bytes are tested at first.
+ * Returns true if `bytes` has `MIN_SECRET_BYTES` consecutive ASCII characters, which compressed or encrypted data
+ * rarely has. Such a run covers the first 8 bytes of some 12-byte block, so only those bytes are tested at first.
  */
 function hasAsciiRun(bytes: Buffer): boolean {
   const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.length)
@@ -113,8 +125,8 @@ export const secretContentReason = (rule: string): OmissionReason => ({
 })
 
 /**
- * Returns the reason to report for a file that was left out because of its name. With the default `secrets.exclude` list, the file is
- * reported as a suspected secret. With a custom list, the file is reported as a configured exclusion.
+ * Returns the reason to report for a file that was left out because of its name. With the default `secrets.exclude`
+ * list, the file is reported as a suspected secret. With a custom list, the file is reported as a configured exclusion.
  */
 export function secretNameReason({ secrets }: { secrets: { exclude: string[] } }): OmissionReason {
   return secrets.exclude.join('\0') === SECRET_NAMES.join('\0')

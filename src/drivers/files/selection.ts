@@ -1,10 +1,19 @@
-/** Decides which files belong to a source (by include and exclude patterns, secret names and age), and walks the tree to list them. */
+/**
+ * Decides which files belong to a source (by include and exclude patterns, secret names and age), and walks the tree to
+ * list them.
+ */
 import { type BigIntStats, constants, type Dirent, lstatSync } from 'node:fs'
 import { lstat, opendir, readlink } from 'node:fs/promises'
 import { setImmediate } from 'node:timers/promises'
 import { parseDurationSeconds } from '../../core/format.ts'
 import { hasErrnoCode, errors, type HoldfastError, messageOf } from '../../core/errors.ts'
-import { createOmissions, excludedBy, type OmissionCollector, type OmissionReason, VANISHED } from '../../core/points/omissions.ts'
+import {
+  createOmissions,
+  excludedBy,
+  type OmissionCollector,
+  type OmissionReason,
+  VANISHED,
+} from '../../core/points/omissions.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
 import { noteProgress } from '../../util/concurrency/watchdog.ts'
 import { ifMissing } from '../../util/filesystem/missing-files.ts'
@@ -27,7 +36,10 @@ import type { TarMemberType } from '../../driver-kit/tar-reader.ts'
 export interface FileSelection {
   /** The patterns of the paths to back up. Undefined if all paths are included. */
   include?: PathPatterns
-  /** Returns the reason for excluding a path and its descendants from the backup, or undefined if the path is not excluded. */
+  /**
+   * Returns the reason for excluding a path and its descendants from the backup, or undefined if the path is not
+   * excluded.
+   */
   findExclusion(path: BytePath, type: TarMemberType | undefined): OmissionReason | undefined
   /** True if the path is Holdfast's own storage. `has` tells whether it is a directory with a file of that name. */
   isOwnStorage?(path: BytePath, has: (name: string) => boolean): boolean
@@ -39,7 +51,10 @@ export interface FileSelection {
   age?: { from?: bigint; to?: bigint }
 }
 
-/** Matches the working directories that a restore creates inside the source directory. These directories are never backed up. */
+/**
+ * Matches the working directories that a restore creates inside the source directory. These directories are never
+ * backed up.
+ */
 const INTERNAL_DIR = /^\.holdfast_(restore|pre_restore)_[^/]*(\/|$)/
 
 /** Selects all files. Used to compare a restored tree with its index. */
@@ -47,20 +62,24 @@ export const SELECT_ALL: FileSelection = { findExclusion: () => undefined, isSca
 
 type SelectionConfig = Pick<FilesSourceConfig, 'include' | 'exclude' | 'secrets' | 'maxAge' | 'minAge'>
 
-export function createFileSelection({ include, exclude, secrets, maxAge, minAge }: SelectionConfig, now = Date.now()): FileSelection {
+export function createFileSelection(
+  { include, exclude, secrets, maxAge, minAge }: SelectionConfig,
+  now = Date.now(),
+): FileSelection {
   const excluded = compilePatterns(exclude)
   const secretNames = compilePatterns(secrets.exclude)
   const allowed = compilePatterns(secrets.allow)
   const isAllowed = (path: BytePath) => matchPathOrAncestor(allowed, path) !== undefined
-  const toTime = (age: string | undefined) => (age ? BigInt(now - 1000 * parseDurationSeconds(age)) * 1_000_000n : undefined)
+  const toTime = (age: string | undefined) =>
+    age ? BigInt(now - 1000 * parseDurationSeconds(age)) * 1_000_000n : undefined
   return {
     include: include && compilePatterns(include),
     findExclusion(path, type) {
       if (excluded.match(path) !== undefined) return excludedBy('exclude')
       if (INTERNAL_DIR.test(path))
         return { id: 'restore-leftover', cause: 'unsupported', reason: 'files that an earlier restore left behind' }
-      // Secret names do not apply to directories, such as a virtual environment called `.env`. The files inside are checked by their own
-      // names.
+      // Secret names do not apply to directories, such as a virtual environment called `.env`. The files inside are
+      // checked by their own names.
       if (type === 'folder' || secretNames.match(path) === undefined || isAllowed(path)) return undefined
       return secretNameReason({ secrets })
     },
@@ -69,8 +88,14 @@ export function createFileSelection({ include, exclude, secrets, maxAge, minAge 
   }
 }
 
-/** True if the patterns select the path and exclude none of its ancestors. Ignores the age and the content of a file. */
-export function isSelectedByName({ include, findExclusion }: FileSelection, path: BytePath, type: TarMemberType): boolean {
+/**
+ * True if the patterns select the path and exclude none of its ancestors. Ignores the age and the content of a file.
+ */
+export function isSelectedByName(
+  { include, findExclusion }: FileSelection,
+  path: BytePath,
+  type: TarMemberType,
+): boolean {
   if (findExclusion(path, type) || listAncestors(path).some((folder) => findExclusion(folder, 'folder'))) return false
   return !include || matchPathOrAncestor(include, path) !== undefined
 }
@@ -81,8 +106,8 @@ export function selectionSettings({ include, exclude, secrets, maxAge, minAge }:
 }
 
 /**
- * Rebuilds the file filter (include and exclude patterns, age limits, and rules for files with secrets) from the settings in a backup's
- * manifest. Age limits are relative to the time of the backup.
+ * Rebuilds the file filter (include and exclude patterns, age limits, and rules for files with secrets) from the
+ * settings in a backup's manifest. Age limits are relative to the time of the backup.
  */
 export function recordedSelection({ consistency }: Manifest): FileSelection {
   const settings = consistency['selection'] as SelectionConfig | undefined
@@ -111,17 +136,24 @@ export interface WalkedPath {
 interface WalkFrame {
   folder: WalkedPath
   names: Iterator<string, undefined>
-  /** True if an `include` pattern matches the directory or one of its ancestors, so that all its contents are included. */
+  /**
+   * True if an `include` pattern matches the directory or one of its ancestors, so that all its contents are included.
+   */
   isIncluded: boolean
   isYielded?: boolean
   hasFile(name: string): boolean
 }
 
 /**
- * Yields the selected paths in walk order: a directory before its contents, and siblings in byte order. Keeps only the listings of the
- * current directory and its ancestors in memory. A path that vanishes during the walk is reported as an omission.
+ * Yields the selected paths in walk order: a directory before its contents, and siblings in byte order. Keeps only the
+ * listings of the current directory and its ancestors in memory. A path that vanishes during the walk is reported as an
+ * omission.
  */
-export async function* walkTree(root: string, selection: FileSelection, report = createWalkReport()): AsyncGenerator<WalkedPath> {
+export async function* walkTree(
+  root: string,
+  selection: FileSelection,
+  report = createWalkReport(),
+): AsyncGenerator<WalkedPath> {
   const { include, age } = selection
   const timeSlice = new TimeSlice()
   const top = await openFolder(root, '.', !include)
@@ -137,7 +169,8 @@ export async function* walkTree(root: string, selection: FileSelection, report =
     }
     const type = TYPE_BY_LETTER[item.slice(-1)]
     const path = joinBytePath(frame.folder.path, item.slice(0, -2))
-    const omit = (reason: OmissionReason) => report.omissions.add(reason, [`${formatPath(path)}${type === 'folder' ? '/' : ''}`])
+    const omit = (reason: OmissionReason) =>
+      report.omissions.add(reason, [`${formatPath(path)}${type === 'folder' ? '/' : ''}`])
     const pattern = include?.match(path)
     const isIncluded = frame.isIncluded || pattern !== undefined
     const isReachable = isIncluded || (type === 'folder' && include?.reaches(path))
@@ -157,7 +190,8 @@ export async function* walkTree(root: string, selection: FileSelection, report =
       else omit(VANISHED)
       // Any other directory is yielded only if it has a selected file.
       if (opened && isIncluded && !age) yield* takeUnyieldedFolders(frames)
-    } else if (type === undefined) omit({ id: 'special-files', cause: 'unsupported', reason: 'sockets and devices hold no data' })
+    } else if (type === undefined)
+      omit({ id: 'special-files', cause: 'unsupported', reason: 'sockets and devices hold no data' })
     else {
       const file = statFile(root, path)
       if (!file) omit(VANISHED)
@@ -179,7 +213,10 @@ function* takeUnyieldedFolders(frames: WalkFrame[]): Generator<WalkedPath> {
 
 const TIME_SLICE_MS = 20
 
-/** Limits how long synchronous file system calls block the event loop. They cost a fraction of the CPU time of asynchronous calls. */
+/**
+ * Limits how long synchronous file system calls block the event loop. They cost a fraction of the CPU time of
+ * asynchronous calls.
+ */
 class TimeSlice {
   #start = performance.now()
 
@@ -194,7 +231,10 @@ class TimeSlice {
 
 const TYPE_BY_LETTER: Record<string, TarMemberType> = { d: 'folder', f: 'file', l: 'link', p: 'fifo' }
 
-/** Returns the letter for a file type: `d` (directory), `f` (file), `l` (symlink), `p` (FIFO), or `?` (socket or device). */
+/**
+ * Returns the letter for a file type: `d` (directory), `f` (file), `l` (symlink), `p` (FIFO), or `?` (socket or
+ * device).
+ */
 function getTypeLetter(entry: Dirent): string {
   if (entry.isDirectory()) return 'd'
   if (entry.isFile()) return 'f'
@@ -214,8 +254,9 @@ export function statFile(root: string, path: BytePath): WalkedPath | undefined {
 }
 
 /**
- * Lists a directory, or returns undefined if it is missing. Each name is followed by NUL and a type letter, because one string per entry
- * keeps memory use low for large directories. The first calls are asynchronous, so that an unresponsive mount does not block the worker.
+ * Lists a directory, or returns undefined if it is missing. Each name is followed by NUL and a type letter, because one
+ * string per entry keeps memory use low for large directories. The first calls are asynchronous, so that an
+ * unresponsive mount does not block the worker.
  */
 async function openFolder(root: string, path: BytePath, isIncluded: boolean): Promise<WalkFrame | undefined> {
   // The trailing slash resolves a root that is a symbolic link.
@@ -236,7 +277,12 @@ async function openFolder(root: string, path: BytePath, isIncluded: boolean): Pr
     } finally {
       entries.closeSync()
     }
-    return { folder: { path, stat, seenAt }, names: names.sort().values(), isIncluded, hasFile: (name) => names.includes(`${name}\0f`) }
+    return {
+      folder: { path, stat, seenAt },
+      names: names.sort().values(),
+      isIncluded,
+      hasFile: (name) => names.includes(`${name}\0f`),
+    }
   } catch (error) {
     if (isMissingPathError(error)) return undefined
     throw unreadablePathError(root, path, error)
@@ -276,14 +322,21 @@ export const statIfExists = (root: string, path: BytePath): Promise<BigIntStats 
   lstat(toFsPath(root, path), { bigint: true }).catch(ifMissing(undefined))
 
 /** Yields index entries for the selected paths, without reading file contents. */
-export async function* statTree(root: string, selection: FileSelection, report?: WalkReport): AsyncGenerator<TreeEntry> {
+export async function* statTree(
+  root: string,
+  selection: FileSelection,
+  report?: WalkReport,
+): AsyncGenerator<TreeEntry> {
   for await (const { path, stat } of walkTree(root, selection, report)) {
     const entry = await addLinkTarget(root, entryFromStat(path, stat))
     if (entry) yield entry
   }
 }
 
-/** Returns the current entry for a path, without a content hash. Returns undefined if the path is missing or is a socket. */
+/**
+ * Returns the current entry for a path, without a content hash. Returns undefined if the path is missing or is a
+ * socket.
+ */
 export async function statEntry(root: string, path: BytePath): Promise<TreeEntry | undefined> {
   const stat = await statIfExists(root, path)
   return !stat || stat.isSocket() ? undefined : addLinkTarget(root, entryFromStat(path, stat))
@@ -301,7 +354,15 @@ export function entryFromStat(path: BytePath, stat: BigIntStats): TreeEntry {
   const mode = Number(stat.mode)
   const type = TYPE_BY_MODE[mode & constants.S_IFMT] ?? 'device'
   const size = type === 'file' ? Number(stat.size) : 0
-  return { path, type, mode: mode & 0o7777, uid: Number(stat.uid), gid: Number(stat.gid), size, mtime: formatNanoseconds(stat.mtimeNs) }
+  return {
+    path,
+    type,
+    mode: mode & 0o7777,
+    uid: Number(stat.uid),
+    gid: Number(stat.gid),
+    size,
+    mtime: formatNanoseconds(stat.mtimeNs),
+  }
 }
 
 const TYPE_BY_MODE: Record<number, TarMemberType> = {

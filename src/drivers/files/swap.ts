@@ -1,6 +1,22 @@
-/** Moves a staged tree into its destination, as a whole directory or file by file. A journal lets a retry resume after a crash. */
+/**
+ * Moves a staged tree into its destination, as a whole directory or file by file. A journal lets a retry resume after a
+ * crash.
+ */
 import { constants } from 'node:fs'
-import { chmod, chown, copyFile, link, lstat, mkdir, readlink, rename, rm, rmdir, stat, symlink } from 'node:fs/promises'
+import {
+  chmod,
+  chown,
+  copyFile,
+  link,
+  lstat,
+  mkdir,
+  readlink,
+  rename,
+  rm,
+  rmdir,
+  stat,
+  symlink,
+} from 'node:fs/promises'
 import { basename } from 'node:path'
 import { errors, HoldfastError, ignoreErrno, messageOf } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
@@ -60,13 +76,16 @@ interface SwapPaths {
 }
 
 /**
- * Returns the restore mode. By default, a full restore removes files that are not in the recovery point, and a partial restore keeps them.
+ * Returns the restore mode. By default, a full restore removes files that are not in the recovery point, and a partial
+ * restore keeps them.
  */
-export const resolveMode = ({ mode, parts }: DriverRestoreOptions): 'empty' | 'replace' | 'upsert' => mode ?? (parts ? 'upsert' : 'replace')
+export const resolveMode = ({ mode, parts }: DriverRestoreOptions): 'empty' | 'replace' | 'upsert' =>
+  mode ?? (parts ? 'upsert' : 'replace')
 
 /**
- * Moves restored files from their staging directory into the live `folder`, replacing the files that `selection` covers. `token` identifies
- * the attempt that prepared the staging directory. Throws if another attempt has replaced that directory.
+ * Moves restored files from their staging directory into the live `folder`, replacing the files that `selection`
+ * covers. `token` identifies the attempt that prepared the staging directory. Throws if another attempt has replaced
+ * that directory.
  */
 export async function commitStagedTree(
   job: SwapJob,
@@ -84,7 +103,9 @@ export async function commitStagedTree(
     if ((await readToken(dir)) !== token) return result
     job.onProgress({ phase: 'compare' })
     // An earlier attempt may have begun to remove the staging directory after its comparison.
-    const { notes = [], warnings } = (await pathExists(getIndexPath(dir))) ? await checkResult(job, await compare()) : {}
+    const { notes = [], warnings } = (await pathExists(getIndexPath(dir)))
+      ? await checkResult(job, await compare())
+      : {}
     job.onProgress({ phase: 'clean up' })
     await removeMarkedDir(dir)
     return { ...result, notes: [...(result.notes ?? []), ...notes], warnings }
@@ -106,13 +127,20 @@ export async function commitStagedTree(
   const paths = { root, tree: getTreePath(dir), keptDir: journal.keptDir, mounts: await listMounts(root) }
   if (journal.method === 'rename') await swapWholeTree(job, paths, journal.confirmed)
   else await swapFileByFile(job, paths, await compare())
-  // Remove the journal first. With a journal and a partly removed staging directory, a retry would fail although the swap is complete.
+  // Remove the journal first. With a journal and a partly removed staging directory, a retry would fail although the
+  // swap is complete.
   await openSwapJournal(dir).remove()
   return finish(journal.keptDir)
 }
 
-/** Compares the live tree with the recovery point after the swap, and describes the mounts that have changed since the backup. */
-async function checkResult({ signal }: SwapJob, comparison: TreeComparison): Promise<Pick<InPlaceCommitResult, 'notes' | 'warnings'>> {
+/**
+ * Compares the live tree with the recovery point after the swap, and describes the mounts that have changed since the
+ * backup.
+ */
+async function checkResult(
+  { signal }: SwapJob,
+  comparison: TreeComparison,
+): Promise<Pick<InPlaceCommitResult, 'notes' | 'warnings'>> {
   const { root, newMounts, missingMounts } = comparison
   const paths: BytePath[] = []
   let count = 0
@@ -122,7 +150,9 @@ async function checkResult({ signal }: SwapJob, comparison: TreeComparison): Pro
   }
   const notes = [
     ...newMounts.map((mount) => `${formatPath(mount)} was mounted after the backup, so nothing was removed from it`),
-    ...missingMounts.map((mount) => `${formatPath(mount)} is no longer a mount point. Mounting it again would hide its restored files`),
+    ...missingMounts.map(
+      (mount) => `${formatPath(mount)} is no longer a mount point. Mounting it again would hide its restored files`,
+    ),
   ]
   const advice = `Stop the program that writes to ${root}, add it to applications in holdfast.yaml, and restore again`
   return {
@@ -138,10 +168,14 @@ async function checkResult({ signal }: SwapJob, comparison: TreeComparison): Pro
 }
 
 /**
- * Chooses how to move the staged tree into place. `rename` replaces the whole root directory, and is used if possible. `files` moves each
- * file separately, and keeps files outside the selection.
+ * Chooses how to move the staged tree into place. `rename` replaces the whole root directory, and is used if possible.
+ * `files` moves each file separately, and keeps files outside the selection.
  */
-async function chooseSwapMethod(job: SwapJob, destination: TreeDestination, comparison: TreeComparison): Promise<'rename' | 'files'> {
+async function chooseSwapMethod(
+  job: SwapJob,
+  destination: TreeDestination,
+  comparison: TreeComparison,
+): Promise<'rename' | 'files'> {
   const mode = resolveMode(job.options)
   if (mode === 'empty') await requireEmpty(destination, comparison)
   if (destination.stat) await requireReplaceable(job, comparison)
@@ -150,7 +184,10 @@ async function chooseSwapMethod(job: SwapJob, destination: TreeDestination, comp
   return mode === 'replace' && (await canReplaceWholeTree(comparison)) ? 'rename' : 'files'
 }
 
-/** Throws SOURCE_UNFIT if the restore would move a mount or Holdfast's own storage away, to make room for another type of file. */
+/**
+ * Throws SOURCE_UNFIT if the restore would move a mount or Holdfast's own storage away, to make room for another type
+ * of file.
+ */
 async function requireReplaceable(job: SwapJob, comparison: TreeComparison): Promise<void> {
   const { root, mounts } = comparison
   for await (const { entry, existing } of listChanges(comparison, false)) {
@@ -158,16 +195,22 @@ async function requireReplaceable(job: SwapJob, comparison: TreeComparison): Pro
     const path = `${root}/${formatPath(entry.path)}`
     const mount = mounts.find((candidate) => isWithin(candidate, entry.path))
     if (mount !== undefined)
-      throw errors.sourceUnfit(`Cannot replace ${path} with a ${entry.type}: ${root}/${formatPath(mount)} is a mount point`, {
-        object: path,
-        next: 'unmount it, or restore the other files with --part',
-      })
+      throw errors.sourceUnfit(
+        `Cannot replace ${path} with a ${entry.type}: ${root}/${formatPath(mount)} is a mount point`,
+        {
+          object: path,
+          next: 'unmount it, or restore the other files with --part',
+        },
+      )
     if (existing.type === 'folder') await requireNoOwnStorage(job.ownStorage, path)
   }
 }
 
 /** Throws INPUT_INVALID if the restore would change or remove a file in the destination. */
-export async function requireEmpty({ root, stat: rootStat }: TreeDestination, comparison: TreeComparison): Promise<void> {
+export async function requireEmpty(
+  { root, stat: rootStat }: TreeDestination,
+  comparison: TreeComparison,
+): Promise<void> {
   if (!rootStat) return
   for await (const { change } of listChanges(comparison)) {
     // Identical files are allowed, because an earlier attempt of this restore may have written them.
@@ -180,8 +223,8 @@ export async function requireEmpty({ root, stat: rootStat }: TreeDestination, co
 }
 
 /**
- * Swaps the directories with two renames. The root is briefly missing in between, because Node.js has no call to exchange two paths
- * atomically.
+ * Swaps the directories with two renames. The root is briefly missing in between, because Node.js has no call to
+ * exchange two paths atomically.
  */
 async function swapWholeTree(job: SwapJob, { root, tree, keptDir }: SwapPaths, confirmed: string): Promise<void> {
   if (!(await pathExists(tree))) return
@@ -209,7 +252,8 @@ async function swapFileByFile(job: SwapJob, paths: SwapPaths, comparison: TreeCo
       next: `fix the reported problem and start the restore again; the files that were replaced so far are in ${keptDir}`,
     })
   })
-  if (isNewRoot || (comparison.requested.isWhole && resolveMode(job.options) !== 'upsert')) await applyRootModeAndOwner(comparison)
+  if (isNewRoot || (comparison.requested.isWhole && resolveMode(job.options) !== 'upsert'))
+    await applyRootModeAndOwner(comparison)
   const usedMounts = comparison.mounts.filter((mount) => isSelectedByName(comparison.recorded, mount, 'folder'))
   for (const path of [root, ...usedMounts.map((mount) => `${root}/${toText(mount)}`)]) await syncFileSystem(path)
   await writeRunMarker(keptDir, basename(job.dir))
@@ -222,7 +266,8 @@ async function applyRootModeAndOwner({ root, readIndex }: TreeComparison): Promi
 
 async function describeSwap(root: string, keptDir: string): Promise<InPlaceCommitResult> {
   const remove = `rm -r ${quoteShellArg(keptDir)}`
-  if (await isKeptDirEmpty(keptDir)) return { database: root, notes: [`nothing was replaced. To delete the empty folder: ${remove}`] }
+  if (await isKeptDirEmpty(keptDir))
+    return { database: root, notes: [`nothing was replaced. To delete the empty folder: ${remove}`] }
   const compare = `diff -r ${quoteShellArg(keptDir)} ${quoteShellArg(root)}`
   const notes = [`the old files are kept in ${keptDir}. To compare: ${compare}. To delete them: ${remove}`]
   return { database: root, keptAs: keptDir, notes }
@@ -235,8 +280,8 @@ async function applyModeAndOwner(path: string, { mode, uid, gid }: TreeEntry): P
 }
 
 /**
- * Moves staged files into the live tree with one atomic rename each, and keeps the old versions. Idempotent, so a retry continues after a
- * crash.
+ * Moves staged files into the live tree with one atomic rename each, and keeps the old versions. Idempotent, so a retry
+ * continues after a crash.
  */
 async function applyChanges(job: SwapJob, paths: SwapPaths, comparison: TreeComparison): Promise<void> {
   const removesFiles = resolveMode(job.options) === 'replace'
@@ -266,7 +311,8 @@ async function moveIntoPlace(paths: SwapPaths, staged: TreeEntry, existing: Tree
   if (staged.type === 'folder' && existing?.type === 'folder') return applyModeAndOwner(to, staged)
   if (existing && isStaged) await saveReplacedEntry(paths, staged, existing)
   // The link's target may have been intact, and then is not the staged file.
-  if (staged.type === 'hard link') return replaceEntry(paths, staged, (partial) => link(toFsPath(paths.root, staged.target ?? ''), partial))
+  if (staged.type === 'hard link')
+    return replaceEntry(paths, staged, (partial) => link(toFsPath(paths.root, staged.target ?? ''), partial))
   if (!isStaged) return
   await rename(from, to).catch(async (error: NodeJS.ErrnoException) => {
     if (error.code !== 'EXDEV' && error.code !== 'EBUSY') throw error
@@ -277,7 +323,11 @@ async function moveIntoPlace(paths: SwapPaths, staged: TreeEntry, existing: Tree
 }
 
 /** Creates an entry under a temporary name in its live directory, and renames it into place. */
-async function replaceEntry({ root }: SwapPaths, { path }: TreeEntry, create: (partial: string) => Promise<void>): Promise<void> {
+async function replaceEntry(
+  { root }: SwapPaths,
+  { path }: TreeEntry,
+  create: (partial: string) => Promise<void>,
+): Promise<void> {
   const partial = toFsPath(root, joinBytePath(getParent(path), '.holdfast_restore_partial'))
   const remove = () => rm(partial, { recursive: true, force: true })
   await remove()
@@ -287,8 +337,8 @@ async function replaceEntry({ root }: SwapPaths, { path }: TreeEntry, create: (p
 }
 
 /**
- * Saves a live file or directory in `paths.keptDir` before the restore replaces it. A file is hard-linked, so that applications never find
- * it missing. If the old or the new entry is a directory, the old entry is moved instead.
+ * Saves a live file or directory in `paths.keptDir` before the restore replaces it. A file is hard-linked, so that
+ * applications never find it missing. If the old or the new entry is a directory, the old entry is moved instead.
  */
 async function saveReplacedEntry(paths: SwapPaths, staged: TreeEntry, existing: TreeEntry): Promise<void> {
   if (existing.type === 'folder' || staged.type === 'folder') return moveToKeptDir(paths, existing.path)
@@ -317,8 +367,8 @@ async function prepareKeptPath(paths: SwapPaths, path: BytePath): Promise<string
 }
 
 /**
- * Recreates `folder` inside the directory that keeps replaced files. The new directory gets the permissions of the original, so that other
- * users gain no access to the old files.
+ * Recreates `folder` inside the directory that keeps replaced files. The new directory gets the permissions of the
+ * original, so that other users gain no access to the old files.
  */
 async function createKeptDir({ keptDir, root }: SwapPaths, folder: BytePath): Promise<void> {
   if (folder === '.' || (await mkdir(toFsPath(keptDir, folder), { recursive: true })) === undefined) return

@@ -16,8 +16,8 @@ export interface TarOptions {
 export type MemberPiece = Exclude<TarPiece, { kind: 'trailer' }>
 
 /**
- * Archives the paths with tar, and yields the pieces of the archive. Members keep the order of `paths`, and a path that has vanished has
- * no member. Throws after the last member if tar could not read a file.
+ * Archives the paths with tar, and yields the pieces of the archive. Members keep the order of `paths`, and a path that
+ * has vanished has no member. Throws after the last member if tar could not read a file.
  */
 export async function* readWithTar(
   paths: readonly BytePath[],
@@ -48,13 +48,19 @@ export async function* readWithTar(
 /** The two blocks of zeros that end a tar archive. */
 export const END_OF_ARCHIVE = Buffer.alloc(2 * BLOCK_BYTES)
 
-/** Returns the tar member of a hard link, or of a directory without extended attributes. An index entry describes these completely. */
+/**
+ * Returns the tar member of a hard link, or of a directory without extended attributes. An index entry describes these
+ * completely.
+ */
 export function formatMember({ path, type, target = '', mode, uid, gid, mtime }: TreeEntry): Buffer {
   const pax = formatPaxHeader({ path, ...(target && { linkpath: target }), uid, gid, mtime })
   return Buffer.concat([pax, formatHeader(type === 'folder' ? '5' : '1', path, mode, 0, target)])
 }
 
-/** Returns the header of a member, including its pax header, with another owner. Changing the owner later would clear setuid bits and capabilities. */
+/**
+ * Returns the header of a member, including its pax header, with another owner. Changing the owner later would clear
+ * setuid bits and capabilities.
+ */
 export function replaceOwner(header: Buffer, { uid, gid }: TreeEntry): Buffer {
   const size = header.length > BLOCK_BYTES ? Number.parseInt(header.toString('latin1', 124, 136), 8) : 0
   // If a key occurs twice, the last record takes precedence.
@@ -81,7 +87,11 @@ function formatHeader(type: string, name: BytePath, mode: number, size: number, 
   const block = Buffer.alloc(BLOCK_BYTES)
   const octal = (value: number, digits: number) => `${value.toString(8).padStart(digits, '0')}\0`
   block.write(name, 0, 100, 'latin1')
-  block.write(`${octal(mode, 7)}${octal(0, 7)}${octal(0, 7)}${octal(size, 11)}${octal(0, 11)}${' '.repeat(8)}${type}`, 100, 'latin1')
+  block.write(
+    `${octal(mode, 7)}${octal(0, 7)}${octal(0, 7)}${octal(size, 11)}${octal(0, 11)}${' '.repeat(8)}${type}`,
+    100,
+    'latin1',
+  )
   block.write(target, 157, 100, 'latin1')
   block.write('ustar\u000000', 257, 'latin1')
   const checksum = block.reduce((sum, byte) => sum + byte, 0)
@@ -93,8 +103,8 @@ const PAX_HEADER_NAME = 'PaxHeader'
 const ATTRIBUTE_ARGS = ['--acls', '--xattrs', '--xattrs-include=*']
 
 /**
- * Builds the tar command that archives the NUL-separated paths on its standard input, without recursion. It preserves owners by ID and name,
- * extended attributes, ACLs and sparse files.
+ * Builds the tar command that archives the NUL-separated paths on its standard input, without recursion. It preserves
+ * owners by ID and name, extended attributes, ACLs and sparse files.
  */
 function tarCreateCommand(root: string): Command {
   return {
@@ -126,7 +136,10 @@ function tarCreateCommand(root: string): Command {
   }
 }
 
-/** Builds the tar command that extracts its standard input into `folder`. Owners are restored only if the worker runs as root. */
+/**
+ * Builds the tar command that extracts its standard input into `folder`. Owners are restored only if the worker runs as
+ * root.
+ */
 export function tarExtractCommand(folder: string): Command {
   const owners = process.getuid?.() === 0 ? '--same-owner' : '--no-same-owner'
   return {
@@ -157,16 +170,26 @@ export interface TarWarnings {
   isTruncated: boolean
 }
 
-/** Matches tar's warning about a file that changed during the read. The program name at the start of the message may be a full path. */
-const FILE_CHANGED_MESSAGE = /^\S*tar: (.*): (?:file changed as we read it|File shrank by \d+ bytes?; padding with zeros)$/s
+/**
+ * Matches tar's warning about a file that changed during the read. The program name at the start of the message may be
+ * a full path.
+ */
+const FILE_CHANGED_MESSAGE =
+  /^\S*tar: (.*): (?:file changed as we read it|File shrank by \d+ bytes?; padding with zeros)$/s
 /** Matches tar's message about a file that was deleted before tar could read it. */
 const FILE_MISSING_MESSAGE = /: No such file or directory$|: File removed before we read it$/s
-/** Matches tar's warning about a file system that has no extended attributes or ACLs, such as squashfs. Nothing is lost. */
-const NO_ATTRIBUTES_MESSAGE = /: Warning: Cannot \w*(?:listxattr|acl)\w*: (?:Operation not supported|Function not implemented)$/
+/**
+ * Matches tar's warning about a file system that has no extended attributes or ACLs, such as squashfs. Nothing is lost.
+ */
+const NO_ATTRIBUTES_MESSAGE =
+  /: Warning: Cannot \w*(?:listxattr|acl)\w*: (?:Operation not supported|Function not implemented)$/
 const EXIT_STATUS_MESSAGE = /^\S*tar: Exiting with failure status due to previous errors$/
 const READ_FAILED_MESSAGE = /^\S*tar: (.*): Cannot (?:open|read|stat|readlink|savedir): (.*)$/s
 
-/** Returns the files that changed while tar read them. Throws if tar reported any problem other than changed or deleted files. */
+/**
+ * Returns the files that changed while tar read them. Throws if tar reported any problem other than changed or deleted
+ * files.
+ */
 export function parseTarMessages({ exitCode, stderr, truncated }: ChainStageResult, root: string): TarWarnings {
   const lines = stderr.split('\n').filter((line) => line !== '' && !line.startsWith('[truncated: '))
   // If the output was truncated, its first line may be incomplete.
@@ -192,7 +215,16 @@ function toTarError(line: string, root: string): HoldfastError {
   })
 }
 
-const ESCAPE_LETTERS: Readonly<Record<string, string>> = { n: '\n', t: '\t', r: '\r', b: '\b', f: '\f', v: '\v', a: '\x07', '\\': '\\' }
+const ESCAPE_LETTERS: Readonly<Record<string, string>> = {
+  n: '\n',
+  t: '\t',
+  r: '\r',
+  b: '\b',
+  f: '\f',
+  v: '\v',
+  a: '\x07',
+  '\\': '\\',
+}
 
 /** Converts tar's escape sequences, such as `\n`, `\\` and `\377`, back to bytes. */
 function unescapeName(name: string): BytePath {

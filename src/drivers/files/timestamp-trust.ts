@@ -1,9 +1,10 @@
 /**
  * Decides which files a delta backup reads although their timestamps are unchanged, and compares them with its chain.
  *
- * Timestamps can miss a change: a `write` sets them before it copies the data, and an image of a file system may have fixed times. So a delta
- * skips a file only if two backups have read the same contents, and the file system is still the same. Each delta also reads a rotating
- * sample of the other files. After one difference, all deltas of that full backup read every file.
+ * Timestamps can miss a change: a `write` sets them before it copies the data, and an image of a file system may have
+ * fixed times. So a delta skips a file only if two backups have read the same contents, and the file system is still
+ * the same. Each delta also reads a rotating sample of the other files. After one difference, all deltas of that full
+ * backup read every file.
  */
 import { hash } from 'node:crypto'
 import { crc32 } from 'node:zlib'
@@ -73,8 +74,10 @@ export async function openTimestampTrust(job: BackupJob<FilesSourceConfig>): Pro
   const getState = (manifest?: Manifest) => manifest?.consistency['timestamps'] as TrustState | undefined
   const newest = [await request.readPrevious?.(), request.base].find((manifest) => getState(manifest)?.base === fullId)
   const previous = getState(newest)
-  // Each delta reads the unconfirmed paths of its chain, unless it selects other files. That leaves only the paths that it has added itself.
-  const unconfirmed = previous?.selection !== selection ? stored : newest?.id === request.base.id ? stored.slice(-1) : []
+  // Each delta reads the unconfirmed paths of its chain, unless it selects other files. That leaves only the paths that
+  // it has added itself.
+  const unconfirmed =
+    previous?.selection !== selection ? stored : newest?.id === request.base.id ? stored.slice(-1) : []
   return compareFingerprints({ ...state, base: fullId }, previous, { stored, unconfirmed, added }, job)
 }
 
@@ -102,7 +105,11 @@ function collectFingerprints(write?: (bytes: Buffer) => void) {
 }
 
 /** Collects the fingerprints of a full backup. `previous` has those of each backup of the previous chain. */
-function recordFingerprints(state: TrustState, previous: readonly Buffer[], added: FingerprintCollector): TimestampTrust {
+function recordFingerprints(
+  state: TrustState,
+  previous: readonly Buffer[],
+  added: FingerprintCollector,
+): TimestampTrust {
   if (previous.length === 0) added?.add(FIRST_BACKUP)
   return {
     isTrusted: () => false,
@@ -128,7 +135,10 @@ interface ChainFingerprints {
   added: FingerprintCollector
 }
 
-/** Checks a delta against the fingerprints of its chain. `previous` is the state of the newest backup with the same full backup. */
+/**
+ * Checks a delta against the fingerprints of its chain. `previous` is the state of the newest backup with the same full
+ * backup.
+ */
 function compareFingerprints(
   state: TrustState,
   previous: TrustState | undefined,
@@ -141,7 +151,8 @@ function compareFingerprints(
   const missed = { paths: [] as BytePath[], count: 0 }
   return {
     isTrusted(path, identity) {
-      if (!wereTrusted || isFirstBackup || missed.count > 0 || crc32(path) % SAMPLE_PERIOD === deltas % SAMPLE_PERIOD) return false
+      if (!wereTrusted || isFirstBackup || missed.count > 0 || crc32(path) % SAMPLE_PERIOD === deltas % SAMPLE_PERIOD)
+        return false
       return unconfirmed.length === 0 || !hasFingerprint(unconfirmed, fingerprintUnconfirmed(identity))
     },
     recordRead(entry, identity, isStored) {
@@ -169,7 +180,8 @@ function compareFingerprints(
   }
 }
 
-const hasFingerprint = (lists: readonly Buffer[], value: number): boolean => lists.some((sorted) => searchFingerprint(sorted, value))
+const hasFingerprint = (lists: readonly Buffer[], value: number): boolean =>
+  lists.some((sorted) => searchFingerprint(sorted, value))
 
 /** Searches sorted fingerprints, which are stored as little-endian doubles. */
 function searchFingerprint(sorted: Buffer, value: number): boolean {

@@ -1,6 +1,6 @@
 /**
- * Formats, parses, counts and joins the index of a directory tree. The index has one JSON line per file or directory, with each directory
- * before its contents.
+ * Formats, parses, counts and joins the index of a directory tree. The index has one JSON line per file or directory,
+ * with each directory before its contents.
  */
 import { isUtf8 } from 'node:buffer'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
@@ -12,11 +12,17 @@ import { type BytePath, compareWalkOrder, fromText, toBytes } from './paths.ts'
 export interface TreeEntry extends Omit<TarMember, 'storedSize' | 'sparse'> {
   /** BLAKE3 hash of the file's content. Absent if the content was not read. */
   blake3?: string
-  /** Length of the member in the tar archive, in bytes. The lengths of all earlier entries add up to the member's offset. */
+  /**
+   * Length of the member in the tar archive, in bytes. The lengths of all earlier entries add up to the member's
+   * offset.
+   */
   tarBytes?: number
 }
 
-export function entryFromMember({ path, type, mode, uid, gid, size, mtime, target, attributes }: TarMember, blake3?: string): TreeEntry {
+export function entryFromMember(
+  { path, type, mode, uid, gid, size, mtime, target, attributes }: TarMember,
+  blake3?: string,
+): TreeEntry {
   return { path, type, mode, uid, gid, size, mtime: normalizeTime(mtime), target, attributes, blake3 }
 }
 
@@ -30,10 +36,15 @@ export function formatNanoseconds(nanoseconds: bigint): string {
   return normalizeTime(`${sign}${absolute / 1_000_000_000n}.${String(absolute % 1_000_000_000n).padStart(9, '0')}`)
 }
 
-/** Encodes a path as a JSON field. A path that is not valid UTF-8 is stored in base64, and `Base64` is appended to the field name. */
+/**
+ * Encodes a path as a JSON field. A path that is not valid UTF-8 is stored in base64, and `Base64` is appended to the
+ * field name.
+ */
 function encodePathField(field: string, path: BytePath): string {
   const bytes = toBytes(path)
-  return isUtf8(bytes) ? `"${field}":${JSON.stringify(bytes.toString('utf8'))}` : `"${field}Base64":"${bytes.toString('base64')}"`
+  return isUtf8(bytes)
+    ? `"${field}":${JSON.stringify(bytes.toString('utf8'))}`
+    : `"${field}Base64":"${bytes.toString('base64')}"`
 }
 
 function decodePathField(text: string | undefined, base64: string | undefined): BytePath | undefined {
@@ -42,8 +53,30 @@ function decodePathField(text: string | undefined, base64: string | undefined): 
 
 export const formatMode = (mode: number): string => mode.toString(8).padStart(4, '0')
 
-export function formatIndexLine({ path, type, mode, uid, gid, size, mtime, target, attributes, blake3, tarBytes }: TreeEntry): string {
-  const fields = JSON.stringify({ type, mode: formatMode(mode), uid, gid, size, tarBytes, mtime, attributes, blake3 }).slice(1, -1)
+export function formatIndexLine({
+  path,
+  type,
+  mode,
+  uid,
+  gid,
+  size,
+  mtime,
+  target,
+  attributes,
+  blake3,
+  tarBytes,
+}: TreeEntry): string {
+  const fields = JSON.stringify({
+    type,
+    mode: formatMode(mode),
+    uid,
+    gid,
+    size,
+    tarBytes,
+    mtime,
+    attributes,
+    blake3,
+  }).slice(1, -1)
   return `{${encodePathField('path', path)},${fields}${target === undefined ? '' : `,${encodePathField('target', target)}`}}\n`
 }
 
@@ -58,11 +91,13 @@ function parseIndexLine(line: string): TreeEntry {
 }
 
 /** Parses an index stream in constant memory. */
-export const readEntries = (stream: AsyncIterable<Buffer>): AsyncGenerator<TreeEntry> => parseLines(stream, parseIndexLine)
+export const readEntries = (stream: AsyncIterable<Buffer>): AsyncGenerator<TreeEntry> =>
+  parseLines(stream, parseIndexLine)
 
 /**
- * Computes the digest of an index that the manifest records. It covers only fields that `lstat` provides, because a delta backup does not
- * read the lines that it reuses. A restore uses it to check that the reused lines describe the files that the backup saw.
+ * Computes the digest of an index that the manifest records. It covers only fields that `lstat` provides, because a
+ * delta backup does not read the lines that it reuses. A restore uses it to check that the reused lines describe the
+ * files that the backup saw.
  */
 export class IndexDigest {
   readonly #hasher = new Blake3Hasher()
@@ -80,13 +115,16 @@ export async function digestIndex(entries: AsyncIterable<TreeEntry>): Promise<st
   return digest.hex()
 }
 
-/** Pairs index entries with the entries on disk by path, as a full outer join. Both streams must be sorted by `compareWalkOrder`. */
+/**
+ * Pairs index entries with the entries on disk by path, as a full outer join. Both streams must be sorted by
+ * `compareWalkOrder`.
+ */
 export const joinTrees = (expected: AsyncIterable<TreeEntry>, actual: AsyncIterable<TreeEntry> | undefined) =>
   mergeJoin<{ expected: TreeEntry; actual: TreeEntry }>({ expected, actual }, ({ path }) => path, compareWalkOrder)
 
 /**
- * Creates zeroed counters for the entries of a tree. The manifest records the totals, and a verification compares them. `others` counts
- * FIFOs. In `bytes`, a file with several hard links counts once.
+ * Creates zeroed counters for the entries of a tree. The manifest records the totals, and a verification compares them.
+ * `others` counts FIFOs. In `bytes`, a file with several hard links counts once.
  */
 export const createTreeCounts = () => ({ files: 0, folders: 0, links: 0, others: 0, bytes: 0 })
 

@@ -1,4 +1,7 @@
-/** Verifies a restored tree by indexing it again and comparing the result with the stored index, then runs the user-defined checks. */
+/**
+ * Verifies a restored tree by indexing it again and comparing the result with the stored index, then runs the
+ * user-defined checks.
+ */
 import { realpath } from 'node:fs/promises'
 import { resolve } from 'node:path'
 import { messageOf } from '../../core/errors.ts'
@@ -47,7 +50,10 @@ async function checkTree(job: FilesVerifyJob): Promise<VerificationCheck[]> {
 
 const PROGRESS_ENTRIES = 2000
 
-/** Yields an index entry with a content hash for each path of a tree on disk. The tree is read through tar, as in a backup. */
+/**
+ * Yields an index entry with a content hash for each path of a tree on disk. The tree is read through tar, as in a
+ * backup.
+ */
 export async function* hashTree({ signal, onProgress }: DriverContext, root: string): AsyncGenerator<TreeEntry> {
   let count = 0
   for await (const { entry } of archiveTree({ root, selection: SELECT_ALL, signal })) {
@@ -90,14 +96,20 @@ export async function compareTrees(
   const counts = createTreeCounts()
   for await (const { key, expected, actual } of joinTrees(expectedTree, actualTree)) {
     if (actual) countEntry(counts, actual)
-    const failed = expected && actual ? properties.filter(({ read }) => read(expected) !== read(actual)) : [actual ? added : missing]
+    const failed =
+      expected && actual ? properties.filter(({ read }) => read(expected) !== read(actual)) : [actual ? added : missing]
     for (const mismatches of failed) {
       mismatches.count += 1
       if (mismatches.paths.length < MAX_LISTED_PATHS) mismatches.paths.push(key)
     }
   }
   const checks = [missing, added, ...properties].map(({ name, count, paths }) =>
-    equalCheck('tree-entries', name, '0 differ', count === 0 ? '0 differ' : `${count} differ: ${formatPathList(paths, count)}`),
+    equalCheck(
+      'tree-entries',
+      name,
+      '0 differ',
+      count === 0 ? '0 differ' : `${count} differ: ${formatPathList(paths, count)}`,
+    ),
   )
   return { checks, counts }
 }
@@ -105,21 +117,29 @@ export async function compareTrees(
 const USER_CHECK_TIMEOUT_MS = 300_000
 
 /**
- * Runs a user-defined check, which tests a path or runs a command in the restored tree. A command that cannot be started counts as a failed
- * check.
+ * Runs a user-defined check, which tests a path or runs a command in the restored tree. A command that cannot be
+ * started counts as a failed check.
  */
-async function runUserCheck(job: FilesVerifyJob, { name, path, exists, run: argv }: UserDefinedCheck): Promise<VerificationCheck> {
+async function runUserCheck(
+  job: FilesVerifyJob,
+  { name, path, exists, run: argv }: UserDefinedCheck,
+): Promise<VerificationCheck> {
   const { signal } = job
   const tree = job.instance.connection
   signal.throwIfAborted()
   if (Array.isArray(argv))
     return runCheck(job, 'user-check', name, 'exits with 0', async () => {
       const [program = '', ...args] = argv.map(String)
-      await run({ program, args, cwd: await realpath(tree) }, { signal, timeoutMs: USER_CHECK_TIMEOUT_MS, maxOutputBytes: 64 * 1024 })
+      await run(
+        { program, args, cwd: await realpath(tree) },
+        { signal, timeoutMs: USER_CHECK_TIMEOUT_MS, maxOutputBytes: 64 * 1024 },
+      )
       return 'exits with 0'
     })
   const describe = (isPresent: boolean) => `${path} ${isPresent ? 'exists' : 'is missing'}`
   const fullPath = resolve(tree, String(path).replace(/^\/+/, ''))
-  const actual = isWithin(fullPath, tree) ? describe(await pathExists(fullPath)) : `${path} is outside the restored folder`
+  const actual = isWithin(fullPath, tree)
+    ? describe(await pathExists(fullPath))
+    : `${path} is outside the restored folder`
   return equalCheck('user-check', name, describe(exists === true), actual)
 }

@@ -12,7 +12,10 @@ import type { UnreadableObjects } from './object-store.ts'
 
 export type NatsRestoreJob = RestoreJob<NatsSourceConfig>
 
-/** The file name and role of each artifact that a backup stores per stream. The name `backup.json` is required by `nats stream restore`. */
+/**
+ * The file name and role of each artifact that a backup stores per stream. The name `backup.json` is required by
+ * `nats stream restore`.
+ */
 export const STREAM_PARTS = {
   snapshot: { file: 'snapshot', role: 'stream' },
   response: { file: 'backup.json', role: 'stream-config' },
@@ -29,8 +32,8 @@ export interface ConsumersRecord {
   /** True if the snapshot was taken without consumers. */
   withoutConsumers?: boolean
   /**
-   * The ranges of message sequence numbers that the stream's content digest covers. Set only if the digest covers fewer messages than the
-   * snapshot, for example after deletions during the backup.
+   * The ranges of message sequence numbers that the stream's content digest covers. Set only if the digest covers fewer
+   * messages than the snapshot, for example after deletions during the backup.
    */
   compared?: SequenceRange[]
   /** Subjects that the live stream had before and after its snapshot, and that may have been overwritten in between. */
@@ -64,17 +67,24 @@ export type StreamArtifacts = StreamRecord & { name: string } & Record<keyof typ
  * @throws INPUT_INVALID if a part is not in the recovery point.
  * @throws INTEGRITY if the manifest lacks the stream records or an artifact.
  */
-export function selectStreamsToRestore({ manifest, options: { parts } }: Pick<NatsRestoreJob, 'manifest' | 'options'>): StreamArtifacts[] {
+export function selectStreamsToRestore({
+  manifest,
+  options: { parts },
+}: Pick<NatsRestoreJob, 'manifest' | 'options'>): StreamArtifacts[] {
   const point = `${manifest.source}/${manifest.id}`
   const { streams } = manifest.consistency as { streams?: Record<string, StreamRecord> }
   if (!streams) throw errors.integrity(`the manifest of ${point} lists no streams`, { object: point })
   const names = Object.keys(streams).sort()
   const unknown = parts?.find((part) => !names.includes(part))
   if (unknown !== undefined)
-    throw errors.inputInvalid(`${point} has no stream ${unknown}`, { object: unknown, next: `choose from ${names.join(', ')}` })
+    throw errors.inputInvalid(`${point} has no stream ${unknown}`, {
+      object: unknown,
+      next: `choose from ${names.join(', ')}`,
+    })
   return (parts ? names.filter((name) => parts.includes(name)) : names).map((name) => {
     const record = streams[name] as StreamRecord
-    const find = (kind: keyof typeof STREAM_PARTS) => requireManifestPart(manifest, `${record.folder}/${STREAM_PARTS[kind].file}`)
+    const find = (kind: keyof typeof STREAM_PARTS) =>
+      requireManifestPart(manifest, `${record.folder}/${STREAM_PARTS[kind].file}`)
     return { ...record, name, snapshot: find('snapshot'), response: find('response'), consumers: find('consumers') }
   })
 }
@@ -82,10 +92,15 @@ export function selectStreamsToRestore({ manifest, options: { parts } }: Pick<Na
 /** The configuration, state, consumers and artifact references that a recovery point holds for one stream. */
 export type StoredStream = StreamArtifacts & { config: StreamConfig; state: StreamState; record: ConsumersRecord }
 
-export async function readStoredStream({ artifacts }: Pick<NatsRestoreJob, 'artifacts'>, stream: StreamArtifacts): Promise<StoredStream> {
+export async function readStoredStream(
+  { artifacts }: Pick<NatsRestoreJob, 'artifacts'>,
+  stream: StreamArtifacts,
+): Promise<StoredStream> {
   const { name, response, consumers } = stream
   const { config, state } = (await json(await artifacts.read(response))) as StreamInfo
   if (config.name !== name)
-    throw errors.integrity(`${response.key} belongs to the stream ${config.name}, not to ${name}`, { object: response.key })
+    throw errors.integrity(`${response.key} belongs to the stream ${config.name}, not to ${name}`, {
+      object: response.key,
+    })
   return { ...stream, config, state, record: (await json(await artifacts.read(consumers))) as ConsumersRecord }
 }

@@ -1,4 +1,7 @@
-/** Backs up NATS streams: uploads a snapshot of each stream and records its consumers and the inventory for verification. */
+/**
+ * Backs up NATS streams: uploads a snapshot of each stream and records its consumers and the inventory for
+ * verification.
+ */
 import { errors } from '../../core/errors.ts'
 import { parseSizeBytes } from '../../core/format.ts'
 import { createOmissions, excludedBy, type OmissionCollector, VANISHED } from '../../core/points/omissions.ts'
@@ -25,9 +28,21 @@ import {
 import type { NatsSourceConfig } from './config.ts'
 import { UNSTABLE_OBJECT } from './copy-objects.ts'
 import { extendSnapshot } from './extend-snapshot.ts'
-import { buildConsumerFacts, buildStreamFacts, countRemovedMessages, digestStreamContent, digestSubjects } from './inventory.ts'
+import {
+  buildConsumerFacts,
+  buildStreamFacts,
+  countRemovedMessages,
+  digestStreamContent,
+  digestSubjects,
+} from './inventory.ts'
 import { INCOMPLETE_OBJECT, isObjectStore, listIncompleteObjects } from './object-store.ts'
-import { canSnapshot, EXACT_SNAPSHOTS_VERSION, getSnapshotVersion, MEMORY_STREAMS_ADVICE, openSnapshot } from './snapshot.ts'
+import {
+  canSnapshot,
+  EXACT_SNAPSHOTS_VERSION,
+  getSnapshotVersion,
+  MEMORY_STREAMS_ADVICE,
+  openSnapshot,
+} from './snapshot.ts'
 import { JOURNAL_STREAM_PREFIX, selectStreams, sortOriginsFirst } from './stream-selection.ts'
 
 type NatsBackupJob = BackupJob<NatsSourceConfig>
@@ -40,7 +55,9 @@ interface StreamBackup {
   warning?: string
 }
 
-/** Maximum number of sequence numbers of deleted messages to request. The server returns the whole list in one response. */
+/**
+ * Maximum number of sequence numbers of deleted messages to request. The server returns the whole list in one response.
+ */
 const MAX_LISTED_DELETES = 100_000
 const MAX_LISTED_SUBJECTS = 1_000_000
 
@@ -70,9 +87,14 @@ export function backup(job: NatsBackupJob): Promise<BackupOutput> {
       if (stream) streams.push(stream)
     }
     if (streams.length === 0 && offline.length > 0)
-      throw errors.sourceUnreachable(`Cannot back up ${js.name}: all streams are offline`, { object: js.name, next: OFFLINE_REASON.next })
+      throw errors.sourceUnreachable(`Cannot back up ${js.name}: all streams are offline`, {
+        object: js.name,
+        next: OFFLINE_REASON.next,
+      })
     if (streams.length === 0)
-      throw errors.sourceUnfit(`Cannot back up ${js.name}: it has no stream that the source includes`, { object: js.name })
+      throw errors.sourceUnfit(`Cannot back up ${js.name}: it has no stream that the source includes`, {
+        object: js.name,
+      })
     const artifacts = streams.flatMap((stream) => stream.artifacts)
     const inventory = Object.fromEntries(streams.flatMap((stream) => Object.entries(stream.inventory)))
     return {
@@ -88,7 +110,10 @@ export function backup(job: NatsBackupJob): Promise<BackupOutput> {
   })
 }
 
-/** Backs up one stream. Records an omission and returns undefined if the stream is deleted meanwhile or does not support snapshots. */
+/**
+ * Backs up one stream. Records an omission and returns undefined if the stream is deleted meanwhile or does not support
+ * snapshots.
+ */
 async function backUpOrOmitStream(job: NatsBackupJob, js: JetStream, name: string, omissions: OmissionCollector) {
   const before = await findStream(js, name)
   if (before && !canSnapshot(js, before)) {
@@ -108,19 +133,24 @@ async function backUpOrOmitStream(job: NatsBackupJob, js: JetStream, name: strin
 /**
  * Returns true if the JetStream consumer sets `num_replicas` above 1.
  *
- * A single-node server, such as the server for test restores, rejects a stream snapshot that contains such a consumer. The stream's
- * snapshot is therefore taken without consumers. The backup also saves the consumers in `consumers.json`, from which a restore recreates
- * them.
+ * A single-node server, such as the server for test restores, rejects a stream snapshot that contains such a consumer.
+ * The stream's snapshot is therefore taken without consumers. The backup also saves the consumers in `consumers.json`,
+ * from which a restore recreates them.
  */
 const hasOwnReplicaCount = ({ config }: ConsumerInfo): boolean => Number(config['num_replicas'] ?? 0) > 1
 
 /**
- * Backs up one stream, which stays open for writes. The stream is therefore inspected before and after its snapshot, and a verification
- * expects only what both inspections agree on.
+ * Backs up one stream, which stays open for writes. The stream is therefore inspected before and after its snapshot,
+ * and a verification expects only what both inspections agree on.
  *
  * @throws SOURCE_UNFIT (retryable) if the stream was deleted and recreated meanwhile.
  */
-async function backUpStream(job: NatsBackupJob, js: JetStream, before: StreamInfo, omissions: OmissionCollector): Promise<StreamBackup> {
+async function backUpStream(
+  job: NatsBackupJob,
+  js: JetStream,
+  before: StreamInfo,
+  omissions: OmissionCollector,
+): Promise<StreamBackup> {
   const { created, sources, cluster } = before
   const { name } = before.config
   job.onProgress({ phase: `stream ${name}`, totalBytes: before.state.bytes })
@@ -128,12 +158,18 @@ async function backUpStream(job: NatsBackupJob, js: JetStream, before: StreamInf
   // A snapshot with consumers needs an answer from each of them, so an offline consumer would fail it.
   const consumersBefore = await listAllConsumers(js, name)
   const withoutConsumers = consumersBefore.offline.size > 0 || consumersBefore.available.some(hasOwnReplicaCount)
-  const { artifact, response, config, state, version, isExact, extension } = await storeSnapshot(job, js, before, withoutConsumers)
+  const { artifact, response, config, state, version, isExact, extension } = await storeSnapshot(
+    job,
+    js,
+    before,
+    withoutConsumers,
+  )
 
   // Messages that still exist after the snapshot were present for all of it, so verification can compare them exactly.
   const digestLimit = parseSizeBytes(job.config.digestUpTo)
   const range = { ...state, last_seq: extension?.contiguousSeq ?? state.last_seq }
-  const content = digestLimit > 0 && state.bytes <= digestLimit ? await digestStreamContent(job, js, name, range) : undefined
+  const content =
+    digestLimit > 0 && state.bytes <= digestLimit ? await digestStreamContent(job, js, name, range) : undefined
 
   // Only a consumer that answered both before and after the snapshot has a known range of positions.
   const consumersAfter = await listAllConsumers(js, name)
@@ -144,30 +180,51 @@ async function backUpStream(job: NatsBackupJob, js: JetStream, before: StreamInf
 
   // Read the stream's state last, so that it also reveals a stream that was replaced during any of the other reads.
   const subjects = (state.num_subjects ?? 0) <= MAX_LISTED_SUBJECTS ? await digestSubjects(js, name) : undefined
-  const incomplete = isObjectStore(name) ? await listIncompleteObjects(job, js, name, extension?.lastSeq ?? state.last_seq) : undefined
+  const incomplete = isObjectStore(name)
+    ? await listIncompleteObjects(job, js, name, extension?.lastSeq ?? state.last_seq)
+    : undefined
   const after = await streamInfo(js, name, { deleted_details: (state.num_deleted ?? 0) <= MAX_LISTED_DELETES })
   if (after.created !== created)
-    throw errors.sourceUnfit(`the stream ${name} was deleted and recreated during the backup`, { object: name, retryable: true })
+    throw errors.sourceUnfit(`the stream ${name} was deleted and recreated during the backup`, {
+      object: name,
+      retryable: true,
+    })
 
-  // The inventory is what a verification expects. It leaves out temporary consumers, which the server removes by itself.
+  // The inventory is what a verification expects. It leaves out temporary consumers, which the server removes by
+  // itself.
   const permanent = consumers.filter(isPermanentConsumer)
   const facts = buildStreamFacts({ config, before: state, after: after.state, isExact, extension, content, subjects })
   const inventory: Inventory = { [`stream ${name}`]: { ...facts, consumers: permanent.length } }
   for (const consumer of permanent) {
     const later = laterByName.get(consumer.name) ?? consumer
-    inventory[`consumer ${name}/${consumer.name}`] = buildConsumerFacts(consumer, later, state, Boolean(cluster?.replicas?.length))
+    inventory[`consumer ${name}/${consumer.name}`] = buildConsumerFacts(
+      consumer,
+      later,
+      state,
+      Boolean(cluster?.replicas?.length),
+    )
   }
 
-  // If the digest does not cover exactly the messages of the snapshot, a verification must know which ranges to compare.
+  // If the digest does not cover exactly the messages of the snapshot, a verification must know which ranges to
+  // compare.
   const isDigestComplete = content?.messages === state.messages && !extension?.messages
   const compared = isDigestComplete ? undefined : content?.ranges
-  const record: ConsumersRecord = { stream: name, created, sources: sources ?? [], consumers, withoutConsumers, compared }
+  const record: ConsumersRecord = {
+    stream: name,
+    created,
+    sources: sources ?? [],
+    consumers,
+    withoutConsumers,
+    compared,
+  }
 
-  // Require only the subjects whose message the stream still has: its limits may also remove an older message from the restored copy.
+  // Require only the subjects whose message the stream still has: its limits may also remove an older message from the
+  // restored copy.
   const required = [...(extension?.subjects ?? [])].filter(([, seq]) => seq >= after.state.first_seq)
   if (required.length > 0) record.subjects = required.map(([subject]) => subject)
 
-  // An object that lacks chunks cannot be read after a restore. The backup says so, and a verification does not fail on it.
+  // An object that lacks chunks cannot be read after a restore. The backup says so, and a verification does not fail on
+  // it.
   if (incomplete) {
     record.unreadableObjects = { names: incomplete, expiredBelow: config.max_age > 0 ? after.state.first_seq : 0 }
     for (const object of incomplete) omissions.add(INCOMPLETE_OBJECT, [`${name}/${object}`])
@@ -175,8 +232,14 @@ async function backUpStream(job: NatsBackupJob, js: JetStream, before: StreamInf
   }
 
   // A restore needs the server's description of the snapshot, and the record to recreate the consumers.
-  const responseArtifact = await job.sink.storeBytes({ ...describePart(name, 'response'), bytes: Buffer.from(response) })
-  const recordArtifact = await job.sink.storeBytes({ ...describePart(name, 'consumers'), bytes: Buffer.from(JSON.stringify(record)) })
+  const responseArtifact = await job.sink.storeBytes({
+    ...describePart(name, 'response'),
+    bytes: Buffer.from(response),
+  })
+  const recordArtifact = await job.sink.storeBytes({
+    ...describePart(name, 'consumers'),
+    bytes: Buffer.from(JSON.stringify(record)),
+  })
 
   // Without a digest, nothing shows which of the deleted messages the snapshot has.
   const removed = countRemovedMessages(state, after.state)
@@ -192,7 +255,10 @@ async function backUpStream(job: NatsBackupJob, js: JetStream, before: StreamInf
   }
 }
 
-/** Takes the snapshot of a stream and uploads it. `config` and `state` of the result describe the stream when the snapshot began. */
+/**
+ * Takes the snapshot of a stream and uploads it. `config` and `state` of the result describe the stream when the
+ * snapshot began.
+ */
 async function storeSnapshot(job: NatsBackupJob, js: JetStream, before: StreamInfo, withoutConsumers: boolean) {
   const { name } = before.config
   const version = getSnapshotVersion(js, before)
@@ -200,12 +266,18 @@ async function storeSnapshot(job: NatsBackupJob, js: JetStream, before: StreamIn
 
   // List the subjects first, so that the extension can tell a subject that the snapshot lost from a new one.
   const canListSubjects = isExact && (before.state.num_subjects ?? 0) <= MAX_LISTED_SUBJECTS
-  const subjectsBefore = canListSubjects ? new Set(await Array.fromAsync(listSubjects(js, name, '>'), ([subject]) => subject)) : undefined
+  const subjectsBefore = canListSubjects
+    ? new Set(await Array.fromAsync(listSubjects(js, name, '>'), ([subject]) => subject))
+    : undefined
 
-  // An exact snapshot lacks a message that is replaced while the snapshot is read, so it is extended with the replacement.
+  // An exact snapshot lacks a message that is replaced while the snapshot is read, so it is extended with the
+  // replacement.
   const snapshot = await openSnapshot(js, name, { created: before.created, withoutConsumers })
   const extended = isExact ? extendSnapshot(job, js, snapshot, subjectsBefore) : undefined
-  const artifact = await job.sink.storeChunked({ ...describePart(name, 'snapshot'), stream: extended?.stream ?? snapshot.stream })
+  const artifact = await job.sink.storeChunked({
+    ...describePart(name, 'snapshot'),
+    stream: extended?.stream ?? snapshot.stream,
+  })
 
   const { response, config, state } = snapshot
   return { artifact, response, config, state, version, isExact, extension: extended?.extension }

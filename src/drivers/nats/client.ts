@@ -1,7 +1,8 @@
 /**
  * Client for the JetStream API: connections, requests, response types and server versions.
  *
- * It sends raw API requests, because the `nats` package has no snapshot support and adds its own fields to configurations.
+ * It sends raw API requests, because the `nats` package has no snapshot support and adds its own fields to
+ * configurations.
  */
 import { readFile } from 'node:fs/promises'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -50,24 +51,30 @@ export async function withJetStream<T>(
   signal: AbortSignal | undefined,
   use: (js: JetStream) => Promise<T>,
 ): Promise<T> {
-  const nc = await connect({ name: 'holdfast', timeout: 10_000, reconnect: false, ...options }).catch((error: unknown) => {
-    throw connectionError(error, name)
-  })
+  const nc = await connect({ name: 'holdfast', timeout: 10_000, reconnect: false, ...options }).catch(
+    (error: unknown) => {
+      throw connectionError(error, name)
+    },
+  )
   const prefix = domain ? `$JS.${domain}.API` : '$JS.API'
   const requestText = async (subject: string, body?: object) => {
-    const reply = await nc.request(`${prefix}.${subject}`, body && JSON.stringify(body), { timeout: 30_000 }).catch((error: unknown) => {
-      throw connectionError(error, name, subject)
-    })
+    const reply = await nc
+      .request(`${prefix}.${subject}`, body && JSON.stringify(body), { timeout: 30_000 })
+      .catch((error: unknown) => {
+        throw connectionError(error, name, subject)
+      })
     return reply.string()
   }
-  const request = async <R>(subject: string, body?: object) => parseApiResponse<R>(await requestText(subject, body), subject)
+  const request = async <R>(subject: string, body?: object) =>
+    parseApiResponse<R>(await requestText(subject, body), subject)
   const close = () => void nc.close()
   signal?.addEventListener('abort', close, { once: true })
   try {
     signal?.throwIfAborted()
     return await use({ nc, name, version: nc.info?.version ?? '', cluster: nc.info?.cluster, requestText, request })
   } catch (error) {
-    if (signal?.aborted) throw errors.cancelled(`the operation on ${name} was cancelled`, { object: name, cause: error })
+    if (signal?.aborted)
+      throw errors.cancelled(`the operation on ${name} was cancelled`, { object: name, cause: error })
     throw error instanceof NatsError ? connectionError(error, name) : error
   } finally {
     signal?.removeEventListener('abort', close)
@@ -75,17 +82,27 @@ export async function withJetStream<T>(
   }
 }
 
-/** Returns true if the server rejected a request because its subject has no subscriber. Such a request was not delivered. */
-export const hasNoResponders = (error: unknown): boolean => error instanceof NatsError && error.code === ErrorCode.NoResponders
+/**
+ * Returns true if the server rejected a request because its subject has no subscriber. Such a request was not
+ * delivered.
+ */
+export const hasNoResponders = (error: unknown): boolean =>
+  error instanceof NatsError && error.code === ErrorCode.NoResponders
 
 const SUBSCRIPTION_ATTEMPTS = 100
 const SUBSCRIPTION_INTERVAL_MS = 50
 
 /**
- * Sends the first request to a subject that an API request has just created, and retries for about five seconds while the subject has no
- * subscriber. In a cluster, API responses and subscriptions travel on different connections, so the response can arrive first.
+ * Sends the first request to a subject that an API request has just created, and retries for about five seconds while
+ * the subject has no subscriber. In a cluster, API responses and subscriptions travel on different connections, so the
+ * response can arrive first.
  */
-export async function requestNewSubject(js: JetStream, subject: string, data: string | Uint8Array, timeoutMs: number): Promise<Msg> {
+export async function requestNewSubject(
+  js: JetStream,
+  subject: string,
+  data: string | Uint8Array,
+  timeoutMs: number,
+): Promise<Msg> {
   for (let attempt = 1; ; attempt += 1) {
     try {
       return await js.nc.request(subject, data, { timeout: timeoutMs })
@@ -106,7 +123,12 @@ export function parseApiResponse<T>(text: string, apiSubject: string): T {
   const { code, err_code: errCode, description } = response.error
   const object = apiSubject.split('.').at(-1) ?? apiSubject
   const message = `${apiSubject}: ${description} (${errCode})`
-  const options = { object, details: { errCode }, next: `check the server's log for ${object}`, retryable: code === 503 }
+  const options = {
+    object,
+    details: { errCode },
+    next: `check the server's log for ${object}`,
+    retryable: code === 503,
+  }
   if (errCode === API_ERRORS.streamNotFound) throw errors.notFound(message, options)
   throw code === 503 ? errors.sourceUnreachable(message, options) : errors.sourceUnfit(message, options)
 }
@@ -150,7 +172,8 @@ function connectionError(cause: unknown, object: string, subject = 'JetStream re
     return errors.sourceUnfit(`${object} denies access: ${messageOf(cause)}`, { object, cause, next })
   }
   if (hasNoResponders(cause)) {
-    const next = 'check that JetStream is enabled for the account, that jsDomain is right, and that the cluster has a leader'
+    const next =
+      'check that JetStream is enabled for the account, that jsDomain is right, and that the cluster has a leader'
     return errors.sourceUnreachable(`${object} does not respond to ${subject}`, { object, cause, next })
   }
   const networkError = (cause instanceof NatsError && cause.chainedError) || cause
@@ -158,7 +181,8 @@ function connectionError(cause: unknown, object: string, subject = 'JetStream re
   return errors.sourceUnreachable(`Cannot connect to ${object}: ${messageOf(cause)}`, { object, cause, next })
 }
 
-export const streamInfo = (js: JetStream, stream: string, body?: object): Promise<StreamInfo> => js.request(`STREAM.INFO.${stream}`, body)
+export const streamInfo = (js: JetStream, stream: string, body?: object): Promise<StreamInfo> =>
+  js.request(`STREAM.INFO.${stream}`, body)
 
 /** Returns the stream's info, or undefined if the stream does not exist. */
 export const findStream = (js: JetStream, stream: string): Promise<StreamInfo | undefined> =>
@@ -182,20 +206,32 @@ export async function findMessage(js: JetStream, stream: string, query: object):
 /** Yields each subject that matches `filter` with its number of messages, reading all pages. */
 export function listSubjects(js: JetStream, stream: string, filter: string): AsyncGenerator<[string, number]> {
   return listByOffset(`the subjects of ${stream}`, async (offset) => {
-    const { state, total } = await js.request<StreamInfo & { total: number }>(`STREAM.INFO.${stream}`, { subjects_filter: filter, offset })
+    const { state, total } = await js.request<StreamInfo & { total: number }>(`STREAM.INFO.${stream}`, {
+      subjects_filter: filter,
+      offset,
+    })
     return { items: Object.entries(state.subjects ?? {}), total }
   })
 }
 
-/** Yields the names of all consumers of a stream. Unlike `listConsumers`, this needs no answer from the consumers, which may be offline. */
+/**
+ * Yields the names of all consumers of a stream. Unlike `listConsumers`, this needs no answer from the consumers, which
+ * may be offline.
+ */
 export function listConsumerNames(js: JetStream, stream: string): AsyncGenerator<string> {
   return listByOffset(`the consumers of ${stream}`, async (offset) => {
-    const { consumers, total } = await js.request<{ consumers: string[] | null; total: number }>(`CONSUMER.NAMES.${stream}`, { offset })
+    const { consumers, total } = await js.request<{ consumers: string[] | null; total: number }>(
+      `CONSUMER.NAMES.${stream}`,
+      { offset },
+    )
     return { items: consumers ?? [], total }
   })
 }
 
-async function* listByOffset<T>(subject: string, request: (offset: number) => Promise<{ items: T[]; total: number }>): AsyncGenerator<T> {
+async function* listByOffset<T>(
+  subject: string,
+  request: (offset: number) => Promise<{ items: T[]; total: number }>,
+): AsyncGenerator<T> {
   for (let offset = 0; ; ) {
     const { items, total = 0 } = await request(offset)
     yield* items
@@ -210,16 +246,25 @@ const incompleteListingError = (subject: string, count: number, total: number) =
     next: 'check that all servers of the cluster are running, and try again',
   })
 
-/** Replaces the creation time of an offline stream, so that a confirmation becomes invalid if a stream goes offline or comes back. */
+/**
+ * Replaces the creation time of an offline stream, so that a confirmation becomes invalid if a stream goes offline or
+ * comes back.
+ */
 export const OFFLINE = 'offline'
 export const isOffline = ({ created }: StreamInfo): boolean => created === OFFLINE
 
-/** Lists all streams of the account. An offline stream appears empty, and of its configuration only the name may be known. */
+/**
+ * Lists all streams of the account. An offline stream appears empty, and of its configuration only the name may be
+ * known.
+ */
 export async function listStreams(js: JetStream): Promise<StreamInfo[]> {
   const { available, offline } = await listAllPages<StreamInfo>(js, 'STREAM.LIST', 'streams')
   const state = { messages: 0, bytes: 0, first_seq: 0, last_seq: 0, first_ts: '' }
   const unknown = { storage: 'file', retention: 'limits', max_age: 0, max_bytes: 0, num_replicas: 1 } as const
-  return [...available, ...[...offline].map(([name, info]) => ({ config: info?.config ?? { ...unknown, name }, state, created: OFFLINE }))]
+  return [
+    ...available,
+    ...[...offline].map(([name, info]) => ({ config: info?.config ?? { ...unknown, name }, state, created: OFFLINE })),
+  ]
 }
 
 /** Lists the available and the offline consumers of a stream. */
@@ -232,7 +277,10 @@ export const listConsumers = async (js: JetStream, stream: string): Promise<Cons
 
 interface Listing<T> {
   available: T[]
-  /** The entries that no server answers for, by name. The cluster describes an entry only if it knows that all its servers are down. */
+  /**
+   * The entries that no server answers for, by name. The cluster describes an entry only if it knows that all its
+   * servers are down.
+   */
   offline: Map<string, T | undefined>
 }
 
@@ -266,8 +314,8 @@ async function listAllPages<T extends { name?: string; config: { name?: string; 
 }
 
 /**
- * The `mirror` setting of a stream, or one entry of its `sources`. Only the fields that the driver reads are declared; other fields pass
- * through unchanged.
+ * The `mirror` setting of a stream, or one entry of its `sources`. Only the fields that the driver reads are declared;
+ * other fields pass through unchanged.
  */
 export interface StreamSource {
   name: string
@@ -335,7 +383,8 @@ export interface ConsumerInfo {
 }
 
 /** Returns true if the consumer is durable and does not expire when it is inactive. */
-export const isPermanentConsumer = ({ config }: ConsumerInfo): boolean => Boolean(config.durable_name) && !config.inactive_threshold
+export const isPermanentConsumer = ({ config }: ConsumerInfo): boolean =>
+  Boolean(config.durable_name) && !config.inactive_threshold
 
 /** Returns a copy of `config` without the given fields. */
 export const omitFields = <T extends Record<string, unknown>>(config: T, fields: readonly string[]): T =>
@@ -348,7 +397,9 @@ async function resolveCredentials({ config, secret }: NatsJob): Promise<Connecti
   const reference = nkeySeed ?? credentials
   if (reference === undefined) return {}
   const isSeed = nkeySeed !== undefined
-  const authenticator = (isSeed ? nkeyAuthenticator : credsAuthenticator)(new TextEncoder().encode(await secret(reference)))
+  const authenticator = (isSeed ? nkeyAuthenticator : credsAuthenticator)(
+    new TextEncoder().encode(await secret(reference)),
+  )
   // Validate the key before connecting. The client's own error is discarded because it might contain the secret.
   try {
     authenticator('nonce')
@@ -379,8 +430,8 @@ export async function programVersion(program: string, signal?: AbortSignal): Pro
 }
 
 /**
- * Returns true if the NATS version `version` is older than `other`, ignoring the patch number. Snapshot formats and configuration fields
- * change between minor versions, and older servers cannot read newer snapshots.
+ * Returns true if the NATS version `version` is older than `other`, ignoring the patch number. Snapshot formats and
+ * configuration fields change between minor versions, and older servers cannot read newer snapshots.
  */
 export function isOlder(version: string, other: string): boolean {
   const series = (text: string) => text.split('.', 2).join('.')

@@ -53,12 +53,19 @@ export const natsSource = z.strictObject({
   sourcing: z
     .enum(['continue', 'refuse'])
     .default('continue')
-    .describe('for streams that source from a replaced stream: resume at the correct message, or refuse the restore in place'),
-  programs: z.strictObject({ server: program.default('nats-server').describe('executable for temporary servers') }).prefault({}),
+    .describe(
+      'for streams that source from a replaced stream: resume at the correct message, or refuse the restore in place',
+    ),
+  programs: z
+    .strictObject({ server: program.default('nats-server').describe('executable for temporary servers') })
+    .prefault({}),
   schedules: buildSchedulesSchema('scheduled'),
   verify: buildVerifySchema(userCheckSchema),
 })
 export type NatsSourceConfig = z.infer<typeof natsSource>
 
 /** The entry of this driver in the registry. */
-export const nats = describeDriver(natsSource, 'native', ({ servers, restore }) => ({ urls: servers, restoreLogin: restore?.connection }))
+export const nats = describeDriver(natsSource, 'native', ({ servers, restore }) => ({
+  urls: servers,
+  restoreLogin: restore?.connection,
+}))

@@ -1,4 +1,7 @@
-/** Reads whole objects from a live object store, for a snapshot that lacks them because clients replaced or renamed them. */
+/**
+ * Reads whole objects from a live object store, for a snapshot that lacks them because clients replaced or renamed
+ * them.
+ */
 import { randomUUID } from 'node:crypto'
 import { open, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -30,8 +33,15 @@ interface CopyObjectsOptions {
   onUnstable(name: string): void
 }
 
-/** Yields the current metadata of the missing and the renamed objects with their chunks, in the order of their sequence numbers. */
-export async function* copyObjects(job: DriverContext, js: JetStream, options: CopyObjectsOptions): AsyncGenerator<StoredMessage> {
+/**
+ * Yields the current metadata of the missing and the renamed objects with their chunks, in the order of their sequence
+ * numbers.
+ */
+export async function* copyObjects(
+  job: DriverContext,
+  js: JetStream,
+  options: CopyObjectsOptions,
+): AsyncGenerator<StoredMessage> {
   const spool = await openSpool()
   try {
     const positions = await spoolObjects(job, js, spool, options)
@@ -42,7 +52,12 @@ export async function* copyObjects(job: DriverContext, js: JetStream, options: C
 }
 
 /** Writes each object to the spool file as soon as its metadata is read, and returns the positions of the messages. */
-async function spoolObjects(job: DriverContext, js: JetStream, spool: Spool, options: CopyObjectsOptions): Promise<SpoolPosition[]> {
+async function spoolObjects(
+  job: DriverContext,
+  js: JetStream,
+  spool: Spool,
+  options: CopyObjectsOptions,
+): Promise<SpoolPosition[]> {
   const { stream, contiguousSeq, missing, subjectsBefore } = options
   const findMetadata = (subject: string) => findMessage(js, stream, { last_by_subj: subject })
   // Two names can share their chunks for a moment during a rename.
@@ -94,8 +109,8 @@ type SpoolPosition = { seq: number; offset: number; length: number }
 type Spool = Awaited<ReturnType<typeof openSpool>>
 
 /**
- * Opens a temporary file for messages, which must be sorted and may not fit into memory. The file is unlinked at once, so that a killed
- * worker leaves no data behind.
+ * Opens a temporary file for messages, which must be sorted and may not fit into memory. The file is unlinked at once,
+ * so that a killed worker leaves no data behind.
  */
 async function openSpool() {
   const path = join(tmpdir(), `holdfast-nats-objects-${randomUUID()}`)
@@ -107,7 +122,8 @@ async function openSpool() {
     async append(message: StoredMessage): Promise<SpoolPosition> {
       const bytes = Buffer.from(JSON.stringify(message))
       const offset = this.end
-      for (let at = 0; at < bytes.length; ) at += (await file.write(bytes, at, bytes.length - at, offset + at)).bytesWritten
+      for (let at = 0; at < bytes.length; )
+        at += (await file.write(bytes, at, bytes.length - at, offset + at)).bytesWritten
       this.end += bytes.length
       return { seq: message.seq, offset, length: bytes.length }
     },

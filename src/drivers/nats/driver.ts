@@ -1,4 +1,7 @@
-/** Driver for NATS JetStream, which uses native snapshots to back up streams, consumers, key-value buckets and object buckets. */
+/**
+ * Driver for NATS JetStream, which uses native snapshots to back up streams, consumers, key-value buckets and object
+ * buckets.
+ */
 import type { Driver } from '../../driver-kit/driver.ts'
 import { backup } from './backup.ts'
 import type { NatsSourceConfig } from './config.ts'

@@ -1,8 +1,8 @@
 /**
  * Extends a snapshot with newer messages, until it has every subject that existed both before and after it.
  *
- * Since NATS 2.15, a snapshot skips messages that are removed while it runs, and excludes messages that are published meanwhile. A key that is
- * overwritten can therefore lose both its revisions.
+ * Since NATS 2.15, a snapshot skips messages that are removed while it runs, and excludes messages that are published
+ * meanwhile. A key that is overwritten can therefore lose both its revisions.
  */
 import { Readable } from 'node:stream'
 import type { DriverContext } from '../../core/progress.ts'
@@ -17,11 +17,17 @@ import type { StreamSnapshot } from './snapshot.ts'
 const CONCURRENCY = 8
 
 /**
- * Returns the bytes of the extended snapshot, and a description of the extension that is complete once they have been read.
+ * Returns the bytes of the extended snapshot, and a description of the extension that is complete once they have been
+ * read.
  *
  * @param subjectsBefore - The subjects that existed before the snapshot. If undefined, all subjects count as such.
  */
-export function extendSnapshot(job: DriverContext, js: JetStream, snapshot: StreamSnapshot, subjectsBefore?: ReadonlySet<string>) {
+export function extendSnapshot(
+  job: DriverContext,
+  js: JetStream,
+  snapshot: StreamSnapshot,
+  subjectsBefore?: ReadonlySet<string>,
+) {
   const { config, state } = snapshot
   const extension: SnapshotExtension = {
     messages: 0,
@@ -45,7 +51,9 @@ export function extendSnapshot(job: DriverContext, js: JetStream, snapshot: Stre
       subjects.add(message.subject)
       seq = message.seq
     }
-    return subjectsBefore ? [...subjectsBefore] : Array.fromAsync(listSubjects(js, config.name, '>'), ([subject]) => subject)
+    return subjectsBefore
+      ? [...subjectsBefore]
+      : Array.fromAsync(listSubjects(js, config.name, '>'), ([subject]) => subject)
   }
 
   async function* readNewMessages(): AsyncGenerator<StoredMessage> {
@@ -60,7 +68,8 @@ export function extendSnapshot(job: DriverContext, js: JetStream, snapshot: Stre
       else if (!hasOwnTtl(oldest)) extension.subjects.set(subject, oldest.seq)
       extension.contiguousSeq = Math.max(extension.contiguousSeq, oldest.seq)
     })
-    // The messages in between are included, because a message can depend on earlier ones, as an object's metadata does on its chunks.
+    // The messages in between are included, because a message can depend on earlier ones, as an object's metadata does
+    // on its chunks.
     for (let seq = state.last_seq; seq < extension.contiguousSeq; ) {
       const message = await findNext(seq + 1)
       if (!message || message.seq > extension.contiguousSeq) break
@@ -78,7 +87,8 @@ export function extendSnapshot(job: DriverContext, js: JetStream, snapshot: Stre
         onUnstable,
       })
     }
-    // The remaining subjects were overwritten again. Reading them by name ends even if the writers are faster than the backup.
+    // The remaining subjects were overwritten again. Reading them by name ends even if the writers are faster than the
+    // backup.
     const rest = new Map<number, StoredMessage>()
     await forEachConcurrently(missing, CONCURRENCY, async (subject) => {
       const message = await findNext(extension.contiguousSeq + 1, subject)
@@ -97,6 +107,9 @@ export function extendSnapshot(job: DriverContext, js: JetStream, snapshot: Stre
     }
   }
 
-  const stream = Readable.from(appendMessages(snapshot.stream, recordNewMessages()), { objectMode: false, highWaterMark: 1 })
+  const stream = Readable.from(appendMessages(snapshot.stream, recordNewMessages()), {
+    objectMode: false,
+    highWaterMark: 1,
+  })
   return { stream: stream.once('close', () => snapshot.stream.destroy()), extension }
 }

@@ -1,4 +1,6 @@
-/** Restore in place for NATS: checks the preconditions and verifies a scratch restore before any live stream is changed. */
+/**
+ * Restore in place for NATS: checks the preconditions and verifies a scratch restore before any live stream is changed.
+ */
 import { tmpdir } from 'node:os'
 import { errors } from '../../core/errors.ts'
 import type { InPlace, LiveTarget } from '../../driver-kit/driver.ts'
@@ -7,7 +9,15 @@ import { requireInSafetyBackup } from '../../driver-kit/confirm-in-place.ts'
 import { withServerDir } from '../../driver-kit/scratch-server.ts'
 import { describeFiles } from '../../driver-kit/site-files.ts'
 import { type NatsRestoreJob, readStoredStream, selectStreamsToRestore, type StreamArtifacts } from './artifacts.ts'
-import { isOffline, type JetStream, listStreams, type NatsJob, type StreamInfo, withLiveServer, listConsumerNames } from './client.ts'
+import {
+  isOffline,
+  type JetStream,
+  listStreams,
+  type NatsJob,
+  type StreamInfo,
+  withLiveServer,
+  listConsumerNames,
+} from './client.ts'
 import type { NatsSourceConfig } from './config.ts'
 import { createLastSequenceLookup, requireSafeFollowers } from './mirror-followers.ts'
 import { digestJson } from './inventory.ts'
@@ -24,11 +34,15 @@ export const inPlace: InPlace<NatsSourceConfig, null> = {
   // A partial restore changes the fingerprint. In that case, accept the confirmation stored in the journal.
   isResuming: (job) => withLiveServer(job, async (js) => (await readJournal(js, job))?.confirm === job.confirm),
   check: (job) => withLiveServer(job, (js) => checkPreconditions(job, js)),
-  // The commit reads the snapshots from the repository again, so the scratch server is needed only for the verification.
+  // The commit reads the snapshots from the repository again, so the scratch server is needed only for the
+  // verification.
   stage: (job) =>
     withServerDir(job.dir, async () => {
-      // With the live server's max_payload, an oversized message fails here. The limit of another domain's server is unknown.
-      const maxPayload = job.config.jsDomain ? undefined : await withLiveServer(job, async ({ nc }) => nc.info?.max_payload)
+      // With the live server's max_payload, an oversized message fails here. The limit of another domain's server is
+      // unknown.
+      const maxPayload = job.config.jsDomain
+        ? undefined
+        : await withLiveServer(job, async ({ nc }) => nc.info?.max_payload)
       const { target, bytes } = await restore(job, maxPayload)
       requireChecksPassed(job.manifest, await verify({ ...job, depth: 'full', checks: [] }))
       return { database: target.database, bytes, staged: null }
@@ -44,9 +58,9 @@ export const inPlace: InPlace<NatsSourceConfig, null> = {
 }
 
 /**
- * Identifies the live streams, so that the operator can confirm a restore in place. The fingerprint is
- * `<cluster or server>/<domain>/<account>/<digest of stream names and creation times>`. Creation times are included because stream names
- * are the same in every environment and after a stream is recreated.
+ * Identifies the live streams, so that the operator can confirm a restore in place. The fingerprint is `<cluster or
+ * server>/<domain>/<account>/<digest of stream names and creation times>`. Creation times are included because stream
+ * names are the same in every environment and after a stream is recreated.
  */
 async function identifyStreams({ config }: NatsJob, js: JetStream): Promise<LiveTarget> {
   const { server_name: name, server_id: id } = js.nc.info ?? {}
@@ -64,7 +78,9 @@ async function checkPreconditions(job: Omit<NatsRestoreJob, 'dir'>, js: JetStrea
   const streams = selectStreamsToRestore(job)
   const names = streams.map(({ name }) => name)
   const live = await listStreams(js)
-  const { replaced = [], others = [] } = Object.groupBy(live, ({ config }) => (names.includes(config.name) ? 'replaced' : 'others'))
+  const { replaced = [], others = [] } = Object.groupBy(live, ({ config }) =>
+    names.includes(config.name) ? 'replaced' : 'others',
+  )
   requireCanRead(streams, js.version, 'the server')
   requireMode(job.options.mode, replaced)
   const nameOf = ({ config }: StreamInfo) => config.name
@@ -76,8 +92,14 @@ async function checkPreconditions(job: Omit<NatsRestoreJob, 'dir'>, js: JetStrea
   await requireSpace(job.config.scratchDir ?? tmpdir(), streams)
   const consumers = await listLostConsumers(job, js, replaced.map(nameOf))
   return [
-    ...describeFiles('restart the clients of these consumers after the restore, or they miss messages without an error', consumers),
-    ...describeFiles('the safety backup lacks these offline streams, which the restore deletes', replaced.filter(isOffline).map(nameOf)),
+    ...describeFiles(
+      'restart the clients of these consumers after the restore, or they miss messages without an error',
+      consumers,
+    ),
+    ...describeFiles(
+      'the safety backup lacks these offline streams, which the restore deletes',
+      replaced.filter(isOffline).map(nameOf),
+    ),
     ...describeFiles(
       'these offline streams may miss or repeat messages if they copy from a restored stream',
       kept.filter(isOffline).map(nameOf),
@@ -86,12 +108,17 @@ async function checkPreconditions(job: Omit<NatsRestoreJob, 'dir'>, js: JetStrea
 }
 
 /**
- * Lists the live consumers that the recovery point does not have as durable consumers, such as those of key-value watchers. Their clients
- * keep their own position, and wait there although the restore sets the stream's sequence back.
+ * Lists the live consumers that the recovery point does not have as durable consumers, such as those of key-value
+ * watchers. Their clients keep their own position, and wait there although the restore sets the stream's sequence back.
  */
-async function listLostConsumers({ manifest }: Pick<NatsRestoreJob, 'manifest'>, js: JetStream, streams: string[]): Promise<string[]> {
+async function listLostConsumers(
+  { manifest }: Pick<NatsRestoreJob, 'manifest'>,
+  js: JetStream,
+  streams: string[],
+): Promise<string[]> {
   const names: string[] = []
-  for (const stream of streams) for await (const consumer of listConsumerNames(js, stream)) names.push(`${stream}/${consumer}`)
+  for (const stream of streams)
+    for await (const consumer of listConsumerNames(js, stream)) names.push(`${stream}/${consumer}`)
   return names.filter((name) => !manifest.inventory?.[`consumer ${name}`])
 }
 
@@ -110,8 +137,8 @@ function requireMode(mode: string | undefined, replaced: readonly StreamInfo[]):
 }
 
 /**
- * Throws if a subject of the stream to restore overlaps with a subject of another stream. The server would report the overlap only after
- * the live stream is deleted.
+ * Throws if a subject of the stream to restore overlaps with a subject of another stream. The server would report the
+ * overlap only after the live stream is deleted.
  */
 function requireNoOverlap({ name, subjects }: StreamArtifacts, others: readonly StreamInfo[]): void {
   for (const { config } of others) {
@@ -120,7 +147,10 @@ function requireNoOverlap({ name, subjects }: StreamArtifacts, others: readonly 
       if (overlap === undefined) continue
       throw errors.sourceUnfit(
         `Cannot restore ${name}: its subject ${subject} overlaps with ${overlap} of ${config.name}, which is not restored`,
-        { object: config.name, next: `change the subjects of ${config.name}, or delete it, then start the restore again` },
+        {
+          object: config.name,
+          next: `change the subjects of ${config.name}, or delete it, then start the restore again`,
+        },
       )
     }
   }

@@ -28,9 +28,15 @@ export interface SnapshotExtension {
   lastSeq: number
   /** The extended snapshot has every message up to this sequence number that still exists in the stream. */
   contiguousSeq: number
-  /** Subjects that may have been overwritten during the backup, each with the sequence number of a message in the extended snapshot. */
+  /**
+   * Subjects that may have been overwritten during the backup, each with the sequence number of a message in the
+   * extended snapshot.
+   */
   subjects: Map<string, number>
-  /** The names of the objects that the extended snapshot may lack, because they were replaced faster than they could be read. */
+  /**
+   * The names of the objects that the extended snapshot may lack, because they were replaced faster than they could be
+   * read.
+   */
   unstableObjects: string[]
 }
 
@@ -40,7 +46,10 @@ interface StreamObservation {
   before: StreamState
   /** The state of the stream at the end of its backup. Includes the sequence numbers of deleted messages. */
   after: StreamState
-  /** True if the server guarantees that the snapshot excludes messages published during the backup. False for older servers. */
+  /**
+   * True if the server guarantees that the snapshot excludes messages published during the backup. False for older
+   * servers.
+   */
   isExact: boolean
   extension?: SnapshotExtension
   content?: { messages: number; digest: string }
@@ -48,19 +57,27 @@ interface StreamObservation {
 }
 
 /**
- * Returns the sequence number of a stream's first message. For a stream that never had a message, the server reports 0 before a restore and
- * 1 afterwards. This function returns 1 in both cases.
+ * Returns the sequence number of a stream's first message. For a stream that never had a message, the server reports 0
+ * before a restore and 1 afterwards. This function returns 1 in both cases.
  */
 export const getFirstSequence = ({ first_seq }: StreamState): number => Math.max(1, first_seq)
 
 /**
- * Returns the number of messages that were removed from a stream between two states. The count includes messages that were both published
- * and removed in that period.
+ * Returns the number of messages that were removed from a stream between two states. The count includes messages that
+ * were both published and removed in that period.
  */
 export const countRemovedMessages = (before: StreamState, after: StreamState): number =>
   Math.max(0, before.messages + after.last_seq - before.last_seq - after.messages)
 
-export function buildStreamFacts({ config, before, after, isExact, extension, content, subjects }: StreamObservation): Facts {
+export function buildStreamFacts({
+  config,
+  before,
+  after,
+  isExact,
+  extension,
+  content,
+  subjects,
+}: StreamObservation): Facts {
   const removed = countRemovedMessages(before, after)
   const added = after.last_seq - before.last_seq
   const mayHaveNewer = !isExact && added !== 0
@@ -78,7 +95,9 @@ export function buildStreamFacts({ config, before, after, isExact, extension, co
   // A later restore drops messages whose own TTL has expired.
   if (config.allow_msg_ttl) return { ...facts, messagesAtLeast: content?.messages ?? 0, firstSeqUpTo: lastSeq + 1 }
   if (removed > 0 || mayHaveNewer) {
-    const firstSeqUpTo = extension?.messages ? lastSeq + 1 : Math.max(before.first_seq, Math.min(after.first_seq, lastSeq + 1))
+    const firstSeqUpTo = extension?.messages
+      ? lastSeq + 1
+      : Math.max(before.first_seq, Math.min(after.first_seq, lastSeq + 1))
     return { ...facts, messagesAtLeast: content?.messages ?? Math.max(0, before.messages - removed), firstSeqUpTo }
   }
   // A stream that never had a message lists the sequence number 0 as deleted, but a restored copy does not.
@@ -94,14 +113,21 @@ export function buildStreamFacts({ config, before, after, isExact, extension, co
 }
 
 /**
- * Builds the inventory entry of a consumer from its states before and after the snapshot. Positions are recorded as sequence numbers of the
- * stream. The consumer's own sequence numbers are unsuitable, because they restart if the consumer is recreated.
+ * Builds the inventory entry of a consumer from its states before and after the snapshot. Positions are recorded as
+ * sequence numbers of the stream. The consumer's own sequence numbers are unsuitable, because they restart if the
+ * consumer is recreated.
  */
-export function buildConsumerFacts(before: ConsumerInfo, after: ConsumerInfo, snapshot: StreamState, isClustered: boolean): Facts {
+export function buildConsumerFacts(
+  before: ConsumerInfo,
+  after: ConsumerInfo,
+  snapshot: StreamState,
+  isClustered: boolean,
+): Facts {
   const clamp = ({ stream_seq }: ConsumerInfo['delivered']) => Math.min(stream_seq, snapshot.last_seq)
   const ackFloor = clamp(before.ack_floor)
   const ackFloorUpTo = clamp(after.ack_floor)
-  // In a cluster, a snapshot does not record which delivered messages are unacknowledged, so all above the ack floor are redelivered.
+  // In a cluster, a snapshot does not record which delivered messages are unacknowledged, so all above the ack floor
+  // are redelivered.
   const delivered = isClustered && before.num_ack_pending > 0 ? ackFloor : clamp(before.delivered)
   const deliveredUpTo = clamp(after.delivered)
   return {
@@ -115,17 +141,37 @@ export function buildConsumerFacts(before: ConsumerInfo, after: ConsumerInfo, sn
 
 /** Stream settings that the configuration digest ignores, because a restore may change them or the server sets them. */
 const IGNORED_STREAM_FIELDS = [
-  ...['metadata', 'num_replicas', 'placement', 'republish', 'storage', 'max_bytes', 'subjects', 'sources', 'mirror', 'mirror_direct'],
+  ...[
+    'metadata',
+    'num_replicas',
+    'placement',
+    'republish',
+    'storage',
+    'max_bytes',
+    'subjects',
+    'sources',
+    'mirror',
+    'mirror_direct',
+  ],
   ...['max_age', 'duplicate_window', 'allow_msg_ttl', 'subject_delete_marker_ttl', 'allow_msg_schedules'],
 ]
 /**
- * Consumer settings that the configuration digest ignores. The start position is among them, because it changes if the consumer is
- * recreated.
+ * Consumer settings that the configuration digest ignores. The start position is among them, because it changes if the
+ * consumer is recreated.
  */
-const IGNORED_CONSUMER_FIELDS = ['metadata', 'num_replicas', 'pause_until', 'deliver_policy', 'opt_start_seq', 'opt_start_time']
+const IGNORED_CONSUMER_FIELDS = [
+  'metadata',
+  'num_replicas',
+  'pause_until',
+  'deliver_policy',
+  'opt_start_seq',
+  'opt_start_time',
+]
 
-export const configDigest = (config: StreamConfig): string => digestJson(omitUnsetFields(omitFields(config, IGNORED_STREAM_FIELDS)))
-export const consumerDigest = (config: ConsumerConfig): string => digestJson(omitUnsetFields(omitFields(config, IGNORED_CONSUMER_FIELDS)))
+export const configDigest = (config: StreamConfig): string =>
+  digestJson(omitUnsetFields(omitFields(config, IGNORED_STREAM_FIELDS)))
+export const consumerDigest = (config: ConsumerConfig): string =>
+  digestJson(omitUnsetFields(omitFields(config, IGNORED_CONSUMER_FIELDS)))
 
 /** Removes fields with empty or disabled values. Newer servers report additional fields with such values. */
 function omitUnsetFields(config: Record<string, unknown>): Record<string, unknown> {
@@ -145,19 +191,26 @@ export async function digestSubjects(js: JetStream, stream: string): Promise<{ c
 }
 
 /** Returns true if a message has its own expiry time, so that a later restore may drop it. */
-export const hasOwnTtl = ({ hdrs = '' }: StoredMessage): boolean => /^Nats-TTL:/im.test(Buffer.from(hdrs, 'base64').toString('latin1'))
+export const hasOwnTtl = ({ hdrs = '' }: StoredMessage): boolean =>
+  /^Nats-TTL:/im.test(Buffer.from(hdrs, 'base64').toString('latin1'))
 
 const READERS = 16
 const IN_FLIGHT_BYTES = 4 * 1024 * 1024
 const SLICES = 256
 
 /**
- * Computes an order-independent digest of the messages from `state.first_seq` to `state.last_seq`. Also returns the sequence numbers of the
- * included messages. Does not create a consumer or otherwise modify the stream.
+ * Computes an order-independent digest of the messages from `state.first_seq` to `state.last_seq`. Also returns the
+ * sequence numbers of the included messages. Does not create a consumer or otherwise modify the stream.
  *
  * @param only - Limits the digest to these sequence numbers.
  */
-export async function digestStreamContent(context: DriverContext, js: JetStream, name: string, state: StreamState, only?: SequenceRange[]) {
+export async function digestStreamContent(
+  context: DriverContext,
+  js: JetStream,
+  name: string,
+  state: StreamState,
+  only?: SequenceRange[],
+) {
   const ranges = createRanges()
   const sum = createUnorderedDigest()
   let messages = 0
@@ -202,13 +255,14 @@ function digestMessage({ seq, time, subject, data }: StoredMessage, headers: Buf
 export const digestJson = (value: unknown): string => blake3(Buffer.from(canonicalize(value) ?? '')).toString('hex')
 
 /**
- * An inclusive range of message sequence numbers. Ranges are a compact way to store a set of sequence numbers, because most streams have
- * few gaps.
+ * An inclusive range of message sequence numbers. Ranges are a compact way to store a set of sequence numbers, because
+ * most streams have few gaps.
  */
 export type SequenceRange = readonly [number, number]
 
 export function createRanges(): { add(seq: number): void; all(): SequenceRange[] } {
-  // Slices are read concurrently. `add` extends the range that ends at the previous sequence, and `all` joins adjacent ranges.
+  // Slices are read concurrently. `add` extends the range that ends at the previous sequence, and `all` joins adjacent
+  // ranges.
   const startByEnd = new Map<number, number>()
   return {
     add(seq) {

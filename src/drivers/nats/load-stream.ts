@@ -1,4 +1,6 @@
-/** Loads a snapshot into a NATS server as a stream that clients cannot publish to yet, and recreates missing consumers. */
+/**
+ * Loads a snapshot into a NATS server as a stream that clients cannot publish to yet, and recreates missing consumers.
+ */
 import { createReadStream } from 'node:fs'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { becomesTrue } from '../../util/concurrency/wait.ts'
@@ -22,14 +24,14 @@ import type { ConsumersRecord } from './artifacts.ts'
 
 interface LoadStreamOptions {
   /**
-   * Configuration of the stream to create. Its metadata must contain a marker that is unique to this attempt, so that a partly restored
-   * stream can be recognized and deleted.
+   * Configuration of the stream to create. Its metadata must contain a marker that is unique to this attempt, so that a
+   * partly restored stream can be recognized and deleted.
    */
   config: StreamConfig
   state: StreamState
   /**
-   * Path of the downloaded snapshot file. The snapshot is not streamed from the repository, because the server aborts a restore after a
-   * pause of five seconds.
+   * Path of the downloaded snapshot file. The snapshot is not streamed from the repository, because the server aborts a
+   * restore after a pause of five seconds.
    */
   file: string
   signal: AbortSignal
@@ -42,10 +44,15 @@ const IN_FLIGHT = 8
 const CHUNK_TIMEOUT_MS = 60_000
 
 /**
- * Restores a stream with its consumers, and returns the names of the consumers that were missing from the snapshot. The stream's limits
- * are lifted during the load and set afterwards, because a limit may have been lowered after the data was stored.
+ * Restores a stream with its consumers, and returns the names of the consumers that were missing from the snapshot. The
+ * stream's limits are lifted during the load and set afterwards, because a limit may have been lowered after the data
+ * was stored.
  */
-export async function restoreStream(js: JetStream, load: LoadStreamOptions, record: ConsumersRecord): Promise<string[]> {
+export async function restoreStream(
+  js: JetStream,
+  load: LoadStreamOptions,
+  record: ConsumersRecord,
+): Promise<string[]> {
   const { config, state } = load
   const lifted = liftLimits(config, state, record)
   await loadStream(js, { ...load, config: lifted })
@@ -64,7 +71,8 @@ function liftLimits(
   const lifted: Record<string, unknown> = {
     max_msg_size: -1,
     max_msgs: -1,
-    // An appended revision must replace its predecessor at once. Otherwise max_bytes would remove other keys to make room for both.
+    // An appended revision must replace its predecessor at once. Otherwise max_bytes would remove other keys to make
+    // room for both.
     ...(!subjects && { max_msgs_per_subject: -1 }),
     discard: 'old',
     discard_new_per_subject: false,
@@ -73,15 +81,18 @@ function liftLimits(
     ...(config.max_bytes > 0 && { max_bytes: Math.max(config.max_bytes, bytes) }),
     // Lifted only if exceeded, because older servers cannot update this limit.
     ...(Math.max(consumer_count, consumers.length) > Number(config['max_consumers']) && { max_consumers: -1 }),
-    // These limits are also defaults. An older consumer would inherit them, and then be deleted after `inactive_threshold`.
-    ...(consumerLimits.some(([field, limit]) => limit && consumers.some((one) => !one.config[field])) && { consumer_limits: {} }),
+    // These limits are also defaults. An older consumer would inherit them, and then be deleted after
+    // `inactive_threshold`.
+    ...(consumerLimits.some(([field, limit]) => limit && consumers.some((one) => !one.config[field])) && {
+      consumer_limits: {},
+    }),
   }
   return { ...config, ...Object.fromEntries(Object.entries(lifted).filter(([field]) => field in config)) }
 }
 
 /**
- * Restores a stream from a snapshot file. A failed restore leaves a partial stream that accepts messages, so the partial stream is deleted
- * if its metadata shows that this attempt created it.
+ * Restores a stream from a snapshot file. A failed restore leaves a partial stream that accepts messages, so the
+ * partial stream is deleted if its metadata shows that this attempt created it.
  * @throws INTEGRITY if the server reports the snapshot as damaged.
  */
 export async function loadStream(js: JetStream, load: LoadStreamOptions): Promise<StreamInfo> {
@@ -98,7 +109,11 @@ export async function loadStream(js: JetStream, load: LoadStreamOptions): Promis
   }
 }
 
-async function sendFile(js: JetStream, subject: string, { config, file, signal, onBytes }: LoadStreamOptions): Promise<void> {
+async function sendFile(
+  js: JetStream,
+  subject: string,
+  { config, file, signal, onBytes }: LoadStreamOptions,
+): Promise<void> {
   const chunkBytes = Math.min(CHUNK, (js.nc.info?.max_payload ?? CHUNK) - 4096)
   const sent: Promise<void>[] = []
   let acknowledged = 0
@@ -118,7 +133,8 @@ async function sendFile(js: JetStream, subject: string, { config, file, signal, 
       // Avoid an unhandled rejection: the promise is awaited below, possibly after it has failed.
       sending.catch(() => {})
       sent.push(sending)
-      // The first chunk may be retried, so it is sent alone. Otherwise a later chunk could overtake it and corrupt the snapshot.
+      // The first chunk may be retried, so it is sent alone. Otherwise a later chunk could overtake it and corrupt the
+      // snapshot.
       if (acknowledged === 0 || sent.length >= IN_FLIGHT) await sent.shift()
     }
     await Promise.all(sent)
@@ -129,13 +145,14 @@ async function sendFile(js: JetStream, subject: string, { config, file, signal, 
 }
 
 /**
- * Deletes the partly restored stream that this attempt created. Does nothing if the connection is closed: the next attempt recognizes the
- * stream by the marker in its metadata.
+ * Deletes the partly restored stream that this attempt created. Does nothing if the connection is closed: the next
+ * attempt recognizes the stream by the marker in its metadata.
  */
 async function removePartial(js: JetStream, { name, metadata }: StreamConfig): Promise<void> {
   if (js.nc.isClosed()) return
   const found = await findStream(js, name).catch(() => undefined)
-  if (found && found.config.metadata?.[RESTORE_MARKER_KEY] === metadata?.[RESTORE_MARKER_KEY]) await js.request(`STREAM.DELETE.${name}`)
+  if (found && found.config.metadata?.[RESTORE_MARKER_KEY] === metadata?.[RESTORE_MARKER_KEY])
+    await js.request(`STREAM.DELETE.${name}`)
 }
 
 const DAMAGED =
@@ -150,11 +167,14 @@ function restoreError(stream: string, error: unknown): unknown {
     })
   if (!(error instanceof HoldfastError) || error.details['errCode'] === undefined) return error
   if (/exceeds maximum payload size/.test(error.message))
-    return errors.sourceUnfit(`Cannot restore ${stream}: a message exceeds max_payload of the live server: ${error.message}`, {
-      object: stream,
-      cause: error,
-      next: 'raise max_payload of the server for the restore; you can lower it again afterwards',
-    })
+    return errors.sourceUnfit(
+      `Cannot restore ${stream}: a message exceeds max_payload of the live server: ${error.message}`,
+      {
+        object: stream,
+        cause: error,
+        next: 'raise max_payload of the server for the restore; you can lower it again afterwards',
+      },
+    )
   if (!DAMAGED.test(error.message)) return error
   return errors.integrity(`the snapshot of ${stream} is damaged: ${error.message}`, { object: stream, cause: error })
 }
@@ -163,8 +183,8 @@ function restoreError(stream: string, error: unknown): unknown {
 const CONSUMERS_VISIBLE_MS = 5_000
 
 /**
- * Recreates the durable, non-expiring consumers that are missing from the snapshot, and returns their names. Unacknowledged messages are
- * delivered again.
+ * Recreates the durable, non-expiring consumers that are missing from the snapshot, and returns their names.
+ * Unacknowledged messages are delivered again.
  */
 export async function recreateMissingConsumers(
   js: JetStream,
@@ -176,7 +196,8 @@ export async function recreateMissingConsumers(
     return consumers.filter((consumer) => isPermanentConsumer(consumer) && !present.has(consumer.name))
   }
   const wait = { timeoutMs: CONSUMERS_VISIBLE_MS, everyMs: 200, label: `the consumers of ${config.name}` }
-  if (js.cluster !== undefined && !withoutConsumers) await becomesTrue(async () => (await listMissing()).length === 0, wait)
+  if (js.cluster !== undefined && !withoutConsumers)
+    await becomesTrue(async () => (await listMissing()).length === 0, wait)
   const missing = await listMissing()
   for (const consumer of missing) {
     await js.request(`CONSUMER.DURABLE.CREATE.${config.name}.${consumer.name}`, {
@@ -192,8 +213,9 @@ export async function recreateMissingConsumers(
 }
 
 /**
- * Returns the delivery policy that makes a recreated consumer resume after the messages that it had acknowledged. A work queue stream
- * accepts only `deliver_policy: all`, which has the same effect because such a stream deletes acknowledged messages.
+ * Returns the delivery policy that makes a recreated consumer resume after the messages that it had acknowledged. A
+ * work queue stream accepts only `deliver_policy: all`, which has the same effect because such a stream deletes
+ * acknowledged messages.
  */
 function getStartPosition({ retention }: StreamConfig, { ack_floor: { stream_seq } }: ConsumerInfo): object {
   if (retention === 'workqueue') return { deliver_policy: 'all' }
@@ -204,10 +226,12 @@ function getStartPosition({ retention }: StreamConfig, { ack_floor: { stream_seq
 export const RESTORE_MARKER_KEY = 'holdfast-restore'
 
 /**
- * Returns a copy of `config` that prevents a restored stream from gaining or losing messages before verification. The copy has a private
- * subject, no sources and no message expiry. The caller must update the stream to the original configuration afterwards.
+ * Returns a copy of `config` that prevents a restored stream from gaining or losing messages before verification. The
+ * copy has a private subject, no sources and no message expiry. The caller must update the stream to the original
+ * configuration afterwards.
  *
- * Message schedules stay enabled, because a file store never runs the schedules that it loaded while they were disabled.
+ * Message schedules stay enabled, because a file store never runs the schedules that it loaded while they were
+ * disabled.
  */
 export function isolateStreamConfig(config: StreamConfig, marker: string): StreamConfig {
   return {
@@ -221,8 +245,9 @@ export function isolateStreamConfig(config: StreamConfig, marker: string): Strea
 }
 
 /**
- * Adapts a stream's configuration for a test restore on a temporary single-node NATS server. The stream uses file storage and has no size
- * limit. Mirroring, its original subjects, schedules and message expiry are disabled, so that its content does not change.
+ * Adapts a stream's configuration for a test restore on a temporary single-node NATS server. The stream uses file
+ * storage and has no size limit. Mirroring, its original subjects, schedules and message expiry are disabled, so that
+ * its content does not change.
  */
 export function toScratchStreamConfig(config: StreamConfig): StreamConfig {
   const standalone = omitFields(config, ['mirror', 'mirror_direct', 'placement', 'allow_msg_schedules'])
@@ -232,5 +257,7 @@ export function toScratchStreamConfig(config: StreamConfig): StreamConfig {
 /** Returns the names of the fields that differ between two configurations, ignoring `metadata`. */
 export function listChangedFields(config: StreamConfig, copy: StreamConfig): string[] {
   const fields = new Set([...Object.keys(config), ...Object.keys(copy)])
-  return [...fields].filter((field) => field !== 'metadata' && JSON.stringify(config[field]) !== JSON.stringify(copy[field]))
+  return [...fields].filter(
+    (field) => field !== 'metadata' && JSON.stringify(config[field]) !== JSON.stringify(copy[field]),
+  )
 }

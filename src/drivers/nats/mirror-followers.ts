@@ -1,10 +1,11 @@
 /**
- * Prevents lost or duplicated messages in followers during a restore in place. A follower is a stream that copies messages from another
- * stream (its origin) through the `mirror` or `sources` setting.
+ * Prevents lost or duplicated messages in followers during a restore in place. A follower is a stream that copies
+ * messages from another stream (its origin) through the `mirror` or `sources` setting.
  *
  * Restoring an origin affects the two kinds of followers differently:
  * - A `sources` follower would copy all messages again. To prevent this, its `opt_start_seq` is set before the restore.
- * - A mirror that is ahead of the restored origin would skip new messages that reuse old sequence numbers. Such a restore is refused.
+ * - A mirror that is ahead of the restored origin would skip new messages that reuse old sequence numbers. Such a
+ *   restore is refused.
  */
 import { errors } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
@@ -32,18 +33,23 @@ export const createLastSequenceLookup =
     names.includes(stream) ? Number(inventory[`stream ${stream}`]?.['lastSeq']) : undefined
 
 /**
- * Returns the last sequence number that the stream named in `source` will have after the restore. Returns undefined if the stream is not
- * restored, or belongs to another NATS account or domain.
+ * Returns the last sequence number that the stream named in `source` will have after the restore. Returns undefined if
+ * the stream is not restored, or belongs to another NATS account or domain.
  */
-const getOriginEnd = (source: StreamSource, restored: LastSequenceLookup) => (source.external ? undefined : restored(source.name))
+const getOriginEnd = (source: StreamSource, restored: LastSequenceLookup) =>
+  source.external ? undefined : restored(source.name)
 
 const listOnlineStreams = async (js: JetStream) => (await listStreams(js)).filter((info) => !isOffline(info))
 
 /**
- * Throws SOURCE_UNFIT if the restore would make a follower miss or duplicate messages. A follower is a NATS stream that copies messages
- * from one of the restored streams.
+ * Throws SOURCE_UNFIT if the restore would make a follower miss or duplicate messages. A follower is a NATS stream that
+ * copies messages from one of the restored streams.
  */
-export async function requireSafeFollowers(js: JetStream, config: NatsSourceConfig, restored: LastSequenceLookup): Promise<void> {
+export async function requireSafeFollowers(
+  js: JetStream,
+  config: NatsSourceConfig,
+  restored: LastSequenceLookup,
+): Promise<void> {
   for (const { config: follower, state } of await listOnlineStreams(js)) {
     const { name, mirror, sources } = follower
     if (restored(name) !== undefined) continue
@@ -58,10 +64,13 @@ export async function requireSafeFollowers(js: JetStream, config: NatsSourceConf
       // The stream list omits source positions, so request the stream separately.
       const reason = findResumeObstacle(js, config, await streamInfo(js, name), source)
       if (!reason) continue
-      throw errors.sourceUnfit(`Cannot restore ${source.name}: ${name} copies from it, and would import everything again: ${reason}`, {
-        object: name,
-        next: `also restore ${name} with --part; or remove ${source.name} from its sources, restore, and add it again with opt_start_seq after its last message`,
-      })
+      throw errors.sourceUnfit(
+        `Cannot restore ${source.name}: ${name} copies from it, and would import everything again: ${reason}`,
+        {
+          object: name,
+          next: `also restore ${name} with --part; or remove ${source.name} from its sources, restore, and add it again with opt_start_seq after its last message`,
+        },
+      )
     }
   }
 }
@@ -73,22 +82,28 @@ function findResumeObstacle(
   source: StreamSource,
 ): string | undefined {
   if (sourcing === 'refuse') return 'sourcing: refuse is configured'
-  if (isOlder(version, ORIGIN_DETECTION_VERSION)) return `NATS ${version} cannot resume copying at a given sequence number`
+  if (isOlder(version, ORIGIN_DETECTION_VERSION))
+    return `NATS ${version} cannot resume copying at a given sequence number`
   // A stream that has fetched nothing reports no position.
   const hasPosition = info.state.messages === 0 || findFetchedSequence(info.sources, source) !== undefined
   return hasPosition ? undefined : 'the stream does not report its last copied sequence number'
 }
 
 /**
- * Updates each stream that copies from the stream `origin`, so that copying resumes at the right message after the restore. Call this
- * function before `origin` is deleted. Returns notes for the operator.
+ * Updates each stream that copies from the stream `origin`, so that copying resumes at the right message after the
+ * restore. Call this function before `origin` is deleted. Returns notes for the operator.
  */
-export async function repositionFollowers(js: JetStream, origin: string, restored: LastSequenceLookup): Promise<string[]> {
+export async function repositionFollowers(
+  js: JetStream,
+  origin: string,
+  restored: LastSequenceLookup,
+): Promise<string[]> {
   const notes: string[] = []
   const onlyOrigin: LastSequenceLookup = (stream) => (stream === origin ? restored(origin) : undefined)
   for (const { config: follower } of await listOnlineStreams(js)) {
     const { name } = follower
-    if (restored(name) !== undefined || !follower.sources?.some((source) => source.name === origin && !source.external)) continue
+    if (restored(name) !== undefined || !follower.sources?.some((source) => source.name === origin && !source.external))
+      continue
     const { config, sources } = await streamInfo(js, name)
     const resumed = withResumeSequences(config, sources, onlyOrigin)
     await js.request(`STREAM.UPDATE.${name}`, { ...config, sources: resumed.sources })
@@ -98,11 +113,11 @@ export async function repositionFollowers(js: JetStream, origin: string, restore
 }
 
 /**
- * Returns a NATS stream's `sources` setting, adjusted so that copying resumes at the right message after a restore. The setting lists the
- * origins: the streams from which this stream copies messages. Also returns notes for the operator.
+ * Returns a NATS stream's `sources` setting, adjusted so that copying resumes at the right message after a restore. The
+ * setting lists the origins: the streams from which this stream copies messages. Also returns notes for the operator.
  *
- * By default, sets `opt_start_seq` only for the restored origins. Pass `isRestored` if the copying stream itself is restored, to set
- * `opt_start_seq` for all origins.
+ * By default, sets `opt_start_seq` only for the restored origins. Pass `isRestored` if the copying stream itself is
+ * restored, to set `opt_start_seq` for all origins.
  */
 export function withResumeSequences(
   config: StreamConfig,
@@ -117,7 +132,9 @@ export function withResumeSequences(
     if (fetched === undefined || (last === undefined && !isRestored)) return source
     // Sequences beyond the restored origin's last sequence will be reused for new messages.
     const from = Math.min(fetched, last ?? fetched) + 1
-    notes.push(`${config.name} continues to copy from ${source.name} at message ${from}, which is now opt_start_seq in its configuration`)
+    notes.push(
+      `${config.name} continues to copy from ${source.name} at message ${from}, which is now opt_start_seq in its configuration`,
+    )
     const { opt_start_time: _, ...rest } = source
     return { ...rest, opt_start_seq: from }
   })
@@ -125,8 +142,8 @@ export function withResumeSequences(
 }
 
 /**
- * Returns the sequence number of the last message that a follower copied from `source`. After a restore, the server reports no position
- * until it copies another message. The position is then the message before `opt_start_seq`.
+ * Returns the sequence number of the last message that a follower copied from `source`. After a restore, the server
+ * reports no position until it copies another message. The position is then the message before `opt_start_seq`.
  */
 function findFetchedSequence(positions: StreamInfo['sources'], source: StreamSource): number | undefined {
   const reported = positions?.find((position) => sourceKey(position) === sourceKey(source))?.seq

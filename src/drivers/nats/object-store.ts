@@ -1,6 +1,7 @@
 /**
- * Reads the objects of a NATS object store. An object is a metadata message on `$O.<bucket>.M.<name>`, preceded by its chunks on
- * `$O.<bucket>.C.<nuid>`. A client that replaces or deletes an object first publishes new metadata, and then purges the old chunks.
+ * Reads the objects of a NATS object store. An object is a metadata message on `$O.<bucket>.M.<name>`, preceded by its
+ * chunks on `$O.<bucket>.C.<nuid>`. A client that replaces or deletes an object first publishes new metadata, and then
+ * purges the old chunks.
  *
  * @see https://github.com/nats-io/nats-architecture-and-design/blob/main/adr/ADR-20.md
  */
@@ -32,7 +33,15 @@ interface ObjectMetadata {
 export function parseMetadata({ subject, data = '' }: StoredMessage): ObjectMetadata | undefined {
   const bucket = /^(\$O\.[^.]+)\.M\./.exec(subject)?.[1]
   try {
-    const { name, nuid, chunks = 0, size = 0, digest, deleted, options } = JSON.parse(Buffer.from(data, 'base64').toString())
+    const {
+      name,
+      nuid,
+      chunks = 0,
+      size = 0,
+      digest,
+      deleted,
+      options,
+    } = JSON.parse(Buffer.from(data, 'base64').toString())
     if (!bucket || !/^[\w-]+$/.test(nuid ?? '') || deleted || options?.link) return undefined
     return { name: String(name), chunkSubject: `${bucket}.C.${nuid}`, chunks, size, digest }
   } catch {
@@ -41,7 +50,9 @@ export function parseMetadata({ subject, data = '' }: StoredMessage): ObjectMeta
   }
 }
 
-/** Yields the chunks of an object in order, from the sequence number `from`. Ends early if they are purged meanwhile. */
+/**
+ * Yields the chunks of an object in order, from the sequence number `from`. Ends early if they are purged meanwhile.
+ */
 export async function* readChunks(js: JetStream, stream: string, { chunkSubject }: ObjectMetadata, from = 1) {
   const findChunk = (seq: number) => findMessage(js, stream, { seq, next_by_subj: chunkSubject })
   for (let chunk = await findChunk(from); chunk; chunk = await findChunk(chunk.seq + 1)) yield chunk
@@ -71,8 +82,16 @@ export const INCOMPLETE_OBJECT: OmissionReason = {
   next: 'Upload these objects again, or delete them',
 }
 
-/** Returns the names of the objects that already lack chunks in a live stream, of those that were published up to `lastSeq`. */
-export async function listIncompleteObjects(job: DriverContext, js: JetStream, stream: string, lastSeq: number): Promise<string[]> {
+/**
+ * Returns the names of the objects that already lack chunks in a live stream, of those that were published up to
+ * `lastSeq`.
+ */
+export async function listIncompleteObjects(
+  job: DriverContext,
+  js: JetStream,
+  stream: string,
+  lastSeq: number,
+): Promise<string[]> {
   const chunkCounts = new Map(await Array.fromAsync(listSubjects(js, stream, '$O.*.C.>')))
   const names: string[] = []
   await forEachObject(job, js, stream, async ({ name, chunkSubject, chunks }, { seq }) => {
@@ -84,14 +103,23 @@ export async function listIncompleteObjects(job: DriverContext, js: JetStream, s
   return names.sort()
 }
 
-/** The objects that a verification does not expect to be readable, because they were not readable on the live server either. */
+/**
+ * The objects that a verification does not expect to be readable, because they were not readable on the live server
+ * either.
+ */
 export interface UnreadableObjects {
   names: string[]
-  /** In a bucket with a TTL, the objects below this sequence number expired during the backup, beginning with their first chunk. */
+  /**
+   * In a bucket with a TTL, the objects below this sequence number expired during the backup, beginning with their
+   * first chunk.
+   */
   expiredBelow: number
 }
 
-/** Reads every object of a restored stream, and compares its chunk count, size and digest with its metadata, as a client does. */
+/**
+ * Reads every object of a restored stream, and compares its chunk count, size and digest with its metadata, as a client
+ * does.
+ */
 export async function checkObjects(
   job: DriverContext,
   js: JetStream,
@@ -108,7 +136,9 @@ export async function checkObjects(
   })
   const [failed] = unreadable.list()
   const expected = `${count} readable objects`
-  const actual = failed ? `${failed.count} of ${count} objects have missing or wrong data: ${omittedNames(failed)}` : expected
+  const actual = failed
+    ? `${failed.count} of ${count} objects have missing or wrong data: ${omittedNames(failed)}`
+    : expected
   return { id: 'objects', object: stream, name: `objects ${stream}`, ok: !failed, expected, actual }
 }
 
@@ -125,5 +155,9 @@ async function isReadable(job: DriverContext, js: JetStream, stream: string, obj
     if (chunks % 100 === 0) job.onProgress({ phase: `objects of ${stream}`, bytes })
   }
   const digest = /^SHA-256=(.+)$/i.exec(object.digest ?? '')?.[1]
-  return chunks === object.chunks && bytes === object.size && (!digest || hash.digest().equals(Buffer.from(digest, 'base64url')))
+  return (
+    chunks === object.chunks &&
+    bytes === object.size &&
+    (!digest || hash.digest().equals(Buffer.from(digest, 'base64url')))
+  )
 }

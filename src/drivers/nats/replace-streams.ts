@@ -1,9 +1,9 @@
 /**
  * Replaces live NATS streams with the streams from a backup. This is the final step of a restore in place.
  *
- * Each stream's snapshot is downloaded and checked before the live stream is deleted. The new stream is restored and verified before
- * clients can publish to it. A retry resumes after an interruption: each finished stream is marked in its metadata, and a journal
- * lists the live streams that the restore may delete.
+ * Each stream's snapshot is downloaded and checked before the live stream is deleted. The new stream is restored and
+ * verified before clients can publish to it. A retry resumes after an interruption: each finished stream is marked in
+ * its metadata, and a journal lists the live streams that the restore may delete.
  */
 import { randomBytes } from 'node:crypto'
 import { rm } from 'node:fs/promises'
@@ -23,7 +23,12 @@ import {
   streamInfo,
 } from './client.ts'
 import type { NatsSourceConfig } from './config.ts'
-import { createLastSequenceLookup, type LastSequenceLookup, repositionFollowers, withResumeSequences } from './mirror-followers.ts'
+import {
+  createLastSequenceLookup,
+  type LastSequenceLookup,
+  repositionFollowers,
+  withResumeSequences,
+} from './mirror-followers.ts'
 import { digestJson } from './inventory.ts'
 import { isolateStreamConfig, listChangedFields, RESTORE_MARKER_KEY, restoreStream } from './load-stream.ts'
 import { readJournal, removeJournal, type RestoreJournal, writeJournal } from './restore-journal.ts'
@@ -35,8 +40,8 @@ import { formatFailedCheck } from '../../driver-kit/checks.ts'
 type CommitJob = ConfirmedJob<NatsSourceConfig>
 
 /**
- * Returns the marker that a restore stores in a stream's metadata, so that a retry knows whether the stream is `begun` or `done`. The
- * backup ID and a hash of the `--confirm` value tie the marker to this restore.
+ * Returns the marker that a restore stores in a stream's metadata, so that a retry knows whether the stream is `begun`
+ * or `done`. The backup ID and a hash of the `--confirm` value tie the marker to this restore.
  */
 const formatMarker = ({ manifest, confirm }: CommitJob, state: 'begun' | 'done'): string =>
   `${manifest.source}/${manifest.id} ${digestJson(confirm).slice(0, 16)} ${state}`
@@ -45,9 +50,10 @@ const hasMarker = (job: CommitJob, info: StreamInfo | undefined, state: 'begun' 
   info?.config.metadata?.[RESTORE_MARKER_KEY]?.startsWith(formatMarker(job, state)) === true
 
 /**
- * Replaces the selected live streams with the streams from the recovery point. Resumes the work of an interrupted attempt.
- * @param checkPreconditions - Called before the first change, unless an earlier attempt has already started to replace streams.
- *   Returns notes for the operator.
+ * Replaces the selected live streams with the streams from the recovery point. Resumes the work of an interrupted
+ * attempt.
+ * @param checkPreconditions - Called before the first change, unless an earlier attempt has already started to replace
+ *   streams. Returns notes for the operator.
  */
 export async function replaceStreams(
   job: CommitJob,
@@ -59,7 +65,9 @@ export async function replaceStreams(
   for (const stream of selectStreamsToRestore(job)) stored.set(stream.name, await readStoredStream(job, stream))
   const names = [...stored.keys()]
   // Restore origins first, so that each follower finds its origin already restored.
-  const streams = sortOriginsFirst([...stored.values()].map(({ config }) => config)).flatMap(({ name }) => stored.get(name) ?? [])
+  const streams = sortOriginsFirst([...stored.values()].map(({ config }) => config)).flatMap(
+    ({ name }) => stored.get(name) ?? [],
+  )
   const omitted = omissionWarnings(manifest.omissions).map(({ message }) => `from the backup: ${message}`)
   const result = { database: names.join(', '), notes: [...describeSideEffects(streams), ...omitted] }
 
@@ -74,7 +82,12 @@ export async function replaceStreams(
       streams.map((stream) => ({ ...stream, config: fitReplicas(js, stream.config) })),
       live,
     )
-    journal = { id: manifest.id, confirm, notes, replaced: Object.fromEntries(live.map((info) => [info.config.name, info.created])) }
+    journal = {
+      id: manifest.id,
+      confirm,
+      notes,
+      replaced: Object.fromEntries(live.map((info) => [info.config.name, info.created])),
+    }
     await writeJournal(js, job, journal, names.length - live.length)
   }
   const restored = createLastSequenceLookup(manifest, names)
@@ -96,7 +109,13 @@ const fitReplicas = (js: JetStream, config: StreamConfig): StreamConfig =>
   js.cluster === undefined ? { ...config, num_replicas: 1 } : config
 
 /** Replaces one stream and returns notes for the operator. */
-async function replaceStream(job: CommitJob, js: JetStream, stream: StoredStream, journal: RestoreJournal, restored: LastSequenceLookup) {
+async function replaceStream(
+  job: CommitJob,
+  js: JetStream,
+  stream: StoredStream,
+  journal: RestoreJournal,
+  restored: LastSequenceLookup,
+) {
   const { name, snapshot, state, record } = stream
   const file = join(job.dir, 'snapshot')
   job.onProgress({ phase: `fetch ${name}`, totalBytes: snapshot.plainBytes ?? 0 })
@@ -111,11 +130,13 @@ async function replaceStream(job: CommitJob, js: JetStream, stream: StoredStream
   const onBytes = (bytes: number) => job.onProgress({ phase: `restore ${name}`, bytes })
   await deleteReplaced(job, js, name, journal)
   job.onProgress({ phase: `recreate ${name}` })
-  const recreated = await restoreStream(js, { config: isolated, state, file, signal: job.signal, onBytes }, record).catch(
-    (error: unknown) => {
-      throw withResumeHint(job, name, error)
-    },
-  )
+  const recreated = await restoreStream(
+    js,
+    { config: isolated, state, file, signal: job.signal, onBytes },
+    record,
+  ).catch((error: unknown) => {
+    throw withResumeHint(job, name, error)
+  })
   await rm(file)
   job.onProgress({ phase: `verify ${name}` })
   if (recreated.length > 0)
@@ -124,7 +145,8 @@ async function replaceStream(job: CommitJob, js: JetStream, stream: StoredStream
     )
   // The server skips messages whose own TTL has expired. For max_age it writes the markers when the stream is opened.
   const expired = config['subject_delete_marker_ttl'] ? state.messages - (await streamInfo(js, name)).state.messages : 0
-  if (expired > 0) notes.push(`up to ${expired} keys of ${name} expired since the backup, and left no delete marker for its watchers`)
+  if (expired > 0)
+    notes.push(`up to ${expired} keys of ${name} expired since the backup, and left no delete marker for its watchers`)
 
   const checks = await compareStream(job, js, { name, recreated }, { depth: 'restore', settleMs: 10_000 })
   const failures = checks.filter(({ ok }) => !ok).map(formatFailedCheck)
@@ -137,7 +159,11 @@ async function replaceStream(job: CommitJob, js: JetStream, stream: StoredStream
   await releaseSubjects(js, config, journal)
   // Open the stream to clients by restoring its subjects, sources and message expiry in one update.
   const resumed = withResumeSequences(config, record.sources, restored, { isRestored: true })
-  const final = { ...config, sources: resumed.sources, metadata: { ...config.metadata, [RESTORE_MARKER_KEY]: formatMarker(job, 'done') } }
+  const final = {
+    ...config,
+    sources: resumed.sources,
+    metadata: { ...config.metadata, [RESTORE_MARKER_KEY]: formatMarker(job, 'done') },
+  }
   const changed = listChangedFields(final, (await js.request<StreamInfo>(`STREAM.UPDATE.${name}`, final)).config)
   notes.push(...resumed.notes)
   if (changed.length > 0) notes.push(`the server changed ${changed.join(', ')} of ${name}`)
@@ -145,20 +171,28 @@ async function replaceStream(job: CommitJob, js: JetStream, stream: StoredStream
 }
 
 /**
- * Removes the subjects of a restored stream from the live streams that the restore has yet to replace. A subject may have moved to another
- * stream since the backup, and the server allows only one stream for it.
+ * Removes the subjects of a restored stream from the live streams that the restore has yet to replace. A subject may
+ * have moved to another stream since the backup, and the server allows only one stream for it.
  */
-async function releaseSubjects(js: JetStream, { name, subjects = [] }: StreamConfig, { replaced }: RestoreJournal): Promise<void> {
+async function releaseSubjects(
+  js: JetStream,
+  { name, subjects = [] }: StreamConfig,
+  { replaced }: RestoreJournal,
+): Promise<void> {
   const overlaps = (other: string) => subjects.some((subject) => doSubjectsOverlap(subject, other))
   for (const { config, created } of await listStreams(js)) {
     if (config.name === name || created !== replaced[config.name] || !config.subjects?.some(overlaps)) continue
     const kept = config.subjects.filter((subject) => !overlaps(subject))
-    await js.request(`STREAM.UPDATE.${config.name}`, { ...config, subjects: kept.length > 0 ? kept : [`_holdfast.${config.name}`] })
+    await js.request(`STREAM.UPDATE.${config.name}`, {
+      ...config,
+      subjects: kept.length > 0 ? kept : [`_holdfast.${config.name}`],
+    })
   }
 }
 
 /**
- * Deletes a live stream so that the restore can replace it. Also deletes a partly restored stream that an earlier attempt left.
+ * Deletes a live stream so that the restore can replace it. Also deletes a partly restored stream that an earlier
+ * attempt left.
  *
  * @throws STORE_CONFLICT if an application has recreated the stream since the operator confirmed the restore.
  */
@@ -167,14 +201,20 @@ async function deleteReplaced(job: CommitJob, js: JetStream, name: string, journ
   if (!live) return
   // The API deletes by name, so compare the creation time immediately before deleting.
   if (!hasMarker(job, live, 'begun') && live.created !== journal.replaced[name])
-    throw errors.storeConflict(`Cannot replace ${name}: the stream was recreated or came back online after the restore was confirmed`, {
-      object: name,
-      next: `stop the program that creates ${name}, delete the stream if it is not needed, and repeat the restore with the same confirmation`,
-    })
+    throw errors.storeConflict(
+      `Cannot replace ${name}: the stream was recreated or came back online after the restore was confirmed`,
+      {
+        object: name,
+        next: `stop the program that creates ${name}, delete the stream if it is not needed, and repeat the restore with the same confirmation`,
+      },
+    )
   await js.request(`STREAM.DELETE.${name}`)
 }
 
-/** Extends an error with instructions for resuming the restore. Used for errors that occur after the live stream was deleted. */
+/**
+ * Extends an error with instructions for resuming the restore. Used for errors that occur after the live stream was
+ * deleted.
+ */
 function withResumeHint({ manifest, confirm }: CommitJob, name: string, error: unknown): unknown {
   if (!(error instanceof HoldfastError) || error.code === 'CANCELLED') return error
   return amendError(error, {
@@ -184,12 +224,16 @@ function withResumeHint({ manifest, confirm }: CommitJob, name: string, error: u
   })
 }
 
-/** Removes the journal of a restore that has not changed any stream. Otherwise the journal stays, so that the restore can resume. */
+/**
+ * Removes the journal of a restore that has not changed any stream. Otherwise the journal stays, so that the restore
+ * can resume.
+ */
 export async function rollBackStreams(job: NatsRestoreJob, js: JetStream): Promise<void> {
   const journal = await readJournal(js, job)
   if (!journal) return
   const created = new Map((await listStreams(js)).map((info) => [info.config.name, info.created]))
-  if (selectStreamsToRestore(job).every(({ name }) => created.get(name) === journal.replaced[name])) await removeJournal(js, job)
+  if (selectStreamsToRestore(job).every(({ name }) => created.get(name) === journal.replaced[name]))
+    await removeJournal(js, job)
 }
 
 /** Returns notes for the operator about the side effects of replacing these streams. */
@@ -204,9 +248,15 @@ function describeSideEffects(streams: readonly StoredStream[]): string[] {
   const hasEphemeral = ({ record }: StoredStream) => !record.consumers.every(isPermanentConsumer)
   const hasPending = ({ record }: StoredStream) => record.consumers.some(({ num_ack_pending }) => num_ack_pending > 0)
   return [
-    ...note('the restore resets duplicate detection: messages that a publisher repeats are stored twice', isDeduplicated),
+    ...note(
+      'the restore resets duplicate detection: messages that a publisher repeats are stored twice',
+      isDeduplicated,
+    ),
     ...note('messages older than the max_age of their stream are deleted at once', hasExpired),
-    ...note('consumers that are not durable, or expire when unused, may be missing: their clients recreate them', hasEphemeral),
+    ...note(
+      'consumers that are not durable, or expire when unused, may be missing: their clients recreate them',
+      hasEphemeral,
+    ),
     ...note('messages that were delivered but not acknowledged may be delivered again', hasPending),
     'streams in other accounts and domains that copy from these will import everything again: Holdfast cannot detect such streams',
   ]

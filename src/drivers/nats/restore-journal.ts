@@ -1,8 +1,8 @@
 /**
  * Records the start of a restore in place, so that an interrupted restore can resume with its original confirmation.
  *
- * The journal is a small stream on the server, which every worker can read. If the limits of the account leave no room for that stream,
- * the journal is a file in the restore's directory, and only a retry on the same worker can resume.
+ * The journal is a small stream on the server, which every worker can read. If the limits of the account leave no room
+ * for that stream, the journal is a file in the restore's directory, and only a retry on the same worker can resume.
  */
 import { join } from 'node:path'
 import { hasErrorCode } from '../../core/errors.ts'
@@ -17,8 +17,8 @@ export interface RestoreJournal {
   id: string
   confirm: string
   /**
-   * The names and creation times of the live streams that the restore may delete. A stream that is recreated later has another creation
-   * time and is kept.
+   * The names and creation times of the live streams that the restore may delete. A stream that is recreated later has
+   * another creation time and is kept.
    */
   replaced: Record<string, string>
   /** Notes about the live streams, which a retry could not find out again. */
@@ -30,7 +30,8 @@ type JournalJob = { manifest: Manifest; dir?: string }
 
 /** A source has at most one journal stream, so each restore removes the journal of an abandoned restore. */
 const getStreamName = ({ manifest }: JournalJob): string => `${JOURNAL_STREAM_PREFIX}${manifest.source}`
-const openJournalFile = ({ dir }: JournalJob) => (dir ? openJournal<RestoreJournal>(join(dir, 'journal.json')) : undefined)
+const openJournalFile = ({ dir }: JournalJob) =>
+  dir ? openJournal<RestoreJournal>(join(dir, 'journal.json')) : undefined
 
 /** Returns the journal that an earlier attempt wrote for this recovery point, if any. */
 export async function readJournal(js: JetStream, job: JournalJob): Promise<RestoreJournal | undefined> {
@@ -43,7 +44,12 @@ export async function readJournal(js: JetStream, job: JournalJob): Promise<Resto
 }
 
 /** Stores the journal. `newStreams` is the number of streams that the restore adds to the account. */
-export async function writeJournal(js: JetStream, job: JournalJob, journal: RestoreJournal, newStreams: number): Promise<void> {
+export async function writeJournal(
+  js: JetStream,
+  job: JournalJob,
+  journal: RestoreJournal,
+  newStreams: number,
+): Promise<void> {
   const name = getStreamName(job)
   const subject = `_holdfast.journal.${job.manifest.source}`
   const config = { name, subjects: [subject], storage: 'file', retention: 'limits', max_msgs: 1 }

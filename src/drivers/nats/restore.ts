@@ -15,13 +15,16 @@ import { ensureScratch, readScratchUrl, tokenPath, withScratch } from './scratch
 /** Details of a restored stream that verification needs and the manifest lacks. */
 export interface RestoredStream {
   name: string
-  /** Consumers that were missing from the snapshot and were recreated. Each restarts at its first unacknowledged message. */
+  /**
+   * Consumers that were missing from the snapshot and were recreated. Each restarts at its first unacknowledged
+   * message.
+   */
   recreated: string[]
   /** Configuration fields that the restore changed on purpose. */
   changed?: string[]
   /**
-   * The ranges of message sequence numbers that were hashed at backup time. Verification must hash the same ranges. Set only if the hash
-   * does not cover the whole snapshot, for example because messages were deleted during the backup.
+   * The ranges of message sequence numbers that were hashed at backup time. Verification must hash the same ranges. Set
+   * only if the hash does not cover the whole snapshot, for example because messages were deleted during the backup.
    */
   compared?: SequenceRange[]
   /** Subjects that the stream must have. */
@@ -37,7 +40,12 @@ export async function restore(job: NatsRestoreJob, maxPayload?: number): Promise
   const { dir, signal, onProgress } = job
   const program = job.config.programs.server
   const streams = selectStreamsToRestore(job)
-  requireCanRead(streams, await programVersion(program, signal), `${program} on this worker`, ', or set programs.server of the source')
+  requireCanRead(
+    streams,
+    await programVersion(program, signal),
+    `${program} on this worker`,
+    ', or set programs.server of the source',
+  )
   await requireSpace(dir, streams)
   onProgress({ phase: 'instance' })
   await ensureScratch(job, program, maxPayload)
@@ -55,7 +63,14 @@ export async function restore(job: NatsRestoreJob, maxPayload?: number): Promise
       const recreated = await restoreStream(js, { config: isolated, state, file, signal, onBytes }, record)
       await rm(file)
       const { compared, subjects, unreadableObjects } = record
-      restored.push({ name, recreated, changed: listChangedFields(config, isolated), compared, subjects, unreadableObjects })
+      restored.push({
+        name,
+        recreated,
+        changed: listChangedFields(config, isolated),
+        compared,
+        subjects,
+        unreadableObjects,
+      })
     }
   })
   await writeFile(restoredStreamsPath(dir), JSON.stringify(restored))
@@ -67,14 +82,25 @@ export async function restore(job: NatsRestoreJob, maxPayload?: number): Promise
   return { target: { kind: 'scratch', dir, connection, database, connect }, bytes: sumBytes(streams) }
 }
 
-/** Throws VERSION_UNFIT if a snapshot comes from a server newer than `version`. `server` names that server in the message. */
-export function requireCanRead(streams: readonly StreamArtifacts[], version: string, server: string, alternative = ''): void {
+/**
+ * Throws VERSION_UNFIT if a snapshot comes from a server newer than `version`. `server` names that server in the
+ * message.
+ */
+export function requireCanRead(
+  streams: readonly StreamArtifacts[],
+  version: string,
+  server: string,
+  alternative = '',
+): void {
   const newer = streams.find((stream) => isOlder(version, stream.version))
   if (!newer) return
-  throw errors.versionUnfit(`Cannot restore ${newer.name}: its snapshot is from NATS ${newer.version}, and ${server} is ${version}`, {
-    object: newer.name,
-    next: `update ${server} to ${newer.version} or later${alternative}`,
-  })
+  throw errors.versionUnfit(
+    `Cannot restore ${newer.name}: its snapshot is from NATS ${newer.version}, and ${server} is ${version}`,
+    {
+      object: newer.name,
+      next: `update ${server} to ${newer.version} or later${alternative}`,
+    },
+  )
 }
 
 const sumBytes = (items: readonly { bytes: number }[]): number => items.reduce((sum, { bytes }) => sum + bytes, 0)

@@ -1,4 +1,6 @@
-/** Manages a scratch NATS server, which listens on loopback, requires a token and keeps running after the worker exits. */
+/**
+ * Manages a scratch NATS server, which listens on loopback, requires a token and keeps running after the worker exits.
+ */
 import { randomBytes } from 'node:crypto'
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -21,7 +23,12 @@ export function ensureScratch(job: ServerJob, program: string, maxPayload = 64 *
     const configFile = await writeServerConfig(job.dir, port, maxPayload)
     return { program, args: ['-c', configFile], inputs: [configFile], listens: [{ port }] }
   }
-  return ensureServer(job, { engine: 'NATS', attempts: 3, prepare, probe: () => withScratch(job, probe).catch(() => undefined) })
+  return ensureServer(job, {
+    engine: 'NATS',
+    attempts: 3,
+    prepare,
+    probe: () => withScratch(job, probe).catch(() => undefined),
+  })
 }
 
 /** Writes the server's URL, token and configuration. Returns the path of the configuration. */

@@ -1,5 +1,6 @@
 /**
- * Appends messages to a snapshot of NATS 2.15 or later, so that a stock server restores them with their sequence numbers and times.
+ * Appends messages to a snapshot of NATS 2.15 or later, so that a stock server restores them with their sequence
+ * numbers and times.
  *
  * A snapshot is a sequence of S2 frames. They contain one entry for each message, and then an end marker.
  *
@@ -18,10 +19,14 @@ const FRAME_BYTES = 64 * 1024
 /**
  * Yields a snapshot with `messages` inserted before its end marker. Without messages, the bytes are unchanged.
  *
- * @param messages - Read after the snapshot has ended. Their sequence numbers must ascend, and exceed the snapshot's last sequence number.
+ * @param messages - Read after the snapshot has ended. Their sequence numbers must ascend, and exceed the snapshot's
+ *   last sequence number.
  * @throws VERSION_UNFIT if the snapshot has an unknown format.
  */
-export async function* appendMessages(snapshot: AsyncIterable<Buffer>, messages: AsyncIterable<StoredMessage>): AsyncGenerator<Buffer> {
+export async function* appendMessages(
+  snapshot: AsyncIterable<Buffer>,
+  messages: AsyncIterable<StoredMessage>,
+): AsyncGenerator<Buffer> {
   // The end marker can span the last two frames.
   const held: Buffer[] = []
   for await (const frame of splitFrames(snapshot)) if (held.push(frame) > 2) yield* held.splice(0, 1)

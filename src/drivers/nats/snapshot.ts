@@ -1,35 +1,52 @@
 /**
  * Reads a JetStream snapshot as a byte stream with backpressure.
  *
- * The server sends more chunks only as earlier chunks are acknowledged, and aborts the snapshot after five seconds without progress. To
- * prevent that abort while the reader is stalled, this module acknowledges and buffers one chunk every two seconds, up to 64 MiB.
+ * The server sends more chunks only as earlier chunks are acknowledged, and aborts the snapshot after five seconds
+ * without progress. To prevent that abort while the reader is stalled, this module acknowledges and buffers one chunk
+ * every two seconds, up to 64 MiB.
  */
 import { Readable } from 'node:stream'
 import { createInbox, type Msg } from 'nats'
 import { errors, type HoldfastError } from '../../core/errors.ts'
-import { findStream, isOlder, type JetStream, parseApiResponse, type StreamConfig, type StreamInfo, type StreamState } from './client.ts'
+import {
+  findStream,
+  isOlder,
+  type JetStream,
+  parseApiResponse,
+  type StreamConfig,
+  type StreamInfo,
+  type StreamState,
+} from './client.ts'
 
-/** First NATS version that can snapshot in-memory streams, and whose snapshots exclude messages published after the snapshot began. */
+/**
+ * First NATS version that can snapshot in-memory streams, and whose snapshots exclude messages published after the
+ * snapshot began.
+ */
 export const EXACT_SNAPSHOTS_VERSION = '2.15'
 export const MEMORY_STREAMS_ADVICE = `update the server to ${EXACT_SNAPSHOTS_VERSION} or later, or exclude them`
 
 /**
- * Returns the version of the NATS server that hosts the stream. In a cluster this may differ from the connected server, so the version in
- * the stream's metadata is preferred.
+ * Returns the version of the NATS server that hosts the stream. In a cluster this may differ from the connected server,
+ * so the version in the stream's metadata is preferred.
  */
-export const getSnapshotVersion = (js: JetStream, { config }: StreamInfo): string => config.metadata?.['_nats.ver'] ?? js.version
+export const getSnapshotVersion = (js: JetStream, { config }: StreamInfo): string =>
+  config.metadata?.['_nats.ver'] ?? js.version
 
 export const canSnapshot = (js: JetStream, info: StreamInfo): boolean =>
   info.config.storage !== 'memory' || !isOlder(getSnapshotVersion(js, info), EXACT_SNAPSHOTS_VERSION)
 
 export interface StreamSnapshot {
   /**
-   * The server's raw response to the snapshot request. It holds the stream's configuration and state, which are not in the snapshot itself.
+   * The server's raw response to the snapshot request. It holds the stream's configuration and state, which are not in
+   * the snapshot itself.
    */
   response: string
   config: StreamConfig
   state: StreamState
-  /** The bytes of the snapshot. The stream ends without an error only if the server signals that the snapshot is complete. */
+  /**
+   * The bytes of the snapshot. The stream ends without an error only if the server signals that the snapshot is
+   * complete.
+   */
   stream: Readable
 }
 
@@ -49,7 +66,11 @@ const MAX_BUFFERED_BYTES = 64 * 1024 * 1024
 const IDLE_TIMEOUT_MS = 5_000
 const MAX_TIMEOUTS = 12
 
-export async function openSnapshot(js: JetStream, stream: string, options: StreamSnapshotOptions): Promise<StreamSnapshot> {
+export async function openSnapshot(
+  js: JetStream,
+  stream: string,
+  options: StreamSnapshotOptions,
+): Promise<StreamSnapshot> {
   const { created, withoutConsumers = false, chunkBytes, windowBytes } = options
   const inbox = createInbox()
   const queue = createChunkQueue(options)
@@ -62,7 +83,13 @@ export async function openSnapshot(js: JetStream, stream: string, options: Strea
   try {
     await js.nc.flush()
     const subject = `STREAM.SNAPSHOT.${stream}`
-    const body = { deliver_subject: inbox, no_consumers: withoutConsumers, jsck: false, chunk_size: chunkBytes, window_size: windowBytes }
+    const body = {
+      deliver_subject: inbox,
+      no_consumers: withoutConsumers,
+      jsck: false,
+      chunk_size: chunkBytes,
+      window_size: windowBytes,
+    }
     const response = await js.requestText(subject, body)
     const { config, state } = parseApiResponse<StreamInfo>(response, subject)
     const chunks = Readable.from(readChunks(js, stream, created, queue), { objectMode: false, highWaterMark: 1 })
@@ -83,7 +110,8 @@ async function* readChunks(js: JetStream, stream: string, created: string, queue
     const message = await queue.next(IDLE_TIMEOUT_MS)
     if (message === undefined) {
       await requireSameStream()
-      if (++timeouts === MAX_TIMEOUTS) throw interruptedError(stream, `no data arrived for ${(MAX_TIMEOUTS * IDLE_TIMEOUT_MS) / 1000} s`)
+      if (++timeouts === MAX_TIMEOUTS)
+        throw interruptedError(stream, `no data arrived for ${(MAX_TIMEOUTS * IDLE_TIMEOUT_MS) / 1000} s`)
       continue
     }
     timeouts = 0
@@ -109,12 +137,15 @@ function requireNextChunk(stream: string, { reply, data }: Msg, index: number): 
   // The reply subject ends with the length and number of the chunk.
   const [length, number] = reply.split('.').slice(-2).map(Number)
   if (length === data.length && number === index) return 1
-  throw interruptedError(stream, `chunk ${number} of ${length} bytes arrived with ${data.length} bytes, expected chunk ${index}`)
+  throw interruptedError(
+    stream,
+    `chunk ${number} of ${length} bytes arrived with ${data.length} bytes, expected chunk ${index}`,
+  )
 }
 
 /**
- * Returns true if an error or a server message means that the snapshot failed. A successful end has status 204, or no status if the
- * snapshot is smaller than one chunk.
+ * Returns true if an error or a server message means that the snapshot failed. A successful end has status 204, or no
+ * status if the snapshot is smaller than one chunk.
  */
 const hasFailed = (arrived: Msg | Error): boolean =>
   arrived instanceof Error || (arrived.data.length === 0 && ![0, 204].includes(arrived.headers?.code ?? 0))
@@ -127,7 +158,10 @@ const interruptedError = (stream: string, reason: string): HoldfastError =>
 
 type ChunkQueue = ReturnType<typeof createChunkQueue>
 
-function createChunkQueue({ earlyAckIntervalMs = EARLY_ACK_INTERVAL_MS, maxBufferedBytes = MAX_BUFFERED_BYTES }: StreamSnapshotOptions) {
+function createChunkQueue({
+  earlyAckIntervalMs = EARLY_ACK_INTERVAL_MS,
+  maxBufferedBytes = MAX_BUFFERED_BYTES,
+}: StreamSnapshotOptions) {
   const waiting: (Msg | Error)[] = []
   const acknowledgedEarly = new Set<Msg>()
   let held: Msg | undefined
@@ -167,7 +201,10 @@ function createChunkQueue({ earlyAckIntervalMs = EARLY_ACK_INTERVAL_MS, maxBuffe
       held = next instanceof Error ? undefined : next
       return next
     },
-    /** Acknowledges a chunk that the reader has consumed, unless it was acknowledged early to keep the server from timing out. */
+    /**
+     * Acknowledges a chunk that the reader has consumed, unless it was acknowledged early to keep the server from
+     * timing out.
+     */
     release(message: Msg) {
       held = undefined
       if (!acknowledgedEarly.delete(message)) acknowledge(message)

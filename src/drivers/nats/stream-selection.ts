@@ -10,8 +10,12 @@ export function selectStreams<T extends Pick<StreamInfo, 'config'>>(
   { streams: { include, exclude } }: NatsSourceConfig,
   all: readonly T[],
 ): T[] {
-  const matches = (patterns: readonly string[], name: string) => patterns.some((pattern) => globToRegExp(pattern).test(name))
-  return all.filter(({ config: { name } }) => !name.startsWith(JOURNAL_STREAM_PREFIX) && matches(include, name) && !matches(exclude, name))
+  const matches = (patterns: readonly string[], name: string) =>
+    patterns.some((pattern) => globToRegExp(pattern).test(name))
+  return all.filter(
+    ({ config: { name } }) =>
+      !name.startsWith(JOURNAL_STREAM_PREFIX) && matches(include, name) && !matches(exclude, name),
+  )
 }
 
 export const filterByPattern = (pattern: string, names: readonly string[]): string[] =>
@@ -23,8 +27,9 @@ function listOrigins({ mirror, sources }: StreamConfig): string[] {
 }
 
 /**
- * Sorts streams so that an origin stream comes before the streams that copy its messages (through `mirror` or `sources`). Backups use the
- * reverse order, so that the backup of a copy has no messages newer than the backup of its origin.
+ * Sorts streams so that an origin stream comes before the streams that copy its messages (through `mirror` or
+ * `sources`). Backups use the reverse order, so that the backup of a copy has no messages newer than the backup of its
+ * origin.
  */
 export function sortOriginsFirst(configs: readonly StreamConfig[]): StreamConfig[] {
   const pending = new Map(configs.map((config) => [config.name, config]))
@@ -41,7 +46,9 @@ export function sortOriginsFirst(configs: readonly StreamConfig[]): StreamConfig
   return ordered
 }
 
-/** Describes a stream as a plain stream, key-value bucket or object bucket, based on the `KV_` and `OBJ_` name prefixes. */
+/**
+ * Describes a stream as a plain stream, key-value bucket or object bucket, based on the `KV_` and `OBJ_` name prefixes.
+ */
 export function describeStreamKind(name: string): string {
   const [, kind, bucket] = /^(KV|OBJ)_(.+)$/s.exec(name) ?? []
   return kind === undefined ? 'stream' : `${kind === 'KV' ? 'key-value' : 'object'} bucket ${bucket}`

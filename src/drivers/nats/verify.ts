@@ -18,7 +18,14 @@ import {
   streamInfo,
 } from './client.ts'
 import type { NatsSourceConfig } from './config.ts'
-import { configDigest, consumerDigest, digestJson, digestStreamContent, digestSubjects, getFirstSequence } from './inventory.ts'
+import {
+  configDigest,
+  consumerDigest,
+  digestJson,
+  digestStreamContent,
+  digestSubjects,
+  getFirstSequence,
+} from './inventory.ts'
 import { checkObjects, isObjectStore } from './object-store.ts'
 import { type RestoredStream, restoredStreamsPath } from './restore.ts'
 import { ensureScratch, withScratch } from './scratch.ts'
@@ -48,7 +55,8 @@ export async function verify(job: Omit<VerifyJob<NatsSourceConfig>, 'instance'>)
       expected: 'none',
       actual: others.join(', ') || 'none',
     })
-    for (const check of job.checks) checks.push({ ...(await runUserCheck(job, js, check as MessageCheck)), object: check.name })
+    for (const check of job.checks)
+      checks.push({ ...(await runUserCheck(job, js, check as MessageCheck)), object: check.name })
     return checks
   })
 }
@@ -61,7 +69,13 @@ async function runUserCheck({ signal }: DriverContext, js: JetStream, check: Mes
     let count = 0
     for await (const [, messages] of listSubjects(js, stream, subject)) count += messages
     if (contains === undefined || count === 0)
-      return { id: 'user-check', name, ok: count >= atLeast && contains === undefined, expected, actual: `${count} messages` }
+      return {
+        id: 'user-check',
+        name,
+        ok: count >= atLeast && contains === undefined,
+        expected,
+        actual: `${count} messages`,
+      }
     const newest = await findMessage(js, stream, { last_by_subj: subject })
     // The result is stored without encryption, so it does not quote the message.
     const isFound = Buffer.from(newest?.data ?? '', 'base64').includes(contains)
@@ -79,9 +93,11 @@ async function runUserCheck({ signal }: DriverContext, js: JetStream, check: Mes
 }
 
 /**
- * Compares a restored stream with the inventory. Returns checks for its state, configuration, consumers and, at depth `full`, content.
+ * Compares a restored stream with the inventory. Returns checks for its state, configuration, consumers and, at depth
+ * `full`, content.
  *
- * @param settleMs - How long to wait for consumer states to match. In a cluster, consumers report no state for a moment after a restore.
+ * @param settleMs - How long to wait for consumer states to match. In a cluster, consumers report no state for a moment
+ *   after a restore.
  */
 export async function compareStream(
   job: DriverContext & { manifest: Manifest },
@@ -96,12 +112,18 @@ export async function compareStream(
   const { config, state } = await streamInfo(js, name, { deleted_details: facts['deletedDigest'] !== undefined })
   const exceptions = changed.length > 0 ? `, apart from ${changed.join(', ')}` : ''
   const checks = [
-    // On the live server, due schedules add and remove messages at once. The exact comparison ran on the scratch server, which has none.
+    // On the live server, due schedules add and remove messages at once. The exact comparison ran on the scratch
+    // server, which has none.
     config['allow_msg_schedules']
       ? rangeCheck(`last sequence of ${name}`, state.last_seq, facts['lastSeq'], Number.POSITIVE_INFINITY)
       : await checkStreamState(js, name, facts, state, config.mirror !== undefined, subjects),
     {
-      ...equalCheck('stream-config', `config ${name}`, `${facts['config']}${exceptions}`, `${configDigest(config)}${exceptions}`),
+      ...equalCheck(
+        'stream-config',
+        `config ${name}`,
+        `${facts['config']}${exceptions}`,
+        `${configDigest(config)}${exceptions}`,
+      ),
       object: name,
     },
   ]
@@ -109,25 +131,42 @@ export async function compareStream(
   const prefix = `consumer ${name}/`
   const recorded = Object.entries(inventory).filter(([key]) => key.startsWith(prefix))
   const checkConsumers = async () => {
-    const consumers = new Map((await listConsumers(js, name)).map((consumer) => [`${prefix}${consumer.name}`, consumer]))
+    const consumers = new Map(
+      (await listConsumers(js, name)).map((consumer) => [`${prefix}${consumer.name}`, consumer]),
+    )
     return recorded.map(([key, expected]) => checkConsumer(key, expected, consumers.get(key), recreated, state))
   }
   const haveSettled = async () => (await checkConsumers()).every(({ ok }) => ok)
-  await becomesTrue(haveSettled, { timeoutMs: settleMs, everyMs: 200, label: `the consumers of ${name}`, signal: job.signal })
+  await becomesTrue(haveSettled, {
+    timeoutMs: settleMs,
+    everyMs: 200,
+    label: `the consumers of ${name}`,
+    signal: job.signal,
+  })
   checks.push(...(await checkConsumers()))
 
   if (depth !== 'full' || facts['content'] === undefined) return checks
   const range = { ...state, first_seq: Number(facts['firstSeq']), last_seq: Number(facts['lastSeq']) }
   const { messages, digest } = await digestStreamContent(job, js, name, range, compared)
   const expected = `${facts['contentMessages']} messages, digest ${facts['content']}`
-  return [...checks, { ...equalCheck('contents', `content ${name}`, expected, `${messages} messages, digest ${digest}`), object: name }]
+  return [
+    ...checks,
+    { ...equalCheck('contents', `content ${name}`, expected, `${messages} messages, digest ${digest}`), object: name },
+  ]
 }
 
 /**
- * Compares a restored stream's message count, sequence numbers, size and subjects with the values recorded at backup time. A mirror stream
- * may have grown since the restore, so it only needs to include the recorded range of messages.
+ * Compares a restored stream's message count, sequence numbers, size and subjects with the values recorded at backup
+ * time. A mirror stream may have grown since the restore, so it only needs to include the recorded range of messages.
  */
-async function checkStreamState(js: JetStream, name: string, facts: Facts, state: StreamState, isMirror: boolean, required?: string[]) {
+async function checkStreamState(
+  js: JetStream,
+  name: string,
+  facts: Facts,
+  state: StreamState,
+  isMirror: boolean,
+  required?: string[],
+) {
   const upperBound = (fact: string) => (isMirror ? Number.POSITIVE_INFINITY : (facts[`${fact}UpTo`] ?? facts[fact]))
   const subjects = facts['subjectsDigest'] === undefined ? undefined : await digestSubjects(js, name)
   const exact = {
@@ -159,19 +198,37 @@ function checkConsumer(
   const { ackFloor, delivered, ackFloorUpTo = ackFloor, deliveredUpTo = delivered, config } = facts
   if (!consumer)
     return {
-      ...equalCheck('consumer', name, `acknowledged to ${ackFloor}, delivered to ${delivered}, config ${config}`, 'missing'),
+      ...equalCheck(
+        'consumer',
+        name,
+        `acknowledged to ${ackFloor}, delivered to ${delivered}, config ${config}`,
+        'missing',
+      ),
       object: name,
     }
-  // A recreated consumer is at its start position. A cluster reports no ack floor for it until the first acknowledgement.
+  // A recreated consumer is at its start position. A cluster reports no ack floor for it until the first
+  // acknowledgement.
   const isRecreated = recreated.includes(consumer.name)
   // A restore moves a consumer past the deleted messages at the start of the stream, which skips nothing.
   const orStreamStart = (position?: string | number) => Math.max(Number(position), state.first_seq - 1)
   const check = combineChecks('consumer', name, name, [
-    rangeCheck('acknowledged to', consumer.ack_floor.stream_seq, isRecreated ? 0 : ackFloor, orStreamStart(ackFloorUpTo)),
-    rangeCheck('delivered to', consumer.delivered.stream_seq, isRecreated ? ackFloor : delivered, orStreamStart(deliveredUpTo)),
+    rangeCheck(
+      'acknowledged to',
+      consumer.ack_floor.stream_seq,
+      isRecreated ? 0 : ackFloor,
+      orStreamStart(ackFloorUpTo),
+    ),
+    rangeCheck(
+      'delivered to',
+      consumer.delivered.stream_seq,
+      isRecreated ? ackFloor : delivered,
+      orStreamStart(deliveredUpTo),
+    ),
     equalCheck('fact', 'config', String(config), consumerDigest(consumer.config)),
   ])
-  return isRecreated ? { ...check, actual: `${check.actual}, recreated because the snapshot lacks this consumer` } : check
+  return isRecreated
+    ? { ...check, actual: `${check.actual}, recreated because the snapshot lacks this consumer` }
+    : check
 }
 
 function rangeCheck(name: string, actual: number, least?: string | number, most?: string | number): VerificationCheck {

@@ -1,6 +1,6 @@
 /**
- * Takes a consistent logical backup by running every pg_dump on one exported snapshot. Starts over with a new snapshot if a table is
- * changed before pg_dump has locked the table, or if a parallel dump cannot start.
+ * Takes a consistent logical backup by running every pg_dump on one exported snapshot. Starts over with a new snapshot
+ * if a table is changed before pg_dump has locked the table, or if a parallel dump cannot start.
  */
 import { mkdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -10,7 +10,14 @@ import { createOmissions, excludedBy, type OmissionCollector } from '../../core/
 import { ALL_TABLES, describeMissedComparisons, type PageReport } from '../../core/points/page-report.ts'
 import type { Artifact, Inventory } from '../../core/records/schemas.ts'
 import { buildRunName, terminateNamedSessions } from '../../postgres/backup/backup-sessions.ts'
-import { type Client, closeSession, describeConnection, queryValue, selectServer, withClient } from '../../postgres/connection/client.ts'
+import {
+  type Client,
+  closeSession,
+  describeConnection,
+  queryValue,
+  selectServer,
+  withClient,
+} from '../../postgres/connection/client.ts'
 import { EXTENSIONS } from '../../postgres/extensions.ts'
 import { isBehindPooler } from '../../postgres/connection/poolers.ts'
 import { resolveDumpPrograms } from '../../postgres/programs.ts'
@@ -22,13 +29,33 @@ import type { BackupJob } from '../../driver-kit/job.ts'
 import type { BackupOutput } from '../../core/records/driver-results.ts'
 import { dedupeWarnings, toWarnings, type Warning } from '../../core/warnings.ts'
 import { keepDirAlive, removeAbandonedDirs } from '../../driver-kit/scratch-dir.ts'
-import { buildCorrections, buildValidations, CORRECTIONS_PART, digestColumns, listColumnTypes, VALIDATIONS_PART } from './columns.ts'
+import {
+  buildCorrections,
+  buildValidations,
+  CORRECTIONS_PART,
+  digestColumns,
+  listColumnTypes,
+  VALIDATIONS_PART,
+} from './columns.ts'
 import { listParts, type LogicalSourceConfig } from './config.ts'
-import { type DatabaseInfo, readDatabaseInfo, type RecordedSource, toHistoryFields, toRecordedDatabase } from './database-info.ts'
+import {
+  type DatabaseInfo,
+  readDatabaseInfo,
+  type RecordedSource,
+  toHistoryFields,
+  toRecordedDatabase,
+} from './database-info.ts'
 import { readDatabaseProperties } from './database-properties.ts'
 import { toDatabaseContent } from './dump-stats.ts'
 import { listOmissionCandidates, recordDumpOmissions } from './dump/find-omissions.ts'
-import { type DumpJob, type DumpPart, type RunningDump, startDump, startScriptDump, storeGlobals } from './dump/pg-dump.ts'
+import {
+  type DumpJob,
+  type DumpPart,
+  type RunningDump,
+  startDump,
+  startScriptDump,
+  storeGlobals,
+} from './dump/pg-dump.ts'
 import { ParallelStartError, planTableGroups, startParallelDump } from './dump/parallel-dump.ts'
 import { severalServersError, translateDumpError } from './dump/pg-dump-errors.ts'
 import { planPages } from './pages/plan-pages.ts'
@@ -44,31 +71,45 @@ import {
 } from './dump/table-locks.ts'
 import { readTimelinePosition } from '../../postgres/replication/timeline-position.ts'
 
-/** Operations on the exported PostgreSQL snapshot of a running backup. The event store driver uses them to dump additional tables. */
+/**
+ * Operations on the exported PostgreSQL snapshot of a running backup. The event store driver uses them to dump
+ * additional tables.
+ */
 interface BackupSnapshot extends Pick<DumpJob, 'signal' | 'onWarning'> {
   omissions: OmissionCollector
-  /** Runs `use` with a new session that reads from the snapshot. The session is closed afterwards, which releases its table locks. */
+  /**
+   * Runs `use` with a new session that reads from the snapshot. The session is closed afterwards, which releases its
+   * table locks.
+   */
   read<T>(use: (client: Client) => Promise<T>): Promise<T>
   store(part: DumpPart): Promise<Artifact[]>
 }
 
 /**
- * A callback with which a driver stores extra data from the same database snapshot while pg_dump runs. Returns the stored objects
- * (`artifacts`), and statistics to record in the backup's manifest (`inventory`).
+ * A callback with which a driver stores extra data from the same database snapshot while pg_dump runs. Returns the
+ * stored objects (`artifacts`), and statistics to record in the backup's manifest (`inventory`).
  */
 type BackupExtension = (snapshot: BackupSnapshot) => Promise<{ artifacts: Artifact[]; inventory?: Inventory }>
 
-/** Maximum number of snapshots that a backup takes before failing. A frequently changed table can invalidate several in a row. */
+/**
+ * Maximum number of snapshots that a backup takes before failing. A frequently changed table can invalidate several in
+ * a row.
+ */
 const MAX_SNAPSHOT_ATTEMPTS = 20
 
 /**
- * Backs up the database with pg_dump, reading all data from one snapshot. Returns the artifacts and the content statistics for later
- * verification.
+ * Backs up the database with pg_dump, reading all data from one snapshot. Returns the artifacts and the content
+ * statistics for later verification.
  *
- * @throws SOURCE_LOCKED if a table stays locked or is changed repeatedly, or if a type or schema is changed during the dump.
- * @throws SOURCE_UNFIT if pg_dump fails for a permanent reason, such as a missing privilege or a value that is too large.
+ * @throws SOURCE_LOCKED if a table stays locked or is changed repeatedly, or if a type or schema is changed during the
+ *   dump.
+ * @throws SOURCE_UNFIT if pg_dump fails for a permanent reason, such as a missing privilege or a value that is too
+ *   large.
  */
-export async function backUpDatabase(given: BackupJob<LogicalSourceConfig>, extend?: BackupExtension): Promise<BackupOutput> {
+export async function backUpDatabase(
+  given: BackupJob<LogicalSourceConfig>,
+  extend?: BackupExtension,
+): Promise<BackupOutput> {
   // No server is selected yet if none qualified when the driver was opened.
   const job = { ...given, connection: await selectServer(given.connection, { signal: given.signal }) }
   const { connection, config, request } = job
@@ -92,13 +133,14 @@ export async function backUpDatabase(given: BackupJob<LogicalSourceConfig>, exte
         const backup = { ...job, config: { ...config, jobs }, applicationName, folder, pagesObstacle }
         return await withClient(connection, { applicationName }, (monitor) => backUpSnapshot(backup, monitor, extend))
       } catch (error) {
-        // A session that waits for a lock does not notice that its client has exited, so terminate it. Ignore a failure here, because the
-        // original error is more useful.
+        // A session that waits for a lock does not notice that its client has exited, so terminate it. Ignore a failure
+        // here, because the original error is more useful.
         await terminateNamedSessions(connection, [applicationName]).catch(() => {})
         if (error instanceof ParallelStartError) {
-          // A single pg_dump needs fewer sessions and can safely wait for a lock. It repeats the error if the cause is permanent.
-          // It is tried with the session for pages first, and then alone.
-          if (jobs === 1) pagesObstacle = `the dump did not start beside the session for pages: ${messageOf(error.cause).split('\n')[0]}`
+          // A single pg_dump needs fewer sessions and can safely wait for a lock. It repeats the error if the cause is
+          // permanent. It is tried with the session for pages first, and then alone.
+          if (jobs === 1)
+            pagesObstacle = `the dump did not start beside the session for pages: ${messageOf(error.cause).split('\n')[0]}`
           jobs = 1
           job.onProgress({ phase: 'snapshot' })
           continue
@@ -107,7 +149,8 @@ export async function backUpDatabase(given: BackupJob<LogicalSourceConfig>, exte
         if (!change) throw translateError(error, connection)
         if (snapshots >= MAX_SNAPSHOT_ATTEMPTS) throw schemaChangeError(change, connection)
         // Every further session that needs locks gives a migration another chance to interrupt the start.
-        if (snapshots >= MAX_SNAPSHOT_ATTEMPTS / 2) pagesObstacle ??= 'migrations interrupted the start of the backup repeatedly'
+        if (snapshots >= MAX_SNAPSHOT_ATTEMPTS / 2)
+          pagesObstacle ??= 'migrations interrupted the start of the backup repeatedly'
         job.onProgress({ phase: 'snapshot' })
       }
     }
@@ -120,13 +163,15 @@ export async function backUpDatabase(given: BackupJob<LogicalSourceConfig>, exte
 /**
  * Exports one snapshot and runs every pg_dump of the backup on that snapshot.
  *
- * The main pg_dump takes the first lasting locks, and no other session may wait for a lock after that. Such a wait could deadlock: the
- * session would queue behind a TRUNCATE, the TRUNCATE would wait for pg_dump, and pg_dump stays paused until the session has finished.
+ * The main pg_dump takes the first lasting locks, and no other session may wait for a lock after that. Such a wait
+ * could deadlock: the session would queue behind a TRUNCATE, the TRUNCATE would wait for pg_dump, and pg_dump stays
+ * paused until the session has finished.
  *
  * @param monitor - A session outside the snapshot. It is closed as early as possible, which frees a connection slot.
  */
 async function backUpSnapshot(
-  backup: BackupJob<LogicalSourceConfig> & Pick<DumpJob, 'applicationName' | 'folder'> & { pagesObstacle: string | undefined },
+  backup: BackupJob<LogicalSourceConfig> &
+    Pick<DumpJob, 'applicationName' | 'folder'> & { pagesObstacle: string | undefined },
   monitor: Client,
   extend?: BackupExtension,
 ): Promise<BackupOutput> {
@@ -146,10 +191,12 @@ async function backUpSnapshot(
     const onWarning = (warning: Warning) => {
       // The omissions name the skipped subscriptions.
       if (/subscriptions not dumped/.test(warning.message)) return
-      if (!Object.keys(info.extensions).some((name) => EXTENSIONS[name]?.harmlessDumpWarning?.test(warning.message))) warnings.push(warning)
+      if (!Object.keys(info.extensions).some((name) => EXTENSIONS[name]?.harmlessDumpWarning?.test(warning.message)))
+        warnings.push(warning)
     }
     const selection = await resolveSelection(reader, config)
-    if (config.tables?.length && selectsOnlyViews(selection.relations)) warnings.push({ id: 'left-out', message: ONLY_VIEWS_WARNING })
+    if (config.tables?.length && selectsOnlyViews(selection.relations))
+      warnings.push({ id: 'left-out', message: ONLY_VIEWS_WARNING })
     const job: DumpJob = { ...backup, signal, binDir, info, snapshot, selection: selection.dump, onWarning }
     const { dump, pages, isParallel } = await startReading(monitor, job, selection.relations, backup.pagesObstacle)
     // Read while pg_dump starts, so that its locks are not delayed.
@@ -169,11 +216,25 @@ async function backUpSnapshot(
       isReleased = true
       await Promise.all([pages.lock || closeSession(monitor), dump.release(true)])
       settings.database = await readDatabaseProperties(reader)
-      const stored = await storeExtraParts(job, { reader, schema: await schema, omissions, settings }, extend).catch(failAttempt)
-      const scripts = { [CORRECTIONS_PART]: buildCorrections(columns), [VALIDATIONS_PART]: await buildValidations(reader) }
+      const stored = await storeExtraParts(job, { reader, schema: await schema, omissions, settings }, extend).catch(
+        failAttempt,
+      )
+      const scripts = {
+        [CORRECTIONS_PART]: buildCorrections(columns),
+        [VALIDATIONS_PART]: await buildValidations(reader),
+      }
       for (const [part, script] of Object.entries(scripts))
-        if (script) stored.artifacts.push(await job.sink.storeBytes({ part, role: part, required: true, bytes: Buffer.from(script) }))
-      return { ...stored, tables, columns, preloads: settings.preloads, candidates: await listOmissionCandidates(reader) }
+        if (script)
+          stored.artifacts.push(
+            await job.sink.storeBytes({ part, role: part, required: true, bytes: Buffer.from(script) }),
+          )
+      return {
+        ...stored,
+        tables,
+        columns,
+        preloads: settings.preloads,
+        candidates: await listOmissionCandidates(reader),
+      }
     }
     // The locks of the session for pages end with the dump. They must not last until the other parts are stored.
     const finishDump = async () => ({ ...(await dump.finished), pageReport: await pages.finish() })
@@ -183,7 +244,8 @@ async function backUpSnapshot(
     const [extras, dumped] = await runAllOrStop(tasks, stop).catch(async (cause: unknown) => {
       if (isReleased || backup.signal.aborted) throw cause
       if (translateError(cause, connection) !== cause) throw cause
-      if (isParallel || (pages.lock && !asSchemaChange(cause))) throw new ParallelStartError('the parallel dump did not start', { cause })
+      if (isParallel || (pages.lock && !asSchemaChange(cause)))
+        throw new ParallelStartError('the parallel dump did not start', { cause })
       // A change can also make pg_dump fail, for example because a column is missing.
       const selected = selection.relations.filter(isSelected).map(({ oid }) => oid)
       const diagnose = async () => requireUnchangedSchema(connection, await schema, selected)
@@ -194,7 +256,17 @@ async function backUpSnapshot(
     const artifacts = [...extras.artifacts, ...dumped.artifacts]
     const { stats, pageReport } = dumped
     const { candidates, preloads, inventory } = extras
-    const dumpedSnapshot = { reader, connection, config, binDir, signal, selection, candidates, archive: stats, isReplica: info.replica }
+    const dumpedSnapshot = {
+      reader,
+      connection,
+      config,
+      binDir,
+      signal,
+      selection,
+      candidates,
+      archive: stats,
+      isReplica: info.replica,
+    }
     const { skipped, providerOnly, skippedExtensions } = await recordDumpOmissions(omissions, dumpedSnapshot)
     recordMissingParts(omissions, config, info)
     const source: RecordedSource = {
@@ -246,7 +318,8 @@ function describeBackup(standbyDataTime: string | undefined, pages: PageReport |
   return notes.filter(Boolean).join('; ') || undefined
 }
 
-const ONLY_VIEWS_WARNING = 'the setting tables selects only views, so the backup has no rows: add the tables that the views read'
+const ONLY_VIEWS_WARNING =
+  'the setting tables selects only views, so the backup has no rows: add the tables that the views read'
 
 function selectsOnlyViews(relations: readonly SourceRelation[]): boolean {
   const selected = relations.filter(isSelected)
@@ -254,37 +327,59 @@ function selectsOnlyViews(relations: readonly SourceRelation[]): boolean {
 }
 
 /** Divides the tables between the pg_dump processes and the session for pages, and starts them. */
-async function startReading(monitor: Client, job: DumpJob, relations: readonly SourceRelation[], pagesObstacle?: string) {
+async function startReading(
+  monitor: Client,
+  job: DumpJob,
+  relations: readonly SourceRelation[],
+  pagesObstacle?: string,
+) {
   const pages = await planPages(monitor, job, relations, pagesObstacle).catch((cause: unknown) => {
-    throw job.signal.aborted || pagesObstacle ? cause : new ParallelStartError('the session for pages did not start', { cause })
+    throw job.signal.aborted || pagesObstacle
+      ? cause
+      : new ParallelStartError('the session for pages did not start', { cause })
   })
   const skipped = new Set(pages.skipper?.relations)
   const dumped = relations.filter((table) => !skipped.has(table))
   // The free connections of a pool are unknown.
   const groups = isBehindPooler(job.connection) ? [] : await planTableGroups(monitor, job, dumped)
-  const dump = groups.length > 0 || pages.skipper ? startParallelDump(monitor, job, groups, pages) : startDump(job, pages.recorder)
+  const dump =
+    groups.length > 0 || pages.skipper ? startParallelDump(monitor, job, groups, pages) : startDump(job, pages.recorder)
   return { dump, pages, isParallel: groups.length > 0 }
 }
 
 const translateError = (error: unknown, connection: string) =>
   translateLockTimeout(translateDumpError(error, connection), describeConnection(connection))
 
-async function stopDump({ connection, applicationName }: DumpJob, failed: AbortController, dump: RunningDump): Promise<void> {
+async function stopDump(
+  { connection, applicationName }: DumpJob,
+  failed: AbortController,
+  dump: RunningDump,
+): Promise<void> {
   failed.abort()
   await dump.release(false)
   await terminateNamedSessions(connection, [applicationName]).catch(() => {})
 }
 
-function recordMissingParts(omissions: OmissionCollector, config: LogicalSourceConfig, { superuser }: DatabaseInfo): void {
+function recordMissingParts(
+  omissions: OmissionCollector,
+  config: LogicalSourceConfig,
+  { superuser }: DatabaseInfo,
+): void {
   if (!listParts(config).includes('globals')) omissions.add(excludedBy('parts'), ['roles and tablespaces'])
-  else if (!config.rolePasswords) omissions.add({ ...excludedBy('rolePasswords'), id: 'role-passwords' }, ['role passwords'])
+  else if (!config.rolePasswords)
+    omissions.add({ ...excludedBy('rolePasswords'), id: 'role-passwords' }, ['role passwords'])
   else if (!superuser) {
     const next = 'To accept this, set rolePasswords: false'
-    omissions.add({ id: 'role-passwords', cause: 'unavailable', reason: 'only a superuser may read them', next }, ['role passwords'])
+    omissions.add({ id: 'role-passwords', cause: 'unavailable', reason: 'only a superuser may read them', next }, [
+      'role passwords',
+    ])
   }
 }
 
-/** Stores the roles, tablespaces and settings, which are not in the snapshot. Also runs the `extend` callback to store additional parts. */
+/**
+ * Stores the roles, tablespaces and settings, which are not in the snapshot. Also runs the `extend` callback to store
+ * additional parts.
+ */
 async function storeExtraParts(
   job: DumpJob,
   {
@@ -296,21 +391,30 @@ async function storeExtraParts(
   extend?: BackupExtension,
 ) {
   const { connection, config, applicationName, snapshot, signal, onWarning } = job
-  const tasks = [...(listParts(config).includes('globals') ? [() => storeGlobals(job)] : []), () => storeSettings(job, settings)]
+  const tasks = [
+    ...(listParts(config).includes('globals') ? [() => storeGlobals(job)] : []),
+    () => storeSettings(job, settings),
+  ]
   const globals = await runAllOrStop(tasks, async () => {})
   if (!extend) return { artifacts: globals, inventory: undefined }
 
   // The main pg_dump has its locks already, so the sessions of the extension must not wait for any.
   const added = await withClient(connection, { applicationName, signal }, (monitor) => {
     const read: BackupSnapshot['read'] = (use) =>
-      withReaders(connection, { applicationName, lockWaitMs: config.lockWaitMs, signal, snapshot }, ({ clients: [client] }) =>
-        withoutLockQueue(monitor, applicationName, use(client)),
+      withReaders(
+        connection,
+        { applicationName, lockWaitMs: config.lockWaitMs, signal, snapshot },
+        ({ clients: [client] }) => withoutLockQueue(monitor, applicationName, use(client)),
       )
     let count = 0
     const store = async (part: DumpPart): Promise<Artifact[]> => {
       const failed = new AbortController()
       // A separate session name allows terminating this dump without affecting the others.
-      const partJob = { ...job, signal: AbortSignal.any([signal, failed.signal]), applicationName: `${applicationName} ${++count}` }
+      const partJob = {
+        ...job,
+        signal: AbortSignal.any([signal, failed.signal]),
+        applicationName: `${applicationName} ${++count}`,
+      }
       const dump = startScriptDump(partJob, { ...part, tables: await addDescendants(reader, part.tables) })
       const release = async () => {
         await requireUnchangedSchema(monitor, schema, await withoutLockQueue(monitor, applicationName, dump.locked()))

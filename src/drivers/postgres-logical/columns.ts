@@ -24,7 +24,10 @@ interface Column {
   options: string
 }
 
-/** Without a table's OID, `pg_get_expr` takes no lock. Only a generation expression needs the OID, because it names columns. */
+/**
+ * Without a table's OID, `pg_get_expr` takes no lock. Only a generation expression needs the OID, because it names
+ * columns.
+ */
 const COLUMNS_SQL = `select c.oid::regclass::text as table, quote_ident(attname) as name, attislocal as "isLocal", attgenerated as generated,
     relispartition as "isPartition",
     array(select inhparent::regclass::text from pg_inherits where inhrelid = c.oid and not relispartition order by inhseqno) as parents,
@@ -36,7 +39,9 @@ const COLUMNS_SQL = `select c.oid::regclass::text as table, quote_ident(attname)
     and not exists (select from pg_depend where (classid, objid, deptype) = (c.tableoid, c.oid, 'e'))
   order by 1, attname`
 
-/** Reads the columns of the tables with these OIDs, or of all tables, except for extension tables. Needs a transaction. */
+/**
+ * Reads the columns of the tables with these OIDs, or of all tables, except for extension tables. Needs a transaction.
+ */
 export async function readColumns(client: Client, tables?: readonly number[]): Promise<Column[]> {
   await client.query(`savepoint columns; ${digestSettingsSql()}; ${CATALOG_SETTINGS}`)
   const columns = await queryRows<Column>(client, COLUMNS_SQL, tables)
@@ -51,8 +56,9 @@ function createParentLookup(columns: readonly Column[]): (column: Column) => Col
 }
 
 /**
- * Returns two digests per table: one of names and types, which is the same in all major versions, and one of the rest. A restore can change
- * the text of an expression, so the digest only has whether there is one, and whether a generated column shares it with its parents.
+ * Returns two digests per table: one of names and types, which is the same in all major versions, and one of the rest.
+ * A restore can change the text of an expression, so the digest only has whether there is one, and whether a generated
+ * column shares it with its parents.
  */
 export function digestColumns(columns: readonly Column[]): Record<string, string[]> {
   const listParents = createParentLookup(columns)
@@ -76,23 +82,35 @@ export function digestColumns(columns: readonly Column[]): Record<string, string
 }
 
 /** Returns the names and types of the columns by table. A partition has those of its parent. */
-export const listColumnTypes = (columns: readonly Column[]) => groupColumnTypes(columns.filter(({ isPartition }) => !isPartition))
+export const listColumnTypes = (columns: readonly Column[]) =>
+  groupColumnTypes(columns.filter(({ isPartition }) => !isPartition))
 
 /** Compares the digests of the source with a restored database. Other checks report a missing table. */
-export function compareColumns(expected: Record<string, string[]>, columns: readonly Column[], isSameVersion: boolean): VerificationCheck {
+export function compareColumns(
+  expected: Record<string, string[]>,
+  columns: readonly Column[],
+  isSameVersion: boolean,
+): VerificationCheck {
   const differing = Object.entries(matchQuoting(digestColumns(columns), expected))
-    .filter(([table, digests]) => expected[table]?.slice(0, isSameVersion ? 2 : 1).some((digest, at) => digest !== digests[at]))
+    .filter(([table, digests]) =>
+      expected[table]?.slice(0, isSameVersion ? 2 : 1).some((digest, at) => digest !== digests[at]),
+    )
     .map(([table]) => table)
   const same = 'as in the source'
-  return equalCheck('columns', 'columns', same, differing.length === 0 ? same : `other definitions in ${differing.slice(0, 20).join(', ')}`)
+  return equalCheck(
+    'columns',
+    'columns',
+    same,
+    differing.length === 0 ? same : `other definitions in ${differing.slice(0, 20).join(', ')}`,
+  )
 }
 
 /** The artifact with the result of `buildCorrections`. */
 export const CORRECTIONS_PART = 'corrections'
 
 /**
- * Returns an SQL script with the definitions that pg_dump omits, or an empty string. A restored child table would get the NOT NULL and the
- * generation expression of its parent, even if it had dropped or replaced them.
+ * Returns an SQL script with the definitions that pg_dump omits, or an empty string. A restored child table would get
+ * the NOT NULL and the generation expression of its parent, even if it had dropped or replaced them.
  */
 export function buildCorrections(columns: readonly Column[]): string {
   const listParents = createParentLookup(columns)
@@ -116,8 +134,9 @@ export function buildCorrections(columns: readonly Column[]): string {
 export const VALIDATIONS_PART = 'validations'
 
 /**
- * Returns an SQL script to run after a dump is loaded, or an empty string. It validates each foreign key and CHECK constraint that is valid
- * on a partition or child table, but NOT VALID on its parent. pg_dump writes only the parent's constraint, whose name the child then gets.
+ * Returns an SQL script to run after a dump is loaded, or an empty string. It validates each foreign key and CHECK
+ * constraint that is valid on a partition or child table, but NOT VALID on its parent. pg_dump writes only the parent's
+ * constraint, whose name the child then gets.
  */
 export async function buildValidations(client: Client): Promise<string> {
   const statements = await queryColumn(

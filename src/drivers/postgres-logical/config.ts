@@ -7,16 +7,26 @@ import { describeDriver } from '../../driver-kit/description.ts'
 import { standbyStepsSchema } from '../../applications/plan-steps-config.ts'
 
 const IDENTIFIER = '[a-z_][a-z0-9_]*'
-const identifier = z.string().regex(new RegExp(`^${IDENTIFIER}$`), 'use lower case letters, digits and "_", like global_seq')
+const identifier = z
+  .string()
+  .regex(new RegExp(`^${IDENTIFIER}$`), 'use lower case letters, digits and "_", like global_seq')
 const table = z
   .string()
-  .regex(new RegExp(`^${IDENTIFIER}\\.${IDENTIFIER}$`), 'write a table with its schema, in lower case letters, like event_core.event_log')
+  .regex(
+    new RegExp(`^${IDENTIFIER}\\.${IDENTIFIER}$`),
+    'write a table with its schema, in lower case letters, like event_core.event_log',
+  )
 
 const NAME_PATTERN = '[A-Za-z0-9_*-]+'
-const schemaPattern = z.string().regex(new RegExp(`^${NAME_PATTERN}$`), 'use letters, digits, "_", "-" and "*", like g_*')
+const schemaPattern = z
+  .string()
+  .regex(new RegExp(`^${NAME_PATTERN}$`), 'use letters, digits, "_", "-" and "*", like g_*')
 const tablePattern = z
   .string()
-  .regex(new RegExp(`^${NAME_PATTERN}\\.${NAME_PATTERN}$`), 'write a table with its schema, like public.search_index or public.cache_*')
+  .regex(
+    new RegExp(`^${NAME_PATTERN}\\.${NAME_PATTERN}$`),
+    'write a table with its schema, like public.search_index or public.cache_*',
+  )
 const projector = z.string().min(1)
 
 const lens = z.strictObject({
@@ -36,9 +46,9 @@ const lens = z.strictObject({
 })
 
 /**
- * The configuration schema of the `events` section, which names the tables of an event-sourced database. A projector is a consumer that
- * derives data from the event log. `watermarks` is the table with each projector's last processed event, and `lenses` lists the schemas
- * and tables that hold the derived data.
+ * The configuration schema of the `events` section, which names the tables of an event-sourced database. A projector is
+ * a consumer that derives data from the event log. `watermarks` is the table with each projector's last processed
+ * event, and `lenses` lists the schemas and tables that hold the derived data.
  */
 const eventsSchema = z.strictObject({
   table: table.default('event_core.event_log'),
@@ -53,7 +63,9 @@ const eventsSchema = z.strictObject({
     .strictObject({
       table: table.default('event_core.projector_watermarks'),
       projector: identifier.default('projector_name').describe('column with the name of the projector'),
-      sequence: identifier.default('last_processed_seq').describe('column with the last event number that the projector has processed'),
+      sequence: identifier
+        .default('last_processed_seq')
+        .describe('column with the last event number that the projector has processed'),
     })
     .prefault({}),
   lenses: z
@@ -63,7 +75,9 @@ const eventsSchema = z.strictObject({
   otherTables: z
     .array(tablePattern)
     .default([])
-    .describe('tables that are not derived from events, with * for any text. A restore warns about any others that no lens covers'),
+    .describe(
+      'tables that are not derived from events, with * for any text. A restore warns about any others that no lens covers',
+    ),
   baseline: z
     .strictObject({
       run: command.default(['make', 'baseline']),
@@ -79,8 +93,8 @@ const DUMP_PARTS = ['database', 'globals'] as const
 const EVENT_PARTS = ['eventlog', 'watermarks', 'lenses'] as const
 
 /**
- * Schema of a user-defined verification check, which has either a query or a command. The schema is one object instead of a union, so that
- * a misspelled key gets a suggestion.
+ * Schema of a user-defined verification check, which has either a query or a command. The schema is one object instead
+ * of a union, so that a misspelled key gets a suggestion.
  */
 const userCheck = z
   .strictObject({
@@ -104,7 +118,10 @@ const warmStandbySchema = z.strictObject({
     .refine((value) => value !== '' && Buffer.byteLength(value) <= 63, 'write a name of 1 to 63 bytes')
     .optional()
     .describe("name that the promotion gives to the database; by default that of the source's database"),
-  skipUnrestorable: z.boolean().default(false).describe('keep a standby even if its server rejects objects, such as an extension'),
+  skipUnrestorable: z
+    .boolean()
+    .default(false)
+    .describe('keep a standby even if its server rejects objects, such as an extension'),
   steps: standbyStepsSchema,
 })
 export type WarmStandbyConfig = z.infer<typeof warmStandbySchema>
@@ -114,12 +131,20 @@ const logicalFields = {
   verify: buildVerifySchema(userCheck),
   schedules: buildSchedulesSchema('logical'),
   schemas: z.array(z.string()).optional().describe('back up only these schemas, as pg_dump patterns'),
-  tables: z.array(z.string()).optional().describe('back up only these tables and their partitions, as pg_dump patterns'),
-  excludeTables: z.array(z.string()).optional().describe('exclude these tables and their partitions, as pg_dump patterns'),
+  tables: z
+    .array(z.string())
+    .optional()
+    .describe('back up only these tables and their partitions, as pg_dump patterns'),
+  excludeTables: z
+    .array(z.string())
+    .optional()
+    .describe('exclude these tables and their partitions, as pg_dump patterns'),
   acceptOmissions: z
     .array(z.string())
     .optional()
-    .describe('names of objects that a backup may lack without being degraded, as its warning prints them; * matches any text'),
+    .describe(
+      'names of objects that a backup may lack without being degraded, as its warning prints them; * matches any text',
+    ),
   ignoreDatabases: z
     .array(z.string())
     .optional()
@@ -132,7 +157,13 @@ const logicalFields = {
     .boolean()
     .default(true)
     .describe('back up role passwords, which requires a superuser. Otherwise you must reset them after a total loss'),
-  jobs: z.number().int().min(1).max(32).default(2).describe('number of tables to read or load at once in a dump, restore or verification'),
+  jobs: z
+    .number()
+    .int()
+    .min(1)
+    .max(32)
+    .default(2)
+    .describe('number of tables to read or load at once in a dump, restore or verification'),
   skipPages: z
     .boolean()
     .optional()
@@ -140,7 +171,9 @@ const logicalFields = {
       "whether a delta reads only the pages that have changed. By default it does, except in other roles' tables if the login is a superuser",
     ),
   compressionLevel: z.number().int().min(1).max(19).default(3).describe('zstd compression level'),
-  warmStandby: warmStandbySchema.optional().describe('keeps a database on another server equal to the newest backup, ready to be promoted'),
+  warmStandby: warmStandbySchema
+    .optional()
+    .describe('keeps a database on another server equal to the newest backup, ready to be promoted'),
   events: eventsSchema
     .optional()
     .describe('treats the source as an event store, which can be restored up to an event or one lens at a time'),
@@ -152,14 +185,18 @@ const overrideFields = Object.entries(logicalFields).map(([key, field]) => {
   const inner: z.ZodType = field instanceof z.ZodDefault || field instanceof z.ZodPrefault ? field.unwrap() : field
   return [key, inner.optional()]
 })
-const overridesSchema = z.strictObject(Object.fromEntries(overrideFields)) as z.ZodType as z.ZodType<Partial<LogicalSettings>>
+const overridesSchema = z.strictObject(Object.fromEntries(overrideFields)) as z.ZodType as z.ZodType<
+  Partial<LogicalSettings>
+>
 
 const allDatabasesSchema = z.strictObject({
   exclude: z.array(verbatim).default([]).describe('databases that need no backup; * matches any text'),
   settings: z
     .record(z.string(), overridesSchema)
     .default({})
-    .describe('settings of single databases, by database name. Each replaces the whole setting of the source with the same key'),
+    .describe(
+      'settings of single databases, by database name. Each replaces the whole setting of the source with the same key',
+    ),
 })
 
 /** Schema of a source with `driver: postgres-logical`. */
@@ -169,7 +206,9 @@ export const logicalSource = z
     ...logicalFields,
     allDatabases: allDatabasesSchema
       .optional()
-      .describe('makes each present and future database of the server a source with these settings; write {} to exclude none'),
+      .describe(
+        'makes each present and future database of the server a source with these settings; write {} to exclude none',
+      ),
   })
   .superRefine((source, context) => {
     const refuseAt = (path: string[]) => (key: string, message: string) =>
@@ -183,25 +222,31 @@ export const logicalSource = z
 
 /** Calls `refuse` for each setting that contradicts the parts or the `events` section of a source. */
 function checkParts(source: LogicalSettings, refuse: (key: string, message: string) => void): void {
-  if (source.parts?.includes('database') === false) refuse('parts', 'add "database": no other part can be restored without it')
+  if (source.parts?.includes('database') === false)
+    refuse('parts', 'add "database": no other part can be restored without it')
   if (source.events) {
     if (source.warmStandby) refuse('warmStandby', 'remove it: an event store cannot have a warm standby')
     for (const key of ['schemas', 'tables', 'excludeTables'] as const)
       if (source[key]) refuse(key, 'remove it: an event store is always backed up as a whole')
     return
   }
-  for (const part of EVENT_PARTS) if (source.parts?.includes(part)) refuse('parts', `"${part}" requires an "events" section`)
-  if (source.verify.checks.some((check) => 'run' in check)) refuse('verify', 'a check with "run" requires an "events" section')
+  for (const part of EVENT_PARTS)
+    if (source.parts?.includes(part)) refuse('parts', `"${part}" requires an "events" section`)
+  if (source.verify.checks.some((check) => 'run' in check))
+    refuse('verify', 'a check with "run" requires an "events" section')
 }
 
 /**
- * A parsed postgres-logical source, with defaults applied. The fields that are added here are not in the configuration schema, and only
- * tests set them.
+ * A parsed postgres-logical source, with defaults applied. The fields that are added here are not in the configuration
+ * schema, and only tests set them.
  */
 export type LogicalSourceConfig = z.infer<typeof logicalSource> & {
   /** How long to wait for a locked table. Defaults to 60 seconds. */
   lockWaitMs?: number
-  /** How long a backup waits for open transactions that may still add rows to the event log table. Defaults to 5 seconds. */
+  /**
+   * How long a backup waits for open transactions that may still add rows to the event log table. Defaults to 5
+   * seconds.
+   */
   settleMs?: number
   splitSizes?: SplitSizes
   /** The minimum size in bytes of a table that an additional pg_dump process reads. Defaults to 32 MiB. */
@@ -224,7 +269,10 @@ export const getSplitSizes = ({ splitSizes }: Pick<LogicalSourceConfig, 'splitSi
 
 type PartName = (typeof DUMP_PARTS | typeof EVENT_PARTS)[number]
 
-/** Returns the parts that a backup of the source contains, such as `database` and `globals`. Uses the defaults if none are configured. */
+/**
+ * Returns the parts that a backup of the source contains, such as `database` and `globals`. Uses the defaults if none
+ * are configured.
+ */
 export function listParts({ parts, events }: LogicalSourceConfig): PartName[] {
   return parts ?? [...DUMP_PARTS, ...(events ? EVENT_PARTS : [])]
 }

@@ -1,6 +1,6 @@
 /**
- * Reads the database properties that a dump and a restore need, and converts them to and from manifest fields. Also selects the PostgreSQL
- * programs that can restore a dump.
+ * Reads the database properties that a dump and a restore need, and converts them to and from manifest fields. Also
+ * selects the PostgreSQL programs that can restore a dump.
  */
 import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
@@ -68,8 +68,14 @@ export function readDatabaseInfo(on: Client | string): Promise<DatabaseInfo> {
   )
 }
 
-/** Returns the manifest fields that locate a dump in the history of its server. `lsn` is the position of the snapshot. */
-export const toHistoryFields = ({ systemId, timeline }: DatabaseInfo, position: TimelinePosition | undefined, lsn: string) => ({
+/**
+ * Returns the manifest fields that locate a dump in the history of its server. `lsn` is the position of the snapshot.
+ */
+export const toHistoryFields = (
+  { systemId, timeline }: DatabaseInfo,
+  position: TimelinePosition | undefined,
+  lsn: string,
+) => ({
   systemId: systemId ?? undefined,
   timeline: position?.timeline ?? timeline ?? undefined,
   position: position && !position.isStandby ? { ...position, lsn } : position,
@@ -80,11 +86,14 @@ export interface RecordedSource {
   database: RecordedDatabase
   /** The names that were passed to pg_dump. */
   selection: DumpSelection
-  /** The entries that a restore skips, because they depend on an object outside the selection. `describeEntry` returns their names. */
+  /**
+   * The entries that a restore skips, because they depend on an object outside the selection. `describeEntry` returns
+   * their names.
+   */
   unrestorable?: string[] | undefined
   /**
-   * The entries that need an extension which only the source's provider can install, named like `unrestorable`. A restore on the worker
-   * skips them, and no verification compares them.
+   * The entries that need an extension which only the source's provider can install, named like `unrestorable`. A
+   * restore on the worker skips them, and no verification compares them.
    */
   providerOnly?: string[] | undefined
   /** The result of `digestColumns` for the dumped tables. Missing for an imported dump. */
@@ -107,7 +116,21 @@ export function toRecordedDatabase(info: DatabaseInfo): RecordedDatabase {
     roles,
     hasSubscriptions,
   } = info
-  return { name, owner, encoding, collate, ctype, provider, icuLocale, icuRules, searchPath, bytes, bootstrapRole, roles, hasSubscriptions }
+  return {
+    name,
+    owner,
+    encoding,
+    collate,
+    ctype,
+    provider,
+    icuLocale,
+    icuRules,
+    searchPath,
+    bytes,
+    bootstrapRole,
+    roles,
+    hasSubscriptions,
+  }
 }
 
 /**
@@ -118,11 +141,15 @@ export function toRecordedDatabase(info: DatabaseInfo): RecordedDatabase {
 export function readRecordedSource(manifest: Manifest): RecordedSource {
   const { database, selection, unrestorable, providerOnly, columns } = manifest.consistency as Partial<RecordedSource>
   const object = `${manifest.source}/${manifest.id}`
-  if (!database?.name || !selection) throw errors.integrity(`the manifest of ${object} does not describe its database`, { object })
+  if (!database?.name || !selection)
+    throw errors.integrity(`the manifest of ${object} does not describe its database`, { object })
   return { database, selection, unrestorable, providerOnly, columns }
 }
 
-/** Returns a CREATE DATABASE statement with the source's encoding and locale, for a server with the given `server_version_num`. */
+/**
+ * Returns a CREATE DATABASE statement with the source's encoding and locale, for a server with the given
+ * `server_version_num`.
+ */
 export function createDatabaseSql(name: string, database: RecordedDatabase, versionNumber: number): string {
   const { encoding, collate, ctype, provider, icuLocale, icuRules } = database
   const libc = `create database ${quoteIdentifier(name)} template template0 encoding ${quoteLiteral(encoding)} lc_collate ${quoteLiteral(collate)} lc_ctype ${quoteLiteral(ctype)}`
@@ -133,12 +160,24 @@ export function createDatabaseSql(name: string, database: RecordedDatabase, vers
   return `${libc} locale_provider icu icu_locale ${quoteLiteral(icuLocale ?? '')}${icuRules ? ` icu_rules ${quoteLiteral(icuRules)}` : ''}`
 }
 
-/** Returns the bin directory that can read the dump and start a server. Uses the versions in the manifest, because the source may be down. */
+/**
+ * Returns the bin directory that can read the dump and start a server. Uses the versions in the manifest, because the
+ * source may be down.
+ */
 export const findRestoreBinDir = async ({ config, manifest: { versions } }: ProgramQuery): Promise<string> =>
-  config.binDir ?? findBinDir({ version: newestVersion(versions['postgresql'], versions['pg_dump']), newer: true, server: true })
+  config.binDir ??
+  findBinDir({ version: newestVersion(versions['postgresql'], versions['pg_dump']), newer: true, server: true })
 
-/** Returns the bin directory that can load the dump into the live server. The source's `binDir` may be too old for another server. */
-export async function findLoadBinDir({ config, connection, manifest, options }: ProgramQuery & Pick<RestoreJob<unknown>, 'options'>) {
+/**
+ * Returns the bin directory that can load the dump into the live server. The source's `binDir` may be too old for
+ * another server.
+ */
+export async function findLoadBinDir({
+  config,
+  connection,
+  manifest,
+  options,
+}: ProgramQuery & Pick<RestoreJob<unknown>, 'options'>) {
   if (config.binDir && !options.server) return config.binDir
   const version = newestVersion(await readServerVersion(connection), manifest.versions['pg_dump'])
   const configured = config.binDir && (await readProgramVersion(join(config.binDir, 'pg_restore')))
@@ -150,5 +189,7 @@ type ProgramQuery = Pick<RestoreJob<{ binDir?: string }>, 'config' | 'connection
 
 /** Returns the highest of the given PostgreSQL versions. pg_restore cannot read an archive from a newer version. */
 function newestVersion(...versions: (string | undefined)[]): string | undefined {
-  return versions.filter((version) => version !== undefined).toSorted((a, b) => parseMajorVersion(b) - parseMajorVersion(a))[0]
+  return versions
+    .filter((version) => version !== undefined)
+    .toSorted((a, b) => parseMajorVersion(b) - parseMajorVersion(a))[0]
 }

@@ -1,15 +1,21 @@
 /**
- * Records the owner, privileges and settings of a database, and applies them to another database. The statements are built from quoted
- * values, so the superuser runs no text of a dump.
+ * Records the owner, privileges and settings of a database, and applies them to another database. The statements are
+ * built from quoted values, so the superuser runs no text of a dump.
  */
 import pg from 'pg'
 import { type Client, queryRow } from '../../postgres/connection/client.ts'
-import { type DatabaseProperties, type DatabaseSetting, splitLibraryList } from '../../postgres/server/server-settings.ts'
+import {
+  type DatabaseProperties,
+  type DatabaseSetting,
+  splitLibraryList,
+} from '../../postgres/server/server-settings.ts'
 import { quoteIdentifier, quoteLiteral } from '../../postgres/sql/quote.ts'
 import { formatUnpackCommand } from './load/load-problems.ts'
 import { type LoadJob, type LoadTarget, withLoadSession } from './load/load-job.ts'
 
-const selectSettingsSql = (condition: string): string => `array(select json_build_object('role', pg_get_userbyid(nullif(setrole, 0)),
+const selectSettingsSql = (
+  condition: string,
+): string => `array(select json_build_object('role', pg_get_userbyid(nullif(setrole, 0)),
   'name', split_part(item, '=', 1), 'value', substr(item, strpos(item, '=') + 1)) from pg_db_role_setting, unnest(setconfig) item where ${condition})`
 
 /** Reads the properties of the current database. Needs only the CONNECT privilege. */
@@ -26,20 +32,32 @@ export const readDatabaseProperties = (on: Client | string): Promise<DatabasePro
 /** Matches the list settings, whose elements are stored with quotes. */
 const LIST_SETTING = /^(?:search_path|temp_tablespaces|\w+_preload_libraries)$/
 
-/** Returns the statement that makes a setting the default in a database, or without `database` in all of them. `values` is SQL. */
+/**
+ * Returns the statement that makes a setting the default in a database, or without `database` in all of them. `values`
+ * is SQL.
+ */
 function formatSettingSql({ role, name }: DatabaseSetting, database: string | undefined, values: string): string {
-  const scopes = [role !== null && `role ${quoteIdentifier(role)}`, database !== undefined && `database ${quoteIdentifier(database)}`]
+  const scopes = [
+    role !== null && `role ${quoteIdentifier(role)}`,
+    database !== undefined && `database ${quoteIdentifier(database)}`,
+  ]
   return `alter ${scopes.filter(Boolean).join(' in ')} set ${quoteIdentifier(name)} to ${values}`
 }
 
 const formatValues = ({ name, value }: DatabaseSetting): string =>
   (LIST_SETTING.test(name) ? splitLibraryList(value) : [value]).map(quoteLiteral).join(', ') || `''`
 
-/** Returns the statement that makes a setting the default in `database`, or of its role in all databases. It can contain a secret. */
+/**
+ * Returns the statement that makes a setting the default in `database`, or of its role in all databases. It can contain
+ * a secret.
+ */
 export const formatSettingStatement = (setting: DatabaseSetting, database?: string): string =>
   formatSettingSql(setting, database, formatValues(setting))
 
-/** Like {@link formatSettingStatement}, for a message. The value of a custom parameter is withheld, because it can be a secret. */
+/**
+ * Like {@link formatSettingStatement}, for a message. The value of a custom parameter is withheld, because it can be a
+ * secret.
+ */
 export const formatVisibleSetting = (setting: DatabaseSetting, database?: string): string =>
   setting.name.includes('.')
     ? `${formatSettingSql(setting, database, "'…'")}. To get the value, read the file "settings" after: ${formatUnpackCommand()}`
@@ -56,13 +74,22 @@ export const resetSetting = (client: Client, database: string, setting: Database
 async function runSettingStatement(client: Client, setting: DatabaseSetting, sql: string): Promise<void> {
   await client.query(`savepoint setting; ${sql}`).catch(async (error: { code?: string }) => {
     if (error.code !== '42501' || setting.role === null) throw error
-    // A member without the admin option may not alter a role, but may act as it, and every role may change its own settings.
+    // A member without the admin option may not alter a role, but may act as it, and every role may change its own
+    // settings.
     await client.query(`rollback to setting; set local role ${quoteIdentifier(setting.role)}; ${sql}`)
   })
 }
 
-/** Describes a setting that the login may not set, with the statement that sets it. The value is withheld, because it can be a secret. */
-export function describeRejectedSetting(setting: DatabaseSetting, database: string, verb: 'lacks' | 'will lack', reason?: string): string {
+/**
+ * Describes a setting that the login may not set, with the statement that sets it. The value is withheld, because it
+ * can be a secret.
+ */
+export function describeRejectedSetting(
+  setting: DatabaseSetting,
+  database: string,
+  verb: 'lacks' | 'will lack',
+  reason?: string,
+): string {
   const { role, name } = setting
   const repair = formatSettingSql(setting, database, "'…'")
   const cause = reason ?? `the login may not ${role === null ? 'set it' : 'set it for that role'}`
@@ -75,7 +102,11 @@ export function describeRejectedSetting(setting: DatabaseSetting, database: stri
  *
  * @param finalName - The name of the database in the warnings.
  */
-export function applyDatabaseSettings(target: LoadTarget, settings: readonly DatabaseSetting[], finalName: string): Promise<string[]> {
+export function applyDatabaseSettings(
+  target: LoadTarget,
+  settings: readonly DatabaseSetting[],
+  finalName: string,
+): Promise<string[]> {
   return withLoadSession({ ...target, login: undefined }, async (client) => {
     const warnings: string[] = []
     for (const setting of settings) {

@@ -1,4 +1,7 @@
-/** Replaces a live database with a staging database: swaps the names atomically, and handles its replication slots and subscriptions. */
+/**
+ * Replaces a live database with a staging database: swaps the names atomically, and handles its replication slots and
+ * subscriptions.
+ */
 import { errors, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { type Client, queryColumn, queryRows, queryValue, withClient } from '../../postgres/connection/client.ts'
@@ -11,7 +14,10 @@ interface DatabaseSwapOptions extends Pick<DriverContext, 'onProgress'> {
   server: string
   live: string
   staging: string
-  /** The OID of the `staging` database when it was loaded. If the OID differs now, another attempt has recreated that database. */
+  /**
+   * The OID of the `staging` database when it was loaded. If the OID differs now, another attempt has recreated that
+   * database.
+   */
   oid: string
   /** New name for the replaced database. Undefined if there is none. */
   oldName: string | undefined
@@ -20,8 +26,8 @@ interface DatabaseSwapOptions extends Pick<DriverContext, 'onProgress'> {
 const MAX_RENAME_ATTEMPTS = 10
 
 /**
- * Replaces the live database with the staging database. Both databases are renamed in one transaction, so that the live name always exists.
- * Existing sessions are terminated, and the old database refuses connections after the swap.
+ * Replaces the live database with the staging database. Both databases are renamed in one transaction, so that the live
+ * name always exists. Existing sessions are terminated, and the old database refuses connections after the swap.
  */
 export async function swapDatabaseNames(swap: DatabaseSwapOptions): Promise<void> {
   const { server, live, staging } = swap
@@ -50,19 +56,25 @@ export async function swapDatabaseNames(swap: DatabaseSwapOptions): Promise<void
 }
 
 /** Makes one attempt to swap the database names. Returns the error, or undefined if the swap was committed. */
-async function trySwap({ server, live, staging, oid, oldName, onProgress }: DatabaseSwapOptions, terminator: Client): Promise<unknown> {
+async function trySwap(
+  { server, live, staging, oid, oldName, onProgress }: DatabaseSwapOptions,
+  terminator: Client,
+): Promise<unknown> {
   let hasEnded = false
   const failure = withClient(server, {}, async (client) => {
     await client.query('set lock_timeout = 10000')
     await client.query('begin')
     onProgress({ phase: `rename ${live}` })
-    // The rename blocks new sessions and waits a few seconds for existing sessions, which `terminateSessions` ends meanwhile.
-    // Connections are not disabled beforehand, because a crash could leave them disabled.
+    // The rename blocks new sessions and waits a few seconds for existing sessions, which `terminateSessions` ends
+    // meanwhile. Connections are not disabled beforehand, because a crash could leave them disabled.
     if (oldName) await client.query(`alter database ${quoteIdentifier(live)} rename to ${quoteIdentifier(oldName)}`)
     onProgress({ phase: `rename ${staging}` })
     await client.query(`alter database ${quoteIdentifier(staging)} rename to ${quoteIdentifier(live)}`)
     // Check the OID after the rename, whose lock prevents another attempt from recreating the database.
-    const { rowCount } = await client.query('select from pg_database where datname = $1 and oid::text = $2', [live, oid])
+    const { rowCount } = await client.query('select from pg_database where datname = $1 and oid::text = $2', [
+      live,
+      oid,
+    ])
     if (rowCount === 0) throw new Error(`${staging} is not the database that was restored`)
     if (oldName) await disableDatabase(client, oldName)
     await client.query('commit')
@@ -77,13 +89,18 @@ async function trySwap({ server, live, staging, oid, oldName, onProgress }: Data
     await terminator.query(sql, [live, staging])
     return hasEnded
   }
-  await until(terminateSessions, { timeoutMs: 120_000, everyMs: 50, label: `the names of ${live} and ${staging} to be swapped` })
+  await until(terminateSessions, {
+    timeoutMs: 120_000,
+    everyMs: 50,
+    label: `the names of ${live} and ${staging} to be swapped`,
+  })
   return failure
 }
 
 async function disableDatabase(client: Client, name: string): Promise<void> {
   await client.query(`alter database ${quoteIdentifier(name)} allow_connections false`)
-  // The old subscriptions share their slots with the restored ones, and would consume the changes once connections are allowed again.
+  // The old subscriptions share their slots with the restored ones, and would consume the changes once connections are
+  // allowed again.
   const enabled = 'subenabled and subdbid = (select oid from pg_database where datname = $1)'
   const { rowCount } = await client.query(`select from pg_subscription where ${enabled}`, [name])
   if (rowCount !== 0) await client.query(`update pg_subscription set subenabled = false where ${enabled}`, [name])
@@ -105,8 +122,8 @@ const runGeneratedSql = (server: string, generator: string, values: unknown[]): 
   })
 
 /**
- * Moves the database `to` into the tablespace of the database `from`. Call this function while `to` is empty, because the move copies all
- * its files.
+ * Moves the database `to` into the tablespace of the database `from`. Call this function while `to` is empty, because
+ * the move copies all its files.
  */
 export async function copyTablespace(server: string, from: string, to: string): Promise<void> {
   await runGeneratedSql(
@@ -131,31 +148,41 @@ export async function dropDatabase(server: string, name: string): Promise<void> 
 }
 
 function listLogicalSlots(server: string, database: string): Promise<string[]> {
-  return queryColumn(server, 'select slot_name::text from pg_replication_slots where database = $1 and not temporary order by 1', database)
+  return queryColumn(
+    server,
+    'select slot_name::text from pg_replication_slots where database = $1 and not temporary order by 1',
+    database,
+  )
 }
 
 const canDropSlots = (server: string) =>
   queryValue<boolean>(server, 'select rolsuper or rolreplication from pg_roles where rolname = current_user')
 
 /**
- * Describes how replacing a database affects its logical replication slots and subscriptions, for the confirmation prompt. Slots
- * and subscriptions remain attached to the old, renamed database.
+ * Describes how replacing a database affects its logical replication slots and subscriptions, for the confirmation
+ * prompt. Slots and subscriptions remain attached to the old, renamed database.
  */
 export async function describeReplicationEffects(server: string, database: string): Promise<string[]> {
   const slots = (await listLogicalSlots(server, database)).join(', ')
   const sql = `select subname::text from pg_subscription join pg_database d on d.oid = subdbid where datname = $1 order by 1`
   const subscriptions = (await queryColumn(server, sql, database)).join(', ')
   return [
-    slots && `its logical slots ${slots} ${(await canDropSlots(server)) ? 'are dropped' : 'stop working'}, and you must create them again`,
+    slots &&
+      `its logical slots ${slots} ${(await canDropSlots(server)) ? 'are dropped' : 'stop working'}, and you must create them again`,
     subscriptions && `its subscriptions ${subscriptions} stop, and must copy their tables again`,
   ].filter(Boolean)
 }
 
 /**
- * Drops the logical slots of the replaced database, which would otherwise retain WAL until the disk is full. Returns a note for the
- * operator, or calls `warn` if slots remain.
+ * Drops the logical slots of the replaced database, which would otherwise retain WAL until the disk is full. Returns a
+ * note for the operator, or calls `warn` if slots remain.
  */
-export async function dropSlots(server: string, oldName: string, live: string, warn: (warning: string) => void): Promise<string[]> {
+export async function dropSlots(
+  server: string,
+  oldName: string,
+  live: string,
+  warn: (warning: string) => void,
+): Promise<string[]> {
   const names = (await listLogicalSlots(server, oldName)).join(', ')
   if (names === '') return []
   // A terminated consumer session holds its slot for a short time.
@@ -167,7 +194,8 @@ export async function dropSlots(server: string, oldName: string, live: string, w
     )
     return (await listLogicalSlots(server, oldName)).length === 0
   }
-  const dropOrWait = () => becomesTrue(drop, { timeoutMs: 30_000, everyMs: 100, label: `the slots ${names} of ${oldName} to be free` })
+  const dropOrWait = () =>
+    becomesTrue(drop, { timeoutMs: 30_000, everyMs: 100, label: `the slots ${names} of ${oldName} to be free` })
   // A provider can allow its administrator to drop slots without the attribute REPLICATION.
   const isDropped = await ((await canDropSlots(server)) ? dropOrWait() : drop().catch(() => false))
   if (isDropped)
@@ -181,9 +209,9 @@ export async function dropSlots(server: string, oldName: string, live: string, w
 }
 
 /**
- * Compares the logical replication subscriptions of the restored database `live` and the replaced database `oldName`. Returns a
- * note for the operator about each subscription that is now missing or disabled. Subscriptions restored from a pg_dump archive are always
- * disabled.
+ * Compares the logical replication subscriptions of the restored database `live` and the replaced database `oldName`.
+ * Returns a note for the operator about each subscription that is now missing or disabled. Subscriptions restored from
+ * a pg_dump archive are always disabled.
  */
 export async function describeStoppedSubscriptions(server: string, oldName: string, live: string): Promise<string[]> {
   const rows = await queryRows<{ name: string; isLost: boolean }>(

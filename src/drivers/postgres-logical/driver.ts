@@ -16,12 +16,23 @@ import { preflightDatabase } from './preflight.ts'
 import { restoreDatabase } from './restore.ts'
 import { verifyDatabase } from './verify.ts'
 
-const PROGRAMS = ['postgres', 'pg_ctl', 'pg_amcheck', 'pg_dump', 'pg_dumpall', 'pg_restore', 'psql', 'initdb', 'vacuumdb']
+const PROGRAMS = [
+  'postgres',
+  'pg_ctl',
+  'pg_amcheck',
+  'pg_dump',
+  'pg_dumpall',
+  'pg_restore',
+  'psql',
+  'initdb',
+  'vacuumdb',
+]
 
 const common = {
   increments: 'deltas',
   // Without `binDir`, the programs depend on the version of the server.
-  programs: ({ binDir }) => (binDir ? PROGRAMS.map((name) => ({ program: join(binDir, name), purpose: 'backs up and verifies' })) : []),
+  programs: ({ binDir }) =>
+    binDir ? PROGRAMS.map((name) => ({ program: join(binDir, name), purpose: 'backs up and verifies' })) : [],
   mark: ({ connection }, label) => markWalPosition(connection, label),
   cleanup: ({ dir }) => destroyInstance(dir),
 } satisfies Partial<Driver<LogicalSourceConfig>>
@@ -54,8 +65,8 @@ const createEventStoreDriver = ({ table, outbox, watermarks }: EventsConfig): Dr
 })
 
 /**
- * Returns the driver for a postgres-logical source. A source with an `events` section gets the event store driver, which can also restore
- * up to an event number, or restore individual read-model schemas.
+ * Returns the driver for a postgres-logical source. A source with an `events` section gets the event store driver,
+ * which can also restore up to an event number, or restore individual read-model schemas.
  */
 export const driver = ({ events }: LogicalSourceConfig): Driver<LogicalSourceConfig> =>
   events ? createEventStoreDriver(events) : databaseDriver

@@ -42,7 +42,9 @@ export function toDatabaseContent(stats: DumpStats, unrestorable: readonly strin
   const skipped = new Set(unrestorable)
   const omitSkipped = <T>(kind: string, byName: Record<string, T>) =>
     Object.fromEntries(
-      Object.entries(byName).filter(([name]) => !skipped.has(describeEntry({ kind, schema: '', name: unquoteName(name) }))),
+      Object.entries(byName).filter(
+        ([name]) => !skipped.has(describeEntry({ kind, schema: '', name: unquoteName(name) })),
+      ),
     )
   const tables = omitSkipped('TABLE DATA', stats.tables)
   const sequences = omitSkipped('SEQUENCE SET', stats.sequences)
@@ -51,7 +53,10 @@ export function toDatabaseContent(stats: DumpStats, unrestorable: readonly strin
     digestMethod: DIGEST_METHOD,
     ...(Object.keys(partitionParents).length > 0 && { partitionParents }),
     tables: Object.fromEntries(
-      Object.entries(tables).map(([name, { columns, ...table }]) => [name, inheritingTables.has(name) ? { ...table, columns } : table]),
+      Object.entries(tables).map(([name, { columns, ...table }]) => [
+        name,
+        inheritingTables.has(name) ? { ...table, columns } : table,
+      ]),
     ),
     sequences: Object.fromEntries(
       Object.entries(sequences).map(([name, { last, called }]) => {

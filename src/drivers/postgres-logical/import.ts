@@ -1,4 +1,6 @@
-/** Imports existing pg_dump archives and SQL scripts as recovery points, after reading each file in full to validate it. */
+/**
+ * Imports existing pg_dump archives and SQL scripts as recovery points, after reading each file in full to validate it.
+ */
 import { createReadStream } from 'node:fs'
 import { stat } from 'node:fs/promises'
 import { basename, join } from 'node:path'
@@ -30,7 +32,9 @@ interface DumpImportRules {
 }
 
 /** Creates the importer for dump files. Archives are stored unchanged, and gzipped scripts are decompressed. */
-export const createDumpImporter = (rules: DumpImportRules = { tables: [], warnings: [] }): Importer<LogicalSourceConfig> => ({
+export const createDumpImporter = (
+  rules: DumpImportRules = { tables: [], warnings: [] },
+): Importer<LogicalSourceConfig> => ({
   scan: (job, from, known) => scanDumps(job, rules, from, known),
   import: importDump,
 })
@@ -54,21 +58,31 @@ async function scanDumps(job: ImportJob, rules: DumpImportRules, from: readonly 
       // A problem with one file skips that file. Any other error ends the scan.
       const isDamaged = isSystemCallError(error) || hasErrorCode(error, 'PROCESS_FAILED')
       if (job.signal.aborted || !(isDamaged || error instanceof NotImportableError)) throw error
-      found.skipped.push({ from: file, reason: messageOf(error), damaged: error instanceof NotImportableError ? error.damaged : true })
+      found.skipped.push({
+        from: file,
+        reason: messageOf(error),
+        damaged: error instanceof NotImportableError ? error.damaged : true,
+      })
     }
   }
   found.backups.sort((a, b) => Date.parse(a.createdAt) - Date.parse(b.createdAt))
   return found
 }
 
-async function describeDump(job: ImportJob, rules: DumpImportRules, file: string, dump: InspectedDump): Promise<ImportableBackup> {
+async function describeDump(
+  job: ImportJob,
+  rules: DumpImportRules,
+  file: string,
+  dump: InspectedDump,
+): Promise<ImportableBackup> {
   const { origin, script } = dump
   const { dbname, user } = parseConnection(job.connection)
   const sourceDatabase = dbname ?? user ?? 'postgres'
   if (dump.database !== undefined && dump.database !== sourceDatabase)
     throw new NotImportableError(`it is a dump of the database ${dump.database}, but this source is ${sourceDatabase}`)
   const missing = rules.tables.filter((table) => !script.tableNames.has(table))
-  if (missing.length > 0) throw new NotImportableError(`it is not a dump of this source: it lacks ${missing.join(', ')}`)
+  if (missing.length > 0)
+    throw new NotImportableError(`it is not a dump of this source: it lacks ${missing.join(', ')}`)
   const { mtime } = await stat(file)
   const backupTime = inferBackupTime({ name: basename(file), recorded: dump.recorded, modified: mtime })
   if (!backupTime) throw new NotImportableError('its timestamp is in the future: correct it with touch -d')
@@ -98,7 +112,9 @@ async function importDump(job: ImportJob, backup: ImportableBackup, _id: string,
   const dump = await inspectDumpFile(job, from, new Set())
   if (dump === 'known' || dump.origin !== backup.origin) throw fileChangedError(from)
   const { role, script } = dump
-  const artifact = await withDumpStream(job, from, dump.isGzip, (stream) => sink.storeStream({ part: role, role, required: true, stream }))
+  const artifact = await withDumpStream(job, from, dump.isGzip, (stream) =>
+    sink.storeStream({ part: role, role, required: true, stream }),
+  )
   if (artifact.contentBlake3 !== backup.origin) throw fileChangedError(from)
   const source: RecordedSource = { database: await resolveDatabaseProperties(job, dump), selection: {} }
   return {
@@ -124,15 +140,24 @@ function fileChangedError(file: string): HoldfastError {
 }
 
 /**
- * Returns the database properties, such as encoding and locale, to record for an imported dump. An archive contains these properties. For
- * an SQL script, the current properties of the source database are used.
+ * Returns the database properties, such as encoding and locale, to record for an imported dump. An archive contains
+ * these properties. For an SQL script, the current properties of the source database are used.
  */
-async function resolveDatabaseProperties({ connection }: ImportJob, { database, script }: InspectedDump): Promise<RecordedDatabase> {
+async function resolveDatabaseProperties(
+  { connection }: ImportJob,
+  { database, script }: InspectedDump,
+): Promise<RecordedDatabase> {
   const { bytes, roles, owners, owner } = script
   const named = database === undefined ? undefined : parseCreateDatabase(database, script.createDatabase ?? '')
   const known = named ?? toRecordedDatabase(await readDatabaseInfo(connection))
   const allRoles = new Set([...roles, owner ?? known.owner])
-  return { ...known, owner: owner ?? known.owner, bytes, owners, roles: [...allRoles].filter((role) => role !== '').sort() }
+  return {
+    ...known,
+    owner: owner ?? known.owner,
+    bytes,
+    owners,
+    roles: [...allRoles].filter((role) => role !== '').sort(),
+  }
 }
 
 function parseCreateDatabase(database: string, statement: string): RecordedDatabase {
@@ -182,17 +207,25 @@ interface InspectedDump {
  * @param known - The digests of the imported dumps.
  * @throws `NotImportableError` if the file is not a usable dump. Errors of gzip and pg_restore are passed on.
  */
-async function inspectDumpFile(job: ImportJob, file: string, known: ReadonlySet<string>): Promise<InspectedDump | 'known'> {
+async function inspectDumpFile(
+  job: ImportJob,
+  file: string,
+  known: ReadonlySet<string>,
+): Promise<InspectedDump | 'known'> {
   const beginning = await buffer(createReadStream(file, { end: 511 }))
   if (beginning.subarray(0, 5).toString('latin1') === 'PGDMP') {
     const origin = await digestOfFile(file, job.signal)
-    return known.has(origin) ? 'known' : { origin, role: 'database', isGzip: false, ...(await inspectArchiveFile(job, file)) }
+    return known.has(origin)
+      ? 'known'
+      : { origin, role: 'database', isGzip: false, ...(await inspectArchiveFile(job, file)) }
   }
   const isGzip = beginning[0] === 0x1f && beginning[1] === 0x8b
   if (!isGzip && !/^(--|\\restrict |SET )/m.test(beginning.toString('utf8')))
     throw new NotImportableError('it is neither a pg_dump archive nor an SQL script')
   const hasher = new Blake3Hasher()
-  const script = await withDumpStream(job, file, isGzip, (stream) => summarizeScript(hashWhileReading(job, stream, hasher)))
+  const script = await withDumpStream(job, file, isGzip, (stream) =>
+    summarizeScript(hashWhileReading(job, stream, hasher)),
+  )
   const origin = hasher.digest('hex')
   if (known.has(origin)) return 'known'
   requireImportable(script)
@@ -200,7 +233,12 @@ async function inspectDumpFile(job: ImportJob, file: string, known: ReadonlySet<
 }
 
 /** Runs `use` with the file's content, decompressing gzip. */
-async function withDumpStream<T>({ signal }: ImportJob, file: string, isGzip: boolean, use: (stream: Readable) => Promise<T>): Promise<T> {
+async function withDumpStream<T>(
+  { signal }: ImportJob,
+  file: string,
+  isGzip: boolean,
+  use: (stream: Readable) => Promise<T>,
+): Promise<T> {
   if (!isGzip) {
     const stream = createReadStream(file, { highWaterMark: 1024 * 1024 })
     return use(stream).finally(() => stream.destroy())
@@ -209,7 +247,11 @@ async function withDumpStream<T>({ signal }: ImportJob, file: string, isGzip: bo
   return use(chain.stdout).finally(() => chain.stop())
 }
 
-async function* hashWhileReading(job: ImportJob, stream: AsyncIterable<Buffer>, hasher: Blake3Hasher): AsyncGenerator<Buffer> {
+async function* hashWhileReading(
+  job: ImportJob,
+  stream: AsyncIterable<Buffer>,
+  hasher: Blake3Hasher,
+): AsyncGenerator<Buffer> {
   let bytes = 0
   for await (const chunk of stream) {
     job.signal.throwIfAborted()
@@ -221,27 +263,38 @@ async function* hashWhileReading(job: ImportJob, stream: AsyncIterable<Buffer>, 
 }
 
 /**
- * Validates and summarizes a pg_dump archive by converting all of it to SQL with pg_restore. The conversion fails on a truncated or
- * malformed block.
+ * Validates and summarizes a pg_dump archive by converting all of it to SQL with pg_restore. The conversion fails on a
+ * truncated or malformed block.
  */
 async function inspectArchiveFile({ config, signal }: ImportJob, file: string) {
   // The version of the dump is unknown, so use the newest programs.
   const program = join(config.binDir ?? (await findBinDir({})), 'pg_restore')
-  const pgRestore = (...args: string[]): Command => ({ program, args: [...args, file], env: { TZ: 'UTC', LC_ALL: 'C' } })
+  const pgRestore = (...args: string[]): Command => ({
+    program,
+    args: [...args, file],
+    env: { TZ: 'UTC', LC_ALL: 'C' },
+  })
   const { stdout } = await run(pgRestore('--list'), { signal })
   const chain = startChain([pgRestore('--create', '--file=-')], { signal })
   const script = await summarizeScript(chain.stdout).finally(() => chain.stop())
   requireImportable({ ...script, createDatabase: undefined, command: undefined, begins: true, complete: true })
-  return { script, database: /^; {5}dbname: (.*)$/m.exec(stdout)?.[1] ?? '', recorded: /^; Archive created at (.*)$/m.exec(stdout)?.[1] }
+  return {
+    script,
+    database: /^; {5}dbname: (.*)$/m.exec(stdout)?.[1] ?? '',
+    recorded: /^; Archive created at (.*)$/m.exec(stdout)?.[1],
+  }
 }
 
 /**
- * Throws `NotImportableError` unless the script is a complete dump that fills one empty database. For example, a script with `\connect`
- * could write to another database.
+ * Throws `NotImportableError` unless the script is a complete dump that fills one empty database. For example, a script
+ * with `\connect` could write to another database.
  */
 function requireImportable(script: ScriptSummary): void {
   const { begins, complete, cluster, createDatabase, command, drops, tables, dataStatements, missingSchemas } = script
-  if (cluster) throw new NotImportableError('it is a dump of a whole server (pg_dumpall): only dumps of a single database can be imported')
+  if (cluster)
+    throw new NotImportableError(
+      'it is a dump of a whole server (pg_dumpall): only dumps of a single database can be imported',
+    )
   if (!begins) throw new NotImportableError('it is not a pg_dump script')
   if (!complete) throw new NotImportableError('it is truncated: the final line of pg_dump is missing', true)
   if (createDatabase !== undefined || command !== undefined)

@@ -1,6 +1,6 @@
 /**
- * Restores a database into a live server, in place or as a copy: loads a staging database on that server, verifies it, then gives it its
- * name.
+ * Restores a database into a live server, in place or as a copy: loads a staging database on that server, verifies it,
+ * then gives it its name.
  */
 import { tmpdir } from 'node:os'
 import { errors } from '../../core/errors.ts'
@@ -20,7 +20,13 @@ import type { ConfirmedJob, InPlace, InPlaceCommitResult } from '../../driver-ki
 import { requireFreeSpace } from '../../util/filesystem/free-space.ts'
 import type { LogicalSourceConfig } from './config.ts'
 import { findLoadBinDir, readRecordedSource } from './database-info.ts'
-import { describeReplicationEffects, describeStoppedSubscriptions, dropDatabase, dropSlots, swapDatabaseNames } from './database-swap.ts'
+import {
+  describeReplicationEffects,
+  describeStoppedSubscriptions,
+  dropDatabase,
+  dropSlots,
+  swapDatabaseNames,
+} from './database-swap.ts'
 import { dropReprintDatabase } from './definitions/reprint.ts'
 import { requirePreloadedLibraries } from './live-settings.ts'
 import { listOmittedExtensions, runExtensionSteps } from './load/extension-steps.ts'
@@ -38,7 +44,13 @@ import {
 } from './restore-target.ts'
 import { describeReplicaSessions, endReplicaSessions } from './replica-sessions.ts'
 import { formatNewInstanceHint, requireAcceptedTablesExist } from './require-complete.ts'
-import { describeOmittedData, LIVE_PROPERTIES, prepareStaging, stageDatabase, stagingReplacedError } from './stage-database.ts'
+import {
+  describeOmittedData,
+  LIVE_PROPERTIES,
+  prepareStaging,
+  stageDatabase,
+  stagingReplacedError,
+} from './stage-database.ts'
 import { toProblemWarning } from './load/load-problems.ts'
 import type { LoginRights } from '../../postgres/privileges/login-rights.ts'
 import { requireKnownDigestMethod } from '../../core/points/digest-methods.ts'
@@ -46,9 +58,9 @@ import { requireKnownDigestMethod } from '../../core/points/digest-methods.ts'
 type CheckJob = Omit<ConfirmedJob<LogicalSourceConfig>, 'dir'>
 
 /**
- * The steps that replace a live database with a backup, or create it if it is missing. `stage` loads the backup into a temporary
- * database and returns its OID. `commit` renames that database, and keeps the old database under another name. The login needs CREATEDB
- * and the rights of the owners.
+ * The steps that replace a live database with a backup, or create it if it is missing. `stage` loads the backup into a
+ * temporary database and returns its OID. `commit` renames that database, and keeps the old database under another
+ * name. The login needs CREATEDB and the rights of the owners.
  */
 export const databaseInPlace = {
   restoreOptions: ['server', 'roles', 'createRoles', 'skipUnrestorable', 'acceptDifferences'],
@@ -57,7 +69,8 @@ export const databaseInPlace = {
     requireKnownDigestMethod(job.manifest)
     return checkTarget(await connectToServer(job))
   },
-  diff: async (job) => estimateLoss({ ...job, isDump: true, connection: withDatabase(job.connection, (await locateTarget(job)).live) }),
+  diff: async (job) =>
+    estimateLoss({ ...job, isDump: true, connection: withDatabase(job.connection, (await locateTarget(job)).live) }),
   stage: stageDatabase,
   commit: async (job, oid) => commitStagingDatabase(await connectToServer(job), oid),
   async rollback(job) {
@@ -89,29 +102,40 @@ async function checkTarget(job: CheckJob): Promise<string[]> {
       `${server?.name} has the system identifier of ${manifest.source}, so it is that server or a clone. ${target.live} is treated as a copy: MAKE SURE THAT IT IS NOT PRODUCTION`,
     ...[...plan.warnings.map(formatWarning), ...plan.risks, ...plan.notes],
     sessions && `${sessions}. Close them before the swap, or grant pg_signal_backend to ${rights.user}`,
-    ownLoginReason && `functions in the backup can run with the rights of ${rights.user} during the load, because ${ownLoginReason}`,
-    !rights.isSuperuser && `the server needs about ${formatBytes(bytes)} of free space, plus WAL. Only a superuser could check that`,
+    ownLoginReason &&
+      `functions in the backup can run with the rights of ${rights.user} during the load, because ${ownLoginReason}`,
+    !rights.isSuperuser &&
+      `the server needs about ${formatBytes(bytes)} of free space, plus WAL. Only a superuser could check that`,
   ].flatMap((limit) => limit || [])
 }
 
-/** Throws VERSION_UNFIT, SOURCE_UNFIT or SPACE_SHORT unless the server has the version, the libraries and the space for the backup. */
+/**
+ * Throws VERSION_UNFIT, SOURCE_UNFIT or SPACE_SHORT unless the server has the version, the libraries and the space for
+ * the backup.
+ */
 export async function requireCompatibleServer(job: TargetJob, rights: LoginRights): Promise<void> {
   const { connection, manifest } = job
   const { server } = job.options
   const from = parseMajorVersion(manifest.versions['postgresql'] ?? '0')
   const to = Math.floor(rights.versionNumber / 10_000)
   if (server && to < from)
-    throw errors.versionUnfit(`Cannot restore a backup of PostgreSQL ${from} to ${server.name}, which runs the older version ${to}`, {
-      object: server.name,
-      next: `choose a server of version ${from} or newer`,
-    })
+    throw errors.versionUnfit(
+      `Cannot restore a backup of PostgreSQL ${from} to ${server.name}, which runs the older version ${to}`,
+      {
+        object: server.name,
+        next: `choose a server of version ${from} or newer`,
+      },
+    )
   await withClient(connection, {}, async (client) => {
     if (!job.options.skipUnrestorable) await requirePreloadedLibraries(client, job)
     if (rights.isSuperuser) await requireServerSpace(client, readRecordedSource(manifest).database.bytes)
   })
 }
 
-/** Throws unless the user has confirmed the replacement of this database. The error describes the effects of the replacement. */
+/**
+ * Throws unless the user has confirmed the replacement of this database. The error describes the effects of the
+ * replacement.
+ */
 async function requireConfirmedReplacement(job: CheckJob, { server, live, isCopy }: DatabaseTarget): Promise<void> {
   const target = await identifyDatabase(job)
   if (target.isMissing) return job.requireConfirmed(target)
@@ -127,7 +151,10 @@ async function requireConfirmedReplacement(job: CheckJob, { server, live, isCopy
     ...describeOmittedData(job.manifest),
   ]
   if (job.manifest.imported)
-    effects.push(LIVE_PROPERTIES, 'the imported dump can assign its functions and tables to any role, including a superuser')
+    effects.push(
+      LIVE_PROPERTIES,
+      'the imported dump can assign its functions and tables to any role, including a superuser',
+    )
   await job.requireConfirmed({ ...target, routineEffects, effects })
 }
 
@@ -144,7 +171,10 @@ function requireFullBackup(manifest: Manifest): void {
   )
 }
 
-async function commitStagingDatabase(job: ConfirmedJob<LogicalSourceConfig>, oid: string): Promise<InPlaceCommitResult> {
+async function commitStagingDatabase(
+  job: ConfirmedJob<LogicalSourceConfig>,
+  oid: string,
+): Promise<InPlaceCommitResult> {
   const target = await locateTarget(job)
   const { server, live, staging, isCopy } = target
   const connection = withDatabase(server, live)
@@ -163,19 +193,26 @@ async function commitStagingDatabase(job: ConfirmedJob<LogicalSourceConfig>, oid
     if (currentOid !== oid) throw stagingReplacedError(staging)
     if (liveOid !== undefined) {
       incompleteBefore = await listIncompleteObjects(connection)
-      keptAs = appendIdentifierSuffix(live, `_pre_restore_${formatKeyTimestamp(new Date()).slice(0, 15).replace('T', '_')}`)
+      keptAs = appendIdentifierSuffix(
+        live,
+        `_pre_restore_${formatKeyTimestamp(new Date()).slice(0, 15).replace('T', '_')}`,
+      )
     }
-    await swapDatabaseNames({ server, live, staging, oid, oldName: keptAs, onProgress: job.onProgress }).catch(async (error: unknown) => {
-      // The failed swap may have ended the background jobs of the live database. Its error is more useful than an error here.
-      await startJobs().catch(() => {})
-      throw error
-    })
+    await swapDatabaseNames({ server, live, staging, oid, oldName: keptAs, onProgress: job.onProgress }).catch(
+      async (error: unknown) => {
+        // The failed swap may have ended the background jobs of the live database. Its error is more useful than an
+        // error here.
+        await startJobs().catch(() => {})
+        throw error
+      },
+    )
   }
   job.onProgress({ phase: 'clean up' })
   const replicas = keptAs ? await endReplicaSessions(server, keptAs) : { notes: [], warnings: [] }
   // Without a live database to compare with, only what the restore has made incomplete is worth a warning.
   const backup = job.options.server || !keptAs ? await readEntries(job) : []
-  const isNew = ({ kind, name }: IncompleteObject) => !incompleteBefore.some((old) => old.kind === kind && old.name === name)
+  const isNew = ({ kind, name }: IncompleteObject) =>
+    !incompleteBefore.some((old) => old.kind === kind && old.name === name)
   const warnings = (await listIncompleteObjects(connection, backup)).filter(isNew).map(toIncompleteWarning)
   warnings.push(...(await startJobs()).map(toProblemWarning), ...replicas.warnings)
   const notes = keptAs
@@ -192,7 +229,10 @@ async function commitStagingDatabase(job: ConfirmedJob<LogicalSourceConfig>, oid
   return { database: live, keptAs, notes, warnings: warnings.length > 0 ? warnings : undefined }
 }
 
-/** Returns the new name of the replaced database if an earlier attempt has already swapped the databases. Otherwise returns undefined. */
+/**
+ * Returns the new name of the replaced database if an earlier attempt has already swapped the databases. Otherwise
+ * returns undefined.
+ */
 async function findKeptDatabase(job: CheckJob, { server, live }: DatabaseTarget): Promise<string | undefined> {
   const { fingerprint } = await identifyDatabase(job)
   const sql = `select datname::text from pg_database where $1::text || oid = $2 and datname <> $3 and datname ~ '_pre_restore_[0-9_]+$'`

@@ -1,11 +1,19 @@
-/** Compares a live server with the source of a recovery point, and applies the source's settings to the sessions of a restore in place. */
+/**
+ * Compares a live server with the source of a recovery point, and applies the source's settings to the sessions of a
+ * restore in place.
+ */
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
 import { type Client, queryColumn, queryRows, queryValue } from '../../postgres/connection/client.ts'
 import { describeConnection, formatConnection, parseConnection } from '../../postgres/connection/conninfo.ts'
 import { EXTENSIONS } from '../../postgres/extensions.ts'
 import { isBehindPooler } from '../../postgres/connection/poolers.ts'
-import { listRequiredLibraries, type RecordedSettings, splitLibraryList, toLibraryName } from '../../postgres/server/server-settings.ts'
+import {
+  listRequiredLibraries,
+  type RecordedSettings,
+  splitLibraryList,
+  toLibraryName,
+} from '../../postgres/server/server-settings.ts'
 import { quoteLiteral } from '../../postgres/sql/quote.ts'
 import type { RestoreJob } from '../../driver-kit/job.ts'
 import { SKIP_HINT } from './load/load-job.ts'
@@ -23,7 +31,9 @@ export async function requirePreloadedLibraries(client: Client, { connection, ma
   const list = await readSetting(client, 'shared_preload_libraries')
   if (list === undefined) return
   const loaded = splitLibraryList(list)
-  const missing = listRequiredLibraries(manifest).filter((name) => ![...loaded.map(toLibraryName), ...omitted].includes(name))
+  const missing = listRequiredLibraries(manifest).filter(
+    (name) => ![...loaded.map(toLibraryName), ...omitted].includes(name),
+  )
   if (missing.length === 0) return
   const object = describeConnection(connection)
   const needed = [...loaded, ...missing].map(quoteLiteral).join(', ')
@@ -36,7 +46,10 @@ export async function requirePreloadedLibraries(client: Client, { connection, ma
   )
 }
 
-/** PostgreSQL accepts a startup packet of 10,000 bytes. The rest is reserved for the connection's and Holdfast's own options. */
+/**
+ * PostgreSQL accepts a startup packet of 10,000 bytes. The rest is reserved for the connection's and Holdfast's own
+ * options.
+ */
 const MAX_OPTIONS_BYTES = 8000
 
 const formatOption = ([name, value]: [string, string]): string => `-c ${name}=${value.replace(/[\\\s]/g, '\\$&')}`
@@ -47,35 +60,48 @@ interface SessionSettings {
   applyTo(connection: string): string
   /** The settings that the server rejects. */
   warnings: string[]
-  /** Returns a warning if the application's sessions on `connection` would lack a custom parameter or a library of the source. */
+  /**
+   * Returns a warning if the application's sessions on `connection` would lack a custom parameter or a library of the
+   * source.
+   */
   describeDifferences(connection: string): Promise<string[]>
 }
 
 /**
- * Selects the recorded settings that change whether a dump loads. They are sent as connection options, so the server neither keeps nor
- * logs them. The server's memory settings and the parameters of its libraries, such as audit rules, stay in effect.
+ * Selects the recorded settings that change whether a dump loads. They are sent as connection options, so the server
+ * neither keeps nor logs them. The server's memory settings and the parameters of its libraries, such as audit rules,
+ * stay in effect.
  */
 export async function selectSessionSettings(job: LiveJob, recorded: RecordedSettings): Promise<SessionSettings> {
   const own = await queryColumn(job.connection, `select lower(name) from pg_settings where name like '%.%'`)
   // The backup role needs lo_compat_privileges to read large objects. A load does not, and only a superuser may set it.
-  const settings = Object.entries(recorded.session).filter(([name]) => !own.includes(name) && name !== 'lo_compat_privileges')
+  const settings = Object.entries(recorded.session).filter(
+    ([name]) => !own.includes(name) && name !== 'lo_compat_privileges',
+  )
   const custom = settings.flatMap(([name]) => (name.includes('.') ? [name] : []))
   const libraries = listSessionLibraries(job.manifest, recorded.libraries['session_preload_libraries'])
   if (libraries.length > 0) {
     const loaded = splitLibraryList(await readSetting(job.connection, 'session_preload_libraries'))
-    settings.push(['session_preload_libraries', [...new Set([...loaded, ...libraries])].map((entry) => `"${entry}"`).join()])
+    settings.push([
+      'session_preload_libraries',
+      [...new Set([...loaded, ...libraries])].map((entry) => `"${entry}"`).join(),
+    ])
   }
   const withOptions = (connection: string, chosen: [string, string][]) => {
     const params = parseConnection(connection)
-    return formatConnection(params, { options: [params['options'] ?? '', ...chosen.map(formatOption)].join(' ').trim() || undefined })
+    return formatConnection(params, {
+      options: [params['options'] ?? '', ...chosen.map(formatOption)].join(' ').trim() || undefined,
+    })
   }
   const findProblem = async (chosen: [string, string][]): Promise<string | undefined> => {
     if (isBehindPooler(job.connection)) return 'a connection pooler does not pass it on'
-    if (Buffer.byteLength(chosen.map(formatOption).join(' ')) > MAX_OPTIONS_BYTES) return 'the value is too long for a connection option'
+    if (Buffer.byteLength(chosen.map(formatOption).join(' ')) > MAX_OPTIONS_BYTES)
+      return 'the value is too long for a connection option'
     return queryRows(withOptions(job.connection, chosen), 'select').then(
       () => undefined,
       (error: unknown) => {
-        if (!hasErrorCode(error, 'SOURCE_UNREACHABLE') || !REJECTED_OPTION.test(String(error.details['sqlstate']))) throw error
+        if (!hasErrorCode(error, 'SOURCE_UNREACHABLE') || !REJECTED_OPTION.test(String(error.details['sqlstate'])))
+          throw error
         // The message ends with the value, which may be a secret.
         return messageOf(error.cause).replace(/: .*/s, '')
       },
@@ -102,16 +128,31 @@ export async function selectSessionSettings(job: LiveJob, recorded: RecordedSett
 
 const HAS_VALUE_SQL = 'select from pg_settings where lower(name) = $1 and $2 in (setting, current_setting(name))'
 
-/** Matches the SQLSTATEs for an invalid value, an invalid name, a setting that needs a restart, and a library that cannot be loaded. */
+/**
+ * Matches the SQLSTATEs for an invalid value, an invalid name, a setting that needs a restart, and a library that
+ * cannot be loaded.
+ */
 const REJECTED_OPTION = /^(?:22|42|55P02|58|XX)/
 
 /** Returns the entries of the source's `session_preload_libraries` that belong to an extension of the backup. */
 const listSessionLibraries = ({ versions }: Manifest, list: string | undefined): string[] =>
   splitLibraryList(list).filter((entry) => `extension ${toLibraryName(entry)}` in versions)
 
-async function describeDifferences(connection: string, manifest: Manifest, custom: string[], libraries: string[]): Promise<string[]> {
-  const unset = await queryColumn(connection, 'select name from unnest($1::text[]) name where current_setting(name, true) is null', custom)
-  const lists = await queryValue(connection, `select string_agg(setting, ',') from pg_settings where name ~ '_preload_libraries$'`)
+async function describeDifferences(
+  connection: string,
+  manifest: Manifest,
+  custom: string[],
+  libraries: string[],
+): Promise<string[]> {
+  const unset = await queryColumn(
+    connection,
+    'select name from unnest($1::text[]) name where current_setting(name, true) is null',
+    custom,
+  )
+  const lists = await queryValue(
+    connection,
+    `select string_agg(setting, ',') from pg_settings where name ~ '_preload_libraries$'`,
+  )
   const loaded = splitLibraryList(lists).map(toLibraryName)
   const unloaded = libraries.map(toLibraryName).filter((name) => !loaded.includes(name))
   const missing = [...unset, ...unloaded.map((name) => `${name} in session_preload_libraries`)]

@@ -1,6 +1,6 @@
 /**
- * Child process that prints the row counts and digests of a dump as JSON. A verification runs several at once, each on its own core. The
- * first argument selects the input:
+ * Child process that prints the row counts and digests of a dump as JSON. A verification runs several at once, each on
+ * its own core. The first argument selects the input:
  *
  * - `archive`: a pg_dump archive in the custom format on stdin.
  * - `rows`: the COPY text of one table on stdin.
@@ -25,8 +25,8 @@ async function measure(mode: string | undefined): Promise<unknown> {
 measure(process.argv[2]).then(
   (result) => writeFileSync(1, JSON.stringify(result)),
   (error: unknown) => {
-    // A truncated archive means that pg_dump failed. Print nothing, because a pipeline failure is attributed to the stage that wrote to
-    // stderr.
+    // A truncated archive means that pg_dump failed. Print nothing, because a pipeline failure is attributed to the
+    // stage that wrote to stderr.
     const isTruncated = error instanceof HoldfastError && error.details['isTruncated']
     if (!isTruncated) process.stderr.write(`${messageOf(error)}\n`)
     process.exitCode = 1

@@ -1,6 +1,6 @@
 /**
- * Ends the sessions that are still in a replaced database on the server's replicas. A replica replays the rename without ending them, so
- * they would go on reading the old data.
+ * Ends the sessions that are still in a replaced database on the server's replicas. A replica replays the rename
+ * without ending them, so they would go on reading the old data.
  */
 import { becomesTrue } from '../../util/concurrency/wait.ts'
 import { messageOf } from '../../core/errors.ts'
@@ -22,7 +22,10 @@ interface ReplicationClient {
   address: string | null
 }
 
-/** Lists the standbys that stream from a server. Logical replication clients have a database, and are left out. Needs no privileges. */
+/**
+ * Lists the standbys that stream from a server. Logical replication clients have a database, and are left out. Needs no
+ * privileges.
+ */
 const listReplicationClients = (on: Client | string): Promise<ReplicationClient[]> =>
   queryRows(
     on,
@@ -40,8 +43,9 @@ export async function describeReplicaSessions(server: string): Promise<string[]>
 }
 
 /**
- * Ends the sessions of the renamed database `oldName` on each replica among `hosts`. Idempotent. Never throws, because the restore is
- * already committed. The password is sent only to `hosts`, never to an address that a server has reported.
+ * Ends the sessions of the renamed database `oldName` on each replica among `hosts`. Idempotent. Never throws, because
+ * the restore is already committed. The password is sent only to `hosts`, never to an address that a server has
+ * reported.
  *
  * @param server - A connection string to another database of the primary.
  * @param hosts - Servers that may be replicas, from the configuration. They may include the primary.
@@ -108,12 +112,25 @@ const REPLICA_SQL = `select ${START_TIME_SQL} as "startedAt", pg_is_in_recovery(
 
 async function terminateOldSessions(replica: Client, oid: number, oldName: string): Promise<void> {
   const waitFor = (sql: string, ...values: unknown[]) =>
-    becomesTrue(() => queryValue<boolean>(replica, sql, ...values), { timeoutMs: STEP_TIMEOUT_MS, label: 'the replica' })
-  // Until the rename is replayed, clients would reconnect to the old database. The new name also proves that this is a replica of the server.
+    becomesTrue(() => queryValue<boolean>(replica, sql, ...values), {
+      timeoutMs: STEP_TIMEOUT_MS,
+      label: 'the replica',
+    })
+  // Until the rename is replayed, clients would reconnect to the old database. The new name also proves that this is a
+  // replica of the server.
   if (!(await waitFor('select exists (select from pg_database where oid = $1 and datname = $2)', oid, oldName)))
     throw new Error('it has not replayed the restore')
-  await queryRows(replica, `select pg_terminate_backend(pid) from pg_stat_activity a where datid = $1 and ${CAN_END_SESSION_SQL}`, oid)
-  if (!(await waitFor(`select not exists (select from pg_stat_activity a where datid = $1 and ${CAN_END_SESSION_SQL})`, oid)))
+  await queryRows(
+    replica,
+    `select pg_terminate_backend(pid) from pg_stat_activity a where datid = $1 and ${CAN_END_SESSION_SQL}`,
+    oid,
+  )
+  if (
+    !(await waitFor(
+      `select not exists (select from pg_stat_activity a where datid = $1 and ${CAN_END_SESSION_SQL})`,
+      oid,
+    ))
+  )
     throw new Error('its sessions did not end')
   if (
     await queryValue<boolean>(
@@ -125,7 +142,10 @@ async function terminateOldSessions(replica: Client, oid: number, oldName: strin
     throw new Error('the login may not end the sessions of other roles')
 }
 
-/** Describes the replication clients that are not among the finished replicas. Finished replicas without a name can only be counted. */
+/**
+ * Describes the replication clients that are not among the finished replicas. Finished replicas without a name can only
+ * be counted.
+ */
 function nameOtherReplicas(clients: ReplicationClient[], finished: (string | null)[]): string[] {
   const others = [...clients]
   let unmatched = 0
@@ -137,5 +157,9 @@ function nameOtherReplicas(clients: ReplicationClient[], finished: (string | nul
   }
   if (others.length <= unmatched) return []
   const names = others.map(({ name, address }) => (address ? `${name} at ${address}` : name)).join(', ')
-  return [unmatched > 0 ? `${others.length - unmatched} of the replicas ${names}` : `the replica${others.length > 1 ? 's' : ''} ${names}`]
+  return [
+    unmatched > 0
+      ? `${others.length - unmatched} of the replicas ${names}`
+      : `the replica${others.length > 1 ? 's' : ''} ${names}`,
+  ]
 }

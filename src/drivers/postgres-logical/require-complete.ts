@@ -1,4 +1,6 @@
-/** Decides whether a staging database is complete enough to take its place, and lists what it lacks. Performs no I/O. */
+/**
+ * Decides whether a staging database is complete enough to take its place, and lists what it lacks. Performs no I/O.
+ */
 import { errors } from '../../core/errors.ts'
 import type { Manifest, VerificationCheck } from '../../core/records/schemas.ts'
 import { formatAcceptHint } from '../../core/shell.ts'
@@ -23,7 +25,8 @@ interface Completeness {
   /**
    * - `complete`: the database lacks only what the plan allows.
    * - `skippable`: it lacks other objects too, which the option `skipUnrestorable` accepts.
-   * - `different`: its rows or its row security differ from the backup. Only the option `acceptDifferences` accepts other rows.
+   * - `different`: its rows or its row security differ from the backup. Only the option `acceptDifferences` accepts
+   *   other rows.
    */
   verdict: 'complete' | 'skippable' | 'different'
   /** The losses that the plan allows. */
@@ -42,7 +45,9 @@ export function assessCompleteness(
 ): Completeness {
   // The server does not say which missing object a dependent needs, so any optional entry can be the cause.
   const losses = problems.filter(isLoss)
-  const allowed = losses.filter((loss) => (loss.kind === 'missing-dependents' ? plan.optional.size > 0 : findOptionalEntry(plan, loss)))
+  const allowed = losses.filter((loss) =>
+    loss.kind === 'missing-dependents' ? plan.optional.size > 0 : findOptionalEntry(plan, loss),
+  )
 
   // A check has the SQL name of its object, and an entry has the plain name.
   const optionalNames = new Set([...plan.optional].map(({ schema, name }) => `${schema}.${name}`))
@@ -59,14 +64,20 @@ export function assessCompleteness(
   return { verdict: failed.every(isSkippable) ? 'skippable' : 'different', allowed, excused, failed }
 }
 
-/** Returns the plan's entry for a rejected object, if it is optional. The plan and the load each parse their own entries. */
+/**
+ * Returns the plan's entry for a rejected object, if it is optional. The plan and the load each parse their own
+ * entries.
+ */
 function findOptionalEntry({ optional }: ExpectedLosses, loss: Loss): TocEntry | undefined {
   if (loss.kind !== 'missing-object' || !loss.entry) return undefined
   const name = describeEntry(loss.entry)
   return [...optional].find((entry) => describeEntry(entry) === name)
 }
 
-/** Returns the warnings about lost objects. The plan's warning about an object that needs a superuser also covers its dependents. */
+/**
+ * Returns the warnings about lost objects. The plan's warning about an object that needs a superuser also covers its
+ * dependents.
+ */
 function describeLosses(plan: ExpectedLosses, losses: readonly Loss[]): string[] {
   const causes = losses
     .filter((loss) => loss.kind !== 'missing-dependents')
@@ -77,15 +88,20 @@ function describeLosses(plan: ExpectedLosses, losses: readonly Loss[]): string[]
   const covered = new Set(causes.flatMap(({ refusal }) => refusal?.affected ?? []))
   const warnings = causes.flatMap(({ loss, entry, refusal }) => {
     if (refusal) return refusal.warning
-    const isDependent = entry && (covered.has(entry) || isUndefined(loss.error) || loss.error.kind === 'undefined-operator')
+    const isDependent =
+      entry && (covered.has(entry) || isUndefined(loss.error) || loss.error.kind === 'undefined-operator')
     return isDependent ? [] : formatProblem(loss)
   })
   return [...new Set(warnings)]
 }
 
-const formatDifference = ({ name, expected, actual }: VerificationCheck): string => `${name}: expected ${expected}, found ${actual}`
+const formatDifference = ({ name, expected, actual }: VerificationCheck): string =>
+  `${name}: expected ${expected}, found ${actual}`
 
-/** Returns true if `name`, an SQL name such as `public.orders`, is that of `table` or of a partitioned table that contains it. */
+/**
+ * Returns true if `name`, an SQL name such as `public.orders`, is that of `table` or of a partitioned table that
+ * contains it.
+ */
 function coversTable({ content }: Manifest, name: string, table: string): boolean {
   for (let own: string | undefined = table; own !== undefined; own = content?.partitionParents?.[own])
     if (unquoteKeywords(own) === unquoteKeywords(name)) return true
@@ -96,21 +112,30 @@ function coversTable({ content }: Manifest, name: string, table: string): boolea
 export const hasTable = (manifest: Manifest, name: string): boolean =>
   Object.keys(manifest.content?.tables ?? {}).some((table) => coversTable(manifest, name, table))
 
-/** Throws INPUT_INVALID if the option `acceptDifferences` names an unknown table, so that a typo does not cost a whole load. */
+/**
+ * Throws INPUT_INVALID if the option `acceptDifferences` names an unknown table, so that a typo does not cost a whole
+ * load.
+ */
 export function requireAcceptedTablesExist({ manifest, options }: Pick<TargetJob, 'manifest' | 'options'>): void {
   const unknown = options.acceptDifferences?.find((name) => !hasTable(manifest, name))
   if (unknown === undefined) return
   const { source, id } = manifest
-  throw errors.inputInvalid(`Cannot accept a difference in ${unknown}: ${source}/${id} has no digest of a table with this name`, {
-    object: unknown,
-    next: `name the table with its schema, as holdfast point show ${source} ${id} prints it`,
-  })
+  throw errors.inputInvalid(
+    `Cannot accept a difference in ${unknown}: ${source}/${id} has no digest of a table with this name`,
+    {
+      object: unknown,
+      next: `name the table with its schema, as holdfast point show ${source} ${id} prints it`,
+    },
+  )
 }
 
 /** Returns true for the failed check of a table that exists, but whose rows differ from the backup. */
 const isRowDifference = ({ id, ok, isMissing }: VerificationCheck): boolean => id === 'table' && !ok && !isMissing
 
-/** Returns the options that let a refused restore continue, as one piece of advice. Returns undefined if no option would be enough. */
+/**
+ * Returns the options that let a refused restore continue, as one piece of advice. Returns undefined if no option would
+ * be enough.
+ */
 function suggestOptions(
   plan: ExpectedLosses,
   problems: readonly LoadProblem[],
@@ -130,8 +155,8 @@ function suggestOptions(
 }
 
 /**
- * Returns the warnings about the missing objects and failed checks that the plan or the options `skipUnrestorable` and `acceptDifferences`
- * allow, and about the failed steps of extensions.
+ * Returns the warnings about the missing objects and failed checks that the plan or the options `skipUnrestorable` and
+ * `acceptDifferences` allow, and about the failed steps of extensions.
  * NOT VALID constraints and empty views are left to the commit, which compares them with the live database.
  *
  * @throws VERIFY_FAILED for any other missing object or failed check.
@@ -153,9 +178,17 @@ export function requireComplete(
 
   const warnings = toWarnings('not-restored', ...describeLosses(plan, problems.filter(isLoss)))
   if (excused.length > 0)
-    warnings.push({ id: 'not-restored', message: `left out with their extension: ${excused.map(({ name }) => name).join(', ')}` })
+    warnings.push({
+      id: 'not-restored',
+      message: `left out with their extension: ${excused.map(({ name }) => name).join(', ')}`,
+    })
   warnings.push(...problems.filter(({ kind }) => kind === 'extension-step-failed').map(toProblemWarning))
-  warnings.push(...toWarnings('restored-differently', ...accepted.map((check) => `accepted a difference in ${formatDifference(check)}`)))
+  warnings.push(
+    ...toWarnings(
+      'restored-differently',
+      ...accepted.map((check) => `accepted a difference in ${formatDifference(check)}`),
+    ),
+  )
   if (verdict === 'complete') return warnings
 
   if (verdict === 'skippable' && options.skipUnrestorable) {
@@ -166,12 +199,18 @@ export function requireComplete(
 
   // An allowed loss may be the reason why a check has failed.
   const harmless = new Set<LoadProblem>(failed.length > 0 ? [] : allowed)
-  const reasons = [...problems.filter((problem) => !harmless.has(problem)).map(formatProblem), ...failed.map(formatDifference)]
+  const reasons = [
+    ...problems.filter((problem) => !harmless.has(problem)).map(formatProblem),
+    ...failed.map(formatDifference),
+  ]
   const object = `${manifest.source}/${manifest.id}`
   const hint = suggestOptions(plan, problems, failed, options)
-  throw errors.verifyFailed(`Cannot restore ${object}: it is incomplete on this server: ${reasons.slice(0, 5).join('; ')}`, {
-    object,
-    details: { reasons: reasons.slice(0, 5).join('; ') },
-    next: `fix these problems, ${hint ? `${hint}, ` : ''}or ${formatNewInstanceHint(manifest)}`,
-  })
+  throw errors.verifyFailed(
+    `Cannot restore ${object}: it is incomplete on this server: ${reasons.slice(0, 5).join('; ')}`,
+    {
+      object,
+      details: { reasons: reasons.slice(0, 5).join('; ') },
+      next: `fix these problems, ${hint ? `${hint}, ` : ''}or ${formatNewInstanceHint(manifest)}`,
+    },
+  )
 }

@@ -19,7 +19,9 @@ type TargetRequest = Pick<TargetJob, 'connection' | 'options'> & {
 }
 
 export interface DatabaseTarget {
-  /** A connection string to another database of the server, because a session cannot rename or drop its own database. */
+  /**
+   * A connection string to another database of the server, because a session cannot rename or drop its own database.
+   */
   server: string
   /** The name of the database to create or replace. */
   live: string
@@ -36,8 +38,8 @@ export const toOtherDatabase = (connection: string, database: string): string =>
   withDatabase(connection, database === 'postgres' ? 'template1' : 'postgres')
 
 /**
- * Returns the request unchanged if its database exists. If that was dropped, the result connects to another database of the same server,
- * as a restore to a named server does. Every step of a restore calls this first.
+ * Returns the request unchanged if its database exists. If that was dropped, the result connects to another database of
+ * the same server, as a restore to a named server does. Every step of a restore calls this first.
  *
  * @throws SOURCE_UNREACHABLE if the connection fails for another reason.
  */
@@ -72,8 +74,9 @@ export const findDatabaseOid = (server: string, database: string) =>
   queryValue<string | undefined>(server, 'select oid::text from pg_database where datname = $1', database)
 
 /**
- * Describes the database, so that the user can confirm its replacement. The fingerprint has the form `<system identifier>/<database>/<oid>`.
- * It has the address if the identifier is unreadable, and ends in `/missing` if there is nothing to replace.
+ * Describes the database, so that the user can confirm its replacement. The fingerprint has the form
+ * `<system identifier>/<database>/<oid>`. It has the address if the identifier is unreadable, and ends in `/missing` if
+ * there is nothing to replace.
  */
 export async function identifyDatabase(request: TargetRequest): Promise<LiveTarget> {
   const { connection, options } = request
@@ -82,7 +85,10 @@ export async function identifyDatabase(request: TargetRequest): Promise<LiveTarg
   const address = describeConnection(options.server || oid === undefined ? withDatabase(connection, live) : connection)
   return {
     fingerprint: `${(await readSystemId(connection)) ?? formatAddress(connection)}/${live}/${oid ?? 'missing'}`,
-    name: options.server?.isSource === false ? `the database ${address} on ${options.server.name}` : `the live database ${address}`,
+    name:
+      options.server?.isSource === false
+        ? `the database ${address} on ${options.server.name}`
+        : `the live database ${address}`,
     condition: oid === undefined ? 'the database belongs on this server' : 'this is the database to replace',
     isMissing: oid === undefined,
   }
@@ -90,10 +96,21 @@ export async function identifyDatabase(request: TargetRequest): Promise<LiveTarg
 
 /** Returns the owner of a database, or undefined if the database is missing. */
 export const findDatabaseOwner = (server: string, database: string) =>
-  queryValue<string | undefined>(server, 'select pg_get_userbyid(datdba)::text from pg_database where datname = $1', database)
+  queryValue<string | undefined>(
+    server,
+    'select pg_get_userbyid(datdba)::text from pg_database where datname = $1',
+    database,
+  )
 
-/** Throws SOURCE_UNFIT unless the server is a primary on which the login can create a database, and rename the existing one. */
-export async function requireReplaceable(job: TargetJob, { server, live, isCopy }: DatabaseTarget, rights: LoginRights): Promise<void> {
+/**
+ * Throws SOURCE_UNFIT unless the server is a primary on which the login can create a database, and rename the existing
+ * one.
+ */
+export async function requireReplaceable(
+  job: TargetJob,
+  { server, live, isCopy }: DatabaseTarget,
+  rights: LoginRights,
+): Promise<void> {
   const object = describeConnection(withDatabase(server, live))
   const refuse = (reason: string, next: string, needsLogin?: boolean) =>
     errors.sourceUnfit(`Cannot restore ${object}: ${reason}`, { object, next, details: { needsLogin } })
@@ -103,7 +120,8 @@ export async function requireReplaceable(job: TargetJob, { server, live, isCopy 
        where datname = $1 and subenabled) as subscriptions`,
     live,
   )
-  if (isStandby) throw refuse('it is a standby', `connect the ${job.options.server ? 'server' : 'source'} to the primary`)
+  if (isStandby)
+    throw refuse('it is a standby', `connect the ${job.options.server ? 'server' : 'source'} to the primary`)
   if (rights.isSuperuser && isBehindPooler(server))
     throw refuse(
       'a superuser needs a temporary login for the load, which a connection pooler does not know',
@@ -122,17 +140,23 @@ export async function requireReplaceable(job: TargetJob, { server, live, isCopy 
     const grant = rights.superusers.includes(owner)
       ? `as a superuser, give the database to a role with CREATEDB, and restore as that role`
       : `as an administrator, run: ${lacking.map(({ sql }) => sql).join('; ')}`
-    // Somebody may have created an empty database in place of a dropped one. The restore needs no rights on a missing database.
-    const isRecreated = !isCopy && !rights.assignable.includes(owner) && owner !== readRecordedSource(job.manifest).database.owner
+    // Somebody may have created an empty database in place of a dropped one. The restore needs no rights on a missing
+    // database.
+    const isRecreated =
+      !isCopy && !rights.assignable.includes(owner) && owner !== readRecordedSource(job.manifest).database.owner
     const drop = `if ${owner} has only created an empty ${live}, drop it, and the restore creates it with its original owner. Otherwise: `
     throw refuse(
       `the role ${rights.user} lacks ${lacking.map(({ right }) => right).join(' and ')}`,
-      (isRecreated ? drop : '') + (job.options.server ? grant : formatRestoreLoginHint(RESTORE_ROLE, job.manifest.source)),
+      (isRecreated ? drop : '') +
+        (job.options.server ? grant : formatRestoreLoginHint(RESTORE_ROLE, job.manifest.source)),
       !job.options.server,
     )
   }
   if (subscriptions)
-    throw refuse(`only a superuser can stop its subscriptions during the swap: ${subscriptions}`, 'run: alter subscription NAME disable')
+    throw refuse(
+      `only a superuser can stop its subscriptions during the swap: ${subscriptions}`,
+      'run: alter subscription NAME disable',
+    )
 }
 
 /** SQL condition that is true if the current role may end the session `pg_stat_activity a`. */
@@ -143,5 +167,7 @@ export const CAN_END_SESSION_SQL = `(current_setting('is_superuser') = 'on' or n
 export async function describeForeignSessions(server: string, database: string): Promise<string | undefined> {
   const sql = `select distinct usename::text from pg_stat_activity a where datname = $1 and usename is not null and not ${CAN_END_SESSION_SQL} order by 1`
   const roles = await queryColumn(server, sql, database)
-  return roles.length > 0 ? `${database} has sessions of ${roles.join(', ')}, which the login of the restore may not end` : undefined
+  return roles.length > 0
+    ? `${database} has sessions of ${roles.join(', ')}, which the login of the restore may not end`
+    : undefined
 }

@@ -7,7 +7,12 @@ import { toWarnings } from '../../core/warnings.ts'
 import { formatConnection, queryRows, queryValue, withClient } from '../../postgres/connection/client.ts'
 import { warnAboutDumpLosses } from '../../postgres/backup/dump-losses.ts'
 import { describeEntry } from '../../postgres/backup/dump-toc.ts'
-import { initScratchCluster, makeScratchFolder, scratchSocketDir, startInstance } from '../../postgres/instance/isolated-instance.ts'
+import {
+  initScratchCluster,
+  makeScratchFolder,
+  scratchSocketDir,
+  startInstance,
+} from '../../postgres/instance/isolated-instance.ts'
 import { configureScratchInstance, type ScratchSetup } from '../../postgres/instance/scratch-settings.ts'
 import type { ServerSettings } from '../../postgres/server/server-settings.ts'
 import { quoteIdentifier } from '../../postgres/sql/quote.ts'
@@ -26,8 +31,8 @@ import { toProblemWarning } from './load/load-problems.ts'
 import { isAboutMissingSetting } from './load/server-errors.ts'
 
 /**
- * The `max_wal_size` of a restored instance, in MB. The value is small so that WAL files are recycled, because they share the disk with the
- * restored database.
+ * The `max_wal_size` of a restored instance, in MB. The value is small so that WAL files are recycled, because they
+ * share the disk with the restored database.
  */
 const WAL_MB = 256
 
@@ -43,15 +48,23 @@ export const LOAD_SETTINGS = {
   wal_init_zero: 'off',
   checkpoint_warning: '0',
 }
-/** The file in the folder of an instance that has the table of contents of its dump. A verification reads the definitions from it. */
+/**
+ * The file in the folder of an instance that has the table of contents of its dump. A verification reads the
+ * definitions from it.
+ */
 export const CONTENTS_FILE = 'contents'
 
 const CONNECTIONS = 30
-const SCRATCH_SETTINGS = { ...LOAD_SETTINGS, checkpoint_timeout: '30min', max_connections: String(CONNECTIONS), lc_messages: 'C' }
+const SCRATCH_SETTINGS = {
+  ...LOAD_SETTINGS,
+  checkpoint_timeout: '30min',
+  max_connections: String(CONNECTIONS),
+  lc_messages: 'C',
+}
 
 /**
- * Creates an isolated instance in `job.dir` and loads the recovery point into it. With the option `tables`, loads all definitions but only
- * the rows of those tables.
+ * Creates an isolated instance in `job.dir` and loads the recovery point into it. With the option `tables`, loads all
+ * definitions but only the rows of those tables.
  *
  * @throws SPACE_SHORT if the directory has too little free space.
  */
@@ -65,8 +78,8 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   const setup = await initScratchInstance(job, binDir)
 
   const server = { host: scratchSocketDir(dir), port: '5432', user: bootstrapRole }
-  // The restored database settings may include a `temp_file_limit` that is too low to build an index. It is lifted only here, because on a
-  // live server it protects the disk.
+  // The restored database settings may include a `temp_file_limit` that is too low to build an index. It is lifted only
+  // here, because on a live server it protects the disk.
   const connection = formatConnection({ ...server, dbname: 'template1', options: '-c temp_file_limit=-1' })
   if (database === 'postgres') await queryRows(connection, 'drop database postgres')
   const load: LoadJob = {
@@ -100,28 +113,48 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   await run({ program: 'rm', args: ['-rf', '--', load.dir] })
   if (contents) await writeFile(join(dir, CONTENTS_FILE), contents, { flag: 'wx', mode: 0o600 })
 
-  const target: RestoredInstance = { kind: 'scratch', dir, connection: formatConnection({ ...server, dbname: database }), database }
+  const target: RestoredInstance = {
+    kind: 'scratch',
+    dir,
+    connection: formatConnection({ ...server, dbname: database }),
+    database,
+  }
   warnings.push(...(await warnAboutDumpLosses(target.connection, job.signal)))
   // A sample of 3,000 rows per table is enough for checks, and takes a tenth of the time of the default.
-  if (!tables) warnings.push(...toWarnings('statistics', ...(await analyzeTables(load, 'set default_statistics_target = 10'))))
+  if (!tables)
+    warnings.push(...toWarnings('statistics', ...(await analyzeTables(load, 'set default_statistics_target = 10'))))
   const bytes = await queryValue<number>(target.connection, 'select pg_database_size(current_database())::float8')
-  const notes = omissionLines(manifest.omissions?.filter((omission) => omission.cause === 'unavailable' || isSkippedByRestore(omission)))
+  const notes = omissionLines(
+    manifest.omissions?.filter((omission) => omission.cause === 'unavailable' || isSkippedByRestore(omission)),
+  )
   if (!lacksSetting) notes.push(...setup.notes)
-  return { target, bytes, notes: notes.length > 0 ? notes : undefined, warnings: warnings.length > 0 ? warnings : undefined }
+  return {
+    target,
+    bytes,
+    notes: notes.length > 0 ? notes : undefined,
+    warnings: warnings.length > 0 ? warnings : undefined,
+  }
 }
 
 /** Matches a line of the server log that reports the end of a session or of the server, and captures the message. */
 const FATAL_LINE =
   /^\S+ \S+ \S+ \[\d+\] (?:(?:FATAL|PANIC): +(?!database ".*" does not exist|connection to client lost|.*protocol synchronization)|LOG: +(?=.* was terminated by signal))(.*)/m
-/** Matches the failures that do not depend on the dump: the worker lacks disk space or memory, or another process stopped the server. */
+/**
+ * Matches the failures that do not depend on the dump: the worker lacks disk space or memory, or another process
+ * stopped the server.
+ */
 const EXTERNAL_FAILURE =
   /No space left|quota exceeded|out of memory|by signal (?:9|15)\b|administrator command|shutting down|postmaster exit|too many clients/
 
 /**
- * Throws the error for a failed load. Nothing else uses the instance, so a fatal error in its log is the cause, and would occur again. The
- * same holds for a statement that the server rejected.
+ * Throws the error for a failed load. Nothing else uses the instance, so a fatal error in its log is the cause, and
+ * would occur again. The same holds for a statement that the server rejected.
  */
-async function throwLoadFailure({ dir, manifest, signal }: RestoreJob<unknown>, error: unknown, notes: readonly string[]): Promise<never> {
+async function throwLoadFailure(
+  { dir, manifest, signal }: RestoreJob<unknown>,
+  error: unknown,
+  notes: readonly string[],
+): Promise<never> {
   const isRejected = error instanceof Error && 'severity' in error
   if (signal.aborted || !(isRejected || hasErrorCode(error, 'PROCESS_FAILED', 'SOURCE_UNREACHABLE'))) throw error
   const log = await readFile(join(dir, 'data.log'), 'utf8').catch(() => '')
@@ -130,15 +163,21 @@ async function throwLoadFailure({ dir, manifest, signal }: RestoreJob<unknown>, 
   const object = `${manifest.source}/${manifest.id}`
   const causes = isAboutMissingSetting(reason) ? notes : []
   const isExternal = EXTERNAL_FAILURE.test(reason)
-  throw errors.processFailed([`Cannot load ${object} into a new instance: PostgreSQL reports: ${reason}`, ...causes].join('; '), {
-    object,
-    cause: error,
-    retryable: isExternal,
-    details: isExternal ? { isDataAtFault: false } : {},
-  })
+  throw errors.processFailed(
+    [`Cannot load ${object} into a new instance: PostgreSQL reports: ${reason}`, ...causes].join('; '),
+    {
+      object,
+      cause: error,
+      retryable: isExternal,
+      details: isExternal ? { isDataAtFault: false } : {},
+    },
+  )
 }
 
-/** Sets custom parameters for all sessions of the instance. The values are not part of any SQL text, which the server could log. */
+/**
+ * Sets custom parameters for all sessions of the instance. The values are not part of any SQL text, which the server
+ * could log.
+ */
 async function setCustomParameters(connection: string, settings: ServerSettings): Promise<void> {
   for (const [name, value] of Object.entries(settings))
     await withClient(connection, {}, async (client) => {
@@ -148,7 +187,10 @@ async function setCustomParameters(connection: string, settings: ServerSettings)
 }
 
 /** Starts the temporary PostgreSQL server whose data directory is `<dir>/data`, unless it is already running. */
-export function startScratchInstance({ dir, manifest, signal }: Pick<RestoreJob<unknown>, 'dir' | 'manifest' | 'signal'>, binDir: string) {
+export function startScratchInstance(
+  { dir, manifest, signal }: Pick<RestoreJob<unknown>, 'dir' | 'manifest' | 'signal'>,
+  binDir: string,
+) {
   // With `wal_level=minimal`, PostgreSQL 19 refuses to create a subscription that has `retain_dead_tuples`.
   const { hasSubscriptions = true } = readRecordedSource(manifest).database
   const settings = { ...SCRATCH_SETTINGS, ...(hasSubscriptions && { wal_level: 'replica' }) }
@@ -168,7 +210,9 @@ async function initScratchInstance(job: RestoreJob<LogicalSourceConfig>, binDir:
   return setup
 }
 
-/** Throws SPACE_SHORT unless the scratch folder has room for the database plus 10 %, its WAL, and the downloaded dump. */
+/**
+ * Throws SPACE_SHORT unless the scratch folder has room for the database plus 10 %, its WAL, and the downloaded dump.
+ */
 async function requireSpace({ dir, manifest }: RestoreJob<unknown>, share: number): Promise<void> {
   const database = readRecordedSource(manifest).database.bytes * share
   const bytes = database * 1.1 + Math.min(database, WAL_MB * 1024 ** 2) + manifest.sizeBytes * share

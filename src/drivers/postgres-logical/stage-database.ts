@@ -46,7 +46,8 @@ import {
 } from './restore-target.ts'
 import { checkContent, checkExtensionsWork, isSameMajorVersion } from './verify.ts'
 
-export const LIVE_PROPERTIES = 'the restored database has the owner, privileges and settings of the database that it replaces'
+export const LIVE_PROPERTIES =
+  'the restored database has the owner, privileges and settings of the database that it replaces'
 
 /**
  * Inspects the server and the backup without changing anything.
@@ -64,18 +65,32 @@ export async function planStaging(job: TargetJob, target: DatabaseTarget) {
   await requireReplaceable(job, target, rights)
   const recorded = await readRecordedSettings(job)
   const exists = (await findDatabaseOid(target.server, target.live)) !== undefined
-  const defaults = { owner: rights.user, connectionLimit: -1, isTemplate: false, comment: null, grants: null, settings: [] }
-  const properties = recorded.database ?? (exists ? await readDatabaseProperties(withDatabase(target.server, target.live)) : defaults)
+  const defaults = {
+    owner: rights.user,
+    connectionLimit: -1,
+    isTemplate: false,
+    comment: null,
+    grants: null,
+    settings: [],
+  }
+  const properties =
+    recorded.database ?? (exists ? await readDatabaseProperties(withDatabase(target.server, target.live)) : defaults)
   const plan = await planLoad({ job, target, rights, properties })
   return { target, rights, recorded, exists, properties, plan }
 }
 
 /**
- * Returns the reason why the configured login must load the dump itself, or undefined if a temporary login can. A superuser never does.
+ * Returns the reason why the configured login must load the dump itself, or undefined if a temporary login can. A
+ * superuser never does.
  *
  * @throws SOURCE_UNFIT if the login is a superuser, and the server allows no temporary login.
  */
-export async function findOwnLoginReason({ manifest }: TargetJob, target: DatabaseTarget, rights: LoginRights, plan: LoadPlan) {
+export async function findOwnLoginReason(
+  { manifest }: TargetJob,
+  target: DatabaseTarget,
+  rights: LoginRights,
+  plan: LoadPlan,
+) {
   const requireAllowed = () => requireLoginAllowed(withDatabase(target.server, target.staging), target.role)
   if (rights.isSuperuser) return requireAllowed().then(() => undefined)
   if (!rights.canCreateRoles) return 'it may not create a temporary role'
@@ -83,18 +98,20 @@ export async function findOwnLoginReason({ manifest }: TargetJob, target: Databa
   // The login may be unable to pass on its privileges for these.
   const hasRows = (entry: TocEntry) => (manifest.content?.tables[entry.copy.split(' ')[1] ?? '']?.rows ?? 1) > 0
   if (listExtensionData(plan.entries).some(hasRows)) return 'the backup has rows of extensions'
-  if (!plan.ignoresTablespaces && plan.entries.some(({ tablespace }) => tablespace)) return 'the backup uses tablespaces'
+  if (!plan.ignoresTablespaces && plan.entries.some(({ tablespace }) => tablespace))
+    return 'the backup uses tablespaces'
   return requireAllowed().then(
     () => undefined,
-    (error: unknown) => (hasErrorCode(error, 'CANCELLED') ? Promise.reject(error) : 'the server does not let a temporary role log in'),
+    (error: unknown) =>
+      hasErrorCode(error, 'CANCELLED') ? Promise.reject(error) : 'the server does not let a temporary role log in',
   )
 }
 
 /**
  * Loads and verifies the staging database, and returns its OID. Other roles cannot connect to it until it is complete.
  *
- * @param finish - Callback that may modify the verified staging database. Receives the configured login's connection string for that
- *   database, and the name for a temporary login.
+ * @param finish - Callback that may modify the verified staging database. Receives the configured login's connection
+ *   string for that database, and the name for a temporary login.
  */
 export async function stageDatabase(
   request: RestoreJob<LogicalSourceConfig>,
@@ -162,13 +179,15 @@ export async function stageDatabase(
     const omitted = listOmittedExtensions(job.manifest)
     if (isCopy) notes.push(...omitted.map(({ copyNote }) => copyNote), ...describeOmittedData(job.manifest))
     else warnings.push(...toWarnings('not-restored', ...omitted.map(({ warning }) => warning)))
-    if (!isCopy && prepared.exists) warnings.push(...toWarnings('not-restored', ...(await describeLosses(job, target, connection))))
+    if (!isCopy && prepared.exists)
+      warnings.push(...toWarnings('not-restored', ...(await describeLosses(job, target, connection))))
     warnings.push(...toWarnings('settings', ...(await settings.describeDifferences(withDatabase(server, staging)))))
 
     const bytes = await queryValue<number>(server, 'select pg_database_size($1)::float8', staging)
     return { database: staging, staged: oid, bytes, notes, warnings: warnings.length > 0 ? warnings : undefined }
   } catch (error) {
-    // The live database is unchanged. Drop the staging database, unless a later attempt has recreated it under the same name.
+    // The live database is unchanged. Drop the staging database, unless a later attempt has recreated it under the same
+    // name.
     if (oid !== undefined && oid === (await findDatabaseOid(server, staging))) await dropDatabase(server, staging)
     await load.login?.drop()
     throw error
@@ -180,7 +199,10 @@ export async function stageDatabase(
 
 export type PreparedStaging = Awaited<ReturnType<typeof prepareStaging>>
 
-/** Retried statements and materialized views need the search path. Other settings could break the load, so they are applied afterwards. */
+/**
+ * Retried statements and materialized views need the search path. Other settings could break the load, so they are
+ * applied afterwards.
+ */
 export async function applySearchPaths(load: LoadJob, plan: LoadPlan, finalName: string): Promise<void> {
   const searchPaths = plan.properties.settings.filter(({ name }) => name === 'search_path')
   await applyDatabaseSettings(load, searchPaths, finalName)
@@ -215,7 +237,9 @@ export async function openLoadLogin(
   { target, rights, plan, ownLoginReason }: PreparedStaging,
   options?: { keepsRole: boolean },
 ): Promise<LoadLogin> {
-  const session = ownLoginReason ? useOwnLogin(connection, rights.user) : await createLogin(connection, target.role, options)
+  const session = ownLoginReason
+    ? useOwnLogin(connection, rights.user)
+    : await createLogin(connection, target.role, options)
   const remaining = { prepare: [], handOver: [], eventTriggers: [], views: [], restrictivePolicies: new Set<string>() }
   return { ...session, ...remaining, mapping: plan.mapping, isImported: manifest.imported !== undefined }
 }
@@ -240,7 +264,8 @@ interface LoadedDatabase {
 }
 
 /**
- * Compares the rows and definitions while the login owns all objects, prepares a copy, collects statistics, and assigns the owners.
+ * Compares the rows and definitions while the login owns all objects, prepares a copy, collects statistics, and assigns
+ * the owners.
  *
  * @throws VERIFY_FAILED if the database differs from the backup in a way that the plan does not explain.
  */
@@ -269,36 +294,58 @@ async function checkAndHandOver(loaded: LoadedDatabase) {
 }
 
 /** Assigns the owners and privileges, and compares them with the backup. Returns the warnings. */
-export async function handOverAndCheck({ job, load, plan, owner, problems, contents }: LoadedDatabase): Promise<Warning[]> {
+export async function handOverAndCheck({
+  job,
+  load,
+  plan,
+  owner,
+  problems,
+  contents,
+}: LoadedDatabase): Promise<Warning[]> {
   const script = job.options.server?.script
 
   // The dump also has privileges on the objects that the script has dropped, or that the load has skipped.
   load.login.handOver.unshift(...plan.firstGrants.map((statement) => ({ statement })))
   const hasLosses = problems.some(isLoss)
-  const handedOver = await handOver(load, owner, { allowsDropped: script !== undefined || (hasLosses && job.options.skipUnrestorable) })
+  const handedOver = await handOver(load, owner, {
+    allowsDropped: script !== undefined || (hasLosses && job.options.skipUnrestorable),
+  })
   await load.login.drop()
   const warnings = [...requireComplete(job, plan, handedOver.problems, []), ...handedOver.warnings]
   warnings.push(...(await warnAboutDumpLosses(withDatabase(load.connection, load.database), load.signal)))
 
-  // The server merges and orders privileges by role, and each major version has its own, so only an unchanged set can be compared.
+  // The server merges and orders privileges by role, and each major version has its own, so only an unchanged set can
+  // be compared.
   const { roles, dropped } = plan.mapping
   const isChanged = roles.size + dropped.size > 0 || script !== undefined || handedOver.isChanged
   const isIncomplete = hasLosses || handedOver.problems.some(isLoss)
   const { versions, content } = job.manifest
   const isSameServer = isSameMajorVersion(versions['postgresql'], await readServerVersion(load.connection))
-  const isSameDump = isSameMajorVersion(versions['pg_dump'], await readProgramVersion(join(load.binDir, 'pg_dump'), load.signal))
+  const isSameDump = isSameMajorVersion(
+    versions['pg_dump'],
+    await readProgramVersion(join(load.binDir, 'pg_dump'), load.signal),
+  )
   if (contents && content && isSameServer && isSameDump && !isChanged && !isIncomplete)
     warnings.push(...requireComplete(job, plan, [], await checkHandedOverDefinitions({ load, plan, contents })))
   return warnings
 }
 
-/** Compares the rows and definitions of the loaded database with the backup, and makes sure that no table has lost its row security. */
+/**
+ * Compares the rows and definitions of the loaded database with the backup, and makes sure that no table has lost its
+ * row security.
+ */
 async function compareWithBackup({ job, load, plan, problems, contents }: LoadedDatabase) {
   // The probes run restored code, so they use the login of the load.
   const connection = withDatabase(load.connection, load.database)
   const loginConnection = withDatabase(load.login.connection, load.database)
   const probed = await checkExtensionsWork({ ...job, connection: loginConnection })
-  const { checks, entries } = await checkContent({ ...job, binDir: load.binDir, connection, loginConnection, depth: 'full' })
+  const { checks, entries } = await checkContent({
+    ...job,
+    binDir: load.binDir,
+    connection,
+    loginConnection,
+    depth: 'full',
+  })
   const warnings = requireComplete(job, plan, problems, [...checks, ...probed])
 
   // The result of a restore to a server says what was compared.
@@ -328,29 +375,50 @@ export async function compareDefinitions(
   if (!contents || !found) return []
   const staged = { load, plan, contents, kinds }
 
-  // A reduced table, or a constraint that became NOT VALID, is a known difference in the text. Only missing objects are then listed.
+  // A reduced table, or a constraint that became NOT VALID, is a known difference in the text. Only missing objects are
+  // then listed.
   const { skipUnrestorable } = job.options
-  const hasKnownDifference = (problems.some(isLoss) && skipUnrestorable) || problems.some(({ kind }) => kind === 'not-valid')
+  const hasKnownDifference =
+    (problems.some(isLoss) && skipUnrestorable) || problems.some(({ kind }) => kind === 'not-valid')
   if (!hasKnownDifference) return requireComplete(job, plan, [], await checkLoadedDefinitions(staged, found))
   const missing = skipUnrestorable ? await listMissingObjects(staged, found) : []
-  return toWarnings('not-restored', missing.length > 0 ? `the restored database lacks these objects: ${missing.join(', ')}` : undefined)
+  return toWarnings(
+    'not-restored',
+    missing.length > 0 ? `the restored database lacks these objects: ${missing.join(', ')}` : undefined,
+  )
 }
 
-/** Describes the data that the backup unexpectedly lacks. Role passwords are left out, because existing roles keep theirs. */
+/**
+ * Describes the data that the backup unexpectedly lacks. Role passwords are left out, because existing roles keep
+ * theirs.
+ */
 export const describeOmittedData = ({ omissions = [] }: Manifest): string[] =>
   omissions
     .filter(({ id, cause }) => cause === 'unavailable' && id !== 'role-passwords' && id !== 'separate-dump')
     .map((omission) => `the restored database lacks ${omittedNames(omission)} (${omission.reason})`)
 
-/** Returns warnings about omitted data, and about the tables that extensions have in the live database but not in the staging database. */
-async function describeLosses({ manifest }: TargetJob, { server, live }: DatabaseTarget, staging: string): Promise<string[]> {
+/**
+ * Returns warnings about omitted data, and about the tables that extensions have in the live database but not in the
+ * staging database.
+ */
+async function describeLosses(
+  { manifest }: TargetJob,
+  { server, live }: DatabaseTarget,
+  staging: string,
+): Promise<string[]> {
   const sql = `select objid::regclass::text from pg_depend join pg_class c on c.oid = objid join pg_extension e on e.oid = refobjid
     where classid = 'pg_class'::regclass and deptype = 'e' and relkind in ('r', 'p') and extname = any($1) order by 1`
   const extensions = await queryColumn(staging, 'select extname from pg_extension')
-  const known = new Set([...(await queryColumn(staging, sql, extensions)), ...(manifest.omissions ?? []).flatMap(({ names }) => names)])
+  const known = new Set([
+    ...(await queryColumn(staging, sql, extensions)),
+    ...(manifest.omissions ?? []).flatMap(({ names }) => names),
+  ])
   const lost = (await queryColumn(withDatabase(server, live), sql, extensions)).filter((name) => !known.has(name))
-  const tables = lost.length > 0 ? [`the restored database lacks these tables of extensions: ${lost.slice(0, 20).join(', ')}`] : []
-  return [...describeOmittedData(manifest), ...tables].map((loss) => `${loss}. Copy what you need from the old database, which is kept`)
+  const tables =
+    lost.length > 0 ? [`the restored database lacks these tables of extensions: ${lost.slice(0, 20).join(', ')}`] : []
+  return [...describeOmittedData(manifest), ...tables].map(
+    (loss) => `${loss}. Copy what you need from the old database, which is kept`,
+  )
 }
 
 export function stagingReplacedError(database: string): HoldfastError {

@@ -21,7 +21,12 @@ import { equalCheck, runCheck } from '../../driver-kit/checks.ts'
 import { compareColumns, readColumns } from './columns.ts'
 import type { LogicalSourceConfig } from './config.ts'
 import { findRestoreBinDir, readDatabaseInfo, readRecordedSource } from './database-info.ts'
-import { diffDefinitions, hashDefinitions, listDefinitions, toDefinitionsCheck } from './definitions/list-definitions.ts'
+import {
+  diffDefinitions,
+  hashDefinitions,
+  listDefinitions,
+  toDefinitionsCheck,
+} from './definitions/list-definitions.ts'
 import { removePrintingDifferences } from './definitions/reprint.ts'
 import { explainRowDifferences } from './dump/explain-differences.ts'
 import { matchNames, measureRestored } from './dump/measure-restored.ts'
@@ -34,7 +39,10 @@ interface ContentCheck
   extends Pick<VerifyJob<LogicalSourceConfig>, 'config' | 'connection' | 'manifest' | 'depth' | 'artifacts'>,
     DriverContext {
   binDir: string
-  /** The connection for queries that can run restored code. Required on a live server, where it must have the login of the load. */
+  /**
+   * The connection for queries that can run restored code. Required on a live server, where it must have the login of
+   * the load.
+   */
   loginConnection?: string
   snapshot?: string
 }
@@ -42,10 +50,11 @@ interface ContentCheck
 type ScratchDatabase = Pick<VerifyJob<LogicalSourceConfig>, 'instance'>
 
 /**
- * Verifies a restored database, after restarting its server if necessary. At depth `restore`, compares row counts with the manifest. At
- * depth `full`, also compares digests and definitions, and runs pg_amcheck.
+ * Verifies a restored database, after restarting its server if necessary. At depth `restore`, compares row counts with
+ * the manifest. At depth `full`, also compares digests and definitions, and runs pg_amcheck.
  *
- * @returns The result of each check. If the initial check of the server's availability and encoding fails, the other checks are skipped.
+ * @returns The result of each check. If the initial check of the server's availability and encoding fails, the other
+ *   checks are skipped.
  */
 export async function verifyDatabase(job: VerifyJob<LogicalSourceConfig>): Promise<VerificationCheck[]> {
   const binDir = await findRestoreBinDir(job)
@@ -56,14 +65,17 @@ export async function verifyDatabase(job: VerifyJob<LogicalSourceConfig>): Promi
     job.depth === 'full'
       ? await compareWithAmcheck(check)
       : [await checkScratchContent(check).catch(reportAsUnreadable(job.signal)), undefined]
-  const extensions = await checkExtensionsWork(check).catch(reportAsUnreadable(job.signal, async () => amcheck?.ok === false))
+  const extensions = await checkExtensionsWork(check).catch(
+    reportAsUnreadable(job.signal, async () => amcheck?.ok === false),
+  )
   const userChecks = await runUserChecks(check.connection, job.checks, job.signal)
   return [started, ...compared, ...extensions, ...userChecks, ...(amcheck ? [amcheck] : [])]
 }
 
 /**
- * Returns a `catch` handler that converts a query error to a failed verification check, because corrupt data can make a query fail. The
- * handler rethrows a `HoldfastError`, such as a lost connection, unless `isDamaged` confirms that the database is corrupt.
+ * Returns a `catch` handler that converts a query error to a failed verification check, because corrupt data can make a
+ * query fail. The handler rethrows a `HoldfastError`, such as a lost connection, unless `isDamaged` confirms that the
+ * database is corrupt.
  */
 const reportAsUnreadable =
   (signal: AbortSignal, isDamaged = async () => false) =>
@@ -73,14 +85,19 @@ const reportAsUnreadable =
   }
 
 /** Compares the restored database with the backup's manifest, while pg_amcheck checks the database for corruption. */
-async function compareWithAmcheck(check: ContentCheck & ScratchDatabase): Promise<readonly [VerificationCheck[], VerificationCheck]> {
+async function compareWithAmcheck(
+  check: ContentCheck & ScratchDatabase,
+): Promise<readonly [VerificationCheck[], VerificationCheck]> {
   const failed = new AbortController()
   const signal = AbortSignal.any([check.signal, failed.signal])
-  // Take the snapshot before pg_amcheck installs the amcheck extension, or the comparison would report the extension as a difference.
+  // Take the snapshot before pg_amcheck installs the amcheck extension, or the comparison would report the extension as
+  // a difference.
   return withReaders(check.connection, { signal }, ({ snapshot }) => {
     const amcheck = runAmcheck({ ...check, signal })
     const compare = () =>
-      checkScratchContent({ ...check, signal, snapshot }).catch(reportAsUnreadable(signal, async () => !(await amcheck).ok))
+      checkScratchContent({ ...check, signal, snapshot }).catch(
+        reportAsUnreadable(signal, async () => !(await amcheck).ok),
+      )
     return runAllOrStop([compare, () => amcheck], async () => failed.abort())
   })
 }
@@ -90,14 +107,19 @@ async function checkServerStarts(job: VerifyJob<LogicalSourceConfig>, binDir: st
   const recorded = manifest.versions['encoding']
   const describe = (encoding: string) => `accepts connections, encoding ${encoding}`
   return runCheck(job, 'engine', 'engine', describe(recorded ?? 'not recorded'), async () => {
-    if (instance.kind === 'scratch' && !(await findRunningInstance(join(instance.dir, 'data')))) await startScratchInstance(job, binDir)
+    if (instance.kind === 'scratch' && !(await findRunningInstance(join(instance.dir, 'data'))))
+      await startScratchInstance(job, binDir)
     const encoding = await queryValue(instance.connection, 'show server_encoding')
     return describe(recorded === undefined ? 'not recorded' : encoding)
   })
 }
 
 /** Uses each extension of the restored database. */
-export const checkExtensionsWork = ({ connection, manifest, signal }: Pick<ContentCheck, 'connection' | 'manifest' | 'signal'>) =>
+export const checkExtensionsWork = ({
+  connection,
+  manifest,
+  signal,
+}: Pick<ContentCheck, 'connection' | 'manifest' | 'signal'>) =>
   probeExtensions(connection, {
     signal,
     excludesTables: listUsedSettings(readRecordedSource(manifest).selection).length > 0,
@@ -111,13 +133,22 @@ async function checkScratchContent(check: ContentCheck & ScratchDatabase): Promi
   return entries ? [...checks, await checkDefinitions(check, entries)] : checks
 }
 
-/** Compares row counts with the manifest. At depth `full`, also compares digests and columns, and returns the `entries` of a new dump. */
-export async function checkContent(check: ContentCheck): Promise<{ checks: VerificationCheck[]; entries?: readonly TocEntry[] }> {
+/**
+ * Compares row counts with the manifest. At depth `full`, also compares digests and columns, and returns the `entries`
+ * of a new dump.
+ */
+export async function checkContent(
+  check: ContentCheck,
+): Promise<{ checks: VerificationCheck[]; entries?: readonly TocEntry[] }> {
   const { manifest } = check
   const expected = manifest.content
   if (!expected && manifest.imported) return { checks: [await checkReadable(check)] }
   if (!expected)
-    return { checks: [{ id: 'content', name: 'content', ok: false, expected: 'recorded in the manifest', actual: 'not recorded' }] }
+    return {
+      checks: [
+        { id: 'content', name: 'content', ok: false, expected: 'recorded in the manifest', actual: 'not recorded' },
+      ],
+    }
   check.onProgress({ phase: 'compare' })
   if (check.depth !== 'full') return { checks: await compareCounts(check, expected) }
   return selectDigestMethod(manifest, { 'copy-1': compareDumps })(check, expected)
@@ -136,10 +167,15 @@ async function compareCounts({ connection, signal, snapshot, onProgress }: Conte
       onTable: () => onProgress({ phase: 'compare' }),
     }),
   )
-  return compareContent(expected, omitUnlistedEmptyTables(expected, matchNames(actual, expected)), { sequences: 'equal', depth: 'counts' })
+  return compareContent(expected, omitUnlistedEmptyTables(expected, matchNames(actual, expected)), {
+    sequences: 'equal',
+    depth: 'counts',
+  })
 }
 
-/** Dumps the restored database in the same way as the source and compares the statistics, apart from the definitions. */
+/**
+ * Dumps the restored database in the same way as the source and compares the statistics, apart from the definitions.
+ */
 async function compareDumps(check: ContentCheck, expected: DatabaseContent) {
   const { manifest, signal } = check
   const source = readRecordedSource(manifest)
@@ -152,7 +188,13 @@ async function compareDumps(check: ContentCheck, expected: DatabaseContent) {
   const checks = await explainRowDifferences(restoredDatabase, compared, { expected, actual })
   if (source.columns) {
     const restored = await withReaders(check.connection, { signal }, ({ clients: [client] }) => readColumns(client))
-    checks.push(compareColumns(source.columns, restored, isSameMajorVersion(manifest.versions['postgresql'], options.info.version)))
+    checks.push(
+      compareColumns(
+        source.columns,
+        restored,
+        isSameMajorVersion(manifest.versions['postgresql'], options.info.version),
+      ),
+    )
   }
   return { checks, entries }
 }
@@ -162,7 +204,10 @@ export const isSameMajorVersion = (recorded: string | undefined, current: string
   recorded === undefined || parseMajorVersion(recorded) === parseMajorVersion(current)
 
 /** Compares the entries of a restored instance with the backup's, object by object. */
-async function checkDefinitions(check: ContentCheck & ScratchDatabase, found: readonly TocEntry[]): Promise<VerificationCheck> {
+async function checkDefinitions(
+  check: ContentCheck & ScratchDatabase,
+  found: readonly TocEntry[],
+): Promise<VerificationCheck> {
   const { manifest, instance } = check
   const { unrestorable = [], providerOnly = [], database } = readRecordedSource(manifest)
   const skipped = new Set([...unrestorable, ...providerOnly])
@@ -172,7 +217,9 @@ async function checkDefinitions(check: ContentCheck & ScratchDatabase, found: re
   if (hashDefinitions(actual) === recordedHash) return toDefinitionsCheck([])
 
   // Restored code can write to the folder of its instance, so the file must match the manifest.
-  const contents = await readLeadingContents(createReadStream(join(instance.dir, CONTENTS_FILE))).catch(ignoreErrno('ENOENT'))
+  const contents = await readLeadingContents(createReadStream(join(instance.dir, CONTENTS_FILE))).catch(
+    ignoreErrno('ENOENT'),
+  )
   const entries = select(contents ? parseContents(contents) : [])
   const expected = listDefinitions(entries)
   if (!contents || hashDefinitions(expected) !== recordedHash)
@@ -188,24 +235,28 @@ async function checkDefinitions(check: ContentCheck & ScratchDatabase, found: re
     isSuperuser: true,
     isIsolated: true,
   }
-  return toDefinitionsCheck(await removePrintingDifferences(load, { contents, entries }, diffDefinitions(expected, actual)))
+  return toDefinitionsCheck(
+    await removePrintingDifferences(load, { contents, entries }, diffDefinitions(expected, actual)),
+  )
 }
 
 const refuseArtifact = () => Promise.reject(new Error('a load of definitions reads no artifact'))
 const NO_ARTIFACTS = { feed: refuseArtifact, toFile: refuseArtifact, read: refuseArtifact }
 
 /**
- * Returns `actual` without the empty tables that the manifest does not list. Such tables were dumped without data, for example unlogged
- * tables on a standby, and must not fail the comparison.
+ * Returns `actual` without the empty tables that the manifest does not list. Such tables were dumped without data, for
+ * example unlogged tables on a standby, and must not fail the comparison.
  */
 function omitUnlistedEmptyTables(expected: DatabaseContent, actual: DatabaseContent): DatabaseContent {
-  const tables = Object.entries(actual.tables).filter(([name, { rows }]) => rows > 0 || expected.tables[name] !== undefined)
+  const tables = Object.entries(actual.tables).filter(
+    ([name, { rows }]) => rows > 0 || expected.tables[name] !== undefined,
+  )
   return { ...actual, tables: Object.fromEntries(tables) }
 }
 
 /**
- * Checks that all tables and large objects can be read. This replaces the comparison for an imported dump, which has no recorded
- * statistics.
+ * Checks that all tables and large objects can be read. This replaces the comparison for an imported dump, which has no
+ * recorded statistics.
  */
 async function checkReadable({ connection, depth, signal, onProgress }: ContentCheck): Promise<VerificationCheck> {
   const { tables, largeObjects } = await withReaders(connection, { count: 2, signal }, ({ clients }) =>

@@ -39,12 +39,16 @@ export async function readArchiveHealth(client: Client): Promise<ArchiveHealth> 
       .map(([key, value]) => [key, value instanceof Date ? value.toISOString() : value]),
   ) as unknown as ArchiveHealth
   const stalledWal = await findStalledWal(client)
-  return { ...health, ...(stalledWal && { stalledWal }), pendingBytes: await readPendingWalBytes(client, health.lastArchivedWal) }
+  return {
+    ...health,
+    ...(stalledWal && { stalledWal }),
+    pendingBytes: await readPendingWalBytes(client, health.lastArchivedWal),
+  }
 }
 
 /**
- * `pg_stat_archiver` counts no failure if `archive_command` hangs, is killed, or is not found. Only the waiting files show that. Returns
- * undefined if the role may not list them.
+ * `pg_stat_archiver` counts no failure if `archive_command` hangs, is killed, or is not found. Only the waiting files
+ * show that. Returns undefined if the role may not list them.
  *
  * @see https://www.postgresql.org/docs/current/continuous-archiving.html#BACKUP-ARCHIVING-WAL
  */
@@ -61,7 +65,8 @@ async function findStalledWal(client: Client): Promise<string | undefined> {
 }
 
 /**
- * Returns the reason why a server does not archive its WAL, or undefined if it does. Applies the same checks as the preflight of a backup.
+ * Returns the reason why a server does not archive its WAL, or undefined if it does. Applies the same checks as the
+ * preflight of a backup.
  *
  * @throws SOURCE_UNREACHABLE if the server cannot be reached.
  */
@@ -70,7 +75,10 @@ export async function findArchiverFailure(connection: string, expected: Archiver
   const failed = checkArchiveHealth(health, expected).find(({ required, ok }) => required && !ok)
   // The command can contain credentials, and the status is sent to notification channels.
   return (
-    failed && (failed.name.startsWith('archive_command') ? `archive_command is not a valid ${expected.program} command` : failed.detail)
+    failed &&
+    (failed.name.startsWith('archive_command')
+      ? `archive_command is not a valid ${expected.program} command`
+      : failed.detail)
   )
 }
 
@@ -88,16 +96,34 @@ async function readPendingWalBytes(client: Client, wal: string | undefined): Pro
 /**
  * Returns one preflight check per WAL archiving setting. Each failed check says how to correct the setting.
  */
-export function checkArchiveHealth(health: ArchiveHealth, expected: ArchiverDescription & { rpoSeconds?: number }): SourcePreflightCheck[] {
+export function checkArchiveHealth(
+  health: ArchiveHealth,
+  expected: ArchiverDescription & { rpoSeconds?: number },
+): SourcePreflightCheck[] {
   const { walLevel, archiveMode, archiveCommand } = health
   const isReplayable = ['replica', 'logical'].includes(walLevel)
   const isOn = archiveMode !== 'off'
   const problem = findCommandProblem(archiveCommand, expected.program)
   const command = `archive_command is ${problem ?? `"${archiveCommand}"`}`
   return [
-    requiredCheck('wal_level', isReplayable, `wal_level is ${walLevel}`, 'set wal_level = replica and restart, to allow WAL replay'),
-    requiredCheck('archive_mode', isOn, `archive_mode is ${archiveMode}`, 'set archive_mode = on and restart, to enable WAL archiving'),
-    requiredCheck('archive_command', problem === undefined, command, `set archive_command = '${expected.command}' and reload`),
+    requiredCheck(
+      'wal_level',
+      isReplayable,
+      `wal_level is ${walLevel}`,
+      'set wal_level = replica and restart, to allow WAL replay',
+    ),
+    requiredCheck(
+      'archive_mode',
+      isOn,
+      `archive_mode is ${archiveMode}`,
+      'set archive_mode = on and restart, to enable WAL archiving',
+    ),
+    requiredCheck(
+      'archive_command',
+      problem === undefined,
+      command,
+      `set archive_command = '${expected.command}' and reload`,
+    ),
     ...(expected.checkCommand && problem === undefined ? [expected.checkCommand(archiveCommand)] : []),
     checkArchiveTimeout(health.archiveTimeoutSeconds, expected.rpoSeconds),
     ...(isOn ? [checkArchiverStatus(health)] : []),
@@ -106,12 +132,16 @@ export function checkArchiveHealth(health: ArchiveHealth, expected: ArchiverDesc
 
 function findCommandProblem(command: string, program: string): string | undefined {
   if (command === '' || command === '(disabled)') return 'empty'
-  if (/^\s*(\/usr)?(\/bin\/)?(true|false|:|exit 0)\s*$/.test(command)) return `"${command}", which does not archive anything`
+  if (/^\s*(\/usr)?(\/bin\/)?(true|false|:|exit 0)\s*$/.test(command))
+    return `"${command}", which does not archive anything`
   return command.includes(program) ? undefined : `"${command}", which is not ${program}`
 }
 
 function checkArchiveTimeout(seconds: number, rpoSeconds = Infinity): SourcePreflightCheck {
-  const detail = seconds === 0 ? 'archive_timeout is 0: a segment is archived only when it is full' : `archive_timeout is ${seconds} s`
+  const detail =
+    seconds === 0
+      ? 'archive_timeout is 0: a segment is archived only when it is full'
+      : `archive_timeout is ${seconds} s`
   const reason =
     rpoSeconds === Infinity
       ? 'while the database is idle, its last writes are not archived'
@@ -127,10 +157,12 @@ function checkArchiverStatus(health: ArchiveHealth): SourcePreflightCheck {
       ? `${lastFailedWal} at ${lastFailedAt}`
       : `${health.stalledWal} has waited for more than ${ARCHIVE_TIMEOUT_MS / 1000} s`
     const detail = `archiving fails: ${problem}; the last archived segment is ${lastArchivedWal ?? 'none'}`
-    const next = "read the output of archive_command in the PostgreSQL log, then run the command manually as the server's OS user"
+    const next =
+      "read the output of archive_command in the PostgreSQL log, then run the command manually as the server's OS user"
     return requiredCheck('archiver', false, detail, next)
   }
-  if (!lastArchivedWal) return noteCheck('archiver', false, 'nothing has been archived yet', 'run select pg_switch_wal(), then check again')
+  if (!lastArchivedWal)
+    return noteCheck('archiver', false, 'nothing has been archived yet', 'run select pg_switch_wal(), then check again')
   const pending = pendingBytes === undefined ? '' : `; ${pendingBytes} bytes of WAL since`
   return requiredCheck('archiver', true, `${lastArchivedWal} was archived at ${lastArchivedAt}${pending}`)
 }
@@ -140,15 +172,16 @@ export const ARCHIVE_TIMEOUT_MS = 120_000
 /** Next step to show in an error if the server does not archive its WAL. */
 export const ARCHIVER_HINT = 'check the PostgreSQL log for the output of archive_command; run holdfast doctor'
 /**
- * Number of `archive_command` failures after which Holdfast stops waiting for a segment. After three failures, PostgreSQL's archiver waits
- * a minute before it retries.
+ * Number of `archive_command` failures after which Holdfast stops waiting for a segment. After three failures,
+ * PostgreSQL's archiver waits a minute before it retries.
  */
 const MAX_ARCHIVE_FAILURES = 3
 
 /**
  * Switches to a new WAL segment and waits until the finished segment is archived.
  *
- * Commits a small transaction first, because recovery to a time needs a commit after that time and an idle database has none.
+ * Commits a small transaction first, because recovery to a time needs a commit after that time and an idle database has
+ * none.
  *
  * @returns The name of the finished segment.
  * @throws ARCHIVE_UNHEALTHY if `archive_command` keeps failing or `ARCHIVE_TIMEOUT_MS` passes.
@@ -162,21 +195,33 @@ export function switchWalAndAwaitArchive(
     // The segment must be archived especially when a synchronous standby is down.
     await client.query('set synchronous_commit = local')
     await client.query(`select pg_logical_emit_message(true, 'holdfast', 'mark')`)
-    // The timeline is not read from the control file, which is out of date until the first checkpoint after a promotion.
+    // The timeline is not read from the control file, which is out of date until the first checkpoint after a
+    // promotion.
     const wal = await queryValue(client, 'select pg_walfile_name(pg_switch_wal())')
     const notArchivedError = (reason: string) =>
-      errors.archiveUnhealthy(`the WAL segment ${wal} did not reach the archive: ${reason}`, { object: wal, next: ARCHIVER_HINT })
+      errors.archiveUnhealthy(`the WAL segment ${wal} did not reach the archive: ${reason}`, {
+        object: wal,
+        next: ARCHIVER_HINT,
+      })
     const isArchived = async () => {
       job.onProgress({ phase: `archive ${wal}` })
       const { last, failures, failedWal } = await readArchiverStats(client)
-      // `last` is null if the last archived file is not a segment, such as a backup history file. Only the archive can answer then.
+      // `last` is null if the last archived file is not a segment, such as a backup history file. Only the archive can
+      // answer then.
       if ((last === null || last >= wal) && (await archive.hasWal(wal))) return true
       const newFailures = failures - before.failures
       if (newFailures >= MAX_ARCHIVE_FAILURES)
         throw notArchivedError(`archive_command failed ${newFailures} times, most recently on ${failedWal}`)
       return false
     }
-    if (await becomesTrue(isArchived, { timeoutMs: ARCHIVE_TIMEOUT_MS, everyMs: 200, label: `${wal} to be archived`, signal: job.signal }))
+    if (
+      await becomesTrue(isArchived, {
+        timeoutMs: ARCHIVE_TIMEOUT_MS,
+        everyMs: 200,
+        label: `${wal} to be archived`,
+        signal: job.signal,
+      })
+    )
       return wal
     throw notArchivedError(`timed out after ${ARCHIVE_TIMEOUT_MS / 1000} s`)
   })

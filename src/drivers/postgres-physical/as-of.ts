@@ -1,4 +1,7 @@
-/** Guards a restore in place with `--as-of`: the cluster replays an earlier state of its WAL archive, but then writes to the present one. */
+/**
+ * Guards a restore in place with `--as-of`: the cluster replays an earlier state of its WAL archive, but then writes to
+ * the present one.
+ */
 import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
 import { parseSegmentTimeline, type WalArchiveListing } from '../../core/wal/lsns.ts'
@@ -20,20 +23,27 @@ export function openPresentArchive(engine: PhysicalEngine, source: ViewedSource)
 }
 
 const findLastTimeline = ({ segments, histories }: WalArchiveListing): number =>
-  segments.reduce((last, { wal }) => Math.max(last, parseSegmentTimeline(wal)), Math.max(1, ...Object.keys(histories).map(Number)))
+  segments.reduce(
+    (last, { wal }) => Math.max(last, parseSegmentTimeline(wal)),
+    Math.max(1, ...Object.keys(histories).map(Number)),
+  )
 
 /**
- * Checks that a cluster that is restored with `--as-of` gets an unused timeline. PostgreSQL takes the first number for which
- * `restore_command` finds no history file, so it would reuse a later timeline, and two histories would have the same WAL file names.
+ * Checks that a cluster that is restored with `--as-of` gets an unused timeline. PostgreSQL takes the first number for
+ * which `restore_command` finds no history file, so it would reuse a later timeline, and two histories would have the
+ * same WAL file names.
  *
- * @throws ARCHIVE_UNHEALTHY if the archive has a later timeline, or if its end is hidden, because a later timeline may be hidden too.
+ * @throws ARCHIVE_UNHEALTHY if the archive has a later timeline, or if its end is hidden, because a later timeline may
+ *   be hidden too.
  */
 export async function requireContinuableArchive(engine: PhysicalEngine, job: ViewedSource): Promise<void> {
   const { source, config, manifest } = job
   if (!config.asOf) return
   const list = (archive: WalArchive) => archive.archive(manifest.consistency.systemId)
   const earlier = await list(engine.openArchive(job, manifest.consistency.systemId))
-  const present = await list(openPresentArchive(engine, job)).catch(ignoreErrorCodes('NOT_FOUND', 'INTEGRITY', 'SIGNATURE_INVALID'))
+  const present = await list(openPresentArchive(engine, job)).catch(
+    ignoreErrorCodes('NOT_FOUND', 'INTEGRITY', 'SIGNATURE_INVALID'),
+  )
   const end = earlier.segments
     .map(({ wal }) => wal)
     .sort()

@@ -1,15 +1,24 @@
 /**
- * Writes a restore point (a named position in the WAL) after a physical backup. A verification replays WAL up to that position.
+ * Writes a restore point (a named position in the WAL) after a physical backup. A verification replays WAL up to that
+ * position.
  *
- * If the source sets `barrier: true`, the table contents at the restore point are recorded too, for comparison with the restored data.
- * Writes to all tables are blocked briefly while a snapshot is exported and the restore point is written, so that both show the same data.
+ * If the source sets `barrier: true`, the table contents at the restore point are recorded too, for comparison with the
+ * restored data. Writes to all tables are blocked briefly while a snapshot is exported and the restore point is
+ * written, so that both show the same data.
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import { messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import type { DatabaseContent } from '../../core/records/schemas.ts'
 import { toWarnings } from '../../core/warnings.ts'
-import { type Client, closeSession, connect, queryRow, queryValue, withClient } from '../../postgres/connection/client.ts'
+import {
+  type Client,
+  closeSession,
+  connect,
+  queryRow,
+  queryValue,
+  withClient,
+} from '../../postgres/connection/client.ts'
 import { readColumnTypes } from '../../postgres/restore/live-tables.ts'
 import { measureContent, mergeSequenceReadings, readSequences } from '../../postgres/verify/content-digests.ts'
 import { listRelations } from '../../postgres/backup/table-selection.ts'
@@ -23,7 +32,10 @@ interface WalPosition {
   time: string
 }
 
-/** The result of writing a restore point while writes are blocked: its position and the table contents, or the reason for the failure. */
+/**
+ * The result of writing a restore point while writes are blocked: its position and the table contents, or the reason
+ * for the failure.
+ */
 type BarrierResult = Partial<{ position: WalPosition; content: DatabaseContent; failureReason: string }>
 
 /** The database whose contents are measured. `binDir` is the directory of the pg_dump program that reads the schema. */
@@ -32,13 +44,15 @@ type ContentSource = DriverContext & { connection: string; binDir: string }
 const MAX_BARRIER_ATTEMPTS = 4
 const LOCK_TIMEOUT_MS = 2_000
 /**
- * Idle timeout of the session that blocks writes. If the worker hangs while holding the table locks, the server ends the session after this
- * time and writers continue.
+ * Idle timeout of the session that blocks writes. If the worker hangs while holding the table locks, the server ends
+ * the session after this time and writers continue.
  */
 const IDLE_IN_TRANSACTION_TIMEOUT_MS = 10_000
 
 const INSUFFICIENT_PRIVILEGE = '42501'
-/** SQLSTATEs worth a retry: lock not available, statement timeout, deadlock, and a table that was dropped concurrently. */
+/**
+ * SQLSTATEs worth a retry: lock not available, statement timeout, deadlock, and a table that was dropped concurrently.
+ */
 const RETRYABLE_SQLSTATES = ['55P03', '57014', '40P01', '42P01']
 /** Matches lock failures in the output of pg_dump. */
 const DUMP_CANNOT_LOCK = /LOCK TABLE|IN ACCESS SHARE MODE/
@@ -46,13 +60,13 @@ const DUMP_CANNOT_LOCK = /LOCK TABLE|IN ACCESS SHARE MODE/
 /**
  * Writes a restore point (a named position in the WAL) after a finished backup, and waits until that WAL is archived.
  *
- * If the source sets `barrier: true`, also blocks writes briefly to record the table contents at the restore point, for later verification.
- * If the tables cannot be locked, the contents are omitted with a warning.
+ * If the source sets `barrier: true`, also blocks writes briefly to record the table contents at the restore point, for
+ * later verification. If the tables cannot be locked, the contents are omitted with a warning.
  *
- * @param isRetry - True if an earlier attempt may have written a restore point. The retry then uses a new name, because replay stops at the
- *   first restore point with a given name.
- * @returns The WAL `position` of the restore point, the recorded `content` and `warnings`. `position.nextXid` is greater than the ID of
- *   every transaction that completed before the backup ended.
+ * @param isRetry - True if an earlier attempt may have written a restore point. The retry then uses a new name, because
+ *   replay stops at the first restore point with a given name.
+ * @returns The WAL `position` of the restore point, the recorded `content` and `warnings`. `position.nextXid` is
+ *   greater than the ID of every transaction that completed before the backup ended.
  */
 export async function markBackupEnd(job: PhysicalBackupJob, archive: WalArchive, isRetry: boolean) {
   const { connection, config, request } = job
@@ -60,7 +74,8 @@ export async function markBackupEnd(job: PhysicalBackupJob, archive: WalArchive,
   const nextXid = await queryValue(connection, 'select pg_snapshot_xmax(pg_current_snapshot())::text')
   const name = isRetry ? `holdfast_${request.id}_${Date.now().toString(36)}` : `holdfast_${request.id}`
   const barrier = config.barrier ? await createRestorePointWithBarrier({ ...job, binDir: config.binDir }, name) : {}
-  const position = barrier.position ?? (await withClient(connection, {}, (client) => createPlainRestorePoint(client, name)))
+  const position =
+    barrier.position ?? (await withClient(connection, {}, (client) => createPlainRestorePoint(client, name)))
   await switchWalAndAwaitArchive(job, archive)
   const messages = [
     position.restorePoint === undefined &&
@@ -68,12 +83,16 @@ export async function markBackupEnd(job: PhysicalBackupJob, archive: WalArchive,
     barrier.failureReason &&
       `Cannot lock the tables for "barrier: true", so a verification cannot compare the contents: ${barrier.failureReason}`,
   ].filter((text) => typeof text === 'string')
-  return { position: { ...position, nextXid }, content: barrier.content, warnings: toWarnings('not-checked', ...messages) }
+  return {
+    position: { ...position, nextXid },
+    content: barrier.content,
+    warnings: toWarnings('not-checked', ...messages),
+  }
 }
 
 /**
- * Writes a restore point while writes are briefly blocked, and records the table contents at that position. If a privilege is missing or
- * locking fails, returns the reason as `failureReason`.
+ * Writes a restore point while writes are briefly blocked, and records the table contents at that position. If a
+ * privilege is missing or locking fails, returns the reason as `failureReason`.
  */
 export async function createRestorePointWithBarrier(source: ContentSource, name: string): Promise<BarrierResult> {
   for (let attempt = 1; ; attempt++) {
@@ -84,7 +103,8 @@ export async function createRestorePointWithBarrier(source: ContentSource, name:
       source.signal.throwIfAborted()
       if (code === INSUFFICIENT_PRIVILEGE) return { failureReason: messageOf(error) }
       if (!RETRYABLE_SQLSTATES.includes(code) && !DUMP_CANNOT_LOCK.test(messageOf(error))) throw error
-      if (attempt === MAX_BARRIER_ATTEMPTS) return { failureReason: `${messageOf(error)} (${MAX_BARRIER_ATTEMPTS} attempts)` }
+      if (attempt === MAX_BARRIER_ATTEMPTS)
+        return { failureReason: `${messageOf(error)} (${MAX_BARRIER_ATTEMPTS} attempts)` }
     }
     await delay(100 + Math.random() * 400 * attempt, undefined, { signal: source.signal })
   }
@@ -103,21 +123,24 @@ async function tryBarrier(source: ContentSource, name: string): Promise<BarrierR
   signal.addEventListener('abort', closeSessions, { once: true })
   try {
     const tables = await listTablesToLock(lockHolder)
-    // TRUNCATE and table rewrites ignore snapshots, so the reader takes a weak lock to block them until it has finished. The reader must
-    // lock first. Otherwise it could queue behind an ALTER TABLE that waits for the holder, while the holder waits for the reader.
+    // TRUNCATE and table rewrites ignore snapshots, so the reader takes a weak lock to block them until it has
+    // finished. The reader must lock first. Otherwise it could queue behind an ALTER TABLE that waits for the holder,
+    // while the holder waits for the reader.
     await reader.query(`begin isolation level repeatable read read only; set local lock_timeout = ${LOCK_TIMEOUT_MS}`)
     if (tables.length > 0) await reader.query(`lock table ${tables.join(', ')} in access share mode`)
     await lockHolder.query(
       `begin; set local lock_timeout = ${LOCK_TIMEOUT_MS}; set local statement_timeout = ${LOCK_TIMEOUT_MS}; set local idle_in_transaction_session_timeout = ${IDLE_IN_TRANSACTION_TIMEOUT_MS}`,
     )
     if (tables.length > 0) await lockHolder.query(`lock table ${tables.join(', ')} in share mode`)
-    // Snapshots and locks do not apply to sequences. At the restore point, each sequence is between its values before and after.
+    // Snapshots and locks do not apply to sequences. At the restore point, each sequence is between its values before
+    // and after.
     const before = await readSequences(lockHolder)
     await reader.query(`set transaction snapshot '${await exportSnapshot(lockHolder)}'`)
     const position = await writeRestorePoint(lockHolder, name)
     await lockHolder.query('commit')
     const sequences = mergeSequenceReadings(before, await readSequences(lockHolder))
-    // pg_dump may queue behind a TRUNCATE that waits for the reader, which waits for pg_dump: the server cannot see this deadlock.
+    // pg_dump may queue behind a TRUNCATE that waits for the reader, which waits for pg_dump: the server cannot see
+    // this deadlock.
     const content = await readPhysicalContent(reader, source, LOCK_TIMEOUT_MS)
     await reader.query('commit')
     return { position, content: { ...content, sequences } }
@@ -128,10 +151,14 @@ async function tryBarrier(source: ContentSource, name: string): Promise<BarrierR
 }
 
 /**
- * Measures the database contents in the session's snapshot. Includes only the data that WAL replay reproduces exactly, so sequences,
- * unlogged tables and materialized views are skipped.
+ * Measures the database contents in the session's snapshot. Includes only the data that WAL replay reproduces exactly,
+ * so sequences, unlogged tables and materialized views are skipped.
  */
-export async function readPhysicalContent(client: Client, source: ContentSource, lockWaitMs?: number): Promise<DatabaseContent> {
+export async function readPhysicalContent(
+  client: Client,
+  source: ContentSource,
+  lockWaitMs?: number,
+): Promise<DatabaseContent> {
   const { connection, binDir, signal } = source
   const content = await measureContent(client, {
     backupKind: 'physical',
@@ -140,7 +167,8 @@ export async function readPhysicalContent(client: Client, source: ContentSource,
     schema: { connection, binDir, snapshot: await exportSnapshot(client), lockWaitMs },
     signal,
     onTable: () => source.onProgress({ phase: 'contents' }),
-    // Skip materialized views. A refresh ignores snapshots, the views cannot be locked, and their rows are derived from the tables.
+    // Skip materialized views. A refresh ignores snapshots, the views cannot be locked, and their rows are derived from
+    // the tables.
     tables: ({ kind }) => kind === 'table',
   })
   return { ...content, columns: await readColumnTypes(client) }
@@ -148,7 +176,10 @@ export async function readPhysicalContent(client: Client, source: ContentSource,
 
 const exportSnapshot = (client: Client) => queryValue(client, 'select pg_export_snapshot()')
 
-/** Writes a restore point without recording contents. If the role may not create restore points, returns the current LSN. */
+/**
+ * Writes a restore point without recording contents. If the role may not create restore points, returns the current
+ * LSN.
+ */
 async function createPlainRestorePoint(client: Client, name: string): Promise<WalPosition> {
   try {
     return await writeRestorePoint(client, name)
@@ -171,8 +202,8 @@ async function readPosition(client: Client, lsnExpression: string): Promise<WalP
 }
 
 /**
- * Lists the tables to lock in order to block writes. The list is sorted, so that concurrent backups lock in the same order. Includes
- * `pg_largeobject` for a superuser.
+ * Lists the tables to lock in order to block writes. The list is sorted, so that concurrent backups lock in the same
+ * order. Includes `pg_largeobject` for a superuser.
  */
 async function listTablesToLock(client: Client): Promise<string[]> {
   const tables = (await listRelations(client))
@@ -184,8 +215,8 @@ async function listTablesToLock(client: Client): Promise<string[]> {
 }
 
 /**
- * Runs a checkpoint if the control file still names the previous timeline, as it does right after a promotion. A backup program that reads
- * the control file would otherwise refuse to run.
+ * Runs a checkpoint if the control file still names the previous timeline, as it does right after a promotion. A backup
+ * program that reads the control file would otherwise refuse to run.
  */
 export async function checkpointAfterPromotion(connection: string): Promise<void> {
   const isBehind = await queryValue<boolean>(

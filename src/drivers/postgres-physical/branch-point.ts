@@ -1,6 +1,6 @@
 /**
- * Checks where a recovered server's new timeline branched off. A server that accepts writes may have ignored its recovery target; the
- * history file that it wrote at its promotion shows where replay really ended.
+ * Checks where a recovered server's new timeline branched off. A server that accepts writes may have ignored its
+ * recovery target; the history file that it wrote at its promotion shows where replay really ended.
  *
  * @see https://www.postgresql.org/docs/current/continuous-archiving.html#BACKUP-TIMELINES
  */
@@ -15,11 +15,21 @@ export interface BranchPoint {
   lsn: string
 }
 
-/** Returns the position at which the current timeline of a recovered cluster began, or undefined if that timeline has no history file. */
-export async function readBranchPoint(dataDir: string, binDir: string, osUser?: string): Promise<BranchPoint | undefined> {
+/**
+ * Returns the position at which the current timeline of a recovered cluster began, or undefined if that timeline has no
+ * history file.
+ */
+export async function readBranchPoint(
+  dataDir: string,
+  binDir: string,
+  osUser?: string,
+): Promise<BranchPoint | undefined> {
   const control = await readControlData(dataDir, binDir, osUser)
   // Until the first checkpoint after a promotion, only the minimum recovery point has the new timeline.
-  const current = Math.max(Number(control["Latest checkpoint's TimeLineID"]), Number(control["Min recovery ending loc's timeline"]))
+  const current = Math.max(
+    Number(control["Latest checkpoint's TimeLineID"]),
+    Number(control["Min recovery ending loc's timeline"]),
+  )
   const forks = parseHistory(await readHistoryFile(join(dataDir, 'pg_wal'), current))
   const lsn = forks.at(-1)?.lsn
   // The last entry names the timeline that recovery followed, even if replay stopped on one of its ancestors.

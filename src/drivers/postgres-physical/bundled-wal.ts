@@ -7,7 +7,13 @@ import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records/schemas.ts'
-import { DEFAULT_SEGMENT_BYTES, parseLsn, parseSegmentName, segmentName, segmentNumberBefore } from '../../core/wal/lsns.ts'
+import {
+  DEFAULT_SEGMENT_BYTES,
+  parseLsn,
+  parseSegmentName,
+  segmentName,
+  segmentNumberBefore,
+} from '../../core/wal/lsns.ts'
 import { giveToPostgres, makePostgresFolder } from '../../postgres/instance/isolated-instance.ts'
 import type { RestoreJob } from '../../driver-kit/job.ts'
 import type { PhysicalSourceConfig } from './config.ts'
@@ -28,13 +34,15 @@ export function listSegmentsToRestorePoint(after: string, lsn: string, segmentBy
   const start = parseSegmentName(after, segmentBytes)
   if (!start) throw errors.integrity(`"${after}" is not the name of a WAL segment`, { object: after })
   const length = Math.max(0, segmentNumberBefore(parseLsn(lsn), segmentBytes) - start.number)
-  return Array.from({ length }, (_, index) => segmentName({ timeline: start.timeline, number: start.number + 1 + index }, segmentBytes))
+  return Array.from({ length }, (_, index) =>
+    segmentName({ timeline: start.timeline, number: start.number + 1 + index }, segmentBytes),
+  )
 }
 
 /**
- * Returns true if a backup can be restored without the continuous WAL archive, which may be pruned. A restore replays WAL up to the restore
- * point that marks the end of the backup. pgBackRest keeps the WAL written during the backup, so this function checks that the remaining
- * segments are stored with the recovery point.
+ * Returns true if a backup can be restored without the continuous WAL archive, which may be pruned. A restore replays
+ * WAL up to the restore point that marks the end of the backup. pgBackRest keeps the WAL written during the backup, so
+ * this function checks that the remaining segments are stored with the recovery point.
  */
 export function hasBundledWal(manifest: Manifest): boolean {
   const { restorePoint, lsn } = manifest.consistency
@@ -49,7 +57,8 @@ const listBundledWal = ({ artifacts }: Manifest): Artifact[] => artifacts.filter
 /**
  * Copies segments from the archive into the recovery point, one at a time.
  *
- * @param scratch - `dir` is an existing directory for the downloaded segments. If `user` is set, the files are read as that OS user.
+ * @param scratch - `dir` is an existing directory for the downloaded segments. If `user` is set, the files are read as
+ *   that OS user.
  * @throws ARCHIVE_UNHEALTHY if the archive lacks a segment.
  */
 export async function storeBundledWal(
@@ -64,7 +73,9 @@ export async function storeBundledWal(
     signal.throwIfAborted()
     const file = join(dir, wal)
     if (!(await archive.archiveGet(wal, file)))
-      throw errors.archiveUnhealthy(`the archive ${archive.name} does not have ${wal}, which the backup needs`, { object: wal })
+      throw errors.archiveUnhealthy(`the archive ${archive.name} does not have ${wal}, which the backup needs`, {
+        object: wal,
+      })
     const artifact = { part: `${PART_PREFIX}${wal}`, role: WAL_ROLE, required: true }
     const stages = [{ program: 'cat', args: [file], user, cwd: '/' }]
     stored.push(await (user ? sink.store({ ...artifact, stages }) : sink.storeFile({ ...artifact, file })))
@@ -74,7 +85,10 @@ export async function storeBundledWal(
 }
 
 /** Downloads the WAL segments that are stored in a recovery point into `dir`, for a restore. */
-export async function downloadBundledWal({ manifest, artifacts, config }: RestoreJob<PhysicalSourceConfig>, dir: string): Promise<void> {
+export async function downloadBundledWal(
+  { manifest, artifacts, config }: RestoreJob<PhysicalSourceConfig>,
+  dir: string,
+): Promise<void> {
   await makePostgresFolder(dir, config.osUser)
   for (const artifact of listBundledWal(manifest)) {
     const file = join(dir, artifact.part.slice(PART_PREFIX.length))

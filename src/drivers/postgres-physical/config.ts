@@ -14,13 +14,19 @@ const clusterFields = {
     .regex(/^\/.*[^/]$/, 'write the full path, like /var/lib/postgresql/15/main')
     .optional()
     .describe('data directory on the database host. Needed to restore in place'),
-  configDir: serverPath.optional().describe('folder of postgresql.conf, if Patroni keeps it outside the data directory'),
+  configDir: serverPath
+    .optional()
+    .describe('folder of postgresql.conf, if Patroni keeps it outside the data directory'),
   nodes: z
     .array(nodeSchema)
     .min(1)
     .optional()
-    .describe('every server of a cluster whose leader can change. Backups then follow the leader, with the login of connection'),
-  patroni: patroniSchema.optional().describe('access to the Patroni of the nodes, for a restore in place; write {} for the defaults'),
+    .describe(
+      'every server of a cluster whose leader can change. Backups then follow the leader, with the login of connection',
+    ),
+  patroni: patroniSchema
+    .optional()
+    .describe('access to the Patroni of the nodes, for a restore in place; write {} for the defaults'),
   service: z
     .strictObject({
       stop: command.describe('stops the server; does nothing if it is not running'),
@@ -43,7 +49,8 @@ type Location = Parameters<typeof checkNodes>[0] & { engine: string; group?: str
 function checkLocation(source: Location, context: z.RefinementCtx): void {
   checkNodes(source, context)
   const refuse = (key: string, message: string) => context.addIssue({ code: 'custom', path: [key], message })
-  if (source.engine === 'pgbackrest' && !source.host && !source.nodes) refuse('host', 'is missing: name the database host, or list nodes')
+  if (source.engine === 'pgbackrest' && !source.host && !source.nodes)
+    refuse('host', 'is missing: name the database host, or list nodes')
   if (source.nodes && source.group) refuse('nodes', 'list the nodes under the sites of the failover group instead')
   if (source.patroni && source.service) refuse('service', 'remove it: Holdfast pauses Patroni, and uses pg_ctl')
 }
@@ -53,7 +60,9 @@ export const pgbackrestSource = z.strictObject({
   ...clusterFields,
   engine: z.literal('pgbackrest').default('pgbackrest'),
   schedules: buildSchedulesSchema('full', 'incremental', 'differential', 'walSwitch'),
-  host: taskHost.optional().describe('the database host; requires a worker with the role host:<name>. Not needed with nodes'),
+  host: taskHost
+    .optional()
+    .describe('the database host; requires a worker with the role host:<name>. Not needed with nodes'),
   stanza: name.describe('name of the pgBackRest stanza'),
   pgbackrestConfig: programConfig.describe('path of the pgBackRest configuration file on the database host'),
   pitrWindow: duration.default('7d').describe('point-in-time recovery window, like 7d; older WAL is deleted'),
@@ -67,7 +76,9 @@ export const basebackupSource = z.strictObject({
   schedules: buildSchedulesSchema('full', 'incremental', 'walSwitch'),
   wal: z
     .strictObject({
-      archive: name.describe('name of the archive, defined under archives, that archive_command writes to with holdfast wal push'),
+      archive: name.describe(
+        'name of the archive, defined under archives, that archive_command writes to with holdfast wal push',
+      ),
       previousArchives: z.array(name).default([]).describe('archives that the source wrote to earlier'),
     })
     .describe('the WAL archive'),
@@ -91,15 +102,18 @@ export const physicalSource = z
 export type PhysicalSourceConfig = z.infer<typeof physicalSource>
 
 /**
- * Returns true if the source keeps its backups and WAL in a pgBackRest repository. The manifests of such a source have a `reference` to the
- * pgBackRest backup. Also accepts an unparsed source configuration.
+ * Returns true if the source keeps its backups and WAL in a pgBackRest repository. The manifests of such a source have
+ * a `reference` to the pgBackRest backup. Also accepts an unparsed source configuration.
  */
-export const usesPgbackrest = (source: { driver?: unknown; engine?: unknown } | undefined): source is PgbackrestConfig =>
-  source?.driver === 'postgres-physical' && source.engine !== 'basebackup'
+export const usesPgbackrest = (
+  source: { driver?: unknown; engine?: unknown } | undefined,
+): source is PgbackrestConfig => source?.driver === 'postgres-physical' && source.engine !== 'basebackup'
 
 /** The entry of this driver in the registry. */
 export const physical = describeDriver(physicalSource, 'cluster', (source) => ({
   ...getPostgresTraits(source),
   pitrWindow: source.pitrWindow,
-  ...(source.engine === 'basebackup' ? { archives: listArchives(source.wal) } : { engineRepositories: listPgbackrestRepositories(source) }),
+  ...(source.engine === 'basebackup'
+    ? { archives: listArchives(source.wal) }
+    : { engineRepositories: listPgbackrestRepositories(source) }),
 }))

@@ -1,4 +1,7 @@
-/** The physical PostgreSQL driver: backs up a whole cluster with one of two engines, and recovers it to any point in its archived WAL. */
+/**
+ * The physical PostgreSQL driver: backs up a whole cluster with one of two engines, and recovers it to any point in its
+ * archived WAL.
+ */
 import { join } from 'node:path'
 import { createSilentContext } from '../../core/progress.ts'
 import { markWalPosition } from '../../postgres/backup/backup-sessions.ts'
@@ -24,7 +27,9 @@ import { describeHistory } from './backup-history.ts'
 
 const SERVER_PROGRAMS = ['postgres', 'pg_ctl', 'pg_amcheck', 'pg_controldata', 'pg_checksums', 'pg_waldump']
 
-/** Creates the driver for a postgres-physical source, with the configured backup engine: pgBackRest or pg_basebackup. */
+/**
+ * Creates the driver for a postgres-physical source, with the configured backup engine: pgBackRest or pg_basebackup.
+ */
 export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfig> {
   const engine: PhysicalEngine = config.engine === 'basebackup' ? basebackupEngine : pgbackrestEngine
   const inPlaceHint = engine.explainNoInPlace(config)
@@ -43,10 +48,18 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
     async backup(job) {
       const withPrograms = await resolveDumpPrograms(config, job.connection)
       await checkpointAfterPromotion(job.connection)
-      const position = await withClient(job.connection, {}, (client) => readTimelinePosition(client, job.connection, job.signal))
+      const position = await withClient(job.connection, {}, (client) =>
+        readTimelinePosition(client, job.connection, job.signal),
+      )
       const output = await engine.backup({ ...job, config: withPrograms, position })
-      const { warnings, ...history } = await describeHistory(engine.openArchive(job, output.consistency.systemId), output, position)
-      const settings = await withClient(job.connection, {}, (client) => readServerSettings(client, config.verify.checks))
+      const { warnings, ...history } = await describeHistory(
+        engine.openArchive(job, output.consistency.systemId),
+        output,
+        position,
+      )
+      const settings = await withClient(job.connection, {}, (client) =>
+        readServerSettings(client, config.verify.checks),
+      )
       const stored = await storeSettings(job, settings)
       return {
         ...output,
@@ -68,7 +81,8 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
         const archive = engine.openArchive(source, await readSystemId(source.connection))
         return switchWalAndAwaitArchive({ ...source, ...createSilentContext() }, archive)
       },
-      findArchiverFailure: ({ connection }, signal) => findArchiverFailure(connection, engine.describeArchiver(config), signal),
+      findArchiverFailure: ({ connection }, signal) =>
+        findArchiverFailure(connection, engine.describeArchiver(config), signal),
       ...engine.pointInTime,
     },
   }

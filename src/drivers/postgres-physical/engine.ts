@@ -1,11 +1,21 @@
-/** The interface between the shared code of the physical driver and an engine, which takes the backups and archives the WAL. */
+/**
+ * The interface between the shared code of the physical driver and an engine, which takes the backups and archives the
+ * WAL.
+ */
 import type { DriverContext } from '../../core/progress.ts'
 import type { Manifest, TimelinePosition } from '../../core/records/schemas.ts'
 import type { WalArchiveListing } from '../../core/wal/lsns.ts'
 import type { Client } from '../../postgres/connection/client.ts'
 import type { PointInTime } from '../../driver-kit/capabilities.ts'
 import type { Driver, RequiredProgram } from '../../driver-kit/driver.ts'
-import type { BackupJob, Job, PreflightResult, RestoreJob, SourceContext, SourcePreflightCheck } from '../../driver-kit/job.ts'
+import type {
+  BackupJob,
+  Job,
+  PreflightResult,
+  RestoreJob,
+  SourceContext,
+  SourcePreflightCheck,
+} from '../../driver-kit/job.ts'
 import type { BackupOutput } from '../../core/records/driver-results.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 
@@ -18,21 +28,33 @@ export interface PhysicalEngine<C = PhysicalSourceConfig> {
   /** The programs that the engine needs in PostgreSQL's `binDir`. */
   serverPrograms: string[]
   describeArchiver(config: C): ArchiverDescription
-  /** Runs the preflight checks that are specific to the backup engine, and returns them with the versions of its programs. */
+  /**
+   * Runs the preflight checks that are specific to the backup engine, and returns them with the versions of its
+   * programs.
+   */
   preflight(job: Job<C>, client: Client, server: ClusterSummary): Promise<Omit<PreflightResult, 'estimateBytes'>>
   backup(job: PhysicalBackupJob<C>): Promise<BackupOutput>
-  /** Opens the archive that the server currently writes to, for reading the WAL of the cluster with the given system identifier. */
+  /**
+   * Opens the archive that the server currently writes to, for reading the WAL of the cluster with the given system
+   * identifier.
+   */
   openArchive(source: SourceContext<C>, systemId: string | undefined): WalArchive
   /**
-   * Opens the backup of a recovery point for a restore. `needsArchive` is true if the restore replays archived WAL beyond the end of the
-   * backup, as in point-in-time recovery.
+   * Opens the backup of a recovery point for a restore. `needsArchive` is true if the restore replays archived WAL
+   * beyond the end of the backup, as in point-in-time recovery.
    */
   openBackup(job: RestoreJob<C>, needsArchive: boolean): Promise<RestorableBackup>
-  /** Lists the tablespaces of a backup that are outside the data directory. An engine that cannot back up tablespaces omits this method. */
+  /**
+   * Lists the tablespaces of a backup that are outside the data directory. An engine that cannot back up tablespaces
+   * omits this method.
+   */
   listTablespaces?(source: SourceContext<C>, manifest: Manifest): Promise<string[]>
   /** Returns notes for the operator about a cluster that was restored from this backup. */
   describeRestore?(manifest: Manifest): string[]
-  /** Returns a hint that names the settings to add before the source can be restored in place, or undefined if it has them all. */
+  /**
+   * Returns a hint that names the settings to add before the source can be restored in place, or undefined if it has
+   * them all.
+   */
   explainNoInPlace(config: C): string | undefined
 }
 
@@ -46,7 +68,10 @@ export interface ArchiverDescription {
   checkCommand?(value: string): SourcePreflightCheck
 }
 
-/** The context of a physical backup attempt. Its `binDir` is resolved to PostgreSQL programs that support the server's version. */
+/**
+ * The context of a physical backup attempt. Its `binDir` is resolved to PostgreSQL programs that support the server's
+ * version.
+ */
 export type PhysicalBackupJob<C = PhysicalSourceConfig> = BackupJob<C & { binDir: string }> & {
   /** The position of the server at the start of the backup, if it is known. */
   position?: TimelinePosition
@@ -69,18 +94,22 @@ export interface WalArchive {
   /** The name of the pgBackRest stanza or of Holdfast's WAL archive. */
   readonly name: string
   /**
-   * Copies a WAL segment or history file from the archive to the path `to`. Returns false if the archive lacks the file. The operating
-   * system user that runs the backup engine must own the target directory.
+   * Copies a WAL segment or history file from the archive to the path `to`. Returns false if the archive lacks the
+   * file. The operating system user that runs the backup engine must own the target directory.
    *
    * @param restored - Reads the WAL of this restored cluster, because the live cluster may be lost or upgraded.
    */
   archiveGet(wal: string, to: string, restored?: InstanceDirs): Promise<boolean>
   hasWal(wal: string): Promise<boolean>
-  /** Lists the archived WAL of the cluster with the given system identifier. Defaults to the cluster that the archive was opened for. */
+  /**
+   * Lists the archived WAL of the cluster with the given system identifier. Defaults to the cluster that the archive
+   * was opened for.
+   */
   archive(systemId?: string): Promise<WalArchiveListing>
   /**
-   * Calls `use`, and meanwhile serves archived WAL to the `restore_command` of a recovering server. If the archive becomes unreadable,
-   * aborts the signal passed to `use`. If the `restore_command` reads the archive directly, only watches the archive.
+   * Calls `use`, and meanwhile serves archived WAL to the `restore_command` of a recovering server. If the archive
+   * becomes unreadable, aborts the signal passed to `use`. If the `restore_command` reads the archive directly, only
+   * watches the archive.
    */
   serveWal<T>(workDir: string, signal: AbortSignal, use: (signal: AbortSignal) => Promise<T>): Promise<T>
 }
@@ -88,7 +117,10 @@ export interface WalArchive {
 /** The directories of a restored cluster. */
 export interface InstanceDirs {
   dataDir: string
-  /** Directory for the backup engine's locks, logs and scripts, so that a restore does not interfere with the live cluster. */
+  /**
+   * Directory for the backup engine's locks, logs and scripts, so that a restore does not interfere with the live
+   * cluster.
+   */
   workDir: string
 }
 
@@ -98,7 +130,10 @@ export interface RestorableBackup {
   /** The role and database for connections to the restored instance. */
   role: string
   database: string
-  /** Restores the files of the backup into the data directory, which must be missing or empty. The caller writes the recovery settings. */
+  /**
+   * Restores the files of the backup into the data directory, which must be missing or empty. The caller writes the
+   * recovery settings.
+   */
   restoreFiles(dirs: InstanceDirs, context: DriverContext): Promise<void>
   /** Returns the `restore_command` of a server that is restored in place. It contains no secrets. */
   restoreCommand(dirs: InstanceDirs): string

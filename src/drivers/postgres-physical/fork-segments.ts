@@ -7,13 +7,16 @@ import { getRequiredSettings, readControlData } from './recovery-settings.ts'
 import type { ArchivedWal } from './time-target.ts'
 
 /**
- * Puts each segment in which a timeline forks into `pg_wal`, under the name that it has on the parent timeline. Does nothing if the backup
- * allows no prepared transactions.
+ * Puts each segment in which a timeline forks into `pg_wal`, under the name that it has on the parent timeline. Does
+ * nothing if the backup allows no prepared transactions.
  *
- * PostgreSQL fetches only the child's copy of that segment. It then looks for the PREPARE record in the parent's copy, and exits if that is
- * missing: findings/postgres-prepared-timeline-switch.sh.
+ * PostgreSQL fetches only the child's copy of that segment. It then looks for the PREPARE record in the parent's copy,
+ * and exits if that is missing: findings/postgres-prepared-timeline-switch.sh.
  */
-export async function provideForkSegments({ listing, timeline, base, fetch, binDir, osUser }: ArchivedWal, dataDir: string): Promise<void> {
+export async function provideForkSegments(
+  { listing, timeline, base, fetch, binDir, osUser }: ArchivedWal,
+  dataDir: string,
+): Promise<void> {
   const forks = (listing.histories[timeline] ?? []).filter((fork) => fork.timeline >= base.timeline)
   if (forks.length === 0) return
   if (getRequiredSettings(await readControlData(dataDir, binDir, osUser))['max_prepared_transactions'] === '0') return

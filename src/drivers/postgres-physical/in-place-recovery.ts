@@ -22,18 +22,20 @@ interface Recovery {
   timeline: TargetTimeline
 }
 
-/** Describes how far a restore in place replays WAL. Must be JSON-serializable, because it is passed between activities. */
+/**
+ * Describes how far a restore in place replays WAL. Must be JSON-serializable, because it is passed between activities.
+ */
 export interface InPlaceRecoveryTarget {
   /** Describes the target in the restore report. */
   description: string
   /**
-   * The target at which WAL replay stops on the temporary server that prepares the restored data directory. By default, replay stops at the
-   * end of the backup, where the data can be compared with the manifest.
+   * The target at which WAL replay stops on the temporary server that prepares the restored data directory. By default,
+   * replay stops at the end of the backup, where the data can be compared with the manifest.
    */
   stagingTarget?: ReplayStopTarget
   /**
-   * The recovery settings for the live server, which continues WAL replay after its data directory was replaced. Set only for the target
-   * `endOfLog`. For other targets, a temporary server has already replayed all required WAL.
+   * The recovery settings for the live server, which continues WAL replay after its data directory was replaced. Set
+   * only for the target `endOfLog`. For other targets, a temporary server has already replayed all required WAL.
    */
   liveRecovery?: Recovery
   /** The newest WAL segment in the archive, which the live server must reach. Set only for the target `endOfLog`. */
@@ -66,8 +68,8 @@ export async function planInPlaceRecovery(
 }
 
 /**
- * Returns the timeline that reaches a recovery target. If several timelines qualify, picks the newest, which is the timeline that the
- * cluster actually followed.
+ * Returns the timeline that reaches a recovery target. If several timelines qualify, picks the newest, which is the
+ * timeline that the cluster actually followed.
  */
 function selectTimeline(listing: WalArchiveListing, manifest: Manifest, to: ReplayStopTarget): number {
   try {
@@ -79,13 +81,15 @@ function selectTimeline(listing: WalArchiveListing, manifest: Manifest, to: Repl
 }
 
 /**
- * Returns the newest timeline in the WAL archive whose history includes the whole backup, up to the restore point that marks its end.
- * Returns the backup's own timeline if no later timeline qualifies.
+ * Returns the newest timeline in the WAL archive whose history includes the whole backup, up to the restore point that
+ * marks its end. Returns the backup's own timeline if no later timeline qualifies.
  */
 function findNewestTimeline(listing: WalArchiveListing, manifest: Manifest): number {
   const base = pitrBaseFromManifest(manifest)
   const toRestorePoint = { ...base, lsnStop: manifest.consistency.lsn ?? base.lsnStop }
-  const later = listBranchTimelines(listing).filter((timeline) => isInTimelineHistory(toRestorePoint, timeline, listing))
+  const later = listBranchTimelines(listing).filter((timeline) =>
+    isInTimelineHistory(toRestorePoint, timeline, listing),
+  )
   return Math.max(base.timeline, ...later)
 }
 
@@ -93,13 +97,16 @@ export const AUTO_CONF = 'postgresql.auto.conf'
 export const STAGING_CONFIG_FILES = ['holdfast.conf', 'holdfast_hba.conf', 'holdfast_ident.conf', SCRATCH_SETTINGS_FILE]
 const RECOVERY_BLOCK_BEGIN = '# recovery by Holdfast; these lines are removed when the server accepts writes'
 const RECOVERY_BLOCK_END = '# end of recovery by Holdfast'
-/** The lines that keep subscriptions from starting. They outlast the recovery block, until the subscriptions are disabled. */
+/**
+ * The lines that keep subscriptions from starting. They outlast the recovery block, until the subscriptions are
+ * disabled.
+ */
 const SUBSCRIPTION_HOLD =
   '# Holdfast holds the restored subscriptions; remove the next line once they are disabled\nmax_logical_replication_workers = 0\n'
 
 /**
- * Removes the configuration of the temporary server from the staged cluster in `<stagingDir>/data`. Its postgresql.auto.conf becomes the
- * backup's, followed by the recovery settings.
+ * Removes the configuration of the temporary server from the staged cluster in `<stagingDir>/data`. Its
+ * postgresql.auto.conf becomes the backup's, followed by the recovery settings.
  *
  * @param version - The PostgreSQL version of the backup, such as `15.18`.
  */
@@ -115,8 +122,8 @@ export async function configureStagedCluster(
     ...recoverySettings(stop, timeline),
     recovery_target_action: 'promote',
     restore_command: restoreCommand,
-    // Clients must not read intermediate states. It also keeps recovery from stopping if the source had higher limits, such as
-    // `max_connections`.
+    // Clients must not read intermediate states. It also keeps recovery from stopping if the source had higher limits,
+    // such as `max_connections`.
     hot_standby: 'off',
     recovery_min_apply_delay: '0',
     recovery_end_command: '',
@@ -124,21 +131,36 @@ export async function configureStagedCluster(
     ...getTablespaceSettings(version),
   })
   const preserved = stripRecoverySettings(await readFile(join(stagingDir, RESTORED_SETTINGS), 'utf8'))
-  await replaceAutoConf(staged, `${endLine(preserved)}${RECOVERY_BLOCK_BEGIN}\n${recovery}${RECOVERY_BLOCK_END}\n`, osUser)
+  await replaceAutoConf(
+    staged,
+    `${endLine(preserved)}${RECOVERY_BLOCK_BEGIN}\n${recovery}${RECOVERY_BLOCK_END}\n`,
+    osUser,
+  )
 }
 
 const endLine = (text: string): string => text.replace(/[^\n]$/, '$&\n')
 
-async function editAutoConf(dataDir: string, osUser: string | undefined, edit: (text: string) => string): Promise<void> {
+async function editAutoConf(
+  dataDir: string,
+  osUser: string | undefined,
+  edit: (text: string) => string,
+): Promise<void> {
   const text = await readFile(join(dataDir, AUTO_CONF), 'utf8')
   if (edit(text) !== text) await replaceAutoConf(dataDir, edit(text), osUser)
 }
 
-/** Puts the settings of the live postgresql.auto.conf, if it exists, before the recovery settings of a staged cluster. Idempotent. */
+/**
+ * Puts the settings of the live postgresql.auto.conf, if it exists, before the recovery settings of a staged cluster.
+ * Idempotent.
+ */
 export async function refreshAutoConf(dataDir: string, staged: string, osUser: string | undefined): Promise<void> {
   const live = await readFile(join(dataDir, AUTO_CONF), 'utf8').catch(ifMissing(undefined))
   if (live === undefined) return
-  await editAutoConf(staged, osUser, (text) => endLine(stripRecoverySettings(live)) + text.slice(text.indexOf(RECOVERY_BLOCK_BEGIN)))
+  await editAutoConf(
+    staged,
+    osUser,
+    (text) => endLine(stripRecoverySettings(live)) + text.slice(text.indexOf(RECOVERY_BLOCK_BEGIN)),
+  )
 }
 
 /** Makes a staged cluster start without logical replication workers. */
@@ -165,7 +187,10 @@ async function replaceAutoConf(dataDir: string, text: string, osUser: string | u
   await renameDurably(staged, file)
 }
 
-/** Strips the lines of an earlier restore, the recovery settings added by pgBackRest, and any leftover `recovery_target*` lines. */
+/**
+ * Strips the lines of an earlier restore, the recovery settings added by pgBackRest, and any leftover
+ * `recovery_target*` lines.
+ */
 export function stripRecoverySettings(text: string): string {
   const lines = text
     .replace(RECOVERY_BLOCK, '')
@@ -176,8 +201,9 @@ export function stripRecoverySettings(text: string): string {
 }
 
 /**
- * Builds a `restore_command` in which only exit code 1 (segment not found) ends replay. Every other failure exits with 255 and stops the
- * server. PostgreSQL would otherwise treat the failure as the end of the archive and promote without the remaining WAL.
+ * Builds a `restore_command` in which only exit code 1 (segment not found) ends replay. Every other failure exits with
+ * 255 and stops the server. PostgreSQL would otherwise treat the failure as the end of the archive and promote without
+ * the remaining WAL.
  */
 export function buildStrictRestoreCommand(fromArchive: string, bundledWalDir: string | undefined): string {
   return preferBundledWal(`${fromArchive}; s=$?; [ $s -le 1 ] || exit 255; exit $s`, bundledWalDir)

@@ -1,8 +1,9 @@
 /**
  * Restores a cluster in place, or onto a host that has no cluster yet.
  *
- * The backup is staged next to the data directory, verified, and started once with the site's configuration. Then it is swapped in. The
- * final WAL replay and promotion happen on the live server, which has archiving enabled, so all WAL of the new timeline is archived.
+ * The backup is staged next to the data directory, verified, and started once with the site's configuration. Then it is
+ * swapped in. The final WAL replay and promotion happen on the live server, which has archiving enabled, so all WAL of
+ * the new timeline is archived.
  */
 import { readdir, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
@@ -35,7 +36,13 @@ import { requireNoOwnStorage } from '../../driver-kit/own-storage.ts'
 import { unlinkShortPath } from '../../driver-kit/scratch-dir.ts'
 import { switchWalAndAwaitArchive } from './archiver-health.ts'
 import { openPresentArchive, requireContinuableArchive } from './as-of.ts'
-import { type BranchPoint, describeBranch, getLastReplayedSegment, isBranchAt, readBranchPoint } from './branch-point.ts'
+import {
+  type BranchPoint,
+  describeBranch,
+  getLastReplayedSegment,
+  isBranchAt,
+  readBranchPoint,
+} from './branch-point.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import type { PhysicalEngine, WalArchive } from './engine.ts'
 import {
@@ -58,8 +65,20 @@ import {
 } from './in-place-recovery.ts'
 import { requireReplaceableServer } from './replaceable-server.ts'
 import { describeEmptyTables, listRestoreWarnings, requireSpace, restoreAndReplay } from './restore.ts'
-import { describeSiteFiles, hasCluster, keepSiteFiles, removeHoldingDirs, requireReplaceableLinks, stageLinks } from './site-layout.ts'
-import { describeHeldSubscriptions, disableSubscriptions, inspectSubscriptions, listSubscriptions } from './subscriptions.ts'
+import {
+  describeSiteFiles,
+  hasCluster,
+  keepSiteFiles,
+  removeHoldingDirs,
+  requireReplaceableLinks,
+  stageLinks,
+} from './site-layout.ts'
+import {
+  describeHeldSubscriptions,
+  disableSubscriptions,
+  inspectSubscriptions,
+  listSubscriptions,
+} from './subscriptions.ts'
 import { diagnoseStart, requireStartable } from './trial-start.ts'
 import { verify } from './verify.ts'
 import { listMemberSlots } from '../../postgres/patroni/api.ts'
@@ -67,12 +86,15 @@ import { listMemberSlots } from '../../postgres/patroni/api.ts'
 type InPlaceJob = RestoreJob<PhysicalSourceConfig>
 
 /**
- * A restored data directory that is ready to replace the live data directory. `target` is the point at which WAL replay stops. The files
- * needed to finish the replay are in the parent of the restored directory.
+ * A restored data directory that is ready to replace the live data directory. `target` is the point at which WAL replay
+ * stops. The files needed to finish the replay are in the parent of the restored directory.
  */
 interface StagedCluster extends StagedDirectory {
   target: InPlaceRecoveryTarget
-  /** Where replay stopped during staging. Unless `target.liveRecovery` is set, the new timeline must begin exactly there. */
+  /**
+   * Where replay stopped during staging. Unless `target.liveRecovery` is set, the new timeline must begin exactly
+   * there.
+   */
   stoppedAt: BranchPoint
   /** True if the cluster starts without logical replication workers, because it may have enabled subscriptions. */
   holdsSubscriptions: boolean
@@ -101,7 +123,13 @@ async function identify(job: Job<PhysicalSourceConfig>): Promise<LiveTarget> {
   if (replicas.length > 0)
     routineEffects.push(`Patroni is paused, and ${replicas.join(' and ')} must copy all data again before it resumes`)
   const effects = await describeReplicationEffects(cluster.dataDir, job)
-  return { fingerprint, name: `the cluster in ${cluster.dataDir}`, condition: 'this is the cluster to replace', routineEffects, effects }
+  return {
+    fingerprint,
+    name: `the cluster in ${cluster.dataDir}`,
+    condition: 'this is the cluster to replace',
+    routineEffects,
+    effects,
+  }
 }
 
 async function check(engine: PhysicalEngine, job: Omit<InPlaceJob, 'dir'>): Promise<void> {
@@ -135,11 +163,13 @@ async function check(engine: PhysicalEngine, job: Omit<InPlaceJob, 'dir'>): Prom
 }
 
 /**
- * Throws VERSION_UNFIT if the backup is from another major version than the live data directory. After an upgrade, the configured start
- * command runs binaries that cannot read the old files.
+ * Throws VERSION_UNFIT if the backup is from another major version than the live data directory. After an upgrade, the
+ * configured start command runs binaries that cannot read the old files.
  */
 async function requireSameMajorVersion(dataDir: string, { source, id, versions }: Manifest): Promise<void> {
-  const [live, backup] = [await readDataDirVersion(dataDir), versions['postgresql']].map((version) => version && parseMajorVersion(version))
+  const [live, backup] = [await readDataDirVersion(dataDir), versions['postgresql']].map(
+    (version) => version && parseMajorVersion(version),
+  )
   if (live === undefined || backup === undefined || live === backup) return
   const message = `Cannot restore ${id} in place: it is a backup of PostgreSQL ${backup}, and ${dataDir} has PostgreSQL ${live}`
   const next = `restore to a new instance, and copy back the data that you need: holdfast restore ${source} ${id}`
@@ -155,20 +185,33 @@ async function stage(engine: PhysicalEngine, job: InPlaceJob) {
     const restored = await restoreAndReplay({ ...job, dir, stopAt: target.stagingTarget }, backup)
     const { dataDir: path, workDir } = restored.dirs
     await requireVerified(job, restored.target)
-    const needsHold = await inspectSubscriptions({ ...restored.target, dataDir: path }, target.liveRecovery && job.connection)
+    const needsHold = await inspectSubscriptions(
+      { ...restored.target, dataDir: path },
+      target.liveRecovery && job.connection,
+    )
     await stopInstance({ dataDir: path })
     await giveTreeToPostgres(dir, osUser)
 
     const restoreCommand = (dataDir: string) =>
-      restored.guard(buildStrictRestoreCommand(backup.restoreCommand({ dataDir, workDir }), restored.bundledWalDir), { mayLackNode: true })
+      restored.guard(buildStrictRestoreCommand(backup.restoreCommand({ dataDir, workDir }), restored.bundledWalDir), {
+        mayLackNode: true,
+      })
     const version = job.manifest.versions['postgresql']
-    await configureStagedCluster(dir, { osUser, version }, target.liveRecovery ?? restored.recovery, restoreCommand(cluster.dataDir))
+    await configureStagedCluster(
+      dir,
+      { osUser, version },
+      target.liveRecovery ?? restored.recovery,
+      restoreCommand(cluster.dataDir),
+    )
     const fileNotes = await describeSiteFiles(cluster.dataDir, path)
     if (await hasCluster(cluster.dataDir)) await keepSiteFiles(cluster.dataDir, path, osUser, { skipLarge: true })
 
     const runTrial = async (signal: AbortSignal) => {
       job.onProgress({ phase: 'trial start' })
-      return requireStartable({ cluster, target, signal }, dir, { restoreCommand, isSiteVisible: !(await isInOtherContainer(cluster)) })
+      return requireStartable({ cluster, target, signal }, dir, {
+        restoreCommand,
+        isSiteVisible: !(await isInOtherContainer(cluster)),
+      })
     }
     const warnings = job.config.trialStart ? await backup.archive.serveWal(workDir, job.signal, runTrial) : []
     const holdsSubscriptions = await needsHold()
@@ -189,7 +232,11 @@ async function requireVerified(job: InPlaceJob, instance: RestoredInstance): Pro
   const { source, id } = job.manifest
   const checks = job.config.verify.checks.map(({ name, sql }) => ({ name: name ?? sql, sql }))
   const results = await verify({ ...job, instance, dir: instance.dir, depth: 'restore', checks })
-  requireChecksPassed(job.manifest, results, `holdfast verify ${source} ${id} --depth full; if that fails, use another recovery point`)
+  requireChecksPassed(
+    job.manifest,
+    results,
+    `holdfast verify ${source} ${id} --depth full; if that fails, use another recovery point`,
+  )
 }
 
 async function commit(
@@ -201,23 +248,31 @@ async function commit(
   const { dataDir } = cluster
   const stagingDir = dirname(staged.path)
   const archive = engine.openArchive(job, job.manifest.consistency.systemId)
-  const { keptAs, replacedAt, started } = await archive.serveWal(join(stagingDir, 'engine'), job.signal, async (signal) => {
-    const swap = {
-      ...toSwapTarget(cluster, job.manifest.id),
-      keepSiteFiles: (path: string) => keepSiteFiles(dataDir, path, cluster.osUser),
-    }
-    // Staging can take hours, so the server is checked again before it is stopped.
-    const requireConfirmed = () => job.requireConfirmed().then(() => requireReplaceableServer(cluster, { isPaused: true }))
-    const keptAs = await swapDirectory(swap, staged, { ...job, signal, requireConfirmed })
-    const diagnose = () => diagnoseStart({ cluster, target: staged.target, signal }, keptAs)
-    return {
-      keptAs,
-      // The recovery of the new server can take long, and loses no writes.
-      replacedAt: new Date().toISOString(),
-      started: cluster.service && (await startServer(cluster, job.manifest.consistency.systemId, { ...job, signal }, diagnose)),
-    }
-  })
-  const recovery = started && (await finishRecovery(job, openPresentArchive(engine, job), { ...staged, keptAs }, started))
+  const { keptAs, replacedAt, started } = await archive.serveWal(
+    join(stagingDir, 'engine'),
+    job.signal,
+    async (signal) => {
+      const swap = {
+        ...toSwapTarget(cluster, job.manifest.id),
+        keepSiteFiles: (path: string) => keepSiteFiles(dataDir, path, cluster.osUser),
+      }
+      // Staging can take hours, so the server is checked again before it is stopped.
+      const requireConfirmed = () =>
+        job.requireConfirmed().then(() => requireReplaceableServer(cluster, { isPaused: true }))
+      const keptAs = await swapDirectory(swap, staged, { ...job, signal, requireConfirmed })
+      const diagnose = () => diagnoseStart({ cluster, target: staged.target, signal }, keptAs)
+      return {
+        keptAs,
+        // The recovery of the new server can take long, and loses no writes.
+        replacedAt: new Date().toISOString(),
+        started:
+          cluster.service &&
+          (await startServer(cluster, job.manifest.consistency.systemId, { ...job, signal }, diagnose)),
+      }
+    },
+  )
+  const recovery =
+    started && (await finishRecovery(job, openPresentArchive(engine, job), { ...staged, keptAs }, started))
   const warnings =
     recovery?.warnings ??
     toWarnings(
@@ -232,16 +287,19 @@ async function commit(
   await openSwapJournal(dataDir).remove()
   await removeHoldingDirs(dataDir, stagingDir)
   await unlinkShortPath(stagingDir)
-  // If the server was not started, its recovery still needs the staging directory. Delete without checking for Holdfast's marker file,
-  // which a killed attempt may already have removed.
+  // If the server was not started, its recovery still needs the staging directory. Delete without checking for
+  // Holdfast's marker file, which a killed attempt may already have removed.
   if (started) await rm(stagingDir, { recursive: true, force: true, maxRetries: 5 })
   const keptDirs = [keptAs ?? '', ...(staged.links ?? []).map(({ kept }) => kept)]
   const notes = [
-    recovery?.isAtTarget && `the server continues from ${staged.target.description}: ${describeBranch(recovery.branch)}`,
+    recovery?.isAtTarget &&
+      `the server continues from ${staged.target.description}: ${describeBranch(recovery.branch)}`,
     started && 'lsn' in started && `the server accepts writes on timeline ${started.timeline}, since ${started.lsn}`,
     keptAs && `the old cluster is kept at ${keptAs}. To delete it: rm -r ${keptDirs.map(quoteShellArg).join(' ')}`,
     ...staged.notes,
-    ...(staged.links ?? []).map(({ name, text, kept }) => `${name} still links to ${text}. The files of the old cluster are in ${kept}`),
+    ...(staged.links ?? []).map(
+      ({ name, text, kept }) => `${name} still links to ${text}. The files of the old cluster are in ${kept}`,
+    ),
     !started &&
       `once the server accepts writes: rm -r ${quoteShellArg(stagingDir)}, and remove the recovery settings from ${dataDir}/postgresql.auto.conf`,
     started && 'unconfirmed' in started && "when the source's connection works again, run: holdfast doctor",
@@ -270,7 +328,12 @@ type SwappedCluster = StagedCluster & { keptAs: string | undefined }
  * Removes the recovery settings of the started server, and checks the result of its recovery.
  * @throws TARGET_NOT_REACHED if its timeline did not branch off at the target.
  */
-async function finishRecovery(job: InPlaceJob, archive: WalArchive, swapped: SwappedCluster, started: ServerStartResult) {
+async function finishRecovery(
+  job: InPlaceJob,
+  archive: WalArchive,
+  swapped: SwappedCluster,
+  started: ServerStartResult,
+) {
   const cluster = getLiveCluster(job)
   const { dataDir, osUser } = cluster
   await removeRecoverySettings(dataDir, osUser)
@@ -285,19 +348,24 @@ async function finishRecovery(job: InPlaceJob, archive: WalArchive, swapped: Swa
 }
 
 /**
- * Compares the beginning of the new timeline with the target. Returns a warning if replay ended before the archive's last segment, because
- * that segment may hold only a part of a record.
+ * Compares the beginning of the new timeline with the target. Returns a warning if replay ended before the archive's
+ * last segment, because that segment may hold only a part of a record.
  *
  * @throws TARGET_NOT_REACHED if replay ended at any other position than the target.
  */
-function checkBranchPoint(dataDir: string, { target, stoppedAt, keptAs }: SwappedCluster, branch: BranchPoint | undefined): string[] {
+function checkBranchPoint(
+  dataDir: string,
+  { target, stoppedAt, keptAs }: SwappedCluster,
+  branch: BranchPoint | undefined,
+): string[] {
   const { liveRecovery, lastSegment: last, description } = target
   if (!liveRecovery && isBranchAt(branch, stoppedAt)) return []
   if (liveRecovery && branch && parseLsn(branch.lsn) >= parseLsn(stoppedAt.lsn)) {
     if (!last) return []
     const reached = getLastReplayedSegment(branch, last.segmentBytes)
     if (reached >= last.name && branch.timeline <= last.timeline) return []
-    if (branch.timeline === last.timeline) return [`replay ended at ${branch.lsn}, before the end of the archive, ${last.name}`]
+    if (branch.timeline === last.timeline)
+      return [`replay ended at ${branch.lsn}, before the end of the archive, ${last.name}`]
   }
   const expected = liveRecovery ? description : `${description} (${stoppedAt.lsn} of timeline ${stoppedAt.timeline})`
   const kept = keptAs ? `, and the old cluster is kept at ${keptAs}` : ''
@@ -312,9 +380,14 @@ function checkBranchPoint(dataDir: string, { target, stoppedAt, keptAs }: Swappe
 }
 
 /** Makes a recovered server ready for clients, and returns warnings. */
-async function checkRecoveredServer(job: InPlaceJob, archive: WalArchive, started: ServerStartResult): Promise<Warning[]> {
+async function checkRecoveredServer(
+  job: InPlaceJob,
+  archive: WalArchive,
+  started: ServerStartResult,
+): Promise<Warning[]> {
   const { dataDir } = getLiveCluster(job)
-  // Replay creates new tablespaces inside the data directory. They stay there unless the replaced cluster had a location for them.
+  // Replay creates new tablespaces inside the data directory. They stay there unless the replaced cluster had a
+  // location for them.
   const tablespaces = (await readdir(join(dataDir, 'pg_tblspc'), { withFileTypes: true }))
     .filter((entry) => entry.isDirectory())
     .map(
@@ -339,9 +412,9 @@ async function checkRecoveredServer(job: InPlaceJob, archive: WalArchive, starte
 }
 
 /**
- * Lifts `synchronous_standby_names`, because the old standbys cannot follow the restored server and every commit would hang. Returns a
- * warning, except in a failover group, where the rebuild of the standby restores the setting. Patroni manages it by itself,
- * and postgresql.auto.conf would override Patroni for good.
+ * Lifts `synchronous_standby_names`, because the old standbys cannot follow the restored server and every commit would
+ * hang. Returns a warning, except in a failover group, where the rebuild of the standby restores the setting. Patroni
+ * manages it by itself, and postgresql.auto.conf would override Patroni for good.
  */
 async function liftStandbyNames(job: InPlaceJob): Promise<Warning[]> {
   const { dataDir, osUser } = getLiveCluster(job)
@@ -355,10 +428,13 @@ async function liftStandbyNames(job: InPlaceJob): Promise<Warning[]> {
 }
 
 /**
- * Describes the replication slots and subscriptions that a restore in place affects. Slots are read from the files of the replaced cluster,
- * which may be stopped or damaged. Subscriptions can be listed only if the server is running.
+ * Describes the replication slots and subscriptions that a restore in place affects. Slots are read from the files of
+ * the replaced cluster, which may be stopped or damaged. Subscriptions can be listed only if the server is running.
  */
-async function describeReplicationEffects(replaced: string | undefined, job: Job<PhysicalSourceConfig>): Promise<string[]> {
+async function describeReplicationEffects(
+  replaced: string | undefined,
+  job: Job<PhysicalSourceConfig>,
+): Promise<string[]> {
   const { connection } = job
   const found = replaced === undefined ? [] : await readdir(join(replaced, 'pg_replslot')).catch(() => [])
   const ofMembers = await listMemberSlots(getLiveCluster(job).patroniNodes ?? [])
@@ -368,7 +444,9 @@ async function describeReplicationEffects(replaced: string | undefined, job: Job
     () => 'subscriptions, if the cluster has any,',
   )
   return [
-    slots.length > 0 && `the replication slots ${slots.sort().join(', ')} are lost, so create them again and resynchronize their consumers`,
-    subscriptions && `${subscriptions} stop, and lose the changes after the recovery target, so they must copy their tables again`,
+    slots.length > 0 &&
+      `the replication slots ${slots.sort().join(', ')} are lost, so create them again and resynchronize their consumers`,
+    subscriptions &&
+      `${subscriptions} stop, and lose the changes after the recovery target, so they must copy their tables again`,
   ].filter((effect) => effect !== false)
 }

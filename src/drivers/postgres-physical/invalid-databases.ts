@@ -1,4 +1,7 @@
-/** Reports databases that an unfinished DROP DATABASE has made invalid (`datconnlimit = -2`). They accept no connections. */
+/**
+ * Reports databases that an unfinished DROP DATABASE has made invalid (`datconnlimit = -2`). They accept no
+ * connections.
+ */
 import type { VerificationCheck } from '../../core/records/schemas.ts'
 import type { Warning } from '../../core/warnings.ts'
 import { type Client, queryRows } from '../../postgres/connection/client.ts'
@@ -9,8 +12,8 @@ const INVALID_DATABASES_SQL = `select quote_ident(datname) as name,
   from pg_database where datconnlimit = -2 order by 1`
 
 /**
- * Returns one check per invalid database. It fails only if the recovery target is in the middle of the DROP DATABASE. A database that the
- * source has left invalid must not block every restore in place.
+ * Returns one check per invalid database. It fails only if the recovery target is in the middle of the DROP DATABASE. A
+ * database that the source has left invalid must not block every restore in place.
  *
  * @param hasTarget - True if WAL was replayed to a target that the operator chose.
  */

@@ -1,6 +1,6 @@
 /**
- * Operations on the live cluster during a restore in place: identifying its data directory, preparing the directory swap, and starting its
- * server.
+ * Operations on the live cluster during a restore in place: identifying its data directory, preparing the directory
+ * swap, and starting its server.
  */
 import { lstat, readdir, rm, stat } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
@@ -24,7 +24,9 @@ import type { Manifest } from '../../core/records/schemas.ts'
 import type { PatroniNode } from '../../postgres/patroni/api.ts'
 import { buildPgCtlCommands } from '../../postgres/patroni/pg-ctl.ts'
 
-export interface LiveCluster extends Pick<PhysicalSourceConfig, 'binDir' | 'osUser' | 'configDir'>, Pick<SwapTarget, 'service'> {
+export interface LiveCluster
+  extends Pick<PhysicalSourceConfig, 'binDir' | 'osUser' | 'configDir'>,
+    Pick<SwapTarget, 'service'> {
   host: string
   dataDir: string
   connection: string
@@ -33,18 +35,35 @@ export interface LiveCluster extends Pick<PhysicalSourceConfig, 'binDir' | 'osUs
 }
 
 /**
- * Returns the location and service commands of a source's live cluster. The commands run in `/`, because the PostgreSQL user may lack
- * access to other directories.
+ * Returns the location and service commands of a source's live cluster. The commands run in `/`, because the PostgreSQL
+ * user may lack access to other directories.
  */
-export function getLiveCluster({ config, connection }: Pick<SourceContext<PhysicalSourceConfig>, 'config' | 'connection'>): LiveCluster {
+export function getLiveCluster({
+  config,
+  connection,
+}: Pick<SourceContext<PhysicalSourceConfig>, 'config' | 'connection'>): LiveCluster {
   const { host = '', dataDir = '', service, binDir, osUser, configDir, nodes, patroni } = config
   const patroniNodes = patroni && nodes?.map((node) => ({ ...node, patroni }))
   const user = patroni && resolvePostgresUser(osUser)
-  return { host, dataDir, service: service && { ...service, cwd: '/', user }, binDir, osUser, configDir, connection, patroniNodes }
+  return {
+    host,
+    dataDir,
+    service: service && { ...service, cwd: '/', user },
+    binDir,
+    osUser,
+    configDir,
+    connection,
+    patroniNodes,
+  }
 }
 
-/** Gives the job of a Patroni node the commands that stop and start its server while Patroni is paused. Returns other jobs unchanged. */
-export async function addPgCtlService<J extends { config: PhysicalSourceConfig; manifest: Manifest }>(job: J): Promise<J> {
+/**
+ * Gives the job of a Patroni node the commands that stop and start its server while Patroni is paused. Returns other
+ * jobs unchanged.
+ */
+export async function addPgCtlService<J extends { config: PhysicalSourceConfig; manifest: Manifest }>(
+  job: J,
+): Promise<J> {
   const { config, manifest } = job
   if (!config.patroni) return job
   const binDir = config.binDir ?? (await findBinDir({ version: manifest.versions['postgresql'], server: true }))
@@ -63,7 +82,8 @@ export function toSwapTarget(cluster: LiveCluster, id: string): SwapTarget {
     keptPrefix: `${dataDir}.before-`,
     keptSuffix: id,
     findUsers: processesIn,
-    stopHint: 'stop the server, then start the restore with --no-safety-backup; or set service.stop and service.start of the source',
+    stopHint:
+      'stop the server, then start the restore with --no-safety-backup; or set service.stop and service.start of the source',
     stopTimeoutMs: 120_000,
     findHiddenPidFile: async () => ((await isInOtherContainer(cluster)) ? join(dataDir, 'postmaster.pid') : undefined),
     mayHaveWrites: async () => !(await hasSignalFile(dataDir)) || (await hasLeftRecovery(cluster)),
@@ -85,15 +105,16 @@ export const isInOtherContainer = async (cluster: LiveCluster): Promise<boolean>
 
 const isRunning = async (dataDir: string): Promise<boolean> => (await processesIn(dataDir)).length > 0
 
-const isAnswering = ({ connection }: LiveCluster): Promise<boolean> => queryValue<boolean>(connection, 'select true').catch(() => false)
+const isAnswering = ({ connection }: LiveCluster): Promise<boolean> =>
+  queryValue<boolean>(connection, 'select true').catch(() => false)
 
 /** Returns true if a file requests recovery. PostgreSQL removes the file before it accepts writes. */
 const hasSignalFile = async (dataDir: string): Promise<boolean> =>
   (await pathExists(join(dataDir, 'recovery.signal'))) || pathExists(join(dataDir, 'standby.signal'))
 
 /**
- * Returns true if the control file shows that recovery has ended. A signal file can outlast the recovery: if both files exist, a promotion
- * may remove only standby.signal.
+ * Returns true if the control file shows that recovery has ended. A signal file can outlast the recovery: if both files
+ * exist, a promotion may remove only standby.signal.
  */
 async function hasLeftRecovery(cluster: LiveCluster): Promise<boolean> {
   const state = (await readLiveControlData(cluster).catch(() => undefined))?.['Database cluster state']
@@ -101,12 +122,15 @@ async function hasLeftRecovery(cluster: LiveCluster): Promise<boolean> {
 }
 
 /**
- * Returns the system identifier of the cluster in the data directory, or undefined if the directory is missing or empty.
- * @throws SOURCE_UNFIT if the path is a link or a mount point, was disabled (fenced) by a failover, or holds files that are not a cluster.
+ * Returns the system identifier of the cluster in the data directory, or undefined if the directory is missing or
+ * empty.
+ * @throws SOURCE_UNFIT if the path is a link or a mount point, was disabled (fenced) by a failover, or holds files that
+ *   are not a cluster.
  */
 async function readSystemId(cluster: LiveCluster): Promise<string | undefined> {
   const { dataDir } = cluster
-  const unfit = (problem: string, next: string) => errors.sourceUnfit(`${dataDir} ${problem}`, { object: dataDir, next })
+  const unfit = (problem: string, next: string) =>
+    errors.sourceUnfit(`${dataDir} ${problem}`, { object: dataDir, next })
   const found = await lstat(dataDir).catch(ifMissing(undefined))
   if (!found) return undefined
   if (!found.isDirectory()) throw unfit('is not a folder', 'set dataDir to the folder itself, not to a link')
@@ -133,12 +157,13 @@ export const findLiveBinDir = async ({ dataDir, binDir }: LiveCluster): Promise<
   binDir ?? findBinDir({ version: await readDataDirVersion(dataDir), server: true })
 
 /**
- * Returns a fingerprint that identifies a running or stopped cluster: `<host>:<dataDir>:<system identifier>`. The user confirms this
- * fingerprint before a restore overwrites the cluster.
+ * Returns a fingerprint that identifies a running or stopped cluster: `<host>:<dataDir>:<system identifier>`. The user
+ * confirms this fingerprint before a restore overwrites the cluster.
  */
 export async function readClusterFingerprint(cluster: LiveCluster): Promise<string> {
   let systemId = await readSystemId(cluster)
-  // An interrupted restore may have moved the data directory. Read the moved directory, so that the fingerprint stays the same.
+  // An interrupted restore may have moved the data directory. Read the moved directory, so that the fingerprint stays
+  // the same.
   const swap = systemId === undefined && (await openSwapJournal(cluster.dataDir).read())
   if (swap) systemId = await readSystemId({ ...cluster, dataDir: swap.kept })
   return `${cluster.host}:${cluster.dataDir}:${systemId ?? 'absent'}`
@@ -147,8 +172,8 @@ export async function readClusterFingerprint(cluster: LiveCluster): Promise<stri
 /** How long to wait for a PostgreSQL process to appear. A start command may return before the server has started. */
 const PROCESS_START_TIMEOUT_MS = 30_000
 /**
- * How long to retry connecting after recovery has ended. All connection slots may be taken, or the host name or virtual IP address may not
- * point to the server yet.
+ * How long to retry connecting after recovery has ended. All connection slots may be taken, or the host name or virtual
+ * IP address may not point to the server yet.
  */
 const CONNECT_RETRY_MS = 10_000
 /** SQLSTATE with which the server rejects connections until recovery has ended. */
@@ -160,8 +185,8 @@ interface WritablePosition {
 }
 
 /**
- * The result of starting a restored server: its WAL position, or in `unconfirmed` the reason why Holdfast could not confirm write access.
- * In both cases the server has finished recovery, so clients may be writing.
+ * The result of starting a restored server: its WAL position, or in `unconfirmed` the reason why Holdfast could not
+ * confirm write access. In both cases the server has finished recovery, so clients may be writing.
  */
 export type ServerStartResult = WritablePosition | { unconfirmed: string }
 
@@ -169,7 +194,8 @@ export type ServerStartResult = WritablePosition | { unconfirmed: string }
  * Starts the server and waits until it has finished recovery and accepts writes.
  *
  * @param diagnose - Finds out why a server that is still in recovery has exited.
- * @throws PROCESS_FAILED if the server does not stay up. The error is retryable only if the next start may have another outcome.
+ * @throws PROCESS_FAILED if the server does not stay up. The error is retryable only if the next start may have another
+ *   outcome.
  * @throws TARGET_NOT_REACHED if the server was started as a standby, or pauses its replay.
  */
 export async function startServer(
@@ -182,7 +208,8 @@ export async function startServer(
   // Each start writes this file, so it reveals a server that has come and gone between two probes.
   const readStartTime = async () => (await stat(join(dataDir, 'postmaster.opts')).catch(ifMissing(undefined)))?.mtimeMs
   const previousStart = await readStartTime()
-  // A supervisor may report a long recovery as a failed start, so the command's failure counts only if the server does not stay up.
+  // A supervisor may report a long recovery as a failed start, so the command's failure counts only if the server does
+  // not stay up.
   const startError = await tryStartService(cluster, signal)
   let wasRunning = false
   let lastSeenRunningAt = Date.now()
@@ -214,7 +241,12 @@ export async function startServer(
       next: `${failure ? 'fix the logged problem' : 'read the log of the service'}. ${isRecovered ? 'The restored cluster has finished its recovery, and stays in place' : 'A failed restore rolls back to the old cluster'}`,
     })
   }
-  return until(probe, { timeoutMs: REPLAY_TIMEOUT_MS, everyMs: 250, label: `the server on ${dataDir} to accept writes`, signal })
+  return until(probe, {
+    timeoutMs: REPLAY_TIMEOUT_MS,
+    everyMs: 250,
+    label: `the server on ${dataDir} to accept writes`,
+    signal,
+  })
 }
 
 /** Throws TARGET_NOT_REACHED if the server was started in a way in which its recovery would never end. */
@@ -243,23 +275,33 @@ interface WriteProbeFailure {
 const OTHER_SERVER_ANSWERS: WriteProbeFailure = { reason: 'another server answers at its address' }
 
 /**
- * Tests whether the restored server accepts writes. Returns its WAL position, or the reason for the failure. The test also fails if a
- * different server answers at the address.
+ * Tests whether the restored server accepts writes. Returns its WAL position, or the reason for the failure. The test
+ * also fails if a different server answers at the address.
  */
-function probeWrites(cluster: LiveCluster, systemId: string | undefined): Promise<WritablePosition | WriteProbeFailure> {
+function probeWrites(
+  cluster: LiveCluster,
+  systemId: string | undefined,
+): Promise<WritablePosition | WriteProbeFailure> {
   return withClient(cluster.connection, {}, async (client) => {
-    const { system, recovering, checkpoint } = await queryRow<{ system: string; recovering: boolean; checkpoint: string }>(
+    const { system, recovering, checkpoint } = await queryRow<{
+      system: string
+      recovering: boolean
+      checkpoint: string
+    }>(
       client,
       `select system_identifier::text as system, pg_is_in_recovery() as recovering, checkpoint_lsn::text as checkpoint
          from pg_control_system(), pg_control_checkpoint()`,
     )
-    if (systemId !== undefined && system !== systemId) return { reason: `the server that answers belongs to the database system ${system}` }
+    if (systemId !== undefined && system !== systemId)
+      return { reason: `the server that answers belongs to the database system ${system}` }
     if (recovering) {
       const isPaused =
-        (await queryValue<boolean>(client, 'select pg_is_wal_replay_paused()')) && (await isServerIn(client, cluster.dataDir))
+        (await queryValue<boolean>(client, 'select pg_is_wal_replay_paused()')) &&
+        (await isServerIn(client, cluster.dataDir))
       return { reason: 'the server that answers is in recovery', ...(isPaused && { isPaused }) }
     }
-    // The system identifier is not enough to recognize the server, because a promoted standby and the replaced cluster have the same one.
+    // The system identifier is not enough to recognize the server, because a promoted standby and the replaced cluster
+    // have the same one.
     if (checkpoint !== (await readLiveControlData(cluster))['Latest checkpoint location']) return OTHER_SERVER_ANSWERS
     // Assigning a transaction ID tests write access.
     await client.query('select txid_current()')

@@ -1,8 +1,15 @@
 /**
- * Converts the manifests of physical backups to the input for point-in-time recovery planning, and selects the base backup for a target.
+ * Converts the manifests of physical backups to the input for point-in-time recovery planning, and selects the base
+ * backup for a target.
  */
 import { errors, hasErrorCode } from '../../core/errors.ts'
-import { choosePitrBase, computePitrWindows, type PitrBase, type PitrChoice, type RecoveryWindows } from '../../core/wal/pitr-plan.ts'
+import {
+  choosePitrBase,
+  computePitrWindows,
+  type PitrBase,
+  type PitrChoice,
+  type RecoveryWindows,
+} from '../../core/wal/pitr-plan.ts'
 import type { Manifest, TimelineSighting } from '../../core/records/schemas.ts'
 import { parseSegmentTimeline, type WalArchiveListing } from '../../core/wal/lsns.ts'
 import type { ReplayStopTarget } from '../../driver-kit/job.ts'
@@ -20,7 +27,9 @@ export interface PhysicalBackup {
   role?: string
   database?: string
   segmentBytes?: number
-  /** Name of the archive that holds the WAL written after this backup. Set only for backups taken with pg_basebackup. */
+  /**
+   * Name of the archive that holds the WAL written after this backup. Set only for backups taken with pg_basebackup.
+   */
   archive?: string
 }
 
@@ -51,19 +60,31 @@ export function pitrBaseFromManifest(manifest: Manifest): PitrBase {
   }
 }
 
-/** Returns the restore point and the next transaction ID of a base backup. Only Holdfast's manifest records these values. */
+/**
+ * Returns the restore point and the next transaction ID of a base backup. Only Holdfast's manifest records these
+ * values.
+ */
 export function getRestorePointFields({ consistency }: Manifest): Pick<PitrBase, 'nextXid' | 'restorePoint'> {
   const { restorePoint: name, lsn, nextXid } = consistency
-  return { nextXid: typeof nextXid === 'string' ? nextXid : undefined, restorePoint: name && lsn ? { name, lsn } : undefined }
+  return {
+    nextXid: typeof nextXid === 'string' ? nextXid : undefined,
+    restorePoint: name && lsn ? { name, lsn } : undefined,
+  }
 }
 
-/** The archived WAL and the backups of one cluster. `pg_upgrade` and initdb each start a new cluster, with a new system identifier. */
+/**
+ * The archived WAL and the backups of one cluster. `pg_upgrade` and initdb each start a new cluster, with a new system
+ * identifier.
+ */
 export interface ClusterHistory {
   systemId: string | undefined
   archive: WalArchiveListing
   /** The backups that have a recovery point. */
   bases: PitrBase[]
-  /** All backups, if the engine also knows backups without a recovery point. They explain the gaps that pruning has left. */
+  /**
+   * All backups, if the engine also knows backups without a recovery point. They explain the gaps that pruning has
+   * left.
+   */
   backups?: PitrBase[]
 }
 
@@ -101,11 +122,16 @@ export function selectBaseAcrossSystems(systems: readonly ClusterHistory[], targ
   if (target.endOfLog && withoutBackup !== undefined)
     throw errors.targetOutOfRange(
       `Cannot recover to the latest state: the newest WAL is from the cluster ${withoutBackup}, which has no backup. A new cluster begins with pg_upgrade or initdb`,
-      { object: withoutBackup, next: 'to restore the earlier cluster, choose a recovery point, or a time from holdfast status --window' },
+      {
+        object: withoutBackup,
+        next: 'to restore the earlier cluster, choose a recovery point, or a time from holdfast status --window',
+      },
     )
 
-  // Every cluster accepts the name of an unknown restore point, so the cluster that is known to have it must be the only candidate.
-  const hasRestorePoint = ({ bases }: ClusterHistory) => bases.some(({ restorePoint }) => restorePoint && restorePoint.name === target.name)
+  // Every cluster accepts the name of an unknown restore point, so the cluster that is known to have it must be the
+  // only candidate.
+  const hasRestorePoint = ({ bases }: ClusterHistory) =>
+    bases.some(({ restorePoint }) => restorePoint && restorePoint.name === target.name)
   const withBackups = systems.filter(({ bases }) => bases.length > 0)
   const candidates = [systems.filter(hasRestorePoint), withBackups].find(({ length }) => length > 0) ?? systems
 
@@ -123,24 +149,32 @@ export function selectBaseAcrossSystems(systems: readonly ClusterHistory[], targ
 }
 
 /**
- * Throws INPUT_INVALID if the recovery target is an event number, which WAL replay cannot stop at. Call this function before reading the
- * repository, which may be slow or unreachable.
+ * Throws INPUT_INVALID if the recovery target is an event number, which WAL replay cannot stop at. Call this function
+ * before reading the repository, which may be slow or unreachable.
  */
 export function rejectSequenceTarget(target: ReplayStopTarget): void {
   if (target.sequence !== undefined)
-    throw errors.inputInvalid('Cannot recover a physical source to a sequence number: replay stops at a time, lsn, xid or name', {
-      object: 'sequence',
-      next: 'specify a time, or use a postgres-logical source with an "events" section',
-    })
+    throw errors.inputInvalid(
+      'Cannot recover a physical source to a sequence number: replay stops at a time, lsn, xid or name',
+      {
+        object: 'sequence',
+        next: 'specify a time, or use a postgres-logical source with an "events" section',
+      },
+    )
 }
 
 /** Returns the highest timeline with archived WAL. Returns undefined if it has no history file, like timeline 1. */
-export function findNewestTimeline({ histories, segments }: WalArchiveListing, systemId: string): TimelineSighting | undefined {
+export function findNewestTimeline(
+  { histories, segments }: WalArchiveListing,
+  systemId: string,
+): TimelineSighting | undefined {
   const timeline = segments.reduce((highest, { wal }) => Math.max(highest, parseSegmentTimeline(wal)), 0)
   const forks = histories[timeline]
   const start = forks?.at(-1)
   if (!start) return undefined
-  const times = segments.flatMap(({ wal, storedAt }) => (parseSegmentTimeline(wal) === timeline ? Date.parse(storedAt) : []))
+  const times = segments.flatMap(({ wal, storedAt }) =>
+    parseSegmentTimeline(wal) === timeline ? Date.parse(storedAt) : [],
+  )
   const at = new Date(times.reduce((a, b) => Math.max(a, b))).toISOString()
   return { systemId, timeline, lsn: start.lsn, forks, at, isArchived: true }
 }

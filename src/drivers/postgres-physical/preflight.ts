@@ -1,7 +1,11 @@
 /** Read-only checks of a cluster before a physical backup. */
 import { parseDurationSeconds } from '../../core/format.ts'
 import { type Client, queryRow, withClient } from '../../postgres/connection/client.ts'
-import { checkClusterExtensions, checkCollations, readClusterExtensions } from '../../postgres/backup/collations-and-extensions.ts'
+import {
+  checkClusterExtensions,
+  checkCollations,
+  readClusterExtensions,
+} from '../../postgres/backup/collations-and-extensions.ts'
 import type { Job, PreflightResult, SourcePreflightCheck } from '../../driver-kit/job.ts'
 import { adviceCheck, requiredCheck, warningCheck } from '../../driver-kit/checks.ts'
 import { checkArchiveHealth, readArchiveHealth } from './archiver-health.ts'
@@ -16,23 +20,37 @@ export function preflight(engine: PhysicalEngine, job: Job<PhysicalSourceConfig>
     const server = await describeCluster(client)
     const { versions, checks } = await engine.preflight(job, client, server)
     const extensions = await readClusterExtensions(client, connection, signal)
-    const checksums = server.hasChecksums ? 'data checksums are on' : 'data checksums are off, so damaged pages are not detected'
+    const checksums = server.hasChecksums
+      ? 'data checksums are on'
+      : 'data checksums are off, so damaged pages are not detected'
     return {
-      versions: { postgresql: server.version, ...versions, ...(await readContentVersions(client, extensions.versions)) },
+      versions: {
+        postgresql: server.version,
+        ...versions,
+        ...(await readContentVersions(client, extensions.versions)),
+      },
       estimateBytes: server.bytes,
       checks: [
         ...checkArchiveHealth(await readArchiveHealth(client), { ...engine.describeArchiver(config), rpoSeconds }),
         ...checks,
         adviceCheck('data_checksums', server.hasChecksums, checksums, 'stop the cluster and run pg_checksums --enable'),
         await checkCollations(client),
-        ...(await checkClusterExtensions(client, extensions, { binDir: config.binDir, version: server.version }, signal)),
+        ...(await checkClusterExtensions(
+          client,
+          extensions,
+          { binDir: config.binDir, version: server.version },
+          signal,
+        )),
         ...(await checkFunctionPrivileges(client, config.barrier)),
       ],
     }
   })
 }
 
-/** Reads the version, system identifier, size and related properties of a cluster. Accepts a session or a connection string. */
+/**
+ * Reads the version, system identifier, size and related properties of a cluster. Accepts a session or a connection
+ * string.
+ */
 export const describeCluster = (target: Client | string): Promise<ClusterSummary> =>
   queryRow(
     target,
@@ -44,8 +62,8 @@ export const describeCluster = (target: Client | string): Promise<ClusterSummary
   )
 
 /**
- * Checks that the role may call the server functions that a backup uses. Only `pg_switch_wal` is required. The other functions only enable
- * additional verification checks.
+ * Checks that the role may call the server functions that a backup uses. Only `pg_switch_wal` is required. The other
+ * functions only enable additional verification checks.
  */
 async function checkFunctionPrivileges(client: Client, barrier: boolean): Promise<SourcePreflightCheck[]> {
   const functions = ['pg_create_restore_point(text)', 'pg_switch_wal()', ...(barrier ? ['pg_export_snapshot()'] : [])]
@@ -61,13 +79,16 @@ async function checkFunctionPrivileges(client: Client, barrier: boolean): Promis
 }
 
 /**
- * Returns the versions of extensions and collations. Restoring with other collation versions changes the sort order and silently
- * invalidates text indexes.
+ * Returns the versions of extensions and collations. Restoring with other collation versions changes the sort order and
+ * silently invalidates text indexes.
  *
- * An extension that only other databases use is named `cluster extension NAME`. The status warns if no worker has it, but a restore does not
- * require its library.
+ * An extension that only other databases use is named `cluster extension NAME`. The status warns if no worker has it,
+ * but a restore does not require its library.
  */
-async function readContentVersions(client: Client, clusterExtensions: Record<string, string>): Promise<Record<string, string>> {
+async function readContentVersions(
+  client: Client,
+  clusterExtensions: Record<string, string>,
+): Promise<Record<string, string>> {
   const { rows } = await client.query<{ name: string; version: string }>(`
     select 'extension ' || extname as name, extversion as version from pg_extension
     union all select 'collation ' || datcollate, coalesce(to_jsonb(d) ->> 'datcollversion', 'none') from pg_database d where datname = current_database()

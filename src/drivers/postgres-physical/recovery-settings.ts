@@ -1,6 +1,6 @@
 /**
- * PostgreSQL settings for a restored instance: the recovery target, the limits required by the control file, and isolation from the
- * source's configuration.
+ * PostgreSQL settings for a restored instance: the recovery target, the limits required by the control file, and
+ * isolation from the source's configuration.
  */
 import { chmod, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -12,12 +12,15 @@ import { giveToPostgres, resolvePostgresUser } from '../../postgres/instance/iso
 import { parseControlData } from '../../postgres/programs.ts'
 import { formatSettings } from '../../postgres/server/server-settings.ts'
 
-/** Where replay stops: at a restore target, or at the end of the backup (`immediate`). Convert a time with `findStopLsn` first. */
+/**
+ * Where replay stops: at a restore target, or at the end of the backup (`immediate`). Convert a time with `findStopLsn`
+ * first.
+ */
 export type RecoveryStop = ReplayStopTarget | { immediate: true }
 
 /**
- * Value of `recovery_target_timeline`. PostgreSQL accepts a timeline above 1 only if its history file exists. The value `current` means the
- * timeline of the backup, and needs no history file.
+ * Value of `recovery_target_timeline`. PostgreSQL accepts a timeline above 1 only if its history file exists. The value
+ * `current` means the timeline of the backup, and needs no history file.
  */
 export type TargetTimeline = number | 'current'
 
@@ -37,8 +40,8 @@ function targetSettings(stop: RecoveryStop): Record<string, string> {
 }
 
 /**
- * Replaces postgresql.auto.conf with the given settings, which then apply no matter how the instance is started. Discards the settings that
- * ALTER SYSTEM and pgBackRest wrote to the file.
+ * Replaces postgresql.auto.conf with the given settings, which then apply no matter how the instance is started.
+ * Discards the settings that ALTER SYSTEM and pgBackRest wrote to the file.
  */
 export async function writeAutoConf(dataDir: string, settings: Record<string, string>, osUser?: string): Promise<void> {
   const file = join(dataDir, 'postgresql.auto.conf')
@@ -70,7 +73,13 @@ export type ControlFileFields = Readonly<Record<string, string>>
 /** Runs pg_controldata and returns its values by label. The server does not have to be running. */
 export async function readControlData(dataDir: string, binDir: string, osUser?: string): Promise<ControlFileFields> {
   const user = resolvePostgresUser(osUser)
-  const { stdout } = await run({ program: join(binDir, 'pg_controldata'), args: [dataDir], env: { LC_ALL: 'C' }, user, cwd: '/' })
+  const { stdout } = await run({
+    program: join(binDir, 'pg_controldata'),
+    args: [dataDir],
+    env: { LC_ALL: 'C' },
+    user,
+    cwd: '/',
+  })
   return parseControlData(stdout)
 }
 
@@ -90,23 +99,32 @@ export function getRequiredSettings(control: ControlFileFields): Record<string, 
     control[line] === undefined ? [] : [[setting, control[line]]],
   )
   // Replay on a subscriber tracks each replication origin. The control file does not record the source's limit.
-  const originLimit = Number(control['pg_control version number']) >= 1800 ? 'max_active_replication_origins' : 'max_replication_slots'
-  return { ...Object.fromEntries(inherited), [originLimit]: '1000', ...getWalSizeSettings(Number(control['Bytes per WAL segment'])) }
+  const originLimit =
+    Number(control['pg_control version number']) >= 1800 ? 'max_active_replication_origins' : 'max_replication_slots'
+  return {
+    ...Object.fromEntries(inherited),
+    [originLimit]: '1000',
+    ...getWalSizeSettings(Number(control['Bytes per WAL segment'])),
+  }
 }
 
 /**
- * Returns the setting that lets recovery restart after it has created a tablespace inside the data directory (see wal-guard.mjs).
+ * Returns the setting that lets recovery restart after it has created a tablespace inside the data directory (see
+ * wal-guard.mjs).
  *
- * @param version - The PostgreSQL version of the backup, such as `15.18`. Versions before 14.5 have neither the setting nor the check.
+ * @param version - The PostgreSQL version of the backup, such as `15.18`. Versions before 14.5 have neither the setting
+ *   nor the check.
  */
 export const getTablespaceSettings = (version = ''): Record<string, string> =>
   /^14\.[0-4]\b/.test(version) ? {} : { allow_in_place_tablespaces: 'on' }
 
 /**
- * Returns higher values for `min_wal_size` and `max_wal_size` if the WAL segments are too large for the defaults. PostgreSQL does not start
- * if either setting is below two segments.
+ * Returns higher values for `min_wal_size` and `max_wal_size` if the WAL segments are too large for the defaults.
+ * PostgreSQL does not start if either setting is below two segments.
  */
 function getWalSizeSettings(segmentBytes: number): Record<string, string> {
   const twoSegmentsMb = (2 * segmentBytes) / 1024 ** 2
-  return twoSegmentsMb > 80 ? { min_wal_size: `${twoSegmentsMb}MB`, max_wal_size: `${Math.max(twoSegmentsMb, 1024)}MB` } : {}
+  return twoSegmentsMb > 80
+    ? { min_wal_size: `${twoSegmentsMb}MB`, max_wal_size: `${Math.max(twoSegmentsMb, 1024)}MB` }
+    : {}
 }

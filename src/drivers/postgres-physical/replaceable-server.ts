@@ -1,4 +1,7 @@
-/** Checks that Holdfast may stop and replace the server in a data directory: it is the source's server, and no other program controls it. */
+/**
+ * Checks that Holdfast may stop and replace the server in a data directory: it is the source's server, and no other
+ * program controls it.
+ */
 import { join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import { resolvesToThisMachine } from '../../util/network/local-address.ts'
@@ -21,11 +24,16 @@ import { callPatroni, checkMembersListed, readMember, requireControl } from '../
  */
 export async function requireReplaceableServer(cluster: LiveCluster, { isPaused = false } = {}): Promise<void> {
   const server = await identifyServer(cluster.connection, cluster.dataDir)
-  await (cluster.patroniNodes ? requireControlledPatroni(cluster, isPaused) : requireNoManager(cluster, server !== undefined))
+  await (cluster.patroniNodes
+    ? requireControlledPatroni(cluster, isPaused)
+    : requireNoManager(cluster, server !== undefined))
   await requireLocalServer(cluster, { server })
 }
 
-/** A paused manager counts too: when it resumes, it may rewind the restored server, or promote a replica that has the old data. */
+/**
+ * A paused manager counts too: when it resumes, it may rewind the restored server, or promote a replica that has the
+ * old data.
+ */
 async function requireNoManager({ dataDir, connection, service }: LiveCluster, isRunning: boolean): Promise<void> {
   const query = isRunning ? (sql: string) => queryRows<{ name: string }>(connection, sql) : undefined
   const manager = await detectClusterManager({ dataDir, commands: service && [service.stop, service.start], query })
@@ -35,10 +43,13 @@ async function requireNoManager({ dataDir, connection, service }: LiveCluster, i
     name === 'Patroni'
       ? 'set nodes and patroni of the source (docs/patroni.md), or restore to a new instance'
       : 'restore to a new instance, or restore by hand (docs/drivers/postgres-physical.md#restore-under-a-cluster-manager)'
-  throw errors.sourceUnfit(`Cannot restore ${dataDir} in place: ${name} manages the server (${evidence}), and could undo the restore`, {
-    object: dataDir,
-    next: `${way}. If ${name} is no longer used: ${['stop and disable it', ...cleanup].join(', ')}, and start the restore again`,
-  })
+  throw errors.sourceUnfit(
+    `Cannot restore ${dataDir} in place: ${name} manages the server (${evidence}), and could undo the restore`,
+    {
+      object: dataDir,
+      next: `${way}. If ${name} is no longer used: ${['stop and disable it', ...cleanup].join(', ')}, and start the restore again`,
+    },
+  )
 }
 
 /** Every member must be known and reachable, because one that keeps the old data can become the leader later. */
@@ -51,9 +62,13 @@ async function requireControlledPatroni(
   for (const node of patroniNodes) {
     await requireControl(node).catch((error: unknown) => {
       if (!hasErrorCode(error, 'SOURCE_UNREACHABLE')) throw error
-      throw refuse(error.message, `start it. If ${node.host} is lost, remove it from nodes, and empty its data directory before it returns`)
+      throw refuse(
+        error.message,
+        `start it. If ${node.host} is lost, remove it from nodes, and empty its data directory before it returns`,
+      )
     })
-    if (mustBePaused && !(await readMember(node)).pause) throw refuse(`the Patroni of ${node.host} was resumed`, 'start the restore again')
+    if (mustBePaused && !(await readMember(node)).pause)
+      throw refuse(`the Patroni of ${node.host} was resumed`, 'start the restore again')
     if (node.host !== host && (await callPatroni(node, 'GET', '/leader')).ok)
       throw refuse(
         `${node.host} is the leader`,
@@ -63,7 +78,11 @@ async function requireControlledPatroni(
 
   const unlisted = patroniNodes[0] && (await checkMembersListed(patroniNodes[0], patroniNodes))
   if (unlisted) throw refuse(unlisted, 'list every member under nodes, and run a worker on each')
-  if (!configDir && (await pathExists(join(dataDir, 'global'))) && !(await pathExists(join(dataDir, 'postgresql.conf'))))
+  if (
+    !configDir &&
+    (await pathExists(join(dataDir, 'global'))) &&
+    !(await pathExists(join(dataDir, 'postgresql.conf')))
+  )
     throw refuse('it has no postgresql.conf', "set configDir to Patroni's postgresql.config_dir")
 }
 
@@ -73,26 +92,38 @@ async function requireControlledPatroni(
  * @param known - The result of `identifyServer`, if the caller has it.
  * @throws WRONG_HOST otherwise.
  */
-export async function requireLocalServer(cluster: LiveCluster, known?: { server: { isLocal: boolean } | undefined }): Promise<void> {
+export async function requireLocalServer(
+  cluster: LiveCluster,
+  known?: { server: { isLocal: boolean } | undefined },
+): Promise<void> {
   const { dataDir, connection } = cluster
   const server = known ? known.server : await identifyServer(connection, dataDir)
   const next = `run the worker with the role host:${cluster.host} only on the machine of the source's server, or correct connection and dataDir`
   if (server && !server.isLocal)
-    throw errors.wrongHost(`Cannot restore ${dataDir} in place: the source's server runs in another directory or on another machine`, {
-      object: dataDir,
-      next,
-    })
+    throw errors.wrongHost(
+      `Cannot restore ${dataDir} in place: the source's server runs in another directory or on another machine`,
+      {
+        object: dataDir,
+        next,
+      },
+    )
 
   // If the source's host is lost, the server that runs here may be its promoted standby.
   if (server || (await namesThisMachine(connection)) || (await processesIn(dataDir)).length === 0) return
   const address = listConfiguredServers(connection).map(({ host, hostaddr }) => hostaddr ?? host)
-  throw errors.wrongHost(`Cannot restore ${dataDir} in place: a server runs there, but the source's server at ${address} does not answer`, {
-    object: dataDir,
-    next: `${next}. If this is the source's server, stop it, and start the restore again with --no-safety-backup`,
-  })
+  throw errors.wrongHost(
+    `Cannot restore ${dataDir} in place: a server runs there, but the source's server at ${address} does not answer`,
+    {
+      object: dataDir,
+      next: `${next}. If this is the source's server, stop it, and start the restore again with --no-safety-backup`,
+    },
+  )
 }
 
-/** Returns true if one of the hosts of a connection is this machine. Behind a bastion, localhost and a socket belong to the bastion. */
+/**
+ * Returns true if one of the hosts of a connection is this machine. Behind a bastion, localhost and a socket belong to
+ * the bastion.
+ */
 async function namesThisMachine(connection: string): Promise<boolean> {
   const bastion = getBastion(parseConnection(connection))
   for (const { host = '', hostaddr: address = host } of listConfiguredServers(connection)) {

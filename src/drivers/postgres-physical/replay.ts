@@ -1,6 +1,6 @@
 /**
- * Follows the WAL replay of a restored instance through its server log and SQL. Accepting connections does not mean that replay has reached
- * its target.
+ * Follows the WAL replay of a restored instance through its server log and SQL. Accepting connections does not mean
+ * that replay has reached its target.
  */
 import { open } from 'node:fs/promises'
 import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
@@ -20,8 +20,8 @@ export interface ReplayStopPosition {
 /** The progress and errors of a WAL replay, as parsed from the server log so far. */
 interface ReplayLog {
   /**
-   * The reason why replay stopped, as logged after "recovery stopping". Examples: `at restore point "x", time …` and `before commit of
-   * transaction 7, time …`.
+   * The reason why replay stopped, as logged after "recovery stopping". Examples: `at restore point "x", time …` and
+   * `before commit of transaction 7, time …`.
    */
   stopping?: string
   redoDone?: string
@@ -39,14 +39,16 @@ interface ReplayLog {
   fatal?: string
   /** True if PostgreSQL logged that the WAL does not make the files of the backup consistent. */
   isInconsistent?: boolean
-  /** Server limits, such as `max_connections`, that were raised on the source after the backup, with their new values. */
+  /**
+   * Server limits, such as `max_connections`, that were raised on the source after the backup, with their new values.
+   */
   raised: Record<string, string>
   complaints: string[]
 }
 
 /**
- * Returns a function that follows a server log from the byte offset `from`. Each call parses the new lines and returns the accumulated
- * state of the WAL replay.
+ * Returns a function that follows a server log from the byte offset `from`. Each call parses the new lines and returns
+ * the accumulated state of the WAL replay.
  */
 export function followLog(file: string, from = 0): () => Promise<ReplayLog> {
   const log: ReplayLog = { restored: 0, raised: {}, complaints: [] }
@@ -75,7 +77,8 @@ const MAX_ERROR_LINES = 20
 /** Matches the start of a line that continues a message of PostgreSQL or pgBackRest. */
 const CONTINUATION = /\n[ \t]+|\n.*?\] (?=DETAIL:|HINT:|CONTEXT:)/g
 /** Matches the errors that end only a session, such as Holdfast's own attempts to connect while the server starts. */
-const REFUSED_CONNECTION = /FATAL: +(the database system is|terminating connection|(role|database) ".*" (does not exist|is not))/
+const REFUSED_CONNECTION =
+  /FATAL: +(the database system is|terminating connection|(role|database) ".*" (does not exist|is not))/
 const BAD_RECORD =
   /LOG: +((?:invalid (?:record|magic|resource|contrecord|info)|incorrect resource manager|record with|unexpected pageaddr).*)/
 
@@ -91,7 +94,8 @@ function parseLogLine(log: ReplayLog, line: string): void {
   if (/archive recovery complete/.test(line)) log.promoted = true
   log.fetchError = found(/(ERROR: \[\d+\].*|^ERROR: .*|^(?:cp|mv): .*)/) ?? log.fetchError
   log.badRecord = found(BAD_RECORD) ?? log.badRecord
-  if (!REFUSED_CONNECTION.test(line)) log.fatal ??= found(/\] ((?:FATAL|PANIC): .*)/) ?? found(/\] LOG: +(.* was terminated by signal .*)/)
+  if (!REFUSED_CONNECTION.test(line))
+    log.fatal ??= found(/\] ((?:FATAL|PANIC): .*)/) ?? found(/\] LOG: +(.* was terminated by signal .*)/)
   if (/could not locate required checkpoint|WAL ends before (end of|consistent)|references to invalid pages/.test(line))
     log.isInconsistent = true
   const raised = /(\w+) = \d+ is a lower setting than on the primary server, where its value was (\d+)/.exec(line)
@@ -100,8 +104,8 @@ function parseLogLine(log: ReplayLog, line: string): void {
 }
 
 /**
- * A PostgreSQL instance that replays WAL. `isUnbounded` is true if the instance has no recovery target, and so promotes itself at the end
- * of the WAL instead of pausing.
+ * A PostgreSQL instance that replays WAL. `isUnbounded` is true if the instance has no recovery target, and so promotes
+ * itself at the end of the WAL instead of pausing.
  */
 interface ReplayingInstance {
   dataDir: string
@@ -114,8 +118,8 @@ interface ReplayingInstance {
 export const REPLAY_TIMEOUT_MS = 24 * 3600 * 1000
 
 /**
- * Waits until WAL replay has stopped. Returns the position, or the settings that must be raised before replay can continue. If the server
- * exits, throws an error that is derived from the server log.
+ * Waits until WAL replay has stopped. Returns the position, or the settings that must be raised before replay can
+ * continue. If the server exits, throws an error that is derived from the server log.
  */
 export function awaitReplayStop(
   { dataDir, connection, readLog, isUnbounded }: ReplayingInstance,
@@ -129,7 +133,8 @@ export function awaitReplayStop(
     // Without a target, PostgreSQL promotes itself after a failed fetch.
     if (isUnbounded && log.promoted && log.fetchError) throw replayFailure({ ...log, endedEarly: true }, dataDir)
     if (isUnbounded) return log.promoted && readPromotedPosition(connection, log)
-    // Replay also pauses if settings are too low, so a pause counts only after the log reports that the target was reached.
+    // Replay also pauses if settings are too low, so a pause counts only after the log reports that the target was
+    // reached.
     return log.stopping !== undefined && readPausedPosition(connection, log.stopping)
   }
   return until(probe, { timeoutMs: REPLAY_TIMEOUT_MS, everyMs: 100, label: `replay in ${dataDir} to stop`, signal })
@@ -143,18 +148,29 @@ async function readPausedPosition(connection: string, reason: string): Promise<R
      where pg_is_in_recovery()`,
   )
   if (row?.state !== 'paused' || !row.lsn) return undefined
-  return { lsn: row.lsn, time: row.time ?? undefined, xid: /^after commit of transaction (\d+)/.exec(reason)?.[1], paused: true, reason }
+  return {
+    lsn: row.lsn,
+    time: row.time ?? undefined,
+    xid: /^after commit of transaction (\d+)/.exec(reason)?.[1],
+    paused: true,
+    reason,
+  }
 }
 
 async function readPromotedPosition(connection: string, log: ReplayLog): Promise<ReplayStopPosition | undefined> {
   if (!(await tryQueryRow(connection, 'select 1 where not pg_is_in_recovery()'))) return undefined
   const time = log.lastCommit && new Date(log.lastCommit).toISOString()
-  return { lsn: log.redoDone ?? '0/0', time, paused: false, reason: `at the end of the archive, ${log.lastRestored ?? ''}` }
+  return {
+    lsn: log.redoDone ?? '0/0',
+    time,
+    paused: false,
+    reason: `at the end of the archive, ${log.lastRestored ?? ''}`,
+  }
 }
 
 /**
- * Returns the first row of a query, or undefined if the query fails or returns no rows. Failures are expected while the instance starts or
- * is promoted, so the caller polls again.
+ * Returns the first row of a query, or undefined if the query fails or returns no rows. Failures are expected while the
+ * instance starts or is promoted, so the caller polls again.
  */
 const tryQueryRow = <Row extends object>(connection: string, sql: string): Promise<Row | undefined> =>
   queryRow<Row>(connection, sql).catch(() => undefined)
@@ -172,7 +188,10 @@ export async function promoteRestoredInstance(connection: string, signal: AbortS
 /** Matches the errors with which PostgreSQL reports damaged files or WAL. */
 const DAMAGE = /WAL redo at|invalid (page|checkpoint|data)|checksum|corrupt|could not (locate|read block)/
 
-/** Builds the error for an instance that exited during replay. It quotes the server, and suspects damage only if the log reports some. */
+/**
+ * Builds the error for an instance that exited during replay. It quotes the server, and suspects damage only if the log
+ * reports some.
+ */
 export function replayFailure(log: ReplayLog, object: string, cause?: unknown): HoldfastError {
   const { fetchError, badRecord, fatal = cause === undefined ? 'its log has no error' : messageOf(cause) } = log
   const progress = log.redoDone
@@ -187,7 +206,8 @@ export function replayFailure(log: ReplayLog, object: string, cause?: unknown): 
   }
   const options = { object, details, cause }
   const exited = `the restored instance exited during replay (${progress}): ${fatal}`
-  if (/No space left on device/.test(`${fetchError} ${fatal}`)) return errors.spaceShort(`${exited} ${fetchError ?? ''}`.trim(), options)
+  if (/No space left on device/.test(`${fetchError} ${fatal}`))
+    return errors.spaceShort(`${exited} ${fetchError ?? ''}`.trim(), options)
   if (log.beforeConsistency)
     return errors.targetOutOfRange('the target is before the end of the base backup', {
       ...options,
@@ -212,7 +232,8 @@ export function replayFailure(log: ReplayLog, object: string, cause?: unknown): 
     return errors.integrity(`${exited}${badRecord ? `; before that: ${badRecord}` : ''}`, options)
   // A server that was killed, for example for lack of memory, may succeed next time.
   const retryable = log.fatal === undefined || /by signal 9/.test(fatal)
-  // Unless the archive failed, the cause is unknown. A verification then records the failure, but a restore does not mark the backup.
+  // Unless the archive failed, the cause is unknown. A verification then records the failure, but a restore does not
+  // mark the backup.
   const unknown = { ...details, isDataAtFault: fetchError === undefined ? undefined : false }
   return errors.processFailed(exited, {
     ...options,

@@ -5,7 +5,14 @@ import { errors, hasErrorCode } from '../../core/errors.ts'
 import { omittedNames } from '../../core/points/omissions.ts'
 import { choosePitrBase, describeTarget, parseRecoveryTarget, toWalTarget } from '../../core/wal/pitr-plan.ts'
 import type { Manifest, Omission } from '../../core/records/schemas.ts'
-import { newestSegment, parseLsn, segmentName, segmentNumberBefore, timelineAt, type WalArchiveListing } from '../../core/wal/lsns.ts'
+import {
+  newestSegment,
+  parseLsn,
+  segmentName,
+  segmentNumberBefore,
+  timelineAt,
+  type WalArchiveListing,
+} from '../../core/wal/lsns.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { formatConnection, withClient } from '../../postgres/connection/client.ts'
 import {
@@ -44,14 +51,21 @@ import {
   type TargetTimeline,
   writeAutoConf,
 } from './recovery-settings.ts'
-import { awaitReplayStop, followLog, promoteRestoredInstance, REPLAY_TIMEOUT_MS, type ReplayStopPosition, replayFailure } from './replay.ts'
+import {
+  awaitReplayStop,
+  followLog,
+  promoteRestoredInstance,
+  REPLAY_TIMEOUT_MS,
+  type ReplayStopPosition,
+  replayFailure,
+} from './replay.ts'
 import { findStopLsn } from './time-target.ts'
 
 type PhysicalRestoreJob = RestoreJob<PhysicalSourceConfig>
 
 /**
- * Maximum number of times that an instance is restarted with higher limits during WAL replay. The source may have raised limits such as
- * `max_connections` several times between the backup and the target.
+ * Maximum number of times that an instance is restarted with higher limits during WAL replay. The source may have
+ * raised limits such as `max_connections` several times between the backup and the target.
  */
 const MAX_SETTING_RESTARTS = 5
 /** Additional disk space to require for the WAL segments that are fetched during replay. */
@@ -59,14 +73,14 @@ const WAL_HEADROOM_BYTES = 256 * 1024 * 1024
 /** Path of the original postgresql.auto.conf from the backup, relative to the instance directory. */
 export const RESTORED_SETTINGS = join('engine', 'postgresql.auto.conf')
 /**
- * Name of the file that records where WAL replay stopped. A verification needs this file if the instance has since been promoted or
- * restarted.
+ * Name of the file that records where WAL replay stopped. A verification needs this file if the instance has since been
+ * promoted or restarted.
  */
 export const STOP_FILE = 'holdfast-stop.json'
 
 /**
- * Restores a recovery point to a new instance. Without a target, replay stops at the restore point of the backup. Unless `job.promote` is
- * true, the instance remains paused and read-only.
+ * Restores a recovery point to a new instance. Without a target, replay stops at the restore point of the backup.
+ * Unless `job.promote` is true, the instance remains paused and read-only.
  *
  * @throws VERSION_UNFIT if the programs have another major version than the backup.
  * @throws SPACE_SHORT if the disk is too small.
@@ -77,7 +91,10 @@ export const STOP_FILE = 'holdfast-stop.json'
 export async function restore(engine: PhysicalEngine, job: PhysicalRestoreJob): Promise<RestoreOutput> {
   const stopAt = job.stopAt ?? toWalTarget(job.options)
   if (stopAt) parseRecoveryTarget(stopAt)
-  const { target, stoppedAt, setup } = await restoreAndReplay({ ...job, stopAt }, await engine.openBackup(job, stopAt !== undefined))
+  const { target, stoppedAt, setup } = await restoreAndReplay(
+    { ...job, stopAt },
+    await engine.openBackup(job, stopAt !== undefined),
+  )
   const warnings = [...toWarnings('settings', ...setup.warnings), ...(await listRestoreWarnings(target.connection))]
   // Asks the instance and not the manifest, because the replay may have created further tables.
   const omissions = await listPhysicalOmissions(target.connection, job.signal)
@@ -98,15 +115,25 @@ export const listRestoreWarnings = (connection: string): Promise<Warning[]> =>
     ...(await listInvalidDatabaseWarnings(client)),
   ])
 
-/** Returns a note that names the unlogged tables, which are the only omissions of a physical backup. Empty if there are none. */
+/**
+ * Returns a note that names the unlogged tables, which are the only omissions of a physical backup. Empty if there are
+ * none.
+ */
 export const describeEmptyTables = (omissions: readonly Omission[] = []): string[] =>
   omissions.map((omission) => `unlogged tables are empty after a physical restore: ${omittedNames(omission)}`)
 
 /**
  * Returns the directory of the PostgreSQL programs for a restored instance.
- * @throws VERSION_UNFIT if no programs of the backup's major version are installed, or if `binDir` has another major version.
+ * @throws VERSION_UNFIT if no programs of the backup's major version are installed, or if `binDir` has another major
+ *   version.
  */
-export async function resolveServerBinDir({ config, manifest }: { config: { binDir?: string }; manifest: Manifest }): Promise<string> {
+export async function resolveServerBinDir({
+  config,
+  manifest,
+}: {
+  config: { binDir?: string }
+  manifest: Manifest
+}): Promise<string> {
   const { binDir } = config
   const version = manifest.versions['postgresql']
   if (binDir === undefined) return findBinDir({ version, server: true })
@@ -119,8 +146,8 @@ export async function resolveServerBinDir({ config, manifest }: { config: { binD
 }
 
 /**
- * Creates the work directory of a restore inside `dir`, and returns the paths of the work and data directories. The backup engine creates
- * the data directory later.
+ * Creates the work directory of a restore inside `dir`, and returns the paths of the work and data directories. The
+ * backup engine creates the data directory later.
  */
 export async function createInstanceDirs(dir: string, osUser?: string): Promise<InstanceDirs> {
   const workDir = join(dir, 'engine')
@@ -128,15 +155,19 @@ export async function createInstanceDirs(dir: string, osUser?: string): Promise<
   return { dataDir: join(dir, 'data'), workDir }
 }
 
-/** Returns the paths that the sandbox of the instance in `dir` needs. The scripts are read-only, because a live server may run them later. */
+/**
+ * Returns the paths that the sandbox of the instance in `dir` needs. The scripts are read-only, because a live server
+ * may run them later.
+ */
 export function listInstanceMounts(dir: string) {
   const workDir = join(dir, 'engine')
   return { readable: listGuardPaths(workDir), writable: [join(workDir, 'tablespaces'), walRequestDir(workDir)] }
 }
 
 /**
- * Makes `SCRATCH_USER` the owner of a restored cluster, and returns a function that fetches a WAL file for it. The engine still
- * runs as `osUser`, so it downloads to a separate directory. pgBackRest selects the archive by the control files in that directory.
+ * Makes `SCRATCH_USER` the owner of a restored cluster, and returns a function that fetches a WAL file for it. The
+ * engine still runs as `osUser`, so it downloads to a separate directory. pgBackRest selects the archive by the control
+ * files in that directory.
  */
 async function isolateCluster({ dataDir, workDir }: InstanceDirs, archive: WalArchive, osUser: string | undefined) {
   const dir = dirname(dataDir)
@@ -157,8 +188,9 @@ async function isolateCluster({ dataDir, workDir }: InstanceDirs, archive: WalAr
 }
 
 /**
- * Restores a physical backup into `job.dir`, starts PostgreSQL on it and replays the WAL. Returns the instance and the position where
- * replay stopped, plus the directories and recovery settings that are needed to replace the live cluster with this copy.
+ * Restores a physical backup into `job.dir`, starts PostgreSQL on it and replays the WAL. Returns the instance and the
+ * position where replay stopped, plus the directories and recovery settings that are needed to replace the live cluster
+ * with this copy.
  */
 export async function restoreAndReplay(job: PhysicalRestoreJob, backup: RestorableBackup) {
   const { dir, manifest, stopAt } = job
@@ -174,7 +206,16 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
   if (plan.needsBundledWal) await downloadBundledWal(job, walDir)
   await backup.restoreFiles(dirs, job)
   const fetch = (wal: string, to: string) => backup.archive.archiveGet(wal, to, dirs)
-  const wal = { ...job, listing, timeline: plan.timeline, base: pitrBaseFromManifest(manifest), fetch, walDir, binDir, osUser }
+  const wal = {
+    ...job,
+    listing,
+    timeline: plan.timeline,
+    base: pitrBaseFromManifest(manifest),
+    fetch,
+    walDir,
+    binDir,
+    osUser,
+  }
   if (stopAt?.time) plan.stop = { lsn: await findStopLsn(wal, stopAt.time) }
   await provideForkSegments(wal, dirs.dataDir)
   await copyFile(join(dirs.dataDir, 'postgresql.auto.conf'), join(dir, RESTORED_SETTINGS))
@@ -184,7 +225,13 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
   const setup = await configureScratchInstance(job, { dataDir: dirs.dataDir, binDir, database: backup.database })
 
   const { role, database } = backup
-  const connection = formatConnection({ host: scratchSocketDir(dir), port: '5432', user: role, dbname: database, sslmode: 'disable' })
+  const connection = formatConnection({
+    host: scratchSocketDir(dir),
+    port: '5432',
+    user: role,
+    dbname: database,
+    sslmode: 'disable',
+  })
   const recovery = { stop: plan.stop, timeline: toTargetTimeline(plan.timeline, listing) }
   const settings = {
     ...limits,
@@ -218,15 +265,17 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
 }
 
 /**
- * Returns the value for `recovery_target_timeline`: the timeline number, or `current` if the archive lacks the timeline's history file. The
- * file is missing if the server was promoted before archiving began. Replay then remains on the timeline of the backup.
+ * Returns the value for `recovery_target_timeline`: the timeline number, or `current` if the archive lacks the
+ * timeline's history file. The file is missing if the server was promoted before archiving began. Replay then remains
+ * on the timeline of the backup.
  */
 export const toTargetTimeline = (timeline: number, { histories }: WalArchiveListing): TargetTimeline =>
   timeline === 1 || histories[timeline] ? timeline : 'current'
 
 /**
- * Decides where WAL replay stops: at `to` if given, and otherwise at the named restore point that the backup created when it finished. If
- * the WAL up to that restore point is no longer available, replay stops as soon as the data is consistent.
+ * Decides where WAL replay stops: at `to` if given, and otherwise at the named restore point that the backup created
+ * when it finished. If the WAL up to that restore point is no longer available, replay stops as soon as the data is
+ * consistent.
  */
 export function planReplay(
   listing: WalArchiveListing,
@@ -241,7 +290,10 @@ export function planReplay(
   const isSelfContained = !manifest.reference
   if (restorePoint && lsn) {
     const { segments, segmentBytes } = listing
-    const lastSegment = segmentName({ timeline, number: segmentNumberBefore(parseLsn(lsn), segmentBytes) }, segmentBytes)
+    const lastSegment = segmentName(
+      { timeline, number: segmentNumberBefore(parseLsn(lsn), segmentBytes) },
+      segmentBytes,
+    )
     const needsBundledWal = isSelfContained || !segments.some(({ wal }) => wal === lastSegment)
     if (!needsBundledWal || hasBundledWal(manifest)) return { stop: { name: restorePoint }, timeline, needsBundledWal }
   }
@@ -249,8 +301,8 @@ export function planReplay(
 }
 
 /**
- * Starts the instance and waits until WAL replay stops. If the WAL shows that the source raised a limit such as `max_connections`, restarts
- * the instance with the higher value.
+ * Starts the instance and waits until WAL replay stops. If the WAL shows that the source raised a limit such as
+ * `max_connections`, restarts the instance with the higher value.
  */
 async function replay(
   job: PhysicalRestoreJob,
@@ -263,7 +315,14 @@ async function replay(
   for (let restarts = 0; restarts <= MAX_SETTING_RESTARTS; restarts++) {
     await writeAutoConf(dataDir, { ...RESTORED_INSTANCE_SETTINGS, ...recovery, ...raised }, SCRATCH_USER)
     const readLog = followLog(logFile, restarts === 0 ? 0 : (await stat(logFile)).size)
-    const outcome = await startInstance({ dataDir, binDir, mounts, logFile, timeoutMs: REPLAY_TIMEOUT_MS, signal: job.signal }).then(
+    const outcome = await startInstance({
+      dataDir,
+      binDir,
+      mounts,
+      logFile,
+      timeoutMs: REPLAY_TIMEOUT_MS,
+      signal: job.signal,
+    }).then(
       () => awaitReplayStop({ dataDir, connection, readLog, isUnbounded: job.stopAt?.endOfLog === true }, job),
       async (error: unknown) => {
         const log = await readLog()
@@ -275,27 +334,36 @@ async function replay(
     Object.assign(raised, outcome.raised)
     await stopInstance({ dataDir })
   }
-  throw errors.sourceUnfit(`the source raised limits such as max_connections more than ${MAX_SETTING_RESTARTS} times before the target`, {
-    object: dataDir,
-    details: raised,
-    next: 'start from a later recovery point',
-  })
+  throw errors.sourceUnfit(
+    `the source raised limits such as max_connections more than ${MAX_SETTING_RESTARTS} times before the target`,
+    {
+      object: dataDir,
+      details: raised,
+      next: 'start from a later recovery point',
+    },
+  )
 }
 
 /**
- * Throws TARGET_NOT_REACHED if replay went past the target. For the target `latest`, also throws if replay ended before the newest archived
- * segment.
+ * Throws TARGET_NOT_REACHED if replay went past the target. For the target `latest`, also throws if replay ended before
+ * the newest archived segment.
  */
 function requireTargetReached(stopped: ReplayStopPosition, to: ReplayStopTarget, newest: string | undefined): void {
   const isPast =
     (to.time !== undefined && stopped.time !== undefined && Date.parse(stopped.time) > Date.parse(to.time)) ||
     (to.lsn !== undefined && parseLsn(stopped.lsn) > parseLsn(to.lsn)) ||
-    (to.xid !== undefined && stopped.paused && stopped.xid !== undefined && stopped.xid !== String(BigInt(to.xid) & 0xffff_ffffn))
+    (to.xid !== undefined &&
+      stopped.paused &&
+      stopped.xid !== undefined &&
+      stopped.xid !== String(BigInt(to.xid) & 0xffff_ffffn))
   if (isPast)
-    throw errors.targetNotReached(`replay went past ${describeTarget(to)}: it stopped ${stopped.reason}, at ${stopped.lsn}`, {
-      object: describeTarget(to),
-      details: { stopped },
-    })
+    throw errors.targetNotReached(
+      `replay went past ${describeTarget(to)}: it stopped ${stopped.reason}, at ${stopped.lsn}`,
+      {
+        object: describeTarget(to),
+        details: { stopped },
+      },
+    )
   // PostgreSQL treats a network failure of `restore_command` as the end of the archive.
   const lastReplayed = /[0-9A-F]{24}/.exec(stopped.reason)?.[0] ?? ''
   if (to.endOfLog && newest && lastReplayed < newest)
@@ -307,8 +375,13 @@ function requireTargetReached(stopped: ReplayStopPosition, to: ReplayStopTarget,
 }
 
 /**
- * Throws SPACE_SHORT unless `dir` has room for `bytes` plus 5% and 256 MiB of WAL. The error suggests freeing space, or the action in
- * `alternative`.
+ * Throws SPACE_SHORT unless `dir` has room for `bytes` plus 5% and 256 MiB of WAL. The error suggests freeing space, or
+ * the action in `alternative`.
  */
 export const requireSpace = (dir: string, bytes: number, alternative = 'choose another scratchDir'): Promise<void> =>
-  requireFreeSpace(dir, Math.ceil(bytes * 1.05) + WAL_HEADROOM_BYTES, 'restore the cluster', `free space there, or ${alternative}`)
+  requireFreeSpace(
+    dir,
+    Math.ceil(bytes * 1.05) + WAL_HEADROOM_BYTES,
+    'restore the cluster',
+    `free space there, or ${alternative}`,
+  )

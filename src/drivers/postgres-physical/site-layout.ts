@@ -13,7 +13,14 @@ import { listMountPoints } from '../../driver-kit/directory-swap.ts'
 import { requireFreeSpace } from '../../util/filesystem/free-space.ts'
 import type { LinkedDirectory } from '../../driver-kit/linked-directory.ts'
 import { syncFileSystem } from '../../driver-kit/scratch-dir.ts'
-import { copyAttributes, copyLink, copySiteFiles, describeFiles, hasSameContents, listSiteFiles } from '../../driver-kit/site-files.ts'
+import {
+  copyAttributes,
+  copyLink,
+  copySiteFiles,
+  describeFiles,
+  hasSameContents,
+  listSiteFiles,
+} from '../../driver-kit/site-files.ts'
 import { AUTO_CONF, refreshAutoConf, stripRecoverySettings } from './in-place-recovery.ts'
 import { RESTORED_SETTINGS } from './restore.ts'
 
@@ -41,26 +48,42 @@ const listOwnFiles = (dir: string) => listSiteFiles(dir, (name) => CLUSTER_ENTRI
 /** Returns true if the live data directory still holds a cluster. */
 export const hasCluster = (dataDir: string): Promise<boolean> => pathExists(join(dataDir, 'global'))
 
-/** Replaces the site's files in a staged cluster with copies from the live data directory. Idempotent. See `copySiteFiles` for `options`. */
-export async function keepSiteFiles(dataDir: string, staged: string, osUser: string | undefined, options?: { skipLarge: boolean }) {
+/**
+ * Replaces the site's files in a staged cluster with copies from the live data directory. Idempotent. See
+ * `copySiteFiles` for `options`.
+ */
+export async function keepSiteFiles(
+  dataDir: string,
+  staged: string,
+  osUser: string | undefined,
+  options?: { skipLarge: boolean },
+) {
   const obsolete = (await listOwnFiles(staged)).filter((name) => !REQUIRED_FILES.includes(name))
   await copySiteFiles(dataDir, staged, [...new Set([...obsolete, ...(await listOwnFiles(dataDir))])], options)
   await refreshAutoConf(dataDir, staged, osUser)
 }
 
-/** Returns notes on the site's preserved files, and on their differences from the backup. Call it before `keepSiteFiles`. */
+/**
+ * Returns notes on the site's preserved files, and on their differences from the backup. Call it before
+ * `keepSiteFiles`.
+ */
 export async function describeSiteFiles(dataDir: string, staged: string): Promise<string[]> {
   const backedUp = await listOwnFiles(staged)
   if (!(await hasCluster(dataDir)))
-    return describeFiles('the data directory was lost, so these files come from the backup', [...backedUp, AUTO_CONF].sort())
+    return describeFiles(
+      'the data directory was lost, so these files come from the backup',
+      [...backedUp, AUTO_CONF].sort(),
+    )
   const live = await listOwnFiles(dataDir)
   const different: string[] = []
-  for (const name of live) if (!(await hasSameContents(join(dataDir, name), join(staged, name)).catch(() => false))) different.push(name)
+  for (const name of live)
+    if (!(await hasSameContents(join(dataDir, name), join(staged, name)).catch(() => false))) different.push(name)
   const readSettings = async (file: string) => stripRecoverySettings(await readFile(file, 'utf8')).trim()
   const settings = await readSettings(join(dataDir, AUTO_CONF)).catch(ifMissing(undefined))
   if (settings === undefined) backedUp.push(AUTO_CONF)
   else live.push(AUTO_CONF)
-  if (settings !== undefined && settings !== (await readSettings(join(dirname(staged), RESTORED_SETTINGS)))) different.push(AUTO_CONF)
+  if (settings !== undefined && settings !== (await readSettings(join(dirname(staged), RESTORED_SETTINGS))))
+    different.push(AUTO_CONF)
   const missing = backedUp.filter((name) => !live.includes(name))
   const isRequired = (name: string) => [...REQUIRED_FILES, AUTO_CONF].includes(name)
   return [
@@ -81,7 +104,10 @@ interface DataLink {
   target: string | undefined
 }
 
-/** Lists the links in the first two levels of PostgreSQL's own entries, such as `pg_wal`, `base/pgsql_tmp` and `pg_tblspc/16384`. */
+/**
+ * Lists the links in the first two levels of PostgreSQL's own entries, such as `pg_wal`, `base/pgsql_tmp` and
+ * `pg_tblspc/16384`.
+ */
 async function listDataLinks(dataDir: string): Promise<DataLink[]> {
   const names: string[] = []
   for (const entry of await readdir(dataDir, { withFileTypes: true }).catch(ifMissing([]))) {
@@ -97,10 +123,16 @@ async function listDataLinks(dataDir: string): Promise<DataLink[]> {
   return Promise.all(names.sort().map(inspect))
 }
 
-/** Returns true for a directory of temporary files. It has no contents to restore, and its target may be shared, like /tmp. */
+/**
+ * Returns true for a directory of temporary files. It has no contents to restore, and its target may be shared, like
+ * /tmp.
+ */
 const isTemporary = (name: string): boolean => ['pgsql_tmp', 'pg_stat_tmp'].includes(basename(name))
 
-/** Throws SOURCE_UNFIT unless each link to PostgreSQL's data leads to a directory of the cluster's owner outside the data directory. */
+/**
+ * Throws SOURCE_UNFIT unless each link to PostgreSQL's data leads to a directory of the cluster's owner outside the
+ * data directory.
+ */
 export async function requireReplaceableLinks(dataDir: string): Promise<void> {
   for (const { name, target } of await listDataLinks(dataDir)) {
     if (target === undefined || isTemporary(name)) continue
@@ -119,15 +151,20 @@ export async function requireReplaceableLinks(dataDir: string): Promise<void> {
 
 const isTablespace = (name: string): boolean => name.startsWith('pg_tblspc/')
 
-/** Returns the two places for a directory of a restore on the file system of `target`: next to `target`, and inside it. */
-const listHoldingDirs = (target: string, suffix: string) => [`${target}.${suffix}`, join(target, `.holdfast.${suffix}`)] as const
+/**
+ * Returns the two places for a directory of a restore on the file system of `target`: next to `target`, and inside it.
+ */
+const listHoldingDirs = (target: string, suffix: string) =>
+  [`${target}.${suffix}`, join(target, `.holdfast.${suffix}`)] as const
 
 /** Returns the part of a staging directory's name that is unique to its attempt: `<recovery point>-<random>`. */
-const getAttemptName = (dataDir: string, stagingDir: string): string => basename(stagingDir).slice(basename(dataDir).length + 1)
+const getAttemptName = (dataDir: string, stagingDir: string): string =>
+  basename(stagingDir).slice(basename(dataDir).length + 1)
 
 /**
- * Recreates the links of the live data directory in a stopped, staged cluster. The restored contents move to a holding directory on the
- * file system of each link's target, and the swap moves them into the target. No server may run on the staged cluster afterwards.
+ * Recreates the links of the live data directory in a stopped, staged cluster. The restored contents move to a holding
+ * directory on the file system of each link's target, and the swap moves them into the target. No server may run on the
+ * staged cluster afterwards.
  *
  * @returns The links for the swap, and notes on the links that could not be kept.
  * @throws SPACE_SHORT if the file system of a target is too small.
@@ -142,11 +179,14 @@ export async function stageLinks(dataDir: string, staged: string, signal: AbortS
     if (isTemporary(name)) {
       await rm(path, { recursive: true, force: true })
       await copyLink(text, path, await lstat(join(dataDir, name)))
-    } else if (!(await pathExists(path))) notes.push(`the restored cluster has no ${name}; the files in ${text} belong to the old cluster`)
-    else if (target === undefined) notes.push(`${name} is now a plain folder, because the target of its link, ${text}, is missing`)
+    } else if (!(await pathExists(path)))
+      notes.push(`the restored cluster has no ${name}; the files in ${text} belong to the old cluster`)
+    else if (target === undefined)
+      notes.push(`${name} is now a plain folder, because the target of its link, ${text}, is missing`)
     else {
       const place = (await createSibling(target, attempt)) ? 0 : 1
-      // Staging never writes into the directory of a live tablespace. The commit warns of a tablespace inside the data directory.
+      // Staging never writes into the directory of a live tablespace. The commit warns of a tablespace inside the data
+      // directory.
       if (place === 1 && isTablespace(name)) continue
       const holding = listHoldingDirs(target, attempt)[place]
       const kept = listHoldingDirs(target, `before-${attempt}`)[place]
@@ -158,7 +198,10 @@ export async function stageLinks(dataDir: string, staged: string, signal: AbortS
   return { links, notes }
 }
 
-/** Creates the holding directory next to `target`. Returns false if that place is on another file system, or is not writable. */
+/**
+ * Creates the holding directory next to `target`. Returns false if that place is on another file system, or is not
+ * writable.
+ */
 async function createSibling(target: string, attempt: string): Promise<boolean> {
   if ((await listMountPoints(target)).includes(target)) return false
   return mkdir(listHoldingDirs(target, attempt)[0], { mode: 0o700 }).then(
@@ -179,13 +222,19 @@ async function moveToHoldingDir(path: string, holding: string, signal: AbortSign
   await syncFileSystem(holding)
 }
 
-/** Returns the pattern for the entries of a linked directory that belong to the cluster. Other clusters may share a tablespace's location. */
+/**
+ * Returns the pattern for the entries of a linked directory that belong to the cluster. Other clusters may share a
+ * tablespace's location.
+ */
 async function getDataPattern(name: string, staged: string): Promise<string> {
   if (name === 'pg_wal') return '^([0-9A-F]{8}|archive_status$|summaries$|RECOVERY|xlogtemp)'
   return isTablespace(name) ? `^PG_${await readDataDirVersion(staged)}_` : '^(?!lost\\+found$|\\.holdfast\\.)'
 }
 
-/** Removes the holding directories that `stageLinks` created for a staging directory. The directories with old data stay. */
+/**
+ * Removes the holding directories that `stageLinks` created for a staging directory. The directories with old data
+ * stay.
+ */
 export async function removeHoldingDirs(dataDir: string, stagingDir: string): Promise<void> {
   for (const { target } of await listDataLinks(dataDir))
     for (const dir of target === undefined ? [] : listHoldingDirs(target, getAttemptName(dataDir, stagingDir)))

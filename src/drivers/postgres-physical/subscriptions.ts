@@ -1,8 +1,9 @@
 /**
  * Keeps the subscriptions of a cluster that was restored in place from starting by themselves.
  *
- * The publisher's slot has already confirmed the changes after the recovery target, so a resumed subscription would skip them silently.
- * The catalog cannot change during recovery, so the server first starts without logical replication workers.
+ * The publisher's slot has already confirmed the changes after the recovery target, so a resumed subscription would
+ * skip them silently. The catalog cannot change during recovery, so the server first starts without logical replication
+ * workers.
  */
 import { stat } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -14,10 +15,11 @@ import type { LiveCluster } from './live-cluster.ts'
 const HAS_ENABLED = 'select exists (select from pg_catalog.pg_subscription where subenabled)'
 
 /**
- * Inspects the running, staged cluster. Returns a function that tells whether its subscriptions must be held, to be called after the trial
- * start.
+ * Inspects the running, staged cluster. Returns a function that tells whether its subscriptions must be held, to be
+ * called after the trial start.
  *
- * @param live - The connection to the live server, if the replay continues to the end of the archive and may create more subscriptions.
+ * @param live - The connection to the live server, if the replay continues to the end of the archive and may create
+ *   more subscriptions.
  */
 export async function inspectSubscriptions(staged: { connection: string; dataDir: string }, live?: string) {
   const hasEnabled = await queryValue<boolean>(staged.connection, HAS_ENABLED)
@@ -26,7 +28,8 @@ export async function inspectSubscriptions(staged: { connection: string; dataDir
   const mayHaveAny = async () => (await stat(join(staged.dataDir, catalogFile)).catch(() => undefined))?.size !== 0
   return async (): Promise<boolean> =>
     hasEnabled ||
-    (live !== undefined && withClient(live, { timeoutMs: 5_000 }, (client) => queryValue<boolean>(client, HAS_ENABLED)).catch(mayHaveAny))
+    (live !== undefined &&
+      withClient(live, { timeoutMs: 5_000 }, (client) => queryValue<boolean>(client, HAS_ENABLED)).catch(mayHaveAny))
 }
 
 /** Lists the subscriptions of a cluster, as `<name> in <database>`. */
@@ -45,11 +48,15 @@ const RESUME_STEPS =
 export const describeHeldSubscriptions = (reason: string): string =>
   `subscriptions do not run, because postgresql.auto.conf sets max_logical_replication_workers = 0 (${reason}). To resume: run "alter subscription NAME disable" for each, remove that line and restart the server, ${RESUME_STEPS}`
 
-/** Disables all subscriptions of the recovered server, so that its next start needs no special setting. Idempotent. Returns a note. */
+/**
+ * Disables all subscriptions of the recovered server, so that its next start needs no special setting. Idempotent.
+ * Returns a note.
+ */
 export async function disableSubscriptions({ connection, dataDir, osUser }: LiveCluster): Promise<string> {
   try {
     // ALTER SUBSCRIPTION would need a session in each database, and would run the users' event triggers.
-    const sql = 'set synchronous_commit = local; update pg_catalog.pg_subscription set subenabled = false where subenabled'
+    const sql =
+      'set synchronous_commit = local; update pg_catalog.pg_subscription set subenabled = false where subenabled'
     await withClient(connection, {}, (client) => client.query(sql))
   } catch (error) {
     return describeHeldSubscriptions(`they could not be disabled: ${messageOf(error)}`)

@@ -1,9 +1,10 @@
 /**
  * Converts a target time to the WAL position at which replay must stop.
  *
- * With `recovery_target_time`, PostgreSQL replays every record before the first commit after the target. That includes changes that do not
- * wait for their commit, such as DROP DATABASE, DROP TABLESPACE and `setval`. Holdfast instead stops right after the last transaction record
- * (commit, abort or prepare) from before the target, because only these records prove when the preceding WAL was written.
+ * With `recovery_target_time`, PostgreSQL replays every record before the first commit after the target. That includes
+ * changes that do not wait for their commit, such as DROP DATABASE, DROP TABLESPACE and `setval`. Holdfast instead
+ * stops right after the last transaction record (commit, abort or prepare) from before the target, because only these
+ * records prove when the preceding WAL was written.
  */
 import { mkdir, open, rm, symlink } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -30,24 +31,32 @@ export interface ArchivedWal extends DriverContext {
   base: PitrBase
   /** Copies a segment to the path `to`. Returns false if the archive lacks the segment. */
   fetch(wal: string, to: string): Promise<boolean>
-  /** The directory for downloaded segments. The most recent downloads remain there, so that replay does not download them again. */
+  /**
+   * The directory for downloaded segments. The most recent downloads remain there, so that replay does not download
+   * them again.
+   */
   walDir: string
   binDir: string
   osUser?: string | undefined
 }
 
-/** A commit, abort or prepare record. `lsn` is its start, and `time` is ISO 8601 in UTC with six decimals, so it sorts as text. */
+/**
+ * A commit, abort or prepare record. `lsn` is its start, and `time` is ISO 8601 in UTC with six decimals, so it sorts
+ * as text.
+ */
 interface TransactionRecord {
   lsn: bigint
   time: string
 }
 
 /**
- * Returns the LSN for an exclusive `recovery_target_lsn` that stops replay after the last transaction record at or before `target`, or at
- * the end of the backup if there is none. Reads only a few segments: it starts at the archiving times, and then searches by bisection.
+ * Returns the LSN for an exclusive `recovery_target_lsn` that stops replay after the last transaction record at or
+ * before `target`, or at the end of the backup if there is none. Reads only a few segments: it starts at the archiving
+ * times, and then searches by bisection.
  *
  * @param target - ISO 8601 with a UTC offset.
- * @throws TARGET_NOT_REACHED if the archive has no transaction record after the target, so that earlier commits may be missing too.
+ * @throws TARGET_NOT_REACHED if the archive has no transaction record after the target, so that earlier commits may be
+ *   missing too.
  * @throws INTEGRITY if pg_waldump cannot read a segment.
  */
 export async function findStopLsn(search: ArchivedWal, target: string): Promise<string> {
@@ -62,8 +71,10 @@ export async function findStopLsn(search: ArchivedWal, target: string): Promise<
   let low = first
   let probe = first + 1
   let high = first + 1
-  // An archiving time is only a first guess, because it comes from another clock and changes if the repository is copied.
-  for (; archivedAt.has(nameOf(high)); high++) if (Number(archivedAt.get(nameOf(high))) + 1000 < Date.parse(target)) probe = high
+  // An archiving time is only a first guess, because it comes from another clock and changes if the repository is
+  // copied.
+  for (; archivedAt.has(nameOf(high)); high++)
+    if (Number(archivedAt.get(nameOf(high))) + 1000 < Date.parse(target)) probe = high
   // `low` becomes the last segment whose transaction records all precede the target.
   for (let step = 1; low + 1 < high; step *= 2) {
     let found = probe
@@ -160,20 +171,41 @@ async function openSegmentReader(search: ArchivedWal) {
   return { nameOf, listRecords }
 }
 
-/** Returns how many bytes of a record from an earlier segment remain at the start of a segment (`xlp_rem_len` of its first page). */
+/**
+ * Returns how many bytes of a record from an earlier segment remain at the start of a segment (`xlp_rem_len` of its
+ * first page).
+ */
 async function readContinuationBytes(file: string): Promise<number> {
   const handle = await open(file)
   const { buffer } = await handle.read(Buffer.alloc(4), 0, 4, 16).finally(() => handle.close())
   return buffer.readUInt32LE()
 }
 
-/** Runs pg_waldump on `files`, which maps link names to segments. pg_waldump reads only files that are named after one timeline. */
-async function dumpTransactions({ walDir, binDir, timeline, signal }: ArchivedWal, files: Map<string, string>, start: bigint, end: bigint) {
+/**
+ * Runs pg_waldump on `files`, which maps link names to segments. pg_waldump reads only files that are named after one
+ * timeline.
+ */
+async function dumpTransactions(
+  { walDir, binDir, timeline, signal }: ArchivedWal,
+  files: Map<string, string>,
+  start: bigint,
+  end: bigint,
+) {
   const links = `${walDir}-links`
   await mkdir(links)
   try {
     for (const [name, file] of files) await symlink(file, join(links, name))
-    const args = ['--rmgr=Transaction', '-p', links, '-t', String(timeline), '-s', formatLsn(start), '-e', formatLsn(end)]
+    const args = [
+      '--rmgr=Transaction',
+      '-p',
+      links,
+      '-t',
+      String(timeline),
+      '-s',
+      formatLsn(start),
+      '-e',
+      formatLsn(end),
+    ]
     const command = { program: join(binDir, 'pg_waldump'), args, env: { TZ: 'UTC', LC_ALL: 'C' } }
     return (await run(command, { signal, maxOutputBytes: Number.POSITIVE_INFINITY })).stdout
   } finally {

@@ -1,12 +1,19 @@
 /**
- * Starts a restored cluster once with the site's own program, options and configuration files, to find out whether it can run there.
+ * Starts a restored cluster once with the site's own program, options and configuration files, to find out whether it
+ * can run there.
  *
- * The server replays its WAL and exits. It never accepts a connection and is never promoted, so it has no effect on other systems.
+ * The server replays its WAL and exits. It never accepts a connection and is never promoted, so it has no effect on
+ * other systems.
  */
 import { readFile, rename, rm } from 'node:fs/promises'
 import { isAbsolute, join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
-import { ISOLATION_SETTINGS, resolvePostgresUser, scratchSocketDir, stopInstance } from '../../postgres/instance/isolated-instance.ts'
+import {
+  ISOLATION_SETTINGS,
+  resolvePostgresUser,
+  scratchSocketDir,
+  stopInstance,
+} from '../../postgres/instance/isolated-instance.ts'
 import { findBinDir, readDataDirVersion } from '../../postgres/programs.ts'
 import { findProgram } from '../../util/process/command.ts'
 import { run } from '../../util/process/run.ts'
@@ -33,12 +40,15 @@ export interface StartFailure {
 }
 
 /**
- * Test-starts the staged cluster in `<stagingDir>/data` while the live server may be running. It gets a private socket and little memory.
+ * Test-starts the staged cluster in `<stagingDir>/data` while the live server may be running. It gets a private socket
+ * and little memory.
  *
  * @param options.restoreCommand - Returns the `restore_command` for a server in the given directory.
- * @param options.isSiteVisible - False if the live server runs in another container, whose files and libraries the worker may lack.
+ * @param options.isSiteVisible - False if the live server runs in another container, whose files and libraries the
+ *   worker may lack.
  * @returns Warnings, if the trial was not possible or not conclusive.
- * @throws SOURCE_UNFIT, with the server's log, if the cluster does not start. PROCESS_FAILED if the WAL archive could not be read.
+ * @throws SOURCE_UNFIT, with the server's log, if the cluster does not start. PROCESS_FAILED if the WAL archive could
+ *   not be read.
  */
 export async function requireStartable(
   trial: Trial,
@@ -47,7 +57,8 @@ export async function requireStartable(
 ): Promise<string[]> {
   const { dataDir } = trial.cluster
   const staged = join(stagingDir, 'data')
-  // As a sibling of the live directory, the cluster resolves paths such as `../tls/server.key` as it will after the swap.
+  // As a sibling of the live directory, the cluster resolves paths such as `../tls/server.key` as it will after the
+  // swap.
   const dir = `${stagingDir}${TRIAL_SUFFIX}`
   const { ssl: _ssl, archive_mode: _archiveMode, ...isolation } = ISOLATION_SETTINGS
   const settings = {
@@ -66,9 +77,11 @@ export async function requireStartable(
   })
   if (failure === undefined) return []
   const untried = "the restored cluster could not be tried with the site's configuration before the swap"
-  if (failure === 'unconfigured') return [`${untried}: neither the data directory nor its postmaster.opts names a postgresql.conf`]
+  if (failure === 'unconfigured')
+    return [`${untried}: neither the data directory nor its postmaster.opts names a postgresql.conf`]
   const log = failure.log.replaceAll(dir, dataDir)
-  if (!isSiteVisible) return [`${untried}, because the server's files are in another container. On the worker, it logged: ${log}`]
+  if (!isSiteVisible)
+    return [`${untried}, because the server's files are in another container. On the worker, it logged: ${log}`]
   if (failure.log.includes(`${dataDir}/`) && !(await pathExists(join(dataDir, 'global'))))
     return [`${untried}, which refers to the lost data directory: ${log}`]
   const message = `Cannot restore ${dataDir} in place: the restored cluster does not start with the site's configuration: ${log}`
@@ -78,12 +91,15 @@ export async function requireStartable(
   })
 }
 
-/** Time limit of a diagnosis, during which the service is down. Errors in the configuration or the environment appear at once. */
+/**
+ * Time limit of a diagnosis, during which the service is down. Errors in the configuration or the environment appear at
+ * once.
+ */
 const DIAGNOSIS_TIMEOUT_MS = 10_000
 
 /**
- * Repeats the failed start of a swapped cluster with the site's real addresses and memory settings, because the log of the service may be
- * anywhere. The cluster must still be in recovery. Returns undefined if the failure does not repeat.
+ * Repeats the failed start of a swapped cluster with the site's real addresses and memory settings, because the log of
+ * the service may be anywhere. The cluster must still be in recovery. Returns undefined if the failure does not repeat.
  *
  * @param keptDir - The replaced data directory, if there was one.
  */
@@ -110,7 +126,8 @@ async function runServer(
 ): Promise<StartFailure | 'unconfigured' | undefined> {
   const { program, options } = await readSiteCommand(cluster, dir, optionsDir)
   const hasConfig =
-    options.some((word) => word === '-D' || /config[_-]file=/.test(word)) || (await pathExists(join(dir, 'postgresql.conf')))
+    options.some((word) => word === '-D' || /config[_-]file=/.test(word)) ||
+    (await pathExists(join(dir, 'postgresql.conf')))
   if (!hasConfig) return 'unconfigured'
   const version = Number(await readDataDirVersion(dir))
   const settings = {
@@ -118,7 +135,8 @@ async function runServer(
     data_directory: dir,
     hot_standby: 'off',
     recovery_target_action: 'shutdown',
-    // Without a target, the server would promote itself at the end of the archive. With an unreachable target, it exits.
+    // Without a target, the server would promote itself at the end of the archive. With an unreachable target, it
+    // exits.
     ...(target.liveRecovery && { recovery_target_name: `holdfast ${crypto.randomUUID()}` }),
     archive_command: '',
     ...(version >= 15 && { archive_library: '' }),
@@ -129,7 +147,12 @@ async function runServer(
     log_error_verbosity: 'default',
     lc_messages: 'C',
   }
-  const args = ['-D', dir, ...options, ...Object.entries(settings).flatMap(([name, value]) => ['-c', `${name}=${value}`])]
+  const args = [
+    '-D',
+    dir,
+    ...options,
+    ...Object.entries(settings).flatMap(([name, value]) => ['-c', `${name}=${value}`]),
+  ]
   const command = { program, args, user: resolvePostgresUser(cluster.osUser), cwd: '/' }
   // `pg_ctl restart` would reuse the options that the server saves.
   const { stderr } = await run(command, { accept: [0, 1, 2], timeoutMs, mustProgress: true, signal }).finally(() =>
@@ -146,11 +169,13 @@ async function runServer(
 }
 
 /**
- * Returns the program and the options with which the site last started its server, from `postmaster.opts` in `optionsDir`. The options may
- * name a configuration outside the data directory, as on Debian. Paths into the live data directory are changed to `dir`.
+ * Returns the program and the options with which the site last started its server, from `postmaster.opts` in
+ * `optionsDir`. The options may name a configuration outside the data directory, as on Debian. Paths into the live data
+ * directory are changed to `dir`.
  */
 async function readSiteCommand({ dataDir, binDir }: Trial['cluster'], dir: string, optionsDir: string | undefined) {
-  const line = optionsDir === undefined ? '' : await readFile(join(optionsDir, 'postmaster.opts'), 'utf8').catch(ifMissing(''))
+  const line =
+    optionsDir === undefined ? '' : await readFile(join(optionsDir, 'postmaster.opts'), 'utf8').catch(ifMissing(''))
   // The file has the form `program "word" "word"`, without escapes.
   const [recorded = '', ...words] = line.trimEnd().replace(/"$/, '').split(/"? "/)
   const options: string[] = []
@@ -164,6 +189,8 @@ async function readSiteCommand({ dataDir, binDir }: Trial['cluster'], dir: strin
     }
   }
   const siteProgram = binDir === undefined && isAbsolute(recorded) ? findProgram({ program: recorded }) : undefined
-  const program = siteProgram ?? join(binDir ?? (await findBinDir({ version: await readDataDirVersion(dir), server: true })), 'postgres')
+  const program =
+    siteProgram ??
+    join(binDir ?? (await findBinDir({ version: await readDataDirVersion(dir), server: true })), 'postgres')
   return { program, options }
 }

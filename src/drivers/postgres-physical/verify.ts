@@ -4,7 +4,14 @@ import { messageOf } from '../../core/errors.ts'
 import type { VerificationCheck } from '../../core/records/schemas.ts'
 import { parseLsn } from '../../core/wal/lsns.ts'
 import { compareContent, runUserChecks } from '../../postgres/verify/verification-checks.ts'
-import { formatConnection, parseConnection, queryColumn, queryRow, queryValue, withClient } from '../../postgres/connection/client.ts'
+import {
+  formatConnection,
+  parseConnection,
+  queryColumn,
+  queryRow,
+  queryValue,
+  withClient,
+} from '../../postgres/connection/client.ts'
 import { readSequences } from '../../postgres/verify/content-digests.ts'
 import { probeClusterExtensions } from '../../postgres/verify/extension-checks.ts'
 import { sandboxPostgres, startInstance, stopInstance } from '../../postgres/instance/isolated-instance.ts'
@@ -30,8 +37,9 @@ import { selectDigestMethod } from '../../core/points/digest-methods.ts'
 type PhysicalVerifyJob = VerifyJob<PhysicalSourceConfig>
 
 /**
- * Verifies a restored cluster. Checks the replay position and the contents, and runs the user's queries, while replay is paused. At depth
- * `full`, also promotes the instance and runs pg_amcheck and pg_visibility, plus pg_checksums if checksums are enabled.
+ * Verifies a restored cluster. Checks the replay position and the contents, and runs the user's queries, while replay
+ * is paused. At depth `full`, also promotes the instance and runs pg_amcheck and pg_visibility, plus pg_checksums if
+ * checksums are enabled.
  */
 export async function verify(job: PhysicalVerifyJob): Promise<VerificationCheck[]> {
   const { connection } = job.instance
@@ -85,7 +93,8 @@ function withAllDatabasesOpen<T>(connection: string, use: () => Promise<T>): Pro
       `select datname from pg_database where not datallowconn and datconnlimit <> -2 and datname <> 'template0' and pg_has_role(datdba, 'usage')`,
     )
     const allowConnections = async (isAllowed: boolean) => {
-      for (const name of closed) await client.query(`alter database ${quoteIdentifier(name)} allow_connections ${isAllowed}`)
+      for (const name of closed)
+        await client.query(`alter database ${quoteIdentifier(name)} allow_connections ${isAllowed}`)
     }
     await client.query('set default_transaction_read_only = off')
     await allowConnections(true)
@@ -106,20 +115,34 @@ async function checkReplayPosition({ manifest, instance }: PhysicalVerifyJob): P
   const lsn = server.lsn ?? stop?.lsn ?? 'unknown'
   const reason = stop?.reason ?? 'unknown'
   const system = equalCheck('system-id', 'database system', consistency.systemId ?? 'unknown', server.system)
-  // The restore has already checked a point-in-time target. The recorded position applies only to a restore without a target.
+  // The restore has already checked a point-in-time target. The recorded position applies only to a restore without a
+  // target.
   if (instance.kind === 'new-instance')
     return [
       system,
-      { id: 'replay-stopped', name: 'replay stopped', ok: stop !== undefined, expected: 'at the target', actual: `${reason}, ${lsn}` },
+      {
+        id: 'replay-stopped',
+        name: 'replay stopped',
+        ok: stop !== undefined,
+        expected: 'at the target',
+        actual: `${reason}, ${lsn}`,
+      },
     ]
   if (consistency.restorePoint) {
     const expected = `at restore point "${consistency.restorePoint}"`
     const position = equalCheck('position', 'position', consistency.lsn ?? 'not recorded', lsn)
-    return [system, { id: 'restore-point', name: 'restore point', ok: reason.startsWith(expected), expected, actual: reason }, position]
+    return [
+      system,
+      { id: 'restore-point', name: 'restore point', ok: reason.startsWith(expected), expected, actual: reason },
+      position,
+    ]
   }
   const end = getPhysicalBackup(manifest).lsnStop ?? consistency.lsn ?? '0/0'
   const ok = lsn !== 'unknown' && parseLsn(lsn) >= parseLsn(end)
-  return [system, { id: 'position', name: 'position', ok, expected: `${end}, the end of the backup, or later`, actual: lsn }]
+  return [
+    system,
+    { id: 'position', name: 'position', ok, expected: `${end}, the end of the backup, or later`, actual: lsn },
+  ]
 }
 
 async function checkContents(job: PhysicalVerifyJob, binDir: string): Promise<VerificationCheck[]> {
@@ -135,9 +158,16 @@ async function checkContents(job: PhysicalVerifyJob, binDir: string): Promise<Ve
   })
 }
 
-/** Checks that every relation can be opened. This is the fallback for a backup that recorded no table contents to compare with. */
+/**
+ * Checks that every relation can be opened. This is the fallback for a backup that recorded no table contents to
+ * compare with.
+ */
 function checkRelationsOpen(connection: string): Promise<VerificationCheck> {
-  const check = { id: 'relations', name: 'relations (no barrier: contents not compared)', expected: 'every relation can be opened' }
+  const check = {
+    id: 'relations',
+    name: 'relations (no barrier: contents not compared)',
+    expected: 'every relation can be opened',
+  }
   const sql = `select count(pg_relation_size(oid))::int as relations from pg_class where relkind in ('r', 'i', 'm', 't')`
   return queryRow<{ relations: number }>(connection, sql).then(
     ({ relations }) => ({ ...check, ok: true, actual: `${relations} relations` }),
@@ -154,12 +184,18 @@ async function runAmcheck(
   job.onProgress({ phase: 'amcheck' })
   const env = await withClient(connection, {}, (client) => longRunningEnvironment(client, connection, { writes: true }))
   const args = ['--all', '--install-missing', '--heapallindexed', '--jobs=2']
-  const result = await run({ program: join(binDir, 'pg_amcheck'), args, env }, { accept: [0, 1, 2], signal: job.signal })
+  const result = await run(
+    { program: join(binDir, 'pg_amcheck'), args, env },
+    { accept: [0, 1, 2], signal: job.signal },
+  )
   const check = toProgramCheck('amcheck', 'amcheck', 'no damage in tables and indexes', result)
   return check.ok || collations.ok ? check : { ...check, actual: `${check.actual}. ${collations.detail}` }
 }
 
-async function checkPageChecksums({ dir, instance, signal, onProgress }: PhysicalVerifyJob, binDir: string): Promise<VerificationCheck[]> {
+async function checkPageChecksums(
+  { dir, instance, signal, onProgress }: PhysicalVerifyJob,
+  binDir: string,
+): Promise<VerificationCheck[]> {
   const dataDir = join(dir, 'data')
   if ((await queryValue(instance.connection, 'show data_checksums')) === 'off') return []
   onProgress({ phase: 'page checksums' })
@@ -171,7 +207,18 @@ async function checkPageChecksums({ dir, instance, signal, onProgress }: Physica
   return [toProgramCheck('page-checksums', 'page checksums', 'no bad page', result)]
 }
 
-function toProgramCheck(id: string, name: string, expected: string, { exitCode, stdout, stderr }: RunResult): VerificationCheck {
+function toProgramCheck(
+  id: string,
+  name: string,
+  expected: string,
+  { exitCode, stdout, stderr }: RunResult,
+): VerificationCheck {
   const ok = exitCode === 0
-  return { id, name, ok, expected, actual: ok ? expected : `${stdout}${stderr}`.trim().split('\n').slice(0, 5).join(' ') }
+  return {
+    id,
+    name,
+    ok,
+    expected,
+    actual: ok ? expected : `${stdout}${stderr}`.trim().split('\n').slice(0, 5).join(' '),
+  }
 }

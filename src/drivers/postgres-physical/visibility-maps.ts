@@ -1,6 +1,6 @@
 /**
- * Removes and checks visibility maps. Index-only scans and VACUUM trust these maps, so a stale map returns deleted rows. Neither a
- * sequential scan nor pg_amcheck notices it.
+ * Removes and checks visibility maps. Index-only scans and VACUUM trust these maps, so a stale map returns deleted
+ * rows. Neither a sequential scan nor pg_amcheck notices it.
  *
  * @see https://www.postgresql.org/docs/current/pgvisibility.html
  */
@@ -15,8 +15,8 @@ import { runCheck } from '../../driver-kit/checks.ts'
 /**
  * Deletes all visibility maps of a stopped cluster that has no tablespaces. VACUUM builds them again.
  *
- * Some releases of PostgreSQL do not log which page of a map a write changes, so their incremental backups keep the old page. The release
- * that wrote the WAL of a backup chain is unknown, so no map of a combined backup can be trusted.
+ * Some releases of PostgreSQL do not log which page of a map a write changes, so their incremental backups keep the old
+ * page. The release that wrote the WAL of a backup chain is unknown, so no map of a combined backup can be trusted.
  */
 export async function removeVisibilityMaps(dataDir: string): Promise<void> {
   for await (const file of glob('{global,base/*}/*_vm{,.*}', { cwd: dataDir })) await rm(join(dataDir, file))
@@ -33,21 +33,31 @@ export function checkVisibilityMaps(connection: string, context: DriverContext):
   const { signal, onProgress } = context
   return runCheck(context, 'visibility-maps', 'visibility maps', 'no stale map', async () => {
     const stale: string[] = []
-    const databases = await queryColumn(connection, 'select datname from pg_database where datallowconn and datconnlimit <> -2 order by 1')
+    const databases = await queryColumn(
+      connection,
+      'select datname from pg_database where datallowconn and datconnlimit <> -2 order by 1',
+    )
     for (const database of databases) {
       onProgress({ phase: `visibility maps of ${database}` })
       const tables = await withClient(connection, { database, signal }, listTablesWithStaleMap)
       stale.push(...tables.map((table) => `${table} in ${database}`))
     }
     const tables = `${stale.slice(0, MAX_TABLES_NAMED).join(', ')}${stale.length > MAX_TABLES_NAMED ? ' and more' : ''}`
-    return stale.length === 0 ? 'no stale map' : `stale maps of ${tables}; check the source with pg_check_visible and pg_check_frozen`
+    return stale.length === 0
+      ? 'no stale map'
+      : `stale maps of ${tables}; check the source with pg_check_visible and pg_check_frozen`
   })
 }
 
 async function listTablesWithStaleMap(client: Client): Promise<string[]> {
   // The transaction is never committed, so the extension does not remain in the instance.
-  await client.query(`begin read write; ${NO_EVENT_TRIGGERS}; create extension if not exists pg_visibility schema pg_catalog`)
-  const schema = await queryValue(client, `select extnamespace::regnamespace::text from pg_extension where extname = 'pg_visibility'`)
+  await client.query(
+    `begin read write; ${NO_EVENT_TRIGGERS}; create extension if not exists pg_visibility schema pg_catalog`,
+  )
+  const schema = await queryValue(
+    client,
+    `select extnamespace::regnamespace::text from pg_extension where extname = 'pg_visibility'`,
+  )
   const tables = await queryRows<{ oid: number; name: string }>(
     client,
     `select oid, oid::regclass::text as name from pg_class where relkind in ('r', 'm', 't') and relpersistence = 'p'

@@ -1,9 +1,10 @@
 /**
- * Prevents WAL replay from writing outside the restored instance's directory. A CREATE TABLESPACE record contains an absolute path that the
- * live server may still be using. This program clears that path, so that PostgreSQL creates the tablespace inside the data directory.
+ * Prevents WAL replay from writing outside the restored instance's directory. A CREATE TABLESPACE record contains an
+ * absolute path that the live server may still be using. This program clears that path, so that PostgreSQL creates the
+ * tablespace inside the data directory.
  *
- * PostgreSQL runs a copy of this file on each segment. It therefore imports nothing from Holdfast, and is plain JavaScript, because Node
- * would take longer to strip types than to scan the segment.
+ * PostgreSQL runs a copy of this file on each segment. It therefore imports nothing from Holdfast, and is plain
+ * JavaScript, because Node would take longer to strip types than to scan the segment.
  *
  * @see https://github.com/postgres/postgres/blob/master/src/include/access/xlogrecord.h
  */
@@ -14,13 +15,19 @@ export const GUARD = 'wal-guard.mjs'
 
 const PAGE_HEADER = 24
 const FIRST_PAGE_HEADER = 40
-/** Offset of the page's LSN in a WAL page header. Only the lower 32 bits are read, because the upper bits are constant within a segment. */
+/**
+ * Offset of the page's LSN in a WAL page header. Only the lower 32 bits are read, because the upper bits are constant
+ * within a segment.
+ */
 const PAGE_LSN_OFFSET = 8
 /** Flag in a WAL page header that is set if the page begins with the remainder of a record. */
 const CONTINUATION_FLAG = 1
 /** The size of a WAL record header in bytes. */
 const HEADER = 24
-/** Offset of the eight bytes in a WAL record header that hold the record's kind and checksum. A page boundary never splits these bytes. */
+/**
+ * Offset of the eight bytes in a WAL record header that hold the record's kind and checksum. A page boundary never
+ * splits these bytes.
+ */
 const KIND_OFFSET = 16
 /** The resource manager ID (`RM_TBLSPC_ID`) that marks a WAL record as a tablespace operation. */
 const TABLESPACE = 5
@@ -39,8 +46,8 @@ export function findCreations(wal) {
   if (page < 1024 || page > 65536) throw new Error('it is not a WAL segment')
 
   /**
-   * Returns the offset in the WAL segment that is `bytes` bytes after `from`, not counting page headers. Stops early, just after a page
-   * header, if that header says that the page does not continue the current WAL record.
+   * Returns the offset in the WAL segment that is `bytes` bytes after `from`, not counting page headers. Stops early,
+   * just after a page header, if that header says that the page does not continue the current WAL record.
    * @param {number} from @param {number} bytes
    */
   function advance(from, bytes) {
@@ -58,7 +65,8 @@ export function findCreations(wal) {
   }
 
   /**
-   * Locates the path and the checksum of a CREATE TABLESPACE record in the WAL segment. Returns undefined if the path is empty.
+   * Locates the path and the checksum of a CREATE TABLESPACE record in the WAL segment. Returns undefined if the path
+   * is empty.
    * @param {number} kind - The offset of the record's type field in the segment.
    * @param {number} length - The record's size in bytes, without its header.
    */
@@ -84,11 +92,13 @@ export function findCreations(wal) {
   let at = FIRST_PAGE_HEADER
   if ((wal.readUInt16LE(2) & CONTINUATION_FLAG) !== 0) {
     const rest = wal.readUInt32LE(16)
-    // The previous segment may end inside the record's header. The kind is then in the first sixteen bytes of this segment.
+    // The previous segment may end inside the record's header. The kind is then in the first sixteen bytes of this
+    // segment.
     for (const cut of [0, 8]) {
       const length = rest - cut - 8
       const kind = at + cut
-      const fits = wal[kind + 8] === LONG_DATA_MARKER ? length === 5 + wal.readUInt32LE(kind + 9) : length === 2 + wal[kind + 9]
+      const fits =
+        wal[kind + 8] === LONG_DATA_MARKER ? length === 5 + wal.readUInt32LE(kind + 9) : length === 2 + wal[kind + 9]
       if (isCreation(kind) && fits) found.push(creationAt(kind, length))
     }
     at = aligned(advance(at, rest))
@@ -109,8 +119,8 @@ export function findCreations(wal) {
 const aligned = (at) => Math.ceil(at / 8) * 8
 
 /**
- * Empties the path in a CREATE TABLESPACE record of the WAL by replacing its leading slash with a NUL byte. The record's CRC is updated
- * from the changed byte and its position alone, so the rest of the record is not read.
+ * Empties the path in a CREATE TABLESPACE record of the WAL by replacing its leading slash with a NUL byte. The
+ * record's CRC is updated from the changed byte and its position alone, so the rest of the record is not read.
  * @param {Buffer} wal @param {import('./wal-guard.mjs').Creation} creation
  */
 export function removeLocation(wal, { checksum, pathStart, covered }) {
@@ -131,7 +141,8 @@ function nextCrc(crc) {
 }
 
 /**
- * Clears all tablespace paths in a WAL segment file, in place. Smaller files, such as timeline histories, are not changed.
+ * Clears all tablespace paths in a WAL segment file, in place. Smaller files, such as timeline histories, are not
+ * changed.
  * @param {string} path
  */
 function guard(path) {

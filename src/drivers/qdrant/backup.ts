@@ -1,4 +1,7 @@
-/** Backs up Qdrant: stores the snapshots in the repository, exports the points and builds the inventory for verification. */
+/**
+ * Backs up Qdrant: stores the snapshots in the repository, exports the points and builds the inventory for
+ * verification.
+ */
 import { Readable } from 'node:stream'
 import { errors, messageOf } from '../../core/errors.ts'
 import { createOmissions, type OmissionCollector, type OmissionReason, VANISHED } from '../../core/points/omissions.ts'
@@ -53,11 +56,18 @@ export async function backup(job: BackupJob<QdrantSourceConfig>): Promise<Backup
   const snapshots = notes.filter((note) => note.kind === 'snapshot').filter(({ created }) => created)
   // The notes arrive in the order of their random IDs.
   snapshots.sort((a, b) => (a.shard ?? 0) - (b.shard ?? 0))
-  const collections = notes.filter((note) => note.kind === 'collection').sort((a, b) => (a.collection < b.collection ? -1 : 1))
+  const collections = notes
+    .filter((note) => note.kind === 'collection')
+    .sort((a, b) => (a.collection < b.collection ? -1 : 1))
 
   const aliases = notes.find((note) => note.kind === 'aliases')?.aliases ?? []
   const artifacts = [
-    await job.sink.storeBytes({ part: ALIASES, role: ALIASES, required: true, bytes: Buffer.from(canonicalJson(aliases)) }),
+    await job.sink.storeBytes({
+      part: ALIASES,
+      role: ALIASES,
+      required: true,
+      bytes: Buffer.from(canonicalJson(aliases)),
+    }),
   ]
   const inventory: Inventory = { aliases: { count: aliases.length, digest: digestJson(aliases) } }
   const upload: Upload = { ...job, nodes, artifacts, inventory, warnings, omissions }
@@ -91,13 +101,14 @@ export async function backup(job: BackupJob<QdrantSourceConfig>): Promise<Backup
 }
 
 /**
- * Uploads the snapshots, settings, sample and export of one collection. The collection is added to the backup's results only after all
- * uploads succeed, because it may be deleted meanwhile.
+ * Uploads the snapshots, settings, sample and export of one collection. The collection is added to the backup's results
+ * only after all uploads succeed, because it may be deleted meanwhile.
  */
 async function storeCollection(upload: Upload, note: CollectionNote, snapshots: SnapshotNote[]): Promise<void> {
   const { collection, content: before } = note
   const artifacts: Artifact[] = []
-  // The snapshots of a deleted shard key cannot be downloaded, and keys created after the snapshots are not part of the recovery point.
+  // The snapshots of a deleted shard key cannot be downloaded, and keys created after the snapshots are not part of the
+  // recovery point.
   const keys = new Set((await getShardLayout(upload.nodes[0], collection)).shards.map(({ key }) => formatShardKey(key)))
   const shards = note.settings.shards.filter(({ key }) => keys.has(formatShardKey(key)))
   const vanished = groupShards(note.settings.shards.filter((shard) => !shards.includes(shard)))
@@ -115,14 +126,18 @@ async function storeCollection(upload: Upload, note: CollectionNote, snapshots: 
   if (sample.length > 0) artifacts.push(await store('sample', sample.map(toJsonLine).join('')))
 
   // Without write counters, the scans before and after the snapshot must agree.
-  const hasChanged = note.isBusy ?? (sample.length < note.sample.length || (before && canonicalJson(before) !== canonicalJson(after)))
+  const hasChanged =
+    note.isBusy ?? (sample.length < note.sample.length || (before && canonicalJson(before) !== canonicalJson(after)))
   const isBusy = hasChanged || vanished.length > 0
   const range = { 'points from': vanished.length > 0 ? 0 : note.from, 'points to': note.to }
   if (isBusy || !before) {
     const message = describeLimitedVerification(upload.config, collection, isBusy, exported !== undefined)
     upload.warnings.push({ id: isBusy ? 'source-changed' : 'not-checked', message })
   }
-  upload.inventory[collectionInventoryKey(collection)] = { ...(isBusy ? range : (before ?? { points: note.from })), sampled: sample.length }
+  upload.inventory[collectionInventoryKey(collection)] = {
+    ...(isBusy ? range : (before ?? { points: note.from })),
+    sampled: sample.length,
+  }
   upload.omissions.add(
     VANISHED,
     vanished.map(({ key }) => `the shard key ${formatShardKey(key)} of ${collection}`),
@@ -131,7 +146,12 @@ async function storeCollection(upload: Upload, note: CollectionNote, snapshots: 
   if (exported) upload.inventory[exportInventoryKey(collection)] = { ...after }
 }
 
-function describeLimitedVerification({ compare }: QdrantSourceConfig, collection: string, isBusy: boolean, hasExport: boolean): string {
+function describeLimitedVerification(
+  { compare }: QdrantSourceConfig,
+  collection: string,
+  isBusy: boolean,
+  hasExport: boolean,
+): string {
   const ofExport = hasExport ? '. Its export is compared completely' : ''
   return isBusy
     ? `${collection} changed during the backup, so a verification compares its snapshot only roughly${ofExport}`
@@ -141,7 +161,8 @@ function describeLimitedVerification({ compare }: QdrantSourceConfig, collection
 async function storeSnapshot({ nodes, sink, onProgress }: Upload, note: SnapshotNote): Promise<Artifact> {
   const { collection, created, peer, shard } = note
   const node = nodes.find(({ url }) => url === note.node)
-  if (!node || !created) throw errors.sourceUnfit(`${note.node} is no longer a node of the source`, { object: note.node })
+  if (!node || !created)
+    throw errors.sourceUnfit(`${note.node} is no longer a node of the source`, { object: note.node })
   onProgress({ phase: `snapshot of ${collection}`, totalBytes: created.size })
   const part = partName(collection, 'snapshot', shard)
   const artifact = await downloadSnapshot(node, note, created, (stream) =>
@@ -163,7 +184,10 @@ const STILL_QUEUED: OmissionReason = {
   next: 'Back up again when the update queue is shorter, or raise timeouts.request',
 }
 
-/** Stores the export, if it is enabled. Returns the digests of the points, if the export or the detection of changes needs a scan. */
+/**
+ * Stores the export, if it is enabled. Returns the digests of the points, if the export or the detection of changes
+ * needs a scan.
+ */
 async function scanPoints(
   upload: Upload,
   note: CollectionNote,
@@ -171,7 +195,8 @@ async function scanPoints(
 ): Promise<{ content?: CollectionContent; exported?: Artifact }> {
   const { collection } = note
   const { enabled, optional, batchSize } = upload.config.export
-  const onPoints = (points: number) => upload.onProgress({ phase: `read ${points} of ${note.to} points of ${collection}` })
+  const onPoints = (points: number) =>
+    upload.onProgress({ phase: `read ${points} of ${note.to} points of ${collection}` })
   const digest = createContentDigest()
   async function* exportLines() {
     for await (const point of reader.scroll(batchSize, onPoints)) {
@@ -184,16 +209,26 @@ async function scanPoints(
       const isCurrent = await waitForQueuedUpdates(upload.nodes, collection)
       const deferred = await countDeferredPoints(upload, note)
       const stream = Readable.from(exportLines(), { objectMode: false })
-      const exported = await upload.sink.storeChunked({ part: partName(collection, 'export'), role: 'export', required: !optional, stream })
+      const exported = await upload.sink.storeChunked({
+        part: partName(collection, 'export'),
+        role: 'export',
+        required: !optional,
+        stream,
+      })
       addExportOmissions(upload.omissions, note, Math.max(deferred, await countDeferredPoints(upload, note)))
       if (!isCurrent) upload.omissions.add(STILL_QUEUED, [`queued updates in the export of ${collection}`])
       return { content: digest.content(), exported }
     } catch (error) {
       if (!optional || upload.signal.aborted || getHttpStatus(error) === 404) throw error
-      upload.omissions.add({ id: 'export-failed', cause: 'unavailable', reason: messageOf(error) }, [`the export of ${collection}`])
+      upload.omissions.add({ id: 'export-failed', cause: 'unavailable', reason: messageOf(error) }, [
+        `the export of ${collection}`,
+      ])
     }
   }
-  return { content: note.isBusy === undefined && note.content ? await digestPoints(reader.scroll(batchSize, onPoints)) : undefined }
+  return {
+    content:
+      note.isBusy === undefined && note.content ? await digestPoints(reader.scroll(batchSize, onPoints)) : undefined,
+  }
 }
 
 /** Returns the number of points that Qdrant has stored, but hides from reads until they are indexed. */
@@ -203,12 +238,20 @@ async function countDeferredPoints({ nodes }: Upload, { collection, settings }: 
 }
 
 /** Records the data that only the snapshots contain. */
-function addExportOmissions(omissions: OmissionCollector, { collection, settings }: CollectionNote, deferred: number): void {
+function addExportOmissions(
+  omissions: OmissionCollector,
+  { collection, settings }: CollectionNote,
+  deferred: number,
+): void {
   const reason = 'deferred by prevent_unoptimized, so only the snapshots have them'
   const next = 'Back up again after Qdrant has indexed them'
   if (deferred > 0)
-    omissions.add({ id: 'deferred-points', cause: 'unavailable', reason, next }, [`${deferred} points in the export of ${collection}`])
-  const quantized = Object.entries(getDenseVectors(settings.config.params)).filter(([, { datatype }]) => datatype === 'turbo4')
+    omissions.add({ id: 'deferred-points', cause: 'unavailable', reason, next }, [
+      `${deferred} points in the export of ${collection}`,
+    ])
+  const quantized = Object.entries(getDenseVectors(settings.config.params)).filter(
+    ([, { datatype }]) => datatype === 'turbo4',
+  )
   omissions.add(
     {
       id: 'quantized-vectors',

@@ -22,7 +22,10 @@ export interface QdrantEndpoint {
 
 type Api = ReturnType<QdrantClient['api']>
 type ResponseBody<Operation extends keyof Api> = Awaited<ReturnType<Api[Operation]>>['data']
-/** The result type of a Qdrant API operation: the `result` field of the response, or the whole response for the `root` operation. */
+/**
+ * The result type of a Qdrant API operation: the `result` field of the response, or the whole response for the `root`
+ * operation.
+ */
 type Result<Operation extends keyof Api> = Operation extends 'root'
   ? ResponseBody<Operation>
   : NonNullable<(ResponseBody<Operation> & { result?: unknown })['result']>
@@ -30,7 +33,10 @@ type Result<Operation extends keyof Api> = Operation extends 'root'
 interface RequestOptions {
   /** The timeout setting to apply. Defaults to `request`. */
   timeout?: 'request' | 'snapshot'
-  /** If true, the request is sent even after the job was cancelled. Used to save the names of snapshots that must be deleted later. */
+  /**
+   * If true, the request is sent even after the job was cancelled. Used to save the names of snapshots that must be
+   * deleted later.
+   */
   ignoresCancellation?: boolean
 }
 
@@ -38,7 +44,10 @@ interface RequestOptions {
 const RATE_LIMIT_WAIT_MS = 10 * 60_000
 
 /** Creates a client for one server. No request is sent yet. */
-export async function openServer({ config, secret, signal }: Pick<QdrantJob, 'config' | 'secret' | 'signal'>, endpoint: QdrantEndpoint) {
+export async function openServer(
+  { config, secret, signal }: Pick<QdrantJob, 'config' | 'secret' | 'signal'>,
+  endpoint: QdrantEndpoint,
+) {
   const ca = await readCaFile(config.tls)
   const timeouts = {
     request: parseDurationMs(config.timeouts.request),
@@ -46,19 +55,26 @@ export async function openServer({ config, secret, signal }: Pick<QdrantJob, 'co
     idle: parseDurationMs(config.timeouts.idle),
   }
   // Pass the key as a header. The client's own key option logs a console warning on unencrypted connections.
-  const headers: Record<string, string> = endpoint.apiKey === undefined ? {} : { 'api-key': await secret(endpoint.apiKey) }
+  const headers: Record<string, string> =
+    endpoint.apiKey === undefined ? {} : { 'api-key': await secret(endpoint.apiKey) }
   const address = parseAddress(endpoint.url)
   const url = `${address.url}:${address.port}${address.prefix}`
-  const api = new QdrantClient({ ...address, headers, timeout: Number.POSITIVE_INFINITY, checkCompatibility: false }).api()
+  const api = new QdrantClient({
+    ...address,
+    headers,
+    timeout: Number.POSITIVE_INFINITY,
+    checkCompatibility: false,
+  }).api()
   /**
-   * Returns true if the server responds to `/healthz`. This is the only sign of activity during a snapshot, because Qdrant reports no
-   * progress.
+   * Returns true if the server responds to `/healthz`. This is the only sign of activity during a snapshot, because
+   * Qdrant reports no progress.
    */
-  const isWorking = () => withResponse(`${url}/healthz`, { ca, timeoutMs: timeouts.request }, ({ status }) => status < 500)
+  const isWorking = () =>
+    withResponse(`${url}/healthz`, { ca, timeoutMs: timeouts.request }, ({ status }) => status < 500)
 
   /**
-   * Calls an operation of the official client and returns its result. `action` describes the request in error messages. If the server
-   * responds with 429 and Retry-After, waits for that long and sends the request again.
+   * Calls an operation of the official client and returns its result. `action` describes the request in error messages.
+   * If the server responds with 429 and Retry-After, waits for that long and sends the request again.
    */
   async function request<Operation extends keyof Api>(
     action: string,
@@ -80,7 +96,13 @@ export async function openServer({ config, secret, signal }: Pick<QdrantJob, 'co
     }
   }
 
-  async function sendOnce(action: string, operation: keyof Api, parameters: unknown, dispatcher: Dispatcher, limits: RequestOptions) {
+  async function sendOnce(
+    action: string,
+    operation: keyof Api,
+    parameters: unknown,
+    dispatcher: Dispatcher,
+    limits: RequestOptions,
+  ) {
     const { timeout = 'request', ignoresCancellation } = limits
     const options = { peer: endpoint.url, action, timeoutMs: timeouts[timeout], timeoutKey: `timeouts.${timeout}` }
     const attempt = startRequest({ ...options, signal: ignoresCancellation ? undefined : signal })
@@ -91,19 +113,22 @@ export async function openServer({ config, secret, signal }: Pick<QdrantJob, 'co
     const { data } = await watchRequest(watched, sending).catch((error: { status?: unknown; data?: unknown }) => {
       const { status } = error
       throw attempt.toError(
-        typeof status === 'number' ? createHttpError(endpoint.url, action, status, extractErrorMessage(error.data)) : error,
+        typeof status === 'number'
+          ? createHttpError(endpoint.url, action, status, extractErrorMessage(error.data))
+          : error,
       )
     })
     const result = operation === 'root' ? data : data?.result
-    if (result === undefined) throw errors.sourceUnfit(`${endpoint.url}: ${action}: the response has no result`, { object: endpoint.url })
+    if (result === undefined)
+      throw errors.sourceUnfit(`${endpoint.url}: ${action}: the response has no result`, { object: endpoint.url })
     return result
   }
   return { url, headers, ca, timeouts, signal, isWorking, request }
 }
 
 /**
- * Reports the Retry-After header of a 429 response in milliseconds, and removes the header. The official client would keep only its first
- * digit, and discard the status and the server's message.
+ * Reports the Retry-After header of a 429 response in milliseconds, and removes the header. The official client would
+ * keep only its first digit, and discard the status and the server's message.
  */
 function takeRetryAfter(onWait: (ms: number) => void): Dispatcher.DispatcherComposeInterceptor {
   return (dispatch) => (options, handler) => {
@@ -116,7 +141,10 @@ function takeRetryAfter(onWait: (ms: number) => void): Dispatcher.DispatcherComp
   }
 }
 
-/** Splits a server address. The port is read from the text, because `URL` drops default ports and the client would then use 6333. */
+/**
+ * Splits a server address. The port is read from the text, because `URL` drops default ports and the client would then
+ * use 6333.
+ */
 function parseAddress(text: string): { url: string; port: number; prefix: string } {
   const { protocol, hostname, pathname } = new URL(text)
   const port = /^https?:\/\/[^/]*:(\d+)(\/|$)/.exec(text)?.[1]
@@ -135,17 +163,29 @@ export function createHttpError(url: string, action: string, status: number, ser
   const options = { object: url, details: { status } }
   if (status === 401) {
     const next = 'check apiKey and scratch.apiKey of the source'
-    return errors.sourceUnreachable(`${url} rejects the API key: ${serverMessage}`, { ...options, retryable: false, next })
+    return errors.sourceUnreachable(`${url} rejects the API key: ${serverMessage}`, {
+      ...options,
+      retryable: false,
+      next,
+    })
   }
-  if (status === 403) return errors.sourceUnfit(message, { ...options, next: 'use a key that may manage collections and snapshots' })
+  if (status === 403)
+    return errors.sourceUnfit(message, { ...options, next: 'use a key that may manage collections and snapshots' })
   if (status === 404) return errors.notFound(message, { ...options, next: 'check that the collection still exists' })
   if (/no space left|not enough.*space/i.test(serverMessage)) return errors.spaceShort(message, options)
   if (/name too long/i.test(serverMessage))
-    return errors.sourceUnfit(message, { ...options, next: 'give the collection a shorter name: Qdrant uses it in the names of files' })
+    return errors.sourceUnfit(message, {
+      ...options,
+      next: 'give the collection a shorter name: Qdrant uses it in the names of files',
+    })
   if (/larger than rate limiter capacity/.test(serverMessage))
-    return errors.sourceUnfit(message, { ...options, next: "raise the rate limit in the collection's strict_mode_config" })
+    return errors.sourceUnfit(message, {
+      ...options,
+      next: "raise the rate limit in the collection's strict_mode_config",
+    })
   // Retryable: rate limits, timeouts, and errors of the server or a proxy.
-  if (status === 429 || status === 408 || (status >= 500 && status !== 501)) return errors.sourceUnreachable(message, options)
+  if (status === 429 || status === 408 || (status >= 500 && status !== 501))
+    return errors.sourceUnreachable(message, options)
   return errors.sourceUnfit(message, { ...options, next: 'check the log of the Qdrant server for details' })
 }
 
@@ -160,7 +200,9 @@ export const ignoreNotFound = <T>(request: Promise<T>): Promise<T | undefined> =
     throw error
   })
 
-/** Extracts the error message from a response body: `status.error` from JSON, or the first 500 characters of other text. */
+/**
+ * Extracts the error message from a response body: `status.error` from JSON, or the first 500 characters of other text.
+ */
 export function extractErrorMessage(body: unknown): string {
   if (typeof body === 'string') {
     try {

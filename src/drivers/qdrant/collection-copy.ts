@@ -1,4 +1,7 @@
-/** Creates the empty collection into which a backup is loaded, with the recorded settings, shard keys and payload indexes. */
+/**
+ * Creates the empty collection into which a backup is loaded, with the recorded settings, shard keys and payload
+ * indexes.
+ */
 import type { Schemas } from '@qdrant/js-client-rest'
 import type { QdrantNodes, QdrantServer } from './client.ts'
 import { isTemporaryName, SLOW } from './collections.ts'
@@ -17,7 +20,10 @@ export interface CollectionCopy {
   recorded: RecordedCollection
   /** The recorded shards by shard key, each with the collection on the server that receives them. */
   groups: (ShardGroup & Partition)[]
-  /** True if each shard key gets its own collection, because a standalone server has no shard keys. The first one is called `name`. */
+  /**
+   * True if each shard key gets its own collection, because a standalone server has no shard keys. The first one is
+   * called `name`.
+   */
   isSplit: boolean
   /** The names of all collections of the copy. */
   names: string[]
@@ -37,10 +43,19 @@ export async function planCopy(
     ...group,
     collection: isSplit && index > 0 ? `${name}.key-${index + 1}` : name,
   }))
-  return { nodes, collection, name, recorded, groups, isSplit, names: isSplit ? groups.map((group) => group.collection) : [name] }
+  return {
+    nodes,
+    collection,
+    name,
+    recorded,
+    groups,
+    isSplit,
+    names: isSplit ? groups.map((group) => group.collection) : [name],
+  }
 }
 
-export const openCopyReader = ({ nodes, name, isSplit, groups }: CollectionCopy) => openReader(nodes[0], name, isSplit ? groups : undefined)
+export const openCopyReader = ({ nodes, name, isSplit, groups }: CollectionCopy) =>
+  openReader(nodes[0], name, isSplit ? groups : undefined)
 
 /** Lists the paths of the settings in which a copy deliberately differs from the recovery point. */
 export const listOverriddenSettings = ({ name, isSplit, isTrial }: CollectionCopy): string[] => [
@@ -55,7 +70,10 @@ export const listOverriddenSettings = ({ name, isSplit, isTrial }: CollectionCop
  * @param options.keepsShardIds - Set this if snapshots will be loaded. See {@link createShardKeys}.
  * @param options.onCreated - Called as soon as the collection exists.
  */
-export async function createCopy(copy: CollectionCopy, options: { keepsShardIds: boolean; onCreated?(): Promise<void> }): Promise<void> {
+export async function createCopy(
+  copy: CollectionCopy,
+  options: { keepsShardIds: boolean; onCreated?(): Promise<void> },
+): Promise<void> {
   const { nodes, recorded, groups, isSplit } = copy
   const [server] = nodes
   for (const [index, collection_name] of copy.names.entries()) {
@@ -75,14 +93,21 @@ export async function createCopy(copy: CollectionCopy, options: { keepsShardIds:
 }
 
 /** Creates the recorded shard keys that the copy lacks. */
-export async function createMissingShardKeys({ nodes, name, groups, isSplit }: CollectionCopy, keepsIds: boolean): Promise<void> {
+export async function createMissingShardKeys(
+  { nodes, name, groups, isSplit }: CollectionCopy,
+  keepsIds: boolean,
+): Promise<void> {
   if (isSplit || groups.every(({ key }) => key === undefined)) return
   const peers = (await Promise.all(nodes.map(getCluster))).flatMap((cluster) => cluster?.peer ?? [])
   await createShardKeys(nodes[0], name, groups, { peers, keepsIds, isReplicated: !isTemporaryName(name) })
 }
 
 /** Creates the recorded payload indexes. Idempotent. */
-export async function createIndexes(server: QdrantServer, collection_name: string, { payload_schema }: RecordedCollection): Promise<void> {
+export async function createIndexes(
+  server: QdrantServer,
+  collection_name: string,
+  { payload_schema }: RecordedCollection,
+): Promise<void> {
   for (const [field_name, index] of Object.entries(payload_schema)) {
     const field_schema = (index?.params ?? index?.data_type) as Schemas['PayloadFieldSchema']
     const body = { collection_name, wait: true, field_name, field_schema }
@@ -91,7 +116,10 @@ export async function createIndexes(server: QdrantServer, collection_name: strin
 }
 
 /** Sets the limits of a copy. By default, these are the recorded limits. */
-export async function setCopyLimits(copy: CollectionCopy, limits: CollectionLimits = getLimits(copy.recorded.config)): Promise<void> {
+export async function setCopyLimits(
+  copy: CollectionCopy,
+  limits: CollectionLimits = getLimits(copy.recorded.config),
+): Promise<void> {
   for (const name of copy.names) await setLimits(copy.nodes[0], name, limits)
 }
 

@@ -26,30 +26,39 @@ export const SLOW = { timeout: 'snapshot' } as const
 export const findAliasNames = (aliases: readonly CollectionAlias[], collection: string): string[] =>
   aliases.filter(({ collection_name }) => collection_name === collection).map(({ alias_name }) => alias_name)
 
-/** Returns the collections that the source selects. A pattern matches a collection's name or any of its current aliases. */
+/**
+ * Returns the collections that the source selects. A pattern matches a collection's name or any of its current aliases.
+ */
 export function selectCollections(
   { collections: { include, exclude } }: Pick<QdrantSourceConfig, 'collections'>,
   names: readonly string[],
   aliases: readonly CollectionAlias[],
 ): string[] {
   return names.filter((name) => {
-    const matches = (pattern: string) => [name, ...findAliasNames(aliases, name)].some((candidate) => globToRegExp(pattern).test(candidate))
+    const matches = (pattern: string) =>
+      [name, ...findAliasNames(aliases, name)].some((candidate) => globToRegExp(pattern).test(candidate))
     return !isTemporaryName(name) && include.some(matches) && !exclude.some(matches)
   })
 }
 
 /**
- * Lists the server's collections and aliases, both in full and filtered by the source's include and exclude patterns. Holdfast's temporary
- * aliases are left out.
+ * Lists the server's collections and aliases, both in full and filtered by the source's include and exclude patterns.
+ * Holdfast's temporary aliases are left out.
  */
 export async function listSourceCollections(config: QdrantSourceConfig, server: QdrantServer) {
   const all = await listCollections(server)
   const aliases = await listUserAliases(server)
   const selected = selectCollections(config, all, aliases)
-  return { all, aliases, selected, selectedAliases: aliases.filter(({ collection_name }) => selected.includes(collection_name)) }
+  return {
+    all,
+    aliases,
+    selected,
+    selectedAliases: aliases.filter(({ collection_name }) => selected.includes(collection_name)),
+  }
 }
 
-export const getServerVersion = async (server: QdrantServer): Promise<string> => (await server.request('its version', 'root', {})).version
+export const getServerVersion = async (server: QdrantServer): Promise<string> =>
+  (await server.request('its version', 'root', {})).version
 
 export async function listCollections(server: QdrantServer): Promise<string[]> {
   const { collections } = await server.request('its collections', 'getCollections', {})
@@ -57,7 +66,8 @@ export async function listCollections(server: QdrantServer): Promise<string[]> {
 }
 
 /** True if a collection has this name. Aliases are not resolved. */
-export const hasCollection = async (server: QdrantServer, name: string): Promise<boolean> => (await listCollections(server)).includes(name)
+export const hasCollection = async (server: QdrantServer, name: string): Promise<boolean> =>
+  (await listCollections(server)).includes(name)
 
 /** Lists all aliases except Holdfast's temporary aliases. */
 export async function listUserAliases(server: QdrantServer): Promise<CollectionAlias[]> {
@@ -78,7 +88,10 @@ export async function changeAliases(server: QdrantServer, actions: Schemas['Alia
 export const getCollectionInfo = (server: QdrantServer, collection_name: string) =>
   server.request(`the collection ${collection_name}`, 'getCollection', { collection_name })
 
-/** Creates a collection without vectors. The server's default limits are turned off, because they are meant for applications. */
+/**
+ * Creates a collection without vectors. The server's default limits are turned off, because they are meant for
+ * applications.
+ */
 export function createEmptyCollection(server: QdrantServer, collection_name: string) {
   const body = { collection_name, vectors: {}, shard_number: 1, strict_mode_config: { enabled: false } }
   return server.request(`the collection ${collection_name}`, 'createCollection', body)
@@ -91,8 +104,8 @@ export const deleteCollection = (server: QdrantServer, collection_name: string) 
 /**
  * Deletes a collection and its snapshots.
  *
- * @param hasUpload - Set this if a snapshot upload was attempted. A failed upload can leave a snapshot file without creating the
- *   collection. With this flag, that file is deleted too.
+ * @param hasUpload - Set this if a snapshot upload was attempted. A failed upload can leave a snapshot file without
+ *   creating the collection. With this flag, that file is deleted too.
  */
 export async function removeTemporaryCollection(server: QdrantServer, name: string, hasUpload = false): Promise<void> {
   const exists = await hasCollection(server, name)
@@ -108,7 +121,9 @@ export async function removeTemporaryCollection(server: QdrantServer, name: stri
 export const listSnapshots = async (server: QdrantServer, owner: SnapshotOwner): Promise<string[]> =>
   (await listSnapshotFiles(server, owner)).map(({ name }) => name)
 
-/** Lists the snapshots of a collection or shard. The list is empty if their owner was deleted: the API then hides them. */
+/**
+ * Lists the snapshots of a collection or shard. The list is empty if their owner was deleted: the API then hides them.
+ */
 export async function listSnapshotFiles(
   server: QdrantServer,
   { collection: collection_name, shard }: SnapshotOwner,
@@ -121,7 +136,10 @@ export async function listSnapshotFiles(
   return (await ignoreNotFound(listing)) ?? []
 }
 
-export function createSnapshot(server: QdrantServer, { collection: collection_name, shard }: SnapshotOwner): Promise<SnapshotFile> {
+export function createSnapshot(
+  server: QdrantServer,
+  { collection: collection_name, shard }: SnapshotOwner,
+): Promise<SnapshotFile> {
   return shard === undefined
     ? server.request(`a snapshot of ${collection_name}`, 'createSnapshot', { collection_name, wait: true }, SLOW)
     : server.request(
@@ -133,7 +151,11 @@ export function createSnapshot(server: QdrantServer, { collection: collection_na
 }
 
 /** Deletes a snapshot. Succeeds if it does not exist. */
-export async function deleteSnapshot(server: QdrantServer, { collection, shard }: SnapshotOwner, snapshot_name: string): Promise<void> {
+export async function deleteSnapshot(
+  server: QdrantServer,
+  { collection, shard }: SnapshotOwner,
+  snapshot_name: string,
+): Promise<void> {
   const action = `the removal of the snapshot ${snapshot_name}`
   const snapshot = { collection_name: collection, snapshot_name }
   await ignoreNotFound(

@@ -27,16 +27,27 @@ interface CopyOrigin {
  *
  * @param isExport - Selects the values of the export, which is taken after the snapshot and can differ from it.
  */
-export const getExpectedFacts = ({ inventory = {} }: Manifest, collection: string, isExport: boolean): Inventory[string] =>
-  inventory[(isExport ? exportInventoryKey : collectionInventoryKey)(collection)] ?? {}
+export const getExpectedFacts = (
+  { inventory = {} }: Manifest,
+  collection: string,
+  isExport: boolean,
+): Inventory[string] => inventory[(isExport ? exportInventoryKey : collectionInventoryKey)(collection)] ?? {}
 
-/** True if the server reports that it cannot read or accept the data. An unreachable or overloaded server does not indicate damage. */
+/**
+ * True if the server reports that it cannot read or accept the data. An unreachable or overloaded server does not
+ * indicate damage.
+ */
 export const isDataError = (error: unknown): boolean =>
   [400, 404, 422, 500].includes(getHttpStatus(error) ?? 0) &&
   !/timed out|timeout error|no space left|not enough.*space|max collections|quota/i.test(messageOf(error))
 
 /** Runs one comparison. A read error that indicates damage fails the check, so that the other checks still run. */
-async function check(id: string, object: string, name: string, read: () => Promise<Outcome>): Promise<VerificationCheck> {
+async function check(
+  id: string,
+  object: string,
+  name: string,
+  read: () => Promise<Outcome>,
+): Promise<VerificationCheck> {
   const outcome = await read().catch((error: unknown) => toUnreadable(error))
   return { id, object, name, ok: outcome.expected === outcome.actual, ...outcome }
 }
@@ -47,20 +58,35 @@ function toUnreadable(error: unknown): Outcome {
 }
 
 /** Compares the points, settings and state of a copy that no application uses. */
-export async function compareCollection(job: CompareJob, copy: CollectionCopy, origin: CopyOrigin): Promise<VerificationCheck[]> {
+export async function compareCollection(
+  job: CompareJob,
+  copy: CollectionCopy,
+  origin: CopyOrigin,
+): Promise<VerificationCheck[]> {
   const { nodes, collection } = copy
   const checks = await withoutLimits(copy, () => comparePoints(job, copy, origin)).catch((error: unknown) => [
-    { id: 'point-count', object: collection, name: collectionInventoryKey(collection), ok: false, ...toUnreadable(error) },
+    {
+      id: 'point-count',
+      object: collection,
+      name: collectionInventoryKey(collection),
+      ok: false,
+      ...toUnreadable(error),
+    },
   ])
   const settings = await check('settings', collection, `settings of ${collection}`, async () => {
     // The server fills unset settings with its own defaults.
-    const isDefault = ({ path, expected }: SettingDifference) => expected === null && !/^(payload_schema|shards)\./.test(path)
-    const differences = (await listSettingDifferences(job.manifest, copy)).filter((difference) => !isDefault(difference))
+    const isDefault = ({ path, expected }: SettingDifference) =>
+      expected === null && !/^(payload_schema|shards)\./.test(path)
+    const differences = (await listSettingDifferences(job.manifest, copy)).filter(
+      (difference) => !isDefault(difference),
+    )
     return { expected: 'as recorded', actual: formatDifferences(differences) || 'as recorded' }
   })
   const state = await check('state', collection, `state of ${collection}`, async () => {
     const infos = await Promise.all(copy.names.map((name) => getCollectionInfo(nodes[0], name)))
-    const broken = infos.find(({ status, optimizer_status }) => status === 'red' || typeof optimizer_status !== 'string')
+    const broken = infos.find(
+      ({ status, optimizer_status }) => status === 'red' || typeof optimizer_status !== 'string',
+    )
     const { status, optimizer_status: optimizer = 'ok' } = broken ?? infos[0] ?? {}
     const actual = `${status}, optimizer ${typeof optimizer === 'string' ? optimizer : optimizer.error}`
     return { ok: !broken, expected: 'green, optimizer ok', actual }
@@ -72,7 +98,9 @@ export async function compareCollection(job: CompareJob, copy: CollectionCopy, o
 export async function listSettingDifferences(manifest: Manifest, copy: CollectionCopy): Promise<SettingDifference[]> {
   const { nodes, name, recorded, isSplit } = copy
   const countShards = (shards: readonly QdrantShard[]) =>
-    Object.fromEntries(groupShards(isSplit ? [] : shards).map(({ key, shards: { length } }) => [formatShardKey(key), length]))
+    Object.fromEntries(
+      groupShards(isSplit ? [] : shards).map(({ key, shards: { length } }) => [formatShardKey(key), length]),
+    )
   const { shards } = await getShardLayout(nodes[0], name)
   const actual = { ...describeSettings(await readCollectionSettings(nodes, name)), shards: countShards(shards) }
   const differences = diffSettings({ ...describeSettings(recorded), shards: countShards(recorded.shards) }, actual)
@@ -84,12 +112,18 @@ export async function listSettingDifferences(manifest: Manifest, copy: Collectio
 }
 
 /**
- * Compares the number of points, the sample and, at depth `full`, the digests. Keeps to the collection's current limits.
+ * Compares the number of points, the sample and, at depth `full`, the digests. Keeps to the collection's current
+ * limits.
  *
- * If clients wrote during the snapshot, its exact contents are unknown: any point may have been deleted or changed for a moment. Such a
- * snapshot must be readable, and must have at least half of the fewest points that were observed, and half of the sample.
+ * If clients wrote during the snapshot, its exact contents are unknown: any point may have been deleted or changed for
+ * a moment. Such a snapshot must be readable, and must have at least half of the fewest points that were observed, and
+ * half of the sample.
  */
-export async function comparePoints(job: CompareJob, copy: CollectionCopy, { isExport, sample }: CopyOrigin): Promise<VerificationCheck[]> {
+export async function comparePoints(
+  job: CompareJob,
+  copy: CollectionCopy,
+  { isExport, sample }: CopyOrigin,
+): Promise<VerificationCheck[]> {
   const { collection } = copy
   const facts = getExpectedFacts(job.manifest, collection, isExport)
   const isBusy = facts['points'] === undefined
@@ -108,16 +142,27 @@ export async function comparePoints(job: CompareJob, copy: CollectionCopy, { isE
     const equal = points.length - mismatches.length
     const minimum = isBusy ? Math.floor(points.length / 2) : points.length
     const actual = [`${equal} points equal`, ...mismatches.slice(0, MAX_MISMATCHES)].join('; ')
-    return { ok: equal >= minimum, expected: `${isBusy ? `at least ${minimum} of ` : ''}${points.length} points equal`, actual }
+    return {
+      ok: equal >= minimum,
+      expected: `${isBusy ? `at least ${minimum} of ` : ''}${points.length} points equal`,
+      actual,
+    }
   }
   if (points.length > 0) checks.push(await check('sample', collection, `sample of ${collection}`, compareSample))
   const compareContent = async (): Promise<Outcome> => {
     const onPoints = (parts: number) => job.onProgress({ phase: `compare ${collection}`, parts })
     const content = await digestPoints(reader.scroll(job.config.export.batchSize, onPoints))
-    if (isBusy) return { ok: true, expected: 'readable; no digest, because clients were writing', actual: `${content.points} points read` }
-    // Another version may round vectors differently, and so may a write. The sample or the load of the export then covers the vectors.
+    if (isBusy)
+      return {
+        ok: true,
+        expected: 'readable; no digest, because clients were writing',
+        actual: `${content.points} points read`,
+      }
+    // Another version may round vectors differently, and so may a write. The sample or the load of the export then
+    // covers the vectors.
     const hasExactVectors = !isExport && (await getServerVersion(copy.nodes[0])) === getBackupVersion(job.manifest)
-    const describe = ({ payloads, vectors }: Inventory[string]) => `payloads ${payloads}${hasExactVectors ? `, vectors ${vectors}` : ''}`
+    const describe = ({ payloads, vectors }: Inventory[string]) =>
+      `payloads ${payloads}${hasExactVectors ? `, vectors ${vectors}` : ''}`
     return { expected: describe(facts), actual: describe(content) }
   }
   if (job.depth === 'full' && (isBusy || facts['payloads'] !== undefined))

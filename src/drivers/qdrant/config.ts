@@ -19,7 +19,10 @@ const userCheckSchema = z.union([
   z.strictObject({
     name: checkNameSchema,
     collection: z.string(),
-    filter: z.record(z.string(), z.unknown()).optional().describe('Qdrant filter, like { must: [{ key: city, match: { value: Bern } }] }'),
+    filter: z
+      .record(z.string(), z.unknown())
+      .optional()
+      .describe('Qdrant filter, like { must: [{ key: city, match: { value: Bern } }] }'),
     atLeast: z.number().int().nonnegative().default(1).describe('minimum number of points'),
     atMost: z.number().int().nonnegative().optional(),
   }),
@@ -53,7 +56,10 @@ const shape = z.strictObject({
     .prefault({}),
   export: z
     .strictObject({
-      enabled: z.boolean().default(true).describe('also back up every point as JSON, which any version of Qdrant can import'),
+      enabled: z
+        .boolean()
+        .default(true)
+        .describe('also back up every point as JSON, which any version of Qdrant can import'),
       batchSize: z.number().int().min(1).max(10_000).default(1000).describe('maximum number of points in one request'),
       optional: z.boolean().default(true).describe('only warn if the export fails'),
     })
@@ -66,12 +72,19 @@ const shape = z.strictObject({
         .nonnegative()
         .default(1_000_000)
         .describe('verification compares collections completely up to this number of points'),
-      sample: z.number().int().nonnegative().default(100).describe('number of points to sample from larger collections'),
+      sample: z
+        .number()
+        .int()
+        .nonnegative()
+        .default(100)
+        .describe('number of points to sample from larger collections'),
     })
     .prefault({}),
   scratch: z
     .strictObject({
-      url: serverUrl.optional().describe('another Qdrant server for test restores; by default the source itself, under temporary names'),
+      url: serverUrl
+        .optional()
+        .describe('another Qdrant server for test restores; by default the source itself, under temporary names'),
       apiKey: secret.optional().describe('API key of that server; a secret reference'),
       liveLimit: size.default('10GB').describe('without url: the most data that a test restore may add to the source'),
     })

@@ -1,4 +1,6 @@
-/** Driver for Qdrant, which backs up snapshots of each collection or of its shards, and a portable export of the points. */
+/**
+ * Driver for Qdrant, which backs up snapshots of each collection or of its shards, and a portable export of the points.
+ */
 import type { Driver } from '../../driver-kit/driver.ts'
 import { backup } from './backup.ts'
 import type { QdrantSourceConfig } from './config.ts'
@@ -14,7 +16,8 @@ export const driver: Driver<QdrantSourceConfig> = {
   backup,
   restore,
   verify,
-  liveServerHint: ({ scratch }) => (scratch.url === undefined ? 'set scratch.url of the source to another Qdrant server' : undefined),
+  liveServerHint: ({ scratch }) =>
+    scratch.url === undefined ? 'set scratch.url of the source to another Qdrant server' : undefined,
   cleanup,
   inPlace,
   restoreOptions: ['parts', 'mode'],

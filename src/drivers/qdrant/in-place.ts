@@ -1,4 +1,6 @@
-/** Restore in place for Qdrant: identifies the live server, checks the preconditions and commits the staged collections. */
+/**
+ * Restore in place for Qdrant: identifies the live server, checks the preconditions and commits the staged collections.
+ */
 import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import { createSilentContext } from '../../core/progress.ts'
@@ -7,7 +9,14 @@ import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { openJournal } from '../../util/filesystem/durable-files.ts'
 import type { InPlace, InPlaceCommitResult, LiveTarget } from '../../driver-kit/driver.ts'
 import { ignoreNotFound, openNodes, type QdrantJob, type QdrantNodes, type QdrantServer } from './client.ts'
-import { type CollectionCopy, createCopy, createIndexes, createMissingShardKeys, openCopyReader, planCopy } from './collection-copy.ts'
+import {
+  type CollectionCopy,
+  createCopy,
+  createIndexes,
+  createMissingShardKeys,
+  openCopyReader,
+  planCopy,
+} from './collection-copy.ts'
 import {
   changeAliases,
   deleteCollection,
@@ -47,7 +56,14 @@ import {
   NO_LIMITS,
   setLimits,
 } from './settings.ts'
-import { formatShardKey, getCluster, getShardLayout, groupShards, isRoutable, readCollectionSettings } from './shards.ts'
+import {
+  formatShardKey,
+  getCluster,
+  getShardLayout,
+  groupShards,
+  isRoutable,
+  readCollectionSettings,
+} from './shards.ts'
 import {
   type CollectionPlan,
   deleteUploadedSnapshot,
@@ -68,10 +84,13 @@ export const inPlace: InPlace<QdrantSourceConfig, CollectionPlan[]> = {
     const { manifest, options } = job
     const collections = selectCollectionsToRestore(manifest, options)
     if (isTemporaryName(options.into ?? ''))
-      throw errors.inputInvalid(`Cannot restore into ${options.into}: Holdfast uses such names for temporary collections`, {
-        object: 'into',
-        next: 'choose another name',
-      })
+      throw errors.inputInvalid(
+        `Cannot restore into ${options.into}: Holdfast uses such names for temporary collections`,
+        {
+          object: 'into',
+          next: 'choose another name',
+        },
+      )
     const nodes = await openNodes(job)
     if (isExportRestore(job)) for (const collection of collections) requireArtifact(manifest, collection, 'export')
     else requireCompatibleVersion(manifest, await getServerVersion(nodes[0]), nodes[0].url, collections)
@@ -89,17 +108,24 @@ export const inPlace: InPlace<QdrantSourceConfig, CollectionPlan[]> = {
   /**
    * Replaces the live collections with the restored data, which is staged in temporary collections.
    *
-   * If clients use an alias, the alias is switched to the temporary collection. If clients
-   * use the collection's own name, the live collection is overwritten from the backup and the temporary collection is deleted.
+   * If clients use an alias, the alias is switched to the temporary collection. If clients use the collection's own
+   * name, the live collection is overwritten from the backup and the temporary collection is deleted.
    */
   async commit(job, plan) {
     const target = await identify(job)
-    await job.requireConfirmed(isSameServer(target.fingerprint, job.confirm) ? { ...target, fingerprint: job.confirm } : target)
+    await job.requireConfirmed(
+      isSameServer(target.fingerprint, job.confirm) ? { ...target, fingerprint: job.confirm } : target,
+    )
     const nodes = await openNodes(job)
     const [first] = nodes
     const warnings: Warning[] = []
     for (const planned of plan.filter(({ staging, final }) => staging !== final)) {
-      const copy = await planCopy(nodes, planned.collection, planned.final, await readRecordedCollection(job, planned.collection))
+      const copy = await planCopy(
+        nodes,
+        planned.collection,
+        planned.final,
+        await readRecordedCollection(job, planned.collection),
+      )
       await overwriteCollection(job, copy, planned.staging)
       warnings.push(...(await verifyCommittedCollection(job, copy)))
     }
@@ -131,8 +157,8 @@ export const inPlace: InPlace<QdrantSourceConfig, CollectionPlan[]> = {
 }
 
 /**
- * Identifies the live Qdrant server, so that the operator can confirm a restore in place. The fingerprint is `host:port/peers/digest`. The
- * digest covers the selected collections, their settings and their aliases.
+ * Identifies the live Qdrant server, so that the operator can confirm a restore in place. The fingerprint is
+ * `host:port/peers/digest`. The digest covers the selected collections, their settings and their aliases.
  */
 async function identify(job: QdrantJob): Promise<LiveTarget> {
   const nodes = await openNodes(job)
@@ -143,7 +169,8 @@ async function identify(job: QdrantJob): Promise<LiveTarget> {
   const readPeerId = async (node: QdrantServer): Promise<string> => {
     const cluster = await getCluster(node)
     if (cluster) return cluster.peer
-    // A standalone server reveals its ID only through a collection. Any of them may have been deleted since the listing.
+    // A standalone server reveals its ID only through a collection. Any of them may have been deleted since the
+    // listing.
     for (const name of [...selected, ...all]) {
       const layout = await ignoreNotFound(getShardLayout(node, name))
       if (layout) return layout.peer
@@ -156,8 +183,9 @@ async function identify(job: QdrantJob): Promise<LiveTarget> {
 }
 
 /**
- * Returns true if two fingerprints (`host:port/peer IDs/digest of the collections`) identify the same Qdrant server. The digest is ignored,
- * because the restore itself may have changed the collections since the operator confirmed the fingerprint.
+ * Returns true if two fingerprints (`host:port/peer IDs/digest of the collections`) identify the same Qdrant server.
+ * The digest is ignored, because the restore itself may have changed the collections since the operator confirmed the
+ * fingerprint.
  */
 function isSameServer(fingerprint: string, confirm: string): boolean {
   const [host, peers] = fingerprint.split('/')
@@ -176,14 +204,20 @@ async function requireCompatibleTarget(job: CheckJob, nodes: QdrantNodes, collec
       next: into === undefined ? 'omit --mode to replace the collection' : 'choose another name',
     })
   if ((await listUserAliases(first)).some(({ alias_name }) => alias_name === name))
-    throw errors.sourceUnfit(`Cannot restore into ${name}: it is now an alias`, { object: name, next: 'choose another name with --into' })
+    throw errors.sourceUnfit(`Cannot restore into ${name}: it is now an alias`, {
+      object: name,
+      next: 'choose another name with --into',
+    })
   const recorded = await readRecordedCollection(job, collection)
   const refuse = (reason: string, next: string) =>
     errors.sourceUnfit(`Cannot restore ${collection}: ${reason}`, { object: collection, next })
   const cluster = await getCluster(first)
   const groups = groupShards(recorded.shards)
   if (!cluster && groups.some(({ key }) => key !== undefined))
-    throw refuse(`it has shard keys, and ${first.url} runs in standalone mode`, 'start Qdrant with cluster.enabled; one node is enough')
+    throw refuse(
+      `it has shard keys, and ${first.url} runs in standalone mode`,
+      'start Qdrant with cluster.enabled; one node is enough',
+    )
   if (isExportRestore(job)) {
     if (!existing || digestShape(existing.config) === digestShape(recorded.config)) return
     throw refuse(
@@ -202,7 +236,9 @@ async function requireCompatibleTarget(job: CheckJob, nodes: QdrantNodes, collec
   if (!resharded) return
   throw refuse(
     `its shard key ${formatShardKey(resharded.key)} was resharded, and Qdrant cannot create the same shard IDs again`,
-    hasExports(job.manifest, [collection]) ? 'restore its export: --mode upsert' : 'restore it to a new instance, and copy its points',
+    hasExports(job.manifest, [collection])
+      ? 'restore its export: --mode upsert'
+      : 'restore it to a new instance, and copy its points',
   )
 }
 
@@ -213,9 +249,11 @@ async function overwriteCollection(job: QdrantRestoreJob, copy: CollectionCopy, 
   if (!(await hasCollection(first, staging))) return
   // A stale attempt must not overwrite data written since another attempt finished the restore.
   const requireCurrent = async () => {
-    if (!(await hasCollection(first, staging))) throw errors.cancelled(`another attempt has already restored ${name}`, { object: name })
+    if (!(await hasCollection(first, staging)))
+      throw errors.cancelled(`another attempt has already restored ${name}`, { object: name })
   }
-  // A snapshot does not change the settings of an existing collection, and an update cannot unset them. Only a new collection has them all.
+  // A snapshot does not change the settings of an existing collection, and an update cannot unset them. Only a new
+  // collection has them all.
   const makeRoom = async () => {
     const live = await ignoreNotFound(readCollectionSettings(nodes, name))
     if (!live) return
@@ -228,7 +266,10 @@ async function overwriteCollection(job: QdrantRestoreJob, copy: CollectionCopy, 
   await removeTemporaryCollection(first, staging)
 }
 
-/** Records the live collection that an upsert has started on, so that a retry or a rollback can finish its settings after a crash. */
+/**
+ * Records the live collection that an upsert has started on, so that a retry or a rollback can finish its settings
+ * after a crash.
+ */
 interface UpsertRecord {
   name: string
   /** The limits to set afterwards. */
@@ -237,9 +278,13 @@ interface UpsertRecord {
   isNew: boolean
 }
 
-const openUpsertRecord = ({ dir }: QdrantRestoreJob) => openJournal<Partial<UpsertRecord>>(join(dir, 'qdrant-upsert.json'))
+const openUpsertRecord = ({ dir }: QdrantRestoreJob) =>
+  openJournal<Partial<UpsertRecord>>(join(dir, 'qdrant-upsert.json'))
 
-/** Adds the export to a live collection, with its limits lifted meanwhile. Creates the collection and its shard keys if they are missing. */
+/**
+ * Adds the export to a live collection, with its limits lifted meanwhile. Creates the collection and its shard keys if
+ * they are missing.
+ */
 async function upsertIntoLiveCollection(job: QdrantRestoreJob, copy: CollectionCopy, hooks: LoadHooks): Promise<void> {
   const { nodes, name, recorded } = copy
   const live = await ignoreNotFound(getCollectionInfo(nodes[0], name))
@@ -268,7 +313,10 @@ async function restoreLiftedLimits(job: QdrantRestoreJob): Promise<void> {
   await ignoreNotFound(setLimits(server, name, limits))
 }
 
-/** Compares a live collection after its restore. Differences are returned as warnings, because the data is already replaced. */
+/**
+ * Compares a live collection after its restore. Differences are returned as warnings, because the data is already
+ * replaced.
+ */
 async function verifyCommittedCollection(job: QdrantRestoreJob, copy: CollectionCopy): Promise<Warning[]> {
   const { collection, name } = copy
   const isExport = isExportRestore(job)
@@ -284,7 +332,10 @@ async function verifyCommittedCollection(job: QdrantRestoreJob, copy: Collection
       ? warnings
       : [...warnings, { id: 'not-restored', message: `${name} has ${count} points after ${written} were written` }]
   }
-  const checks = await comparePoints({ ...job, depth: 'restore' }, copy, { isExport, sample: await readStoredSample(job, collection) })
+  const checks = await comparePoints({ ...job, depth: 'restore' }, copy, {
+    isExport,
+    sample: await readStoredSample(job, collection),
+  })
   for (const { name: check, ok, expected, actual } of checks)
     if (!ok)
       warnings.push({
@@ -295,13 +346,17 @@ async function verifyCommittedCollection(job: QdrantRestoreJob, copy: Collection
 }
 
 /**
- * Switches all aliases in one request and checks the result. Qdrant keeps the earlier actions of a request that fails, so an alias is
- * overwritten and never deleted first.
+ * Switches all aliases in one request and checks the result. Qdrant keeps the earlier actions of a request that fails,
+ * so an alias is overwritten and never deleted first.
  */
 async function switchAliases(server: QdrantServer, plan: readonly CollectionPlan[]): Promise<void> {
-  const desired = plan.flatMap(({ aliases, final }) => aliases.map((alias_name) => ({ alias_name, collection_name: final })))
+  const desired = plan.flatMap(({ aliases, final }) =>
+    aliases.map((alias_name) => ({ alias_name, collection_name: final })),
+  )
   const listPending = async () => {
-    const targets = new Map((await listUserAliases(server)).map(({ alias_name, collection_name }) => [alias_name, collection_name]))
+    const targets = new Map(
+      (await listUserAliases(server)).map(({ alias_name, collection_name }) => [alias_name, collection_name]),
+    )
     return desired
       .map((alias) => ({ ...alias, current: targets.get(alias.alias_name) }))
       .filter((alias) => alias.current !== alias.collection_name)
@@ -320,7 +375,11 @@ async function switchAliases(server: QdrantServer, plan: readonly CollectionPlan
   if (wrong)
     throw errors.verifyFailed(
       `Qdrant accepted the alias change, but ${wrong.alias_name} points to ${wrong.current ?? 'nothing'} instead of ${wrong.collection_name}`,
-      { object: wrong.alias_name, retryable: true, next: 'stop other programs that change aliases, then start the restore again' },
+      {
+        object: wrong.alias_name,
+        retryable: true,
+        next: 'stop other programs that change aliases, then start the restore again',
+      },
     )
 }
 
@@ -335,9 +394,12 @@ async function describeOldData(
       : `no alias points to ${final}: clients must use this collection name`,
   )
   for (const { staging, final, kept } of plan)
-    if (staging !== final && kept.length > 0) notes.push(`aliases were moved from ${[...new Set(kept)].join(', ')} back to ${final}`)
+    if (staging !== final && kept.length > 0)
+      notes.push(`aliases were moved from ${[...new Set(kept)].join(', ')} back to ${final}`)
   const isRestored = (name: string) => plan.some(({ final }) => final === name)
-  const kept = (await listCollections(server)).filter((name) => !isRestored(name) && plan.some((planned) => planned.kept.includes(name)))
+  const kept = (await listCollections(server)).filter(
+    (name) => !isRestored(name) && plan.some((planned) => planned.kept.includes(name)),
+  )
   for (const name of kept) {
     const url = `${server.url}/collections/${encodeURIComponent(name)}`
     notes.push(`the old collection is kept as ${name}. To delete it: curl -X DELETE ${quoteShellArg(url)}`)

@@ -42,7 +42,9 @@ export async function preflight(job: QdrantJob): Promise<PreflightResult> {
   const copies = all.filter((name) => /^holdfast_(scratch|staging)_/.test(name))
   if (copies.length > 0) {
     const detail = `the live server holds ${copies.length} temporary collections of restores, such as ${copies[0]}`
-    checks.push(adviceCheck('copies', false, detail, 'delete those that belong to no running restore and no kept instance'))
+    checks.push(
+      adviceCheck('copies', false, detail, 'delete those that belong to no running restore and no kept instance'),
+    )
   }
   const unencrypted = nodes.map(({ url }) => url).filter(isUnencryptedRemoteUrl)
   if (config.apiKey !== undefined && unencrypted.length > 0) {
@@ -55,7 +57,9 @@ export async function preflight(job: QdrantJob): Promise<PreflightResult> {
 /** Checks that the source lists every cluster node exactly once. Two addresses may lead to the same node. */
 async function checkNodes(nodes: QdrantNodes, collection: string | undefined): Promise<SourcePreflightCheck> {
   const members = (await getCluster(nodes[0]))?.peers.length ?? 1
-  const ids = nodes.map(async (node) => (collection === undefined ? node.url : (await getShardLayout(node, collection)).peer))
+  const ids = nodes.map(async (node) =>
+    collection === undefined ? node.url : (await getShardLayout(node, collection)).peer,
+  )
   const peers = new Set(await Promise.all(ids)).size
   const ok = peers === nodes.length && members === nodes.length
   const detail = ok
@@ -66,18 +70,30 @@ async function checkNodes(nodes: QdrantNodes, collection: string | undefined): P
 
 async function checkNodeVersions([, ...others]: QdrantNodes, version: string): Promise<SourcePreflightCheck> {
   const versions = await Promise.all(others.map(getServerVersion))
-  const different = others.flatMap(({ url }, index) => (versions[index] === version ? [] : `${url} is ${versions[index]}`))
+  const different = others.flatMap(({ url }, index) =>
+    versions[index] === version ? [] : `${url} is ${versions[index]}`,
+  )
   const detail = different.length === 0 ? version : `${version}, but ${different.join(', ')}`
-  return warningCheck('versions', different.length === 0, detail, 'finish the upgrade of the cluster: snapshots need the same version')
+  return warningCheck(
+    'versions',
+    different.length === 0,
+    detail,
+    'finish the upgrade of the cluster: snapshots need the same version',
+  )
 }
 
-/** Checks that each shard has an active replica to back up. Other replicas may be inactive, as they are after the restart of a node. */
+/**
+ * Checks that each shard has an active replica to back up. Other replicas may be inactive, as they are after the
+ * restart of a node.
+ */
 async function checkShards([first]: QdrantNodes, collections: readonly string[]): Promise<SourcePreflightCheck[]> {
   const unavailable: string[] = []
   const inactive: string[] = []
   for (const name of collections)
     for (const shard of (await getShardLayout(first, name)).shards)
-      (Object.values(shard.replicas).includes('Active') ? inactive : unavailable).push(...listInactiveReplicas(name, [shard]))
+      (Object.values(shard.replicas).includes('Active') ? inactive : unavailable).push(
+        ...listInactiveReplicas(name, [shard]),
+      )
   const next = 'wait until the replicas are active'
   return [
     requiredCheck('shards', unavailable.length === 0, unavailable.join('; ') || 'each has an active replica', next),
@@ -85,7 +101,10 @@ async function checkShards([first]: QdrantNodes, collections: readonly string[])
   ]
 }
 
-/** Estimates the size of one point in bytes, as 4 bytes per vector dimension plus 512 for the payload. Qdrant does not report sizes. */
+/**
+ * Estimates the size of one point in bytes, as 4 bytes per vector dimension plus 512 for the payload. Qdrant does not
+ * report sizes.
+ */
 function estimatePointBytes({ config }: CollectionSettings): number {
   const floats = Object.values(getDenseVectors(config.params)).reduce((sum, { size }) => sum + size, 0)
   return floats * 4 + 512

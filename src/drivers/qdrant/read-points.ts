@@ -8,13 +8,20 @@ import { blake3 } from '@napi-rs/blake-hash'
 import { allowSilence } from '../../util/concurrency/watchdog.ts'
 import type { QdrantServer } from './client.ts'
 import { getCollectionInfo, SLOW } from './collections.ts'
-import { canonicalJson, normalizePoint, type PointReference, type QdrantPoint, type QdrantPointId, type ShardKey } from './sample-points.ts'
+import {
+  canonicalJson,
+  normalizePoint,
+  type PointReference,
+  type QdrantPoint,
+  type QdrantPointId,
+  type ShardKey,
+} from './sample-points.ts'
 import { getStrictMode } from './settings.ts'
 import { formatShardKey, getShardLayout, groupShards } from './shards.ts'
 
 /**
- * The points of one shard key, or all points of a collection without shard keys. Point IDs are unique only within a partition, and a scroll
- * across shard keys returns just one point per ID.
+ * The points of one shard key, or all points of a collection without shard keys. Point IDs are unique only within a
+ * partition, and a scroll across shard keys returns just one point per ID.
  */
 export interface Partition {
   collection: string
@@ -32,8 +39,8 @@ const CONTENTS = { with_payload: true, with_vector: true }
 const IDS_ONLY = { with_payload: false, with_vector: false }
 
 /**
- * The IDs from which pages are read, so that a sample covers the whole collection. The numeric IDs are powers of 4, because such IDs
- * usually count up from 0 to an unknown maximum. The UUIDs are evenly spaced.
+ * The IDs from which pages are read, so that a sample covers the whole collection. The numeric IDs are powers of 4,
+ * because such IDs usually count up from 0 to an unknown maximum. The UUIDs are evenly spaced.
  */
 const SAMPLE_OFFSETS: readonly QdrantPointId[] = [
   ...Array.from({ length: 32 }, (_, power) => 4n ** BigInt(power)),
@@ -43,12 +50,16 @@ const SAMPLE_OFFSETS: readonly QdrantPointId[] = [
 /**
  * Reads the current limits and shard keys of a collection, and returns a reader for its points.
  *
- * @param given - The partitions to read, instead of all shard keys. They may be separate collections with the same settings.
+ * @param given - The partitions to read, instead of all shard keys. They may be separate collections with the same
+ *   settings.
  */
 export async function openReader(server: QdrantServer, collection: string, given?: readonly Partition[]) {
   const { config } = await getCollectionInfo(server, collection)
   const hasKeys = config.params.sharding_method === 'custom'
-  const keys = hasKeys && !given ? groupShards((await getShardLayout(server, collection)).shards).map(({ key }) => key) : [undefined]
+  const keys =
+    hasKeys && !given
+      ? groupShards((await getShardLayout(server, collection)).shards).map(({ key }) => key)
+      : [undefined]
   const partitions: readonly Partition[] = given ?? keys.map((key) => ({ collection, key }))
   const { max_query_limit, search_allow_exact, read_rate_limit: rateLimit } = getStrictMode(config)
   const maxLimit = max_query_limit ?? Number.POSITIVE_INFINITY
@@ -68,7 +79,11 @@ export async function openReader(server: QdrantServer, collection: string, given
   }
 
   /** Yields all points, by shard key and then by ID. */
-  async function* scroll(batchSize: number, onPoints?: (points: number) => void, fields: object = CONTENTS): AsyncGenerator<QdrantPoint> {
+  async function* scroll(
+    batchSize: number,
+    onPoints?: (points: number) => void,
+    fields: object = CONTENTS,
+  ): AsyncGenerator<QdrantPoint> {
     let seen = 0
     for (const partition of partitions) {
       let limit = Math.min(batchSize, FIRST_PAGE)
@@ -87,12 +102,19 @@ export async function openReader(server: QdrantServer, collection: string, given
   /** Returns the exact number of points. If strict mode forbids exact counts, scrolls through their IDs. */
   async function count(filter?: Record<string, unknown>): Promise<number> {
     let total = 0
-    if (search_allow_exact === false) for await (const _ of scroll(IDS_PER_PAGE, undefined, { ...IDS_ONLY, filter })) total += 1
+    if (search_allow_exact === false)
+      for await (const _ of scroll(IDS_PER_PAGE, undefined, { ...IDS_ONLY, filter })) total += 1
     else
       for (const collection_name of new Set(partitions.map((partition) => partition.collection))) {
         await spend(1)
-        total += (await server.request(`the points of ${collection_name}`, 'countPoints', { collection_name, exact: true, filter }, SLOW))
-          .count
+        total += (
+          await server.request(
+            `the points of ${collection_name}`,
+            'countPoints',
+            { collection_name, exact: true, filter },
+            SLOW,
+          )
+        ).count
       }
     return total
   }
@@ -108,7 +130,11 @@ export async function openReader(server: QdrantServer, collection: string, given
       while (remaining.length > 0) {
         const ids = remaining.splice(0, size)
         await spend(ids.length)
-        const batch = await server.request(`points of ${partition.collection}`, 'getPoints', { ...select(partition), ...CONTENTS, ids })
+        const batch = await server.request(`points of ${partition.collection}`, 'getPoints', {
+          ...select(partition),
+          ...CONTENTS,
+          ids,
+        })
         points.push(...batch.map((point) => normalizePoint({ ...point, shard_key: partition.key })))
       }
     }
@@ -116,8 +142,8 @@ export async function openReader(server: QdrantServer, collection: string, given
   }
 
   /**
-   * Takes a deterministic sample of up to `maxSize` points from across the collection, choosing the IDs with the smallest hashes. Under a
-   * rate limit, the sample is small enough to cost a tenth of the limit.
+   * Takes a deterministic sample of up to `maxSize` points from across the collection, choosing the IDs with the
+   * smallest hashes. Under a rate limit, the sample is small enough to cost a tenth of the limit.
    */
   async function sample(maxSize: number): Promise<QdrantPoint[]> {
     const size = Math.min(maxSize, Math.ceil((rateLimit ?? Number.POSITIVE_INFINITY) / 10))
@@ -125,27 +151,46 @@ export async function openReader(server: QdrantServer, collection: string, given
     const found = new Map<string, QdrantPoint>()
     for (const partition of partitions.slice(0, size))
       for (const offset of [undefined, ...offsets]) {
-        const { points } = await readPage(partition, Math.ceil(size / (offset ? 10 : partitions.length)), offset, IDS_ONLY)
+        const { points } = await readPage(
+          partition,
+          Math.ceil(size / (offset ? 10 : partitions.length)),
+          offset,
+          IDS_ONLY,
+        )
         for (const point of points) found.set(blake3(canonicalJson(point)).toString('hex'), point)
       }
     const sorted = [...found].sort(([a], [b]) => (a < b ? -1 : 1)).map(([, point]) => point)
     return get(sorted.slice(0, size))
   }
 
-  return { partitions, isRateLimited: Boolean(rateLimit), isCountCheap: search_allow_exact !== false, scroll, count, get, sample }
+  return {
+    partitions,
+    isRateLimited: Boolean(rateLimit),
+    isCountCheap: search_allow_exact !== false,
+    scroll,
+    count,
+    get,
+    sample,
+  }
 }
 
-/** Estimates the average point size from every eighth point, to size the next page. Points range from a few bytes to megabytes. */
+/**
+ * Estimates the average point size from every eighth point, to size the next page. Points range from a few bytes to
+ * megabytes.
+ */
 function estimatePointBytes(points: readonly QdrantPoint[]): number {
   const measured = points.filter((_, index) => index % 8 === 0)
   return measured.reduce((sum, point) => sum + canonicalJson(point).length, 1) / Math.max(1, measured.length)
 }
 
 /**
- * Returns a function that waits until a number of read operations fits into half of the collection's rate limit. All clients share that
- * limit, so using all of it would make Qdrant reject the application's requests.
+ * Returns a function that waits until a number of read operations fits into half of the collection's rate limit. All
+ * clients share that limit, so using all of it would make Qdrant reject the application's requests.
  */
-function createReadBudget(limitPerMinute: number | undefined, signal: AbortSignal): (operations: number) => Promise<void> {
+function createReadBudget(
+  limitPerMinute: number | undefined,
+  signal: AbortSignal,
+): (operations: number) => Promise<void> {
   if (!limitPerMinute) return async () => {}
   const msPerOperation = 60_000 / (limitPerMinute / 2)
   let repaidAt = 0

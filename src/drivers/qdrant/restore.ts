@@ -8,7 +8,14 @@ import { quoteShellArg } from '../../core/shell.ts'
 import { openJournal } from '../../util/filesystem/durable-files.ts'
 import type { RestoreOutput, ScratchJob } from '../../driver-kit/job.ts'
 import { equalCheck, formatFailedCheck } from '../../driver-kit/checks.ts'
-import { getHttpStatus, openNodes, openServer, type QdrantEndpoint, type QdrantJob, type QdrantNodes } from './client.ts'
+import {
+  getHttpStatus,
+  openNodes,
+  openServer,
+  type QdrantEndpoint,
+  type QdrantJob,
+  type QdrantNodes,
+} from './client.ts'
 import { type CollectionCopy, planCopy } from './collection-copy.ts'
 import { deleteSnapshot, getServerVersion, INTERNAL_PREFIX, removeTemporaryCollection } from './collections.ts'
 import { compareCollection, isDataError } from './compare-collection.ts'
@@ -56,17 +63,27 @@ function getScratchEndpoint({ scratch, nodes, url = '', apiKey }: QdrantSourceCo
 }
 
 /**
- * Creates a client for the Qdrant server on which an earlier test restore created its collections. The URL comes from that restore's
- * record, because the configuration may have changed since. The API key comes from the current configuration.
+ * Creates a client for the Qdrant server on which an earlier test restore created its collections. The URL comes from
+ * that restore's record, because the configuration may have changed since. The API key comes from the current
+ * configuration.
  */
-export const openRecordedServer = (job: QdrantJob, { url }: ScratchRecord) => openServer(job, { ...getScratchEndpoint(job.config), url })
+export const openRecordedServer = (job: QdrantJob, { url }: ScratchRecord) =>
+  openServer(job, { ...getScratchEndpoint(job.config), url })
 
 export async function restore(job: QdrantRestoreJob): Promise<RestoreOutput> {
   const { config, manifest, dir } = job
   const collections = selectCollectionsToRestore(manifest, job.options)
   const { url, apiKey } = getScratchEndpoint(config)
-  const record: ScratchRecord = { url, isExport: isExportRestore(job), collections: {}, created: [], damaged: {}, exportChecks: [] }
-  const nodes: QdrantNodes = config.scratch.url === undefined ? await openNodes(job) : [await openRecordedServer(job, record)]
+  const record: ScratchRecord = {
+    url,
+    isExport: isExportRestore(job),
+    collections: {},
+    created: [],
+    damaged: {},
+    exportChecks: [],
+  }
+  const nodes: QdrantNodes =
+    config.scratch.url === undefined ? await openNodes(job) : [await openRecordedServer(job, record)]
   if (record.isExport) for (const collection of collections) requireArtifact(manifest, collection, 'export')
   else requireSameOrNewerVersion(manifest, await getServerVersion(nodes[0]), nodes[0].url, collections)
   requireWithinLiveLimit(job, collections)
@@ -79,7 +96,12 @@ export async function restore(job: QdrantRestoreJob): Promise<RestoreOutput> {
     await writeFile(storedPartPath(dir, collection, 'config'), canonicalJson(recorded), { mode: 0o600 })
     await writeFile(storedPartPath(dir, collection, 'sample'), await readStoredSample(job, collection), { mode: 0o600 })
     if (triesExport && findArtifacts(manifest, collection, 'export').length > 0) {
-      const trial = await planCopy(nodes, collection, `${INTERNAL_PREFIX}scratch_${getRunTag(job)}-export_${collection}`, recorded)
+      const trial = await planCopy(
+        nodes,
+        collection,
+        `${INTERNAL_PREFIX}scratch_${getRunTag(job)}-export_${collection}`,
+        recorded,
+      )
       record.exportChecks.push(await tryExport(job, record, { ...trial, isTrial: true }))
     }
     const copy = await planCopy(nodes, collection, `${prefix}${collection}`, recorded)
@@ -101,7 +123,8 @@ function describeSplit({ collection, groups }: CollectionCopy): string {
 
 /** A stale attempt must not recreate a collection that a later attempt has removed. */
 async function requireCurrentAttempt({ dir }: QdrantRestoreJob): Promise<void> {
-  if (!(await openScratchRecord(dir).read())) throw errors.cancelled(`the restore into ${dir} was cancelled`, { object: dir })
+  if (!(await openScratchRecord(dir).read()))
+    throw errors.cancelled(`the restore into ${dir} was cancelled`, { object: dir })
 }
 
 async function saveRecord(job: QdrantRestoreJob, record: ScratchRecord): Promise<void> {
@@ -110,7 +133,12 @@ async function saveRecord(job: QdrantRestoreJob, record: ScratchRecord): Promise
 }
 
 /** Records the collections of a copy for cleanup, and returns the hooks for loading it. */
-async function registerCopy(job: QdrantRestoreJob, record: ScratchRecord, copy: CollectionCopy, hasUpload: boolean): Promise<LoadHooks> {
+async function registerCopy(
+  job: QdrantRestoreJob,
+  record: ScratchRecord,
+  copy: CollectionCopy,
+  hasUpload: boolean,
+): Promise<LoadHooks> {
   job.onProgress({ phase: `restore ${copy.collection}` })
   record.created.push(...copy.names.map((name) => ({ name, hasUpload })))
   await saveRecord(job, record)
@@ -131,13 +159,23 @@ async function loadCollection(job: QdrantRestoreJob, record: ScratchRecord, copy
   }
 }
 
-/** Loads and compares the export of a collection. The copy is deleted at once, so that the server never holds a collection twice. */
-async function tryExport(job: QdrantRestoreJob, record: ScratchRecord, copy: CollectionCopy): Promise<VerificationCheck> {
+/**
+ * Loads and compares the export of a collection. The copy is deleted at once, so that the server never holds a
+ * collection twice.
+ */
+async function tryExport(
+  job: QdrantRestoreJob,
+  record: ScratchRecord,
+  copy: CollectionCopy,
+): Promise<VerificationCheck> {
   const hooks = await registerCopy(job, record, copy, false)
   const loadAndCompare = async () => {
     const loaded = await loadFromExport(job, copy, hooks)
     // The load has compared every point, so the digests are not needed.
-    const checks = [loaded, ...(await compareCollection({ ...job, depth: 'restore' }, copy, { isExport: true, sample: '' }))]
+    const checks = [
+      loaded,
+      ...(await compareCollection({ ...job, depth: 'restore' }, copy, { isExport: true, sample: '' })),
+    ]
     return checks.flatMap((check) => (check.ok ? [] : formatFailedCheck(check))).join('; ')
   }
   const problems = await loadAndCompare().catch((error: unknown) => {
@@ -152,24 +190,30 @@ async function tryExport(job: QdrantRestoreJob, record: ScratchRecord, copy: Col
 }
 
 /**
- * Limits the data that a restore to a new instance adds to the live server, because Qdrant does not report its free disk space or memory.
+ * Limits the data that a restore to a new instance adds to the live server, because Qdrant does not report its free
+ * disk space or memory.
  *
  * @throws SOURCE_UNFIT if `scratch.url` is not set and the data exceeds `scratch.liveLimit`.
  */
 function requireWithinLiveLimit(job: QdrantRestoreJob, collections: readonly string[]): void {
   const { url, liveLimit } = job.config.scratch
-  const artifacts = collections.flatMap((name) => findArtifacts(job.manifest, name, isExportRestore(job) ? 'export' : 'snapshot'))
+  const artifacts = collections.flatMap((name) =>
+    findArtifacts(job.manifest, name, isExportRestore(job) ? 'export' : 'snapshot'),
+  )
   const bytes = artifacts.reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0)
   if (url !== undefined || bytes <= parseSizeBytes(liveLimit)) return
-  throw errors.sourceUnfit(`Cannot restore a copy of ${formatBytes(bytes)} to the live server: scratch.liveLimit is ${liveLimit}`, {
-    object: 'scratch.url',
-    next: 'set scratch.url of the source to another Qdrant server, or raise scratch.liveLimit if the live server has room',
-  })
+  throw errors.sourceUnfit(
+    `Cannot restore a copy of ${formatBytes(bytes)} to the live server: scratch.liveLimit is ${liveLimit}`,
+    {
+      object: 'scratch.url',
+      next: 'set scratch.url of the source to another Qdrant server, or raise scratch.liveLimit if the live server has room',
+    },
+  )
 }
 
 /**
- * Deletes the temporary Qdrant collections that a test restore created. Their names are read from a file in `job.dir`. Throws if the server
- * is unreachable; the directory must then be kept for a later cleanup.
+ * Deletes the temporary Qdrant collections that a test restore created. Their names are read from a file in `job.dir`.
+ * Throws if the server is unreachable; the directory must then be kept for a later cleanup.
  */
 export async function cleanup(job: ScratchJob<QdrantSourceConfig>): Promise<void> {
   const record = await openScratchRecord(job.dir).read()

@@ -26,7 +26,10 @@ export interface PointDigest extends PointReference {
 /** Order-independent digests of a collection's points. */
 export type CollectionContent = {
   points: number
-  /** Digest of the IDs and payloads, with doubles rounded. Vectors have a separate digest, because another server version may round them differently. */
+  /**
+   * Digest of the IDs and payloads, with doubles rounded. Vectors have a separate digest, because another server
+   * version may round them differently.
+   */
   payloads: string
   vectors: string
 }
@@ -49,8 +52,9 @@ export function createContentDigest() {
 const NEGLIGIBLE = 1e-300
 
 /**
- * A JSON replacer that rounds doubles to 24 bits, because Qdrant changes the last digit of some doubles whenever it parses them. Rounding in
- * binary keeps short decimals away from the rounding boundaries. Numbers that JSON writes as integers stay exact.
+ * A JSON replacer that rounds doubles to 24 bits, because Qdrant changes the last digit of some doubles whenever it
+ * parses them. Rounding in binary keeps short decimals away from the rounding boundaries. Numbers that JSON writes as
+ * integers stay exact.
  */
 function roundDouble(_key: string, value: unknown): unknown {
   if (typeof value !== 'number' || (Number.isInteger(value) && Math.abs(value) < 1e21)) return value
@@ -71,8 +75,8 @@ export const formatContent = ({ points, payloads, vectors }: Record<string, unkn
 const { rawJSON, isRawJSON } = JSON as unknown as { rawJSON(text: string): unknown; isRawJSON(value: unknown): boolean }
 
 /**
- * Serializes a value with keys sorted at every depth, because Qdrant returns named vectors in any order. Preserves 64-bit integers, which
- * the client returns as BigInts and the canonical JSON package does not support.
+ * Serializes a value with keys sorted at every depth, because Qdrant returns named vectors in any order. Preserves
+ * 64-bit integers, which the client returns as BigInts and the canonical JSON package does not support.
  */
 export const canonicalJson = (value: unknown): string => JSON.stringify(sortKeys(value))
 
@@ -80,19 +84,32 @@ export const toJsonLine = (value: unknown): string => `${canonicalJson(value)}\n
 
 export const digestJson = (value: unknown): string => blake3(canonicalJson(value)).toString('hex')
 
-/** Converts a point from the API to a comparable form: fills in a missing payload or vector, and sorts sparse vectors. */
-export function normalizePoint({ id, payload, vector, shard_key }: { [Field in keyof QdrantPoint]?: unknown }): QdrantPoint {
-  return { id, payload: payload ?? {}, vector: sortSparseVectors(vector ?? {}), shard_key: shard_key ?? undefined } as QdrantPoint
+/**
+ * Converts a point from the API to a comparable form: fills in a missing payload or vector, and sorts sparse vectors.
+ */
+export function normalizePoint({
+  id,
+  payload,
+  vector,
+  shard_key,
+}: { [Field in keyof QdrantPoint]?: unknown }): QdrantPoint {
+  return {
+    id,
+    payload: payload ?? {},
+    vector: sortSparseVectors(vector ?? {}),
+    shard_key: shard_key ?? undefined,
+  } as QdrantPoint
 }
 
 /**
- * Prepares a point for an upsert. Qdrant 1.19 takes a named multivector of two rows for a sparse vector if the first row is written as
- * integers, so its first number gets a decimal point.
+ * Prepares a point for an upsert. Qdrant 1.19 takes a named multivector of two rows for a sparse vector if the first
+ * row is written as integers, so its first number gets a decimal point.
  */
 export function toUpsertPoint(point: QdrantPoint): QdrantPoint {
   if (Array.isArray(point.vector)) return point
   const named = Object.entries(point.vector as Record<string, unknown>).map(([name, rows]) => {
-    if (!Array.isArray(rows) || rows.length !== 2 || !Array.isArray(rows[0]) || !/^\d+$/.test(String(rows[0][0]))) return [name, rows]
+    if (!Array.isArray(rows) || rows.length !== 2 || !Array.isArray(rows[0]) || !/^\d+$/.test(String(rows[0][0])))
+      return [name, rows]
     return [name, [rows[0].with(0, rawJSON(`${rows[0][0]}.0`)), rows[1]]]
   })
   return { ...point, vector: Object.fromEntries(named) }
@@ -123,13 +140,19 @@ function sortSparseVectors(vector: unknown): unknown {
   if (typeof vector !== 'object' || vector === null || Array.isArray(vector)) return vector
   const named = Object.entries(vector as Record<string, unknown>).map(([name, entry]) => {
     if (!isSparse(entry)) return [name, entry] as const
-    const pairs = entry.indices.map((index, position) => [index, entry.values[position]] as const).sort(([a], [b]) => a - b)
+    const pairs = entry.indices
+      .map((index, position) => [index, entry.values[position]] as const)
+      .sort(([a], [b]) => a - b)
     return [name, { indices: pairs.map(([index]) => index), values: pairs.map(([, value]) => value) }] as const
   })
   return Object.fromEntries(named)
 }
 
-export const toPointDigest = (point: QdrantPoint): PointDigest => ({ id: point.id, shard_key: point.shard_key, digest: digestJson(point) })
+export const toPointDigest = (point: QdrantPoint): PointDigest => ({
+  id: point.id,
+  shard_key: point.shard_key,
+  digest: digestJson(point),
+})
 
 /** Returns the points whose digest is listed in `before`. */
 export function filterUnchangedPoints(points: readonly QdrantPoint[], before: readonly PointDigest[]): QdrantPoint[] {
@@ -146,7 +169,8 @@ const formatReference = ({ id, shard_key }: PointReference): string =>
 /**
  * Describes each expected point that is missing or differs.
  *
- * @param tolerances - Overrides of the tolerance for vector components, by vector name. The unnamed vector has the empty name.
+ * @param tolerances - Overrides of the tolerance for vector components, by vector name. The unnamed vector has the
+ *   empty name.
  */
 export function listMismatches(
   expected: readonly QdrantPoint[],
@@ -162,7 +186,9 @@ export function listMismatches(
     if (!isSamePayload(point.payload, found.payload)) return `the payload of ${reference} differs`
     const left = toNamed(point.vector)
     const right = toNamed(found.vector)
-    const isEqual = Object.keys({ ...left, ...right }).every((name) => isNear(left[name], right[name], tolerances[name]))
+    const isEqual = Object.keys({ ...left, ...right }).every((name) =>
+      isNear(left[name], right[name], tolerances[name]),
+    )
     return isEqual ? [] : `the vector of ${reference} differs`
   })
 }
@@ -193,5 +219,8 @@ function isDeepEqual(a: unknown, b: unknown, isSameNumber: (a: unknown, b: unkno
     return a.length === b.length && a.every((item, index) => isDeepEqual(item, b[index], isSameNumber))
   const left = Object.entries(a)
   const right = new Map(Object.entries(b))
-  return left.length === right.size && left.every(([key, value]) => right.has(key) && isDeepEqual(value, right.get(key), isSameNumber))
+  return (
+    left.length === right.size &&
+    left.every(([key, value]) => right.has(key) && isDeepEqual(value, right.get(key), isSameNumber))
+  )
 }

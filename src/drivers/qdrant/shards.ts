@@ -39,7 +39,10 @@ export const formatShardKey = (key: ShardKey | undefined): string => canonicalJs
 
 /** Groups shards by key, in the order in which the keys were created. */
 export const groupShards = (shards: readonly QdrantShard[]): ShardGroup[] =>
-  [...Map.groupBy(shards, ({ key }) => formatShardKey(key)).values()].map((group) => ({ key: group[0]?.key, shards: group }))
+  [...Map.groupBy(shards, ({ key }) => formatShardKey(key)).values()].map((group) => ({
+    key: group[0]?.key,
+    shards: group,
+  }))
 
 /** Returns the node's peer ID and the peer IDs of its cluster, or undefined if the server runs in standalone mode. */
 export async function getCluster(server: QdrantServer): Promise<{ peer: string; peers: string[] } | undefined> {
@@ -49,10 +52,15 @@ export async function getCluster(server: QdrantServer): Promise<{ peer: string; 
 
 /** Returns the clients by peer ID. A standalone server reveals its ID only through a collection. */
 export async function mapNodesByPeer(nodes: QdrantNodes, collection: string): Promise<Map<string, QdrantServer>> {
-  return new Map(await Promise.all(nodes.map(async (node) => [(await getShardLayout(node, collection)).peer, node] as const)))
+  return new Map(
+    await Promise.all(nodes.map(async (node) => [(await getShardLayout(node, collection)).peer, node] as const)),
+  )
 }
 
-/** Reads a collection's settings from a node that has a replica, if there is one. Other nodes report some settings in another form. */
+/**
+ * Reads a collection's settings from a node that has a replica, if there is one. Other nodes report some settings in
+ * another form.
+ */
 export async function readCollectionSettings(nodes: QdrantNodes, collection: string): Promise<CollectionSettings> {
   for (const node of nodes.length > 1 ? nodes : []) {
     const { peer, shards } = await getShardLayout(node, collection)
@@ -65,10 +73,12 @@ export async function readCollectionSettings(nodes: QdrantNodes, collection: str
 const toPeerId = (peer: string) => BigInt(peer) as unknown as number
 
 /**
- * Returns true if {@link createShardKeys} can recreate a shard key so that Qdrant routes each point ID to the shard that holds the point.
- * Routing depends on the shard IDs, and a new key always gets consecutive IDs. Only resharding leaves gaps within a key.
+ * Returns true if {@link createShardKeys} can recreate a shard key so that Qdrant routes each point ID to the shard
+ * that holds the point. Routing depends on the shard IDs, and a new key always gets consecutive IDs. Only resharding
+ * leaves gaps within a key.
  */
-export const isRoutable = ({ shards }: ShardGroup): boolean => shards.every(({ id }, index) => id === (shards[0]?.id ?? 0) + index)
+export const isRoutable = ({ shards }: ShardGroup): boolean =>
+  shards.every(({ id }, index) => id === (shards[0]?.id ?? 0) + index)
 
 const MAX_FILLER_SHARDS = 8
 
@@ -76,8 +86,9 @@ const MAX_FILLER_SHARDS = 8
  * Creates the shard keys that a collection lacks, each with its recorded number of shards.
  *
  * @param options.peers - The peers that may hold shards. A key returns to its recorded peers if all of them are listed.
- * @param options.keepsIds - If true, a key with several shards gets its recorded shard IDs, which the points in its snapshots depend on.
- *   Qdrant continues from the highest ID in use, so temporary keys fill the gaps that deleted keys have left.
+ * @param options.keepsIds - If true, a key with several shards gets its recorded shard IDs, which the points in its
+ *   snapshots depend on. Qdrant continues from the highest ID in use, so temporary keys fill the gaps that deleted keys
+ *   have left.
  * @param options.isReplicated - If false, each shard gets one replica.
  */
 export async function createShardKeys(
@@ -91,10 +102,22 @@ export async function createShardKeys(
   let nextId = (existing.at(-1)?.id ?? 0) + 1
   let filler: string | undefined
   const create = async (key: ShardKey, shards_number: number, replication_factor: number, placement: string[]) => {
-    const body = { collection_name, shard_key: key as string, shards_number, replication_factor, placement: placement.map(toPeerId) }
+    const body = {
+      collection_name,
+      shard_key: key as string,
+      shards_number,
+      replication_factor,
+      placement: placement.map(toPeerId),
+    }
     await server.request(`the shard key ${formatShardKey(key)} of ${collection_name}`, 'createShardKey', body, SLOW)
     nextId += shards_number
-    if (filler) await server.request(`a shard key of ${collection_name}`, 'deleteShardKey', { collection_name, shard_key: filler }, SLOW)
+    if (filler)
+      await server.request(
+        `a shard key of ${collection_name}`,
+        'deleteShardKey',
+        { collection_name, shard_key: filler },
+        SLOW,
+      )
     filler = undefined
   }
   for (const { key, shards } of groups) {
@@ -108,13 +131,19 @@ export async function createShardKeys(
     const holders = shards.map(({ replicas }) => Object.keys(replicas))
     const recordedPeers = [...new Set(holders.flat())]
     const replicas = isReplicated ? Math.max(...holders.map(({ length }) => length)) : 1
-    await create(key, shards.length, replicas, recordedPeers.every((peer) => peers.includes(peer)) ? recordedPeers : peers)
+    await create(
+      key,
+      shards.length,
+      replicas,
+      recordedPeers.every((peer) => peers.includes(peer)) ? recordedPeers : peers,
+    )
   }
 }
 
 /**
- * Moves the replicas of a new, empty collection from peers whose address is unknown to the first node, because a snapshot must be uploaded
- * to the node that holds the shard. This happens if `scratch.url` names one node of a cluster.
+ * Moves the replicas of a new, empty collection from peers whose address is unknown to the first node, because a
+ * snapshot must be uploaded to the node that holds the shard. This happens if `scratch.url` names one node of a
+ * cluster.
  */
 export async function moveShardsToKnownNodes(nodes: QdrantNodes, collection_name: string): Promise<void> {
   const known = await mapNodesByPeer(nodes, collection_name)
@@ -123,7 +152,10 @@ export async function moveShardsToKnownNodes(nodes: QdrantNodes, collection_name
     const from = Object.keys(replicas).find((holder) => !known.has(holder))
     if (from === undefined) continue
     const move_shard = { shard_id: id, from_peer_id: toPeerId(from), to_peer_id: toPeerId(peer) }
-    await nodes[0].request(`the move of shard ${id} of ${collection_name}`, 'updateCollectionCluster', { collection_name, move_shard })
+    await nodes[0].request(`the move of shard ${id} of ${collection_name}`, 'updateCollectionCluster', {
+      collection_name,
+      move_shard,
+    })
     await waitUntilReady(nodes, collection_name)
   }
 }
@@ -137,7 +169,8 @@ export const listInactiveReplicas = (collection: string, shards: readonly Qdrant
   )
 
 /**
- * Waits until every node reports all replicas of a restored collection as active, and the collection has applied its WAL.
+ * Waits until every node reports all replicas of a restored collection as active, and the collection has applied its
+ * WAL.
  *
  * @throws PROCESS_TIMEOUT after `timeouts.snapshot`.
  */

@@ -1,8 +1,8 @@
 /**
  * Streams snapshots to and from a Qdrant server, which the official client does not support.
  *
- * Downloads have no content length, so size and SHA-256 are checked at the end. Uploads build the multipart body by hand, because
- * `FormData` reads the whole file into memory.
+ * Downloads have no content length, so size and SHA-256 are checked at the end. Uploads build the multipart body by
+ * hand, because `FormData` reads the whole file into memory.
  */
 import { createHash } from 'node:crypto'
 import { Readable } from 'node:stream'
@@ -16,7 +16,10 @@ import type { SnapshotFile, SnapshotOwner } from './collections.ts'
 const snapshotsUrl = (url: string, { collection, shard }: SnapshotOwner) =>
   `${url}/collections/${encodeURIComponent(collection)}${shard === undefined ? '' : `/shards/${shard}`}/snapshots`
 
-/** Passes a snapshot to `read` as a stream, which fails with INTEGRITY at its end if the size or checksum differs from `expected`. */
+/**
+ * Passes a snapshot to `read` as a stream, which fails with INTEGRITY at its end if the size or checksum differs from
+ * `expected`.
+ */
 export function downloadSnapshot<T>(
   server: QdrantServer,
   owner: SnapshotOwner,
@@ -37,30 +40,44 @@ export function downloadSnapshot<T>(
     if (size === expected.size && checksum === (expected.checksum ?? checksum)) return
     throw errors.integrity(
       `${action} arrived damaged: ${size} bytes with SHA-256 ${checksum}; Qdrant reported ${expected.size} bytes with ${expected.checksum ?? 'no checksum'}`,
-      { object: url, retryable: true, next: 'Holdfast retries; if the error persists, check the network and the disk of the server' },
+      {
+        object: url,
+        retryable: true,
+        next: 'Holdfast retries; if the error persists, check the network and the disk of the server',
+      },
     )
   }
   // A server that keeps its snapshots in S3 may take long to send the first byte.
   const limits = { headersMs: timeouts.snapshot, idleMs: timeouts.idle, timeoutKey: 'timeouts.idle' }
   const request = { headers, ca, signal, action, followRedirects: true, ...limits }
-  return withResponse(`${snapshotsUrl(url, owner)}/${encodeURIComponent(expected.name)}`, request, async ({ ok, status, body }) => {
-    if (!ok) throw createHttpError(url, action, status, extractErrorMessage(await readText(body)))
-    return read(Readable.from(verify(body), { objectMode: false }))
-  })
+  return withResponse(
+    `${snapshotsUrl(url, owner)}/${encodeURIComponent(expected.name)}`,
+    request,
+    async ({ ok, status, body }) => {
+      if (!ok) throw createHttpError(url, action, status, extractErrorMessage(await readText(body)))
+      return read(Readable.from(verify(body), { objectMode: false }))
+    },
+  )
 }
 
 export interface SnapshotUpload extends SnapshotOwner {
-  /** Name of the file among the collection's snapshots. The server keeps the file, unless it is the snapshot of a shard. */
+  /**
+   * Name of the file among the collection's snapshots. The server keeps the file, unless it is the snapshot of a shard.
+   */
   file: string
   bytes: number
   sha256?: string
   stream: Readable
-  /** Called after the snapshot data is sent, but before the multipart request is completed. Throw to make the server discard the upload. */
+  /**
+   * Called after the snapshot data is sent, but before the multipart request is completed. Throw to make the server
+   * discard the upload.
+   */
   beforeEnd?(): Promise<void>
 }
 
 /** Matches Qdrant's error messages for a damaged or truncated snapshot. */
-const DAMAGED = /failed to unpack|checksum mismatch|unexpected e(nd|of)|corrupt|malformed tar|invalid (gzip|tar|archive|snapshot)/i
+const DAMAGED =
+  /failed to unpack|checksum mismatch|unexpected e(nd|of)|corrupt|malformed tar|invalid (gzip|tar|archive|snapshot)/i
 
 /**
  * Creates a collection from a snapshot, or replaces the points of a collection or of the server's replica of a shard.
@@ -86,14 +103,28 @@ export async function uploadSnapshot(server: QdrantServer, upload: SnapshotUploa
     'content-length': String(Buffer.byteLength(head + tail) + bytes),
   }
   // The idle timeout is `timeouts.snapshot`, because the server sends nothing while it recovers the collection.
-  const request = { method: 'POST', headers, body, ca, signal, action, idleMs: timeouts.snapshot, timeoutKey: 'timeouts.snapshot' }
-  // Each replica of a shard gets its own upload. The priority `snapshot` would mark the other replicas as dead until they are copied.
+  const request = {
+    method: 'POST',
+    headers,
+    body,
+    ca,
+    signal,
+    action,
+    idleMs: timeouts.snapshot,
+    timeoutKey: 'timeouts.snapshot',
+  }
+  // Each replica of a shard gets its own upload. The priority `snapshot` would mark the other replicas as dead until
+  // they are copied.
   const query = `priority=${shard === undefined ? 'snapshot' : 'no_sync'}&wait=true${sha256 ? `&checksum=${sha256}` : ''}`
   const sending = requestText(`${snapshotsUrl(url, upload)}/upload?${query}`, request)
   const recovery = { isWorking: () => body.readableEnded && server.isWorking() }
   const { status, text } = await watchRequest(recovery, sending).finally(() => stream.destroy())
   if (status === 200) return
   const serverMessage = extractErrorMessage(text)
-  if (!DAMAGED.test(serverMessage) || /no space left/i.test(serverMessage)) throw createHttpError(url, action, status, serverMessage)
-  throw errors.integrity(`${url} reports that the snapshot is damaged: ${serverMessage}`, { object: action, details: { status } })
+  if (!DAMAGED.test(serverMessage) || /no space left/i.test(serverMessage))
+    throw createHttpError(url, action, status, serverMessage)
+  throw errors.integrity(`${url} reports that the snapshot is damaged: ${serverMessage}`, {
+    object: action,
+    details: { status },
+  })
 }

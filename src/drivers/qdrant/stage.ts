@@ -1,4 +1,6 @@
-/** Stages a restore in place: plans each collection, restores it under another name on the live server and verifies it. */
+/**
+ * Stages a restore in place: plans each collection, restores it under another name on the live server and verifies it.
+ */
 import { errors } from '../../core/errors.ts'
 import { createSilentContext } from '../../core/progress.ts'
 import type { StageResult } from '../../driver-kit/driver.ts'
@@ -35,8 +37,8 @@ import { ALIASES, selectCollectionsToRestore } from './manifest.ts'
 import { compareCollection } from './compare-collection.ts'
 
 /**
- * The plan for restoring one Qdrant collection to the live server. `stageCollections` creates the plan, and the commit step uses the plan
- * to replace the live data.
+ * The plan for restoring one Qdrant collection to the live server. `stageCollections` creates the plan, and the commit
+ * step uses the plan to replace the live data.
  */
 export interface CollectionPlan {
   /** The collection's name in the recovery point. */
@@ -44,8 +46,8 @@ export interface CollectionPlan {
   /** The name of the copy that is restored and verified before live data changes. */
   staging: string
   /**
-   * The name of the collection after the restore. If this name equals `staging`, the verified copy is kept as the live collection.
-   * Otherwise the backup is loaded under this name, replacing the live data.
+   * The name of the collection after the restore. If this name equals `staging`, the verified copy is kept as the live
+   * collection. Otherwise the backup is loaded under this name, replacing the live data.
    */
   final: string
   /** The aliases to point at the restored collection. */
@@ -56,7 +58,10 @@ export interface CollectionPlan {
 
 /** Returns the name prefix of the temporary collections in which this restore verifies the data. */
 export const stagingPrefix = (job: QdrantRestoreJob): string => `${INTERNAL_PREFIX}staging_${getRunTag(job)}`
-/** Returns `_restored_<run tag>`. This text marks the name of a collection that this run restores alongside the live collection. */
+/**
+ * Returns `_restored_<run tag>`. This text marks the name of a collection that this run restores alongside the live
+ * collection.
+ */
 const restoredInfix = (job: QdrantRestoreJob): string => `_restored_${getRunTag(job)}`
 
 export async function stageCollections(job: QdrantRestoreJob): Promise<StageResult<CollectionPlan[]>> {
@@ -79,13 +84,16 @@ export async function stageCollections(job: QdrantRestoreJob): Promise<StageResu
 }
 
 /**
- * Returns the aliases that point to each restored collection after the restore, and the `moves` of those that exist now. An alias belongs
- * to the collection that had it in the backup. If that collection is not restored, the alias belongs to its current collection.
+ * Returns the aliases that point to each restored collection after the restore, and the `moves` of those that exist
+ * now. An alias belongs to the collection that had it in the backup. If that collection is not restored, the alias
+ * belongs to its current collection.
  */
 export async function planAliases(job: Omit<QdrantRestoreJob, 'dir'>, liveAliases: readonly CollectionAlias[]) {
   const collections = selectCollectionsToRestore(job.manifest, job.options)
   const recorded = JSON.parse(await readPart(job.manifest, job.artifacts, ALIASES)) as CollectionAlias[]
-  const candidates = [...liveAliases, ...recorded].filter(({ collection_name }) => collections.includes(collection_name))
+  const candidates = [...liveAliases, ...recorded].filter(({ collection_name }) =>
+    collections.includes(collection_name),
+  )
   const owners = [...new Map(candidates.map((alias) => [alias.alias_name, alias])).values()]
   return collections.map((collection) => {
     const aliases = findAliasNames(owners, collection).sort()
@@ -93,7 +101,10 @@ export async function planAliases(job: Omit<QdrantRestoreJob, 'dir'>, liveAliase
   })
 }
 
-/** Matches the suffix of an earlier restore. It is replaced, because Qdrant cannot take the snapshot of a collection with a long name. */
+/**
+ * Matches the suffix of an earlier restore. It is replaced, because Qdrant cannot take the snapshot of a collection
+ * with a long name.
+ */
 const RESTORED_SUFFIX = /_restored_\d{8}_\d{6}_\w+_[0-9a-f]{16,}$/
 
 async function planCollections(job: QdrantRestoreJob, nodes: QdrantNodes): Promise<CollectionPlan[]> {
@@ -113,9 +124,12 @@ async function planCollections(job: QdrantRestoreJob, nodes: QdrantNodes): Promi
     const staging = `${stagingPrefix(job)}${attempt}_${collection}`
     return { collection, staging, final: collection, aliases, kept: kept.filter((name) => name !== collection) }
   })
-  const overwritten = plan.flatMap(({ staging, final }) => (staging !== final && existing.includes(final) ? [final] : []))
+  const overwritten = plan.flatMap(({ staging, final }) =>
+    staging !== final && existing.includes(final) ? [final] : [],
+  )
   requireInSafetyBackup(overwritten, selectCollections(job.config, existing, liveAliases), 'collections')
-  // A collection may have been created after the precondition checks, and an alias cannot share a name with a collection.
+  // A collection may have been created after the precondition checks, and an alias cannot share a name with a
+  // collection.
   const taken = existing.find((name) => plan.some(({ staging, aliases }) => staging === name || aliases.includes(name)))
   if (taken === undefined) return plan
   throw errors.sourceUnfit(`Cannot restore: the server already has a collection ${taken}`, {
@@ -124,15 +138,26 @@ async function planCollections(job: QdrantRestoreJob, nodes: QdrantNodes): Promi
   })
 }
 
-async function stageCollection(job: QdrantRestoreJob, nodes: QdrantNodes, collection: string, name: string): Promise<void> {
+async function stageCollection(
+  job: QdrantRestoreJob,
+  nodes: QdrantNodes,
+  collection: string,
+  name: string,
+): Promise<void> {
   const { source, id } = job.manifest
   const isExport = isExportRestore(job)
   // If the operator chose the name, a marker alias identifies the collection as this run's.
-  const mark = () => changeAliases(nodes[0], [{ create_alias: { collection_name: name, alias_name: stagingPrefix(job) } }])
+  const mark = () =>
+    changeAliases(nodes[0], [{ create_alias: { collection_name: name, alias_name: stagingPrefix(job) } }])
   const hooks = { onCreated: name === job.options.into ? mark : undefined }
   const copy = await planCopy(nodes, collection, name, await readRecordedCollection(job, collection))
-  const loaded = isExport ? [await loadFromExport(job, copy, hooks)] : await loadFromSnapshots(job, copy, hooks).then(() => [])
-  const checks = await compareCollection({ ...job, depth: 'full' }, copy, { isExport, sample: await readStoredSample(job, collection) })
+  const loaded = isExport
+    ? [await loadFromExport(job, copy, hooks)]
+    : await loadFromSnapshots(job, copy, hooks).then(() => [])
+  const checks = await compareCollection({ ...job, depth: 'full' }, copy, {
+    isExport,
+    sample: await readStoredSample(job, collection),
+  })
   requireChecksPassed(
     job.manifest,
     [...loaded, ...checks],
@@ -141,8 +166,8 @@ async function stageCollection(job: QdrantRestoreJob, nodes: QdrantNodes, collec
 }
 
 /**
- * Removes the temporary collections and uploaded snapshots that this restore created, even after a cancellation. A collection that an
- * application's alias points to is kept, because it is already in use.
+ * Removes the temporary collections and uploaded snapshots that this restore created, even after a cancellation. A
+ * collection that an application's alias points to is kept, because it is already in use.
  */
 export async function removeStagedCollections(job: QdrantRestoreJob): Promise<void> {
   const nodes = await openNodes({ ...job, ...createSilentContext() })
@@ -153,8 +178,11 @@ export async function removeStagedCollections(job: QdrantRestoreJob): Promise<vo
     const ownAliases = findAliasNames(aliases, name)
     if (ownAliases.some((alias) => !isTemporaryName(alias))) continue
     const hasStagingName = name.startsWith(stagingPrefix(job)) || name.includes(restoredInfix(job))
-    // A collection named by the operator belongs to this run if it has the marker alias or this run's uploaded snapshot.
-    const isMarked = ownAliases.includes(stagingPrefix(job)) || (name === job.options.into && (await hasUploadedSnapshot(job, first, name)))
+    // A collection named by the operator belongs to this run if it has the marker alias or this run's uploaded
+    // snapshot.
+    const isMarked =
+      ownAliases.includes(stagingPrefix(job)) ||
+      (name === job.options.into && (await hasUploadedSnapshot(job, first, name)))
     if (hasStagingName || isMarked) await removeTemporaryCollection(first, name)
   }
   for (const name of selectCollectionsToRestore(job.manifest, job.options))
@@ -164,8 +192,16 @@ export async function removeStagedCollections(job: QdrantRestoreJob): Promise<vo
 const hasUploadedSnapshot = async (job: QdrantRestoreJob, server: QdrantServer, collection: string): Promise<boolean> =>
   (await listSnapshots(server, { collection })).includes(uploadFileName(job))
 
-/** Deletes the snapshot file that this restore uploaded, on every node. Qdrant does not delete the file after restoring it. */
-export async function deleteUploadedSnapshot(job: QdrantRestoreJob, nodes: QdrantNodes, collection: string): Promise<void> {
+/**
+ * Deletes the snapshot file that this restore uploaded, on every node. Qdrant does not delete the file after restoring
+ * it.
+ */
+export async function deleteUploadedSnapshot(
+  job: QdrantRestoreJob,
+  nodes: QdrantNodes,
+  collection: string,
+): Promise<void> {
   for (const node of nodes)
-    if (await hasUploadedSnapshot(job, node, collection)) await deleteSnapshot(node, { collection }, uploadFileName(job))
+    if (await hasUploadedSnapshot(job, node, collection))
+      await deleteSnapshot(node, { collection }, uploadFileName(job))
 }

@@ -14,7 +14,8 @@ import { getBackupVersion } from './version-compatibility.ts'
 
 export async function verify(job: VerifyJob<QdrantSourceConfig>): Promise<VerificationCheck[]> {
   const record = await openScratchRecord(job.dir).read()
-  if (!record) return [equalCheck('engine', 'engine', 'a restored recovery point', `${job.dir} has no record of a restore`)]
+  if (!record)
+    return [equalCheck('engine', 'engine', 'a restored recovery point', `${job.dir} has no record of a restore`)]
   const server = await openRecordedServer(job, record)
   const expected = `a running server, for snapshots from version ${getBackupVersion(job.manifest)}`
   const checks: VerificationCheck[] = [
@@ -46,7 +47,11 @@ interface CheckFields extends UserDefinedCheck {
   atMost?: number
 }
 
-function runUserCheck(job: { signal: AbortSignal }, copies: Map<string, CollectionCopy>, check: CheckFields): Promise<VerificationCheck> {
+function runUserCheck(
+  job: { signal: AbortSignal },
+  copies: Map<string, CollectionCopy>,
+  check: CheckFields,
+): Promise<VerificationCheck> {
   const { collection = '', point, payload = {}, filter, atLeast = 1, atMost } = check
   const range = `${atLeast} ${atMost === undefined ? 'points or more' : `to ${atMost} points`}`
   const expected = point === undefined ? range : canonicalJson(payload)
@@ -60,7 +65,9 @@ function runUserCheck(job: { signal: AbortSignal }, copies: Map<string, Collecti
     }
     // The ID may exist under several shard keys. One match is enough.
     const found = await reader.get(reader.partitions.map(({ key }) => ({ id: point, shard_key: key })))
-    const payloads = found.map((one) => Object.fromEntries(Object.keys(payload).map((key) => [key, one.payload[key] ?? null])))
+    const payloads = found.map((one) =>
+      Object.fromEntries(Object.keys(payload).map((key) => [key, one.payload[key] ?? null])),
+    )
     if (payloads.some((one) => isSamePayload(payload, one))) return expected
     return payloads[0] ? canonicalJson(payloads[0]) : `no point ${point}`
   }

@@ -4,8 +4,8 @@ import type { Manifest } from '../../core/records/schemas.ts'
 import { hasExports } from './manifest.ts'
 
 /**
- * Compares the server's version with the version that took the backup. Returns the differences as `[major, minor, patch]`, positive where
- * the server's number is higher.
+ * Compares the server's version with the version that took the backup. Returns the differences as
+ * `[major, minor, patch]`, positive where the server's number is higher.
  */
 function compareVersions(manifest: Manifest, server: string): number[] {
   const read = (version: string, index: number) => Number.parseInt(version.split('.')[index] ?? '', 10) || 0
@@ -15,22 +15,32 @@ function compareVersions(manifest: Manifest, server: string): number[] {
 export const getBackupVersion = ({ versions }: Manifest): string => versions['qdrant'] ?? ''
 
 /**
- * Checks that a Qdrant server can be used for a test restore of the backup's snapshots. Any newer version is accepted, even without a
- * compatibility guarantee, because the restored data is verified afterwards.
+ * Checks that a Qdrant server can be used for a test restore of the backup's snapshots. Any newer version is accepted,
+ * even without a compatibility guarantee, because the restored data is verified afterwards.
  *
  * @throws VERSION_UNFIT if the server is older than the server that took the snapshots.
  */
-export function requireSameOrNewerVersion(manifest: Manifest, server: string, url: string, collections: readonly string[]): void {
+export function requireSameOrNewerVersion(
+  manifest: Manifest,
+  server: string,
+  url: string,
+  collections: readonly string[],
+): void {
   const [major, minor, patch = 0] = compareVersions(manifest, server)
   if ((major || minor || patch) < 0) throw versionError(manifest, server, url, collections)
 }
 
 /**
- * Checks that a Qdrant server is compatible with the snapshots for a restore in place. Qdrant guarantees compatibility only for the same
- * minor version, with the same or a later patch.
+ * Checks that a Qdrant server is compatible with the snapshots for a restore in place. Qdrant guarantees compatibility
+ * only for the same minor version, with the same or a later patch.
  * @throws VERSION_UNFIT otherwise.
  */
-export function requireCompatibleVersion(manifest: Manifest, server: string, url: string, collections: readonly string[]): void {
+export function requireCompatibleVersion(
+  manifest: Manifest,
+  server: string,
+  url: string,
+  collections: readonly string[],
+): void {
   const [major, minor, patch = 0] = compareVersions(manifest, server)
   if (major !== 0 || minor !== 0 || patch < 0) throw versionError(manifest, server, url, collections)
 }

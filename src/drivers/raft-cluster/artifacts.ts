@@ -1,4 +1,7 @@
-/** Defines the artifacts of a Raft cluster recovery point, their file listings and their directory layout after a restore. */
+/**
+ * Defines the artifacts of a Raft cluster recovery point, their file listings and their directory layout after a
+ * restore.
+ */
 import { hash } from 'node:crypto'
 import { isAbsolute, join, relative } from 'node:path'
 import { errors } from '../../core/errors.ts'
@@ -23,8 +26,9 @@ export const STATE_PART = 'state.tar'
 export const configPart = (node: string): string => `config-${node}.tar`
 
 /**
- * Returns a shell script that extracts a tar archive from standard input into a directory. File owners are restored only if the user may
- * change them. `--ignore-zeros` makes tar read past the archive's end marker, so that tar does not exit before the writer closes the pipe.
+ * Returns a shell script that extracts a tar archive from standard input into a directory. File owners are restored
+ * only if the user may change them. `--ignore-zeros` makes tar read past the archive's end marker, so that tar does not
+ * exit before the writer closes the pipe.
  */
 export const untarScript = (folder: string): string =>
   sh`mkdir -p ${folder}; tar --extract --file=- --ignore-zeros --numeric-owner --same-permissions --directory=${folder}`
@@ -42,13 +46,19 @@ export async function unpackState(job: RaftRestoreJob, node: RaftNode, dataDir: 
   await runOnNode(node, sh`cd ${dataDir}; mv -T unpacked/snapshots ${SNAPSHOTS_DIR}`, moveStore, 'rm -rf unpacked')
 }
 
-/** Lists the files of a restored data directory. The paths are the same as in the backup's `state.tar`: `snapshots/…` and `store/…`. */
+/**
+ * Lists the files of a restored data directory. The paths are the same as in the backup's `state.tar`: `snapshots/…`
+ * and `store/…`.
+ */
 export async function listStateFiles(node: RaftNode, dataDir: string): Promise<ListedNodeFile[]> {
   const listPart = async (part: string, folder: string) => {
     const files = (await existsOnNode(node, folder)) ? await listNodeFiles(node, folder) : []
     return files.map((file) => ({ ...file, name: `${part}/${file.name}` }))
   }
-  return [...(await listPart('snapshots', join(dataDir, SNAPSHOTS_DIR))), ...(await listPart('store', join(dataDir, 'store')))]
+  return [
+    ...(await listPart('snapshots', join(dataDir, SNAPSHOTS_DIR))),
+    ...(await listPart('store', join(dataDir, 'store'))),
+  ]
 }
 
 /** Returns one value from the manifest's inventory. */
@@ -56,7 +66,10 @@ export function getInventoryValue(manifest: Manifest, entry: string, name: strin
   return manifest.inventory?.[entry]?.[name]
 }
 
-/** The name, size and checksum of a file on a node. The checksum is SHA-256, because the nodes usually have no BLAKE3 program. */
+/**
+ * The name, size and checksum of a file on a node. The checksum is SHA-256, because the nodes usually have no BLAKE3
+ * program.
+ */
 export interface ListedNodeFile {
   /** Path relative to the listed directory, without `./`. */
   name: string
@@ -65,12 +78,18 @@ export interface ListedNodeFile {
 }
 
 /**
- * Lists the files in a directory on a node, sorted by name, without following symbolic links. `subpath` limits the listing to one file or
- * subdirectory.
+ * Lists the files in a directory on a node, sorted by name, without following symbolic links. `subpath` limits the
+ * listing to one file or subdirectory.
  */
 export async function listNodeFiles(node: RaftNode, folder: string, subpath = '.'): Promise<ListedNodeFile[]> {
   const find = sh`find ${subpath} -type f -printf`
-  const output = await runLongOnNode(node, sh`cd ${folder}`, `${find} '%s %p\\n'`, 'echo', `${find} '%p\\0' | xargs -0 -r sha256sum --`)
+  const output = await runLongOnNode(
+    node,
+    sh`cd ${folder}`,
+    `${find} '%s %p\\n'`,
+    'echo',
+    `${find} '%p\\0' | xargs -0 -r sha256sum --`,
+  )
   const [sizeLines = [], sumLines = []] = `\n${output}`.split('\n\n').map((text) => text.split('\n').filter(Boolean))
   const toName = (path: string) => path.replace(/^\.\//, '')
   const sizes = new Map(sizeLines.map((line) => [toName(line.slice(line.indexOf(' ') + 1)), Number.parseInt(line, 10)]))
@@ -80,18 +99,22 @@ export async function listNodeFiles(node: RaftNode, folder: string, subpath = '.
   })
   const invalid = files.find(({ sha256, bytes }) => !/^[0-9a-f]{64}$/.test(sha256) || bytes < 0)
   if (!invalid && files.length === sizes.size) return files.sort((a, b) => (a.name < b.name ? -1 : 1))
-  throw errors.sourceUnfit(`a file changed while ${folder} was listed, or has a line break in its name: ${invalid?.name ?? 'unknown'}`, {
-    object: invalid?.name,
-    next: 'retry the operation',
-    retryable: true,
-  })
+  throw errors.sourceUnfit(
+    `a file changed while ${folder} was listed, or has a line break in its name: ${invalid?.name ?? 'unknown'}`,
+    {
+      object: invalid?.name,
+      next: 'retry the operation',
+      retryable: true,
+    },
+  )
 }
 
 /** Returns the SHA-256 of the output that `sha256sum` would print for the files in this order. */
 export const digestFiles = (files: readonly ListedNodeFile[]): string =>
   hash('sha256', files.map(({ name, sha256 }) => `${sha256}  ${name}\n`).join(''))
 
-export const sumFileBytes = (files: readonly ListedNodeFile[]): number => files.reduce((sum, { bytes }) => sum + bytes, 0)
+export const sumFileBytes = (files: readonly ListedNodeFile[]): number =>
+  files.reduce((sum, { bytes }) => sum + bytes, 0)
 
 const MAX_DIFFERENCES = 20
 
@@ -105,15 +128,26 @@ export function diffListings(expected: readonly ListedNodeFile[], found: readonl
     if (file.bytes !== bytes) return [`${name} has ${file.bytes} bytes instead of ${bytes}`]
     return file.sha256 === sha256 ? [] : [`${name} has SHA-256 ${file.sha256} instead of ${sha256}`]
   })
-  return [...differences, ...[...remaining.keys()].map((name) => `${name} is not in the backup`)].slice(0, MAX_DIFFERENCES)
+  return [...differences, ...[...remaining.keys()].map((name) => `${name} is not in the backup`)].slice(
+    0,
+    MAX_DIFFERENCES,
+  )
 }
 
-/** Returns the path of the restored data inside the scratch directory `dir`. Callers must not modify the data after the restore. */
+/**
+ * Returns the path of the restored data inside the scratch directory `dir`. Callers must not modify the data after the
+ * restore.
+ */
 export const restoredDataDir = (dir: string): string => join(dir, 'data')
-/** Returns the directory for a writable copy of the restored data. A temporary node or a WAL replay works on this copy. */
+/**
+ * Returns the directory for a writable copy of the restored data. A temporary node or a WAL replay works on this copy.
+ */
 export const scratchNodeDir = (dir: string): string => join(serverDir(dir), 'node')
 
-/** Returns the first node's `configDir` relative to its `dataDir`, or undefined if the configuration is outside the data directory. */
+/**
+ * Returns the first node's `configDir` relative to its `dataDir`, or undefined if the configuration is outside the data
+ * directory.
+ */
 export function relativeConfigDir(config: RaftClusterConfig): string | undefined {
   const [{ dataDir, configDir }] = listNodes({ config })
   const path = relative(dataDir, configDir)

@@ -6,7 +6,16 @@ import { startChain } from '../../util/process/pipeline.ts'
 import type { BackupJob } from '../../driver-kit/job.ts'
 import type { BackupOutput } from '../../core/records/driver-results.ts'
 import { toWarnings } from '../../core/warnings.ts'
-import { CLUSTER_PART, configPart, diffListings, digestFiles, FILES_PART, listNodeFiles, STATE_PART, sumFileBytes } from './artifacts.ts'
+import {
+  CLUSTER_PART,
+  configPart,
+  diffListings,
+  digestFiles,
+  FILES_PART,
+  listNodeFiles,
+  STATE_PART,
+  sumFileBytes,
+} from './artifacts.ts'
 import { buildNodeCommand, clusterInfoSchema, listNodes, type RaftNode, sh } from './client.ts'
 import type { RaftClusterConfig } from './config.ts'
 import { findStagedSnapshot, stagedFilesDir } from './snapshot.ts'
@@ -20,7 +29,10 @@ export async function backup(job: RaftBackupJob): Promise<BackupOutput> {
   const staged = await findStagedSnapshot(job, id)
   const node = nodes.find(({ name }) => name === staged?.node)
   if (!staged || !node)
-    throw errors.notFound(`Cannot find the snapshot of ${id} on any reachable node`, { object: id, next: 'start the backup again' })
+    throw errors.notFound(`Cannot find the snapshot of ${id} on any reachable node`, {
+      object: id,
+      next: 'start the backup again',
+    })
   const changedError = (when: string) =>
     errors.integrity(`the snapshot of ${id} on ${node.name} changed ${when}`, {
       object: id,
@@ -46,8 +58,12 @@ export async function backup(job: RaftBackupJob): Promise<BackupOutput> {
   const { archive, warning } = await getArchiveForBackup(node)
   const warnings = toWarnings('wal-missing', warning)
   if (staged.pause?.byOthers)
-    warnings.unshift({ id: 'check-failed', message: 'writes were paused outside Holdfast before the backup, and are still paused' })
-  // Hash the snapshot with paths relative to the node's snapshot directory, because `pruneSnapshots` must compute the same digest.
+    warnings.unshift({
+      id: 'check-failed',
+      message: 'writes were paused outside Holdfast before the backup, and are still paused',
+    })
+  // Hash the snapshot with paths relative to the node's snapshot directory, because `pruneSnapshots` must compute the
+  // same digest.
   const snapshotFiles = files.flatMap(({ name, ...file }) =>
     name.startsWith('snapshots/') ? { ...file, name: name.slice('snapshots/'.length) } : [],
   )
@@ -56,7 +72,9 @@ export async function backup(job: RaftBackupJob): Promise<BackupOutput> {
     consistency: { time: staged.at, snapshot: staged.name },
     inventory: {
       cluster: { id: cluster.id, members: members.length, nodes: nodes.length },
-      members: Object.fromEntries(members.flatMap(({ node: name, addr }) => (name === undefined ? [] : [[name, addr]]))),
+      members: Object.fromEntries(
+        members.flatMap(({ node: name, addr }) => (name === undefined ? [] : [[name, addr]])),
+      ),
       snapshot: {
         index: staged.index,
         'entries at least': staged.entriesAtLeast,
@@ -81,7 +99,10 @@ async function storeTar(
   folder: string,
   part: Pick<Artifact, 'part' | 'role' | 'required'>,
 ) {
-  const chain = startChain([buildNodeCommand(node, sh`cd ${folder}; tar --create --file=- --format=pax --numeric-owner .`)], { signal })
+  const chain = startChain(
+    [buildNodeCommand(node, sh`cd ${folder}; tar --create --file=- --format=pax --numeric-owner .`)],
+    { signal },
+  )
   try {
     const artifact = await sink.storeChunked({ ...part, stream: chain.stdout })
     await chain.done
@@ -98,10 +119,14 @@ async function storeConfigs(job: RaftBackupJob) {
   for (const node of listNodes(job)) {
     job.onProgress({ phase: `configuration of ${node.name}` })
     try {
-      artifacts.push(await storeTar(job, node, node.configDir, { part: configPart(node.name), role: 'config', required: false }))
+      artifacts.push(
+        await storeTar(job, node, node.configDir, { part: configPart(node.name), role: 'config', required: false }),
+      )
     } catch (error) {
       if (job.signal.aborted) throw error
-      omissions.add({ id: 'node-config', cause: 'unavailable', reason: messageOf(error) }, [`the configuration of ${node.name}`])
+      omissions.add({ id: 'node-config', cause: 'unavailable', reason: messageOf(error) }, [
+        `the configuration of ${node.name}`,
+      ])
     }
   }
   return { artifacts, omissions: omissions.list() }

@@ -20,7 +20,8 @@ const MAX_OUTPUT_BYTES = 256 * 1024 * 1024
 export type RaftJob = Job<RaftClusterConfig>
 
 /**
- * The configuration of a cluster, with an optional cancellation signal. Omit the signal for work that must continue after a cancellation.
+ * The configuration of a cluster, with an optional cancellation signal. Omit the signal for work that must continue
+ * after a cancellation.
  */
 export interface Cluster {
   config: RaftClusterConfig
@@ -35,11 +36,20 @@ export interface RaftNode extends NodeConfig, Cluster {
 }
 
 export function listNodes({ config, signal }: Cluster): [RaftNode, ...RaftNode[]] {
-  const nodes = Object.entries(config.nodes).map(([name, node]) => ({ ...node, name, addr: new URL(node.url).host, config, signal }))
+  const nodes = Object.entries(config.nodes).map(([name, node]) => ({
+    ...node,
+    name,
+    addr: new URL(node.url).host,
+    config,
+    signal,
+  }))
   return nodes as [RaftNode, ...RaftNode[]]
 }
 
-/** Returns the nodes on which the worker can run shell commands. The cluster may be running even though some nodes are unreachable. */
+/**
+ * Returns the nodes on which the worker can run shell commands. The cluster may be running even though some nodes are
+ * unreachable.
+ */
 export async function listReachableNodes(cluster: Cluster): Promise<RaftNode[]> {
   const nodes = listNodes(cluster)
   const problems = await Promise.all(nodes.map(getShellError))
@@ -63,7 +73,10 @@ export async function readMetrics(node: RaftNode): Promise<RaftMetrics | undefin
   const response = await callAdminApi(node, 'GET', '/metrics')
   if (!response?.ok) return undefined
   const values = new Map(
-    Array.from(response.text.matchAll(/^([a-zA-Z_:][\w:]*)(?:\{[^}]*\})?\s+(\S+)/gm), ([, name, value]) => [name, value]),
+    Array.from(response.text.matchAll(/^([a-zA-Z_:][\w:]*)(?:\{[^}]*\})?\s+(\S+)/gm), ([, name, value]) => [
+      name,
+      value,
+    ]),
   )
   const names = Object.entries(node.config.metrics)
   const missing = names.filter(([, name]) => Number.isNaN(Number(values.get(name))))
@@ -78,7 +91,10 @@ export async function readMetrics(node: RaftNode): Promise<RaftMetrics | undefin
  * Waits until exactly one node reports itself as leader. A deposed leader may still claim leadership for a while.
  * @throws SOURCE_UNREACHABLE after the timeout.
  */
-export async function waitForLeader(cluster: Cluster, timeoutMs = ELECTION_MS): Promise<{ node: RaftNode; metrics: RaftMetrics }> {
+export async function waitForLeader(
+  cluster: Cluster,
+  timeoutMs = ELECTION_MS,
+): Promise<{ node: RaftNode; metrics: RaftMetrics }> {
   const nodes = listNodes(cluster)
   const findSingleLeader = async () => {
     const leaders = []
@@ -102,7 +118,12 @@ export async function waitForLeader(cluster: Cluster, timeoutMs = ELECTION_MS): 
 
 /** Runs a subcommand of the admin program on the worker, against a running node. Returns its standard output. */
 export async function runAdminCommand({ config, addr, signal }: RaftNode, ...args: string[]): Promise<string> {
-  return (await run({ program: config.programs.admin, args: ['--addr', addr, ...args] }, { timeoutMs: ADMIN_COMMAND_MS, signal })).stdout
+  return (
+    await run(
+      { program: config.programs.admin, args: ['--addr', addr, ...args] },
+      { timeoutMs: ADMIN_COMMAND_MS, signal },
+    )
+  ).stdout
 }
 
 /** Builds the command line for an admin subcommand that works directly on a data directory, without a running node. */
@@ -123,14 +144,21 @@ export const clusterInfoSchema = z.looseObject({
   members: z.array(z.looseObject({ id: z.union([z.string(), z.number()]), addr: z.string() })).default([]),
 })
 
-/** Runs the admin command `cluster-info` against a node. Returns both the parsed output (`info`) and the raw output (`text`). */
+/**
+ * Runs the admin command `cluster-info` against a node. Returns both the parsed output (`info`) and the raw output
+ * (`text`).
+ */
 export async function readClusterInfo(node: RaftNode) {
   const text = await runAdminCommand(node, 'cluster-info')
   try {
     return { info: clusterInfoSchema.parse(JSON.parse(text)), text }
   } catch (cause) {
     const next = 'set programs.admin to a program whose cluster-info prints JSON with cluster and members'
-    throw errors.sourceUnfit(`Cannot read the output of cluster-info: ${messageOf(cause)}`, { object: node.addr, next, cause })
+    throw errors.sourceUnfit(`Cannot read the output of cluster-info: ${messageOf(cause)}`, {
+      object: node.addr,
+      next,
+      cause,
+    })
   }
 }
 
@@ -139,19 +167,26 @@ export const sh = (parts: TemplateStringsArray, ...values: (string | string[])[]
   String.raw({ raw: parts }, ...values.map((value) => [value].flat().map(quoteShellArg).join(' ')))
 
 /** Returns the command that runs the lines of a script on a node, with `set -e`. */
-export const buildNodeCommand = ({ shell }: RaftNode, ...lines: string[]): Command => toCommand([...shell, ['set -e', ...lines].join('; ')])
+export const buildNodeCommand = ({ shell }: RaftNode, ...lines: string[]): Command =>
+  toCommand([...shell, ['set -e', ...lines].join('; ')])
 
 /** Runs the lines of a script on a node and returns its standard output. */
 export async function runOnNode(node: RaftNode, ...lines: string[]): Promise<string> {
-  return (await run(buildNodeCommand(node, ...lines), { signal: node.signal, maxOutputBytes: MAX_OUTPUT_BYTES, needsAllOutput: true }))
-    .stdout
+  return (
+    await run(buildNodeCommand(node, ...lines), {
+      signal: node.signal,
+      maxOutputBytes: MAX_OUTPUT_BYTES,
+      needsAllOutput: true,
+    })
+  ).stdout
 }
 
 /**
- * Runs a slow script on a node, and returns the standard output. A remote script reports no progress, so the activity's stall timeout is
- * extended while the script runs.
+ * Runs a slow script on a node, and returns the standard output. A remote script reports no progress, so the activity's
+ * stall timeout is extended while the script runs.
  */
-export const runLongOnNode = (node: RaftNode, ...lines: string[]): Promise<string> => allowSilence(runOnNode(node, ...lines), LOCAL_IO_MS)
+export const runLongOnNode = (node: RaftNode, ...lines: string[]): Promise<string> =>
+  allowSilence(runOnNode(node, ...lines), LOCAL_IO_MS)
 
 /** Tests shell access to a node. Returns the error message, or undefined on success. */
 export async function getShellError(node: RaftNode): Promise<string | undefined> {
@@ -165,7 +200,8 @@ export async function getShellError(node: RaftNode): Promise<string | undefined>
 }
 
 /**
- * Throws SOURCE_UNREACHABLE if the worker cannot run shell commands on the node. `advice` is appended to the error's suggested next step.
+ * Throws SOURCE_UNREACHABLE if the worker cannot run shell commands on the node. `advice` is appended to the error's
+ * suggested next step.
  */
 export async function requireShell(node: RaftNode, advice: string): Promise<void> {
   const { name } = node
@@ -192,21 +228,33 @@ export async function writeNodeFile(node: RaftNode, path: string, text: string):
   await run({ ...buildNodeCommand(node, script), stdin: text }, { signal: node.signal })
 }
 
-/** Returns the directory next to `dataDir` that holds the source's staged snapshots, with one subdirectory per recovery point. */
+/**
+ * Returns the directory next to `dataDir` that holds the source's staged snapshots, with one subdirectory per recovery
+ * point.
+ */
 export const stagingRoot = ({ dataDir }: RaftNode, source: string): string => `${dataDir}.holdfast-${source}`
 
 /**
- * Throws SPACE_SHORT unless the file system that holds the node's data directory has `bytes` free. `action` names the operation in the
- * error message, such as `restore in place`.
+ * Throws SPACE_SHORT unless the file system that holds the node's data directory has `bytes` free. `action` names the
+ * operation in the error message, such as `restore in place`.
  */
-export async function requireNodeSpace(node: RaftNode, bytes: number, action: string, next = 'free up disk space'): Promise<void> {
+export async function requireNodeSpace(
+  node: RaftNode,
+  bytes: number,
+  action: string,
+  next = 'free up disk space',
+): Promise<void> {
   const { name, dataDir } = node
   const output = await runOnNode(node, sh`df -P -B1 ${dirname(dataDir)}`)
   const free = Number(output.trim().split('\n').at(-1)?.split(/\s+/)[3])
-  if (!Number.isFinite(free)) throw errors.processFailed(`Cannot read the free space of ${name}: df printed ${output}`, { object: name })
+  if (!Number.isFinite(free))
+    throw errors.processFailed(`Cannot read the free space of ${name}: df printed ${output}`, { object: name })
   if (free > bytes) return
-  throw errors.spaceShort(`Cannot ${action}: ${name} has ${free} bytes free next to ${dataDir}, and ${bytes} are needed`, {
-    object: name,
-    next,
-  })
+  throw errors.spaceShort(
+    `Cannot ${action}: ${name} has ${free} bytes free next to ${dataDir}, and ${bytes} are needed`,
+    {
+      object: name,
+      next,
+    },
+  )
 }

@@ -1,6 +1,11 @@
 /** Configuration schema for Raft cluster sources: the nodes, their metrics and their WAL archive. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../driver-kit/source-config.ts'
+import {
+  checkNameSchema,
+  commonSourceFields,
+  buildSchedulesSchema,
+  buildVerifySchema,
+} from '../../driver-kit/source-config.ts'
 import { command, duration, name, program, serverPath, verbatim } from '../../util/settings/values.ts'
 import { describeDriver, listArchives } from '../../driver-kit/description.ts'
 import { withKind } from '../../util/settings/setting-kinds.ts'
@@ -12,22 +17,30 @@ const node = z.strictObject({
   url: withKind('address', z.string())
     .regex(/^https?:\/\/[^/\s]+$/, 'write a URL without a path, like http://10.0.0.1:9090')
     .describe("URL of the node's admin API"),
-  dataDir: folder.describe('folder with raft/ and store/. Temporary copies are kept next to it, on the same file system'),
+  dataDir: folder.describe(
+    'folder with raft/ and store/. Temporary copies are kept next to it, on the same file system',
+  ),
   configDir: folder.default('/etc/neumann').describe('configuration folder of the node, which is also backed up'),
-  shell: command.default(['sh', '-c']).describe('command that runs a shell script on the node, like [ssh, backup@node1]'),
+  shell: command
+    .default(['sh', '-c'])
+    .describe('command that runs a shell script on the node, like [ssh, backup@node1]'),
   service: z
     .strictObject({
       stop: command.describe('stops the node; does nothing if it is not running'),
       start: command.describe('starts the node; does nothing if it is running'),
     })
     .optional()
-    .describe('commands on the worker that stop and start the node, like [ssh, node1, systemctl, stop, store]. Needed to restore in place'),
+    .describe(
+      'commands on the worker that stop and start the node, like [ssh, node1, systemctl, stop, store]. Needed to restore in place',
+    ),
 })
 export type NodeConfig = z.infer<typeof node>
 
 const wal = z.union([
   z.strictObject({
-    archive: name.describe('name of the archive (a key of archives) to which the nodes upload WAL with holdfast wal push'),
+    archive: name.describe(
+      'name of the archive (a key of archives) to which the nodes upload WAL with holdfast wal push',
+    ),
     previousArchives: z.array(name).default([]).describe('archives from before the cluster was restored'),
   }),
   z.strictObject({ dir: folder.describe('folder on the worker where the nodes archive their WAL') }),
@@ -39,7 +52,9 @@ const query = z.strictObject({
   equals: z.string().describe('expected output'),
 })
 
-/** Schema of a source with `driver: raft-cluster`. The default metric and program names come from the Neumann database. */
+/**
+ * Schema of a source with `driver: raft-cluster`. The default metric and program names come from the Neumann database.
+ */
 export const raftClusterSource = z.strictObject({
   driver: z.literal('raft-cluster'),
   ...commonSourceFields,
@@ -62,7 +77,9 @@ export const raftClusterSource = z.strictObject({
     })
     .prefault({}),
   programs: z
-    .strictObject({ admin: program.default('neumann-admin').describe('the admin program, on the worker and on each node') })
+    .strictObject({
+      admin: program.default('neumann-admin').describe('the admin program, on the worker and on each node'),
+    })
     .prefault({}),
   every: z
     .strictObject({ entries: z.number().int().positive().describe('number of new entries that triggers a backup') })
@@ -84,7 +101,10 @@ export const raftClusterSource = z.strictObject({
   scratch: z
     .strictObject({
       start: command.describe('command that runs one node with {dataDir} and {configDir} in the foreground'),
-      readable: z.array(folder).default([]).describe('files and folders that the command needs in the sandbox, besides its program'),
+      readable: z
+        .array(folder)
+        .default([])
+        .describe('files and folders that the command needs in the sandbox, besides its program'),
       config: z
         .record(z.string().regex(/^[\w.-]+$/), verbatim)
         .default({})

@@ -1,6 +1,7 @@
 /**
- * Driver for Raft clusters that have an admin API. Supports hot backups (a snapshot), cold backups (a snapshot and the store, with writes
- * paused) and point-in-time recovery. A restore writes to one node, and the other nodes replicate from it.
+ * Driver for Raft clusters that have an admin API. Supports hot backups (a snapshot), cold backups (a snapshot and the
+ * store, with writes paused) and point-in-time recovery. A restore writes to one node, and the other nodes replicate
+ * from it.
  */
 import type { Manifest } from '../../core/records/schemas.ts'
 import type { BackupDueResult } from '../../driver-kit/capabilities.ts'
@@ -35,11 +36,19 @@ export const driver = ({ wal, keepSnapshots }: RaftClusterConfig): Driver<RaftCl
     const { node, metrics } = await waitForLeader(job)
     return { leader: node.name, index: String(metrics.appliedIndex), entries: String(metrics.totalEntries) }
   },
-  snapshots: { create: createStagedSnapshot, remove: removeStagedSnapshot, isDue, prune: keepSnapshots ? pruneSnapshots : undefined },
+  snapshots: {
+    create: createStagedSnapshot,
+    remove: removeStagedSnapshot,
+    isDue,
+    prune: keepSnapshots ? pruneSnapshots : undefined,
+  },
   pointInTime: { plan: selectBaseBackup, window: wal && listRecoveryWindows, planWalPruning },
 })
 
-/** Reports whether a backup is due: true if the Raft log has grown by the configured `every.entries` since the newest recovery point. */
+/**
+ * Reports whether a backup is due: true if the Raft log has grown by the configured `every.entries` since the newest
+ * recovery point.
+ */
 async function isDue(job: RaftJob, newest: Manifest | undefined): Promise<BackupDueResult> {
   const every = job.config.every?.entries
   if (every === undefined) return { due: false, detail: 'every.entries is not set' }
@@ -47,5 +56,8 @@ async function isDue(job: RaftJob, newest: Manifest | undefined): Promise<Backup
   const { metrics } = await waitForLeader(job)
   const newEntries = metrics.totalEntries - Number(getInventoryValue(newest, 'snapshot', 'entries at most') ?? 0)
   // A lower count means that the cluster was restored, so no recovery point covers its new history.
-  return { due: newEntries >= every || newEntries < 0, detail: `${newEntries} entries since ${newest.id} (threshold: ${every})` }
+  return {
+    due: newEntries >= every || newEntries < 0,
+    detail: `${newEntries} entries since ${newest.id} (threshold: ${every})`,
+  }
 }

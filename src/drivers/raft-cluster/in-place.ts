@@ -1,4 +1,7 @@
-/** Restore in place for a Raft cluster: checks the preconditions, then stages and verifies the data next to the first node's data. */
+/**
+ * Restore in place for a Raft cluster: checks the preconditions, then stages and verifies the data next to the first
+ * node's data.
+ */
 import { rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
@@ -41,8 +44,9 @@ export const inPlace: InPlace<RaftClusterConfig, StagedData> = {
   restoreOptions: ['time', 'endOfLog'],
 
   /**
-   * Returns an identifier of the live cluster (its fingerprint), which the operator must enter to confirm that the cluster may be
-   * overwritten. It contains the inode number of the first node's Raft directory, which can be read even if the cluster is down.
+   * Returns an identifier of the live cluster (its fingerprint), which the operator must enter to confirm that the
+   * cluster may be overwritten. It contains the inode number of the first node's Raft directory, which can be read even
+   * if the cluster is down.
    */
   async identify(job) {
     const [first] = listNodes(job)
@@ -91,15 +95,19 @@ export const inPlace: InPlace<RaftClusterConfig, StagedData> = {
   },
 }
 
-/** Returns true if the node is unreachable and the source has a `provision` command, which will create the missing machine. */
-const awaitsProvisioning = async (node: RaftNode) => node.config.provision !== undefined && (await getShellError(node)) !== undefined
+/**
+ * Returns true if the node is unreachable and the source has a `provision` command, which will create the missing
+ * machine.
+ */
+const awaitsProvisioning = async (node: RaftNode) =>
+  node.config.provision !== undefined && (await getShellError(node)) !== undefined
 
 /**
- * Throws SOURCE_UNFIT unless the node's data directory and its parent are on the same mount, and its state directories are plain
- * directories of that mount.
+ * Throws SOURCE_UNFIT unless the node's data directory and its parent are on the same mount, and its state directories
+ * are plain directories of that mount.
  *
- * A restore in place moves data between the two with `mv`, which is atomic only within a mount. An interrupted move across mounts would
- * leave a partial copy, and the rollback would replace the live data with that copy.
+ * A restore in place moves data between the two with `mv`, which is atomic only within a mount. An interrupted move
+ * across mounts would leave a partial copy, and the rollback would replace the live data with that copy.
  */
 async function requireSameFileSystem(node: RaftNode): Promise<void> {
   const { name, dataDir } = node
@@ -110,21 +118,28 @@ async function requireSameFileSystem(node: RaftNode): Promise<void> {
   for (const path of STATE_DIRS.map((dir) => join(dataDir, dir))) {
     const isLink = (await runOnNode(node, sh`if [ -L ${path} ]; then echo link; fi`)) !== ''
     if (isLink || ((await existsOnNode(node, path)) && (await identifyMount(path)) !== mount))
-      throw errors.sourceUnfit(`Cannot restore in place: ${path} on ${name} is a link or a mount point, which the restore cannot keep`, {
-        object: name,
-        next: `make it a plain folder of ${dataDir}, or restore to a new instance`,
-      })
+      throw errors.sourceUnfit(
+        `Cannot restore in place: ${path} on ${name} is a link or a mount point, which the restore cannot keep`,
+        {
+          object: name,
+          next: `make it a plain folder of ${dataDir}, or restore to a new instance`,
+        },
+      )
   }
   if (mount === (await identifyMount(parent))) return
-  throw errors.sourceUnfit(`Cannot restore in place: ${dataDir} on ${name} is not on the same file system as ${parent}`, {
-    object: name,
-    next: `move the data into a subdirectory of its file system, and set nodes.${name}.dataDir to the real path of that directory`,
-  })
+  throw errors.sourceUnfit(
+    `Cannot restore in place: ${dataDir} on ${name} is not on the same file system as ${parent}`,
+    {
+      object: name,
+      next: `move the data into a subdirectory of its file system, and set nodes.${name}.dataDir to the real path of that directory`,
+    },
+  )
 }
 
 const stagingPrefix = ({ dataDir }: RaftNode, { id }: Manifest): string => `${dataDir}.restore-${id}-`
 
-const removeStagingDirs = (node: RaftNode, manifest: Manifest) => runOnNode(node, sh`rm -rf -- ${stagingPrefix(node, manifest)}*`)
+const removeStagingDirs = (node: RaftNode, manifest: Manifest) =>
+  runOnNode(node, sh`rm -rf -- ${stagingPrefix(node, manifest)}*`)
 
 async function unpackAndCheck(job: RaftRestoreJob, node: RaftNode, dir: string): Promise<void> {
   const { manifest } = job
@@ -141,7 +156,10 @@ async function unpackAndCheck(job: RaftRestoreJob, node: RaftNode, dir: string):
   // Offline commands may need the configuration, if the node keeps it in its data directory.
   const configDir = relativeConfigDir(job.config)
   if (configDir !== undefined && (await existsOnNode(node, node.configDir)))
-    await runOnNode(node, sh`mkdir -p ${dirname(join(dir, configDir))}; cp -a -T ${node.configDir} ${join(dir, configDir)}`)
+    await runOnNode(
+      node,
+      sh`mkdir -p ${dirname(join(dir, configDir))}; cp -a -T ${node.configDir} ${join(dir, configDir)}`,
+    )
   job.onProgress({ phase: `check on ${node.name}` })
   await runLongOnNode(node, sh`${buildOfflineCommand(job.config, dir, 'verify-checksums')}`).catch((error: unknown) => {
     throw hasErrorCode(error, 'PROCESS_FAILED') ? mismatchError(error.message) : error
@@ -149,7 +167,12 @@ async function unpackAndCheck(job: RaftRestoreJob, node: RaftNode, dir: string):
 }
 
 /** Copies the WAL segments to the node and replays them offline on the staging directory. */
-async function replayWalOnNode(job: RaftRestoreJob, node: RaftNode, dataDir: string, to: RecoveryTargetSpec): Promise<void> {
+async function replayWalOnNode(
+  job: RaftRestoreJob,
+  node: RaftNode,
+  dataDir: string,
+  to: RecoveryTargetSpec,
+): Promise<void> {
   const walDir = `${dataDir}-wal`
   const copySegments = async () => {
     const tar = { program: 'tar', args: ['--create', '--file=-', `--directory=${localWalDir(job.dir)}`, '.'] }
@@ -158,13 +181,18 @@ async function replayWalOnNode(job: RaftRestoreJob, node: RaftNode, dataDir: str
     await chain.done
   }
   await rm(localWalDir(job.dir), { recursive: true, force: true })
-  await replayWal(job, to, { dataDir, walDir, prepare: copySegments, run: (command) => runLongOnNode(node, sh`${command}`) })
+  await replayWal(job, to, {
+    dataDir,
+    walDir,
+    prepare: copySegments,
+    run: (command) => runLongOnNode(node, sh`${command}`),
+  })
   await runOnNode(node, sh`rm -rf -- ${walDir}`)
 }
 
 /**
- * Returns a shell script that changes the owner of the restored files in `dir`. The new owner is the node's `owner` setting, or by default
- * the owner of the live data directory. The default applies only if the script runs as root.
+ * Returns a shell script that changes the owner of the restored files in `dir`. The new owner is the node's `owner`
+ * setting, or by default the owner of the live data directory. The default applies only if the script runs as root.
  */
 function setOwnerScript({ config: { owner }, dataDir }: RaftNode, dir: string): string {
   if (owner !== undefined) return sh`chown -R ${owner} -- ${dir}`

@@ -51,16 +51,16 @@ export async function stopAllNodes(cluster: Cluster): Promise<void> {
 }
 
 /**
- * Starts the node `first`, which holds the restored data, and then the other nodes. Waits until all nodes are healthy and report the same
- * number of Raft log entries.
+ * Starts the node `first`, which holds the restored data, and then the other nodes. Waits until all nodes are healthy
+ * and report the same number of Raft log entries.
  */
 export async function startCluster(job: RaftRestoreJob, first: RaftNode): Promise<void> {
   const { config, signal, onProgress } = job
   const nodes = listNodes(job)
   const timeoutMs = parseDurationMs(config.startTimeout)
   /**
-   * Waits for a condition of the cluster. `findProblem` returns the reason why the condition is not met yet, or undefined once it is met.
-   * The timeout error includes the last reason.
+   * Waits for a condition of the cluster. `findProblem` returns the reason why the condition is not met yet, or
+   * undefined once it is met. The timeout error includes the last reason.
    */
   const waitFor = async (label: string, findProblem: () => Promise<string | undefined>) => {
     let problem: string | undefined
@@ -69,7 +69,9 @@ export async function startCluster(job: RaftRestoreJob, first: RaftNode): Promis
       return problem === undefined
     }
     await until(isReady, { timeoutMs, everyMs: 200, label, signal }).catch((error: unknown) => {
-      throw hasErrorCode(error, 'PROCESS_TIMEOUT') && problem ? amendError(error, { message: `${error.message}: ${problem}` }) : error
+      throw hasErrorCode(error, 'PROCESS_TIMEOUT') && problem
+        ? amendError(error, { message: `${error.message}: ${problem}` })
+        : error
     })
   }
   const minEntries = Number(getInventoryValue(job.manifest, 'snapshot', 'entries at least') ?? 0)
@@ -92,13 +94,17 @@ export async function startCluster(job: RaftRestoreJob, first: RaftNode): Promis
   onProgress({ phase: 'wait for replication' })
   await waitForLeader(job, timeoutMs)
   await waitFor('all nodes to hold the same entries', () => compareEntryCounts(nodes))
-  await waitFor('the cluster to be healthy', () => runAdminCommand(first, 'cluster-status').then(() => undefined, messageOf))
-  for (const node of nodes) await runLongOnNode(node, sh`${buildOfflineCommand(config, node.dataDir, 'verify-checksums')}`)
+  await waitFor('the cluster to be healthy', () =>
+    runAdminCommand(first, 'cluster-status').then(() => undefined, messageOf),
+  )
+  for (const node of nodes)
+    await runLongOnNode(node, sh`${buildOfflineCommand(config, node.dataDir, 'verify-checksums')}`)
 }
 
 /**
- * Prepares the nodes for a restore. Runs the `provision` command, if configured, for each node that is unreachable or has no data
- * directory. If a node has no configuration directory, restores that directory from the backup and updates the node addresses in it.
+ * Prepares the nodes for a restore. Runs the `provision` command, if configured, for each node that is unreachable or
+ * has no data directory. If a node has no configuration directory, restores that directory from the backup and updates
+ * the node addresses in it.
  */
 export async function provisionNodes(job: RaftRestoreJob): Promise<void> {
   const { provision } = job.config
@@ -118,10 +124,13 @@ async function restoreNodeConfig(job: RaftRestoreJob, node: RaftNode): Promise<v
   const { id, artifacts } = job.manifest
   const part = configPart(node.name)
   if (!artifacts.some((artifact) => artifact.part === part))
-    throw errors.sourceUnfit(`Cannot start ${node.name}: its configuration is missing from both the node and backup ${id}`, {
-      object: node.name,
-      next: `put its configuration into ${node.configDir}, then start the restore again`,
-    })
+    throw errors.sourceUnfit(
+      `Cannot start ${node.name}: its configuration is missing from both the node and backup ${id}`,
+      {
+        object: node.name,
+        next: `put its configuration into ${node.configDir}, then start the restore again`,
+      },
+    )
   job.onProgress({ phase: `configuration of ${node.name}` })
   const stagingDir = `${node.dataDir}.restore-${id}-config`
   await runOnNode(node, sh`rm -rf -- ${stagingDir}; mkdir -p ${dirname(node.configDir)}`)
@@ -140,8 +149,9 @@ function listAddressChanges(job: RaftRestoreJob): { from: string; to: string }[]
 }
 
 /**
- * Returns `sed` expressions that update the addresses. The expressions first replace each old address with a placeholder, because a node
- * may now have another node's old address. Longer addresses are replaced first, because a shorter address may be their prefix.
+ * Returns `sed` expressions that update the addresses. The expressions first replace each old address with a
+ * placeholder, because a node may now have another node's old address. Longer addresses are replaced first, because a
+ * shorter address may be their prefix.
  */
 function buildAddressEdits(job: RaftRestoreJob): string[] {
   const changes = listAddressChanges(job).sort((a, b) => b.from.length - a.from.length)

@@ -1,8 +1,8 @@
 /**
  * Pauses and resumes the cluster's writes for a cold backup.
  *
- * Before pausing, Holdfast writes a marker file to the nodes, so that a later attempt can resume writes after a crash. If writes are paused
- * and no marker file exists, someone else paused them, and Holdfast leaves them paused.
+ * Before pausing, Holdfast writes a marker file to the nodes, so that a later attempt can resume writes after a crash.
+ * If writes are paused and no marker file exists, someone else paused them, and Holdfast leaves them paused.
  */
 import { join } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
@@ -28,8 +28,8 @@ export interface WritePause {
 }
 
 /**
- * The content of the file that Holdfast writes to the nodes before it pauses writes for a backup. `id` is the ID of that backup, and
- * `nodes` has the names of all nodes that received the file.
+ * The content of the file that Holdfast writes to the nodes before it pauses writes for a backup. `id` is the ID of
+ * that backup, and `nodes` has the names of all nodes that received the file.
  */
 interface PauseMarker {
   id: string
@@ -37,18 +37,26 @@ interface PauseMarker {
 }
 
 const MARKER_FILE = 'paused'
-const markerPath = (node: RaftNode, source: string, id: string): string => join(stagingRoot(node, source), id, MARKER_FILE)
+const markerPath = (node: RaftNode, source: string, id: string): string =>
+  join(stagingRoot(node, source), id, MARKER_FILE)
 
 /** Runs `work` with writes paused. Resumes them afterwards, even on failure, unless they were already paused. */
-export async function withWritesPaused<T>(job: RaftJob, id: string, work: (pause: WritePause) => Promise<T>): Promise<T> {
+export async function withWritesPaused<T>(
+  job: RaftJob,
+  id: string,
+  work: (pause: WritePause) => Promise<T>,
+): Promise<T> {
   const { node: leader, metrics } = await waitForLeader(job)
   if (metrics.writesPaused === 1) return work({ since: performance.now(), byOthers: true })
   // Write the marker to every reachable node, because the leader may change before it is read.
   const nodes = await listReachableNodes(job)
   if (nodes.length === 0)
-    throw errors.sourceUnreachable('Cannot pause writes: no node has a working shell, so the pause could not be recorded', {
-      object: job.source,
-    })
+    throw errors.sourceUnreachable(
+      'Cannot pause writes: no node has a working shell, so the pause could not be recorded',
+      {
+        object: job.source,
+      },
+    )
   const marker: PauseMarker = { id, nodes: nodes.map(({ name }) => name) }
   for (const node of nodes) await writeNodeFile(node, markerPath(node, job.source, id), `${JSON.stringify(marker)}\n`)
   const since = performance.now()
@@ -62,16 +70,20 @@ export async function withWritesPaused<T>(job: RaftJob, id: string, work: (pause
 }
 
 /**
- * Resumes writes if Holdfast paused them, and removes the marker files that record the pause. If `id` is given, only a pause for that
- * recovery point is ended. Runs even after a cancellation.
+ * Resumes writes if Holdfast paused them, and removes the marker files that record the pause. If `id` is given, only a
+ * pause for that recovery point is ended. Runs even after a cancellation.
  */
 export async function resumeOwnPause({ config, source, onProgress }: RaftJob, id?: string): Promise<void> {
   const nodes = await listReachableNodes({ config })
   const allMarkers = (await Promise.all(nodes.map((node) => readMarkers(node, source)))).flat()
   const markers = allMarkers.filter((marker) => id === undefined || marker.id === id)
-  // A marker that is missing from one of its nodes means that the pause never began or has ended. Any current pause is then someone else's.
+  // A marker that is missing from one of its nodes means that the pause never began or has ended. Any current pause is
+  // then someone else's.
   const isOnAllItsNodes = (marker: PauseMarker) =>
-    nodes.every((node) => !marker.nodes.includes(node.name) || markers.some((other) => other.id === marker.id && other.node === node))
+    nodes.every(
+      (node) =>
+        !marker.nodes.includes(node.name) || markers.some((other) => other.id === marker.id && other.node === node),
+    )
   if (markers.some(isOnAllItsNodes)) {
     onProgress({ phase: 'resume writes' })
     await resumeWrites(config)

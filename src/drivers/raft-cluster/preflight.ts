@@ -42,13 +42,22 @@ export async function preflight(job: RaftJob): Promise<PreflightResult> {
   ]
   for (const node of nodes.filter(({ name }) => name !== leader.name)) {
     const problem = await getShellError(node)
-    if (problem !== undefined) checks.push(warningCheck(`files of ${node.name}`, false, problem, `correct nodes.${node.name}.shell`))
+    if (problem !== undefined)
+      checks.push(warningCheck(`files of ${node.name}`, false, problem, `correct nodes.${node.name}.shell`))
   }
   const isPaused = metrics.writesPaused === 1
   checks.push(
-    warningCheck('writes', !isPaused, `writes are ${isPaused ? 'paused' : 'accepted'}`, 'resume writes, unless the pause is intended'),
+    warningCheck(
+      'writes',
+      !isPaused,
+      `writes are ${isPaused ? 'paused' : 'accepted'}`,
+      'resume writes, unless the pause is intended',
+    ),
   )
-  const sizes = await runOnNode(leader, sh`cd ${leader.dataDir}; du -sb ${SNAPSHOTS_DIR} store 2>/dev/null | cut -f1 || true`)
+  const sizes = await runOnNode(
+    leader,
+    sh`cd ${leader.dataDir}; du -sb ${SNAPSHOTS_DIR} store 2>/dev/null | cut -f1 || true`,
+  )
   const bytes = sizes.split('\n').reduce((sum, size) => sum + Number(size), 0)
   return { versions: { engine: version }, estimateBytes: Math.max(1, bytes), checks }
 }

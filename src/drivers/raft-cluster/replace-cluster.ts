@@ -1,15 +1,25 @@
 /**
  * Commits or rolls back a restore in place of a Raft cluster.
  *
- * The commit stops all nodes, moves their old data away, and starts the first node with the restored data. The other nodes start empty and
- * replicate from the first node. A journal file on the first node lets a retry resume the commit, or a rollback undo it.
+ * The commit stops all nodes, moves their old data away, and starts the first node with the restored data. The other
+ * nodes start empty and replicate from the first node. A journal file on the first node lets a retry resume the commit,
+ * or a rollback undo it.
  */
 import { dirname, join } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
 import { formatKeyTimestamp } from '../../core/points/ids.ts'
 import type { ConfirmedJob, InPlaceCommitResult } from '../../driver-kit/driver.ts'
 import { type RaftRestoreJob, STATE_DIRS } from './artifacts.ts'
-import { existsOnNode, listNodes, listReachableNodes, type RaftNode, readNodeFile, runOnNode, sh, writeNodeFile } from './client.ts'
+import {
+  existsOnNode,
+  listNodes,
+  listReachableNodes,
+  type RaftNode,
+  readNodeFile,
+  runOnNode,
+  sh,
+  writeNodeFile,
+} from './client.ts'
 import type { RaftClusterConfig } from './config.ts'
 import { controlService, startCluster, stopAllNodes } from './node-lifecycle.ts'
 import { markRestored } from './wal.ts'
@@ -22,27 +32,38 @@ export interface StagedData {
 
 interface CommitJournal {
   stagedDir: string
-  /** Timestamp in the names of the `.pre_restore_*` directories, which keep the old data. Retries of the restore reuse this value. */
+  /**
+   * Timestamp in the names of the `.pre_restore_*` directories, which keep the old data. Retries of the restore reuse
+   * this value.
+   */
   stamp: string
 }
 
 const journalPath = ({ dataDir }: RaftNode): string => `${dataDir}.restore-under-way.json`
 const oldDataDir = ({ dataDir }: RaftNode, stamp: string): string => `${dataDir}.pre_restore_${stamp}`
-/** Name of the marker file which shows that all of a node's old data has been moved to its `.pre_restore_*` directory. */
+/**
+ * Name of the marker file which shows that all of a node's old data has been moved to its `.pre_restore_*` directory.
+ */
 const MOVED_MARKER = '.moved'
 /**
- * Name of a marker file that makes a retry skip the check for empty nodes. A restore loads the data on the first node and checks once that
- * the other nodes are empty. A repeated check could fail, because those nodes then replicate the restored data.
+ * Name of a marker file that makes a retry skip the check for empty nodes. A restore loads the data on the first node
+ * and checks once that the other nodes are empty. A repeated check could fail, because those nodes then replicate the
+ * restored data.
  */
 const CLEARED_MARKER = '.cleared'
 /**
- * Name of the marker file that a restore writes after replacing the cluster's data. The file is stored with the first node's old data. Its
- * content is the path of the restore's staging directory, by which a retry recognizes its own marker.
+ * Name of the marker file that a restore writes after replacing the cluster's data. The file is stored with the first
+ * node's old data. Its content is the path of the restore's staging directory, by which a retry recognizes its own
+ * marker.
  */
 const DONE_MARKER = '.replaced-by'
 
-export async function replaceCluster(job: ConfirmedJob<RaftClusterConfig>, staged: StagedData): Promise<InPlaceCommitResult> {
-  // Omit the cancellation signal, so that a cancellation does not interrupt updates of the journal and the marker files.
+export async function replaceCluster(
+  job: ConfirmedJob<RaftClusterConfig>,
+  staged: StagedData,
+): Promise<InPlaceCommitResult> {
+  // Omit the cancellation signal, so that a cancellation does not interrupt updates of the journal and the marker
+  // files.
   const nodes = listNodes({ config: job.config })
   const first = nodes.find(({ name }) => name === staged.node) ?? nodes[0]
   const stamp = (await findCompletedCommit(first, staged.dir)) ?? (await commit(job, first, staged))
@@ -57,8 +78,9 @@ export async function replaceCluster(job: ConfirmedJob<RaftClusterConfig>, stage
 }
 
 /**
- * Checks whether an earlier attempt has already replaced the cluster's data with the restored data from `dir`. If so, returns the timestamp
- * in the name of the `.pre_restore_<timestamp>` directory that keeps the old data. Otherwise returns undefined.
+ * Checks whether an earlier attempt has already replaced the cluster's data with the restored data from `dir`. If so,
+ * returns the timestamp in the name of the `.pre_restore_<timestamp>` directory that keeps the old data. Otherwise
+ * returns undefined.
  */
 async function findCompletedCommit(first: RaftNode, dir: string): Promise<string | undefined> {
   const prefix = oldDataDir(first, '')
@@ -68,8 +90,8 @@ async function findCompletedCommit(first: RaftNode, dir: string): Promise<string
 }
 
 /**
- * Replaces the cluster's data with the staged data, or resumes an interrupted replacement. Rolls back on failure. Returns the timestamp in
- * the names of the `.pre_restore_*` directories.
+ * Replaces the cluster's data with the staged data, or resumes an interrupted replacement. Rolls back on failure.
+ * Returns the timestamp in the names of the `.pre_restore_*` directories.
  */
 async function commit(job: ConfirmedJob<RaftClusterConfig>, first: RaftNode, { dir }: StagedData): Promise<string> {
   const existing = await readJournal(first)
@@ -80,10 +102,13 @@ async function commit(job: ConfirmedJob<RaftClusterConfig>, first: RaftNode, { d
     })
   if (!existing) await job.requireConfirmed()
   if (!existing && !(await existsOnNode(first, dir)))
-    throw errors.notFound(`Cannot commit the restored data: ${dir} on ${first.name} is missing, or belongs to another attempt`, {
-      object: dir,
-      next: 'start the restore again',
-    })
+    throw errors.notFound(
+      `Cannot commit the restored data: ${dir} on ${first.name} is missing, or belongs to another attempt`,
+      {
+        object: dir,
+        next: 'start the restore again',
+      },
+    )
   const journal = existing ?? { stagedDir: dir, stamp: formatKeyTimestamp(new Date()).slice(0, 15).replace('T', '_') }
   await writeNodeFile(first, journalPath(first), JSON.stringify(journal))
   try {
@@ -104,14 +129,21 @@ async function commit(job: ConfirmedJob<RaftClusterConfig>, first: RaftNode, { d
 }
 
 /**
- * Returns a shell script that moves `raft/` and `store/`, if they exist, from the directory `from` to `to`, and flushes the change to disk.
+ * Returns a shell script that moves `raft/` and `store/`, if they exist, from the directory `from` to `to`, and flushes
+ * the change to disk.
  */
 function moveStateScript(from: string, to: string): string {
-  const moves = STATE_DIRS.map((name) => sh`if [ -e ${join(from, name)} ]; then mv -T ${join(from, name)} ${join(to, name)}; fi`)
+  const moves = STATE_DIRS.map(
+    (name) => sh`if [ -e ${join(from, name)} ]; then mv -T ${join(from, name)} ${join(to, name)}; fi`,
+  )
   return [sh`mkdir -p ${to}`, ...moves, sh`sync -f ${to}`].join('; ')
 }
 
-async function replaceDataAndRestart(job: RaftRestoreJob, first: RaftNode, { stagedDir, stamp }: CommitJournal): Promise<void> {
+async function replaceDataAndRestart(
+  job: RaftRestoreJob,
+  first: RaftNode,
+  { stagedDir, stamp }: CommitJournal,
+): Promise<void> {
   const nodes = listNodes(job)
   job.onProgress({ phase: 'stop the nodes' })
   await stopAllNodes(job)
@@ -128,7 +160,8 @@ async function replaceDataAndRestart(job: RaftRestoreJob, first: RaftNode, { sta
   }
   job.onProgress({ phase: `move the restored data on ${first.name}` })
   await runOnNode(first, moveStateScript(stagedDir, first.dataDir), sh`rm -rf -- ${stagedDir}`)
-  // If an earlier attempt has started the other nodes, they are no longer empty: they have replicated the restored data.
+  // If an earlier attempt has started the other nodes, they are no longer empty: they have replicated the restored
+  // data.
   const clearedMarker = join(oldDataDir(first, stamp), CLEARED_MARKER)
   if (!(await existsOnNode(first, clearedMarker))) {
     for (const node of nodes) if (node.name !== first.name) await requireCleared(node)
@@ -149,8 +182,9 @@ async function requireCleared(node: RaftNode): Promise<void> {
 }
 
 /**
- * Rolls back an interrupted replacement of the cluster's data: moves the old data back and restarts the nodes. A journal file on one node
- * records that a replacement is in progress. If no reachable node has that file, this function does nothing. It cannot be cancelled.
+ * Rolls back an interrupted replacement of the cluster's data: moves the old data back and restarts the nodes. A
+ * journal file on one node records that a replacement is in progress. If no reachable node has that file, this function
+ * does nothing. It cannot be cancelled.
  */
 export async function rollBackCommit(config: RaftClusterConfig): Promise<void> {
   for (const first of await listReachableNodes({ config })) {
@@ -172,8 +206,9 @@ export async function rollBackCommit(config: RaftClusterConfig): Promise<void> {
 /**
  * Moves a node's old data from `oldDir` back into its data directory, during the rollback of a restore. Safe to retry.
  *
- * While the `.moved` marker file exists, all old data is in `oldDir`, so anything in the data directory came from the restore and may be
- * deleted. The marker is removed before any old data moves back, so that a retry cannot mistake that data for restored data.
+ * While the `.moved` marker file exists, all old data is in `oldDir`, so anything in the data directory came from the
+ * restore and may be deleted. The marker is removed before any old data moves back, so that a retry cannot mistake that
+ * data for restored data.
  */
 async function restoreOldData(node: RaftNode, oldDir: string): Promise<void> {
   const marker = join(oldDir, MOVED_MARKER)
@@ -181,12 +216,14 @@ async function restoreOldData(node: RaftNode, oldDir: string): Promise<void> {
   const pairs = STATE_DIRS.map((name) => ({ live: join(node.dataDir, name), old: join(oldDir, name) }))
   const removeNew = pairs.map(({ live, old }) => sh`if [ ! -e ${old} ]; then rm -rf -- ${live}; fi`)
   const moveBack = pairs.map(({ live, old }) => sh`if [ -e ${old} ]; then rm -rf -- ${live}; mv -T ${old} ${live}; fi`)
-  // Test the marker in the same script. Between two scripts, another rollback could move the old data back, and this one would delete it.
+  // Test the marker in the same script. Between two scripts, another rollback could move the old data back, and this
+  // one would delete it.
   const ifMoved = `${sh`if [ -e ${marker} ]`}; then ${[...removeNew, sync, sh`rm -f ${marker}`, sync].join('; ')}; fi`
   await runOnNode(node, sh`[ -d ${oldDir} ] || exit 0`, ifMoved, ...moveBack, sync, sh`rmdir ${oldDir}`)
 }
 
-const removeJournal = (node: RaftNode) => runOnNode(node, sh`rm -f -- ${journalPath(node)}; sync -f ${dirname(node.dataDir)}`)
+const removeJournal = (node: RaftNode) =>
+  runOnNode(node, sh`rm -f -- ${journalPath(node)}; sync -f ${dirname(node.dataDir)}`)
 
 async function readJournal(node: RaftNode): Promise<CommitJournal | undefined> {
   const text = await readNodeFile(node, journalPath(node))

@@ -1,6 +1,6 @@
 /**
- * Runs a temporary single-node cluster (the scratch node) on a copy of the restored data. The node listens on a free loopback port and does
- * not archive WAL.
+ * Runs a temporary single-node cluster (the scratch node) on a copy of the restored data. The node listens on a free
+ * loopback port and does not archive WAL.
  */
 import { cp, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -19,8 +19,8 @@ const START_MS = 300_000
 export const addressFilePath = (dir: string): string => join(dir, 'node.json')
 
 /**
- * Returns a `RaftNode` for the temporary node that runs restored data on this worker, so that code for remote nodes can operate on it.
- * Admin API calls need the node's `addr`; shell commands work without it.
+ * Returns a `RaftNode` for the temporary node that runs restored data on this worker, so that code for remote nodes can
+ * operate on it. Admin API calls need the node's `addr`; shell commands work without it.
  */
 export function describeLocalNode({ config, dir, signal }: RaftScratchJob, addr = '127.0.0.1'): RaftNode {
   const dataDir = scratchNodeDir(dir)
@@ -35,9 +35,15 @@ function fillForNode(text: string, { addr, dataDir, configDir }: RaftNode): stri
   return fillPlaceholders(text, { addr, host, port, dataDir, configDir })
 }
 
-/** Prepares a temporary node: copies the restored data, chooses a free port, and writes the configuration files from `scratch.config`. */
+/**
+ * Prepares a temporary node: copies the restored data, chooses a free port, and writes the configuration files from
+ * `scratch.config`.
+ */
 export async function copyForScratchNode(job: RaftScratchJob): Promise<void> {
-  await allowSilence(cp(restoredDataDir(job.dir), scratchNodeDir(job.dir), { recursive: true, preserveTimestamps: true }), LOCAL_IO_MS)
+  await allowSilence(
+    cp(restoredDataDir(job.dir), scratchNodeDir(job.dir), { recursive: true, preserveTimestamps: true }),
+    LOCAL_IO_MS,
+  )
   const [port] = await findFreePorts(1)
   const node = describeLocalNode(job, `127.0.0.1:${port}`)
   await writeFile(addressFilePath(job.dir), node.addr)

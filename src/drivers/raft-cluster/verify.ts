@@ -24,18 +24,36 @@ export async function verify(job: VerifyJob<RaftClusterConfig>): Promise<Verific
   const dataDir = restoredDataDir(job.dir)
   const files = await listStateFiles(describeLocalNode(job), dataDir)
   const { count, bytes, sha256 } = job.manifest.inventory?.['files'] ?? {}
-  const verifying = run(toCommand(buildOfflineCommand(config, dataDir, 'verify-checksums')), { signal, timeoutMs: LOCAL_IO_MS })
+  const verifying = run(toCommand(buildOfflineCommand(config, dataDir, 'verify-checksums')), {
+    signal,
+    timeoutMs: LOCAL_IO_MS,
+  })
   const checks = [
-    equalCheck('files', 'files', `${count} files, ${bytes} bytes`, `${files.length} files, ${sumFileBytes(files)} bytes`),
+    equalCheck(
+      'files',
+      'files',
+      `${count} files, ${bytes} bytes`,
+      `${files.length} files, ${sumFileBytes(files)} bytes`,
+    ),
     equalCheck('checksum', 'checksum', String(sha256), digestFiles(files)),
-    equalCheck('engine-checksums', 'verify-checksums', EXITS_WITH_ZERO, await verifying.then(() => EXITS_WITH_ZERO, describeFailure)),
+    equalCheck(
+      'engine-checksums',
+      'verify-checksums',
+      EXITS_WITH_ZERO,
+      await verifying.then(() => EXITS_WITH_ZERO, describeFailure),
+    ),
   ]
   const failUserChecks = (reason: string) =>
-    job.checks.map(({ name }) => ({ ...equalCheck('user-check', name, 'a result', `not run: ${reason}`), object: name }))
-  if (!config.scratch) return [...checks, equalCheck('server-starts', 'node', FILES_ONLY, FILES_ONLY), ...failUserChecks(FILES_ONLY)]
+    job.checks.map(({ name }) => ({
+      ...equalCheck('user-check', name, 'a result', `not run: ${reason}`),
+      object: name,
+    }))
+  if (!config.scratch)
+    return [...checks, equalCheck('server-starts', 'node', FILES_ONLY, FILES_ONLY), ...failUserChecks(FILES_ONLY)]
 
   const node = await startScratchNode(job, config.scratch.start).catch(describeFailure)
-  if (typeof node === 'string') return [...checks, equalCheck('server-starts', 'node', NODE_STARTS, node), ...failUserChecks(node)]
+  if (typeof node === 'string')
+    return [...checks, equalCheck('server-starts', 'node', NODE_STARTS, node), ...failUserChecks(node)]
   checks.push(equalCheck('server-starts', 'node', NODE_STARTS, NODE_STARTS), await checkEntryCount(job, node))
   for (const { name, query, equals } of job.checks)
     checks.push({
@@ -48,8 +66,8 @@ export async function verify(job: VerifyJob<RaftClusterConfig>): Promise<Verific
 }
 
 /**
- * Checks that the restored node's entry count lies between the cluster's counts before and after the snapshot. For a cold backup, the two
- * recorded counts are equal.
+ * Checks that the restored node's entry count lies between the cluster's counts before and after the snapshot. For a
+ * cold backup, the two recorded counts are equal.
  */
 async function checkEntryCount(job: VerifyJob<RaftClusterConfig>, node: RaftNode): Promise<VerificationCheck> {
   const min = Number(getInventoryValue(job.manifest, 'snapshot', 'entries at least'))

@@ -1,10 +1,17 @@
 /**
- * Reads the cluster's WAL archive, plans and checks point-in-time replays, and prevents a restored cluster from writing to its old archive.
+ * Reads the cluster's WAL archive, plans and checks point-in-time replays, and prevents a restored cluster from writing
+ * to its old archive.
  */
 import { mkdir, readdir, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, hasErrorCode, type HoldfastError, messageOf } from '../../core/errors.ts'
-import { compareEntryRanges, ENTRY_RANGE_PATTERN, type EntryGap, type EntrySegment, parseEntryRange } from '../../core/wal/entry-ranges.ts'
+import {
+  compareEntryRanges,
+  ENTRY_RANGE_PATTERN,
+  type EntryGap,
+  type EntrySegment,
+  parseEntryRange,
+} from '../../core/wal/entry-ranges.ts'
 import type { RecoveryWindows } from '../../core/wal/pitr-plan.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
 import { toWarnings } from '../../core/warnings.ts'
@@ -35,8 +42,8 @@ interface SegmentTimes {
   /** The time at which the archiver recorded the segment. The storage backend's timestamp for the file may be later. */
   archivedAt: Date
   /**
-   * Every write that the cluster made up to this time is in this WAL segment or an earlier segment. If archiving was delayed, this time is
-   * well before `archivedAt`.
+   * Every write that the cluster made up to this time is in this WAL segment or an earlier segment. If archiving was
+   * delayed, this time is well before `archivedAt`.
    */
   completeUntil: Date
 }
@@ -46,8 +53,8 @@ interface RaftWalArchive {
   /** The WAL segments in the archive, sorted by entry number. */
   segments: EntrySegment[]
   /**
-   * Name of the replica repository, if the archive is read from a replica instead of the primary repository. A replica has WAL only up to
-   * its last replication run.
+   * Name of the replica repository, if the archive is read from a replica instead of the primary repository. A replica
+   * has WAL only up to its last replication run.
    */
   replicaRepository?: string
   /** Warnings about segments that were unreadable and were read from another repository. */
@@ -56,8 +63,12 @@ interface RaftWalArchive {
   fetch(segment: EntrySegment, into: string, signal: AbortSignal): Promise<void>
 }
 
-/** Returns the identifier of the configured WAL archive, as stored in manifests: the archive's name, or the path of its directory. */
-export const getArchiveName = (wal: NonNullable<RaftClusterConfig['wal']>): string => ('archive' in wal ? wal.archive : wal.dir)
+/**
+ * Returns the identifier of the configured WAL archive, as stored in manifests: the archive's name, or the path of its
+ * directory.
+ */
+export const getArchiveName = (wal: NonNullable<RaftClusterConfig['wal']>): string =>
+  'archive' in wal ? wal.archive : wal.dir
 
 /**
  * Returns the name of the archive that the cluster currently writes to.
@@ -72,10 +83,14 @@ function requireCurrentArchive({ wal }: RaftClusterConfig): string {
 }
 
 /**
- * Opens a WAL archive by the name recorded in a recovery point, even if the cluster now uses another archive. A name that starts with `/`
- * is a local directory.
+ * Opens a WAL archive by the name recorded in a recovery point, even if the cluster now uses another archive. A name
+ * that starts with `/` is a local directory.
  */
-async function openArchive(source: RaftSource, name: string, options?: { includeReplicas?: boolean }): Promise<RaftWalArchive> {
+async function openArchive(
+  source: RaftSource,
+  name: string,
+  options?: { includeReplicas?: boolean },
+): Promise<RaftWalArchive> {
   if (name.startsWith('/')) return openDirectoryArchive(name)
   if (!source.archive) throw errors.unexpected('the driver has no access to its WAL archive', { object: name })
   const archive = await source.archive(name, options)
@@ -87,17 +102,26 @@ async function openArchive(source: RaftSource, name: string, options?: { include
     segments: parseSegments(files),
     replicaRepository: archive.replicaRepository,
     async times(segment) {
-      const { found: record } = await readWalWithFallback(archive, (replica) => findWalRecord(replica, parseWalName(segment.name)))
+      const { found: record } = await readWalWithFallback(archive, (replica) =>
+        findWalRecord(replica, parseWalName(segment.name)),
+      )
       const archivedAt = record ? new Date(record.archivedAt) : segment.archivedAt
       const writtenAt = record ? new Date(record.writtenAt) : archivedAt
       return { archivedAt, completeUntil: new Date(Math.min(writtenAt.getTime(), archivedAt.getTime())) }
     },
     async fetch(segment, into, signal) {
       const path = join(into, segment.name)
-      const { found, fallback } = await readWalWithFallback(archive, (replica) => fetchWal(replica, segment.name, path, signal))
-      if (fallback) warnings.push(`${fallback.reason}; it was read from ${fallback.replica.replicaRepository ?? 'the primary repository'}`)
+      const { found, fallback } = await readWalWithFallback(archive, (replica) =>
+        fetchWal(replica, segment.name, path, signal),
+      )
+      if (fallback)
+        warnings.push(
+          `${fallback.reason}; it was read from ${fallback.replica.replicaRepository ?? 'the primary repository'}`,
+        )
       if (found) return
-      throw errors.targetOutOfRange(`${segment.name} was deleted from ${name} during the restore`, { object: segment.name })
+      throw errors.targetOutOfRange(`${segment.name} was deleted from ${name} during the restore`, {
+        object: segment.name,
+      })
     },
   }
 }
@@ -109,7 +133,9 @@ async function openDirectoryArchive(dir: string): Promise<RaftWalArchive> {
       next: 'mount it on the worker, or correct wal.dir',
     })
   })
-  const files = await Promise.all(fileNames.map(async (name) => ({ name, archivedAt: (await stat(join(dir, name))).mtime })))
+  const files = await Promise.all(
+    fileNames.map(async (name) => ({ name, archivedAt: (await stat(join(dir, name))).mtime })),
+  )
   return {
     name: dir,
     segments: parseSegments(files),
@@ -155,31 +181,40 @@ interface WalReplayPlan extends SegmentChain {
 }
 
 /**
- * Selects the archived WAL segments to replay on top of a recovery point, in order to reach the target `to` (a time or `endOfLog`).
- * @throws TARGET_OUT_OF_RANGE if the recovery point is newer than the target, or if the archive has a gap that may precede the target.
+ * Selects the archived WAL segments to replay on top of a recovery point, in order to reach the target `to` (a time or
+ * `endOfLog`).
+ * @throws TARGET_OUT_OF_RANGE if the recovery point is newer than the target, or if the archive has a gap that may
+ *   precede the target.
  */
 export async function planReplay(source: RaftSource, to: ReplayStopTarget, manifest: Manifest): Promise<WalReplayPlan> {
   requireTimeOrLatest(to)
   if (to.time !== undefined && Date.parse(to.time) < Date.parse(manifest.consistency.time))
-    throw errors.targetOutOfRange(`Cannot recover to ${to.time} from ${manifest.id}: it was taken later, at ${manifest.consistency.time}`, {
-      object: manifest.id,
-      next: 'choose an older recovery point',
-    })
+    throw errors.targetOutOfRange(
+      `Cannot recover to ${to.time} from ${manifest.id}: it was taken later, at ${manifest.consistency.time}`,
+      {
+        object: manifest.id,
+        next: 'choose an older recovery point',
+      },
+    )
   const { archive, ...chain } = await findSegmentChain(source, manifest)
   const last = chain.segments.pop()
   const times = last && (await archive.times(last))
   if (times) chain.segments.push({ ...last, archivedAt: times.archivedAt })
   const completeUntil = times?.completeUntil ?? new Date(manifest.consistency.time)
   // A gap after the target may be harmless. `replayWal` decides after the replay.
-  if (chain.gap && (to.time === undefined || Date.parse(to.time) >= completeUntil.getTime())) throw walGapError(archive.name, chain.gap)
+  if (chain.gap && (to.time === undefined || Date.parse(to.time) >= completeUntil.getTime()))
+    throw walGapError(archive.name, chain.gap)
   return { ...chain, archive, completeUntil }
 }
 
 /**
- * Finds the WAL segments that follow a recovery point. If the primary repository has a gap, also searches the replica repositories, which
- * may still have the pruned segments.
+ * Finds the WAL segments that follow a recovery point. If the primary repository has a gap, also searches the replica
+ * repositories, which may still have the pruned segments.
  */
-async function findSegmentChain(source: RaftSource, manifest: Manifest): Promise<SegmentChain & { archive: RaftWalArchive }> {
+async function findSegmentChain(
+  source: RaftSource,
+  manifest: Manifest,
+): Promise<SegmentChain & { archive: RaftWalArchive }> {
   const name = getRecordedArchive(manifest)
   if (name === undefined)
     throw errors.targetOutOfRange(`Cannot replay the WAL after ${manifest.id}: it was taken without a WAL archive`, {
@@ -188,11 +223,14 @@ async function findSegmentChain(source: RaftSource, manifest: Manifest): Promise
     })
   const index = Number(getInventoryValue(manifest, 'snapshot', 'index'))
   const primary = await openArchive(source, name)
-  const archive = buildSegmentChain(index, primary.segments).gap ? await openArchive(source, name, { includeReplicas: true }) : primary
+  const archive = buildSegmentChain(index, primary.segments).gap
+    ? await openArchive(source, name, { includeReplicas: true })
+    : primary
   return { ...buildSegmentChain(index, archive.segments), archive }
 }
 
-const getRecordedArchive = (manifest: Manifest): string | undefined => getInventoryValue(manifest, 'wal', 'archive')?.toString()
+const getRecordedArchive = (manifest: Manifest): string | undefined =>
+  getInventoryValue(manifest, 'wal', 'archive')?.toString()
 
 function walGapError(name: string, { from, to }: EntryGap): HoldfastError {
   return errors.targetOutOfRange(`the archive ${name} has a gap: entries ${from} to ${to} are missing`, {
@@ -211,7 +249,9 @@ export async function selectBaseBackup(source: RaftSource, to: ReplayStopTarget,
   const current = requireCurrentArchive(source.config)
   // `latest` refers to the current history, so the recovery point must use the current archive.
   const [newest] = manifests
-    .filter((manifest) => (to.endOfLog ? getRecordedArchive(manifest) === current : getRecordedArchive(manifest) !== undefined))
+    .filter((manifest) =>
+      to.endOfLog ? getRecordedArchive(manifest) === current : getRecordedArchive(manifest) !== undefined,
+    )
     .filter(({ consistency }) => Date.parse(consistency.time) <= until)
     .sort((a, b) => Date.parse(b.consistency.time) - Date.parse(a.consistency.time))
   if (newest) {
@@ -221,7 +261,10 @@ export async function selectBaseBackup(source: RaftSource, to: ReplayStopTarget,
   const oldest = manifests.map(({ consistency }) => consistency.time).sort()[0] ?? 'never'
   throw errors.targetOutOfRange(
     `no recovery point with a WAL archive precedes ${to.time ?? `the end of the WAL in ${current}`}; the oldest recovery point is from ${oldest}`,
-    { object: to.time ?? current, next: 'choose a later time; take a backup now, so that later times can be recovered' },
+    {
+      object: to.time ?? current,
+      next: 'choose a later time; take a backup now, so that later times can be recovered',
+    },
   )
 }
 
@@ -234,8 +277,8 @@ function requireTimeOrLatest(to: ReplayStopTarget): void {
 }
 
 /**
- * Lists the contiguous ranges of entries in the WAL archive, and the gaps between them. Recovering to a time within a range requires a
- * recovery point from the same range.
+ * Lists the contiguous ranges of entries in the WAL archive, and the gaps between them. Recovering to a time within a
+ * range requires a recovery point from the same range.
  */
 export async function listRecoveryWindows(source: RaftSource): Promise<RecoveryWindows> {
   const { segments, replicaRepository, times } = await openArchive(source, requireCurrentArchive(source.config))
@@ -246,8 +289,19 @@ export async function listRecoveryWindows(source: RaftSource): Promise<RecoveryW
     const time = archivedAt.toISOString()
     const before = windows.at(-1)
     if (!before || first > through + 1) {
-      if (before) gaps.push({ timeline: 1, missing: first - through - 1, counts: 'entries', afterWal: before.to.wal, beforeWal: name })
-      windows.push({ timeline: 1, from: { lsn: `entry ${first}`, time, label: name }, to: { lsn: '', time, wal: name } })
+      if (before)
+        gaps.push({
+          timeline: 1,
+          missing: first - through - 1,
+          counts: 'entries',
+          afterWal: before.to.wal,
+          beforeWal: name,
+        })
+      windows.push({
+        timeline: 1,
+        from: { lsn: `entry ${first}`, time, label: name },
+        to: { lsn: '', time, wal: name },
+      })
     }
     through = Math.max(through, last)
     Object.assign(windows.at(-1)?.to ?? {}, { lsn: `entry ${through}`, time, wal: name })
@@ -255,16 +309,21 @@ export async function listRecoveryWindows(source: RaftSource): Promise<RecoveryW
   // In a replica repository, the listing has the time of the replication, which would overstate the window.
   for (const segment of replicaRepository === undefined ? [] : segments)
     for (const end of windows.flatMap(({ from, to }) => [from, to]))
-      if (segment.name === ('wal' in end ? end.wal : end.label)) end.time = (await times(segment)).archivedAt.toISOString()
+      if (segment.name === ('wal' in end ? end.wal : end.label))
+        end.time = (await times(segment)).archivedAt.toISOString()
   return { windows, gaps }
 }
 
-/** Returns the path of a node's restore marker. This file contains the name of the WAL archive that the node used before the restore. */
+/**
+ * Returns the path of a node's restore marker. This file contains the name of the WAL archive that the node used before
+ * the restore.
+ */
 const restoreMarkerPath = ({ dataDir }: RaftNode): string => `${dataDir}.restored-from-archive`
 
 /**
- * Returns the name of the cluster's WAL archive, for the manifest of a new backup. Returns a warning instead if the cluster was restored
- * and still uses the archive from before the restore. That archive mixes WAL from two histories, so it must not be replayed.
+ * Returns the name of the cluster's WAL archive, for the manifest of a new backup. Returns a warning instead if the
+ * cluster was restored and still uses the archive from before the restore. That archive mixes WAL from two histories,
+ * so it must not be replayed.
  */
 export async function getArchiveForBackup(node: RaftNode): Promise<{ archive?: string; warning?: string }> {
   if (!node.config.wal) return {}
@@ -276,8 +335,8 @@ export async function getArchiveForBackup(node: RaftNode): Promise<{ archive?: s
 }
 
 /**
- * Checks that a restored cluster will not write to the WAL archive of the original cluster. The restored cluster reuses log entry numbers,
- * so its segment names would collide with the archived segments.
+ * Checks that a restored cluster will not write to the WAL archive of the original cluster. The restored cluster reuses
+ * log entry numbers, so its segment names would collide with the archived segments.
  * @throws SOURCE_UNFIT if the source's `wal` setting or a node's configuration still names the old archive.
  */
 export async function requireNewArchive(cluster: Cluster, manifest: Manifest): Promise<void> {
@@ -285,29 +344,40 @@ export async function requireNewArchive(cluster: Cluster, manifest: Manifest): P
   if (old === undefined || !cluster.config.wal) return
   const next = `set the source's "wal" and every node's archive_command to a new archive, and add ${old} to wal.previousArchives: older recovery points still need it`
   if (getArchiveName(cluster.config.wal) === old)
-    throw errors.sourceUnfit(`Cannot restore ${manifest.id}: the restored cluster would mix its WAL with the old WAL in ${old}`, {
-      object: old,
-      next,
-    })
+    throw errors.sourceUnfit(
+      `Cannot restore ${manifest.id}: the restored cluster would mix its WAL with the old WAL in ${old}`,
+      {
+        object: old,
+        next,
+      },
+    )
   const pattern = `(^|[^[:alnum:]_/-])${old.replaceAll(/[^\w/-]/g, '\\$&')}([^[:alnum:]_-]|$)`
   for (const node of await listReachableNodes(cluster)) {
-    const output = await runOnNode(node, sh`if [ -d ${node.configDir} ]; then grep -rlE -e ${pattern} -- ${node.configDir} || true; fi`)
+    const output = await runOnNode(
+      node,
+      sh`if [ -d ${node.configDir} ]; then grep -rlE -e ${pattern} -- ${node.configDir} || true; fi`,
+    )
     const files = output.trim().replaceAll('\n', ', ')
     if (files)
-      throw errors.sourceUnfit(`Cannot restore: ${node.name} would write its WAL to the old archive ${old}; see ${files}`, {
-        object: node.name,
-        next,
-      })
+      throw errors.sourceUnfit(
+        `Cannot restore: ${node.name} would write its WAL to the old archive ${old}; see ${files}`,
+        {
+          object: node.name,
+          next,
+        },
+      )
   }
 }
 
 /**
- * Writes a marker file on every restored node, with the name of the WAL archive that the cluster used before the restore. The marker lets
- * later backups detect a cluster that still writes to that archive. Call this function before the first node restarts.
+ * Writes a marker file on every restored node, with the name of the WAL archive that the cluster used before the
+ * restore. The marker lets later backups detect a cluster that still writes to that archive. Call this function before
+ * the first node restarts.
  */
 export async function markRestored(job: RaftRestoreJob): Promise<void> {
   const old = getRecordedArchive(job.manifest)
-  if (old !== undefined) for (const node of listNodes(job)) await writeNodeFile(node, restoreMarkerPath(node), `${old}\n`)
+  if (old !== undefined)
+    for (const node of listNodes(job)) await writeNodeFile(node, restoreMarkerPath(node), `${old}\n`)
 }
 
 /** A timestamp later than every WAL entry. It is used as the target to replay all of the WAL. */
@@ -320,7 +390,8 @@ export const localWalDir = (dir: string): string => join(dir, 'wal')
  * Downloads the WAL segments that follow the recovery point, and replays them offline on a restored data directory.
  *
  * @param to - The time at which the replay stops, or the end of the WAL.
- * @param target - The directories on the machine that performs the replay. `run` runs a command there and returns its standard output.
+ * @param target - The directories on the machine that performs the replay. `run` runs a command there and returns its
+ *   standard output.
  * @throws TARGET_OUT_OF_RANGE if the archive has a gap that may precede the stop time.
  * @throws TARGET_NOT_REACHED if the archive ends before the stop time.
  * @throws INTEGRITY if the replay command fails, which indicates truncated or damaged WAL.
@@ -351,7 +422,11 @@ export async function replayWal(
   const output = await target.run(command).catch((cause: unknown) => {
     if (!hasErrorCode(cause, 'PROCESS_FAILED')) throw cause
     const next = 'choose a time before the damaged segment, or after the next recovery point'
-    throw errors.integrity(`Cannot replay the WAL in ${archive.name}: ${cause.message}`, { object: archive.name, cause, next })
+    throw errors.integrity(`Cannot replay the WAL in ${archive.name}: ${cause.message}`, {
+      object: archive.name,
+      cause,
+      next,
+    })
   })
   const { time, stopped_before } = parseJsonObject(output)
   // An entry after the target shows that the WAL reaches the target.
@@ -366,17 +441,27 @@ export async function replayWal(
   }
 }
 
-function requireCompleteUntil({ archive, gap, segments, through, completeUntil }: WalReplayPlan, time: string, { id }: Manifest): void {
+function requireCompleteUntil(
+  { archive, gap, segments, through, completeUntil }: WalReplayPlan,
+  time: string,
+  { id }: Manifest,
+): void {
   if (gap) throw walGapError(archive.name, gap)
   if (segments.length > 0 && completeUntil.getTime() >= Date.parse(time)) return
   const end = segments.length > 0 ? `, last written at ${completeUntil.toISOString()}` : ''
-  throw errors.targetNotReached(`the archive ${archive.name} ends with entry ${through}${end}; later writes up to ${time} may be missing`, {
-    object: id,
-    next: 'wait until the WAL is archived, choose an earlier time, or use --target end-of-log to replay all archived WAL',
-  })
+  throw errors.targetNotReached(
+    `the archive ${archive.name} ends with entry ${through}${end}; later writes up to ${time} may be missing`,
+    {
+      object: id,
+      next: 'wait until the WAL is archived, choose an earlier time, or use --target end-of-log to replay all archived WAL',
+    },
+  )
 }
 
-/** Returns a note for the operator that names the last available WAL entry, if the WAL was read from a replica repository. */
+/**
+ * Returns a note for the operator that names the last available WAL entry, if the WAL was read from a replica
+ * repository.
+ */
 function describeReplicaWal({ archive, segments, through }: WalReplayPlan): string[] {
   if (archive.replicaRepository === undefined) return []
   const end = segments.at(-1)

@@ -1,7 +1,8 @@
 /**
  * Backs up Redis: fetches the RDB file, checks it and, unless `load` is off, loads it into a scratch server.
  *
- * The inventory and the graph exports are read from the scratch server, so they match the RDB file regardless of concurrent writes.
+ * The inventory and the graph exports are read from the scratch server, so they match the RDB file regardless of
+ * concurrent writes.
  */
 import { rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -43,9 +44,11 @@ const tempPath = ({ config, source }: RedisJob, purpose: string, suffix: string)
   join(config.scratchDir ?? tmpdir(), `holdfast-${purpose}-${source}-${suffix}`)
 
 /**
- * Prepares a Redis backup for upload. `create` records the server's write counters, which are later used to detect concurrent writes.
+ * Prepares a Redis backup for upload. `create` records the server's write counters, which are later used to detect
+ * concurrent writes.
  *
- * With the setting `fetch: folder`, `create` also saves an RDB file for all upload attempts to share, and `remove` deletes the file.
+ * With the setting `fetch: folder`, `create` also saves an RDB file for all upload attempts to share, and `remove`
+ * deletes the file.
  */
 export const snapshots: Snapshots<RedisSourceConfig> = {
   async create(job, { id }): Promise<SnapshotHandle> {
@@ -63,7 +66,8 @@ export const snapshots: Snapshots<RedisSourceConfig> = {
 export async function backup(job: RedisBackupJob): Promise<BackupOutput> {
   const { id, attempt } = job.request
   // Remove the directories of earlier attempts. A stale attempt fails when its directory is gone.
-  for (let earlier = 1; earlier < attempt; earlier += 1) await removeServerDir(tempPath(job, 'inspect', `${id}-${earlier}`))
+  for (let earlier = 1; earlier < attempt; earlier += 1)
+    await removeServerDir(tempPath(job, 'inspect', `${id}-${earlier}`))
   const dir = tempPath(job, 'inspect', `${id}-${attempt}`)
   return withServerDir(dir, () => backUpInDirectory(job, dir))
 }
@@ -71,7 +75,8 @@ export async function backup(job: RedisBackupJob): Promise<BackupOutput> {
 async function backUpInDirectory(job: RedisBackupJob, dir: string): Promise<BackupOutput> {
   const { config, request, sink } = job
   const snapshot = request.snapshot ?? (await snapshots.create(job, request))
-  // A root worker changes the owner of a file that it loads, which must not affect the live server's file through a hard link.
+  // A root worker changes the owner of a file that it loads, which must not affect the live server's file through a
+  // hard link.
   const clone = config.load && process.getuid?.() === 0 ? copyLargeFile : linkOrCopy
   const heardAt = await withLiveServer(job, readLastMasterContact)
   if (snapshot['file'] === undefined) await fetchByReplication(job, rdbPath(dir))
@@ -94,7 +99,8 @@ async function backUpInDirectory(job: RedisBackupJob, dir: string): Promise<Back
   const dataTime = heardAt === undefined ? undefined : new Date(Math.min(heardAt, savedAt.getTime())).toISOString()
   const stream = Readable.from(readChunks(rdbPath(dir), job.signal))
   const artifacts = [await sink.storeChunked({ part: RDB_PART, role: 'rdb', required: true, stream }), ...graphs]
-  if (users) artifacts.push(await sink.storeBytes({ part: ACL_PART, role: ACL_PART, required: true, bytes: Buffer.from(users) }))
+  if (users)
+    artifacts.push(await sink.storeBytes({ part: ACL_PART, role: ACL_PART, required: true, bytes: Buffer.from(users) }))
   return {
     artifacts,
     consistency: { time: savedAt.toISOString(), dataTime, databases: after.databases, usedMemory },
@@ -102,14 +108,17 @@ async function backUpInDirectory(job: RedisBackupJob, dir: string): Promise<Back
     counts: { keys: rdb.keys, ...(inventory && { 'graph nodes': sumFacts(inventory, 'graph ', 'nodes') }) },
     sizeBytes: rdb.bytes,
     fileCount: artifacts.length,
-    warnings: rdb.checksum === 'off' ? toWarnings('settings', 'the server writes RDB files without a checksum (rdbchecksum no)') : [],
+    warnings:
+      rdb.checksum === 'off'
+        ? toWarnings('settings', 'the server writes RDB files without a checksum (rdbchecksum no)')
+        : [],
     omissions: omissions.list(),
   }
 }
 
 /**
- * Returns the time, in epoch milliseconds, at which a replica last heard from its master. An idle master sends a ping every ten seconds.
- * Returns undefined for a master.
+ * Returns the time, in epoch milliseconds, at which a replica last heard from its master. An idle master sends a ping
+ * every ten seconds. Returns undefined for a master.
  *
  * @throws SOURCE_UNFIT if the replica has lost its master since the preflight.
  */
@@ -123,16 +132,27 @@ async function readLastMasterContact(live: RedisClient): Promise<number | undefi
 }
 
 /** Records the data of the live server that a recovery point lacks, or holds only in a form that is not compared. */
-async function recordOmissions({ config }: RedisBackupJob, live: RedisClient, omissions: OmissionCollector): Promise<void> {
+async function recordOmissions(
+  { config }: RedisBackupJob,
+  live: RedisClient,
+  omissions: OmissionCollector,
+): Promise<void> {
   const scripts = Number((await readInfo(live, 'memory'))['number_of_cached_scripts'] ?? 0)
   omissions.add(
-    { id: 'lua-scripts', cause: 'unsupported', reason: 'cached Lua scripts are not saved, and clients must load them again' },
+    {
+      id: 'lua-scripts',
+      cause: 'unsupported',
+      reason: 'cached Lua scripts are not saved, and clients must load them again',
+    },
     [],
     scripts,
   )
   const modules = Object.keys(await listModules(live))
   const settings = modules.map((name) => `the settings of the module ${name}`)
-  omissions.add({ id: 'module-data', cause: 'unsupported', reason: 'an RDB file has only the data that a module saves' }, settings)
+  omissions.add(
+    { id: 'module-data', cause: 'unsupported', reason: 'an RDB file has only the data that a module saves' },
+    settings,
+  )
   if (modules.includes(GRAPH_MODULE) && !(config.load && config.graphs.export))
     omissions.add(excludedBy(config.load ? 'graphs.export' : 'load'), ['the exports of graphs'])
 }
@@ -142,17 +162,25 @@ async function loadAndInspect(job: RedisBackupJob, dir: string, databases: numbe
   job.onProgress({ phase: 'load' })
   await startScratch({ ...job, dir }, { databases, isTied: true }).catch((error: unknown) => {
     if (job.signal.aborted || !hasErrorCode(error, 'PROCESS_FAILED')) throw error
-    throw errors.integrity(`Cannot load the RDB file of ${job.source}, although its checksum is valid: ${error.message}`, {
-      object: job.source,
-      cause: error,
-      retryable: true,
-      next: 'check the server log; if the server uses modules, set "modules" to their paths on the worker',
-    })
+    throw errors.integrity(
+      `Cannot load the RDB file of ${job.source}, although its checksum is valid: ${error.message}`,
+      {
+        object: job.source,
+        cause: error,
+        retryable: true,
+        next: 'check the server log; if the server uses modules, set "modules" to their paths on the worker',
+      },
+    )
   })
   return withScratch(dir, (client) => buildInventory(job, client, 'full'))
 }
 
-async function storeGraphs(job: RedisBackupJob, dir: string, inventory: Inventory, omissions: OmissionCollector): Promise<Artifact[]> {
+async function storeGraphs(
+  job: RedisBackupJob,
+  dir: string,
+  inventory: Inventory,
+  omissions: OmissionCollector,
+): Promise<Artifact[]> {
   const required = !job.config.graphs.optional
   const artifacts: Artifact[] = []
   await withScratch(dir, async (client) => {
@@ -183,7 +211,8 @@ async function listExpiringGraphs(client: RedisClient): Promise<GraphName[]> {
     if (expires === 0) continue
     await inDatabase(client, Number(db), async () => {
       for await (const names of client.scanStream({ type: 'graphdata', count: 5000 }))
-        for (const name of names as string[]) if (Number(await client.pttl(name)) !== -1) graphs.push({ db: Number(db), name })
+        for (const name of names as string[])
+          if (Number(await client.pttl(name)) !== -1) graphs.push({ db: Number(db), name })
     })
   }
   return graphs
@@ -202,7 +231,9 @@ export async function readCounters(client: RedisClient) {
     saves: Number(info['rdb_saves']),
     // Expired and evicted keys are not counted in `changes`. A hash is removed with its last expired field.
     removedKeys:
-      Number(info['expired_keys']) + Number(info['evicted_keys']) + Number(info['expired_fields'] ?? info['expired_subkeys'] ?? 0),
+      Number(info['expired_keys']) +
+      Number(info['evicted_keys']) +
+      Number(info['expired_fields'] ?? info['expired_subkeys'] ?? 0),
     isSaving: info['rdb_bgsave_in_progress'] === '1',
     libraries: Number(info['number_of_libraries']),
     keyspace,
@@ -211,8 +242,8 @@ export async function readCounters(client: RedisClient) {
 }
 
 /**
- * Returns the highest number of keys that may have changed between two readings of the server's counters. The result is infinite if a
- * restart or a save has reset the counters.
+ * Returns the highest number of keys that may have changed between two readings of the server's counters. The result is
+ * infinite if a restart or a save has reset the counters.
  */
 function countChanges(before: ServerCounters, after: ServerCounters): number {
   if (before.runId !== after.runId) return Number.POSITIVE_INFINITY
@@ -223,8 +254,9 @@ function countChanges(before: ServerCounters, after: ServerCounters): number {
 }
 
 /**
- * Compares the RDB file with the live server: the keys of each database, the function libraries, and the nodes and edges of each graph. The
- * counts may differ by the number of writes during the backup, and graphs are compared only if there were no writes.
+ * Compares the RDB file with the live server: the keys of each database, the function libraries, and the nodes and
+ * edges of each graph. The counts may differ by the number of writes during the backup, and graphs are compared only if
+ * there were no writes.
  *
  * @param inventory - Has only the entry `rdb` if the file was not loaded. The total number of keys is then compared.
  * @throws INTEGRITY if the counts differ.
@@ -241,12 +273,15 @@ export async function requireRdbMatchesServer(
     const { nodes, edges } = await countGraph(live, graph)
     const saved = inventory[entry] ?? {}
     if (nodes !== saved['nodes'] || edges !== saved['edges'])
-      differences.push(`${entry} has ${nodes} nodes and ${edges} edges, but the RDB file has ${saved['nodes']} and ${saved['edges']}`)
+      differences.push(
+        `${entry} has ${nodes} nodes and ${edges} edges, but the RDB file has ${saved['nodes']} and ${saved['edges']}`,
+      )
   }
   // Ignore those differences if the data changed while the graphs were counted.
   if (countChanges(after, await readCounters(live)) > 0) differences.length = 0
   const compare = (owner: string, unit: string, count: number, saved: string | number = 0) => {
-    if (Math.abs(count - Number(saved)) > changes) differences.push(`${owner} has ${count} ${unit}, but the RDB file has ${saved}`)
+    if (Math.abs(count - Number(saved)) > changes)
+      differences.push(`${owner} has ${count} ${unit}, but the RDB file has ${saved}`)
   }
   const { rdb, functions } = inventory
   if (functions) compare('the server', 'function libraries', after.libraries, functions['libraries'])
@@ -255,7 +290,8 @@ export async function requireRdbMatchesServer(
     for (const db of Object.keys({ ...before.keyspace, ...after.keyspace }))
       if (!graphs.some((graph) => String(graph.db) === db))
         compare(`db ${db}`, 'keys', after.keyspace[db]?.keys ?? 0, inventory[`db ${db}`]?.['keys'])
-  } else if (!(GRAPH_MODULE in (await listModules(live)))) compare('the server', 'keys', sumFacts(after.keyspace, '', 'keys'), rdb['keys'])
+  } else if (!(GRAPH_MODULE in (await listModules(live))))
+    compare('the server', 'keys', sumFacts(after.keyspace, '', 'keys'), rdb['keys'])
   if (differences.length === 0) return
   throw errors.integrity(`the RDB file differs from the server's data: ${differences.join('; ')}`, {
     next: `check the server log, then back up again; clients made ${changes} changes during the backup`,

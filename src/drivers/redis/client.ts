@@ -1,4 +1,7 @@
-/** Connects to a Redis server and reads its state, identity and version. Errors name the address and never include the password. */
+/**
+ * Connects to a Redis server and reads its state, identity and version. Errors name the address and never include the
+ * password.
+ */
 import { readFile } from 'node:fs/promises'
 import { isIP } from 'node:net'
 import { Redis, type RedisOptions } from 'ioredis'
@@ -18,7 +21,10 @@ export type RedisInfo = Record<string, string>
 /** Time limit for a server to save, load or replicate all of its data. */
 export const TRANSFER_TIMEOUT_MS = 6 * 3_600_000
 
-/** The address and credentials of a Redis server. The object contains the password, so it is built for each use and not stored. */
+/**
+ * The address and credentials of a Redis server. The object contains the password, so it is built for each use and not
+ * stored.
+ */
 interface RedisEndpoint {
   host: string
   port: number
@@ -49,11 +55,16 @@ export const formatAddress = ({ host, port }: RedisEndpoint): string => `${host}
 type UseClient<T> = (client: RedisClient, address: string) => Promise<T>
 
 /** Runs `use` with a new connection to the source's server. */
-export const withLiveServer = async <T>(job: RedisJob, use: UseClient<T>): Promise<T> => withServer(await resolveEndpoint(job), use)
+export const withLiveServer = async <T>(job: RedisJob, use: UseClient<T>): Promise<T> =>
+  withServer(await resolveEndpoint(job), use)
 
 /** Opens a TCP connection to a Redis server, passes it to the callback `use`, and closes it afterwards. */
 export async function withServer<T>(server: RedisEndpoint, use: UseClient<T>, options: RedisOptions = {}): Promise<T> {
-  return withClient({ ...options, ...server, tls: server.tls && (await loadTlsOptions(server)) }, formatAddress(server), use)
+  return withClient(
+    { ...options, ...server, tls: server.tls && (await loadTlsOptions(server)) },
+    formatAddress(server),
+    use,
+  )
 }
 
 /** Runs `use` with a new connection and always closes it afterwards. */
@@ -86,7 +97,10 @@ export async function withClient<T>(options: RedisOptions, address: string, use:
   }
 }
 
-/** Registers a Redis connection with the watchdog that detects stalled work. Any data received from Redis counts as progress. */
+/**
+ * Registers a Redis connection with the watchdog that detects stalled work. Any data received from Redis counts as
+ * progress.
+ */
 function watchClient(client: RedisClient, address: string): (() => void) | undefined {
   const watchdog = currentWatchdog()
   let bytesRead = 0
@@ -109,8 +123,8 @@ async function loadTlsOptions({ host, tls = {} }: RedisEndpoint): Promise<NonNul
 }
 
 /**
- * Checks whether the server refuses writes because it cannot persist its data. Returns the MISCONF error reply if so, and undefined
- * otherwise. The check writes nothing, because PING gets the same reply as a write.
+ * Checks whether the server refuses writes because it cannot persist its data. Returns the MISCONF error reply if so,
+ * and undefined otherwise. The check writes nothing, because PING gets the same reply as a write.
  */
 export async function getWriteRefusal(client: RedisClient): Promise<string | undefined> {
   try {
@@ -129,7 +143,10 @@ export function describeRefusal(address: string, reply: string): string {
     : `${address} now refuses all writes, because it could not save its data to disk. Fix the cause shown in its log and run BGSAVE. To allow writes immediately: CONFIG SET stop-writes-on-bgsave-error no`
 }
 
-/** Builds the error for a server that refuses writes because it cannot save to disk. Not retryable: an operator must fix the disk. */
+/**
+ * Builds the error for a server that refuses writes because it cannot save to disk. Not retryable: an operator must fix
+ * the disk.
+ */
 export function refusalError(address: string, reply: string, cause?: unknown): HoldfastError {
   return errors.sourceUnfit(describeRefusal(address, reply), {
     object: address,
@@ -144,12 +161,15 @@ const CONNECTION_ERROR =
   /Connection is closed|ECONN|ENOENT|EPIPE|ETIMEDOUT|ENOTFOUND|EAI_AGAIN|EHOSTUNREACH|ENETUNREACH|max retries|certificate|SSL|TLS|^LOADING|^MASTERDOWN/i
 
 /**
- * Converts a client error to a `HoldfastError`. After a rejected connection the client reports only "Connection is closed", so the first
- * connection error (`connectionError`) is used instead.
+ * Converts a client error to a `HoldfastError`. After a rejected connection the client reports only "Connection is
+ * closed", so the first connection error (`connectionError`) is used instead.
  */
 function toRedisError(address: string, error: unknown, connectionError: unknown): unknown {
   if (error instanceof HoldfastError) return error
-  const cause = /Connection is closed|max retries/i.test(messageOf(error)) && connectionError !== undefined ? connectionError : error
+  const cause =
+    /Connection is closed|max retries/i.test(messageOf(error)) && connectionError !== undefined
+      ? connectionError
+      : error
   const message = messageOf(cause)
   if (AUTH_ERROR.test(message))
     return errors.sourceUnreachable(`${address} rejects the user or the password: ${message}`, {
@@ -182,7 +202,9 @@ export async function readInfo(client: RedisClient, ...sections: string[]): Prom
   const texts = await Promise.all(sections.map((section) => client.info(section)))
   const lines = texts.join('\r\n').split(/\r?\n/)
   return Object.fromEntries(
-    lines.filter((line) => line.includes(':')).map((line) => [line.slice(0, line.indexOf(':')), line.slice(line.indexOf(':') + 1)]),
+    lines
+      .filter((line) => line.includes(':'))
+      .map((line) => [line.slice(0, line.indexOf(':')), line.slice(line.indexOf(':') + 1)]),
   )
 }
 
@@ -212,9 +234,9 @@ export async function inDatabase<T>(client: RedisClient, db: number, use: () => 
 }
 
 /**
- * Identifies the live Redis server, so that the operator can confirm a restore in place. The fingerprint is `<host:port>/<run_id>`. A
- * restart changes the fingerprint and needs a new confirmation, because the server may have loaded other data. The fingerprint does not
- * cover the data, which changes constantly.
+ * Identifies the live Redis server, so that the operator can confirm a restore in place. The fingerprint is
+ * `<host:port>/<run_id>`. A restart changes the fingerprint and needs a new confirmation, because the server may have
+ * loaded other data. The fingerprint does not cover the data, which changes constantly.
  */
 export async function identifyServer(client: RedisClient, address: string): Promise<LiveTarget> {
   const fingerprint = `${address}/${(await readInfo(client, 'server'))['run_id']}`
@@ -230,8 +252,8 @@ export interface RedisEngine {
 }
 
 /**
- * Determines whether a server is Redis or Valkey, and its version, from `INFO` fields. Valkey always reports `redis_version:7.2.4` for old
- * clients, and its real version in `valkey_version`.
+ * Determines whether a server is Redis or Valkey, and its version, from `INFO` fields. Valkey always reports
+ * `redis_version:7.2.4` for old clients, and its real version in `valkey_version`.
  */
 export const parseEngine = ({ valkey_version: valkey, redis_version: redis = '' }: RedisInfo): RedisEngine =>
   valkey === undefined ? { name: 'redis', version: redis } : { name: 'valkey', version: valkey }
@@ -240,13 +262,14 @@ export const parseEngine = ({ valkey_version: valkey, redis_version: redis = '' 
 export async function programEngine(program: string, signal?: AbortSignal): Promise<RedisEngine> {
   const { stdout } = await run({ program, args: ['--version'] }, { signal })
   const version = /(\d+\.\d+(?:\.\d+)*)/.exec(stdout)?.[1]
-  if (!version) throw errors.versionUnfit(`Cannot read the version of ${program}: it printed ${stdout.trim()}`, { object: program })
+  if (!version)
+    throw errors.versionUnfit(`Cannot read the version of ${program}: it printed ${stdout.trim()}`, { object: program })
   return { name: /valkey/i.test(stdout) ? 'valkey' : 'redis', version }
 }
 
 /**
- * Returns the version of the program that checks RDB files, as `{ 'redis-check-rdb': version }`. Returns an empty object if the program
- * does not support `--version`, like `valkey-check-rdb` 9 and later.
+ * Returns the version of the program that checks RDB files, as `{ 'redis-check-rdb': version }`. Returns an empty
+ * object if the program does not support `--version`, like `valkey-check-rdb` 9 and later.
  * @throws VERSION_UNFIT if the program accepts `--version` but prints no version.
  */
 export async function checkProgramVersion(program: string, signal?: AbortSignal): Promise<Record<string, string>> {
@@ -263,5 +286,7 @@ export async function listModules(client: RedisClient): Promise<Record<string, s
     const field = (name: string) => String(row[row.indexOf(name) + 1] ?? '')
     return { name: field('name'), version: field('ver'), path: field('path') }
   })
-  return Object.fromEntries(rows.filter(({ name, path }) => path !== '' && path !== name).map(({ name, version }) => [name, version]))
+  return Object.fromEntries(
+    rows.filter(({ name, path }) => path !== '' && path !== name).map(({ name, version }) => [name, version]),
+  )
 }

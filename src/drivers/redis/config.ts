@@ -17,7 +17,10 @@ const userCheckSchema = z.union([
   z.strictObject({
     name: checkNameSchema,
     db,
-    command: z.array(z.string()).min(1).describe('read-only command to run on the restored server, like ["LLEN", "jobs"]'),
+    command: z
+      .array(z.string())
+      .min(1)
+      .describe('read-only command to run on the restored server, like ["LLEN", "jobs"]'),
     equals: z.string().describe('expected reply; write a list as JSON'),
   }),
   z.strictObject({
@@ -46,16 +49,23 @@ const shape = z.strictObject({
     .prefault({}),
   sentinel: z
     .strictObject({
-      addresses: z.array(z.string()).min(1).describe('host:port that each Sentinel announces. The password is sent to no other address'),
+      addresses: z
+        .array(z.string())
+        .min(1)
+        .describe('host:port that each Sentinel announces. The password is sent to no other address'),
       username: withKind('user', reference).optional(),
       password: secret,
     })
     .optional()
-    .describe('credentials for the Sentinels that monitor the server. A restore in place uses them to check that failover is paused'),
+    .describe(
+      'credentials for the Sentinels that monitor the server. A restore in place uses them to check that failover is paused',
+    ),
   fetch: z
     .enum(['replication', 'folder'])
     .default('replication')
-    .describe('replication: read the data over the network; folder: let the server save it, and read the file on its host'),
+    .describe(
+      'replication: read the data over the network; folder: let the server save it, and read the file on its host',
+    ),
   dataDir: serverPath.optional().describe('data folder of the server, if fetch is folder'),
   dbfilename: z.string().default('dump.rdb').describe('name of the RDB file that the server saves, if fetch is folder'),
   programs: z
@@ -78,7 +88,10 @@ const shape = z.strictObject({
     })
     .prefault({}),
   acl: z.boolean().default(true).describe('also back up the ACL users, with the hashes of their passwords'),
-  address: z.string().default('127.0.0.1').describe('address of this worker that the server can reach. Needed to restore in place'),
+  address: z
+    .string()
+    .default('127.0.0.1')
+    .describe('address of this worker that the server can reach. Needed to restore in place'),
 })
 
 /** Schema of a source with `driver: redis`. `fetch: folder` requires `host` and `dataDir`. */
@@ -94,4 +107,7 @@ export const redisSource = shape
 export type RedisSourceConfig = z.infer<typeof redisSource>
 
 /** The entry of this driver in the registry. */
-export const redis = describeDriver(redisSource, 'native', ({ url, restore }) => ({ urls: [url], restoreLogin: restore?.connection }))
+export const redis = describeDriver(redisSource, 'native', ({ url, restore }) => ({
+  urls: [url],
+  restoreLogin: restore?.connection,
+}))

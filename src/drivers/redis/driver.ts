@@ -25,6 +25,8 @@ export const driver: Driver<RedisSourceConfig> = {
       program,
       purpose: 'checks, loads and inspects RDB files',
       readVersion:
-        program === programs.checkRdb ? async (signal) => Object.values(await checkProgramVersion(program, signal))[0] : undefined,
+        program === programs.checkRdb
+          ? async (signal) => Object.values(await checkProgramVersion(program, signal))[0]
+          : undefined,
     })),
 }

@@ -1,7 +1,8 @@
 /**
  * Exports a graph as commands, imports such an export and computes a graph's digest.
  *
- * The export has one command per line. It is independent of the server version and can be loaded with `redis-cli < file`.
+ * The export has one command per line. It is independent of the server version and can be loaded with
+ * `redis-cli < file`.
  */
 import { createInterface } from 'node:readline'
 import type { Readable } from 'node:stream'
@@ -25,39 +26,46 @@ import {
 import { digestLines, graphInventoryKey, type GraphName } from './manifest.ts'
 
 /**
- * The temporary label and property that a graph import adds to each node. The property holds the node's original ID, which is needed to
- * connect the edges.
+ * The temporary label and property that a graph import adds to each node. The property holds the node's original ID,
+ * which is needed to connect the edges.
  */
 const LABEL = quoteName('_Holdfast')
 const KEY = quoteName('_holdfast')
 
 /**
- * Size limits of one command in a graph export: the number of nodes or edges, and the approximate number of characters. A very large
- * command would block the server for a long time.
+ * Size limits of one command in a graph export: the number of nodes or edges, and the approximate number of characters.
+ * A very large command would block the server for a long time.
  */
 const BATCH = { entities: 1_000, characters: 100_000 }
 
 /**
- * Batch size, in nodes, for removing the temporary label at the end of a graph import. Batches are small, because the time of one removal
- * command grows quadratically with its number of nodes.
+ * Batch size, in nodes, for removing the temporary label at the end of a graph import. Batches are small, because the
+ * time of one removal command grows quadratically with its number of nodes.
  */
 const LABEL_REMOVAL_BATCH = 250
 
-export async function* exportGraph(client: RedisClient, graph: GraphName, signal?: AbortSignal): AsyncGenerator<string> {
+export async function* exportGraph(
+  client: RedisClient,
+  graph: GraphName,
+  signal?: AbortSignal,
+): AsyncGenerator<string> {
   const query = (cypher: string) => commandLine(['GRAPH.QUERY', graph.name, cypher])
   yield query(`CREATE INDEX FOR (n:${LABEL}) ON (n.${KEY})`)
   let nodes = 0
   for await (const page of readGraph(client, graph, signal)) {
     if ('nodes' in page) {
       nodes += page.nodes.length
-      for (const cypher of batchByGroup(page.nodes, ({ labels }) => labels.map(quoteName).join(':'), createNodes)) yield query(cypher)
-    } else for (const cypher of batchByGroup(page.edges, ({ type }) => quoteName(type), createEdges)) yield query(cypher)
+      for (const cypher of batchByGroup(page.nodes, ({ labels }) => labels.map(quoteName).join(':'), createNodes))
+        yield query(cypher)
+    } else
+      for (const cypher of batchByGroup(page.edges, ({ type }) => quoteName(type), createEdges)) yield query(cypher)
   }
   yield query(`DROP INDEX FOR (n:${LABEL}) ON (n.${KEY})`)
   for (let cleared = 0; cleared < nodes; cleared += LABEL_REMOVAL_BATCH)
     yield query(`MATCH (n:${LABEL}) WITH n LIMIT ${LABEL_REMOVAL_BATCH} SET n.${KEY} = NULL REMOVE n:${LABEL}`)
   for (const index of await listIndexes(client, graph)) yield query(indexQuery(index))
-  for (const constraint of await listConstraints(client, graph)) yield commandLine(constraintCommand(graph.name, constraint))
+  for (const constraint of await listConstraints(client, graph))
+    yield commandLine(constraintCommand(graph.name, constraint))
 }
 
 function* batchByGroup<T extends GraphNode | GraphEdge>(
@@ -126,9 +134,12 @@ export async function graphDigest(client: RedisClient, graph: GraphName, signal?
       for (const { id, labels, properties } of page.nodes)
         nodes.set(id, add(`(${labels.map(quoteName).join(':')} {${properties}})`).toString('latin1', 0, 8))
     else
-      for (const { type, from, to, properties } of page.edges) add(`${nodes.get(from)}[${quoteName(type)} {${properties}}]${nodes.get(to)}`)
+      for (const { type, from, to, properties } of page.edges)
+        add(`${nodes.get(from)}[${quoteName(type)} {${properties}}]${nodes.get(to)}`)
   }
-  const constraints = (await listConstraints(client, graph)).map((constraint) => constraintCommand('', constraint).join(' '))
+  const constraints = (await listConstraints(client, graph)).map((constraint) =>
+    constraintCommand('', constraint).join(' '),
+  )
   const definitions = [...(await listIndexes(client, graph)).map(indexQuery), ...constraints].sort()
   return digestLines([sum.hex(), ...definitions])
 }
@@ -153,10 +164,15 @@ function parseCommandLine(line: string): string[] {
 }
 
 /**
- * Imports a graph by running the commands of its export against the graph `into`. Reads the whole stream, because the checksum of the
- * export is checked at the end.
+ * Imports a graph by running the commands of its export against the graph `into`. Reads the whole stream, because the
+ * checksum of the export is checked at the end.
  */
-export async function importGraph(client: RedisClient, into: GraphName, stream: Readable, signal?: AbortSignal): Promise<void> {
+export async function importGraph(
+  client: RedisClient,
+  into: GraphName,
+  stream: Readable,
+  signal?: AbortSignal,
+): Promise<void> {
   await inDatabase(client, into.db, async () => {
     for await (const line of createInterface({ input: stream, crlfDelay: Number.POSITIVE_INFINITY })) {
       signal?.throwIfAborted()
@@ -179,12 +195,18 @@ async function runLine(client: RedisClient, into: GraphName, line: string): Prom
 }
 
 /** Waits until all indexes and constraints are operational. The server builds them asynchronously. */
-async function waitForIndexesAndConstraints(client: RedisClient, graph: GraphName, signal: AbortSignal | undefined): Promise<void> {
+async function waitForIndexesAndConstraints(
+  client: RedisClient,
+  graph: GraphName,
+  signal: AbortSignal | undefined,
+): Promise<void> {
   const name = graphInventoryKey(graph)
-  const readStates = (procedure: string) => queryColumn(client, graph, `CALL db.${procedure}() YIELD status RETURN status`)
+  const readStates = (procedure: string) =>
+    queryColumn(client, graph, `CALL db.${procedure}() YIELD status RETURN status`)
   const isOperational = async () => {
     const states = [...(await readStates('indexes')), ...(await readStates('constraints'))]
-    if (states.includes('FAILED')) throw errors.verifyFailed(`a constraint of ${name} is violated`, { object: graph.name })
+    if (states.includes('FAILED'))
+      throw errors.verifyFailed(`a constraint of ${name} is violated`, { object: graph.name })
     return states.every((state) => state === 'OPERATIONAL')
   }
   await until(isOperational, { timeoutMs: 3_600_000, label: `the indexes and constraints of ${name}`, signal })

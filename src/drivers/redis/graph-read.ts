@@ -22,8 +22,8 @@ export interface GraphEdge {
 type GraphPage = { nodes: GraphNode[] } | { edges: GraphEdge[] }
 
 /**
- * Number of node IDs that one query reads. Paging by ID range uses a direct lookup, whereas other kinds of paging scan the whole graph for
- * each page.
+ * Number of node IDs that one query reads. Paging by ID range uses a direct lookup, whereas other kinds of paging scan
+ * the whole graph for each page.
  */
 const PAGE_SIZE = 2_000
 
@@ -32,7 +32,11 @@ export async function countGraph(client: RedisClient, graph: GraphName): Promise
   return { nodes: await count('MATCH (n) RETURN count(n)'), edges: await count('MATCH ()-[e]->() RETURN count(e)') }
 }
 
-export async function* readGraph(client: RedisClient, graph: GraphName, signal?: AbortSignal): AsyncGenerator<GraphPage> {
+export async function* readGraph(
+  client: RedisClient,
+  graph: GraphName,
+  signal?: AbortSignal,
+): AsyncGenerator<GraphPage> {
   const last = Number((await queryColumn(client, graph, 'MATCH (n) RETURN max(id(n))'))[0] ?? -1)
   const labels = await queryColumn<string>(client, graph, 'CALL db.labels()')
   const types = await queryColumn<string>(client, graph, 'CALL db.relationshipTypes()')
@@ -56,10 +60,15 @@ export async function* readGraph(client: RedisClient, graph: GraphName, signal?:
   })
   const readPage = (from: number, clause: string) => {
     signal?.throwIfAborted()
-    return queryColumn<unknown[]>(client, graph, `MATCH (n) WHERE id(n) >= ${from} AND id(n) < ${from + PAGE_SIZE} ${clause}`)
+    return queryColumn<unknown[]>(
+      client,
+      graph,
+      `MATCH (n) WHERE id(n) >= ${from} AND id(n) < ${from + PAGE_SIZE} ${clause}`,
+    )
   }
   for (let from = 0; from <= last; from += PAGE_SIZE) yield { nodes: (await readPage(from, 'RETURN n')).map(toNode) }
-  for (let from = 0; from <= last; from += PAGE_SIZE) yield { edges: (await readPage(from, 'MATCH (n)-[e]->() RETURN e')).map(toEdge) }
+  for (let from = 0; from <= last; from += PAGE_SIZE)
+    yield { edges: (await readPage(from, 'MATCH (n)-[e]->() RETURN e')).map(toEdge) }
 }
 
 export interface GraphIndex {
@@ -80,7 +89,12 @@ export interface GraphConstraint {
 }
 
 export async function listIndexes(client: RedisClient, graph: GraphName): Promise<GraphIndex[]> {
-  const rows = await callProcedure(client, graph, 'indexes', 'label, types, options, language, stopwords, entitytype, info')
+  const rows = await callProcedure(
+    client,
+    graph,
+    'indexes',
+    'label, types, options, language, stopwords, entitytype, info',
+  )
   return rows.flatMap(([label, types, options, language, stopwords, entity, info]) =>
     Object.entries(types as Record<string, string[]>).flatMap(([property, kinds]) =>
       kinds.map((type) => ({
@@ -115,7 +129,11 @@ export async function listConstraints(client: RedisClient, graph: GraphName): Pr
 }
 
 /** Runs a read-only query and returns its rows. */
-export async function queryRows(client: RedisClient, { db, name }: GraphName, query: string): Promise<GraphReplyCell[][]> {
+export async function queryRows(
+  client: RedisClient,
+  { db, name }: GraphName,
+  query: string,
+): Promise<GraphReplyCell[][]> {
   const reply = await inDatabase(client, db, () => client.call('GRAPH.RO_QUERY', name, query, '--compact'))
   return (reply as [unknown, GraphReplyCell[][]?])[1] ?? []
 }
@@ -124,8 +142,15 @@ export async function queryRows(client: RedisClient, { db, name }: GraphName, qu
 export const queryColumn = async <T>(client: RedisClient, graph: GraphName, query: string): Promise<T[]> =>
   (await queryRows(client, graph, query)).map(([cell]) => cell?.[1] as T)
 
-const callProcedure = async (client: RedisClient, graph: GraphName, procedure: string, columns: string): Promise<unknown[][]> =>
-  (await queryRows(client, graph, `CALL db.${procedure}() YIELD ${columns} RETURN ${columns}`)).map((row) => row.map(toPlainValue))
+const callProcedure = async (
+  client: RedisClient,
+  graph: GraphName,
+  procedure: string,
+  columns: string,
+): Promise<unknown[][]> =>
+  (await queryRows(client, graph, `CALL db.${procedure}() YIELD ${columns} RETURN ${columns}`)).map((row) =>
+    row.map(toPlainValue),
+  )
 
 /** A value in a compact FalkorDB reply: its type code and its data. */
 type GraphReplyCell = readonly [type: string, value: unknown]
@@ -169,7 +194,9 @@ const WRITERS: Readonly<Record<string, (value: unknown) => string>> = {
 function getMapEntries(value: unknown): [string, GraphReplyCell][] {
   const flat = value as unknown[]
   return flat
-    .flatMap((name, index) => (index % 2 === 0 ? [[String(name), flat[index + 1] as GraphReplyCell] as [string, GraphReplyCell]] : []))
+    .flatMap((name, index) =>
+      index % 2 === 0 ? [[String(name), flat[index + 1] as GraphReplyCell] as [string, GraphReplyCell]] : [],
+    )
     .sort(byName)
 }
 

@@ -1,4 +1,7 @@
-/** Restore in place for Redis: restores selected graphs and ACL users, or delegates to `replace-server.ts` for the whole server. */
+/**
+ * Restore in place for Redis: restores selected graphs and ACL users, or delegates to `replace-server.ts` for the whole
+ * server.
+ */
 import { basename } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import type { ConfirmedJob, InPlace, InPlaceCommitResult } from '../../driver-kit/driver.ts'
@@ -14,10 +17,11 @@ import { checkServer, commitServer, rollBackServer, stageServer } from './replac
 import { describeExpiredKeys, type RedisRestoreJob } from './restore.ts'
 
 /**
- * The steps that restore a backup into a live Redis server: `stage` prepares the data, and `commit` replaces the live data.
+ * The steps that restore a backup into a live Redis server: `stage` prepares the data, and `commit` replaces the live
+ * data.
  *
- * To restore a whole server, `stage` loads the backup into a temporary server, whose replication ID is passed to `commit`. When only
- * selected graphs or users are restored, null is passed instead.
+ * To restore a whole server, `stage` loads the backup into a temporary server, whose replication ID is passed to
+ * `commit`. When only selected graphs or users are restored, null is passed instead.
  */
 export const inPlace: InPlace<RedisSourceConfig, string | null> = {
   restoreOptions: ['parts', 'into', 'mode'],
@@ -30,14 +34,18 @@ export const inPlace: InPlace<RedisSourceConfig, string | null> = {
       })
     const graphs = selectGraphs(job.manifest, job.options)
     if (!job.options.parts) return checkServer(job)
-    if (graphs.length > 0) await withLiveServer(job, (client) => checkGraphs(client, graphs, job.options.mode === 'replace'))
+    if (graphs.length > 0)
+      await withLiveServer(job, (client) => checkGraphs(client, graphs, job.options.mode === 'replace'))
   },
   stage: (job) => (job.options.parts ? stageParts(job) : stageServer(job)),
   commit: (job, staged) => (job.options.parts ? commitParts(job) : commitWithExpiryNote(job, staged)),
   rollback: (job) => (job.options.parts ? rollBackParts(job) : rollBackServer(job)),
 }
 
-async function commitWithExpiryNote(job: ConfirmedJob<RedisSourceConfig>, staged: string | null): Promise<InPlaceCommitResult> {
+async function commitWithExpiryNote(
+  job: ConfirmedJob<RedisSourceConfig>,
+  staged: string | null,
+): Promise<InPlaceCommitResult> {
   const { notes = [], ...result } = await commitServer(job, staged)
   return { ...result, notes: [...(await describeExpiredKeys(job)), ...notes] }
 }
@@ -63,7 +71,11 @@ async function stageParts(job: RedisRestoreJob) {
       await importGraph(client, graph.staging, await job.artifacts.read(graph.artifact), job.signal)
       await verifyStagedGraph(job, client, graph)
     }
-    return { database: address, bytes: graphs.reduce((sum, { artifact }) => sum + (artifact.plainBytes ?? 0), 0), staged: null }
+    return {
+      database: address,
+      bytes: graphs.reduce((sum, { artifact }) => sum + (artifact.plainBytes ?? 0), 0),
+      staged: null,
+    }
   })
 }
 
@@ -76,11 +88,15 @@ const commitParts = (job: ConfirmedJob<RedisSourceConfig>): Promise<InPlaceCommi
       const oldGraphName = await commitGraph(job, client, graph)
       if (oldGraphName) oldGraphNames.push(oldGraphName)
     }
-    const notes = oldGraphNames.map((name) => `to delete the old graph when it is no longer needed: GRAPH.DELETE ${name}`)
+    const notes = oldGraphNames.map(
+      (name) => `to delete the old graph when it is no longer needed: GRAPH.DELETE ${name}`,
+    )
     const users = await readSelectedUsers(job)
     if (users !== undefined) {
       const names = await setUsers(client, users)
-      notes.unshift(`restored the users ${names.join(', ')}. To keep them after a restart, run ACL SAVE or CONFIG REWRITE`)
+      notes.unshift(
+        `restored the users ${names.join(', ')}. To keep them after a restart, run ACL SAVE or CONFIG REWRITE`,
+      )
     }
     return { database: address, keptAs: oldGraphNames.join(', ') || undefined, notes }
   })
@@ -100,24 +116,38 @@ const graphExists = (client: RedisClient, { db, name }: GraphName): Promise<bool
 const removeGraph = (client: RedisClient, { db, name }: GraphName): Promise<unknown> =>
   inDatabase(client, db, () => client.del(name, `telemetry{${name}}`))
 
-/** Compares a staged FalkorDB graph with the manifest. If the two differ, deletes the staged graph and throws VERIFY_FAILED. */
-async function verifyStagedGraph({ manifest }: RedisRestoreJob, client: RedisClient, { graph, staging }: SelectedGraph): Promise<void> {
+/**
+ * Compares a staged FalkorDB graph with the manifest. If the two differ, deletes the staged graph and throws
+ * VERIFY_FAILED.
+ */
+async function verifyStagedGraph(
+  { manifest }: RedisRestoreJob,
+  client: RedisClient,
+  { graph, staging }: SelectedGraph,
+): Promise<void> {
   const name = graphInventoryKey(graph)
   const facts = { ...(await countGraph(client, staging)), digest: await graphDigest(client, staging) }
   const { ok, expected, actual } = compareFacts(name, manifest.inventory?.[name], facts, ['db'])
   if (ok) return
   await removeGraph(client, staging)
-  throw errors.verifyFailed(`${name} differs from the manifest: expected ${expected}; found ${actual}`, { object: graph.name })
+  throw errors.verifyFailed(`${name} differs from the manifest: expected ${expected}; found ${actual}`, {
+    object: graph.name,
+  })
 }
 
 /** Atomically renames the staged graph to its final name. Returns the new name of the replaced graph, if any. */
-async function commitGraph(job: RedisRestoreJob, client: RedisClient, graph: SelectedGraph): Promise<string | undefined> {
+async function commitGraph(
+  job: RedisRestoreJob,
+  client: RedisClient,
+  graph: SelectedGraph,
+): Promise<string | undefined> {
   const { staging, into } = graph
   // The name is the same for all attempts of a run, and differs between runs.
   const oldGraphName = `${into.name}_pre_restore_${basename(job.dir).replace(/^restore-/, '')}`
   if (!(await graphExists(client, staging))) {
     // An earlier attempt may already have renamed it.
-    if (await graphExists(client, into)) return (await graphExists(client, { db: into.db, name: oldGraphName })) ? oldGraphName : undefined
+    if (await graphExists(client, into))
+      return (await graphExists(client, { db: into.db, name: oldGraphName })) ? oldGraphName : undefined
     throw errors.notFound(`Cannot commit the restored graph: ${staging.name} is missing`, {
       object: staging.name,
       next: 'start the restore again',

@@ -1,6 +1,6 @@
 /**
- * Builds the inventory of a temporary server that has loaded an RDB file. The inventory holds counts and digests, which every later restore
- * of the same file must reproduce.
+ * Builds the inventory of a temporary server that has loaded an RDB file. The inventory holds counts and digests, which
+ * every later restore of the same file must reproduce.
  */
 import type { DriverContext } from '../../core/progress.ts'
 import type { Inventory } from '../../core/records/schemas.ts'
@@ -10,7 +10,11 @@ import { countGraph } from './graph-read.ts'
 import { digestLines, graphInventoryKey, type GraphName } from './manifest.ts'
 
 /** Counts the keys, functions and graphs. At depth `full`, it also digests their contents. */
-export async function buildInventory(context: DriverContext, client: RedisClient, depth: 'restore' | 'full'): Promise<Inventory> {
+export async function buildInventory(
+  context: DriverContext,
+  client: RedisClient,
+  depth: 'restore' | 'full',
+): Promise<Inventory> {
   const inventory: Inventory = {}
   const graphs: GraphName[] = []
   for (const [db, { keys, expires }] of Object.entries(await readKeyspace(client))) {
@@ -31,8 +35,8 @@ export async function buildInventory(context: DriverContext, client: RedisClient
 }
 
 /**
- * Lua script that counts the keys of one `SCAN` step by type. Keys with a TTL are skipped, because a replica hides expired keys and the
- * counts would change over time.
+ * Lua script that counts the keys of one `SCAN` step by type. Keys with a TTL are skipped, because a replica hides
+ * expired keys and the counts would change over time.
  */
 const COUNT_KEYS_SCRIPT = `
 local reply = redis.call('SCAN', ARGV[1], 'COUNT', ARGV[2])
@@ -70,19 +74,21 @@ async function countTypes({ signal, onProgress }: DriverContext, client: RedisCl
 }
 
 /**
- * Lists the name and source code of each Redis function library. The individual functions are left out, because the code determines them
- * and the server lists them in varying order.
+ * Lists the name and source code of each Redis function library. The individual functions are left out, because the
+ * code determines them and the server lists them in varying order.
  */
 async function listLibraries(client: RedisClient): Promise<string[]> {
   return ((await client.call('FUNCTION', 'LIST', 'WITHCODE')) as unknown[][])
-    .map((library) => JSON.stringify(['library_name', 'library_code'].map((field) => library[library.indexOf(field) + 1])))
+    .map((library) =>
+      JSON.stringify(['library_name', 'library_code'].map((field) => library[library.indexOf(field) + 1])),
+    )
     .sort()
 }
 
 /**
- * Returns a digest of all data on the server, computed by `DEBUG DIGEST`. The digest covers each key, its type and whether it has a TTL,
- * but not graph contents, consumer groups or expiry times. Two digests are comparable only if they come from the same server version, which
- * is returned as `engine` (such as `7.0.15` or `valkey 8.1.1`).
+ * Returns a digest of all data on the server, computed by `DEBUG DIGEST`. The digest covers each key, its type and
+ * whether it has a TTL, but not graph contents, consumer groups or expiry times. Two digests are comparable only if
+ * they come from the same server version, which is returned as `engine` (such as `7.0.15` or `valkey 8.1.1`).
  */
 async function digestContent(client: RedisClient): Promise<Inventory[string]> {
   const info = await readInfo(client, 'server', 'replication', 'keyspace')
@@ -93,12 +99,16 @@ async function digestContent(client: RedisClient): Promise<Inventory[string]> {
 }
 
 /**
- * Valkey hides expired hash fields from `DEBUG DIGEST`, even on a replica, so its result would change over time. Only the import source of
- * a master in import mode sees them. A transaction enters and leaves that state, so no other client can write, and no field is deleted.
+ * Valkey hides expired hash fields from `DEBUG DIGEST`, even on a replica, so its result would change over time. Only
+ * the import source of a master in import mode sees them. A transaction enters and leaves that state, so no other
+ * client can write, and no field is deleted.
  *
  * @see https://valkey.io/commands/client-import-source/
  */
-async function digestWithExpiredFields(client: RedisClient, { role, master_host = '', master_port = '' }: RedisInfo): Promise<unknown> {
+async function digestWithExpiredFields(
+  client: RedisClient,
+  { role, master_host = '', master_port = '' }: RedisInfo,
+): Promise<unknown> {
   const commands = [
     'REPLICAOF NO ONE',
     'CONFIG SET import-mode yes',

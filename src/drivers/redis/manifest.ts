@@ -10,7 +10,10 @@ export interface SelectedGraph {
   graph: GraphName
   /** Name and database of the restored graph. */
   into: GraphName
-  /** A temporary name for the graph on the live server. The graph is imported under this name and then renamed to `into`. */
+  /**
+   * A temporary name for the graph on the live server. The graph is imported under this name and then renamed to
+   * `into`.
+   */
   staging: GraphName
 }
 
@@ -21,21 +24,31 @@ export interface SelectedGraph {
 export function selectGraphs(manifest: Manifest, { parts = [], into }: DriverRestoreOptions): SelectedGraph[] {
   const exports = manifest.artifacts.filter(({ role }) => role === 'graph')
   // A graph in database 0 can also be selected by its name.
-  const shortName = (artifact: Artifact) => (parseGraphPart(artifact).db === 0 ? parseGraphPart(artifact).name : artifact.part)
+  const shortName = (artifact: Artifact) =>
+    parseGraphPart(artifact).db === 0 ? parseGraphPart(artifact).name : artifact.part
   const selected: SelectedGraph[] = []
   for (const part of parts.filter((name) => name !== ACL_PART)) {
     const artifact = exports.find((candidate) => part === candidate.part || part === shortName(candidate))
     if (!artifact) {
       const known = [...exports.map(shortName), ...(hasUsers(manifest) ? [ACL_PART] : [])]
-      const next = known.length > 0 ? `choose from ${known.join(', ')}` : 'omit --part: the RDB file is restored as a whole'
+      const next =
+        known.length > 0 ? `choose from ${known.join(', ')}` : 'omit --part: the RDB file is restored as a whole'
       throw errors.inputInvalid(`${manifest.id} has no part ${part}`, { object: part, next })
     }
     const graph = parseGraphPart(artifact)
     const name = into ?? graph.name
-    selected.push({ artifact, graph, into: { ...graph, name }, staging: { ...graph, name: `holdfast_restore_${manifest.id}_${name}` } })
+    selected.push({
+      artifact,
+      graph,
+      into: { ...graph, name },
+      staging: { ...graph, name: `holdfast_restore_${manifest.id}_${name}` },
+    })
   }
   if (into !== undefined && selected.length !== 1)
-    throw errors.inputInvalid('--into needs exactly one graph', { object: into, next: 'select a graph with --part, or omit --into' })
+    throw errors.inputInvalid('--into needs exactly one graph', {
+      object: into,
+      next: 'select a graph with --part, or omit --into',
+    })
   return selected
 }
 
@@ -46,7 +59,10 @@ function parseGraphPart({ part }: Artifact): GraphName {
   return { db: Number(db), name: decodeURIComponent(name ?? '') }
 }
 
-/** Returns the name of the artifact that holds a graph's export, `graphs/<db>/<name>`. The name is URL-encoded to be safe in a shell. */
+/**
+ * Returns the name of the artifact that holds a graph's export, `graphs/<db>/<name>`. The name is URL-encoded to be
+ * safe in a shell.
+ */
 export const graphPart = ({ db, name }: GraphName): string =>
   `graphs/${db}/${encodeURIComponent(name).replace(/[!'()*]/g, (character) => `%${character.charCodeAt(0).toString(16)}`)}`
 
@@ -56,7 +72,8 @@ export interface GraphName {
 }
 
 /** Returns a graph's key in the inventory. */
-export const graphInventoryKey = ({ db, name }: GraphName): string => (db === 0 ? `graph ${name}` : `graph ${name} of db ${db}`)
+export const graphInventoryKey = ({ db, name }: GraphName): string =>
+  db === 0 ? `graph ${name}` : `graph ${name} of db ${db}`
 
 /** Lists the graphs in an inventory. */
 export function listGraphs(inventory: Inventory = {}): GraphName[] {

@@ -45,7 +45,9 @@ export async function preflight(job: RedisJob): Promise<PreflightResult> {
     else if (await canTransferBlockWrites(client, engine)) checks.push(DISK_TRANSFER_ADVICE)
     if (config.acl) checks.push(await checkAclAccess(client))
 
-    const moduleVersions = Object.fromEntries(Object.entries(modules).map(([name, version]) => [`module ${name}`, version]))
+    const moduleVersions = Object.fromEntries(
+      Object.entries(modules).map(([name, version]) => [`module ${name}`, version]),
+    )
     const versions = { [engine.name]: engine.version, ...rdbReaders, ...moduleVersions }
     return { versions, estimateBytes: Number(info['used_memory']), checks }
   })
@@ -60,19 +62,29 @@ function requireVersions(address: string, { name, version }: RedisEngine, progra
     )
   for (const [program, local] of Object.entries(programs))
     if (compareVersions(local, version) < 0)
-      throw errors.versionUnfit(`Cannot back up ${address}: it is version ${version}, and ${program} on this worker is older: ${local}`, {
-        object: program,
-        next: `install the ${title} ${version} executables, and set "programs" to their paths`,
-      })
+      throw errors.versionUnfit(
+        `Cannot back up ${address}: it is version ${version}, and ${program} on this worker is older: ${local}`,
+        {
+          object: program,
+          next: `install the ${title} ${version} executables, and set "programs" to their paths`,
+        },
+      )
 }
 
 function checkTopology(info: RedisInfo): SourcePreflightCheck[] {
   const isNode = info['cluster_enabled'] === '1'
   const data = isNode ? 'the server is a cluster node, and has only part of the data' : 'the server has all of the data'
-  const cluster = requiredCheck('cluster', !isNode, data, 'use a server that is not in a cluster: clusters cannot be backed up')
+  const cluster = requiredCheck(
+    'cluster',
+    !isNode,
+    data,
+    'use a server that is not in a cluster: clusters cannot be backed up',
+  )
   if (info['role'] !== 'slave') return [cluster]
   const isLinked = info['master_link_status'] === 'up'
-  const link = isLinked ? 'the server is a replica, and is connected to its master' : 'the server is a replica disconnected from its master'
+  const link = isLinked
+    ? 'the server is a replica, and is connected to its master'
+    : 'the server is a replica disconnected from its master'
   return [cluster, requiredCheck('replica', isLinked, link, 'back up the master, or repair the replication')]
 }
 
@@ -99,8 +111,9 @@ function checkLastSave(address: string, info: RedisInfo, refusal: string | undef
 }
 
 /**
- * Returns true if a backup could make Redis refuse writes. A backup fetches the data like a replica does. Without diskless replication, the
- * server first saves an RDB file, and with `stop-writes-on-bgsave-error` a failed save blocks writes.
+ * Returns true if a backup could make Redis refuse writes. A backup fetches the data like a replica does. Without
+ * diskless replication, the server first saves an RDB file, and with `stop-writes-on-bgsave-error` a failed save blocks
+ * writes.
  */
 async function canTransferBlockWrites(client: RedisClient, engine: RedisEngine): Promise<boolean> {
   // Valkey 9.1 always sends the data to `valkey-cli` without using its disk, regardless of `repl-diskless-sync`.
@@ -116,7 +129,8 @@ const DISK_TRANSFER_ADVICE = adviceCheck(
   'on the server: CONFIG SET repl-diskless-sync yes, then CONFIG REWRITE',
 )
 
-const succeeds = async (operation: Promise<unknown>): Promise<boolean> => (await Promise.allSettled([operation]))[0].status === 'fulfilled'
+const succeeds = async (operation: Promise<unknown>): Promise<boolean> =>
+  (await Promise.allSettled([operation]))[0].status === 'fulfilled'
 
 async function checkDataDir(dataDir = ''): Promise<SourcePreflightCheck> {
   const ok = await succeeds(access(dataDir, constants.R_OK | constants.X_OK))

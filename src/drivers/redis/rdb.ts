@@ -24,11 +24,12 @@ export const RDB_PART = 'dump.rdb'
 export const rdbPath = (dir: string): string => join(dir, RDB_PART)
 
 /** Hard-links a file, or copies it if the destination is on another file system. */
-export const linkOrCopy = (from: string, to: string): Promise<void> => link(from, to).catch(() => copyLargeFile(from, to))
+export const linkOrCopy = (from: string, to: string): Promise<void> =>
+  link(from, to).catch(() => copyLargeFile(from, to))
 
 /**
- * Downloads the server's RDB file as a replica does. `valkey-cli --rdb` cannot be used: it does not announce a version, so Valkey 9 chooses
- * an old file format, and ends the transfer at the first hash field with an expiry time.
+ * Downloads the server's RDB file as a replica does. `valkey-cli --rdb` cannot be used: it does not announce a version,
+ * so Valkey 9 chooses an old file format, and ends the transfer at the first hash field with an expiry time.
  */
 export async function fetchByReplication(job: RedisJob, file: string): Promise<void> {
   const { signal, onProgress } = job
@@ -52,7 +53,10 @@ export async function fetchByReplication(job: RedisJob, file: string): Promise<v
   const progressTimer = setInterval(() => void reportSize().catch(() => {}), 1_000)
   try {
     // A running save counts as progress, because a replica receives nothing until the RDB is written.
-    await watchRequest({ isWorking: () => withServer(server, isSaving, { commandTimeout: 15_000 }) }, withServer(server, download))
+    await watchRequest(
+      { isWorking: () => withServer(server, isSaving, { commandTimeout: 15_000 }) },
+      withServer(server, download),
+    )
   } catch (error) {
     // With repl-diskless-sync no, the server answers SYNC by saving to its disk.
     throw await explainFailedSave(job, error)
@@ -62,8 +66,8 @@ export async function fetchByReplication(job: RedisJob, file: string): Promise<v
 }
 
 /**
- * Yields the RDB file from the reply to `SYNC`. The reply starts with any number of newlines. Then comes `$<length>\r\n<file>`, or
- * `$EOF:<mark>\r\n<file><mark>` for a diskless transfer.
+ * Yields the RDB file from the reply to `SYNC`. The reply starts with any number of newlines. Then comes
+ * `$<length>\r\n<file>`, or `$EOF:<mark>\r\n<file><mark>` for a diskless transfer.
  *
  * @throws Error if the reply is an error, or ends before the file does.
  */
@@ -99,8 +103,8 @@ async function isSaving(client: RedisClient): Promise<boolean> {
 }
 
 /**
- * Chooses the error to report for a failed save or transfer. If the server now refuses writes, returns an error that says so. Otherwise
- * returns the original `error`.
+ * Chooses the error to report for a failed save or transfer. If the server now refuses writes, returns an error that
+ * says so. Otherwise returns the original `error`.
  */
 async function explainFailedSave(job: RedisJob, error: unknown): Promise<unknown> {
   if (job.signal.aborted) return error
@@ -110,7 +114,10 @@ async function explainFailedSave(job: RedisJob, error: unknown): Promise<unknown
   }).catch(() => error)
 }
 
-/** Makes the server save its data, and hard-links or copies the saved file to `into`, so that a later save does not replace it. */
+/**
+ * Makes the server save its data, and hard-links or copies the saved file to `into`, so that a later save does not
+ * replace it.
+ */
 export async function saveToFile(job: RedisJob, into: string): Promise<void> {
   const startedAt = Date.now()
   await withLiveServer(job, (client, address) =>
@@ -128,14 +135,18 @@ export async function saveToFile(job: RedisJob, into: string): Promise<void> {
     throw wrongFileError(messageOf(error))
   })
   // The modification time comes from this host's clock. Allow one second for coarse timestamps.
-  if (mtime.getTime() < startedAt - 1_000) throw wrongFileError(`it was last modified before the save, at ${mtime.toISOString()}`)
+  if (mtime.getTime() < startedAt - 1_000)
+    throw wrongFileError(`it was last modified before the save, at ${mtime.toISOString()}`)
   const partial = `${into}.partial`
   await rm(partial, { force: true })
   await linkOrCopy(saved, partial)
   await rename(partial, into)
 }
 
-/** Triggers `BGSAVE` and waits until it succeeds. A save that is already running may lack recent writes, so it must finish first. */
+/**
+ * Triggers `BGSAVE` and waits until it succeeds. A save that is already running may lack recent writes, so it must
+ * finish first.
+ */
 async function saveAndWait({ signal, onProgress }: RedisJob, client: RedisClient, address: string): Promise<void> {
   const wait = (event: string, check: () => Promise<boolean>) =>
     until(check, { timeoutMs: TRANSFER_TIMEOUT_MS, everyMs: 100, label: `${event} on ${address}`, signal })
@@ -161,7 +172,9 @@ async function saveAndWait({ signal, onProgress }: RedisJob, client: RedisClient
   })
 }
 
-/** Requests a save. Returns false if another save is running. During an AOF rewrite, the save is scheduled to follow it. */
+/**
+ * Requests a save. Returns false if another save is running. During an AOF rewrite, the save is scheduled to follow it.
+ */
 async function tryStartSave(client: RedisClient): Promise<boolean> {
   try {
     await client.bgsave('SCHEDULE')
@@ -173,14 +186,17 @@ async function tryStartSave(client: RedisClient): Promise<boolean> {
 }
 
 /**
- * Runs `redis-check-rdb` on a file and returns its metadata. The file holds the data as of `savedAt`. `usedMemory` is the memory that the
- * data used on the server, in bytes. `expired` counts the keys whose expiry time has passed by now.
+ * Runs `redis-check-rdb` on a file and returns its metadata. The file holds the data as of `savedAt`. `usedMemory` is
+ * the memory that the data used on the server, in bytes. `expired` counts the keys whose expiry time has passed by now.
  * `checksum` is `off` if the server is configured with `rdbchecksum no`.
  * @throws INTEGRITY if the file is damaged, truncated or has trailing bytes.
  * @throws VERSION_UNFIT if the program is too old for the file's format.
  */
 export async function checkRdb(program: string, file: string, signal?: AbortSignal) {
-  const { stdout, exitCode } = await run(await sandboxedReader({ program, args: [file] }, file), { accept: [0, 1], signal })
+  const { stdout, exitCode } = await run(await sandboxedReader({ program, args: [file] }, file), {
+    accept: [0, 1],
+    signal,
+  })
   const tooNew = /Can't handle RDB format version (\d+)/.exec(stdout)
   if (tooNew)
     throw errors.versionUnfit(`${program} is older than the server: it does not support RDB format ${tooNew[1]}`, {
@@ -204,7 +220,8 @@ export async function checkRdb(program: string, file: string, signal?: AbortSign
   }
 }
 
-const readAuxField = (text: string, name: string): string => new RegExp(`AUX FIELD ${name} = '([^']*)'`).exec(text)?.[1] ?? ''
+const readAuxField = (text: string, name: string): string =>
+  new RegExp(`AUX FIELD ${name} = '([^']*)'`).exec(text)?.[1] ?? ''
 
 /** Builds the error for a damaged RDB file. The error is retryable, because a new save produces a new file. */
 const damagedRdbError = (file: string, reason: string) =>

@@ -1,8 +1,9 @@
 /**
  * Replaces all data of a live Redis server without a restart.
  *
- * The backup is loaded into a temporary (scratch) server and verified. The live server then replicates from the scratch server, is verified
- * while it is a read-only replica, and is promoted to master again. Clients stay connected and can read.
+ * The backup is loaded into a temporary (scratch) server and verified. The live server then replicates from the scratch
+ * server, is verified while it is a read-only replica, and is promoted to master again. Clients stay connected and can
+ * read.
  */
 import { randomBytes } from 'node:crypto'
 import { tmpdir } from 'node:os'
@@ -48,13 +49,13 @@ import { compareWithManifest, inspectRdb, verify } from './verify.ts'
 type CheckJob = Omit<RedisRestoreJob, 'dir'>
 
 /**
- * Prefix of the replication passwords that a restore generates. The prefix makes it possible to recognize a `masterauth` setting left
- * behind by a killed attempt.
+ * Prefix of the replication passwords that a restore generates. The prefix makes it possible to recognize a
+ * `masterauth` setting left behind by a killed attempt.
  */
 const RESTORE_PASSWORD_PREFIX = 'holdfast-'
 /**
- * Maximum number of full syncs before the restore fails. Without a limit, a replica that cannot store the RDB file would request it forever
- * and refuse writes meanwhile.
+ * Maximum number of full syncs before the restore fails. Without a limit, a replica that cannot store the RDB file
+ * would request it forever and refuse writes meanwhile.
  */
 const MAX_FULL_SYNCS = 3
 
@@ -65,7 +66,10 @@ export async function checkServer(job: CheckJob): Promise<void> {
     const info = await readInfo(client, 'server', 'replication', 'cluster', 'memory')
     const keys = Object.entries(await readKeyspace(client)).map(([db, counts]) => `${counts.keys} keys in db ${db}`)
     if (job.options.mode === 'empty' && keys.length > 0)
-      refuse(`Cannot restore with --mode empty: the live server has ${keys.join(', ')}`, 'use --mode replace, or omit --mode')
+      refuse(
+        `Cannot restore with --mode empty: the live server has ${keys.join(', ')}`,
+        'use --mode replace, or omit --mode',
+      )
     if (info['cluster_enabled'] === '1')
       refuse('the live server is a cluster node', 'restore to a new instance, and copy back what you need')
     // An abandoned restore may have left the server as a replica of an unreachable master. Allow that.
@@ -80,10 +84,13 @@ export async function checkServer(job: CheckJob): Promise<void> {
     const needed = Number(manifest.consistency['usedMemory'] ?? 0)
     const limit = Number(info['maxmemory'])
     if (limit > 0 && needed > limit)
-      throw errors.spaceShort(`Cannot restore in place: the data needs ${needed} bytes of memory, and the server's maxmemory is ${limit}`, {
-        object: 'maxmemory',
-        next: 'raise maxmemory of the server',
-      })
+      throw errors.spaceShort(
+        `Cannot restore in place: the data needs ${needed} bytes of memory, and the server's maxmemory is ${limit}`,
+        {
+          object: 'maxmemory',
+          next: 'raise maxmemory of the server',
+        },
+      )
   })
   // Two RDB files are needed: the recovery point's, and the live server's for the comparison.
   await requireFreeSpace(config.scratchDir ?? tmpdir(), 2 * manifest.sizeBytes, 'restore in place')
@@ -96,32 +103,46 @@ function refuse(message: string, next: string): never {
 async function requireSettings({ manifest }: CheckJob, client: RedisClient): Promise<void> {
   const readOnly = await readSetting(client, 'replica-read-only')
   if (readOnly === undefined)
-    refuse("the source's user may not change the server's replication", 'allow it for the restore: ACL SETUSER <user> +config +replicaof')
+    refuse(
+      "the source's user may not change the server's replication",
+      'allow it for the restore: ACL SETUSER <user> +config +replicaof',
+    )
   if (readOnly !== 'yes')
     refuse('the live server would accept writes during the restore, and lose them', 'CONFIG SET replica-read-only yes')
   if ((await readSetting(client, 'tls-replication')) === 'yes')
-    refuse('the live server replicates only with TLS, which the temporary server lacks', 'for the restore: CONFIG SET tls-replication no')
+    refuse(
+      'the live server replicates only with TLS, which the temporary server lacks',
+      'for the restore: CONFIG SET tls-replication no',
+    )
   const databases = Number(await readSetting(client, 'databases'))
   const needed = getDatabaseCount(manifest)
   if (databases < needed)
-    refuse(`the live server has ${databases} databases; the source had ${needed}`, 'raise "databases" in its configuration')
+    refuse(
+      `the live server has ${databases} databases; the source had ${needed}`,
+      'raise "databases" in its configuration',
+    )
 }
 
 /** Returns the release series, such as `7.0` for `7.0.15`. Versions in one series use the same file format. */
 const getSeries = (version: string): string => version.split('.').slice(0, 2).join('.')
 
 /**
- * Requires the live and scratch servers to have the same engine and release series. An older server cannot read the RDB that the scratch
- * server sends.
+ * Requires the live and scratch servers to have the same engine and release series. An older server cannot read the RDB
+ * that the scratch server sends.
  */
 async function requireVersions({ config, manifest }: CheckJob, client: RedisClient, info: RedisInfo): Promise<void> {
   const program = config.programs.server
   const live = parseEngine(info)
   const scratch = await programEngine(program)
-  // If the backup is from another engine, an incompatibility shows when the scratch server loads it, before any data is replaced.
+  // If the backup is from another engine, an incompatibility shows when the scratch server loads it, before any data is
+  // replaced.
   const recorded = manifest.versions[live.name] ?? live.version
   const series = getSeries(live.version)
-  if (scratch.name !== live.name || getSeries(scratch.version) !== series || compareVersions(series, getSeries(recorded)) < 0)
+  if (
+    scratch.name !== live.name ||
+    getSeries(scratch.version) !== series ||
+    compareVersions(series, getSeries(recorded)) < 0
+  )
     throw errors.versionUnfit(
       `Cannot restore in place: the live server is ${live.name} ${live.version}, ${program} is ${scratch.name} ${scratch.version}, and the recovery point is from ${recorded}`,
       {
@@ -132,17 +153,21 @@ async function requireVersions({ config, manifest }: CheckJob, client: RedisClie
   const needed = manifest.versions[`module ${GRAPH_MODULE}`]
   const loaded = needed && (await listModules(client))[GRAPH_MODULE]
   if (needed && (loaded === undefined || Number(loaded) < Number(needed)))
-    throw errors.versionUnfit(`Cannot restore the graphs: they need module version ${needed}, and the server has ${loaded ?? 'none'}`, {
-      object: GRAPH_MODULE,
-      next: 'load that module version or later into the live server',
-    })
+    throw errors.versionUnfit(
+      `Cannot restore the graphs: they need module version ${needed}, and the server has ${loaded ?? 'none'}`,
+      {
+        object: GRAPH_MODULE,
+        next: 'load that module version or later into the live server',
+      },
+    )
 }
 
 /**
- * Prepares a restore in place: loads the backup into a temporary Redis server and verifies the data. The live server later replicates from
- * the temporary server.
+ * Prepares a restore in place: loads the backup into a temporary Redis server and verifies the data. The live server
+ * later replicates from the temporary server.
  *
- * @returns In `staged`, the temporary server's replication ID. The ID changes if another attempt recreates the temporary server.
+ * @returns In `staged`, the temporary server's replication ID. The ID changes if another attempt recreates the
+ *   temporary server.
  */
 export async function stageServer(job: RedisRestoreJob): Promise<StageResult<string>> {
   const { manifest, dir } = job
@@ -156,7 +181,11 @@ export async function stageServer(job: RedisRestoreJob): Promise<StageResult<str
     await startScratch(job, { databases: getDatabaseCount(manifest), listen })
     await requireModules(job)
     requireChecksPassed(manifest, await verify({ ...job, depth: 'full', checks: [] }))
-    return { database, bytes: manifest.sizeBytes, staged: await withScratch(dir, (client) => promoteScratch(client, dir)) }
+    return {
+      database,
+      bytes: manifest.sizeBytes,
+      staged: await withScratch(dir, (client) => promoteScratch(client, dir)),
+    }
   } catch (error) {
     // Do not rely on the rollback, which fails if the live server is unreachable.
     await removeServerDir(dir)
@@ -165,22 +194,24 @@ export async function stageServer(job: RedisRestoreJob): Promise<StageResult<str
 }
 
 /**
- * Requires the live server to have each module of the temporary server, in that version or later. These modules write the RDB file that the
- * live server receives, and a replica that cannot load the file exits or loses its data.
+ * Requires the live server to have each module of the temporary server, in that version or later. These modules write
+ * the RDB file that the live server receives, and a replica that cannot load the file exits or loses its data.
  */
 async function requireModules(job: RedisRestoreJob): Promise<void> {
   for (const [name, version] of Object.entries(await withScratch(job.dir, listModules))) {
     const loaded = (await withLiveServer(job, listModules))[name]
     if (loaded !== undefined && Number(loaded) >= Number(version)) continue
     const message = `Cannot restore in place: the temporary server writes the data with version ${version} of the module ${name}, and the live server has ${loaded ?? 'no such module'}`
-    const next = 'load that module into the live server, or set "modules" to the same module files that the live server loads'
+    const next =
+      'load that module into the live server, or set "modules" to the same module files that the live server loads'
     throw errors.versionUnfit(message, { object: name, next })
   }
 }
 
 /**
- * Chooses the port and credentials with which the live Redis server will replicate from the temporary server that holds the backup. Uses
- * the live server's replication credentials (`masteruser`, `masterauth`) if configured, and otherwise generates a password.
+ * Chooses the port and credentials with which the live Redis server will replicate from the temporary server that holds
+ * the backup. Uses the live server's replication credentials (`masteruser`, `masterauth`) if configured, and otherwise
+ * generates a password.
  */
 async function chooseLink(live: RedisClient, address: string): Promise<ReplicationLink> {
   const [port = 0] = await findFreePorts(1, address).catch((cause: unknown) => {
@@ -205,13 +236,17 @@ async function promoteScratch(client: RedisClient, dir: string): Promise<string>
   throw errors.processFailed(`Cannot read the restored server in ${dir}: ${reply}`, { object: dir })
 }
 
-export function commitServer(job: ConfirmedJob<RedisSourceConfig>, replicationId: string | null): Promise<InPlaceCommitResult> {
+export function commitServer(
+  job: ConfirmedJob<RedisSourceConfig>,
+  replicationId: string | null,
+): Promise<InPlaceCommitResult> {
   const { dir } = job
   const notes = ['the ACL users were not changed. To restore them: --part acl']
   const overwritten = 'the old data'
   return withLiveServer(job, async (client, address) => {
     const info = await readInfo(client, 'replication')
-    // A promoted server keeps its former master's ID in `master_replid2`. A match means that an earlier attempt finished the commit.
+    // A promoted server keeps its former master's ID in `master_replid2`. A match means that an earlier attempt
+    // finished the commit.
     if (info['role'] === 'master' && info['master_replid2'] === replicationId) {
       await stopReplication(client)
       await awaitAppendOnlyRewrite(job, client)
@@ -222,7 +257,10 @@ export function commitServer(job: ConfirmedJob<RedisSourceConfig>, replicationId
       throw errors.notFound(`the restored server in ${dir} is not running`, { object: dir, cause, next })
     })
     if (master.info['role'] !== 'master' || master.info['master_replid'] !== replicationId)
-      throw errors.storeConflict(`Cannot continue with ${dir}: another attempt of this restore replaced it`, { object: dir, next })
+      throw errors.storeConflict(`Cannot continue with ${dir}: another attempt of this restore replaced it`, {
+        object: dir,
+        next,
+      })
     if (!isReplicaOf(info, master)) {
       await job.requireConfirmed(await identifyServer(client, address))
       await requireNoFailover(job, client)
@@ -240,8 +278,8 @@ export function commitServer(job: ConfirmedJob<RedisSourceConfig>, replicationId
 }
 
 /**
- * Returns the connection settings and the replication state of the running scratch server. The settings come from the worker's own file,
- * because the scratch server must not choose the address to which the live server connects.
+ * Returns the connection settings and the replication state of the running scratch server. The settings come from the
+ * worker's own file, because the scratch server must not choose the address to which the live server connects.
  */
 async function readScratchMaster(dir: string): Promise<ReplicationLink & { info: RedisInfo }> {
   const info = await withScratch(dir, (client) => readInfo(client, 'replication', 'stats'))
@@ -255,8 +293,8 @@ const hasRestorePassword = async (live: RedisClient): Promise<boolean> =>
   (await readSetting(live, 'masterauth'))?.startsWith(RESTORE_PASSWORD_PREFIX) === true
 
 /**
- * Stops the live server from replicating the scratch server: promotes it to master, or points it to `newMaster` if given. Also clears the
- * replication password (`masterauth`) if the restore generated it.
+ * Stops the live server from replicating the scratch server: promotes it to master, or points it to `newMaster` if
+ * given. Also clears the replication password (`masterauth`) if the restore generated it.
  */
 async function stopReplication(live: RedisClient, newMaster = ['NO', 'ONE']): Promise<void> {
   await live.call('REPLICAOF', ...newMaster)
@@ -266,15 +304,22 @@ async function stopReplication(live: RedisClient, newMaster = ['NO', 'ONE']): Pr
 /**
  * Waits until the live Redis server has replicated all data from the temporary server that holds the backup.
  *
- * @param earlierSyncs - The temporary server's `sync_full` counter before this attempt. Used to limit the full syncs per attempt.
+ * @param earlierSyncs - The temporary server's `sync_full` counter before this attempt. Used to limit the full syncs
+ *   per attempt.
  */
-async function awaitSynced({ dir, signal, onProgress }: RedisRestoreJob, live: RedisClient, earlierSyncs: number): Promise<void> {
+async function awaitSynced(
+  { dir, signal, onProgress }: RedisRestoreJob,
+  live: RedisClient,
+  earlierSyncs: number,
+): Promise<void> {
   const isSynced = async () => {
     onProgress({ phase: 'replicate' })
     const info = await readInfo(live, 'replication')
     const master = await readScratchMaster(dir)
     if (!isReplicaOf(info, master))
-      throw errors.storeConflict('another client changed the replication of the live server', { next: 'start the restore again' })
+      throw errors.storeConflict('another client changed the replication of the live server', {
+        next: 'start the restore again',
+      })
     if (Number(master.info['sync_full']) - earlierSyncs > MAX_FULL_SYNCS)
       refuse(
         `Cannot restore in place: the live server failed ${MAX_FULL_SYNCS} times to load the restored data`,
@@ -283,7 +328,11 @@ async function awaitSynced({ dir, signal, onProgress }: RedisRestoreJob, live: R
     const isLinked = info['master_link_status'] === 'up' && info['master_replid'] === master.info['master_replid']
     return isLinked && Number(info['slave_repl_offset']) >= Number(master.info['master_repl_offset'])
   }
-  await until(isSynced, { timeoutMs: TRANSFER_TIMEOUT_MS, label: 'the live server to replicate the restored data', signal })
+  await until(isSynced, {
+    timeoutMs: TRANSFER_TIMEOUT_MS,
+    label: 'the live server to replicate the restored data',
+    signal,
+  })
 }
 
 /** Verifies the live server, makes it accept writes again, and returns warnings. */
@@ -305,9 +354,9 @@ async function verifyAndPromote(job: RedisRestoreJob, live: RedisClient, address
 }
 
 /**
- * Verifies the restored live server by downloading its RDB file and loading that file into a scratch server. This method works with any
- * server and covers all data. If the comparison cannot run, returns the reason and lets the restore finish, because the staged data was
- * already verified.
+ * Verifies the restored live server by downloading its RDB file and loading that file into a scratch server. This
+ * method works with any server and covers all data. If the comparison cannot run, returns the reason and lets the
+ * restore finish, because the staged data was already verified.
  * @throws VERIFY_FAILED if the data differs.
  */
 async function verifyLiveServer(job: RedisRestoreJob, live: RedisClient): Promise<string | undefined> {
@@ -324,26 +373,39 @@ async function verifyLiveServer(job: RedisRestoreJob, live: RedisClient): Promis
   } catch (error) {
     if (job.signal.aborted) throw error
     if (!hasErrorCode(error, 'VERIFY_FAILED')) return messageOf(error)
-    // The data is wrong. Keep the server read-only, as a replica of an unreachable master, until an operator intervenes.
+    // The data is wrong. Keep the server read-only, as a replica of an unreachable master, until an operator
+    // intervenes.
     await stopReplication(live, ['127.0.0.1', '0'])
     throw error
   }
 }
 
-/** Waits for the AOF rewrite that follows a full sync. Until the rewrite ends, the restored data would not survive a restart. */
+/**
+ * Waits for the AOF rewrite that follows a full sync. Until the rewrite ends, the restored data would not survive a
+ * restart.
+ */
 async function awaitAppendOnlyRewrite({ signal, onProgress }: RedisRestoreJob, live: RedisClient): Promise<void> {
   const isWritten = async () => {
     onProgress({ phase: 'append-only file' })
     const info = await readInfo(live, 'persistence')
     if (info['aof_enabled'] !== '1') return true
-    return info['aof_rewrite_in_progress'] === '0' && info['aof_rewrite_scheduled'] === '0' && info['aof_last_bgrewrite_status'] === 'ok'
+    return (
+      info['aof_rewrite_in_progress'] === '0' &&
+      info['aof_rewrite_scheduled'] === '0' &&
+      info['aof_last_bgrewrite_status'] === 'ok'
+    )
   }
-  await until(isWritten, { timeoutMs: TRANSFER_TIMEOUT_MS, everyMs: 100, label: 'the rewrite of the append-only file', signal })
+  await until(isWritten, {
+    timeoutMs: TRANSFER_TIMEOUT_MS,
+    everyMs: 100,
+    label: 'the rewrite of the append-only file',
+    signal,
+  })
 }
 
 /**
- * Ends a failed restore in place: makes the live server a master again if it still replicates from the scratch server. Also clears the
- * replication password (`masterauth`) if the restore generated it.
+ * Ends a failed restore in place: makes the live server a master again if it still replicates from the scratch server.
+ * Also clears the replication password (`masterauth`) if the restore generated it.
  */
 export async function rollBackServer(job: RedisRestoreJob): Promise<void> {
   const master = await readScratchMaster(job.dir).catch(() => undefined)

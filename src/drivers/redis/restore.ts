@@ -42,15 +42,18 @@ export async function restore(job: RedisRestoreJob): Promise<RestoreOutput> {
 }
 
 /**
- * Returns a note on the keys of the downloaded RDB file whose expiry time has passed, if there are any. Redis stores expiry times as points
- * in time, so it hides or deletes these keys after a restore. Never throws, because a failed count must not fail a restore.
+ * Returns a note on the keys of the downloaded RDB file whose expiry time has passed, if there are any. Redis stores
+ * expiry times as points in time, so it hides or deletes these keys after a restore. Never throws, because a failed
+ * count must not fail a restore.
  */
 export async function describeExpiredKeys({ config, manifest, dir, signal }: RedisRestoreJob): Promise<string[]> {
   if (!manifest.inventory?.['rdb']?.['expires']) return []
   try {
     const { expired, keys } = await checkRdb(config.programs.checkRdb, rdbPath(dir), signal)
     if (expired === 0) return []
-    return [`${expired} of the ${keys} keys have expired since the backup of ${manifest.consistency.time}, so clients cannot read them`]
+    return [
+      `${expired} of the ${keys} keys have expired since the backup of ${manifest.consistency.time}, so clients cannot read them`,
+    ]
   } catch (error) {
     return [`keys that have expired since the backup are missing, and could not be counted: ${messageOf(error)}`]
   }
@@ -103,9 +106,11 @@ const configPath = (dir: string): string => join(dir, 'redis.conf')
 export const openLinkFile = (dir: string) => openJournal<ReplicationLink>(join(dir, 'link.json'))
 
 /**
- * Starts a temporary Redis server on a Unix socket, without persistence, and waits until the server has loaded any RDB file in `job.dir`.
+ * Starts a temporary Redis server on a Unix socket, without persistence, and waits until the server has loaded any RDB
+ * file in `job.dir`.
  *
- * Unless `isWritable` is set, the server runs as a replica. A replica keeps expired keys, so the loaded data does not change over time.
+ * Unless `isWritable` is set, the server runs as a replica. A replica keeps expired keys, so the loaded data does not
+ * change over time.
  *
  * @throws PROCESS_FAILED if the RDB file does not load. The error includes the end of the server log.
  */
@@ -121,7 +126,8 @@ export async function ensureScratch(job: RedisServerJob, isTied = false): Promis
   const prepare = async () => {
     const listen = await openLinkFile(dir).read()
     await mkdir(socketDir(dir), { recursive: true, mode: 0o700 })
-    // The server gets the file read-only, because a backup uploads it afterwards, and it may be a hard link to the live server's file.
+    // The server gets the file read-only, because a backup uploads it afterwards, and it may be a hard link to the live
+    // server's file.
     const rdb = rdbPath(serverDir(dir))
     if ((await pathExists(rdbPath(dir))) && !(await pathExists(rdb))) await link(rdbPath(dir), rdb)
     return {
@@ -140,24 +146,35 @@ export async function ensureScratch(job: RedisServerJob, isTied = false): Promis
     prepare,
     isTied,
     probe: () =>
-      withScratch(dir, async (client) => (await readInfo(client, 'persistence'))['loading'] === '0').catch((error: unknown) => {
-        if (error instanceof HoldfastError && error.retryable) return undefined
-        throw error
-      }),
+      withScratch(dir, async (client) => (await readInfo(client, 'persistence'))['loading'] === '0').catch(
+        (error: unknown) => {
+          if (error instanceof HoldfastError && error.retryable) return undefined
+          throw error
+        },
+      ),
   })
 }
 
 /** Runs `use` with a connection to the scratch server, using its password if it has one. */
 export async function withScratch<T>(dir: string, use: (client: RedisClient) => Promise<T>): Promise<T> {
-  return withClient({ path: socketPath(dir), password: (await openLinkFile(dir).read())?.password }, socketPath(dir), use)
+  return withClient(
+    { path: socketPath(dir), password: (await openLinkFile(dir).read())?.password },
+    socketPath(dir),
+    use,
+  )
 }
 
 /**
- * Builds redis.conf for a scratch server. The live server's settings are not reused, because they name production files, modules and
- * addresses.
+ * Builds redis.conf for a scratch server. The live server's settings are not reused, because they name production
+ * files, modules and addresses.
  */
-async function buildServerConfig({ config, dir }: RedisServerJob, { databases, listen, isWritable }: ScratchOptions): Promise<string[]> {
-  const user = listen?.username ? [`user ${listen.username} on ${JSON.stringify(`>${listen.password}`)} ~* &* +@all`] : []
+async function buildServerConfig(
+  { config, dir }: RedisServerJob,
+  { databases, listen, isWritable }: ScratchOptions,
+): Promise<string[]> {
+  const user = listen?.username
+    ? [`user ${listen.username} on ${JSON.stringify(`>${listen.password}`)} ~* &* +@all`]
+    : []
   // The sandbox has only the loopback interface.
   const address = listen && (await findSandboxProblem()) ? listen.address : '127.0.0.1'
   const network = listen

@@ -15,8 +15,8 @@ interface Sentinel {
   /** The Sentinel's name for the monitored server. */
   master: string
   /**
-   * The time in milliseconds that the monitored server may be down before this Sentinel starts a failover. Undefined if the Sentinel does
-   * not respond to this worker.
+   * The time in milliseconds that the monitored server may be down before this Sentinel starts a failover. Undefined if
+   * the Sentinel does not respond to this worker.
    */
   downAfterMs?: number
 }
@@ -28,22 +28,29 @@ async function discoverSentinels(job: RedisJob, client: RedisClient): Promise<Se
   if (Number(subscribers) === 0) return []
   const found = await collectHelloMessages(job, Number(subscribers))
   if (found.length === 0)
-    throw errors.sourceUnfit('Cannot restore in place: a Sentinel monitors the live server, but does not announce its address', {
-      next: 'stop the Sentinel, start the restore again, and start the Sentinel afterwards',
-    })
-  return Promise.all(found.map(async (sentinel) => ({ ...sentinel, downAfterMs: await readDownAfterMs(job, sentinel) })))
+    throw errors.sourceUnfit(
+      'Cannot restore in place: a Sentinel monitors the live server, but does not announce its address',
+      {
+        next: 'stop the Sentinel, start the restore again, and start the Sentinel afterwards',
+      },
+    )
+  return Promise.all(
+    found.map(async (sentinel) => ({ ...sentinel, downAfterMs: await readDownAfterMs(job, sentinel) })),
+  )
 }
 
 /**
- * Checks that no Sentinel would fail over during the restore. Sentinel treats a master that becomes a replica as failed and promotes
- * another server, which results in two masters.
+ * Checks that no Sentinel would fail over during the restore. Sentinel treats a master that becomes a replica as failed
+ * and promotes another server, which results in two masters.
  * @throws SOURCE_UNFIT with the commands that pause the Sentinels.
  */
 export async function requireNoFailover(job: RedisJob, client: RedisClient): Promise<void> {
   const active = (await discoverSentinels(job, client)).filter(({ downAfterMs = 0 }) => downAfterMs < HOUR_MS)
   const master = active[0]?.master
   if (master === undefined) return
-  const unreachable = active.filter(({ downAfterMs }) => downAfterMs === undefined).map(({ host, port }) => `${host}:${port}`)
+  const unreachable = active
+    .filter(({ downAfterMs }) => downAfterMs === undefined)
+    .map(({ host, port }) => `${host}:${port}`)
   const reachable = active.filter(({ downAfterMs }) => downAfterMs !== undefined)
   const commands = reachable.map((sentinel) => buildDownAfterCommand(sentinel, 24 * HOUR_MS)).join(' && ')
   const current = [...new Set(reachable.map(({ downAfterMs }) => downAfterMs))].join(', ')
@@ -53,7 +60,10 @@ export async function requireNoFailover(job: RedisJob, client: RedisClient): Pro
       `the Sentinel at ${unreachable.join(', ')} does not respond to this worker: stop it, or set sentinel.addresses and sentinel.password of the source`,
     )
   if (commands && job.config.sentinel) steps.push("export Sentinel's password as REDISCLI_AUTH")
-  if (commands) steps.push(`pause Sentinel, then start the restore again (set ${DOWN_AFTER} back to ${current} afterwards): ${commands}`)
+  if (commands)
+    steps.push(
+      `pause Sentinel, then start the restore again (set ${DOWN_AFTER} back to ${current} afterwards): ${commands}`,
+    )
   const message = `Cannot restore in place: Sentinel monitors the live server as ${master}, and would promote a replica during the restore`
   throw errors.sourceUnfit(message, { object: master, next: steps.join('; ') })
 }
@@ -68,8 +78,8 @@ const buildDownAfterCommand = ({ host, port, master }: Sentinel, ms: number): st
   `redis-cli -h ${quoteShellArg(host)} -p ${port} SENTINEL SET ${quoteShellArg(master)} ${DOWN_AFTER} ${ms}`
 
 /**
- * Finds Sentinels by listening to their hello messages (`address,port,run id,epoch,master name,…`). Stops after `count` Sentinels or 10
- * seconds.
+ * Finds Sentinels by listening to their hello messages (`address,port,run id,epoch,master name,…`). Stops after `count`
+ * Sentinels or 10 seconds.
  */
 async function collectHelloMessages(job: RedisJob, count: number): Promise<Sentinel[]> {
   const found = new Map<string, Sentinel>()
@@ -87,7 +97,9 @@ async function collectHelloMessages(job: RedisJob, count: number): Promise<Senti
 async function readDownAfterMs(job: RedisJob, { host, port, master }: Sentinel): Promise<number | undefined> {
   // Any client that can publish a hello message chooses the address, so only configured addresses receive credentials.
   const login = job.config.sentinel?.addresses.includes(`${host}:${port}`) ? job.config.sentinel : undefined
-  const [username, password] = await Promise.all([login?.username, login?.password].map((value) => value && job.secret(value)))
+  const [username, password] = await Promise.all(
+    [login?.username, login?.password].map((value) => value && job.secret(value)),
+  )
   const endpoint = { host, port: Number(port), username, password, tls: (await resolveEndpoint(job)).tls }
   return withServer(endpoint, async (sentinel) => {
     const facts = (await sentinel.call('SENTINEL', 'MASTER', master)) as string[]

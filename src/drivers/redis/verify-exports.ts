@@ -12,10 +12,12 @@ import { graphInventoryKey, selectGraphs } from './manifest.ts'
 import { getDatabaseCount, startScratch, withScratch } from './restore.ts'
 
 /**
- * Imports each export into a second temporary server, one graph at a time, and compares the graph with the manifest. Returns one check per
- * export. Throws if an export cannot be read from the repository.
+ * Imports each export into a second temporary server, one graph at a time, and compares the graph with the manifest.
+ * Returns one check per export. Throws if an export cannot be read from the repository.
  */
-export async function verifyGraphExports(job: Omit<VerifyJob<RedisSourceConfig>, 'instance'>): Promise<VerificationCheck[]> {
+export async function verifyGraphExports(
+  job: Omit<VerifyJob<RedisSourceConfig>, 'instance'>,
+): Promise<VerificationCheck[]> {
   const { manifest, artifacts, signal } = job
   const parts = manifest.artifacts.filter(({ role }) => role === 'graph').map(({ part }) => part)
   if (!artifacts || parts.length === 0) return []
@@ -35,7 +37,10 @@ export async function verifyGraphExports(job: Omit<VerifyJob<RedisSourceConfig>,
         } catch (error) {
           if (signal.aborted || !hasErrorCode(error, 'PROCESS_FAILED', 'VERIFY_FAILED')) throw error
           // A syntax error quotes the statement as `errCtx`, which holds user data.
-          return { ...compareFacts(name, expected, undefined, ['db']), actual: messageOf(error).replace(/ errCtx: .*/s, '') }
+          return {
+            ...compareFacts(name, expected, undefined, ['db']),
+            actual: messageOf(error).replace(/ errCtx: .*/s, ''),
+          }
         } finally {
           await client.flushall()
         }

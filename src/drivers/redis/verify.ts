@@ -27,7 +27,8 @@ export async function verify(job: RedisVerifyJob): Promise<VerificationCheck[]> 
     rethrowWorkerError(error, job.signal)
     return messageOf(error)
   })
-  if (typeof actual === 'string') return [...checks, { id: 'contents', name: 'contents', ok: false, expected: 'readable', actual }]
+  if (typeof actual === 'string')
+    return [...checks, { id: 'contents', name: 'contents', ok: false, expected: 'readable', actual }]
   checks.push(...(await compareWithManifest(job, actual)))
   if (depth === 'full') checks.push(...(await verifyGraphExports(job)))
   for (const check of job.checks) {
@@ -58,8 +59,8 @@ async function checkRdbFile({ config, manifest, dir, signal }: RedisVerifyJob): 
 /**
  * Compares the counts and digests of a restored Redis server (`actual`) with those recorded at backup time.
  *
- * Digests from different Redis versions are not comparable, and some backups record none. In both cases, the expected values are computed
- * by loading the backup's RDB file into a second temporary server.
+ * Digests from different Redis versions are not comparable, and some backups record none. In both cases, the expected
+ * values are computed by loading the backup's RDB file into a second temporary server.
  */
 export async function compareWithManifest(job: RedisVerifyJob, actual: Inventory): Promise<VerificationCheck[]> {
   const { rdb: _, content, ...recorded } = job.manifest.inventory ?? {}
@@ -67,14 +68,21 @@ export async function compareWithManifest(job: RedisVerifyJob, actual: Inventory
   if (!recorded['functions']) return compareInventories(await reload(), actual)
   if (job.depth === 'restore') return compareInventories(recorded, actual, ['digest'])
   const isSameEngine = content?.['engine'] === actual['content']?.['engine']
-  return compareInventories({ ...recorded, content: (isSameEngine ? content : (await reload())['content']) ?? {} }, actual)
+  return compareInventories(
+    { ...recorded, content: (isSameEngine ? content : (await reload())['content']) ?? {} },
+    actual,
+  )
 }
 
 /**
- * Loads an RDB file into a temporary server and returns its inventory (counts and digests). The callback `write` creates the file, in a
- * subdirectory of `job.dir`.
+ * Loads an RDB file into a temporary server and returns its inventory (counts and digests). The callback `write`
+ * creates the file, in a subdirectory of `job.dir`.
  */
-export async function inspectRdb(job: RedisVerifyJob, subdirectory: string, write: (file: string) => Promise<void>): Promise<Inventory> {
+export async function inspectRdb(
+  job: RedisVerifyJob,
+  subdirectory: string,
+  write: (file: string) => Promise<void>,
+): Promise<Inventory> {
   const dir = join(job.dir, subdirectory)
   return withServerDir(dir, async () => {
     await write(rdbPath(dir))
@@ -86,11 +94,16 @@ export async function inspectRdb(job: RedisVerifyJob, subdirectory: string, writ
 /** Commands that reply with a count or a duration instead of stored data. */
 const COUNTING_COMMAND = /^(\w*(LEN|CARD|COUNT|TTL)|DBSIZE|EXISTS)$/i
 
-/** Returns the text to record for a reply. Check results are stored without encryption, so unexpected data is only described. */
+/**
+ * Returns the text to record for a reply. Check results are stored without encryption, so unexpected data is only
+ * described.
+ */
 function redactReply(check: UserDefinedCheck, expected: string, reply: string): string {
   const [command = ''] = (check['command'] ?? []) as string[]
   const isHarmless =
-    reply === expected || /^(true|false|null|\d+ rows instead of one boolean)$/.test(reply) || COUNTING_COMMAND.test(command)
+    reply === expected ||
+    /^(true|false|null|\d+ rows instead of one boolean)$/.test(reply) ||
+    COUNTING_COMMAND.test(command)
   return isHarmless ? reply : `another reply of ${reply.length} characters`
 }
 
@@ -98,7 +111,9 @@ async function runUserQuery(client: RedisClient, check: UserDefinedCheck): Promi
   const db = Number(check['db'] ?? 0)
   if (check['cypher'] !== undefined) {
     const rows = await queryRows(client, { db, name: String(check['graph']) }, String(check['cypher']))
-    return rows.length === 1 && rows[0]?.length === 1 ? String(rows[0][0]?.[1]) : `${rows.length} rows instead of one boolean`
+    return rows.length === 1 && rows[0]?.length === 1
+      ? String(rows[0][0]?.[1])
+      : `${rows.length} rows instead of one boolean`
   }
   const [command = '', ...words] = check['command'] as string[]
   await client.select(db)

@@ -1,6 +1,6 @@
 /**
- * Stores each file of a RocksDB checkpoint as an artifact. An incremental backup does not read the SST and blob files that its full backup
- * already has.
+ * Stores each file of a RocksDB checkpoint as an artifact. An incremental backup does not read the SST and blob files
+ * that its full backup already has.
  */
 import { createReadStream } from 'node:fs'
 import { stat } from 'node:fs/promises'
@@ -20,16 +20,34 @@ import { sumFacts } from '../../driver-kit/manifest.ts'
 import type { Checkpoint } from './checkpoint.ts'
 import type { RocksdbSourceConfig } from './config.ts'
 import { estimateKeyCount, listColumnFamilies } from './ldb.ts'
-import { computeDirectoryDigest, IMMUTABLE_FILE, listStoreFiles, type RocksdbFile, sumFileSizes } from './store-directory.ts'
+import {
+  computeDirectoryDigest,
+  IMMUTABLE_FILE,
+  listStoreFiles,
+  type RocksdbFile,
+  sumFileSizes,
+} from './store-directory.ts'
 import { describeUnloggedWrites, EMPTY_FAMILY } from './unlogged-writes.ts'
 
 type RocksdbBackupJob = BackupJob<RocksdbSourceConfig>
 
-const UNCOMPARED_WARNING = 'the checkpoint was not compared with the source, which was flushed or compacted during every attempt to read it'
+const UNCOMPARED_WARNING =
+  'the checkpoint was not compared with the source, which was flushed or compacted during every attempt to read it'
 
 export async function backup(job: RocksdbBackupJob): Promise<BackupOutput> {
   const { id, snapshot } = job.request
-  const { checkpoint: folder, at, walDir, uid, gid, mode, isRawCopy, isUncompared, dependsOnWal, unloggedWrites } = snapshot as Checkpoint
+  const {
+    checkpoint: folder,
+    at,
+    walDir,
+    uid,
+    gid,
+    mode,
+    isRawCopy,
+    isUncompared,
+    dependsOnWal,
+    unloggedWrites,
+  } = snapshot as Checkpoint
   const files = await listStoreFiles(folder)
   const totalBytes = sumFileSizes(files)
   const failed = new AbortController()
@@ -38,7 +56,9 @@ export async function backup(job: RocksdbBackupJob): Promise<BackupOutput> {
     [() => storeFiles(stoppable, folder, files), () => inspectColumnFamilies(stoppable, folder, isRawCopy)],
     async () => failed.abort(),
   )
-  const checksum = computeDirectoryDigest(artifacts.map(({ part, contentBlake3 = '' }) => ({ name: part, blake3: contentBlake3 })))
+  const checksum = computeDirectoryDigest(
+    artifacts.map(({ part, contentBlake3 = '' }) => ({ name: part, blake3: contentBlake3 })),
+  )
   const omissions = createOmissions()
   if (dependsOnWal) omissions.add(EMPTY_FAMILY, emptyFamilies)
   return {
@@ -75,7 +95,9 @@ async function storeFiles(job: RocksdbBackupJob, folder: string, files: readonly
   const artifacts: Artifact[] = []
   const progress = { phase: 'upload', bytes: 0, totalBytes: sumFileSizes(files) }
   job.onProgress({ ...progress, parts: 0 })
-  for await (const artifact of mapOrdered(Readable.from(files), UPLOAD_LIMITS, (file: RocksdbFile) => storeFile(job, folder, file))) {
+  for await (const artifact of mapOrdered(Readable.from(files), UPLOAD_LIMITS, (file: RocksdbFile) =>
+    storeFile(job, folder, file),
+  )) {
     progress.bytes += artifact.plainBytes ?? 0
     job.onProgress({ ...progress, parts: artifacts.push(artifact) })
   }
@@ -83,10 +105,14 @@ async function storeFiles(job: RocksdbBackupJob, folder: string, files: readonly
 }
 
 /**
- * Stores one file. SST and blob files are not cut into chunks: that would slow down every backup, and save space only after a compaction
- * that merged very few changes.
+ * Stores one file. SST and blob files are not cut into chunks: that would slow down every backup, and save space only
+ * after a compaction that merged very few changes.
  */
-async function storeFile({ sink, signal }: RocksdbBackupJob, folder: string, { name, bytes }: RocksdbFile): Promise<Artifact> {
+async function storeFile(
+  { sink, signal }: RocksdbBackupJob,
+  folder: string,
+  { name, bytes }: RocksdbFile,
+): Promise<Artifact> {
   signal.throwIfAborted()
   const file = join(folder, name)
   const part = { part: name, role: getFileRole(name), required: true }
@@ -94,18 +120,25 @@ async function storeFile({ sink, signal }: RocksdbBackupJob, folder: string, { n
     ? await sink.storeImmutable({ ...part, file, identity: await identifyFile(file, name) })
     : await sink.storeChunked({ ...part, stream: Readable.from(readChunks(file, signal)) })
   if (artifact.plainBytes === bytes) return artifact
-  throw errors.integrity(`${file} changed during the backup: it had ${bytes} bytes, and ${artifact.plainBytes} were read`, {
-    object: file,
-    next: 'start the backup again',
-  })
+  throw errors.integrity(
+    `${file} changed during the backup: it had ${bytes} bytes, and ${artifact.plainBytes} were read`,
+    {
+      object: file,
+      next: 'start the backup again',
+    },
+  )
 }
 
-/** The end of an SST file has its properties, which since RocksDB 6.12 include the random ID of the session that wrote the file. */
+/**
+ * The end of an SST file has its properties, which since RocksDB 6.12 include the random ID of the session that wrote
+ * the file.
+ */
 const TAIL_BYTES = 64 * 1024
 
 /**
- * Returns a string that changes if an immutable file is replaced. The ctime cannot be used, because every checkpoint changes it by creating
- * a hard link. A recreated store repeats file names and may get the same inodes, so the modification time and the file's end are included.
+ * Returns a string that changes if an immutable file is replaced. The ctime cannot be used, because every checkpoint
+ * changes it by creating a hard link. A recreated store repeats file names and may get the same inodes, so the
+ * modification time and the file's end are included.
  */
 async function identifyFile(path: string, name: string): Promise<string> {
   const { size, mtimeNs, ino } = await stat(path, { bigint: true })
@@ -124,8 +157,8 @@ const ROLES: readonly [RegExp, string][] = [
 const getFileRole = (name: string): string => ROLES.find(([pattern]) => pattern.test(name))?.[1] ?? 'file'
 
 /**
- * Records the estimated key count of each column family, which also checks that the checkpoint opens. If `mayBeCorrupt` is true, a failure
- * to open it is only a warning.
+ * Records the estimated key count of each column family, which also checks that the checkpoint opens. If `mayBeCorrupt`
+ * is true, a failure to open it is only a warning.
  */
 async function inspectColumnFamilies(job: RocksdbBackupJob, folder: string, mayBeCorrupt = false) {
   if (job.config.openCheck !== 'ldb') return {}
@@ -141,7 +174,10 @@ async function inspectColumnFamilies(job: RocksdbBackupJob, folder: string, mayB
   } catch (error) {
     if (!mayBeCorrupt || !hasErrorCode(error, 'INTEGRITY')) throw error
     return {
-      warnings: toWarnings('source-damaged', `Cannot open the store, so its files were copied without a checkpoint: ${error.message}`),
+      warnings: toWarnings(
+        'source-damaged',
+        `Cannot open the store, so its files were copied without a checkpoint: ${error.message}`,
+      ),
     }
   }
 }

@@ -1,4 +1,7 @@
-/** Creates a consistent checkpoint of a running RocksDB store, including its WAL, with the application's command or with `ldb`. */
+/**
+ * Creates a consistent checkpoint of a running RocksDB store, including its WAL, with the application's command or with
+ * `ldb`.
+ */
 import { mkdir, readFile, rename, rm, rmdir, stat } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors, hasErrorCode, ignoreErrno } from '../../core/errors.ts'
@@ -27,31 +30,37 @@ export type Checkpoint = {
   mode?: number
   /** True if no checkpoint could be created, and the files of the closed store were copied instead. */
   isRawCopy?: true
-  /** True if the check for missing writes was skipped, because the unflushed writes of the live store could not be counted reliably. */
+  /**
+   * True if the check for missing writes was skipped, because the unflushed writes of the live store could not be
+   * counted reliably.
+   */
   isUncompared?: true
-  /** True if `ldb` created the checkpoint while a program had the store open, so that it lacks any writes that bypassed the WAL. */
+  /**
+   * True if `ldb` created the checkpoint while a program had the store open, so that it lacks any writes that bypassed
+   * the WAL.
+   */
   dependsOnWal?: true
   unloggedWrites?: UnloggedWritesSign
 }
 
 /**
- * Returns the directory that holds the checkpoint of a recovery point. All attempts use the same directory, so that a retry finds earlier
- * work.
+ * Returns the directory that holds the checkpoint of a recovery point. All attempts use the same directory, so that a
+ * retry finds earlier work.
  */
 const getCheckpointDir = ({ config, source }: RocksdbJob, id: string): string =>
   join(config.checkpointDir ?? `${config.path}.checkpoints`, `${source}-${id}`)
 
 export const snapshots: Snapshots<RocksdbSourceConfig> = {
   /**
-   * Creates a checkpoint, or reuses the checkpoint of an earlier attempt. The directory is renamed to its final path only when it is
-   * complete.
+   * Creates a checkpoint, or reuses the checkpoint of an earlier attempt. The directory is renamed to its final path
+   * only when it is complete.
    */
   async create(job, { id, kind, attempt }) {
     job.onProgress({ phase: 'checkpoint' })
     const folder = getCheckpointDir(job, id)
     const checkpoint = join(folder, 'complete')
-    // The metadata file is named after the inode of the checkpoint directory. If attempts race, the metadata of the winning attempt is
-    // read.
+    // The metadata file is named after the inode of the checkpoint directory. If attempts race, the metadata of the
+    // winning attempt is read.
     const findHandleFile = async (dir: string) => join(folder, `${(await stat(dir)).ino}.json`)
     if (!(await pathExists(checkpoint))) {
       const attemptDir = join(folder, `making-${attempt}`)
@@ -60,14 +69,20 @@ export const snapshots: Snapshots<RocksdbSourceConfig> = {
       const handle = { checkpoint, at: new Date().toISOString(), walDir: await separateWalDir(job.config.path) }
       const flags = await writeCheckpoint(job, attemptDir, kind)
       const { uid, gid, mode } = await stat(job.config.path)
-      await writeDurably(await findHandleFile(attemptDir), JSON.stringify({ ...handle, ...flags, uid, gid, mode } satisfies Checkpoint))
+      await writeDurably(
+        await findHandleFile(attemptDir),
+        JSON.stringify({ ...handle, ...flags, uid, gid, mode } satisfies Checkpoint),
+      )
       // A stale attempt may have finished first. Its checkpoint is also consistent, so keep it.
       await rename(attemptDir, checkpoint).catch(ignoreErrno('ENOTEMPTY', 'EEXIST'))
     }
     return JSON.parse(await readFile(await findHandleFile(checkpoint), 'utf8'))
   },
 
-  /** Deletes the checkpoint of a recovery point. Also deletes the default parent directory, `<path>.checkpoints`, if it is empty. */
+  /**
+   * Deletes the checkpoint of a recovery point. Also deletes the default parent directory, `<path>.checkpoints`, if it
+   * is empty.
+   */
   async remove(job, id) {
     const folder = getCheckpointDir(job, id)
     await rm(folder, { recursive: true, force: true, maxRetries: 5 })
@@ -75,7 +90,10 @@ export const snapshots: Snapshots<RocksdbSourceConfig> = {
   },
 }
 
-/** Matches RocksDB's lock file and info logs. These files belong to the process that opens the store, and are not copied. */
+/**
+ * Matches RocksDB's lock file and info logs. These files belong to the process that opens the store, and are not
+ * copied.
+ */
 const RUNTIME_FILES = /^(LOCK|LOG(\.old\..*)?)$/
 
 async function writeCheckpoint(job: RocksdbJob, into: string, kind: PointKind): Promise<Partial<Checkpoint>> {
@@ -89,7 +107,8 @@ async function writeCheckpoint(job: RocksdbJob, into: string, kind: PointKind): 
     const flags = await checkpointWithLdb(job, into)
     return isOpen ? { ...flags, dependsOnWal: true, unloggedWrites: await findUnloggedWritesSign(job, into) } : flags
   } catch (error) {
-    // A safety backup must also work for a corrupt store, so fall back to copying its files, provided that no process has it open.
+    // A safety backup must also work for a corrupt store, so fall back to copying its files, provided that no process
+    // has it open.
     if (kind !== 'pre_restore' || job.signal.aborted || (await findLockHolders(path)).length > 0) throw error
     await cloneStoreFiles(path, into, RUNTIME_FILES)
     await copyWal(path, into)
@@ -101,17 +120,20 @@ async function writeCheckpoint(job: RocksdbJob, into: string, kind: PointKind): 
 async function checkpointWithCommand(job: RocksdbJob, command: readonly string[], into: string): Promise<void> {
   const { path } = job.config
   const baseline = await readBaseline(job)
-  const [program = '', ...args] = command.map((word) => word.replaceAll('{path}', path).replaceAll('{checkpoint}', into))
+  const [program = '', ...args] = command.map((word) =>
+    word.replaceAll('{path}', path).replaceAll('{checkpoint}', into),
+  )
   await run({ program, args }, { signal: job.signal })
   if (!(await pathExists(join(into, 'CURRENT')))) throw missingDirectoryError(into)
   await copyOptions(into, into)
   // The store's own checkpoint usually flushes, which changes the MANIFEST and moves the counted writes into SST files.
-  if (baseline && baseline.manifest === (await readManifestState(path))) await requireUnflushed(job, into, baseline.writes)
+  if (baseline && baseline.manifest === (await readManifestState(path)))
+    await requireUnflushed(job, into, baseline.writes)
 }
 
 /**
- * Counts the live store's unflushed writes, so that the next checkpoint can be checked for missing writes. Also returns the name and size
- * of RocksDB's MANIFEST file, because the counts are outdated once that file changes.
+ * Counts the live store's unflushed writes, so that the next checkpoint can be checked for missing writes. Also returns
+ * the name and size of RocksDB's MANIFEST file, because the counts are outdated once that file changes.
  *
  * Returns undefined if `openCheck` is not `ldb`, or if `ldb` cannot read the store.
  */
@@ -127,16 +149,17 @@ async function readBaseline(job: RocksdbJob) {
 }
 
 /**
- * Maximum number of attempts to check a checkpoint for missing writes. Each attempt takes a new checkpoint, and is inconclusive if the live
- * store flushes meanwhile. If all attempts are inconclusive, the backup uses the last checkpoint and reports a warning.
+ * Maximum number of attempts to check a checkpoint for missing writes. Each attempt takes a new checkpoint, and is
+ * inconclusive if the live store flushes meanwhile. If all attempts are inconclusive, the backup uses the last
+ * checkpoint and reports a warning.
  */
 const COMPARISON_ATTEMPTS = 3
 
 /**
  * Creates a checkpoint of a running RocksDB store with the `ldb` tool.
  *
- * If the store flushes or compacts while `ldb` runs, the checkpoint may silently lack data. RocksDB records both operations in its MANIFEST
- * file, so the checkpoint is retried until that file stays unchanged for a whole attempt.
+ * If the store flushes or compacts while `ldb` runs, the checkpoint may silently lack data. RocksDB records both
+ * operations in its MANIFEST file, so the checkpoint is retried until that file stays unchanged for a whole attempt.
  */
 async function checkpointWithLdb(job: RocksdbJob, into: string): Promise<Pick<Checkpoint, 'isUncompared'>> {
   const { path, openCheck, checkpointTimeoutMs: timeoutMs = 60_000 } = job.config
@@ -166,27 +189,39 @@ async function checkpointWithLdb(job: RocksdbJob, into: string): Promise<Pick<Ch
     isCompared = true
     return true
   }
-  const waiting = { timeoutMs, everyMs: 200, label: `a checkpoint of ${path} without a flush or compaction`, signal: job.signal }
+  const waiting = {
+    timeoutMs,
+    everyMs: 200,
+    label: `a checkpoint of ${path} without a flush or compaction`,
+    signal: job.signal,
+  }
   if (await becomesTrue(attemptCheckpoint, waiting).finally(() => rm(secondary, { recursive: true, force: true })))
     return isCompared ? {} : { isUncompared: true }
-  throw errors.sourceLocked(`Cannot back up ${path}: it was flushed or compacted during every checkpoint for ${timeoutMs / 1000} s`, {
-    object: path,
-    next: "set checkpoint.command to the store's own command, or back up at a quieter time",
-  })
+  throw errors.sourceLocked(
+    `Cannot back up ${path}: it was flushed or compacted during every checkpoint for ${timeoutMs / 1000} s`,
+    {
+      object: path,
+      next: "set checkpoint.command to the store's own command, or back up at a quieter time",
+    },
+  )
 }
 
-/** Returns the name and size of RocksDB's current MANIFEST file. Returns undefined if RocksDB replaced the file during the read. */
+/**
+ * Returns the name and size of RocksDB's current MANIFEST file. Returns undefined if RocksDB replaced the file during
+ * the read.
+ */
 async function readManifestState(path: string): Promise<string | undefined> {
   const name = (await readFile(join(path, 'CURRENT'), 'utf8').catch(() => '')).trim()
   // RocksDB replaces CURRENT atomically, so it always exists in a valid store.
-  if (name === '') throw errors.sourceUnfit(`${path} is not a RocksDB database: it has no CURRENT file`, { object: path })
+  if (name === '')
+    throw errors.sourceUnfit(`${path} is not a RocksDB database: it has no CURRENT file`, { object: path })
   const size = (await statIfExists(join(path, name)))?.size
   return size === undefined ? undefined : `${name} ${size}`
 }
 
 /**
- * Counts the unflushed writes of the RocksDB store at `db`, by column family. These are the puts, deletes and merges that are in the WAL
- * but not yet in an SST file. Opens the store read-only, so the store may be in use.
+ * Counts the unflushed writes of the RocksDB store at `db`, by column family. These are the puts, deletes and merges
+ * that are in the WAL but not yet in an SST file. Opens the store read-only, so the store may be in use.
  *
  * @throws INTEGRITY if `ldb` cannot open the store.
  */
@@ -198,8 +233,8 @@ async function countUnflushed(job: RocksdbJob, db: string): Promise<Map<string, 
 }
 
 /**
- * Checks that a checkpoint contains all unflushed writes that the live store had just before the checkpoint. Throws INTEGRITY if writes are
- * missing.
+ * Checks that a checkpoint contains all unflushed writes that the live store had just before the checkpoint. Throws
+ * INTEGRITY if writes are missing.
  */
 async function requireUnflushed(job: RocksdbJob, checkpoint: string, expected: Map<string, number>): Promise<void> {
   const found = await countUnflushed(job, checkpoint)

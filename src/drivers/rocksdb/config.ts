@@ -37,7 +37,9 @@ export const rocksdbSource = z.strictObject({
   sizeLimit: commonSourceFields.sizeLimit.default('100GB'),
   checkpoint: z
     .strictObject({
-      command: command.describe("the store's own command that writes a checkpoint of {path} to the new folder {checkpoint}"),
+      command: command.describe(
+        "the store's own command that writes a checkpoint of {path} to the new folder {checkpoint}",
+      ),
     })
     .optional()
     .describe('how to take a checkpoint; by default with ldb'),
@@ -62,15 +64,22 @@ export const rocksdbSource = z.strictObject({
   openCheck: z
     .union([z.literal('ldb'), command])
     .default('ldb')
-    .describe('how to test a restored store: ldb, or a command with {path} if the store has its own comparator or merge operator'),
-  columnFamilies: z.array(z.string()).default([]).describe('column families that must exist; all column families are backed up regardless'),
+    .describe(
+      'how to test a restored store: ldb, or a command with {path} if the store has its own comparator or merge operator',
+    ),
+  columnFamilies: z
+    .array(z.string())
+    .default([])
+    .describe('column families that must exist; all column families are backed up regardless'),
   service: z
     .strictObject({
       stop: command.describe('stops the program that uses the store; does nothing if it is not running'),
       start: command.describe('starts that program; does nothing if it is running'),
     })
     .optional()
-    .describe('commands that stop and start the application during a restore in place. If omitted, you must do so manually'),
+    .describe(
+      'commands that stop and start the application during a restore in place. If omitted, you must do so manually',
+    ),
 })
 export type RocksdbSourceConfig = z.infer<typeof rocksdbSource> & {
   /** For tests: how long to retry until a checkpoint completes without a concurrent flush or compaction. */

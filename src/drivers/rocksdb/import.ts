@@ -1,6 +1,6 @@
 /**
- * Imports RocksDB backups that an application has made itself, and stores them as recovery points. Each backup is a directory with `data/`
- * and `metadata.json`.
+ * Imports RocksDB backups that an application has made itself, and stores them as recovery points. Each backup is a
+ * directory with `data/` and `metadata.json`.
  */
 import { readdir, readFile } from 'node:fs/promises'
 import { basename, join } from 'node:path'
@@ -46,7 +46,8 @@ async function scan(job: RocksdbJob, from: readonly string[], known: ReadonlySet
       seen.add(candidate.origin)
     } catch (error) {
       // Cancellations and problems of the worker, such as a missing tool, end the scan.
-      const isFolderProblem = isSystemCallError(error) || (error instanceof HoldfastError && error.code !== 'TOOL_MISSING')
+      const isFolderProblem =
+        isSystemCallError(error) || (error instanceof HoldfastError && error.code !== 'TOOL_MISSING')
       if (job.signal.aborted || !isFolderProblem) throw error
       found.skipped.push({ from: folder, reason: messageOf(error), damaged: !hasErrorCode(error, 'INPUT_INVALID') })
     }
@@ -60,7 +61,9 @@ async function listBackupDirs(paths: readonly string[]): Promise<string[]> {
   const found = new Set<string>()
   for (const path of requireAbsolutePaths(paths)) {
     await statImportPath(path)
-    const candidates = (await pathExists(join(path, METADATA_FILE))) ? [path] : (await readdir(path)).sort().map((name) => join(path, name))
+    const candidates = (await pathExists(join(path, METADATA_FILE)))
+      ? [path]
+      : (await readdir(path)).sort().map((name) => join(path, name))
     for (const folder of candidates) found.add(folder)
   }
   return [...found]
@@ -90,28 +93,33 @@ async function inspectBackup(job: RocksdbJob, folder: string): Promise<Importabl
   }
 }
 
-/** Returns the kind that a `backup_type` names in any spelling, such as `PreMigration`, `pre-migration` or `PRE_MIGRATION`. */
+/**
+ * Returns the kind that a `backup_type` names in any spelling, such as `PreMigration`, `pre-migration` or
+ * `PRE_MIGRATION`.
+ */
 function toPointKind(backupType: string): PointKind {
   const normalize = (text: string) => text.toLowerCase().replace(/[^a-z]/g, '')
-  // The kind `pre_restore` is not imported, because retention would treat it as a Holdfast safety backup and prune it early.
+  // The kind `pre_restore` is not imported, because retention would treat it as a Holdfast safety backup and prune it
+  // early.
   return POINT_KINDS.find((kind) => normalize(kind) === normalize(backupType) && kind !== 'pre_restore') ?? 'imported'
 }
 
 /**
- * Returns the key that identifies an imported backup: its ID and the digest of its files. The digest alone is not unique, because two
- * backups of an unchanged store have the same files.
+ * Returns the key that identifies an imported backup: its ID and the digest of its files. The digest alone is not
+ * unique, because two backups of an unchanged store have the same files.
  */
 const getImportKey = (id: string, digest: string): string => `${id} ${digest}`
 
 /**
- * Reads `metadata.json`. Throws INPUT_INVALID if the directory has neither readable metadata nor `data`, and so is not a backup. Throws
- * SOURCE_UNFIT for other metadata problems.
+ * Reads `metadata.json`. Throws INPUT_INVALID if the directory has neither readable metadata nor `data`, and so is not
+ * a backup. Throws SOURCE_UNFIT for other metadata problems.
  */
 async function readMetadata(folder: string): Promise<Metadata> {
   const path = join(folder, METADATA_FILE)
   const hasData = await pathExists(join(folder, 'data')).catch(() => false)
   const text = await readFile(path, 'utf8').catch((error: NodeJS.ErrnoException) => {
-    const reason = error.code === 'ENOENT' ? `it has no ${METADATA_FILE}` : `its ${METADATA_FILE} cannot be read: ${error.code}`
+    const reason =
+      error.code === 'ENOENT' ? `it has no ${METADATA_FILE}` : `its ${METADATA_FILE} cannot be read: ${error.code}`
     throw new HoldfastError(hasData ? 'SOURCE_UNFIT' : 'INPUT_INVALID', reason, { object: path })
   })
   try {
@@ -120,7 +128,10 @@ async function readMetadata(folder: string): Promise<Metadata> {
     return metadataSchema.parse({ id: fields?.backup_id, ...fields })
   } catch (error) {
     const reason = error instanceof z.ZodError ? z.prettifyError(error).replaceAll('\n', ' ') : messageOf(error)
-    throw errors.sourceUnfit(`its ${METADATA_FILE} does not describe a backup: ${reason}`, { object: path, cause: error })
+    throw errors.sourceUnfit(`its ${METADATA_FILE} does not describe a backup: ${reason}`, {
+      object: path,
+      cause: error,
+    })
   }
 }
 
@@ -144,8 +155,8 @@ async function hashBackupFiles(
 }
 
 /**
- * Returns warnings for counts and checksums that differ from the metadata. A checksum mismatch is only a warning, because the application
- * may use an unknown algorithm.
+ * Returns warnings for counts and checksums that differ from the metadata. A checksum mismatch is only a warning,
+ * because the application may use an unknown algorithm.
  */
 function compareWithMetadata(
   { checksum, size_bytes, file_count }: Metadata,
@@ -156,11 +167,15 @@ function compareWithMetadata(
   const warnings: string[] = []
   if ((size_bytes ?? bytes) !== bytes || (file_count ?? files.length) !== files.length) {
     const recorded = `${file_count ?? 'an unknown number of'} files and ${size_bytes ?? 'an unknown number of'} bytes`
-    warnings.push(`its ${METADATA_FILE} records ${recorded}, but the backup has ${files.length} files and ${bytes} bytes`)
+    warnings.push(
+      `its ${METADATA_FILE} records ${recorded}, but the backup has ${files.length} files and ${bytes} bytes`,
+    )
   }
   if (!checksum) warnings.push(`its ${METADATA_FILE} has no checksum, so changes to its files cannot be detected`)
   else if (![concatenated, computeDirectoryDigest(files)].includes(checksum.replace(/^blake3:/, '').toLowerCase()))
-    warnings.push(`its checksum ${checksum} could not be checked: it is not the BLAKE3 of the concatenated files or b3sum output`)
+    warnings.push(
+      `its checksum ${checksum} could not be checked: it is not the BLAKE3 of the concatenated files or b3sum output`,
+    )
   return warnings
 }
 

@@ -1,4 +1,7 @@
-/** Restores a RocksDB store in place: stages and verifies it next to the live store, then swaps the directories and keeps the old one. */
+/**
+ * Restores a RocksDB store in place: stages and verifies it next to the live store, then swaps the directories and
+ * keeps the old one.
+ */
 import { lstat, readdir, rm } from 'node:fs/promises'
 import { dirname } from 'node:path'
 import { errors } from '../../core/errors.ts'
@@ -33,14 +36,18 @@ type InPlaceJob = Omit<RestoreJob<RocksdbSourceConfig>, 'dir'>
 
 export const inPlace: InPlace<RocksdbSourceConfig, StagedDirectory> = {
   /**
-   * Identifies the RocksDB directory that the restore will replace, so that the operator can confirm it. The fingerprint includes the
-   * inode, so it changes if the directory is recreated. If an interrupted restore has already renamed the directory, the inode of the
-   * renamed directory is used, so that the operator's confirmation stays valid.
+   * Identifies the RocksDB directory that the restore will replace, so that the operator can confirm it. The
+   * fingerprint includes the inode, so it changes if the directory is recreated. If an interrupted restore has already
+   * renamed the directory, the inode of the renamed directory is used, so that the operator's confirmation stays valid.
    */
   async identify({ config: { path } }) {
     const swap = await openSwapJournal(await resolveLink(path)).read()
     const store = (await statIfExists(path)) ?? (swap && (await statIfExists(swap.kept)))
-    return { fingerprint: `${path}:${store?.ino ?? 'absent'}`, name: `the live store ${path}`, condition: 'this is the store to replace' }
+    return {
+      fingerprint: `${path}:${store?.ino ?? 'absent'}`,
+      name: `the live store ${path}`,
+      condition: 'this is the store to replace',
+    }
   },
 
   async check(job) {
@@ -54,7 +61,9 @@ export const inPlace: InPlace<RocksdbSourceConfig, StagedDirectory> = {
     if (!service && applications.length === 0) await requireUnused(target)
     return (await hasOptions(path))
       ? []
-      : [`${path} has no OPTIONS file. If its program sets wal_dir, that folder must be prepared by hand before the program starts`]
+      : [
+          `${path} has no OPTIONS file. If its program sets wal_dir, that folder must be prepared by hand before the program starts`,
+        ]
   },
 
   async stage(job) {
@@ -72,7 +81,8 @@ export const inPlace: InPlace<RocksdbSourceConfig, StagedDirectory> = {
     const target = await toSwapTarget(job)
     const keptAs = await swapDirectory(target, staged, job)
     const journal = openSwapJournal(target.path)
-    // A wal_dir may have been set after the backup. A program that starts would then replay that WAL over the restored store, and delete it.
+    // A wal_dir may have been set after the backup. A program that starts would then replay that WAL over the restored
+    // store, and delete it.
     const canStart = keptAs !== undefined && (await hasOptions(keptAs))
     // Without a journal, an earlier attempt has already run the start command.
     const problem = canStart && (await journal.read()) ? await tryStartService({ service }) : undefined
@@ -83,9 +93,12 @@ export const inPlace: InPlace<RocksdbSourceConfig, StagedDirectory> = {
       ...(keptAs ? [] : await checkOwner(job.manifest, path)),
       ...(service || !canStart ? [] : [`you can now start the program that uses ${path}`]),
     ]
-    if (!canStart) return { database: path, keptAs, notes, warnings: toWarnings('settings', describeUnknownWalDir(job)) }
+    if (!canStart)
+      return { database: path, keptAs, notes, warnings: toWarnings('settings', describeUnknownWalDir(job)) }
     const warnings =
-      problem === undefined ? undefined : toWarnings('step-failed', `${path} was restored, but its application failed to start: ${problem}`)
+      problem === undefined
+        ? undefined
+        : toWarnings('step-failed', `${path} was restored, but its application failed to start: ${problem}`)
     return { database: path, keptAs, notes, warnings }
   },
 
@@ -99,7 +112,10 @@ function describeUnknownWalDir({ config: { path, service } }: InPlaceJob): strin
   return `${path} was restored, but the old store's OPTIONS file is lost, so Holdfast cannot tell whether its program now sets wal_dir. If it does, ${describeWalMove('that folder', path)}. ${start}`
 }
 
-/** Returns the target of `path` if it is a symbolic link, even if that target is missing. The swap then leaves the link as it is. */
+/**
+ * Returns the target of `path` if it is a symbolic link, even if that target is missing. The swap then leaves the link
+ * as it is.
+ */
 async function resolveLink(path: string): Promise<string> {
   if (!(await lstat(path).catch(ifMissing(undefined)))?.isSymbolicLink()) return path
   return (await run({ program: 'realpath', args: ['--canonicalize-missing', '--', path] })).stdout.slice(0, -1)
@@ -133,16 +149,19 @@ async function toSwapTarget(job: InPlaceJob): Promise<SwapTarget> {
 }
 
 /**
- * Rejects a restore in place if the store keeps its WAL in a separate `wal_dir`. The application would ignore the restored WAL files, and
- * replay the newer files from that directory over the restored data.
+ * Rejects a restore in place if the store keeps its WAL in a separate `wal_dir`. The application would ignore the
+ * restored WAL files, and replay the newer files from that directory over the restored data.
  */
 async function refuseSeparateWal({ config: { path }, manifest }: InPlaceJob): Promise<void> {
   const walDir = await findWalDir(path, manifest)
   if (walDir === undefined) return
-  throw errors.sourceUnfit(`Cannot restore ${path} in place: the store keeps its WAL in the separate folder ${walDir}`, {
-    object: path,
-    next: `run holdfast restore ${manifest.source} ${manifest.id} --into ${path}.restored and stop the application. Then move ${path} and the contents of ${walDir} away, rename the restored folder to ${path}, and move its *.log files to ${walDir}`,
-  })
+  throw errors.sourceUnfit(
+    `Cannot restore ${path} in place: the store keeps its WAL in the separate folder ${walDir}`,
+    {
+      object: path,
+      next: `run holdfast restore ${manifest.source} ${manifest.id} --into ${path}.restored and stop the application. Then move ${path} and the contents of ${walDir} away, rename the restored folder to ${path}, and move its *.log files to ${walDir}`,
+    },
+  )
 }
 
 async function requireVerified(job: InPlaceJob, folder: string): Promise<void> {
@@ -161,8 +180,8 @@ async function requireVerified(job: InPlaceJob, folder: string): Promise<void> {
 }
 
 /**
- * Returns the owner and mode of the live store, or the recorded values if the store is lost. An empty directory counts only if it was
- * prepared for a user: `mkdir` and container runtimes create it as root's.
+ * Returns the owner and mode of the live store, or the recorded values if the store is lost. An empty directory counts
+ * only if it was prepared for a user: `mkdir` and container runtimes create it as root's.
  */
 async function chooseOwnership({ config: { path }, manifest }: InPlaceJob) {
   const live = await statIfExists(path)

@@ -1,6 +1,6 @@
 /**
- * Runs `ldb`, the RocksDB command-line tool, and parses its output. Failures are detected from both the output and the exit code, because
- * the exit code alone is unreliable.
+ * Runs `ldb`, the RocksDB command-line tool, and parses its output. Failures are detected from both the output and the
+ * exit code, because the exit code alone is unreliable.
  */
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { startChain } from '../../util/process/pipeline.ts'
@@ -8,7 +8,10 @@ import { type RunResult, run } from '../../util/process/run.ts'
 import { sandboxedReader } from '../../util/process/sandbox.ts'
 import type { RocksdbJob } from './config.ts'
 
-/** Runs `ldb` on the directory `db`. Exit code 1 does not throw, because `ldb` uses it for many outcomes. The caller must interpret it. */
+/**
+ * Runs `ldb` on the directory `db`. Exit code 1 does not throw, because `ldb` uses it for many outcomes. The caller
+ * must interpret it.
+ */
 export async function runLdb(job: RocksdbJob, db: string, args: readonly string[]): Promise<RunResult> {
   return run(await buildLdbCommand(job, db, args), { accept: [0, 1], signal: job.signal })
 }
@@ -36,14 +39,19 @@ export async function listColumnFamilies(job: RocksdbJob, db: string): Promise<s
 }
 
 /**
- * Returns RocksDB's estimate of the key count, which is affected by overwritten and deleted keys. The same files always give the same
- * estimate.
+ * Returns RocksDB's estimate of the key count, which is affected by overwritten and deleted keys. The same files always
+ * give the same estimate.
  */
 export const estimateKeyCount = (job: RocksdbJob, db: string, columnFamily: string): Promise<number> =>
   readNumericProperty(job, db, columnFamily, 'estimate-num-keys')
 
 /** Reads the property `rocksdb.<name>` in read-only mode. Throws INTEGRITY if `ldb` cannot open the database. */
-export async function readNumericProperty(job: RocksdbJob, db: string, columnFamily: string, name: string): Promise<number> {
+export async function readNumericProperty(
+  job: RocksdbJob,
+  db: string,
+  columnFamily: string,
+  name: string,
+): Promise<number> {
   const result = await runLdb(job, db, [`--column_family=${columnFamily}`, 'get_property', `rocksdb.${name}`])
   const found = /: (\d+)\s*$/.exec(result.stdout)?.[1]
   if (result.exitCode === 0 && found !== undefined) return Number(found)
@@ -51,10 +59,14 @@ export async function readNumericProperty(job: RocksdbJob, db: string, columnFam
 }
 
 /**
- * Checks a column family for corruption by reading all its keys with `ldb scan`, the only `ldb` command that fails on a corrupt block.
- * Returns the number of keys, and a `problem` if the scan fails or reports corruption.
+ * Checks a column family for corruption by reading all its keys with `ldb scan`, the only `ldb` command that fails on a
+ * corrupt block. Returns the number of keys, and a `problem` if the scan fails or reports corruption.
  */
-export async function scanAllKeys(job: RocksdbJob, db: string, columnFamily: string): Promise<{ keys: number; problem?: string }> {
+export async function scanAllKeys(
+  job: RocksdbJob,
+  db: string,
+  columnFamily: string,
+): Promise<{ keys: number; problem?: string }> {
   // Print keys in hexadecimal, because lines are counted and a key may contain newlines.
   const args = [`--column_family=${columnFamily}`, '--key_hex', 'scan', '--no_value']
   const chain = startChain([await buildLdbCommand(job, db, args)], { accept: [0, 1], signal: job.signal })
@@ -69,7 +81,12 @@ export async function scanAllKeys(job: RocksdbJob, db: string, columnFamily: str
 }
 
 /** Reads the value of a key with `ldb` and returns it in hexadecimal. Returns undefined if the key does not exist. */
-export async function getValueHex(job: RocksdbJob, db: string, columnFamily: string, keyHex: string): Promise<string | undefined> {
+export async function getValueHex(
+  job: RocksdbJob,
+  db: string,
+  columnFamily: string,
+  keyHex: string,
+): Promise<string | undefined> {
   const result = await runLdb(job, db, [`--column_family=${columnFamily}`, '--hex', 'get', `0x${keyHex}`])
   if (result.exitCode === 0) return result.stdout.trim().replace(/^0x/i, '').toLowerCase()
   if (/NotFound/.test(result.stderr)) return undefined

@@ -32,7 +32,9 @@ export async function restore(job: RestoreJob<RocksdbSourceConfig>): Promise<Res
   return { target: { kind, dir, connection: path, database: path, connect }, bytes: job.manifest.sizeBytes, notes }
 }
 
-/** Returns a note if the store's program sets `wal_dir`, or may do so. The setting can have changed since the backup. */
+/**
+ * Returns a note if the store's program sets `wal_dir`, or may do so. The setting can have changed since the backup.
+ */
 async function describeWalDir({ config, manifest }: RestoreJob<RocksdbSourceConfig>, path: string): Promise<string[]> {
   const walDir = await findWalDir(config.path, manifest)
   const advice = `Before you start a program that sets wal_dir, ${describeWalMove('that folder', path)}`
@@ -47,7 +49,10 @@ type Ownership = Pick<Stats, 'uid' | 'gid' | 'mode'>
 /** Returns the owner and mode that the store's directory had at the backup. An imported recovery point has none. */
 export const getRecordedOwnership = ({ consistency }: Manifest) => consistency['ownership'] as Ownership | undefined
 
-/** Sets the mode of a restored store's directory. If the worker runs as root, also sets the owner of the directory and its contents. */
+/**
+ * Sets the mode of a restored store's directory. If the worker runs as root, also sets the owner of the directory and
+ * its contents.
+ */
 export async function applyOwnership(folder: string, ownership: Ownership | undefined): Promise<void> {
   if (!ownership) return
   const { uid, gid, mode } = ownership
@@ -62,17 +67,22 @@ export async function applyOwnership(folder: string, ownership: Ownership | unde
 export async function checkOwner(manifest: Manifest, path: string): Promise<string[]> {
   const { uid } = await stat(path)
   if (uid === getRecordedOwnership(manifest)?.uid) return []
-  return [`${path} belongs to the user ID ${uid}. If your program runs as another user: chown -R <user> ${quoteShellArg(path)}`]
+  return [
+    `${path} belongs to the user ID ${uid}. If your program runs as another user: chown -R <user> ${quoteShellArg(path)}`,
+  ]
 }
 
 /**
- * Restores the store to the directory `into`. The files are downloaded to a sibling directory and then renamed, so that the destination is
- * either complete or unchanged.
+ * Restores the store to the directory `into`. The files are downloaded to a sibling directory and then renamed, so that
+ * the destination is either complete or unchanged.
  */
 async function restoreInto(job: RestoreJob<RocksdbSourceConfig>, into: string): Promise<void> {
   const existing = await statIfExists(into)
   if (existing && (!existing.isDirectory() || (await readdir(into)).length > 0))
-    throw errors.inputInvalid(`Cannot restore into ${into}: it is not empty`, { object: into, next: 'choose a new or empty folder' })
+    throw errors.inputInvalid(`Cannot restore into ${into}: it is not empty`, {
+      object: into,
+      next: 'choose a new or empty folder',
+    })
   const stagingDir = `${into}.${basename(job.dir)}`
   await writeFile(join(job.dir, STAGING_PATH_FILE), stagingDir)
   await mkdir(dirname(into), { recursive: true })
@@ -86,8 +96,8 @@ async function restoreInto(job: RestoreJob<RocksdbSourceConfig>, into: string): 
 }
 
 /**
- * Removes the temporary download directory that an unfinished restore with `--into <directory>` left next to its destination. The
- * destination itself is never removed.
+ * Removes the temporary download directory that an unfinished restore with `--into <directory>` left next to its
+ * destination. The destination itself is never removed.
  */
 export async function removeStagingDir({ dir }: { dir: string }): Promise<void> {
   const stagingDir = await readFile(join(dir, STAGING_PATH_FILE), 'utf8').catch(ifMissing(undefined))
@@ -106,7 +116,9 @@ export async function downloadStore(job: RestoreJob<RocksdbSourceConfig>, folder
     job.signal.throwIfAborted()
     const name = normalize(artifact.part)
     if (name.startsWith('/') || name.startsWith('..'))
-      throw errors.integrity(`the part ${artifact.part} has a path outside the restore directory`, { object: artifact.part })
+      throw errors.integrity(`the part ${artifact.part} has a path outside the restore directory`, {
+        object: artifact.part,
+      })
     await mkdir(dirname(join(folder, name)), { recursive: true, mode: 0o700 })
     await job.artifacts.toFile(artifact, join(folder, name))
     bytes += artifact.plainBytes ?? 0

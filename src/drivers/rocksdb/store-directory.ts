@@ -17,13 +17,15 @@ export interface RocksdbFile {
 }
 
 /**
- * Lists all files recursively, sorted by name in byte order. Throws SOURCE_UNFIT for a symbolic link or special file, because its data
- * would not be in the backup.
+ * Lists all files recursively, sorted by name in byte order. Throws SOURCE_UNFIT for a symbolic link or special file,
+ * because its data would not be in the backup.
  */
 export async function listStoreFiles(folder: string): Promise<RocksdbFile[]> {
-  const entries = await readdir(folder, { recursive: true, withFileTypes: true }).catch((error: NodeJS.ErrnoException) => {
-    throw ['ENOENT', 'ENOTDIR'].includes(error.code ?? '') ? missingDirectoryError(folder) : error
-  })
+  const entries = await readdir(folder, { recursive: true, withFileTypes: true }).catch(
+    (error: NodeJS.ErrnoException) => {
+      throw ['ENOENT', 'ENOTDIR'].includes(error.code ?? '') ? missingDirectoryError(folder) : error
+    },
+  )
   const found: RocksdbFile[] = []
   for (const entry of entries) {
     const path = join(entry.parentPath, entry.name)
@@ -44,7 +46,10 @@ export function missingDirectoryError(folder: string): HoldfastError {
 
 const compareByName = (a: RocksdbFile, b: RocksdbFile) => Buffer.compare(Buffer.from(a.name), Buffer.from(b.name))
 
-/** Returns the BLAKE3 hash of the `b3sum` output for the files, in the given order. It can be reproduced with `b3sum * | b3sum`. */
+/**
+ * Returns the BLAKE3 hash of the `b3sum` output for the files, in the given order. It can be reproduced with
+ * `b3sum * | b3sum`.
+ */
 export function computeDirectoryDigest(files: readonly Pick<RocksdbFile, 'name' | 'blake3'>[]): string {
   const hasher = new Blake3Hasher()
   for (const { name, blake3 } of files) hasher.update(Buffer.from(`${blake3}  ${name}\n`))
@@ -54,8 +59,8 @@ export function computeDirectoryDigest(files: readonly Pick<RocksdbFile, 'name' 
 export const sumFileSizes = (files: readonly RocksdbFile[]): number => files.reduce((sum, { bytes }) => sum + bytes, 0)
 
 /**
- * Returns the processes that have the store open. RocksDB holds a lock on the file `LOCK` while it can write. The search uses `/proc/locks`
- * and open file descriptors, so it misses processes in other containers.
+ * Returns the processes that have the store open. RocksDB holds a lock on the file `LOCK` while it can write. The
+ * search uses `/proc/locks` and open file descriptors, so it misses processes in other containers.
  */
 export async function findLockHolders(path: string): Promise<{ pid: number; name: string }[]> {
   const lock = join(path, 'LOCK')
@@ -76,15 +81,20 @@ export async function findLockHolders(path: string): Promise<{ pid: number; name
  * `1: POSIX  ADVISORY  WRITE 818 fe:00:10495465 0 EOF`.
  */
 async function listLockingPids(inode: number): Promise<Set<number>> {
-  const lines = (await readFile('/proc/locks', 'utf8').catch(ifMissing(''))).split('\n').map((line) => line.trim().split(/\s+/))
+  const lines = (await readFile('/proc/locks', 'utf8').catch(ifMissing('')))
+    .split('\n')
+    .map((line) => line.trim().split(/\s+/))
   return new Set(
-    lines.filter((words) => words.find((word) => /:\w+:\d+$/.test(word))?.endsWith(`:${inode}`)).map((words) => Number(words.at(-4))),
+    lines
+      .filter((words) => words.find((word) => /:\w+:\d+$/.test(word))?.endsWith(`:${inode}`))
+      .map((words) => Number(words.at(-4))),
   )
 }
 
 /**
- * Returns true if the process has RocksDB's lock file open. If the process's file descriptors are unreadable, falls back to `lockingPids`,
- * the lock holders according to `/proc/locks`. The fallback compares only inode numbers, so it can report a false match.
+ * Returns true if the process has RocksDB's lock file open. If the process's file descriptors are unreadable, falls
+ * back to `lockingPids`, the lock holders according to `/proc/locks`. The fallback compares only inode numbers, so it
+ * can report a false match.
  */
 async function isLockHolder(pid: number, lockPath: string, lockingPids: Set<number>): Promise<boolean> {
   const handles = await readProc(readdir(`/proc/${pid}/fd`))
@@ -108,7 +118,10 @@ export const statIfExists = (path: string): Promise<Stats | undefined> => stat(p
 /** Files that RocksDB never modifies after it has written them. */
 export const IMMUTABLE_FILE = /\.(sst|blob)$/
 
-/** Replaces `to` with a clone of a store that is safe to write to. Immutable files are hard-linked if possible; the rest are copied. */
+/**
+ * Replaces `to` with a clone of a store that is safe to write to. Immutable files are hard-linked if possible; the rest
+ * are copied.
+ */
 export async function cloneStoreFiles(from: string, to: string, exclude?: RegExp): Promise<void> {
   await rm(to, { recursive: true, force: true })
   for (const { name } of await listStoreFiles(from)) {

@@ -1,4 +1,7 @@
-/** Looks for signs that an open store has writes only in its program's memory, where a checkpoint from `ldb` cannot reach them. */
+/**
+ * Looks for signs that an open store has writes only in its program's memory, where a checkpoint from `ldb` cannot
+ * reach them.
+ */
 import { join } from 'node:path'
 import { createInterface } from 'node:readline'
 import { errors } from '../../core/errors.ts'
@@ -31,14 +34,20 @@ export const EMPTY_FAMILY: OmissionReason = {
 /** Throws SOURCE_UNFIT if the store's program buffers its WAL. */
 export async function refuseManualWalFlush(path: string): Promise<void> {
   if ((await readOption(path, 'manual_wal_flush')) !== 'true') return
-  throw errors.sourceUnfit(`Cannot back up ${path} with ldb: the store sets manual_wal_flush, so its newest writes are only in memory`, {
-    object: path,
-    next: "set checkpoint.command to the store's own command",
-  })
+  throw errors.sourceUnfit(
+    `Cannot back up ${path} with ldb: the store sets manual_wal_flush, so its newest writes are only in memory`,
+    {
+      object: path,
+      next: "set checkpoint.command to the store's own command",
+    },
+  )
 }
 
 /** Inspects the WAL in the checkpoint of an open store. Returns undefined if it shows no sign. */
-export async function findUnloggedWritesSign(job: RocksdbJob, checkpoint: string): Promise<UnloggedWritesSign | undefined> {
+export async function findUnloggedWritesSign(
+  job: RocksdbJob,
+  checkpoint: string,
+): Promise<UnloggedWritesSign | undefined> {
   // With two-phase commit, a transaction takes its sequence numbers later than it is logged.
   const allowsGaps = (await readOption(checkpoint, 'allow_2pc')) === 'true'
   let hasWrites = false
@@ -50,9 +59,15 @@ export async function findUnloggedWritesSign(job: RocksdbJob, checkpoint: string
   return hasWrites ? undefined : 'empty-wal'
 }
 
-/** Counts the batches that have writes. Each line of `ldb dump_wal` begins with a batch's first sequence number and its number of writes. */
+/**
+ * Counts the batches that have writes. Each line of `ldb dump_wal` begins with a batch's first sequence number and its
+ * number of writes.
+ */
 async function scanWal({ config, signal }: RocksdbJob, file: string): Promise<{ batches: number; hasGap: boolean }> {
-  const chain = startChain([{ program: config.programs.ldb, args: ['dump_wal', `--walfile=${file}`] }], { accept: [0, 1], signal })
+  const chain = startChain([{ program: config.programs.ldb, args: ['dump_wal', `--walfile=${file}`] }], {
+    accept: [0, 1],
+    signal,
+  })
   const result = { batches: 0, hasGap: false }
   let expected: bigint | undefined
   for await (const line of createInterface(chain.stdout)) {

@@ -33,18 +33,26 @@ export async function verify(job: VerifyJob<RocksdbSourceConfig>): Promise<Verif
   return results
 }
 
-/** Runs the built-in checks, without the user-defined ones. A staged store must pass these before it replaces the live store. */
+/**
+ * Runs the built-in checks, without the user-defined ones. A staged store must pass these before it replaces the live
+ * store.
+ */
 export async function checkStore(job: StoreCheckJob, folder: string): Promise<VerificationCheck[]> {
   if (!(await statIfExists(folder)))
-    return [{ id: 'folder', name: 'folder', ok: false, expected: folder, actual: missingDirectoryError(folder).message }]
+    return [
+      { id: 'folder', name: 'folder', ok: false, expected: folder, actual: missingDirectoryError(folder).message },
+    ]
   return (await runAllOrStop([() => checkFiles(job, folder), () => checkOpens(job, folder)], async () => {})).flat()
 }
 
 /**
- * Compares the names and sizes of the restored files with the manifest. At depth `full`, also compares each file's hash and the combined
- * checksum.
+ * Compares the names and sizes of the restored files with the manifest. At depth `full`, also compares each file's hash
+ * and the combined checksum.
  */
-async function checkFiles({ manifest, depth, signal, onProgress }: StoreCheckJob, folder: string): Promise<VerificationCheck[]> {
+async function checkFiles(
+  { manifest, depth, signal, onProgress }: StoreCheckJob,
+  folder: string,
+): Promise<VerificationCheck[]> {
   const files = await listStoreFiles(folder)
   if (depth === 'full')
     for (const [parts, file] of files.entries()) {
@@ -74,7 +82,9 @@ function listFileDifferences({ artifacts }: Manifest, files: readonly RocksdbFil
 async function checkOpens(job: StoreCheckJob, folder: string): Promise<VerificationCheck[]> {
   const { openCheck, columnFamilies } = job.config
   if (openCheck !== 'ldb') return [await runCheckCommand(job, folder, 'opens', openCheck)]
-  const recorded = Object.keys(job.manifest.inventory ?? {}).flatMap((item) => /^column family (.*)$/s.exec(item)?.[1] ?? [])
+  const recorded = Object.keys(job.manifest.inventory ?? {}).flatMap(
+    (item) => /^column family (.*)$/s.exec(item)?.[1] ?? [],
+  )
   const describe = (families: string[]) => `column families ${families.sort().join(', ')}`
   const expected = describe([...new Set([...recorded, ...columnFamilies])])
   try {
@@ -95,7 +105,10 @@ async function checkColumnFamily(job: StoreCheckJob, folder: string, family: str
   const estimate = await estimateKeyCount(job, folder, family).then(describe, describeCorruption)
   const actual = problem ?? `${keys} keys read`
   return [
-    { ...equalCheck('key-estimate', name, describe(job.manifest.inventory?.[name]?.['estimated keys']), estimate), object: family },
+    {
+      ...equalCheck('key-estimate', name, describe(job.manifest.inventory?.[name]?.['estimated keys']), estimate),
+      object: family,
+    },
     {
       id: 'keys-readable',
       object: family,
@@ -112,7 +125,12 @@ async function runUserCheck(job: RocksdbJob, folder: string, check: UserDefinedC
   if (Array.isArray(command)) return runCheckCommand(job, folder, name, command.map(String))
   const expected = String(check['equals'])
   try {
-    const value = await getValueHex(job, folder, String(check['columnFamily'] ?? 'default'), toHex(String(check['get'])))
+    const value = await getValueHex(
+      job,
+      folder,
+      String(check['columnFamily'] ?? 'default'),
+      toHex(String(check['get'])),
+    )
     return {
       id: 'user-check',
       object: name,
@@ -127,20 +145,36 @@ async function runUserCheck(job: RocksdbJob, folder: string, check: UserDefinedC
   }
 }
 
-/** Converts a key or value to hexadecimal. Text of the form `0x…` is already hexadecimal, and other text is encoded as UTF-8. */
-const toHex = (text: string): string => (/^0x([0-9a-f]{2})*$/i.test(text) ? text.slice(2).toLowerCase() : Buffer.from(text).toString('hex'))
+/**
+ * Converts a key or value to hexadecimal. Text of the form `0x…` is already hexadecimal, and other text is encoded as
+ * UTF-8.
+ */
+const toHex = (text: string): string =>
+  /^0x([0-9a-f]{2})*$/i.test(text) ? text.slice(2).toLowerCase() : Buffer.from(text).toString('hex')
 const formatValue = (hex: string, expected: string): string =>
   (expected.startsWith('0x') ? `0x${hex}` : Buffer.from(hex, 'hex').toString()).slice(0, 300)
 
 /** Runs a check command on a temporary clone of the store, which the command may modify. */
-async function runCheckCommand({ signal }: RocksdbJob, folder: string, name: string, command: string[]): Promise<VerificationCheck> {
+async function runCheckCommand(
+  { signal }: RocksdbJob,
+  folder: string,
+  name: string,
+  command: string[],
+): Promise<VerificationCheck> {
   const cloneDir = `${folder}-check`
   const [program = '', ...args] = command.map((word) => word.replaceAll('{path}', cloneDir))
   const expected = 'exit code 0'
   try {
     await cloneStoreFiles(folder, cloneDir)
     const { durationMs } = await run({ program, args }, { signal, timeoutMs: CHECK_TIMEOUT_MS })
-    return { id: 'user-check', object: name, name, ok: true, expected, actual: `exit code 0 after ${(durationMs / 1000).toFixed(1)} s` }
+    return {
+      id: 'user-check',
+      object: name,
+      name,
+      ok: true,
+      expected,
+      actual: `exit code 0 after ${(durationMs / 1000).toFixed(1)} s`,
+    }
   } catch (error) {
     rethrowWorkerError(error, signal)
     return {

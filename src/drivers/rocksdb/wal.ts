@@ -1,4 +1,7 @@
-/** Reads and copies the write-ahead log (WAL) and the OPTIONS file of a database, which `ldb checkpoint` does not reliably copy. */
+/**
+ * Reads and copies the write-ahead log (WAL) and the OPTIONS file of a database, which `ldb checkpoint` does not
+ * reliably copy.
+ */
 import { readdir, readFile, realpath, rm, writeFile } from 'node:fs/promises'
 import { isAbsolute, join } from 'node:path'
 import { createInterface } from 'node:readline'
@@ -13,7 +16,9 @@ import { findLockHolders, statIfExists } from './store-directory.ts'
 const WAL_FILE = /^(\d+)\.log$/
 const OPTIONS_FILE = /^OPTIONS-(\d+)$/
 
-/** Names of the files in `folder` that match `pattern`, highest file number first. Empty if the folder does not exist. */
+/**
+ * Names of the files in `folder` that match `pattern`, highest file number first. Empty if the folder does not exist.
+ */
 async function listNewestFirst(folder: string, pattern: RegExp): Promise<string[]> {
   const names = await readdir(folder).catch(ifMissing<string[]>([]))
   const number = (name: string) => Number(pattern.exec(name)?.[1])
@@ -34,8 +39,8 @@ async function readOptions(folder: string): Promise<{ name: string; text: string
 }
 
 /**
- * Reads a setting, such as `rocksdb_version`, from the current OPTIONS file. Returns undefined if the value is empty or the file is
- * missing.
+ * Reads a setting, such as `rocksdb_version`, from the current OPTIONS file. Returns undefined if the value is empty or
+ * the file is missing.
  */
 export async function readOption(
   folder: string,
@@ -46,11 +51,17 @@ export async function readOption(
   return value && Buffer.from(value.replace(/\\(.)/g, '$1'), 'latin1').toString()
 }
 
-/** Returns true if `folder` has a readable OPTIONS file, which is the only record of the `wal_dir` that its program uses now. */
+/**
+ * Returns true if `folder` has a readable OPTIONS file, which is the only record of the `wal_dir` that its program uses
+ * now.
+ */
 export const hasOptions = async (folder: string): Promise<boolean> =>
   (await readOption(folder, 'rocksdb_version').catch(ignoreErrno('EACCES', 'ENOTDIR', 'EIO'))) !== undefined
 
-/** Returns the store's separate `wal_dir`, if any: the current setting, or the recovery point's if the OPTIONS file is lost. */
+/**
+ * Returns the store's separate `wal_dir`, if any: the current setting, or the recovery point's if the OPTIONS file is
+ * lost.
+ */
 export const findWalDir = async (path: string, { consistency }: Manifest): Promise<string | undefined> =>
   (await hasOptions(path)) ? separateWalDir(path) : (consistency['walDir'] as string | undefined)
 
@@ -62,14 +73,16 @@ export const describeWalMove = (walDir: string, path: string): string =>
 export async function separateWalDir(path: string): Promise<string | undefined> {
   const walDir = await readOption(path, 'wal_dir')
   if (walDir === undefined) return undefined
-  if (isAbsolute(walDir) && (await statIfExists(walDir))) return (await realpath(walDir)) === (await realpath(path)) ? undefined : walDir
-  // Old versions record the database folder itself, under the name that the application used, for example inside a container.
+  if (isAbsolute(walDir) && (await statIfExists(walDir)))
+    return (await realpath(walDir)) === (await realpath(path)) ? undefined : walDir
+  // Old versions record the database folder itself, under the name that the application used, for example inside a
+  // container.
   return (await listNewestFirst(path, WAL_FILE)).length > 0 ? undefined : walDir
 }
 
 /**
- * Checks that this worker sees the current WAL of the store. `ldb` treats a missing WAL as an empty one, so a comparison of the checkpoint
- * with the source cannot detect its absence.
+ * Checks that this worker sees the current WAL of the store. `ldb` treats a missing WAL as an empty one, so a
+ * comparison of the checkpoint with the source cannot detect its absence.
  *
  * @throws SOURCE_UNFIT if the WAL is missing, or is older than the MANIFEST requires.
  */
@@ -92,19 +105,28 @@ export async function requireCurrentWal(job: RocksdbJob): Promise<void> {
   )
 }
 
-/** Returns the highest WAL number that a column family refers to in the MANIFEST, or 0 if `ldb` cannot read that file. */
+/**
+ * Returns the highest WAL number that a column family refers to in the MANIFEST, or 0 if `ldb` cannot read that file.
+ */
 async function readCurrentWalNumber(job: RocksdbJob): Promise<number> {
-  const chain = startChain([{ program: job.config.programs.ldb, args: [`--db=${job.config.path}`, 'manifest_dump', '--hex'] }], {
-    accept: [0, 1],
-    signal: job.signal,
-  })
+  const chain = startChain(
+    [{ program: job.config.programs.ldb, args: [`--db=${job.config.path}`, 'manifest_dump', '--hex'] }],
+    {
+      accept: [0, 1],
+      signal: job.signal,
+    },
+  )
   let highest = 0
-  for await (const line of createInterface(chain.stdout)) highest = Math.max(highest, Number(/^log number: (\d+)$/.exec(line)?.[1] ?? 0))
+  for await (const line of createInterface(chain.stdout))
+    highest = Math.max(highest, Number(/^log number: (\d+)$/.exec(line)?.[1] ?? 0))
   await chain.done
   return highest
 }
 
-/** Copies the WAL files of the database at `path` into `checkpoint`. Safe to call while an application writes to the database. */
+/**
+ * Copies the WAL files of the database at `path` into `checkpoint`. Safe to call while an application writes to the
+ * database.
+ */
 export async function copyWal(path: string, checkpoint: string): Promise<void> {
   const walDir = (await separateWalDir(path)) ?? path
   // Newest first: a file is complete once its successor has data, so the copy is a prefix of the log without gaps.
@@ -117,8 +139,8 @@ export async function copyWal(path: string, checkpoint: string): Promise<void> {
 }
 
 /**
- * Copies the current OPTIONS file of the database at `path` into `checkpoint`, with `wal_dir` and `db_log_dir` cleared. Otherwise a program
- * that opens the copy would replay, and then delete, the WAL of the live database.
+ * Copies the current OPTIONS file of the database at `path` into `checkpoint`, with `wal_dir` and `db_log_dir` cleared.
+ * Otherwise a program that opens the copy would replay, and then delete, the WAL of the live database.
  */
 export async function copyOptions(path: string, checkpoint: string): Promise<void> {
   const options = await readOptions(path)

@@ -18,7 +18,9 @@ export const sqliteSource = z.strictObject({
   path: verbatim.startsWith('/', 'write an absolute path').describe('absolute path of the database file'),
   busyTimeout: duration.default('30s').describe('how long to wait for a lock that another connection holds'),
   maxWriterPause: duration.default('3s').describe('rollback-journal mode: how long a backup may block writers'),
-  copyTimeout: duration.default('10m').describe('rollback-journal mode: time limit of the incremental copy that follows maxWriterPause'),
+  copyTimeout: duration
+    .default('10m')
+    .describe('rollback-journal mode: time limit of the incremental copy that follows maxWriterPause'),
   schedules: buildSchedulesSchema('scheduled'),
   verify: buildVerifySchema(sqlCheckSchema),
 })

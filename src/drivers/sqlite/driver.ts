@@ -17,7 +17,8 @@ import { DATABASE_PART, readInventory, verifyCopy } from './verify.ts'
 
 type Snapshot = { path: string; time: string; uid: number; gid: number; mode: string; writerVersion: number }
 
-const snapshotDir = ({ config, source }: SqliteJob, id: string) => join(config.scratchDir ?? tmpdir(), `holdfast-sqlite-${source}-${id}`)
+const snapshotDir = ({ config, source }: SqliteJob, id: string) =>
+  join(config.scratchDir ?? tmpdir(), `holdfast-sqlite-${source}-${id}`)
 
 /** Backs up, verifies and restores one SQLite database file with the sqlite3 program. */
 export const driver: Driver<SqliteConfig> = {
@@ -29,7 +30,12 @@ export const driver: Driver<SqliteConfig> = {
     await requireSharedWal(job.config.path)
     const { version, isWal, bytes } = await inspectDatabase(job)
     const detail = isWal ? 'WAL' : `rollback journal: a backup blocks writers for up to ${job.config.maxWriterPause}`
-    const journalMode = adviceCheck('journal mode', isWal, detail, 'run PRAGMA journal_mode=WAL, if the application supports it')
+    const journalMode = adviceCheck(
+      'journal mode',
+      isWal,
+      detail,
+      'run PRAGMA journal_mode=WAL, if the application supports it',
+    )
     return { versions: { sqlite: version }, estimateBytes: bytes, checks: [journalMode] }
   },
 
@@ -41,7 +47,14 @@ export const driver: Driver<SqliteConfig> = {
       await createMarkedDir(snapshotDir(job, id))
       const time = new Date().toISOString()
       await copyDatabase(job, path)
-      return { path, time, uid, gid, mode: (mode & 0o777).toString(8), writerVersion: await readWriterVersion(job.config.path) }
+      return {
+        path,
+        time,
+        uid,
+        gid,
+        mode: (mode & 0o777).toString(8),
+        writerVersion: await readWriterVersion(job.config.path),
+      }
     },
     remove: (job, id) => removeMarkedDir(snapshotDir(job, id)),
   },
@@ -63,16 +76,22 @@ export const driver: Driver<SqliteConfig> = {
     onProgress({ phase: 'download' })
     await artifacts.toFile(requireManifestPart(manifest, DATABASE_PART), path)
     const connect = `sqlite3 ${quoteShellArg(path)}`
-    return { target: { kind: 'scratch', dir, connection: path, database: DATABASE_PART, connect }, bytes: manifest.sizeBytes }
+    return {
+      target: { kind: 'scratch', dir, connection: path, database: DATABASE_PART, connect },
+      bytes: manifest.sizeBytes,
+    }
   },
 
   async verify(job) {
     const path = job.instance.connection
     const { checks: results, limitation } = await verifyCopy(job, path, job.depth)
     for (const { name, sql, expect } of job.checks.map((check) => sqlCheckSchema.parse(check))) {
-      // The leading space prevents sqlite3 from parsing the text as an option or a dot-command. -safe denies access to other files.
+      // The leading space prevents sqlite3 from parsing the text as an option or a dot-command. -safe denies access to
+      // other files.
       results.push({
-        ...(await runCheck(job, 'user-check', name, expect, () => runSqlite(job, path, [` ${sql}`], { flags: ['-safe'] }))),
+        ...(await runCheck(job, 'user-check', name, expect, () =>
+          runSqlite(job, path, [` ${sql}`], { flags: ['-safe'] }),
+        )),
         object: name,
       })
     }

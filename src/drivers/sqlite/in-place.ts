@@ -1,4 +1,7 @@
-/** Restores in place: in one SQLite transaction if SQLite can write to the live file, and otherwise with an atomic rename. */
+/**
+ * Restores in place: in one SQLite transaction if SQLite can write to the live file, and otherwise with an atomic
+ * rename.
+ */
 import { createHash, randomUUID } from 'node:crypto'
 import { chmod, chown, mkdir } from 'node:fs/promises'
 import { hostname } from 'node:os'
@@ -23,10 +26,16 @@ import { DATABASE_PART, verifyCopy } from './verify.ts'
 
 type Job = RestoreJob<SqliteConfig>
 
-/** Returns the directory for incomplete copies. It is next to the live file, because a rename is atomic only within one file system. */
+/**
+ * Returns the directory for incomplete copies. It is next to the live file, because a rename is atomic only within one
+ * file system.
+ */
 const workDir = (path: string) => `${path}.holdfast-partial`
 
-/** Restores a SQLite file in place, after staging it in `job.dir`. The previous data is kept in `<path>.before-restore-<restoreId>/`. */
+/**
+ * Restores a SQLite file in place, after staging it in `job.dir`. The previous data is kept in
+ * `<path>.before-restore-<restoreId>/`.
+ */
 export const inPlace: InPlace<SqliteConfig, { restoreId: string }> = {
   async identify(job) {
     const location = `${hostname()}:${await resolveLivePath(job)}`
@@ -38,7 +47,10 @@ export const inPlace: InPlace<SqliteConfig, { restoreId: string }> = {
     const path = await resolveLivePath(job)
     const dir = dirname(path)
     if (!(await pathExists(dir)))
-      throw errors.sourceUnfit(`Cannot restore ${path}: its directory does not exist`, { object: dir, next: `mount or create ${dir}` })
+      throw errors.sourceUnfit(`Cannot restore ${path}: its directory does not exist`, {
+        object: dir,
+        next: `mount or create ${dir}`,
+      })
     await requireSharedWal(path)
     await requireFreeSpace(dir, 2 * job.manifest.sizeBytes + ((await statDatabase(path))?.size ?? 0), `restore ${path}`)
   },
@@ -51,9 +63,17 @@ export const inPlace: InPlace<SqliteConfig, { restoreId: string }> = {
     const { checks, limitation } = await verifyCopy(job, stagedPath, 'full')
     requireChecksPassed(job.manifest, checks)
     const warnings = limitation
-      ? toWarnings('not-checked', `the restored file equals the backup, but its integrity was not checked: ${limitation}`)
+      ? toWarnings(
+          'not-checked',
+          `the restored file equals the backup, but its integrity was not checked: ${limitation}`,
+        )
       : undefined
-    return { database: job.config.path, bytes: job.manifest.sizeBytes, warnings, staged: { restoreId: randomUUID().slice(0, 8) } }
+    return {
+      database: job.config.path,
+      bytes: job.manifest.sizeBytes,
+      warnings,
+      staged: { restoreId: randomUUID().slice(0, 8) },
+    }
   },
 
   async commit(job, { restoreId }) {
@@ -74,9 +94,14 @@ export const inPlace: InPlace<SqliteConfig, { restoreId: string }> = {
   rollback: async (job) => removeMarkedDir(workDir(await resolveLivePath(job))),
 }
 
-/** Resolves symbolic links, including a link to a missing file. SQLite keeps its auxiliary files next to the link's target. */
+/**
+ * Resolves symbolic links, including a link to a missing file. SQLite keeps its auxiliary files next to the link's
+ * target.
+ */
 async function resolveLivePath({ config, signal }: SqliteJob): Promise<string> {
-  return (await run({ program: 'realpath', args: ['--canonicalize-missing', '--', config.path] }, { signal })).stdout.slice(0, -1)
+  return (
+    await run({ program: 'realpath', args: ['--canonicalize-missing', '--', config.path] }, { signal })
+  ).stdout.slice(0, -1)
 }
 
 async function applyStagedFile(job: Job, path: string, keptDir: string): Promise<void> {
@@ -103,7 +128,10 @@ async function applyStagedFile(job: Job, path: string, keptDir: string): Promise
   else await replaceFile(job, stagedPath, path, keptDir)
 }
 
-/** Returns true if SQLite can restore in a transaction. The live file must be readable and, in WAL mode, have the backup's page size. */
+/**
+ * Returns true if SQLite can restore in a transaction. The live file must be readable and, in WAL mode, have the
+ * backup's page size.
+ */
 async function canRestoreInTransaction(job: Job, stagedPath: string): Promise<boolean> {
   const stagedPageSize = Number(await runSqlite(job, stagedPath, ['PRAGMA page_size']))
   try {

@@ -11,12 +11,19 @@ import { listMountPoints } from '../../driver-kit/directory-swap.ts'
 import { requireFreeSpace } from '../../util/filesystem/free-space.ts'
 import { runSqlite, type SqliteJob } from './sqlite3.ts'
 
-/** Returns the status of the database file, or undefined if it is missing. Throws SOURCE_UNFIT if the worker cannot safely open it. */
+/**
+ * Returns the status of the database file, or undefined if it is missing. Throws SOURCE_UNFIT if the worker cannot
+ * safely open it.
+ */
 export async function statDatabase(path: string): Promise<Stats | undefined> {
   const file = await stat(path).catch(ifMissing(undefined))
   if (file && !file.isFile())
-    throw errors.sourceUnfit(`Cannot open ${path}: it is not a regular file`, { object: path, next: 'set path to the database file' })
-  // SQLite gives new -wal and -shm files to the database's owner only if it runs as root. Another user's files would block the application.
+    throw errors.sourceUnfit(`Cannot open ${path}: it is not a regular file`, {
+      object: path,
+      next: 'set path to the database file',
+    })
+  // SQLite gives new -wal and -shm files to the database's owner only if it runs as root. Another user's files would
+  // block the application.
   if (file && ![0, file.uid].includes(process.geteuid?.() ?? 0))
     throw errors.sourceUnfit(`Cannot open ${path}: it belongs to another user (uid ${file.uid})`, {
       object: path,
@@ -25,17 +32,35 @@ export async function statDatabase(path: string): Promise<Stats | undefined> {
   return file
 }
 
-/** Returns the live database's file status, journal mode, page size and size in bytes. Throws SOURCE_UNFIT if the file is missing. */
+/**
+ * Returns the live database's file status, journal mode, page size and size in bytes. Throws SOURCE_UNFIT if the file
+ * is missing.
+ */
 export async function inspectDatabase(job: SqliteJob) {
   const { path } = job.config
   const file = await statDatabase(path)
-  if (!file) throw errors.sourceUnfit(`Cannot open ${path}: it does not exist`, { object: path, next: 'correct the path, or restore it' })
+  if (!file)
+    throw errors.sourceUnfit(`Cannot open ${path}: it does not exist`, {
+      object: path,
+      next: 'correct the path, or restore it',
+    })
   const commands = ['SELECT sqlite_version()', 'PRAGMA journal_mode', 'PRAGMA page_size', 'PRAGMA page_count']
-  const [version = '', journalMode, pageSize, pageCount] = (await runSqlite(job, path, commands, { isLive: true })).split('\n')
-  return { file, version, isWal: journalMode === 'wal', pageSize: Number(pageSize), bytes: Number(pageSize) * Number(pageCount) }
+  const [version = '', journalMode, pageSize, pageCount] = (
+    await runSqlite(job, path, commands, { isLive: true })
+  ).split('\n')
+  return {
+    file,
+    version,
+    isWal: journalMode === 'wal',
+    pageSize: Number(pageSize),
+    bytes: Number(pageSize) * Number(pageCount),
+  }
 }
 
-/** Copies the live database consistently to `target`, without fsync. Throws SOURCE_LOCKED if writers make the copy time out. */
+/**
+ * Copies the live database consistently to `target`, without fsync. Throws SOURCE_LOCKED if writers make the copy time
+ * out.
+ */
 export async function copyDatabase(job: SqliteJob, target: string): Promise<void> {
   const { path, maxWriterPause, copyTimeout } = job.config
   const { isWal, bytes } = await inspectDatabase(job)
@@ -53,16 +78,23 @@ export async function copyDatabase(job: SqliteJob, target: string): Promise<void
     }
   }
   const backup = `.backup --async ${pathToFileURL(target).href}`
-  // Each commit restarts .backup, unless a read transaction pins the snapshot. That transaction blocks writers, except in WAL mode.
+  // Each commit restarts .backup, unless a read transaction pins the snapshot. That transaction blocks writers, except
+  // in WAL mode.
   if (await tryCopy(['BEGIN', 'PRAGMA schema_version', backup, 'COMMIT'], isWal ? undefined : maxWriterPause)) return
   if (await tryCopy([backup], copyTimeout)) return
-  throw errors.sourceLocked(`Cannot copy ${path}: the copy exceeded maxWriterPause (${maxWriterPause}) and copyTimeout (${copyTimeout})`, {
-    object: path,
-    next: 'switch the database to WAL mode (PRAGMA journal_mode=WAL), or raise one of these limits',
-  })
+  throw errors.sourceLocked(
+    `Cannot copy ${path}: the copy exceeded maxWriterPause (${maxWriterPause}) and copyTimeout (${copyTimeout})`,
+    {
+      object: path,
+      next: 'switch the database to WAL mode (PRAGMA journal_mode=WAL), or raise one of these limits',
+    },
+  )
 }
 
-/** Throws SOURCE_LOCKED if a process has the file open, even after its deletion. Processes that the worker cannot inspect are skipped. */
+/**
+ * Throws SOURCE_LOCKED if a process has the file open, even after its deletion. Processes that the worker cannot
+ * inspect are skipped.
+ */
 export async function requireNotOpen(path: string, file: Stats | undefined): Promise<void> {
   for (const pid of await listPids()) {
     const descriptors = await readProc(readdir(`/proc/${pid}/fd`))
@@ -86,9 +118,9 @@ async function refersTo(descriptor: string, path: string, file: Stats | undefine
 }
 
 /**
- * Throws SOURCE_UNFIT if the application keeps the database's WAL in another place than the worker would. That happens if it opens the file
- * under another name: by a hard link, or in a container that has only this file mounted. Commits in that WAL are invisible to the worker.
- * Call this before SQLite opens the file.
+ * Throws SOURCE_UNFIT if the application keeps the database's WAL in another place than the worker would. That happens
+ * if it opens the file under another name: by a hard link, or in a container that has only this file mounted. Commits
+ * in that WAL are invisible to the worker. Call this before SQLite opens the file.
  *
  * @see https://www.sqlite.org/howtocorrupt.html, section "Multiple links to the same file"
  */
@@ -100,7 +132,9 @@ export async function requireSharedWal(configuredPath: string): Promise<void> {
   const pid = await findUserOfOtherWal(path, file)
   if (pid === undefined && !(await listMountPoints(path)).includes(path)) return
   const reason =
-    pid === undefined ? 'only this file is mounted, without its WAL' : `process ${pid} uses it under another name, with its own WAL`
+    pid === undefined
+      ? 'only this file is mounted, without its WAL'
+      : `process ${pid} uses it under another name, with its own WAL`
   throw errors.sourceUnfit(`Cannot use ${configuredPath}: ${reason}`, {
     object: configuredPath,
     next: "give the application and the worker the database's whole directory instead of the single file, and use the same file name in both",
@@ -110,7 +144,10 @@ export async function requireSharedWal(configuredPath: string): Promise<void> {
 /** Byte 18 of the header is the write version, which is 2 in WAL mode. */
 const isInWalMode = async (path: string): Promise<boolean> => (await readHeader(path))[18] === 2
 
-/** Returns the version of the library that last wrote the file, as a number like 3040001. A copy has the version of the worker instead. */
+/**
+ * Returns the version of the library that last wrote the file, as a number like 3040001. A copy has the version of the
+ * worker instead.
+ */
 export const readWriterVersion = async (path: string): Promise<number> => (await readHeader(path)).readUInt32BE(96)
 
 /** @see https://www.sqlite.org/fileformat.html#the_database_header */
@@ -133,11 +170,13 @@ async function findUserOfOtherWal(path: string, file: Stats): Promise<number | u
       const wal = descriptors[index] ?? ''
       const database = descriptors[targets.indexOf(target.slice(0, -4))]
       if (!database || (await identify(database)) !== `${file.dev} ${file.ino} ${file.birthtimeMs}`) continue
-      // The application may close the database and create a new WAL at any time, so its descriptor is checked before and after.
+      // The application may close the database and create a new WAL at any time, so its descriptor is checked before
+      // and after.
       const before = await identify(wal)
       const own = await identify(`${path}-wal`)
       const after = await identify(wal)
-      if (before !== undefined && before === after && before !== own && (await readProc(readlink(wal))) === target) return pid
+      if (before !== undefined && before === after && before !== own && (await readProc(readlink(wal))) === target)
+        return pid
     }
   }
   return undefined

@@ -10,7 +10,10 @@ import type { SqliteConfig } from './config.ts'
 /** The context of a driver call for a SQLite source, including its configuration and cancellation signal. */
 export type SqliteJob = Job<SqliteConfig>
 
-/** Returns a URI that makes SQLite open an existing file read-only, without locks or auxiliary files. Use it only for private copies. */
+/**
+ * Returns a URI that makes SQLite open an existing file read-only, without locks or auxiliary files. Use it only for
+ * private copies.
+ */
 export const immutableUri = (path: string): string => `${pathToFileURL(path).href}?mode=ro&immutable=1`
 
 /** Matches the error for a definition that SQLite cannot parse, because it is damaged or uses newer syntax. */
@@ -19,8 +22,8 @@ export const SCHEMA_ERROR = /malformed database schema \(/
 /**
  * Runs SQL statements and dot-commands on an existing database over one connection, and returns their output.
  *
- * @param options - `isLive` opens a live database read-write with locks, because read-only access would leave -wal and -shm files behind.
- *   Unless `isStrict` is set, schema objects that this version of SQLite cannot parse are skipped.
+ * @param options - `isLive` opens a live database read-write with locks, because read-only access would leave -wal and -shm
+ *   files behind. Unless `isStrict` is set, schema objects that this version of SQLite cannot parse are skipped.
  * @throws SOURCE_LOCKED after `busyTimeout`, INTEGRITY if the file is corrupt or not a database, or an error of `run`.
  */
 export async function runSqlite(
@@ -45,19 +48,34 @@ export async function runSqlite(
     const stderr = String(cause.details['stderr'])
     const message = `sqlite3 failed on ${path}: ${stderr}`
     if (!isStrict && SCHEMA_ERROR.test(stderr)) {
-      // The setting also hides other damage, so it is only a fallback. Unlike the pragma, it works in defensive mode, and prints one line.
-      const output = await runSqlite(job, path, ['.dbconfig writable_schema on', ...commands], { ...options, isStrict: true })
+      // The setting also hides other damage, so it is only a fallback. Unlike the pragma, it works in defensive mode,
+      // and prints one line.
+      const output = await runSqlite(job, path, ['.dbconfig writable_schema on', ...commands], {
+        ...options,
+        isStrict: true,
+      })
       return output.replace(/^.*\n?/, '')
     }
     if (/database is (locked|busy)/.test(stderr))
-      throw errors.sourceLocked(message, { object: path, cause, next: 'end the transaction that holds the lock, or raise busyTimeout' })
+      throw errors.sourceLocked(message, {
+        object: path,
+        cause,
+        next: 'end the transaction that holds the lock, or raise busyTimeout',
+      })
     if (/file is not a database|malformed|unsupported file format/.test(stderr))
-      throw errors.integrity(message, { object: path, cause, next: 'check that it is an unencrypted SQLite database, or restore it' })
+      throw errors.integrity(message, {
+        object: path,
+        cause,
+        next: 'check that it is an unencrypted SQLite database, or restore it',
+      })
     throw errors.processFailed(message, { object: path, cause })
   }
 }
 
-/** Returns the error output of sqlite3 that caused an error of `runSqlite`. Returns undefined for other errors, such as a timeout. */
+/**
+ * Returns the error output of sqlite3 that caused an error of `runSqlite`. Returns undefined for other errors, such as
+ * a timeout.
+ */
 export function getSqliteStderr(error: unknown): string | undefined {
   const cause = error instanceof Error ? error.cause : undefined
   return hasErrorCode(cause, 'PROCESS_FAILED') && cause.details['stderr'] ? String(cause.details['stderr']) : undefined

@@ -1,6 +1,6 @@
 /**
- * Exports the settings, schedules and workflow histories of a namespace. An incremental backup reuses the histories of closed runs that its
- * base backup stored.
+ * Exports the settings, schedules and workflow histories of a namespace. An incremental backup reuses the histories of
+ * closed runs that its base backup stored.
  */
 import { Readable } from 'node:stream'
 import { messageOf } from '../../core/errors.ts'
@@ -25,14 +25,20 @@ import {
 } from './bundles.ts'
 import type { TemporalSourceConfig } from './config.ts'
 import { CLOSED_STATUSES, type FetchedHistory, fetchHistory } from './history.ts'
-import { readNamespace, readSearchAttributes, summarizeNamespace, type TemporalJob, withLiveNamespace } from './namespace.ts'
+import {
+  readNamespace,
+  readSearchAttributes,
+  summarizeNamespace,
+  type TemporalJob,
+  withLiveNamespace,
+} from './namespace.ts'
 import { hashSchedule, isPaused, readSchedules, summarizeSchedules } from './schedules.ts'
 
 type TemporalBackupJob = BackupJob<TemporalSourceConfig>
 
 /**
- * Maximum total size in bytes of the workflow histories that are downloaded at the same time. It is large enough for the largest history
- * that Temporal allows.
+ * Maximum total size in bytes of the workflow histories that are downloaded at the same time. It is large enough for
+ * the largest history that Temporal allows.
  */
 const MAX_IN_FLIGHT_BYTES = 64 * 1024 * 1024
 
@@ -48,7 +54,11 @@ export function backup(job: TemporalBackupJob): Promise<BackupOutput> {
     const inventory: Inventory = settings.inventory
     const omissions = createOmissions()
     omissions.add(
-      { id: 'expired-runs', cause: 'vanished', reason: 'runs that the namespace retention policy deleted during the backup' },
+      {
+        id: 'expired-runs',
+        cause: 'vanished',
+        reason: 'runs that the namespace retention policy deleted during the backup',
+      },
       [],
       vanished,
     )
@@ -87,15 +97,22 @@ async function exportSettings({ sink }: TemporalBackupJob, session: NamespaceSes
   const artifacts = [
     await sink.storeBytes({ ...SETTINGS_PARTS.namespace, bytes: json(namespace) }),
     await sink.storeBytes({ ...SETTINGS_PARTS.attributes, bytes: json(attributes) }),
-    await sink.storeStream({ ...SETTINGS_PARTS.schedules, stream: Readable.from(encodeSchedules(), { objectMode: false }) }),
+    await sink.storeStream({
+      ...SETTINGS_PARTS.schedules,
+      stream: Readable.from(encodeSchedules(), { objectMode: false }),
+    }),
   ]
   const schedules = summarizeSchedules(digests, paused)
-  return { artifacts, inventory: { namespace: summarizeNamespace(namespace), 'search attributes': attributes, schedules } }
+  return {
+    artifacts,
+    inventory: { namespace: summarizeNamespace(namespace), 'search attributes': attributes, schedules },
+  }
 }
 
 /**
- * Exports the histories of the namespace's workflow runs. Open runs are exported first, so that a run that closes during the export is
- * stored twice instead of missed. In the result, `vanished` counts the runs that were deleted before their history could be fetched.
+ * Exports the histories of the namespace's workflow runs. Open runs are exported first, so that a run that closes
+ * during the export is stored twice instead of missed. In the result, `vanished` counts the runs that were deleted
+ * before their history could be fetched.
  */
 async function exportRuns(job: TemporalBackupJob, session: NamespaceSession) {
   const { config, request } = job
@@ -120,7 +137,8 @@ async function exportRuns(job: TemporalBackupJob, session: NamespaceSession) {
   const store = async (group: RunGroup, query: string) =>
     stored.push(...(await storeBundles(job, group, fetchHistories(group, query), bundles)))
   // The status filter is required: on a Temporal server with SQLite, a `CloseTime` filter alone also matches open runs.
-  const closedSince = (time: string | undefined) => (time === undefined ? IS_CLOSED : `${IS_CLOSED} AND CloseTime >= "${time}"`)
+  const closedSince = (time: string | undefined) =>
+    time === undefined ? IS_CLOSED : `${IS_CLOSED} AND CloseTime >= "${time}"`
 
   if (config.histories.open) await store('open', IS_OPEN)
   const through = config.histories.closed ? await findSettledTime(job, session, since) : undefined
@@ -130,19 +148,28 @@ async function exportRuns(job: TemporalBackupJob, session: NamespaceSession) {
 }
 
 /**
- * Returns the time up to which Temporal's list of closed runs is assumed to be complete. The list is eventually consistent, so the result
- * is the newest listed close time minus the configured delay. The worker's clock is not used, because it may differ from the server's.
+ * Returns the time up to which Temporal's list of closed runs is assumed to be complete. The list is eventually
+ * consistent, so the result is the newest listed close time minus the configured delay. The worker's clock is not used,
+ * because it may differ from the server's.
  */
-async function findSettledTime({ config }: TemporalBackupJob, session: NamespaceSession, since?: string): Promise<string | undefined> {
+async function findSettledTime(
+  { config }: TemporalBackupJob,
+  session: NamespaceSession,
+  since?: string,
+): Promise<string | undefined> {
   const { executions } = await listPage(session, IS_CLOSED)
   if (executions.length === 0) return since
-  const closeTimes = executions.map(({ closeTime }) => Number(closeTime?.seconds ?? 0) * 1000 + Math.floor((closeTime?.nanos ?? 0) / 1e6))
+  const closeTimes = executions.map(
+    ({ closeTime }) => Number(closeTime?.seconds ?? 0) * 1000 + Math.floor((closeTime?.nanos ?? 0) / 1e6),
+  )
   const settled = new Date(Math.max(...closeTimes) - parseDurationMs(config.visibilityDelay)).toISOString()
   return since !== undefined && since > settled ? since : settled
 }
 
 const listPage = ({ call, namespace }: NamespaceSession, query: string, nextPageToken?: Uint8Array) =>
-  call(({ workflowService }) => workflowService.listWorkflowExecutions({ namespace, query, pageSize: 1000, nextPageToken }))
+  call(({ workflowService }) =>
+    workflowService.listWorkflowExecutions({ namespace, query, pageSize: 1000, nextPageToken }),
+  )
 
 async function* listRuns(session: NamespaceSession, query: string): AsyncGenerator<ExecutionInfo> {
   for await (const page of paginate((token) => listPage(session, query, token))) yield* page.executions
@@ -159,7 +186,9 @@ export async function preflight(job: TemporalJob): Promise<PreflightResult> {
     const cluster = await session.call(({ workflowService }) => workflowService.getClusterInfo({}))
     await readNamespace(session)
     await readSearchAttributes(session)
-    const { count } = await session.call(({ workflowService }) => workflowService.countWorkflowExecutions({ namespace }))
+    const { count } = await session.call(({ workflowService }) =>
+      workflowService.countWorkflowExecutions({ namespace }),
+    )
     return {
       versions: { temporal: cluster.serverVersion ?? '' },
       estimateBytes: (1 + Number(count)) * ESTIMATED_HISTORY_BYTES,
@@ -171,7 +200,10 @@ export async function preflight(job: TemporalJob): Promise<PreflightResult> {
 /** Checks that the Temporal CLI is installed on the worker. Only verification needs the CLI, to start a dev server. */
 async function checkTemporalCli({ config, signal }: TemporalJob): Promise<SourcePreflightCheck> {
   try {
-    const { stdout } = await run({ program: config.programs.temporal, args: ['--version'] }, { signal, timeoutMs: 30_000 })
+    const { stdout } = await run(
+      { program: config.programs.temporal, args: ['--version'] },
+      { signal, timeoutMs: 30_000 },
+    )
     return noteCheck('scratch server', true, stdout.trim())
   } catch (error) {
     if (signal.aborted) throw error

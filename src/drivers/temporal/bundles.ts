@@ -1,7 +1,8 @@
 /**
  * Writes and reads bundles of workflow histories, and defines the other parts of a Temporal recovery point.
  *
- * A bundle is a size-limited sequence of length-delimited protobuf messages. Each bundle has an NDJSON index with one line per history.
+ * A bundle is a size-limited sequence of length-delimited protobuf messages. Each bundle has an NDJSON index with one
+ * line per history.
  */
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -18,14 +19,14 @@ import type { TemporalSourceConfig } from './config.ts'
 import type { FetchedHistory } from './history.ts'
 
 /**
- * Default size limits of a bundle (a file of workflow histories). They keep each file quick to read, while a million runs need only
- * hundreds of files.
+ * Default size limits of a bundle (a file of workflow histories). They keep each file quick to read, while a million
+ * runs need only hundreds of files.
  */
 const DEFAULT_LIMITS = { histories: 2000, bytes: 32 * 1024 * 1024 }
 
 /**
- * Stores workflow histories in new bundle files of limited size. Adds a summary of each file to `bundles`, and returns the stored
- * artifacts.
+ * Stores workflow histories in new bundle files of limited size. Adds a summary of each file to `bundles`, and returns
+ * the stored artifacts.
  */
 export async function storeBundles(
   { config, sink }: BackupJob<TemporalSourceConfig>,
@@ -44,7 +45,9 @@ export async function storeBundles(
     const stream = Readable.from(encodeBundle(first, histories, limits, lines), { objectMode: false })
     artifacts.push(await sink.storeStream({ part, role: 'histories', required: true, stream }))
     const index = Buffer.from(lines.map((line) => `${JSON.stringify(line)}\n`).join(''))
-    artifacts.push(await sink.storeBytes({ part: indexPart(part), role: 'histories-index', required: true, bytes: index }))
+    artifacts.push(
+      await sink.storeBytes({ part: indexPart(part), role: 'histories-index', required: true, bytes: index }),
+    )
     bundles[part] = summarizeBundle(group, lines, index)
   }
   return artifacts
@@ -86,15 +89,21 @@ function toIndexLine({ info, bytes, events, status }: FetchedHistory): BundleInd
 export function summarizeBundle(group: RunGroup, lines: readonly BundleIndexLine[], index: Buffer): BundleRecord {
   const statuses: Record<string, number> = {}
   for (const { status } of lines) statuses[status] = (statuses[status] ?? 0) + 1
-  return { group, histories: lines.length, events: lines.reduce((sum, { events }) => sum + events, 0), statuses, index: blake3Hex(index) }
+  return {
+    group,
+    histories: lines.length,
+    events: lines.reduce((sum, { events }) => sum + events, 0),
+    statuses,
+    index: blake3Hex(index),
+  }
 }
 
 /** Returns the local path of a history bundle or index file within the restore directory `dir`. */
 export const historiesPath = (dir: string, part: string): string => join(dir, 'histories', part)
 
 /**
- * Maximum size of one history in a bundle file. The limit exceeds any real history, and prevents a corrupt length prefix from exhausting
- * memory.
+ * Maximum size of one history in a bundle file. The limit exceeds any real history, and prevents a corrupt length
+ * prefix from exhausting memory.
  */
 const MAX_HISTORY_BYTES = 256 * 1024 * 1024
 
@@ -126,14 +135,17 @@ export async function* readBundle(file: string): AsyncGenerator<Buffer> {
 }
 
 /**
- * Returns the start and end offsets of the first length-prefixed protobuf message in the buffer, or undefined if its prefix is incomplete.
+ * Returns the start and end offsets of the first length-prefixed protobuf message in the buffer, or undefined if its
+ * prefix is incomplete.
  */
 function locateMessage(buffer: Buffer): { start: number; end: number } | undefined {
   let length = 0
   for (const [index, byte] of buffer.entries()) {
     length += (byte & 0x7f) * 2 ** (7 * index)
     if (length > MAX_HISTORY_BYTES)
-      throw errors.integrity(`Cannot read the bundle: a history has an invalid length of ${length} bytes`, { object: 'bundle' })
+      throw errors.integrity(`Cannot read the bundle: a history has an invalid length of ${length} bytes`, {
+        object: 'bundle',
+      })
     if (byte < 0x80) return { start: index + 1, end: index + 1 + length }
   }
   return undefined
@@ -151,8 +163,8 @@ export async function readBundleIndex(bundle: string): Promise<{ lines: BundleIn
 }
 
 /**
- * Yields the index entry of each workflow run in a restored recovery point, with the file that holds its history and the position in that
- * file.
+ * Yields the index entry of each workflow run in a restored recovery point, with the file that holds its history and
+ * the position in that file.
  */
 export async function* readIndexLines(manifest: Manifest, dir: string) {
   for (const part of Object.keys(getHistoryCoverage(manifest).bundles).sort()) {
@@ -168,14 +180,15 @@ export const SETTINGS_PARTS = {
 } as const
 
 /**
- * The group in which a backup stores a workflow run. `recent` holds the runs that closed shortly before the backup. Temporal lists closed
- * runs with a delay, so this group may be incomplete, and the next incremental backup exports that period again.
+ * The group in which a backup stores a workflow run. `recent` holds the runs that closed shortly before the backup.
+ * Temporal lists closed runs with a delay, so this group may be incomplete, and the next incremental backup exports
+ * that period again.
  */
 export type RunGroup = 'open' | 'closed' | 'recent'
 
 /**
- * The categories under which a backup's inventory counts workflow runs. A category is backed up if the source's setting `histories.<state>`
- * is enabled.
+ * The categories under which a backup's inventory counts workflow runs. A category is backed up if the source's setting
+ * `histories.<state>` is enabled.
  */
 export const RUN_CATEGORIES: { state: 'open' | 'closed'; name: string; groups: RunGroup[] }[] = [
   { state: 'open', name: 'open runs', groups: ['open'] },
@@ -198,8 +211,8 @@ interface BundleRecord {
 /** Describes which workflow histories a recovery point contains. Stored in the `consistency` field of the manifest. */
 export interface HistoryCoverage {
   /**
-   * The time up to which the export of closed workflow runs is complete. The next incremental backup exports only the runs that closed at
-   * or after this time.
+   * The time up to which the export of closed workflow runs is complete. The next incremental backup exports only the
+   * runs that closed at or after this time.
    */
   through?: string
   bundles: BundleRecords
@@ -224,9 +237,13 @@ export const indexPart = (bundle: string): string => bundle.replace(/\.histories
 
 /** Returns the manifest's artifacts for the given history bundles: each bundle file and its index. */
 export const getBundleArtifacts = (manifest: Manifest, bundles: BundleRecords): Artifact[] =>
-  Object.keys(bundles).flatMap((part) => [requireManifestPart(manifest, part), requireManifestPart(manifest, indexPart(part))])
+  Object.keys(bundles).flatMap((part) => [
+    requireManifestPart(manifest, part),
+    requireManifestPart(manifest, indexPart(part)),
+  ])
 
-export const sumPlainBytes = (artifacts: readonly Artifact[]): number => artifacts.reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0)
+export const sumPlainBytes = (artifacts: readonly Artifact[]): number =>
+  artifacts.reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0)
 
 export function getHistoryCoverage(manifest: Manifest): HistoryCoverage {
   const { bundles, through } = manifest.consistency as Partial<HistoryCoverage>

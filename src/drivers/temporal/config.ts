@@ -10,14 +10,27 @@ import {
 import { credential, duration, program, reference, secret } from '../../util/settings/values.ts'
 import { describeDriver } from '../../driver-kit/description.ts'
 
-const WORKFLOW_STATUS = ['Running', 'Completed', 'Failed', 'Canceled', 'Terminated', 'ContinuedAsNew', 'TimedOut'] as const
+const WORKFLOW_STATUS = [
+  'Running',
+  'Completed',
+  'Failed',
+  'Canceled',
+  'Terminated',
+  'ContinuedAsNew',
+  'TimedOut',
+] as const
 
 const replayCheck = z.strictObject({
   name: checkNameSchema,
   replay: z
     .strictObject({
       workflowsPath: z.string().startsWith('/').describe('workflow module, as its worker loads it'),
-      sample: z.number().int().min(1).default(20).describe('number of histories to replay, starting with the newest of each type'),
+      sample: z
+        .number()
+        .int()
+        .min(1)
+        .default(20)
+        .describe('number of histories to replay, starting with the newest of each type'),
       types: z.array(z.string()).min(1).optional().describe('replay only these workflow types'),
     })
     .describe('replay backed-up histories with this code, to find changes that break running workflows'),
@@ -28,7 +41,10 @@ const runCountCheck = z.strictObject({
   status: z.enum(WORKFLOW_STATUS).optional().describe('count only runs with this status'),
   atLeast: z.number().int().min(0).default(1).describe('minimum number of runs'),
 })
-const scheduleCheck = z.strictObject({ name: checkNameSchema, schedule: z.string().describe('ID of a schedule that must exist') })
+const scheduleCheck = z.strictObject({
+  name: checkNameSchema,
+  schedule: z.string().describe('ID of a schedule that must exist'),
+})
 
 /** Schema of a source with `driver: temporal`. */
 export const temporalSource = z.strictObject({

@@ -1,4 +1,7 @@
-/** The driver for a Temporal namespace. It recreates settings and schedules, and restores workflow histories as files to read or replay. */
+/**
+ * The driver for a Temporal namespace. It recreates settings and schedules, and restores workflow histories as files to
+ * read or replay.
+ */
 import type { Driver } from '../../driver-kit/driver.ts'
 import { backup, preflight } from './backup.ts'
 import type { TemporalSourceConfig } from './config.ts'

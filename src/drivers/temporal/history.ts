@@ -17,19 +17,30 @@ export interface FetchedHistory {
   /** An encoded `temporal.api.history.v1.History`. */
   bytes: Buffer
   events: number
-  /** Status of the run, such as `Running` or `Completed`. Derived from the last event, because a run can close after it was listed. */
+  /**
+   * Status of the run, such as `Running` or `Completed`. Derived from the last event, because a run can close after it
+   * was listed.
+   */
   status: string
 }
 
 const EVENTS_PER_PAGE = 1000
 
 /**
- * Fetches the complete history of a workflow run. Returns undefined if the namespace's retention has deleted the run. Throws INTEGRITY if
- * the server returns an incomplete history.
+ * Fetches the complete history of a workflow run. Returns undefined if the namespace's retention has deleted the run.
+ * Throws INTEGRITY if the server returns an incomplete history.
  */
-export async function fetchHistory(session: NamespaceSession, info: ExecutionInfo): Promise<FetchedHistory | undefined> {
+export async function fetchHistory(
+  session: NamespaceSession,
+  info: ExecutionInfo,
+): Promise<FetchedHistory | undefined> {
   const readPage = async (nextPageToken: Uint8Array) => {
-    const request = { namespace: session.namespace, execution: info.execution ?? {}, maximumPageSize: EVENTS_PER_PAGE, nextPageToken }
+    const request = {
+      namespace: session.namespace,
+      execution: info.execution ?? {},
+      maximumPageSize: EVENTS_PER_PAGE,
+      nextPageToken,
+    }
     const encoded = GetWorkflowExecutionHistoryRequest.encode(request).finish()
     return parseHistoryPage(await session.callRaw('GetWorkflowExecutionHistory', encoded))
   }
@@ -51,7 +62,10 @@ export async function fetchHistory(session: NamespaceSession, info: ExecutionInf
   return { info, bytes, events: events.length, status: getRunStatus(events.at(-1)) }
 }
 
-/** Extracts fields 1 (history) and 3 (next page token) of a `GetWorkflowExecutionHistoryResponse` without decoding the events. */
+/**
+ * Extracts fields 1 (history) and 3 (next page token) of a `GetWorkflowExecutionHistoryResponse` without decoding the
+ * events.
+ */
 function parseHistoryPage(response: Buffer): { histories: Buffer[]; nextPageToken: Uint8Array } {
   const reader = Reader.create(response)
   const histories: Buffer[] = []
@@ -66,8 +80,8 @@ function parseHistoryPage(response: Buffer): { histories: Buffer[]; nextPageToke
 }
 
 /**
- * Decodes a workflow history and checks it. The result has a `problem` if the history cannot be decoded, lacks the start event or has a gap
- * in its event IDs.
+ * Decodes a workflow history and checks it. The result has a `problem` if the history cannot be decoded, lacks the
+ * start event or has a gap in its event IDs.
  */
 export function inspectHistory(bytes: Uint8Array): { events: HistoryEvent[]; problem?: string } {
   try {
@@ -82,7 +96,9 @@ function checkEvents(events: HistoryEvent[]): { problem?: string } {
   if (events.length === 0) return { problem: 'it has no events' }
   const gap = events.findIndex(({ eventId }, index) => String(eventId) !== String(index + 1))
   if (gap >= 0) return { problem: `event ${gap + 1} has the ID ${events[gap]?.eventId}` }
-  return events[0]?.eventType === EventType.EVENT_TYPE_WORKFLOW_EXECUTION_STARTED ? {} : { problem: 'it has no start event' }
+  return events[0]?.eventType === EventType.EVENT_TYPE_WORKFLOW_EXECUTION_STARTED
+    ? {}
+    : { problem: 'it has no start event' }
 }
 
 /** Maps each closing event type to its status name in Temporal's visibility queries. */
@@ -95,4 +111,5 @@ const STATUS_BY_CLOSING_EVENT = new Map<unknown, string>([
   [EventType.EVENT_TYPE_WORKFLOW_EXECUTION_TIMED_OUT, 'TimedOut'],
 ])
 export const CLOSED_STATUSES: readonly string[] = [...STATUS_BY_CLOSING_EVENT.values()]
-export const getRunStatus = (last: HistoryEvent | undefined): string => STATUS_BY_CLOSING_EVENT.get(last?.eventType) ?? 'Running'
+export const getRunStatus = (last: HistoryEvent | undefined): string =>
+  STATUS_BY_CLOSING_EVENT.get(last?.eventType) ?? 'Running'

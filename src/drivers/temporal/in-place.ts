@@ -1,4 +1,6 @@
-/** Restores the settings, search attributes and schedules of a live namespace in place, after checking for conflicts. */
+/**
+ * Restores the settings, search attributes and schedules of a live namespace in place, after checking for conflicts.
+ */
 import { errors } from '../../core/errors.ts'
 import { connectionSettings } from '../../util/network/temporal-connection.ts'
 import { type NamespaceSession, withNamespaceSession } from './source-namespace.ts'
@@ -41,8 +43,8 @@ export const inPlace: InPlace<TemporalSourceConfig, null> = {
 }
 
 /**
- * Identifies the live namespace, so that the operator can confirm a restore in place. The fingerprint is `<cluster id>/<namespace id>`,
- * independent of the address. The namespace ID is `-` if the namespace is missing.
+ * Identifies the live namespace, so that the operator can confirm a restore in place. The fingerprint is
+ * `<cluster id>/<namespace id>`, independent of the address. The namespace ID is `-` if the namespace is missing.
  */
 async function identifyNamespace(session: NamespaceSession): Promise<LiveTarget> {
   const { clusterId } = await session.call(({ workflowService }) => workflowService.getClusterInfo({}))
@@ -54,14 +56,15 @@ async function identifyNamespace(session: NamespaceSession): Promise<LiveTarget>
 }
 
 /**
- * Creates the missing namespace, search attributes and schedules. Idempotent: schedules from an earlier attempt are recognized by their
- * note or request ID.
+ * Creates the missing namespace, search attributes and schedules. Idempotent: schedules from an earlier attempt are
+ * recognized by their note or request ID.
  */
 async function commit(job: CommitJob, session: NamespaceSession): Promise<InPlaceCommitResult> {
   const { confirm, signal } = job
   await rejectOwnNamespace(job, session)
   const target = await identifyNamespace(session)
-  // The user confirmed a missing namespace, which an earlier attempt may have created since. It must then have no conflicting schedules.
+  // The user confirmed a missing namespace, which an earlier attempt may have created since. It must then have no
+  // conflicting schedules.
   const isConfirmedAsMissing = confirm === target.fingerprint.replace(/[^/]+$/, '-')
   if (!isConfirmedAsMissing) await job.requireConfirmed(target)
   const mode = isConfirmedAsMissing ? 'empty' : job.options.mode
@@ -74,41 +77,53 @@ async function commit(job: CommitJob, session: NamespaceSession): Promise<InPlac
   job.onProgress({ phase: 'search attributes' })
   await addMissingSearchAttributes(session, contents.attributes, signal)
   const schedules = contents.schedules ?? []
-  const unchanged = await restoreSchedules(job, session, schedules, { unpause: contents.unpause, replace: mode === 'replace' })
+  const unchanged = await restoreSchedules(job, session, schedules, {
+    unpause: contents.unpause,
+    replace: mode === 'replace',
+  })
 
   const notes: string[] = []
   const paused = contents.unpause ? 0 : schedules.filter((record) => !isPaused(record)).length
   const toggle = `temporal schedule toggle --address ${session.address} --namespace ${session.namespace} --unpause --schedule-id <id>`
   if (paused > 0) notes.push(`${paused} schedules are now paused. To unpause a schedule: ${toggle}`)
-  if (unchanged.length > 0) notes.push(`${unchanged.length} existing schedules were not changed: ${unchanged.slice(0, 10).join(', ')}`)
+  if (unchanged.length > 0)
+    notes.push(`${unchanged.length} existing schedules were not changed: ${unchanged.slice(0, 10).join(', ')}`)
   const archival = describeArchival(contents.namespace)
   if (archival) notes.push(`archival was enabled, and must be set up again: ${archival}`)
   notes.push(...describeOpenRuns(job.manifest))
-  notes.push('closed runs cannot be restored to a namespace. Their histories are in the recovery point, where you can read and replay them')
+  notes.push(
+    'closed runs cannot be restored to a namespace. Their histories are in the recovery point, where you can read and replay them',
+  )
   return { database: session.namespace, notes }
 }
 
 /**
- * Throws SOURCE_UNFIT if the restore would overwrite the Temporal namespace in which Holdfast itself runs. Compares namespace IDs, because
- * one namespace can be reachable at several addresses.
+ * Throws SOURCE_UNFIT if the restore would overwrite the Temporal namespace in which Holdfast itself runs. Compares
+ * namespace IDs, because one namespace can be reachable at several addresses.
  */
 async function rejectOwnNamespace({ orchestrator, signal }: TemporalJob, session: NamespaceSession): Promise<void> {
   if (!orchestrator) return
-  const endpoint = { ...orchestrator, options: async () => connectionSettings(orchestrator.address, orchestrator.standby) }
+  const endpoint = {
+    ...orchestrator,
+    options: async () => connectionSettings(orchestrator.address, orchestrator.standby),
+  }
   const own = await withNamespaceSession(endpoint, signal, findNamespace)
   const live = await findNamespace(session)
   if (!live || own?.namespaceInfo.id !== live.namespaceInfo.id) return
-  throw errors.sourceUnfit(`Cannot restore ${session.namespace} at ${session.address} in place: Holdfast itself runs in it`, {
-    object: session.namespace,
-    next: 'restore to a new namespace, and copy what you need manually; or run Holdfast in another namespace. To restore the Temporal database, see docs/drivers/temporal.md',
-  })
+  throw errors.sourceUnfit(
+    `Cannot restore ${session.namespace} at ${session.address} in place: Holdfast itself runs in it`,
+    {
+      object: session.namespace,
+      next: 'restore to a new namespace, and copy what you need manually; or run Holdfast in another namespace. To restore the Temporal database, see docs/drivers/temporal.md',
+    },
+  )
 }
 
 /**
  * Checks that a restore does not conflict with the live namespace.
  *
- * @throws SOURCE_UNFIT if a search attribute exists with a different type. In mode `empty` (the default), also throws if a backed-up
- * schedule already exists, unless it was restored from the same recovery point.
+ * @throws SOURCE_UNFIT if a search attribute exists with a different type. In mode `empty` (the default), also throws
+ * if a backed-up schedule already exists, unless it was restored from the same recovery point.
  */
 async function requireNoConflicts(
   { manifest }: Pick<CommitJob, 'manifest'>,

@@ -37,7 +37,9 @@ export type AttributeTypes = Record<string, string>
 
 /** Returns the server's description of the namespace, or undefined if the namespace does not exist. */
 export async function findNamespace({ call, namespace }: NamespaceSession): Promise<NamespaceRecord | undefined> {
-  const response = await call(({ workflowService }) => workflowService.describeNamespace({ namespace })).catch(ifNotFound)
+  const response = await call(({ workflowService }) => workflowService.describeNamespace({ namespace })).catch(
+    ifNotFound,
+  )
   return response?.toJSON() as NamespaceRecord | undefined
 }
 
@@ -51,7 +53,10 @@ export async function readNamespace(session: NamespaceSession): Promise<Namespac
 }
 
 /** Returns the restorable settings of a namespace in the form that a verification compares. */
-export function summarizeNamespace({ namespaceInfo: { description = '', ownerEmail = '', data = {} }, config }: NamespaceRecord) {
+export function summarizeNamespace({
+  namespaceInfo: { description = '', ownerEmail = '', data = {} },
+  config,
+}: NamespaceRecord) {
   const retention = `${config.workflowExecutionRetentionTtl?.seconds ?? 0} s`
   return { description, 'owner email': ownerEmail, data: canonicalBytes(data).toString('utf8'), retention }
 }
@@ -59,17 +64,24 @@ export function summarizeNamespace({ namespaceInfo: { description = '', ownerEma
 /** Describes the archival destinations of a namespace. Returns an empty string if archival is disabled. */
 export function describeArchival({ config }: NamespaceRecord): string {
   const destinations: string[] = []
-  if (config.historyArchivalState === 'ARCHIVAL_STATE_ENABLED') destinations.push(`histories to ${config.historyArchivalUri}`)
-  if (config.visibilityArchivalState === 'ARCHIVAL_STATE_ENABLED') destinations.push(`visibility to ${config.visibilityArchivalUri}`)
+  if (config.historyArchivalState === 'ARCHIVAL_STATE_ENABLED')
+    destinations.push(`histories to ${config.historyArchivalUri}`)
+  if (config.visibilityArchivalState === 'ARCHIVAL_STATE_ENABLED')
+    destinations.push(`visibility to ${config.visibilityArchivalUri}`)
   return destinations.join(', ')
 }
 
 export async function readSearchAttributes({ call, namespace }: NamespaceSession): Promise<AttributeTypes> {
   const { customAttributes } = await call(({ operatorService }) => operatorService.listSearchAttributes({ namespace }))
-  return Object.fromEntries(Object.entries(customAttributes).map(([name, type]) => [name, IndexedValueType[type] ?? String(type)]))
+  return Object.fromEntries(
+    Object.entries(customAttributes).map(([name, type]) => [name, IndexedValueType[type] ?? String(type)]),
+  )
 }
 
-const getRestorableSettings = ({ namespaceInfo: { description = '', ownerEmail = '', data = {} }, config }: NamespaceRecord) => ({
+const getRestorableSettings = ({
+  namespaceInfo: { description = '', ownerEmail = '', data = {} },
+  config,
+}: NamespaceRecord) => ({
   description,
   ownerEmail,
   data,
@@ -77,13 +89,21 @@ const getRestorableSettings = ({ namespaceInfo: { description = '', ownerEmail =
 })
 
 /**
- * Creates the namespace and waits until it is usable. Archival is left off, so that the copy does not write to the original's archive.
- * Throws if the namespace exists.
+ * Creates the namespace and waits until it is usable. Archival is left off, so that the copy does not write to the
+ * original's archive. Throws if the namespace exists.
  */
-export async function registerNamespace(session: NamespaceSession, record: NamespaceRecord, signal?: AbortSignal): Promise<void> {
+export async function registerNamespace(
+  session: NamespaceSession,
+  record: NamespaceRecord,
+  signal?: AbortSignal,
+): Promise<void> {
   const { retention, ...info } = getRestorableSettings(record)
   await session.call(({ workflowService }) =>
-    workflowService.registerNamespace({ namespace: session.namespace, ...info, workflowExecutionRetentionPeriod: retention }),
+    workflowService.registerNamespace({
+      namespace: session.namespace,
+      ...info,
+      workflowExecutionRetentionPeriod: retention,
+    }),
   )
   // The server's services learn about a new namespace at different times.
   const isUsable = async () => {
@@ -110,15 +130,21 @@ export async function updateNamespace({ call, namespace }: NamespaceSession, rec
  * Returns the names and types of the search attributes that the namespace lacks.
  * @throws SOURCE_UNFIT if one exists with a different type, because a restore never changes a type.
  */
-export async function findMissingSearchAttributes(session: NamespaceSession, attributes: AttributeTypes): Promise<[string, string][]> {
+export async function findMissingSearchAttributes(
+  session: NamespaceSession,
+  attributes: AttributeTypes,
+): Promise<[string, string][]> {
   const existing = await readSearchAttributes(session)
   const differing = Object.entries(attributes).filter(([name, type]) => existing[name] !== type)
   const [name, type] = differing.find(([candidate]) => existing[candidate] !== undefined) ?? []
   if (name === undefined) return differing
-  throw errors.sourceUnfit(`Cannot restore into ${session.namespace}: its search attribute ${name} is ${existing[name]}, not ${type}`, {
-    object: name,
-    next: `restore into another namespace, or remove the attribute if it is unused: temporal operator search-attribute remove --name ${name}`,
-  })
+  throw errors.sourceUnfit(
+    `Cannot restore into ${session.namespace}: its search attribute ${name} is ${existing[name]}, not ${type}`,
+    {
+      object: name,
+      next: `restore into another namespace, or remove the attribute if it is unused: temporal operator search-attribute remove --name ${name}`,
+    },
+  )
 }
 
 /** Adds missing search attributes and waits until they are listed. */
@@ -131,7 +157,9 @@ export async function addMissingSearchAttributes(
   if (missing.length === 0) return
   const types = IndexedValueType as unknown as Record<string, number>
   const searchAttributes = Object.fromEntries(missing.map(([name, type]) => [name, types[type] ?? 0]))
-  await session.call(({ operatorService }) => operatorService.addSearchAttributes({ namespace: session.namespace, searchAttributes }))
+  await session.call(({ operatorService }) =>
+    operatorService.addSearchAttributes({ namespace: session.namespace, searchAttributes }),
+  )
   const areListed = async () => (await findMissingSearchAttributes(session, attributes)).length === 0
   await until(areListed, { timeoutMs: 60_000, label: 'the search attributes', signal })
 }

@@ -1,6 +1,6 @@
 /**
- * A child process that replays workflow histories and writes one JSON line per result. The results are written to a file, because the
- * Temporal SDK prints to stdout and stderr.
+ * A child process that replays workflow histories and writes one JSON line per result. The results are written to a
+ * file, because the Temporal SDK prints to stdout and stderr.
  */
 import { appendFile } from 'node:fs/promises'
 import { text } from 'node:stream/consumers'
@@ -9,8 +9,8 @@ import { DefaultLogger, type ReplayHistoriesIterable, Runtime, Worker } from '@t
 import { readBundle } from './bundles.ts'
 
 /**
- * The input of the replay process, passed as JSON on stdin. Each entry of `histories` locates a workflow history by the path of its bundle
- * file (`file`) and its index in that file (`at`).
+ * The input of the replay process, passed as JSON on stdin. Each entry of `histories` locates a workflow history by the
+ * path of its bundle file (`file`) and its index in that file (`at`).
  */
 export interface ReplayRequest {
   workflowsPath: string
@@ -40,7 +40,10 @@ async function readHistory(file: string, index: number): Promise<Buffer> {
 
 // Results arrive in the order of completion.
 for await (const { runId, error } of Worker.runReplayHistories({ workflowsPath }, decodeHistories())) {
-  const { type, workflowId } = histories.find((history) => history.runId === runId) ?? { type: 'unknown', workflowId: 'unknown' }
+  const { type, workflowId } = histories.find((history) => history.runId === runId) ?? {
+    type: 'unknown',
+    workflowId: 'unknown',
+  }
   const result: ReplayResult = { run: `${type} ${workflowId}/${runId}`, error: error?.message }
   await appendFile(resultsFile, `${JSON.stringify(result)}\n`)
 }

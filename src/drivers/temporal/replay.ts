@@ -1,5 +1,6 @@
 /**
- * Replays a sample of histories against the user's workflow code, in a child process so that this process does not load the worker library.
+ * Replays a sample of histories against the user's workflow code, in a child process so that this process does not load
+ * the worker library.
  */
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -22,7 +23,8 @@ export async function runReplayCheck(
   { workflowsPath, sample = 20, types }: { workflowsPath: string; sample?: number; types?: string[] },
 ): Promise<VerificationCheck> {
   const histories = await sampleHistories(job, sample, types)
-  if (histories.length === 0) return equalCheck('user-check', name, 'histories to replay', 'the recovery point has none')
+  if (histories.length === 0)
+    return equalCheck('user-check', name, 'histories to replay', 'the recovery point has none')
   job.onProgress({ phase: 'replay' })
   const request: ReplayRequest = { workflowsPath, resultsFile: join(job.dir, 'replay.ndjson'), histories }
   await writeFile(request.resultsFile, '')
@@ -32,7 +34,12 @@ export async function runReplayCheck(
   const results = parseJsonLines<ReplayResult>(await readFile(request.resultsFile, 'utf8'))
   const failures = results.filter(({ error }) => error !== undefined).map((result) => `${result.run}: ${result.error}`)
   const describe = (count: number) => `${count} histories replay with ${workflowsPath}`
-  return equalCheck('user-check', name, describe(histories.length), failures.slice(0, 3).join('; ') || describe(results.length))
+  return equalCheck(
+    'user-check',
+    name,
+    describe(histories.length),
+    failures.slice(0, 3).join('; ') || describe(results.length),
+  )
 }
 
 /** Selects up to `sample` histories round-robin across workflow types, newest first. */
@@ -42,12 +49,17 @@ async function sampleHistories({ manifest, dir }: TemporalVerifyJob, sample: num
     if (types && !types.includes(line.type)) continue
     const ofType = byType.get(line.type) ?? []
     byType.set(line.type, ofType)
-    ofType.push({ start: line.start ?? '', history: { workflowId: line.workflowId, runId: line.runId, type: line.type, file, at } })
+    ofType.push({
+      start: line.start ?? '',
+      history: { workflowId: line.workflowId, runId: line.runId, type: line.type, file, at },
+    })
     // Limit memory use, because a namespace can have very many runs.
     if (ofType.length > 2 * sample) keepNewest(ofType, sample)
   }
   for (const ofType of byType.values()) keepNewest(ofType, sample)
-  const rounds = Array.from({ length: sample }, (_, round) => [...byType.values()].flatMap((ofType) => ofType[round]?.history ?? []))
+  const rounds = Array.from({ length: sample }, (_, round) =>
+    [...byType.values()].flatMap((ofType) => ofType[round]?.history ?? []),
+  )
   return rounds.flat().slice(0, sample)
 }
 

@@ -1,4 +1,7 @@
-/** Reads the selected parts of a recovery point and restores them to a scratch namespace, with schedules paused and histories as files. */
+/**
+ * Reads the selected parts of a recovery point and restores them to a scratch namespace, with schedules paused and
+ * histories as files.
+ */
 import { mkdir, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors } from '../../core/errors.ts'
@@ -7,15 +10,30 @@ import { quoteShellArg } from '../../core/shell.ts'
 import type { RestoreJob, RestoreOutput } from '../../driver-kit/job.ts'
 import { requireFreeSpace } from '../../util/filesystem/free-space.ts'
 import { readPart } from '../../driver-kit/manifest.ts'
-import { getBundleArtifacts, getHistoryCoverage, historiesPath, parseJsonLines, SETTINGS_PARTS, sumPlainBytes } from './bundles.ts'
+import {
+  getBundleArtifacts,
+  getHistoryCoverage,
+  historiesPath,
+  parseJsonLines,
+  SETTINGS_PARTS,
+  sumPlainBytes,
+} from './bundles.ts'
 import type { TemporalSourceConfig } from './config.ts'
-import { addMissingSearchAttributes, type AttributeTypes, type NamespaceRecord, registerNamespace } from './namespace.ts'
+import {
+  addMissingSearchAttributes,
+  type AttributeTypes,
+  type NamespaceRecord,
+  registerNamespace,
+} from './namespace.ts'
 import { restoreSchedules, type ScheduleRecord } from './schedules.ts'
 import { ensureScratch, withScratch } from './scratch.ts'
 
 type TemporalRestoreJob = RestoreJob<TemporalSourceConfig>
 
-/** The values that `--part` accepts for a Temporal restore. Histories are written as files and never imported into a namespace. */
+/**
+ * The values that `--part` accepts for a Temporal restore. Histories are written as files and never imported into a
+ * namespace.
+ */
 export const SELECTABLE_PARTS = ['namespace', 'search-attributes', 'schedules', 'running-schedules', 'histories']
 
 /** The selected parts of a recovery point. The namespace and its search attributes are always included. */
@@ -29,7 +47,10 @@ export interface NamespaceContents {
   hasHistories: boolean
 }
 
-/** Returns the path of the JSON file in which a scratch restore saves the selected settings and schedules for verification. */
+/**
+ * Returns the path of the JSON file in which a scratch restore saves the selected settings and schedules for
+ * verification.
+ */
 export const contentsPath = (dir: string): string => join(dir, 'contents.json')
 
 export async function restore(job: TemporalRestoreJob): Promise<RestoreOutput> {
@@ -68,10 +89,14 @@ async function downloadBundles({ manifest, artifacts, dir, onProgress }: Tempora
 }
 
 /**
- * Reads the namespace settings and search attributes from a recovery point, plus the schedules if `options.parts` selects them. The default
- * parts are `schedules` (restored as paused) and `histories`.
+ * Reads the namespace settings and search attributes from a recovery point, plus the schedules if `options.parts`
+ * selects them. The default parts are `schedules` (restored as paused) and `histories`.
  */
-export async function readSelectedContents({ manifest, artifacts, options }: Omit<TemporalRestoreJob, 'dir'>): Promise<NamespaceContents> {
+export async function readSelectedContents({
+  manifest,
+  artifacts,
+  options,
+}: Omit<TemporalRestoreJob, 'dir'>): Promise<NamespaceContents> {
   const { parts = ['schedules', 'histories'] } = options
   const unknown = parts.find((part) => !SELECTABLE_PARTS.includes(part))
   if (unknown !== undefined)
@@ -91,16 +116,22 @@ export async function readSelectedContents({ manifest, artifacts, options }: Omi
 }
 
 /**
- * Returns a note for the operator: the restore does not restart workflow runs that were open at backup time. The result is empty if the
- * backup found no open runs.
+ * Returns a note for the operator: the restore does not restart workflow runs that were open at backup time. The result
+ * is empty if the backup found no open runs.
  *
  * @param folder - The directory with the histories of the open runs, if the restore wrote one.
  */
 export function describeOpenRuns(manifest: Manifest, folder?: string): string[] {
-  if (!manifest.inventory?.['open runs']) return ['open runs are not restarted, and this recovery point does not have their histories']
-  const count = Object.values(getHistoryCoverage(manifest).bundles).reduce((sum, { statuses }) => sum + (statuses['Running'] ?? 0), 0)
+  if (!manifest.inventory?.['open runs'])
+    return ['open runs are not restarted, and this recovery point does not have their histories']
+  const count = Object.values(getHistoryCoverage(manifest).bundles).reduce(
+    (sum, { statuses }) => sum + (statuses['Running'] ?? 0),
+    0,
+  )
   if (count === 0) return []
   const command = `holdfast restore ${manifest.source} ${manifest.id} --part histories`
   const location = folder ?? `the recovery point. To get them as files: ${command}`
-  return [`${count} runs were open at the time of the backup, and are not restarted. Their histories are in ${location}`]
+  return [
+    `${count} runs were open at the time of the backup, and are not restarted. Their histories are in ${location}`,
+  ]
 }

@@ -1,6 +1,6 @@
 /**
- * Provides API sessions and protobuf types for a Temporal namespace that is backed up or restored. The sessions ignore the TEMPORAL_*
- * environment settings, which belong to the server that runs Holdfast.
+ * Provides API sessions and protobuf types for a Temporal namespace that is backed up or restored. The sessions ignore
+ * the TEMPORAL_* environment settings, which belong to the server that runs Holdfast.
  */
 import { type Connection, isGrpcServiceError, type ConnectionOptions } from '@temporalio/client'
 import proto, { type temporal } from '@temporalio/proto'
@@ -21,7 +21,10 @@ export interface NamespaceSession {
   readonly namespace: string
   /** Runs API calls with a shared deadline of 60 seconds. The session's abort signal cancels them. */
   call<T>(use: (connection: Connection) => Promise<T>): Promise<T>
-  /** Calls a workflow service method and returns the raw response. Decoding would drop fields that this SDK version does not know. */
+  /**
+   * Calls a workflow service method and returns the raw response. Decoding would drop fields that this SDK version does
+   * not know.
+   */
   callRaw(method: string, request: Uint8Array): Promise<Buffer>
 }
 
@@ -30,7 +33,8 @@ export function createNamespaceEndpoint(
   { address, namespace, tls, apiKey }: ClusterConfig,
   { secret }: { secret(reference: string): Promise<string> },
 ): NamespaceEndpoint {
-  const bytes = async (reference: string | undefined) => (reference === undefined ? undefined : Buffer.from(await secret(reference)))
+  const bytes = async (reference: string | undefined) =>
+    reference === undefined ? undefined : Buffer.from(await secret(reference))
   return {
     address,
     namespace,
@@ -43,7 +47,11 @@ export function createNamespaceEndpoint(
         ...(ca && { serverRootCACertificate: ca }),
         ...(crt && key && { clientCertPair: { crt, key } }),
       }
-      return { address, ...((tls || apiKey) && { tls: tlsOptions }), ...(apiKey !== undefined && { apiKey: await secret(apiKey) }) }
+      return {
+        address,
+        ...((tls || apiKey) && { tls: tlsOptions }),
+        ...(apiKey !== undefined && { apiKey: await secret(apiKey) }),
+      }
     },
   }
 }
@@ -86,7 +94,9 @@ export async function withNamespaceSession<T>(
     call(
       ({ workflowService: { rpcImpl } }) =>
         new Promise<Buffer>((resolve, reject) => {
-          rpcImpl?.({ name: method } as never, request, (error, reply) => (reply ? resolve(reply as Buffer) : reject(error as Error)))
+          rpcImpl?.({ name: method } as never, request, (error, reply) =>
+            reply ? resolve(reply as Buffer) : reject(error as Error),
+          )
         }),
     )
   try {
@@ -97,7 +107,9 @@ export async function withNamespaceSession<T>(
 }
 
 /** Yields each page of a list call. `readPage` receives the token of the page, which is empty for the first page. */
-export async function* paginate<Page extends { nextPageToken: Uint8Array }>(readPage: (token: Uint8Array) => Promise<Page>) {
+export async function* paginate<Page extends { nextPageToken: Uint8Array }>(
+  readPage: (token: Uint8Array) => Promise<Page>,
+) {
   let token: Uint8Array = new Uint8Array()
   do {
     const page = await readPage(token)
@@ -113,7 +125,9 @@ const cancelledError = ({ address }: NamespaceEndpoint, cause: unknown): Holdfas
 export const GRPC = { notFound: 5, alreadyExists: 6, permissionDenied: 7, unauthenticated: 16 } as const
 const TRANSIENT_GRPC_CODES = [4, 8, 14]
 
-/** Returns the gRPC status code of an error, or of the cause of a `HoldfastError`. Returns undefined for other errors. */
+/**
+ * Returns the gRPC status code of an error, or of the cause of a `HoldfastError`. Returns undefined for other errors.
+ */
 export function getGrpcStatusCode(error: unknown): number | undefined {
   const cause = error instanceof HoldfastError ? error.cause : error
   return isGrpcServiceError(cause) ? cause.code : undefined
@@ -134,7 +148,9 @@ function toSourceError({ address, namespace }: NamespaceEndpoint, cause: unknown
   const denied = code === GRPC.permissionDenied || code === GRPC.unauthenticated
   return errors.sourceUnfit(`Temporal at ${address}, namespace ${namespace}: ${detail}`, {
     object: namespace,
-    ...(denied && { next: 'configure an apiKey or a certificate with read access to the namespace (write access for a restore)' }),
+    ...(denied && {
+      next: 'configure an apiKey or a certificate with read access to the namespace (write access for a restore)',
+    }),
     cause,
   })
 }
@@ -152,7 +168,8 @@ export type ExecutionInfo = temporal.api.workflow.v1.IWorkflowExecutionInfo
 export type Timestamp = { seconds?: unknown; nanos?: number | null }
 
 /** Creates a protobuf duration from a decimal number of seconds. Undefined means zero. */
-export const toProtoDuration = (seconds: string | undefined) => proto.google.protobuf.Duration.fromObject({ seconds: seconds ?? '0' })
+export const toProtoDuration = (seconds: string | undefined) =>
+  proto.google.protobuf.Duration.fromObject({ seconds: seconds ?? '0' })
 
 /** Formats a protobuf timestamp as ISO 8601 in UTC, with nanosecond precision. */
 export function formatProtoTimestamp(time: Timestamp | null | undefined): string | undefined {

@@ -23,10 +23,21 @@ import { getRunStatus, inspectHistory } from './history.ts'
 import { findNamespace, readSearchAttributes, summarizeNamespace } from './namespace.ts'
 import { runReplayCheck, type TemporalVerifyJob } from './replay.ts'
 import { contentsPath, type NamespaceContents } from './restore.ts'
-import { findSchedule, findSchedules, hashSchedule, isPaused, listSchedules, type ScheduleRecord, summarizeSchedules } from './schedules.ts'
+import {
+  findSchedule,
+  findSchedules,
+  hashSchedule,
+  isPaused,
+  listSchedules,
+  type ScheduleRecord,
+  summarizeSchedules,
+} from './schedules.ts'
 import { ensureScratch, withScratch } from './scratch.ts'
 
-/** An entry for the verification report, which says that the histories were checked for structure but not replayed. It always passes. */
+/**
+ * An entry for the verification report, which says that the histories were checked for structure but not replayed. It
+ * always passes.
+ */
 const REPLAY_NOT_CONFIGURED: VerificationCheck = {
   id: 'replayability',
   name: 'replayability',
@@ -51,7 +62,8 @@ export async function verify(job: TemporalVerifyJob): Promise<VerificationCheck[
     if (contents.schedules) checks.push(...(await checkSchedules(job, session, contents.schedules)))
     if (contents.hasHistories) checks.push(...(await checkBundles(job)))
     for (const check of job.checks) checks.push({ ...(await runUserCheck(job, session, check)), object: check.name })
-    if (job.depth === 'full' && contents.hasHistories && !job.checks.some((check) => 'replay' in check)) checks.push(REPLAY_NOT_CONFIGURED)
+    if (job.depth === 'full' && contents.hasHistories && !job.checks.some((check) => 'replay' in check))
+      checks.push(REPLAY_NOT_CONFIGURED)
     return checks
   })
 }
@@ -69,7 +81,12 @@ async function checkSchedules({ manifest }: TemporalVerifyJob, session: Namespac
   const summary = summarizeSchedules(stored.map(hashSchedule), stored.filter(isPaused).length)
   return [
     compareFacts('stored schedules', manifest.inventory?.['schedules'], summary),
-    equalCheck('schedules', 'schedules', unchanged, differing.length === 0 ? unchanged : `missing or changed: ${formatIds(differing)}`),
+    equalCheck(
+      'schedules',
+      'schedules',
+      unchanged,
+      differing.length === 0 ? unchanged : `missing or changed: ${formatIds(differing)}`,
+    ),
     equalCheck('unpaused-schedules', 'unpaused schedules', 'none', formatIds(running)),
     equalCheck('unexpected-schedules', 'unexpected schedules', 'none', formatIds(extra)),
   ]
@@ -80,15 +97,26 @@ function formatIds(records: readonly { id: string }[]): string {
   return ids.sort().join(', ') || 'none'
 }
 
-/** Runs a check from the source's configuration. An error counts as a failed check, unless the activity was cancelled. */
-async function runUserCheck(job: TemporalVerifyJob, session: NamespaceSession, given: UserDefinedCheck): Promise<VerificationCheck> {
+/**
+ * Runs a check from the source's configuration. An error counts as a failed check, unless the activity was cancelled.
+ */
+async function runUserCheck(
+  job: TemporalVerifyJob,
+  session: NamespaceSession,
+  given: UserDefinedCheck,
+): Promise<VerificationCheck> {
   const { name } = given
   const check = given as TemporalSourceConfig['verify']['checks'][number]
   try {
     if ('replay' in check) return await runReplayCheck(job, name, check.replay)
     if ('schedule' in check) {
       const expected = `the schedule ${check.schedule}`
-      return equalCheck('user-check', name, expected, (await findSchedule(session, check.schedule)) ? expected : 'missing')
+      return equalCheck(
+        'user-check',
+        name,
+        expected,
+        (await findSchedule(session, check.schedule)) ? expected : 'missing',
+      )
     }
     const { runs, status, atLeast = 1 } = check
     let count = 0
@@ -102,7 +130,10 @@ async function runUserCheck(job: TemporalVerifyJob, session: NamespaceSession, g
   }
 }
 
-/** Compares the bundle indexes with the manifest. At depth `full`, it also decodes each history and checks its digest and event count. */
+/**
+ * Compares the bundle indexes with the manifest. At depth `full`, it also decodes each history and checks its digest
+ * and event count.
+ */
 async function checkBundles(job: TemporalVerifyJob): Promise<VerificationCheck[]> {
   const { manifest, depth } = job
   const checks: VerificationCheck[] = []
@@ -125,14 +156,22 @@ async function checkBundles(job: TemporalVerifyJob): Promise<VerificationCheck[]
         problems.push(`${part}: ${messageOf(error)}`)
       }
     }
-    const intact = depth === 'full' ? 'every history decodes, is complete and matches its digest' : 'every bundle exists'
+    const intact =
+      depth === 'full' ? 'every history decodes, is complete and matches its digest' : 'every bundle exists'
     checks.push(compareFacts(name, expected, sumBundles(actual, groups)))
-    checks.push({ ...equalCheck('histories', `histories of ${name}`, intact, problems.slice(0, 5).join('; ') || intact), object: name })
+    checks.push({
+      ...equalCheck('histories', `histories of ${name}`, intact, problems.slice(0, 5).join('; ') || intact),
+      object: name,
+    })
   }
   return checks
 }
 
-async function findBundleProblem(job: TemporalVerifyJob, file: string, lines: readonly BundleIndexLine[]): Promise<string | undefined> {
+async function findBundleProblem(
+  job: TemporalVerifyJob,
+  file: string,
+  lines: readonly BundleIndexLine[],
+): Promise<string | undefined> {
   if (job.depth !== 'full') return (await stat(file)).size > 0 ? undefined : 'it is empty'
   let count = 0
   for await (const bytes of readBundle(file)) {

@@ -1,4 +1,7 @@
-/** Chooses the active node of a Vault cluster, and sends snapshots only to it. A standby may accept a snapshot without restoring it. */
+/**
+ * Chooses the active node of a Vault cluster, and sends snapshots only to it. A standby may accept a snapshot without
+ * restoring it.
+ */
 import { errors } from '../../core/errors.ts'
 import { until } from '../../util/concurrency/wait.ts'
 import { FORCE_SNAPSHOT_PATH, type LeaderStatus, openVault, type VaultClient, type VaultJob } from './client.ts'
@@ -16,10 +19,13 @@ export async function findActiveNode(job: VaultJob): Promise<VaultClient> {
   const active = isUsable ? await openVault(job, { ...job.config, url }) : configured
   await requireActive(active)
   if ((await readClusterId(active)) === cluster) return active
-  throw errors.sourceUnfit(`Cannot restore to ${url}: ${configured.url} names it as its active node, but it belongs to another cluster`, {
-    object: url,
-    next: 'set url to the address of the active node, as seen from this worker',
-  })
+  throw errors.sourceUnfit(
+    `Cannot restore to ${url}: ${configured.url} names it as its active node, but it belongs to another cluster`,
+    {
+      object: url,
+      next: 'set url to the address of the active node, as seen from this worker',
+    },
+  )
 }
 
 /**
@@ -30,26 +36,36 @@ export async function findActiveNode(job: VaultJob): Promise<VaultClient> {
 export async function readClusterId(vault: VaultClient): Promise<string> {
   const { sealed, initialized, cluster_id } = await vault.readSealStatus()
   if (cluster_id !== undefined) return cluster_id
-  throw errors.sourceUnfit(`Cannot identify the cluster of ${vault.url}: it is ${sealed && initialized ? 'sealed' : 'not initialised'}`, {
-    object: vault.url,
-    next: initialized ? 'unseal the server' : 'initialise and unseal the server',
-  })
+  throw errors.sourceUnfit(
+    `Cannot identify the cluster of ${vault.url}: it is ${sealed && initialized ? 'sealed' : 'not initialised'}`,
+    {
+      object: vault.url,
+      next: initialized ? 'unseal the server' : 'initialise and unseal the server',
+    },
+  )
 }
 
 const isActive = ({ ha_enabled, is_self }: LeaderStatus): boolean => is_self === true || ha_enabled === false
 
-/** Returns the node's `sys/leader` response. Throws SOURCE_UNREACHABLE, which is retryable, if the node is a standby. */
+/**
+ * Returns the node's `sys/leader` response. Throws SOURCE_UNREACHABLE, which is retryable, if the node is a standby.
+ */
 async function requireActive(vault: VaultClient): Promise<LeaderStatus> {
   const leader = await vault.readLeaderStatus()
   if (isActive(leader)) return leader
-  const active = leader.leader_address ? `the active node is ${leader.leader_address}` : 'the cluster has no active node'
+  const active = leader.leader_address
+    ? `the active node is ${leader.leader_address}`
+    : 'the cluster has no active node'
   throw errors.sourceUnreachable(`Cannot restore to ${vault.url}: it is a standby, and ${active}`, {
     object: vault.url,
     next: 'wait until the cluster has an active node, set url to its address, and start the restore again',
   })
 }
 
-/** Uploads a snapshot, and resolves once the Raft index has advanced or the server has sealed itself because it needs other keys. */
+/**
+ * Uploads a snapshot, and resolves once the Raft index has advanced or the server has sealed itself because it needs
+ * other keys.
+ */
 export async function sendSnapshot(vault: VaultClient, path: string, file: string): Promise<void> {
   const { raft_applied_index: before = 0 } = await requireActive(vault)
   await vault.uploadSnapshot(path, file)
@@ -58,8 +74,15 @@ export async function sendSnapshot(vault: VaultClient, path: string, file: strin
   await waitForRestore(vault, async () => (await vault.readSealStatus()).sealed || hasAdvanced())
 }
 
-/** Uploads a snapshot of another cluster, and resolves once the server has sealed itself because it lacks that cluster's keys. */
-export async function sendForeignSnapshot(vault: VaultClient, file: string, onAccepted: () => Promise<void>): Promise<void> {
+/**
+ * Uploads a snapshot of another cluster, and resolves once the server has sealed itself because it lacks that cluster's
+ * keys.
+ */
+export async function sendForeignSnapshot(
+  vault: VaultClient,
+  file: string,
+  onAccepted: () => Promise<void>,
+): Promise<void> {
   await requireActive(vault)
   await vault.uploadSnapshot(FORCE_SNAPSHOT_PATH, file)
   await onAccepted()
@@ -67,8 +90,12 @@ export async function sendForeignSnapshot(vault: VaultClient, file: string, onAc
 }
 
 /**
- * Polls `isRestored` until Vault has applied an uploaded snapshot. Errors are ignored, because Vault responds to the upload before it
- * restores, and may then reject all requests for several seconds.
+ * Polls `isRestored` until Vault has applied an uploaded snapshot. Errors are ignored, because Vault responds to the
+ * upload before it restores, and may then reject all requests for several seconds.
  */
 const waitForRestore = ({ url, timeouts, signal }: VaultClient, isRestored: () => Promise<boolean>) =>
-  until(() => isRestored().catch(() => false), { timeoutMs: timeouts.snapshot, label: `${url} to restore the snapshot`, signal })
+  until(() => isRestored().catch(() => false), {
+    timeoutMs: timeouts.snapshot,
+    label: `${url} to restore the snapshot`,
+    signal,
+  })

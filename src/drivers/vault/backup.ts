@@ -1,4 +1,7 @@
-/** Backs up Vault: streams and validates a Raft snapshot. Also lists the mounts and key counts before and after, for later verification. */
+/**
+ * Backs up Vault: streams and validates a Raft snapshot. Also lists the mounts and key counts before and after, for
+ * later verification.
+ */
 import { Readable } from 'node:stream'
 import { isDeepStrictEqual } from 'node:util'
 import { errors, hasErrorCode } from '../../core/errors.ts'
@@ -31,9 +34,15 @@ export async function backup(job: BackupJob<VaultSourceConfig>): Promise<BackupO
   const hidden = [...new Set([...before.hidden, ...after.hidden])]
   const warnings: Warning[] = []
   if (hidden.length > 0)
-    warnings.push({ id: 'not-checked', message: `the token may not list ${hidden.join(', ')}, so a verification does not compare them` })
+    warnings.push({
+      id: 'not-checked',
+      message: `the token may not list ${hidden.join(', ')}, so a verification does not compare them`,
+    })
   if (snapshot.index < indexBefore)
-    warnings.push({ id: 'left-out', message: `the snapshot has index ${snapshot.index}, but the server was already at ${indexBefore}` })
+    warnings.push({
+      id: 'left-out',
+      message: `the snapshot has index ${snapshot.index}, but the server was already at ${indexBefore}`,
+    })
   if (changed.length > 0)
     warnings.push({
       id: 'source-changed',
@@ -56,7 +65,10 @@ export async function backup(job: BackupJob<VaultSourceConfig>): Promise<BackupO
   }
 }
 
-async function storeSnapshot({ sink, onProgress }: BackupJob<VaultSourceConfig>, { url, downloadSnapshot, readSealStatus }: VaultClient) {
+async function storeSnapshot(
+  { sink, onProgress }: BackupJob<VaultSourceConfig>,
+  { url, downloadSnapshot, readSealStatus }: VaultClient,
+) {
   let snapshot: RaftSnapshotInfo | undefined
   async function* validate(download: AsyncIterable<Buffer>): AsyncGenerator<Buffer> {
     const onValidated = (info: RaftSnapshotInfo) => {
@@ -71,18 +83,28 @@ async function storeSnapshot({ sink, onProgress }: BackupJob<VaultSourceConfig>,
       }
     } catch (error) {
       if (!hasErrorCode(error, 'INTEGRITY')) throw error
-      // A broken connection throws another error, so the server itself sent these bytes. It encrypts the checksums of a snapshot with its
-      // seal, and if that fails, it ends the response early without an error message.
+      // A broken connection throws another error, so the server itself sent these bytes. It encrypts the checksums of a
+      // snapshot with its seal, and if that fails, it ends the response early without an error message.
       const { type } = await readSealStatus()
       const isSealSuspect = type !== 'shamir' && /unexpected end of file/.test(error.message)
       const message = `${url} answered with status 200, but ${error.message}`
-      if (!isSealSuspect) throw errors.integrity(message, { object: url, retryable: true, next: 'check the server log and its disk' })
+      if (!isSealSuspect)
+        throw errors.integrity(message, { object: url, retryable: true, next: 'check the server log and its disk' })
       const reason = `The server ends a snapshot early if it cannot encrypt with its ${type} seal`
-      throw errors.sourceUnfit(`${message} after ${bytes} bytes. ${reason}`, { object: url, cause: error, next: adviseOnSeal(type) })
+      throw errors.sourceUnfit(`${message} after ${bytes} bytes. ${reason}`, {
+        object: url,
+        cause: error,
+        next: adviseOnSeal(type),
+      })
     }
   }
   const artifact = await downloadSnapshot((download) =>
-    sink.storeStream({ part: 'raft', role: 'snapshot', required: true, stream: Readable.from(validate(download), { objectMode: false }) }),
+    sink.storeStream({
+      part: 'raft',
+      role: 'snapshot',
+      required: true,
+      stream: Readable.from(validate(download), { objectMode: false }),
+    }),
   )
   if (!snapshot) throw errors.integrity(`the snapshot of ${url} is truncated`, { object: url, retryable: true })
   return { artifact, snapshot }

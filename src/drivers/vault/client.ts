@@ -41,8 +41,8 @@ export interface LeaderStatus {
 }
 
 /**
- * Creates a client for `endpoint`, which defaults to the source. No request is sent yet. Paths are relative to the root namespace, because
- * snapshots, the seal and the token belong to it.
+ * Creates a client for `endpoint`, which defaults to the source. No request is sent yet. Paths are relative to the root
+ * namespace, because snapshots, the seal and the token belong to it.
  */
 export async function openVault({ config, secret, signal }: VaultJob, endpoint: VaultEndpoint = config) {
   const { url } = endpoint
@@ -61,8 +61,16 @@ export async function openVault({ config, secret, signal }: VaultJob, endpoint: 
     action: path,
   })
   /** Sends a JSON request. Throws if the status is 300 or higher and not in `accept`. */
-  async function request<Body>(method: string, path: string, { json, accept = [] }: { json?: object; accept?: number[] } = {}) {
-    const { ok, status, text } = await requestText(`${url}/v1/${path}`, { ...optionsFor(path, 'request'), method, json })
+  async function request<Body>(
+    method: string,
+    path: string,
+    { json, accept = [] }: { json?: object; accept?: number[] } = {},
+  ) {
+    const { ok, status, text } = await requestText(`${url}/v1/${path}`, {
+      ...optionsFor(path, 'request'),
+      method,
+      json,
+    })
     if (!ok && !accept.includes(status)) throw responseError(url, path, status, text)
     return { status, body: parseJsonObject(text) as Body }
   }
@@ -90,8 +98,11 @@ export async function openVault({ config, secret, signal }: VaultJob, endpoint: 
 
 export const encodePath = (path: string): string => path.split('/').map(encodeURIComponent).join('/')
 
-/** Returns the prefix of the API paths of a namespace, such as `team/apps/`. The prefix of the root namespace is empty. */
-export const toNamespacePrefix = (namespace = ''): string => namespace.replace(/^\/*(root\/*$)?/, '').replace(/([^/])\/*$/, '$1/')
+/**
+ * Returns the prefix of the API paths of a namespace, such as `team/apps/`. The prefix of the root namespace is empty.
+ */
+export const toNamespacePrefix = (namespace = ''): string =>
+  namespace.replace(/^\/*(root\/*$)?/, '').replace(/([^/])\/*$/, '$1/')
 
 export const hasHttpStatus = (error: unknown, ...status: number[]): error is HoldfastError =>
   error instanceof HoldfastError && status.includes(Number(error.details['status']))
@@ -100,7 +111,8 @@ export const hasHttpStatus = (error: unknown, ...status: number[]): error is Hol
 export const adviseOnSeal = (type: string): string =>
   `check that the server can reach its ${type} seal, and that the token or credentials in its "seal" block are still valid`
 
-const DAMAGED_SNAPSHOT_MESSAGE = /unexpected EOF|hash check failed|failed to decompress|failed to read or write snapshot/i
+const DAMAGED_SNAPSHOT_MESSAGE =
+  /unexpected EOF|hash check failed|failed to decompress|failed to read or write snapshot/i
 
 function responseError(url: string, path: string, status: number, text: string): HoldfastError {
   const { errors: messages } = parseJsonObject(text) as { errors?: string[] }
@@ -108,12 +120,18 @@ function responseError(url: string, path: string, status: number, text: string):
   const options = { object: url, details: { status } }
   const message = `${url}: ${path}: ${reason}`
   // The server returns the same error for an invalid token as for a missing permission.
-  const tokenAdvice = 'check that the token is valid, belongs to the root namespace, and has the policy from docs/drivers/vault.md'
+  const tokenAdvice =
+    'check that the token is valid, belongs to the root namespace, and has the policy from docs/drivers/vault.md'
   if (status === 403) return errors.sourceUnfit(message, { ...options, next: tokenAdvice })
-  if (status === 503 && /sealed/i.test(reason)) return errors.sourceUnfit(message, { ...options, next: 'unseal the server' })
+  if (status === 503 && /sealed/i.test(reason))
+    return errors.sourceUnfit(message, { ...options, next: 'unseal the server' })
   if (status >= 300 && status < 400)
-    return errors.sourceUnfit(`${url} is a standby: ${path}`, { ...options, next: 'set url to the address of the active node' })
-  if (DAMAGED_SNAPSHOT_MESSAGE.test(reason)) return errors.integrity(`${url} reports that the snapshot is damaged: ${reason}`, options)
+    return errors.sourceUnfit(`${url} is a standby: ${path}`, {
+      ...options,
+      next: 'set url to the address of the active node',
+    })
+  if (DAMAGED_SNAPSHOT_MESSAGE.test(reason))
+    return errors.integrity(`${url} reports that the snapshot is damaged: ${reason}`, options)
   if (status === 404) return errors.notFound(message, options)
   if (status === 429 || status >= 500) return errors.sourceUnreachable(message, options)
   return errors.sourceUnfit(message, { ...options, next: 'check the server log for details' })

@@ -1,4 +1,6 @@
-/** Configuration of a Vault or OpenBao source with Raft storage, and of the scratch server that verifies its backups. */
+/**
+ * Configuration of a Vault or OpenBao source with Raft storage, and of the scratch server that verifies its backups.
+ */
 import { z } from 'zod'
 import {
   checkNameSchema,
@@ -15,7 +17,9 @@ const serverUrl = withKind('address', z.string())
   .regex(/^https?:\/\/[^@/?#]+$/, 'write a server as https://host:8200, without a path')
   .describe('address of the active node, like https://vault:8200')
 const tls = z
-  .strictObject({ caFile: file.optional().describe('CA certificate that signed the server certificate, in PEM format') })
+  .strictObject({
+    caFile: file.optional().describe('CA certificate that signed the server certificate, in PEM format'),
+  })
   .prefault({})
 
 /** Schema of a source with `driver: vault`. */
@@ -26,7 +30,10 @@ export const vaultSource = z.strictObject({
   verify: buildVerifySchema(
     z.strictObject({
       name: checkNameSchema,
-      read: z.string().min(1).describe('API path that must be readable, like secret/data/database; its value is never stored'),
+      read: z
+        .string()
+        .min(1)
+        .describe('API path that must be readable, like secret/data/database; its value is never stored'),
       exists: z.boolean().default(true),
     }),
   ),
@@ -34,11 +41,16 @@ export const vaultSource = z.strictObject({
   token: secret.describe('token with the policy from docs/drivers/vault.md; a secret reference'),
   restore: buildRestoreSchema('token=${file:/path}'),
   tls,
-  namespace: z.string().optional().describe('namespace that a verification compares and checks; a snapshot has all namespaces'),
+  namespace: z
+    .string()
+    .optional()
+    .describe('namespace that a verification compares and checks; a snapshot has all namespaces'),
   sealKeys: z
     .array(z.string().min(1))
     .default([])
-    .describe('note for the operator of a restore, such as the KMS key ID or the holders of the key shares. Never include a key'),
+    .describe(
+      'note for the operator of a restore, such as the KMS key ID or the holders of the key shares. Never include a key',
+    ),
   scratch: z
     .strictObject({
       url: serverUrl,
@@ -51,7 +63,9 @@ export const vaultSource = z.strictObject({
       unsealKeys: z
         .array(secret)
         .min(1)
-        .describe('secret references to enough unseal keys of the source (recovery keys with auto-unseal), followed by former keys'),
+        .describe(
+          'secret references to enough unseal keys of the source (recovery keys with auto-unseal), followed by former keys',
+        ),
       tls,
     })
     .optional()
@@ -69,4 +83,7 @@ export type VaultSourceConfig = z.infer<typeof vaultSource>
 export type ScratchServerConfig = NonNullable<VaultSourceConfig['scratch']>
 
 /** The entry of this driver in the registry. */
-export const vault = describeDriver(vaultSource, 'native', ({ url, restore }) => ({ urls: [url], restoreLogin: restore?.connection }))
+export const vault = describeDriver(vaultSource, 'native', ({ url, restore }) => ({
+  urls: [url],
+  restoreLogin: restore?.connection,
+}))

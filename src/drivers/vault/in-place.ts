@@ -1,4 +1,7 @@
-/** Restores a snapshot to the live Vault, with checks that prevent leaving it sealed with keys that the operator does not have. */
+/**
+ * Restores a snapshot to the live Vault, with checks that prevent leaving it sealed with keys that the operator does
+ * not have.
+ */
 import { hash } from 'node:crypto'
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -11,7 +14,14 @@ import type { ConfirmedJob, InPlaceCommitResult, LiveTarget } from '../../driver
 import { commitOnce } from '../../driver-kit/commit-once.ts'
 import { openJournal } from '../../util/filesystem/durable-files.ts'
 import { findActiveNode, readClusterId, sendForeignSnapshot, sendSnapshot } from './active-node.ts'
-import { adviseOnSeal, FORCE_SNAPSHOT_PATH, hasHttpStatus, openVault, SNAPSHOT_PATH, type VaultClient } from './client.ts'
+import {
+  adviseOnSeal,
+  FORCE_SNAPSHOT_PATH,
+  hasHttpStatus,
+  openVault,
+  SNAPSHOT_PATH,
+  type VaultClient,
+} from './client.ts'
 import type { VaultSourceConfig } from './config.ts'
 import { compareInventory } from './inventory.ts'
 import { downloadSnapshot, snapshotFilePath } from './restore.ts'
@@ -21,8 +31,8 @@ import { formatFailedCheck } from '../../driver-kit/checks.ts'
 type CommitJob = ConfirmedJob<VaultSourceConfig>
 
 /**
- * The steps that restore a snapshot to the live Vault. `stage` downloads and validates the snapshot, and returns its checksum. `commit`
- * checks that the file still has this checksum, and uploads it to the server.
+ * The steps that restore a snapshot to the live Vault. `stage` downloads and validates the snapshot, and returns its
+ * checksum. `commit` checks that the file still has this checksum, and uploads it to the server.
  */
 export const inPlace = commitOnce<VaultSourceConfig, string>({
   restoreOptions: ['mode'],
@@ -33,7 +43,8 @@ export const inPlace = commitOnce<VaultSourceConfig, string>({
     const { source, id, inventory, sizeBytes } = job.manifest
     await openCommitJournal(job.dir).remove()
     const { sums } = await downloadSnapshot(job)
-    if (sums === inventory?.['snapshot']?.['sums']) return { database: recordedClusterId(job.manifest), staged: sums, bytes: sizeBytes }
+    if (sums === inventory?.['snapshot']?.['sums'])
+      return { database: recordedClusterId(job.manifest), staged: sums, bytes: sizeBytes }
     throw errors.verifyFailed(`the snapshot of ${id} differs from its manifest`, {
       object: `${source}/${id}`,
       next: `nothing was replaced; check the recovery point: holdfast verify ${source} ${id}`,
@@ -49,7 +60,10 @@ export const inPlace = commitOnce<VaultSourceConfig, string>({
     const file = snapshotFilePath(job.dir)
     const { sums } = (await pathExists(file)) ? await validateSnapshotFile(file) : await downloadSnapshot(job)
     if (sums !== stagedSums)
-      throw errors.integrity(`Cannot restore ${file}: it changed after it was checked`, { object: file, next: 'start the restore again' })
+      throw errors.integrity(`Cannot restore ${file}: it changed after it was checked`, {
+        object: file,
+        next: 'start the restore again',
+      })
     job.onProgress({ phase: 'swap' })
     await job.requireCurrent?.()
     if (cluster === recordedClusterId(job.manifest)) return restoreSameCluster(job, vault)
@@ -85,12 +99,13 @@ interface SnapshotUpload {
 const openUploadJournal = (dir: string) => openJournal<SnapshotUpload>(join(dir, 'upload.json'))
 
 /**
- * Opens the journal file of a restore to the live Vault from another cluster's snapshot. The journal records the URL of the target node,
- * and whether the node accepted the snapshot.
+ * Opens the journal file of a restore to the live Vault from another cluster's snapshot. The journal records the URL of
+ * the target node, and whether the node accepted the snapshot.
  *
  * Do not merge this file with the journal of test restores: `cleanup` seals the server named there.
  */
-export const openCommitJournal = (dir: string) => openJournal<{ url: string; accepted?: true }>(join(dir, 'commit.json'))
+export const openCommitJournal = (dir: string) =>
+  openJournal<{ url: string; accepted?: true }>(join(dir, 'commit.json'))
 
 const recordedClusterId = ({ inventory }: Manifest): string => String(inventory?.['cluster']?.['id'] ?? '')
 
@@ -103,10 +118,13 @@ const describeTarget = ({ url }: VaultSourceConfig, cluster: string): LiveTarget
 const REPLACE_ADVICE = 'make sure that you have these keys, then repeat the command with --mode replace'
 
 /**
- * Validates the `--mode` option. A snapshot of another Vault cluster requires `--mode replace`, because the restore seals the server and
- * only the unseal keys of that other cluster can unseal it.
+ * Validates the `--mode` option. A snapshot of another Vault cluster requires `--mode replace`, because the restore
+ * seals the server and only the unseal keys of that other cluster can unseal it.
  */
-function requireValidMode({ manifest, options: { mode } }: Pick<CommitJob, 'manifest' | 'options'>, cluster: string): void {
+function requireValidMode(
+  { manifest, options: { mode } }: Pick<CommitJob, 'manifest' | 'options'>,
+  cluster: string,
+): void {
   if (mode === 'empty' || mode === 'upsert')
     throw errors.inputInvalid(`Cannot use --mode ${mode}: a Vault is always restored as a whole`, {
       object: 'mode',
@@ -130,8 +148,8 @@ function describeUnsealKeys({ inventory = {} }: Manifest): string {
 /**
  * Returns true if Vault is sealed because an earlier attempt of this activity restored a snapshot from another cluster.
  *
- * @throws VERIFY_FAILED if Vault is sealed, but the earlier attempt got no response to its upload. The cause could then be either the
- *   restore or a server restart.
+ * @throws VERIFY_FAILED if Vault is sealed, but the earlier attempt got no response to its upload. The cause could then
+ *   be either the restore or a server restart.
  */
 async function isSealedByEarlierAttempt(job: CommitJob): Promise<boolean> {
   const journal = await openCommitJournal(job.dir).read()
@@ -152,8 +170,9 @@ const forcedRestoreResult = (manifest: Manifest): InPlaceCommitResult => ({
 })
 
 /**
- * Restores a snapshot to the Vault cluster from which it was taken. The server stays unsealed. If the unseal keys changed after the backup,
- * the restore requires `--mode replace`, because only the old keys can unseal the server after its next restart.
+ * Restores a snapshot to the Vault cluster from which it was taken. The server stays unsealed. If the unseal keys
+ * changed after the backup, the restore requires `--mode replace`, because only the old keys can unseal the server
+ * after its next restart.
  */
 async function restoreSameCluster(job: CommitJob, vault: VaultClient): Promise<InPlaceCommitResult> {
   const { manifest } = job
@@ -166,7 +185,11 @@ async function restoreSameCluster(job: CommitJob, vault: VaultClient): Promise<I
     if (/different autoseal key/i.test(messageOf(error))) {
       const type = String(manifest.inventory?.['seal']?.['type'])
       const message = `Cannot restore ${manifest.id}: the ${type} seal of the server failed, or no longer has the key of this backup`
-      throw errors.sourceUnfit(`${message}: ${messageOf(error)}`, { object: vault.url, cause: error, next: adviseOnSeal(type) })
+      throw errors.sourceUnfit(`${message}: ${messageOf(error)}`, {
+        object: vault.url,
+        cause: error,
+        next: adviseOnSeal(type),
+      })
     }
     if (!/different set of unseal keys/i.test(messageOf(error))) throw error
     if (job.options.mode !== 'replace')
@@ -176,21 +199,26 @@ async function restoreSameCluster(job: CommitJob, vault: VaultClient): Promise<I
       )
     return restoreWithMarker(job, vault, FORCE_SNAPSHOT_PATH)
   }
-  const upload = (await findAppliedUpload(job, vault)) ?? (await restoreWithMarker(job, vault, SNAPSHOT_PATH).catch(forceIfAllowed))
+  const upload =
+    (await findAppliedUpload(job, vault)) ?? (await restoreWithMarker(job, vault, SNAPSHOT_PATH).catch(forceIfAllowed))
   await openUploadJournal(job.dir).write({ ...upload, isApplied: true })
   const isConfirmed = upload.marker !== undefined
   if (upload.path === FORCE_SNAPSHOT_PATH)
     notes.unshift(`when the server starts again, unseal it with ${keys}: the newer keys are no longer valid`)
   // Do not throw here. A retry would repeat the restore and discard the writes made since.
   const warnings = await listDifferences(job, vault).catch((error: unknown) =>
-    toWarnings('not-checked', `the server could not be compared with recovery point ${manifest.id}: ${messageOf(error)}`),
+    toWarnings(
+      'not-checked',
+      `the server could not be compared with recovery point ${manifest.id}: ${messageOf(error)}`,
+    ),
   )
   // If the marker confirmed the restore, differences are later writes of clients. Otherwise they fail the restore.
   if (!isConfirmed && warnings.length > 0) throw unconfirmedRestoreError(vault, warnings.map(formatWarning).join('; '))
   if (!isConfirmed)
     warnings.push({
       id: 'not-checked',
-      message: 'the token has no cubbyhole, so only the names of mounts and keys confirm the restore: check the value of a secret',
+      message:
+        'the token has no cubbyhole, so only the names of mounts and keys confirm the restore: check the value of a secret',
     })
   return { database: recordedClusterId(manifest), notes, warnings: warnings.length > 0 ? warnings : undefined }
 }
@@ -198,8 +226,9 @@ async function restoreSameCluster(job: CommitJob, vault: VaultClient): Promise<I
 /**
  * Uploads a snapshot and confirms that Vault has restored it.
  *
- * Vault responds to the upload before the restore is complete. To detect completion, this function first writes a marker secret to the
- * cubbyhole (the token's private storage). The snapshot does not contain the marker, so the restore removes the marker.
+ * Vault responds to the upload before the restore is complete. To detect completion, this function first writes a
+ * marker secret to the cubbyhole (the token's private storage). The snapshot does not contain the marker, so the
+ * restore removes the marker.
  *
  * @throws VERIFY_FAILED if the marker remains or cannot be read.
  */
@@ -207,7 +236,10 @@ async function restoreWithMarker(job: CommitJob, vault: VaultClient, path: strin
   const { url, timeouts, signal } = vault
   const journal = openUploadJournal(job.dir)
   const marker = (await journal.read())?.marker ?? `cubbyhole/holdfast-restore-${crypto.randomUUID()}`
-  const { status } = await vault.request('PUT', marker, { json: { purpose: 'removed by a restore' }, accept: [400, 403, 404] })
+  const { status } = await vault.request('PUT', marker, {
+    json: { purpose: 'removed by a restore' },
+    accept: [400, 403, 404],
+  })
   const isMarked = status < 300 && (await hasMarker(vault, marker))
   const upload = isMarked ? { path, marker, owner: await identifyOwner(job, marker) } : { path }
   await journal.write(upload)
@@ -223,17 +255,27 @@ async function restoreWithMarker(job: CommitJob, vault: VaultClient, path: strin
   if (!isMarked) return upload
   // The server may refuse requests while it restores.
   const isGone = async () => !(await hasMarker(vault, marker).catch(() => true))
-  const hasFinished = async () => (await isGone()) || (await vault.readSealStatus().catch(() => undefined))?.sealed === true
-  await becomesTrue(hasFinished, { timeoutMs: timeouts.snapshot, everyMs: 200, label: `${url} to restore the snapshot`, signal })
+  const hasFinished = async () =>
+    (await isGone()) || (await vault.readSealStatus().catch(() => undefined))?.sealed === true
+  await becomesTrue(hasFinished, {
+    timeoutMs: timeouts.snapshot,
+    everyMs: 200,
+    label: `${url} to restore the snapshot`,
+    signal,
+  })
   if (await isGone()) return upload
-  throw unconfirmedRestoreError(vault, `${marker}, which was written before the restore, still exists or cannot be read`)
+  throw unconfirmedRestoreError(
+    vault,
+    `${marker}, which was written before the restore, still exists or cannot be read`,
+  )
 }
 
 /** A 403 after the restore means that the token is newer than the snapshot. */
 const hasMarker = async (vault: VaultClient, marker: string): Promise<boolean> =>
   (await vault.request('GET', marker, { accept: [403, 404] })).status === 200
 
-const identifyOwner = async ({ config, secret }: CommitJob, marker: string) => hash('sha256', `${marker} ${await secret(config.token)}`)
+const identifyOwner = async ({ config, secret }: CommitJob, marker: string) =>
+  hash('sha256', `${marker} ${await secret(config.token)}`)
 
 /**
  * Returns the upload of an earlier attempt if the server has applied it.
@@ -244,8 +286,12 @@ async function findAppliedUpload(job: CommitJob, vault: VaultClient): Promise<Sn
   const upload = await openUploadJournal(job.dir).read()
   if (!upload || upload.isApplied) return upload
   const { marker, owner } = upload
-  if (marker && owner === (await identifyOwner(job, marker))) return (await hasMarker(vault, marker)) ? undefined : upload
-  throw unconfirmedRestoreError(vault, 'an attempt was interrupted during the upload, and the token has changed or has no cubbyhole')
+  if (marker && owner === (await identifyOwner(job, marker)))
+    return (await hasMarker(vault, marker)) ? undefined : upload
+  throw unconfirmedRestoreError(
+    vault,
+    'an attempt was interrupted during the upload, and the token has changed or has no cubbyhole',
+  )
 }
 
 async function listDifferences(job: CommitJob, vault: VaultClient): Promise<Warning[]> {
@@ -253,13 +299,14 @@ async function listDifferences(job: CommitJob, vault: VaultClient): Promise<Warn
   const differences = failed.map(formatFailedCheck)
   const { raft_applied_index: index = 0 } = await vault.readLeaderStatus()
   const snapshotIndex = Number(job.manifest.inventory?.['snapshot']?.['index'] ?? 0)
-  if (index < snapshotIndex) differences.push(`the server is at index ${index}, but the snapshot has index ${snapshotIndex}`)
+  if (index < snapshotIndex)
+    differences.push(`the server is at index ${index}, but the snapshot has index ${snapshotIndex}`)
   return toWarnings('restored-differently', ...differences)
 }
 
 /**
- * Builds the error for a restore whose outcome is unknown. Not retryable: if the restore did succeed, another attempt would discard all
- * later writes.
+ * Builds the error for a restore whose outcome is unknown. Not retryable: if the restore did succeed, another attempt
+ * would discard all later writes.
  */
 const unconfirmedRestoreError = ({ url }: VaultClient, reason: string): HoldfastError =>
   errors.verifyFailed(`Cannot confirm that ${url} restored the snapshot: ${reason}`, {

@@ -9,8 +9,8 @@ import { encodePath, type VaultClient } from './client.ts'
 type Mounts = Record<string, { type: string; options?: Record<string, string> | null }>
 
 /**
- * Lists the mounts, the auth methods, and the key count and digest of each KV version 2 mount. `hidden` has the paths that the token may
- * not list.
+ * Lists the mounts, the auth methods, and the key count and digest of each KV version 2 mount. `hidden` has the paths
+ * that the token may not list.
  *
  * @param prefix - The path of the namespace to list, such as `team/`. Empty for the root namespace.
  */
@@ -42,7 +42,10 @@ export async function readInventory(
   return { inventory, hidden }
 }
 
-/** Counts and hashes the key names of a mount without storing them. Returns undefined if the token may not list one of its folders. */
+/**
+ * Counts and hashes the key names of a mount without storing them. Returns undefined if the token may not list one of
+ * its folders.
+ */
 async function digestKeyNames(vault: VaultClient, mount: string, onProgress: () => void) {
   const digest = createUnorderedDigest()
   let keys = 0
@@ -68,8 +71,8 @@ async function digestKeyNames(vault: VaultClient, mount: string, onProgress: () 
 const COMPARED_ENTRY = /^(mounts|auth methods|mount |auth |keys of )/
 
 /**
- * Compares the server with a manifest's inventory, in the namespace that the backup listed. Returns one check per entry. Key digests are
- * compared only at depth `full`.
+ * Compares the server with a manifest's inventory, in the namespace that the backup listed. Returns one check per
+ * entry. Key digests are compared only at depth `full`.
  */
 export async function compareInventory(
   { manifest, depth, onProgress }: Pick<VerifyJob<unknown>, 'manifest' | 'depth' | 'onProgress'>,

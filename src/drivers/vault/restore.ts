@@ -43,8 +43,8 @@ export async function restore(job: RestoreJob<VaultSourceConfig>): Promise<Resto
 }
 
 /**
- * Seals the Vault server that is configured for test restores, if this restore used it. Sealing makes the restored secrets unreadable, but
- * they remain on that server until the next restore replaces them.
+ * Seals the Vault server that is configured for test restores, if this restore used it. Sealing makes the restored
+ * secrets unreadable, but they remain on that server until the next restore replaces them.
  */
 export async function cleanup(job: ScratchJob<VaultSourceConfig>): Promise<void> {
   const { scratch } = job.config
@@ -72,7 +72,8 @@ async function prepareScratchServer(job: RestoreJob<VaultSourceConfig>, scratch:
   await requireSealingToken(job, scratch)
   const vault = await openVault(job, scratch)
   beginPhase(job, 'unseal scratch server')
-  // The journal makes `cleanup` seal the server. An unsealed server may be the source, so it is recorded only after that was ruled out.
+  // The journal makes `cleanup` seal the server. An unsealed server may be the source, so it is recorded only after
+  // that was ruled out.
   if ((await vault.readSealStatus()).sealed) await journal.write({ url: vault.url })
   await ensureUnsealed(job, vault)
   await requireNotSourceNode(job, vault).catch(async (error: unknown) => {
@@ -89,7 +90,8 @@ async function restoreToScratchServer(job: RestoreJob<VaultSourceConfig>, scratc
     try {
       await sendSnapshot(await openVault(job, endpoint), FORCE_SNAPSHOT_PATH, snapshotFilePath(job.dir))
     } catch (error) {
-      if (hasErrorCode(error, 'INTEGRITY')) return openScratchJournal(job.dir).write({ url: scratch.url, damaged: error.message })
+      if (hasErrorCode(error, 'INTEGRITY'))
+        return openScratchJournal(job.dir).write({ url: scratch.url, damaged: error.message })
       if (hasHttpStatus(error, 403)) continue
       throw error
     }

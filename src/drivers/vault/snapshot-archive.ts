@@ -7,21 +7,27 @@ import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { readChunks } from '../../util/concurrency/watchdog.ts'
 import { readTar } from '../../driver-kit/tar-reader.ts'
 
-/** The manifest's inventory entry for a snapshot. `meta.json` and `state.bin` hold the SHA-256 of the archive files with those names. */
+/**
+ * The manifest's inventory entry for a snapshot. `meta.json` and `state.bin` hold the SHA-256 of the archive files with
+ * those names.
+ */
 export type RaftSnapshotInfo = {
   index: number
   term: number
   /** Raft cluster addresses of the nodes, separated by spaces. */
   servers: string
   'state bytes': number
-  /** SHA-256 of the SHA256SUMS file. Unlike the archive bytes, it is the same for two snapshots of an unchanged server. */
+  /**
+   * SHA-256 of the SHA256SUMS file. Unlike the archive bytes, it is the same for two snapshots of an unchanged server.
+   */
   sums: string
   'meta.json': string
   'state.bin': string
 }
 
 /**
- * Validates a snapshot archive while passing its bytes through unchanged. Calls `onValidated` with the snapshot's metadata at the end.
+ * Validates a snapshot archive while passing its bytes through unchanged. Calls `onValidated` with the snapshot's
+ * metadata at the end.
  *
  * @throws INTEGRITY if the snapshot is incomplete or damaged.
  */
@@ -72,7 +78,11 @@ async function readMembers(tar: AsyncIterable<Buffer>) {
       chunks.push(bytes)
     }
     if (kind !== 'end') continue
-    members.set(member.path, { size: member.size, sha256: hash.digest('hex'), text: Buffer.concat(chunks).toString('utf8') })
+    members.set(member.path, {
+      size: member.size,
+      sha256: hash.digest('hex'),
+      text: Buffer.concat(chunks).toString('utf8'),
+    })
     hash = createHash('sha256')
     chunks = []
   }
@@ -84,7 +94,9 @@ async function validateMembers(tar: AsyncIterable<Buffer>): Promise<RaftSnapshot
     throw error instanceof HoldfastError ? error : damagedSnapshotError(messageOf(error))
   })
   const { text = '', sha256: sums = '' } = members.get('SHA256SUMS') ?? {}
-  const listed = new Map(Array.from(text.matchAll(/^([0-9a-f]{64}) [ *](.+)$/gm), ([, sha256, name = '']) => [name, sha256]))
+  const listed = new Map(
+    Array.from(text.matchAll(/^([0-9a-f]{64}) [ *](.+)$/gm), ([, sha256, name = '']) => [name, sha256]),
+  )
   const requireMember = (name: string) => {
     const member = members.get(name)
     if (!member?.size) throw damagedSnapshotError(`${name} is missing or empty`)
@@ -95,7 +107,13 @@ async function validateMembers(tar: AsyncIterable<Buffer>): Promise<RaftSnapshot
   const state = requireMember('state.bin')
   for (const [name, sha256] of listed)
     if (members.get(name)?.sha256 !== sha256) throw damagedSnapshotError(`the SHA-256 of ${name} is wrong`)
-  return { ...parseMeta(meta.text), 'state bytes': state.size, sums, 'meta.json': meta.sha256, 'state.bin': state.sha256 }
+  return {
+    ...parseMeta(meta.text),
+    'state bytes': state.size,
+    sums,
+    'meta.json': meta.sha256,
+    'state.bin': state.sha256,
+  }
 }
 
 function parseMeta(text: string): Pick<RaftSnapshotInfo, 'index' | 'term' | 'servers'> {
@@ -105,9 +123,11 @@ function parseMeta(text: string): Pick<RaftSnapshotInfo, 'index' | 'term' | 'ser
   } catch {
     throw damagedSnapshotError('its meta.json cannot be read')
   }
-  if (typeof meta.Index !== 'number' || typeof meta.Term !== 'number') throw damagedSnapshotError('its meta.json has no index and term')
+  if (typeof meta.Index !== 'number' || typeof meta.Term !== 'number')
+    throw damagedSnapshotError('its meta.json has no index and term')
   const servers = (meta.Configuration?.Servers ?? []).map(({ Address }) => Address)
   return { index: meta.Index, term: meta.Term, servers: servers.sort().join(' ') }
 }
 
-const damagedSnapshotError = (reason: string) => errors.integrity(`the Raft snapshot is damaged: ${reason}`, { object: 'snapshot' })
+const damagedSnapshotError = (reason: string) =>
+  errors.integrity(`the Raft snapshot is damaged: ${reason}`, { object: 'snapshot' })

@@ -8,7 +8,10 @@ import { type Site, siteConnectionString } from '../site.ts'
 import { checkProbePrivileges } from '../watch/probe.ts'
 import { checkWalCommands } from './wal-commands.ts'
 
-/** Checks the archiver, the commands that use `archive`, idle replication slots, and the privileges of the probes. A failed query is reported as a failed check. */
+/**
+ * Checks the archiver, the commands that use `archive`, idle replication slots, and the privileges of the probes. A
+ * failed query is reported as a failed check.
+ */
 export async function checkServerHealth(site: Site, archive?: StanzaRepositories): Promise<HealthCheckResult[]> {
   const asFailedCheck = (name: string) => (error: unknown) => ({
     name: `${name} of ${site.name}`,
@@ -29,8 +32,8 @@ interface ArchiverRow {
   mode: string
   configured: boolean
   /**
-   * True if the server archives WAL in its current role. A standby with `archive_mode = on` archives nothing, and its archiver statistics
-   * date from its time as a primary.
+   * True if the server archives WAL in its current role. A standby with `archive_mode = on` archives nothing, and its
+   * archiver statistics date from its time as a primary.
    */
   sends: boolean
   failing: boolean
@@ -55,8 +58,8 @@ const ARCHIVER_SQL = `
     from pg_ls_archive_statusdir() where name like '%.ready') as waiting`
 
 /**
- * How long a WAL segment may wait before the archiver counts as behind. Some delay is normal, because a busy server always has a segment
- * waiting.
+ * How long a WAL segment may wait before the archiver counts as behind. Some delay is normal, because a busy server
+ * always has a segment waiting.
  */
 const MAX_ARCHIVE_DELAY_SECONDS = 60
 
@@ -66,7 +69,10 @@ export async function checkSiteArchiver(site: Site): Promise<HealthCheckResult> 
   const failed = (detail: string, next: string): HealthCheckResult => ({ name, ok: false, detail, next })
   if (row.mode === 'off') return { name, ok: true, detail: 'archive_mode is off' }
   if (!row.configured)
-    return failed(`archive_mode is ${row.mode} and archive_command is empty: WAL is kept until the disk is full`, 'set archive_command')
+    return failed(
+      `archive_mode is ${row.mode} and archive_command is empty: WAL is kept until the disk is full`,
+      'set archive_command',
+    )
   if (!row.sends) return { name, ok: true, detail: 'archiving starts when the site becomes the primary' }
   const backlog = `${row.count} WAL segments wait to be archived, the oldest for ${row.seconds} s`
   if (row.failing)
@@ -75,7 +81,10 @@ export async function checkSiteArchiver(site: Site): Promise<HealthCheckResult> 
       archiverFailureHint(row, site),
     )
   if (row.count > 0 && row.seconds > MAX_ARCHIVE_DELAY_SECONDS)
-    return failed(backlog, 'find out why archive_command is slow: until it has caught up, the newest writes cannot be recovered')
+    return failed(
+      backlog,
+      'find out why archive_command is slow: until it has caught up, the newest writes cannot be recovered',
+    )
   return { name, ok: true, detail: row.count === 0 ? 'the archive has every finished segment' : backlog }
 }
 

@@ -1,6 +1,6 @@
 /**
- * Tests that a database accepts and replicates writes, by writing and reading rows in the table `holdfast.canary`. Each row records its
- * time and the epoch, a counter that increases with every failover.
+ * Tests that a database accepts and replicates writes, by writing and reading rows in the table `holdfast.canary`. Each
+ * row records its time and the epoch, a counter that increases with every failover.
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, type HoldfastError } from '../../core/errors.ts'
@@ -24,7 +24,8 @@ const CREATE_TABLE_SQL = `create schema if not exists holdfast;
 create table if not exists holdfast.canary (at timestamptz not null, epoch bigint not null, note text not null)`
 
 /**
- * Commits one test row in `holdfast.canary` without waiting for a synchronous standby, and creates the table if it is missing.
+ * Commits one test row in `holdfast.canary` without waiting for a synchronous standby, and creates the table if it is
+ * missing.
  *
  * @returns The row, and the WAL position after the commit.
  * @throws SOURCE_UNFIT if an untrusted role has attached code to the table.
@@ -38,9 +39,11 @@ export async function writeCanary(site: Site, values: CanaryValues): Promise<Can
 }
 
 /**
- * Commits one test row with the server's default `synchronous_commit`, so that the commit waits for the same standbys as a client's commit.
+ * Commits one test row with the server's default `synchronous_commit`, so that the commit waits for the same standbys
+ * as a client's commit.
  *
- * @throws CHECK_FAILED if the commit takes longer than `timeoutMs`. The session is then terminated, and the row may exist.
+ * @throws CHECK_FAILED if the commit takes longer than `timeoutMs`. The session is then terminated, and the row may
+ *   exist.
  */
 export async function writeCanaryAsClient(site: Site, values: CanaryValues, timeoutMs = 10_000): Promise<CanaryRow> {
   return withSite(site, async (client) => {
@@ -54,17 +57,24 @@ export async function writeCanaryAsClient(site: Site, values: CanaryValues, time
 }
 
 /**
- * Commits one test row through the connection that clients use, and confirms that the row is on `site`. Grants the role of that connection
- * access to the table.
+ * Commits one test row through the connection that clients use, and confirms that the row is on `site`. Grants the role
+ * of that connection access to the table.
  *
  * @throws CHECK_FAILED if the connection does not lead to `site` within `timeoutMs`.
  */
-export async function writeCanaryThrough(connection: string, site: Site, epoch: number, wait: { timeoutMs: number; signal: AbortSignal }) {
+export async function writeCanaryThrough(
+  connection: string,
+  site: Site,
+  epoch: number,
+  wait: { timeoutMs: number; signal: AbortSignal },
+) {
   const { role, dbname } = await awaitPrimary(connection, wait)
   return withClient(siteConnectionString(site, { dbname }), {}, async (direct) => {
     await ensureCanaryTable(direct)
     const grantee = direct.escapeIdentifier(role)
-    await direct.query(`grant usage on schema holdfast to ${grantee}; grant select, insert on holdfast.canary to ${grantee}`)
+    await direct.query(
+      `grant usage on schema holdfast to ${grantee}; grant select, insert on holdfast.canary to ${grantee}`,
+    )
     const note = `client write ${crypto.randomUUID()}`
     const row = await withClientSession(connection, wait.signal, (client) => insert(client, { epoch, note }))
     if ((await queryRows(direct, 'select from holdfast.canary where note = $1', note)).length > 0) return row
@@ -76,8 +86,8 @@ export async function writeCanaryThrough(connection: string, site: Site, epoch: 
 }
 
 /**
- * Creates the table `holdfast.canary` if it is missing. Sets `synchronous_commit = local`, because a standby may not exist after a
- * failover.
+ * Creates the table `holdfast.canary` if it is missing. Sets `synchronous_commit = local`, because a standby may not
+ * exist after a failover.
  */
 async function ensureCanaryTable(client: Client): Promise<void> {
   await client.query('set synchronous_commit = local')
@@ -85,10 +95,12 @@ async function ensureCanaryTable(client: Client): Promise<void> {
 }
 
 /**
- * A query that checks whether the test table `holdfast.canary` is safe to write to. The result column `plain` is true in either case:
+ * A query that checks whether the test table `holdfast.canary` is safe to write to. The result column `plain` is true
+ * in either case:
  *
  * - The owner is trusted (a superuser or the current user).
- * - The table has no triggers, rules, expressions or user-defined types (OID 16384 or higher) that could run the owner's code.
+ * - The table has no triggers, rules, expressions or user-defined types (OID 16384 or higher) that could run the
+ *   owner's code.
  */
 const INSPECT_TABLE_SQL = `select o.rolname as owner, o.rolsuper or o.rolname = current_user or (
     c.relkind = 'r'
@@ -101,22 +113,33 @@ const INSPECT_TABLE_SQL = `select o.rolname as owner, o.rolsuper or o.rolname = 
 
 /**
  * Returns true if the table `holdfast.canary` exists.
- * @throws SOURCE_UNFIT if writing to the table could run an untrusted owner's code, such as a trigger, with Holdfast's privileges.
+ * @throws SOURCE_UNFIT if writing to the table could run an untrusted owner's code, such as a trigger, with Holdfast's
+ *   privileges.
  */
 async function hasSafeCanaryTable(client: Client): Promise<boolean> {
   const { rows } = await client.query<{ owner: string; plain: boolean }>(INSPECT_TABLE_SQL)
   if (!rows[0] || rows[0].plain) return rows[0] !== undefined
-  throw errors.sourceUnfit(`Cannot write to the table holdfast.canary: the role ${rows[0].owner} owns it and has added code to it`, {
-    object: 'holdfast.canary',
-    next: `as a superuser run: drop table holdfast.canary; Holdfast creates it again`,
-  })
+  throw errors.sourceUnfit(
+    `Cannot write to the table holdfast.canary: the role ${rows[0].owner} owns it and has added code to it`,
+    {
+      object: 'holdfast.canary',
+      next: `as a superuser run: drop table holdfast.canary; Holdfast creates it again`,
+    },
+  )
 }
 
 async function insert(client: Client, { epoch, note }: CanaryValues): Promise<CanaryRow> {
   // Lock the table before inspecting it, so that no trigger can be added between the check and the insert.
-  await client.query('begin; set local search_path = pg_catalog, pg_temp; lock table holdfast.canary in row exclusive mode')
+  await client.query(
+    'begin; set local search_path = pg_catalog, pg_temp; lock table holdfast.canary in row exclusive mode',
+  )
   await hasSafeCanaryTable(client)
-  const at = await queryValue<Date>(client, 'insert into holdfast.canary values (clock_timestamp(), $1, $2) returning at', epoch, note)
+  const at = await queryValue<Date>(
+    client,
+    'insert into holdfast.canary values (clock_timestamp(), $1, $2) returning at',
+    epoch,
+    note,
+  )
   await client.query('commit')
   return { at: at.toISOString(), epoch, note }
 }
@@ -132,7 +155,10 @@ async function terminateBlockedWrite(site: Site, pid: number, timeoutMs: number)
   })
 }
 
-/** Returns the newest test row in `holdfast.canary`, optionally with the given `note`, or undefined if none exists. Works on a standby. */
+/**
+ * Returns the newest test row in `holdfast.canary`, optionally with the given `note`, or undefined if none exists.
+ * Works on a standby.
+ */
 export async function readCanary(site: Site, note?: string): Promise<CanaryRow | undefined> {
   return withSite(site, async (client) => {
     if (!(await hasSafeCanaryTable(client))) return undefined
@@ -143,8 +169,8 @@ export async function readCanary(site: Site, note?: string): Promise<CanaryRow |
 }
 
 /**
- * Returns true if the given test row exists on the site, which shows that the row has been replicated there. Searches for this exact row
- * instead of reading the newest row, because timestamps from different sites are not comparable.
+ * Returns true if the given test row exists on the site, which shows that the row has been replicated there. Searches
+ * for this exact row instead of reading the newest row, because timestamps from different sites are not comparable.
  */
 export async function hasCanary(site: Site, { at, epoch, note }: CanaryRow): Promise<boolean> {
   return withSite(site, async (client) => {

@@ -6,9 +6,20 @@ import { becomesTrue } from '../../util/concurrency/wait.ts'
 
 const SESSION_TIMEOUT_MS = 10_000
 
-/** Runs `use` in a session like a client's. The session is closed after ten seconds, because a paused pooler never answers. */
-export function withClientSession<T>(connection: string, signal: AbortSignal, use: (client: Client) => Promise<T>): Promise<T> {
-  return withClient(connection, { isPooled: true, signal: AbortSignal.any([signal, AbortSignal.timeout(SESSION_TIMEOUT_MS)]) }, use)
+/**
+ * Runs `use` in a session like a client's. The session is closed after ten seconds, because a paused pooler never
+ * answers.
+ */
+export function withClientSession<T>(
+  connection: string,
+  signal: AbortSignal,
+  use: (client: Client) => Promise<T>,
+): Promise<T> {
+  return withClient(
+    connection,
+    { isPooled: true, signal: AbortSignal.any([signal, AbortSignal.timeout(SESSION_TIMEOUT_MS)]) },
+    use,
+  )
 }
 
 /**
@@ -17,12 +28,19 @@ export function withClientSession<T>(connection: string, signal: AbortSignal, us
  * @returns The role and the database on that server. A pooler may map both to other names.
  * @throws CHECK_FAILED if the server is a standby, or SOURCE_UNREACHABLE.
  */
-export async function requirePrimary(connection: string, signal: AbortSignal): Promise<{ role: string; dbname: string }> {
-  const sql = 'select pg_catalog.pg_is_in_recovery() as standby, current_user as role, pg_catalog.current_database() as dbname'
+export async function requirePrimary(
+  connection: string,
+  signal: AbortSignal,
+): Promise<{ role: string; dbname: string }> {
+  const sql =
+    'select pg_catalog.pg_is_in_recovery() as standby, current_user as role, pg_catalog.current_database() as dbname'
   const { standby, ...login } = await withClientSession(connection, signal, (client) =>
     queryRow<{ standby: boolean; role: string; dbname: string }>(client, sql),
   )
-  if (standby) throw errors.checkFailed(`${describeConnection(connection)} leads to a standby`, { next: 'point it to the primary' })
+  if (standby)
+    throw errors.checkFailed(`${describeConnection(connection)} leads to a standby`, {
+      next: 'point it to the primary',
+    })
   return login
 }
 
@@ -31,7 +49,10 @@ export async function requirePrimary(connection: string, signal: AbortSignal): P
  *
  * @throws CHECK_FAILED with the last problem, after `timeoutMs`.
  */
-export async function awaitPrimary(connection: string, { timeoutMs, signal }: { timeoutMs: number; signal: AbortSignal }) {
+export async function awaitPrimary(
+  connection: string,
+  { timeoutMs, signal }: { timeoutMs: number; signal: AbortSignal },
+) {
   let login: Awaited<ReturnType<typeof requirePrimary>> | undefined
   let problem = 'no answer'
   const attempt = async () => {

@@ -1,10 +1,14 @@
-/** Reports another cluster manager on a site. Such a program reacts to a fence by restarting the server or promoting the standby itself. */
+/**
+ * Reports another cluster manager on a site. Such a program reacts to a fence by restarting the server or promoting the
+ * standby itself.
+ */
 import type { ClusterManagerFinding } from '../../contract/failover.ts'
 import { detectClusterManager } from '../../postgres/replication/cluster-managers.ts'
 import { querySite, type Site } from '../site.ts'
 
 /**
- * Returns the cluster manager of a site, if it has one that Holdfast is not configured to control. Files are only found on the site's host. Never throws.
+ * Returns the cluster manager of a site, if it has one that Holdfast is not configured to control. Files are only found
+ * on the site's host. Never throws.
  *
  * @param isRunning - If false, the server's sessions are not checked.
  */
@@ -12,7 +16,12 @@ export async function findClusterManager(site: Site, isRunning: boolean): Promis
   if (site.patroni) return undefined
   const { dataDir, configDir, supervisor } = site
   const query = isRunning ? (sql: string) => querySite<{ name: string }>(site, sql) : undefined
-  const manager = await detectClusterManager({ dataDir, configDir, commands: [supervisor.stop, supervisor.start], query })
+  const manager = await detectClusterManager({
+    dataDir,
+    configDir,
+    commands: [supervisor.stop, supervisor.start],
+    query,
+  })
   if (!manager) return undefined
   const { name, evidence, switchover, cleanup } = manager
   const way = name === 'Patroni' ? 'set nodes and patroni of the site (docs/patroni.md). Or ' : ''

@@ -37,7 +37,11 @@ export async function runServiceChecks(
   return Promise.all(checks.map((check) => runCheck(check, options, signal)))
 }
 
-async function runCheck(check: CheckConfig, options: ServiceCheckOptions, signal: AbortSignal): Promise<ServiceCheckResult> {
+async function runCheck(
+  check: CheckConfig,
+  options: ServiceCheckOptions,
+  signal: AbortSignal,
+): Promise<ServiceCheckResult> {
   const name = 'http' in check ? `GET ${withoutSecrets(check.http)}` : check.sql
   const startedAt = performance.now()
   const outcome = await runProbe(check, options, signal)
@@ -56,24 +60,37 @@ async function runProbe(check: CheckConfig, options: ServiceCheckOptions, signal
   return timeout.aborted && !outcome.ok ? { ok: false, detail: `no answer within ${timeoutMs / 1000} s` } : outcome
 }
 
-/** Removes the credentials and the query string from a URL, because the URL appears in workflow histories and reports. */
+/**
+ * Removes the credentials and the query string from a URL, because the URL appears in workflow histories and reports.
+ */
 function withoutSecrets(url: string): string {
   const { origin, pathname } = new URL(url)
   return `${origin}${pathname}`
 }
 
 /** Sends one GET request and compares the status code. Redirects are not followed. */
-async function checkHttp({ http, status }: { http: string; status: number }, signal: AbortSignal): Promise<ProbeOutcome> {
+async function checkHttp(
+  { http, status }: { http: string; status: number },
+  signal: AbortSignal,
+): Promise<ProbeOutcome> {
   // A pooled connection from before the DNS change would still lead to the old site.
   const actual = await withResponse(http, { signal, newConnection: {} }, (response) => response.status)
   return { ok: actual === status, detail: `status ${actual}${actual === status ? '' : `, expected ${status}`}` }
 }
 
 /** Runs the query in a read-only session. The check passes if it returns a single value `true`. */
-async function checkSql(sql: string, connection: string, signal: AbortSignal, timeoutMs: number): Promise<ProbeOutcome> {
+async function checkSql(
+  sql: string,
+  connection: string,
+  signal: AbortSignal,
+  timeoutMs: number,
+): Promise<ProbeOutcome> {
   const rows = await runUserSql(connection, { sql, signal, timeoutMs, isLive: true, applicationName: 'holdfast check' })
   const [row] = rows
   if (rows.length !== 1 || row?.length !== 1)
-    return { ok: false, detail: `the query returned ${rows.length} rows with ${row?.length ?? 0} columns instead of one boolean` }
+    return {
+      ok: false,
+      detail: `the query returned ${rows.length} rows with ${row?.length ?? 0} columns instead of one boolean`,
+    }
   return { ok: row[0] === true, detail: describeCheckValue(row[0]) }
 }

@@ -1,6 +1,6 @@
 /**
- * Compares and raises the settings that a hot standby must have at least as high as its primary. With a lower value, the standby pauses
- * its replay, cannot be promoted, shuts down if the replay is resumed, and does not start again.
+ * Compares and raises the settings that a hot standby must have at least as high as its primary. With a lower value,
+ * the standby pauses its replay, cannot be promoted, shuts down if the replay is resumed, and does not start again.
  *
  * @see https://www.postgresql.org/docs/current/hot-standby.html#HOT-STANDBY-ADMIN
  */
@@ -31,23 +31,31 @@ interface LowSetting {
 }
 
 /**
- * Reads the settings of a site on its host. Never throws: values that cannot be read are left out. A stopped server only has `actual` values
- * if it is a standby, so that the probe of a crashed primary stays fast.
+ * Reads the settings of a site on its host. Never throws: values that cannot be read are left out. A stopped server
+ * only has `actual` values if it is a standby, so that the probe of a crashed primary stays fast.
  */
 export async function readSiteSettings(site: Site, isRunning: boolean): Promise<NonNullable<SiteFacts['settings']>> {
   const readActual = async () => {
     if (isRunning) return readRunningSettings(site)
     return (await pathExists(join(site.dataDir, 'standby.signal'))) ? readConfiguredSettings(site) : undefined
   }
-  const [actual, recorded] = await Promise.all([readActual(), readControlFileSettings(site)].map((read) => read.catch(() => undefined)))
+  const [actual, recorded] = await Promise.all(
+    [readActual(), readControlFileSettings(site)].map((read) => read.catch(() => undefined)),
+  )
   return { actual, recorded }
 }
 
 /**
- * Compares the settings of both sites, in both directions. A value that is too low on the standby `to` blocks the failover. A value that is
- * too low on `from` is advice, because Holdfast raises it when that site becomes the standby. Empty if the standby's settings are unknown.
+ * Compares the settings of both sites, in both directions. A value that is too low on the standby `to` blocks the
+ * failover. A value that is too low on `from` is advice, because Holdfast raises it when that site becomes the standby.
+ * Empty if the standby's settings are unknown.
  */
-export function checkStandbySettings(group: string, from: string, to: string, facts: Record<string, SiteFacts>): ReadinessCheck[] {
+export function checkStandbySettings(
+  group: string,
+  from: string,
+  to: string,
+  facts: Record<string, SiteFacts>,
+): ReadinessCheck[] {
   const primary = facts[from]?.settings
   const standby = facts[to]?.settings
   if (!standby?.actual) return []
@@ -61,7 +69,9 @@ export function checkStandbySettings(group: string, from: string, to: string, fa
   }
   const onPrimary = primaryValues ? findLowSettings(primaryValues, standby.actual) : []
   if (onPrimary.length === 0)
-    return [{ ...check, ok: true, blocking: true, detail: `max_connections and related limits of ${to} are high enough` }]
+    return [
+      { ...check, ok: true, blocking: true, detail: `max_connections and related limits of ${to} are high enough` },
+    ]
   const detail = `${describeLowSettings(from, onPrimary)} to become a standby of ${to}. Holdfast raises the value when ${from} rejoins. ${describeFix(from, onPrimary)}`
   return [{ ...check, ok: true, blocking: false, isAdvice: true, detail }]
 }
@@ -74,8 +84,8 @@ export async function adviseOnPausedReplay(standby: Site): Promise<string> {
 }
 
 /**
- * Raises the settings that are too low for a standby of `primary`, in the site's postgresql.auto.conf. Never lowers a value. The change
- * applies at the next start. Idempotent.
+ * Raises the settings that are too low for a standby of `primary`, in the site's postgresql.auto.conf. Never lowers a
+ * value. The change applies at the next start. Idempotent.
  *
  * @throws SOURCE_UNREACHABLE if the primary does not answer.
  */
@@ -113,7 +123,9 @@ async function readRunningSettings(site: Site): Promise<SettingValues> {
 }
 
 async function readConfiguredSettings(site: Site): Promise<SettingValues> {
-  return Object.fromEntries(await Promise.all(SETTING_NAMES.map(async (name) => [name, Number(await readSiteSetting(site, name))])))
+  return Object.fromEntries(
+    await Promise.all(SETTING_NAMES.map(async (name) => [name, Number(await readSiteSetting(site, name))])),
+  )
 }
 
 async function readControlFileSettings(site: Site): Promise<SettingValues> {

@@ -18,7 +18,10 @@ import {
 
 /** Number of consecutive failed queries after which a server counts as down. */
 const MAX_QUERY_FAILURES = 3
-/** A failed query that took longer has had no answer to either of its two questions. The server then counts as down at once. */
+/**
+ * A failed query that took longer has had no answer to either of its two questions. The server then counts as down at
+ * once.
+ */
 const SILENT_AFTER_MS = 3_500
 
 /** Returns the primary name server and every resolvable NS of the zone, as `address:port` without duplicates. */
@@ -35,8 +38,8 @@ export async function listAuthoritativeServers(primary: string, zone: string, si
 }
 
 /**
- * Resolves the host name of a name server to IPv4 addresses. Asks the zone's primary server first, because the system resolver may be down
- * during a disaster.
+ * Resolves the host name of a name server to IPv4 addresses. Asks the zone's primary server first, because the system
+ * resolver may be down during a disaster.
  */
 async function resolveNameServer(primary: string, name: string, signal: AbortSignal): Promise<string[]> {
   const inZone = await queryValues(primary, name, 'A', signal).catch(() => [])
@@ -46,8 +49,8 @@ async function resolveNameServer(primary: string, name: string, signal: AbortSig
 }
 
 /**
- * Polls the name servers until each returns the DNS records in `target`. An unreachable server is skipped unless it is listed in
- * `required`, because a server that does not answer cannot send clients to the old site.
+ * Polls the name servers until each returns the DNS records in `target`. An unreachable server is skipped unless it is
+ * listed in `required`, because a server that does not answer cannot send clients to the old site.
  *
  * @throws TRAFFIC_UNCONFIRMED after `timeoutMs`.
  */
@@ -75,7 +78,12 @@ export async function confirmOnNameServers(
     return [...pending].every(([server, { failures }]) => failures >= MAX_QUERY_FAILURES && !required.includes(server))
   }
 
-  const isSettled = await becomesTrue(pollAll, { timeoutMs, everyMs: 200, label: `${target.record} on its name servers`, signal })
+  const isSettled = await becomesTrue(pollAll, {
+    timeoutMs,
+    everyMs: 200,
+    label: `${target.record} on its name servers`,
+    signal,
+  })
   const confirmedBy = servers.filter((server) => !pending.has(server))
   if (isSettled) return { confirmedBy, silent: [...pending.keys()] }
   const problems = [...pending.values()].map(({ problem }) => problem).join('; ')
@@ -90,7 +98,12 @@ const DIG_NO_REPLY = 9
  * Returns the A, AAAA and CNAME record sets of a name from one server.
  * @throws TRAFFIC_UNCONFIRMED if the server does not answer or returns an error.
  */
-export async function queryRecordState(server: string, record: string, signal: AbortSignal, tries?: number): Promise<DnsRecordState> {
+export async function queryRecordState(
+  server: string,
+  record: string,
+  signal: AbortSignal,
+  tries?: number,
+): Promise<DnsRecordState> {
   const answers = await runDig(server, record, ['A', 'AAAA'], signal, tries)
   const sets = ADDRESS_RECORD_TYPES.flatMap((type) => {
     const own = answers.filter((answer) => answer.owner === normalizeDnsName(record) && answer.type === type)
@@ -107,8 +120,8 @@ async function queryValues(server: string, name: string, type: string, signal: A
 }
 
 /**
- * Returns the record types of a name that cannot coexist with a CNAME. The list may be incomplete, because some servers give minimal
- * answers to ANY.
+ * Returns the record types of a name that cannot coexist with a CNAME. The list may be incomplete, because some servers
+ * give minimal answers to ANY.
  */
 export async function queryCnameConflicts(server: string, name: string, signal: AbortSignal): Promise<string[]> {
   const answers = await runDig(server, name, ['ANY'], signal)
@@ -134,18 +147,31 @@ async function runDig(server: string, name: string, types: readonly string[], si
     '+answer',
     ...questions,
   ]
-  const { stdout, exitCode } = await run({ program: 'dig', args }, { signal, timeoutMs: 20_000, accept: [0, DIG_NO_REPLY] })
+  const { stdout, exitCode } = await run(
+    { program: 'dig', args },
+    { signal, timeoutMs: 20_000, accept: [0, DIG_NO_REPLY] },
+  )
   const statuses = [...stdout.matchAll(/status: ([A-Z]+)/g)].map(([, status]) => status)
   const refused = statuses.find((status) => status !== 'NOERROR' && status !== 'NXDOMAIN')
   if (refused || exitCode !== 0 || statuses.length < types.length) {
-    throw errors.trafficUnconfirmed(`the name server ${server} ${refused ? `answers ${refused}` : 'does not answer'} for ${name}`, {
-      object: server,
-      next: `dig @${host} -p ${port} ${name}`,
-    })
+    throw errors.trafficUnconfirmed(
+      `the name server ${server} ${refused ? `answers ${refused}` : 'does not answer'} for ${name}`,
+      {
+        object: server,
+        next: `dig @${host} -p ${port} ${name}`,
+      },
+    )
   }
   return stdout.split('\n').flatMap((line) => {
     const [, owner, ttl, type = '', value = ''] = /^([^;\s]\S*)\s+(\d+)\s+IN\s+([A-Z]+)\s+(.+)$/.exec(line.trim()) ?? []
     if (!owner) return []
-    return [{ owner: normalizeDnsName(owner), ttl: Number(ttl), type, value: ['CNAME', 'NS'].includes(type) ? value.toLowerCase() : value }]
+    return [
+      {
+        owner: normalizeDnsName(owner),
+        ttl: Number(ttl),
+        type,
+        value: ['CNAME', 'NS'].includes(type) ? value.toLowerCase() : value,
+      },
+    ]
   })
 }

@@ -22,7 +22,10 @@ export interface NamedOptions {
   /** The existing directory for the configuration, the zone and its journal. */
   dir: string
   zone: string
-  /** Records in addition to SOA and NS. Names and values use zone file syntax: relative, or absolute with a trailing dot. */
+  /**
+   * Records in addition to SOA and NS. Names and values use zone file syntax: relative, or absolute with a trailing
+   * dot.
+   */
   records: ZoneRecord[]
   address: string
   port: number
@@ -48,8 +51,8 @@ export async function writeNamedConfig(named: string, options: NamedOptions): Pr
 }
 
 /**
- * Returns the configuration line that disables BIND's lock file, so that several servers can run on one machine. Returns an empty string
- * for BIND 9.20 and later, which reject the option.
+ * Returns the configuration line that disables BIND's lock file, so that several servers can run on one machine.
+ * Returns an empty string for BIND 9.20 and later, which reject the option.
  */
 async function lockFileOption(named: string): Promise<string> {
   const { stdout } = await run({ program: named, args: ['-v'] })
@@ -57,7 +60,10 @@ async function lockFileOption(named: string): Promise<string> {
 }
 
 // Sets every path explicitly, so that the server can run as any user and next to another BIND instance.
-function renderNamedConf({ dir, zone, address, port, key, primary, notify = [] }: NamedOptions, lockFile: string): string {
+function renderNamedConf(
+  { dir, zone, address, port, key, primary, notify = [] }: NamedOptions,
+  lockFile: string,
+): string {
   const role = primary
     ? `type secondary; file "zone.db"; masterfile-format text; primaries { ${withPort(primary)}; };`
     : `type primary; file "zone.db"; allow-update { key "${key.name}"; };`
@@ -90,7 +96,9 @@ function withPort(server: string): string {
 
 function renderZoneFile({ records, address }: NamedOptions): string {
   const lines = records.map(({ name, type, ttl, value }) => `${name} ${ttl} IN ${type} ${value}`)
-  return ['$TTL 60', '@ IN SOA ns hostmaster 1 60 60 600 5', '@ IN NS ns', `ns IN A ${address}`, ...lines, ''].join('\n')
+  return ['$TTL 60', '@ IN SOA ns hostmaster 1 60 60 600 5', '@ IN NS ns', `ns IN A ${address}`, ...lines, ''].join(
+    '\n',
+  )
 }
 
 /** Returns true if the name server at `address:port` answers for the zone. */

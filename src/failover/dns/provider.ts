@@ -11,7 +11,10 @@ export async function createDnsProvider(config: TrafficConfig): Promise<DnsProvi
   return createRoute53(config)
 }
 
-/** Returns the site that a record points to, or undefined if it points to neither site or to both. Throws if the record cannot be read. */
+/**
+ * Returns the site that a record points to, or undefined if it points to neither site or to both. Throws if the record
+ * cannot be read.
+ */
 export async function findDnsSite(
   config: TrafficConfig,
   sites: FailoverGroupConfig['sites'],

@@ -1,15 +1,22 @@
 /**
- * Fences a site: stops its PostgreSQL server and prevents any restart, so that it cannot accept writes after a failover.
+ * Fences a site: stops its PostgreSQL server and prevents any restart, so that it cannot accept writes after a
+ * failover.
  *
- * Fencing first raises the site's epoch, a counter that locks out older failover runs. It then masks (disables) the service, stops the
- * server, verifies the stop, renames the control file, and verifies that a start fails.
+ * Fencing first raises the site's epoch, a counter that locks out older failover runs. It then masks (disables) the
+ * service, stops the server, verifies the stop, renames the control file, and verifies that a start fails.
  */
 import { rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { secondsSince } from '../../core/format.ts'
 import type { Command } from '../../util/process/command.ts'
-import { blockedControlFile, controlFile, isStartBlocked, readSiteControlData, type SiteControlData } from '../control-data.ts'
+import {
+  blockedControlFile,
+  controlFile,
+  isStartBlocked,
+  readSiteControlData,
+  type SiteControlData,
+} from '../control-data.ts'
 import { raiseEpoch, runUnderEpoch } from '../epoch.ts'
 import { removePromotionIntents } from '../promotion-records.ts'
 import { buildScratchSupervisorCommand } from '../rehearsal/supervisor.ts'
@@ -62,7 +69,10 @@ export interface FenceReport {
   /** IDs of the site's prepared transactions, or undefined if the site could not be queried before the stop. */
   preparedTransactions: string[] | undefined
   isFenced: true
-  /** Exit code and output of the supervisor's start command, which the fence runs to verify that the server cannot start. */
+  /**
+   * Exit code and output of the supervisor's start command, which the fence runs to verify that the server cannot
+   * start.
+   */
   startRefused: { exitCode: number; message: string }
 }
 
@@ -104,7 +114,8 @@ export async function fenceSite(site: Site, options: FenceOptions): Promise<Fenc
     const stopped = await step(
       'stop',
       () => stopSite(site, options),
-      ({ method, clean, killed }) => `${method}${clean ? ', clean' : ''}${killed.length > 0 ? `, killed ${killed.join(', ')}` : ''}`,
+      ({ method, clean, killed }) =>
+        `${method}${clean ? ', clean' : ''}${killed.length > 0 ? `, killed ${killed.join(', ')}` : ''}`,
     )
     await step(
       'verify',
@@ -124,7 +135,8 @@ export async function fenceSite(site: Site, options: FenceOptions): Promise<Fenc
     // Remove the intents of earlier promotions, so that a later abort does not mistake them for a pending promotion.
     await removePromotionIntents(site, epoch)
     const control = await readSiteControlData(site)
-    if (mode === 'planned' && !(stopped.clean && control.state === 'shut down')) throw uncleanShutdownError(site, control)
+    if (mode === 'planned' && !(stopped.clean && control.state === 'shut down'))
+      throw uncleanShutdownError(site, control)
     return {
       verified: true,
       site: site.name,
@@ -148,16 +160,25 @@ export async function fenceSite(site: Site, options: FenceOptions): Promise<Fenc
 }
 
 /**
- * Runs the site's configured command to start, stop, mask or unmask the PostgreSQL service. The command holds a file lock, and runs only if
- * `epoch` is still the site's current epoch. This prevents an outdated failover run from changing the site.
+ * Runs the site's configured command to start, stop, mask or unmask the PostgreSQL service. The command holds a file
+ * lock, and runs only if `epoch` is still the site's current epoch. This prevents an outdated failover run from
+ * changing the site.
  */
-export async function runSupervisorCommand(site: Site, epoch: number, verb: 'start' | 'stop' | 'mask' | 'unmask', accept = [0]) {
+export async function runSupervisorCommand(
+  site: Site,
+  epoch: number,
+  verb: 'start' | 'stop' | 'mask' | 'unmask',
+  accept = [0],
+) {
   const [program, ...args] = site.supervisor[verb] as [string, ...string[]]
   const command = site.sandbox ? await buildScratchSupervisorCommand(site, site.sandbox.peer, verb) : { program, args }
   return runUnderEpoch(site, epoch, command, { accept, timeoutMs: 180_000, leavesServer: verb === 'start' })
 }
 
-/** Masks and stops the Patroni of a node. A paused Patroni leaves its server running, which the fence then stops like any other. */
+/**
+ * Masks and stops the Patroni of a node. A paused Patroni leaves its server running, which the fence then stops like
+ * any other.
+ */
 async function stopPatroni(node: PatroniSite, epoch: number): Promise<void> {
   await pauseForFence(node)
   for (const verb of ['mask', 'stop'] as const) await runSupervisorCommand(node, epoch, verb)
@@ -167,41 +188,54 @@ async function stopPatroni(node: PatroniSite, epoch: number): Promise<void> {
 }
 
 /**
- * Throws FENCE_UNVERIFIED if any part of the server is still alive. Otherwise removes the PID file and shared memory that a killed server
- * left behind.
+ * Throws FENCE_UNVERIFIED if any part of the server is still alive. Otherwise removes the PID file and shared memory
+ * that a killed server left behind.
  */
-async function verifyStopped(site: Site, probes: ConnectionProbes, segment: SharedMemorySegment | undefined): Promise<string[]> {
+async function verifyStopped(
+  site: Site,
+  probes: ConnectionProbes,
+  segment: SharedMemorySegment | undefined,
+): Promise<string[]> {
   const pids = await listSitePids(site)
   if (pids.length > 0) throw fenceUnverifiedError(site, `the processes ${pids.join(', ')} use ${site.dataDir}`)
   const attached = (segment && (await countAttachedProcesses(segment))) ?? 0
   if (attached > 0) throw fenceUnverifiedError(site, `${attached} processes use its shared memory ${segment?.id}`)
   const answer = await probePort(site)
-  if (answer !== 'refused') throw fenceUnverifiedError(site, `${site.address}:${site.port} answers "${answer}" instead of refusing`)
+  if (answer !== 'refused')
+    throw fenceUnverifiedError(site, `${site.address}:${site.port} answers "${answer}" instead of refusing`)
   const survivors = await probes.survivors(5_000)
   if (survivors.length > 0) throw fenceUnverifiedError(site, `${survivors.join(' and ')} remained open after the stop`)
   // pg_ctl and postgres treat a zombie process as alive, so remove the PID file now that it is known to be stale.
   await rm(join(site.dataDir, 'postmaster.pid'), { force: true })
   if (segment) await removeSharedMemory(segment)
-  return ['no process', segment ? 'shared memory free' : 'no shared memory known', 'port refuses', 'test connections are closed']
+  return [
+    'no process',
+    segment ? 'shared memory free' : 'no shared memory known',
+    'port refuses',
+    'test connections are closed',
+  ]
 }
 
 /**
- * Prevents PostgreSQL from starting by renaming its control file. Then kills any server that was started between the shutdown and the
- * rename.
+ * Prevents PostgreSQL from starting by renaming its control file. Then kills any server that was started between the
+ * shutdown and the rename.
  */
 async function blockStartAndRecheck(site: Site, { epoch, mode }: FenceOptions, stopped: SiteStopResult): Promise<void> {
   await blockStart(site, epoch)
-  // This finds processes by working directory. It misses no server: PostgreSQL enters the data directory before reading the control file.
+  // This finds processes by working directory. It misses no server: PostgreSQL enters the data directory before reading
+  // the control file.
   const latePids = await listSitePids(site)
   if (latePids.length === 0) return
   stopped.killed.push(...(await killSiteProcesses(site, epoch)))
   stopped.clean = false
-  if (mode === 'planned') throw fenceUnverifiedError(site, `the processes ${latePids.join(', ')} were started after the stop`)
+  if (mode === 'planned')
+    throw fenceUnverifiedError(site, `the processes ${latePids.join(', ')} were started after the stop`)
 }
 
 /**
- * Verifies that PostgreSQL cannot start while its control file is renamed. Temporarily unmasks (enables) the service, runs the start
- * command, and expects it to fail. If the worker dies before it masks the service again, the renamed file still prevents a start.
+ * Verifies that PostgreSQL cannot start while its control file is renamed. Temporarily unmasks (enables) the service,
+ * runs the start command, and expects it to fail. If the worker dies before it masks the service again, the renamed
+ * file still prevents a start.
  */
 async function verifyStartFails(site: Site, epoch: number): Promise<{ exitCode: number; message: string }> {
   const { exitCode, stdout, stderr } = await (site.patroni ? tryStartServer(site) : tryStartService(site, epoch))
@@ -221,10 +255,15 @@ async function verifyStartFails(site: Site, epoch: number): Promise<{ exitCode: 
 
 async function tryStartService(site: Site, epoch: number) {
   await runSupervisorCommand(site, epoch, 'unmask')
-  return runSupervisorCommand(site, epoch, 'start', ALL_EXIT_CODES).finally(() => runSupervisorCommand(site, epoch, 'mask'))
+  return runSupervisorCommand(site, epoch, 'start', ALL_EXIT_CODES).finally(() =>
+    runSupervisorCommand(site, epoch, 'mask'),
+  )
 }
 
-/** Starts the server's program as Patroni would. Patroni's service starts even if its server cannot, so it would prove nothing. */
+/**
+ * Starts the server's program as Patroni would. Patroni's service starts even if its server cannot, so it would prove
+ * nothing.
+ */
 function tryStartServer(site: Site) {
   const args = ['-D', site.dataDir, `--config-file=${join(site.configDir ?? site.dataDir, 'postgresql.conf')}`]
   const command = { program: join(site.binDir, 'postgres'), args, cwd: '/', user: siteUser(site) }
@@ -239,11 +278,14 @@ function fenceUnverifiedError(site: Site, reason: string): HoldfastError {
 }
 
 function uncleanShutdownError(site: Site, control: SiteControlData): HoldfastError {
-  return errors.fenceUnverified(`site ${site.name} is fenced, but was not stopped cleanly (its control file says "${control.state}")`, {
-    object: site.dataDir,
-    details: { fenced: true, controlState: control.state, lsn: control.checkpointLsn },
-    next: 'holdfast run continue-unplanned <run> --reason <text>',
-  })
+  return errors.fenceUnverified(
+    `site ${site.name} is fenced, but was not stopped cleanly (its control file says "${control.state}")`,
+    {
+      object: site.dataDir,
+      details: { fenced: true, controlState: control.state, lsn: control.checkpointLsn },
+      next: 'holdfast run continue-unplanned <run> --reason <text>',
+    },
+  )
 }
 
 // The rename and the directory sync are one command, so that both happen under the epoch lock.
@@ -253,11 +295,13 @@ const durableRenameCommand = (from: string, to: string): Command => ({
 })
 
 /**
- * Renames the control file `pg_control`, so that PostgreSQL cannot start by any means. Idempotent, and reversible with `unblockStart`.
+ * Renames the control file `pg_control`, so that PostgreSQL cannot start by any means. Idempotent, and reversible with
+ * `unblockStart`.
  * @throws EPOCH_STALE if a newer failover run has taken over the site.
  */
 async function blockStart(site: Site, epoch: number): Promise<void> {
-  if (!(await isStartBlocked(site))) await runUnderEpoch(site, epoch, durableRenameCommand(controlFile(site), blockedControlFile(site)))
+  if (!(await isStartBlocked(site)))
+    await runUnderEpoch(site, epoch, durableRenameCommand(controlFile(site), blockedControlFile(site)))
   if (!(await isStartBlocked(site)))
     throw errors.fenceUnverified(`Cannot block the start of site ${site.name}: ${controlFile(site)} still exists`, {
       object: controlFile(site),
@@ -265,9 +309,11 @@ async function blockStart(site: Site, epoch: number): Promise<void> {
 }
 
 /**
- * Allows a fenced PostgreSQL server to start again, by renaming its control file back to `pg_control`. Idempotent. Fails if `epoch` differs
- * from the site's current epoch, a counter that prevents outdated failover runs from changing the site.
+ * Allows a fenced PostgreSQL server to start again, by renaming its control file back to `pg_control`. Idempotent.
+ * Fails if `epoch` differs from the site's current epoch, a counter that prevents outdated failover runs from changing
+ * the site.
  */
 export async function unblockStart(site: Site, epoch: number): Promise<void> {
-  if (await isStartBlocked(site)) await runUnderEpoch(site, epoch, durableRenameCommand(blockedControlFile(site), controlFile(site)))
+  if (await isStartBlocked(site))
+    await runUnderEpoch(site, epoch, durableRenameCommand(blockedControlFile(site), controlFile(site)))
 }

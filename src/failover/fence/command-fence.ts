@@ -21,14 +21,18 @@ interface CommandFenceReport {
   seconds: number
 }
 
-/** All exit codes from 0 to 255. Pass this list as the accepted codes of a command if the caller evaluates the exit code itself. */
+/**
+ * All exit codes from 0 to 255. Pass this list as the accepted codes of a command if the caller evaluates the exit code
+ * itself.
+ */
 export const ALL_EXIT_CODES = Array.from({ length: 256 }, (_, code) => code)
 
 /**
- * Isolates a host with the `isolate` command, and polls the `verify` command until it confirms the isolation. Skips `isolate` if the host
- * is already isolated.
+ * Isolates a host with the `isolate` command, and polls the `verify` command until it confirms the isolation. Skips
+ * `isolate` if the host is already isolated.
  *
- * @throws FENCE_UNVERIFIED if `verify` does not exit with 0 within `timeoutMs` (default: 60 s) after `isolate` has ended.
+ * @throws FENCE_UNVERIFIED if `verify` does not exit with 0 within `timeoutMs` (default: 60 s) after `isolate` has
+ *   ended.
  */
 export async function fenceByCommand(options: CommandFence): Promise<CommandFenceReport> {
   const startedAt = performance.now()
@@ -49,12 +53,21 @@ export async function fenceByCommand(options: CommandFence): Promise<CommandFenc
       last = await readBack(options)
       return last.exitCode === 0 && last
     },
-    { timeoutMs, everyMs: 200, label: `${options.verify[0]} to confirm that the host is isolated`, signal: options.signal },
+    {
+      timeoutMs,
+      everyMs: 200,
+      label: `${options.verify[0]} to confirm that the host is isolated`,
+      signal: options.signal,
+    },
   ).catch((cause: unknown) => {
     if (options.signal?.aborted) throw cause
     throw errors.fenceUnverified(
       `Cannot verify that the host is isolated: ${options.verify[0]} ended with exit code ${last.exitCode}${failure ? `; ${failure}` : ''}`,
-      { object: options.verify[0], cause, details: { exitCode: last.exitCode, output: `${last.stdout}${last.stderr}`.slice(-2000) } },
+      {
+        object: options.verify[0],
+        cause,
+        details: { exitCode: last.exitCode, output: `${last.stdout}${last.stderr}`.slice(-2000) },
+      },
     )
   })
   return report('now', after)
@@ -72,8 +85,8 @@ function readBack({ verify: command, signal }: CommandFence): Promise<RunResult>
 const toCommand = ([program = '', ...args]: string[]) => ({ program, args })
 
 /**
- * Returns the fence command that is configured for the given site. Never falls back to the other site's command, which would isolate the
- * healthy host.
+ * Returns the fence command that is configured for the given site. Never falls back to the other site's command, which
+ * would isolate the healthy host.
  */
 export function findFenceCommand(group: FailoverGroupConfig, site: string): CommandFenceConfig | undefined {
   return group.fence.find((fence): fence is CommandFenceConfig => fence.type === 'command' && fence.site === site)

@@ -6,7 +6,8 @@ import { type Client, closeSession, connect as openSession, queryColumn } from '
 import { listNodes, querySite, type Site, siteConnectionString } from '../site.ts'
 
 /**
- * Two test connections that are opened before a PostgreSQL server is stopped. If either stays alive, the server has not fully stopped.
+ * Two test connections that are opened before a PostgreSQL server is stopped. If either stays alive, the server has not
+ * fully stopped.
  * - `session` is logged in, and detects a surviving backend process.
  * - `socket` is connected but not logged in, and detects whether the server could still complete a pending login.
  */
@@ -15,7 +16,9 @@ export interface ConnectionProbes {
   socket: 'open' | 'none'
   /** IDs of the prepared transactions, or undefined if the server could not be queried. */
   prepared: string[] | undefined
-  /** Returns a description of each test connection that is still alive. A fence is verified only if the list is empty. */
+  /**
+   * Returns a description of each test connection that is still alive. A fence is verified only if the list is empty.
+   */
   survivors(timeoutMs: number): Promise<string[]>
   close(): void
 }
@@ -23,16 +26,22 @@ export interface ConnectionProbes {
 const CONNECT_TIMEOUT_MS = 2_000
 /** A protocol 3.0 startup packet for the user `postgres`. A live server answers it. */
 const STARTUP_PACKET = Buffer.from('\0\0\0\x17\0\x03\0\0user\0postgres\0\0', 'latin1')
-/** Matches an error or notice with SQLSTATE 57P01 (admin shutdown) or 57P02 (crash shutdown). A rejected login has another code. */
+/**
+ * Matches an error or notice with SQLSTATE 57P01 (admin shutdown) or 57P02 (crash shutdown). A rejected login has
+ * another code.
+ */
 const SHUTDOWN_MESSAGE = /^[EN].{4}.*\0C57P0[12]\0/s
 
 /** Opens the probe connections. Never throws: if the site does not answer, the fence relies on its other checks. */
 export async function openConnectionProbes(site: Site): Promise<ConnectionProbes> {
   const [socket, session] = await Promise.all([
     openSocket(site),
-    openSession(siteConnectionString(site), { applicationName: 'holdfast-fence', timeoutMs: CONNECT_TIMEOUT_MS }).catch(() => undefined),
+    openSession(siteConnectionString(site), { applicationName: 'holdfast-fence', timeoutMs: CONNECT_TIMEOUT_MS }).catch(
+      () => undefined,
+    ),
   ])
-  const gids = session && queryColumn(session, 'select gid from pg_prepared_xacts order by prepared').catch(() => undefined)
+  const gids =
+    session && queryColumn(session, 'select gid from pg_prepared_xacts order by prepared').catch(() => undefined)
   const prepared = await Promise.race([gids, delay(CONNECT_TIMEOUT_MS, undefined, { ref: false })])
   return {
     session: session ? 'open' : 'none',
@@ -71,8 +80,8 @@ async function respondsToQuery(session: Client): Promise<boolean> {
 }
 
 /**
- * Sends a PostgreSQL startup packet to test whether the server is alive. Resolves to true on a reply, and to false if the connection
- * closes. Ignores a shutdown error message, which the server may have sent as it terminated.
+ * Sends a PostgreSQL startup packet to test whether the server is alive. Resolves to true on a reply, and to false if
+ * the connection closes. Ignores a shutdown error message, which the server may have sent as it terminated.
  */
 function respondsToStartup(socket: Socket): Promise<boolean> {
   if (socket.destroyed || socket.readableEnded) return Promise.resolve(false)
@@ -84,16 +93,16 @@ function respondsToStartup(socket: Socket): Promise<boolean> {
 }
 
 /**
- * Awaits `answer`, which tells whether a connection is alive. Returns true if `timeoutMs` passes first, because a silent server may be
- * suspended and could resume.
+ * Awaits `answer`, which tells whether a connection is alive. Returns true if `timeoutMs` passes first, because a
+ * silent server may be suspended and could resume.
  */
 async function isAlive(answer: Promise<boolean>, timeoutMs: number): Promise<boolean> {
   return (await awaitWithTimeout(answer, timeoutMs)) ?? true
 }
 
 /**
- * Returns true if a server listens on the site's port. A server that accepts the connection but never replies also counts, because it may
- * be suspended. Returns false if the connection fails or is closed.
+ * Returns true if a server listens on the site's port. A server that accepts the connection but never replies also
+ * counts, because it may be suspended. Returns false if the connection fails or is closed.
  */
 export async function isListening(site: Site): Promise<boolean> {
   const socket = await openSocket(site)
@@ -110,8 +119,8 @@ const SLICE_MS = 100
 /**
  * Awaits the promise `answer`, and returns undefined if it does not settle within `timeoutMs`.
  *
- * Waits in short intervals, because Node.js runs due timers before pending I/O. After a stall of this process, such as a suspended machine,
- * a single timer would fire before an available answer is read.
+ * Waits in short intervals, because Node.js runs due timers before pending I/O. After a stall of this process, such as
+ * a suspended machine, a single timer would fire before an available answer is read.
  */
 async function awaitWithTimeout<T>(answer: Promise<T>, timeoutMs: number): Promise<T | undefined> {
   for (let remaining = timeoutMs; remaining > 0; remaining -= SLICE_MS) {
@@ -121,12 +130,17 @@ async function awaitWithTimeout<T>(answer: Promise<T>, timeoutMs: number): Promi
   return undefined
 }
 
-/** Opens a TCP connection and returns `open`, `refused`, `no answer` or an error code. Only `refused` shows that nothing is listening. */
+/**
+ * Opens a TCP connection and returns `open`, `refused`, `no answer` or an error code. Only `refused` shows that nothing
+ * is listening.
+ */
 export async function probePort(site: Site, timeoutMs = 3_000): Promise<'refused' | 'open' | string> {
   const socket = connect({ host: site.address, port: site.port })
   const answer = new Promise<string>((resolve) => {
     socket.once('connect', () => resolve('open'))
-    socket.once('error', ({ code }: NodeJS.ErrnoException) => resolve(code === 'ECONNREFUSED' ? 'refused' : (code ?? 'error')))
+    socket.once('error', ({ code }: NodeJS.ErrnoException) =>
+      resolve(code === 'ECONNREFUSED' ? 'refused' : (code ?? 'error')),
+    )
   })
   try {
     return (await awaitWithTimeout(answer, timeoutMs)) ?? 'no answer'
@@ -161,10 +175,11 @@ export async function probePrimary(primary: Site, standby: Site): Promise<SiteFa
 }
 
 /**
- * Tests an operator's claim that the old primary is down, so that a failover does not leave two primaries. Connects to the old primary, and
- * then watches the standby for new replication messages, which can take about 35 s.
+ * Tests an operator's claim that the old primary is down, so that a failover does not leave two primaries. Connects to
+ * the old primary, and then watches the standby for new replication messages, which can take about 35 s.
  *
- * @param options - `brief` watches the standby for only one second. Use it after a command has already isolated the old primary.
+ * @param options - `brief` watches the standby for only one second. Use it after a command has already isolated the old
+ *   primary.
  * @returns A list with one message if the old primary answers or still sends WAL, and otherwise an empty list.
  */
 export async function findSignsOfLife(old: Site, standby: Site, { brief = false } = {}): Promise<string[]> {
@@ -191,10 +206,12 @@ const RECEIVER_POLL_MS = 500
 const BRIEF_WATCH_MS = 1_000
 
 /**
- * Returns true if the standby receives a new replication message from the primary within `maxWaitMs`. Returns false sooner if the primary
- * has been silent for longer than the standby's keepalive interval (half of `wal_receiver_timeout`).
+ * Returns true if the standby receives a new replication message from the primary within `maxWaitMs`. Returns false
+ * sooner if the primary has been silent for longer than the standby's keepalive interval (half of
+ * `wal_receiver_timeout`).
  *
- * The WAL receiver's status cannot replace this test, because the status remains `streaming` for a while after the connection is lost.
+ * The WAL receiver's status cannot replace this test, because the status remains `streaming` for a while after the
+ * connection is lost.
  */
 async function isStillReceiving(standby: Site, maxWaitMs: number): Promise<boolean> {
   const readReceiver = async () => (await querySite<WalReceiverRow>(standby, WAL_RECEIVER_SQL))[0]
@@ -211,6 +228,9 @@ async function isStillReceiving(standby: Site, maxWaitMs: number): Promise<boole
 const DEFAULT_RECEIVER_TIMEOUT_MS = 60_000
 const REPLY_MARGIN_MS = 5_000
 
-/** Milliseconds of silence after which the primary counts as unreachable: half of `wal_receiver_timeout` plus a margin, at most 35 s. */
+/**
+ * Milliseconds of silence after which the primary counts as unreachable: half of `wal_receiver_timeout` plus a margin,
+ * at most 35 s.
+ */
 const maxSilenceMs = ({ timeoutMs }: WalReceiverRow): number =>
   Math.min(timeoutMs || DEFAULT_RECEIVER_TIMEOUT_MS, DEFAULT_RECEIVER_TIMEOUT_MS) / 2 + REPLY_MARGIN_MS

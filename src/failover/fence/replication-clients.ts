@@ -1,6 +1,7 @@
 /**
- * Finds and disconnects the replication clients of a primary other than the group's standby: change data capture, pg_receivewal, further
- * standbys and base backups. A clean shutdown waits until each of them has confirmed the last WAL, which would prolong a planned switch.
+ * Finds and disconnects the replication clients of a primary other than the group's standby: change data capture,
+ * pg_receivewal, further standbys and base backups. A clean shutdown waits until each of them has confirmed the last
+ * WAL, which would prolong a planned switch.
  *
  * @see https://www.postgresql.org/docs/current/warm-standby.html#STREAMING-REPLICATION
  */
@@ -30,7 +31,10 @@ const CLIENTS_SQL = `select r.pid, coalesce(nullif(r.application_name, ''), r.us
 
 const DISCONNECT_TIMEOUT_MS = 2_000
 
-/** Returns a note that names the primary's other replication clients and says what a switch does to them. Empty if there are none. */
+/**
+ * Returns a note that names the primary's other replication clients and says what a switch does to them. Empty if there
+ * are none.
+ */
 export async function checkReplicationClients(primary: Site, standby: Site): Promise<ReadinessCheck[]> {
   const ofMembers = isPatroni(primary) ? await listMemberSlots(listNodes(primary)) : []
   const all = await withSite(primary, (session) => listOtherClients(session, standby))
@@ -43,8 +47,9 @@ export async function checkReplicationClients(primary: Site, standby: Site): Pro
 }
 
 /**
- * Disconnects the other replication clients of a primary that is about to be stopped. If there are any, the server first stops accepting
- * connections, so that they cannot reconnect. That cannot be undone: the caller must stop the server next.
+ * Disconnects the other replication clients of a primary that is about to be stopped. If there are any, the server
+ * first stops accepting connections, so that they cannot reconnect. That cannot be undone: the caller must stop the
+ * server next.
  *
  * @returns A description of each client that was disconnected.
  * @throws SOURCE_UNREACHABLE if the primary does not accept a connection.
@@ -56,21 +61,27 @@ export function disconnectReplicationClients(primary: Site, standby: Site, epoch
     // Lists the clients again, because only now can none connect or reconnect.
     const [clients, serverPids] = await Promise.all([listOtherClients(session, standby), listSitePids(primary)])
     let remaining = clients.map(({ pid }) => pid).filter((pid) => serverPids.includes(pid))
-    // A signal needs no database privilege, unlike pg_terminate_backend. It is repeated, because after the first one a WAL sender can block
-    // while it sends its error message to a client that does not read.
+    // A signal needs no database privilege, unlike pg_terminate_backend. It is repeated, because after the first one a
+    // WAL sender can block while it sends its error message to a client that does not read.
     const haveExited = async () => {
       remaining = remaining.filter(processExists)
       for (const pid of remaining) sendSignal(pid, 'SIGTERM')
       return remaining.length === 0
     }
-    await becomesTrue(haveExited, { timeoutMs: DISCONNECT_TIMEOUT_MS, everyMs: 10, label: 'the WAL senders', signal: primary.signal })
+    await becomesTrue(haveExited, {
+      timeoutMs: DISCONNECT_TIMEOUT_MS,
+      everyMs: 10,
+      label: 'the WAL senders',
+      signal: primary.signal,
+    })
     return clients.filter(({ pid }) => !remaining.includes(pid)).map(describeClient)
   })
 }
 
 /**
- * Lists the primary's replication clients, except any that may be the standby. Names and addresses are not unique, so the standby is
- * recognized by the slot that it reports. If it reports nothing, every physical client may be the standby.
+ * Lists the primary's replication clients, except any that may be the standby. Names and addresses are not unique, so
+ * the standby is recognized by the slot that it reports. If it reports nothing, every physical client may be the
+ * standby.
  */
 async function listOtherClients(primary: Client, standby: Site): Promise<ReplicationClient[]> {
   const clients = await queryRows<ReplicationClient>(primary, CLIENTS_SQL)

@@ -1,6 +1,6 @@
 /**
- * Stops the PostgreSQL server of a failover site, and checks that its processes have exited. Processes that do not exit are killed only in
- * an unplanned failover, which already accepts data loss.
+ * Stops the PostgreSQL server of a failover site, and checks that its processes have exited. Processes that do not exit
+ * are killed only in an unplanned failover, which already accepts data loss.
  */
 import { readFile } from 'node:fs/promises'
 import { basename, join } from 'node:path'
@@ -19,8 +19,8 @@ import { listSitePids, type Site, siteUser } from '../site.ts'
 
 export interface SiteStopResult {
   /**
-   * True if the control file says `shut down`, which is never the case for a running or crashed server. All acknowledged writes then
-   * precede the shutdown checkpoint.
+   * True if the control file says `shut down`, which is never the case for a running or crashed server. All
+   * acknowledged writes then precede the shutdown checkpoint.
    */
   clean: boolean
   method: 'was down' | 'fast' | 'immediate' | 'killed'
@@ -37,13 +37,14 @@ export interface SiteStopOptions {
 
 const LINGER_MS = 5_000
 /**
- * How much longer a planned stop waits after the configured timeout, because a final checkpoint or archive command may still be running.
- * Must be shorter than the timeout of the calling activity.
+ * How much longer a planned stop waits after the configured timeout, because a final checkpoint or archive command may
+ * still be running. Must be shorter than the timeout of the calling activity.
  */
 const SLOW_SHUTDOWN_TIMEOUT_MS = 180_000
 
 export async function stopSite(site: Site, options: SiteStopOptions): Promise<SiteStopResult> {
-  if ((await listSitePids(site)).length === 0) return { clean: await isCleanlyShutDown(site), method: 'was down', killed: [] }
+  if ((await listSitePids(site)).length === 0)
+    return { clean: await isCleanlyShutDown(site), method: 'was down', killed: [] }
   const { epoch, mode, timeoutMs } = options
   const archiverStop = stopArchiverEarly(site, epoch)
   try {
@@ -55,7 +56,8 @@ export async function stopSite(site: Site, options: SiteStopOptions): Promise<Si
   } finally {
     await archiverStop.end()
   }
-  if ((await listSitePids(site)).length === 0) return { clean: await isCleanlyShutDown(site), method: 'fast', killed: [] }
+  if ((await listSitePids(site)).length === 0)
+    return { clean: await isCleanlyShutDown(site), method: 'fast', killed: [] }
   if (mode === 'planned') throw await stopTimeoutError(site, timeoutMs)
   await pgCtlStop(site, epoch, 'immediate', LINGER_MS)
   const killed = await killSiteProcesses(site, epoch)
@@ -77,20 +79,29 @@ async function pgCtlStop(site: Site, epoch: number, mode: 'fast' | 'immediate', 
 const SHUTDOWN_SIGNALS = { smart: 'TERM', fast: 'INT', immediate: 'QUIT' }
 
 /**
- * Begins a shutdown without waiting for it. In a smart shutdown, the server refuses new connections and existing sessions continue.
+ * Begins a shutdown without waiting for it. In a smart shutdown, the server refuses new connections and existing
+ * sessions continue.
  *
  * @returns The PID of the postmaster, or undefined if none is running.
  */
-export async function requestShutdown(site: Site, epoch: number, mode: keyof typeof SHUTDOWN_SIGNALS): Promise<number | undefined> {
+export async function requestShutdown(
+  site: Site,
+  epoch: number,
+  mode: keyof typeof SHUTDOWN_SIGNALS,
+): Promise<number | undefined> {
   const pid = (await findRunningInstance(site.dataDir))?.pid
   if (pid === undefined) return undefined
   // `pg_ctl stop` would take the PID from postmaster.pid, which is wrong for a server in another PID namespace.
   const args = ['kill', SHUTDOWN_SIGNALS[mode], String(pid)]
   const command = { program: join(site.binDir, 'pg_ctl'), args, cwd: '/', user: siteUser(site) }
-  return (await runUnderEpoch(site, epoch, command, { accept: [0, 1], timeoutMs: 30_000 })).exitCode === 0 ? pid : undefined
+  return (await runUnderEpoch(site, epoch, command, { accept: [0, 1], timeoutMs: 30_000 })).exitCode === 0
+    ? pid
+    : undefined
 }
 
-/** Sends SIGKILL to every process whose working directory is the data directory, until none is left. Returns their PIDs. */
+/**
+ * Sends SIGKILL to every process whose working directory is the data directory, until none is left. Returns their PIDs.
+ */
 export async function killSiteProcesses(site: Site, epoch: number): Promise<number[]> {
   const killed = new Set<number>()
   await until(
@@ -113,7 +124,10 @@ export async function awaitNoProcesses(site: Site, timeoutMs: number, everyMs = 
   await until(isStopped, { timeoutMs, everyMs, label: `site ${site.name} to stop`, signal: site.signal })
 }
 
-/** Matches the part of a process title that names a WAL sender and its client. Other titles may contain commands with secrets. */
+/**
+ * Matches the part of a process title that names a WAL sender and its client. Other titles may contain commands with
+ * secrets.
+ */
 const PROCESS_ROLE = /^postgres: (?:.*: )?(walsender .*?\)|archiver|checkpointer)/
 
 async function stopTimeoutError(site: Site, timeoutMs: number): Promise<HoldfastError> {
@@ -121,19 +135,23 @@ async function stopTimeoutError(site: Site, timeoutMs: number): Promise<Holdfast
   const names = remaining
     .map(({ pid, title }) => `${pid} (${PROCESS_ROLE.exec(title)?.[1] ?? basename(title.split(/:? /)[0] ?? '')})`)
     .join(', ')
-  return errors.fenceUnverified(`site ${site.name} did not stop within ${timeoutMs / 1000} s: these processes still run: ${names}`, {
-    object: site.dataDir,
-    details: { pids: remaining.map(({ pid }) => pid) },
-    next: 'find out what blocks the shutdown (often a hung standby): the run continues when the server has stopped. To kill the server of a planned switch, which may lose writes: holdfast run continue-unplanned <run> --reason <text>',
-  })
+  return errors.fenceUnverified(
+    `site ${site.name} did not stop within ${timeoutMs / 1000} s: these processes still run: ${names}`,
+    {
+      object: site.dataDir,
+      details: { pids: remaining.map(({ pid }) => pid) },
+      next: 'find out what blocks the shutdown (often a hung standby): the run continues when the server has stopped. To kill the server of a planned switch, which may lose writes: holdfast run continue-unplanned <run> --reason <text>',
+    },
+  )
 }
 
 const ARCHIVER_TITLE = /^postgres: (.*: )?archiver\b/
 /**
- * Matches the titles of server processes that exit on their own during a shutdown. Other processes may wait forever for a client or a
- * standby.
+ * Matches the titles of server processes that exit on their own during a shutdown. Other processes may wait forever for
+ * a client or a standby.
  */
-const SELF_TERMINATING_TITLE = /^postgres: (.*: )?(archiver|checkpointer|background writer|walwriter|logger|stats collector|io worker)\b/
+const SELF_TERMINATING_TITLE =
+  /^postgres: (.*: )?(archiver|checkpointer|background writer|walwriter|logger|stats collector|io worker)\b/
 
 /** Lists the site's processes with their titles, such as `postgres: east: archiver archiving 00000001…`. */
 export async function listServerProcesses(site: Site): Promise<{ pid: number; title: string }[]> {
@@ -149,18 +167,23 @@ async function isCleanlyShutDown(site: Site): Promise<boolean> {
 }
 
 /**
- * Time after which a server process with an unchanged title counts as stalled. A WAL sender's title includes its position, so an unchanged
- * title means that the sender is waiting for a hung standby.
+ * Time after which a server process with an unchanged title counts as stalled. A WAL sender's title includes its
+ * position, so an unchanged title means that the sender is waiting for a hung standby.
  */
 const STALLED_AFTER_MS = 3_000
 
-/** Waits until all server processes have exited, the remaining processes are stalled on a client or standby, or `timeoutMs` has passed. */
+/**
+ * Waits until all server processes have exited, the remaining processes are stalled on a client or standby, or
+ * `timeoutMs` has passed.
+ */
 async function awaitServerExit(site: Site, timeoutMs: number): Promise<void> {
   let previousTitles = ''
   let since = Date.now()
   const settled = async () => {
     const remaining = await listServerProcesses(site)
-    const others = remaining.filter(({ title }) => title.startsWith('postgres: ') && !SELF_TERMINATING_TITLE.test(title))
+    const others = remaining.filter(
+      ({ title }) => title.startsWith('postgres: ') && !SELF_TERMINATING_TITLE.test(title),
+    )
     const titles = others.map(({ title }) => title).join()
     if (titles !== previousTitles) since = Date.now()
     previousTitles = titles
@@ -170,11 +193,12 @@ async function awaitServerExit(site: Site, timeoutMs: number): Promise<void> {
 }
 
 /**
- * Speeds up a server shutdown by terminating PostgreSQL's WAL archiver as soon as the shutdown checkpoint is written. Runs in the
- * background until `end` is called.
+ * Speeds up a server shutdown by terminating PostgreSQL's WAL archiver as soon as the shutdown checkpoint is written.
+ * Runs in the background until `end` is called.
  *
- * A normal shutdown waits until all pending WAL is archived, which prolongs the downtime. Holdfast archives the pending WAL later instead,
- * with the site's `archive_command`. If the site has no `archive_command`, the archiver is left running.
+ * A normal shutdown waits until all pending WAL is archived, which prolongs the downtime. Holdfast archives the pending
+ * WAL later instead, with the site's `archive_command`. If the site has no `archive_command`, the archiver is left
+ * running.
  */
 function stopArchiverEarly(site: Site, epoch: number): { end(): Promise<void> } {
   const stopped = new AbortController()
@@ -200,14 +224,18 @@ async function terminateArchiverAfterCheckpoint(site: Site, epoch: number, signa
   }
 }
 
-/** The System V shared memory segment of a postmaster. While any process is attached to it, part of the server is alive. */
+/**
+ * The System V shared memory segment of a postmaster. While any process is attached to it, part of the server is alive.
+ */
 export interface SharedMemorySegment {
   key: number
   id: string
 }
 
 /** Parses postmaster.pid. Does not check whether the process exists. */
-export async function readPidFile(site: { dataDir: string }): Promise<{ pid: number; segment?: SharedMemorySegment } | undefined> {
+export async function readPidFile(site: {
+  dataDir: string
+}): Promise<{ pid: number; segment?: SharedMemorySegment } | undefined> {
   const lines = (await readFile(join(site.dataDir, 'postmaster.pid'), 'utf8').catch(ifMissing(''))).split('\n')
   // The PID is negative for a single-user server, which pg_rewind may start.
   const pid = Math.abs(Number(lines[0]))
@@ -217,8 +245,8 @@ export async function readPidFile(site: { dataDir: string }): Promise<{ pid: num
 }
 
 /**
- * Returns the number of processes attached to a shared memory segment, or undefined if the segment no longer exists. Compares the segment's
- * key as well as its ID, because IDs are reused.
+ * Returns the number of processes attached to a shared memory segment, or undefined if the segment no longer exists.
+ * Compares the segment's key as well as its ID, because IDs are reused.
  */
 export async function countAttachedProcesses(segment: SharedMemorySegment): Promise<number | undefined> {
   const table = await readFile('/proc/sysvipc/shm', 'utf8')
@@ -231,5 +259,6 @@ export async function countAttachedProcesses(segment: SharedMemorySegment): Prom
 
 /** Removes the shared memory segment of a killed postmaster if no process is attached. */
 export async function removeSharedMemory(segment: SharedMemorySegment): Promise<void> {
-  if ((await countAttachedProcesses(segment)) === 0) await run({ program: 'ipcrm', args: ['-m', segment.id] }, { accept: [0, 1] })
+  if ((await countAttachedProcesses(segment)) === 0)
+    await run({ program: 'ipcrm', args: ['-m', segment.id] }, { accept: [0, 1] })
 }

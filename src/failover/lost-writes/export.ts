@@ -1,7 +1,8 @@
 /**
  * Exports the writes that the old primary committed after the sites diverged.
  *
- * The writes are found in the old primary's own WAL and data, without help from clients. The export runs before the site is rewound.
+ * The writes are found in the old primary's own WAL and data, without help from clients. The export runs before the
+ * site is rewound.
  */
 import { chmod, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -19,7 +20,13 @@ import {
 } from '../../postgres/instance/isolated-instance.ts'
 import { pathExists } from '../../util/filesystem/missing-files.ts'
 import { readSiteControlData } from '../control-data.ts'
-import { type DivergencePoint, ensureOldDataCopy, hasOldDataCopy, isDivergenceKnown, writeOldDataRecord } from '../rebuild/old-data-dir.ts'
+import {
+  type DivergencePoint,
+  ensureOldDataCopy,
+  hasOldDataCopy,
+  isDivergenceKnown,
+  writeOldDataRecord,
+} from '../rebuild/old-data-dir.ts'
 import { getRebuildPaths, makeStartableAsPrimary } from '../rebuild/progress-file.ts'
 import type { Site } from '../site.ts'
 import type { ArchiveGet } from '../../postgres/replication/wal-files.ts'
@@ -49,22 +56,25 @@ interface LostWritesExportRequest {
 }
 
 /**
- * Counts the transactions that were lost in a failover, and exports their rows as CSV. These transactions were committed on the old primary
- * but never reached the new primary. The export can be repeated as long as the copy of the old data directory exists.
+ * Counts the transactions that were lost in a failover, and exports their rows as CSV. These transactions were
+ * committed on the old primary but never reached the new primary. The export can be repeated as long as the copy of the
+ * old data directory exists.
  *
  * @returns A report, with `unknown: true` if the old WAL cannot be read to its end or the old data cannot be recovered.
  */
 export async function exportLostWrites(request: LostWritesExportRequest): Promise<LostWritesReport> {
   const report = await countAndExport(request)
   // Only a complete export allows the copy to be deleted once the site is streaming.
-  if (!report.unknown && report.warnings.length === 0) await writeOldDataRecord(getRebuildPaths(request.old.dataDir), request.fork, true)
+  if (!report.unknown && report.warnings.length === 0)
+    await writeOldDataRecord(getRebuildPaths(request.old.dataDir), request.fork, true)
   return report
 }
 
 async function countAndExport(request: LostWritesExportRequest): Promise<LostWritesReport> {
   const { old, fork } = request
   const paths = getRebuildPaths(old.dataDir)
-  if (!isDivergenceKnown(fork)) return { unknown: true, reason: `Cannot tell where the history of ${paths.kept} branched off` }
+  if (!isDivergenceKnown(fork))
+    return { unknown: true, reason: `Cannot tell where the history of ${paths.kept} branched off` }
   const from = (await hasOldDataCopy(paths, fork)) ? paths.kept : paths.data
   if (!(await pathExists(join(from, 'pg_wal')))) return { unknown: true, reason: `${join(from, 'pg_wal')} is missing` }
   request.onProgress?.('reading the WAL')
@@ -82,7 +92,9 @@ async function countAndExport(request: LostWritesExportRequest): Promise<LostWri
       // The archive may have more WAL than the copy, which then lacks those rows.
       const recovered = await queryValue(connection, 'select checkpoint_lsn::text from pg_control_checkpoint()')
       if (parseLsn(recovered) < parseLsn(lsn))
-        throw errors.sourceUnfit(`Cannot export all writes: the old data recovers only up to ${recovered}, and the last write is at ${lsn}`)
+        throw errors.sourceUnfit(
+          `Cannot export all writes: the old data recovers only up to ${recovered}, and the last write is at ${lsn}`,
+        )
       return exportAll(request, scan, connection)
     })
     return { unknown: false, transactions, firstAt: first.at, lastAt, ...loss }
@@ -103,7 +115,8 @@ async function scanOldWal({ old, fork, archiveGet }: LostWritesExportRequest, da
   const scan = await scanCommitsAfter({
     binDir: old.binDir,
     walDir,
-    archiveGet: archiveGet && (async (name, into) => parseSegmentTimeline(name) <= lastShared && archiveGet(name, into)),
+    archiveGet:
+      archiveGet && (async (name, into) => parseSegmentTimeline(name) <= lastShared && archiveGet(name, into)),
     timeline: fork.timeline,
     segmentBytes: Number(control.raw['Bytes per WAL segment']) || undefined,
     from: fork.lsn,
@@ -113,12 +126,18 @@ async function scanOldWal({ old, fork, archiveGet }: LostWritesExportRequest, da
   if (scan.unreadable) return scan
   // Recovery starts at the checkpoint record, so WAL that ends before it is truncated.
   const isTruncated = control.timeline === fork.timeline && parseLsn(scan.end) < parseLsn(control.checkpointLsn)
-  return isTruncated ? { ...scan, unreadable: `the WAL ends at ${scan.end}, before the last checkpoint at ${control.checkpointLsn}` } : scan
+  return isTruncated
+    ? { ...scan, unreadable: `the WAL ends at ${scan.end}, before the last checkpoint at ${control.checkpointLsn}` }
+    : scan
 }
 
 const DATABASES_SQL = 'select oid::int as oid, datname as name, datallowconn as open from pg_database order by datname'
 
-async function exportAll({ old, sink, onProgress }: LostWritesExportRequest, scan: WalScanResult, cluster: string): Promise<LostRows> {
+async function exportAll(
+  { old, sink, onProgress }: LostWritesExportRequest,
+  scan: WalScanResult,
+  cluster: string,
+): Promise<LostRows> {
   const { commits, changesByTable: changes, complete } = scan
   const xids = `{${commits.flatMap(({ xid, subxids }) => [xid, ...subxids]).join(',')}}`
   const loss: LostRows = { tables: [], files: [], bytes: 0, warnings: [] }
@@ -129,7 +148,10 @@ async function exportAll({ old, sink, onProgress }: LostWritesExportRequest, sca
       const query = { connection, binDir: old.binDir, database, xids, changes, complete, sink }
       await withClient(connection, {}, (client) => exportDatabase({ ...query, client }, loss))
     } else if (selectDatabaseChanges(changes, database.oid).size > 0) {
-      loss.warnings.push({ id: 'lost-writes', message: `${database.name}: does not accept connections; its rows are not exported` })
+      loss.warnings.push({
+        id: 'lost-writes',
+        message: `${database.name}: does not accept connections; its rows are not exported`,
+      })
     }
   }
   loss.warnings.push(...toWarnings('lost-writes', ...(await checkSharedCatalogs(cluster, changes))))
@@ -139,15 +161,22 @@ async function exportAll({ old, sink, onProgress }: LostWritesExportRequest, sca
 /** Selects a superuser, which can read every row. Prefers the role `$1`. */
 const SUPERUSER_SQL = 'select rolname from pg_roles where rolsuper and rolcanlogin order by rolname <> $1 limit 1'
 
-/** Timeout for starting the copy of the old data directory. Its crash recovery can take hours if there is much WAL to replay. */
+/**
+ * Timeout for starting the copy of the old data directory. Its crash recovery can take hours if there is much WAL to
+ * replay.
+ */
 const RECOVERY_TIMEOUT_MS = 6 * 3600_000
 
 /**
- * Starts the copy of the old data directory read-only, without network, archiving or replication. After crash recovery, calls `use`
- * with the connection string of a superuser, which contains no secret. Always stops the server afterwards.
+ * Starts the copy of the old data directory read-only, without network, archiving or replication. After crash recovery,
+ * calls `use` with the connection string of a superuser, which contains no secret. Always stops the server afterwards.
  * @throws SOURCE_UNFIT if the copy does not start.
  */
-async function withIsolatedCluster<T>(site: Site, dataDir: string, use: (connection: string) => Promise<T>): Promise<T> {
+async function withIsolatedCluster<T>(
+  site: Site,
+  dataDir: string,
+  use: (connection: string) => Promise<T>,
+): Promise<T> {
   await stopInstance({ dataDir })
   await makeStartableAsPrimary({ dataDir })
   const socketDir = await mkdtemp(join(tmpdir(), 'holdfast-old-'))

@@ -1,6 +1,6 @@
 /**
- * Exports the rows that lost transactions wrote in one database, and reports their schema changes. Lost transactions were committed on the
- * old primary and never reached the new primary.
+ * Exports the rows that lost transactions wrote in one database, and reports their schema changes. Lost transactions
+ * were committed on the old primary and never reached the new primary.
  */
 import { join } from 'node:path'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
@@ -46,7 +46,9 @@ interface LossQuery {
   database: { oid: number; name: string }
   /** IDs of the lost transactions and their subtransactions, as a PostgreSQL array literal. */
   xids: string
-  /** Numbers of rows that the lost transactions inserted, updated and deleted, keyed by `<database oid>/<file node>`. */
+  /**
+   * Numbers of rows that the lost transactions inserted, updated and deleted, keyed by `<database oid>/<file node>`.
+   */
   changes: ReadonlyMap<string, RowChangeCounts>
   /** False if the available WAL may lack some changes of the lost transactions. The export then scans every table. */
   complete: boolean
@@ -64,7 +66,8 @@ export async function exportDatabase(query: LossQuery, loss: LostRows): Promise<
   const touched = selectDatabaseChanges(query.changes, query.database.oid)
   const known = new Set(relations.map(({ file }) => file))
   const unmatched = [...touched].filter(([file]) => !known.has(file))
-  // A rewritten or dropped table no longer has the file node from the WAL. The affected table is unknown, so scan all tables.
+  // A rewritten or dropped table no longer has the file node from the WAL. The affected table is unknown, so scan all
+  // tables.
   const shouldScanAll = unmatched.length > 0 || !query.complete
   const catalogs = relations.filter(({ schema }) => schema === 'pg_catalog')
   const definitions = await listSchemaChanges(query, selectSchemaCatalogChanges(catalogs, touched))
@@ -74,11 +77,16 @@ export async function exportDatabase(query: LossQuery, loss: LostRows): Promise<
   }
 }
 
-/** Selects the row change counts of the database with the OID `database`. The result is keyed by each table's `relfilenode`. */
+/**
+ * Selects the row change counts of the database with the OID `database`. The result is keyed by each table's
+ * `relfilenode`.
+ */
 export function selectDatabaseChanges(changes: LossQuery['changes'], database: number): Map<string, RowChangeCounts> {
   const prefix = `${database}/`
   return new Map(
-    [...changes].filter(([relation]) => relation.startsWith(prefix)).map(([relation, sum]) => [relation.slice(prefix.length), sum]),
+    [...changes]
+      .filter(([relation]) => relation.startsWith(prefix))
+      .map(([relation, sum]) => [relation.slice(prefix.length), sum]),
   )
 }
 
@@ -107,14 +115,21 @@ async function exportTable(query: LossQuery, relation: Relation, deletes: number
 }
 
 /** Returns the row change counts of the system catalogs that hold schema definitions, keyed by catalog name. */
-function selectSchemaCatalogChanges(catalogs: Relation[], touched: Map<string, RowChangeCounts>): [string, RowChangeCounts][] {
+function selectSchemaCatalogChanges(
+  catalogs: Relation[],
+  touched: Map<string, RowChangeCounts>,
+): [string, RowChangeCounts][] {
   return catalogs.flatMap(({ name, file }) => {
     const changes = touched.get(file ?? '')
     return changes && !NON_SCHEMA_CATALOGS.includes(name) ? [[name, changes]] : []
   })
 }
 
-function buildExportWarnings({ database, complete }: LossQuery, unmatched: [string, RowChangeCounts][], definitions: string[]): string[] {
+function buildExportWarnings(
+  { database, complete }: LossQuery,
+  unmatched: [string, RowChangeCounts][],
+  definitions: string[],
+): string[] {
   const warnings: string[] = []
   const deletes = unmatched.reduce((sum, [, changes]) => sum + changes.deletes, 0)
   if (unmatched.length > 0) {
@@ -126,7 +141,10 @@ function buildExportWarnings({ database, complete }: LossQuery, unmatched: [stri
     warnings.push(
       `${database.name}: the lost transactions changed the schema (${formatNameList(definitions)}); such changes are not exported`,
     )
-  if (!complete) warnings.push(`${database.name}: a lost transaction began before the oldest available WAL; the export may lack deletions`)
+  if (!complete)
+    warnings.push(
+      `${database.name}: a lost transaction began before the oldest available WAL; the export may lack deletions`,
+    )
   return warnings
 }
 
@@ -134,9 +152,15 @@ const MAX_LISTED_NAMES = 10
 
 /** Formats a list of names for a message. Shows the first ten names, followed by the number of remaining names. */
 const formatNameList = (names: string[]): string =>
-  [...names.slice(0, MAX_LISTED_NAMES), ...(names.length > MAX_LISTED_NAMES ? [`${names.length - MAX_LISTED_NAMES} more`] : [])].join(', ')
+  [
+    ...names.slice(0, MAX_LISTED_NAMES),
+    ...(names.length > MAX_LISTED_NAMES ? [`${names.length - MAX_LISTED_NAMES} more`] : []),
+  ].join(', ')
 
-/** System catalogs whose changes are not schema changes: statistics, dependencies, and large objects, which are exported as rows. */
+/**
+ * System catalogs whose changes are not schema changes: statistics, dependencies, and large objects, which are exported
+ * as rows.
+ */
 const NON_SCHEMA_CATALOGS = [
   'pg_statistic',
   'pg_statistic_ext_data',
@@ -146,7 +170,10 @@ const NON_SCHEMA_CATALOGS = [
   'pg_largeobject_metadata',
 ]
 
-/** The schema and the table that Holdfast creates and grants for its test writes. It creates them again on the new primary. */
+/**
+ * The schema and the table that Holdfast creates and grants for its test writes. It creates them again on the new
+ * primary.
+ */
 const OWN_OBJECTS = ['holdfast', 'holdfast.canary']
 
 /** Skips TOAST tables and their indexes, which change only with their table. */
@@ -156,8 +183,8 @@ const changedRelationsSql = (catalog: string, column: string) =>
 const NOT_TEMP_SCHEMA = `nspname !~ '^pg_(toast_)?temp_'`
 
 /**
- * One SQL query per system catalog. Each query lists the database objects that the transaction IDs in `$1` created or altered, except for
- * temporary objects.
+ * One SQL query per system catalog. Each query lists the database objects that the transaction IDs in `$1` created or
+ * altered, except for temporary objects.
  */
 const PERMANENT_OBJECTS_SQL: Readonly<Record<string, string>> = {
   pg_class: changedRelationsSql('pg_class', 'oid'),
@@ -179,8 +206,9 @@ const PERMANENT_OBJECTS_SQL: Readonly<Record<string, string>> = {
 }
 
 /**
- * Lists the database objects that were created or altered by transactions lost in a failover. Ignores temporary tables and Holdfast's
- * own objects. For a system catalog that has no query in `PERMANENT_OBJECTS_SQL`, lists the catalog's name instead of its objects.
+ * Lists the database objects that were created or altered by transactions lost in a failover. Ignores temporary tables
+ * and Holdfast's own objects. For a system catalog that has no query in `PERMANENT_OBJECTS_SQL`, lists the catalog's
+ * name instead of its objects.
  */
 async function listSchemaChanges({ client, xids }: LossQuery, changed: [string, RowChangeCounts][]): Promise<string[]> {
   const found = new Set<string>()
@@ -188,9 +216,13 @@ async function listSchemaChanges({ client, xids }: LossQuery, changed: [string, 
     const sql = PERMANENT_OBJECTS_SQL[catalog]
     for (const name of sql ? await queryColumn(client, sql, xids) : [catalog]) found.add(name)
     if (!sql || deletes === 0) continue
-    // If the transactions deleted more catalog rows than they inserted and removed again, they may have dropped an object. Updated rows
-    // and dropped temporary tables can cause false positives, which is the safe direction.
-    const remaining = await queryValue<number>(client, `select count(*)::int from pg_catalog.${catalog} where xmin = any($1::xid[])`, xids)
+    // If the transactions deleted more catalog rows than they inserted and removed again, they may have dropped an
+    // object. Updated rows and dropped temporary tables can cause false positives, which is the safe direction.
+    const remaining = await queryValue<number>(
+      client,
+      `select count(*)::int from pg_catalog.${catalog} where xmin = any($1::xid[])`,
+      xids,
+    )
     if (deletes > inserts - remaining) found.add(`possibly a dropped object in ${catalog}`)
   }
   return [...found].filter((name) => !OWN_OBJECTS.includes(name)).sort()
@@ -199,7 +231,10 @@ async function listSchemaChanges({ client, xids }: LossQuery, changed: [string, 
 /** Database OID under which the WAL records changes to shared catalogs. */
 const SHARED_DATABASE_OID = 0
 
-/** Returns a warning if the lost transactions changed shared catalogs that hold definitions, such as roles and databases. */
+/**
+ * Returns a warning if the lost transactions changed shared catalogs that hold definitions, such as roles and
+ * databases.
+ */
 export async function checkSharedCatalogs(connection: string, changes: LossQuery['changes']): Promise<string[]> {
   const touched = selectDatabaseChanges(changes, SHARED_DATABASE_OID)
   if (touched.size === 0) return []

@@ -1,4 +1,6 @@
-/** Scans WAL with pg_waldump to find the transactions that committed after a position, and the tables that they changed. */
+/**
+ * Scans WAL with pg_waldump to find the transactions that committed after a position, and the tables that they changed.
+ */
 import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Readable } from 'node:stream'
@@ -25,7 +27,10 @@ interface WalScanRequest extends WalSegmentSource {
   segmentBytes?: number
   /** The LSN at which the search starts. Commits at or after this position are reported. */
   from: string
-  /** A temporary directory for links to WAL segments and for pg_waldump's messages. The scan removes the directory when it ends. */
+  /**
+   * A temporary directory for links to WAL segments and for pg_waldump's messages. The scan removes the directory when
+   * it ends.
+   */
   workDir: string
   signal?: AbortSignal
 }
@@ -36,7 +41,10 @@ export interface WalScanResult {
   changesByTable: Map<string, RowChangeCounts>
   /** The LSN at which the readable WAL ends, or the request's `from` if that is later. */
   end: string
-  /** True if the scanned WAL includes the start of every transaction in `commits`. If false, their row change counts may be too low. */
+  /**
+   * True if the scanned WAL includes the start of every transaction in `commits`. If false, their row change counts may
+   * be too low.
+   */
   complete: boolean
   /** Reason why the WAL cannot be read to its end. If set, ignore the other fields. */
   unreadable?: string
@@ -61,13 +69,15 @@ export async function scanCommitsAfter(request: WalScanRequest): Promise<WalScan
   }
 }
 
-/** Scans the WAL for commits. Returns the scan result, or a message that explains why the WAL cannot be read to its end. */
+/**
+ * Scans the WAL for commits. Returns the scan result, or a message that explains why the WAL cannot be read to its end.
+ */
 async function scanWal(request: WalScanRequest): Promise<WalScanResult | string> {
   const segmentBytes = request.segmentBytes ?? (await readSegmentBytes(request.walDir).catch(() => undefined))
   if (segmentBytes === undefined) return `${request.walDir} cannot be read, or has no WAL`
   const from = parseLsn(request.from)
-  // If `from` is the first position of a segment, start one segment earlier. Otherwise WAL that ends exactly there is indistinguishable
-  // from a missing segment.
+  // If `from` is the first position of a segment, start one segment earlier. Otherwise WAL that ends exactly there is
+  // indistinguishable from a missing segment.
   const begin = segmentStart(from - FIRST_PAGE_HEADER - 1n, segmentBytes)
   const segments = await collectSegments(request, begin, segmentBytes, join(request.workDir, 'wal'))
   const missing = `the WAL of timeline ${request.timeline} at ${formatLsn(segments.end)} is neither in ${request.walDir} nor in the archive`
@@ -81,14 +91,22 @@ async function scanWal(request: WalScanRequest): Promise<WalScanResult | string>
   const stoppedAt = parseStopLsn(message)
   const end = stoppedAt ? parseLsn(stoppedAt) : segments.end
   if (end < segments.end - 2n * BigInt(segmentBytes)) return `the WAL is damaged: ${message}`
-  return { commits: tally.commits, end: end < from ? request.from : formatLsn(end), ...(await findAllChanges(scan, tally)) }
+  return {
+    commits: tally.commits,
+    end: end < from ? request.from : formatLsn(end),
+    ...(await findAllChanges(scan, tally)),
+  }
 }
 
 /**
- * Collects all row changes of the committed transactions in `firstTally`. A transaction may have begun before the WAL range that was
- * scanned, so this function rescans from earlier segments. `complete` is false if a needed segment is missing.
+ * Collects all row changes of the committed transactions in `firstTally`. A transaction may have begun before the WAL
+ * range that was scanned, so this function rescans from earlier segments. `complete` is false if a needed segment is
+ * missing.
  */
-async function findAllChanges(scan: WalScan, firstTally: CommitTally): Promise<Pick<WalScanResult, 'changesByTable' | 'complete'>> {
+async function findAllChanges(
+  scan: WalScan,
+  firstTally: CommitTally,
+): Promise<Pick<WalScanResult, 'changesByTable' | 'complete'>> {
   const { segmentBytes, segments } = scan
   let first = segments.begin
   let tally = firstTally
@@ -107,8 +125,8 @@ async function findAllChanges(scan: WalScan, firstTally: CommitTally): Promise<P
 }
 
 /**
- * Returns true if the scanned timeline has no WAL before `position`. A transaction cannot span two timelines, so a scan from `position`
- * sees the start of every transaction.
+ * Returns true if the scanned timeline has no WAL before `position`. A transaction cannot span two timelines, so a scan
+ * from `position` sees the start of every transaction.
  */
 async function isTimelineStart({ walDir, timeline, segmentBytes }: WalScan, position: bigint): Promise<boolean> {
   if (timeline === 1) return position <= BigInt(segmentBytes)
@@ -118,15 +136,27 @@ async function isTimelineStart({ walDir, timeline, segmentBytes }: WalScan, posi
 
 const CAPTURE_EXIT_SCRIPT = 'messages=$1; shift; "$@" 2>"$messages"; echo "exit $?"'
 
-/** Runs pg_waldump from the LSN `start`. Returns the commits and row changes found as `tally`, and the program's stderr as `message`. */
+/**
+ * Runs pg_waldump from the LSN `start`. Returns the commits and row changes found as `tally`, and the program's stderr
+ * as `message`.
+ */
 async function runWaldump(scan: WalScan, start: bigint): Promise<{ tally: CommitTally; message: string }> {
   const { folder, end } = scan.segments
   const messages = join(scan.workDir, 'messages')
   const program = join(scan.binDir, 'pg_waldump')
   // With an explicit end position, pg_waldump does not wait five seconds for the next segment to appear.
   const range = ['-p', folder, '-t', String(scan.timeline), '-s', formatLsn(start), '-e', formatLsn(end)]
-  // pg_waldump exits with 1 at the normal end of the WAL, which would fail the pipeline. The wrapper prints the exit code instead.
-  const args = ['-c', CAPTURE_EXIT_SCRIPT, 'sh', messages, program, ...range, ...(await resourceManagerFilters(program))]
+  // pg_waldump exits with 1 at the normal end of the WAL, which would fail the pipeline. The wrapper prints the exit
+  // code instead.
+  const args = [
+    '-c',
+    CAPTURE_EXIT_SCRIPT,
+    'sh',
+    messages,
+    program,
+    ...range,
+    ...(await resourceManagerFilters(program)),
+  ]
   const chain = startChain([{ program: 'sh', args, env: { TZ: 'UTC', LC_ALL: 'C' } }], { signal: scan.signal })
   const tally = createTally(scan.from)
   let exit = ''
@@ -155,8 +185,8 @@ async function* readLineBatches(stream: Readable): AsyncGenerator<string[]> {
 }
 
 /**
- * Returns the `-r` arguments that limit pg_waldump's output to row changes and transaction records. Returns no arguments before PostgreSQL
- * 15, whose pg_waldump accepts only one `-r` and silently ignores the others.
+ * Returns the `-r` arguments that limit pg_waldump's output to row changes and transaction records. Returns no
+ * arguments before PostgreSQL 15, whose pg_waldump accepts only one `-r` and silently ignores the others.
  */
 async function resourceManagerFilters(program: string): Promise<string[]> {
   if (parseMajorVersion(await readProgramVersion(program)) < 15) return []
@@ -181,7 +211,8 @@ export interface RowChangeCounts {
   deletes: number
 }
 
-const RECORD = /^rmgr: (\S+)\s+len \(rec\/tot\):\s*\d+\/\s*\d+, tx:\s*(\d+), lsn: ([0-9A-F]+\/[0-9A-F]+), prev \S+, desc: (.*)$/
+const RECORD =
+  /^rmgr: (\S+)\s+len \(rec\/tot\):\s*\d+\/\s*\d+, tx:\s*(\d+), lsn: ([0-9A-F]+\/[0-9A-F]+), prev \S+, desc: (.*)$/
 const COMMIT = /^COMMIT(?:_PREPARED (\d+):)? (\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d(?:\.\d+)?) UTC/
 const SUBXIDS = /; subxacts: ([\d ]+)/
 const RELATION = /blkref #0: rel \d+\/(\d+)\/(\d+)/
@@ -189,7 +220,8 @@ const FLAGS = /flags:? 0x([0-9A-Fa-f]+)/
 const TUPLES = /^MULTI_INSERT(?:\+INIT)? (?:ntuples: )?(\d+)/
 
 /**
- * Flags of a DELETE record. `IS_SUPER` undoes a speculative insert after a conflict. `IS_PARTITION_MOVE` moves a row to another partition.
+ * Flags of a DELETE record. `IS_SUPER` undoes a speculative insert after a conflict. `IS_PARTITION_MOVE` moves a row to
+ * another partition.
  */
 const IS_SUPER = 0x08
 const IS_PARTITION_MOVE = 0x10
@@ -206,7 +238,8 @@ function parseCommit(record: WalRecord): WalCommit | undefined {
   const [, prepared, day, time] = COMMIT.exec(record.description) ?? []
   if (!day) return undefined
   const subxids = SUBXIDS.exec(record.description)?.[1]?.trim().split(/ +/).map(Number) ?? []
-  // Build new strings. A substring keeps its whole source string in memory, which would eventually retain all of the output.
+  // Build new strings. A substring keeps its whole source string in memory, which would eventually retain all of the
+  // output.
   const at = new Date(`${day}T${time}Z`).toISOString()
   return { xid: prepared ? Number(prepared) : record.xid, subxids, at, lsn: formatLsn(parseLsn(record.lsn)) }
 }
@@ -232,8 +265,8 @@ function countRowChanges(description: string): RowChangeCounts | undefined {
 }
 
 /**
- * Parses a RUNNING_XACTS record, and returns the lowest transaction ID that was still unassigned when the record was written. Returns
- * undefined for other records.
+ * Parses a RUNNING_XACTS record, and returns the lowest transaction ID that was still unassigned when the record was
+ * written. Returns undefined for other records.
  */
 function parseNextXid(record: WalRecord): number | undefined {
   if (record.manager !== 'Standby') return undefined
@@ -250,14 +283,15 @@ interface CommitTally {
   /** Row change counts of the transactions in `commits`, keyed by `<database oid>/<file node>`. */
   changes: Map<string, RowChangeCounts>
   /**
-   * Returns true if the WAL read so far includes the start of every transaction in `commits`, so that none of their row changes is missing.
+   * Returns true if the WAL read so far includes the start of every transaction in `commits`, so that none of their row
+   * changes is missing.
    */
   coversAll(): boolean
 }
 
 /**
- * Creates an accumulator for pg_waldump lines. It counts commits at or after the LSN `from`, with all their changes, including changes
- * before `from`.
+ * Creates an accumulator for pg_waldump lines. It counts commits at or after the LSN `from`, with all their changes,
+ * including changes before `from`.
  */
 export function createTally(from: string): CommitTally {
   const start = parseLsn(from)
@@ -289,13 +323,23 @@ export function createTally(from: string): CommitTally {
     },
     coversAll() {
       const next = firstNextXid
-      return tally.commits.every(({ xid, subxids }) => next !== undefined && [xid, ...subxids].every((id) => !xidPrecedes(id, next)))
+      return tally.commits.every(
+        ({ xid, subxids }) => next !== undefined && [xid, ...subxids].every((id) => !xidPrecedes(id, next)),
+      )
     },
   }
   return tally
 }
 
-function addChanges(sum: Map<string, RowChangeCounts>, relation: string, { inserts, updates, deletes }: RowChangeCounts): void {
+function addChanges(
+  sum: Map<string, RowChangeCounts>,
+  relation: string,
+  { inserts, updates, deletes }: RowChangeCounts,
+): void {
   const current = sum.get(relation) ?? { inserts: 0, updates: 0, deletes: 0 }
-  sum.set(relation, { inserts: current.inserts + inserts, updates: current.updates + updates, deletes: current.deletes + deletes })
+  sum.set(relation, {
+    inserts: current.inserts + inserts,
+    updates: current.updates + updates,
+    deletes: current.deletes + deletes,
+  })
 }

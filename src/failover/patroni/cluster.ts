@@ -1,6 +1,6 @@
 /**
- * Changes a site that is a Patroni cluster as a whole: pauses it for a fence, and turns it into a primary or a standby cluster. A running
- * Patroni is changed through its REST API, and a stopped one with patronictl.
+ * Changes a site that is a Patroni cluster as a whole: pauses it for a fence, and turns it into a primary or a standby
+ * cluster. A running Patroni is changed through its REST API, and a stopped one with patronictl.
  *
  * @see https://patroni.readthedocs.io/en/latest/standby_cluster.html
  */
@@ -34,8 +34,8 @@ const STORE_TIMEOUT_MS = 20_000
 const PAUSE_TIMEOUT_MS = 3_000
 
 /**
- * Pauses the cluster, so that no node is promoted while the others are fenced. Never throws: the fence of each node does not depend on
- * this, and a Patroni that has lost its configuration store promotes nothing.
+ * Pauses the cluster, so that no node is promoted while the others are fenced. Never throws: the fence of each node
+ * does not depend on this, and a Patroni that has lost its configuration store promotes nothing.
  */
 export async function pauseForFence(node: PatroniSite): Promise<void> {
   await setPaused([{ ...node, signal: AbortSignal.timeout(PAUSE_TIMEOUT_MS) }], true).catch(() => {})
@@ -52,30 +52,38 @@ function runPatronictl(node: PatroniSite, words: string[], epoch?: number): Prom
   const [program = '', ...args] = node.patroni.ctl
   const command = { program, args: [...args, ...words] }
   const options = { timeoutMs: STORE_TIMEOUT_MS, signal: node.signal }
-  return (epoch === undefined ? run(command, options) : runUnderEpoch(node, epoch, command, options)).catch((cause: unknown) => {
-    if (!hasErrorCode(cause, 'PROCESS_FAILED', 'PROCESS_TIMEOUT', 'TOOL_MISSING')) throw cause
-    throw errors.standbyUnhealthy(`Cannot use patronictl on ${node.host}: ${messageOf(cause).slice(-500)}`, {
-      object: node.host,
-      cause,
-      next: `start the configuration store of ${node.name}, such as etcd, but not Patroni; and check patroni.ctl of the site`,
-    })
-  })
+  return (epoch === undefined ? run(command, options) : runUnderEpoch(node, epoch, command, options)).catch(
+    (cause: unknown) => {
+      if (!hasErrorCode(cause, 'PROCESS_FAILED', 'PROCESS_TIMEOUT', 'TOOL_MISSING')) throw cause
+      throw errors.standbyUnhealthy(`Cannot use patronictl on ${node.host}: ${messageOf(cause).slice(-500)}`, {
+        object: node.host,
+        cause,
+        next: `start the configuration store of ${node.name}, such as etcd, but not Patroni; and check patroni.ctl of the site`,
+      })
+    },
+  )
 }
 
 const readStoredConfig = async (node: PatroniSite): Promise<ClusterConfig> =>
   parse((await runPatronictl(node, ['show-config'])).stdout) ?? {}
 
 /** Sets keys of the dynamic configuration, also while Patroni is stopped. Null removes a key. */
-async function editStoredConfig(node: PatroniSite, epoch: number, change: Record<string, string | number | null>): Promise<void> {
+async function editStoredConfig(
+  node: PatroniSite,
+  epoch: number,
+  change: Record<string, string | number | null>,
+): Promise<void> {
   const settings = Object.entries(change).flatMap(([key, value]) => ['--set', `${key}=${JSON.stringify(value)}`])
   await runPatronictl(node, ['edit-config', '--force', '--quiet', ...settings], epoch)
 }
 
 /** Ends the pause of a fence. A paused Patroni would not start its server. */
-export const resumeAfterFence = (node: PatroniSite, epoch: number): Promise<void> => editStoredConfig(node, epoch, { pause: null })
+export const resumeAfterFence = (node: PatroniSite, epoch: number): Promise<void> =>
+  editStoredConfig(node, epoch, { pause: null })
 
 /**
- * Makes the cluster a standby cluster of `primary`, in which no node can accept writes. Call it before any of its Patronis starts.
+ * Makes the cluster a standby cluster of `primary`, in which no node can accept writes. Call it before any of its
+ * Patronis starts.
  *
  * @throws STANDBY_UNHEALTHY if patronictl fails, or the change cannot be read back.
  */
@@ -101,17 +109,26 @@ export async function demoteCluster(node: PatroniSite, primary: Site, epoch: num
 }
 
 /** Makes a standby cluster the primary cluster. Patroni then promotes its standby leader. Idempotent. */
-export const promoteCluster = (leader: PatroniSite): Promise<void> => changeClusterConfig(leader, { standby_cluster: null, pause: null })
+export const promoteCluster = (leader: PatroniSite): Promise<void> =>
+  changeClusterConfig(leader, { standby_cluster: null, pause: null })
 
-/** Makes the group's slot permanent. Patroni then creates it, keeps it on every node, and does not drop it as unknown. */
+/**
+ * Makes the group's slot permanent. Patroni then creates it, keeps it on every node, and does not drop it as unknown.
+ */
 export async function addPermanentSlot(primary: PatroniSite): Promise<void> {
   const { slot } = primary.database
-  if (!(await readClusterConfig(primary)).slots?.[slot]) await changeClusterConfig(primary, { slots: { [slot]: { type: 'physical' } } })
+  if (!(await readClusterConfig(primary)).slots?.[slot])
+    await changeClusterConfig(primary, { slots: { [slot]: { type: 'physical' } } })
 }
 
-/** Returns true if the configuration that Patroni last saved on this node is that of a standby cluster. Works while Patroni is stopped. */
+/**
+ * Returns true if the configuration that Patroni last saved on this node is that of a standby cluster. Works while
+ * Patroni is stopped.
+ */
 export async function isInStandbyCluster({ dataDir }: Site): Promise<boolean> {
-  return Boolean(parseJsonObject(await readFile(join(dataDir, 'patroni.dynamic.json'), 'utf8').catch(() => ''))['standby_cluster'])
+  return Boolean(
+    parseJsonObject(await readFile(join(dataDir, 'patroni.dynamic.json'), 'utf8').catch(() => ''))['standby_cluster'],
+  )
 }
 
 /**
@@ -119,7 +136,10 @@ export async function isInStandbyCluster({ dataDir }: Site): Promise<boolean> {
  *
  * @param options - `isUrgent` checks only what a promotion needs.
  */
-export async function listPatroniProblems(node: PatroniSite, { isPrimary, isUrgent }: { isPrimary: boolean; isUrgent: boolean }) {
+export async function listPatroniProblems(
+  node: PatroniSite,
+  { isPrimary, isUrgent }: { isPrimary: boolean; isUrgent: boolean },
+) {
   try {
     await requireControl(node)
     if (isUrgent) return []
@@ -128,11 +148,14 @@ export async function listPatroniProblems(node: PatroniSite, { isPrimary, isUrge
     return [
       await checkMembersListed(node, listNodes(node)),
       pause && `Patroni is paused in ${node.name}: patronictl resume`,
-      isPrimary && !slots?.[slot] && `Patroni would drop the slot ${slot}: patronictl edit-config --set slots.${slot}.type=physical`,
+      isPrimary &&
+        !slots?.[slot] &&
+        `Patroni would drop the slot ${slot}: patronictl edit-config --set slots.${slot}.type=physical`,
     ].filter((problem) => typeof problem === 'string')
   } catch (error) {
     return [describeWithAdvice(error)]
   }
 }
 
-const describeWithAdvice = (error: unknown): string => `${messageOf(error)}${error instanceof HoldfastError ? `: ${error.next}` : ''}`
+const describeWithAdvice = (error: unknown): string =>
+  `${messageOf(error)}${error instanceof HoldfastError ? `: ${error.next}` : ''}`

@@ -18,12 +18,18 @@ import { tryFindDivergence } from '../rebuild/divergence.ts'
 const ELECTION_TIMEOUT_MS = 45_000
 
 /**
- * Starts a node as a replica of its standby cluster, and waits until a row from the primary site arrives there. Idempotent.
+ * Starts a node as a replica of its standby cluster, and waits until a row from the primary site arrives there.
+ * Idempotent.
  *
  * @returns True if Patroni had to copy the node again.
  * @throws STANDBY_UNHEALTHY if the cluster is not a standby cluster with a leader, or the row does not arrive.
  */
-export async function joinCluster(node: PatroniSite, primary: Site, epoch: number, onProgress: (phase: string) => void): Promise<boolean> {
+export async function joinCluster(
+  node: PatroniSite,
+  primary: Site,
+  epoch: number,
+  onProgress: (phase: string) => void,
+): Promise<boolean> {
   if (!(await hasCluster(node))) await createDataDirectory(node)
   await raiseEpoch(node, epoch)
   await awaitStandbyLeader(await findLeader(node))
@@ -37,13 +43,18 @@ export async function joinCluster(node: PatroniSite, primary: Site, epoch: numbe
 
 /** Returns true if a fenced node has replayed or written WAL that the primary lacks. */
 async function isAheadOfFork(node: Site, primary: Site): Promise<boolean> {
-  const fork = (await isStartBlocked(node)) && (await tryFindDivergence(node, primary).catch(ignoreErrorCodes('NOT_READY')))
+  const fork =
+    (await isStartBlocked(node)) && (await tryFindDivergence(node, primary).catch(ignoreErrorCodes('NOT_READY')))
   if (!fork) return false
   const { checkpointLsn, raw } = await readSiteControlData(node)
-  return [checkpointLsn, raw['Minimum recovery ending location'] ?? '0/0'].some((lsn) => parseLsn(lsn) > parseLsn(fork.lsn))
+  return [checkpointLsn, raw['Minimum recovery ending location'] ?? '0/0'].some(
+    (lsn) => parseLsn(lsn) > parseLsn(fork.lsn),
+  )
 }
 
-/** Waits until the node that streams from the primary site holds the leader key, so that a diverged node cannot take it. */
+/**
+ * Waits until the node that streams from the primary site holds the leader key, so that a diverged node cannot take it.
+ */
 async function awaitStandbyLeader(leader: PatroniSite): Promise<void> {
   const refuse = (reason: string) =>
     errors.standbyUnhealthy(`Cannot start the other nodes of ${leader.name}: ${reason}`, {
@@ -52,7 +63,8 @@ async function awaitStandbyLeader(leader: PatroniSite): Promise<void> {
     })
   if (!(await readClusterConfig(leader)).standby_cluster) throw refuse('it is not a standby cluster')
   const isLeader = async () => (await callPatroni(leader, 'GET', '/standby-leader')).ok
-  const wait = () => becomesTrue(isLeader, { timeoutMs: ELECTION_TIMEOUT_MS, everyMs: 250, label: 'a leader', signal: leader.signal })
+  const wait = () =>
+    becomesTrue(isLeader, { timeoutMs: ELECTION_TIMEOUT_MS, everyMs: 250, label: 'a leader', signal: leader.signal })
   if (await wait()) return
 
   // Patroni compares a rewound node with the position of the former leader, and may find it too far behind.

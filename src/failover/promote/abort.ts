@@ -1,4 +1,7 @@
-/** Aborts a failover before the promotion: revokes any pending promotion of the standby and lifts the fence of the primary. */
+/**
+ * Aborts a failover before the promotion: revokes any pending promotion of the standby and lifts the fence of the
+ * primary.
+ */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { until } from '../../util/concurrency/wait.ts'
@@ -6,7 +9,16 @@ import { pathExists } from '../../util/filesystem/missing-files.ts'
 import { raiseEpoch } from '../epoch.ts'
 import { runSupervisorCommand, unblockStart } from '../fence/block-restart.ts'
 import { awaitNoProcesses, killSiteProcesses } from '../fence/stop-server.ts'
-import { findLeader, inspectSite, listSitePids, querySite, readNodeRole, type Site, type SiteState, withSite } from '../site.ts'
+import {
+  findLeader,
+  inspectSite,
+  listSitePids,
+  querySite,
+  readNodeRole,
+  type Site,
+  type SiteState,
+  withSite,
+} from '../site.ts'
 import { isPromoted } from './promote.ts'
 import { listPromotionIntents, removePromotionIntents } from '../promotion-records.ts'
 import { resumeRestoreCommand } from './stalled-restore-command.ts'
@@ -21,17 +33,23 @@ interface RevokeResult {
 }
 
 /**
- * Cancels any pending promotion of the standby, and reports whether the standby was already promoted. Kills a promotion command that is
- * still running. If PostgreSQL may already have received the request, restarts the standby to discard it.
+ * Cancels any pending promotion of the standby, and reports whether the standby was already promoted. Kills a promotion
+ * command that is still running. If PostgreSQL may already have received the request, restarts the standby to discard
+ * it.
  *
  * @param to - The new fencing token (epoch). The standby then rejects delayed commands that carry a lower token.
  * @throws EPOCH_STALE if the standby already has a higher epoch.
  * @throws STANDBY_UNHEALTHY if the standby runs but does not answer.
  */
-export async function revokePromotion(site: Site, to: number, { patienceMs }: { patienceMs?: number } = {}): Promise<RevokeResult> {
+export async function revokePromotion(
+  site: Site,
+  to: number,
+  { patienceMs }: { patienceMs?: number } = {},
+): Promise<RevokeResult> {
   const { killed } = await raiseEpoch(site, to, { patienceMs })
   // Patroni promotes a node as soon as its configuration allows it, so there is no pending request to discard.
-  if (isPatroni(site)) return { epoch: to, killed, restarted: false, promoted: !(await readClusterConfig(site)).standby_cluster }
+  if (isPatroni(site))
+    return { epoch: to, killed, restarted: false, promoted: !(await readClusterConfig(site)).standby_cluster }
   await resumeRestoreCommand(site)
   if (await isPromoted(site)) return { epoch: to, killed, restarted: false, promoted: true }
   const pending = killed.length > 0 || (await isPromotionPending(site))
@@ -44,7 +62,8 @@ export async function revokePromotion(site: Site, to: number, { patienceMs }: { 
 async function isPromotionPending(site: Site): Promise<boolean> {
   if (await pathExists(join(site.dataDir, 'promote'))) return true
   if ((await listPromotionIntents(site)).length > 0) return true
-  const sql = "select 1 from pg_stat_activity where pid <> pg_backend_pid() and query ilike '%pg_promote%' and state = 'active'"
+  const sql =
+    "select 1 from pg_stat_activity where pid <> pg_backend_pid() and query ilike '%pg_promote%' and state = 'active'"
   return (await querySite(site, sql)).length > 0
 }
 
@@ -56,8 +75,8 @@ async function restart(site: Site, epoch: number): Promise<void> {
 }
 
 /**
- * Restarts a primary that an aborted failover had stopped and blocked from starting (fenced), and waits until it answers. Idempotent. To
- * avoid two primaries, call `revokePromotion` on the standby first.
+ * Restarts a primary that an aborted failover had stopped and blocked from starting (fenced), and waits until it
+ * answers. Idempotent. To avoid two primaries, call `revokePromotion` on the standby first.
  *
  * @param epoch - The fencing token. It must be higher than the token that the failover used.
  * @param options - With `awaitsLeader`, also waits until Patroni has elected a node of the site.
@@ -67,7 +86,8 @@ export async function unfenceSite(site: Site, epoch: number, { awaitsLeader = fa
   await raiseEpoch(site, epoch)
   const before = await inspectSite(site)
   if (before.role === 'down') {
-    // A server that runs but does not answer is shutting down. A shutdown cannot be cancelled, so kill the server and start it again.
+    // A server that runs but does not answer is shutting down. A shutdown cannot be cancelled, so kill the server and
+    // start it again.
     if ((await listSitePids(site)).length > 0) await killSiteProcesses(site, epoch)
     await unblockStart(site, epoch)
   }
@@ -84,6 +104,8 @@ export async function unfenceSite(site: Site, epoch: number, { awaitsLeader = fa
 }
 
 async function hasLeader(site: Site): Promise<boolean> {
-  const found = await withSite(await findLeader(site), (client) => readNodeRole(client, site.database.slot)).catch(() => undefined)
+  const found = await withSite(await findLeader(site), (client) => readNodeRole(client, site.database.slot)).catch(
+    () => undefined,
+  )
   return found !== undefined && found.role !== 'replica'
 }

@@ -1,8 +1,9 @@
 /**
  * Promotes a standby to primary.
  *
- * Each failover run has an increasing number, its epoch, and each site stores the highest epoch it has seen. The epoch check and the
- * promotion request happen under one lock, so an older run cannot promote the site after a newer run has taken over.
+ * Each failover run has an increasing number, its epoch, and each site stores the highest epoch it has seen. The epoch
+ * check and the promotion request happen under one lock, so an older run cannot promote the site after a newer run has
+ * taken over.
  */
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -22,9 +23,15 @@ import { isPatroni, promoteCluster } from '../patroni/cluster.ts'
 
 interface PromoteOptions {
   epoch: number
-  /** Called just before the promotion, to record that the failover can no longer be rolled back. The promotion waits for this call. */
+  /**
+   * Called just before the promotion, to record that the failover can no longer be rolled back. The promotion waits for
+   * this call.
+   */
   recordNoReturn(): Promise<void>
-  /** In a planned switchover, the WAL position of the old primary's shutdown checkpoint. The promotion waits until it is replayed. */
+  /**
+   * In a planned switchover, the WAL position of the old primary's shutdown checkpoint. The promotion waits until it is
+   * replayed.
+   */
   mustReach?: { lsn: string; timeline: number }
   /** Set if the old primary was not fenced on its host. The worker there then completes the fence when it returns. */
   pendingFence?: PendingFence['method']
@@ -35,7 +42,10 @@ interface PromoteOptions {
 interface PromoteReport {
   timeline: number
   previousTimeline: number
-  /** Position at which the new timeline branches off. Later writes on the old primary are lost unless they are exported and reapplied. */
+  /**
+   * Position at which the new timeline branches off. Later writes on the old primary are lost unless they are exported
+   * and reapplied.
+   */
   forkLsn: string
   alreadyPromoted: boolean
   /** True if `restore_command` stalled, so that the standby was restarted and promoted without it. */
@@ -49,8 +59,8 @@ interface PromoteReport {
 const POLL_MS = 10
 
 /**
- * Returns the name of the intent file, which records that a promotion is about to be requested. A retry uses this file to recognize its own
- * promotion.
+ * Returns the name of the intent file, which records that a promotion is about to be requested. A retry uses this file
+ * to recognize its own promotion.
  */
 const intentFileName = (epoch: number) => `promote-${epoch}.json`
 
@@ -60,8 +70,8 @@ interface PromotionIntent {
 }
 
 /**
- * Promotes the standby to primary, and writes a test row unless `canary` is false. A retry with the same `epoch` (the sequence number of
- * the failover) is safe.
+ * Promotes the standby to primary, and writes a test row unless `canary` is false. A retry with the same `epoch` (the
+ * sequence number of the failover) is safe.
  *
  * @throws EPOCH_STALE if the site has already seen a higher epoch.
  * @throws LAG_TOO_LARGE if the standby does not replay past `mustReach` within `timeoutMs` (default: 60 s).
@@ -82,7 +92,9 @@ export async function promoteStandby(site: Site, options: PromoteOptions): Promi
       'find out who promoted it before you do anything else',
     )
   if (!alreadyPromoted) {
-    const replayedLsn = options.mustReach ? await awaitReplayPast(site, options.mustReach, timeoutMs) : (before.lsn ?? '0/0')
+    const replayedLsn = options.mustReach
+      ? await awaitReplayPast(site, options.mustReach, timeoutMs)
+      : (before.lsn ?? '0/0')
     await options.recordNoReturn()
     intent = { fromTimeline: before.timeline, replayedLsn }
     await writeEpochFolderFile(site, intentFileName(epoch), JSON.stringify(intent))
@@ -157,7 +169,10 @@ async function requestPromotion(site: Site, epoch: number, timeoutMs: number): P
   await promoteCluster(site)
 }
 
-/** Records a promotion on another node of the promoted cluster, so that the old primary still learns of it after a switchover. */
+/**
+ * Records a promotion on another node of the promoted cluster, so that the old primary still learns of it after a
+ * switchover.
+ */
 export async function recordPromotion(node: Site, epoch: number): Promise<void> {
   await raiseEpoch(node, epoch)
   await writeEpochFolderFile(node, intentFileName(epoch), '')
@@ -206,30 +221,39 @@ export async function awaitReplayPast(
     if (!isPast()) await endRecoveryConflicts(site)
     return isPast()
   }
-  await until(hasPassed, { timeoutMs, label: `site ${site.name} to replay past ${lsn}`, signal: site.signal }).catch((error: unknown) => {
-    if (site.signal?.aborted) throw error
-    throw errors.lagTooLarge(`site ${site.name} has replayed the WAL up to ${latest.lsn}, but the old primary stopped at ${lsn}`, {
-      object: site.name,
-      cause: error,
-      details: { replayed: latest.lsn, mustReach: lsn },
-      next: 'wait for the standby, then run: holdfast run retry-step <run> <step> --reason <text>',
-    })
-  })
+  await until(hasPassed, { timeoutMs, label: `site ${site.name} to replay past ${lsn}`, signal: site.signal }).catch(
+    (error: unknown) => {
+      if (site.signal?.aborted) throw error
+      throw errors.lagTooLarge(
+        `site ${site.name} has replayed the WAL up to ${latest.lsn}, but the old primary stopped at ${lsn}`,
+        {
+          object: site.name,
+          cause: error,
+          details: { replayed: latest.lsn, mustReach: lsn },
+          next: 'wait for the standby, then run: holdfast run retry-step <run> <step> --reason <text>',
+        },
+      )
+    },
+  )
   return latest.lsn as string
 }
 
-/** Selects the transactions that have been open for a second while the replay waits for a lock, a snapshot or a buffer. */
+/**
+ * Selects the transactions that have been open for a second while the replay waits for a lock, a snapshot or a buffer.
+ */
 const CONFLICTING_SESSIONS_SQL = `from pg_stat_activity
   where backend_type = 'client backend' and xact_start < now() - interval '1 second' and exists (
     select from pg_stat_activity where backend_type = 'startup' and (wait_event_type = 'Lock' or wait_event ~ '^(RecoveryConflict|Buffer(Pin|Cleanup))'))`
 
 /**
- * Terminates the sessions of a standby that may block its replay, such as a dump. Call it only while clients wait for the promotion.
- * PostgreSQL would wait for `max_standby_streaming_delay` and then `max_standby_archive_delay`, which may be unlimited. It still does if
- * the role may not terminate the sessions.
+ * Terminates the sessions of a standby that may block its replay, such as a dump. Call it only while clients wait for
+ * the promotion. PostgreSQL would wait for `max_standby_streaming_delay` and then `max_standby_archive_delay`, which
+ * may be unlimited. It still does if the role may not terminate the sessions.
  */
 export async function endRecoveryConflicts(standby: Site): Promise<void> {
-  await querySite(standby, `select pg_terminate_backend(pid) ${CONFLICTING_SESSIONS_SQL}`).catch(() => standby.signal?.throwIfAborted())
+  await querySite(standby, `select pg_terminate_backend(pid) ${CONFLICTING_SESSIONS_SQL}`).catch(() =>
+    standby.signal?.throwIfAborted(),
+  )
 }
 
 async function readIntent(site: Site, epoch: number): Promise<PromotionIntent | undefined> {
@@ -237,8 +261,14 @@ async function readIntent(site: Site, epoch: number): Promise<PromotionIntent | 
   return text ? (JSON.parse(text) as PromotionIntent) : undefined
 }
 
-/** Returns the parent of `timeline` and the WAL position at which `timeline` branched off. Reads both from the timeline's history file. */
-export async function readTimelineBranchPoint(site: Site, timeline: number): Promise<{ timeline: number; lsn: string }> {
+/**
+ * Returns the parent of `timeline` and the WAL position at which `timeline` branched off. Reads both from the
+ * timeline's history file.
+ */
+export async function readTimelineBranchPoint(
+  site: Site,
+  timeline: number,
+): Promise<{ timeline: number; lsn: string }> {
   // The server is not queried, because the timeline that a standby reports can lag behind its replay.
   const path = join(site.dataDir, 'pg_wal', historyFileName(timeline))
   const fork = parseHistory(await readFile(path, 'utf8')).at(-1)

@@ -1,9 +1,12 @@
 /**
- * Keeps a hanging `restore_command` from blocking a promotion, during which PostgreSQL calls it about five times without a timeout.
+ * Keeps a hanging `restore_command` from blocking a promotion, during which PostgreSQL calls it about five times
+ * without a timeout.
  *
- * Killing the command would shut the server down, and a reload does not interrupt it. So the standby is restarted without the command.
+ * Killing the command would shut the server down, and a reload does not interrupt it. So the standby is restarted
+ * without the command.
  *
- * @see RestoreArchivedFile in https://github.com/postgres/postgres/blob/REL_15_STABLE/src/backend/access/transam/xlogarchive.c
+ * @see RestoreArchivedFile in
+ *   https://github.com/postgres/postgres/blob/REL_15_STABLE/src/backend/access/transam/xlogarchive.c
  */
 import { readdir, readFile, stat } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -22,8 +25,8 @@ import { readPosition, type Site, withSite } from '../site.ts'
 
 const POLL_MS = 1_000
 /**
- * The command has stalled if one call runs for this long without fetching or replaying WAL. On a busy machine, a healthy call can take
- * several seconds to find that a file does not exist.
+ * The command has stalled if one call runs for this long without fetching or replaying WAL. On a busy machine, a
+ * healthy call can take several seconds to find that a file does not exist.
  */
 const STALL_MS = 20_000
 const RESTART_TIMEOUT_MS = 180_000
@@ -35,13 +38,18 @@ const STARTUP_TITLE = /^postgres: (.*: )?startup\b/
 
 const autoConfPath = (site: Site) => join(site.dataDir, 'postgresql.auto.conf')
 const removeOverride = (text: string) => text.replace(OVERRIDE_LINES, '')
-const isSuspended = async (site: Site) => (await readFile(autoConfPath(site), 'latin1').catch(ifMissing(''))).search(OVERRIDE_LINES) >= 0
+const isSuspended = async (site: Site) =>
+  (await readFile(autoConfPath(site), 'latin1').catch(ifMissing(''))).search(OVERRIDE_LINES) >= 0
 
 /**
- * Runs `promote`. If `restore_command` stalls meanwhile, aborts it, restarts the standby without the command, and runs it again. Call
- * `resumeRestoreCommand` after the promotion.
+ * Runs `promote`. If `restore_command` stalls meanwhile, aborts it, restarts the standby without the command, and runs
+ * it again. Call `resumeRestoreCommand` after the promotion.
  */
-export async function bypassStalledRestoreCommand(site: Site, epoch: number, promote: (site: Site) => Promise<void>): Promise<void> {
+export async function bypassStalledRestoreCommand(
+  site: Site,
+  epoch: number,
+  promote: (site: Site) => Promise<void>,
+): Promise<void> {
   const race = new AbortController()
   const racing = { ...site, signal: site.signal ? AbortSignal.any([site.signal, race.signal]) : race.signal }
   const outcomes = [promote(racing).then(() => false), awaitStall(racing).then(() => true)]
@@ -59,7 +67,8 @@ export async function bypassStalledRestoreCommand(site: Site, epoch: number, pro
 export async function finishInterruptedRestart(site: Site, epoch: number): Promise<void> {
   if (!(await isSuspended(site)) || (await isAnswering(site))) return
   // A promoted server may only be too busy to answer.
-  const isPromoted = (await readSiteControlData(site)).state === 'in production' && (await listServerProcesses(site)).length > 0
+  const isPromoted =
+    (await readSiteControlData(site)).state === 'in production' && (await listServerProcesses(site)).length > 0
   if (!isPromoted) await restartStandby(site, epoch)
 }
 
@@ -84,8 +93,8 @@ async function awaitStall(site: Site): Promise<void> {
 }
 
 /**
- * Suspends a call, and returns false if it has already ended. The promotion waits for the call, so it can no longer succeed between this
- * decision and the restart.
+ * Suspends a call, and returns false if it has already ended. The promotion waits for the call, so it can no longer
+ * succeed between this decision and the restart.
  */
 async function suspendCall(pid: number): Promise<boolean> {
   sendSignal(pid, 'SIGSTOP')
@@ -120,12 +129,18 @@ async function findRestoreCall(site: Site): Promise<number | undefined> {
 
 async function restartStandby(site: Site, epoch: number): Promise<void> {
   const wait = (condition: () => Promise<boolean>, verb: string) =>
-    until(condition, { timeoutMs: RESTART_TIMEOUT_MS, everyMs: 50, label: `site ${site.name} to ${verb}`, signal: site.signal })
+    until(condition, {
+      timeoutMs: RESTART_TIMEOUT_MS,
+      everyMs: 50,
+      label: `site ${site.name} to ${verb}`,
+      signal: site.signal,
+    })
   await runSupervisorCommand(site, epoch, 'stop')
   await wait(async () => !(await listServerProcesses(site)).some(({ title }) => title.startsWith('postgres: ')), 'stop')
   // The command may ignore SIGTERM.
   await killSiteProcesses(site, epoch)
-  // PostgreSQL removes standby.signal before its last call of the command. Without the file, it would become a primary on the old timeline.
+  // PostgreSQL removes standby.signal before its last call of the command. Without the file, it would become a primary
+  // on the old timeline.
   if ((await readSiteControlData(site)).state.includes('recovery')) {
     const signalFile = join(site.dataDir, 'standby.signal')
     await writeDurably(signalFile, '')

@@ -1,9 +1,10 @@
 /**
- * Keeps clients away from a former primary while DNS caches still have its address. A client that connected in that time would keep a
- * read-only session, and a connection pooler would keep it for hours.
+ * Keeps clients away from a former primary while DNS caches still have its address. A client that connected in that
+ * time would keep a read-only session, and a connection pooler would keep it for hours.
  *
- * The site gets `reject` rules at the top of pg_hba.conf for every login role except the group's user. They grant nothing, do not affect
- * physical replication or Unix sockets, and can be removed without a restart, which would interrupt synchronous commits.
+ * The site gets `reject` rules at the top of pg_hba.conf for every login role except the group's user. They grant
+ * nothing, do not affect physical replication or Unix sockets, and can be removed without a restart, which would
+ * interrupt synchronous commits.
  */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -20,7 +21,10 @@ const END = '# end of the lines by Holdfast'
 export const REMOVE_RULES_SCRIPT = `/^${BEGIN}$/,/^${END}$/d`
 const removeRules = (text: string) => text.replace(new RegExp(`^${BEGIN}\n[^]*?^${END}\n`, 'gm'), '')
 
-/** Omits names that pg_hba.conf cannot express: names with a line break, and names that it would read as a regular expression. */
+/**
+ * Omits names that pg_hba.conf cannot express: names with a line break, and names that it would read as a regular
+ * expression.
+ */
 const CLIENT_ROLES_SQL = `select rolname from pg_roles where rolcanlogin and rolname <> session_user and rolname !~ '^/|[\\n\\r]' order by 1`
 
 /** The record of a closed site. It is written before pg_hba.conf changes, and removed last. */
@@ -40,11 +44,15 @@ export async function closeToClients(site: Site, primary: Site, epoch: number): 
     ensureEpochFolder(site),
   ])
   await writeDurably(closurePath(site), JSON.stringify({ epoch, hbaFile } satisfies Closure))
-  const rules = roles.map((role) => `host all "${Buffer.from(role).toString('latin1').replaceAll('"', '""')}" all reject`)
+  const rules = roles.map(
+    (role) => `host all "${Buffer.from(role).toString('latin1').replaceAll('"', '""')}" all reject`,
+  )
   await editConfigFile(hbaFile, site.osUser, (text) => [BEGIN, ...rules, END, removeRules(text)].join('\n'))
 }
 
-/** Lets clients connect again. Does nothing if the site is open, or was closed by a newer run than `epoch`. Idempotent. */
+/**
+ * Lets clients connect again. Does nothing if the site is open, or was closed by a newer run than `epoch`. Idempotent.
+ */
 export async function openToClients(site: Site, epoch: number): Promise<void> {
   const closure = await readJson<Closure>(closurePath(site))
   if (!closure || closure.epoch > epoch) return

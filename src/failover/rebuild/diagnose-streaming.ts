@@ -1,4 +1,7 @@
-/** Finds out why a standby does not stream. The primary cannot tell, and the location of the standby's server log is unknown. */
+/**
+ * Finds out why a standby does not stream. The primary cannot tell, and the location of the standby's server log is
+ * unknown.
+ */
 import { join } from 'node:path'
 import { formatConnection, parseAnyConnection } from '../../postgres/connection/conninfo.ts'
 import { run } from '../../util/process/run.ts'
@@ -9,8 +12,8 @@ import { listSitePids, type Site, toSiteCommand } from '../site.ts'
 const CONNECTION_FAILED = 2
 
 /**
- * Opens a replication connection as the standby's WAL receiver does: with its `primary_conninfo`, and as its operating system user. Changes
- * nothing. Must run on the standby's host.
+ * Opens a replication connection as the standby's WAL receiver does: with its `primary_conninfo`, and as its operating
+ * system user. Changes nothing. Must run on the standby's host.
  *
  * @returns The cause as a clause for a message, or undefined if none was found.
  * @throws PROCESS_FAILED or PROCESS_TIMEOUT if the setting cannot be read, or psql fails for another reason.

@@ -28,18 +28,23 @@ export async function findDivergence(old: Site, primary: Site): Promise<Divergen
     if (standby) throw errors.notReady(`site ${primary.name} is a standby, not the primary`, { object: primary.name })
     await requireSameSystem(client, old, primary)
     // Timeline 1 has no history file.
-    const history = current === 1 ? '' : await queryValue(client, 'select pg_read_file($1)', join('pg_wal', historyFileName(current)))
+    const history =
+      current === 1 ? '' : await queryValue(client, 'select pg_read_file($1)', join('pg_wal', historyFileName(current)))
     const ownHistory = await readHistoryFile(join(record ? paths.kept : old.dataDir, 'pg_wal'), timeline)
 
-    // Either site may have started timelines of its own, even with the same numbers, so the first difference of the histories counts.
+    // Either site may have started timelines of its own, even with the same numbers, so the first difference of the
+    // histories counts.
     const own = parseHistory(ownHistory)
     const primaries = parseHistory(history)
     const index = own.findIndex((fork, at) => !isDeepStrictEqual(fork, primaries[at]))
     const ownFork = own[index]
     if (!ownFork && current === timeline)
-      throw errors.notReady(`sites ${old.name} and ${primary.name} are both on timeline ${current}: neither was promoted`, {
-        object: primary.name,
-      })
+      throw errors.notReady(
+        `sites ${old.name} and ${primary.name} are both on timeline ${current}: neither was promoted`,
+        {
+          object: primary.name,
+        },
+      )
     const common = ownFork?.timeline ?? timeline
     const leftAt = common === current ? end : findBranchLsn(history, common)
     const lsn = ownFork && leftAt && parseLsn(ownFork.lsn) <= parseLsn(leftAt) ? ownFork.lsn : leftAt
@@ -53,10 +58,11 @@ export async function findDivergence(old: Site, primary: Site): Promise<Divergen
 }
 
 /**
- * Finds the WAL position at which the site `old` diverged from the primary, so that `old` can be rewound to that position.
+ * Finds the WAL position at which the site `old` diverged from the primary, so that `old` can be rewound to that
+ * position.
  *
- * Returns undefined if `old` has no data, has unrelated data, or is a standby on the primary's timeline. The caller must then clone the
- * primary instead of rewinding.
+ * Returns undefined if `old` has no data, has unrelated data, or is a standby on the primary's timeline. The caller
+ * must then clone the primary instead of rewinding.
  */
 export async function tryFindDivergence(old: Site, primary: Site): Promise<DivergencePoint | undefined> {
   const standby = await pathExists(standbySignalPath(old.dataDir))
@@ -65,13 +71,17 @@ export async function tryFindDivergence(old: Site, primary: Site): Promise<Diver
 }
 
 /**
- * Throws TARGET_AMBIGUOUS if the two sites hold unrelated PostgreSQL clusters. Compares system identifiers, because unrelated clusters can
- * have the same timeline ID.
+ * Throws TARGET_AMBIGUOUS if the two sites hold unrelated PostgreSQL clusters. Compares system identifiers, because
+ * unrelated clusters can have the same timeline ID.
  */
 async function requireSameSystem(client: Client, old: Site, primary: Site): Promise<void> {
   // A rebuild may have moved the data away. The timeline then comes from the record of the old data directory.
   const control = await readSiteControlData(old).catch(ignoreErrorCodes('NOT_FOUND'))
-  if (!control || control.systemId === (await queryValue(client, 'select system_identifier::text from pg_control_system()'))) return
+  if (
+    !control ||
+    control.systemId === (await queryValue(client, 'select system_identifier::text from pg_control_system()'))
+  )
+    return
   throw errors.targetAmbiguous(`site ${old.name} has a different database cluster than site ${primary.name}`, {
     object: old.dataDir,
     next: `if that cluster is not needed, move its data directory elsewhere`,
@@ -88,8 +98,8 @@ export async function hasDiverged(site: Site, primary: Site): Promise<boolean> {
 }
 
 /**
- * Returns the site's newest timeline, from its control file and history files. After a promotion the history file exists immediately, but
- * only the first checkpoint updates the control file.
+ * Returns the site's newest timeline, from its control file and history files. After a promotion the history file
+ * exists immediately, but only the first checkpoint updates the control file.
  */
 export async function readLatestTimeline(site: Site): Promise<number> {
   const control = await readSiteControlData(site)

@@ -1,6 +1,7 @@
 /**
- * Keeps a copy of a former primary's data directory while the server is rebuilt as a standby. The copy may hold writes that the new primary
- * never received. A metadata file records the WAL position at which the servers diverged, and whether those writes were exported.
+ * Keeps a copy of a former primary's data directory while the server is rebuilt as a standby. The copy may hold writes
+ * that the new primary never received. A metadata file records the WAL position at which the servers diverged, and
+ * whether those writes were exported.
  */
 import { lstat, mkdir, readdir, realpath, rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
@@ -16,12 +17,14 @@ import { readPidFile, removeSharedMemory } from '../fence/stop-server.ts'
 import { type Site, siteUser } from '../site.ts'
 import { clearRebuildProgress, getRebuildPaths, readRebuildProgress, type RebuildPaths } from './progress-file.ts'
 
-/** The position on the old primary's timeline at which the sites diverged. WAL after it exists only on the old primary. */
+/**
+ * The position on the old primary's timeline at which the sites diverged. WAL after it exists only on the old primary.
+ */
 export type DivergencePoint = TimelineFork
 
 /**
- * Preserves a copy of the data directory before a rebuild changes it, and returns the path of the copy. Reuses an existing copy that was
- * made for the same `fork`, the WAL position at which the sites diverged.
+ * Preserves a copy of the data directory before a rebuild changes it, and returns the path of the copy. Reuses an
+ * existing copy that was made for the same `fork`, the WAL position at which the sites diverged.
  *
  * @param isDisposable - True if the copy has no unique data, so that it can be deleted without an export.
  */
@@ -39,7 +42,8 @@ export async function ensureOldDataCopy(site: Site, fork: DivergencePoint, isDis
 }
 
 /**
- * Returns true if a complete copy of the old data directory exists for `fork`, the WAL position at which the sites diverged.
+ * Returns true if a complete copy of the old data directory exists for `fork`, the WAL position at which the sites
+ * diverged.
  * @throws SOURCE_UNFIT if the existing copy belongs to another divergence point.
  */
 export async function hasOldDataCopy(paths: RebuildPaths, fork: DivergencePoint | undefined): Promise<boolean> {
@@ -57,20 +61,24 @@ export async function hasOldDataCopy(paths: RebuildPaths, fork: DivergencePoint 
 export const standbySignalPath = (dataDir: string): string => join(dataDir, 'standby.signal')
 
 /**
- * Checks for a saved copy of a former primary's data directory. The copy may hold writes that the new primary never received.
+ * Checks for a saved copy of a former primary's data directory. The copy may hold writes that the new primary never
+ * received.
  *
- * @returns Undefined if no copy exists or those writes were already exported. Otherwise `{ note }`, where `note` is the copy's metadata, or
- *   undefined if the metadata is missing.
+ * @returns Undefined if no copy exists or those writes were already exported. Otherwise `{ note }`, where `note` is the
+ *   copy's metadata, or undefined if the metadata is missing.
  */
-export async function findUnexportedCopy(paths: RebuildPaths): Promise<{ note: OldDataRecord | undefined } | undefined> {
+export async function findUnexportedCopy(
+  paths: RebuildPaths,
+): Promise<{ note: OldDataRecord | undefined } | undefined> {
   if (!(await pathExists(paths.kept))) return undefined
   const note = await readOldDataRecord(paths)
   return note?.exported ? undefined : { note }
 }
 
 /**
- * Removes the copy of a former primary's data directory, if all writes that the new primary never received were exported from it. Otherwise
- * keeps the copy and returns its path. Call this function only after the rebuilt site is replicating again.
+ * Removes the copy of a former primary's data directory, if all writes that the new primary never received were
+ * exported from it. Otherwise keeps the copy and returns its path. Call this function only after the rebuilt site is
+ * replicating again.
  */
 export async function removeOldDataIfExported(site: { dataDir: string }): Promise<string | undefined> {
   const paths = getRebuildPaths(site.dataDir)
@@ -80,8 +88,8 @@ export async function removeOldDataIfExported(site: { dataDir: string }): Promis
 }
 
 /**
- * Removes the copy of a former primary's data directory, even if the copy has writes that were never exported. Call this function only
- * after the rebuilt server is streaming from the new primary. Idempotent.
+ * Removes the copy of a former primary's data directory, even if the copy has writes that were never exported. Call
+ * this function only after the rebuilt server is streaming from the new primary. Idempotent.
  */
 export async function removeOldDataCopy(site: { dataDir: string }): Promise<void> {
   const paths = getRebuildPaths(site.dataDir)
@@ -143,12 +151,19 @@ async function requireUntouchedOldData(site: Site, paths: RebuildPaths, fork: Di
   const refuse = (reason: string, next: string) =>
     errors.sourceUnfit(`Cannot keep a copy of ${paths.data}: it ${reason}`, { object: paths.data, next })
   const running = await processesIn(paths.data)
-  if (running.length > 0) throw refuse(`is used by process ${running.map(({ pid }) => pid).join(', ')}`, 'stop that process first')
+  if (running.length > 0)
+    throw refuse(`is used by process ${running.map(({ pid }) => pid).join(', ')}`, 'stop that process first')
   if (await pathExists(paths.mark))
-    throw refuse('is being rebuilt, and its copy is missing', 'clone the site from the primary: holdfast standby rebuild <group>')
+    throw refuse(
+      'is being rebuilt, and its copy is missing',
+      'clone the site from the primary: holdfast standby rebuild <group>',
+    )
   const control = await readSiteControlData({ ...site, dataDir: paths.data })
   if (control.timeline > fork.timeline)
-    throw refuse(`is already on timeline ${control.timeline}, not on ${fork.timeline}`, 'nothing: the old data no longer exists')
+    throw refuse(
+      `is already on timeline ${control.timeline}, not on ${fork.timeline}`,
+      'nothing: the old data no longer exists',
+    )
 }
 
 async function measureDirectoryBytes(folder: string): Promise<number> {
@@ -157,31 +172,43 @@ async function measureDirectoryBytes(folder: string): Promise<number> {
 }
 
 /**
- * The metadata of a copy of the old data directory. The metadata is stored in a file next to the copy, and survives an interrupted
- * failback.
+ * The metadata of a copy of the old data directory. The metadata is stored in a file next to the copy, and survives an
+ * interrupted failback.
  */
 interface OldDataRecord extends DivergencePoint {
-  /** True if all writes that the new primary lacks were exported. The preserved data directory can then be deleted after the rebuild. */
+  /**
+   * True if all writes that the new primary lacks were exported. The preserved data directory can then be deleted after
+   * the rebuild.
+   */
   exported?: boolean
 }
 
-/** Placeholder in the metadata of a preserved data directory, used if the position at which the sites diverged is unknown. */
+/**
+ * Placeholder in the metadata of a preserved data directory, used if the position at which the sites diverged is
+ * unknown.
+ */
 const UNKNOWN_DIVERGENCE: DivergencePoint = { timeline: 0, lsn: 'unknown' }
 
 export const isDivergenceKnown = (fork: DivergencePoint): boolean => fork.timeline !== UNKNOWN_DIVERGENCE.timeline
 
 export const readOldDataRecord = (paths: RebuildPaths) => readJson<OldDataRecord>(paths.keptNote)
 
-export async function writeOldDataRecord(paths: RebuildPaths, fork = UNKNOWN_DIVERGENCE, exported = false): Promise<void> {
+export async function writeOldDataRecord(
+  paths: RebuildPaths,
+  fork = UNKNOWN_DIVERGENCE,
+  exported = false,
+): Promise<void> {
   const record: OldDataRecord = { timeline: fork.timeline, lsn: fork.lsn, exported }
   await writeDurably(paths.keptNote, JSON.stringify(record))
 }
 
 /**
- * Returns true if the rebuild of a former primary has already emptied the server's data directory or configured it as a standby.
+ * Returns true if the rebuild of a former primary has already emptied the server's data directory or configured it as a
+ * standby.
  *
- * A replaced directory no longer shows where the server diverged from the new primary. Callers then read that WAL position from the
- * metadata of the directory's saved copy. Until the directory is replaced, that metadata may be left over from an earlier rebuild.
+ * A replaced directory no longer shows where the server diverged from the new primary. Callers then read that WAL
+ * position from the metadata of the directory's saved copy. Until the directory is replaced, that metadata may be left
+ * over from an earlier rebuild.
  */
 export async function isDataDirReplaced(paths: RebuildPaths): Promise<boolean> {
   if (await pathExists(standbySignalPath(paths.data))) return true

@@ -15,10 +15,11 @@ import { markRebuildBegun, type RebuildPaths } from './progress-file.ts'
 import { ensurePlaceholderDir, type RebuildRequest, type RebuildResult, runRebuild } from './shared-steps.ts'
 
 /**
- * Replaces the site's data with a new copy of the primary and starts the site as a standby. The old data is preserved. Safe to retry after
- * an interruption at any step.
+ * Replaces the site's data with a new copy of the primary and starts the site as a standby. The old data is preserved.
+ * Safe to retry after an interruption at any step.
  *
- * @throws SOURCE_UNFIT if the data directory is in use, a copy from an earlier failback exists, or the primary has tablespaces.
+ * @throws SOURCE_UNFIT if the data directory is in use, a copy from an earlier failback exists, or the primary has
+ *   tablespaces.
  * @throws SPACE_SHORT if the disk has no room for the new copy.
  */
 export async function reclone(request: RebuildRequest): Promise<RebuildResult> {
@@ -40,7 +41,8 @@ type OldDataLocation = 'none' | 'kept' | 'only here'
 /**
  * Determines whether a standby's old data must be saved before the standby is cloned again.
  *
- * @returns `none` if the data directory is empty, `kept` if the data already has a safety copy, or `only here` if it has no copy yet.
+ * @returns `none` if the data directory is empty, `kept` if the data already has a safety copy, or `only here` if it
+ *   has no copy yet.
  * @throws SOURCE_UNFIT if the data directory is in use, or a safety copy from a different failover exists.
  */
 async function locateOldData({ site, fork }: RebuildRequest, paths: RebuildPaths): Promise<OldDataLocation> {
@@ -56,10 +58,14 @@ async function locateOldData({ site, fork }: RebuildRequest, paths: RebuildPaths
 }
 
 /**
- * Empties the data directory for pg_basebackup without losing the old data. If a safety copy already exists, the directory's content is
- * deleted. Otherwise the directory is renamed, and becomes the safety copy.
+ * Empties the data directory for pg_basebackup without losing the old data. If a safety copy already exists, the
+ * directory's content is deleted. Otherwise the directory is renamed, and becomes the safety copy.
  */
-async function vacateDataDir({ fork, isDisposable }: RebuildRequest, paths: RebuildPaths, old: OldDataLocation): Promise<void> {
+async function vacateDataDir(
+  { fork, isDisposable }: RebuildRequest,
+  paths: RebuildPaths,
+  old: OldDataLocation,
+): Promise<void> {
   if (old === 'kept') {
     await removeFolder(paths.partial)
     await renameDurably(paths.data, paths.partial)
@@ -78,10 +84,16 @@ async function runBaseBackup({ site, primary, epoch }: RebuildRequest, target: s
   const { replicationUser, replicationPassword, slot } = primary.database
   const connection = formatSiteConnection(primary, { user: replicationUser, application_name: site.name })
   const args = ['-D', target, '-X', 'stream', '-c', 'fast', '-S', slot, '--no-password', '-d', connection]
-  const env = { ...UNSET_LIBPQ_VARIABLES, LC_ALL: 'C', ...(replicationPassword ? { PGPASSWORD: replicationPassword } : {}) }
+  const env = {
+    ...UNSET_LIBPQ_VARIABLES,
+    LC_ALL: 'C',
+    ...(replicationPassword ? { PGPASSWORD: replicationPassword } : {}),
+  }
   // Run in the target directory, so that `removeFolder` finds and stops a pg_basebackup that outlived its worker.
   const command = { program: join(site.binDir, 'pg_basebackup'), args, env, cwd: target }
-  await runUnderEpoch(site, epoch, await toSiteCommand(site, command, { dataDir: target, needsPeer: true }), { waitMs: 30_000 })
+  await runUnderEpoch(site, epoch, await toSiteCommand(site, command, { dataDir: target, needsPeer: true }), {
+    waitMs: 30_000,
+  })
 }
 
 /**
@@ -89,7 +101,8 @@ async function runBaseBackup({ site, primary, epoch }: RebuildRequest, target: s
  * @throws SOURCE_UNFIT if the primary has tablespaces, which a reclone cannot map.
  */
 async function readPrimaryBytes(primary: Site): Promise<number> {
-  const sql = 'select sum(pg_database_size(oid)) as bytes, (select count(*) from pg_tablespace where oid > 1664) as spaces from pg_database'
+  const sql =
+    'select sum(pg_database_size(oid)) as bytes, (select count(*) from pg_tablespace where oid > 1664) as spaces from pg_database'
   const [size] = await querySite<{ bytes: string; spaces: string }>(primary, sql)
   if (Number(size?.spaces) > 0)
     throw errors.sourceUnfit(`Cannot clone site ${primary.name}: it has tablespaces outside its data directory`, {

@@ -1,8 +1,8 @@
 /**
  * Turns the old primary into a standby with pg_rewind after a failover.
  *
- * The data directory is renamed while pg_rewind runs, so that the service manager cannot start PostgreSQL on partly rewound data. The last
- * step renames it back, unless a newer failover has started in the meantime.
+ * The data directory is renamed while pg_rewind runs, so that the service manager cannot start PostgreSQL on partly
+ * rewound data. The last step renames it back, unless a newer failover has started in the meantime.
  */
 import { appendFile, readdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -28,7 +28,8 @@ export interface RewindRequest extends RebuildRequest {
 }
 
 /**
- * Copies the old data directory, rewinds the site and starts it as a standby. Safe to retry after an interruption at any step.
+ * Copies the old data directory, rewinds the site and starts it as a standby. Safe to retry after an interruption at
+ * any step.
  *
  * @throws REWIND_FAILED if the site cannot be rewound. Use `reclone` then. The old data is preserved.
  * @throws SOURCE_UNFIT if no configured role has the privileges that pg_rewind needs.
@@ -53,8 +54,8 @@ const rewindError = (site: Site, reason: string) =>
   errors.rewindFailed(`Cannot rewind site ${site.name}: ${reason}`, { object: site.dataDir })
 
 /**
- * Moves the old primary's data directory to `paths.rebuild`, where pg_rewind will modify it. A retry discards `paths.rebuild`, which may be
- * partly rewound, and refills it from the unmodified copy in `paths.kept`.
+ * Moves the old primary's data directory to `paths.rebuild`, where pg_rewind will modify it. A retry discards
+ * `paths.rebuild`, which may be partly rewound, and refills it from the unmodified copy in `paths.kept`.
  */
 async function prepareTarget(site: Site, paths: RebuildPaths): Promise<void> {
   await removeFolder(paths.rebuild)
@@ -63,7 +64,8 @@ async function prepareTarget(site: Site, paths: RebuildPaths): Promise<void> {
     await renameDurably(paths.data, paths.rebuild)
   } else {
     const spaces = await readdir(join(paths.kept, 'pg_tblspc')).catch(ifMissing<string[]>([]))
-    if (spaces.length > 0) throw rewindError(site, `an earlier attempt was interrupted, and the tablespaces are outside ${paths.kept}`)
+    if (spaces.length > 0)
+      throw rewindError(site, `an earlier attempt was interrupted, and the tablespaces are outside ${paths.kept}`)
     await copyDataDirectory(paths.kept, paths.rebuild, site.signal)
     // An export of lost writes that was killed leaves the copy with another owner.
     await giveTreeToPostgres(paths.rebuild, site.osUser)
@@ -72,7 +74,12 @@ async function prepareTarget(site: Site, paths: RebuildPaths): Promise<void> {
   await makeStartableAsPrimary({ dataDir: paths.rebuild })
 }
 
-async function runRewind(request: RewindRequest, fork: DivergencePoint, target: string, restoreCommand?: string): Promise<void> {
+async function runRewind(
+  request: RewindRequest,
+  fork: DivergencePoint,
+  target: string,
+  restoreCommand?: string,
+): Promise<void> {
   const { site, primary, epoch } = request
   const control = await readSiteControlData({ ...site, dataDir: target })
   if (control.raw['wal_log_hints setting'] !== 'on' && control.raw['Data page checksum version'] === '0')
@@ -93,8 +100,8 @@ async function runRewind(request: RewindRequest, fork: DivergencePoint, target: 
 }
 
 /**
- * Throws REWIND_FAILED unless the old primary shut down cleanly before the new primary's timeline branched off. Used to double-check
- * pg_rewind when it reports "no rewind required".
+ * Throws REWIND_FAILED unless the old primary shut down cleanly before the new primary's timeline branched off. Used to
+ * double-check pg_rewind when it reports "no rewind required".
  */
 async function requireAncestor(site: Site, fork: DivergencePoint, target: string): Promise<void> {
   const control = await readSiteControlData({ ...site, dataDir: target })
@@ -106,8 +113,9 @@ async function requireAncestor(site: Site, fork: DivergencePoint, target: string
 }
 
 /**
- * Writes a PostgreSQL configuration file that includes the site's configuration but sets `data_directory` to `target`. Returns the file's
- * path in a list. Returns an empty list if the site has no `configDir`, because the configuration is then inside `target` already.
+ * Writes a PostgreSQL configuration file that includes the site's configuration but sets `data_directory` to `target`.
+ * Returns the file's path in a list. Returns an empty list if the site has no `configDir`, because the configuration is
+ * then inside `target` already.
  */
 async function writeTargetConfig(site: Site, target: string): Promise<string[]> {
   if (!site.configDir) return []
@@ -116,20 +124,29 @@ async function writeTargetConfig(site: Site, target: string): Promise<string[]> 
   return [file]
 }
 
-async function setRestoreCommand(site: Site, target: string, config: string[], restoreCommand?: string): Promise<boolean> {
+async function setRestoreCommand(
+  site: Site,
+  target: string,
+  config: string[],
+  restoreCommand?: string,
+): Promise<boolean> {
   if (restoreCommand) {
     await appendFile(join(target, 'postgresql.auto.conf'), formatSettings({ restore_command: restoreCommand }))
     return true
   }
   const args = ['-D', target, ...config.flatMap((file) => ['-c', `config_file=${file}`]), '-C', 'restore_command']
-  const command = await toSiteCommand(site, { program: join(site.binDir, 'postgres'), args, cwd: target }, { dataDir: target })
+  const command = await toSiteCommand(
+    site,
+    { program: join(site.binDir, 'postgres'), args, cwd: target },
+    { dataDir: target },
+  )
   const { stdout } = await run(command).catch(throwAsRewindFailure)
   return stdout.trim() !== ''
 }
 
 /**
- * Finds a role and database with the grants that pg_rewind needs. Prefers the replication role to the group's user. The password is passed
- * in the environment.
+ * Finds a role and database with the grants that pg_rewind needs. Prefers the replication role to the group's user. The
+ * password is passed in the environment.
  */
 async function selectSourceConnection(primary: Site): Promise<{ connection: string; env: Record<string, string> }> {
   const { user, password, replicationUser, replicationPassword, dbname } = primary.database
@@ -146,15 +163,18 @@ async function selectSourceConnection(primary: Site): Promise<{ connection: stri
       return { connection, env: role.password ? { PGPASSWORD: role.password } : {} }
     }
   }
-  throw errors.sourceUnfit(`Cannot rewind from site ${primary.name}: the role ${replicationUser} lacks permissions that pg_rewind needs`, {
-    object: replicationUser,
-    next: missing.slice(0, 4).join(' '),
-  })
+  throw errors.sourceUnfit(
+    `Cannot rewind from site ${primary.name}: the role ${replicationUser} lacks permissions that pg_rewind needs`,
+    {
+      object: replicationUser,
+      next: missing.slice(0, 4).join(' '),
+    },
+  )
 }
 
 /**
- * Rethrows PROCESS_FAILED and SOURCE_UNFIT errors as REWIND_FAILED, which tells the caller to rebuild the standby from a full copy of the
- * primary. Other errors are rethrown unchanged.
+ * Rethrows PROCESS_FAILED and SOURCE_UNFIT errors as REWIND_FAILED, which tells the caller to rebuild the standby from
+ * a full copy of the primary. Other errors are rethrown unchanged.
  */
 function throwAsRewindFailure(cause: unknown): never {
   if (!hasErrorCode(cause, 'PROCESS_FAILED', 'SOURCE_UNFIT')) throw cause
@@ -173,10 +193,11 @@ const MISSING_GRANTS_SQL = `select f.name from unnest($2::text[]) as f(name)
   where not has_function_privilege($1::name, ('pg_catalog.' || f.name)::regprocedure, 'execute')`
 
 /**
- * Returns the GRANT statements that `role` (default: the current user) still needs for pg_rewind. The list is empty for a superuser.
+ * Returns the GRANT statements that `role` (default: the current user) still needs for pg_rewind. The list is empty for
+ * a superuser.
  *
- * Function grants are per database. A superuser must run the statements in the session's database, and pg_rewind must connect to that
- * database.
+ * Function grants are per database. A superuser must run the statements in the session's database, and pg_rewind must
+ * connect to that database.
  */
 export async function listMissingRewindGrants(session: Client | string, role?: string): Promise<string[]> {
   const name = role ?? (await queryValue<string>(session, 'select current_user'))

@@ -1,6 +1,6 @@
 /**
- * The steps that rebuilding a standby with pg_rewind and with pg_basebackup have in common: lock out older workflow runs, resume an
- * interrupted attempt, move the new data directory into place, and start the standby.
+ * The steps that rebuilding a standby with pg_rewind and with pg_basebackup have in common: lock out older workflow
+ * runs, resume an interrupted attempt, move the new data directory into place, and start the standby.
  */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -33,22 +33,26 @@ export interface RebuildRequest {
   /** The site to rebuild. It must be fenced. */
   site: Site
   primary: Site
-  /** The WAL position at which the site diverged from the primary. Undefined if the site has no data that can be rewound. */
+  /**
+   * The WAL position at which the site diverged from the primary. Undefined if the site has no data that can be
+   * rewound.
+   */
   fork?: DivergencePoint
   epoch: number
   onProgress?: (phase: string) => void
   /**
-   * True if the site has no writes that the primary lacks. The copy of the site's old data directory, which the rebuild keeps, may then be
-   * deleted without first exporting its data.
+   * True if the site has no writes that the primary lacks. The copy of the site's old data directory, which the rebuild
+   * keeps, may then be deleted without first exporting its data.
    */
   isDisposable?: boolean
 }
 
 /**
- * Rebuilds a site as a standby: locks out older workflow runs, copies the data from the primary, and starts the server. Skips the copy if
- * an earlier attempt completed it.
+ * Rebuilds a site as a standby: locks out older workflow runs, copies the data from the primary, and starts the server.
+ * Skips the copy if an earlier attempt completed it.
  *
- * @param copyData - Writes the new data directory to `paths.rebuild`. It must call `markRebuildBegun` and return that call's result.
+ * @param copyData - Writes the new data directory to `paths.rebuild`. It must call `markRebuildBegun` and return that
+ *   call's result.
  */
 export async function runRebuild(
   request: RebuildRequest,
@@ -80,8 +84,8 @@ export async function runRebuild(
 /**
  * Runs a checkpoint on the primary, and returns the primary's timeline.
  *
- * Call this before pg_rewind. After a promotion, the control file shows the old timeline until the next checkpoint. pg_rewind reads the
- * timeline from that file, and would wrongly report "no rewind required".
+ * Call this before pg_rewind. After a promotion, the control file shows the old timeline until the next checkpoint.
+ * pg_rewind reads the timeline from that file, and would wrongly report "no rewind required".
  */
 export async function checkpointPrimary(primary: Site): Promise<number> {
   return withSite(primary, async (client) => {
@@ -97,22 +101,37 @@ export async function checkpointPrimary(primary: Site): Promise<number> {
 const MOVE_INTO_PLACE_SCRIPT = 'grep -qF -- "$1" "$2" && mv -T -- "$3" "$4" && sync -- "$5"'
 
 /**
- * Adds the standby configuration to the rebuilt directory, and then renames that directory to the site's data directory. This order ensures
- * that the site can never start as a primary. The rename is refused if a newer workflow run has taken over the site.
+ * Adds the standby configuration to the rebuilt directory, and then renames that directory to the site's data
+ * directory. This order ensures that the site can never start as a primary. The rename is refused if a newer workflow
+ * run has taken over the site.
  */
-async function moveIntoPlace({ site, primary, epoch, fork }: RebuildRequest, paths: RebuildPaths, { token }: RebuildProgress) {
+async function moveIntoPlace(
+  { site, primary, epoch, fork }: RebuildRequest,
+  paths: RebuildPaths,
+  { token }: RebuildProgress,
+) {
   // The copy of the old data directory holds the site's configuration.
   const hasCopy = fork ? await hasOldDataCopy(paths, fork) : await pathExists(paths.kept)
   await configureStandby(site, primary, paths.rebuild, hasCopy ? paths.kept : undefined)
   await syncTree(site, paths.rebuild)
   await ensurePlaceholderDir(paths)
-  const args = ['-c', MOVE_INTO_PLACE_SCRIPT, 'place', token, paths.mark, paths.rebuild, paths.data, join(paths.data, '..')]
+  const args = [
+    '-c',
+    MOVE_INTO_PLACE_SCRIPT,
+    'place',
+    token,
+    paths.mark,
+    paths.rebuild,
+    paths.data,
+    join(paths.data, '..'),
+  ]
   await runUnderEpoch(site, epoch, { program: 'sh', args, cwd: '/' }, { waitMs: 30_000 })
 }
 
 /**
- * Creates an empty placeholder for the site's data directory, if the data directory is missing. PostgreSQL cannot start in the empty
- * placeholder. At the end of the rebuild, an atomic rename replaces the placeholder with the new data directory.
+ * Creates an empty placeholder for the site's data directory, if the data directory is missing. PostgreSQL cannot start
+ * in the empty placeholder. At the end of the rebuild, an atomic rename replaces the placeholder with the new data
+ * directory.
  */
 export async function ensurePlaceholderDir(paths: RebuildPaths): Promise<void> {
   await mkdir(paths.data, { mode: 0o700 }).catch(ignoreErrno('EEXIST'))

@@ -14,7 +14,13 @@ import { ifMissing, isAccessiblePath, pathExists } from '../../util/filesystem/m
 import { expandCommandTemplate, markInheritedWalArchived, readSiteSetting } from '../archive-status.ts'
 import { hasCanary, writeCanary } from '../checks/canary.ts'
 import { raiseStandbySettings } from '../checks/standby-settings.ts'
-import { controlFile, isShutDownBefore, isStartBlocked, readSiteControlData, withControlFileDir } from '../control-data.ts'
+import {
+  controlFile,
+  isShutDownBefore,
+  isStartBlocked,
+  readSiteControlData,
+  withControlFileDir,
+} from '../control-data.ts'
 import { raiseEpoch } from '../epoch.ts'
 import { runSupervisorCommand, unblockStart } from '../fence/block-restart.ts'
 import { removePromotionIntents } from '../promotion-records.ts'
@@ -38,7 +44,10 @@ import { findUnexportedCopy, standbySignalPath } from './old-data-dir.ts'
 import { getRebuildPaths } from './progress-file.ts'
 import { demoteCluster, isPatroni } from '../patroni/cluster.ts'
 
-/** Unmasks and starts a site that is already configured as a standby, after raising the settings that are too low. Idempotent. */
+/**
+ * Unmasks and starts a site that is already configured as a standby, after raising the settings that are too low.
+ * Idempotent.
+ */
 export async function startStandby(site: Site, primary: Site, epoch: number): Promise<void> {
   const supervise = (verb: 'unmask' | 'start') =>
     runSupervisorCommand(site, epoch, verb).catch((cause: unknown) => {
@@ -58,25 +67,31 @@ export async function startStandby(site: Site, primary: Site, epoch: number): Pr
   await supervise('start')
 }
 
-/** Lets a stopped site follow `primary` at its next start. Patroni raises the settings by itself, but would promote its node. */
+/**
+ * Lets a stopped site follow `primary` at its next start. Patroni raises the settings by itself, but would promote its
+ * node.
+ */
 export const prepareStandbyStart = (site: Site, primary: Site, epoch: number): Promise<void> =>
   isPatroni(site) ? demoteCluster(site, primary, epoch) : raiseStandbySettings(site, primary)
 
 /**
- * Classifies a site's data directory before a rebuild. `nothing`: it has no data. `standby`: it is a standby on the primary's timeline.
- * `own`: it may contain writes that the primary lacks, for example because the site was once a primary.
+ * Classifies a site's data directory before a rebuild. `nothing`: it has no data. `standby`: it is a standby on the
+ * primary's timeline. `own`: it may contain writes that the primary lacks, for example because the site was once a
+ * primary.
  */
 type SiteDataKind = 'nothing' | 'standby' | 'own'
 
 /**
- * Classifies the data of a stopped site. Also compares the timelines, because standby.signal may have been added to a former primary by
- * hand.
+ * Classifies the data of a stopped site. Also compares the timelines, because standby.signal may have been added to a
+ * former primary by hand.
  *
  * @throws SOURCE_UNREACHABLE if the primary does not answer.
  */
 export async function classifySiteData(site: Site, primary: Site): Promise<SiteDataKind> {
   if (await hasCluster(site))
-    return (await pathExists(standbySignalPath(site.dataDir))) && !(await hasDiverged(site, primary)) ? 'standby' : 'own'
+    return (await pathExists(standbySignalPath(site.dataDir))) && !(await hasDiverged(site, primary))
+      ? 'standby'
+      : 'own'
   return (await findUnexportedCopy(getRebuildPaths(site.dataDir))) ? 'own' : 'nothing'
 }
 
@@ -102,18 +117,27 @@ interface RejoinRequest {
 }
 
 /**
- * Starts the old primary as a standby after a planned switchover. It was shut down cleanly, so pg_rewind is not needed. The standby
- * configuration is written before the server is allowed to start, so that it cannot come up as a second primary. Idempotent.
+ * Starts the old primary as a standby after a planned switchover. It was shut down cleanly, so pg_rewind is not needed.
+ * The standby configuration is written before the server is allowed to start, so that it cannot come up as a second
+ * primary. Idempotent.
  *
- * @returns The reason if the site could not be closed to clients. It starts anyway, because synchronous commits may wait for it.
- * @throws STANDBY_UNHEALTHY if the site runs as a primary, or has writes that the new primary lacks and must be rewound.
+ * @returns The reason if the site could not be closed to clients. It starts anyway, because synchronous commits may
+ *   wait for it.
+ * @throws STANDBY_UNHEALTHY if the site runs as a primary, or has writes that the new primary lacks and must be
+ *   rewound.
  */
-export async function rejoinAsStandby({ site, primary, epoch, isClosed }: RejoinRequest): Promise<{ notClosed?: string }> {
+export async function rejoinAsStandby({
+  site,
+  primary,
+  epoch,
+  isClosed,
+}: RejoinRequest): Promise<{ notClosed?: string }> {
   await raiseEpoch(site, epoch)
   let notClosed: string | undefined
   if ((await listSitePids(site)).length === 0) {
     // Patroni rewrites pg_hba.conf, and the load balancer of a standby cluster has no server to send clients to.
-    const closing = isClosed && !site.patroni ? closeToClients(site, primary, epoch).then(() => undefined, messageOf) : undefined
+    const closing =
+      isClosed && !site.patroni ? closeToClients(site, primary, epoch).then(() => undefined, messageOf) : undefined
     if (!(await isStandby(site.dataDir))) await requireCleanStopBeforeDivergence(site, primary)
     notClosed = await closing
     await configureStandby(site, primary, site.dataDir, site.dataDir)
@@ -141,7 +165,8 @@ async function requireCleanStopBeforeDivergence(site: Site, primary: Site): Prom
 }
 
 /**
- * Matches the top-level entries of a data directory that PostgreSQL or Holdfast manages. Other entries are the site's own configuration.
+ * Matches the top-level entries of a data directory that PostgreSQL or Holdfast manages. Other entries are the site's
+ * own configuration.
  */
 const MANAGED_ENTRY =
   /^(base|global|log|pg_log|PG_VERSION|postgresql\.auto\.conf|postmaster\.(pid|opts)|(backup_label|tablespace_map)(\.old)?|(standby|recovery)\.(signal|conf|done)|backup_manifest|current_logfiles|holdfast.*)$/
@@ -150,22 +175,31 @@ const PG_FOLDER = /^pg_(?!hba|ident)/
 const OBSOLETE_SETTING = /^\s*(primary_conninfo|primary_slot_name|recovery_target\w*)\b/
 
 /**
- * Configures a complete data directory as a standby: the site's own configuration, standby.signal, the connection to the primary and the
- * slot. Syncs the standby settings to disk, but not the data or the restored configuration files.
+ * Configures a complete data directory as a standby: the site's own configuration, standby.signal, the connection to
+ * the primary and the slot. Syncs the standby settings to disk, but not the data or the restored configuration files.
  *
  * @param dir - The data directory to configure. Its server must be stopped.
  * @param configFrom - Directory with the site's own configuration, or undefined if that was lost with the disk.
  */
-export async function configureStandby(site: Site, primary: Site, dir: string, configFrom: string | undefined): Promise<void> {
+export async function configureStandby(
+  site: Site,
+  primary: Site,
+  dir: string,
+  configFrom: string | undefined,
+): Promise<void> {
   if (configFrom && configFrom !== dir) await restoreSiteConfig(configFrom, dir)
   const passfile = await writePassfile(site, primary)
   const own = configFrom ? await readAutoConf(configFrom) : await buildAutoConf(site, dir)
   const retainedLines = own.split('\n').filter((line) => line !== '' && !OBSOLETE_SETTING.test(line))
   const conninfo = await buildConninfo({ ...site, dataDir: dir }, primary, own, passfile)
-  const lines = [...retainedLines, formatSettings({ primary_conninfo: conninfo, primary_slot_name: primary.database.slot })]
+  const lines = [
+    ...retainedLines,
+    formatSettings({ primary_conninfo: conninfo, primary_slot_name: primary.database.slot }),
+  ]
   const settings = join(dir, 'postgresql.auto.conf')
   await writeDurably(settings, lines.join('\n'))
-  for (const name of ['recovery.signal', 'postmaster.pid', 'postmaster.opts', 'backup_manifest']) await rm(join(dir, name), { force: true })
+  for (const name of ['recovery.signal', 'postmaster.pid', 'postmaster.opts', 'backup_manifest'])
+    await rm(join(dir, name), { force: true })
   await writeDurably(join(dir, 'standby.signal'), '')
   for (const name of ['postgresql.auto.conf', 'standby.signal']) await giveToPostgres(join(dir, name), site.osUser)
   const { timeline } = await withSite(primary, readPosition)
@@ -177,10 +211,17 @@ export async function configureStandby(site: Site, primary: Site, dir: string, c
   await Promise.all(changed.map((name) => syncFolder(join(dir, name))))
 }
 
-/** Reads postgresql.auto.conf. A `synchronous_standby_names` that was lifted while the data belonged to a primary applies again. */
-const readAutoConf = async (dir: string) => removeLiftLines(await readFile(join(dir, 'postgresql.auto.conf'), 'utf8').catch(ifMissing('')))
+/**
+ * Reads postgresql.auto.conf. A `synchronous_standby_names` that was lifted while the data belonged to a primary
+ * applies again.
+ */
+const readAutoConf = async (dir: string) =>
+  removeLiftLines(await readFile(join(dir, 'postgresql.auto.conf'), 'utf8').catch(ifMissing('')))
 
-/** Builds postgresql.auto.conf for a site that has lost its own. Of the primary's settings in `dir`, only the synchronous ones are kept. */
+/**
+ * Builds postgresql.auto.conf for a site that has lost its own. Of the primary's settings in `dir`, only the
+ * synchronous ones are kept.
+ */
 async function buildAutoConf(site: Site, dir: string): Promise<string> {
   const inherited = (await readAutoConf(dir)).split('\n').filter((line) => /^\s*synchronous_/.test(line))
   if (site.patroni) return ''
@@ -188,13 +229,20 @@ async function buildAutoConf(site: Site, dir: string): Promise<string> {
 }
 
 /**
- * Builds the `primary_conninfo` of a site. Keeps the other parameters of its previous value, such as `sslrootcert`. A site that never was a
- * standby takes them from the value that `primary` used as a standby. Parameters that name a missing file are dropped.
+ * Builds the `primary_conninfo` of a site. Keeps the other parameters of its previous value, such as `sslrootcert`. A
+ * site that never was a standby takes them from the value that `primary` used as a standby. Parameters that name a
+ * missing file are dropped.
  */
-async function buildConninfo(site: Site, primary: Site, autoConf: string, passfile: string | undefined): Promise<string> {
+async function buildConninfo(
+  site: Site,
+  primary: Site,
+  autoConf: string,
+  passfile: string | undefined,
+): Promise<string> {
   const quoted = [...autoConf.matchAll(/^\s*primary_conninfo\s*=?\s*'((?:[^'\\]|''|\\.)*)'/gm)].at(-1)?.[1]
   const own = quoted?.replace(/['\\](.)/g, '$1') ?? (await readSiteSetting(site, 'primary_conninfo'))
-  const previous = own || (await querySite<{ primary_conninfo: string }>(primary, 'show primary_conninfo'))[0]?.primary_conninfo
+  const previous =
+    own || (await querySite<{ primary_conninfo: string }>(primary, 'show primary_conninfo'))[0]?.primary_conninfo
   const kept = parseAnyConnection(previous ?? '')
   for (const [name, value] of Object.entries(kept))
     if (name !== 'password' && value.startsWith('/') && !(await isAccessiblePath(value))) delete kept[name]
@@ -213,7 +261,10 @@ async function buildConninfo(site: Site, primary: Site, autoConf: string, passfi
   })
 }
 
-/** Returns the name under which the site streams: its site name, unless the primary's `synchronous_standby_names` lists another of its names. */
+/**
+ * Returns the name under which the site streams: its site name, unless the primary's `synchronous_standby_names` lists
+ * another of its names.
+ */
 async function selectApplicationName(site: Site, primary: Site, conninfo: string): Promise<string> {
   const { names } = await readSynchronousState(primary)
   if (names === '' || listsStandby(names, site.name)) return site.name
@@ -222,8 +273,8 @@ async function selectApplicationName(site: Site, primary: Site, conninfo: string
 }
 
 /**
- * Restores the site's own configuration files after a rebuild. pg_rewind and pg_basebackup replace those files with the primary's,
- * including its port, addresses, archive command and access rules.
+ * Restores the site's own configuration files after a rebuild. pg_rewind and pg_basebackup replace those files with the
+ * primary's, including its port, addresses, archive command and access rules.
  */
 async function restoreSiteConfig(from: string, dir: string): Promise<void> {
   for (const name of (await readdir(from)).filter((entry) => !MANAGED_ENTRY.test(entry) && !PG_FOLDER.test(entry))) {
@@ -232,7 +283,10 @@ async function restoreSiteConfig(from: string, dir: string): Promise<void> {
   }
 }
 
-/** Writes the password file next to the data directory, so that neither pg_rewind nor a backup copies it to the other site. */
+/**
+ * Writes the password file next to the data directory, so that neither pg_rewind nor a backup copies it to the other
+ * site.
+ */
 async function writePassfile(site: Site, primary: Site): Promise<string | undefined> {
   const { replicationPassword, replicationUser } = primary.database
   if (!replicationPassword) return undefined
@@ -254,8 +308,8 @@ const HISTORY_PROBE_FILE = 'holdfast.history'
 const HISTORY_PROBE_TIMEOUT_MS = 15_000
 
 /**
- * Returns true if the WAL archive contains a newer timeline than the primary's. A server that was promoted manually and then abandoned can
- * leave such a timeline. By default, a standby would follow that timeline instead of the primary.
+ * Returns true if the WAL archive contains a newer timeline than the primary's. A server that was promoted manually and
+ * then abandoned can leave such a timeline. By default, a standby would follow that timeline instead of the primary.
  *
  * Reads the archive with the standby's `restore_command`, and returns false if that command fails.
  */
@@ -265,10 +319,18 @@ async function hasStrayTimeline(site: Site, timeline: number): Promise<boolean> 
   const into = join(site.dataDir, HISTORY_PROBE_FILE)
   const command = expandCommandTemplate(template, { f: historyFileName(timeline + 1), p: HISTORY_PROBE_FILE })
   await withControlFileDir(site, async (pgPath) =>
-    run(await toSiteCommand(site, { program: 'sh', args: ['-c', command], cwd: site.dataDir, env: { PGBACKREST_PG1_PATH: pgPath } }), {
-      signal: site.signal,
-      timeoutMs: HISTORY_PROBE_TIMEOUT_MS,
-    }),
+    run(
+      await toSiteCommand(site, {
+        program: 'sh',
+        args: ['-c', command],
+        cwd: site.dataDir,
+        env: { PGBACKREST_PG1_PATH: pgPath },
+      }),
+      {
+        signal: site.signal,
+        timeoutMs: HISTORY_PROBE_TIMEOUT_MS,
+      },
+    ),
   ).catch(() => site.signal?.throwIfAborted())
   const found = await pathExists(into)
   await rm(into, { force: true })
@@ -280,7 +342,11 @@ async function hasStrayTimeline(site: Site, timeline: number): Promise<boolean> 
  *
  * @throws STANDBY_UNHEALTHY after `timeoutMs`, with the condition that was not met.
  */
-export async function awaitStreaming(primary: Site, standby: Site, { timeoutMs, epoch }: { timeoutMs: number; epoch: number }) {
+export async function awaitStreaming(
+  primary: Site,
+  standby: Site,
+  { timeoutMs, epoch }: { timeoutMs: number; epoch: number },
+) {
   const startedAt = performance.now()
   // Polls until `check` returns true. After a timeout, its last message or error becomes the reason of the failure.
   const awaitCondition = async (check: () => Promise<true | string>, failure: string) => {
@@ -291,7 +357,8 @@ export async function awaitStreaming(primary: Site, standby: Site, { timeoutMs, 
       return answer === true
     }
     const remainingMs = Math.max(1_000, timeoutMs - (performance.now() - startedAt))
-    if (await becomesTrue(poll, { timeoutMs: remainingMs, everyMs: 50, label: 'the standby', signal: primary.signal })) return
+    if (await becomesTrue(poll, { timeoutMs: remainingMs, everyMs: 50, label: 'the standby', signal: primary.signal }))
+      return
     throw errors.standbyUnhealthy(`${failure}: ${reason}`, { object: standby.name })
   }
 
@@ -300,7 +367,10 @@ export async function awaitStreaming(primary: Site, standby: Site, { timeoutMs, 
   await awaitCondition(isStreaming, `site ${standby.name} does not stream from ${primary.name} through slot ${slot}`)
   const written = await writeCanary(primary, { epoch, note: `site ${standby.name} streams` })
   const hasArrived = async () => (await hasCanary(await findLeader(standby), written)) || 'it has not arrived yet'
-  await awaitCondition(hasArrived, `a row that was written on ${primary.name} at ${written.at} does not arrive on ${standby.name}`)
+  await awaitCondition(
+    hasArrived,
+    `a row that was written on ${primary.name} at ${written.at} does not arrive on ${standby.name}`,
+  )
   return { streaming: true as const, slot, canaryAt: written.at, seconds: secondsSince(startedAt) }
 }
 
@@ -309,7 +379,14 @@ const WAL_SENDERS_SQL = `select r.state, s.slot_name is not null as "ours"
   where r.application_name = $1 or s.slot_name is not null`
 
 async function checkStreaming(primary: Site, standby: Site): Promise<true | string> {
-  const rows = await querySite<{ state: string; ours: boolean }>(primary, WAL_SENDERS_SQL, standby.name, primary.database.slot)
+  const rows = await querySite<{ state: string; ours: boolean }>(
+    primary,
+    WAL_SENDERS_SQL,
+    standby.name,
+    primary.database.slot,
+  )
   if (rows.some(({ state, ours }) => state === 'streaming' && ours)) return true
-  return rows.map(({ state, ours }) => `${state}${ours ? '' : ', not through the slot'}`).join('; ') || 'it is not connected'
+  return (
+    rows.map(({ state, ours }) => `${state}${ours ? '' : ', not through the slot'}`).join('; ') || 'it is not connected'
+  )
 }

@@ -13,8 +13,12 @@ import { isServingZone, writeNamedConfig } from '../dns/named-config.ts'
 /** The top-level domain `test` is reserved (RFC 6761), so this zone cannot shadow a real one. */
 const ZONE = 'rehearsal.test'
 
-/** Returns the path of BIND's name server, or its name if it is missing. Only the PATH of root usually includes /usr/sbin. */
-export const locateNamed = (): string => findProgram({ program: 'named' }) ?? findProgram({ program: '/usr/sbin/named' }) ?? 'named'
+/**
+ * Returns the path of BIND's name server, or its name if it is missing. Only the PATH of root usually includes
+ * /usr/sbin.
+ */
+export const locateNamed = (): string =>
+  findProgram({ program: 'named' }) ?? findProgram({ program: '/usr/sbin/named' }) ?? 'named'
 
 interface NameServerRequest {
   /** The scratch directory. The server runs in a subdirectory until the directory is destroyed. */
@@ -27,11 +31,17 @@ interface NameServerRequest {
 }
 
 /**
- * Starts a name server on loopback with one record and a generated key. Returns the `traffic` entry that updates this record.
+ * Starts a name server on loopback with one record and a generated key. Returns the `traffic` entry that updates this
+ * record.
  *
  * @throws PROCESS_FAILED if the server does not start.
  */
-export async function startNameServer({ dir: root, primaryAddress, ttl, signal }: NameServerRequest): Promise<Rfc2136Config> {
+export async function startNameServer({
+  dir: root,
+  primaryAddress,
+  ttl,
+  signal,
+}: NameServerRequest): Promise<Rfc2136Config> {
   const job = { dir: join(root, 'dns'), signal }
   const named = locateNamed()
   const [port = 0] = await findFreePorts(1)
@@ -53,7 +63,10 @@ export async function startNameServer({ dir: root, primaryAddress, ttl, signal }
   return { type: 'rfc2136', server, servers: [server], zone: ZONE, record: `db.${ZONE}`, ttl, key }
 }
 
-/** The AppArmor profile of Debian and Ubuntu confines named to the directories of the system's name server, unless a local rule exists. */
+/**
+ * The AppArmor profile of Debian and Ubuntu confines named to the directories of the system's name server, unless a
+ * local rule exists.
+ */
 async function explainAppArmor(error: unknown, scratchRoot: string): Promise<unknown> {
   const isEnabled = (await readFile('/sys/module/apparmor/parameters/enabled', 'utf8').catch(() => '')).trim() === 'Y'
   if (!isEnabled || !hasErrorCode(error, 'PROCESS_FAILED')) return error

@@ -1,8 +1,9 @@
 /**
  * Turns a restored cluster into a scratch failover group: a primary and a streaming standby on loopback addresses.
  *
- * The group's definition and the servers' configuration files are written from nothing, and take only the listed values from production.
- * A setting that is added to failover groups later therefore cannot lead a rehearsal to a production system.
+ * The group's definition and the servers' configuration files are written from nothing, and take only the listed values
+ * from production. A setting that is added to failover groups later therefore cannot lead a rehearsal to a production
+ * system.
  */
 import { randomBytes, randomInt } from 'node:crypto'
 import { rename, rm } from 'node:fs/promises'
@@ -42,8 +43,14 @@ interface ScratchLocation {
   signal: AbortSignal
 }
 
-/** Starts the name server of a rehearsal, and returns the definition of the scratch group. The definition contains generated passwords. */
-export async function defineScratchGroup(production: FailoverGroupConfig, location: ScratchLocation): Promise<FailoverGroupConfig> {
+/**
+ * Starts the name server of a rehearsal, and returns the definition of the scratch group. The definition contains
+ * generated passwords.
+ */
+export async function defineScratchGroup(
+  production: FailoverGroupConfig,
+  location: ScratchLocation,
+): Promise<FailoverGroupConfig> {
   const { dir, host, binDir } = location
   const toolsDir = join(dir, 'tools')
   await makePostgresFolder(toolsDir, SCRATCH_USER)
@@ -62,7 +69,16 @@ export async function defineScratchGroup(production: FailoverGroupConfig, locati
   const { user, replicationUser, dbname, slot, canary } = production.database
   const password = randomBytes(24).toString('hex')
   const group = failoverGroup.parse({
-    database: { user, replicationUser, dbname, slot, canary, password, replicationPassword: password, sslmode: 'disable' },
+    database: {
+      user,
+      replicationUser,
+      dbname,
+      slot,
+      canary,
+      password,
+      replicationPassword: password,
+      sslmode: 'disable',
+    },
     primary: production.primary,
     sites: Object.fromEntries(sites),
     fence: [production.fence.find(({ type }) => type === 'stop-instance') ?? { type: 'stop-instance' }],
@@ -89,7 +105,9 @@ interface ScratchPair {
 
 const FIRST_EPOCH = 1
 
-/** Restarts a restored instance as the scratch primary, clones the standby from it, and waits until the standby streams. */
+/**
+ * Restarts a restored instance as the scratch primary, clones the standby from it, and waits until the standby streams.
+ */
 export async function startScratchPair({ primary, standby, restored, settings }: ScratchPair): Promise<void> {
   await prepareDatabase(primary, restored.connection)
   await stopInstance(restored)
@@ -115,7 +133,10 @@ async function prepareDatabase({ database, signal }: Site, connection: string): 
   })
 }
 
-async function replaceConfigFiles({ dataDir, binDir, osUser, address, port, database }: Site, inherited: Record<string, string>) {
+async function replaceConfigFiles(
+  { dataDir, binDir, osUser, address, port, database }: Site,
+  inherited: Record<string, string>,
+) {
   const saved = await readScratchSettings(dataDir)
   const settings = {
     ...getRequiredSettings(await readControlData(dataDir, binDir, osUser)),
@@ -134,14 +155,17 @@ async function replaceConfigFiles({ dataDir, binDir, osUser, address, port, data
   const files = {
     'postgresql.conf': formatSettings(settings),
     'postgresql.auto.conf': '',
-    'pg_hba.conf': ['all', 'replication'].map((databases) => `host ${databases} ${roles} 127.0.0.0/8 scram-sha-256\n`).join(''),
+    'pg_hba.conf': ['all', 'replication']
+      .map((databases) => `host ${databases} ${roles} 127.0.0.0/8 scram-sha-256\n`)
+      .join(''),
     'pg_ident.conf': '',
   }
   // pg_rewind fails on a file that the server's user cannot write.
   for (const name of STAGING_CONFIG_FILES) await rm(join(dataDir, name), { force: true })
   for (const [name, text] of Object.entries(files)) {
     const path = join(dataDir, name)
-    // Replaces the file instead of writing to it, because a restored symbolic link could point to a file of the production server.
+    // Replaces the file instead of writing to it, because a restored symbolic link could point to a file of the
+    // production server.
     await writeDurably(path, text)
     await giveToPostgres(path, osUser)
   }

@@ -1,6 +1,6 @@
 /**
- * The client of a rehearsal. It finds the primary through DNS, inserts rows, and logs each acknowledged write. The log is a file in the
- * scratch directory, so it survives a restart of the worker.
+ * The client of a rehearsal. It finds the primary through DNS, inserts rows, and logs each acknowledged write. The log
+ * is a file in the scratch directory, so it survives a restart of the worker.
  */
 import { randomUUID } from 'node:crypto'
 import { Resolver } from 'node:dns/promises'
@@ -47,11 +47,15 @@ export async function resolveRecord({ server, record }: Rfc2136Config): Promise<
   return (await resolver.resolve4(record))[0]
 }
 
-/** Writes until `signal` aborts, and then throws. Like a real client, reconnects after any error, and caches the DNS answer for its TTL. */
+/**
+ * Writes until `signal` aborts, and then throws. Like a real client, reconnects after any error, and caches the DNS
+ * answer for its TTL.
+ */
 export async function writeContinuously(sites: Site[], traffic: Rfc2136Config, signal: AbortSignal): Promise<void> {
   let cached: { address?: string; expiresAt: number } = { expiresAt: 0 }
   const connectAndWrite = async () => {
-    if (Date.now() >= cached.expiresAt) cached = { address: await resolveRecord(traffic), expiresAt: Date.now() + traffic.ttl * 1000 }
+    if (Date.now() >= cached.expiresAt)
+      cached = { address: await resolveRecord(traffic), expiresAt: Date.now() + traffic.ttl * 1000 }
     const site = sites.find(({ address }) => address === cached.address)
     if (!site) return
     await withClient(siteConnectionString(site), { signal, applicationName: 'holdfast-rehearsal' }, async (client) => {

@@ -1,4 +1,7 @@
-/** Builds the manual procedure of a switch from the configuration alone: the built-in steps and the user's own, with shell commands. */
+/**
+ * Builds the manual procedure of a switch from the configuration alone: the built-in steps and the user's own, with
+ * shell commands.
+ */
 import { join } from 'node:path'
 import type { SiteConfig } from '../../config/schema.ts'
 import { doubleQuote, quoteShellArg } from '../../core/shell.ts'
@@ -34,14 +37,21 @@ export interface Procedure {
   rollback: RunbookStep[]
 }
 
-/** Builds the procedure for one direction and mode. It has the order of the workflow, but keeps to steps that a person can do by hand. */
+/**
+ * Builds the procedure for one direction and mode. It has the order of the workflow, but keeps to steps that a person
+ * can do by hand.
+ */
 export function buildProcedure(context: GroupSwitch): Procedure {
   const { from, to, mode } = context
   const before = listOwnSteps(context, 'before')
   const after = listOwnSteps(context, 'after')
   const isPlanned = mode === 'planned'
   const checkStandby = requireTrue(context, to, 'pg_is_in_recovery()')
-  const checkStreaming = requireTrue(context, to, "exists (select from pg_stat_wal_receiver where status = 'streaming')")
+  const checkStreaming = requireTrue(
+    context,
+    to,
+    "exists (select from pg_stat_wal_receiver where status = 'streaming')",
+  )
   const steps = [
     { title: `check that ${to} is a standby`, commands: isPlanned ? [checkStandby, checkStreaming] : [checkStandby] },
     ...before.map(({ run }) => run),
@@ -70,7 +80,8 @@ function listOwnSteps(context: GroupSwitch, phase: 'before' | 'after') {
     const parallel = selected[index - 1]?.stage === stage ? ' (in parallel with the previous step)' : ''
     return {
       run: { title: `${step.name}: ${type.describe(step, context)}${parallel}`, host, commands: run },
-      undo: undo.length > 0 || undoNote ? { title: `undo ${step.name}`, host, note: undoNote, commands: undo } : undefined,
+      undo:
+        undo.length > 0 || undoNote ? { title: `undo ${step.name}`, host, note: undoNote, commands: undo } : undefined,
       release: release && { title: `resume ${step.name}`, host, commands: release },
     }
   })
@@ -87,7 +98,8 @@ function formatSiteQuery(context: GroupSwitch, name: string, sql: string): strin
 }
 
 const query = (context: GroupSwitch, site: string, sql: string) => formatSiteQuery(context, site, doubleQuote(sql))
-const requireTrue = (context: GroupSwitch, site: string, condition: string) => `${query(context, site, `select ${condition}`)} | grep -x t`
+const requireTrue = (context: GroupSwitch, site: string, condition: string) =>
+  `${query(context, site, `select ${condition}`)} | grep -x t`
 
 const blockStart = (site: SiteConfig) => formatCommand(['mv', controlFile(site), blockedControlFile(site)])
 const unblockStart = (site: SiteConfig) => formatCommand(['mv', blockedControlFile(site), controlFile(site)])
@@ -155,7 +167,10 @@ function promote(context: GroupSwitch): RunbookStep {
   const createSlot = `select pg_create_physical_replication_slot(${slot}, true) where ${slot} not in (select slot_name from pg_replication_slots)`
   return {
     title: `promote ${to}: the point of no return`,
-    commands: [...(mode === 'planned' ? [query(context, to, createSlot)] : []), requireTrue(context, to, 'pg_promote()')],
+    commands: [
+      ...(mode === 'planned' ? [query(context, to, createSlot)] : []),
+      requireTrue(context, to, 'pg_promote()'),
+    ],
   }
 }
 
@@ -163,11 +178,16 @@ function changeDns(context: GroupSwitch): RunbookStep[] {
   const { group, to } = context
   const changes = group.traffic.map((traffic) => ({
     title: `point ${traffic.record} to ${to}`,
-    note: traffic.type === 'route53' ? 'This replaces the record set. If it has health checks, add them to the JSON first.' : undefined,
+    note:
+      traffic.type === 'route53'
+        ? 'This replaces the record set. If it has health checks, add them to the JSON first.'
+        : undefined,
     commands: formatDnsChange(traffic, { site: to, address: getSite(context, to).address }),
   }))
   const ttl = Math.max(...group.traffic.map((traffic) => traffic.ttl))
-  return changes.length > 0 ? [...changes, { title: 'wait until the old DNS answers have expired', commands: [`sleep ${ttl}`] }] : []
+  return changes.length > 0
+    ? [...changes, { title: 'wait until the old DNS answers have expired', commands: [`sleep ${ttl}`] }]
+    : []
 }
 
 function rejoin(context: GroupSwitch): RunbookStep {
@@ -176,8 +196,14 @@ function rejoin(context: GroupSwitch): RunbookStep {
   const site = getSite(context, from)
   const { address, port } = getSite(context, to)
   const passfile = password && getRebuildPaths(site.dataDir).passfile
-  const conninfo = formatConnection({ host: address, port: String(port), user, dbname, sslmode, application_name: from }, { passfile })
-  const settings = formatSettings({ primary_conninfo: conninfo, primary_slot_name: slot }).trimEnd().split('\n').map(doubleQuote)
+  const conninfo = formatConnection(
+    { host: address, port: String(port), user, dbname, sslmode, application_name: from },
+    { passfile },
+  )
+  const settings = formatSettings({ primary_conninfo: conninfo, primary_slot_name: slot })
+    .trimEnd()
+    .split('\n')
+    .map(doubleQuote)
   const createFile = (path: string) => formatCommand(['install', '-m', '600', '/dev/null', path])
   const giveAway = (path: string) => formatCommand(['chown', `--reference=${site.dataDir}`, path])
   const signalFile = join(site.dataDir, 'standby.signal')
@@ -194,12 +220,19 @@ function rejoin(context: GroupSwitch): RunbookStep {
       unblockStart(site),
       ...supervise(site, 'unmask', 'start'),
       `until ${requireTrue(context, from, "exists (select from pg_stat_wal_receiver where status = 'streaming')")}; do sleep 1; done`,
-      query(context, from, `select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_name = ${quoteLiteral(slot)}`),
+      query(
+        context,
+        from,
+        `select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_name = ${quoteLiteral(slot)}`,
+      ),
     ],
   }
 }
 
-/** Removes the rules that a recent or terminated switch has left in pg_hba.conf. After a crash, also lifts synchronous replication. */
+/**
+ * Removes the rules that a recent or terminated switch has left in pg_hba.conf. After a crash, also lifts synchronous
+ * replication.
+ */
 function admitClients(context: GroupSwitch): RunbookStep {
   const { to, mode } = context
   const site = getSite(context, to)
@@ -238,7 +271,9 @@ function testService(context: GroupSwitch): RunbookStep {
     note: `If the first command fails, commits hang: \`synchronous_standby_names\` on ${to} lists no standby that streams.`,
     commands: [
       requireTrue(context, to, canCommit),
-      group.clientConnection ? formatPsql(group.clientConnection, 'client', doubleQuote(write)) : query(context, to, write),
+      group.clientConnection
+        ? formatPsql(group.clientConnection, 'client', doubleQuote(write))
+        : query(context, to, write),
       ...checks,
     ],
   }
@@ -249,11 +284,17 @@ function unfence(context: GroupSwitch, name: string): RunbookStep[] {
   const release = context.mode === 'unplanned' ? findFenceCommand(context.group, name)?.release : undefined
   const restoreControlFile = `{ test -e ${quoteShellArg(controlFile(site))} || ${unblockStart(site)}; }`
   return [
-    ...(release ? [{ title: `end the isolation of ${name}, if it was isolated`, commands: [formatCommand(release)] }] : []),
+    ...(release
+      ? [{ title: `end the isolation of ${name}, if it was isolated`, commands: [formatCommand(release)] }]
+      : []),
     {
       title: `start ${name} again, if it was fenced`,
       host: site.host,
-      commands: [requireTrue(context, context.to, 'pg_is_in_recovery()'), restoreControlFile, ...supervise(site, 'unmask', 'start')],
+      commands: [
+        requireTrue(context, context.to, 'pg_is_in_recovery()'),
+        restoreControlFile,
+        ...supervise(site, 'unmask', 'start'),
+      ],
     },
   ]
 }

@@ -1,4 +1,7 @@
-/** Renders the procedures of a failover group: as a numbered plan for the terminal, and as a Markdown runbook with commands. */
+/**
+ * Renders the procedures of a failover group: as a numbered plan for the terminal, and as a Markdown runbook with
+ * commands.
+ */
 import type { Procedure, RunbookStep } from './procedure.ts'
 
 /** The planned and the unplanned procedure for one direction. */
@@ -26,7 +29,10 @@ export function renderPlan(plan: GroupPlan): string[] {
   ]
 }
 
-/** Returns the runbook as Markdown. The commands of a step are joined by `&&`, so that a pasted block stops at the first failure. */
+/**
+ * Returns the runbook as Markdown. The commands of a step are joined by `&&`, so that a pasted block stops at the first
+ * failure.
+ */
 export function renderRunbook(plan: GroupPlan): string {
   const { group, from, to, procedures } = plan
   const sections = procedures.flatMap((procedure) => [
@@ -45,7 +51,9 @@ export function renderRunbook(plan: GroupPlan): string {
     'Paste one block at a time into a POSIX shell. Continue only if the block ends with exit code 0.',
     'This document contains no secrets. The commands read them from the files and variables that the workers use.',
     ...(variables.size > 0
-      ? [`Set these variables first, to the values in holdfast.yaml or in the workers' environment: ${[...variables].join(', ')}.`]
+      ? [
+          `Set these variables first, to the values in holdfast.yaml or in the workers' environment: ${[...variables].join(', ')}.`,
+        ]
       : []),
   ]
   const head = [

@@ -1,4 +1,7 @@
-/** Formats values of the configuration for the shell commands of a runbook. The output never contains a secret, only the way to read it. */
+/**
+ * Formats values of the configuration for the shell commands of a runbook. The output never contains a secret, only the
+ * way to read it.
+ */
 import { doubleQuote, quoteShellArg } from '../../core/shell.ts'
 import { hasCommandReference } from '../../util/settings/secrets.ts'
 
@@ -12,12 +15,17 @@ export const formatCommand = (words: string[]): string => words.map(quoteShellAr
 /** Returns a shell word for an environment variable. The command fails if the variable is not set. */
 const formatVariable = (name: string): string => `"\${${name.toUpperCase().replace(/\W/g, '_')}:?}"`
 
-/** Returns a shell word for text that may have secret references. If the text has literal credentials or a command, reads `variable` instead. */
+/**
+ * Returns a shell word for text that may have secret references. If the text has literal credentials or a command,
+ * reads `variable` instead.
+ */
 export function formatTemplate(text: string, variable: string): string {
   if (hasCommandReference(text) || LITERAL_CREDENTIAL.test(text.replace(REFERENCE, ''))) return formatVariable(variable)
   const escaped = text.split(/(\$\{(?:env|file):[^}]+\})/).map((part, index) => {
     if (index % 2 === 0) return doubleQuote(part).slice(1, -1)
-    return part.replace(REFERENCE, (_, kind: string, name: string) => (kind === 'env' ? `\${${name}:?}` : `$(cat ${quoteShellArg(name)})`))
+    return part.replace(REFERENCE, (_, kind: string, name: string) =>
+      kind === 'env' ? `\${${name}:?}` : `$(cat ${quoteShellArg(name)})`,
+    )
   })
   return `"${escaped.join('')}"`
 }
@@ -29,11 +37,13 @@ export const formatSecret = (secret: string, variable: string): string =>
 /**
  * Returns a psql command that prints only values and fails on an error.
  *
- * @param connection - A libpq connection string. Its password is passed in the environment, unless a reference has the whole string.
+ * @param connection - A libpq connection string. Its password is passed in the environment, unless a reference has the
+ *   whole string.
  * @param name - The prefix of the variables that replace literal credentials.
  */
 export function formatPsql(connection: string, name: string, sql: string): string {
-  const [setting = '', quoted, plain] = /(?:^|\s+)password\s*=\s*(?:'((?:[^'\\]|\\.)*)'|((?:\$\{[^}]*\}|\S)+))/.exec(connection) ?? []
+  const [setting = '', quoted, plain] =
+    /(?:^|\s+)password\s*=\s*(?:'((?:[^'\\]|\\.)*)'|((?:\$\{[^}]*\}|\S)+))/.exec(connection) ?? []
   const password = quoted ?? plain
   const environment = password ? `PGPASSWORD=${formatSecret(password, `${name}_password`)} ` : ''
   return `${environment}psql -XAtq ${formatTemplate(connection.replace(setting, ''), `${name}_connection`)} -c ${sql}`

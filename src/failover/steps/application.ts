@@ -1,4 +1,7 @@
-/** The step that stops or starts an entry of `applications`: a Kubernetes workload, a systemd unit, or the user's commands. */
+/**
+ * The step that stops or starts an entry of `applications`: a Kubernetes workload, a systemd unit, or the user's
+ * commands.
+ */
 import type { ApplicationState } from '../../contract/application-holds.ts'
 import { openApplication } from '../../applications/application.ts'
 import { getConfigEntry } from '../../config/lookup.ts'
@@ -9,7 +12,8 @@ import type { StepType, SwitchContext } from './step-type.ts'
 
 type Step = ApplicationStepConfig
 
-const getApplication = ({ application }: Step, { config }: SwitchContext) => getConfigEntry('application', config.applications, application)
+const getApplication = ({ application }: Step, { config }: SwitchContext) =>
+  getConfigEntry('application', config.applications, application)
 
 /** False for an application with commands but no `running` command. */
 const hasKnownState = (config: ApplicationConfig): boolean => config.type !== 'command' || config.running !== undefined
@@ -22,7 +26,9 @@ export const applicationStep: StepType<Step, ApplicationState> = {
     for (const action of ['stop', 'start'] as const)
       for (const [program = ''] of listCommands(config, action, step.replicas)) requireProgram({ program })
     const { running } = await openApplication(config).inspect(job.signal)
-    return hasKnownState(config) ? `${step.application} is ${running ? 'running' : 'stopped'}` : 'its programs are installed'
+    return hasKnownState(config)
+      ? `${step.application} is ${running ? 'running' : 'stopped'}`
+      : 'its programs are installed'
   },
 
   async inspect(step, job) {
@@ -48,7 +54,8 @@ export const applicationStep: StepType<Step, ApplicationState> = {
   },
 
   runbook(step, context) {
-    const format = (action: Step['action']) => listCommands(getApplication(step, context), action, step.replicas).map(formatCommand)
+    const format = (action: Step['action']) =>
+      listCommands(getApplication(step, context), action, step.replicas).map(formatCommand)
     return { run: format(step.action), undo: format(step.action === 'stop' ? 'start' : 'stop') }
   },
 }

@@ -91,7 +91,12 @@ function formatRoute53Change(config: Route53Config, { site, address }: DnsDestin
       ? { Type: 'A', AliasTarget: { HostedZoneId: aliasZoneId, DNSName: value, EvaluateTargetHealth: false } }
       : { Type: recordForAddress(value).type, TTL: ttl, ResourceRecords: [{ Value: value }] }
   const batch = {
-    Changes: [{ Action: 'UPSERT', ResourceRecordSet: { Name: record, SetIdentifier: setIdentifier, Weight: weight, ...target } }],
+    Changes: [
+      {
+        Action: 'UPSERT',
+        ResourceRecordSet: { Name: record, SetIdentifier: setIdentifier, Weight: weight, ...target },
+      },
+    ],
   }
   const credentials =
     accessKeyId && secretAccessKey

@@ -1,4 +1,7 @@
-/** The step that calls an HTTP endpoint. Messages name only the origin of a URL, because its path and the response may be secret. */
+/**
+ * The step that calls an HTTP endpoint. Messages name only the origin of a URL, because its path and the response may
+ * be secret.
+ */
 import type { HttpStepConfig, HttpStepRequest } from '../../config/schema.ts'
 import { isSecretHeader } from '../../applications/plan-steps-config.ts'
 import { isLiteralSecret, resolveSecret } from '../../util/settings/secrets.ts'
@@ -21,7 +24,9 @@ export const httpStep: StepType<Step> = {
     if (step.precheck) return send(step, { method: 'GET', url: step.precheck }, job)
     const portNumber = Number(port || (protocol === 'https:' ? 443 : 80))
     if (await isPortOpen(hostname.replace(/^\[|\]$/g, ''), portNumber)) return `${origin} accepts connections`
-    throw errors.checkFailed(`${origin} accepts no connection`, { next: 'start that server, or correct "url" of the step' })
+    throw errors.checkFailed(`${origin} accepts no connection`, {
+      next: 'start that server, or correct "url" of the step',
+    })
   },
 
   run: async (step, job) => ({ detail: await send(step, step, job) }),
@@ -52,7 +57,9 @@ async function send(step: Step, { method, url, body, status }: HttpStepRequest, 
 async function resolveUrl(reference: string): Promise<URL> {
   const url = URL.parse(await resolveSecret(reference))
   if (url && /^https?:$/.test(url.protocol)) return url
-  throw errors.configInvalid('A URL of the step does not begin with http:// or https://', { next: 'correct it in holdfast.yaml' })
+  throw errors.configInvalid('A URL of the step does not begin with http:// or https://', {
+    next: 'correct it in holdfast.yaml',
+  })
 }
 
 async function resolveHeaders({ headers }: Step): Promise<Record<string, string>> {

@@ -8,7 +8,8 @@ export const manualStep: StepType<ManualStepConfig> = {
   precheck: async ({ timeout }) => `waits up to ${timeout} for a person`,
   run: async () => ({ detail: 'done by a person' }),
 
-  // The failure puts the instructions into the error of the run, and keeps the timeline from showing the step as undone.
+  // The failure puts the instructions into the error of the run, and keeps the timeline from showing the step as
+  // undone.
   async undo({ undo }) {
     throw errors.checkFailed('A person must undo this step, if it was done', { next: undo, retryable: false })
   },

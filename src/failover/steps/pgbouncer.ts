@@ -1,5 +1,6 @@
 /**
- * The step that holds clients in PgBouncer during a switch: it pauses one database before the fence, and resumes it after the DNS change.
+ * The step that holds clients in PgBouncer during a switch: it pauses one database before the fence, and resumes it
+ * after the DNS change.
  *
  * @see https://www.pgbouncer.org/usage.html#process-controlling-commands
  */
@@ -27,7 +28,8 @@ export const pgbouncerStep: StepType<Step> = {
 
   async precheck(step, job) {
     const { host, paused, poolMode } = await withConsole(step, job.signal, (admin) => readDatabase(admin, step))
-    const unfit = (problem: string, next: string) => errors.checkFailed(`${step.database} in PgBouncer ${problem}`, { next })
+    const unfit = (problem: string, next: string) =>
+      errors.checkFailed(`${step.database} in PgBouncer ${problem}`, { next })
     if (paused) throw unfit('is paused', `in its admin console, run: RESUME ${step.database}`)
     if (Object.values(job.group.sites).some(({ address }) => address === host))
       throw unfit(
@@ -36,9 +38,16 @@ export const pgbouncerStep: StepType<Step> = {
       )
     if (job.mode === 'unplanned') return 'the admin console answers'
     if (poolMode === 'session')
-      throw unfit('uses session pooling, so PAUSE would wait for every client to disconnect', 'use transaction pooling, or remove the step')
+      throw unfit(
+        'uses session pooling, so PAUSE would wait for every client to disconnect',
+        'use transaction pooling, or remove the step',
+      )
     const ttl = Math.max(0, ...job.group.traffic.map((traffic) => traffic.ttl))
-    if (step.waitForTtl && !isIP(host) && ttl >= Math.min(parseDurationSeconds(step.maxPause), parseDurationSeconds(step.timeout)))
+    if (
+      step.waitForTtl &&
+      !isIP(host) &&
+      ttl >= Math.min(parseDurationSeconds(step.maxPause), parseDurationSeconds(step.timeout))
+    )
       throw unfit(
         `would be resumed before the TTL of ${ttl} s has passed, and could still connect to the old site`,
         'lower "ttl" of the traffic, or raise "maxPause" and "timeout" of the step',
@@ -52,15 +61,23 @@ export const pgbouncerStep: StepType<Step> = {
     try {
       return await withConsole(step, job.signal, async (admin) => {
         const { host, dnsMaxTtlMs } = await readDatabase(admin, step)
-        // PgBouncer has no command that clears its DNS cache. Waiting for the expiry now, while clients are served, shortens the pause.
+        // PgBouncer has no command that clears its DNS cache. Waiting for the expiry now, while clients are served,
+        // shortens the pause.
         const hasExpired = async () => !(await readCacheSeconds(admin, host))
-        const wait = { timeoutMs: Math.min(dnsMaxTtlMs, 15_000), label: 'the DNS cache of PgBouncer', signal: job.signal }
+        const wait = {
+          timeoutMs: Math.min(dnsMaxTtlMs, 15_000),
+          label: 'the DNS cache of PgBouncer',
+          signal: job.signal,
+        }
         if (isPlanned) await becomesTrue(hasExpired, wait)
         await job.requireCurrent()
         const detail = await (isPlanned ? pause : dropConnections)(step, admin)
         const cacheSeconds = await withConsole(step, job.signal, (second) => readCacheSeconds(second, host))
         // PgBouncer rounds the remaining time down to whole seconds.
-        return { detail, releaseAt: Date.now() + (cacheSeconds === undefined ? 0 : Math.min((cacheSeconds + 1) * 1000, dnsMaxTtlMs)) }
+        return {
+          detail,
+          releaseAt: Date.now() + (cacheSeconds === undefined ? 0 : Math.min((cacheSeconds + 1) * 1000, dnsMaxTtlMs)),
+        }
       })
     } catch (error) {
       // The workflow resumes the database too, in case this attempt cannot.
@@ -96,24 +113,34 @@ export const pgbouncerStep: StepType<Step> = {
     } finally {
       await resume(step)
     }
-    await awaitPrimary(await resolvePooledConnection(step, job), { timeoutMs: RECONNECT_TIMEOUT_MS, signal: job.signal })
+    await awaitPrimary(await resolvePooledConnection(step, job), {
+      timeoutMs: RECONNECT_TIMEOUT_MS,
+      signal: job.signal,
+    })
     return { detail: `${step.database} is resumed, and reaches the new primary` }
   },
 }
 
-/** Pauses the database, and waits until its server connections are closed. The console stays blocked if that takes too long. */
+/**
+ * Pauses the database, and waits until its server connections are closed. The console stays blocked if that takes too
+ * long.
+ */
 async function pause({ database, drainTimeout }: Step, admin: Client): Promise<string> {
   const drainMs = parseDurationMs(drainTimeout)
-  if (await Promise.race([admin.query(`PAUSE "${database}"`), delay(drainMs, false, { ref: false })])) return `${database} is paused`
-  throw errors.checkFailed(`Cannot pause ${database} in PgBouncer: a transaction was still open after ${drainTimeout}`, {
-    next: 'find it with SHOW SERVERS in the admin console, and end it or wait for it; then retry the step',
-    retryable: false,
-  })
+  if (await Promise.race([admin.query(`PAUSE "${database}"`), delay(drainMs, false, { ref: false })]))
+    return `${database} is paused`
+  throw errors.checkFailed(
+    `Cannot pause ${database} in PgBouncer: a transaction was still open after ${drainTimeout}`,
+    {
+      next: 'find it with SHOW SERVERS in the admin console, and end it or wait for it; then retry the step',
+      retryable: false,
+    },
+  )
 }
 
 /**
- * Drops all connections of the database, and leaves it paused. PAUSE would wait for transactions on a dead primary, and would not end
- * the wait of `server_login_retry` that began with the crash.
+ * Drops all connections of the database, and leaves it paused. PAUSE would wait for transactions on a dead primary, and
+ * would not end the wait of `server_login_retry` that began with the crash.
  */
 async function dropConnections({ database }: Step, admin: Client): Promise<string> {
   await admin.query(`KILL "${database}"`)
@@ -131,30 +158,52 @@ function resume(step: Step): Promise<void> {
   })
 }
 
-async function withConsole<T>({ connection }: Step, signal: AbortSignal, use: (admin: Client) => Promise<T>): Promise<T> {
+async function withConsole<T>(
+  { connection }: Step,
+  signal: AbortSignal,
+  use: (admin: Client) => Promise<T>,
+): Promise<T> {
   return withClient(await resolveSecret(connection), { database: 'pgbouncer', isPooled: true, signal }, use)
 }
 
 async function readDatabase(admin: Client, { database }: Step) {
-  const { rows } = await admin.query<{ name: string; host: string | null; paused: number; pool_mode: string | null }>('SHOW DATABASES')
+  const { rows } = await admin.query<{ name: string; host: string | null; paused: number; pool_mode: string | null }>(
+    'SHOW DATABASES',
+  )
   const row = rows.find(({ name }) => name === database)
   if (!row)
-    throw errors.configInvalid(`PgBouncer has no database ${database}; it has ${rows.map(({ name }) => name).join(', ')}`, {
-      next: 'correct "database" of the step in holdfast.yaml',
-    })
+    throw errors.configInvalid(
+      `PgBouncer has no database ${database}; it has ${rows.map(({ name }) => name).join(', ')}`,
+      {
+        next: 'correct "database" of the step in holdfast.yaml',
+      },
+    )
   const settings = (await admin.query<{ key: string; value: string }>('SHOW CONFIG')).rows
   const setting = (name: string) => settings.find(({ key }) => key === name)?.value
   const poolMode = row.pool_mode ?? setting('pool_mode')
-  return { host: row.host ?? '', paused: row.paused === 1, poolMode, dnsMaxTtlMs: Number(setting('dns_max_ttl')) * 1000 }
+  return {
+    host: row.host ?? '',
+    paused: row.paused === 1,
+    poolMode,
+    dnsMaxTtlMs: Number(setting('dns_max_ttl')) * 1000,
+  }
 }
 
-/** Returns the whole seconds for which PgBouncer still caches the address of a host, or undefined if it has never resolved the host. */
+/**
+ * Returns the whole seconds for which PgBouncer still caches the address of a host, or undefined if it has never
+ * resolved the host.
+ */
 async function readCacheSeconds(admin: Client, host: string): Promise<number | undefined> {
-  const entry = (await admin.query<{ hostname: string; ttl: string }>('SHOW DNS_HOSTS')).rows.find(({ hostname }) => hostname === host)
+  const entry = (await admin.query<{ hostname: string; ttl: string }>('SHOW DNS_HOSTS')).rows.find(
+    ({ hostname }) => hostname === host,
+  )
   return entry && Number(entry.ttl)
 }
 
-/** Returns the group's `clientConnection`, redirected to this PgBouncer, which may be one of several behind the clients' address. */
+/**
+ * Returns the group's `clientConnection`, redirected to this PgBouncer, which may be one of several behind the clients'
+ * address.
+ */
 async function resolvePooledConnection(step: Step, { group }: StepJob): Promise<string> {
   const { host, hostaddr, port = '5432' } = parseConnection(await resolveSecret(step.connection))
   return formatConnection(parseConnection(await resolveSecret(group.clientConnection ?? '')), {

@@ -1,5 +1,6 @@
 /**
- * The step that promotes the Redis replica of the new site. If the master is reachable, `FAILOVER` swaps the roles without losing a write.
+ * The step that promotes the Redis replica of the new site. If the master is reachable, `FAILOVER` swaps the roles
+ * without losing a write.
  *
  * @see https://redis.io/docs/latest/commands/failover/
  */
@@ -56,7 +57,8 @@ export const redisStep: StepType<Step, { wasReplica: boolean }> = {
     const { from, to } = job
     if (!wasReplica || !(await isMaster(step, to, job))) return
     const { host, port } = getAddress(step, from)
-    // Throws if the old master is down, because a replica of a dead or empty master would be worse than the promoted server.
+    // Throws if the old master is down, because a replica of a dead or empty master would be worse than the promoted
+    // server.
     if (await isMaster(step, from, job)) await setMaster(step, to, [host, String(port)], job)
     else await swapRoles(step, to, from, job)
   },
@@ -97,7 +99,10 @@ async function setMaster(step: Step, site: string, master: string[], job: StepJo
   await saveRole(step, site, job)
 }
 
-/** Saves the role in redis.conf, so that a restart keeps it. A failure is ignored, because many servers have no writable file. */
+/**
+ * Saves the role in redis.conf, so that a restart keeps it. A failure is ignored, because many servers have no writable
+ * file.
+ */
 const saveRole = (step: Step, site: string, job: StepJob) =>
   request(step, site, job, (client) => client.call('CONFIG', 'REWRITE')).catch(() => {})
 
@@ -110,12 +115,16 @@ async function requireReplica(step: Step, master: string, replica: string, job: 
 
 function notReplicatingError(step: Step, master: string, replica: string, reason: string) {
   const { host, port } = getAddress(step, master)
-  return errors.checkFailed(`${step.addresses[replica]} does not replicate from Redis at ${step.addresses[master]}: ${reason}`, {
-    next: `correct "addresses" of the step, or replace the data of ${step.addresses[replica]} by running there: REPLICAOF ${host} ${port}`,
-  })
+  return errors.checkFailed(
+    `${step.addresses[replica]} does not replicate from Redis at ${step.addresses[master]}: ${reason}`,
+    {
+      next: `correct "addresses" of the step, or replace the data of ${step.addresses[replica]} by running there: REPLICAOF ${host} ${port}`,
+    },
+  )
 }
 
-const isMaster = async (step: Step, site: string, job: StepJob) => (await readReplication(step, site, job))['role'] === 'master'
+const isMaster = async (step: Step, site: string, job: StepJob) =>
+  (await readReplication(step, site, job))['role'] === 'master'
 
 async function readReplication(step: Step, site: string, job: StepJob): Promise<RedisInfo> {
   const { readInfo } = await import('../../drivers/redis/client.ts')
@@ -131,21 +140,36 @@ async function request<T>(
   // Loaded lazily, because most groups have no Redis step.
   const { withServer } = await import('../../drivers/redis/client.ts')
   const { username, tls } = step
-  const server = { ...getAddress(step, site), username, password: step.password && (await resolveSecret(step.password)), tls }
+  const server = {
+    ...getAddress(step, site),
+    username,
+    password: step.password && (await resolveSecret(step.password)),
+    tls,
+  }
   const send = () => withServer(server, use, { commandTimeout: REQUEST_TIMEOUT_MS })
-  return until(send, { timeoutMs: REQUEST_TIMEOUT_MS, label: `Redis at ${step.addresses[site]}`, signal }).catch((cause: unknown) => {
-    throw errors.checkFailed(messageOf(cause), {
-      cause,
-      next: `check Redis at ${step.addresses[site]}, and the login settings of the step`,
-    })
-  })
+  return until(send, { timeoutMs: REQUEST_TIMEOUT_MS, label: `Redis at ${step.addresses[site]}`, signal }).catch(
+    (cause: unknown) => {
+      throw errors.checkFailed(messageOf(cause), {
+        cause,
+        next: `check Redis at ${step.addresses[site]}, and the login settings of the step`,
+      })
+    },
+  )
 }
 
 function formatRedisCli(step: Step, site: string, words: string[]): string {
   const { host, port } = getAddress(step, site)
   const { username, password, tls } = step
-  const options = Object.entries({ '--user': username, '--cacert': tls?.caFile, '--cert': tls?.certFile, '--key': tls?.keyFile })
-  const flags = [...(tls ? ['--tls'] : []), ...options.flatMap(([flag, value]) => (value === undefined ? [] : [flag, value]))]
+  const options = Object.entries({
+    '--user': username,
+    '--cacert': tls?.caFile,
+    '--cert': tls?.certFile,
+    '--key': tls?.keyFile,
+  })
+  const flags = [
+    ...(tls ? ['--tls'] : []),
+    ...options.flatMap(([flag, value]) => (value === undefined ? [] : [flag, value])),
+  ]
   const environment = password ? `REDISCLI_AUTH=${formatSecret(password, `${step.name}_password`)} ` : ''
   return `${environment}${formatCommand(['redis-cli', '-e', '-h', host, '-p', String(port), ...flags, ...words])}`
 }

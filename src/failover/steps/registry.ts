@@ -30,9 +30,13 @@ export const getStepHost = (step: StepConfig, { config }: SwitchContext): string
   step.host ?? (step.type === 'application' ? config.applications[step.application]?.host : undefined)
 
 /** Returns all steps of a group in their order. Steps with the same `phase` and `stage` run in parallel. */
-export function listSteps({ steps }: SwitchContext['group']): (Pick<PlanStep, 'phase' | 'stage'> & { step: StepConfig })[] {
+export function listSteps({
+  steps,
+}: SwitchContext['group']): (Pick<PlanStep, 'phase' | 'stage'> & { step: StepConfig })[] {
   return (['before', 'after'] as const).flatMap((phase) =>
-    steps[phase].flatMap((entry, stage) => (entry.type === 'parallel' ? entry.steps : [entry]).map((step) => ({ phase, stage, step }))),
+    steps[phase].flatMap((entry, stage) =>
+      (entry.type === 'parallel' ? entry.steps : [entry]).map((step) => ({ phase, stage, step })),
+    ),
   )
 }
 
@@ -62,7 +66,9 @@ export function planSteps(context: SwitchContext, skipped: string[] = []): PlanS
     hasState: getStepType(step).inspect !== undefined,
     hasUndo: phase === 'before' && (step.type === 'http' || step.type === 'manual' ? step.undo !== undefined : true),
     application:
-      step.type === 'application' ? { name: step.application, running: step.action === 'start', replicas: step.replicas } : undefined,
+      step.type === 'application'
+        ? { name: step.application, running: step.action === 'start', replicas: step.replicas }
+        : undefined,
     instructions: step.type === 'manual' ? step.instructions : undefined,
     maxPauseSeconds: step.type === 'pgbouncer' ? parseDurationSeconds(step.maxPause) : undefined,
   }))
@@ -79,5 +85,11 @@ export function describeSteps(steps: PlanStep[], phase: PlanStep['phase'], mode:
 export function getStandbySwitch(config: Config, source: string): SwitchContext {
   const { server, steps } = getWarmStandby(config, source).standby
   const after = steps.map((step) => (step.type === 'dns' ? { ...step, addresses: { [server]: step.address } } : step))
-  return { config, group: { sites: {}, traffic: [], steps: { before: [], after } }, from: source, to: server, mode: 'unplanned' }
+  return {
+    config,
+    group: { sites: {}, traffic: [], steps: { before: [], after } },
+    from: source,
+    to: server,
+    mode: 'unplanned',
+  }
 }

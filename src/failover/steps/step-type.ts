@@ -25,7 +25,9 @@ interface StepResult {
   releaseAt?: number
 }
 
-/** The shell commands that do the work of a step without Holdfast. They must not contain a secret; see runbook/shell.ts. */
+/**
+ * The shell commands that do the work of a step without Holdfast. They must not contain a secret; see runbook/shell.ts.
+ */
 interface StepCommands {
   run: string[]
   /** Empty if the step has no undo. */
@@ -41,7 +43,10 @@ export interface StepType<Step extends StepConfig, State = unknown> {
   describe(step: Step, context: SwitchContext): string
   /** Checks that the step could run, without changing anything. Returns the finding, or throws the problem. */
   precheck(step: Step, job: StepJob): Promise<string>
-  /** Reads the state that `undo` restores. It is separate from `run`, because a retry of `run` would read the changed state. */
+  /**
+   * Reads the state that `undo` restores. It is separate from `run`, because a retry of `run` would read the changed
+   * state.
+   */
   inspect?(step: Step, job: StepJob): Promise<State>
   run(step: Step, job: StepJob): Promise<StepResult>
   /** Reverts the step. Must be harmless if `run` failed or never started. */
@@ -50,7 +55,8 @@ export interface StepType<Step extends StepConfig, State = unknown> {
   /**
    * Releases the clients that `run` holds, directly after the DNS change.
    *
-   * @param times - The `releaseAt` of `run`, and the time until which resolvers may cache the old address, in epoch milliseconds.
+   * @param times - The `releaseAt` of `run`, and the time until which resolvers may cache the old address, in epoch
+   *   milliseconds.
    */
   release?(step: Step, job: StepJob, times: { releaseAt: number; dnsCacheExpiresAt: number }): Promise<StepResult>
 }

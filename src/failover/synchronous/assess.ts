@@ -1,8 +1,16 @@
-/** Judges synchronous replication from the facts of both sites: whether it works after a switch, and whether a crash lost no commit. */
+/**
+ * Judges synchronous replication from the facts of both sites: whether it works after a switch, and whether a crash
+ * lost no commit.
+ */
 import type { FailoverMode, FailoverPlan, SiteFacts, SynchronousState } from '../../contract/failover.ts'
 import { formatDuration } from '../../core/format.ts'
 import { parseLsn } from '../../core/wal/lsns.ts'
-import { isSatisfiedBy, listsStandby, listStreaming, parseStandbyNames } from '../../postgres/replication/standby-names.ts'
+import {
+  isSatisfiedBy,
+  listsStandby,
+  listStreaming,
+  parseStandbyNames,
+} from '../../postgres/replication/standby-names.ts'
 
 /** The sites of a plan. `from` is the primary, or was the primary until it failed. */
 export interface SynchronousInput {
@@ -18,7 +26,9 @@ const MAX_EVIDENCE_AGE_SECONDS = 40 * 60
 
 const quoteSetting = (names: string) => `synchronous_standby_names = '${names}'`
 
-/** Returns the synchronous part of a plan, or undefined if neither site has or recently had `synchronous_standby_names`. */
+/**
+ * Returns the synchronous part of a plan, or undefined if neither site has or recently had `synchronous_standby_names`.
+ */
 export function planSynchronous({ mode, from, to, facts }: SynchronousInput): FailoverPlan['synchronous'] {
   const primary = facts[from]?.synchronous
   const standby = facts[to]?.synchronous
@@ -49,7 +59,12 @@ export function checkSynchronous(input: SynchronousInput): FailoverPlan['checks'
     { id, name, ok: problem === undefined, blocking, detail: problem ?? fine },
   ]
   const now = primary
-    ? check('synchronous', 'synchronous replication', findPresentProblem(input, primary), describePresent(input, primary))
+    ? check(
+        'synchronous',
+        'synchronous replication',
+        findPresentProblem(input, primary),
+        describePresent(input, primary),
+      )
     : []
   if (!standby) return now
   const id = 'synchronous-after-switch'
@@ -63,7 +78,10 @@ export function checkSynchronous(input: SynchronousInput): FailoverPlan['checks'
   return [...now, ...check(id, name, findProblemAfterSwitch(input, standby), fine, mode === 'planned')]
 }
 
-function findPresentProblem({ group, from, to }: SynchronousInput, { names, isLifted, standbys }: SynchronousState): string | undefined {
+function findPresentProblem(
+  { group, from, to }: SynchronousInput,
+  { names, isLifted, standbys }: SynchronousState,
+): string | undefined {
   if (names === '')
     return `${from} has no synchronous_standby_names, unlike ${to}, so a crash can lose commits. Set it on ${from} to list ${to}`
   const streaming = listStreaming(standbys)
@@ -78,14 +96,21 @@ function findPresentProblem({ group, from, to }: SynchronousInput, { names, isLi
 
 function describePresent({ from, to }: SynchronousInput, primary: SynchronousState): string {
   const gap = findUnconfirmedCommits(from, to, primary)
-  return gap === undefined ? `${to} confirms every commit of ${from}` : `a failover after a crash may need --accept-loss, because ${gap}`
+  return gap === undefined
+    ? `${to} confirms every commit of ${from}`
+    : `a failover after a crash may need --accept-loss, because ${gap}`
 }
 
-function findProblemAfterSwitch({ from, to, facts }: SynchronousInput, { names, standbys }: SynchronousState): string | undefined {
+function findProblemAfterSwitch(
+  { from, to, facts }: SynchronousInput,
+  { names, standbys }: SynchronousState,
+): string | undefined {
   const primary = facts[from]?.synchronous ?? facts[to]?.evidence?.primary
   const ownName = primary?.ownNames.find((name) => listsStandby(names, name)) ?? from
   // Further standbys of the primary are expected to follow it to the other site.
-  const others = [...standbys, ...(primary?.standbys ?? [])].filter(({ isOtherSite }) => !isOtherSite).map(({ name }) => name)
+  const others = [...standbys, ...(primary?.standbys ?? [])]
+    .filter(({ isOtherSite }) => !isOtherSite)
+    .map(({ name }) => name)
   if (isSatisfiedBy(names, [ownName, ...others])) return undefined
   const reason = listsStandby(names, ownName)
     ? `needs ${parseStandbyNames(names).count} standbys, and fewer exist`
@@ -103,10 +128,13 @@ export function findUnconfirmedCommits(from: string, to: string, primary: Synchr
   if (!standby || !listsStandby(names, standby.name)) return `${to} does not stream as a synchronous standby of ${from}`
   const { count, names: listed } = parseStandbyNames(names)
   // A listed standby that is not connected counts too, because it may connect at any time.
-  const connected = standbys.filter((other) => other !== standby && listsStandby(names, other.name)).map(({ name }) => name.toLowerCase())
+  const connected = standbys
+    .filter((other) => other !== standby && listsStandby(names, other.name))
+    .map(({ name }) => name.toLowerCase())
   const known = [...ownNames, standby.name, ...connected].map((name) => name.toLowerCase())
   const candidates = connected.length + listed.filter((name) => !known.includes(name)).length
-  if (listed.includes('*') || candidates >= count) return `${quoteSetting(names)} lets other standbys confirm a commit in place of ${to}`
+  if (listed.includes('*') || candidates >= count)
+    return `${quoteSetting(names)} lets other standbys confirm a commit in place of ${to}`
   return undefined
 }
 
@@ -117,15 +145,22 @@ export function findUnconfirmedCommits(from: string, to: string, primary: Synchr
  */
 export function assessCommitLoss(input: SynchronousInput, now = Date.now()): { isConfirmed: boolean; text: string } {
   const { group, from, to, facts } = input
-  const refuse = (reason: string) => ({ isConfirmed: false, text: `Holdfast cannot show that ${to} confirmed every commit: ${reason}` })
+  const refuse = (reason: string) => ({
+    isConfirmed: false,
+    text: `Holdfast cannot show that ${to} confirmed every commit: ${reason}`,
+  })
   const { evidence, synchronous: standby } = facts[to] ?? {}
-  if (!evidence || !standby) return refuse(`no readiness check has recorded the settings of ${from} (holdfast standby check ${group})`)
+  if (!evidence || !standby)
+    return refuse(`no readiness check has recorded the settings of ${from} (holdfast standby check ${group})`)
   const { at, primary, standbyStartedAt } = evidence
   const age = (now - Date.parse(at)) / 1000
-  // Holdfast lifts the setting only after it has stopped the standby, so this also rules out every lift since the check.
+  // Holdfast lifts the setting only after it has stopped the standby, so this also rules out every lift since the
+  // check.
   if (standby.startedAt !== standbyStartedAt) return refuse(`${to} was restarted after the last readiness check`)
   if (age > MAX_EVIDENCE_AGE_SECONDS)
-    return refuse(`the last readiness check is ${formatDuration(age)} old, and the limit is ${formatDuration(MAX_EVIDENCE_AGE_SECONDS)}`)
+    return refuse(
+      `the last readiness check is ${formatDuration(age)} old, and the limit is ${formatDuration(MAX_EVIDENCE_AGE_SECONDS)}`,
+    )
   const gap = findUnconfirmedCommits(from, to, primary)
   if (gap !== undefined) return refuse(`at the last readiness check, ${gap}`)
   const present = facts[from]?.synchronous ?? facts[from]?.storedSynchronous

@@ -1,10 +1,19 @@
-/** Reads the synchronous replication state of a site, records it as evidence on the standby, and lifts and restores the setting. */
+/**
+ * Reads the synchronous replication state of a site, records it as evidence on the standby, and lifts and restores the
+ * setting.
+ */
 import { join } from 'node:path'
 import type { SiteFacts, SynchronousEvidence, SynchronousState } from '../../contract/failover.ts'
 import { queryRow } from '../../postgres/connection/client.ts'
 import { editConfigFile, reloadConfigFiles } from '../../postgres/server/config-files.ts'
 import { parseAnyConnection } from '../../postgres/connection/conninfo.ts'
-import { addLiftLines, isSatisfiedBy, LIFTED_SETTING, listStreaming, removeLiftLines } from '../../postgres/replication/standby-names.ts'
+import {
+  addLiftLines,
+  isSatisfiedBy,
+  LIFTED_SETTING,
+  listStreaming,
+  removeLiftLines,
+} from '../../postgres/replication/standby-names.ts'
 import { until } from '../../util/concurrency/wait.ts'
 import { readJson, writeDurably } from '../../util/filesystem/durable-files.ts'
 import { readSiteSetting } from '../archive-status.ts'
@@ -42,7 +51,9 @@ type StateRow = Omit<SynchronousState, 'ownNames'> & { clusterName: string; conn
  * @throws SOURCE_UNREACHABLE if the site does not answer.
  */
 export async function readSynchronousState(site: Site): Promise<SynchronousState> {
-  const { clusterName, conninfo, ...state } = await withSite(site, (client) => queryRow<StateRow>(client, STATE_SQL, site.database.slot))
+  const { clusterName, conninfo, ...state } = await withSite(site, (client) =>
+    queryRow<StateRow>(client, STATE_SQL, site.database.slot),
+  )
   return { ...state, ownNames: listOwnNames(site.name, conninfo ?? '', clusterName) }
 }
 
@@ -58,7 +69,11 @@ const evidencePath = (site: Site) => join(epochFolder(site), 'synchronous.json')
 export async function recordEvidence(standby: Site, primary: Site): Promise<void> {
   const at = new Date().toISOString()
   const { startedAt } = await readSynchronousState(standby)
-  const evidence: SynchronousEvidence = { at, standbyStartedAt: startedAt, primary: await readSynchronousState(primary) }
+  const evidence: SynchronousEvidence = {
+    at,
+    standbyStartedAt: startedAt,
+    primary: await readSynchronousState(primary),
+  }
   await ensureEpochFolder(standby)
   await writeDurably(evidencePath(standby), JSON.stringify(evidence))
 }
@@ -76,12 +91,16 @@ async function readStoredState(site: Site): Promise<SiteFacts['storedSynchronous
     readSiteSetting(site, 'synchronous_standby_names'),
     readSiteSetting(site, 'synchronous_commit'),
   ])
-  return { names, isLifted: false, exceptions: WAITING_LEVELS.includes(`'${level}'`) ? [] : [`synchronous_commit is ${level}`] }
+  return {
+    names,
+    isLifted: false,
+    exceptions: WAITING_LEVELS.includes(`'${level}'`) ? [] : [`synchronous_commit is ${level}`],
+  }
 }
 
 /**
- * Stops the commits of a site from waiting for the other site, unless further standbys can confirm them. Must run on the site's host.
- * Idempotent.
+ * Stops the commits of a site from waiting for the other site, unless further standbys can confirm them. Must run on
+ * the site's host. Idempotent.
  *
  * @returns The value of `synchronous_standby_names` if it is lifted now.
  */
@@ -94,7 +113,8 @@ export async function liftStandbyNames(site: Site): Promise<string | undefined> 
 }
 
 /**
- * Restores a lifted `synchronous_standby_names`, if enough standbys are streaming. Must run on the site's host. Idempotent.
+ * Restores a lifted `synchronous_standby_names`, if enough standbys are streaming. Must run on the site's host.
+ * Idempotent.
  *
  * @returns The state afterwards.
  */

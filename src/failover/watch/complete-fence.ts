@@ -23,17 +23,25 @@ const STOP_TIMEOUT_MS = 5_000
 
 /** The failover group of a site, and access to the other site, to the repositories and to the audit log. */
 export interface FenceContext extends Pick<CompletedFence, 'group' | 'primary' | 'primaryHost'> {
-  /** Identifies the Temporal that `report` calls. If it changes while the site is fenced, the fence is reported again. */
+  /**
+   * Identifies the Temporal that `report` calls. If it changes while the site is fenced, the fence is reported again.
+   */
   controlPlane: string
   /** Returns the current state of the other site, or undefined if it is unknown. */
   probeOtherSite(): Promise<SiteProbe | undefined>
   /** Returns the signed promotions of both sites to timelines above `timeline`, from the repositories that answer. */
   listPromotions(timeline: number): Promise<Promotion[]>
-  /** Reports a verified fence. Must be idempotent. If it throws, the next call of `fenceIfReplaced` reports the fence again. */
+  /**
+   * Reports a verified fence. Must be idempotent. If it throws, the next call of `fenceIfReplaced` reports the fence
+   * again.
+   */
   report(fence: CompletedFence): Promise<void>
 }
 
-/** Why a site must be fenced, and with which epoch. `fork` is where the other site left this site's timeline, if that is known. */
+/**
+ * Why a site must be fenced, and with which epoch. `fork` is where the other site left this site's timeline, if that is
+ * known.
+ */
 type FenceCause = Pick<CompletedFence, 'epoch' | 'method'> & { fork?: TimelineFork }
 type FenceRecord = CompletedFence & FenceCause & { reportedTo?: string }
 
@@ -42,8 +50,8 @@ const openFenceRecord = (site: Site) => openJournal<FenceRecord>(join(epochFolde
 const openStandbyPosition = (site: Site) => openJournal<string>(join(epochFolder(site), 'standby-position.json'))
 
 /**
- * Fences the site if the other site has replaced it as the primary. Call it periodically; it resumes after a crash. Each promotion causes
- * one fence, so an operator can still return the site to service by hand.
+ * Fences the site if the other site has replaced it as the primary. Call it periodically; it resumes after a crash.
+ * Each promotion causes one fence, so an operator can still return the site to service by hand.
  *
  * @throws FENCE_UNVERIFIED if the fence fails.
  * @throws EPOCH_STALE if a failback or rebuild takes the site over meanwhile.
@@ -77,7 +85,11 @@ export async function fenceIfReplaced(site: Site, context: FenceContext): Promis
 }
 
 /** Returns undefined unless the site must be fenced now. `last` is the site's latest fence, which may be unfinished. */
-async function findFenceCause(site: Site, context: FenceContext, last: FenceRecord | undefined): Promise<FenceCause | undefined> {
+async function findFenceCause(
+  site: Site,
+  context: FenceContext,
+  last: FenceRecord | undefined,
+): Promise<FenceCause | undefined> {
   if (!(await canBePrimary(site))) return undefined
 
   // Read before the evidence, so that the fence fails if a run takes the site over meanwhile.
@@ -86,7 +98,8 @@ async function findFenceCause(site: Site, context: FenceContext, last: FenceReco
   if (other?.state === 'standby') return saveStandbyPosition(site, other)
   const history = await readSiteHistory(site)
 
-  // A higher epoch on the site shows that a later run has taken it over. A timeline that is not older shows a later promotion or restore.
+  // A higher epoch on the site shows that a later run has taken it over. A timeline that is not older shows a later
+  // promotion or restore.
   const { pendingFence, systemId, timeline = 0 } = other ?? {}
   const liveFork = other?.state === 'primary' ? findFork(other, history) : undefined
   if (pendingFence && pendingFence.epoch >= epoch && systemId === history.systemId && history.timeline < timeline)
@@ -100,26 +113,36 @@ async function findFenceCause(site: Site, context: FenceContext, last: FenceReco
   const fork = other?.timeline === undefined ? await findRecordedFork(site, context, history) : liveFork
   if (!fork || (last?.fencedAt && last.fork?.timeline === fork.timeline && last.fork.lsn === fork.lsn)) return undefined
 
-  // A clean stop before the fork is a planned switch by hand. A restore in place starts from an old timeline, and replays the archive.
+  // A clean stop before the fork is a planned switch by hand. A restore in place starts from an old timeline, and
+  // replays the archive.
   const control = await readSiteControlData(site)
   if (isShutDownBefore(control, fork.lsn) || control.state === 'in archive recovery') return undefined
 
   // The evidence can take many seconds, in which a restore or a promotion may have changed the site.
   if (!(await canBePrimary(site)) || (await readLatestTimeline(site)) !== history.timeline) return undefined
-  return { epoch: isResuming ? Math.max(last.epoch, epoch) : epoch + 1, method: other?.timeline ? 'timeline' : 'record', fork }
+  return {
+    epoch: isResuming ? Math.max(last.epoch, epoch) : epoch + 1,
+    method: other?.timeline ? 'timeline' : 'record',
+    fork,
+  }
 }
 
 /**
- * Like `findFenceCause`, for any node of a Patroni cluster, because Patroni can promote a replica at any time. Timelines are no evidence
- * here, so only a promotion by Holdfast counts that this cluster has not taken part in.
+ * Like `findFenceCause`, for any node of a Patroni cluster, because Patroni can promote a replica at any time.
+ * Timelines are no evidence here, so only a promotion by Holdfast counts that this cluster has not taken part in.
  */
-async function findNodeFenceCause(node: Site, context: FenceContext, last: FenceRecord | undefined): Promise<FenceCause | undefined> {
+async function findNodeFenceCause(
+  node: Site,
+  context: FenceContext,
+  last: FenceRecord | undefined,
+): Promise<FenceCause | undefined> {
   if (!(await hasCluster(node)) || (await isInStandbyCluster(node))) return undefined
   const epoch = await readEpoch(node)
   if (last && !last.fencedAt && last.epoch >= epoch) return { epoch: last.epoch, method: last.method }
 
   const { state, promotedEpoch = 0, pendingFence, systemId } = (await context.probeOtherSite()) ?? {}
-  if (state !== 'primary' || promotedEpoch <= epoch || systemId !== (await readSiteControlData(node)).systemId) return undefined
+  if (state !== 'primary' || promotedEpoch <= epoch || systemId !== (await readSiteControlData(node)).systemId)
+    return undefined
 
   // A node that was added after its own site's promotion has no epoch yet.
   if (((await probeSite(node)).promotedEpoch ?? 0) >= promotedEpoch) return undefined
@@ -146,12 +169,21 @@ async function saveStandbyPosition(site: Site, { walLsn: lsn, error }: SiteProbe
 }
 
 /**
- * Returns where a recorded promotion of the other site left this site's timeline. Ignores a promotion that was undone: this site was
- * promoted again, or the other site has followed it as a standby beyond the fork.
+ * Returns where a recorded promotion of the other site left this site's timeline. Ignores a promotion that was undone:
+ * this site was promoted again, or the other site has followed it as a standby beyond the fork.
  */
-async function findRecordedFork(site: Site, context: FenceContext, history: Required<SiteHistory>): Promise<TimelineFork | undefined> {
-  const promotions = (await context.listPromotions(history.timeline)).filter(({ systemId }) => systemId === history.systemId)
-  const ownTimeline = Math.max(0, ...promotions.filter((promotion) => promotion.site === site.name).map(({ timeline }) => timeline))
+async function findRecordedFork(
+  site: Site,
+  context: FenceContext,
+  history: Required<SiteHistory>,
+): Promise<TimelineFork | undefined> {
+  const promotions = (await context.listPromotions(history.timeline)).filter(
+    ({ systemId }) => systemId === history.systemId,
+  )
+  const ownTimeline = Math.max(
+    0,
+    ...promotions.filter((promotion) => promotion.site === site.name).map(({ timeline }) => timeline),
+  )
   const followedTo = parseLsn((await openStandbyPosition(site).read()) ?? '0/0')
   return promotions
     .filter(({ timeline }) => timeline > ownTimeline)

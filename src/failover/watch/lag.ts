@@ -9,15 +9,22 @@ const MAX_LAGGING_MS = 60_000
 
 type Probes = Record<string, SiteProbe>
 
-const findProbe = (sites: Probes, wanted: SiteProbe['state']) => Object.values(sites).find(({ state }) => state === wanted)
+const findProbe = (sites: Probes, wanted: SiteProbe['state']) =>
+  Object.values(sites).find(({ state }) => state === wanted)
 
-/** Returns the bytes of WAL by which the standby in `sites` is behind the primary in `reference`, or undefined if either is missing. */
+/**
+ * Returns the bytes of WAL by which the standby in `sites` is behind the primary in `reference`, or undefined if either
+ * is missing.
+ */
 export function measureProbedLag(sites: Probes, reference = sites): number | undefined {
   const [written, replayed] = [findProbe(reference, 'primary')?.walLsn, findProbe(sites, 'standby')?.walLsn]
   return written && replayed ? Math.max(0, Number(parseLsn(written) - parseLsn(replayed))) : undefined
 }
 
-/** Returns since when the lag has exceeded `maxLag`, and an alarm if that is a minute ago. Both are absent if the lag is unknown. */
+/**
+ * Returns since when the lag has exceeded `maxLag`, and an alarm if that is a minute ago. Both are absent if the lag is
+ * unknown.
+ */
 export function observeLag(
   { group, maxLag, observedAt, sites }: { group: string; maxLag: string; observedAt: string; sites: Probes },
   previous?: GroupObservation,
@@ -25,7 +32,8 @@ export function observeLag(
   const bytes = measureProbedLag(sites)
   if (!bytes) return {}
 
-  // A standby that has all WAL of the previous round is not late, even if a long transaction makes the last commit look old.
+  // A standby that has all WAL of the previous round is not late, even if a long transaction makes the last commit look
+  // old.
   const seconds = measureProbedLag(sites, previous?.sites) ? findProbe(sites, 'standby')?.replayAgeSeconds : 0
   const text = `${formatBytes(bytes)} of WAL behind${seconds ? `, its last transaction is ${formatDuration(seconds)} old` : ''}`
   const detail = checkLagLimit({ lag: { known: true, bytes, seconds, text }, ...parseLagLimit(maxLag) })
@@ -34,5 +42,8 @@ export function observeLag(
   const laggingSince = previous?.laggingSince ?? observedAt
   if (Date.parse(observedAt) - Date.parse(laggingSince) < MAX_LAGGING_MS) return { laggingSince }
   const command = `holdfast standby check ${group}`
-  return { laggingSince, alarm: { code: 'standbyLagging', text: `The standby of ${group} is too far behind`, detail, command } }
+  return {
+    laggingSince,
+    alarm: { code: 'standbyLagging', text: `The standby of ${group} is too far behind`, detail, command },
+  }
 }

@@ -7,7 +7,10 @@ import { observeLag } from './lag.ts'
 
 /** How long a group may have no primary before an alarm. A restart of the server usually takes less. */
 const NO_PRIMARY_MS = 30_000
-/** How long a Patroni cluster may have no leader. With its default settings, it replaces a lost leader within 40 seconds. */
+/**
+ * How long a Patroni cluster may have no leader. With its default settings, it replaces a lost leader within 40
+ * seconds.
+ */
 const ELECTION_MS = 60_000
 /** An idle primary sends a message at least every 30 seconds, with PostgreSQL's default timeouts. */
 const MAX_STREAM_SILENCE_MS = 35_000
@@ -18,17 +21,22 @@ export interface ProbeRound {
   config: Pick<FailoverGroupConfig, 'sites' | 'maxLag'>
   observedAt: string
   probes: Record<string, SiteProbe>
-  /** True while a switch or a restore in place has stopped the primary on purpose, and is not waiting for an operator. */
+  /**
+   * True while a switch or a restore in place has stopped the primary on purpose, and is not waiting for an operator.
+   */
   isOutageExpected?: boolean
   /** The workflow ID of an open failover or failback. Another failover would be refused. */
   openSwitch?: string
-  /** The site that each DNS record of the group points to, if that is known. Read only while there are two primaries. */
+  /**
+   * The site that each DNS record of the group points to, if that is known. Read only while there are two primaries.
+   */
   dnsTargets?: { record: string; site?: string }[]
 }
 
 const isTimeout = ({ state }: SiteProbe): boolean => state === 'hung' || state === 'unreachable'
 const isCutOff = ({ state }: SiteProbe): boolean => state === 'rejecting' || state === 'unreachable'
-const mayAcceptWrites = ({ state }: SiteProbe): boolean => !['standby', 'read-only', 'stopped', 'leaderless'].includes(state)
+const mayAcceptWrites = ({ state }: SiteProbe): boolean =>
+  !['standby', 'read-only', 'stopped', 'leaderless'].includes(state)
 
 /** Returns the names of the sites that are in the given state. */
 export const listSitesInState = (sites: Record<string, SiteProbe>, state: SiteProbe['state']): string[] =>
@@ -46,18 +54,25 @@ export function observeGroup(round: ProbeRound, previous?: GroupObservation): Gr
   const primaries = listSitesInState(probes, 'primary').length
   const isNewOutage = !previous?.alarms.some(({ code }) => code === 'noPrimary' || code === 'primaryUnreachable')
   const outageStart = (round.isOutageExpected && isNewOutage ? undefined : previous?.noPrimarySince) ?? observedAt
-  const hadTwo = previous?.alarms.some(({ code }) => code === 'twoPrimaries') && Object.values(probes).every(mayAcceptWrites)
+  const hadTwo =
+    previous?.alarms.some(({ code }) => code === 'twoPrimaries') && Object.values(probes).every(mayAcceptWrites)
   const observation = {
     observedAt,
     sites: Object.fromEntries(
-      Object.entries(probes).map(([name, probe]) => [name, ignoreBriefChange(probe, previous?.sites[name], observedAt)]),
+      Object.entries(probes).map(([name, probe]) => [
+        name,
+        ignoreBriefChange(probe, previous?.sites[name], observedAt),
+      ]),
     ),
     lastPrimaryAt: primaries > 0 ? observedAt : previous?.lastPrimaryAt,
     noPrimarySince: primaries === 0 ? outageStart : undefined,
     twoPrimariesSince: primaries > 1 || hadTwo ? (previous?.twoPrimariesSince ?? observedAt) : undefined,
     unfencedSite: findUnfencedSite(probes, previous?.unfencedSite),
   }
-  const { laggingSince, alarm } = observeLag({ ...observation, group: round.group, maxLag: round.config.maxLag }, previous)
+  const { laggingSince, alarm } = observeLag(
+    { ...observation, group: round.group, maxLag: round.config.maxLag },
+    previous,
+  )
   return { ...observation, laggingSince, alarms: [...listAlarms(round, observation), ...(alarm ? [alarm] : [])] }
 }
 
@@ -66,19 +81,25 @@ function ignoreBriefChange(probe: SiteProbe, previous: SiteProbe | undefined, ob
   if (probe.state !== 'leaderless' || !previous || !['primary', 'standby'].includes(previous.state))
     return ignoreFirstTimeout(probe, previous)
   const { electingSince = observedAt } = previous
-  return Date.parse(observedAt) - Date.parse(electingSince) < ELECTION_MS ? { ...previous, walLsn: undefined, electingSince } : probe
+  return Date.parse(observedAt) - Date.parse(electingSince) < ELECTION_MS
+    ? { ...previous, walLsn: undefined, electingSince }
+    : probe
 }
 
 /** A single timeout may come from a stall of the probing process. */
 const ignoreFirstTimeout = (probe: SiteProbe, previous?: SiteProbe): SiteProbe =>
-  isTimeout(probe) && previous && !isTimeout(previous) && !previous.isRetrying ? { ...previous, isRetrying: true } : probe
+  isTimeout(probe) && previous && !isTimeout(previous) && !previous.isRetrying
+    ? { ...previous, isRetrying: true }
+    : probe
 
 function findUnfencedSite(probes: ProbeRound['probes'], previous?: string): string | undefined {
   return Object.keys(probes).find((site) => {
     const other = Object.entries(probes).find(([name]) => name !== site)?.[1]
     if (probes[site]?.state === 'standby') return false
     // Only the promoted site has the record, so the previous result stands while that site does not answer.
-    return other?.timeline === undefined ? site === previous && other?.state !== 'standby' : other.pendingFence?.method === 'attested'
+    return other?.timeline === undefined
+      ? site === previous && other?.state !== 'standby'
+      : other.pendingFence?.method === 'attested'
   })
 }
 
@@ -87,13 +108,23 @@ function* listAlarms(round: ProbeRound, observation: Omit<GroupObservation, 'ala
   const { noPrimarySince = observedAt, twoPrimariesSince = observedAt, unfencedSite } = observation
   // Needs two rounds, because the probes of one round can fall before and after a switch.
   if (twoPrimariesSince < observedAt) {
-    const unknown = { advice: `Both accepted writes, and neither was seen to stop: ${describeSites(probes)}`, command: undefined }
+    const unknown = {
+      advice: `Both accepted writes, and neither was seen to stop: ${describeSites(probes)}`,
+      command: undefined,
+    }
     const { advice, command = `holdfast standby check ${group}` } =
       listSitesInState(probes, 'primary').length > 1 ? adviseOnTwoPrimaries(group, probes, config.sites) : unknown
-    yield { code: 'twoPrimaries', text: `${group} has two primaries`, detail: `${describeDns(round)}. ${advice}`, command }
+    yield {
+      code: 'twoPrimaries',
+      text: `${group} has two primaries`,
+      detail: `${describeDns(round)}. ${advice}`,
+      command,
+    }
   }
   const outageMs = Date.parse(observedAt) - Date.parse(noPrimarySince)
-  const isElecting = Object.values(observation.sites).some(({ state, electingSince }) => state === 'primary' && electingSince)
+  const isElecting = Object.values(observation.sites).some(
+    ({ state, electingSince }) => state === 'primary' && electingSince,
+  )
   if (outageMs >= NO_PRIMARY_MS && !isElecting) yield describeOutage(round, noPrimarySince, outageMs)
   if (unfencedSite !== undefined)
     yield {
@@ -105,7 +136,9 @@ function* listAlarms(round: ProbeRound, observation: Omit<GroupObservation, 'ala
 }
 
 function describeDns({ dnsTargets = [] }: ProbeRound): string {
-  const targets = dnsTargets.map(({ record, site }) => (site ? `${record} points to ${site}` : `it is unknown where ${record} points`))
+  const targets = dnsTargets.map(({ record, site }) =>
+    site ? `${record} points to ${site}` : `it is unknown where ${record} points`,
+  )
   return `DNS: ${targets.join(', ') || 'unknown, because the group has no record under traffic'}`
 }
 

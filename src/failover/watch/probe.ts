@@ -17,7 +17,10 @@ const SESSION_TIMEOUT_MS = 4_000
 const CAN_LIST_SQL = `pg_has_role('pg_read_server_files', 'usage')
   and has_function_privilege('pg_ls_dir(text, bool, bool)', 'execute') as "canList"`
 
-/** A WAL receiver asks an idle primary for a reply after half of its timeout. Its status is null for a role without `pg_monitor`. */
+/**
+ * A WAL receiver asks an idle primary for a reply after half of its timeout. Its status is null for a role without
+ * `pg_monitor`.
+ */
 const STATE_SQL = `select current_setting('transaction_read_only')::bool as "isReadOnly",
   exists (select from pg_stat_wal_receiver, cast(current_setting('wal_receiver_timeout') as interval) as timeout
     where status is null or status = 'streaming' and (timeout = '0' or now() < last_msg_receipt_time + timeout / 2 + '5s')) as "isReceiving",
@@ -32,8 +35,8 @@ type StateRow = Record<'isReadOnly' | 'isReceiving' | 'canList' | 'canRead', boo
   Record<'silentMs' | 'replayAgeSeconds', number | null> & { systemId: string }
 
 /**
- * Returns the state of a site's server within about five seconds. Never throws. The session is not kept open, because it would delay a smart
- * shutdown, and would not show whether the server still accepts connections.
+ * Returns the state of a site's server within about five seconds. Never throws. The session is not kept open, because
+ * it would delay a smart shutdown, and would not show whether the server still accepts connections.
  */
 export async function probeSite(site: Site): Promise<SiteProbe> {
   if (!site.cluster) return probeServer(site)
@@ -59,7 +62,9 @@ const STATES_BY_RANK: SiteProbe['state'][] = [
 async function probeServer(site: Site): Promise<SiteProbe> {
   const signal = AbortSignal.timeout(SESSION_TIMEOUT_MS)
   try {
-    return await withClient(siteConnectionString(site), { signal, applicationName: 'holdfast-watch' }, (client) => readState(client, site))
+    return await withClient(siteConnectionString(site), { signal, applicationName: 'holdfast-watch' }, (client) =>
+      readState(client, site),
+    )
   } catch (error) {
     const isTimeout = signal.aborted
     const port = await probePort(site, PROBE_INTERVAL_MS - SESSION_TIMEOUT_MS)
@@ -74,7 +79,9 @@ async function readState(client: Client, site: Site): Promise<SiteProbe> {
   const walLsn = lsn ?? undefined
   // The privilege is checked first, because a denied call would add an error to the server log with each probe.
   const readRecords = async () =>
-    parsePromotionRecords(row.canList ? await queryColumn(client, 'select pg_ls_dir($1, true, false)', epochFolder(site)) : [])
+    parsePromotionRecords(
+      row.canList ? await queryColumn(client, 'select pg_ls_dir($1, true, false)', epochFolder(site)) : [],
+    )
   if (site.cluster && (await readNodeRole(client, site.database.slot)).role === 'replica')
     return { state: 'leaderless', promotedEpoch: (await readRecords()).promotedEpoch }
   if (standby) {
@@ -95,12 +102,20 @@ async function readState(client: Client, site: Site): Promise<SiteProbe> {
 /** Returns undefined if the history file is missing. Timeline 1 has none. */
 async function readForks(client: Client, timeline: number): Promise<TimelineFork[] | undefined> {
   if (timeline === 1) return []
-  return queryValue(client, 'select pg_read_file($1)', `pg_wal/${historyFileName(timeline)}`).then(parseHistory, () => undefined)
+  return queryValue(client, 'select pg_read_file($1)', `pg_wal/${historyFileName(timeline)}`).then(
+    parseHistory,
+    () => undefined,
+  )
 }
 
-/** Returns a failed check if the probes may not read the promotion records of a site. Throws if the site does not answer. */
+/**
+ * Returns a failed check if the probes may not read the promotion records of a site. Throws if the site does not
+ * answer.
+ */
 export async function checkProbePrivileges(site: Site): Promise<HealthCheckResult[]> {
   const [row] = await querySite<Pick<StateRow, 'canList'>>(site, `select ${CAN_LIST_SQL}`)
   const detail = `${site.database.user} may not list server files, so an old primary would not be fenced when its host returns`
-  return row?.canList ? [] : [{ name: `probes of ${site.name}`, ok: false, detail, next: 'run the grants that holdfast doctor prints' }]
+  return row?.canList
+    ? []
+    : [{ name: `probes of ${site.name}`, ok: false, detail, next: 'run the grants that holdfast doctor prints' }]
 }

@@ -32,12 +32,13 @@ interface FindServerOptions {
 const SOCKET_FOLDERS = ['/var/run/postgresql', '/tmp']
 
 /**
- * Finds a PostgreSQL server and lists its databases. Uses the server named by `connection` or by the libpq environment variables, and
- * otherwise searches this machine.
+ * Finds a PostgreSQL server and lists its databases. Uses the server named by `connection` or by the libpq environment
+ * variables, and otherwise searches this machine.
  *
  * @returns Undefined if no server was named and none runs locally.
  * @throws CONFIG_INVALID if a libpq environment variable is not supported.
- * @throws SOURCE_UNREACHABLE if the named server is unreachable, or if a server rejects the login and no other login succeeds.
+ * @throws SOURCE_UNREACHABLE if the named server is unreachable, or if a server rejects the login and no other login
+ *   succeeds.
  */
 export async function findServer(options: FindServerOptions): Promise<DiscoveredServer | undefined> {
   const { connection, env = process.env, socketFolders = SOCKET_FOLDERS } = options
@@ -68,7 +69,10 @@ export async function findServer(options: FindServerOptions): Promise<Discovered
   })
 }
 
-/** Returns the name of the operating system user, or `postgres` if the user has no name, which can happen in a container. */
+/**
+ * Returns the name of the operating system user, or `postgres` if the user has no name, which can happen in a
+ * container.
+ */
 function systemUser(): string {
   try {
     return userInfo().username
@@ -81,8 +85,8 @@ function systemUser(): string {
 export const INIT_EXAMPLE = `holdfast init --connection 'postgres://USER:PASSWORD@HOST:5432/'`
 
 /**
- * Returns the addresses of the PostgreSQL servers on this machine: Unix sockets sorted by port, then the loopback address if its port is
- * open.
+ * Returns the addresses of the PostgreSQL servers on this machine: Unix sockets sorted by port, then the loopback
+ * address if its port is open.
  */
 async function findLocalEndpoints(folders: readonly string[], port: string | undefined): Promise<ConnectionParams[]> {
   const sockets: { host: string; port: string }[] = []
@@ -97,8 +101,8 @@ async function findLocalEndpoints(folders: readonly string[], port: string | und
 }
 
 /**
- * Creates the error for a rejected login. For a Unix socket, the error suggests creating a role named after the operating system user,
- * because peer authentication needs no password.
+ * Creates the error for a rejected login. For a Unix socket, the error suggests creating a role named after the
+ * operating system user, because peer authentication needs no password.
  */
 function loginRefusedError(error: HoldfastError, params: ConnectionParams): HoldfastError {
   const address = describeConnection(formatConnection(params))
@@ -147,7 +151,8 @@ export interface DiscoveredServer {
 }
 
 /**
- * Tests a login for restores, and returns the server with that login. Adds a warning if the role cannot create databases.
+ * Tests a login for restores, and returns the server with that login. Adds a warning if the role cannot create
+ * databases.
  *
  * @throws CONFIG_INVALID if the connection string is invalid or names another server.
  * @throws SOURCE_UNREACHABLE if the login fails.
@@ -160,10 +165,15 @@ export async function addRestoreLogin(server: DiscoveredServer, connection: stri
   const { role, canCreateDatabases } = await withReadOnlySession(params, dbname, (client) =>
     queryRow<ServerFacts>(client, SERVER_FACTS_QUERY),
   )
-  const own = Object.entries(params).filter(([key, value]) => key === 'user' || key === 'password' || server.params[key] !== value)
+  const own = Object.entries(params).filter(
+    ([key, value]) => key === 'user' || key === 'password' || server.params[key] !== value,
+  )
   const warnings = canCreateDatabases
     ? []
-    : toWarnings('privileges', `${role} lacks CREATEDB: it can copy back its own tables, but cannot restore a database in place`)
+    : toWarnings(
+        'privileges',
+        `${role} lacks CREATEDB: it can copy back its own tables, but cannot restore a database in place`,
+      )
   return { ...server, restoreLogin: Object.fromEntries(own), warnings: [...server.warnings, ...warnings] }
 }
 
@@ -204,17 +214,32 @@ async function inspectServer(params: ConnectionParams): Promise<DiscoveredServer
   const databases: DiscoveredDatabase[] = []
   for (const row of rows) {
     const skipped = reasonToSkip(row, facts, postgresIsEmpty)
-    const leftOut = skipped ?? findMissingPrivilege(row, facts) ?? (row.current ? undefined : await findLoginRefusal(server, row.name))
+    const leftOut =
+      skipped ??
+      findMissingPrivilege(row, facts) ??
+      (row.current ? undefined : await findLoginRefusal(server, row.name))
     const isUnreadable = leftOut !== skipped || undefined
     databases.push({ name: row.name, bytes: row.bytes === null ? undefined : Number(row.bytes), leftOut, isUnreadable })
   }
   if (databases.every(({ leftOut }) => leftOut !== undefined)) throw noDatabaseError(address, databases, facts)
   const warnings = listServerWarnings(facts, contents.unreadable)
   const { version, provider, superuser, canCreateDatabases } = facts
-  return { address, version, provider: provider?.name, databases, params: server, superuser, canCreateDatabases, warnings }
+  return {
+    address,
+    version,
+    provider: provider?.name,
+    databases,
+    params: server,
+    superuser,
+    canCreateDatabases,
+    warnings,
+  }
 }
 
-/** Returns the reason if a database refuses the login permanently. The CONNECT privilege does not show the rules of pg_hba.conf or a pooler. */
+/**
+ * Returns the reason if a database refuses the login permanently. The CONNECT privilege does not show the rules of
+ * pg_hba.conf or a pooler.
+ */
 async function findLoginRefusal(server: ConnectionParams, dbname: string): Promise<string | undefined> {
   try {
     return await withReadOnlySession(server, dbname, async () => undefined)
@@ -224,11 +249,21 @@ async function findLoginRefusal(server: ConnectionParams, dbname: string): Promi
   }
 }
 
-async function withReadOnlySession<T>(server: ConnectionParams, dbname: string, use: (client: Client) => Promise<T>): Promise<T> {
-  return withClient(formatConnection(server, { dbname }), { applicationName: 'holdfast init', timeoutMs: 10_000 }, async (client) => {
-    await client.query(`set default_transaction_read_only = on; set statement_timeout = '10s'; set lock_timeout = '1s'`)
-    return use(client)
-  })
+async function withReadOnlySession<T>(
+  server: ConnectionParams,
+  dbname: string,
+  use: (client: Client) => Promise<T>,
+): Promise<T> {
+  return withClient(
+    formatConnection(server, { dbname }),
+    { applicationName: 'holdfast init', timeoutMs: 10_000 },
+    async (client) => {
+      await client.query(
+        `set default_transaction_read_only = on; set statement_timeout = '10s'; set lock_timeout = '1s'`,
+      )
+      return use(client)
+    },
+  )
 }
 
 const SERVER_FACTS_QUERY = `
@@ -268,7 +303,10 @@ function reasonToSkip({ name }: DatabaseRow, { provider }: ServerFacts, postgres
   return name === 'postgres' && postgresIsEmpty ? 'it is empty' : undefined
 }
 
-function findMissingPrivilege({ current, own, mayConnect }: DatabaseRow, { role, readsAll }: ServerFacts): string | undefined {
+function findMissingPrivilege(
+  { current, own, mayConnect }: DatabaseRow,
+  { role, readsAll }: ServerFacts,
+): string | undefined {
   if (!mayConnect) return `${role} may not connect to it`
   return readsAll || own || current ? undefined : `${role} may not read everything in it`
 }
@@ -278,9 +316,12 @@ const grantReadStatement = ({ role, provider }: ServerFacts) =>
 
 function listServerWarnings(facts: ServerFacts, unreadable: string[]): Warning[] {
   const { standby, role } = facts
-  const warnings = standby ? toWarnings('left-out', 'The server is a standby. Its backups have no rows of unlogged tables') : []
+  const warnings = standby
+    ? toWarnings('left-out', 'The server is a standby. Its backups have no rows of unlogged tables')
+    : []
   const tables = `${unreadable.slice(0, 5).join(', ')}${unreadable.length > 5 ? ', …' : ''}`
-  if (unreadable.length > 0) warnings.push({ id: 'privileges', message: `${role} may not read ${tables}. As ${grantReadStatement(facts)}` })
+  if (unreadable.length > 0)
+    warnings.push({ id: 'privileges', message: `${role} may not read ${tables}. As ${grantReadStatement(facts)}` })
   return warnings
 }
 

@@ -1,6 +1,6 @@
 /**
- * Finds the privileges that a PostgreSQL role lacks. Results are SQL statements that a superuser can run in the session's database. The
- * privileges for `pg_rewind` are in src/failover/rebuild/rewind.ts.
+ * Finds the privileges that a PostgreSQL role lacks. Results are SQL statements that a superuser can run in the
+ * session's database. The privileges for `pg_rewind` are in src/failover/rebuild/rewind.ts.
  */
 import { type Client, queryRow, queryValue } from '../../postgres/connection/client.ts'
 import { listMissingRewindGrants } from '../../failover/rebuild/rewind.ts'
@@ -14,12 +14,23 @@ interface DatabaseRole {
   version: number
 }
 
-/** Returns the missing grants for backups: read access to all data and, for physical backups, restore points and WAL switches. */
-export async function backupGrants(client: Client, { physical, barrier }: { physical: boolean; barrier: boolean }): Promise<string[]> {
+/**
+ * Returns the missing grants for backups: read access to all data and, for physical backups, restore points and WAL
+ * switches.
+ */
+export async function backupGrants(
+  client: Client,
+  { physical, barrier }: { physical: boolean; barrier: boolean },
+): Promise<string[]> {
   const role = await readCurrentRole(client)
   if (role.superuser) return []
   if (!physical) return readGrants(client, role)
-  const functions = ['pg_create_restore_point(text)', 'pg_switch_wal()', 'pg_control_checkpoint()', 'pg_control_system()']
+  const functions = [
+    'pg_create_restore_point(text)',
+    'pg_switch_wal()',
+    'pg_control_checkpoint()',
+    'pg_control_system()',
+  ]
   return [
     ...(await readGrants(client, role)),
     ...(await functionGrants(client, role, functions)),
@@ -29,8 +40,8 @@ export async function backupGrants(client: Client, { physical, barrier }: { phys
 }
 
 /**
- * Returns the grants that the current role lacks to verify a physical backup. Verification runs amcheck as this role in the restored
- * cluster, which has the same roles as the source.
+ * Returns the grants that the current role lacks to verify a physical backup. Verification runs amcheck as this role in
+ * the restored cluster, which has the same roles as the source.
  */
 export async function verifyGrants(client: Client): Promise<string[]> {
   const role = await readCurrentRole(client)
@@ -38,13 +49,23 @@ export async function verifyGrants(client: Client): Promise<string[]> {
   const { rows } = await client.query<{ schema: string }>(
     `select quote_ident(n.nspname) as schema from pg_extension e join pg_namespace n on n.oid = e.extnamespace where extname = 'amcheck'`,
   )
-  const checks = ['bt_index_check(regclass, boolean)', 'verify_heapam(regclass, boolean, boolean, text, bigint, bigint)']
+  const checks = [
+    'bt_index_check(regclass, boolean)',
+    'verify_heapam(regclass, boolean, boolean, text, bigint, bigint)',
+  ]
   const schema = rows[0]?.schema
   const amcheck =
     schema === undefined
-      ? ['create extension amcheck schema pg_catalog;', ...checks.map((name) => grantExecute(`pg_catalog.${name}`, role))]
+      ? [
+          'create extension amcheck schema pg_catalog;',
+          ...checks.map((name) => grantExecute(`pg_catalog.${name}`, role)),
+        ]
       : await functionGrants(client, role, checks, schema)
-  return [...(await readGrants(client, role)), ...(await functionGrants(client, role, ['pg_wal_replay_resume()'])), ...amcheck]
+  return [
+    ...(await readGrants(client, role)),
+    ...(await functionGrants(client, role, ['pg_wal_replay_resume()'])),
+    ...amcheck,
+  ]
 }
 
 /** Returns the grants that a failover group's database user lacks to fence, promote and rejoin a site. */
@@ -53,7 +74,11 @@ export async function fenceGrants(client: Client, { canary }: { canary: boolean 
   if (role.superuser) return []
   return [
     ...(role.replication ? [] : [`alter role ${role.name} replication;`]),
-    ...(await functionGrants(client, role, ['pg_promote(boolean, integer)', 'pg_wal_replay_resume()', 'pg_read_file(text)'])),
+    ...(await functionGrants(client, role, [
+      'pg_promote(boolean, integer)',
+      'pg_wal_replay_resume()',
+      'pg_read_file(text)',
+    ])),
     ...(await functionGrants(client, role, ['pg_ls_dir(text, boolean, boolean)'])),
     ...(await memberGrants(client, role, 'pg_read_server_files', 110_000)),
     ...(await memberGrants(client, role, 'pg_checkpoint', 150_000)),
@@ -63,8 +88,8 @@ export async function fenceGrants(client: Client, { canary }: { canary: boolean 
 }
 
 /**
- * Returns the grants that a failover group's replication user lacks for streaming replication and `pg_rewind`. `client` is connected as a
- * different role.
+ * Returns the grants that a failover group's replication user lacks for streaming replication and `pg_rewind`. `client`
+ * is connected as a different role.
  */
 export async function replicationGrants(client: Client, replicationUser: string): Promise<string[]> {
   const name = client.escapeIdentifier(replicationUser)
@@ -73,7 +98,10 @@ export async function replicationGrants(client: Client, replicationUser: string)
     [replicationUser],
   )
   if (!rows[0]) return [`create role ${name} login replication;`]
-  return [...(rows[0].ready ? [] : [`alter role ${name} login replication;`]), ...(await listMissingRewindGrants(client, replicationUser))]
+  return [
+    ...(rows[0].ready ? [] : [`alter role ${name} login replication;`]),
+    ...(await listMissingRewindGrants(client, replicationUser)),
+  ]
 }
 
 const readCurrentRole = (client: Client) =>
@@ -85,7 +113,12 @@ const readCurrentRole = (client: Client) =>
 
 const grantExecute = (name: string, role: DatabaseRole) => `grant execute on function ${name} to ${role.name};`
 
-async function functionGrants(client: Client, role: DatabaseRole, names: string[], schema = 'pg_catalog'): Promise<string[]> {
+async function functionGrants(
+  client: Client,
+  role: DatabaseRole,
+  names: string[],
+  schema = 'pg_catalog',
+): Promise<string[]> {
   const { rows } = await client.query<{ name: string }>(
     `select name from unnest($1::text[]) as name where not coalesce(has_function_privilege(to_regprocedure(name), 'execute'), true)`,
     [names.map((name) => `${schema}.${name}`)],
@@ -94,10 +127,15 @@ async function functionGrants(client: Client, role: DatabaseRole, names: string[
 }
 
 /**
- * Returns the statement that grants a predefined role such as `pg_monitor`, if the current role is not a member. Returns no statement for
- * servers older than version `since`, which do not have that role.
+ * Returns the statement that grants a predefined role such as `pg_monitor`, if the current role is not a member.
+ * Returns no statement for servers older than version `since`, which do not have that role.
  */
-async function memberGrants(client: Client, role: DatabaseRole, predefinedRole: string, since: number): Promise<string[]> {
+async function memberGrants(
+  client: Client,
+  role: DatabaseRole,
+  predefinedRole: string,
+  since: number,
+): Promise<string[]> {
   if (role.version < since) return []
   const isMember = await queryValue<boolean>(client, `select pg_has_role($1::name, 'usage') as member`, predefinedRole)
   return isMember ? [] : [`grant ${predefinedRole} to ${role.name};`]
@@ -119,8 +157,8 @@ async function readGrants(client: Client, role: DatabaseRole): Promise<string[]>
 }
 
 /**
- * Returns the missing grants for the SHARE lock that briefly blocks writers during a backup. The lock requires a write privilege on each
- * table.
+ * Returns the missing grants for the SHARE lock that briefly blocks writers during a backup. The lock requires a write
+ * privilege on each table.
  */
 async function lockGrants(client: Client, role: DatabaseRole): Promise<string[]> {
   const { rows } = await client.query<{ schema: string }>(

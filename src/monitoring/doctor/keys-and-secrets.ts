@@ -16,9 +16,14 @@ import { isVerbatim, listSettings, type Setting } from '../../util/settings/sett
 export async function checkConfig(config: Config, recorder: DoctorRecorder): Promise<void> {
   const { sources, repositories, failoverGroups, encryption, signing } = config
   const count = (section: object, name: string) => `${name}: ${Object.keys(section).length}`
-  const shape = [count(sources, 'sources'), count(repositories, 'repositories'), count(failoverGroups, 'failover groups')]
+  const shape = [
+    count(sources, 'sources'),
+    count(repositories, 'repositories'),
+    count(failoverGroups, 'failover groups'),
+  ]
   recorder.pass('holdfast.yaml', 'structure', shape.join(', '))
-  for (const { schedule, description } of listUpcomingClockChanges(config, Date.now())) recorder.pass(schedule, 'clock change', description)
+  for (const { schedule, description } of listUpcomingClockChanges(config, Date.now()))
+    recorder.pass(schedule, 'clock change', description)
   await recorder.guard('signing', 'private key', () => checkSigningKey(signing, recorder))
   await recorder.guard('encryption', 'recipients', async () => {
     const recipients = listRecipients(encryption)
@@ -28,9 +33,15 @@ export async function checkConfig(config: Config, recorder: DoctorRecorder): Pro
   await recorder.guard('encryption', 'identity', () => checkIdentity(encryption, recorder))
 }
 
-async function checkSigningKey({ keyId, privateKeyFile, publicKeys }: Config['signing'], recorder: DoctorRecorder): Promise<void> {
-  if (!privateKeyFile) return recorder.pass('signing', 'private key', 'none on this machine: it can read backups, but cannot create them')
-  const isMatch = derivePublicKey(await readKeyFile('signing key', privateKeyFile), { keyId, file: privateKeyFile }) === publicKeys[keyId]
+async function checkSigningKey(
+  { keyId, privateKeyFile, publicKeys }: Config['signing'],
+  recorder: DoctorRecorder,
+): Promise<void> {
+  if (!privateKeyFile)
+    return recorder.pass('signing', 'private key', 'none on this machine: it can read backups, but cannot create them')
+  const isMatch =
+    derivePublicKey(await readKeyFile('signing key', privateKeyFile), { keyId, file: privateKeyFile }) ===
+    publicKeys[keyId]
   const detail = isMatch
     ? `${privateKeyFile} is the key "${keyId}"`
     : `${privateKeyFile} is not the private key of "${keyId}" in signing.publicKeys`
@@ -41,9 +52,12 @@ async function checkSigningKey({ keyId, privateKeyFile, publicKeys }: Config['si
 
 async function checkIdentity(encryption: Config['encryption'], recorder: DoctorRecorder): Promise<void> {
   const { identityFile } = encryption
-  if (!identityFile) return recorder.pass('encryption', 'identity', 'none on this machine: a worker that verifies or restores needs one')
+  if (!identityFile)
+    return recorder.pass('encryption', 'identity', 'none on this machine: a worker that verifies or restores needs one')
   await readKeyFile('identity', identityFile)
-  const identityRecipients = (await run({ program: 'age-keygen', args: ['-y', identityFile] })).stdout.split('\n').filter(Boolean)
+  const identityRecipients = (await run({ program: 'age-keygen', args: ['-y', identityFile] })).stdout
+    .split('\n')
+    .filter(Boolean)
   const canDecrypt = identityRecipients.some((recipient) => listRecipients(encryption).includes(recipient))
   if (canDecrypt) await checkAgeKeys(listRecipients(encryption), identityFile)
   const detail = canDecrypt
@@ -60,7 +74,10 @@ async function checkFileMode(file: string, object: string, recorder: DoctorRecor
   else recorder.fail(object, 'file mode', `every user can read ${file}`, `chmod 600 ${file}`)
 }
 
-/** Checks that every secret reference resolves, and that no secret is written in plain text. Never reports the value of a secret. */
+/**
+ * Checks that every secret reference resolves, and that no secret is written in plain text. Never reports the value of
+ * a secret.
+ */
 export async function checkSecrets(config: Config, recorder: DoctorRecorder): Promise<void> {
   for (const setting of listSettings(configSchema, config)) {
     const { at, kind, value } = setting
@@ -71,9 +88,17 @@ export async function checkSecrets(config: Config, recorder: DoctorRecorder): Pr
         await resolveSecret(value)
         recorder.pass(path, 'reference', `${value.match(/\$\{[^}]*\}/g)?.join(', ')} has a value`)
       })
-    } else if (kind === 'secret' || ((kind === 'address' || kind === 'credential') && hasInlineSecret(config, setting))) {
+    } else if (
+      kind === 'secret' ||
+      ((kind === 'address' || kind === 'credential') && hasInlineSecret(config, setting))
+    ) {
       const next = 'move it to a file or an environment variable, and write ${file:/path} or ${env:NAME}'
-      recorder.fail(path, 'literal', 'the configuration contains a secret, and everybody who can read it can see it', next)
+      recorder.fail(
+        path,
+        'literal',
+        'the configuration contains a secret, and everybody who can read it can see it',
+        next,
+      )
     }
   }
 }
@@ -86,7 +111,9 @@ function hasInlineSecret({ sources }: Config, { at: [section, name = ''], value 
 
     // The pairs of a restore login are settings of the source's driver, such as `apiKey`.
     const driver = section === 'sources' ? sources[name]?.driver : undefined
-    return 'password' in params || listSettings(sourceSchema, { ...params, driver }).some(({ kind }) => kind === 'secret')
+    return (
+      'password' in params || listSettings(sourceSchema, { ...params, driver }).some(({ kind }) => kind === 'secret')
+    )
   } catch {
     return false
   }

@@ -1,4 +1,7 @@
-/** Implements `doctor --bare`, which lists the keys, secrets, programs and services that a recovery from a total loss requires. */
+/**
+ * Implements `doctor --bare`, which lists the keys, secrets, programs and services that a recovery from a total loss
+ * requires.
+ */
 import { type Config, configSchema, type RepositoryConfig } from '../../config/schema.ts'
 import { listWrittenSources } from '../../config/discovery/server-sources.ts'
 import { abbreviateRecipient } from '../../core/format.ts'
@@ -35,15 +38,22 @@ interface ReferencedItem {
 
 /** Lists the environment variables and the files that a configuration refers to. */
 export function listSecretsAndFiles(config: Config): ReferencedItem[] {
-  return listSettings(configSchema, { ...config, sources: listWrittenSources(config) }).flatMap(({ at, kind: settingKind, value }) => {
-    if (isVerbatim(settingKind)) return []
-    const toItem = (kind: ReferencedItem['kind'], name: string) => ({ kind, name, setting: at.join('.'), settingKind })
-    const secrets = Array.from(value.matchAll(SECRET_REFERENCE), ([, scheme, name = '']) =>
-      toItem(scheme === 'env' ? 'env' : 'secret', name),
-    )
-    const files = isFile(settingKind) ? [value] : (value.match(CONNECTION_FILE) ?? [])
-    return [...secrets, ...files.map((name) => toItem('file', name))]
-  })
+  return listSettings(configSchema, { ...config, sources: listWrittenSources(config) }).flatMap(
+    ({ at, kind: settingKind, value }) => {
+      if (isVerbatim(settingKind)) return []
+      const toItem = (kind: ReferencedItem['kind'], name: string) => ({
+        kind,
+        name,
+        setting: at.join('.'),
+        settingKind,
+      })
+      const secrets = Array.from(value.matchAll(SECRET_REFERENCE), ([, scheme, name = '']) =>
+        toItem(scheme === 'env' ? 'env' : 'secret', name),
+      )
+      const files = isFile(settingKind) ? [value] : (value.match(CONNECTION_FILE) ?? [])
+      return [...secrets, ...files.map((name) => toItem('file', name))]
+    },
+  )
 }
 
 /** Derives the prerequisites of a recovery from the configuration, and checks which of them exist on this machine. */
@@ -54,7 +64,10 @@ export async function listRecoveryPrerequisites(config: Config, configFile: stri
   add('configuration', configFile, 'holdfast.yaml', true)
 
   const { identityFile, breakGlass, recipients } = config.encryption
-  const keys = [...recipients.map(abbreviateRecipient), ...(breakGlass ? [`${abbreviateRecipient(breakGlass)} (break glass)`] : [])]
+  const keys = [
+    ...recipients.map(abbreviateRecipient),
+    ...(breakGlass ? [`${abbreviateRecipient(breakGlass)} (break glass)`] : []),
+  ]
   const hasIdentity = identityFile === undefined ? undefined : await isAccessiblePath(identityFile)
   add('key', `the age identity of one of ${keys.join(', ')}`, 'encryption', hasIdentity)
   for (const [name, repository] of Object.entries(config.repositories))
@@ -74,7 +87,8 @@ export async function listRecoveryPrerequisites(config: Config, configFile: stri
   for (const { roles } of listRequiredQueues(config))
     if (roles.startsWith('host:')) add('host', roles.slice('host:'.length), `holdfast worker --roles ${roles}`)
   add('service', `a Temporal server at ${config.temporal.address}, which may be new and empty`, 'temporal.address')
-  for (const name of Object.keys(listWrittenSources(config))) add('service', `an empty system for ${name}`, `sources.${name}`)
+  for (const name of Object.keys(listWrittenSources(config)))
+    add('service', `an empty system for ${name}`, `sources.${name}`)
   return prerequisites
 }
 
@@ -88,10 +102,15 @@ function describeLocation(repository: RepositoryConfig): string {
 export function formatRecoveryPrerequisites(found: readonly RecoveryPrerequisite[]): string[] {
   const width = Math.max(...found.map(({ kind }) => kind.length))
   const marker = (isPresent?: boolean) => (isPresent === false ? 'MISSING' : '').padEnd(8)
-  return found.map(({ kind, name, usedBy, isPresent }) => `${marker(isPresent)}${kind.padEnd(width)}  ${name}  (${usedBy})`)
+  return found.map(
+    ({ kind, name, usedBy, isPresent }) => `${marker(isPresent)}${kind.padEnd(width)}  ${name}  (${usedBy})`,
+  )
 }
 
-/** Lists the programs that a configuration names. Skips verification checks, and program names that contain a `{placeholder}`. */
+/**
+ * Lists the programs that a configuration names. Skips verification checks, and program names that contain a
+ * `{placeholder}`.
+ */
 function listUserPrograms(config: Config): RequiredProgram[] {
   return listSettings(configSchema, config).flatMap(({ at, kind, value: program }) => {
     if (program.includes('{')) return []

@@ -3,7 +3,16 @@ import { plural } from '../../core/format.ts'
 import { toFailure } from '../../temporal/runs/convert-failure.ts'
 
 /** The groups of checks that `doctor --only` can select. */
-export const DOCTOR_AREAS = ['config', 'secrets', 'tools', 'disks', 'repositories', 'temporal', 'sources', 'servers'] as const
+export const DOCTOR_AREAS = [
+  'config',
+  'secrets',
+  'tools',
+  'disks',
+  'repositories',
+  'temporal',
+  'sources',
+  'servers',
+] as const
 export type DoctorArea = (typeof DOCTOR_AREAS)[number]
 
 export interface DoctorCheck {
@@ -22,7 +31,9 @@ type CheckResult = { ok?: boolean; detail: string; next?: string; isAdvice?: boo
 /** Collects the results of one area (group of checks) of `holdfast doctor`, such as `repositories`. */
 export type DoctorRecorder = ReturnType<typeof createDoctorRecorder>
 
-/** Creates a recorder for the check results of one area. Its `all` property lists the results in the order of recording. */
+/**
+ * Creates a recorder for the check results of one area. Its `all` property lists the results in the order of recording.
+ */
 export function createDoctorRecorder(area: DoctorArea) {
   const all: DoctorCheck[] = []
   const pass = (object: string, name: string, detail: string) => void all.push({ area, object, name, ok: true, detail })
@@ -32,7 +43,10 @@ export function createDoctorRecorder(area: DoctorArea) {
     all,
     pass,
     fail,
-    /** Records the result of a check. If `ok` is omitted, a result with `next` counts as failed. With `isAdvice`, it never fails. */
+    /**
+     * Records the result of a check. If `ok` is omitted, a result with `next` counts as failed. With `isAdvice`, it
+     * never fails.
+     */
     record(object: string, name: string, { detail, next = '', ok = !next, isAdvice = false }: CheckResult): void {
       if (ok) pass(object, name, detail)
       else all.push({ area, object, name, ok: isAdvice, detail, next })
@@ -49,7 +63,10 @@ export function createDoctorRecorder(area: DoctorArea) {
   }
 }
 
-/** Formats the failed checks with their fixes, and a summary. With `showAll`, also lists the passed checks and the suggestions. */
+/**
+ * Formats the failed checks with their fixes, and a summary. With `showAll`, also lists the passed checks and the
+ * suggestions.
+ */
 export function formatDoctorReport(checks: readonly DoctorCheck[], showAll = false): string[] {
   const failed = checks.filter(({ ok }) => !ok)
   const suggestions = checks.filter(({ ok, next }) => ok && next).length
@@ -62,6 +79,12 @@ export function formatDoctorReport(checks: readonly DoctorCheck[], showAll = fal
     const advice = next ? next.split('\n').map((line, index) => `     ${index === 0 ? 'next: ' : '      '}${line}`) : []
     return [`${label}: ${detail}`, ...advice]
   })
-  const summary = failed.length === 0 ? `all ${checks.length} checks passed` : `${failed.length} of ${checks.length} checks need attention`
-  return [...lines, suggestions > 0 && !showAll ? `${summary}; holdfast doctor --all shows ${plural(suggestions, 'hint')}` : summary]
+  const summary =
+    failed.length === 0
+      ? `all ${checks.length} checks passed`
+      : `${failed.length} of ${checks.length} checks need attention`
+  return [
+    ...lines,
+    suggestions > 0 && !showAll ? `${summary}; holdfast doctor --all shows ${plural(suggestions, 'hint')}` : summary,
+  ]
 }

@@ -18,24 +18,36 @@ import { findStall } from '../../temporal/liveness.ts'
 import { reconcileSchedules } from '../../temporal/schedules.ts'
 import { listMissingSearchAttributes } from '../../temporal/runs/control.ts'
 
-/** The retry policy for repository checks. The user is waiting, and two attempts are enough to tell an outage from a transient error. */
+/**
+ * The retry policy for repository checks. The user is waiting, and two attempts are enough to tell an outage from a
+ * transient error.
+ */
 const RETRY_POLICY = { attempts: 2, firstPauseMs: 500 }
 
 /** Checks the free space of the folders on this machine that Holdfast writes to. */
 export async function checkDisks(config: Config, recorder: DoctorRecorder, stateDir?: string): Promise<void> {
   const stateDisk = stateDir ? [await inspectDisk('the state folder', stateDir)] : []
   for (const { use, state, detail } of [...stateDisk, ...(await inspectDisks(config))])
-    recorder.record(use, 'free space', { ok: state === 'ok', detail, next: 'check that disk and free up space, or move the folder' })
+    recorder.record(use, 'free space', {
+      ok: state === 'ok',
+      detail,
+      next: 'check that disk and free up space, or move the folder',
+    })
 }
 
 /** Checks that each repository is reachable, uses TLS, and provides the storage guarantees that Holdfast relies on. */
 export async function checkRepositories({ repositories, pruneHost }: Config, recorder: DoctorRecorder): Promise<void> {
   for (const [name, repository] of Object.entries(repositories)) {
-    if (isObjectStorage(repository) && repository.endpoint) recorder.record(name, 'TLS', checkUrlTls(repository.endpoint))
+    if (isObjectStorage(repository) && repository.endpoint)
+      recorder.record(name, 'TLS', checkUrlTls(repository.endpoint))
     await recorder.guard(name, 'reachable', async () => {
       // Disable the emulation of conditional writes, so that the probes detect a store that ignores them.
       const mayEmulate = repository.type === 's3' && repository.conditionalWrites === 'auto'
-      const store = await openStore(name, mayEmulate ? { ...repository, conditionalWrites: 'native' } : repository, RETRY_POLICY)
+      const store = await openStore(
+        name,
+        mayEmulate ? { ...repository, conditionalWrites: 'native' } : repository,
+        RETRY_POLICY,
+      )
       try {
         await checkStore(name, pruneHost ? tolerateDeniedCleanup(store) : store, recorder)
       } finally {
@@ -52,7 +64,8 @@ async function checkStore(name: string, store: Store, recorder: DoctorRecorder):
   await recorder.guard(name, 'repository ID', async () => {
     await store.checkId?.()
     recorder.pass(name, 'repository ID', 'the repository has the configured ID')
-    for (const probe of await probeStore(store)) recorder.record(name, probe.name, { ...probe, next: probe.next ?? 'check the repository' })
+    for (const probe of await probeStore(store))
+      recorder.record(name, probe.name, { ...probe, next: probe.next ?? 'check the repository' })
   })
   await recorder.guard(name, 'foreign files', () => checkForeignFiles(name, store, recorder))
   if (!store.locks) return
@@ -75,9 +88,17 @@ const MAX_LISTED_FOREIGN_FILES = 10
 async function checkForeignFiles(name: string, store: Store, recorder: DoctorRecorder): Promise<void> {
   const { count, keys } = await findForeignFiles(store, MAX_LISTED_FOREIGN_FILES)
   if (count === 0) return recorder.pass(name, 'foreign files', 'none')
-  const names = [...keys.map((key) => printable(key)), ...(count > keys.length ? [`${count - keys.length} more`] : [])].join(', ')
+  const names = [
+    ...keys.map((key) => printable(key)),
+    ...(count > keys.length ? [`${count - keys.length} more`] : []),
+  ].join(', ')
   const next = 'move or delete these files, and find out which other program writes to the repository'
-  recorder.fail(name, 'foreign files', `Holdfast ignores ${plural(count, 'file')} that it did not write: ${names}`, next)
+  recorder.fail(
+    name,
+    'foreign files',
+    `Holdfast ignores ${plural(count, 'file')} that it did not write: ${names}`,
+    next,
+  )
 }
 
 const STANDBY_TIMEOUT_MS = 15_000
@@ -108,7 +129,13 @@ export async function checkTemporal(config: Config, recorder: DoctorRecorder): P
 async function checkSearchAttributes(client: Client, namespace: string, recorder: DoctorRecorder): Promise<void> {
   const missing = await listMissingSearchAttributes(client)
   if (missing.length === 0) recorder.pass(namespace, 'search attributes', 'all are registered')
-  else recorder.fail(namespace, 'search attributes', `Temporal lacks ${missing.join(', ')}: runs that set them fail`, 'holdfast apply')
+  else
+    recorder.fail(
+      namespace,
+      'search attributes',
+      `Temporal lacks ${missing.join(', ')}: runs that set them fail`,
+      'holdfast apply',
+    )
 }
 
 async function checkSchedules(client: Client, config: Config, recorder: DoctorRecorder): Promise<void> {
@@ -124,7 +151,8 @@ async function checkWorkers(client: Client, config: Config, recorder: DoctorReco
   const queues = await inspectQueues(client, config, Date.now())
   for (const { queue, roles, workers } of queues)
     if (workers > 0) recorder.pass(queue, 'worker', `${workers} running`)
-    else recorder.fail(queue, 'worker', 'no worker polls this task queue', `start one: holdfast worker --roles ${roles}`)
+    else
+      recorder.fail(queue, 'worker', 'no worker polls this task queue', `start one: holdfast worker --roles ${roles}`)
   const since = await findStall(client)
   const next = 'check the log, the disk and the clock of the Temporal server, and restart it and the control workers'
   if (since) recorder.fail(config.temporal.namespace, 'progress', `Temporal has run no workflow since ${since}`, next)

@@ -1,4 +1,7 @@
-/** Finds out which sources belong to other machines, so that `holdfast doctor` does not look for their files and programs here. */
+/**
+ * Finds out which sources belong to other machines, so that `holdfast doctor` does not look for their files and
+ * programs here.
+ */
 import { hostname } from 'node:os'
 import type { Config } from '../../config/schema.ts'
 import { listSourceHosts, listSourceNodes } from '../../config/sites.ts'
@@ -12,7 +15,10 @@ type HostLocation = 'here' | 'elsewhere' | 'unknown'
 /** Where the host of each source is, as seen from this machine. A source without a `host` has no entry. */
 export type SourceLocations = Record<string, HostLocation>
 
-/** Locates the hosts of all sources, by the addresses of failover sites and by the machines on which their workers run. Never throws. */
+/**
+ * Locates the hosts of all sources, by the addresses of failover sites and by the machines on which their workers run.
+ * Never throws.
+ */
 export async function locateSources(config: Config): Promise<SourceLocations> {
   const connection = createConnection(config.temporal)
   const sites = [

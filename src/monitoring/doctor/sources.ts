@@ -2,7 +2,13 @@
 import { join } from 'node:path'
 import { TLSSocket } from 'node:tls'
 import { listArchiveOwners, listPostgresSources } from '../../config/lookup.ts'
-import { type Config, type FailoverGroupConfig, isCluster, type PostgresSourceConfig, usesPgbackrest } from '../../config/schema.ts'
+import {
+  type Config,
+  type FailoverGroupConfig,
+  isCluster,
+  type PostgresSourceConfig,
+  usesPgbackrest,
+} from '../../config/schema.ts'
 import { applyRestoreLogin } from '../../config/restore-credentials.ts'
 import { isDropped } from '../../config/discovery/server-sources.ts'
 import { findSourceGroup, listSourceNodes } from '../../config/sites.ts'
@@ -64,7 +70,11 @@ export async function checkSources(
     // The files, sockets and programs of another host cannot be checked from here.
     const next = `also run holdfast doctor on the host ${source.host}`
     if (locations[name] === 'elsewhere') {
-      recorder.record(name, 'preflight', { detail: `not checked, because it belongs to the host ${source.host}`, next, isAdvice: true })
+      recorder.record(name, 'preflight', {
+        detail: `not checked, because it belongs to the host ${source.host}`,
+        next,
+        isAdvice: true,
+      })
       continue
     }
     const { path } = getTraits(source)
@@ -91,7 +101,9 @@ export async function checkSources(
         const { versions, checks } = await driver.preflight(createSilentContext(AbortSignal.timeout(PREFLIGHT_MS)))
         const versionTexts = Object.entries(versions).map(([component, version]) => `${component} ${version}`)
         if (reported.size === 0) recorder.pass(object, 'versions', versionTexts.join(', '))
-        for (const check of checks.filter((check) => check.name === 'stanza' || !reported.has(`${check.name} ${check.ok}`))) {
+        for (const check of checks.filter(
+          (check) => check.name === 'stanza' || !reported.has(`${check.name} ${check.ok}`),
+        )) {
           reported.add(`${check.name} ${check.ok}`)
           recorder.record(object, check.name, { ...check, next: check.next ?? `correct ${check.name} of the source` })
         }
@@ -101,16 +113,18 @@ export async function checkSources(
 }
 
 /**
- * Reports WAL archives that have a retention period (`keepWithin`) but belong to no source, and are therefore never pruned. Configuration
- * validation allows such archives, because a host that only archives WAL needs no sources.
+ * Reports WAL archives that have a retention period (`keepWithin`) but belong to no source, and are therefore never
+ * pruned. Configuration validation allows such archives, because a host that only archives WAL needs no sources.
  */
 function checkArchiveOwners(config: Config, recorder: DoctorRecorder): void {
   for (const [name, { keepWithin: keep }] of Object.entries(config.archives)) {
     if (keep === undefined) continue
     const owners = listArchiveOwners(config, name)
     const object = `archives.${name}`
-    const next = 'name this archive in wal.archive of its source; after a restore of that source, list it in wal.previousArchives'
-    if (owners.length > 0) recorder.pass(object, 'keep', `segments older than ${keep} are deleted with the backups of ${owners.join(', ')}`)
+    const next =
+      'name this archive in wal.archive of its source; after a restore of that source, list it in wal.previousArchives'
+    if (owners.length > 0)
+      recorder.pass(object, 'keep', `segments older than ${keep} are deleted with the backups of ${owners.join(', ')}`)
     else recorder.fail(object, 'keep', 'no source uses this archive, so it is never pruned', next)
   }
 }
@@ -126,7 +140,8 @@ const hasStanza = ({ pgbackrestConfig, stanza }: EngineRepository): Promise<bool
 async function checkSites(config: Config, recorder: DoctorRecorder, services: OpenedServices): Promise<void> {
   const connection = createConnection(config.temporal)
   const options = { config, services, client: connection.connected }
-  const next = 'set the site of each repository, and replicate the source to a repository in another site: see docs/two-regions.md'
+  const next =
+    'set the site of each repository, and replicate the source to a repository in another site: see docs/two-regions.md'
   for (const check of await checkSiteLoss(options, Object.keys(config.sources)).finally(() => connection.close()))
     recorder.record('sites', check.name, { ...check, next })
 }
@@ -145,24 +160,36 @@ const DATABASES_QUERY = `select system_identifier::text as server, current_datab
   from pg_control_system()`
 
 /**
- * Reports databases that no source backs up. A user who creates a database on a server with backups may wrongly assume that it is covered.
+ * Reports databases that no source backs up. A user who creates a database on a server with backups may wrongly assume
+ * that it is covered.
  */
-async function checkDatabaseCoverage(config: Config, recorder: DoctorRecorder, locations: SourceLocations): Promise<void> {
+async function checkDatabaseCoverage(
+  config: Config,
+  recorder: DoctorRecorder,
+  locations: SourceLocations,
+): Promise<void> {
   const coverages: SourceCoverage[] = []
   for (const [name, source] of listPostgresSources(config)) {
     // The connection check has already reported an unreachable server.
-    const isUnreachable = recorder.all.some(({ object, name: check, ok }) => object === name && check === 'connection' && !ok)
+    const isUnreachable = recorder.all.some(
+      ({ object, name: check, ok }) => object === name && check === 'connection' && !ok,
+    )
     if (isUnreachable || isDropped(config, name) || (await isOnlyOnOtherHost(config, name, source, locations))) continue
     // A failover group has no fixed server, and its physical source covers all databases.
     if (findSourceGroup(config, name) || listSourceNodes(config, name).length > 0) continue
     await recorder.guard(name, 'other databases', async () => {
       const connection = await resolveConnection(source)
-      const { server, own, databases } = await queryRow<{ server: string; own: string; databases: string[] }>(connection, DATABASES_QUERY)
+      const { server, own, databases } = await queryRow<{ server: string; own: string; databases: string[] }>(
+        connection,
+        DATABASES_QUERY,
+      )
       const reserved = (await detectProvider(connection))?.databases ?? []
       // The source of a discovered database stands for its server source.
       const serverSource = config.discovered?.get(name)?.server ?? ''
       const settings = config.serverSources?.get(serverSource)?.settings
-      const entry = settings ? { name: serverSource, settings, database: own } : { name, settings: source, database: own }
+      const entry = settings
+        ? { name: serverSource, settings, database: own }
+        : { name, settings: source, database: own }
       const needed = databases.filter((database) => !OWN_DATABASE.test(database) && !reserved.includes(database))
       coverages.push({ source: name, entry, params: parseConnection(connection), server, databases: needed })
     })
@@ -181,7 +208,8 @@ async function checkDatabaseCoverage(config: Config, recorder: DoctorRecorder, l
     if (uncovered.includes('postgres') && (await isPostgresDatabaseEmpty(params)))
       uncovered = uncovered.filter((name) => name !== 'postgres')
     const next = adviseOnUnlisted(source, uncovered)
-    if (uncovered.length === 0) recorder.pass(source, 'other databases', 'each database of its server has a source, or is ignored')
+    if (uncovered.length === 0)
+      recorder.pass(source, 'other databases', 'each database of its server has a source, or is ignored')
     else recorder.fail(source, 'other databases', `no source backs up ${uncovered.join(', ')}`, next)
   }
 }
@@ -193,8 +221,8 @@ interface ServerTarget {
   /** The configured directory of the PostgreSQL programs, if any. */
   binDir: string | undefined
   /**
-   * If true, the client programs must have the server's major version, because they work on its data files. Otherwise they may be newer,
-   * and may connect through a pooler.
+   * If true, the client programs must have the server's major version, because they work on its data files. Otherwise
+   * they may be newer, and may connect through a pooler.
    */
   sameVersion: boolean
   /** Checks the server's WAL archiving and replication slots, and that no other cluster manager controls it. */
@@ -203,11 +231,18 @@ interface ServerTarget {
   roles(client: Client, recorder: DoctorRecorder): Promise<void>
 }
 
-/** The largest accepted offset between a server's clock and the local clock. A larger offset would shift point-in-time recovery targets. */
+/**
+ * The largest accepted offset between a server's clock and the local clock. A larger offset would shift point-in-time
+ * recovery targets.
+ */
 const MAX_CLOCK_OFFSET_MS = 1_000
 
 /** Connects to the PostgreSQL server of each source and site, and checks its TLS, clock, version and privileges. */
-export async function checkServers(config: Config, recorder: DoctorRecorder, locations: SourceLocations = {}): Promise<void> {
+export async function checkServers(
+  config: Config,
+  recorder: DoctorRecorder,
+  locations: SourceLocations = {},
+): Promise<void> {
   for (const [name, { settings, inventory }] of config.serverSources ?? [])
     await recorder.guard(name, 'databases', async () => {
       const fallbacks = (inventory?.databases ?? []).flatMap(({ database, droppedAt }) => (droppedAt ? [] : database))
@@ -217,12 +252,17 @@ export async function checkServers(config: Config, recorder: DoctorRecorder, loc
   for (const [name, source] of listPostgresSources(config)) {
     if (isDropped(config, name) || (await isOnlyOnOtherHost(config, name, source, locations))) continue
     const { nodes = [], patroni } = isCluster(source) ? source : {}
-    for (const node of nodes) if (patroni) await checkPatroni(`${name} on ${node.address}`, { ...node, patroni }, recorder)
+    for (const node of nodes)
+      if (patroni) await checkPatroni(`${name} on ${node.address}`, { ...node, patroni }, recorder)
     await checkPatroniMembers(name, nodes, patroni, recorder)
     await recorder.guard(name, 'connection', async () => {
       for (const server of await listSourceServers(config, name, source)) await checkServer(server, recorder)
       // A whole cluster is restored without a superuser, and the sites of a failover group have their own addresses.
-      if (!findSourceGroup(config, name) && listSourceNodes(config, name).length === 0 && (source.restore || !isCluster(source)))
+      if (
+        !findSourceGroup(config, name) &&
+        listSourceNodes(config, name).length === 0 &&
+        (source.restore || !isCluster(source))
+      )
         await recorder.guard(name, 'restore login', () => checkRestoreLogin(config, name, source, recorder))
     })
   }
@@ -246,20 +286,43 @@ const checkPatroni = (object: string, node: PatroniNode, recorder: DoctorRecorde
     recorder.pass(object, 'Patroni', `${getPatroniUrl(node)} accepts changes from this machine`)
   })
 
-/** Reports members of a Patroni cluster that `nodes` omits. If no node answers, {@link checkPatroni} has reported that already. */
-async function checkPatroniMembers(object: string, listed: NodeConfig[], patroni: PatroniConfig | undefined, recorder: DoctorRecorder) {
+/**
+ * Reports members of a Patroni cluster that `nodes` omits. If no node answers, {@link checkPatroni} has reported that
+ * already.
+ */
+async function checkPatroniMembers(
+  object: string,
+  listed: NodeConfig[],
+  patroni: PatroniConfig | undefined,
+  recorder: DoctorRecorder,
+) {
   if (!patroni) return
   const nodes = listed.map((node) => ({ ...node, patroni }))
-  const next = 'list every member under nodes, and run a worker on each: Holdfast cannot back up, stop or fence any other member'
+  const next =
+    'list every member under nodes, and run a worker on each: Holdfast cannot back up, stop or fence any other member'
   await Promise.any(nodes.map((node) => checkMembersListed(node, nodes))).then(
-    (problem) => recorder.record(object, 'Patroni members', { ok: !problem, detail: problem ?? 'no unlisted member was found', next }),
+    (problem) =>
+      recorder.record(object, 'Patroni members', {
+        ok: !problem,
+        detail: problem ?? 'no unlisted member was found',
+        next,
+      }),
     () => {},
   )
 }
 
-/** Returns true if a source belongs to another machine, and its connection needs a socket, a loopback address or a secret there. */
-async function isOnlyOnOtherHost(config: Config, name: string, source: PostgresSourceConfig, locations: SourceLocations): Promise<boolean> {
-  if (locations[name] !== 'elsewhere' || findSourceGroup(config, name) || listSourceNodes(config, name).length > 0) return false
+/**
+ * Returns true if a source belongs to another machine, and its connection needs a socket, a loopback address or a
+ * secret there.
+ */
+async function isOnlyOnOtherHost(
+  config: Config,
+  name: string,
+  source: PostgresSourceConfig,
+  locations: SourceLocations,
+): Promise<boolean> {
+  if (locations[name] !== 'elsewhere' || findSourceGroup(config, name) || listSourceNodes(config, name).length > 0)
+    return false
   // The key for a bastion may exist only there.
   if (source.ssh) return true
   const params = await resolveConnection(source)
@@ -268,8 +331,16 @@ async function isOnlyOnOtherHost(config: Config, name: string, source: PostgresS
   return /^([/@]|127\.|::1$|localhost$|$)/.test(params['hostaddr'] ?? params['host'] ?? '')
 }
 
-/** Tests `restore.connection` before an emergency needs it. A missing right is only a hint, because a run can bring its own login. */
-async function checkRestoreLogin({ access }: Config, name: string, source: PostgresSourceConfig, recorder: DoctorRecorder): Promise<void> {
+/**
+ * Tests `restore.connection` before an emergency needs it. A missing right is only a hint, because a run can bring its
+ * own login.
+ */
+async function checkRestoreLogin(
+  { access }: Config,
+  name: string,
+  source: PostgresSourceConfig,
+  recorder: DoctorRecorder,
+): Promise<void> {
   const { config, secret } = await applyRestoreLogin(access, source, { source: name })
   const sql = `select current_user::text as role, rolsuper or rolcreatedb and pg_has_role(datdba, 'usage') as ok
     from pg_roles, pg_database where rolname = current_user and datname = current_database()`
@@ -280,7 +351,12 @@ async function checkRestoreLogin({ access }: Config, name: string, source: Postg
   const detail = ok
     ? `restores log in as ${role}`
     : `${role} lacks CREATEDB or the owner's rights, so it cannot restore the database in place`
-  recorder.record(name, 'restore login', { ok, detail, next: formatRestoreLoginHint(RESTORE_ROLE, name), isAdvice: true })
+  recorder.record(name, 'restore login', {
+    ok,
+    detail,
+    next: formatRestoreLoginHint(RESTORE_ROLE, name),
+    isAdvice: true,
+  })
 }
 
 /** Returns the server of a source, or one server per site if the source belongs to a failover group. */
@@ -337,8 +413,8 @@ async function resolveSiteServer(
 }
 
 /**
- * Returns the grants that the replication user lacks for `pg_rewind`. Function privileges are granted per database, and having them in
- * either the configured database or `postgres` is sufficient.
+ * Returns the grants that the replication user lacks for `pg_rewind`. Function privileges are granted per database, and
+ * having them in either the configured database or `postgres` is sufficient.
  */
 async function findMissingRewindGrants(client: Client, site: Site): Promise<string[]> {
   const { replicationUser } = site.database
@@ -362,7 +438,11 @@ async function checkServer(server: ServerTarget, recorder: DoctorRecorder): Prom
     const { standby, now, version } = rows[0] as (typeof rows)[number]
     const clock = checkClockOffset({ server: now * 1000, sent, answered })
     recorder.record(object, 'clock', { ...clock, next: 'synchronise both clocks with chronyd or systemd-timesyncd' })
-    const { host = 'localhost', sslmode = 'prefer', holdfast_ssh: bastion } = resolveParameters(parseConnection(connection))
+    const {
+      host = 'localhost',
+      sslmode = 'prefer',
+      holdfast_ssh: bastion,
+    } = resolveParameters(parseConnection(connection))
     // Behind a pooler, pg_stat_ssl would describe the pooler's connection.
     const encrypted = client.connection.stream instanceof TLSSocket
     recorder.record(object, 'TLS', checkPostgresTls({ host, sslmode, encrypted, hasBastion: bastion !== undefined }))
@@ -373,7 +453,8 @@ async function checkServer(server: ServerTarget, recorder: DoctorRecorder): Prom
 }
 
 /**
- * Compares the server's clock with the local clock, allowing an uncertainty of half the round trip. All times are in epoch milliseconds.
+ * Compares the server's clock with the local clock, allowing an uncertainty of half the round trip. All times are in
+ * epoch milliseconds.
  */
 export function checkClockOffset({ server, sent, answered }: { server: number; sent: number; answered: number }) {
   const offset = server - (sent + answered) / 2
@@ -396,8 +477,15 @@ async function checkServerVersion(server: ServerTarget, version: string, recorde
   await checkLibpqSupport(server, folder, recorder)
 }
 
-/** Reports security parameters that the programs would ignore. Their libpq may be newer than they are, so this asks the library itself. */
-async function checkLibpqSupport({ object, connection }: ServerTarget, binDir: string, recorder: DoctorRecorder): Promise<void> {
+/**
+ * Reports security parameters that the programs would ignore. Their libpq may be newer than they are, so this asks the
+ * library itself.
+ */
+async function checkLibpqSupport(
+  { object, connection }: ServerTarget,
+  binDir: string,
+  recorder: DoctorRecorder,
+): Promise<void> {
   const params = resolveParameters(parseConnection(connection))
   const used = ['require_auth', 'sslcertmode'].filter((keyword) => keyword in params).join(' and ')
   if (!used) return
@@ -415,5 +503,11 @@ async function checkLibpqSupport({ object, connection }: ServerTarget, binDir: s
 
 function recordGrants(recorder: DoctorRecorder, object: string, role: string, missing: string[]): void {
   if (missing.length === 0) recorder.pass(object, `grants: ${role}`, 'the role has all required privileges')
-  else recorder.fail(object, `grants: ${role}`, `the role lacks ${missing.length} of the required grants`, missing.join('\n'))
+  else
+    recorder.fail(
+      object,
+      `grants: ${role}`,
+      `the role lacks ${missing.length} of the required grants`,
+      missing.join('\n'),
+    )
 }

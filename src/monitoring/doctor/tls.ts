@@ -2,7 +2,9 @@
 
 /** Returns true for Unix sockets and loopback addresses. */
 function isLocalHost(host: string): boolean {
-  return host.startsWith('/') || host === '' || host === 'localhost' || host === '::1' || /^127(\.\d{1,3}){3}$/.test(host)
+  return (
+    host.startsWith('/') || host === '' || host === 'localhost' || host === '::1' || /^127(\.\d{1,3}){3}$/.test(host)
+  )
 }
 
 /** The result of a TLS check. `next` describes the fix, and is set only if the check failed. */
@@ -11,16 +13,26 @@ interface TlsVerdict {
   next?: string
 }
 
-/** Checks that a remote PostgreSQL connection uses TLS and verifies the server. `encrypted` is the value from `pg_stat_ssl`. */
-export function checkPostgresTls(session: { host: string; sslmode: string; encrypted: boolean; hasBastion?: boolean }): TlsVerdict {
+/**
+ * Checks that a remote PostgreSQL connection uses TLS and verifies the server. `encrypted` is the value from
+ * `pg_stat_ssl`.
+ */
+export function checkPostgresTls(session: {
+  host: string
+  sslmode: string
+  encrypted: boolean
+  hasBastion?: boolean
+}): TlsVerdict {
   const { host, sslmode, encrypted, hasBastion } = session
-  if (isLocalHost(host)) return { detail: `${host || 'a local socket'} stays on ${hasBastion ? 'the bastion' : 'this machine'}` }
+  if (isLocalHost(host))
+    return { detail: `${host || 'a local socket'} stays on ${hasBastion ? 'the bastion' : 'this machine'}` }
   if (!encrypted)
     return {
       detail: `the session with ${host} is not encrypted (sslmode=${sslmode})`,
       next: 'enable ssl in postgresql.conf and set sslmode=verify-full with sslrootcert in the connection',
     }
-  if (sslmode === 'verify-full' || sslmode === 'verify-ca') return { detail: `encrypted, server is verified (sslmode=${sslmode})` }
+  if (sslmode === 'verify-full' || sslmode === 'verify-ca')
+    return { detail: `encrypted, server is verified (sslmode=${sslmode})` }
   const risk = sslmode === 'require' ? 'the server is unverified' : 'it may fall back to an unencrypted connection'
   return {
     detail: `encrypted now, but with sslmode=${sslmode} ${risk}`,
@@ -33,7 +45,10 @@ export function checkUrlTls(url: string): TlsVerdict {
   const { protocol, hostname } = new URL(url)
   if (protocol === 'https:') return { detail: `${url} is encrypted` }
   if (isLocalHost(hostname.replace(/^\[|\]$/g, ''))) return { detail: `${url} stays on this machine` }
-  return { detail: `${url} is not encrypted`, next: 'use its https address; set caFile if its certificate is not from a public authority' }
+  return {
+    detail: `${url} is not encrypted`,
+    next: 'use its https address; set caFile if its certificate is not from a public authority',
+  }
 }
 
 export function checkTemporalTls(address: string, tls: boolean): TlsVerdict {

@@ -35,8 +35,8 @@ async function readToolVersion({ program, args = ['--version'], readVersion }: R
 /**
  * Lists the required programs without duplicates.
  *
- * @param postgresBinDir - The directory of the PostgreSQL programs for sources and sites without `binDir`. If omitted, those programs are
- *   skipped, because their version depends on the server.
+ * @param postgresBinDir - The directory of the PostgreSQL programs for sources and sites without `binDir`. If omitted,
+ *   those programs are skipped, because their version depends on the server.
  */
 export async function listRequiredTools(config: Config, postgresBinDir?: string): Promise<RequiredProgram[]> {
   const groups = Object.values(config.failoverGroups)
@@ -47,18 +47,22 @@ export async function listRequiredTools(config: Config, postgresBinDir?: string)
     { program: 'setpriv', purpose: 'stops child processes when their worker exits' },
   ]
   if (hasType(config.repositories, 'ssh')) tools.push({ program: 'ssh', purpose: 'reaches a repository', args: ['-V'] })
-  else if ([...Object.values(listWrittenSources(config)), ...Object.values(config.servers)].some((entry) => 'ssh' in entry))
+  else if (
+    [...Object.values(listWrittenSources(config)), ...Object.values(config.servers)].some((entry) => 'ssh' in entry)
+  )
     tools.push({ program: 'ssh', purpose: 'reaches a bastion', args: ['-V'] })
   // Only the PostgreSQL drivers read binDir.
   const sources = Object.values(config.sources).map((source) => ({ binDir: postgresBinDir, ...source }))
   for (const source of sources) tools.push(...((await loadDriver(source)).programs?.(source) ?? []))
 
   const purpose = 'stops and starts applications'
-  if (hasType(config.applications, 'kubernetes')) tools.push({ program: 'kubectl', purpose, args: ['version', '--client'] })
+  if (hasType(config.applications, 'kubernetes'))
+    tools.push({ program: 'kubectl', purpose, args: ['version', '--client'] })
   if (hasType(config.applications, 'systemd')) tools.push({ program: 'systemctl', purpose })
 
   for (const { binDir = postgresBinDir } of groups.flatMap(({ sites }) => Object.values(sites)))
-    if (binDir !== undefined) tools.push(...SITE_PROGRAMS.map((name) => ({ program: join(binDir, name), purpose: 'rebuilds a site' })))
+    if (binDir !== undefined)
+      tools.push(...SITE_PROGRAMS.map((name) => ({ program: join(binDir, name), purpose: 'rebuilds a site' })))
   if (groups.some(({ traffic }) => hasType(traffic, 'rfc2136'))) {
     tools.push({ program: 'nsupdate', purpose: 'moves DNS records', args: ['-V'] })
     tools.push({ program: 'dig', purpose: 'queries name servers', args: ['-v'] })

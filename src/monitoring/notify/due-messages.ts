@@ -1,4 +1,7 @@
-/** Tracks the message thread of each incident, and decides when and on which channels the next message is due. Performs no I/O. */
+/**
+ * Tracks the message thread of each incident, and decides when and on which channels the next message is due. Performs
+ * no I/O.
+ */
 import { hash } from 'node:crypto'
 import type { ChannelConfig, NotificationsConfig, Config } from '../../config/schema.ts'
 import {
@@ -31,12 +34,16 @@ interface NotificationInput {
 }
 
 /**
- * Returns the notifications and monitoring pings that are due, and the state to pass to the next call. An incident that cannot be checked
- * because a repository is unreachable keeps its previous state.
+ * Returns the notifications and monitoring pings that are due, and the state to pass to the next call. An incident that
+ * cannot be checked because a repository is unreachable keeps its previous state.
  *
  * @param previous - The state from the previous call. Undefined on the first call.
  */
-export function planNotifications({ overview, reasons }: NotificationInput, config: Config, previous?: NotifyState): PendingNotifications {
+export function planNotifications(
+  { overview, reasons }: NotificationInput,
+  config: Config,
+  previous?: NotifyState,
+): PendingNotifications {
   const { at } = overview
   const hasUnreachable = Object.keys(overview.unreachable).length > 0
   const { notifications } = config
@@ -57,7 +64,8 @@ export function planNotifications({ overview, reasons }: NotificationInput, conf
     if (isUnobserved || measureProbedLag(observed?.sites ?? {}) === undefined) unknown.add(`lag/${group}`)
     if (isUnobserved || observed?.twoPrimariesSince) unknown.add(`primaries/${group}`)
   }
-  const isUnknown = (id: string) => unknown.has(id) || (hasUnreachable && (id === 'records' || /^(log|replica|drill)\//.test(id)))
+  const isUnknown = (id: string) =>
+    unknown.has(id) || (hasUnreachable && (id === 'records' || /^(log|replica|drill)\//.test(id)))
   const updated = updateThreads(last, { at, incidents, isUnknown }, notifications)
   return {
     state: { since: last.since, ...updated, pinged: last.pinged, deliveryFailures: [] },
@@ -71,8 +79,8 @@ interface IncidentSnapshot {
   at: string
   incidents: readonly Incident[]
   /**
-   * Returns true if it is unknown whether the incident persists, for example because a repository is unreachable. Such an incident is not
-   * reported as resolved.
+   * Returns true if it is unknown whether the incident persists, for example because a repository is unreachable. Such
+   * an incident is not reported as resolved.
    */
   isUnknown(id: string): boolean
 }
@@ -80,20 +88,27 @@ interface IncidentSnapshot {
 /** The time after the end of an incident for which delivery of the closing message is retried. */
 const MAX_DELIVERY_DELAY_MS = 86_400_000
 const ENDED = 'ended'
-const isEndDelivered = (delivered: IncidentThread['delivered']): boolean => Object.values(delivered).every((state) => state === ENDED)
+const isEndDelivered = (delivered: IncidentThread['delivered']): boolean =>
+  Object.values(delivered).every((state) => state === ENDED)
 const ageMs = (since: string, at: string): number => Date.parse(at) - Date.parse(since)
 
-/** Opens, updates and closes message threads to match the current incidents. A thread tracks the notifications about one incident. */
+/**
+ * Opens, updates and closes message threads to match the current incidents. A thread tracks the notifications about one
+ * incident.
+ */
 export function updateThreads(
   before: Pick<NotifyState, 'since' | 'threads' | 'ended'>,
   now: IncidentSnapshot,
   config: NotificationsConfig,
 ): Pick<NotifyState, 'threads' | 'ended'> {
   const { at, incidents, isUnknown } = now
-  const open = new Map(before.threads.flatMap((thread) => (thread.endedAt === undefined ? [[thread.id, thread] as const] : [])))
+  const open = new Map(
+    before.threads.flatMap((thread) => (thread.endedAt === undefined ? [[thread.id, thread] as const] : [])),
+  )
   const activeIds = new Set(incidents.map(({ id }) => id))
   const past = before.threads.filter(
-    ({ endedAt, delivered }) => endedAt !== undefined && !isEndDelivered(delivered) && ageMs(endedAt, at) < MAX_DELIVERY_DELAY_MS,
+    ({ endedAt, delivered }) =>
+      endedAt !== undefined && !isEndDelivered(delivered) && ageMs(endedAt, at) < MAX_DELIVERY_DELAY_MS,
   )
   const resolved = [...open.values()].filter(({ id }) => !activeIds.has(id))
   const threads = [
@@ -103,13 +118,17 @@ export function updateThreads(
     ),
     ...incidents.flatMap((incident) => {
       const thread = open.get(incident.id)
-      if (incident.endedAt === undefined) return thread ? updateThread(thread, incident, at, config) : openThread(incident, at, config)
+      if (incident.endedAt === undefined)
+        return thread ? updateThread(thread, incident, at, config) : openThread(incident, at, config)
       if (thread) return { ...updateThread(thread, incident, at, config), endedAt: at }
       const isUnreported = !incident.isQuiet && incident.endedAt > (before.ended[incident.id] ?? before.since)
       return isUnreported ? { ...openThread(incident, at, config), endedAt: at } : []
     }),
   ]
-  return { threads, ended: Object.fromEntries(incidents.flatMap(({ id, endedAt: end }) => (end === undefined ? [] : [[id, end]]))) }
+  return {
+    threads,
+    ended: Object.fromEntries(incidents.flatMap(({ id, endedAt: end }) => (end === undefined ? [] : [[id, end]]))),
+  }
 }
 
 function openThread(incident: Incident, at: string, config: NotificationsConfig): IncidentThread {
@@ -132,7 +151,12 @@ function openThread(incident: Incident, at: string, config: NotificationsConfig)
   return isImmediate || (kind === 'lag' && !config.incidents.lag) ? { ...thread, isImmediate: true } : thread
 }
 
-function updateThread(thread: IncidentThread, { kind, text, state }: Incident, at: string, config: NotificationsConfig): IncidentThread {
+function updateThread(
+  thread: IncidentThread,
+  { kind, text, state }: Incident,
+  at: string,
+  config: NotificationsConfig,
+): IncidentThread {
   const severity = getSeverity(config, kind)
   return { ...thread, text, state, severity, since: severity === thread.severity ? thread.since : at }
 }
@@ -144,15 +168,24 @@ function createResolvedText({ title, customers, text: { path, owner } }: Inciden
 }
 
 /** Returns the messages that are due for these threads, in thread order. */
-export function listDueMessages(threads: readonly IncidentThread[], at: string, config: NotificationsConfig): NotificationMessage[] {
+export function listDueMessages(
+  threads: readonly IncidentThread[],
+  at: string,
+  config: NotificationsConfig,
+): NotificationMessage[] {
   return threads.flatMap((thread) => {
     const { delivered, endedAt, customers, severity } = thread
     const state = endedAt === undefined ? thread.state : ENDED
     const routed = customers ? selectCustomerChannels(config) : selectOperatorChannels(config, severity)
     // A channel that received a message of the thread also receives its updates, even if the severity changed.
-    const channels = new Set([...routed, ...Object.keys(delivered).filter((name) => Object.hasOwn(config.channels, name))])
+    const channels = new Set([
+      ...routed,
+      ...Object.keys(delivered).filter((name) => Object.hasOwn(config.channels, name)),
+    ])
     return [...channels]
-      .filter((channel) => delivered[channel] !== state && (delivered[channel] !== undefined || isDue(thread, at, config)))
+      .filter(
+        (channel) => delivered[channel] !== state && (delivered[channel] !== undefined || isDue(thread, at, config)),
+      )
       .map((channel) => buildMessage(channel, thread, state, config))
   })
 }
@@ -165,10 +198,19 @@ export function listDueMessages(threads: readonly IncidentThread[], at: string, 
 function isDue(thread: IncidentThread, at: string, config: NotificationsConfig): boolean {
   const { openedAt, endedAt, since, severity, customers, isImmediate } = thread
   if (endedAt !== undefined) return endedAt === openedAt
-  return customers === true || isImmediate === true || ageMs(since, at) >= 1000 * parseDurationSeconds(config.severities[severity].after)
+  return (
+    customers === true ||
+    isImmediate === true ||
+    ageMs(since, at) >= 1000 * parseDurationSeconds(config.severities[severity].after)
+  )
 }
 
-function buildMessage(channel: string, thread: IncidentThread, state: string, config: NotificationsConfig): NotificationMessage {
+function buildMessage(
+  channel: string,
+  thread: IncidentThread,
+  state: string,
+  config: NotificationsConfig,
+): NotificationMessage {
   const { id, key, severity, customers, title, text, openedAt, endedAt, delivered } = thread
   const first = !delivered[channel]
   const { pageUrl, contacts } = config
@@ -181,7 +223,10 @@ function buildMessage(channel: string, thread: IncidentThread, state: string, co
   }
 }
 
-/** The default channel types for each severity. The defaults apply if the configuration names no channels for the severity. */
+/**
+ * The default channel types for each severity. The defaults apply if the configuration names no channels for the
+ * severity.
+ */
 const DEFAULT_CHANNEL_TYPES: Record<Severity, readonly ChannelConfig['type'][]> = {
   P1: ['pagerduty', 'slack', 'email', 'ntfy', 'webhook'],
   P2: ['slack', 'email', 'ntfy', 'webhook'],
@@ -193,8 +238,9 @@ const getSeverity = ({ incidents }: Pick<NotificationsConfig, 'incidents'>, kind
   incidents[kind] ?? INCIDENT_KINDS[kind]
 
 /**
- * Returns the names of the operator channels to notify for a severity. Uses the channels configured for the severity, or else the channels
- * whose type is in `DEFAULT_CHANNEL_TYPES`. If that default selects no channel, returns all operator channels.
+ * Returns the names of the operator channels to notify for a severity. Uses the channels configured for the severity,
+ * or else the channels whose type is in `DEFAULT_CHANNEL_TYPES`. If that default selects no channel, returns all
+ * operator channels.
  */
 function selectOperatorChannels({ channels, severities }: NotificationsConfig, severity: Severity): string[] {
   const named = severities[severity].channels

@@ -51,8 +51,8 @@ export async function sendEmail(channel: EmailConfig, message: NotificationMessa
 }
 
 /**
- * Returns the subject and threading headers of an email. Message IDs are deterministic, so that a mailbox shows a retried message once.
- * Later messages reference the first message, so that mail clients group them.
+ * Returns the subject and threading headers of an email. Message IDs are deterministic, so that a mailbox shows a
+ * retried message once. Later messages reference the first message, so that mail clients group them.
  */
 function getThreadHeaders(from: string, message: NotificationMessage) {
   const domain = /@([\w.-]+)/.exec(from)?.[1] ?? 'holdfast'
@@ -60,7 +60,12 @@ function getThreadHeaders(from: string, message: NotificationMessage) {
   const subject = formatSubject(message)
   if (message.first) return { subject, messageId: first }
   const part = Buffer.from(message.state).toString('hex').slice(0, 40)
-  return { subject: `Re: ${subject}`, messageId: `<${message.key}.${part}@${domain}>`, inReplyTo: first, references: first }
+  return {
+    subject: `Re: ${subject}`,
+    messageId: `<${message.key}.${part}@${domain}>`,
+    inReplyTo: first,
+    references: first,
+  }
 }
 
 function toSmtpError(error: unknown, { server, tls }: EmailConfig): HoldfastError {
@@ -69,7 +74,11 @@ function toSmtpError(error: unknown, { server, tls }: EmailConfig): HoldfastErro
   const isFinal = responseCode >= 500 || code === 'EAUTH' || code === 'ETLS'
   const message = `${server} did not accept the email: ${messageOf(error)}`
   const next = responseCode > 0 ? explainTlsMismatch(error, tls) : undefined
-  return new HoldfastError(isFinal ? 'MESSAGE_REFUSED' : 'RECEIVER_UNREACHABLE', message, { object: server, cause: error, next })
+  return new HoldfastError(isFinal ? 'MESSAGE_REFUSED' : 'RECEIVER_UNREACHABLE', message, {
+    object: server,
+    cause: error,
+    next,
+  })
 }
 
 /** Returns advice if the server's reply shows that it disagrees with the channel's `tls` setting. */

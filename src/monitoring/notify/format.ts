@@ -16,14 +16,15 @@ const formatParagraph = (text: string): string => {
 const EVENT_PREFIXES = { opened: '', changed: 'Update: ', ended: 'Resolved: ', announced: '' } as const
 
 /**
- * Returns the subject line of a notification. The line has no prefix such as `Update:`, so that mail clients group the messages about an
- * incident.
+ * Returns the subject line of a notification. The line has no prefix such as `Update:`, so that mail clients group the
+ * messages about an incident.
  */
 export const formatSubject = ({ severity, title, customers, event }: NotificationMessage): string =>
   customers || event === 'announced' ? toSingleLine(title) : `[${severity}] ${toSingleLine(title)}`
 
 /** Returns the subject with a prefix that marks updates and resolved incidents. */
-const formatHeadline = (message: NotificationMessage): string => `${EVENT_PREFIXES[message.event]}${formatSubject(message)}`
+const formatHeadline = (message: NotificationMessage): string =>
+  `${EVENT_PREFIXES[message.event]}${formatSubject(message)}`
 
 /** Returns the text of a message: the event, its impact, the commands to run, the contacts and the times. */
 export function formatBody(message: NotificationMessage): string {
@@ -32,7 +33,11 @@ export function formatBody(message: NotificationMessage): string {
     `${customers ? '' : EVENT_PREFIXES[message.event]}${formatParagraph(summary)}`,
     impact && formatParagraph(impact),
     commands.length > 0 && ['What to do:', ...commands.map((command) => `  ${toSingleLine(command)}`)].join('\n'),
-    [link, owner && `Owner: ${toSingleLine(owner)}`, ...contacts.map((contact) => `Emergency contact: ${toSingleLine(contact)}`)]
+    [
+      link,
+      owner && `Owner: ${toSingleLine(owner)}`,
+      ...contacts.map((contact) => `Emergency contact: ${toSingleLine(contact)}`),
+    ]
       .filter(Boolean)
       .join('\n'),
     message.event !== 'announced' && formatIncidentTimes(message),
@@ -47,8 +52,12 @@ function formatIncidentTimes({ openedAt, endedAt, customers, id, key }: Notifica
 }
 
 /** Escapes `&`, `<` and `>`, so that Slack does not interpret text as a mention such as `<!channel>` or as a link. */
-const escapeSlackText = (text: string): string => text.replaceAll('&', '&amp;').replaceAll('<', '&lt;').replaceAll('>', '&gt;')
-/** Inserts an invisible word joiner after the `@` of `@channel` and similar words, so that Slack-compatible services see no mention. */
+const escapeSlackText = (text: string): string =>
+  text.replaceAll('&', '&amp;').replaceAll('<', '&lt;').replaceAll('>', '&gt;')
+/**
+ * Inserts an invisible word joiner after the `@` of `@channel` and similar words, so that Slack-compatible services see
+ * no mention.
+ */
 const disableMentions = (text: string): string => text.replace(/@(?=(channel|here|everyone|all)\b)/gi, '@\u2060')
 
 /** Returns the request body for a Slack-compatible webhook. */
@@ -68,7 +77,10 @@ export function webhookBody(message: NotificationMessage): object {
 
 const PAGERDUTY_SEVERITY = { P1: 'critical', P2: 'error', P3: 'warning', P4: 'info' } as const
 
-/** Returns the request body for a PagerDuty event. All events of an incident have the same `dedup_key`, so that PagerDuty links them. */
+/**
+ * Returns the request body for a PagerDuty event. All events of an incident have the same `dedup_key`, so that
+ * PagerDuty links them.
+ */
 export function pagerdutyBody(message: NotificationMessage, routingKey: string): object {
   const { event, key, severity, link, id } = message
   const routing = { routing_key: routingKey, dedup_key: key }
@@ -90,8 +102,8 @@ export function pagerdutyBody(message: NotificationMessage, routingKey: string):
 const NTFY_PRIORITY = { P1: 5, P2: 4, P3: 3, P4: 2 } as const
 
 /**
- * Returns the request body for the ntfy push service, tagged with the key of the incident's message thread. The body is JSON, because
- * ntfy's headers allow only one line.
+ * Returns the request body for the ntfy push service, tagged with the key of the incident's message thread. The body is
+ * JSON, because ntfy's headers allow only one line.
  */
 export function ntfyBody(message: NotificationMessage, topic: string): object {
   const { event, key, severity, link } = message

@@ -38,7 +38,8 @@ export function groupIncidents(overview: Overview, { failoverGroups }: Config, r
     const last = overview.runs.find(({ type, subject }) => subject === status.group && SWITCH_WORKFLOWS.includes(type))
     if (!last) return []
     const forOperators = operatorSwitchIncidents(last, status, overview, reasons)
-    const withOwner = (incident: Incident) => (owner === undefined ? incident : { ...incident, text: { ...incident.text, owner } })
+    const withOwner = (incident: Incident) =>
+      owner === undefined ? incident : { ...incident, text: { ...incident.text, owner } }
     return [...forOperators.map(withOwner), ...customerSwitchIncidents(last, status, service)]
   })
 }
@@ -52,16 +53,22 @@ const INTERRUPTING_PHASES: Record<string, readonly RunPhase[]> = {
 const CHECK_PHASES: readonly RunPhase[] = ['starting', 'readiness']
 const PREPARATION_PHASES: readonly RunPhase[] = [...CHECK_PHASES, 'approval']
 
-const isInterrupting = ({ type, phase = 'starting' }: RunListing): boolean => INTERRUPTING_PHASES[type]?.includes(phase) ?? false
+const isInterrupting = ({ type, phase = 'starting' }: RunListing): boolean =>
+  INTERRUPTING_PHASES[type]?.includes(phase) ?? false
 /**
- * Returns true if a failover or failback may have left the database unable to accept writes: the run ended unsuccessfully in a phase that
- * interrupts writes, and the failover group has not been checked since.
+ * Returns true if a failover or failback may have left the database unable to accept writes: the run ended
+ * unsuccessfully in a phase that interrupts writes, and the failover group has not been checked since.
  */
 const isStuck = (run: RunListing, { checked }: GroupOverview): boolean =>
   run.endedAt !== undefined && !hasSucceeded(run) && isInterrupting(run) && !(checked && checked.at > run.endedAt)
 const hasSucceeded = ({ outcome }: RunListing): boolean => outcome === 'success' || outcome === 'degraded'
 
-function operatorSwitchIncidents(run: RunListing, status: GroupOverview, { waiting }: Overview, reasons: RunSummaries): Incident[] {
+function operatorSwitchIncidents(
+  run: RunListing,
+  status: GroupOverview,
+  { waiting }: Overview,
+  reasons: RunSummaries,
+): Incident[] {
   const { workflowId, endedAt } = run
   const name = runName(run)
   const id = quoteShellArg(workflowId)
@@ -71,17 +78,37 @@ function operatorSwitchIncidents(run: RunListing, status: GroupOverview, { waiti
   if (isStuck(run, status)) {
     const summary = `${name} stopped before it finished${reason === undefined ? '.' : `: ${reason}`}`
     const impact = 'It is possible that no site accepts writes now.'
-    return [{ ...base, state: 'failed', text: { summary, impact, commands: [details, `holdfast standby check ${status.group}`] } }]
+    return [
+      {
+        ...base,
+        state: 'failed',
+        text: { summary, impact, commands: [details, `holdfast standby check ${status.group}`] },
+      },
+    ]
   }
   if (endedAt !== undefined) {
     const summary = `${name} ${hasSucceeded(run) ? 'is done' : 'did not succeed'}${reason === undefined ? '.' : `: ${reason}`}`
-    return [{ ...base, state: 'ended', endedAt, ...(!hasSucceeded(run) && { isQuiet: true }), text: { summary, commands: [details] } }]
+    return [
+      {
+        ...base,
+        state: 'ended',
+        endedAt,
+        ...(!hasSucceeded(run) && { isQuiet: true }),
+        text: { summary, commands: [details] },
+      },
+    ]
   }
   const waitingRun = waiting.find((entry) => entry.run.workflowId === workflowId)
   if (waitingRun) {
     const summary = `${name} is waiting for an operator: ${waitingRun.text.join('; ') || 'see its details'}`
     const impact = 'It continues after an operator decides.'
-    return [{ ...base, state: 'waiting', text: { summary, impact, commands: waitingRun.commands, path: runPagePath(workflowId).slice(1) } }]
+    return [
+      {
+        ...base,
+        state: 'waiting',
+        text: { summary, impact, commands: waitingRun.commands, path: runPagePath(workflowId).slice(1) },
+      },
+    ]
   }
   // Too early to report: the run may still be refused, or wait for approval.
   if (run.phase === undefined || CHECK_PHASES.includes(run.phase)) return []
@@ -95,14 +122,22 @@ function operatorSwitchIncidents(run: RunListing, status: GroupOverview, { waiti
 
 /** Returns the customer incidents for a failover or failback. Customers are notified only of service interruptions. */
 function customerSwitchIncidents(run: RunListing, status: GroupOverview, service: string): Incident[] {
-  const base = { id: `customers/${status.group}`, kind: 'switch', customers: true, title: `${service}: short interruption` } as const
+  const base = {
+    id: `customers/${status.group}`,
+    kind: 'switch',
+    customers: true,
+    title: `${service}: short interruption`,
+  } as const
   if (isStuck(run, status) || (run.endedAt === undefined && isInterrupting(run))) {
     const summary = `${service} is being moved to another site. Requests may fail until that is done. You do not have to do anything.`
     return [{ ...base, state: 'interrupted', text: { summary } }]
   }
   const isOver =
     hasSucceeded(run) ||
-    (run.endedAt === undefined && run.phase !== undefined && !PREPARATION_PHASES.includes(run.phase) && run.type === 'failover')
+    (run.endedAt === undefined &&
+      run.phase !== undefined &&
+      !PREPARATION_PHASES.includes(run.phase) &&
+      run.type === 'failover')
   if (!isOver) return []
   const summary = `${service} runs normally. It was moved to another site, and requests may have failed for a short time.`
   return [{ ...base, state: 'ended', endedAt: run.startedAt, text: { summary } }]
@@ -117,15 +152,18 @@ const IMPACT_BY_REASON: Partial<Record<HealthReason['code'], string>> = {
   repositoryUnreachable: 'Backups to this repository and restores from it fail.',
   recordsMissing:
     'Someone may have the storage key, and a restore may return older data. Replace the key first. If the loss is permanent: holdfast accept --help',
-  pagesViolated: 'Those deltas are marked as failed. Full backups and later deltas are not affected, because they read every row.',
+  pagesViolated:
+    'Those deltas are marked as failed. Full backups and later deltas are not affected, because they read every row.',
   recordsUntrusted: 'The records are damaged, or were written without the signing key. Holdfast does not use them.',
   programMissing: 'Those recovery points cannot be restored completely until the software is installed.',
-  upgradeRequired: 'This version does not restore those backups, and prunes no backups of their sources. Nothing is damaged.',
+  upgradeRequired:
+    'This version does not restore those backups, and prunes no backups of their sources. Nothing is damaged.',
   primaryUnprotected: 'It has no standby. If its host failed now, the writes since the failover could be lost.',
   standbyLagging: 'If the primary site failed now, a failover could lose more data than maxLag allows.',
   warmStandbyFailed: 'Backups are not affected. A recovery on the standby would take longer, or lose more data.',
   warmStandbyBehind: 'Backups are not affected. A recovery on the standby would take longer, or lose more data.',
-  warmStandbyDiffers: 'Backups are not affected. After a promotion, applications could fail, or have other rights than on the source.',
+  warmStandbyDiffers:
+    'Backups are not affected. After a promotion, applications could fail, or have other rights than on the source.',
   warmStandbyPromoted: 'The new primary has no backups until the source points to it.',
   groupNotReady: 'If the primary site failed now, a failover could fail or lose data.',
   drillFailed: 'A real recovery could fail in the same way, or miss its objectives.',
@@ -138,7 +176,8 @@ const TIME_DEPENDENT_REASONS: readonly HealthReason['code'][] = ['backupStale', 
 const incidentId = ({ code, subject }: HealthReason): string => [REASONS[code].topic, subject ?? []].flat().join('/')
 
 /**
- * Groups the health problems into incidents, one per topic and subject. The worst problem of a group determines the title and severity.
+ * Groups the health problems into incidents, one per topic and subject. The worst problem of a group determines the
+ * title and severity.
  *
  * @param errors - Error messages of failed runs, by workflow ID.
  */
@@ -173,16 +212,22 @@ const getReasonState = ({ code, text }: HealthReason): string => (TIME_DEPENDENT
 
 function describeSourceImpact({ verified, points, shrink }: SourceOverview): string {
   // The newest verified recovery point may be a backup of the emptied source.
-  if (shrink) return `Backups since ${shrink.id} may lack the lost data. If the loss was an accident, restore ${shrink.heldId}.`
+  if (shrink)
+    return `Backups since ${shrink.id} may lack the lost data. If the loss was an accident, restore ${shrink.heldId}.`
   if (verified)
     return `The newest verified recovery point is from ${formatLocalTime(verified.at)}. If the source failed now, later changes could be lost.`
-  return points === 0 ? 'If the source failed now, no data could be restored.' : 'No restore of this source is verified.'
+  return points === 0
+    ? 'If the source failed now, no data could be restored.'
+    : 'No restore of this source is verified.'
 }
 
 /** The error message or result summary of each finished run, by workflow ID. */
 export type RunSummaries = ReadonlyMap<string, string>
 
-/** Returns an incident for each run that waits for an operator, except failovers, failbacks and requests that wait for a confirmation. */
+/**
+ * Returns an incident for each run that waits for an operator, except failovers, failbacks and requests that wait for a
+ * confirmation.
+ */
 export function waitingIncidents({ waiting }: Pick<Overview, 'waiting'>): Incident[] {
   return waiting
     .filter(({ run }) => !SWITCH_WORKFLOWS.includes(run.type) && !isAwaitingConfirmation(run))
@@ -213,7 +258,10 @@ export function runIncidents(overview: Overview, reasons: RunSummaries): Inciden
 }
 
 /** Returns an incident for each channel with undelivered messages, so that other channels report the failure. */
-export function channelIncidents(unsent: readonly { to: string; error: string }[], channels: readonly string[]): Incident[] {
+export function channelIncidents(
+  unsent: readonly { to: string; error: string }[],
+  channels: readonly string[],
+): Incident[] {
   const failed = unsent.filter(({ to }) => channels.includes(to))
   return [...Map.groupBy(failed, ({ to }) => to)].map(([channel, failures]) => ({
     id: `channel/${channel}`,

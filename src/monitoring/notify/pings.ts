@@ -5,8 +5,8 @@ import type { Overview } from '../status/health.ts'
 import { findLastBackupRun } from '../status/overview.ts'
 
 /**
- * Returns the pings that still need to be sent to each source's monitoring service. A ping reports the start, success or failure of a
- * backup. Backups that ended before the time `since` are ignored.
+ * Returns the pings that still need to be sent to each source's monitoring service. A ping reports the start, success
+ * or failure of a backup. Backups that ended before the time `since` are ignored.
  */
 export function planPings(
   { runs, sources }: Pick<Overview, 'runs' | 'sources'>,

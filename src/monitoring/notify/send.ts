@@ -1,4 +1,7 @@
-/** Delivers notifications and monitoring pings, and blocks receiver addresses that would allow server-side request forgery. */
+/**
+ * Delivers notifications and monitoring pings, and blocks receiver addresses that would allow server-side request
+ * forgery.
+ */
 import { lookup, type LookupOptions } from 'node:dns'
 import { BlockList, isIP, type LookupFunction } from 'node:net'
 import { getConfigEntry } from '../../config/lookup.ts'
@@ -17,7 +20,11 @@ type NotifyConfig = Pick<Config, 'notifications' | 'sources'>
  * @throws RECEIVER_UNREACHABLE if a retry may succeed.
  * @throws MESSAGE_REFUSED if the failure is permanent.
  */
-export async function send(config: NotifyConfig, message: NotificationMessage, signal?: AbortSignal): Promise<string | undefined> {
+export async function send(
+  config: NotifyConfig,
+  message: NotificationMessage,
+  signal?: AbortSignal,
+): Promise<string | undefined> {
   const { channels, allowPrivateAddresses } = config.notifications
   const channel = getConfigEntry('channel', channels, message.channel)
   if (channel.type === 'email') {
@@ -52,10 +59,13 @@ async function buildChannelRequest(channel: Exclude<ChannelConfig, { type: 'emai
 }
 
 /**
- * Pings the monitoring URL of a source, or the heartbeat URL if `source` is undefined. Follows the Healthchecks convention: the plain URL
- * means success, and `/start` or `/fail` is appended otherwise.
+ * Pings the monitoring URL of a source, or the heartbeat URL if `source` is undefined. Follows the Healthchecks
+ * convention: the plain URL means success, and `/start` or `/fail` is appended otherwise.
  */
-export async function sendPing({ notifications, sources }: NotifyConfig, { source, signal }: Partial<BackupPing>): Promise<void> {
+export async function sendPing(
+  { notifications, sources }: NotifyConfig,
+  { source, signal }: Partial<BackupPing>,
+): Promise<void> {
   const configured = source === undefined ? notifications.heartbeat : getConfigEntry('source', sources, source).ping
   if (configured === undefined) return
   const url = parseReceiverUrl(await resolveSecret(configured))
@@ -64,7 +74,13 @@ export async function sendPing({ notifications, sources }: NotifyConfig, { sourc
 }
 
 /** Link-local addresses and cloud metadata services, which expose credentials. They are always blocked. */
-const BLOCKED_ADDRESSES = createBlockList(['169.254.0.0/16', '100.100.100.200/32', '168.63.129.16/32', 'fe80::/10', 'fd00:ec2::254/128'])
+const BLOCKED_ADDRESSES = createBlockList([
+  '169.254.0.0/16',
+  '100.100.100.200/32',
+  '168.63.129.16/32',
+  'fe80::/10',
+  'fd00:ec2::254/128',
+])
 /** Loopback and private networks. They are blocked unless `notifications.allowPrivateAddresses` is set. */
 const PRIVATE_ADDRESSES = createBlockList([
   ...['0.0.0.0/8', '10.0.0.0/8', '100.64.0.0/10', '127.0.0.0/8', '172.16.0.0/12', '192.168.0.0/16'],
@@ -81,7 +97,8 @@ function createBlockList(ranges: readonly string[]): BlockList {
 }
 
 /**
- * Checks that notifications may be sent to an IP address. Host names are accepted here, and are checked later during DNS resolution.
+ * Checks that notifications may be sent to an IP address. Host names are accepted here, and are checked later during
+ * DNS resolution.
  *
  * @throws MESSAGE_REFUSED if the address is blocked.
  */
@@ -92,7 +109,8 @@ function requireAllowedAddress(host: string, allowPrivateAddresses: boolean): vo
   const refuse = (reason: string, next: string) => {
     throw errors.messageRefused(`Cannot send to ${address}: ${reason}`, { object: address, next })
   }
-  if (BLOCKED_ADDRESSES.check(address, family)) refuse('it is a link-local or metadata address', 'configure a different receiver address')
+  if (BLOCKED_ADDRESSES.check(address, family))
+    refuse('it is a link-local or metadata address', 'configure a different receiver address')
   if (!allowPrivateAddresses && PRIVATE_ADDRESSES.check(address, family))
     refuse(
       'it is on this machine or in a private network, and notifications.allowPrivateAddresses is not set',
@@ -100,7 +118,9 @@ function requireAllowedAddress(host: string, allowPrivateAddresses: boolean): vo
     )
 }
 
-/** Returns a DNS lookup function that fails for blocked addresses. Checking at connection time prevents DNS rebinding. */
+/**
+ * Returns a DNS lookup function that fails for blocked addresses. Checking at connection time prevents DNS rebinding.
+ */
 function guardedLookup(allowPrivateAddresses: boolean): LookupFunction {
   return (host, options, callback) => {
     lookup(host, { ...(options as LookupOptions), all: true }, (error, addresses) => {

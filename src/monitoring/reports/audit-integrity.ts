@@ -32,9 +32,11 @@ export interface AuditIntegrity {
 type ChainCopy = Awaited<ReturnType<typeof verifyAuditLog>> & { repository: string }
 
 /**
- * Reads the audit records in every repository, with one request each. An unreachable repository is reported in the result.
+ * Reads the audit records in every repository, with one request each. An unreachable repository is reported in the
+ * result.
  *
- * @param options - With `storedSince`, in epoch milliseconds, each chain is checked from its last record before that time.
+ * @param options - With `storedSince`, in epoch milliseconds, each chain is checked from its last record before that
+ *   time.
  */
 export async function verifyAuditLogs(
   services: RepositoryOpener,
@@ -87,10 +89,13 @@ function compareCopies(writer: string, copies: ChainCopy[], reference: ChainCopy
   const seen = new Map<number, ChainCopy>()
   for (const copy of copies) {
     const { repository, digests } = copy
-    for (const problem of copy.problems) if (copy === reference || !problem.isGap) problems.push({ ...problem, repository })
+    for (const problem of copy.problems)
+      if (copy === reference || !problem.isGap) problems.push({ ...problem, repository })
     // A rewritten chain differs in every later record, so only the earliest difference is reported.
-    const [changed] = [...digests].find(([number, digest]) => (seen.get(number)?.digests.get(number) ?? digest) !== digest) ?? []
-    if (changed) report(repository, changed, `it differs from the record with this number in ${seen.get(changed)?.repository}`)
+    const [changed] =
+      [...digests].find(([number, digest]) => (seen.get(number)?.digests.get(number) ?? digest) !== digest) ?? []
+    if (changed)
+      report(repository, changed, `it differs from the record with this number in ${seen.get(changed)?.repository}`)
     for (const number of digests.keys()) seen.set(number, copy)
   }
   const newest = [...seen.keys()].reduce((a, b) => Math.max(a, b), 0)
@@ -99,7 +104,12 @@ function compareCopies(writer: string, copies: ChainCopy[], reference: ChainCopy
     report(reference.repository, reference.last + 1, `${missing}, but ${seen.get(newest)?.repository} has a copy`)
   }
   const counts = copies.map(({ repository, records }) => [repository, records] as const)
-  return { writer, records: Math.max(seen.size, ...counts.map(([, records]) => records)), copies: Object.fromEntries(counts), problems }
+  return {
+    writer,
+    records: Math.max(seen.size, ...counts.map(([, records]) => records)),
+    copies: Object.fromEntries(counts),
+    problems,
+  }
 }
 
 /** Returns one sentence per changed or missing record and per unreachable repository. */
@@ -108,7 +118,9 @@ export function listIntegrityProblems({ chains, unreachable }: AuditIntegrity): 
     `${repository}: ${problem.includes(key) ? problem : `${key}: ${problem}`}`
   return [
     ...chains.flatMap(({ problems }) => problems.map(format)),
-    ...Object.entries(unreachable).map(([repository, message]) => `The repository ${repository} was not checked: ${message}`),
+    ...Object.entries(unreachable).map(
+      ([repository, message]) => `The repository ${repository} was not checked: ${message}`,
+    ),
   ]
 }
 
@@ -124,7 +136,11 @@ export function describeChain(
 ): string {
   const isPartial = Object.keys(unreachable).length > 0
   const checked =
-    problems.length > 0 ? 'INCOMPLETE CHECK, upgrade Holdfast' : isPartial ? 'INCOMPLETE CHECK, more records may exist' : 'intact'
+    problems.length > 0
+      ? 'INCOMPLETE CHECK, upgrade Holdfast'
+      : isPartial
+        ? 'INCOMPLETE CHECK, more records may exist'
+        : 'intact'
   const state = isChainDamaged({ problems }) || isShortened ? 'DAMAGED' : checked
   const counts = Object.entries(copies).map(([repository, count]) => `${count} in ${repository}`)
   const isCopied = Object.values(copies).filter((count) => count === records).length > 1

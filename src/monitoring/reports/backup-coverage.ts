@@ -35,10 +35,18 @@ export interface SourceCoverage {
 /** Reads the newest manifest of each source. Never throws: an unreadable repository is reported in `gaps`. */
 export const readSourceCoverage = (services: CatalogProvider, config: Config): Promise<SourceCoverage[]> =>
   mapConcurrently(Object.entries(config.sources), async ([source, settings]) => {
-    const schedules = Object.fromEntries(Object.entries(settings.schedules).map(([job, { calendar }]) => [job, calendar]))
+    const schedules = Object.fromEntries(
+      Object.entries(settings.schedules).map(([job, { calendar }]) => [job, calendar]),
+    )
     const isHere = settings.host === undefined && (await isLocalSource(settings).catch(() => false))
     const dataHost = isHere ? hostname() : undefined
-    const coverage = { source, driver: settings.driver, schedules, repositories: listSourceRepositories(settings), dataHost }
+    const coverage = {
+      source,
+      driver: settings.driver,
+      schedules,
+      repositories: listSourceRepositories(settings),
+      dataHost,
+    }
     try {
       const points = (await listRecoveryPoints(services, config, source)).points.toSorted(newestFirst)
       const [newest] = points
@@ -51,7 +59,9 @@ export const readSourceCoverage = (services: CatalogProvider, config: Config): P
         newestVerifiedAt: points.find(({ verified }) => verified)?.createdAt,
         // pgBackRest encrypts by its own settings, which the manifest does not record.
         isEncrypted: manifest.reference ? undefined : manifest.encryption.recipients.length > 0,
-        gaps: (manifest.omissions ?? []).map((omission) => `${source}: ${omittedNames(omission)} (${omission.reason}).`),
+        gaps: (manifest.omissions ?? []).map(
+          (omission) => `${source}: ${omittedNames(omission)} (${omission.reason}).`,
+        ),
       }
     } catch (error) {
       return { ...coverage, gaps: [`The backups of ${source} could not be read: ${messageOf(error)}`] }
@@ -59,13 +69,15 @@ export const readSourceCoverage = (services: CatalogProvider, config: Config): P
   })
 
 /**
- * Lists the databases that share a PostgreSQL server with a source, but belong to no source. Sends one read-only query per server.
+ * Lists the databases that share a PostgreSQL server with a source, but belong to no source. Sends one read-only query
+ * per server.
  *
  * @returns One sentence per server that has such databases, or that could not be asked. Never throws.
  */
 export async function findDatabasesWithoutSource(config: Config): Promise<string[]> {
   const findings: string[] = []
-  const describeFailure = (source: string, reason: string) => `The other databases on the server of ${source} were not listed: ${reason}`
+  const describeFailure = (source: string, reason: string) =>
+    `The other databases on the server of ${source} were not listed: ${reason}`
   const locate = async ([source, settings]: [string, PostgresSourceConfig]) => {
     const connection = await resolveConnection(settings)
     const { user, dbname = user } = parseConnection(connection)
@@ -84,15 +96,22 @@ export async function findDatabasesWithoutSource(config: Config): Promise<string
   for (const members of Map.groupBy(dumps.flat(), ({ settings, address }) => `${settings.host}/${address}`).values()) {
     const { source, settings, connection, address } = members[0] as (typeof members)[number]
     // A physical backup contains every database of its server.
-    if (clusters.some((other) => other.address === address && [undefined, other.settings.host].includes(settings.host))) continue
+    if (clusters.some((other) => other.address === address && [undefined, other.settings.host].includes(settings.host)))
+      continue
     try {
       // The address of a source with its own worker is valid only on that worker's machine.
       if (settings.host !== undefined) throw new Error(`it is reached through the worker on ${settings.host}`)
-      const { rows } = await withClient(connection, { applicationName: 'holdfast report', timeoutMs: 10_000 }, (client) =>
-        client.query<{ datname: string }>('select datname from pg_catalog.pg_database where not datistemplate order by 1'),
+      const { rows } = await withClient(
+        connection,
+        { applicationName: 'holdfast report', timeoutMs: 10_000 },
+        (client) =>
+          client.query<{ datname: string }>(
+            'select datname from pg_catalog.pg_database where not datistemplate order by 1',
+          ),
       )
       const others = rows.map(({ datname }) => datname).filter((name) => !members.some(({ dbname }) => dbname === name))
-      if (others.length > 0) findings.push(`Databases on the server of ${source} that belong to no source: ${others.join(', ')}.`)
+      if (others.length > 0)
+        findings.push(`Databases on the server of ${source} that belong to no source: ${others.join(', ')}.`)
     } catch (error) {
       findings.push(describeFailure(source, messageOf(error)))
     }

@@ -41,7 +41,9 @@ export interface Report {
 
 /** Returns the sections that have content, without their empty blocks. */
 export const listVisibleSections = ({ sections }: ReportDocument): { heading: string; blocks: ReportBlock[] }[] =>
-  sections.map(({ heading, blocks }) => ({ heading, blocks: blocks.filter(hasContent) })).filter(({ blocks }) => blocks.length > 0)
+  sections
+    .map(({ heading, blocks }) => ({ heading, blocks: blocks.filter(hasContent) }))
+    .filter(({ blocks }) => blocks.length > 0)
 
 function hasContent(block: ReportBlock | undefined): block is ReportBlock {
   if (!block) return false
@@ -50,5 +52,9 @@ function hasContent(block: ReportBlock | undefined): block is ReportBlock {
   return !('rows' in block) || block.rows.length > 0
 }
 
-/** Formats an ISO 8601 time like `2026-12-27 01:07:52 UTC`. Reports use UTC, so that they do not depend on the machine that made them. */
-export const formatUtcTime = (at: string | number): string => `${new Date(at).toISOString().slice(0, 19).replace('T', ' ')} UTC`
+/**
+ * Formats an ISO 8601 time like `2026-12-27 01:07:52 UTC`. Reports use UTC, so that they do not depend on the machine
+ * that made them.
+ */
+export const formatUtcTime = (at: string | number): string =>
+  `${new Date(at).toISOString().slice(0, 19).replace('T', ' ')} UTC`

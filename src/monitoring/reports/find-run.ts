@@ -10,7 +10,9 @@ import type { IndexedAuditKey, Located } from '../../repository/catalog/audit-lo
 import type { CatalogProvider } from '../status/list-points.ts'
 import { listRecoveryRecords, readAuditRecords, readChainedRecord } from '../status/audit-records.ts'
 
-/** The fields that the `report` of any reported run can have. The workflow's result adds others, unless the run failed. */
+/**
+ * The fields that the `report` of any reported run can have. The workflow's result adds others, unless the run failed.
+ */
 interface RecordedDetails {
   requestedBy?: string
   reason?: string
@@ -22,7 +24,8 @@ interface RecordedDetails {
 }
 
 /** An audit record with a valid signature, and the runs that it started. */
-export interface RecordedRun extends Pick<AuditRecord, 'writer' | 'number' | 'at' | 'workflow' | 'workflowId' | 'runId' | 'outcome'> {
+export interface RecordedRun
+  extends Pick<AuditRecord, 'writer' | 'number' | 'at' | 'workflow' | 'workflowId' | 'runId' | 'outcome'> {
   repository: string
   report: RecordedDetails
   trace: RunTrace
@@ -33,7 +36,8 @@ export interface RecordedRun extends Pick<AuditRecord, 'writer' | 'number' | 'at
  * Reads the records of a run.
  *
  * @param name - A Temporal run ID, `latest`, or a workflow ID or the name of a drill for its newest recorded run.
- * @returns The `run`, and `gaps`: sentences about records that are missing, invalid or unreachable, and may belong in its report.
+ * @returns The `run`, and `gaps`: sentences about records that are missing, invalid or unreachable, and may belong in
+ *   its report.
  * @throws NOT_FOUND, or STORE_UNREACHABLE if a repository that may have the record cannot be listed.
  * @throws INTEGRITY if the record is missing or its signature is invalid.
  */
@@ -41,7 +45,9 @@ export async function findRecordedRun(services: CatalogProvider, config: Config,
   const { keys, unreachable } = await listRecoveryRecords(services, config)
   const gaps: string[] = []
   const byId = keys.find(({ runId }) => runId === name)
-  const failures = Object.entries(unreachable).map(([repository, message]) => `${repository} cannot be read: ${message}`)
+  const failures = Object.entries(unreachable).map(
+    ([repository, message]) => `${repository} cannot be read: ${message}`,
+  )
   if (!byId) gaps.push(...failures.map((failure) => `A newer run may be missing, because the repository ${failure}`))
 
   const read = async (key: Located<IndexedAuditKey>): Promise<RecordedRun | string> => {
@@ -55,7 +61,8 @@ export async function findRecordedRun(services: CatalogProvider, config: Config,
     for (const child of run.trace.children) {
       const childKey = keys.find(({ runId }) => runId === child.runId)
       const found = childKey ? await read(childKey) : 'it has no audit record'
-      if (typeof found === 'string') gaps.push(`The steps of the ${child.workflow} ${child.runId} are missing: ${found}`)
+      if (typeof found === 'string')
+        gaps.push(`The steps of the ${child.workflow} ${child.runId} are missing: ${found}`)
       else run.children.push(found)
     }
     return run
@@ -68,10 +75,16 @@ export async function findRecordedRun(services: CatalogProvider, config: Config,
   throw errors.integrity(`Cannot report ${name} from ${run}`, { object: name, next: 'holdfast audit verify' })
 }
 
-async function findNewestByName(services: CatalogProvider, keys: Located<IndexedAuditKey>[], name: string, gaps: string[]) {
+async function findNewestByName(
+  services: CatalogProvider,
+  keys: Located<IndexedAuditKey>[],
+  name: string,
+  gaps: string[],
+) {
   let index = 0
   for await (const { record, problem, number, writer } of readAuditRecords(services, keys)) {
-    if (!record) gaps.push(`A newer run may be missing, because record ${number} of ${writer} cannot be used: ${problem}`)
+    if (!record)
+      gaps.push(`A newer run may be missing, because record ${number} of ${writer} cannot be used: ${problem}`)
     else if (record.workflowId === name || (record.report as Partial<DrillReport>).drill === name) return keys[index]
     index++
   }
@@ -81,13 +94,22 @@ async function findNewestByName(services: CatalogProvider, keys: Located<Indexed
 /** Returns the run of a record, without its child runs. */
 export function toRecordedRun(record: AuditRecord, repository: string): RecordedRun {
   const report = record.report as RecordedDetails
-  const emptyTrace = { startedAt: record.at, subject: record.subject, children: [], steps: [], waits: [], rollbacks: [] }
+  const emptyTrace = {
+    startedAt: record.at,
+    subject: record.subject,
+    children: [],
+    steps: [],
+    waits: [],
+    rollbacks: [],
+  }
   return { ...record, repository, report, trace: report.trace ?? emptyTrace, children: [] }
 }
 
 function notFoundError(name: string, failures: string[]): Error {
   if (failures.length > 0)
-    return errors.storeUnreachable(`Cannot find the run ${name}, and the repository ${failures.join('; ')}`, { object: name })
+    return errors.storeUnreachable(`Cannot find the run ${name}, and the repository ${failures.join('; ')}`, {
+      object: name,
+    })
   if (name === 'latest')
     return errors.notFound('No drill, restore or failover has ended yet', {
       object: name,

@@ -1,4 +1,7 @@
-/** Builds the report on a period, with the evidence that auditors ask for. It states facts, and claims no compliance with any standard. */
+/**
+ * Builds the report on a period, with the evidence that auditors ask for. It states facts, and claims no compliance
+ * with any standard.
+ */
 import type { Config } from '../../config/schema.ts'
 import { capitalize, formatDuration, plural } from '../../core/format.ts'
 import { runName } from '../../temporal/runs/format.ts'
@@ -18,10 +21,21 @@ import {
 } from './period-runs.ts'
 import { compareTestsWithSchedules, type TestAttendance } from './period-tests.ts'
 
-/** Reads and verifies the audit log from the start of the period, and asks each PostgreSQL server for its databases. Needs no Temporal server. */
+/**
+ * Reads and verifies the audit log from the start of the period, and asks each PostgreSQL server for its databases.
+ * Needs no Temporal server.
+ */
 export async function buildPeriodReport(services: RepositoryOpener, config: Config, period: Period): Promise<Report> {
   const data = await collectEvidence(services, config, period)
-  const sections = [describeCoverage, describeGaps, describeBackups, describeTests, describeRecoveries, describeFailures, describeHosts]
+  const sections = [
+    describeCoverage,
+    describeGaps,
+    describeBackups,
+    describeTests,
+    describeRecoveries,
+    describeFailures,
+    describeHosts,
+  ]
   const document: ReportDocument = {
     title: 'Backups and recovery tests',
     subtitle: `${formatUtcTime(data.since)} to ${formatUtcTime(data.until)}. Created ${formatUtcTime(data.createdAt)}.`,
@@ -56,7 +70,8 @@ async function collectEvidence(services: RepositoryOpener, config: Config, perio
   }
 }
 
-const sum = <T>(items: readonly T[], count: (item: T) => number): number => items.reduce((total, item) => total + count(item), 0)
+const sum = <T>(items: readonly T[], count: (item: T) => number): number =>
+  items.reduce((total, item) => total + count(item), 0)
 const formatDate = (at: string | undefined): string => at?.slice(0, 10) ?? 'none'
 const formatMinute = (at: string): string => at.slice(0, 16).replace('T', ' ')
 /** Shows a count of problems, and emphasizes it unless it is zero. */
@@ -65,7 +80,9 @@ const flagCount = (count: number): RichText => (count === 0 ? '0' : { status: St
 function describeAuditFault({ chains }: Evidence['auditLog']): string {
   if (chains.some(isChainDamaged)) return 'The audit log is damaged'
   const hasNewerRecords = chains.some(({ problems }) => problems.length > 0)
-  return hasNewerRecords ? 'Upgrade Holdfast: the audit log has records of a newer version' : 'The audit log was not read completely'
+  return hasNewerRecords
+    ? 'Upgrade Holdfast: the audit log has records of a newer version'
+    : 'The audit log was not read completely'
 }
 
 function summarize({ sources, backups, tests, failures, auditLog, notBackedUp }: Evidence): ReportDocument['summary'] {
@@ -77,7 +94,8 @@ function summarize({ sources, backups, tests, failures, auditLog, notBackedUp }:
   const findings = [
     !auditLog.ok && `${describeAuditFault(auditLog)}, so runs may be missing from this report.`,
     withoutBackup > 0 && `${plural(withoutBackup, 'source')} had no backup in the period.`,
-    unverified > 0 && `${plural(unverified, 'source')} ${unverified === 1 ? 'has' : 'have'} no verified recovery point.`,
+    unverified > 0 &&
+      `${plural(unverified, 'source')} ${unverified === 1 ? 'has' : 'have'} no verified recovery point.`,
     passed < due && `${plural(due - passed, 'due test')} failed or did not run.`,
     unresolved > 0 && `${plural(unresolved, 'failure')} had no later success.`,
   ].filter((finding) => finding !== false)
@@ -93,23 +111,32 @@ function summarize({ sources, backups, tests, failures, auditLog, notBackedUp }:
     ...(notBackedUp.length > 0 ? ['Some data is not backed up; see below.'] : []),
   ]
   const headline = findings.length === 0 ? 'No open findings.' : `${plural(findings.length, 'finding')}.`
-  return { tone: findings.length === 0 ? 'good' : auditLog.ok ? 'warn' : 'bad', headline, text: [...findings, ...totals].join(' ') }
+  return {
+    tone: findings.length === 0 ? 'good' : auditLog.ok ? 'warn' : 'bad',
+    headline,
+    text: [...findings, ...totals].join(' '),
+  }
 }
 
 function describeCoverage({ sources }: Evidence): ReportSection {
-  const rows = sources.map(({ source, driver, schedules, repositories, points, oldestAt, newestVerifiedAt, isEncrypted }): RichText[] => [
-    source,
-    driver,
-    Object.entries(schedules)
-      .map(([job, calendar]) => `${job}: ${calendar}`)
-      .join('; ') || 'none of its own',
-    repositories.join(', '),
-    isEncrypted === undefined ? 'unknown' : isEncrypted ? 'yes' : 'no',
-    oldestAt ? `${points}, since ${formatDate(oldestAt)}` : String(points ?? 'unknown'),
-    newestVerifiedAt ? formatDate(newestVerifiedAt) : { status: 'none', tone: 'bad' },
-  ])
+  const rows = sources.map(
+    ({ source, driver, schedules, repositories, points, oldestAt, newestVerifiedAt, isEncrypted }): RichText[] => [
+      source,
+      driver,
+      Object.entries(schedules)
+        .map(([job, calendar]) => `${job}: ${calendar}`)
+        .join('; ') || 'none of its own',
+      repositories.join(', '),
+      isEncrypted === undefined ? 'unknown' : isEncrypted ? 'yes' : 'no',
+      oldestAt ? `${points}, since ${formatDate(oldestAt)}` : String(points ?? 'unknown'),
+      newestVerifiedAt ? formatDate(newestVerifiedAt) : { status: 'none', tone: 'bad' },
+    ],
+  )
   const columns = ['Source', 'Driver', 'Schedules', 'Repositories', 'Encrypted', 'Recovery points', 'Newest verified']
-  return { heading: 'What is backed up', blocks: [{ paragraph: 'The state when this report was created.' }, { columns, rows }] }
+  return {
+    heading: 'What is backed up',
+    blocks: [{ paragraph: 'The state when this report was created.' }, { columns, rows }],
+  }
 }
 
 function describeGaps({ notBackedUp }: Evidence): ReportSection {
@@ -148,17 +175,26 @@ function describeTests({ tests }: Evidence): ReportSection {
   const listExceptions = ({ test, failedAt, missedAt, pendingAt }: TestAttendance) => [
     ...(failedAt.length > 0 ? [`${test} failed when it was due at ${formatTimes(failedAt)}.`] : []),
     ...(missedAt.length > 0 ? [`${test} did not run when it was due at ${formatTimes(missedAt)}.`] : []),
-    ...(pendingAt ? [`${test} was due at ${formatMinute(pendingAt)}, and had not ended by the end of the period.`] : []),
+    ...(pendingAt
+      ? [`${test} was due at ${formatMinute(pendingAt)}, and had not ended by the end of the period.`]
+      : []),
   ]
   const paragraph =
     tests.length === 0
       ? 'The configuration schedules no verification and no drill.'
       : 'Due times follow from the current configuration. A test counts if it passed before it was due again, also if a person started it.'
   const columns = ['Test', 'Schedule', 'Due', 'Passed', 'Failed', 'Not run']
-  return { heading: 'Tests that were due', blocks: [{ paragraph }, { columns, rows }, { list: tests.flatMap(listExceptions) }] }
+  return {
+    heading: 'Tests that were due',
+    blocks: [{ paragraph }, { columns, rows }, { list: tests.flatMap(listExceptions) }],
+  }
 }
 
-const RESTORE_TARGETS: Record<string, string> = { 'in-place': ', in place', 'new-instance': ', to a new instance', server: ', to a server' }
+const RESTORE_TARGETS: Record<string, string> = {
+  'in-place': ', in place',
+  'new-instance': ', to a new instance',
+  server: ', to a server',
+}
 
 function describeRecoveries({ recoveries }: Evidence): ReportSection {
   const rows = recoveries.map(
@@ -178,7 +214,10 @@ function describeRecoveries({ recoveries }: Evidence): ReportSection {
   const paragraph: RichText =
     rows.length === 0
       ? 'None ran in the period.'
-      : ['For the checks, approvals and measured objectives of a drill, restore or failover: ', { code: 'holdfast report RUN' }]
+      : [
+          'For the checks, approvals and measured objectives of a drill, restore or failover: ',
+          { code: 'holdfast report RUN' },
+        ]
   return {
     heading: 'Drills, restores, failovers and downloads',
     blocks: [{ paragraph }, { columns: ['Ended', 'What', 'Requested by', 'Result', 'Run'], rows }],
@@ -186,12 +225,14 @@ function describeRecoveries({ recoveries }: Evidence): ReportSection {
 }
 
 function describeFailures({ failures }: Evidence): ReportSection {
-  const rows = failures.map(({ workflow: type, subject, message = '', count, firstAt, lastAt, resolvedAt }): RichText[] => [
-    runName({ type, subject }),
-    count === 1 ? formatMinute(firstAt) : `${count} times, ${formatMinute(firstAt)} to ${formatMinute(lastAt)}`,
-    message,
-    resolvedAt ? formatMinute(resolvedAt) : { status: 'none', tone: 'bad' },
-  ])
+  const rows = failures.map(
+    ({ workflow: type, subject, message = '', count, firstAt, lastAt, resolvedAt }): RichText[] => [
+      runName({ type, subject }),
+      count === 1 ? formatMinute(firstAt) : `${count} times, ${formatMinute(firstAt)} to ${formatMinute(lastAt)}`,
+      message,
+      resolvedAt ? formatMinute(resolvedAt) : { status: 'none', tone: 'bad' },
+    ],
+  )
   const none = rows.length === 0 ? { paragraph: 'The audit log has no failed run in the period.' } : undefined
   return { heading: 'Failures', blocks: [none, { columns: ['What', 'When', 'Last error', 'Next success'], rows }] }
 }
@@ -199,7 +240,14 @@ function describeFailures({ failures }: Evidence): ReportSection {
 function describeHosts({ verifications, sources }: Evidence): ReportSection {
   const rows = verifications.map(({ source, host, depth = '', count, lastAt }) => {
     const isSameHost = host !== undefined && sources.find((coverage) => coverage.source === source)?.dataHost === host
-    return [source, host ?? 'not recorded', isSameHost ? 'yes' : 'not determined', depth, String(count), formatMinute(lastAt)]
+    return [
+      source,
+      host ?? 'not recorded',
+      isSameHost ? 'yes' : 'not determined',
+      depth,
+      String(count),
+      formatMinute(lastAt),
+    ]
   })
   const paragraph =
     rows.length === 0
@@ -215,7 +263,10 @@ function describeAuditLog({ auditLog }: Evidence): ReportSection {
     'The signed records were checked from the start of the period. To check all of them: ',
     { code: 'holdfast audit verify' },
   ]
-  return { heading: 'The audit log', blocks: [{ paragraph }, { list: [...chains, ...listIntegrityProblems(auditLog)] }] }
+  return {
+    heading: 'The audit log',
+    blocks: [{ paragraph }, { list: [...chains, ...listIntegrityProblems(auditLog)] }],
+  }
 }
 
 const LIMITS: ReportSection = {

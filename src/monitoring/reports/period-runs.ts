@@ -13,10 +13,20 @@ import { getDepthRank } from '../../core/points/verification-failures.ts'
 
 const optional = <T extends z.ZodType>(schema: T) => schema.optional().catch(undefined)
 const text = optional(z.string())
-/** The fields of a record's report that a period report uses. Each workflow has its own report, so any field may be absent. */
+/**
+ * The fields of a record's report that a period report uses. Each workflow has its own report, so any field may be
+ * absent.
+ */
 const detailsSchema = z
   .object({
-    ...{ code: text, message: text, requestedBy: text, kind: text, depth: optional(z.enum(VERIFICATION_DEPTHS)), location: text },
+    ...{
+      code: text,
+      message: text,
+      requestedBy: text,
+      kind: text,
+      depth: optional(z.enum(VERIFICATION_DEPTHS)),
+      location: text,
+    },
     ...{ drill: text, scope: text, target: text, verdict: text, host: text, dueAt: text, repository: text },
     trace: optional(z.object({ kind: text })),
     verification: optional(z.object({ ok: z.boolean(), depth: z.string() })),
@@ -30,7 +40,8 @@ export type PeriodRun = Pick<AuditRecord, 'workflow' | 'subject' | 'workflowId' 
 /**
  * Reads the runs that ended in a period, oldest first, with one request per record. Invalid records are left out.
  *
- * @returns The `runs`, and `recordedSince`: the start of the period or, if the audit log begins later, the time of its first record.
+ * @returns The `runs`, and `recordedSince`: the start of the period or, if the audit log begins later, the time of its
+ *   first record.
  */
 export async function readPeriodRuns(services: CatalogProvider, config: Config, { since, until }: Period) {
   const { keys } = await listAuditRecords(services, config)
@@ -55,14 +66,29 @@ const NO_END = 'end not recorded'
 function toPeriodRun({ workflow, subject, workflowId, runId, at, outcome, report }: AuditRecord): PeriodRun {
   const details = detailsSchema.parse(report)
   const ending = details.verdict ?? outcome
-  const result = ['success', 'degraded', 'passed'].includes(ending) ? 'passed' : ending === 'failed' ? 'failed' : 'cancelled'
-  return { ...details, ...(outcome === 'started' && { verdict: NO_END }), workflow, subject, workflowId, runId, at: Date.parse(at), result }
+  const result = ['success', 'degraded', 'passed'].includes(ending)
+    ? 'passed'
+    : ending === 'failed'
+      ? 'failed'
+      : 'cancelled'
+  return {
+    ...details,
+    ...(outcome === 'started' && { verdict: NO_END }),
+    workflow,
+    subject,
+    workflowId,
+    runId,
+    at: Date.parse(at),
+    result,
+  }
 }
 
 /** Formats epoch milliseconds as ISO 8601. */
 export const toIsoTime = (at: number): string => new Date(at).toISOString()
 
-/** Counts the backups of each configured source, and of each source that has been removed from the configuration since. */
+/**
+ * Counts the backups of each configured source, and of each source that has been removed from the configuration since.
+ */
 export function summarizeBackups({ sources }: Config, runs: readonly PeriodRun[], { since, until }: Period) {
   const bySource = Map.groupBy(
     runs.filter(({ workflow }) => workflow === 'backup'),
@@ -71,39 +97,55 @@ export function summarizeBackups({ sources }: Config, runs: readonly PeriodRun[]
   return [...new Set([...Object.keys(sources), ...bySource.keys()])].map((source) => {
     const all = bySource.get(source) ?? []
     const times = all.filter(({ result }) => result === 'passed').map(({ at }) => at)
-    const longestGapMs = [...times, until].reduce((longest, at, index) => Math.max(longest, at - (times[index - 1] ?? since)), 0)
+    const longestGapMs = [...times, until].reduce(
+      (longest, at, index) => Math.max(longest, at - (times[index - 1] ?? since)),
+      0,
+    )
     const failed = all.filter(({ result }) => result === 'failed').length
     return { source, completed: times.length, failed, longestGapSeconds: Math.round(longestGapMs / 1000) }
   })
 }
 
 /**
- * Groups the failed runs by job, repositories and error code, without the runs that drills started. `resolvedAt` is the first success of the
- * same job in those repositories after the group's last failure. A verification must also be as deep as those that failed.
+ * Groups the failed runs by job, repositories and error code, without the runs that drills started. `resolvedAt` is the
+ * first success of the same job in those repositories after the group's last failure. A verification must also be as
+ * deep as those that failed.
  */
 export function summarizeFailures(config: Config, runs: readonly PeriodRun[]) {
   const jobs = runs.filter(({ workflow, workflowId }) => !isPartOfDrill(workflow, workflowId))
-  const byJob = Map.groupBy(jobs, ({ workflow, subject, drill, scope }) => JSON.stringify([workflow, subject, drill, scope]))
+  const byJob = Map.groupBy(jobs, ({ workflow, subject, drill, scope }) =>
+    JSON.stringify([workflow, subject, drill, scope]),
+  )
   const groups = [...byJob.values()].flatMap((job) => {
     const failed = job.filter(({ result }) => result === 'failed')
-    return [...Map.groupBy(failed, (run) => JSON.stringify([run.code, listRepositories(config, run)])).values()].map((group) => {
-      const first = group[0] as PeriodRun
-      const last = group.at(-1) as PeriodRun
-      const failedRank = group.reduce((deepest, run) => Math.max(deepest, rankDepth(run)), 0)
-      const coversRepositories = (run: PeriodRun) =>
-        listRepositories(config, last).every((name) => listRepositories(config, run).includes(name))
-      const resolved = job.find(
-        (run) => run.at > last.at && run.result === 'passed' && rankDepth(run) >= failedRank && coversRepositories(run),
-      )
-      const { workflow, subject, drill, code, message = `See holdfast report ${last.runId}` } = last
-      const times = { firstAt: toIsoTime(first.at), lastAt: toIsoTime(last.at), resolvedAt: resolved && toIsoTime(resolved.at) }
-      return { workflow, subject: drill ?? subject, code, message, count: group.length, ...times }
-    })
+    return [...Map.groupBy(failed, (run) => JSON.stringify([run.code, listRepositories(config, run)])).values()].map(
+      (group) => {
+        const first = group[0] as PeriodRun
+        const last = group.at(-1) as PeriodRun
+        const failedRank = group.reduce((deepest, run) => Math.max(deepest, rankDepth(run)), 0)
+        const coversRepositories = (run: PeriodRun) =>
+          listRepositories(config, last).every((name) => listRepositories(config, run).includes(name))
+        const resolved = job.find(
+          (run) =>
+            run.at > last.at && run.result === 'passed' && rankDepth(run) >= failedRank && coversRepositories(run),
+        )
+        const { workflow, subject, drill, code, message = `See holdfast report ${last.runId}` } = last
+        const times = {
+          firstAt: toIsoTime(first.at),
+          lastAt: toIsoTime(last.at),
+          resolvedAt: resolved && toIsoTime(resolved.at),
+        }
+        return { workflow, subject: drill ?? subject, code, message, count: group.length, ...times }
+      },
+    )
   })
   return groups.sort((a, b) => a.firstAt.localeCompare(b.firstAt))
 }
 
-/** Returns the repositories of a verification or a replication. Other runs have none, because they may succeed in any repository. */
+/**
+ * Returns the repositories of a verification or a replication. Other runs have none, because they may succeed in any
+ * repository.
+ */
 function listRepositories({ sources }: Config, { workflow, subject = '', repository }: PeriodRun): string[] {
   if (!['verifyRestore', 'replicate'].includes(workflow)) return []
   if (repository !== undefined) return [repository]

@@ -26,7 +26,11 @@ const GRACE_MS = 86_400_000
 const getDepthRank = (depth: string | undefined): number => (VERIFICATION_DEPTHS as readonly unknown[]).indexOf(depth)
 
 /** Returns the attendance of every scheduled verification and drill, and of the verifications after each backup. */
-export function compareTestsWithSchedules(config: Config, runs: readonly PeriodRun[], period: Period): TestAttendance[] {
+export function compareTestsWithSchedules(
+  config: Config,
+  runs: readonly PeriodRun[],
+  period: Period,
+): TestAttendance[] {
   const verifications = planSchedules(config)
     .filter(({ workflowType }) => workflowType === 'verifyRestore')
     .map(({ input: { source, depth }, calendar, timezone }) => ({
@@ -53,7 +57,10 @@ export function compareTestsWithSchedules(config: Config, runs: readonly PeriodR
   return [...scheduled, ...verifiedSources.map((source) => countVerifiedBackups(source, runs))]
 }
 
-/** Returns the runs of a drill, oldest first. A run that ended before it was due, such as one whose notice failed, is dated to its due time. */
+/**
+ * Returns the runs of a drill, oldest first. A run that ended before it was due, such as one whose notice failed, is
+ * dated to its due time.
+ */
 const listDrillRuns = (runs: readonly PeriodRun[], name: string, { until }: Period): PeriodRun[] =>
   runs
     .filter(({ drill }) => drill === name)
@@ -75,7 +82,11 @@ function listDueTimes(text: string, timezone: string, { since, until }: Period):
 }
 
 /** Assigns each run to the last due time before its end. Both lists must be sorted oldest first. */
-function matchRuns(dueTimes: readonly number[], runs: readonly PeriodRun[], until: number): Omit<TestAttendance, 'test' | 'schedule'> {
+function matchRuns(
+  dueTimes: readonly number[],
+  runs: readonly PeriodRun[],
+  until: number,
+): Omit<TestAttendance, 'test' | 'schedule'> {
   let slot = -1
   const bySlot = Map.groupBy(runs, ({ at }) => {
     while (at >= (dueTimes[slot + 1] ?? Number.POSITIVE_INFINITY)) slot++
@@ -99,10 +110,16 @@ function matchRuns(dueTimes: readonly number[], runs: readonly PeriodRun[], unti
 function countVerifiedBackups(source: string, runs: readonly PeriodRun[]): TestAttendance {
   // A safety backup is not verified, because a restore waits for it.
   const backups = runs.filter(
-    (run) => run.workflow === 'backup' && run.subject === source && run.result === 'passed' && run.kind !== 'pre_restore',
+    (run) =>
+      run.workflow === 'backup' && run.subject === source && run.result === 'passed' && run.kind !== 'pre_restore',
   )
   const listTimes = (ok: boolean | undefined) =>
     backups.filter(({ verification }) => verification?.ok === ok).map(({ at }) => toIsoTime(at))
-  const counts = { due: backups.length, passed: listTimes(true).length, failedAt: listTimes(false), missedAt: listTimes(undefined) }
+  const counts = {
+    due: backups.length,
+    passed: listTimes(true).length,
+    failedAt: listTimes(false),
+    missedAt: listTimes(undefined),
+  }
   return { test: `Verification of ${source}`, schedule: 'after each backup', ...counts }
 }

@@ -12,8 +12,8 @@ const DAY_MS = 86_400_000
 const NEXT = 'holdfast report --since 2026-01-01 --until 2026-12-31'
 
 /**
- * Parses the two ends of a period, each a date in UTC or an ISO 8601 time with an offset. A date in `until` includes that whole day. The
- * period ends at `now` (epoch milliseconds) at the latest.
+ * Parses the two ends of a period, each a date in UTC or an ISO 8601 time with an offset. A date in `until` includes
+ * that whole day. The period ends at `now` (epoch milliseconds) at the latest.
  *
  * @throws INPUT_INVALID if an end is malformed, or the period is empty.
  */
@@ -24,7 +24,10 @@ export function parsePeriod({ since = '', until }: { since?: string; until?: str
   }
   if (period.since < period.until) return period
   const reason = period.since >= now ? 'is in the future' : 'is not before --until'
-  throw errors.inputInvalid(`Cannot report on the period: --since ${since} ${reason}`, { object: '--since', next: NEXT })
+  throw errors.inputInvalid(`Cannot report on the period: --since ${since} ${reason}`, {
+    object: '--since',
+    next: NEXT,
+  })
 }
 
 function parseEnd(option: string, text: string, dateOffsetMs: number): number {

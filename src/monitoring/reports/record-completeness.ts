@@ -13,16 +13,25 @@ import { type AuditIntegrity, verifyAuditLogs } from './audit-integrity.ts'
 
 interface RecordCompleteness extends AuditIntegrity {
   missingRecords: MissingRecords[]
-  /** The error message if Temporal was not read. Only the recovery points that the audit log names were then checked. */
+  /**
+   * The error message if Temporal was not read. Only the recovery points that the audit log names were then checked.
+   */
   temporal?: string
 }
 
-const backupReportSchema = z.object({ source: z.string(), storedIn: z.array(z.object({ repository: z.string(), id: z.string() })) })
+const backupReportSchema = z.object({
+  source: z.string(),
+  storedIn: z.array(z.object({ repository: z.string(), id: z.string() })),
+})
 
-/** Reads every audit record, and lists every source. Reports an unreachable repository or Temporal server in the result. */
+/**
+ * Reads every audit record, and lists every source. Reports an unreachable repository or Temporal server in the result.
+ */
 export async function verifyRecords(services: RepositoryOpener, config: Config): Promise<RecordCompleteness> {
   const named: MissingRecords[] = []
-  const integrity = await verifyAuditLogs(services, config, { onRecord: (record) => named.push(...listStoredPoints(config, record)) })
+  const integrity = await verifyAuditLogs(services, config, {
+    onRecord: (record) => named.push(...listStoredPoints(config, record)),
+  })
   const connection = createConnection(config.temporal)
   const findMissing = createMissingRecordFinder(services, config)
   const result: RecordCompleteness = { ...integrity, missingRecords: [] }
@@ -53,9 +62,13 @@ export async function verifyRecords(services: RepositoryOpener, config: Config):
   return { ...result, ok: result.ok && result.missingRecords.length + Object.keys(result.unreachable).length === 0 }
 }
 
-/** Returns the recovery point that a backup stored in the home of the record's chain. The ID of another repository may have changed since. */
+/**
+ * Returns the recovery point that a backup stored in the home of the record's chain. The ID of another repository may
+ * have changed since.
+ */
 function listStoredPoints({ repositories }: Config, { workflow, writer, report }: AuditRecord): MissingRecords[] {
-  const { source: scope = '', storedIn = [] } = (workflow === 'backup' && backupReportSchema.safeParse(report).data) || {}
+  const { source: scope = '', storedIn = [] } =
+    (workflow === 'backup' && backupReportSchema.safeParse(report).data) || {}
   return storedIn
     .filter(({ repository }) => isHomeOfChain(repositories[repository]?.id, writer))
     .map(({ repository, id }) => ({ repository, scope, keys: [`${id}/manifest.json`] }))

@@ -27,7 +27,8 @@ export function renderArticle(document: ReportDocument): string {
 function renderBlock(block: ReportBlock): string {
   if ('paragraph' in block) return html`<p>!${renderText(block.paragraph)}</p>`
   if ('subheading' in block) return html`<h3>${block.subheading}</h3>`
-  if ('facts' in block) return html`<dl>!${block.facts.map(([label, value]) => html`<dt>${label}</dt><dd>!${renderText(value)}</dd>`)}</dl>`
+  if ('facts' in block)
+    return html`<dl>!${block.facts.map(([label, value]) => html`<dt>${label}</dt><dd>!${renderText(value)}</dd>`)}</dl>`
   if ('list' in block) {
     const items = block.list.map((item) => html`<li>!${renderText(item)}</li>`)
     return block.isNumbered ? html`<ol>!${items}</ol>` : html`<ul>!${items}</ul>`

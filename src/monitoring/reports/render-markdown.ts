@@ -11,16 +11,25 @@ const MAX_PADDED_WIDTH = 48
 /** Renders a report. Text from the report cannot add links, HTML, blocks or terminal control sequences. */
 export function renderMarkdown(document: ReportDocument): string {
   const { title, subtitle, summary } = document
-  const head = [`# ${escapeText(title)}`, renderLine(subtitle), `> **${escapeText(summary.headline)}** ${renderText(summary.text)}`]
-  const sections = listVisibleSections(document).flatMap(({ heading, blocks }) => [`## ${escapeText(heading)}`, ...blocks.map(renderBlock)])
+  const head = [
+    `# ${escapeText(title)}`,
+    renderLine(subtitle),
+    `> **${escapeText(summary.headline)}** ${renderText(summary.text)}`,
+  ]
+  const sections = listVisibleSections(document).flatMap(({ heading, blocks }) => [
+    `## ${escapeText(heading)}`,
+    ...blocks.map(renderBlock),
+  ])
   return `${[...head, ...sections].join('\n\n')}\n`
 }
 
 function renderBlock(block: ReportBlock): string {
   if ('paragraph' in block) return renderLine(block.paragraph)
   if ('subheading' in block) return `### ${escapeText(block.subheading)}`
-  if ('facts' in block) return block.facts.map(([label, value]) => `- **${escapeText(label)}:** ${renderText(value)}`).join('\n')
-  if ('list' in block) return block.list.map((item, at) => `${block.isNumbered ? `${at + 1}.` : '-'} ${renderLine(item)}`).join('\n')
+  if ('facts' in block)
+    return block.facts.map(([label, value]) => `- **${escapeText(label)}:** ${renderText(value)}`).join('\n')
+  if ('list' in block)
+    return block.list.map((item, at) => `${block.isNumbered ? `${at + 1}.` : '-'} ${renderLine(item)}`).join('\n')
   return renderTable(block.columns, block.rows)
 }
 
@@ -29,7 +38,9 @@ function renderTable(columns: string[], rows: RichText[][]): string {
   const renderCells = (cells: RichText[]) => cells.map((cell) => renderText(cell).replaceAll('|', '\\|'))
   const head = renderCells(columns)
   const body = rows.map(renderCells)
-  const widths = head.map((title, at) => body.reduce((width, cells) => Math.max(width, cells[at]?.length ?? 0), Math.max(3, title.length)))
+  const widths = head.map((title, at) =>
+    body.reduce((width, cells) => Math.max(width, cells[at]?.length ?? 0), Math.max(3, title.length)),
+  )
   const padded = widths.map((width) => Math.min(width, MAX_PADDED_WIDTH))
   const renderRow = (cells: string[]) => `| ${cells.map((cell, at) => cell.padEnd(padded[at] ?? 0)).join(' | ')} |`
   return [head, padded.map((width) => '-'.repeat(width)), ...body].map(renderRow).join('\n')
@@ -60,4 +71,5 @@ function renderCode(code: string): string {
 const toSingleLine = (text: string): string => text.replace(/\p{Cc}+/gu, ' ')
 
 /** An underscore within a word has no meaning in Markdown, so names such as `max_connections` stay readable. */
-const escapeText = (text: string): string => toSingleLine(text).replace(/[\\`*[\]<~]|&(?=#?\w+;)|(?<![a-z\d])_|_(?![a-z\d])/gi, '\\$&')
+const escapeText = (text: string): string =>
+  toSingleLine(text).replace(/[\\`*[\]<~]|&(?=#?\w+;)|(?<![a-z\d])_|_(?![a-z\d])/gi, '\\$&')

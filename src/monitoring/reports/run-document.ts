@@ -21,7 +21,11 @@ import { buildRunReport, formatLoss, type RunReport, type RunVerdict } from './r
 import type { TimelineEvent } from './run-timeline.ts'
 
 /** Reads the report of a run. See {@link findRecordedRun} for `name` and the errors. */
-export async function readRunReport(services: CatalogProvider, config: Config, name: string): Promise<Report & { data: RunReport }> {
+export async function readRunReport(
+  services: CatalogProvider,
+  config: Config,
+  name: string,
+): Promise<Report & { data: RunReport }> {
   const { run, gaps } = await findRecordedRun(services, config, name)
   const data = buildRunReport(run, gaps)
   return { data, document: toRunDocument(data) }
@@ -46,18 +50,34 @@ function toRunDocument(report: RunReport): ReportDocument {
     by ?? '',
     seconds === undefined ? '' : formatSeconds(seconds),
   ])
-  const noFixes = report.drill ? 'The tested parts showed no problem. The section “Not tested” lists the other parts.' : 'Nothing.'
-  const cleanupStatus: TextSpan = cleanup?.ok ? { status: 'Complete.', tone: 'good' } : { status: 'Incomplete.', tone: 'bad' }
+  const noFixes = report.drill
+    ? 'The tested parts showed no problem. The section “Not tested” lists the other parts.'
+    : 'Nothing.'
+  const cleanupStatus: TextSpan = cleanup?.ok
+    ? { status: 'Complete.', tone: 'good' }
+    : { status: 'Incomplete.', tone: 'bad' }
   return {
     title,
     subtitle: `Started ${formatUtcTime(startedAt)}, ran for ${formatSeconds(seconds)}`,
     summary: { tone, headline: `${label}.`, text: summarize(report) },
     sections: [
-      { heading: 'What to fix', blocks: [fixes.length > 0 ? { list: fixes.map(formatFix), isNumbered: true } : { paragraph: noFixes }] },
+      {
+        heading: 'What to fix',
+        blocks: [fixes.length > 0 ? { list: fixes.map(formatFix), isNumbered: true } : { paragraph: noFixes }],
+      },
       { heading: 'Recovery time and data loss', blocks: describeObjectives(report) },
-      { heading: 'Request and approval', blocks: [describeRequest(report), plan && { subheading: 'Plan' }, { list: plan?.text ?? [] }] },
-      { heading: 'Checks', blocks: [{ columns: ['Check', 'Result', 'Expected', 'Found'], rows: checks.map(formatCheck) }] },
-      { heading: 'Answers', blocks: [{ columns: ['Question', 'Asked of', 'Answer', 'By', 'After'], rows: answerRows }] },
+      {
+        heading: 'Request and approval',
+        blocks: [describeRequest(report), plan && { subheading: 'Plan' }, { list: plan?.text ?? [] }],
+      },
+      {
+        heading: 'Checks',
+        blocks: [{ columns: ['Check', 'Result', 'Expected', 'Found'], rows: checks.map(formatCheck) }],
+      },
+      {
+        heading: 'Answers',
+        blocks: [{ columns: ['Question', 'Asked of', 'Answer', 'By', 'After'], rows: answerRows }],
+      },
       { heading: 'Timeline', blocks: [describeTimeline(report)] },
       {
         heading: report.drill ? 'Not tested' : 'What was skipped',
@@ -74,7 +94,16 @@ function toRunDocument(report: RunReport): ReportDocument {
 /** Adds a full stop, except after a command. The first letter is kept, because it may belong to a name. */
 const toSentence = (text: string): string => (/[.!?]$|holdfast [^.]*$/.test(text) ? text : `${text}.`)
 
-function summarize({ summary, interruptedBy, failure, checks, answers, recoveries, fixes, evidence }: RunReport): string {
+function summarize({
+  summary,
+  interruptedBy,
+  failure,
+  checks,
+  answers,
+  recoveries,
+  fixes,
+  evidence,
+}: RunReport): string {
   const passed = checks.filter(({ ok }) => ok).length
   const sentences = [
     failure && !summary.includes(failure.reason) && failure.reason,
@@ -110,22 +139,37 @@ function summarizeLoss(kind: MeasuredRecovery['kind'], { rows, seconds }: Recove
 
 function formatFix({ problem, next }: Fix): RichText {
   if (next === undefined) return toSentence(problem)
-  return [`${toSentence(problem)} `, { strong: 'Next:' }, ' ', isHoldfastCommand(next) ? { code: next } : toSentence(next)]
+  return [
+    `${toSentence(problem)} `,
+    { strong: 'Next:' },
+    ' ',
+    isHoldfastCommand(next) ? { code: next } : toSentence(next),
+  ]
 }
 
 function describeObjectives({ recoveries }: RunReport): ReportBlock[] {
   if (recoveries.length === 0) return []
   const blocks = recoveries.flatMap(({ name, measurement: { rto, rpo } }): ReportBlock[] => {
-    const waiting = rto.waitingSeconds > 0 ? `of which ${formatSeconds(rto.waitingSeconds)} waiting for people` : 'no waiting for people'
+    const waiting =
+      rto.waitingSeconds > 0
+        ? `of which ${formatSeconds(rto.waitingSeconds)} waiting for people`
+        : 'no waiting for people'
     const time = rto.seconds === undefined ? undefined : `${formatSeconds(rto.seconds)}, ${waiting}`
     const loss = formatLoss(rpo)
-    const uncounted = rpo.rows === undefined ? '; rows not counted' : rpo.seconds === undefined ? '; time not measured' : ''
-    const rows = [formatObjective('Recovery time (RTO)', time, rto), formatObjective('Data loss (RPO)', loss && loss + uncounted, rpo)]
+    const uncounted =
+      rpo.rows === undefined ? '; rows not counted' : rpo.seconds === undefined ? '; time not measured' : ''
+    const rows = [
+      formatObjective('Recovery time (RTO)', time, rto),
+      formatObjective('Data loss (RPO)', loss && loss + uncounted, rpo),
+    ]
     const table = { columns: ['Measure', 'Result', 'Measured', 'Objective', 'Basis'], rows }
     return recoveries.length > 1 ? [{ subheading: capitalize(name) }, table] : [table]
   })
   return [
-    { paragraph: 'The RTO is the longest acceptable recovery time. The RPO is the longest acceptable period of lost writes.' },
+    {
+      paragraph:
+        'The RTO is the longest acceptable recovery time. The RPO is the longest acceptable period of lost writes.',
+    },
     ...blocks,
   ]
 }
@@ -140,7 +184,16 @@ function formatObjective(
   return [label, result, measured ?? '', objectiveSeconds === undefined ? '' : formatSeconds(objectiveSeconds), basis]
 }
 
-function describeRequest({ requestedBy, schedule, reason, approvals, timeline, drill, scenario, host }: RunReport): ReportBlock {
+function describeRequest({
+  requestedBy,
+  schedule,
+  reason,
+  approvals,
+  timeline,
+  drill,
+  scenario,
+  host,
+}: RunReport): ReportBlock {
   const wasAsked = timeline.some(({ id }) => id === 'approval' || id === 'confirmation')
   const approvers = approvals.map(({ actor, at, reason, run }): [string, RichText] => [
     'Approved by',
@@ -195,25 +248,44 @@ function describeTimeline({ startedAt, endedAt, timeline, verdict }: RunReport):
 function outlinePostMortem({ drill, workflow, fixes, timeline }: RunReport): ReportBlock[] {
   const waited = timeline.some(({ type }) => type === 'wait' || type === 'action')
   const incident: [string, string][] = [
-    ['Impact', 'Which users and services were affected, and for how long? Did error rates and performance return to normal?'],
-    ['Cause', `What made this ${workflow.startsWith('fail') ? workflow : 'restore'} necessary, and what would have prevented it?`],
+    [
+      'Impact',
+      'Which users and services were affected, and for how long? Did error rates and performance return to normal?',
+    ],
+    [
+      'Cause',
+      `What made this ${workflow.startsWith('fail') ? workflow : 'restore'} necessary, and what would have prevented it?`,
+    ],
     ['Detection', 'When did the problem begin, when was it noticed, and by an alert or by a person?'],
     ['Communication', 'When were the on-call team and the customers told? Was the status page updated?'],
   ]
-  const exercise: [string, string][] = [['Realism', 'What would differ in a real disaster? Who or what might be unavailable then?']]
+  const exercise: [string, string][] = [
+    ['Realism', 'What would differ in a real disaster? Who or what might be unavailable then?'],
+  ]
   const facts: [string, string][] = [
     ...(drill ? exercise : incident),
-    ['Response', `What went well, and what did not?${waited ? ' Were the right people reachable, with the facts that they needed?' : ''}`],
+    [
+      'Response',
+      `What went well, and what did not?${waited ? ' Were the right people reachable, with the facts that they needed?' : ''}`,
+    ],
     [
       'Actions',
-      fixes.length > 0 ? 'Who owns each item under “What to fix”, and by when?' : 'What should change, who owns it, and by when?',
+      fixes.length > 0
+        ? 'Who owns each item under “What to fix”, and by when?'
+        : 'What should change, who owns it, and by when?',
     ],
     ['Review', 'Who reviewed this report, and when?'],
   ]
   return [{ paragraph: 'Holdfast cannot answer these questions. Discuss them in the review.' }, { facts }]
 }
 
-function describeEvidence({ runId, workflowId, drill, plan, evidence: { repository, writer, number, gaps } }: RunReport): ReportBlock[] {
+function describeEvidence({
+  runId,
+  workflowId,
+  drill,
+  plan,
+  evidence: { repository, writer, number, gaps },
+}: RunReport): ReportBlock[] {
   const hash = drill?.planHash ?? plan?.hash
   const facts: [string, RichText][] = [
     ['Audit record', `number ${number} of ${writer} in the repository ${repository}; its signature is valid`],

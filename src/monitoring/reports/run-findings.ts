@@ -1,5 +1,14 @@
-/** Converts the recorded result of each workflow to the findings that all reports share: measurements, checks and omissions. */
-import type { CheckOutcome, DrillFindings, DrillReport, MeasuredRecovery, RecoveryMeasurement } from '../../contract/drills.ts'
+/**
+ * Converts the recorded result of each workflow to the findings that all reports share: measurements, checks and
+ * omissions.
+ */
+import type {
+  CheckOutcome,
+  DrillFindings,
+  DrillReport,
+  MeasuredRecovery,
+  RecoveryMeasurement,
+} from '../../contract/drills.ts'
 import type { FailbackReport, FailoverReport, SwitchReport } from '../../contract/failover.ts'
 import type { RecoveryReport, RestoreReport, SiteRecoveryResult } from '../../contract/results.ts'
 import { formatBytes, formatStopPosition, plural } from '../../core/format.ts'
@@ -30,8 +39,20 @@ type Measured<Result> = Result & { measurement?: RecoveryMeasurement }
 export function collectFindings(run: RecordedRun): RunFindings {
   const { workflow, report, trace } = run
   const own: Partial<RunFindings> =
-    workflow === 'drill' ? describeDrill(report as Partial<DrillReport>) : trace.failure ? describeFailure(run) : describeResult(run)
-  const { summary = '', recoveries = [], checks = [], skipped = [], host, answers, cleanup = describeRollback(run) } = own
+    workflow === 'drill'
+      ? describeDrill(report as Partial<DrillReport>)
+      : trace.failure
+        ? describeFailure(run)
+        : describeResult(run)
+  const {
+    summary = '',
+    recoveries = [],
+    checks = [],
+    skipped = [],
+    host,
+    answers,
+    cleanup = describeRollback(run),
+  } = own
   const { followUps = [], notes = [], interruptedBy } = own
   return {
     summary,
@@ -65,7 +86,9 @@ function describeFailure({ workflow, trace }: RecordedRun): Partial<RunFindings>
   const name = workflow === 'failover' || workflow === 'failback' ? workflow : 'restore'
   const unchanged = name === 'restore' ? 'No live data was replaced.' : 'The standby was not promoted.'
   return {
-    summary: trace.irreversibleAt ? `The ${name} ended after its point of no return, so check the state of ${trace.subject}.` : unchanged,
+    summary: trace.irreversibleAt
+      ? `The ${name} ended after its point of no return, so check the state of ${trace.subject}.`
+      : unchanged,
     recoveries: toRecoveries(name, {}, 'the run did not complete'),
   }
 }
@@ -90,7 +113,10 @@ function listTracedChecks(run: RecordedRun): ReportedCheck[] {
   return [...checks, ...checkStoredObjects(run)]
 }
 
-/** The check before a restore compares only sizes and the store's checksums, so the restore itself can still find damage. */
+/**
+ * The check before a restore compares only sizes and the store's checksums, so the restore itself can still find
+ * damage.
+ */
 function checkStoredObjects({ trace: { storedObjects, failure }, report }: RecordedRun): ReportedCheck[] {
   if (!storedObjects) return []
   const skipped = report.warnings?.find(({ id }) => id === 'damaged-skipped')?.message
@@ -103,7 +129,10 @@ function describeRollback({ trace: { rollbacks } }: RecordedRun): RunFindings['c
   if (rollbacks.length === 0) return undefined
   const failed = rollbacks.filter(({ problem }) => problem !== undefined)
   if (failed.length === 0) return { ok: true, detail: 'The changes of the run were rolled back.' }
-  return { ok: false, detail: `The rollback failed: ${failed.map(({ name, problem }) => `${name}: ${problem}`).join('; ')}` }
+  return {
+    ok: false,
+    detail: `The rollback failed: ${failed.map(({ name, problem }) => `${name}: ${problem}`).join('; ')}`,
+  }
 }
 
 function listSwitchChecks({ from, to, fence, firstWrite }: SwitchReport): CheckOutcome[] {
@@ -132,8 +161,13 @@ function listSwitchChecks({ from, to, fence, firstWrite }: SwitchReport): CheckO
 
 function describeFailover(report: FailoverReport): Partial<RunFindings> {
   const { group, mode, from, to, guaranteesLost } = report
-  const state = report.fence.verified ? 'is fenced, so' : 'may have accepted further writes, so the data loss is unknown, and'
-  const failback = { problem: `${from} ${state} ${group} has no standby`, next: `holdfast failback ${group} --reason <text>` }
+  const state = report.fence.verified
+    ? 'is fenced, so'
+    : 'may have accepted further writes, so the data loss is unknown, and'
+  const failback = {
+    problem: `${from} ${state} ${group} has no standby`,
+    next: `holdfast failback ${group} --reason <text>`,
+  }
   return {
     summary: `The primary of ${group} moved from ${from} to ${to}.`,
     recoveries: toRecoveries('failover', report),
@@ -148,7 +182,9 @@ const listLostGuarantees = (guarantees: string[]): Fix[] =>
 function describeFailback(report: FailbackReport): Partial<RunFindings> {
   const { group, from, to, method, streaming, lostWrites, keptDataDir, guaranteesLost } = report
   const { known, reason, transactions, tables, exported, warnings = [] } = lostWrites
-  const counts = tables.map(({ name, rows, deletes }) => `${name}: ${plural(rows, 'row')}, ${plural(deletes, 'delete')}`).join('; ')
+  const counts = tables
+    .map(({ name, rows, deletes }) => `${name}: ${plural(rows, 'row')}, ${plural(deletes, 'delete')}`)
+    .join('; ')
   const lost = {
     problem: `${plural(transactions, 'transaction')} of ${to} did not reach ${from} before the earlier failover${counts && ` (${counts})`}`,
     next:
@@ -156,7 +192,10 @@ function describeFailback(report: FailbackReport): Partial<RunFindings> {
         ? `review the exported rows in the repository, and apply those that are needed: ${exported.join(', ')}`
         : undefined,
   }
-  const kept = { problem: `The old data of ${to} is kept in ${keptDataDir}`, next: 'delete it when it is no longer needed' }
+  const kept = {
+    problem: `The old data of ${to} is kept in ${keptDataDir}`,
+    next: 'delete it when it is no longer needed',
+  }
   return {
     summary: `${to} was ${method === 'rewind' ? 'rewound' : 'cloned'} and is the primary of ${group} again.`,
     recoveries: toRecoveries('failback', report.switch),
@@ -168,7 +207,12 @@ function describeFailback(report: FailbackReport): Partial<RunFindings> {
         found: known ? plural(transactions, 'transaction') : (reason ?? 'unknown'),
       },
       ...listSwitchChecks(report.switch),
-      { name: `${from} is a standby`, ok: streaming, expected: 'streaming', found: streaming ? 'streaming' : 'not streaming' },
+      {
+        name: `${from} is a standby`,
+        ok: streaming,
+        expected: 'streaming',
+        found: streaming ? 'streaming' : 'not streaming',
+      },
     ],
     followUps: [
       ...(transactions > 0 ? [lost] : []),
@@ -179,7 +223,8 @@ function describeFailback(report: FailbackReport): Partial<RunFindings> {
   }
 }
 
-const NOT_COMPARED = 'A comparison of the restored contents with the source. Only a verification or a restore drill makes it.'
+const NOT_COMPARED =
+  'A comparison of the restored contents with the source. Only a verification or a restore drill makes it.'
 
 function describeRestore(report: RestoreReport): Partial<RunFindings> {
   const { source, id, target, bytes, host, safetyBackup, notes = [] } = report
@@ -199,7 +244,9 @@ function describeRestore(report: RestoreReport): Partial<RunFindings> {
 
 function describePointInTimeRecovery(report: RecoveryReport): Partial<RunFindings> {
   const { source, base, instance, target, stoppedAt, host, notes } = report
-  const expected = Object.entries(target).map(([kind, value]) => (kind === 'endOfLog' ? 'the end of the archive' : `${kind} ${value}`))
+  const expected = Object.entries(target).map(([kind, value]) =>
+    kind === 'endOfLog' ? 'the end of the archive' : `${kind} ${value}`,
+  )
   return {
     summary: `${source} was recovered from ${base} and its WAL to the new instance ${instance}.`,
     recoveries: toRecoveries('restore', report),

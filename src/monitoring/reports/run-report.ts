@@ -1,4 +1,7 @@
-/** Builds the content of a run's report from its audit records: the verdict, the findings and what to fix. This is the JSON format. */
+/**
+ * Builds the content of a run's report from its audit records: the verdict, the findings and what to fix. This is the
+ * JSON format.
+ */
 import type { DrillIdentity, DrillVerdict } from '../../contract/drills.ts'
 import type { RunTrace } from '../../contract/run-trace.ts'
 import { capitalize, plural } from '../../core/format.ts'
@@ -9,7 +12,10 @@ import type { RecordedRun } from './find-run.ts'
 import { collectFindings, type Fix, type RunFindings } from './run-findings.ts'
 import { buildTimeline, secondsUntilEnd, type TimelineEvent } from './run-timeline.ts'
 
-/** A drill passes or fails. Any other run has `succeeded`, or is `degraded` if it completed with a warning or missed an objective. */
+/**
+ * A drill passes or fails. Any other run has `succeeded`, or is `degraded` if it completed with a warning or missed an
+ * objective.
+ */
 export type RunVerdict = DrillVerdict | 'succeeded' | 'degraded'
 
 /** Times are in ISO 8601 format. */
@@ -61,14 +67,20 @@ export function buildRunReport(run: RecordedRun, gaps: string[] = []): RunReport
     approvals: timeline
       .filter(({ action, status }) => (action === 'approve' || action === 'confirm') && status !== 'refused')
       .map(({ actor = '', at, detail, run }) => ({ actor, at, reason: detail, run })),
-    failure: trace.failure && { code, ...(code === 'CancelledFailure' ? { reason: 'The run was cancelled' } : trace.failure) },
+    failure: trace.failure && {
+      code,
+      ...(code === 'CancelledFailure' ? { reason: 'The run was cancelled' } : trace.failure),
+    },
     ...findings,
     skipped: [...skippedSteps, ...findings.skipped],
     fixes: [],
     timeline,
     evidence: { repository, writer, number, gaps },
   }
-  return { ...report, fixes: listFixes(report, [...warnings.map((warning) => ({ problem: formatWarning(warning) })), ...followUps]) }
+  return {
+    ...report,
+    fixes: listFixes(report, [...warnings.map((warning) => ({ problem: formatWarning(warning) })), ...followUps]),
+  }
 }
 
 const DRILL_TITLES = {
@@ -79,13 +91,19 @@ const DRILL_TITLES = {
   tabletop: 'Tabletop exercise:',
 }
 
-function formatTitle({ workflow, trace: { subject, kind, restore } }: RecordedRun, drill: DrillIdentity | undefined): string {
+function formatTitle(
+  { workflow, trace: { subject, kind, restore } }: RecordedRun,
+  drill: DrillIdentity | undefined,
+): string {
   if (drill?.scope) return `${DRILL_TITLES[drill.scope]} ${drill.subject}`
   if (workflow === 'failover' && kind) return `${capitalize(kind)} failover of ${subject}`
   return runName({ type: workflow, subject, restore, isInPlace: kind === 'restore in-place' })
 }
 
-function findVerdict({ outcome, report: { code } }: RecordedRun, { recoveries }: Pick<RunFindings, 'recoveries'>): RunVerdict {
+function findVerdict(
+  { outcome, report: { code } }: RecordedRun,
+  { recoveries }: Pick<RunFindings, 'recoveries'>,
+): RunVerdict {
   if (code === 'PREEMPTED') return 'interrupted'
   if (outcome === 'aborted' || code === 'REJECTED') return 'cancelled'
   if (outcome !== 'success' && outcome !== 'degraded') return 'failed'
@@ -109,11 +127,17 @@ function listFixes(report: RunReport, followUps: Fix[]): Fix[] {
   const fixes = [
     cleanup?.ok === false && { problem: `The clean-up is incomplete. ${cleanup.detail}` },
     failure && !isStopped && { problem: failure.reason, next: failure.next },
-    ...failedChecks.map(({ name, expected, found }) => ({ problem: `The check “${name}” expected ${expected}, and found: ${found}` })),
+    ...failedChecks.map(({ name, expected, found }) => ({
+      problem: `The check “${name}” expected ${expected}, and found: ${found}`,
+    })),
     ...listMissedObjectives(report),
     ...followUps,
     ...listRetriedSteps(report.timeline),
-    drill && verdict !== 'passed' && { problem: 'This drill does not count as a test of the plan until it passes', next: again },
+    drill &&
+      verdict !== 'passed' && {
+        problem: 'This drill does not count as a test of the plan until it passes',
+        next: again,
+      },
     suggestObjectives(report),
   ]
   return fixes.filter((fix) => fix !== undefined && fix !== false)
@@ -131,7 +155,10 @@ function listMissedObjectives({ recoveries, timeline }: RunReport): Fix[] {
     }
     const lossy = {
       problem: `The RPO of ${formatSeconds(rpo.objectiveSeconds ?? 0)} was missed: the ${name} lost ${formatLoss(rpo)}`,
-      next: kind === 'switch' ? 'reduce the replication lag, or use a synchronous standby' : 'back up more often, or archive the WAL',
+      next:
+        kind === 'switch'
+          ? 'reduce the replication lag, or use a synchronous standby'
+          : 'back up more often, or archive the WAL',
     }
     return [...(rto.met === false ? [slow] : []), ...(rpo.met === false ? [lossy] : [])]
   })
@@ -142,13 +169,16 @@ const listRetriedSteps = (timeline: TimelineEvent[]): Fix[] =>
   timeline
     .filter(
       ({ status, title, run }, at) =>
-        status === 'failed' && timeline.slice(at).some((later) => later.status === 'done' && later.title === title && later.run === run),
+        status === 'failed' &&
+        timeline.slice(at).some((later) => later.status === 'done' && later.title === title && later.run === run),
     )
     .map(({ title, detail }) => ({ problem: `The step “${title}” succeeded only after it had failed: ${detail}` }))
 
 function suggestObjectives({ recoveries, scenario, subject }: RunReport): Fix | undefined {
   const unset = (['rto', 'rpo'] as const).filter((kind) =>
-    recoveries.some(({ measurement }) => measurement[kind].seconds !== undefined && measurement[kind].objectiveSeconds === undefined),
+    recoveries.some(
+      ({ measurement }) => measurement[kind].seconds !== undefined && measurement[kind].objectiveSeconds === undefined,
+    ),
   )
   if (unset.length === 0) return undefined
   return {

@@ -44,12 +44,17 @@ export function buildTimeline(run: RecordedRun): TimelineEvent[] {
 }
 
 /** Returns the seconds from a time to the end of a run. */
-export const secondsUntilEnd = ({ at: end }: RecordedRun, start: string): number => Math.max(0, Date.parse(end) - Date.parse(start)) / 1000
+export const secondsUntilEnd = ({ at: end }: RecordedRun, start: string): number =>
+  Math.max(0, Date.parse(end) - Date.parse(start)) / 1000
 
-function describeStep(run: RecordedRun, { status, startedAt: at, seconds, detail, failures, ...identity }: TracedStep): TimelineEvent {
+function describeStep(
+  run: RecordedRun,
+  { status, startedAt: at, seconds, detail, failures, ...identity }: TracedStep,
+): TimelineEvent {
   if (identity.id === 'note') return { at, type: 'milestone', title: 'Note', detail }
   const step = { at, type: 'step', id: identity.id, title: getStepTitle(identity) } as const
-  if (status !== 'running') return { ...step, status, seconds, detail: failures ? `${failures} times; last: ${detail}` : detail }
+  if (status !== 'running')
+    return { ...step, status, seconds, detail: failures ? `${failures} times; last: ${detail}` : detail }
   return { ...step, status: run.outcome === 'failed' ? 'failed' : 'stopped', seconds: secondsUntilEnd(run, at), detail }
 }
 
@@ -88,5 +93,13 @@ function describeAction(
 ): TimelineEvent {
   const people = secondPerson ? `${actor} and ${secondPerson}` : actor
   const title = `${ACTION_TITLES[action] ?? capitalize(action)}${step ? ` of “${findStepTitle(run, step)}”` : ''} by ${people}`
-  return { at, type: 'action', title, actor, action, status: refused ? 'refused' : undefined, detail: refused ?? reason }
+  return {
+    at,
+    type: 'action',
+    title,
+    actor,
+    action,
+    status: refused ? 'refused' : undefined,
+    detail: refused ?? reason,
+  }
 }

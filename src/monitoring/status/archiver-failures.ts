@@ -1,21 +1,29 @@
-/** Asks live servers whether they archive their WAL. An archive cannot show that, because an idle server adds nothing to it either. */
+/**
+ * Asks live servers whether they archive their WAL. An archive cannot show that, because an idle server adds nothing to
+ * it either.
+ */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Config } from '../../config/schema.ts'
 import { findSourceGroup } from '../../config/sites.ts'
 
 /** Opens the driver of a live source. See `Services.driver`. */
 export interface LiveDrivers {
-  driver?(source: string): Promise<{ pointInTime?: { findArchiverFailure?(signal: AbortSignal): Promise<string | undefined> } }>
+  driver?(
+    source: string,
+  ): Promise<{ pointInTime?: { findArchiverFailure?(signal: AbortSignal): Promise<string | undefined> } }>
 }
 
 /** How long the status waits for a server. It must be shorter than the timeout in the workflow `readWindows`. */
 const TIMEOUT_MS = 3_000
 
 /**
- * Returns a function that connects to a source from this machine, and returns the reason why its WAL archiving fails, or undefined. The
- * function never throws: an unreachable server keeps its last answer, if any.
+ * Returns a function that connects to a source from this machine, and returns the reason why its WAL archiving fails,
+ * or undefined. The function never throws: an unreachable server keeps its last answer, if any.
  */
-export function createArchiverProbe(config: Config, services: LiveDrivers): (source: string) => Promise<string | undefined> {
+export function createArchiverProbe(
+  config: Config,
+  services: LiveDrivers,
+): (source: string) => Promise<string | undefined> {
   const failures = new Map<string, string | undefined>()
   const ask = async (source: string) => {
     const driver = await services.driver?.(source)

@@ -2,7 +2,13 @@
 import type { Config } from '../../config/schema.ts'
 import { ignoreErrorCodes, messageOf } from '../../core/errors.ts'
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
-import { type AuditEntry, type AuditKey, type IndexedAuditKey, type Located, mergeAuditKeys } from '../../repository/catalog/audit-log.ts'
+import {
+  type AuditEntry,
+  type AuditKey,
+  type IndexedAuditKey,
+  type Located,
+  mergeAuditKeys,
+} from '../../repository/catalog/audit-log.ts'
 import type { Catalog } from '../../repository/catalog/catalog.ts'
 import { tryRepositories } from '../../repository/try-repositories.ts'
 import type { CatalogProvider } from './list-points.ts'
@@ -18,12 +24,16 @@ export const listAuditRecords = (services: CatalogProvider, config: Config): Pro
   listAcrossRepositories(services, config, (catalog) => catalog.listAuditKeys())
 
 /**
- * Lists the records of drills, failovers, failbacks and restores with their workflow and run ID, without reading them. Takes one request per
- * repository, regardless of the number of backups.
+ * Lists the records of drills, failovers, failbacks and restores with their workflow and run ID, without reading them.
+ * Takes one request per repository, regardless of the number of backups.
  *
  * @param workflow - Limits the listing to one workflow type.
  */
-export const listRecoveryRecords = (services: CatalogProvider, config: Config, workflow?: string): Promise<AuditListing<IndexedAuditKey>> =>
+export const listRecoveryRecords = (
+  services: CatalogProvider,
+  config: Config,
+  workflow?: string,
+): Promise<AuditListing<IndexedAuditKey>> =>
   listAcrossRepositories(services, config, (catalog) => catalog.listIndexedAuditKeys(workflow))
 
 async function listAcrossRepositories<Key extends AuditKey>(
@@ -43,14 +53,20 @@ async function listAcrossRepositories<Key extends AuditKey>(
   return { keys: mergeAuditKeys(listings), unreachable }
 }
 
-/** An audit record with the repository that it was read from. `record` is absent if it is missing or invalid, and `problem` says why. */
+/**
+ * An audit record with the repository that it was read from. `record` is absent if it is missing or invalid, and
+ * `problem` says why.
+ */
 export type LocatedRecord = AuditEntry & { repository: string }
 
 /**
- * Reads records and checks their signatures, with one request each. Stops reading as soon as the caller stops iterating. To check the link
- * to the previous record as well, use `readChainedRecord`.
+ * Reads records and checks their signatures, with one request each. Stops reading as soon as the caller stops
+ * iterating. To check the link to the previous record as well, use `readChainedRecord`.
  */
-export async function* readAuditRecords(services: CatalogProvider, keys: readonly Located[]): AsyncGenerator<LocatedRecord> {
+export async function* readAuditRecords(
+  services: CatalogProvider,
+  keys: readonly Located[],
+): AsyncGenerator<LocatedRecord> {
   for (let start = 0, size = 4; start < keys.length; start += size, size = Math.min(256, size * 4))
     yield* await mapConcurrently(keys.slice(start, start + size), (key) =>
       readBestCopy(services, key, async (catalog) => {
@@ -64,8 +80,14 @@ export async function* readAuditRecords(services: CatalogProvider, keys: readonl
 export const readChainedRecord = (services: CatalogProvider, key: Located): Promise<LocatedRecord> =>
   readBestCopy(services, key, (catalog) => catalog.readAuditEntry(key))
 
-/** Returns the first copy of a record that has no problem, or else the best copy. Throws if no repository can be read. */
-async function readBestCopy({ catalog }: CatalogProvider, key: Located, read: (catalog: Catalog) => Promise<AuditEntry>) {
+/**
+ * Returns the first copy of a record that has no problem, or else the best copy. Throws if no repository can be read.
+ */
+async function readBestCopy(
+  { catalog }: CatalogProvider,
+  key: Located,
+  read: (catalog: Catalog) => Promise<AuditEntry>,
+) {
   const copies: LocatedRecord[] = []
   const { found, failures } = await tryRepositories(key.repositories, async (repository) => {
     const copy = { ...(await read(await catalog(repository))), repository }

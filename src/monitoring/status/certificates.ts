@@ -10,10 +10,13 @@ export interface CertificateExpiry {
 const PEM = /-----BEGIN CERTIFICATE-----[\s\S]+?-----END CERTIFICATE-----/g
 
 /**
- * Returns the expiry date of each configured certificate file. Skips unreadable files and malformed certificates, because connecting with
- * them reports the error.
+ * Returns the expiry date of each configured certificate file. Skips unreadable files and malformed certificates,
+ * because connecting with them reports the error.
  */
-export async function readCertificateExpiries(config: object, env: NodeJS.ProcessEnv = process.env): Promise<CertificateExpiry[]> {
+export async function readCertificateExpiries(
+  config: object,
+  env: NodeJS.ProcessEnv = process.env,
+): Promise<CertificateExpiry[]> {
   const clientCertificates = new Set(findConfigValues(config, 'certFile'))
   const authorities = new Set(findConfigValues(config, 'caFile'))
   if (env['TEMPORAL_TLS_CLIENT_CERT_PATH']) clientCertificates.add(env['TEMPORAL_TLS_CLIENT_CERT_PATH'])
@@ -27,7 +30,10 @@ export async function readCertificateExpiries(config: object, env: NodeJS.Proces
   return found.flatMap((expiry) => expiry ?? [])
 }
 
-async function readExpiry(file: string, choose: (ends: readonly number[]) => number): Promise<CertificateExpiry | undefined> {
+async function readExpiry(
+  file: string,
+  choose: (ends: readonly number[]) => number,
+): Promise<CertificateExpiry | undefined> {
   const text = await readFile(file, 'utf8').catch(() => '')
   const ends = (text.match(PEM) ?? []).flatMap((pem) => {
     try {

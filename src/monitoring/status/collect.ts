@@ -1,4 +1,7 @@
-/** Collects the status overview from the repositories and from Temporal, for the CLI, the web UI, the API, metrics and notifications. */
+/**
+ * Collects the status overview from the repositories and from Temporal, for the CLI, the web UI, the API, metrics and
+ * notifications.
+ */
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { isUnscheduled, listSourceRepositories } from '../../config/lookup.ts'
 import type { Config } from '../../config/schema.ts'
@@ -34,12 +37,15 @@ const ID_CHECK_INTERVAL_MS = 300_000
 const SLOW_LISTING_MS = 3_000
 
 /**
- * Returns a function that collects a current overview on each call, and caches immutable data between calls. An unreachable repository or
- * Temporal server is reported in the overview instead of thrown.
+ * Returns a function that collects a current overview on each call, and caches immutable data between calls. An
+ * unreachable repository or Temporal server is reported in the overview instead of thrown.
  *
  * @param hostCacheMs - See {@link createWalInspector}.
  */
-export function createOverviewCollector({ config, services, client }: CollectorOptions, hostCacheMs?: number): () => Promise<Overview> {
+export function createOverviewCollector(
+  { config, services, client }: CollectorOptions,
+  hostCacheMs?: number,
+): () => Promise<Overview> {
   const restores = createKeyedCache<number | undefined>()
   const inspectTemporal = client ? createTemporalInspector(client, config) : async () => emptyTemporalState(config)
   const inspectWal = createWalInspector({ config, services, client }, hostCacheMs)
@@ -54,15 +60,16 @@ export function createOverviewCollector({ config, services, client }: CollectorO
     const idFailures = checkRepositoryIds({ config, services, client })
     const unlistedDatabases = client && findUnlisted()
     // Temporal is read first, so that the listing includes the changes of every run that the overview shows as ended.
-    const [{ next, firstDrillStarts, standbyRuns, workerPrograms, ...temporalState }, certificates] = await Promise.all([
-      inspectTemporal(now),
-      readCertificateExpiries(config),
-    ])
-    const tolerantServices = pollTolerantly(services, unreachable, (repository) => findChanges(config, repository, temporalState.runs))
+    const [{ next, firstDrillStarts, standbyRuns, workerPrograms, ...temporalState }, certificates] = await Promise.all(
+      [inspectTemporal(now), readCertificateExpiries(config)],
+    )
+    const tolerantServices = pollTolerantly(services, unreachable, (repository) =>
+      findChanges(config, repository, temporalState.runs),
+    )
     // A silent repository suggests a lost region. The wait for that region's database hosts must not come on top.
     const probeTimer = setTimeout(() => probeSourceHosts({ config, services, client }), SLOW_LISTING_MS)
-    const [listing, failedIds] = await Promise.all([listRecoveryPoints(tolerantServices, config), idFailures]).finally(() =>
-      clearTimeout(probeTimer),
+    const [listing, failedIds] = await Promise.all([listRecoveryPoints(tolerantServices, config), idFailures]).finally(
+      () => clearTimeout(probeTimer),
     )
     const checkRecords = async (repository: string) => {
       try {
@@ -78,38 +85,52 @@ export function createOverviewCollector({ config, services, client }: CollectorO
     const hasTemporal = client && temporalState.temporal === undefined
     const missingRecords = hasTemporal && (await mapConcurrently(Object.keys(config.repositories), checkRecords)).flat()
     const mismatched = sortIdFailures(failedIds, unreachable)
-    const unusable = [...unreachable.keys(), ...mismatched.flatMap(({ repository, needsUpgrade }) => (needsUpgrade ? [] : repository))]
+    const unusable = [
+      ...unreachable.keys(),
+      ...mismatched.flatMap(({ repository, needsUpgrade }) => (needsUpgrade ? [] : repository)),
+    ]
     const copies = Map.groupBy([...listing.byRepository.values()].flat(), ({ source }) => source)
     // The list of the latest runs is limited, so an older failure may be missing from it.
     const runs = [...temporalState.runs, ...temporalState.failures]
-    const sources = await mapConcurrently(Object.entries(config.sources), async ([source, settings]): Promise<SourceFacts> => {
-      const { driver, objectives, repository } = settings
-      const freshness = getMaxBackupAge(settings)
-      const group = findCurrentTimeline(config, source, temporalState)
-      const inspections = await inspectWal(source, { now, unusable, group, isOffline: temporalState.temporal !== undefined })
-      const points = omitSecondBackups(markListedPoints(listing, source, inspections), repository).toSorted(newestFirst)
-      const { wal, problem, archiverFailure } = combineInspections(inspections)
-      const verified = findNewestVerified(points)
-      const cacheKey = `${verified?.id}/${verified?.verification?.at}`
-      const restoreSeconds = verified && (await restores(source, cacheKey, () => readRestoreSeconds(tolerantServices, config, verified)))
-      const repositories = listSourceRepositories(settings)
-      const isOnlyInReplica = !unreachable.has(repository) && points[0]?.repositories?.includes(repository) === false
-      const input = { driver, freshness, objectives, settings, points, runs }
-      return {
-        ...buildSourceFacts(source, { ...input, next: next.get(source), wal, restoreSeconds, now }),
-        // Without the WAL, the age of the recovery point would be mistaken for a missed objective.
-        ...(problem !== undefined && !wal && { lossSeconds: undefined, defaultLossSeconds: undefined }),
-        ...describeWarmStandby(settings, standbyRuns.get(source), points, now, copies.get(source)),
-        withoutSite: assessSiteLoss(config, source, { listing, inspections, unusable, now }),
-        archiverFailure,
-        repositories,
-        dropped: describeDrop(config, source),
-        ...(isUnscheduled(config, source) && { isUnscheduled: true }),
-        replicas: listing.replicas[source]?.filter(({ repository }) => !unreachable.has(repository)),
-        notInPrimary: isOnlyInReplica ? repository : undefined,
-        ...(repositories.every((name) => unreachable.has(name)) ? { isUnknown: true } : { windowProblem: problem }),
-      }
-    })
+    const sources = await mapConcurrently(
+      Object.entries(config.sources),
+      async ([source, settings]): Promise<SourceFacts> => {
+        const { driver, objectives, repository } = settings
+        const freshness = getMaxBackupAge(settings)
+        const group = findCurrentTimeline(config, source, temporalState)
+        const inspections = await inspectWal(source, {
+          now,
+          unusable,
+          group,
+          isOffline: temporalState.temporal !== undefined,
+        })
+        const points = omitSecondBackups(markListedPoints(listing, source, inspections), repository).toSorted(
+          newestFirst,
+        )
+        const { wal, problem, archiverFailure } = combineInspections(inspections)
+        const verified = findNewestVerified(points)
+        const cacheKey = `${verified?.id}/${verified?.verification?.at}`
+        const restoreSeconds =
+          verified && (await restores(source, cacheKey, () => readRestoreSeconds(tolerantServices, config, verified)))
+        const repositories = listSourceRepositories(settings)
+        const isOnlyInReplica = !unreachable.has(repository) && points[0]?.repositories?.includes(repository) === false
+        const input = { driver, freshness, objectives, settings, points, runs }
+        return {
+          ...buildSourceFacts(source, { ...input, next: next.get(source), wal, restoreSeconds, now }),
+          // Without the WAL, the age of the recovery point would be mistaken for a missed objective.
+          ...(problem !== undefined && !wal && { lossSeconds: undefined, defaultLossSeconds: undefined }),
+          ...describeWarmStandby(settings, standbyRuns.get(source), points, now, copies.get(source)),
+          withoutSite: assessSiteLoss(config, source, { listing, inspections, unusable, now }),
+          archiverFailure,
+          repositories,
+          dropped: describeDrop(config, source),
+          ...(isUnscheduled(config, source) && { isUnscheduled: true }),
+          replicas: listing.replicas[source]?.filter(({ repository }) => !unreachable.has(repository)),
+          notInPrimary: isOnlyInReplica ? repository : undefined,
+          ...(repositories.every((name) => unreachable.has(name)) ? { isUnknown: true } : { windowProblem: problem }),
+        }
+      },
+    )
     const retired = listRetiredSources(config, listing.points)
     const missingPrograms = findMissingPrograms(config, listing.points, workerPrograms)
     return assessHealth({
@@ -163,24 +184,34 @@ function sortIdFailures(failedIds: Awaited<ReturnType<typeof checkRepositoryIds>
 
 function describeDrop({ discovered }: Config, source: string): SourceFacts['dropped'] {
   const entry = discovered?.get(source)
-  return entry?.droppedAt ? { database: entry.database, at: entry.droppedAt, isAccepted: entry.dropAccepted !== undefined } : undefined
+  return entry?.droppedAt
+    ? { database: entry.database, at: entry.droppedAt, isAccepted: entry.dropAccepted !== undefined }
+    : undefined
 }
 
 function inspectServerSources(config: Config): Pick<Overview, 'unknownDatabases' | 'unknownSources'> {
   if (!config.serverSources) return {}
-  const unknown = [...config.serverSources].flatMap(([name, { inventory, problem = 'no worker has listed them yet' }]) =>
-    inventory ? [] : [[name, problem]],
+  const unknown = [...config.serverSources].flatMap(
+    ([name, { inventory, problem = 'no worker has listed them yet' }]) => (inventory ? [] : [[name, problem]]),
   )
-  return { unknownDatabases: Object.fromEntries(unknown), unknownSources: unknown.length > 0 ? [] : listUnknownSourceReferences(config) }
+  return {
+    unknownDatabases: Object.fromEntries(unknown),
+    unknownSources: unknown.length > 0 ? [] : listUnknownSourceReferences(config),
+  }
 }
 
-/** Returns the newest timeline that the probes of a source's failover group have seen, and the start of the group's last switch. */
+/**
+ * Returns the newest timeline that the probes of a source's failover group have seen, and the start of the group's last
+ * switch.
+ */
 function findCurrentTimeline(config: Config, source: string, { groups, runs }: Pick<Overview, 'groups' | 'runs'>) {
   const found = groups.find(({ group }) => listGroupSources(config, group).includes(source))
   const timeline = Math.max(0, ...Object.values(found?.observed?.sites ?? {}).map((site) => site.timeline ?? 0))
   // A run that failed may have started long after the last promotion.
   const switches = runs.filter(({ type, subject }) => SWITCH_WORKFLOWS.includes(type) && subject === found?.group)
-  const last = switches.find(({ outcome, unprotected }) => unprotected || outcome === 'success' || outcome === 'degraded')
+  const last = switches.find(
+    ({ outcome, unprotected }) => unprotected || outcome === 'success' || outcome === 'degraded',
+  )
   return { timeline, switchedAt: last?.startedAt }
 }
 
@@ -189,20 +220,23 @@ const READ_ONLY_TYPES = ['walSwitch', 'backupWhenDue', 'evaluateReadiness', 'che
 
 /** Returns the ISO time at which a run last may have changed the recovery points of each source in a repository. */
 function findChanges({ sources }: Config, repository: string, runs: readonly RunListing[]): Map<string, string> {
-  const names = Object.entries(sources).flatMap(([name, source]) => (listSourceRepositories(source).includes(repository) ? [name] : []))
+  const names = Object.entries(sources).flatMap(([name, source]) =>
+    listSourceRepositories(source).includes(repository) ? [name] : [],
+  )
   const changedAt = new Map<string, string>()
   for (const { type, subject, startedAt, endedAt } of runs) {
     // The start of a verification or replication shows that its parent has published a recovery point.
     const at = endedAt ?? (type === 'verifyRestore' || type === 'replicate' ? startedAt : undefined)
     if (at === undefined || READ_ONLY_TYPES.includes(type)) continue
-    for (const name of names) if ((subject ?? name) === name && at > (changedAt.get(name) ?? '')) changedAt.set(name, at)
+    for (const name of names)
+      if ((subject ?? name) === name && at > (changedAt.get(name) ?? '')) changedAt.set(name, at)
   }
   return changedAt
 }
 
 /**
- * Wraps a catalog provider so that listings use `Catalog.poll`. An unreachable repository appears empty, so that the other repositories can
- * still be reported, and its error message is recorded in the map `unreachable`.
+ * Wraps a catalog provider so that listings use `Catalog.poll`. An unreachable repository appears empty, so that the
+ * other repositories can still be reported, and its error message is recorded in the map `unreachable`.
  */
 function pollTolerantly(
   { catalog }: CatalogProvider,

@@ -18,12 +18,23 @@ export function* dropReasons({ source, dropped, points }: SourceFacts) {
 }
 
 /** Yields a problem for each reason why a database may have no source. */
-export function* databaseReasons({ unlistedDatabases = [], unknownDatabases, unknownSources = [], notices }: Observations) {
+export function* databaseReasons({
+  unlistedDatabases = [],
+  unknownDatabases,
+  unknownSources = [],
+  notices,
+}: Observations) {
   const doctor = { command: 'holdfast doctor --only servers', affects: [] }
   for (const { source, databases, partial = [] } of unlistedDatabases) {
     if (databases.length > 0) {
       const text = `No source backs up ${formatNames(databases)} on the server of ${source}`
-      yield { ...doctor, code: 'databasesUnlisted', subject: source, text, detail: adviseOnUnlisted(source, databases) } as const
+      yield {
+        ...doctor,
+        code: 'databasesUnlisted',
+        subject: source,
+        text,
+        detail: adviseOnUnlisted(source, databases),
+      } as const
     }
     for (const [subject, names] of groupPartialDatabases(partial)) {
       const text = `Only selected schemas or tables of ${formatNames(names)} are backed up, by ${subject}`
@@ -41,10 +52,21 @@ export function* databaseReasons({ unlistedDatabases = [], unknownDatabases, unk
     } as const
   // Nothing clears the notice after the last server source is removed.
   if (unknownDatabases && notices?.discoveryFailed)
-    yield { ...doctor, code: 'discoveryFailed', text: 'New databases cannot be discovered', detail: notices.discoveryFailed } as const
+    yield {
+      ...doctor,
+      code: 'discoveryFailed',
+      text: 'New databases cannot be discovered',
+      detail: notices.discoveryFailed,
+    } as const
   if (unknownSources.length > 0) {
     const text = 'The configuration names sources that do not exist'
-    yield { code: 'sourcesUnknown', text, detail: unknownSources.join('; '), command: 'holdfast database list', affects: [] } as const
+    yield {
+      code: 'sourcesUnknown',
+      text,
+      detail: unknownSources.join('; '),
+      command: 'holdfast database list',
+      affects: [],
+    } as const
   }
 }
 
@@ -55,7 +77,10 @@ export const adviseOnUnlisted = (source: string, databases: readonly string[]): 
 
 /** Returns each source with the databases that it backs up only in part. */
 export const groupPartialDatabases = (partial: CoverageGaps['partial']): [source: string, databases: string[]][] =>
-  [...Map.groupBy(partial, ({ source }) => source)].map(([source, entries]) => [source, entries.map(({ database }) => database)])
+  [...Map.groupBy(partial, ({ source }) => source)].map(([source, entries]) => [
+    source,
+    entries.map(({ database }) => database),
+  ])
 
 /** Says what to add to the configuration for the databases that `source` backs up only in part. */
 export const adviseOnPartial = (source: string, databases: readonly string[]): string =>

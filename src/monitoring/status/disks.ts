@@ -17,7 +17,10 @@ export interface DiskStatus {
   detail: string
 }
 
-/** A disk has a state if its free space is below both limits, so that neither a small disk nor a huge one raises a false alarm. */
+/**
+ * A disk has a state if its free space is below both limits, so that neither a small disk nor a huge one raises a false
+ * alarm.
+ */
 const LIMITS = [
   { state: 'unusable', share: 0.01, bytes: 50e6 },
   { state: 'low', share: 0.1, bytes: 5e9 },
@@ -42,9 +45,13 @@ export async function inspectDisk(use: string, path: string): Promise<DiskStatus
 
 /** Checks the folder repositories, and the scratch folders of the sources without a `host`. Never throws. */
 export function inspectDisks({ repositories, sources }: Config): Promise<DiskStatus[]> {
-  const scratchDirs = new Set(Object.values(sources).flatMap(({ host, scratchDir = tmpdir() }) => (host ? [] : scratchDir)))
+  const scratchDirs = new Set(
+    Object.values(sources).flatMap(({ host, scratchDir = tmpdir() }) => (host ? [] : scratchDir)),
+  )
   return Promise.all([
-    ...Object.entries(repositories).flatMap(([name, at]) => (at.type === 'folder' ? inspectDisk(`the repository ${name}`, at.path) : [])),
+    ...Object.entries(repositories).flatMap(([name, at]) =>
+      at.type === 'folder' ? inspectDisk(`the repository ${name}`, at.path) : [],
+    ),
     ...[...scratchDirs].map((path) => inspectDisk('the scratch folder', path)),
   ])
 }

@@ -1,4 +1,7 @@
-/** Decides whether each configured drill still counts. Reads the audit log, because drills are rarer than Temporal's retention period. */
+/**
+ * Decides whether each configured drill still counts. Reads the audit log, because drills are rarer than Temporal's
+ * retention period.
+ */
 import { getDrillSubject, hashDrillPlan } from '../../config/drill-plan.ts'
 import type { Config, DrillConfig } from '../../config/schema.ts'
 import type { DrillIdentity, DrillScope, DrillVerdict } from '../../contract/drills.ts'
@@ -41,7 +44,10 @@ export interface DrillStatus {
   overdueAt?: string
 }
 
-/** The time by which a drill may be late, for its approval and its own duration. The notice period and the stay are added where they apply. */
+/**
+ * The time by which a drill may be late, for its approval and its own duration. The notice period and the stay are
+ * added where they apply.
+ */
 const GRACE_SECONDS = 86_400
 
 /**
@@ -67,10 +73,16 @@ function assessDrill(
   return { ...status, state: lastPassed.planHash === hashDrillPlan(config, settings) ? 'passed' : 'planChanged' }
 }
 
-function findOverdueTime(settings: DrillConfig, passedAt: string | undefined, firstAt: string | undefined): string | undefined {
+function findOverdueTime(
+  settings: DrillConfig,
+  passedAt: string | undefined,
+  firstAt: string | undefined,
+): string | undefined {
   const since = passedAt ?? firstAt
   if (!settings.schedule || since === undefined) return undefined
-  const allowed = passedAt ? longestInterval(parseCalendar(settings.schedule.calendar)) : parseDurationSeconds(settings.notice ?? '0s')
+  const allowed = passedAt
+    ? longestInterval(parseCalendar(settings.schedule.calendar))
+    : parseDurationSeconds(settings.notice ?? '0s')
   const stay = settings.scope === 'failover' ? parseDurationSeconds(settings.stay) : 0
   return new Date(Date.parse(since) + (allowed + stay + GRACE_SECONDS) * 1000).toISOString()
 }
@@ -81,10 +93,14 @@ export function describeDrillState({ state, last, lastPassed }: DrillStatus, now
   const outcome = last ? `${last.verdict} ${formatTimeSpan(last.at, now)} ago` : 'never completed'
   if (state === 'overdue') return `overdue: ${outcome}`
   if (state === 'planChanged') return `${outcome}, but the plan has changed since`
-  return state === 'failed' && lastPassed ? `${outcome}, last passed ${formatTimeSpan(lastPassed.at, now)} ago` : outcome
+  return state === 'failed' && lastPassed
+    ? `${outcome}, last passed ${formatTimeSpan(lastPassed.at, now)} ago`
+    : outcome
 }
 
-/** How long the listing of the drills' records is cached if no drill ends. It matters only if Temporal cannot be read. */
+/**
+ * How long the listing of the drills' records is cached if no drill ends. It matters only if Temporal cannot be read.
+ */
 const LISTING_CACHE_MS = 600_000
 
 /** The facts from Temporal that the standing of a drill depends on. */
@@ -98,7 +114,10 @@ interface DrillObservations {
 export function createDrillInspector(services: CatalogProvider, config: Config) {
   const drills = Object.entries(config.drills)
   const cached = createKeyedCache<Map<string, DrillRun[]>>()
-  return async (now: number, { runs, firstStarts }: DrillObservations = { runs: [], firstStarts: new Map() }): Promise<DrillStatus[]> => {
+  return async (
+    now: number,
+    { runs, firstStarts }: DrillObservations = { runs: [], firstStarts: new Map() },
+  ): Promise<DrillStatus[]> => {
     if (drills.length === 0) return []
     const lastEnd = runs
       .flatMap(({ type, endedAt }) => (type === 'drill' && endedAt) || [])
@@ -107,20 +126,25 @@ export function createDrillInspector(services: CatalogProvider, config: Config) 
     const version = `${Math.floor(now / LISTING_CACHE_MS)}/${lastEnd}`
     const found = await cached('drills', version, () => readDrillRuns(services, config)).catch(() => undefined)
     return drills.map(([name, settings]) => {
-      const status = assessDrill(config, [name, settings], { runs: found?.get(name) ?? [], firstStartedAt: firstStarts.get(name), now })
+      const status = assessDrill(config, [name, settings], {
+        runs: found?.get(name) ?? [],
+        firstStartedAt: firstStarts.get(name),
+        now,
+      })
       return found?.has(name) ? status : { ...status, state: 'unknown', overdueAt: undefined }
     })
   }
 }
 
 /**
- * Reads the runs of each configured drill, newest first, back to its last passed run. If a repository is unreachable, omits the drills
- * without runs.
+ * Reads the runs of each configured drill, newest first, back to its last passed run. If a repository is unreachable,
+ * omits the drills without runs.
  */
 async function readDrillRuns(services: CatalogProvider, config: Config): Promise<Map<string, DrillRun[]>> {
   const { keys, unreachable } = await listRecoveryRecords(services, config, 'drill')
   // An error is not cached.
-  if (Object.keys(config.repositories).every((name) => name in unreachable)) throw new Error(Object.values(unreachable)[0])
+  if (Object.keys(config.repositories).every((name) => name in unreachable))
+    throw new Error(Object.values(unreachable)[0])
   const runs = new Map(Object.keys(config.drills).map((name) => [name, [] as DrillRun[]]))
   const unpassed = new Set(runs.keys())
   for await (const { record } of readAuditRecords(services, keys)) {

@@ -23,20 +23,28 @@ interface RecoveryPlanInput {
 }
 
 /**
- * Plans a restore to `moment` (ISO 8601). Uses point-in-time recovery if the WAL covers that time. Otherwise uses the recovery point
- * that a restore to that time would choose. Returns undefined if neither exists.
+ * Plans a restore to `moment` (ISO 8601). Uses point-in-time recovery if the WAL covers that time. Otherwise uses the
+ * recovery point that a restore to that time would choose. Returns undefined if neither exists.
  */
 export function planRecoveryToTime(
   { source, points, windows, restoreSeconds }: RecoveryPlanInput,
   moment: string,
 ): RecoveryPlan | undefined {
   const at = Date.parse(moment)
-  const before = points.filter((point) => !isAbandonedPoint(point) && Date.parse(point.createdAt) <= at).toSorted(newestFirst)
+  const before = points
+    .filter((point) => !isAbandonedPoint(point) && Date.parse(point.createdAt) <= at)
+    .toSorted(newestFirst)
   const time = restoreSeconds === undefined ? {} : { restore_seconds: restoreSeconds }
   if (isInWindow(windows, at)) {
     const exact = new Date(at).toISOString()
     const verified = before[0]?.verified === true
-    return { restores_to: exact, lost_seconds: 0, ...time, verified, command: `holdfast restore ${source} --time ${exact}` }
+    return {
+      restores_to: exact,
+      lost_seconds: 0,
+      ...time,
+      verified,
+      command: `holdfast restore ${source} --time ${exact}`,
+    }
   }
   const choice = before.length > 0 ? choosePointAt(points, new Date(Math.min(at, Date.now())).toISOString()) : undefined
   const point = points.find(({ id }) => id === choice?.id)

@@ -1,4 +1,7 @@
-/** Decides which failed backups and other runs are still reported, and which later run clears a failure. Performs no I/O. */
+/**
+ * Decides which failed backups and other runs are still reported, and which later run clears a failure. Performs no
+ * I/O.
+ */
 import type { PointSummary } from '../../core/records/schemas.ts'
 import type { DrillStatus } from './drills.ts'
 import { SWITCH_WORKFLOWS } from './failover-groups.ts'
@@ -9,10 +12,13 @@ import type { SourceStatus } from './recovery-objectives.ts'
 /**
  * Returns the workflow ID of a failed backup that should still be reported, if any.
  *
- * A later completed backup normally clears a failure. However, an incremental, differential or pre-restore backup does not clear the
- * failure of another schedule's backup. Cancelled runs are ignored.
+ * A later completed backup normally clears a failure. However, an incremental, differential or pre-restore backup does
+ * not clear the failure of another schedule's backup. Cancelled runs are ignored.
  */
-export function findUnresolvedBackupFailure(runs: readonly RunListing[], points: readonly PointSummary[]): string | undefined {
+export function findUnresolvedBackupFailure(
+  runs: readonly RunListing[],
+  points: readonly PointSummary[],
+): string | undefined {
   const getEndTime = ({ endedAt = '' }: RunListing) => Date.parse(endedAt)
   const pointsAfter = (run: RunListing) => points.filter(({ completedAt }) => Date.parse(completedAt) > getEndTime(run))
   const ended = runs
@@ -20,27 +26,39 @@ export function findUnresolvedBackupFailure(runs: readonly RunListing[], points:
     .toSorted((a, b) => getEndTime(b) - getEndTime(a))
   const [last] = ended
   if (last?.outcome === 'failed' && pointsAfter(last).length === 0) return last.workflowId
-  const lastOfSchedules = [...Map.groupBy(ended, getRunSeriesKey).values()].flatMap(([run]) => (run && !isManualRun(run) ? [run] : []))
+  const lastOfSchedules = [...Map.groupBy(ended, getRunSeriesKey).values()].flatMap(([run]) =>
+    run && !isManualRun(run) ? [run] : [],
+  )
   return lastOfSchedules.find((run) => {
     const later = pointsAfter(run)
-    return run.outcome === 'failed' && later.length > 0 && later.every(({ kind }) => PARTIAL_BACKUP_KINDS.includes(kind))
+    return (
+      run.outcome === 'failed' && later.length > 0 && later.every(({ kind }) => PARTIAL_BACKUP_KINDS.includes(kind))
+    )
   })?.workflowId
 }
 
 const PARTIAL_BACKUP_KINDS: readonly PointSummary['kind'][] = ['incremental', 'differential', 'pre_restore']
 
-type FailedRunsInput = { runs: RunListing[]; sources: SourceStatus[]; drills: DrillStatus[]; keys?: KeyCheckStatus; at: string }
+type FailedRunsInput = {
+  runs: RunListing[]
+  sources: SourceStatus[]
+  drills: DrillStatus[]
+  keys?: KeyCheckStatus
+  at: string
+}
 
 /**
- * Returns the sources that have no backup since a failover left their primary without a standby. A physical backup succeeds only after its
- * WAL is archived, so it also shows that archiving works.
+ * Returns the sources that have no backup since a failover left their primary without a standby. A physical backup
+ * succeeds only after its WAL is archived, so it also shows that archiving works.
  */
 export function listUnprotectedSources({ runs, sources, at }: FailedRunsInput): SourceStatus[] {
   return sources.filter(({ source, ageHours = Number.POSITIVE_INFINITY }) => {
     const since = runs.find(({ unprotected }) => unprotected?.source === source)?.unprotected?.since
     if (since === undefined || Date.parse(at) - ageHours * 3_600_000 > Date.parse(since)) return false
     // The run counts too, because the repository of its recovery point may be unreachable now.
-    const backups = runs.filter(({ type, subject, startedAt }) => type === 'backup' && subject === source && startedAt >= since)
+    const backups = runs.filter(
+      ({ type, subject, startedAt }) => type === 'backup' && subject === source && startedAt >= since,
+    )
     return !backups.some(({ outcome }) => outcome === 'success' || outcome === 'degraded')
   })
 }
@@ -51,30 +69,42 @@ const SEPARATELY_REPORTED_TYPES = ['backup', 'evaluateReadiness', 'updateWarmSta
 const MANUAL_FAILURE_TTL_MS = 86_400_000
 
 /**
- * Returns the failed runs that still need to be reported. A failure is no longer reported after a newer run of the same job has finished
- * (see `getRunSeriesKey`).
+ * Returns the failed runs that still need to be reported. A failure is no longer reported after a newer run of the same
+ * job has finished (see `getRunSeriesKey`).
  */
 export function failedRuns({ runs, sources, drills, keys, at }: FailedRunsInput): RunListing[] {
   const unverifiable = new Set(sources.flatMap(({ source, failed }) => (failed ? [source] : [])))
-  // A parent workflow reports the failures of its children. A scheduled backup is the exception: it only ends as degraded, which would go
-  // unnoticed.
-  const reporting = new Set(runs.filter((run) => run.type !== 'backup' || isManualRun(run)).map(({ workflowId }) => workflowId))
+  // A parent workflow reports the failures of its children. A scheduled backup is the exception: it only ends as
+  // degraded, which would go unnoticed.
+  const reporting = new Set(
+    runs.filter((run) => run.type !== 'backup' || isManualRun(run)).map(({ workflowId }) => workflowId),
+  )
   const workflowIds = new Set(runs.map(({ workflowId }) => workflowId))
   const visitedKeys = new Set<string>()
   const found: RunListing[] = []
   for (const run of runs) {
     const { type, subject, workflowId, endedAt, outcome } = run
-    // A backup starts no retention run if nothing is due, so its success also clears the retention failure of an earlier backup.
+    // A backup starts no retention run if nothing is due, so its success also clears the retention failure of an
+    // earlier backup.
     if (type === 'backup' && outcome === 'success' && !workflowIds.has(`${workflowId}/retention`))
       visitedKeys.add(`${getRunSeriesKey(run)}/retention`)
-    if (endedAt === undefined || outcome === 'cancelled' || outcome === 'skipped' || SEPARATELY_REPORTED_TYPES.includes(type)) continue
+    if (
+      endedAt === undefined ||
+      outcome === 'cancelled' ||
+      outcome === 'skipped' ||
+      SEPARATELY_REPORTED_TYPES.includes(type)
+    )
+      continue
     // A configured drill is reported by its standing.
-    if (type === 'drill' && (!isManualRun(run) || drills.some(({ drill }) => workflowId.startsWith(`drill/${drill}/`)))) continue
+    if (type === 'drill' && (!isManualRun(run) || drills.some(({ drill }) => workflowId.startsWith(`drill/${drill}/`))))
+      continue
     if (reporting.has(workflowId.slice(0, workflowId.lastIndexOf('/')))) continue
     if (visitedKeys.has(getRunSeriesKey(run)) || visitedKeys.has(manualRunKey(run))) continue
     visitedKeys.add(getRunSeriesKey(run))
     // health.ts reports failed verifications and key checks as separate problems.
-    const hasOwnReason = workflowId === keys?.workflowId || (type === 'verifyRestore' && subject !== undefined && unverifiable.has(subject))
+    const hasOwnReason =
+      workflowId === keys?.workflowId ||
+      (type === 'verifyRestore' && subject !== undefined && unverifiable.has(subject))
     // A replication run reports each failed recovery point or WAL archive as a warning, even if it replicated nothing.
     const isIncompleteReplication = type === 'replicate' && outcome === 'degraded' && !isManualRun(run)
     if ((outcome !== 'failed' && !isIncompleteReplication) || hasOwnReason) continue
@@ -84,16 +114,21 @@ export function failedRuns({ runs, sources, drills, keys, at }: FailedRunsInput)
 }
 
 /**
- * Matches the timestamp that Temporal appends to the workflow ID of a scheduled run. Also matches in the IDs of a scheduled backup's child
- * workflows, where a suffix such as `/verification` follows the timestamp.
+ * Matches the timestamp that Temporal appends to the workflow ID of a scheduled run. Also matches in the IDs of a
+ * scheduled backup's child workflows, where a suffix such as `/verification` follows the timestamp.
  */
-const SCHEDULED_TIME_SUFFIX = /(?<=[^/])-\d{4}-\d\d-\d\dT[\d:.]+Z(?=$|(\/[^/]+)?\/(verification|retention|replicas\/[^/]+)$)/
-/** Returns true if a run was started manually. Returns false for scheduled runs and for the child workflows of scheduled backups. */
-export const isManualRun = ({ workflowId }: Pick<RunListing, 'workflowId'>): boolean => !SCHEDULED_TIME_SUFFIX.test(workflowId)
+const SCHEDULED_TIME_SUFFIX =
+  /(?<=[^/])-\d{4}-\d\d-\d\dT[\d:.]+Z(?=$|(\/[^/]+)?\/(verification|retention|replicas\/[^/]+)$)/
+/**
+ * Returns true if a run was started manually. Returns false for scheduled runs and for the child workflows of scheduled
+ * backups.
+ */
+export const isManualRun = ({ workflowId }: Pick<RunListing, 'workflowId'>): boolean =>
+  !SCHEDULED_TIME_SUFFIX.test(workflowId)
 const manualRunKey = ({ type, subject = 'all' }: RunListing): string => `${type}/${subject}`
 /**
- * Returns a key that groups repeated runs of the same job. Scheduled runs are grouped by schedule. Manual runs are grouped by workflow type
- * and by source or failover group.
+ * Returns a key that groups repeated runs of the same job. Scheduled runs are grouped by schedule. Manual runs are
+ * grouped by workflow type and by source or failover group.
  */
 export const getRunSeriesKey = (run: RunListing): string =>
   isManualRun(run) ? manualRunKey(run) : run.workflowId.replace(SCHEDULED_TIME_SUFFIX, '')

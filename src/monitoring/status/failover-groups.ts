@@ -54,19 +54,24 @@ const REBUILD_WORKFLOWS = ['failback', 'rebuildStandby']
 export const isCompletedReadinessCheck = ({ type, outcome }: RunListing): boolean =>
   type === 'evaluateReadiness' && (outcome === 'success' || outcome === 'degraded')
 
-export const isEndedSwitch = ({ type, endedAt }: RunListing): boolean => SWITCH_WORKFLOWS.includes(type) && endedAt !== undefined
+export const isEndedSwitch = ({ type, endedAt }: RunListing): boolean =>
+  SWITCH_WORKFLOWS.includes(type) && endedAt !== undefined
 
 /**
  * Builds the overview of a failover group.
  *
  * @param runs - Workflow runs, newest first.
- * @param results - `plan` is the result of the newest readiness check. `report` is the result of the newest failover or failback.
- *   `fence` is the newest fence that a host has reported.
+ * @param results - `plan` is the result of the newest readiness check. `report` is the result of the newest failover or
+ *   failback. `fence` is the newest fence that a host has reported.
  */
 export function buildGroupOverview(
   group: string,
   runs: readonly RunListing[],
-  { plan, report, fence }: { plan?: FailoverPlan & { ready: boolean }; report?: Partial<LastSwitch>; fence?: CompletedFence } = {},
+  {
+    plan,
+    report,
+    fence,
+  }: { plan?: FailoverPlan & { ready: boolean }; report?: Partial<LastSwitch>; fence?: CompletedFence } = {},
 ): GroupOverview {
   const groupRuns = runs.filter(({ subject }) => subject === group)
   const at = groupRuns.find(isCompletedReadinessCheck)?.endedAt
@@ -75,19 +80,28 @@ export function buildGroupOverview(
     (run) => isCompletedReadinessCheck(run) || (run.type === 'evaluateReadiness' && run.outcome === 'failed'),
   )
   const failedCheck = lastCheck?.outcome === 'failed' ? lastCheck : undefined
-  const rebuilt = groupRuns.find(({ type, outcome }) => REBUILD_WORKFLOWS.includes(type) && ['success', 'degraded'].includes(outcome))
+  const rebuilt = groupRuns.find(
+    ({ type, outcome }) => REBUILD_WORKFLOWS.includes(type) && ['success', 'degraded'].includes(outcome),
+  )
   return {
     group,
     checked: plan && at ? { at, ...summarizeCheck(plan) } : undefined,
     lastSwitch: lastSwitch && { ...lastSwitch, ...report },
     failedCheck,
     fence: (fence?.fencedAt ?? '') > (rebuilt?.endedAt ?? '') ? fence : undefined,
-    command: plan?.ready && !failedCheck ? `holdfast failover ${group} --planned --reason <text>` : `holdfast standby check ${group}`,
+    command:
+      plan?.ready && !failedCheck
+        ? `holdfast failover ${group} --planned --reason <text>`
+        : `holdfast standby check ${group}`,
   }
 }
 
 /** Adds the latest observation, if any, to the overview of a group. An alarm replaces the suggested command. */
-export function addObservation(group: GroupOverview, observed: GroupObservation | undefined, now: number): GroupOverview {
+export function addObservation(
+  group: GroupOverview,
+  observed: GroupObservation | undefined,
+  now: number,
+): GroupOverview {
   const result = { ...group, observed, ...(!isRecentObservation(observed, now) && { isUnobserved: true as const }) }
   const command = isGroupReady(result) ? group.command : `holdfast standby check ${group.group}`
   return { ...result, command: observed?.alarms[0]?.command ?? command }
@@ -96,7 +110,8 @@ export function addObservation(group: GroupOverview, observed: GroupObservation 
 /** Returns true if the probes have raised an alarm, or do not show one primary and one streaming standby. */
 export function hasObservedProblem({ observed, isUnobserved }: GroupOverview): boolean {
   if (!observed) return false
-  const hasOne = (wanted: string) => Object.values(observed.sites).filter(({ state, error }) => state === wanted && !error).length === 1
+  const hasOne = (wanted: string) =>
+    Object.values(observed.sites).filter(({ state, error }) => state === wanted && !error).length === 1
   return observed.alarms.length > 0 || (!isUnobserved && !(hasOne('primary') && hasOne('standby')))
 }
 
@@ -108,8 +123,8 @@ export function describeObservedSites({ observed, fence }: GroupOverview): strin
 }
 
 /**
- * Returns whether the group is ready for a failover. Returns undefined if it was not checked since its last failover or failback, or if its
- * sites are not being probed.
+ * Returns whether the group is ready for a failover. Returns undefined if it was not checked since its last failover or
+ * failback, or if its sites are not being probed.
  */
 export function isGroupReady(group: GroupOverview): boolean | undefined {
   if (hasObservedProblem(group)) return false
@@ -120,8 +135,9 @@ export function isGroupReady(group: GroupOverview): boolean | undefined {
 }
 
 /**
- * Returns the current primary and standby sites of a failover group, for display: the names, `none`, or undefined if they are unknown.
- * `isChecked` is true if the last readiness check found the same primary, and no failover or failback has ended since.
+ * Returns the current primary and standby sites of a failover group, for display: the names, `none`, or undefined if
+ * they are unknown. `isChecked` is true if the last readiness check found the same primary, and no failover or failback
+ * has ended since.
  */
 export function getCurrentSites(group: GroupOverview): { primary?: string; standby?: string; isChecked: boolean } {
   const { checked, lastSwitch, observed, isUnobserved } = group
@@ -133,7 +149,15 @@ export function getCurrentSites(group: GroupOverview): { primary?: string; stand
   return { primary, standby, isChecked: isChecked && checked.primary === primary }
 }
 
-function summarizeCheck({ ready, from, to, lag, maxLagBytes, maxLagSeconds, checks }: FailoverPlan & { ready: boolean }) {
+function summarizeCheck({
+  ready,
+  from,
+  to,
+  lag,
+  maxLagBytes,
+  maxLagSeconds,
+  checks,
+}: FailoverPlan & { ready: boolean }) {
   const failing = checks.filter(({ ok }) => !ok).map(({ name, detail }) => ({ name, detail }))
   const lagFields = { lag: lag.text, lagBytes: lag.bytes, lagSeconds: lag.seconds, maxLagBytes, maxLagSeconds }
   return { ready, primary: from, standby: to, ...lagFields, failing }
@@ -147,17 +171,26 @@ export interface WaitingRun {
   commands: string[]
 }
 
-/** True for a destructive request that waits for its confirmation. That is a normal step of the request, and not an incident. */
-export const isAwaitingConfirmation = ({ outcome, phase }: RunListing): boolean => outcome === 'waiting' && phase === 'confirmation'
+/**
+ * True for a destructive request that waits for its confirmation. That is a normal step of the request, and not an
+ * incident.
+ */
+export const isAwaitingConfirmation = ({ outcome, phase }: RunListing): boolean =>
+  outcome === 'waiting' && phase === 'confirmation'
 
 export function describeWaitingRun(run: RunListing, view?: RunView): WaitingRun {
   const id = quoteShellArg(run.workflowId)
   const statusCommand = `holdfast run show ${id}`
   const request = view?.decision ? summarizeDecision(view.decision) : []
-  if (view?.decision?.kind === 'confirmation') return { run, text: request, commands: [formatConfirmCommand(run.workflowId)] }
+  if (view?.decision?.kind === 'confirmation')
+    return { run, text: request, commands: [formatConfirmCommand(run.workflowId)] }
   const commands = view ? listRunCommands(run.workflowId, view) : []
   if (view?.awaiting)
-    return { run, text: [`${view.awaiting.subject}: ${view.awaiting.reason}`, ...request], commands: [...commands, statusCommand] }
+    return {
+      run,
+      text: [`${view.awaiting.subject}: ${view.awaiting.reason}`, ...request],
+      commands: [...commands, statusCommand],
+    }
   if (!view?.plan) return { run, text: [], commands: [statusCommand] }
   const { text, approvals, requiredApprovals } = view.plan
   const approved = approvals.length > 0 ? [`Approved by ${approvals.join(', ')}; ${requiredApprovals} needed`] : []

@@ -8,8 +8,8 @@ import type { HealthReason, Overview, SourceOverview } from './health.ts'
 const TIMEOUT_MS = 3_000
 
 /**
- * Returns a function that sets the `detail` of each source's failed runs and failed verifications to their cause. A cause is read once. If
- * it cannot be read, the problem stays as it is, and still links to its details.
+ * Returns a function that sets the `detail` of each source's failed runs and failed verifications to their cause. A
+ * cause is read once. If it cannot be read, the problem stays as it is, and still links to its details.
  */
 export function createCauseLookup({ client, services, config }: Required<CollectorOptions>) {
   const cache = new Map<string, { version: string; cause: string }>()
@@ -28,7 +28,8 @@ export function createCauseLookup({ client, services, config }: Required<Collect
     const version = `${run} ${[...failures, ...runs].find(({ workflowId }) => workflowId === run)?.startedAt}`
     const cached = cache.get(key)
     if (cached?.version === version) return { ...reason, detail: cached.cause }
-    const read = async () => (run === undefined ? readFailedCheck(source, recoveryPoint ?? '') : readRunError(await client(), run))
+    const read = async () =>
+      run === undefined ? readFailedCheck(source, recoveryPoint ?? '') : readRunError(await client(), run)
     const cause = await read().catch(() => undefined)
     if (cause !== undefined) cache.set(key, { version, cause })
     return { ...reason, detail: cause }

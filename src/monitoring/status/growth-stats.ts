@@ -26,14 +26,20 @@ export interface SourceStats {
 type AlertThresholds = Partial<Pick<SourceConfig, 'freshness' | 'sizeLimit' | 'autoVerify'>>
 
 /** Computes the statistics for the recovery points of one source. `now` is in epoch milliseconds. */
-export function computeSourceStats(points: readonly PointSummary[], thresholds: AlertThresholds = {}, now = Date.now()): SourceStats {
+export function computeSourceStats(
+  points: readonly PointSummary[],
+  thresholds: AlertThresholds = {},
+  now = Date.now(),
+): SourceStats {
   const times = points.map(({ createdAt }) => new Date(createdAt).toISOString().replace('.000Z', 'Z')).sort()
   const verified_count = points.filter(({ verified }) => verified).length
   const stats = {
     total_backups: points.length,
     total_size_bytes: points.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0),
     total_stored_bytes: points.reduce((sum, { storedBytes }) => sum + storedBytes, 0),
-    by_type: Object.fromEntries([...Map.groupBy(points, ({ kind }) => kind)].map(([kind, { length }]) => [kind, length])),
+    by_type: Object.fromEntries(
+      [...Map.groupBy(points, ({ kind }) => kind)].map(([kind, { length }]) => [kind, length]),
+    ),
     oldest_backup: times[0] ?? null,
     newest_backup: times.at(-1) ?? null,
     verified_count,
@@ -42,7 +48,12 @@ export function computeSourceStats(points: readonly PointSummary[], thresholds: 
   const failed = findUnclearedFailures(points).map(({ id }) => `The verification of ${id} failed`)
   return {
     ...stats,
-    alerts: [...thresholdAlerts(stats, points, thresholds, now), ...failed, ...shrinkAlerts(points), ...growthAlerts(points)],
+    alerts: [
+      ...thresholdAlerts(stats, points, thresholds, now),
+      ...failed,
+      ...shrinkAlerts(points),
+      ...growthAlerts(points),
+    ],
   }
 }
 
@@ -50,8 +61,8 @@ const GROWTH_ALERT_RATIO = 0.5
 /** The minimum backup size for a growth alert. Relative growth is not meaningful for smaller backups. */
 const SMALL_BYTES = 1_000_000
 /**
- * The kinds of backup that never raise a growth alert. The size of incremental and differential backups depends on the write volume, and
- * safety backups and imports occur irregularly.
+ * The kinds of backup that never raise a growth alert. The size of incremental and differential backups depends on the
+ * write volume, and safety backups and imports occur irregularly.
  */
 const IRREGULAR_KINDS: readonly PointKind[] = ['incremental', 'differential', 'pre_restore', 'imported']
 
@@ -60,7 +71,9 @@ function shrinkAlerts(points: readonly PointSummary[]): string[] {
   return shrink && points[0] ? [shrinkWarning(points[0].source, shrink)] : []
 }
 
-/** Returns an alert for each kind of backup whose newest recovery point is more than 50% larger than the previous one. */
+/**
+ * Returns an alert for each kind of backup whose newest recovery point is more than 50% larger than the previous one.
+ */
 function growthAlerts(points: readonly PointSummary[]): string[] {
   const regular = points.filter(({ kind }) => !IRREGULAR_KINDS.includes(kind))
   return [...Map.groupBy(regular, ({ kind }) => kind).values()].flatMap((ofKind) => {
@@ -86,9 +99,13 @@ function thresholdAlerts(
   const { sizeLimit, autoVerify } = thresholds
   const freshness = getMaxBackupAge(thresholds)
   const alerts: string[] = []
-  if (freshness !== undefined && (newest === null || (now - Date.parse(newest)) / 1000 > parseDurationSeconds(freshness)))
+  if (
+    freshness !== undefined &&
+    (newest === null || (now - Date.parse(newest)) / 1000 > parseDurationSeconds(freshness))
+  )
     alerts.push(`No backup in ${parseDurationSeconds(freshness) / 3600} hours!`)
-  // Without automatic verification, unverified recovery points are expected. Safety backups are never verified automatically.
+  // Without automatic verification, unverified recovery points are expected. Safety backups are never verified
+  // automatically.
   const unverified = points.filter(({ verified, kind }) => !verified && kind !== 'pre_restore').length
   if (autoVerify && unverified > 0) alerts.push(`${unverified} unverified backups`)
   if (sizeLimit !== undefined && stored > parseSizeBytes(sizeLimit))

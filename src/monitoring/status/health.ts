@@ -1,6 +1,6 @@
 /**
- * Computes the health verdict. `holdfast status`, the web UI, the API, MCP, the metrics and the notifications all show the result of {@link
- * assessHealth}. Performs no I/O.
+ * Computes the health verdict. `holdfast status`, the web UI, the API, MCP, the metrics and the notifications all show
+ * the result of {@link assessHealth}. Performs no I/O.
  *
  * To add a reason, add its code to {@link REASONS} and yield it from one of the functions that `findReasons` calls.
  */
@@ -27,10 +27,20 @@ import { repositoryReasons } from './repository-reasons.ts'
 import { missingProgramReasons } from './missing-programs.ts'
 
 /**
- * The health states, from worst to best. Only `recoverable` is healthy. `missed` means that recovery is possible but misses the recovery
- * objectives. `degraded` means that recovery is possible now, but future backups or redundancy are at risk.
+ * The health states, from worst to best. Only `recoverable` is healthy. `missed` means that recovery is possible but
+ * misses the recovery objectives. `degraded` means that recovery is possible now, but future backups or redundancy are
+ * at risk.
  */
-export const HEALTHS = ['failing', 'never', 'unverified', 'stale', 'missed', 'unknown', 'degraded', 'recoverable'] as const
+export const HEALTHS = [
+  'failing',
+  'never',
+  'unverified',
+  'stale',
+  'missed',
+  'unknown',
+  'degraded',
+  'recoverable',
+] as const
 /** The health state of a source or of the whole installation. {@link HEALTHS} explains the values. */
 export type Health = (typeof HEALTHS)[number]
 
@@ -42,7 +52,9 @@ interface ReasonRule {
   topic: string
 }
 
-/** Maps each problem code to the health state that the problem causes, and to the kind and topic of its notification. */
+/**
+ * Maps each problem code to the health state that the problem causes, and to the kind and topic of its notification.
+ */
 export const REASONS = {
   twoPrimaries: { health: 'failing', kind: 'primary', topic: 'primaries' },
   noPrimary: { health: 'failing', kind: 'primary', topic: 'primary' },
@@ -119,8 +131,8 @@ export interface HealthReason {
   code: keyof typeof REASONS
   health: ReasonRule['health']
   /**
-   * The name of the affected source, repository, schedule, task queue, failover group or drill. Absent if the problem affects the whole
-   * installation.
+   * The name of the affected source, repository, schedule, task queue, failover group or drill. Absent if the problem
+   * affects the whole installation.
    */
   subject?: string
   /** True if the subject of the problem is a source. In that case, `text` omits the source's name. */
@@ -156,36 +168,51 @@ export interface Overview extends Observations, HealthVerdict {
 /**
  * Computes the health of each source and of the installation. The worst problem determines the health state.
  *
- * @param now - The current time in epoch milliseconds. Pass it for cached observations, so that outdated data is never reported as healthy.
+ * @param now - The current time in epoch milliseconds. Pass it for cached observations, so that outdated data is never
+ *   reported as healthy.
  */
 export function assessHealth(observed: Observations, now = Date.parse(observed.at)): Overview {
   const found = [...findReasons(observed, now)]
-    .map(({ affects, ...reason }) => ({ affects: new Set(affects), reason: { ...reason, health: REASONS[reason.code].health } }))
+    .map(({ affects, ...reason }) => ({
+      affects: new Set(affects),
+      reason: { ...reason, health: REASONS[reason.code].health },
+    }))
     .sort((a, b) => compareHealth(a.reason, b.reason))
   const toVerdict = (problems: typeof found): HealthVerdict => ({
     health: problems[0]?.reason.health ?? 'recoverable',
     reasons: problems.map(({ reason }) => reason),
   })
-  const sources = observed.sources.map((facts) => ({ ...facts, ...toVerdict(found.filter(({ affects }) => affects.has(facts.source))) }))
+  const sources = observed.sources.map((facts) => ({
+    ...facts,
+    ...toVerdict(found.filter(({ affects }) => affects.has(facts.source))),
+  }))
   return { ...observed, ...toVerdict(found), sources }
 }
 
-const compareHealth = (a: { health: Health }, b: { health: Health }): number => HEALTHS.indexOf(a.health) - HEALTHS.indexOf(b.health)
+const compareHealth = (a: { health: Health }, b: { health: Health }): number =>
+  HEALTHS.indexOf(a.health) - HEALTHS.indexOf(b.health)
 
 /** Formats a health problem as a phrase that names its subject, such as `orders: the last backup failed`. */
 export const formatReasonTitle = ({ isAboutSource, subject, text }: HealthReason): string =>
   isAboutSource ? `${subject}: ${text.replace(/^[A-Z](?![A-Z])/, (initial) => initial.toLowerCase())}` : text
 
-/** Returns true if the problem is an alarm about the primary of a failover group. These problems come before all others. */
+/**
+ * Returns true if the problem is an alarm about the primary of a failover group. These problems come before all others.
+ */
 export const isGroupAlarm = ({ code }: HealthReason): boolean => REASONS[code].kind === 'primary'
 
 /** Summarizes the health of the installation in one sentence, for the CLI and the web UI. */
-export function formatHealthHeadline({ health, sources, reasons }: Pick<Overview, 'health' | 'sources' | 'reasons'>): string {
+export function formatHealthHeadline({
+  health,
+  sources,
+  reasons,
+}: Pick<Overview, 'health' | 'sources' | 'reasons'>): string {
   const alarm = reasons.find(isGroupAlarm)
   if (alarm) return `${alarm.text}.`
   const all = sources.length
   if (all === 0) return 'No source is configured yet.'
-  if (health === 'recoverable') return `${all === 1 ? 'The source' : all === 2 ? 'Both sources' : `All ${all} sources`} can be recovered.`
+  if (health === 'recoverable')
+    return `${all === 1 ? 'The source' : all === 2 ? 'Both sources' : `All ${all} sources`} can be recovered.`
   const unhealthy = sources.filter(({ health }) => health !== 'recoverable')
   if (unhealthy.length === 0) return 'The installation needs attention.'
   const share = `${unhealthy.length} of ${all} ${all === 1 ? 'source' : 'sources'}`
@@ -201,7 +228,10 @@ type SourceReason = Omit<HealthReason, 'health'>
 /** A health problem, with the names of the affected sources in `affects`. */
 type ScopedReason = SourceReason & { affects: readonly string[] }
 
-/** The age at which cached status data is reported as outdated. The value is twice the longest refresh interval of the web UI's cache. */
+/**
+ * The age at which cached status data is reported as outdated. The value is twice the longest refresh interval of the
+ * web UI's cache.
+ */
 const MAX_AGE_MS = 600_000
 const MAX_LISTED_ITEMS = 3
 
@@ -237,7 +267,8 @@ function* findReasons(observed: Observations, now: number): Generator<ScopedReas
     for (const find of facts.dropped
       ? [dropReasons]
       : [backupReasons, contentReasons, walReasons, replicaReasons, siteReasons, warmStandbyReasons])
-      for (const reason of find(facts, observedAt)) yield { ...reason, subject: facts.source, isAboutSource: true, affects: [facts.source] }
+      for (const reason of find(facts, observedAt))
+        yield { ...reason, subject: facts.source, isAboutSource: true, affects: [facts.source] }
   yield* missingProgramReasons(observed.missingPrograms)
   yield* repositoryReasons(observed)
   yield* temporalReasons(observed, all)
@@ -268,7 +299,17 @@ function* findReasons(observed: Observations, now: number): Generator<ScopedReas
 }
 
 function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason> {
-  const { source, points, failed = [], failedBackup: run, newest = 'latest', verified, freshness, fresh, ageHours = 0 } = facts
+  const {
+    source,
+    points,
+    failed = [],
+    failedBackup: run,
+    newest = 'latest',
+    verified,
+    freshness,
+    fresh,
+    ageHours = 0,
+  } = facts
   const backUp = { command: `holdfast backup ${source}`, remedy: { type: 'backup', input: { source } } } as const
   const backUpAndVerify = {
     command: `holdfast backup ${source} --verify full`,
@@ -285,7 +326,8 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
     const detail = `if the loss was intended, run ${acceptShrinkCommand(source, shrink)}`
     yield { code: 'sourceShrank', text: describeShrink(shrink), detail, command: formatUndoCommand(source, shrink) }
   }
-  if (run !== undefined) yield { ...backUp, code: 'backupFailed', text: 'The last backup failed', command: showRun(run), run }
+  if (run !== undefined)
+    yield { ...backUp, code: 'backupFailed', text: 'The last backup failed', command: showRun(run), run }
   const showPoint = (id: string) => `holdfast point show ${source} ${id}`
   // Only a verification clears the failure, and a source may not verify every backup.
   for (const id of failed)
@@ -299,11 +341,17 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
   if (points === 0) return yield { ...backUpAndVerify, code: 'neverBackedUp', text: 'No backup was ever taken' }
   if (!verified) yield { ...verify, code: 'neverVerified', text: 'No recovery point was ever verified' }
   const age = formatDuration(ageHours * 3600)
-  const isBackupRecent = freshness !== undefined && now - Date.parse(facts.newestAt ?? '') <= 1000 * parseDurationSeconds(freshness)
+  const isBackupRecent =
+    freshness !== undefined && now - Date.parse(facts.newestAt ?? '') <= 1000 * parseDurationSeconds(freshness)
   const maxVerifiedAgeMs = 1000 * (facts.maxVerifiedAgeSeconds ?? Number.POSITIVE_INFINITY)
   if (fresh === false && isBackupRecent) {
     const detail = 'repair its replication, or back up the primary'
-    yield { code: 'backupStale', text: `The newest backup read a replica whose data is ${age} old`, detail, command: showPoint(newest) }
+    yield {
+      code: 'backupStale',
+      text: `The newest backup read a replica whose data is ${age} old`,
+      detail,
+      command: showPoint(newest),
+    }
   } else if (fresh === false) yield { ...backUp, code: 'backupStale', text: `The newest recovery point is ${age} old` }
   else if (verified && now - Date.parse(verified.fromScratchAt ?? verified.at) > maxVerifiedAgeMs) {
     const text = `The newest recovery points are not verified${verified.fromScratchAt ? ' from scratch' : ''}`
@@ -339,49 +387,82 @@ function* contentReasons(facts: SourceFacts): Generator<SourceReason> {
   for (const id of futureDated.slice(0, 1)) {
     const text = `${id} is dated in the future, so the age of the newest backup is unknown`
     const command = `holdfast point delete ${source} ${id} --confirm ${id}`
-    yield { code: 'clockWrong', text, detail: 'Check the clocks of the workers and of this machine before you delete it', command }
+    yield {
+      code: 'clockWrong',
+      text,
+      detail: 'Check the clocks of the workers and of this machine before you delete it',
+      command,
+    }
   }
 }
 
-function* replicaReasons({ source, points, replicas = [], notInPrimary }: SourceFacts, now: number): Generator<SourceReason> {
+function* replicaReasons(
+  { source, points, replicas = [], notInPrimary }: SourceFacts,
+  now: number,
+): Generator<SourceReason> {
   if (notInPrimary !== undefined) {
     const text = `The newest recovery point exists only in a replica, and is missing from ${notInPrimary}`
     yield { code: 'primaryMissing', text, command: `holdfast backup ${source} --verify full` }
   }
   for (const { repository, newest, failed = [], staleSince, hasOwnBackups } of replicas) {
-    const command = hasOwnBackups ? `holdfast backup ${source} --verify full` : `holdfast point replicate ${source} --to ${repository}`
+    const command = hasOwnBackups
+      ? `holdfast backup ${source} --verify full`
+      : `holdfast point replicate ${source} --to ${repository}`
     if (points > 0 && newest === undefined)
       yield { code: 'replicaMissing', text: `No recovery point was replicated to ${repository}`, command }
     if (staleSince !== undefined) {
       const text = `The replica ${repository} has been behind for ${formatTimeSpan(staleSince, now)}`
       yield { code: 'replicaStale', text, command }
     }
-    for (const id of failed) yield { code: 'replicaFailed', text: `The verification of ${id} in ${repository} failed`, command }
+    for (const id of failed)
+      yield { code: 'replicaFailed', text: `The verification of ${id} in ${repository} failed`, command }
   }
 }
 
 function* siteReasons(facts: SourceFacts): Generator<SourceReason> {
   const { source, points, withoutSite = [], replicas: [replica] = [], rpoSeconds } = facts
-  const command = replica ? `holdfast point replicate ${source} --to ${replica.repository}` : 'holdfast doctor --only sources'
+  const command = replica
+    ? `holdfast point replicate ${source} --to ${replica.repository}`
+    : 'holdfast doctor --only sources'
   const listSites = (outcomes: typeof withoutSite) => outcomes.map(({ site }) => site).join(' or ')
   const lost = withoutSite.filter(({ state }) => state === 'lost')
   if (points > 0 && lost.length > 0) {
     const detail = [...new Set(lost.map(({ detail }) => detail))].join('; ')
-    yield { code: 'lostWithSite', text: `No backup is known to survive the loss of ${listSites(lost)}`, detail, command }
+    yield {
+      code: 'lostWithSite',
+      text: `No backup is known to survive the loss of ${listSites(lost)}`,
+      detail,
+      command,
+    }
   }
   const late = withoutSite.filter(({ lossSeconds }) => missesRpo({ lossSeconds, rpoSeconds }))
   if (late.length > 0 && facts.window && !missesRpo(facts))
-    yield { code: 'objectiveMissedWithoutSite', text: `Without ${listSites(late)}, the data loss would exceed the objective`, command }
+    yield {
+      code: 'objectiveMissedWithoutSite',
+      text: `Without ${listSites(late)}, the data loss would exceed the objective`,
+      command,
+    }
 }
 
 function* temporalReasons(observed: Observations, all: readonly string[]): Generator<ScopedReason> {
   const { temporal: detail, isRepositoryOnly, queues, keys, stalledSince } = observed
   const unknown = 'so failed backups, schedules and workers are unknown'
   if (isRepositoryOnly)
-    yield { code: 'temporalNotChecked', text: `Only the repositories were read, ${unknown}`, command: 'holdfast status', affects: all }
+    yield {
+      code: 'temporalNotChecked',
+      text: `Only the repositories were read, ${unknown}`,
+      command: 'holdfast status',
+      affects: all,
+    }
   if (detail !== undefined) {
     const text = `Temporal cannot be reached, ${unknown}`
-    yield { code: 'temporalUnreachable', text, detail, command: 'holdfast doctor --only temporal --only disks', affects: all }
+    yield {
+      code: 'temporalUnreachable',
+      text,
+      detail,
+      command: 'holdfast doctor --only temporal --only disks',
+      affects: all,
+    }
   }
   if (stalledSince && queues.some(({ queue, workers }) => queue === CONTROL_QUEUE && workers > 0)) {
     const text = 'Temporal answers, but runs no workflows'
@@ -394,7 +475,13 @@ function* temporalReasons(observed: Observations, all: readonly string[]): Gener
   }
   if (keys?.ok === false) {
     const { workflowId: run } = keys
-    yield { code: 'keyCheckFailed', text: 'The last key check could not decrypt some backups', command: showRun(run), run, affects: [] }
+    yield {
+      code: 'keyCheckFailed',
+      text: 'The last key check could not decrypt some backups',
+      command: showRun(run),
+      run,
+      affects: [],
+    }
   }
   // A person who starts a run sees its failure. A failed scheduled run would go unnoticed.
   for (const failed of failedRuns(observed).filter((run) => !isManualRun(run))) {
@@ -407,11 +494,23 @@ function* temporalReasons(observed: Observations, all: readonly string[]): Gener
   }
 }
 
-function* noticeReasons({ notices: { stateLost, configRejected, stateDiskLow } = {}, disks = [] }: Observations): Generator<ScopedReason> {
-  const stateDisk = stateDiskLow ? [{ use: 'the state folder', path: 'state', state: 'low', detail: stateDiskLow } as const] : []
+function* noticeReasons({
+  notices: { stateLost, configRejected, stateDiskLow } = {},
+  disks = [],
+}: Observations): Generator<ScopedReason> {
+  const stateDisk = stateDiskLow
+    ? [{ use: 'the state folder', path: 'state', state: 'low', detail: stateDiskLow } as const]
+    : []
   const command = 'holdfast doctor --only disks'
   for (const disk of [...stateDisk, ...disks])
-    yield { code: 'diskLow', subject: disk.path, text: formatDiskProblem(disk), detail: disk.detail, command, affects: [] }
+    yield {
+      code: 'diskLow',
+      subject: disk.path,
+      text: formatDiskProblem(disk),
+      detail: disk.detail,
+      command,
+      affects: [],
+    }
   if (stateLost) {
     const text = 'Temporal lost its state, including any pauses. Nothing is pruned, and a restore may be unfinished'
     yield { code: 'stateLost', text, detail: stateLost, command: 'holdfast apply', affects: [] }
@@ -422,19 +521,35 @@ function* noticeReasons({ notices: { stateLost, configRejected, stateDiskLow } =
   }
 }
 
-function* scheduleReasons({ schedules, notices: { replacedBy, standbyUnreachable: detail } = {} }: Observations): Generator<ScopedReason> {
+function* scheduleReasons({
+  schedules,
+  notices: { replacedBy, standbyUnreachable: detail } = {},
+}: Observations): Generator<ScopedReason> {
   const doctor = { command: 'holdfast doctor --only temporal', affects: [] }
   if (replacedBy) {
-    const text = 'Another control plane has taken over, so this one runs no schedules, deletes nothing and sends no messages'
+    const text =
+      'Another control plane has taken over, so this one runs no schedules, deletes nothing and sends no messages'
     return yield { ...doctor, code: 'takenOver', text, detail: describeTakeover(replacedBy) }
   }
-  if (detail) yield { ...doctor, code: 'standbyUnreachable', text: 'The idle Temporal does not answer, so it could not take over', detail }
+  if (detail)
+    yield {
+      ...doctor,
+      code: 'standbyUnreachable',
+      text: 'The idle Temporal does not answer, so it could not take over',
+      detail,
+    }
   const missing = schedules.filter(({ isMissing }) => isMissing)
   if (missing.length > 0) {
     const text = `${plural(missing.length, 'schedule')} of the configuration ${missing.length === 1 ? 'is' : 'are'} missing from Temporal`
     const names = missing.map(({ schedule }) => schedule)
     const affects = missing.flatMap(({ sources }) => sources)
-    yield { code: 'scheduleMissing', text, detail: formatTruncatedList(names, ', '), command: 'holdfast apply', affects }
+    yield {
+      code: 'scheduleMissing',
+      text,
+      detail: formatTruncatedList(names, ', '),
+      command: 'holdfast apply',
+      affects,
+    }
   }
   for (const { schedule, sources, isPaused, blockedBy, missedAt } of schedules.filter(({ isMissing }) => !isMissing)) {
     const scope = { subject: schedule, affects: sources }
@@ -458,10 +573,17 @@ function* groupReasons({ groups }: Observations): Generator<ScopedReason> {
     const ready = isGroupReady(status)
     const unobserved = isUnobserved && { detail: 'no control worker has probed its sites in the last 30 seconds' }
     if (ready === undefined)
-      yield { ...scope, ...unobserved, code: 'groupNotChecked', text: `It is unknown whether ${group} is ready for a failover` }
+      yield {
+        ...scope,
+        ...unobserved,
+        code: 'groupNotChecked',
+        text: `It is unknown whether ${group} is ready for a failover`,
+      }
     // An alarm already says that the group is not ready.
     if (ready !== false || observed?.alarms.length) continue
-    const failing = failedCheck ? 'the checks failed' : (checked?.failing ?? []).map((check) => `${check.name}: ${check.detail}`).join('; ')
+    const failing = failedCheck
+      ? 'the checks failed'
+      : (checked?.failing ?? []).map((check) => `${check.name}: ${check.detail}`).join('; ')
     const detail = hasObservedProblem(status) ? describeObservedSites(status) : failing
     const text = `${group} is not ready for a failover`
     yield { ...scope, code: 'groupNotReady', text, detail, run: failedCheck?.workflowId }
@@ -472,7 +594,12 @@ function* drillReasons({ drills }: Observations): Generator<ScopedReason> {
   for (const { drill, subject, state, last } of drills) {
     const scope = { subject: drill, command: `holdfast drill run ${drill}`, affects: [] }
     if (state === 'failed')
-      yield { ...scope, code: 'drillFailed', text: `The drill ${drill} failed`, command: `holdfast report ${last?.runId}` }
+      yield {
+        ...scope,
+        code: 'drillFailed',
+        text: `The drill ${drill} failed`,
+        command: `holdfast report ${last?.runId}`,
+      }
     const detail = last ? `it last passed on ${last.at.slice(0, 10)}` : 'it has never passed'
     if (state === 'overdue') yield { ...scope, code: 'drillOverdue', text: `The drill ${drill} is overdue`, detail }
     if (state === 'planChanged')

@@ -26,16 +26,24 @@ const CANDIDATES_SQL = `select datname::text as name, oid::text, pg_get_userbyid
 const TIMEOUT_MS = 30_000
 
 /**
- * Lists the kept databases of a source, newest first. A database counts only if the signed audit record of a restore of this source names
- * it. The name alone is not sufficient: anybody can choose it, and the long names of two sources are truncated to the same prefix.
+ * Lists the kept databases of a source, newest first. A database counts only if the signed audit record of a restore of
+ * this source names it. The name alone is not sufficient: anybody can choose it, and the long names of two sources are
+ * truncated to the same prefix.
  *
  * @param connect - Returns the connection string of the source.
  * @throws INPUT_INVALID if the source's driver keeps no databases.
  * @throws STORE_UNREACHABLE if a database may have its record in a repository that cannot be read.
  */
-export async function listKeptDatabases(services: CatalogProvider, config: Config, source: string, connect: () => Promise<string>) {
+export async function listKeptDatabases(
+  services: CatalogProvider,
+  config: Config,
+  source: string,
+  connect: () => Promise<string>,
+) {
   if (!isDump(getSourceConfig(config, source)))
-    throw errors.inputInvalid(`${source} has no kept databases: only the driver postgres-logical keeps them`, { object: source })
+    throw errors.inputInvalid(`${source} has no kept databases: only the driver postgres-logical keeps them`, {
+      object: source,
+    })
   const candidates = await withClient(await connect(), { signal: AbortSignal.timeout(TIMEOUT_MS) }, (client) =>
     queryRows<Omit<KeptDatabase, 'keptAt'>>(client, CANDIDATES_SQL),
   )

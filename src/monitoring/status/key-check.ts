@@ -1,4 +1,7 @@
-/** Finds the result of the last key check in Temporal. A key check tests whether the configured keys can decrypt the backups. */
+/**
+ * Finds the result of the last key check in Temporal. A key check tests whether the configured keys can decrypt the
+ * backups.
+ */
 import type { Client } from '@temporalio/client'
 import { SEARCH_ATTRIBUTES } from '../../contract/search-attributes.ts'
 
@@ -9,8 +12,8 @@ export interface KeyCheckStatus {
 }
 
 /**
- * Returns the result of the last `checkKeys` workflow that covered all sources. Runs for a single source are ignored, because they cannot
- * clear the failures of other sources.
+ * Returns the result of the last `checkKeys` workflow that covered all sources. Runs for a single source are ignored,
+ * because they cannot clear the failures of other sources.
  */
 export async function findLastKeyCheck(client: Client): Promise<KeyCheckStatus | undefined> {
   let last: KeyCheckStatus | undefined

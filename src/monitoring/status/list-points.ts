@@ -25,7 +25,8 @@ export interface CatalogProvider {
 /** A recovery point with the repositories that hold it. */
 export type LocatedPoint = PointSummary & {
   /**
-   * The names of the repositories that hold the recovery point, with the source's own repository first. Set only for sources with replicas.
+   * The names of the repositories that hold the recovery point, with the source's own repository first. Set only for
+   * sources with replicas.
    */
   repositories?: string[]
 }
@@ -46,10 +47,14 @@ export interface PointListing {
 /**
  * Lists the recovery points of one source or of all sources. A replicated recovery point is listed once.
  *
- * Throws if a repository is unreadable. If that repository takes part in replication and another repository is readable, the failure is
- * reported in `problems` instead.
+ * Throws if a repository is unreadable. If that repository takes part in replication and another repository is
+ * readable, the failure is reported in `problems` instead.
  */
-export async function listRecoveryPoints({ catalog }: CatalogProvider, config: Config, source?: string): Promise<PointListing> {
+export async function listRecoveryPoints(
+  { catalog }: CatalogProvider,
+  config: Config,
+  source?: string,
+): Promise<PointListing> {
   const settings = source === undefined ? undefined : config.sources[source]
   const repositories = settings ? listSourceRepositories(settings) : Object.keys(config.repositories)
   const listings = await Promise.all(
@@ -58,11 +63,17 @@ export async function listRecoveryPoints({ catalog }: CatalogProvider, config: C
         return { repository, ...(await (await catalog(repository)).scan(source)) }
       } catch (error) {
         if (!(error instanceof HoldfastError) || !isReplicated(config, repository)) throw error
-        return { repository, points: [], problems: [{ key: repository, code: error.code, message: error.message }], error }
+        return {
+          repository,
+          points: [],
+          problems: [{ key: repository, code: error.code, message: error.message }],
+          error,
+        }
       }
     }),
   )
-  if (listings.every((listing) => 'error' in listing)) for (const { error } of listings as { error: unknown }[]) throw error
+  if (listings.every((listing) => 'error' in listing))
+    for (const { error } of listings as { error: unknown }[]) throw error
   const found = new Map(listings.map(({ repository, points }) => [repository, points]))
   const reachable = source === undefined ? listings.filter((listing) => !('error' in listing)) : []
   return {
@@ -71,7 +82,9 @@ export async function listRecoveryPoints({ catalog }: CatalogProvider, config: C
     problems: listings.flatMap(({ problems }) => problems),
     replicas: Object.fromEntries(
       Object.entries(config.sources).flatMap(([name, settings]) => {
-        const replicas = listReplicaTargets(settings).map((target) => computeReplicaStatus(target, name, settings, found))
+        const replicas = listReplicaTargets(settings).map((target) =>
+          computeReplicaStatus(target, name, settings, found),
+        )
         return replicas.length > 0 && (source === undefined || source === name) ? [[name, replicas]] : []
       }),
     ),
@@ -83,7 +96,9 @@ export async function listRecoveryPoints({ catalog }: CatalogProvider, config: C
 
 /** Returns true if the repository belongs to a source that has replicas. */
 const isReplicated = ({ sources }: Config, repository: string): boolean =>
-  Object.values(sources).some((source) => listReplicaTargets(source).length > 0 && listSourceRepositories(source).includes(repository))
+  Object.values(sources).some(
+    (source) => listReplicaTargets(source).length > 0 && listSourceRepositories(source).includes(repository),
+  )
 
 function mergeReplicas(found: ReadonlyMap<string, readonly PointSummary[]>, { sources }: Config): LocatedPoint[] {
   const points = new Map<string, LocatedPoint>()
@@ -98,7 +113,10 @@ function mergeReplicas(found: ReadonlyMap<string, readonly PointSummary[]>, { so
         const before = points.get(name)
         const isOwn = repository === source.repository
         const holders = [...(before?.repositories ?? []), repository]
-        points.set(name, { ...(before && !isOwn ? before : point), repositories: isOwn ? [...new Set([repository, ...holders])] : holders })
+        points.set(name, {
+          ...(before && !isOwn ? before : point),
+          repositories: isOwn ? [...new Set([repository, ...holders])] : holders,
+        })
       }
     }
   const all = [...points.values()]
@@ -106,12 +124,15 @@ function mergeReplicas(found: ReadonlyMap<string, readonly PointSummary[]>, { so
 }
 
 /**
- * Omits the pgBackRest backups that replica repositories took in addition to those in the source's repository `own`. They would count
- * twice, and their verifications would hide a failure in `own`. The state of each replica covers them instead.
+ * Omits the pgBackRest backups that replica repositories took in addition to those in the source's repository `own`.
+ * They would count twice, and their verifications would hide a failure in `own`. The state of each replica covers them
+ * instead.
  */
 export function omitSecondBackups(points: readonly LocatedPoint[], own: string): readonly LocatedPoint[] {
   const isInOwn = ({ repositories = [own] }: LocatedPoint) => repositories.includes(own)
-  return points.some(isInOwn) ? points.filter((point) => isInOwn(point) || !point.label || isFallbackPoint(point)) : points
+  return points.some(isInOwn)
+    ? points.filter((point) => isInOwn(point) || !point.label || isFallbackPoint(point))
+    : points
 }
 
 const compareBySourceAndAge = (a: PointSummary, b: PointSummary): number =>
@@ -119,15 +140,18 @@ const compareBySourceAndAge = (a: PointSummary, b: PointSummary): number =>
 
 export interface OpenedPoint extends PublishedManifest {
   catalog: Catalog
-  /** The name of the repository that the manifest was read from. Undefined if the source is neither configured nor retired. */
+  /**
+   * The name of the repository that the manifest was read from. Undefined if the source is neither configured nor
+   * retired.
+   */
   repository: string | undefined
   /** The other repositories that hold the recovery point. */
   others: string[]
 }
 
 /**
- * Reads the manifest of a recovery point from `repository`, or from the first repository of the source that can provide it. If all fail,
- * throws the first error.
+ * Reads the manifest of a recovery point from `repository`, or from the first repository of the source that can provide
+ * it. If all fail, throws the first error.
  */
 export async function openPoint(
   { catalog }: CatalogProvider,
@@ -142,8 +166,15 @@ export async function openPoint(
       const opened = await catalog(candidate)
       const published = await opened.readManifest(source, id)
       const others = all.filter((name) => name !== candidate)
-      const hasManifest = await Promise.all(others.map(async (name) => (await catalog(name)).hasManifest(source, id).catch(() => false)))
-      return { ...published, catalog: opened, repository: settings && candidate, others: others.filter((_, index) => hasManifest[index]) }
+      const hasManifest = await Promise.all(
+        others.map(async (name) => (await catalog(name)).hasManifest(source, id).catch(() => false)),
+      )
+      return {
+        ...published,
+        catalog: opened,
+        repository: settings && candidate,
+        others: others.filter((_, index) => hasManifest[index]),
+      }
     },
     () => true,
   )
@@ -151,7 +182,9 @@ export async function openPoint(
   throw failures[0]?.error
 }
 
-/** Returns the items that a backup skipped, as listed in its manifest. Throws if no repository can provide the manifest. */
+/**
+ * Returns the items that a backup skipped, as listed in its manifest. Throws if no repository can provide the manifest.
+ */
 export async function readOmissions(
   repositories: CatalogProvider,
   config: Config,
@@ -171,7 +204,10 @@ export async function readRestoreSeconds(
   return verifications.findLast(({ ok, depth }) => ok && isRestoreDepth(depth))?.seconds
 }
 
-/** Compares the manifests of two recovery points. Reads only the repositories, and falls back to replicas with a warning. */
+/**
+ * Compares the manifests of two recovery points. Reads only the repositories, and falls back to replicas with a
+ * warning.
+ */
 export async function diffRecoveryPoints(
   services: CatalogProvider,
   config: Config,
@@ -183,5 +219,8 @@ export async function diffRecoveryPoints(
     readWithReplicaFallback(services, withSource, location, ({ catalog }) => catalog.readManifest(location.source, id))
   const from = await read(first)
   const to = await read(second)
-  return { ...diffManifests(from.found.manifest, to.found.manifest), warnings: dedupeWarnings([...from.warnings, ...to.warnings]) }
+  return {
+    ...diffManifests(from.found.manifest, to.found.manifest),
+    warnings: dedupeWarnings([...from.warnings, ...to.warnings]),
+  }
 }

@@ -32,6 +32,7 @@ async function countRecoveryPoints(provider: CatalogProvider, config: Config): P
   const { points } = await listRecoveryPoints(provider, config)
   if (points.length > 0) return points.length
   // An unmounted disk lists as empty. A repository without an ID has never been written to.
-  for (const [name, { id }] of Object.entries(config.repositories)) if (id) await (await provider.catalog(name)).checkRepositoryId()
+  for (const [name, { id }] of Object.entries(config.repositories))
+    if (id) await (await provider.catalog(name)).checkRepositoryId()
   return 0
 }

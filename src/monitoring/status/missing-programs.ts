@@ -20,8 +20,8 @@ export interface MissingPrograms {
 }
 
 /**
- * Compares the needs of recovery points with the software of the workers that would restore them. A source without such a worker is skipped,
- * because the status reports missing workers separately.
+ * Compares the needs of recovery points with the software of the workers that would restore them. A source without such
+ * a worker is skipped, because the status reports missing workers separately.
  *
  * @param points - Oldest first for each source. May include retired sources, which any data worker restores.
  */
@@ -40,7 +40,9 @@ export function findMissingPrograms(
     const found = new Map<string, MissingPrograms>()
     for (const alike of Map.groupBy(own, ({ driver, needs }) => JSON.stringify([driver, needs])).values()) {
       const [oldest] = alike as [PointSummary]
-      const [names = []] = candidates.map((worker) => listMissing(oldest, worker, binDir)).sort((a, b) => a.length - b.length)
+      const [names = []] = candidates
+        .map((worker) => listMissing(oldest, worker, binDir))
+        .sort((a, b) => a.length - b.length)
       if (names.length === 0) continue
       const entry = found.get(names.join()) ?? { source, names, points: 0, oldestId: oldest.id, machines }
       found.set(names.join(), { ...entry, points: entry.points + alike.length })
@@ -49,10 +51,16 @@ export function findMissingPrograms(
   })
 }
 
-/** Lists what one worker lacks for a recovery point. Selects the installation of PostgreSQL in the same way as a restore. */
+/**
+ * Lists what one worker lacks for a recovery point. Selects the installation of PostgreSQL in the same way as a
+ * restore.
+ */
 function listMissing(point: PointSummary, worker: WorkerPrograms, binDir: string | undefined): string[] {
   const { postgresql, extensions = [], programs = [] } = point.needs ?? {}
-  const missing = [...programs.filter((name) => worker.missing.includes(name)), ...(worker.missingBySource[point.source] ?? [])]
+  const missing = [
+    ...programs.filter((name) => worker.missing.includes(name)),
+    ...(worker.missingBySource[point.source] ?? []),
+  ]
   const isDump = getFormat(point) === 'dump'
   // A custom command can record a version of PostgreSQL too.
   if (postgresql === undefined || (!isDump && getFormat(point) !== 'cluster')) return [...new Set(missing)]

@@ -1,4 +1,7 @@
-/** Compares each repository with the records that Temporal expects in it, for the status, `audit verify` and `accept missing-records`. */
+/**
+ * Compares each repository with the records that Temporal expects in it, for the status, `audit verify` and
+ * `accept missing-records`.
+ */
 import type { Client } from '@temporalio/client'
 import { listSourceRepositories } from '../../config/lookup.ts'
 import type { Config } from '../../config/schema.ts'
@@ -18,8 +21,9 @@ const MINUTES_PER_CHAIN = 5
 const MINUTES_FOR_SETS = 20
 
 /**
- * Returns a function that finds the missing records of a repository. It starts from the catalog's latest listing, and lists a source again
- * only if that differs from the expected records. Records that Temporal does not know yet become expected, as after `repository attach`.
+ * Returns a function that finds the missing records of a repository. It starts from the catalog's latest listing, and
+ * lists a source again only if that differs from the expected records. Records that Temporal does not know yet become
+ * expected, as after `repository attach`.
  *
  * The function throws TEMPORAL_UNREACHABLE, or the error of the store.
  */
@@ -31,13 +35,19 @@ export function createMissingRecordFinder({ catalog: open }: CatalogProvider, co
     if (!id) return []
     const catalog = await open(repository)
     const witness = createRecordWitness(await connect(), id)
-    const sources = Object.entries(config.sources).filter(([, source]) => listSourceRepositories(source).includes(repository))
+    const sources = Object.entries(config.sources).filter(([, source]) =>
+      listSourceRepositories(source).includes(repository),
+    )
     const found = await mapConcurrently([...sources.map(([name]) => name), SETS_SCOPE, AUDIT_SCOPE], async (scope) => {
       const expected = await witness.read(scope)
       const once = (state: unknown, minutes: number, check: () => Promise<string[]>) =>
         cached(`${repository}/${scope}`, `${state} ${Math.floor(Date.now() / MINUTE_MS / minutes)}`, check)
       if (scope === SETS_SCOPE)
-        return { repository, scope, keys: await once('', isMetered ? MINUTES_FOR_SETS : 1, () => catalog.findMissingSets(expected)) }
+        return {
+          repository,
+          scope,
+          keys: await once('', isMetered ? MINUTES_FOR_SETS : 1, () => catalog.findMissingSets(expected)),
+        }
       if (scope === AUDIT_SCOPE) {
         const minutes = isMetered ? MINUTES_PER_CHAIN * Object.keys(expected).length : 1
         return { repository, scope, keys: await once('', minutes, () => catalog.findMissingAuditRecords(expected)) }
@@ -47,7 +57,9 @@ export function createMissingRecordFinder({ catalog: open }: CatalogProvider, co
       const minutes = absent.length > 0 ? 1 : Number.POSITIVE_INFINITY
       const differences = [...absent, ...unknown]
       const keys =
-        differences.length > 0 ? await once(differences, minutes, () => reconcile(catalog, witness, scope, Object.keys(expected))) : []
+        differences.length > 0
+          ? await once(differences, minutes, () => reconcile(catalog, witness, scope, Object.keys(expected)))
+          : []
       return { repository, scope, keys }
     })
     const canUndelete = config.repositories[repository]?.type === 's3' || undefined
@@ -64,7 +76,12 @@ function compare(catalog: Catalog, source: string, expected: string[]) {
 }
 
 /** Lists a source again, tells the witness of new and deleted records, and returns the missing keys. */
-async function reconcile(catalog: Catalog, witness: RecordWitness, source: string, expected: string[]): Promise<string[]> {
+async function reconcile(
+  catalog: Catalog,
+  witness: RecordWitness,
+  source: string,
+  expected: string[],
+): Promise<string[]> {
   await catalog.scan(source)
   const { absent, unknown } = compare(catalog, source, expected)
   const missing = await catalog.omitDeleted(source, absent)

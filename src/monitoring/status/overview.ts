@@ -1,8 +1,16 @@
-/** Defines the observed state of sources, runs and the installation, from which health.ts derives the verdict. Performs no I/O. */
+/**
+ * Defines the observed state of sources, runs and the installation, from which health.ts derives the verdict. Performs
+ * no I/O.
+ */
 import { findVerificationInterval } from '../../config/merge-retention-settings.ts'
 import type { SourceConfig } from '../../config/schema.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
-import { findNewestPoint, findNewestVerified, isFutureDated, findNewestVerifiedOrApplied } from '../../core/points/select-point.ts'
+import {
+  findNewestPoint,
+  findNewestVerified,
+  isFutureDated,
+  findNewestVerifiedOrApplied,
+} from '../../core/points/select-point.ts'
 import { chooseForRestore } from '../../core/retention/shrink.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
 import type { RepositoryUsage } from '../../core/retention/quota.ts'
@@ -15,7 +23,13 @@ import type { MissingRecords } from '../../contract/expected-records.ts'
 import type { ReplicaStatus } from './replica-health.ts'
 import type { QueueStatus } from '../../temporal/task-queues.ts'
 import type { ScheduleStatus } from './schedule-health.ts'
-import { computeObjectiveStatus, computeSourceStatus, countWalGaps, type ObjectiveInput, type SourceStatus } from './recovery-objectives.ts'
+import {
+  computeObjectiveStatus,
+  computeSourceStatus,
+  countWalGaps,
+  type ObjectiveInput,
+  type SourceStatus,
+} from './recovery-objectives.ts'
 import type { Notices, Ownership } from '../../temporal/notices.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
 import { findUnresolvedBackupFailure } from './failed-runs.ts'
@@ -24,7 +38,9 @@ import type { UnlistedDatabases } from './unlisted-databases.ts'
 import type { WarmStandbyStatus } from '../../contract/warm-standby.ts'
 import type { MissingPrograms } from './missing-programs.ts'
 
-/** The backup activity of one day. If several states apply, the precedence is `failed`, `verified`, `backup`, `none`. */
+/**
+ * The backup activity of one day. If several states apply, the precedence is `failed`, `verified`, `backup`, `none`.
+ */
 export type DayState = 'none' | 'backup' | 'verified' | 'failed'
 
 /** A workflow, with its input, that the web UI suggests starting to fix a problem. */
@@ -52,8 +68,8 @@ export interface SourceFacts extends SourceStatus {
   /** True if all repositories of the source are unreachable. The other fields are then meaningless. */
   isUnknown?: true
   /**
-   * Set if the newest recovery point exists only in a replica. The value is the name of the primary repository, which is reachable but
-   * lacks that recovery point.
+   * Set if the newest recovery point exists only in a replica. The value is the name of the primary repository, which
+   * is reachable but lacks that recovery point.
    */
   notInPrimary?: string
   /** Number of items that the newest backup could not read, if any. */
@@ -62,9 +78,15 @@ export interface SourceFacts extends SourceStatus {
   futureDated?: string[]
   /** The workflow ID of a failed backup, unless a later backup has resolved the failure. */
   failedBackup?: string
-  /** The workflow ID of the last verification, if it failed. Its error says why, even if it could not check the recovery point. */
+  /**
+   * The workflow ID of the last verification, if it failed. Its error says why, even if it could not check the recovery
+   * point.
+   */
   failedVerification?: string
-  /** The newest verified recovery point, with its creation time. If a warm standby has verified it, `fromScratchAt` is the time of the newest one that a verification from scratch has passed. */
+  /**
+   * The newest verified recovery point, with its creation time. If a warm standby has verified it, `fromScratchAt` is
+   * the time of the newest one that a verification from scratch has passed.
+   */
   verified?: { id: string; at: string; fromScratchAt?: string }
   warmStandby?: WarmStandbyStatus
   /** The creation time of the newest recovery point, verified or not. */
@@ -82,7 +104,10 @@ export interface SourceFacts extends SourceStatus {
   next?: string
 }
 
-/** The observed state of the installation, from which its health is computed. `at` is the time when the collection began. */
+/**
+ * The observed state of the installation, from which its health is computed. `at` is the time when the collection
+ * began.
+ */
 export interface Observations {
   at: string
   sources: SourceFacts[]
@@ -107,7 +132,10 @@ export interface Observations {
   failures: RunListing[]
   schedules: ScheduleStatus[]
   queues: QueueStatus[]
-  /** The result of the last check that the keys can decrypt the backups of all sources. Absent if Temporal retains no such run. */
+  /**
+   * The result of the last check that the keys can decrypt the backups of all sources. Absent if Temporal retains no
+   * such run.
+   */
   keys?: KeyCheckStatus
   /** The problems that `holdfast up` has recorded. Absent if Temporal was not read. */
   notices?: Notices & Ownership
@@ -134,7 +162,9 @@ export interface Observations {
 export const HISTORY_DAYS = 91
 const DAY_MS = 86_400_000
 
-export interface SourceFactsInput extends Omit<ObjectiveInput, 'verified' | 'chosen'>, Pick<SourceFacts, 'driver' | 'freshness' | 'next'> {
+export interface SourceFactsInput
+  extends Omit<ObjectiveInput, 'verified' | 'chosen'>,
+    Pick<SourceFacts, 'driver' | 'freshness' | 'next'> {
   /** The recovery points of this source, newest first. */
   points: readonly PointSummary[]
   runs: readonly RunListing[]
@@ -142,14 +172,17 @@ export interface SourceFactsInput extends Omit<ObjectiveInput, 'verified' | 'cho
   settings?: Pick<SourceConfig, 'schedules' | 'verify' | 'autoVerify'>
 }
 
-/** Without a verification schedule, the newest verified recovery point may be this many times as old as `freshness` allows. */
+/**
+ * Without a verification schedule, the newest verified recovery point may be this many times as old as `freshness`
+ * allows.
+ */
 const VERIFICATION_FACTOR = 7
 /** Covers the random start delay of a scheduled verification, and the longer day when daylight saving time ends. */
 const VERIFICATION_GRACE_SECONDS = 5400
 
 /**
- * Returns the age at which the newest verified recovery point is stale. A scheduled verification selects a backup that is up to `freshness`
- * old, and that backup stays the newest verified one until the next verification has finished.
+ * Returns the age at which the newest verified recovery point is stale. A scheduled verification selects a backup that
+ * is up to `freshness` old, and that backup stays the newest verified one until the next verification has finished.
  */
 function computeMaxVerifiedAge({ freshness, settings, restoreSeconds = 0 }: SourceFactsInput): number | undefined {
   if (freshness === undefined) return undefined
@@ -196,17 +229,21 @@ export function buildSourceFacts(source: string, input: SourceFactsInput): Sourc
 export const getBackupSeconds = ({ createdAt, completedAt }: PointSummary): number =>
   (Date.parse(completedAt) - Date.parse(createdAt)) / 1000
 
-/** Returns the backup activity of each day in the history, oldest first. Days begin at midnight in the local time zone. */
+/**
+ * Returns the backup activity of each day in the history, oldest first. Days begin at midnight in the local time zone.
+ */
 function buildDayHistory(points: readonly PointSummary[], runs: readonly RunListing[], now: number): DayState[] {
   const days = Array.from({ length: HISTORY_DAYS }, (): DayState => 'none')
   const mark = (at: string, state: DayState) => {
     const index = HISTORY_DAYS - 1 - Math.floor((startOfDay(now) - startOfDay(Date.parse(at))) / DAY_MS + 0.5)
     const before = days[index]
-    if (before !== undefined && DAY_STATE_PRECEDENCE.indexOf(state) > DAY_STATE_PRECEDENCE.indexOf(before)) days[index] = state
+    if (before !== undefined && DAY_STATE_PRECEDENCE.indexOf(state) > DAY_STATE_PRECEDENCE.indexOf(before))
+      days[index] = state
   }
   for (const { createdAt, verified, verification } of points)
     mark(createdAt, verification?.ok === false ? 'failed' : verified ? 'verified' : 'backup')
-  for (const { type, outcome, startedAt } of runs) if (type === 'backup' && outcome === 'failed') mark(startedAt, 'failed')
+  for (const { type, outcome, startedAt } of runs)
+    if (type === 'backup' && outcome === 'failed') mark(startedAt, 'failed')
   return days
 }
 

@@ -29,18 +29,24 @@ import { findWarmStandby } from '../../config/lookup.ts'
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { readWorkerPrograms, type WorkerPrograms } from '../../temporal/worker-programs.ts'
 
-/** The workflow types that users see in run listings. `notify` is excluded, because it runs every minute and only reports on other runs. */
+/**
+ * The workflow types that users see in run listings. `notify` is excluded, because it runs every minute and only
+ * reports on other runs.
+ */
 export const VISIBLE_TYPES = Object.keys(WORKFLOWS).filter((type) => type !== 'notify')
 /** The Temporal list filter for the runs that users see. */
 export const VISIBLE_RUNS_QUERY = typesQuery(VISIBLE_TYPES)
-/** Workflow types that run very often. They are listed with a separate query, so that their runs do not displace all other runs. */
+/**
+ * Workflow types that run very often. They are listed with a separate query, so that their runs do not displace all
+ * other runs.
+ */
 export const FREQUENT_TYPES = ['walSwitch', 'backupWhenDue', 'updateWarmStandby']
 const RUN_QUERIES = [VISIBLE_TYPES.filter((type) => !FREQUENT_TYPES.includes(type)), FREQUENT_TYPES].map(typesQuery)
 /** The maximum number of runs per query. */
 const MAX_RUNS = 500
 /**
- * The timeout for a workflow query. A running worker answers quickly, but without a worker the server would hold the request for a long
- * time.
+ * The timeout for a workflow query. A running worker answers quickly, but without a worker the server would hold the
+ * request for a long time.
  */
 const QUERY_TIMEOUT_MS = 3_000
 /** The deadline for reading the state from Temporal. A server that has not answered by then counts as unreachable. */
@@ -52,8 +58,8 @@ export function typesQuery(types: readonly string[]): string {
 }
 
 /**
- * The Temporal list filter for failed, timed-out and degraded runs. Readiness checks are excluded, because their failures are reported with
- * their failover group.
+ * The Temporal list filter for failed, timed-out and degraded runs. Readiness checks are excluded, because their
+ * failures are reported with their failover group.
  */
 const FAILED_RUNS_QUERY = `${VISIBLE_RUNS_QUERY} AND WorkflowType != 'evaluateReadiness' AND (ExecutionStatus = 'Failed' OR ExecutionStatus = 'TimedOut' OR ${SEARCH_ATTRIBUTES.outcome.name} IN ('degraded', 'failed'))`
 const WEEK_MS = 7 * 86_400_000
@@ -64,7 +70,16 @@ type Readiness = WorkflowResult<'evaluateReadiness'>
 interface TemporalState
   extends Pick<
     Observations,
-    'runs' | 'failures' | 'groups' | 'waiting' | 'schedules' | 'queues' | 'keys' | 'notices' | 'stalledSince' | 'temporal'
+    | 'runs'
+    | 'failures'
+    | 'groups'
+    | 'waiting'
+    | 'schedules'
+    | 'queues'
+    | 'keys'
+    | 'notices'
+    | 'stalledSince'
+    | 'temporal'
   > {
   /** The time of the next backup, by source. */
   next: Map<string, string>
@@ -93,10 +108,13 @@ export function emptyTemporalState({ failoverGroups }: Config): TemporalState {
 }
 
 /**
- * Returns a function that reads the current state from Temporal. If the server is unreachable, the function returns the error message in
- * the field `temporal` instead of throwing, so that the state of the repositories can still be shown.
+ * Returns a function that reads the current state from Temporal. If the server is unreachable, the function returns the
+ * error message in the field `temporal` instead of throwing, so that the state of the repositories can still be shown.
  */
-export function createTemporalInspector(connect: () => Promise<Client>, config: Config): (now: number) => Promise<TemporalState> {
+export function createTemporalInspector(
+  connect: () => Promise<Client>,
+  config: Config,
+): (now: number) => Promise<TemporalState> {
   const plans = createKeyedCache<Readiness>()
   const reports = createKeyedCache<Partial<LastSwitch>>()
 
@@ -105,10 +123,12 @@ export function createTemporalInspector(connect: () => Promise<Client>, config: 
     const check = groupRuns.find(isCompletedReadinessCheck)
     const change = groupRuns.find(isEndedSwitch)
     const getResult = (id: string) => client.workflow.getHandle(id).result()
-    const plan = check && (await plans(group, check.workflowId, () => getResult(check.workflowId) as Promise<Readiness>))
+    const plan =
+      check && (await plans(group, check.workflowId, () => getResult(check.workflowId) as Promise<Readiness>))
     // Cache by start time, because all failovers of a group share one workflow ID.
     const report =
-      change && (await reports(group, change.startedAt, () => getResult(change.workflowId).then(sitesAndApprovals, () => ({}))))
+      change &&
+      (await reports(group, change.startedAt, () => getResult(change.workflowId).then(sitesAndApprovals, () => ({}))))
     return buildGroupOverview(group, runs, { plan, report, fence: await findLastFence(client, group) })
   }
 
@@ -158,7 +178,9 @@ export function createTemporalInspector(connect: () => Promise<Client>, config: 
       const client = await connect()
       // Imported here, because `status --repo-only` starts faster without Temporal's client.
       const { callTemporal } = await import('../../util/network/temporal-connection.ts')
-      return await callTemporal(config.temporal.address, () => client.withDeadline(Date.now() + DEADLINE_MS, () => inspect(client, now)))
+      return await callTemporal(config.temporal.address, () =>
+        client.withDeadline(Date.now() + DEADLINE_MS, () => inspect(client, now)),
+      )
     } catch (error) {
       if (error instanceof HoldfastError && error.code !== 'TEMPORAL_UNREACHABLE') throw error
       return { ...emptyTemporalState(config), temporal: messageOf(error) }
@@ -167,12 +189,18 @@ export function createTemporalInspector(connect: () => Promise<Client>, config: 
 }
 
 /** Selects the runs of each warm standby from `recent`. Asks Temporal for older ones if none of them has its state. */
-async function listStandbyRuns(client: Client, { sources }: Config, recent: readonly RunListing[]): Promise<Map<string, RunListing[]>> {
+async function listStandbyRuns(
+  client: Client,
+  { sources }: Config,
+  recent: readonly RunListing[],
+): Promise<Map<string, RunListing[]>> {
   const list = async (source: string): Promise<[string, RunListing[]]> => {
     const runs = recent.filter(({ type, subject }) => subject === source && WARM_STANDBY_TYPES.includes(type))
     if (runs.some(({ warmStandby }) => warmStandby)) return [source, runs]
     const query = `${typesQuery(WARM_STANDBY_TYPES)} AND ${SEARCH_ATTRIBUTES.source.name} = '${source}'`
-    const older = await Promise.all([query, `${query} AND ExecutionStatus = 'Completed'`].map((filter) => listRuns(client, filter, 2)))
+    const older = await Promise.all(
+      [query, `${query} AND ExecutionStatus = 'Completed'`].map((filter) => listRuns(client, filter, 2)),
+    )
     return [source, [...runs, ...older.flat()]]
   }
   const names = Object.keys(sources).filter((name) => findWarmStandby(sources[name]))
@@ -184,14 +212,28 @@ function sitesAndApprovals(result: WorkflowResult<'failover' | 'failback'>): Par
   return { from, to, approvals: result.approvals }
 }
 
-/** Queries a waiting run for the decision that it needs from an operator. If no worker answers, the result has no details. */
+/**
+ * Queries a waiting run for the decision that it needs from an operator. If no worker answers, the result has no
+ * details.
+ */
 async function inspectWaitingRun({ connection, workflow }: Client, run: RunListing) {
   const queryView = () => workflow.getHandle(run.workflowId).query(viewQuery)
-  return describeWaitingRun(run, await connection.withDeadline(Date.now() + QUERY_TIMEOUT_MS, queryView).catch(() => undefined))
+  return describeWaitingRun(
+    run,
+    await connection.withDeadline(Date.now() + QUERY_TIMEOUT_MS, queryView).catch(() => undefined),
+  )
 }
 
-/** Returns up to `limit` runs that match a Temporal list filter, newest first. With `outcomes`, skips all other outcomes. */
-export async function listRuns({ workflow }: Client, query: string, limit: number, outcomes?: readonly string[]): Promise<RunListing[]> {
+/**
+ * Returns up to `limit` runs that match a Temporal list filter, newest first. With `outcomes`, skips all other
+ * outcomes.
+ */
+export async function listRuns(
+  { workflow }: Client,
+  query: string,
+  limit: number,
+  outcomes?: readonly string[],
+): Promise<RunListing[]> {
   const runs: RunListing[] = []
   for await (const info of workflow.list({ query, pageSize: Math.min(limit, 1000) })) {
     const run = toRunListing(info)
@@ -200,8 +242,17 @@ export async function listRuns({ workflow }: Client, query: string, limit: numbe
   return runs
 }
 
-function toRunListing({ workflowId, type, status, startTime, closeTime, typedSearchAttributes, memo }: WorkflowExecutionInfo): RunListing {
-  const subject = typedSearchAttributes.get(SEARCH_ATTRIBUTES.source) ?? typedSearchAttributes.get(SEARCH_ATTRIBUTES.group)
+function toRunListing({
+  workflowId,
+  type,
+  status,
+  startTime,
+  closeTime,
+  typedSearchAttributes,
+  memo,
+}: WorkflowExecutionInfo): RunListing {
+  const subject =
+    typedSearchAttributes.get(SEARCH_ATTRIBUTES.source) ?? typedSearchAttributes.get(SEARCH_ATTRIBUTES.group)
   const phase = typedSearchAttributes.get(SEARCH_ATTRIBUTES.phase) as RunPhase | undefined
   // A restore that Holdfast's clients did not start has no memo, but its kind names the target.
   const target = typedSearchAttributes.get(SEARCH_ATTRIBUTES.kind)?.match(/^restore (.+)/)?.[1]
@@ -222,14 +273,19 @@ function toRunListing({ workflowId, type, status, startTime, closeTime, typedSea
 }
 
 function deriveOutcome(status: string, reportedOutcome?: string, phase?: RunPhase): RunListing['outcome'] {
-  if (status === 'RUNNING') return reportedOutcome === 'awaiting-operator' || phase === 'approval' ? 'waiting' : 'running'
+  if (status === 'RUNNING')
+    return reportedOutcome === 'awaiting-operator' || phase === 'approval' ? 'waiting' : 'running'
   // A drill that has failed a check completes, so that it can return its findings.
-  if (status === 'COMPLETED') return reportedOutcome === 'degraded' || reportedOutcome === 'failed' ? reportedOutcome : 'success'
+  if (status === 'COMPLETED')
+    return reportedOutcome === 'degraded' || reportedOutcome === 'failed' ? reportedOutcome : 'success'
   if (reportedOutcome === 'skipped') return 'skipped'
   return (status === 'FAILED' && reportedOutcome !== 'aborted') || status === 'TIMED_OUT' ? 'failed' : 'cancelled'
 }
 
-/** Returns the next backup time of each source. `holdfast apply` creates schedule IDs of the form `holdfast/<source>/<name>`. */
+/**
+ * Returns the next backup time of each source. `holdfast apply` creates schedule IDs of the form
+ * `holdfast/<source>/<name>`.
+ */
 function nextBackups(schedules: readonly ScheduleSummary[]): Map<string, string> {
   const next = new Map<string, string>()
   for (const { scheduleId, action, info, state } of schedules) {

@@ -22,7 +22,10 @@ const digest = (value: unknown): string => createHash('sha256').update(JSON.stri
 
 /** Computes the digests of everything whose change makes a kit out of date. They reveal no secret. */
 export async function fingerprintInstallation(config: Config): Promise<KitFingerprint> {
-  const locations = Object.entries(config.repositories).map(([name, repository]) => [name, formatRepositoryLocation(repository)])
+  const locations = Object.entries(config.repositories).map(([name, repository]) => [
+    name,
+    formatRepositoryLocation(repository),
+  ])
   return {
     keys: digest([listRecipients(config.encryption).sort(), Object.entries(config.signing.publicKeys).sort()]),
     repositories: digest(locations.sort()),
@@ -32,7 +35,9 @@ export async function fingerprintInstallation(config: Config): Promise<KitFinger
   }
 }
 
-/** Uses an HMAC with a secret from the signing key, so that a reader of the repository cannot test guessed credentials. */
+/**
+ * Uses an HMAC with a secret from the signing key, so that a reader of the repository cannot test guessed credentials.
+ */
 async function digestCredentials(config: Config): Promise<string | undefined> {
   const signer = await openSigner(config.signing)
   if (!signer) return undefined
@@ -49,12 +54,16 @@ async function digestCredentials(config: Config): Promise<string | undefined> {
 }
 
 /**
- * Returns a sentence if no kit was exported, or if the newest one is out of date. Never throws, and waits at most three seconds. Returns
- * undefined if the repositories do not tell.
+ * Returns a sentence if no kit was exported, or if the newest one is out of date. Never throws, and waits at most three
+ * seconds. Returns undefined if the repositories do not tell.
  *
  * @param unreachable - The repositories to skip, by name.
  */
-export async function findKitReminder(config: Config, services: CatalogProvider, unreachable: object): Promise<string | undefined> {
+export async function findKitReminder(
+  config: Config,
+  services: CatalogProvider,
+  unreachable: object,
+): Promise<string | undefined> {
   const names = Object.keys(config.repositories)
   const read = async (name: string) => (await services.catalog(name)).findNewestKit()
   const withDeadline = (name: string) =>
@@ -62,7 +71,10 @@ export async function findKitReminder(config: Config, services: CatalogProvider,
   const results = await Promise.allSettled(names.filter((name) => !Object.hasOwn(unreachable, name)).map(withDeadline))
   const answers = results.flatMap((result) => (result.status === 'fulfilled' ? [result.value] : []))
   const [kit] = answers.flatMap((answer) => answer ?? []).sort((a, b) => b.createdAt.localeCompare(a.createdAt))
-  if (!kit) return answers.length === names.length ? 'No recovery kit exists. Without the keys, the backups cannot be read' : undefined
+  if (!kit)
+    return answers.length === names.length
+      ? 'No recovery kit exists. Without the keys, the backups cannot be read'
+      : undefined
   const current = await fingerprintInstallation(config)
   const changed: string[] = (['keys', 'repositories', 'sources'] as const).filter((part) => kit[part] !== current[part])
   // Other machines may have their own credentials for the same repository.

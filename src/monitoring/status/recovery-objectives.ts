@@ -1,6 +1,6 @@
 /**
- * Computes the status of a source: its newest recovery points, their freshness, and whether it meets its recovery objectives. Performs no
- * I/O.
+ * Computes the status of a source: its newest recovery points, their freshness, and whether it meets its recovery
+ * objectives. Performs no I/O.
  */
 import type { ObservedWindows } from '../../contract/recovery-windows.ts'
 import { formatDuration, parseDurationSeconds } from '../../core/format.ts'
@@ -12,7 +12,10 @@ import { findUnclearedFailures } from '../../core/points/verification-failures.t
 import { getDataTime, type PointSummary, type Shrink, type TableShrink } from '../../core/records/schemas.ts'
 import { findUnacceptedShrink, listOtherTableShrinks } from '../../core/retention/shrink.ts'
 
-/** The status of one source. `newest` and `newestVerified` are the IDs of the newest and the newest verified recovery point. */
+/**
+ * The status of one source. `newest` and `newestVerified` are the IDs of the newest and the newest verified recovery
+ * point.
+ */
 export interface SourceStatus extends ObjectiveStatus {
   source: string
   points: number
@@ -20,8 +23,8 @@ export interface SourceStatus extends ObjectiveStatus {
   ageHours?: number
   newestVerified?: string
   /**
-   * The IDs of the recovery points that failed a verification. An ID is listed until the recovery point passes an equally or more thorough
-   * verification.
+   * The IDs of the recovery points that failed a verification. An ID is listed until the recovery point passes an
+   * equally or more thorough verification.
    */
   failed?: string[]
   /** A sudden drop in the size of the source, if an operator has not yet accepted it as intended. */
@@ -30,13 +33,21 @@ export interface SourceStatus extends ObjectiveStatus {
   tableShrinks?: TableShrink[]
   /** Set while skipping pages is turned off because a full backup found it unsafe. */
   pageViolation?: PageViolation
-  /** True if the newest recovery point is within the maximum age that the `freshness` setting allows. Absent without that setting. */
+  /**
+   * True if the newest recovery point is within the maximum age that the `freshness` setting allows. Absent without
+   * that setting.
+   */
   fresh?: boolean
   window?: RecoveryWindows
   windowProblem?: string
 }
 
-export function computeSourceStatus(source: string, all: readonly PointSummary[], freshness?: string, now = Date.now()): SourceStatus {
+export function computeSourceStatus(
+  source: string,
+  all: readonly PointSummary[],
+  freshness?: string,
+  now = Date.now(),
+): SourceStatus {
   const points = all.filter((point) => point.source === source).sort(newestFirst)
   const newest = findNewestPoint(points)
   const failed = findUnclearedFailures(points).map(({ id }) => id)
@@ -58,9 +69,14 @@ export function computeSourceStatus(source: string, all: readonly PointSummary[]
 
 /** The potential data loss and restore time of a source, with its objectives. */
 interface ObjectiveStatus {
-  /** The potential data loss if the source failed now, in seconds of writes. Absent if no recovery point is verified. */
+  /**
+   * The potential data loss if the source failed now, in seconds of writes. Absent if no recovery point is verified.
+   */
   lossSeconds?: number
-  /** Like `lossSeconds`, for the recovery point that a restore takes by default, verified or not. Objectives use `lossSeconds`. */
+  /**
+   * Like `lossSeconds`, for the recovery point that a restore takes by default, verified or not. Objectives use
+   * `lossSeconds`.
+   */
   defaultLossSeconds?: number
   /** The time that the test restore of the newest verified recovery point took, including its checks. */
   restoreSeconds?: number
@@ -81,7 +97,14 @@ export interface ObjectiveInput {
   now: number
 }
 
-export function computeObjectiveStatus({ objectives, verified, chosen, restoreSeconds, wal, now }: ObjectiveInput): ObjectiveStatus {
+export function computeObjectiveStatus({
+  objectives,
+  verified,
+  chosen,
+  restoreSeconds,
+  wal,
+  now,
+}: ObjectiveInput): ObjectiveStatus {
   const { rpo, rto } = objectives ?? {}
   return {
     lossSeconds: verified && estimateLossSeconds(verified, wal, now),
@@ -96,12 +119,14 @@ export function computeObjectiveStatus({ objectives, verified, chosen, restoreSe
  * Estimates how many seconds of writes would be lost if the source failed now.
  *
  * @param point - The recovery point to restore.
- * @param wal - The recoverable time ranges of the WAL archive, as of its last inspection. Archiving may have stopped since then.
+ * @param wal - The recoverable time ranges of the WAL archive, as of its last inspection. Archiving may have stopped
+ *   since then.
  */
 function estimateLossSeconds(point: PointSummary, wal: ObservedWindows | undefined, now: number): number {
   const sincePoint = (now - Date.parse(getDataTime(point))) / 1000
   // A backup cannot replay the WAL of another cluster.
-  const isOwnCluster = ({ systemId }: RecoveryWindow) => !systemId || !point.position || systemId === point.position.systemId
+  const isOwnCluster = ({ systemId }: RecoveryWindow) =>
+    !systemId || !point.position || systemId === point.position.systemId
   const ends = (wal?.windows ?? [])
     .filter((window) => !window.isBackupOnly && isOwnCluster(window))
     .toSorted((a, b) => getWindowEnd(b) - getWindowEnd(a))
@@ -111,19 +136,25 @@ function estimateLossSeconds(point: PointSummary, wal: ObservedWindows | undefin
   return isUnbroken ? Math.min(sincePoint, Math.max(0, (now - getWindowEnd(last)) / 1000)) : sincePoint
 }
 
-/** Formats the loss of a default restore, like `2 min`, or `2 min, or 1 day from a verified backup` if the two differ. */
+/**
+ * Formats the loss of a default restore, like `2 min`, or `2 min, or 1 day from a verified backup` if the two differ.
+ */
 export function formatPotentialLoss({ lossSeconds, defaultLossSeconds = lossSeconds }: ObjectiveStatus): string {
   if (defaultLossSeconds === undefined) return 'unknown'
   const loss = formatDuration(defaultLossSeconds)
   if (lossSeconds === undefined) return `${loss}, not verified`
-  return formatDuration(lossSeconds) === loss ? loss : `${loss}, or ${formatDuration(lossSeconds)} from a verified backup`
+  return formatDuration(lossSeconds) === loss
+    ? loss
+    : `${loss}, or ${formatDuration(lossSeconds)} from a verified backup`
 }
 
 /** Counts the gaps in the archived WAL, excluding gaps that were created by pruning. */
-export const countWalGaps = ({ gaps }: Pick<RecoveryWindows, 'gaps'>): number => gaps.filter(({ expired }) => !expired).length
+export const countWalGaps = ({ gaps }: Pick<RecoveryWindows, 'gaps'>): number =>
+  gaps.filter(({ expired }) => !expired).length
 
 /** Returns true if the potential data loss exceeds the recovery point objective. */
-export const missesRpo = ({ lossSeconds = 0, rpoSeconds = Number.POSITIVE_INFINITY }: ObjectiveStatus): boolean => lossSeconds > rpoSeconds
+export const missesRpo = ({ lossSeconds = 0, rpoSeconds = Number.POSITIVE_INFINITY }: ObjectiveStatus): boolean =>
+  lossSeconds > rpoSeconds
 /** Returns true if the last verified restore took longer than the recovery time objective, and so would a promotion. */
 export const missesRto = ({
   restoreSeconds = 0,
@@ -132,11 +163,12 @@ export const missesRto = ({
 }: ObjectiveStatus): boolean => Math.min(restoreSeconds, promotionSeconds) > rtoSeconds
 
 /**
- * Returns a message if the source misses its recovery point objective or recovery time objective. The message contains no measured value,
- * because each change of the text would trigger another notification.
+ * Returns a message if the source misses its recovery point objective or recovery time objective. The message contains
+ * no measured value, because each change of the text would trigger another notification.
  */
 export function describeMissedObjective(status: ObjectiveStatus): string | undefined {
   if (missesRpo(status)) return `Potential data loss exceeds the objective of ${formatDuration(status.rpoSeconds ?? 0)}`
-  if (missesRto(status)) return `A restore takes longer than the objective of ${formatDuration(status.rtoSeconds ?? 0)} allows`
+  if (missesRto(status))
+    return `A restore takes longer than the objective of ${formatDuration(status.rtoSeconds ?? 0)} allows`
   return undefined
 }

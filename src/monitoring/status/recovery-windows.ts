@@ -1,6 +1,6 @@
 /**
- * Reads the recovery windows of a source in each of its repositories. A pgBackRest configuration is a file on the database host, so the
- * worker of that host reads those windows.
+ * Reads the recovery windows of a source in each of its repositories. A pgBackRest configuration is a file on the
+ * database host, so the worker of that host reads those windows.
  */
 import { randomUUID } from 'node:crypto'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -60,8 +60,8 @@ export const WAL_CACHE_MS = 600_000
 const MINUTE_MS = 60_000
 
 /**
- * Returns a function that lists the recovery points of a source in the first of `repositories` that can be read. The function throws the
- * error of the first repository if none can.
+ * Returns a function that lists the recovery points of a source in the first of `repositories` that can be read. The
+ * function throws the error of the first repository if none can.
  */
 export const createStoredPointLister =
   (services: CatalogProvider, source: string, repositories: readonly string[]): StoredPointLister =>
@@ -74,7 +74,8 @@ export const createStoredPointLister =
     })
     if (found) return found
     throw (
-      failures[0]?.error ?? errors.storeUnreachable(`Cannot list the recovery points of ${source}: none of its repositories can be read`)
+      failures[0]?.error ??
+      errors.storeUnreachable(`Cannot list the recovery points of ${source}: none of its repositories can be read`)
     )
   }
 
@@ -82,7 +83,9 @@ export const createStoredPointLister =
 export const addArchiverFailure = (inspections: WalInspections, archiverFailure: string | undefined): WalInspections =>
   archiverFailure === undefined
     ? inspections
-    : Object.fromEntries(Object.entries(inspections).map(([repository, found]) => [repository, { ...found, archiverFailure }]))
+    : Object.fromEntries(
+        Object.entries(inspections).map(([repository, found]) => [repository, { ...found, archiverFailure }]),
+      )
 
 async function inspect(read: WindowReader, inspectedAt = Date.now()): Promise<WalInspection> {
   try {
@@ -93,12 +96,15 @@ async function inspect(read: WindowReader, inspectedAt = Date.now()): Promise<Wa
   }
 }
 
-const inspectEach = async (repositories: string[], read: (repository: string) => Promise<WalInspection>): Promise<WalInspections> =>
+const inspectEach = async (
+  repositories: string[],
+  read: (repository: string) => Promise<WalInspection>,
+): Promise<WalInspections> =>
   Object.fromEntries(await Promise.all(repositories.map(async (repository) => [repository, await read(repository)])))
 
 /**
- * Returns a function that reads pgBackRest repositories on this machine. A slow read continues in the background, and the previous result
- * is returned meanwhile.
+ * Returns a function that reads pgBackRest repositories on this machine. A slow read continues in the background, and
+ * the previous result is returned meanwhile.
  *
  * @param maxWaitMs - The wait for a new read. It must be shorter than the timeout in the workflow `readWindows`.
  */
@@ -114,16 +120,24 @@ export function createPgbackrestInspector(maxWaitMs = 6_000) {
         previous.set(key, found)
         return found
       }
-      if (!pending.has(key)) pending.set(key, Promise.race([withoutWatchdog(start), delay(maxWaitMs, undefined, { ref: false })]))
+      if (!pending.has(key))
+        pending.set(key, Promise.race([withoutWatchdog(start), delay(maxWaitMs, undefined, { ref: false })]))
       const found = await pending.get(key)
       const { wal } = previous.get(key) ?? {}
       const isRecent = wal && Date.now() - wal.inspectedAt < 2 * WAL_CACHE_MS
-      return found ?? (isRecent ? { wal } : { problem: `pgBackRest has not finished listing its repository for ${repository}` })
+      return (
+        found ??
+        (isRecent ? { wal } : { problem: `pgBackRest has not finished listing its repository for ${repository}` })
+      )
     })
 }
 
 /** Asks the workers of the hosts. Returns an empty object if none answers. */
-async function askHosts({ config: { temporal }, client }: CollectorOptions, query: WindowQuery, all: string[]): Promise<WalInspections> {
+async function askHosts(
+  { config: { temporal }, client }: CollectorOptions,
+  query: WindowQuery,
+  all: string[],
+): Promise<WalInspections> {
   if (!client) return {}
   let asked: Promise<WalInspections | undefined> | undefined
   const ask = async (): Promise<WalInspections | undefined> => {
@@ -133,17 +147,28 @@ async function askHosts({ config: { temporal }, client }: CollectorOptions, quer
     )
     const hosts = all.filter((_, index) => workers[0] && workers[index + 1])
     if (hosts.length === 0) return {}
-    const options = { taskQueue: CONTROL_QUEUE, workflowId: `readWindows/${randomUUID()}`, workflowExecutionTimeout: '15s' } as const
+    const options = {
+      taskQueue: CONTROL_QUEUE,
+      workflowId: `readWindows/${randomUUID()}`,
+      workflowExecutionTimeout: '15s',
+    } as const
     return connected.workflow.execute('readWindows', { ...options, args: [{ ...query, hosts }] })
   }
   // The request is also the probe of the circuit breaker, so that only the first caller waits for silent hosts.
   const askOnce = () => (asked ??= ask().catch(() => undefined))
   const probe = async () => Object.keys((await askOnce()) ?? {}).length > 0
-  const peer = { key: JSON.stringify([temporal, all]), probe, createError: () => errors.workerUnreachable('No worker answered') }
+  const peer = {
+    key: JSON.stringify([temporal, all]),
+    probe,
+    createError: () => errors.workerUnreachable('No worker answered'),
+  }
   return (await callPeer(peer, askOnce).catch(() => undefined)) ?? {}
 }
 
-/** Contacts the hosts of the pgBackRest sources outside failover groups, so that the circuit breaker learns early if one is silent. */
+/**
+ * Contacts the hosts of the pgBackRest sources outside failover groups, so that the circuit breaker learns early if one
+ * is silent.
+ */
 export function probeSourceHosts(options: CollectorOptions): void {
   for (const [source, settings] of Object.entries(options.config.sources))
     if (usesPgbackrest(settings) && !findSourceGroup(options.config, source))
@@ -151,8 +176,8 @@ export function probeSourceHosts(options: CollectorOptions): void {
 }
 
 /**
- * Reads the windows on this machine, if its pgBackRest configuration leads to the backup of the newest recovery point. On any machine but a
- * database host, a file with that name is usually unrelated.
+ * Reads the windows on this machine, if its pgBackRest configuration leads to the backup of the newest recovery point.
+ * On any machine but a database host, a file with that name is usually unrelated.
  */
 async function readLocally({ services }: CollectorOptions, source: string, repository: string, hosts: string[]) {
   const catalog = await services.catalog(repository)
@@ -162,7 +187,8 @@ async function readLocally({ services }: CollectorOptions, source: string, repos
   for (const host of hosts) {
     const { externalRepository, pointInTime } = await services.repositoryDriver(source, host, repository)
     const checks = await externalRepository?.check(createSilentContext(), manifest).catch(() => undefined)
-    if (checks?.every(({ ok }) => ok)) return pointInTime?.window?.(createStoredPointLister(services, source, [repository]))
+    if (checks?.every(({ ok }) => ok))
+      return pointInTime?.window?.(createStoredPointLister(services, source, [repository]))
   }
   throw errors.workerUnreachable(
     `no worker on ${hosts.join(' or ')} reported it, and pgBackRest on this machine does not find ${newest.id} of ${repository}`,
@@ -174,8 +200,8 @@ const findWindowEnd = ({ wal }: WalInspection): number =>
   Math.max(0, ...(wal?.windows ?? []).flatMap((window) => (window.isBackupOnly ? [] : getWindowEnd(window))))
 
 /**
- * Combines the inspections of a source. `wal` comes from the first readable repository, unless another one is more than a minute ahead.
- * `problem` is the first error.
+ * Combines the inspections of a source. `wal` comes from the first readable repository, unless another one is more than
+ * a minute ahead. `problem` is the first error.
  */
 export function combineInspections(inspections: WalInspections): WalInspection {
   const all = Object.values(inspections)
@@ -194,15 +220,21 @@ interface InspectionRequest {
   isOffline?: boolean
   /** True if the caller does not need `archiverFailure`, so that it need not wait for the live server. */
   skipsArchiver?: boolean
-  /** For a source in a failover group: the timeline of the primary, and the start of the last switch (ISO 8601), as far as they are known. */
+  /**
+   * For a source in a failover group: the timeline of the primary, and the start of the last switch (ISO 8601), as far
+   * as they are known.
+   */
   group?: { timeline?: number; switchedAt?: string }
 }
 
 /**
- * Sets `replacedAt` on the windows of earlier timelines. An old primary can go on archiving after a failover, to a repository that has not
- * received the new timeline.
+ * Sets `replacedAt` on the windows of earlier timelines. An old primary can go on archiving after a failover, to a
+ * repository that has not received the new timeline.
  */
-function markReplacedWindows(inspections: WalInspections, { timeline, switchedAt }: InspectionRequest['group'] = {}): WalInspections {
+function markReplacedWindows(
+  inspections: WalInspections,
+  { timeline, switchedAt }: InspectionRequest['group'] = {},
+): WalInspections {
   const marked = structuredClone(inspections)
   const lastWindows = Object.values(marked).flatMap(({ wal }) => wal?.windows.at(-1) ?? [])
   // Timelines from before an upgrade belong to another cluster, and cannot be compared.
@@ -210,15 +242,17 @@ function markReplacedWindows(inspections: WalInspections, { timeline, switchedAt
   const isOfCurrentCluster = (window: RecoveryWindow) => window.systemId === systemId
   const current = timeline || Math.max(0, ...lastWindows.filter(isOfCurrentCluster).map((window) => window.timeline))
   for (const window of Object.values(marked).flatMap(({ wal }) => wal?.windows.filter(isOfCurrentCluster) ?? []))
-    if (window.timeline < current) window.replacedAt = (window.timeline === current - 1 && switchedAt) || window.from.time
+    if (window.timeline < current)
+      window.replacedAt = (window.timeline === current - 1 && switchedAt) || window.from.time
   return marked
 }
 
 /**
- * Returns a function that inspects the archived WAL of a source, and never throws. A result is reused for ten minutes, or until its age
- * alone would make the source miss its RPO.
+ * Returns a function that inspects the archived WAL of a source, and never throws. A result is reused for ten minutes,
+ * or until its age alone would make the source miss its RPO.
  *
- * @param hostCacheMs - How long the answer of a database host is reused. Each request adds a short workflow to Temporal's history.
+ * @param hostCacheMs - How long the answer of a database host is reused. Each request adds a short workflow to
+ *   Temporal's history.
  */
 export function createWalInspector(options: CollectorOptions, hostCacheMs = MINUTE_MS) {
   const { config, services } = options
@@ -226,7 +260,11 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
   const inspectArchiver = createArchiverInspector(options, hostCacheMs)
   const cache = new Map<string, { key: string; expiresAt: number; found: WalInspections }>()
 
-  const readFromHosts = async (source: string, repositories: string[], { isOffline }: InspectionRequest): Promise<WalInspections> => {
+  const readFromHosts = async (
+    source: string,
+    repositories: string[],
+    { isOffline }: InspectionRequest,
+  ): Promise<WalInspections> => {
     const nodes = listSourceNodes(config, source)
     const hosts = (nodes.length > 0 ? nodes : [getSourceConfig(config, source)]).flatMap(({ host }) => host ?? [])
     const answer = isOffline ? {} : await askHosts(options, { source, repositories }, hosts)
@@ -234,23 +272,36 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
     return inspectPgbackrest({ source, repositories }, (repository) => readLocally(options, source, repository, hosts))
   }
 
-  const readArchive = (source: string, repositories: string[], { now, unusable = [] }: InspectionRequest): Promise<WalInspections> => {
+  const readArchive = (
+    source: string,
+    repositories: string[],
+    { now, unusable = [] }: InspectionRequest,
+  ): Promise<WalInspections> => {
     const catalogs = listSourceRepositories(getSourceConfig(config, source)).filter((name) => !unusable.includes(name))
     // Without sites, it does not matter which repository has the WAL.
     const isSeparate = listSiteNames(config).length > 0
     return inspectEach(isSeparate ? repositories : repositories.slice(0, 1), (repository) => {
       const open = () => services.repositoryDriver(source, undefined, undefined, isSeparate ? repository : undefined)
-      const listPoints = createStoredPointLister(services, source, isSeparate && catalogs.includes(repository) ? [repository] : catalogs)
+      const listPoints = createStoredPointLister(
+        services,
+        source,
+        isSeparate && catalogs.includes(repository) ? [repository] : catalogs,
+      )
       return inspect(async () => (await open()).pointInTime?.window?.(listPoints), now)
     })
   }
 
-  /** Returns the repositories that have the WAL of a source and the way to read them, or undefined if it archives no WAL. */
+  /**
+   * Returns the repositories that have the WAL of a source and the way to read them, or undefined if it archives no
+   * WAL.
+   */
   const locateWal = (settings: SourceConfig) => {
     const all = listManifestRepositories(settings)
     if (all.length > 0) return { all, read: readFromHosts, cacheMs: hostCacheMs }
     const [archive] = listSourceArchives(settings)
-    return archive === undefined ? undefined : { all: listArchiveRepositories(config, archive), read: readArchive, cacheMs: WAL_CACHE_MS }
+    return archive === undefined
+      ? undefined
+      : { all: listArchiveRepositories(config, archive), read: readArchive, cacheMs: WAL_CACHE_MS }
   }
 
   const readCached = async (source: string, request: InspectionRequest): Promise<WalInspections> => {
@@ -271,7 +322,9 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
 
     const rpoMs = 1000 * parseDurationSeconds(settings.objectives?.rpo ?? '0s')
     const expiries = Object.values(found).map((one) =>
-      one.wal?.windows.length === 0 || one.wal?.clusterWithoutBackup || one.problem ? now + MINUTE_MS : findWindowEnd(one) + rpoMs,
+      one.wal?.windows.length === 0 || one.wal?.clusterWithoutBackup || one.problem
+        ? now + MINUTE_MS
+        : findWindowEnd(one) + rpoMs,
     )
     const expiresAt = Math.min(now + cacheMs, ...expiries.filter((at) => at > now))
     cache.set(source, { key, expiresAt, found })
@@ -289,8 +342,8 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
 }
 
 /**
- * Returns a function that reports why a source with `engine: basebackup` does not archive its WAL, and never throws. For pgBackRest, the
- * failure is part of the WAL inspection instead, which saves a second request to the database host.
+ * Returns a function that reports why a source with `engine: basebackup` does not archive its WAL, and never throws.
+ * For pgBackRest, the failure is part of the WAL inspection instead, which saves a second request to the database host.
  *
  * @param cacheMs - How long an answer is reused.
  */

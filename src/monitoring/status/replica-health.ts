@@ -15,8 +15,8 @@ export interface ReplicaStatus {
   newest?: string
   ageHours?: number
   /**
-   * The IDs of the recovery points in this replica repository that failed a verification. An ID is listed until a recovery point in that
-   * repository later passes an equally or more thorough verification.
+   * The IDs of the recovery points in this replica repository that failed a verification. An ID is listed until a
+   * recovery point in that repository later passes an equally or more thorough verification.
    */
   failed?: string[]
   /** The time (ISO 8601) since which the replica repository has been behind. Present only if replication is overdue. */
@@ -26,8 +26,8 @@ export interface ReplicaStatus {
 }
 
 /**
- * How long a replica repository may lag, in addition to its replication interval, before it is reported as stale. A source's `freshness`
- * setting overrides this default.
+ * How long a replica repository may lag, in addition to its replication interval, before it is reported as stale. A
+ * source's `freshness` setting overrides this default.
  */
 const DEFAULT_REPLICATION_DELAY = '1d'
 
@@ -37,7 +37,8 @@ export function computeReplicaStatus(
   settings: SourceConfig,
   found: ReadonlyMap<string, readonly PointSummary[]>,
 ): ReplicaStatus {
-  const pointsIn = (name: string) => (found.get(name) ?? []).filter((point) => point.source === source).sort(newestFirst)
+  const pointsIn = (name: string) =>
+    (found.get(name) ?? []).filter((point) => point.source === source).sort(newestFirst)
   const points = pointsIn(to)
   const [newest] = points
   const failed = findUnclearedFailures(points).map(({ id }) => id)

@@ -23,20 +23,37 @@ export function* repositoryReasons({ sources, unreachable, mismatched = [], repo
   }
   for (const { repository: name, state } of repositories) {
     const prune = { ...scope(name), command: 'holdfast prune --dry-run' }
-    if (state === 'full') yield { ...prune, code: 'repositoryFull', text: `The repository ${name} is full and accepts no backups` } as const
+    if (state === 'full')
+      yield { ...prune, code: 'repositoryFull', text: `The repository ${name} is full and accepts no backups` } as const
     if (state === 'warn')
-      yield { ...prune, code: 'repositoryNearlyFull', text: `The repository ${name} is above its warning limit` } as const
+      yield {
+        ...prune,
+        code: 'repositoryNearlyFull',
+        text: `The repository ${name} is above its warning limit`,
+      } as const
   }
 
-  const { newer, untrusted } = Object.groupBy(problems, ({ code }) => (code === 'UPGRADE_REQUIRED' ? 'newer' : 'untrusted'))
+  const { newer, untrusted } = Object.groupBy(problems, ({ code }) =>
+    code === 'UPGRADE_REQUIRED' ? 'newer' : 'untrusted',
+  )
   const listing = { command: 'holdfast point list', affects: [] }
   if (untrusted) {
     const detail = formatRecords(untrusted.map(({ key, message }) => `${key}: ${message}`))
-    yield { ...listing, code: 'recordsUntrusted', text: `${plural(untrusted.length, 'record')} cannot be trusted`, detail } as const
+    yield {
+      ...listing,
+      code: 'recordsUntrusted',
+      text: `${plural(untrusted.length, 'record')} cannot be trusted`,
+      detail,
+    } as const
   }
   if (newer) {
     const text = `A newer version wrote ${plural(newer.length, 'record')} that this version cannot read. Upgrade Holdfast`
-    yield { ...listing, code: 'upgradeRequired', text, detail: formatRecords(newer.map(({ message }) => message)) } as const
+    yield {
+      ...listing,
+      code: 'upgradeRequired',
+      text,
+      detail: formatRecords(newer.map(({ message }) => message)),
+    } as const
   }
 }
 

@@ -1,4 +1,7 @@
-/** Answers for each site which sources could be restored without it, and up to when. Uses the contents of the other repositories. */
+/**
+ * Answers for each site which sources could be restored without it, and up to when. Uses the contents of the other
+ * repositories.
+ */
 import { getHostSite, getSourceConfig, listManifestRepositories, listSourceRepositories } from '../../config/lookup.ts'
 import type { Config } from '../../config/schema.ts'
 import { findSourceGroup, listGroupSources, listSiteNames } from '../../config/sites.ts'
@@ -68,7 +71,9 @@ export function assessSiteLoss(config: Config, source: string, observation: Sour
     if (holders.length > 0) {
       const points = holders.flatMap(listPoints)
       const windows = Object.keys(inspections).filter(survives).flatMap(listWindows)
-      const replayable = windows.filter((window) => !window.isBackupOnly && points.some((point) => contains(window, point)))
+      const replayable = windows.filter(
+        (window) => !window.isBackupOnly && points.some((point) => contains(window, point)),
+      )
       const end = Math.max(...points.map((point) => Date.parse(getDataTime(point))), ...replayable.map(getWindowEnd))
       const upTo = new Date(end).toISOString()
       const lossSeconds = Math.max(0, now - end) / 1000
@@ -78,8 +83,16 @@ export function assessSiteLoss(config: Config, source: string, observation: Sour
     const unread = surviving.filter((name) => unusable.includes(name) || uninspected.includes(name))
     if (unread.length > 0) return { site, state: 'unknown', detail: `cannot read the backups in ${formatList(unread)}` }
     const explain = (name: string) =>
-      survives(name) ? `${name} has no usable backup` : getSite(name) ? `${name} is in ${site}` : `repositories.${name}.site is not set`
-    return { site, state: (dataSite ?? site) === site ? 'lost' : 'backupsLost', detail: all.map(explain).join(', and ') }
+      survives(name)
+        ? `${name} has no usable backup`
+        : getSite(name)
+          ? `${name} is in ${site}`
+          : `repositories.${name}.site is not set`
+    return {
+      site,
+      state: (dataSite ?? site) === site ? 'lost' : 'backupsLost',
+      detail: all.map(explain).join(', and '),
+    }
   }
   const sites = listSiteNames(config)
   return sites.length > 0 ? sites.map(assess) : undefined
@@ -119,8 +132,15 @@ export async function checkSiteLoss(options: CollectorOptions, sources: readonly
   return (await Promise.all(sources.map(check))).flat()
 }
 
-/** Marks a failover group as not ready if one of its sources would be lost with a site, even if its last readiness check passed. */
-export function addSiteLoss(config: Config, group: GroupOverview, sources: { source: string; withoutSite?: SiteLoss[] }[]): GroupOverview {
+/**
+ * Marks a failover group as not ready if one of its sources would be lost with a site, even if its last readiness check
+ * passed.
+ */
+export function addSiteLoss(
+  config: Config,
+  group: GroupOverview,
+  sources: { source: string; withoutSite?: SiteLoss[] }[],
+): GroupOverview {
   const members = listGroupSources(config, group.group)
   const lost = sources.flatMap(({ source, withoutSite }) =>
     members.includes(source)

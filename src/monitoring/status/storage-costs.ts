@@ -19,16 +19,22 @@ import type { LocatedPoint, PointListing } from './list-points.ts'
 /** A recovery point with the space that its deletion frees. */
 export type PointWithCost = LocatedPoint & {
   /**
-   * The bytes that `point delete` and the next prune free in each repository that holds the recovery point: its own stored bytes, and those
-   * of the backups that are only kept for it. 0 if the deletion would be refused. Object locks are not considered.
+   * The bytes that `point delete` and the next prune free in each repository that holds the recovery point: its own
+   * stored bytes, and those of the backups that are only kept for it. 0 if the deletion would be refused. Object locks
+   * are not considered.
    */
   freedBytes: Record<string, number>
 }
 
-const sumStoredBytes = (points: Iterable<PointSummary>): number => [...points].reduce((sum, { storedBytes }) => sum + storedBytes, 0)
+const sumStoredBytes = (points: Iterable<PointSummary>): number =>
+  [...points].reduce((sum, { storedBytes }) => sum + storedBytes, 0)
 
 /** Adds `freedBytes` to some of the recovery points of a listing. The figures always consider the whole listing. */
-export function addFreedBytes(config: Config, byRepository: PointListing['byRepository'], shown: readonly LocatedPoint[]): PointWithCost[] {
+export function addFreedBytes(
+  config: Config,
+  byRepository: PointListing['byRepository'],
+  shown: readonly LocatedPoint[],
+): PointWithCost[] {
   const result = shown.map((point): PointWithCost => ({ ...point, freedBytes: {} }))
   const shownBySource = Map.groupBy(result, ({ source }) => source)
   for (const [repository, all] of byRepository)
@@ -45,14 +51,21 @@ export function addFreedBytes(config: Config, byRepository: PointListing['byRepo
   return result
 }
 
-/** Formats `freedBytes` like `1.2 MB`, or like `1.2 MB, -` if the `repositories` differ, in their order. A dash means nothing. */
+/**
+ * Formats `freedBytes` like `1.2 MB`, or like `1.2 MB, -` if the `repositories` differ, in their order. A dash means
+ * nothing.
+ */
 export function formatFreedBytes({ freedBytes, repositories = Object.keys(freedBytes) }: PointWithCost): string {
   const sizes = repositories.map((name) => (freedBytes[name] ? formatBytes(freedBytes[name]) : '-'))
   return (new Set(sizes).size > 1 ? sizes : sizes.slice(0, 1)).join(', ')
 }
 
 /** Returns a function that calculates the freed bytes for a recovery point of one source in one repository. */
-function createDeletionMeter(settings: SourceConfig | undefined, repository: string, byId: ReadonlyMap<string, PointSummary>) {
+function createDeletionMeter(
+  settings: SourceConfig | undefined,
+  repository: string,
+  byId: ReadonlyMap<string, PointSummary>,
+) {
   const points = [...byId.values()]
   const verified = points.filter((point) => point.verified)
   const lastVerified = verified.length === 1 ? verified : []
@@ -61,11 +74,15 @@ function createDeletionMeter(settings: SourceConfig | undefined, repository: str
     ...[...points.filter(({ held }) => held), ...listShrinkHolds(points), ...lastVerified].map(({ id }) => id),
   ])
 
-  // Nothing is pruned of a retired source, in a repository that the source no longer uses, or after a failed verification.
+  // Nothing is pruned of a retired source, in a repository that the source no longer uses, or after a failed
+  // verification.
   const now = new Date()
-  const isPruned = settings && listSourceRepositories(settings).includes(repository) && findUnclearedFailures(points).length === 0
+  const isPruned =
+    settings && listSourceRepositories(settings).includes(repository) && findUnclearedFailures(points).length === 0
   const awaitingReturn = repository === settings?.repository ? [] : points.filter(isFallbackPoint).map(({ id }) => id)
-  const rules = isPruned ? { ...resolvePruningRules(settings, repository, points, now).rules, awaitingReturn } : undefined
+  const rules = isPruned
+    ? { ...resolvePruningRules(settings, repository, points, now).rules, awaitingReturn }
+    : undefined
   const selectKept = (from: PointSummary[]) => (rules ? selectKeptByRules(from, rules, now) : from)
   const keptByRules = new Set(selectKept(points))
   const kept = withAncestors(keptByRules, byId)
@@ -79,13 +96,16 @@ function createDeletionMeter(settings: SourceConfig | undefined, repository: str
     if (refused.has(point.id)) return 0
     if (!point.parents.some(isOnlyKeptForOne)) return point.storedBytes
 
-    // The rules are applied again, because a parent often takes the place of the deleted recovery point, such as the last one of a month.
-    // Only the backups of the same full backup compete with the parents for that place, so the other dependencies are left out.
+    // The rules are applied again, because a parent often takes the place of the deleted recovery point, such as the
+    // last one of a month. Only the backups of the same full backup compete with the parents for that place, so the
+    // other dependencies are left out.
     const ancestors = [...withAncestors([point], byId)].slice(1)
     const isCandidate = (other: PointSummary) =>
       keptByRules.has(other) || other.parents[0] === point.parents[0] || ancestors.includes(other)
     const keptAfter = withAncestors(selectKept(points.filter((other) => other !== point && isCandidate(other))), byId)
-    return point.storedBytes + sumStoredBytes(ancestors.filter((ancestor) => kept.has(ancestor) && !keptAfter.has(ancestor)))
+    return (
+      point.storedBytes + sumStoredBytes(ancestors.filter((ancestor) => kept.has(ancestor) && !keptAfter.has(ancestor)))
+    )
   }
 }
 
@@ -97,20 +117,31 @@ function withAncestors(points: Iterable<PointSummary>, byId: ReadonlyMap<string,
 }
 
 /**
- * Returns the usage of each repository of a listing, with its `projection` if at least one of its sources can be projected. Other sources
- * count with their present size, and so do the recovery points on hold.
+ * Returns the usage of each repository of a listing, with its `projection` if at least one of its sources can be
+ * projected. Other sources count with their present size, and so do the recovery points on hold.
  */
-export function addProjections(config: Config, listing: Pick<PointListing, 'byRepository' | 'repositories'>): RepositoryUsage[] {
-  const stored = new Map([...listing.byRepository].map(([name, points]) => [name, Map.groupBy(points, ({ source }) => source)]))
+export function addProjections(
+  config: Config,
+  listing: Pick<PointListing, 'byRepository' | 'repositories'>,
+): RepositoryUsage[] {
+  const stored = new Map(
+    [...listing.byRepository].map(([name, points]) => [name, Map.groupBy(points, ({ source }) => source)]),
+  )
   const getPoints = (repository: string, source: string) => stored.get(repository)?.get(source) ?? []
 
   return listing.repositories.map((usage) => {
     const { repository, maxBytes = Number.POSITIVE_INFINITY } = usage
-    const sources = Object.entries(config.sources).filter(([, settings]) => listSourceRepositories(settings).includes(repository))
+    const sources = Object.entries(config.sources).filter(([, settings]) =>
+      listSourceRepositories(settings).includes(repository),
+    )
     const unprojectedSources: string[] = []
     let bytes = usage.usedBytes
     for (const [source, settings] of sources) {
-      const period = predictBackups(getPoints(settings.repository, source), listJobs(config, source, settings, repository), settings.deltas)
+      const period = predictBackups(
+        getPoints(settings.repository, source),
+        listJobs(config, source, settings, repository),
+        settings.deltas,
+      )
       if (!period) {
         unprojectedSources.push(source)
         continue
@@ -122,7 +153,8 @@ export function addProjections(config: Config, listing: Pick<PointListing, 'byRe
       )
       const replica = listReplicaTargets(settings).find(({ to }) => to === repository)
       const { autoVerify, schedules, verify } = settings
-      const isRead = autoVerify || replica?.verify === 'read' || (schedules.verify ?? verify.restore ?? verify.read) !== undefined
+      const isRead =
+        autoVerify || replica?.verify === 'read' || (schedules.verify ?? verify.restore ?? verify.read) !== undefined
       bytes += projectRetainedBytes(period, resolveRetentionRules(settings, repository), { ...replica, isRead })
       bytes += sumStoredBytes(onHold) - sumStoredBytes(points)
     }

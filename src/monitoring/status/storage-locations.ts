@@ -11,8 +11,8 @@ import { listConfiguredServers } from '../../postgres/connection/conninfo.ts'
 import { getTraits } from '../../drivers/registry.ts'
 
 /**
- * Returns the names of the sources whose data and repositories, including all replicas, are on this machine. Never throws: a source or
- * repository with an unknown location counts as remote. Reads no repository.
+ * Returns the names of the sources whose data and repositories, including all replicas, are on this machine. Never
+ * throws: a source or repository with an unknown location counts as remote. Reads no repository.
  */
 export async function findSourcesWithoutRemoteCopy({ sources, repositories }: Config): Promise<string[]> {
   const isLocal = async (name: string) => repositories[name] !== undefined && isLocalRepository(repositories[name])
@@ -29,11 +29,15 @@ export async function findSourcesWithoutRemoteCopy({ sources, repositories }: Co
 
 async function isLocalRepository(repository: RepositoryConfig): Promise<boolean> {
   if (repository.type === 'ssh') return isThisMachine(repository.host)
-  if (isObjectStorage(repository)) return repository.endpoint !== undefined && isThisMachine(new URL(repository.endpoint).hostname)
+  if (isObjectStorage(repository))
+    return repository.endpoint !== undefined && isThisMachine(new URL(repository.endpoint).hostname)
   return (await inspectFileSystem(repository.path)) === 'local' && pathExists(repository.path)
 }
 
-/** Returns true if the data of a source is on this machine, judging by its address. Throws if a secret cannot be resolved. */
+/**
+ * Returns true if the data of a source is on this machine, judging by its address. Throws if a secret cannot be
+ * resolved.
+ */
 export async function isLocalSource(source: SourceConfig): Promise<boolean> {
   const { path, connection, ssh, urls = [] } = getTraits(source)
   // A driver that reads files runs on the machine that has the data.
@@ -41,7 +45,9 @@ export async function isLocalSource(source: SourceConfig): Promise<boolean> {
   if (isCluster(source) && source.nodes) return source.nodes.every(({ address }) => isThisMachine(address))
   if (connection) {
     const servers = listConfiguredServers(await resolveSecret(connection))
-    const isLocal = servers.every(({ host = 'localhost', hostaddr = host }) => hostaddr.startsWith('/') || isThisMachine(hostaddr))
+    const isLocal = servers.every(
+      ({ host = 'localhost', hostaddr = host }) => hostaddr.startsWith('/') || isThisMachine(hostaddr),
+    )
     // Behind a bastion, localhost is the bastion.
     return isLocal && (!ssh || isThisMachine(ssh.host))
   }

@@ -9,7 +9,8 @@ import { isProposable, readTableHistories } from '../../repository/catalog/table
 import { type CatalogProvider, type LocatedPoint, listRecoveryPoints } from './list-points.ts'
 
 /**
- * Returns the history of a table over all repositories of its source, and in `drop` the loss that a table restore would undo.
+ * Returns the history of a table over all repositories of its source, and in `drop` the loss that a table restore would
+ * undo.
  *
  * @param typed - A name as a person types it, like `orders` or `sales."Orders"`.
  * @throws NOT_FOUND if no recovery point has the table.
@@ -17,13 +18,20 @@ import { type CatalogProvider, type LocatedPoint, listRecoveryPoints } from './l
  */
 export async function readTableReport(services: CatalogProvider, config: Config, source: string, typed: string) {
   const { points, byRepository, problems } = await listRecoveryPoints(services, config, source)
-  const holders = new Map([...byRepository].reverse().flatMap(([repository, listed]) => listed.map(({ id }) => [id, repository] as const)))
-  const readManifest = async ({ id }: LocatedPoint) => (await services.catalog(holders.get(id) ?? '')).findManifest(source, id)
+  const holders = new Map(
+    [...byRepository].reverse().flatMap(([repository, listed]) => listed.map(({ id }) => [id, repository] as const)),
+  )
+  const readManifest = async ({ id }: LocatedPoint) =>
+    (await services.catalog(holders.get(id) ?? '')).findManifest(source, id)
   const [history] = await readTableHistories(points, [typed], readManifest)
 
   if (!history) {
     const newest = findNewestPoint(points)
-    if (!newest) throw errors.notFound(`${source} has no recovery point`, { object: source, next: 'check the name: holdfast point list' })
+    if (!newest)
+      throw errors.notFound(`${source} has no recovery point`, {
+        object: source,
+        next: 'check the name: holdfast point list',
+      })
     const tables = Object.keys((await readManifest(newest))?.content?.tables ?? {})
     const similar = tables.filter((name) =>
       name.toLowerCase().includes(
@@ -48,7 +56,10 @@ export async function readTableReport(services: CatalogProvider, config: Config,
 }
 
 /** Describes what is remarkable about a table in one recovery point, compared with the one before. */
-export function describeTableState({ kind, fork, rows, changes }: TableState, previous: TableState | undefined): string[] {
+export function describeTableState(
+  { kind, fork, rows, changes }: TableState,
+  previous: TableState | undefined,
+): string[] {
   const lost = (previous?.rows ?? 0) - (rows ?? 0)
   const remarks = [
     lost > 0 && `lost ${formatRowCount(lost)}`,

@@ -1,5 +1,10 @@
 /** Finds the databases that have no backup, or a backup of only a part. */
-import { type ConnectedSource, type CoverageGaps, coversServer, findCoverageGaps } from '../../config/database-coverage.ts'
+import {
+  type ConnectedSource,
+  type CoverageGaps,
+  coversServer,
+  findCoverageGaps,
+} from '../../config/database-coverage.ts'
 import { listPostgresSources } from '../../config/lookup.ts'
 import type { Config, PostgresSourceConfig } from '../../config/schema.ts'
 import { listWrittenSources } from '../../config/discovery/server-sources.ts'
@@ -24,7 +29,10 @@ interface LocatedSource extends ConnectedSource {
   connection: string
 }
 
-/** Returns a function that asks each server at most every 30 seconds. It never throws: a silent server keeps its last answer, if any. */
+/**
+ * Returns a function that asks each server at most every 30 seconds. It never throws: a silent server keeps its last
+ * answer, if any.
+ */
 export function createUnlistedDatabaseFinder(config: Config): () => Promise<UnlistedDatabases[]> {
   const listings = new Map<string, DatabaseListing>()
   let askedAt = Number.NEGATIVE_INFINITY

@@ -18,7 +18,12 @@ export function* walReasons({ source, walGaps = 0, window, windowProblem: detail
     yield { code: 'clusterWithoutBackup', text, command: fullBackup } as const
   }
   if (detail !== undefined)
-    yield { code: 'walUnreadable', text: 'The archived WAL cannot be read', detail, command: 'holdfast doctor' } as const
+    yield {
+      code: 'walUnreadable',
+      text: 'The archived WAL cannot be read',
+      detail,
+      command: 'holdfast doctor',
+    } as const
   if (walGaps === 0) return
 
   // If the newest window ends at a gap, the WAL that is archived now is useless until the next backup.

@@ -53,7 +53,10 @@ export function describeWarmStandby(
 const DEFAULT_MAX_WAIT_SECONDS = 1800
 
 /** Yields the problems of a source's warm standby, if any. */
-export function* warmStandbyReasons({ source, warmStandby, rpoSeconds = DEFAULT_MAX_WAIT_SECONDS }: SourceFacts, now: number) {
+export function* warmStandbyReasons(
+  { source, warmStandby, rpoSeconds = DEFAULT_MAX_WAIT_SECONDS }: SourceFacts,
+  now: number,
+) {
   if (!warmStandby) return
   const { server, state, failedRun: run, isUpdating, behindSince } = warmStandby
   const command = `holdfast warm-standby update ${source}`
@@ -61,7 +64,12 @@ export function* warmStandbyReasons({ source, warmStandby, rpoSeconds = DEFAULT_
 
   if (state?.isPromoted) {
     const detail = `point the connection of ${source} to ${state.database} on ${server}, and remove or change its warmStandby`
-    yield { code: 'warmStandbyPromoted', text: 'The warm standby was promoted', detail, command: 'holdfast apply' } as const
+    yield {
+      code: 'warmStandbyPromoted',
+      text: 'The warm standby was promoted',
+      detail,
+      command: 'holdfast apply',
+    } as const
   } else if (run)
     yield {
       code: 'warmStandbyFailed',
@@ -76,7 +84,12 @@ export function* warmStandbyReasons({ source, warmStandby, rpoSeconds = DEFAULT_
 
   if (state?.differences?.some(({ isAccepted }) => !isAccepted)) {
     const detail = formatDifferences(state).join('; ')
-    yield { code: 'warmStandbyDiffers', text: 'After a promotion, the warm standby would differ from the backup', detail, command } as const
+    yield {
+      code: 'warmStandbyDiffers',
+      text: 'After a promotion, the warm standby would differ from the backup',
+      detail,
+      command,
+    } as const
   }
 }
 

@@ -1,4 +1,6 @@
-/** Preflight checks shared by the PostgreSQL drivers: collation versions, and extensions that are missing on the worker. */
+/**
+ * Preflight checks shared by the PostgreSQL drivers: collation versions, and extensions that are missing on the worker.
+ */
 import { readdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { SourcePreflightCheck } from '../../driver-kit/job.ts'
@@ -8,11 +10,11 @@ import { findBinDir, parseMajorVersion, readProgramProperty } from '../programs.
 import { checkServerSettings } from '../instance/scratch-settings.ts'
 
 /**
- * Compares the recorded collation versions with the versions installed on the server. After a version change, indexes on text may be in the
- * wrong order: queries then miss rows and unique indexes accept duplicates, without any error.
+ * Compares the recorded collation versions with the versions installed on the server. After a version change, indexes
+ * on text may be in the wrong order: queries then miss rows and unique indexes accept duplicates, without any error.
  *
- * Covers the default collation of every database (recorded since PostgreSQL 15) and the collations that indexes of the current database
- * use.
+ * Covers the default collation of every database (recorded since PostgreSQL 15) and the collations that indexes of the
+ * current database use.
  */
 export async function checkCollations(client: Client): Promise<SourcePreflightCheck> {
   const versionColumn = await client.query(
@@ -28,22 +30,27 @@ export async function checkCollations(client: Client): Promise<SourcePreflightCh
      ) as collations (object, version, recorded, installed) where recorded <> installed order by 1`,
   )
   if (rows.length === 0) return warningCheck('collations', true, 'text indexes match the installed collation versions')
-  const changed = rows.map(({ object, recorded, installed }) => `${object} has ${recorded}, but ${installed} is installed`).join('; ')
+  const changed = rows
+    .map(({ object, recorded, installed }) => `${object} has ${recorded}, but ${installed} is installed`)
+    .join('; ')
   const refresh = rows.map(({ object, version }) => `alter ${object} refresh ${version};`).join(' ')
   const detail = `indexes on text may be in the wrong order, so that queries miss rows: the collation version changed (${changed})`
   return warningCheck('collations', false, detail, `in each of these databases run: reindex database; ${refresh}`)
 }
 
 /**
- * Returns a warning if a restored instance has other collation versions than its indexes were built with. This can happen if the instance
- * runs on a different machine than the source.
+ * Returns a warning if a restored instance has other collation versions than its indexes were built with. This can
+ * happen if the instance runs on a different machine than the source.
  */
 export async function listCollationWarnings(client: Client): Promise<string[]> {
   const { ok, detail, next } = await checkCollations(client)
   return ok ? [] : [`${detail}. To fix this, ${next}`]
 }
 
-/** Returns the sorted names of the extensions that the installation in `binDir` has, or undefined if they cannot be listed. */
+/**
+ * Returns the sorted names of the extensions that the installation in `binDir` has, or undefined if they cannot be
+ * listed.
+ */
 export async function listInstalledExtensions(binDir: string, signal?: AbortSignal): Promise<string[] | undefined> {
   const shared = await readProgramProperty(join(binDir, 'pg_config'), '--sharedir', signal).catch(() => undefined)
   const files = shared && (await readdir(join(shared.trim(), 'extension')).catch(() => undefined))
@@ -51,15 +58,18 @@ export async function listInstalledExtensions(binDir: string, signal?: AbortSign
   return files ? files.flatMap((file) => /^(?!.*--)(.+)\.control$/.exec(file)?.[1] ?? []).sort() : undefined
 }
 
-/** Returns the entries of `extensions` that the installation in `binDir` lacks, or undefined if its extensions cannot be listed. */
+/**
+ * Returns the entries of `extensions` that the installation in `binDir` lacks, or undefined if its extensions cannot be
+ * listed.
+ */
 export async function listMissingExtensions(binDir: string, extensions: readonly string[], signal: AbortSignal) {
   const installed = await listInstalledExtensions(binDir, signal)
   return installed && extensions.filter((name) => !installed.includes(name))
 }
 
 /**
- * Checks that the given PostgreSQL extensions are installed on the worker, which needs them to restore or verify a backup. Returns
- * undefined if the installed extensions cannot be listed.
+ * Checks that the given PostgreSQL extensions are installed on the worker, which needs them to restore or verify a
+ * backup. Returns undefined if the installed extensions cannot be listed.
  */
 export async function checkExtensions(
   binDir: string,
@@ -87,13 +97,24 @@ interface ClusterExtensions {
 }
 
 /** Reads the extensions of all databases of a cluster, except templates. Opens one additional session at a time. */
-export async function readClusterExtensions(client: Client, connection: string, signal: AbortSignal): Promise<ClusterExtensions> {
+export async function readClusterExtensions(
+  client: Client,
+  connection: string,
+  signal: AbortSignal,
+): Promise<ClusterExtensions> {
   const found: ClusterExtensions = { versions: {}, unreachable: [] }
   const read = (session: Client) =>
-    queryRows<{ name: string; version: string }>(session, 'select extname as name, extversion as version from pg_extension')
-  for (const database of await queryColumn(client, 'select datname from pg_database where datallowconn and not datistemplate order by 1'))
+    queryRows<{ name: string; version: string }>(
+      session,
+      'select extname as name, extversion as version from pg_extension',
+    )
+  for (const database of await queryColumn(
+    client,
+    'select datname from pg_database where datallowconn and not datistemplate order by 1',
+  ))
     try {
-      for (const { name, version } of await withClient(connection, { database, signal }, read)) found.versions[name] = version
+      for (const { name, version } of await withClient(connection, { database, signal }, read))
+        found.versions[name] = version
     } catch {
       found.unreachable.push(database)
     }
@@ -101,8 +122,8 @@ export async function readClusterExtensions(client: Client, connection: string, 
 }
 
 /**
- * Checks that the worker has every PostgreSQL extension and preloaded library that the cluster uses. Checks only the access to the settings
- * if the cluster's PostgreSQL version is not installed on the worker.
+ * Checks that the worker has every PostgreSQL extension and preloaded library that the cluster uses. Checks only the
+ * access to the settings if the cluster's PostgreSQL version is not installed on the worker.
  */
 export async function checkClusterExtensions(
   client: Client,

@@ -1,4 +1,7 @@
-/** Names the extensions and data types of a database that are known to lose something in a dump. `EXTENSIONS` lists them as `dumpLoss`. */
+/**
+ * Names the extensions and data types of a database that are known to lose something in a dump. `EXTENSIONS` lists them
+ * as `dumpLoss`.
+ */
 import { formatShortList } from '../../core/format.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { adviceCheck } from '../../driver-kit/checks.ts'
@@ -8,7 +11,10 @@ import { EXTENSIONS } from '../extensions.ts'
 
 const ADVICE = 'add physical backups of this server, with a source of the driver postgres-physical'
 
-/** Lists the table columns that contain the type `$2` of the extension `$1`, also inside an array, domain, range or composite type. */
+/**
+ * Lists the table columns that contain the type `$2` of the extension `$1`, also inside an array, domain, range or
+ * composite type.
+ */
 const COLUMNS_SQL = `with recursive containing (oid) as (
     select t.oid from pg_type t join pg_depend on (classid, objid, deptype) = (t.tableoid, t.oid, 'e') join pg_extension e on e.oid = refobjid
       where extname = $1 and typname = $2
@@ -25,10 +31,17 @@ const COLUMNS_SQL = `with recursive containing (oid) as (
  *
  * @param isDumped - Returns true if the rows of the table with this OID are in the dump.
  */
-async function describeDumpLosses(client: Client, isDumped: (table: number) => boolean | Promise<boolean>): Promise<string[]> {
+async function describeDumpLosses(
+  client: Client,
+  isDumped: (table: number) => boolean | Promise<boolean>,
+): Promise<string[]> {
   const losses: string[] = []
   const known = Object.keys(EXTENSIONS).filter((name) => EXTENSIONS[name]?.dumpLoss)
-  for (const name of await queryColumn(client, 'select extname::text from pg_extension where extname = any($1) order by 1', known)) {
+  for (const name of await queryColumn(
+    client,
+    'select extname::text from pg_extension where extname = any($1) order by 1',
+    known,
+  )) {
     const { type, effect } = EXTENSIONS[name]?.dumpLoss ?? {}
     if (type === undefined) {
       losses.push(`a dump does not preserve the extension ${name}: ${effect}`)
@@ -45,20 +58,27 @@ async function describeDumpLosses(client: Client, isDumped: (table: number) => b
 }
 
 /**
- * Returns a failed advice check if a dump of the session's database has a known loss, and otherwise undefined. Reads only catalogs.
+ * Returns a failed advice check if a dump of the session's database has a known loss, and otherwise undefined. Reads
+ * only catalogs.
  *
  * @param tables - The OIDs of the tables that the backup contains.
  */
-export async function checkDumpLosses(client: Client, tables: readonly number[]): Promise<SourcePreflightCheck | undefined> {
+export async function checkDumpLosses(
+  client: Client,
+  tables: readonly number[],
+): Promise<SourcePreflightCheck | undefined> {
   const dumped = new Set(tables)
   const losses = await describeDumpLosses(client, (table) => dumped.has(table))
   return losses.length > 0 ? adviceCheck('lossless dump', false, losses.join('; '), ADVICE) : undefined
 }
 
-/** Returns a warning for each known loss in a database that was loaded from a dump. Ignores the tables that got no rows. */
+/**
+ * Returns a warning for each known loss in a database that was loaded from a dump. Ignores the tables that got no rows.
+ */
 export function warnAboutDumpLosses(connection: string, signal: AbortSignal): Promise<Warning[]> {
   return withClient(connection, { signal }, async (client) => {
-    const hasRows = async (table: number) => (await queryRows(client, 'select where pg_relation_size($1::oid) > 0', table)).length > 0
+    const hasRows = async (table: number) =>
+      (await queryRows(client, 'select where pg_relation_size($1::oid) > 0', table)).length > 0
     const losses = await describeDumpLosses(client, hasRows)
     return toWarnings('restored-differently', ...losses.map((loss) => `${loss}. To avoid this loss, ${ADVICE}`))
   })

@@ -30,8 +30,8 @@ export interface TocEntry {
   /** Ids of the entries that this entry depends on. */
   needs: number[]
   /**
-   * The section of the dump that the entry belongs to. A comment or ACL entry gets the section of the preceding entry. Absent, like `drop`
-   * and `tablespace`, if the dump is a plain SQL script.
+   * The section of the dump that the entry belongs to. A comment or ACL entry gets the section of the preceding entry.
+   * Absent, like `drop` and `tablespace`, if the dump is a plain SQL script.
    */
   section?: ArchiveSection
   /** The statement that drops the object. */
@@ -41,9 +41,13 @@ export interface TocEntry {
 }
 
 /** Returns the entry's name as `"schema"."name"`. */
-export const qualifiedEntryName = ({ schema, name }: TocEntry): string => `${quoteIdentifier(schema)}.${quoteIdentifier(name)}`
+export const qualifiedEntryName = ({ schema, name }: TocEntry): string =>
+  `${quoteIdentifier(schema)}.${quoteIdentifier(name)}`
 
-/** Names an entry for messages and manifests, like `view public.totals`. The name is the same in an archive and in its SQL script. */
+/**
+ * Names an entry for messages and manifests, like `view public.totals`. The name is the same in an archive and in its
+ * SQL script.
+ */
 export const describeEntry = ({ kind, schema, name }: Pick<TocEntry, 'kind' | 'schema' | 'name'>): string =>
   `${kind === 'TABLE DATA' ? 'rows of' : kind.toLowerCase()} ${schema === '' ? '' : `${schema}.`}${name}`
 
@@ -64,10 +68,11 @@ export const loadTargetName = (entry: TocEntry): string =>
   hasInserts(entry) ? qualifiedEntryName(entry) : parseCopyTarget(entry.copy).name
 
 /**
- * Returns true if an entry's rows are loaded directly into their own table. Returns false for a partition that is loaded through its parent
- * table.
+ * Returns true if an entry's rows are loaded directly into their own table. Returns false for a partition that is
+ * loaded through its parent table.
  */
-export const isLoadedDirectly = (entry: TocEntry): boolean => unquoted(loadTargetName(entry)) === unquoted(qualifiedEntryName(entry))
+export const isLoadedDirectly = (entry: TocEntry): boolean =>
+  unquoted(loadTargetName(entry)) === unquoted(qualifiedEntryName(entry))
 const unquoted = (name: string): string => name.replaceAll('"', '')
 
 /** The code of the custom format in the header of a pg_dump archive. */
@@ -95,12 +100,16 @@ export const BLOCK_LARGE_OBJECTS = 3
 /** A callback that modifies the SQL of an archive entry in place. The length of the SQL cannot change. */
 type PatchSql = (sql: Buffer, kind: string) => void
 
-/** Returns the file offset of an entry's data, or undefined if the data is absent. Offsets let pg_restore seek instead of scanning. */
+/**
+ * Returns the file offset of an entry's data, or undefined if the data is absent. Offsets let pg_restore seek instead
+ * of scanning.
+ */
 type DataOffsetLookup = (id: number) => number | undefined
 
 /**
- * Creates a streaming parser for the header and table of contents of a pg_dump archive. The parser modifies its input buffers to apply
- * `patch` and the data offsets. Its `take` method throws `UnknownArchiveError` for an unsupported format.
+ * Creates a streaming parser for the header and table of contents of a pg_dump archive. The parser modifies its input
+ * buffers to apply `patch` and the data offsets. Its `take` method throws `UnknownArchiveError` for an unsupported
+ * format.
  */
 export function createTocParser(patch: PatchSql, findDataOffset: DataOffsetLookup = () => undefined) {
   const entries: TocEntry[] = []
@@ -110,8 +119,8 @@ export function createTocParser(patch: PatchSql, findDataOffset: DataOffsetLooku
   /**
    * Parses the next chunk of a pg_dump archive.
    *
-   * @returns `head`, the bytes that this call parsed and patched. Once the table of contents is complete, also returns `rest`, the bytes
-   *   that follow it.
+   * @returns `head`, the bytes that this call parsed and patched. Once the table of contents is complete, also returns
+   *   `rest`, the bytes that follow it.
    */
   const take = (chunk: Buffer): { head: Buffer; rest?: Buffer } => {
     pending = pending.length === 0 ? chunk : Buffer.concat([pending, chunk])
@@ -124,7 +133,10 @@ export function createTocParser(patch: PatchSql, findDataOffset: DataOffsetLooku
       }
       while (entries.length < archive.expected) {
         const cursor = createCursor(pending, at)
-        entries.push({ section: entries.at(-1)?.section ?? 'pre-data', ...readEntry(cursor, archive, patch, findDataOffset) })
+        entries.push({
+          section: entries.at(-1)?.section ?? 'pre-data',
+          ...readEntry(cursor, archive, patch, findDataOffset),
+        })
         at = cursor.at
       }
     } catch (error) {
@@ -152,8 +164,8 @@ function createCursor(bytes: Buffer, from: number) {
   const cursor = {
     at: from,
     /**
-     * Moves the cursor past the field of a TOC entry that stores the file offset of the entry's data. If `at` is defined, also writes `at`
-     * into the field and marks the offset as valid.
+     * Moves the cursor past the field of a TOC entry that stores the file offset of the entry's data. If `at` is
+     * defined, also writes `at` into the field and marks the offset as valid.
      */
     dataOffset(at: number | undefined): void {
       const start = cursor.skip(1 + OFFSET_BYTES)
@@ -200,7 +212,12 @@ function readArchiveHeader(cursor: Cursor): ArchiveHeader {
   return { minor, isCompressed, expected: cursor.number() }
 }
 
-function readEntry(cursor: Cursor, { minor }: ArchiveHeader, patch: PatchSql, findDataOffset: DataOffsetLookup): TocEntry {
+function readEntry(
+  cursor: Cursor,
+  { minor }: ArchiveHeader,
+  patch: PatchSql,
+  findDataOffset: DataOffsetLookup,
+): TocEntry {
   const id = cursor.number()
   cursor.number()
   const catalog = Number(cursor.text())
@@ -220,7 +237,21 @@ function readEntry(cursor: Cursor, { minor }: ArchiveHeader, patch: PatchSql, fi
   const needs: number[] = []
   for (let other = cursor.text(); other !== ''; other = cursor.text()) needs.push(Number(other))
   cursor.dataOffset(findDataOffset(id))
-  return { id, oid, catalog, kind, name, schema, owner, sql, copy, needs, drop, tablespace, ...(section && { section }) }
+  return {
+    id,
+    oid,
+    catalog,
+    kind,
+    name,
+    schema,
+    owner,
+    sql,
+    copy,
+    needs,
+    drop,
+    tablespace,
+    ...(section && { section }),
+  }
 }
 
 const OFFSET_BYTES = 8
@@ -228,11 +259,13 @@ const OFFSET_BYTES = 8
 const OFFSET_IS_SET = 2
 
 /**
- * Adds the TABLE DATA entries of several archives to the table of contents of the first, which must define their tables. The entries get
- * unused IDs and follow the existing data entries, so the data blocks of the archives can be concatenated in the same order.
+ * Adds the TABLE DATA entries of several archives to the table of contents of the first, which must define their
+ * tables. The entries get unused IDs and follow the existing data entries, so the data blocks of the archives can be
+ * concatenated in the same order.
  *
  * @param archives - The header and table of contents of each archive, in the custom format.
- * @returns The new header and table of contents, and for each archive a map from the old to the new IDs of its added entries.
+ * @returns The new header and table of contents, and for each archive a map from the old to the new IDs of its added
+ *   entries.
  */
 export function addDataEntries(archives: readonly Buffer[]): { contents: Buffer; ids: Map<number, number>[] } {
   const [main, ...others] = archives.map(splitToc)
@@ -247,7 +280,9 @@ export function addDataEntries(archives: readonly Buffer[]): { contents: Buffer;
     const needsStart = needs.reduce((at, other) => at - NUMBER_BYTES - String(other).length, needsEnd)
     const table = Buffer.from(String(tableIds.get(oid)))
     const fields = bytes.subarray(NUMBER_BYTES, needsStart)
-    added.push(Buffer.concat([encodeNumber(++lastId), fields, encodeNumber(table.length), table, bytes.subarray(needsEnd)]))
+    added.push(
+      Buffer.concat([encodeNumber(++lastId), fields, encodeNumber(table.length), table, bytes.subarray(needsEnd)]),
+    )
     return [id, lastId]
   }
   const ids = others.map(({ entries }) => new Map(entries.filter(({ kind }) => kind === 'TABLE DATA').map(addEntry)))
@@ -263,7 +298,11 @@ export function isolateEntries(contents: Buffer, ids: readonly number[]): Map<nu
   if (ids.length === 0) return new Map()
   const { header, entries } = splitToc(contents)
   const wanted = new Set(ids)
-  return new Map(entries.filter(({ id }) => wanted.has(id)).map(({ id, bytes }) => [id, Buffer.concat([header, encodeNumber(1), bytes])]))
+  return new Map(
+    entries
+      .filter(({ id }) => wanted.has(id))
+      .map(({ id, bytes }) => [id, Buffer.concat([header, encodeNumber(1), bytes])]),
+  )
 }
 
 /** Returns the entries of a complete table of contents. */
@@ -274,8 +313,8 @@ export const parseContents = (contents: Buffer): TocEntry[] => {
 }
 
 /**
- * Returns a table of contents in which `rewrite` has replaced the CREATE, DROP and COPY statements. The offsets of the data move by the
- * difference in length.
+ * Returns a table of contents in which `rewrite` has replaced the CREATE, DROP and COPY statements. The offsets of the
+ * data move by the difference in length.
  *
  * @param rewrite - Receives and returns one character per byte, as in latin1.
  */
@@ -291,7 +330,11 @@ export function rewriteContents(contents: Buffer, rewrite: (sql: string) => stri
       cursor.text()
       const before = bytes.toString('latin1', start + NUMBER_BYTES, cursor.at)
       const after = rewrite(before)
-      parts.push(...(after === before ? [bytes.subarray(start, cursor.at)] : [encodeNumber(after.length), Buffer.from(after, 'latin1')]))
+      parts.push(
+        ...(after === before
+          ? [bytes.subarray(start, cursor.at)]
+          : [encodeNumber(after.length), Buffer.from(after, 'latin1')]),
+      )
     }
     return Buffer.concat([...parts, bytes.subarray(cursor.at)])
   })
@@ -304,7 +347,10 @@ export function rewriteContents(contents: Buffer, rewrite: (sql: string) => stri
   return Buffer.concat([header, encodeNumber(entries.length), ...rewritten])
 }
 
-/** Splits a complete table of contents into the header, without the number of entries, and the entries with their encoded bytes. */
+/**
+ * Splits a complete table of contents into the header, without the number of entries, and the entries with their
+ * encoded bytes.
+ */
 function splitToc(contents: Buffer) {
   const cursor = createCursor(contents, 0)
   const archive = readArchiveHeader(cursor)
@@ -325,8 +371,8 @@ function splitToc(contents: Buffer) {
 const READ_CHUNK_BYTES = 1024 * 1024
 
 /**
- * Patches the statements of an archive file in place and returns its TOC. Returns undefined if the format is unsupported or the TOC is
- * truncated.
+ * Patches the statements of an archive file in place and returns its TOC. Returns undefined if the format is
+ * unsupported or the TOC is truncated.
  */
 export async function patchArchiveFile(path: string, patch: PatchSql): Promise<readonly TocEntry[] | undefined> {
   const file = await open(path, 'r+')
@@ -350,7 +396,10 @@ export async function patchArchiveFile(path: string, patch: PatchSql): Promise<r
   }
 }
 
-/** Reads the header and table of contents from the start of an archive, and ends the stream. Returns undefined for an unsupported format. */
+/**
+ * Reads the header and table of contents from the start of an archive, and ends the stream. Returns undefined for an
+ * unsupported format.
+ */
 export async function readLeadingContents(archive: AsyncIterable<Buffer>): Promise<Buffer | undefined> {
   const parser = createTocParser(() => {})
   const heads: Buffer[] = []

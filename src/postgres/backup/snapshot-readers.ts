@@ -1,6 +1,14 @@
 /** Opens read-only sessions that share one exported snapshot, and reports their lock timeouts. */
 import { errors, messageOf } from '../../core/errors.ts'
-import { type Client, closeSession, connect, type ConnectOptions, describeConnection, queryRow, queryValue } from '../connection/client.ts'
+import {
+  type Client,
+  closeSession,
+  connect,
+  type ConnectOptions,
+  describeConnection,
+  queryRow,
+  queryValue,
+} from '../connection/client.ts'
 
 /** Open sessions that all see the same snapshot. */
 interface SnapshotReaders {
@@ -53,17 +61,23 @@ export async function withReaders<T>(
     const conflict = [cause, ...endings].find(isRecoveryConflict)
     if (!conflict) throw cause
     const server = describeConnection(connection)
-    throw errors.sourceLocked(`Cannot read ${server}: the standby cancelled the session to replay WAL: ${messageOf(conflict)}`, {
-      object: server,
-      cause,
-      next: 'on the standby, set hot_standby_feedback = on, or raise max_standby_streaming_delay and max_standby_archive_delay; or back up the primary',
-    })
+    throw errors.sourceLocked(
+      `Cannot read ${server}: the standby cancelled the session to replay WAL: ${messageOf(conflict)}`,
+      {
+        object: server,
+        cause,
+        next: 'on the standby, set hot_standby_feedback = on, or raise max_standby_streaming_delay and max_standby_archive_delay; or back up the primary',
+      },
+    )
   } finally {
     await Promise.all(clients.map(closeSession))
   }
 }
 
-/** The messages may be translated. A read-only session at this isolation level gets a serialization failure (40001) for no other reason. */
+/**
+ * The messages may be translated. A read-only session at this isolation level gets a serialization failure (40001) for
+ * no other reason.
+ */
 const isRecoveryConflict = (error: unknown): boolean =>
   (error as { code?: string } | undefined)?.code === '40001' || /conflict with recovery/.test(messageOf(error))
 
@@ -76,7 +90,10 @@ export async function openReader(
   const client = await connect(connection, options)
   try {
     // A snapshot can be imported only before the first query, and SHOW does not count as a query.
-    const settings = readerSettings(Number(await queryValue(client, 'show server_version_num')), options.lockWaitMs ?? 60_000)
+    const settings = readerSettings(
+      Number(await queryValue(client, 'show server_version_num')),
+      options.lockWaitMs ?? 60_000,
+    )
     await client.query([BEGIN, ...settings.map((setting) => `set local ${setting}`)].join('; '))
     if (options.snapshot) await importSnapshot(client, options.snapshot)
     return client
@@ -87,8 +104,8 @@ export async function openReader(
 }
 
 /**
- * Returns the settings of a snapshot session. The settings apply the lock timeout, and disable the other timeouts of the server, role or
- * database.
+ * Returns the settings of a snapshot session. The settings apply the lock timeout, and disable the other timeouts of
+ * the server, role or database.
  */
 function readerSettings(version: number, lockWaitMs: number): string[] {
   return [
@@ -105,15 +122,21 @@ async function importSnapshot(client: Client, snapshot: string): Promise<void> {
   await client.query(`set transaction snapshot '${snapshot.replaceAll("'", '')}'`)
 }
 
-/** Converts a lock timeout in a Holdfast session or in pg_dump to a SOURCE_LOCKED error. Returns any other error unchanged. */
+/**
+ * Converts a lock timeout in a Holdfast session or in pg_dump to a SOURCE_LOCKED error. Returns any other error
+ * unchanged.
+ */
 export function translateLockTimeout(error: unknown, server: string): unknown {
   // 55P03 is lock_not_available. pg_dump's error quotes the LOCK TABLE statement that failed.
   const table = /LOCK TABLE (.+) IN ACCESS SHARE MODE/.exec(messageOf(error))?.[1]
   if ((error as { code?: string }).code !== '55P03' && table === undefined) return error
   // A full lock table also makes LOCK TABLE fail, and the server's hint names the setting to raise.
   if (/max_locks_per_transaction/.test(messageOf(error))) return error
-  return errors.sourceLocked(`Cannot read ${table ?? 'a table'} of ${server}: another session holds a lock on it: ${messageOf(error)}`, {
-    object: table ?? server,
-    cause: error,
-  })
+  return errors.sourceLocked(
+    `Cannot read ${table ?? 'a table'} of ${server}: another session holds a lock on it: ${messageOf(error)}`,
+    {
+      object: table ?? server,
+      cause: error,
+    },
+  )
 }

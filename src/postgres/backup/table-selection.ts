@@ -16,7 +16,9 @@ export interface Relation {
   unlogged: boolean
   /** False for a materialized view that has not been populated. */
   populated: boolean
-  /** True if an extension created the table. A logical dump runs CREATE EXTENSION again instead of storing such rows. */
+  /**
+   * True if an extension created the table. A logical dump runs CREATE EXTENSION again instead of storing such rows.
+   */
   isExtensionMember: boolean
   /** True if a query on the table is known to run no user-defined code. See user-code.ts. */
   isSafeToQuery: boolean
@@ -30,7 +32,10 @@ export interface TableSelection {
   excludeTables?: readonly string[] | undefined
 }
 
-/** The objects that pg_dump is asked for. If `tables` is set, `schemas` only names their schemas, which such a dump does not create. */
+/**
+ * The objects that pg_dump is asked for. If `tables` is set, `schemas` only names their schemas, which such a dump does
+ * not create.
+ */
 export interface DumpSelection extends TableSelection {
   /** Patterns for pg_dump's `--extension` and `--exclude-table-data` options. */
   extensions?: readonly string[] | undefined
@@ -42,21 +47,25 @@ export const listUsedSettings = (selection: DumpSelection): string[] =>
   (['schemas', 'tables', 'excludeTables', 'excludeRows'] as const).filter((setting) => selection[setting]?.length)
 
 /**
- * SQL expression for the size of a table and its TOAST table in bytes. If an exclusive lock is held or awaited, the size is estimated from
- * the statistics, so as not to wait. `pg_table_size` would keep the table locked while it waits for the TOAST index, and so could deadlock
- * with a migration.
+ * SQL expression for the size of a table and its TOAST table in bytes. If an exclusive lock is held or awaited, the
+ * size is estimated from the statistics, so as not to wait. `pg_table_size` would keep the table locked while it waits
+ * for the TOAST index, and so could deadlock with a migration.
  */
 const TABLE_SIZE_SQL = `case when exists (select from pg_catalog.pg_locks l where l.relation = c.oid and l.mode = 'AccessExclusiveLock')
   then c.relpages::float8 * pg_catalog.current_setting('block_size')::int
   else (pg_catalog.pg_relation_size(c.oid) + coalesce(pg_catalog.pg_relation_size(c.reltoastrelid), 0))::float8 end`
 
 /**
- * Lists the selected tables and materialized views, largest first. Partitions are listed instead of their parents, which hold no rows.
- * Foreign, temporary and system tables are excluded.
+ * Lists the selected tables and materialized views, largest first. Partitions are listed instead of their parents,
+ * which hold no rows. Foreign, temporary and system tables are excluded.
  *
  * @param oids - If given, only these relations are listed.
  */
-export async function listRelations(client: Client, selection: TableSelection = {}, oids?: readonly number[]): Promise<Relation[]> {
+export async function listRelations(
+  client: Client,
+  selection: TableSelection = {},
+  oids?: readonly number[],
+): Promise<Relation[]> {
   const values: string[] = []
   const { rows } = await client.query<Relation>(
     `select c.oid::int8::float8 as oid, format('%I.%I', n.nspname, c.relname) as name, n.nspname as schema, c.relname as table,
@@ -74,7 +83,13 @@ export async function listRelations(client: Client, selection: TableSelection = 
 }
 
 /** Returns the pg_dump arguments for a selection. */
-export function selectionArguments({ schemas = [], tables = [], excludeTables = [], extensions = [], excludeRows = [] }: DumpSelection) {
+export function selectionArguments({
+  schemas = [],
+  tables = [],
+  excludeTables = [],
+  extensions = [],
+  excludeRows = [],
+}: DumpSelection) {
   return [
     ...(tables.length > 0 ? [] : schemas).map((name) => `--schema=${name}`),
     ...tables.map((name) => `--table=${name}`),
@@ -84,18 +99,25 @@ export function selectionArguments({ schemas = [], tables = [], excludeTables = 
   ]
 }
 
-/** Returns an SQL condition on `pg_namespace n` that matches any of the patterns, and appends the query parameters to `values`. */
+/**
+ * Returns an SQL condition on `pg_namespace n` that matches any of the patterns, and appends the query parameters to
+ * `values`.
+ */
 export const schemaCondition = (patterns: readonly string[], values: string[]): string =>
   `(${patterns.map((pattern) => regexCondition('n.nspname', parsePattern(pattern).at(-1) ?? '', values)).join(' or ')})`
 
 /**
- * Returns an SQL condition on `pg_class c` and `pg_namespace n` that matches the selection. As in pg_dump, `tables` overrides `schemas`,
- * and `excludeTables` overrides both.
+ * Returns an SQL condition on `pg_class c` and `pg_namespace n` that matches the selection. As in pg_dump, `tables`
+ * overrides `schemas`, and `excludeTables` overrides both.
  *
  * @param values - Query parameters. The patterns are appended to this array.
  */
-export function selectionCondition({ schemas = [], tables = [], excludeTables = [] }: TableSelection, values: string[]): string {
-  const anyTable = (patterns: readonly string[]) => `(${patterns.map((pattern) => tableCondition(pattern, values)).join(' or ')})`
+export function selectionCondition(
+  { schemas = [], tables = [], excludeTables = [] }: TableSelection,
+  values: string[],
+): string {
+  const anyTable = (patterns: readonly string[]) =>
+    `(${patterns.map((pattern) => tableCondition(pattern, values)).join(' or ')})`
   let included = 'true'
   if (tables.length > 0) included = anyTable(tables)
   else if (schemas.length > 0) included = schemaCondition(schemas, values)
@@ -103,8 +125,8 @@ export function selectionCondition({ schemas = [], tables = [], excludeTables = 
 }
 
 /**
- * SQL condition that is true if a table is the first of its name on the user's search path. pg_dump resolves unqualified names in this way.
- * Holdfast's sessions use another search path, so they need this condition.
+ * SQL condition that is true if a table is the first of its name on the user's search path. pg_dump resolves
+ * unqualified names in this way. Holdfast's sessions use another search path, so they need this condition.
  */
 const IS_FIRST_ON_SEARCH_PATH = `c.oid = (select v.oid from ${USER_SEARCH_PATH} join pg_catalog.pg_namespace vn on vn.nspname = path.schema
   join pg_catalog.pg_class v on v.relnamespace = vn.oid and v.relname = c.relname order by path.at limit 1)`
@@ -122,8 +144,8 @@ function regexCondition(column: string, expression: string, values: string[]): s
 }
 
 /**
- * Converts a psql pattern to one regular expression per dot-separated part. Outside double quotes, letters are lower-cased and `*` and `?`
- * are wildcards.
+ * Converts a psql pattern to one regular expression per dot-separated part. Outside double quotes, letters are
+ * lower-cased and `*` and `?` are wildcards.
  */
 function parsePattern(pattern: string): string[] {
   const parts = ['']
@@ -155,7 +177,9 @@ export async function listPhysicalOmissions(connection: string, signal: AbortSig
   const sql = 'select datname as database from pg_database where datallowconn and not datistemplate order by 1'
   for (const database of await withClient(connection, { signal }, (client) => queryColumn(client, sql))) {
     // A backup role may lack access to a database. That must not fail a backup that is otherwise complete.
-    const names = await withClient(connection, { database, signal }, (client) => queryColumn(client, UNLOGGED_TABLES_SQL)).then(
+    const names = await withClient(connection, { database, signal }, (client) =>
+      queryColumn(client, UNLOGGED_TABLES_SQL),
+    ).then(
       (tables) => tables.map((table) => `${database}.${table}`),
       () => [`any in ${database} (cannot connect to list them)`],
     )

@@ -6,12 +6,15 @@ import type { ConnectionParams } from './connection-parameters.ts'
 export const METHOD_REFUSED = 'AUTH_METHOD_REFUSED'
 
 /**
- * Connects the client. If the server requests an authentication method that the parameters forbid, closes the socket before any password
- * is sent. The caller must close the socket after any other error.
+ * Connects the client. If the server requests an authentication method that the parameters forbid, closes the socket
+ * before any password is sent. The caller must close the socket after any other error.
  *
  * @throws An error with the code {@link METHOD_REFUSED}, or the error of node-postgres.
  */
-export async function authenticate(client: Client, { require_auth: allowed, channel_binding: binding }: ConnectionParams): Promise<void> {
+export async function authenticate(
+  client: Client,
+  { require_auth: allowed, channel_binding: binding }: ConnectionParams,
+): Promise<void> {
   const { connection } = client
   let refusal: Error | undefined
   let isAuthenticated = false
@@ -22,7 +25,8 @@ export async function authenticate(client: Client, { require_auth: allowed, chan
       connection.stream.destroy()
     }
     if (allowed && !isMethodAllowed(method, allowed)) refuse(`, but the connection has require_auth=${allowed}`)
-    if (binding === 'require' && !canBind) refuse(' without channel binding, but the connection has channel_binding=require')
+    if (binding === 'require' && !canBind)
+      refuse(' without channel binding, but the connection has channel_binding=require')
   }
   const onPasswordRequest = (method: string) => () => {
     checkMethod(method)
@@ -34,7 +38,8 @@ export async function authenticate(client: Client, { require_auth: allowed, chan
   connection.on('authenticationSASL', ({ mechanisms }: { mechanisms: string[] }) =>
     checkMethod('scram-sha-256', Boolean(client.ssl) && mechanisms.includes('SCRAM-SHA-256-PLUS')),
   )
-  // Only this last message shows that the server knows the password. node-postgres verifies it, but does not require it.
+  // Only this last message shows that the server knows the password. node-postgres verifies it, but does not require
+  // it.
   connection.on('authenticationSASLFinal', () => {
     isAuthenticated = true
   })
@@ -51,7 +56,10 @@ function isMethodAllowed(method: string, allowed: string): boolean {
   return allowed.startsWith('!') ? !list.includes(`!${method}`) : list.includes(method)
 }
 
-/** Turns an exception in the protocol parser, as after a request for GSSAPI, into an error of the session. It would end the process. */
+/**
+ * Turns an exception in the protocol parser, as after a request for GSSAPI, into an error of the session. It would end
+ * the process.
+ */
 function reportParserErrors({ connection }: Client): void {
   const internals = connection as unknown as { attachListeners(stream: Pick<NodeJS.EventEmitter, 'on'>): void }
   const attach = internals.attachListeners.bind(connection)

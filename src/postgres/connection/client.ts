@@ -13,21 +13,35 @@ import { needsSelection, type SelectionOptions, selectServerWith, type ServerSta
 import { beginPooledSession, beginSession, sessionName, setSessionQuery, startupOptions } from './session-settings.ts'
 import { listTlsOptions } from './tls-options.ts'
 
-export { describeConnection, formatConnection, parseConnection, pgEnvironment, withDatabase, type ConnectionParams } from './conninfo.ts'
+export {
+  describeConnection,
+  formatConnection,
+  parseConnection,
+  pgEnvironment,
+  withDatabase,
+  type ConnectionParams,
+} from './conninfo.ts'
 
 /** A node-postgres client. Open it with `connect` or `withClient`. */
 export type Client = pg.Client
 
 // Injected to avoid an import cycle: this module imports session-settings.ts, whose watchdog queries need a connection.
 setSessionQuery((connection, sql, name) =>
-  withClient(connection, { signal: AbortSignal.timeout(15_000) }, async (client) => (await client.query(sql, [name])).rows.length),
+  withClient(
+    connection,
+    { signal: AbortSignal.timeout(15_000) },
+    async (client) => (await client.query(sql, [name])).rows.length,
+  ),
 )
 
 export interface ConnectOptions {
   /** Overrides the database of the connection string. */
   database?: string
   applicationName?: string
-  /** If true, the session may go through a pooler in any mode. It has none of the fixed settings, so its SQL must qualify every name. */
+  /**
+   * If true, the session may go through a pooler in any mode. It has none of the fixed settings, so its SQL must
+   * qualify every name.
+   */
   isPooled?: boolean
   /** If true, even a pooler in session mode is refused. */
   isDirect?: boolean
@@ -39,10 +53,11 @@ export interface ConnectOptions {
 }
 
 /**
- * Opens a session with the fixed settings and safe search path of session-settings.ts. The caller must close it with `closeSession`. If the
- * connection is lost later, the running query rejects and the process does not crash.
+ * Opens a session with the fixed settings and safe search path of session-settings.ts. The caller must close it with
+ * `closeSession`. If the connection is lost later, the running query rejects and the process does not crash.
  *
- * If the connection has several hosts, each call selects one. Call {@link selectServer} first to keep several sessions together.
+ * If the connection has several hosts, each call selects one. Call {@link selectServer} first to keep several sessions
+ * together.
  *
  * @throws CONFIG_INVALID if the connection string is invalid.
  * @throws SOURCE_UNREACHABLE if connecting fails. Not retryable if a setting must change first, such as a password.
@@ -50,7 +65,10 @@ export interface ConnectOptions {
  */
 export async function connect(connection: string, options: ConnectOptions = {}): Promise<Client> {
   const startedAt = performance.now()
-  const params = await selectParameters(options.database === undefined ? connection : withDatabase(connection, options.database), options)
+  const params = await selectParameters(
+    options.database === undefined ? connection : withDatabase(connection, options.database),
+    options,
+  )
   const tunnel = await startTunnel(params, options.signal).catch((error: unknown) => {
     throw hasErrorCode(error, 'CANCELLED') ? classifyConnectionError(params, error) : error
   })
@@ -60,10 +78,12 @@ export async function connect(connection: string, options: ConnectOptions = {}):
   } catch (error) {
     if (!hasErrorCode(error, 'SOURCE_UNREACHABLE')) throw error
 
-    // SQLSTATE class 28 is a refused login, and PgBouncer reports one as 08P01. A token may have been revoked before its time.
+    // SQLSTATE class 28 is a refused login, and PgBouncer reports one as 08P01. A token may have been revoked before
+    // its time.
     if (/^(28|08P01)/.test(String(error.details['sqlstate']))) {
       const renewed = await renewLogin(params, startedAt)
-      if (renewed['holdfast_login'] !== params['holdfast_login']) return connectToServer(formatConnection(renewed), options, tunnelAddress)
+      if (renewed['holdfast_login'] !== params['holdfast_login'])
+        return connectToServer(formatConnection(renewed), options, tunnelAddress)
     }
 
     // If the bastion cannot forward a connection, the session sees only a closed socket.
@@ -72,7 +92,10 @@ export async function connect(connection: string, options: ConnectOptions = {}):
 }
 
 /** Returns the parameters of one server, with the current login. */
-async function selectParameters(connection: string, { signal }: { signal?: AbortSignal } = {}): Promise<ConnectionParams> {
+async function selectParameters(
+  connection: string,
+  { signal }: { signal?: AbortSignal } = {},
+): Promise<ConnectionParams> {
   const selected = needsSelection(parseConnection(connection)) ? await selectServer(connection, { signal }) : connection
   return renewLogin(parseConnection(selected))
 }
@@ -81,16 +104,19 @@ async function selectParameters(connection: string, { signal }: { signal?: Abort
  * Returns a connection string whose sessions all reach the same server: it has one host, with a fixed address, and no
  * `target_session_attrs`. The first server in the list that qualifies is selected. Idempotent.
  *
- * A single host without `target_session_attrs` never fails here, whatever `role` is. It is contacted only if it has several addresses.
+ * A single host without `target_session_attrs` never fails here, whatever `role` is. It is contacted only if it has
+ * several addresses.
  *
- * @throws SOURCE_UNREACHABLE with the answer of each server if none qualifies. Retryable unless all of them refuse the login.
+ * @throws SOURCE_UNREACHABLE with the answer of each server if none qualifies. Retryable unless all of them refuse the
+ *   login.
  */
 export const selectServer = (connection: string, options: SelectionOptions = {}): Promise<string> =>
   selectServerWith(probeServer, connection, options)
 
 /**
- * Like {@link selectServer}, for an operation that may not need the server, such as a step that starts it. If no server qualifies now, the
- * result still has all hosts, and its first session selects one or reports why it cannot. An empty string is returned unchanged.
+ * Like {@link selectServer}, for an operation that may not need the server, such as a step that starts it. If no server
+ * qualifies now, the result still has all hosts, and its first session selects one or reports why it cannot. An empty
+ * string is returned unchanged.
  */
 export async function selectServerIfUp(connection: string, role?: SelectionOptions['role']): Promise<string> {
   if (connection === '') return connection
@@ -108,7 +134,11 @@ async function probeServer(connection: string, signal: AbortSignal): Promise<Ser
   let failure: unknown
   for (const database of [undefined, 'postgres', 'template1']) {
     try {
-      return await withClient(connection, { database, signal, isPooled: true }, async (client) => (await client.query(query)).rows[0])
+      return await withClient(
+        connection,
+        { database, signal, isPooled: true },
+        async (client) => (await client.query(query)).rows[0],
+      )
     } catch (error) {
       failure ??= error
       // A restore needs the server even if its database is missing (3D000) or closed (55000).
@@ -119,8 +149,8 @@ async function probeServer(connection: string, signal: AbortSignal): Promise<Ser
 }
 
 /**
- * Prepares a connection for a program that starts now: selects its server, renews its login and starts its tunnel. Pass the result to
- * `pgEnvironment` or a function like it, and do not keep it.
+ * Prepares a connection for a program that starts now: selects its server, renews its login and starts its tunnel. Pass
+ * the result to `pgEnvironment` or a function like it, and do not keep it.
  *
  * @throws SOURCE_UNREACHABLE or SECRET_MISSING.
  */
@@ -128,11 +158,18 @@ export async function prepareConnection(connection: string): Promise<string> {
   const params = await selectParameters(connection)
   const tunnel = await startTunnel(params)
   // libpq would search the password file for the port of the tunnel.
-  return formatConnection(params, tunnel && { holdfast_tunnel: String(tunnel.port), password: await findPassword(params) })
+  return formatConnection(
+    params,
+    tunnel && { holdfast_tunnel: String(tunnel.port), password: await findPassword(params) },
+  )
 }
 
 /** Opens a session on the only server of `connection`. */
-async function connectToServer(connection: string, options: ConnectOptions, tunnel?: { host: string; port: number }): Promise<Client> {
+async function connectToServer(
+  connection: string,
+  options: ConnectOptions,
+  tunnel?: { host: string; port: number },
+): Promise<Client> {
   const params = resolveParameters(parseConnection(connection))
   const config = {
     ...(await buildClientConfig(params, options)),
@@ -142,7 +179,11 @@ async function connectToServer(connection: string, options: ConnectOptions, tunn
   }
   const timeoutMs = config.connectionTimeoutMillis
   const open = (startup: string | undefined, begin?: BeginSession) =>
-    openSession(params, { ...config, options: startup }, { signal: options.signal, server: describeConnection(connection), begin })
+    openSession(
+      params,
+      { ...config, options: startup },
+      { signal: options.signal, server: describeConnection(connection), begin },
+    )
   if (options.isPooled || options.isReplication) return open(undefined)
   try {
     return await open(startupOptions(params), async (client) => {
@@ -196,7 +237,8 @@ async function openSession(
       if (error instanceof HoldfastError && error.code.startsWith('SOURCE_')) throw error
       const lacksTls = /does not support SSL/.test(messageOf(error))
       if (!lacksTls || !failure) failure = classifyConnectionError({ user: client.user ?? '', ...params }, error)
-      // `sslmode=prefer` falls back only if the server has no TLS, and `allow` only if the server rejects an unencrypted session.
+      // `sslmode=prefer` falls back only if the server has no TLS, and `allow` only if the server rejects an
+      // unencrypted session.
       if (!(ssl ? lacksTls : /pg_hba\.conf/.test(messageOf(error)))) break
     }
   }
@@ -204,8 +246,8 @@ async function openSession(
 }
 
 /**
- * Registers a database session with the watchdog that aborts a Temporal activity if it makes no progress. Each answered query counts as
- * progress. After a stall the watchdog closes the socket, which rejects pending queries.
+ * Registers a database session with the watchdog that aborts a Temporal activity if it makes no progress. Each answered
+ * query counts as progress. After a stall the watchdog closes the socket, which rejects pending queries.
  */
 function watchClient(client: Client, server: string): void {
   const watchdog = currentWatchdog()
@@ -219,7 +261,11 @@ function watchClient(client: Client, server: string): void {
 }
 
 /** Runs `use` with a new session, and closes the session afterwards. Throws the errors of `connect`. */
-export async function withClient<T>(connection: string, options: ConnectOptions, use: (client: Client) => Promise<T>): Promise<T> {
+export async function withClient<T>(
+  connection: string,
+  options: ConnectOptions,
+  use: (client: Client) => Promise<T>,
+): Promise<T> {
   const client = await connect(connection, options)
   try {
     return await use(client)
@@ -229,8 +275,8 @@ export async function withClient<T>(connection: string, options: ConnectOptions,
 }
 
 /**
- * The target of a query: an open session, or a connection string. With a connection string, a session is opened for the query and closed
- * afterwards.
+ * The target of a query: an open session, or a connection string. With a connection string, a session is opened for the
+ * query and closed afterwards.
  */
 type QueryTarget = Client | string
 
@@ -238,16 +284,24 @@ const withSession = <T>(target: QueryTarget, use: (client: Client) => Promise<T>
   typeof target === 'string' ? withClient(target, {}, use) : use(target)
 
 /** Runs one statement with the parameters `values`, and returns its rows. */
-export const queryRows = <Row extends object>(target: QueryTarget, text: string, ...values: unknown[]): Promise<Row[]> =>
-  withSession(target, async (client) => (await client.query<Row>(text, values)).rows)
+export const queryRows = <Row extends object>(
+  target: QueryTarget,
+  text: string,
+  ...values: unknown[]
+): Promise<Row[]> => withSession(target, async (client) => (await client.query<Row>(text, values)).rows)
 
 /** Runs a query that always returns a row, and returns that row. */
-export const queryRow = async <Row extends object>(target: QueryTarget, text: string, ...values: unknown[]): Promise<Row> =>
-  (await queryRows<Row>(target, text, ...values))[0] as Row
+export const queryRow = async <Row extends object>(
+  target: QueryTarget,
+  text: string,
+  ...values: unknown[]
+): Promise<Row> => (await queryRows<Row>(target, text, ...values))[0] as Row
 
 /** Runs a query and returns the first column of each row. */
 export const queryColumn = <T = string>(target: QueryTarget, text: string, ...values: unknown[]): Promise<T[]> =>
-  withSession(target, async (client) => (await client.query<[T]>({ text, values, rowMode: 'array' })).rows.map(([value]) => value))
+  withSession(target, async (client) =>
+    (await client.query<[T]>({ text, values, rowMode: 'array' })).rows.map(([value]) => value),
+  )
 
 /** Runs a query and returns its first value. If the query may return no row, `T` must include undefined. */
 export const queryValue = async <T = string>(target: QueryTarget, text: string, ...values: unknown[]): Promise<T> =>
@@ -255,7 +309,10 @@ export const queryValue = async <T = string>(target: QueryTarget, text: string, 
 
 const CLOSE_TIMEOUT_MS = 2_000
 
-/** Closes the session gracefully, or destroys the socket if the server does not respond within two seconds. Never throws. */
+/**
+ * Closes the session gracefully, or destroys the socket if the server does not respond within two seconds. Never
+ * throws.
+ */
 export async function closeSession(client: Client): Promise<void> {
   const timer = setTimeout(() => client.connection.stream.destroy(), CLOSE_TIMEOUT_MS)
   await client.end().catch(() => {})

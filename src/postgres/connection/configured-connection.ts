@@ -1,8 +1,9 @@
 /**
- * Resolves a configured connection, and keeps what a libpq string cannot express: its bastion, and the command that renews its login.
+ * Resolves a configured connection, and keeps what a libpq string cannot express: its bastion, and the command that
+ * renews its login.
  *
- * The string gets private parameters that name entries in this module. They survive changes such as `withDatabase`, and mean nothing to
- * another process.
+ * The string gets private parameters that name entries in this module. They survive changes such as `withDatabase`, and
+ * mean nothing to another process.
  */
 import { createHmac, randomBytes } from 'node:crypto'
 import { openTunnel, type SshTunnel } from '../../util/network/ssh-tunnel.ts'
@@ -16,11 +17,12 @@ const bastions = new Map<string, SshHost>()
 const templates = new Map<string, string>()
 
 const processKey = randomBytes(32)
-const digest = (...values: unknown[]): string => createHmac('sha256', processKey).update(JSON.stringify(values)).digest('hex').slice(0, 24)
+const digest = (...values: unknown[]): string =>
+  createHmac('sha256', processKey).update(JSON.stringify(values)).digest('hex').slice(0, 24)
 
 /**
- * Returns the connection string of a source or an entry of `servers`, with its password. Use it instead of `resolveSecret`, which would
- * bypass the bastion. Does not connect.
+ * Returns the connection string of a source or an entry of `servers`, with its password. Use it instead of
+ * `resolveSecret`, which would bypass the bastion. Does not connect.
  *
  * @param settings - Must come from the configuration. Without `connection`, the result is empty.
  * @throws SECRET_MISSING if a secret cannot be read.
@@ -38,7 +40,10 @@ export async function resolveConnection(
   return formatConnection(parseConnection(connection), { holdfast_ssh: id })
 }
 
-/** Returns a connection string whose user and password {@link renewLogin} reads from `template` again, if that refers to a command. */
+/**
+ * Returns a connection string whose user and password {@link renewLogin} reads from `template` again, if that refers to
+ * a command.
+ */
 export function trackLogin(connection: string, template: string): string {
   if (!hasCommandReference(template)) return connection
   const id = digest(template)
@@ -50,8 +55,8 @@ export function trackLogin(connection: string, template: string): string {
 const signLogin = (id: string, { user, password }: ConnectionParams): string => `${id}:${digest(id, user, password)}`
 
 /**
- * Returns the parameters with the current user and password of their command. A string in which other code has replaced the login, such as
- * that of a temporary role, is returned unchanged.
+ * Returns the parameters with the current user and password of their command. A string in which other code has replaced
+ * the login, such as that of a temporary role, is returned unchanged.
  *
  * @param notBefore - As in `resolveSecret`.
  */
@@ -70,7 +75,10 @@ export function getBastion({ holdfast_ssh: id }: ConnectionParams): SshHost | un
   throw invalidConnectionError('the connection parameter "holdfast_ssh" is not supported', 'remove it')
 }
 
-/** Returns the running tunnel to the only server of `params`, or undefined if there is no bastion. Throws SOURCE_UNREACHABLE. */
+/**
+ * Returns the running tunnel to the only server of `params`, or undefined if there is no bastion. Throws
+ * SOURCE_UNREACHABLE.
+ */
 export async function startTunnel(params: ConnectionParams, signal?: AbortSignal): Promise<SshTunnel | undefined> {
   const bastion = getBastion(params)
   if (!bastion) return undefined

@@ -1,9 +1,9 @@
 /**
  * Lists the connection parameters of libpq 18, with the values that Holdfast supports.
  *
- * Programs such as pg_dump receive parameters as environment variables, because an older libpq ignores an unknown variable but rejects an
- * unknown keyword. Holdfast's own sessions use node-postgres, so a security parameter is accepted only if tls-options.ts or
- * authentication.ts enforces it.
+ * Programs such as pg_dump receive parameters as environment variables, because an older libpq ignores an unknown
+ * variable but rejects an unknown keyword. Holdfast's own sessions use node-postgres, so a security parameter is
+ * accepted only if tls-options.ts or authentication.ts enforces it.
  *
  * @see https://www.postgresql.org/docs/18/libpq-connect.html#LIBPQ-PARAMKEYWORDS
  */
@@ -23,7 +23,10 @@ interface Parameter {
   refusal?: string
 }
 
-const oneOf = (...values: string[]): [RegExp, string] => [new RegExp(`^(${values.join('|').replaceAll('.', '\\.')})$`), values.join(', ')]
+const oneOf = (...values: string[]): [RegExp, string] => [
+  new RegExp(`^(${values.join('|').replaceAll('.', '\\.')})$`),
+  values.join(', '),
+]
 const NUMBER: [RegExp, string] = [/^\d{1,9}$/, 'a whole number']
 const TLS_VERSION = oneOf('TLSv1', 'TLSv1.1', 'TLSv1.2', 'TLSv1.3')
 const AUTH_METHOD = '(password|md5|scram-sha-256|gss|sspi|oauth|none)'
@@ -33,7 +36,10 @@ const AUTH_METHODS: [RegExp, string] = [
 ]
 const UNSUPPORTED_LOGIN = { refusal: 'log in with a password or a client certificate' }
 
-/** Parameters that protect a connection. Like the programs, Holdfast's sessions take their defaults from the environment. */
+/**
+ * Parameters that protect a connection. Like the programs, Holdfast's sessions take their defaults from the
+ * environment.
+ */
 const SECURITY_PARAMETERS: Record<string, Parameter> = {
   sslmode: { env: 'PGSSLMODE', values: oneOf('disable', 'allow', 'prefer', 'require', 'verify-ca', 'verify-full') },
   sslnegotiation: { env: 'PGSSLNEGOTIATION', values: oneOf('postgres', 'direct') },
@@ -51,7 +57,10 @@ const SECURITY_PARAMETERS: Record<string, Parameter> = {
   gssencmode: { env: 'PGGSSENCMODE', values: oneOf('disable', 'prefer') },
   min_protocol_version: { env: 'PGMINPROTOCOLVERSION', values: oneOf('3.0') },
   requiressl: { env: 'PGREQUIRESSL', refusal: 'write sslmode=require instead' },
-  requirepeer: { env: 'PGREQUIREPEER', refusal: 'remove it, and let only the server write to the folder of its socket' },
+  requirepeer: {
+    env: 'PGREQUIREPEER',
+    refusal: 'remove it, and let only the server write to the folder of its socket',
+  },
 }
 
 const PARAMETERS: Record<string, Parameter> = {
@@ -84,13 +93,15 @@ const PARAMETERS: Record<string, Parameter> = {
   gsslib: { env: 'PGGSSLIB' },
   gssdelegation: { env: 'PGGSSDELEGATION' },
 
-  // These have no effect: hosts are tried in order, every session has a name, servers do not compress, and `stallTimeout` ends dead sessions.
+  // These have no effect: hosts are tried in order, every session has a name, servers do not compress, and
+  // `stallTimeout` ends dead sessions.
   load_balance_hosts: {},
   fallback_application_name: {},
   sslcompression: {},
   tcp_user_timeout: {},
 
-  // Holdfast adds these to the strings in its memory. See configured-connection.ts, `pinServer` and `prepareConnection`.
+  // Holdfast adds these to the strings in its memory. See configured-connection.ts, `pinServer` and
+  // `prepareConnection`.
   holdfast_login: {},
   holdfast_ssh: {},
   holdfast_servers: {},
@@ -98,7 +109,9 @@ const PARAMETERS: Record<string, Parameter> = {
 
   service: { env: 'PGSERVICE', refusal: 'copy the parameters of the service into the connection' },
   replication: { refusal: 'remove it: Holdfast opens replication connections itself' },
-  sslpassword: { refusal: 'use an unencrypted key file that only the worker can read: openssl pkey -in KEY -out NEW_KEY' },
+  sslpassword: {
+    refusal: 'use an unencrypted key file that only the worker can read: openssl pkey -in KEY -out NEW_KEY',
+  },
   sslkeylogfile: { refusal: 'remove it' },
   scram_client_key: UNSUPPORTED_LOGIN,
   scram_server_key: UNSUPPORTED_LOGIN,
@@ -133,7 +146,10 @@ export function splitServers(params: ConnectionParams): ServerAddress[] {
   const [hosts = [], addresses = [], ports = []] = [host, hostaddr, port].map((list) => (list ? list.split(',') : []))
   const count = addresses.length || hosts.length || 1
   if ((hosts.length > 0 && hosts.length !== count) || (ports.length > 1 && ports.length !== count))
-    throw invalidConnectionError('the lists in host, hostaddr and port differ in length', 'give one port, or one for each host')
+    throw invalidConnectionError(
+      'the lists in host, hostaddr and port differ in length',
+      'give one port, or one for each host',
+    )
   return Array.from({ length: count }, (_, index) => ({
     host: hosts[index] || (count > 1 && !addresses[index] ? 'localhost' : undefined),
     hostaddr: addresses[index] || undefined,
@@ -146,8 +162,8 @@ const SESSION_PARAMETERS = ['connect_timeout', 'options', 'application_name', 'c
 const PATH_PARAMETER = /^(passfile|ssl(rootcert|crl|crldir|cert|key))$/
 
 /**
- * Adds the parameters from libpq's environment variables to `given`, for a connection that is saved and later used in another environment
- * and working directory. Paths of files become absolute.
+ * Adds the parameters from libpq's environment variables to `given`, for a connection that is saved and later used in
+ * another environment and working directory. Paths of files become absolute.
  *
  * @throws CONFIG_INVALID with the name of a variable that Holdfast does not support.
  */
@@ -163,8 +179,9 @@ export function addEnvironmentParameters(given: ConnectionParams, environment: N
 }
 
 /**
- * Returns the parameters that are in effect: adds the host and the security parameters from the environment, removes empty security
- * parameters, and replaces `sslrootcert=system` with a file, because libpq before version 16 does not know that value.
+ * Returns the parameters that are in effect: adds the host and the security parameters from the environment, removes
+ * empty security parameters, and replaces `sslrootcert=system` with a file, because libpq before version 16 does not
+ * know that value.
  *
  * @throws CONFIG_INVALID if the parameters contradict each other.
  */
@@ -200,7 +217,8 @@ export function resolveParameters(given: ConnectionParams): ConnectionParams {
 }
 
 /** Returns true if `sslmode` forbids an unencrypted TCP connection. */
-export const isTlsRequired = ({ sslmode = 'prefer' }: ConnectionParams): boolean => !['disable', 'allow', 'prefer'].includes(sslmode)
+export const isTlsRequired = ({ sslmode = 'prefer' }: ConnectionParams): boolean =>
+  !['disable', 'allow', 'prefer'].includes(sslmode)
 
 /** The files of trusted certificates on Debian, Red Hat, SUSE and Alpine. */
 const SYSTEM_CERTIFICATES = [
@@ -213,15 +231,22 @@ const SYSTEM_CERTIFICATES = [
 function findSystemCertificates(): string {
   const file = process.env['SSL_CERT_FILE'] || SYSTEM_CERTIFICATES.find(existsSync)
   if (file) return file
-  throw invalidConnectionError('sslrootcert=system needs the trusted certificates of this machine', 'apt-get install ca-certificates')
+  throw invalidConnectionError(
+    'sslrootcert=system needs the trusted certificates of this machine',
+    'apt-get install ca-certificates',
+  )
 }
 
 /**
- * Removes the worker's variables that would give a libpq program another server, or other settings, than Holdfast's own sessions have. For
- * example, PGHOSTADDR overrides any host, and PGSERVICE overrides all other variables. Add it to the environment of every such program.
+ * Removes the worker's variables that would give a libpq program another server, or other settings, than Holdfast's own
+ * sessions have. For example, PGHOSTADDR overrides any host, and PGSERVICE overrides all other variables. Add it to the
+ * environment of every such program.
  */
 export const UNSET_LIBPQ_VARIABLES = Object.fromEntries(
-  ['PGSERVICE', 'PGHOST', 'PGHOSTADDR', 'PGOPTIONS', 'PGTARGETSESSIONATTRS', 'PGDATESTYLE', 'PGTZ'].map((name) => [name, undefined]),
+  ['PGSERVICE', 'PGHOST', 'PGHOSTADDR', 'PGOPTIONS', 'PGTARGETSESSIONATTRS', 'PGDATESTYLE', 'PGTZ'].map((name) => [
+    name,
+    undefined,
+  ]),
 )
 
 /** Returns the parameters as libpq's environment variables. */

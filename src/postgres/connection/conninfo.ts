@@ -1,4 +1,7 @@
-/** Parses and formats libpq connection strings, and converts them to environment variables so that no password appears in argv. */
+/**
+ * Parses and formats libpq connection strings, and converts them to environment variables so that no password appears
+ * in argv.
+ */
 import type { Environment } from '../../util/process/command.ts'
 import {
   type ConnectionParams,
@@ -24,7 +27,9 @@ export function parseConnection(connection: string): ConnectionParams {
   return params
 }
 
-/** Like {@link parseConnection}, but accepts every parameter. Use it for a string that only PostgreSQL connects with. */
+/**
+ * Like {@link parseConnection}, but accepts every parameter. Use it for a string that only PostgreSQL connects with.
+ */
 export function parseAnyConnection(connection: string): Record<string, string> {
   if (!/^postgres(ql)?:\/\//.test(connection)) return parseKeywordValues(connection)
   const [, url = connection, appended = ''] = APPENDED_DATABASE.exec(connection) ?? []
@@ -35,12 +40,17 @@ export function parseAnyConnection(connection: string): Record<string, string> {
 const APPENDED_DATABASE = /^(.*?) (dbname='(?:[^'\\]|\\.)*')$/s
 
 /**
- * Adds a database to a configured connection string, which may be a URL or contain secret references. The name is escaped so that no part
- * of it looks like a reference or a parameter. Only {@link parseConnection} understands a URL with this addition.
+ * Adds a database to a configured connection string, which may be a URL or contain secret references. The name is
+ * escaped so that no part of it looks like a reference or a parameter. Only {@link parseConnection} understands a URL
+ * with this addition.
  */
-export const appendDatabase = (connection: string, dbname: string): string => `${connection} dbname='${dbname.replace(/[\\'{=]/g, '\\$&')}'`
+export const appendDatabase = (connection: string, dbname: string): string =>
+  `${connection} dbname='${dbname.replace(/[\\'{=]/g, '\\$&')}'`
 
-/** Formats parameters as a libpq keyword/value string. Entries in `change` override them, and an undefined entry removes the parameter. */
+/**
+ * Formats parameters as a libpq keyword/value string. Entries in `change` override them, and an undefined entry removes
+ * the parameter.
+ */
 export function formatConnection(params: ConnectionParams, change: Record<string, string | undefined> = {}): string {
   return Object.entries({ ...params, ...change })
     .filter((entry): entry is [string, string] => entry[1] !== undefined)
@@ -54,18 +64,23 @@ export function withDatabase(connection: string, dbname: string): string {
 }
 
 /**
- * Formats a database name as the connection string `dbname=…`, for use as a program argument. A bare name is unsafe: PostgreSQL's programs
- * can misread it as a connection string or, in pg_amcheck, as a pattern.
+ * Formats a database name as the connection string `dbname=…`, for use as a program argument. A bare name is unsafe:
+ * PostgreSQL's programs can misread it as a connection string or, in pg_amcheck, as a pattern.
  */
 export const databaseArgument = (dbname: string): string => formatConnection({ dbname })
 
 /** Returns all servers of a connection, also after one of them was selected. */
 export function listConfiguredServers(connection: string): ServerAddress[] {
   const params = parseConnection(connection)
-  return splitServers(params['holdfast_servers'] === undefined ? params : parseKeywordValues(params['holdfast_servers']))
+  return splitServers(
+    params['holdfast_servers'] === undefined ? params : parseKeywordValues(params['holdfast_servers']),
+  )
 }
 
-/** Returns `user@host:port/dbname`, without the password, for logs, records and messages. Several hosts are separated by commas. */
+/**
+ * Returns `user@host:port/dbname`, without the password, for logs, records and messages. Several hosts are separated by
+ * commas.
+ */
 export function describeConnection(connection: string): string {
   const params = parseConnection(connection)
   const { dbname = '', user } = params
@@ -82,11 +97,19 @@ export const formatServers = (servers: readonly ServerAddress[]): string =>
  * @param connection - A connection from the configuration must have passed `prepareConnection`.
  */
 export function pgEnvironment(connection: string): Environment {
-  const params = resolveParameters({ application_name: 'holdfast', connect_timeout: '15', ...parseConnection(connection) })
+  const params = resolveParameters({
+    application_name: 'holdfast',
+    connect_timeout: '15',
+    ...parseConnection(connection),
+  })
   const { holdfast_ssh: bastion, holdfast_tunnel: port, hostaddr, host = hostaddr } = params
   if (bastion && !port) throw new Error('the connection has a bastion, but was not prepared')
   // libpq connects to PGHOSTADDR, and verifies the certificate against PGHOST.
-  return { ...UNSET_LIBPQ_VARIABLES, ...toEnvironment(params), ...(port && { PGHOST: host, PGHOSTADDR: '127.0.0.1', PGPORT: port }) }
+  return {
+    ...UNSET_LIBPQ_VARIABLES,
+    ...toEnvironment(params),
+    ...(port && { PGHOST: host, PGHOSTADDR: '127.0.0.1', PGPORT: port }),
+  }
 }
 
 /** libpq's URL syntax. Unlike a web URL, it allows an empty host after the user, and has no fragment. */
@@ -118,7 +141,10 @@ function parseUrl(connection: string): Record<string, string> {
   return params
 }
 
-/** Parses `keyword=value` pairs in libpq's syntax, without checking the keywords. Throws CONFIG_INVALID if the text is malformed. */
+/**
+ * Parses `keyword=value` pairs in libpq's syntax, without checking the keywords. Throws CONFIG_INVALID if the text is
+ * malformed.
+ */
 export function parseKeywordValues(connection: string): Record<string, string> {
   const params: Record<string, string> = {}
   const pair = /\s*([A-Za-z_]+)\s*=\s*(?:'((?:[^'\\]|\\.)*)'|((?:[^\s'\\]|\\.)*))(?=\s|$)/gy

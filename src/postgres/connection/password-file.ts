@@ -15,16 +15,28 @@ export async function findPassword(params: ConnectionParams): Promise<string | u
   const path = params['passfile'] || (await findDefaultFile(params))
   if (!path) return undefined
   const { PGPORT = '5432', PGUSER, USER = '', PGDATABASE } = process.env
-  const { hostaddr, host = hostaddr ?? 'localhost', port = PGPORT, user = PGUSER ?? USER, dbname = PGDATABASE ?? user } = params
+  const {
+    hostaddr,
+    host = hostaddr ?? 'localhost',
+    port = PGPORT,
+    user = PGUSER ?? USER,
+    dbname = PGDATABASE ?? user,
+  } = params
   const expected = [host, port, dbname, user]
   for (const line of (await readFile(path, 'utf8').catch(throwUnreadable('passfile', path))).split('\n')) {
-    const fields = [...line.matchAll(/((?:[^:\\]|\\.)*)(?::|$)/g)].map((found) => (found[1] ?? '').replace(/\\(.)/g, '$1'))
-    if (!line.startsWith('#') && expected.every((value, index) => fields[index] === '*' || fields[index] === value)) return fields[4]
+    const fields = [...line.matchAll(/((?:[^:\\]|\\.)*)(?::|$)/g)].map((found) =>
+      (found[1] ?? '').replace(/\\(.)/g, '$1'),
+    )
+    if (!line.startsWith('#') && expected.every((value, index) => fields[index] === '*' || fields[index] === value))
+      return fields[4]
   }
   return undefined
 }
 
-/** node-postgres reads the default file itself, but searches it for the address that it connects to, which may not be the host. */
+/**
+ * node-postgres reads the default file itself, but searches it for the address that it connects to, which may not be
+ * the host.
+ */
 async function findDefaultFile({ hostaddr, holdfast_ssh }: ConnectionParams): Promise<string | undefined> {
   if (process.env['PGPASSWORD'] || !(hostaddr || holdfast_ssh)) return undefined
   const path = process.env['PGPASSFILE'] || join(homedir(), '.pgpass')

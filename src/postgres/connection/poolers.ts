@@ -1,9 +1,9 @@
 /**
  * Decides whether a connection pooler such as PgBouncer is safe to use, and remembers which addresses are poolers.
  *
- * A pooler rejects or drops the startup parameter `options`, which carries Holdfast's session settings. In session mode, a session can set
- * them afterwards. In transaction mode they would leak to the next application on the same server connection, which would then not find its
- * tables.
+ * A pooler rejects or drops the startup parameter `options`, which carries Holdfast's session settings. In session
+ * mode, a session can set them afterwards. In transaction mode they would leak to the next application on the same
+ * server connection, which would then not find its tables.
  *
  * @see https://www.pgbouncer.org/features.html
  */
@@ -12,7 +12,10 @@ import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { type ConnectionParams, resolveParameters, splitServers } from './connection-parameters.ts'
 import { describeConnection, formatConnection, parseConnection } from './conninfo.ts'
 
-/** By the address of each pooler, the time (`performance.now`) at which each of its pools was last found in session mode. */
+/**
+ * By the address of each pooler, the time (`performance.now`) at which each of its pools was last found in session
+ * mode.
+ */
 const poolers = new Map<string, Map<string, number>>()
 
 const toAddress = ({ host, hostaddr, port, holdfast_ssh }: ConnectionParams): string =>
@@ -31,7 +34,10 @@ export function isBehindPooler(connection: string): boolean {
   return splitServers(params).some((server) => poolers.has(toAddress({ ...params, ...server } as ConnectionParams)))
 }
 
-/** Creates the SOURCE_UNFIT error for a task that cannot go through a pooler. `server` is the result of `describeConnection`. */
+/**
+ * Creates the SOURCE_UNFIT error for a task that cannot go through a pooler. `server` is the result of
+ * `describeConnection`.
+ */
 export const poolerError = (server: string, reason: string, cause?: unknown): HoldfastError =>
   errors.sourceUnfit(`${server} is reached through a connection pooler such as PgBouncer: ${reason}`, {
     object: server,
@@ -46,8 +52,9 @@ const PROBE_VALID_MS = 60_000
 const PROBE_ROUNDS = 8
 
 /**
- * Checks that a pooler gives `client` a server session of its own. No pooler reports its mode to a client, so two clients take turns to ask
- * for their server process. In transaction mode, they share a process or change processes. The probe changes no session state.
+ * Checks that a pooler gives `client` a server session of its own. No pooler reports its mode to a client, so two
+ * clients take turns to ask for their server process. In transaction mode, they share a process or change processes.
+ * The probe changes no session state.
  *
  * @param withOther - Runs its argument with a second session in the same pool.
  * @throws SOURCE_UNFIT if the pooler is in transaction or statement mode.
@@ -64,8 +71,13 @@ export async function requireSessionMode(
   const query = { text: 'select pg_catalog.pg_backend_pid() as pid', query_timeout: timeoutMs }
   const throwNoAnswer = (cause: unknown): never => {
     if (!/Query read timeout|query_wait_timeout/.test(messageOf(cause))) throw cause
-    const next = 'check that the pooler reaches the server, and that its pool has four free connections for this role and database'
-    throw errors.sourceUnreachable(`Cannot connect to ${server}: its connection pooler does not answer`, { object: server, cause, next })
+    const next =
+      'check that the pooler reaches the server, and that its pool has four free connections for this role and database'
+    throw errors.sourceUnreachable(`Cannot connect to ${server}: its connection pooler does not answer`, {
+      object: server,
+      cause,
+      next,
+    })
   }
   await withOther(async (other) => {
     const pids = new Map<Client, number>()
@@ -75,10 +87,13 @@ export async function requireSessionMode(
         const { pid } = (await session.query(query).catch(throwNoAnswer)).rows[0] ?? {}
         if (!pids.has(session)) pids.set(session, pid)
         if (pids.get(session) === pid && pids.get(client) !== pids.get(other)) continue
-        throw errors.sourceUnfit(`${server} is reached through a connection pooler such as PgBouncer that is not in session mode`, {
-          object: server,
-          next: "connect directly to PostgreSQL, or to the pooler's port for session mode: see docs/managed.md",
-        })
+        throw errors.sourceUnfit(
+          `${server} is reached through a connection pooler such as PgBouncer that is not in session mode`,
+          {
+            object: server,
+            next: "connect directly to PostgreSQL, or to the pooler's port for session mode: see docs/managed.md",
+          },
+        )
       }
   })
   pools?.set(server, performance.now())

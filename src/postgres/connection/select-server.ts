@@ -1,7 +1,8 @@
 /**
  * Selects one server of a connection that has several hosts, several addresses or `target_session_attrs`.
  *
- * libpq selects a server for each session. The sessions of a backup or a restore must share a server, so Holdfast selects it once.
+ * libpq selects a server for each session. The sessions of a backup or a restore must share a server, so Holdfast
+ * selects it once.
  *
  * @see https://www.postgresql.org/docs/18/libpq-connect.html#LIBPQ-MULTIPLE-HOSTS
  */
@@ -19,7 +20,9 @@ export interface ServerState {
 }
 
 export interface SelectionOptions {
-  /** `primary` overrides `target_session_attrs`. `prefer-primary` applies that parameter only if there is no primary. */
+  /**
+   * `primary` overrides `target_session_attrs`. `prefer-primary` applies that parameter only if there is no primary.
+   */
   role?: 'primary' | 'prefer-primary'
   signal?: AbortSignal
 }
@@ -54,14 +57,23 @@ export const needsSelection = (params: ConnectionParams): boolean =>
   splitServers(params).length > 1 || (params['target_session_attrs'] || 'any') !== 'any'
 
 /** Implements `selectServer` of client.ts, which supplies `probe`. */
-export async function selectServerWith(probe: Probe, connection: string, { role, signal }: SelectionOptions): Promise<string> {
+export async function selectServerWith(
+  probe: Probe,
+  connection: string,
+  { role, signal }: SelectionOptions,
+): Promise<string> {
   const params = parseConnection(connection)
   const isPlain = !needsSelection(params)
   const servers = await listAddresses(params, splitServers(params))
-  if (isPlain && servers.length === 1) return servers[0]?.hostaddr === params['hostaddr'] ? connection : pinServer(params, servers[0])
+  if (isPlain && servers.length === 1)
+    return servers[0]?.hostaddr === params['hostaddr'] ? connection : pinServer(params, servers[0])
 
   const wanted = (role === 'primary' ? 'primary' : params['target_session_attrs']) || 'any'
-  const conditions = [...(role === 'prefer-primary' ? [isPrimary] : []), ...(CONDITIONS[wanted] ?? []), ...(isPlain ? [isAny] : [])]
+  const conditions = [
+    ...(role === 'prefer-primary' ? [isPrimary] : []),
+    ...(CONDITIONS[wanted] ?? []),
+    ...(isPlain ? [isAny] : []),
+  ]
   const candidates = servers.map((server) => pinServer(params, server))
   const answers = await probeServers(probe, candidates, conditions[0] as Condition, signal)
   for (const condition of conditions) {
@@ -80,13 +92,20 @@ export function pinServer(params: ConnectionParams, server: ServerAddress = {}):
   return formatConnection(rest, { ...server, holdfast_servers, target_session_attrs: undefined })
 }
 
-/** Returns one entry for each address of each server. The addresses of a name are sorted, so that the choice is stable. */
-export async function listAddresses(params: ConnectionParams, servers: readonly ServerAddress[]): Promise<ServerAddress[]> {
+/**
+ * Returns one entry for each address of each server. The addresses of a name are sorted, so that the choice is stable.
+ */
+export async function listAddresses(
+  params: ConnectionParams,
+  servers: readonly ServerAddress[],
+): Promise<ServerAddress[]> {
   const resolve = async (server: ServerAddress) => {
     const { host = '', hostaddr } = server
     // A bastion resolves the names itself.
     if (params['holdfast_ssh'] || hostaddr || isIP(host) || /^([/@]|localhost$|$)/.test(host)) return [server]
-    const found = await until(() => lookup(host, { all: true }), { timeoutMs: LOOKUP_TIMEOUT_MS, label: host }).catch(() => [])
+    const found = await until(() => lookup(host, { all: true }), { timeoutMs: LOOKUP_TIMEOUT_MS, label: host }).catch(
+      () => [],
+    )
     const addresses = [...new Set(found.map(({ address }) => address))].sort()
     return addresses.length > 0 ? addresses.map((address) => ({ ...server, hostaddr: address })) : [server]
   }
@@ -103,7 +122,9 @@ async function probeServers(probe: Probe, candidates: string[], preferred: Condi
   const ended = new AbortController()
   let grace: NodeJS.Timeout | undefined
   const probes = candidates.map(async (candidate, index) => {
-    answers[index] = await probe(candidate, AbortSignal.any([ended.signal, ...(signal ? [signal] : [])])).catch((error: Error) => error)
+    answers[index] = await probe(candidate, AbortSignal.any([ended.signal, ...(signal ? [signal] : [])])).catch(
+      (error: Error) => error,
+    )
     const first = answers.findIndex((answer) => satisfies(answer, preferred))
     if (first < 0 || ended.signal.aborted) return
     if (answers.slice(0, first).includes(undefined)) grace ??= setTimeout(decided.resolve, GRACE_MS)
@@ -119,7 +140,8 @@ function noServerError(connection: string, wanted: string, servers: ServerAddres
   // If every server refuses the login, that error has the better advice, and a retry would not help.
   if (answers.every((answer) => answer instanceof HoldfastError && !answer.retryable)) return answers[0] as Error
   const describeAnswer = (answer: Answer) => {
-    if (answer instanceof Error) return (answer instanceof HoldfastError && answer.details['problem']) || messageOf(answer)
+    if (answer instanceof Error)
+      return (answer instanceof HoldfastError && answer.details['problem']) || messageOf(answer)
     return answer.isStandby ? 'it is a standby' : `it is a ${answer.isReadOnly ? 'read-only ' : ''}primary`
   }
   const lines = servers.map(

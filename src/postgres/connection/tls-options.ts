@@ -12,7 +12,8 @@ import type { ConnectionOptions, SecureVersion } from 'node:tls'
 import { type ConnectionParams, invalidConnectionError, isTlsRequired } from './connection-parameters.ts'
 
 /**
- * Returns the TLS options to try, in order. `false` stands for an unencrypted connection. Unix sockets are never encrypted.
+ * Returns the TLS options to try, in order. `false` stands for an unencrypted connection. Unix sockets are never
+ * encrypted.
  *
  * @param params - The result of `resolveParameters`.
  * @throws CONFIG_INVALID if a file cannot be read, or a revocation list would have no effect.
@@ -20,8 +21,10 @@ import { type ConnectionParams, invalidConnectionError, isTlsRequired } from './
 export async function listTlsOptions(params: ConnectionParams): Promise<(ConnectionOptions | false)[]> {
   const { sslmode = 'prefer', sslcertmode, hostaddr, host } = params
   if (sslmode === 'disable' || (hostaddr ?? host)?.startsWith('/')) return [false]
-  const read = (keyword: string, defaultName?: string) => readPemFile(keyword, params[keyword] ?? findDefaultFile(defaultName))
-  // If verification fails in the weaker modes, libpq connects without TLS. Skipping the default file is safer than that fallback.
+  const read = (keyword: string, defaultName?: string) =>
+    readPemFile(keyword, params[keyword] ?? findDefaultFile(defaultName))
+  // If verification fails in the weaker modes, libpq connects without TLS. Skipping the default file is safer than that
+  // fallback.
   const ca = await read('sslrootcert', isTlsRequired(params) ? 'root.crt' : undefined)
   const cert = sslcertmode === 'disable' ? undefined : await read('sslcert', 'postgresql.crt')
   const crl = await readRevocationLists(params, ca !== undefined)
@@ -44,18 +47,25 @@ export async function listTlsOptions(params: ConnectionParams): Promise<(Connect
 }
 
 /** Returns the certificate revocation lists, one per element, because Node reads only the first list of a string. */
-async function readRevocationLists({ sslcrl, sslcrldir }: ConnectionParams, hasAuthority: boolean): Promise<string[] | undefined> {
+async function readRevocationLists(
+  { sslcrl, sslcrldir }: ConnectionParams,
+  hasAuthority: boolean,
+): Promise<string[] | undefined> {
   const file = sslcrl ?? (hasAuthority && !sslcrldir ? findDefaultFile('root.crl') : undefined)
   if (!file && !sslcrldir) return undefined
   const keyword = sslcrldir ? 'sslcrldir' : 'sslcrl'
-  if (!hasAuthority) throw invalidConnectionError(`${keyword} has no effect without sslrootcert`, 'add sslrootcert to the connection')
+  if (!hasAuthority)
+    throw invalidConnectionError(`${keyword} has no effect without sslrootcert`, 'add sslrootcert to the connection')
   const names = sslcrldir ? await readdir(sslcrldir).catch(throwUnreadable(keyword, sslcrldir)) : []
   // OpenSSL reads only the files that `openssl rehash` has named.
   const files = [file, ...names.filter((name) => /\.r\d+$/.test(name)).map((name) => join(sslcrldir ?? '', name))]
   const text = (await Promise.all(files.map((path) => readPemFile(keyword, path)))).join('\n')
   const lists = text.match(/-----BEGIN X509 CRL-----[^-]+-----END X509 CRL-----/g)
   if (lists) return lists
-  throw invalidConnectionError(`${keyword} has no certificate revocation list`, 'use the PEM format, and run openssl rehash on a folder')
+  throw invalidConnectionError(
+    `${keyword} has no certificate revocation list`,
+    'use the PEM format, and run openssl rehash on a folder',
+  )
 }
 
 function findDefaultFile(name: string | undefined): string | undefined {
@@ -66,9 +76,14 @@ function findDefaultFile(name: string | undefined): string | undefined {
 const readPemFile = async (keyword: string, path: string | undefined): Promise<string | undefined> =>
   path && readFile(path, 'utf8').catch(throwUnreadable(keyword, path))
 
-/** Returns a rejection handler that throws CONFIG_INVALID for the file that the connection parameter `keyword` names. */
+/**
+ * Returns a rejection handler that throws CONFIG_INVALID for the file that the connection parameter `keyword` names.
+ */
 export const throwUnreadable =
   (keyword: string, path: string) =>
   ({ code }: NodeJS.ErrnoException): never => {
-    throw invalidConnectionError(`Cannot read ${keyword} ${path}: ${code}`, "correct the path, or let the worker's user read it")
+    throw invalidConnectionError(
+      `Cannot read ${keyword} ${path}: ${code}`,
+      "correct the path, or let the worker's user read it",
+    )
   }

@@ -1,4 +1,7 @@
-/** Detects that a restored PostgreSQL instance has become more than a copy of a backup, and so must not be deleted automatically. */
+/**
+ * Detects that a restored PostgreSQL instance has become more than a copy of a backup, and so must not be deleted
+ * automatically.
+ */
 import { readdir, readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { ifMissing } from '../../util/filesystem/missing-files.ts'
@@ -8,14 +11,17 @@ import { queryValue, withClient } from '../connection/client.ts'
 const HAS_COMMITS_SQL = `select exists (select from (select generate_series($1::int8, txid_snapshot_xmax(txid_current_snapshot()) - 1) as id) used
   where coalesce(txid_status(id), 'committed') = 'committed')`
 
-/** Skips finished transactions. At the first check, `$1` is null, and prepared transactions from the backup are skipped too. */
+/**
+ * Skips finished transactions. At the first check, `$1` is null, and prepared transactions from the backup are skipped
+ * too.
+ */
 const NEXT_TO_CHECK_SQL = `select greatest(txid_snapshot_xmin(now), coalesce($1::int8, txid_snapshot_xmax(now))) from txid_current_snapshot() now`
 
 const applicationName = 'holdfast-expiry'
 
 /**
- * Checks that no transaction has committed a change. Every change has a transaction ID, including DDL, `setval` and large objects. Reads
- * have none, autovacuum is off, and a copy-back never commits in the instance.
+ * Checks that no transaction has committed a change. Every change has a transaction ID, including DDL, `setval` and
+ * large objects. Reads have none, autovacuum is off, and a copy-back never commits in the instance.
  *
  * @param connection - A superuser's connection string.
  * @param since - The result of the previous call. Undefined for the first call.
@@ -30,9 +36,9 @@ export const checkUnchanged = (connection: string, since?: string): Promise<stri
   })
 
 /**
- * Returns the directories of a stopped instance in which a commit after {@link checkUnchanged} has changed a file. After a crash, the
- * commit may be only in the WAL. After a clean shutdown, `pg_xact` has the outcome of every transaction, so the result is empty if none
- * has committed.
+ * Returns the directories of a stopped instance in which a commit after {@link checkUnchanged} has changed a file.
+ * After a crash, the commit may be only in the WAL. After a clean shutdown, `pg_xact` has the outcome of every
+ * transaction, so the result is empty if none has committed.
  *
  * @param since - The last result of {@link checkUnchanged}.
  */
@@ -52,7 +58,10 @@ export async function listCommitDirs(dir: string, since: string | undefined): Pr
 const TRANSACTIONS_PER_FILE = 32 * 8192 * 4
 const STATUS_ABORTED = 2
 
-/** Returns false if the transaction `since` was rolled back or never finished, and so were all later ones. Returns true if in doubt. */
+/**
+ * Returns false if the transaction `since` was rolled back or never finished, and so were all later ones. Returns true
+ * if in doubt.
+ */
 async function mayHaveCommits(folder: string, since: string): Promise<boolean> {
   const first = Number(BigInt.asUintN(32, BigInt(since)))
   const name = Math.floor(first / TRANSACTIONS_PER_FILE)
@@ -71,7 +80,10 @@ async function mayHaveCommits(folder: string, since: string): Promise<boolean> {
 
 const HAS_CLIENTS_SQL = `select exists (select from pg_stat_activity where backend_type = 'client backend' and application_name !~ $1)`
 
-/** Returns true if the server has a client. Unlike the kernel's list of sockets, this includes clients in other network namespaces. */
+/**
+ * Returns true if the server has a client. Unlike the kernel's list of sockets, this includes clients in other network
+ * namespaces.
+ */
 export const hasClients = (connection: string): Promise<boolean> =>
   withClient(connection, { applicationName, signal: AbortSignal.timeout(5_000) }, (client) =>
     queryValue<boolean>(client, HAS_CLIENTS_SQL, `^${applicationName}`),

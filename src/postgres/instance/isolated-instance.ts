@@ -1,15 +1,22 @@
 /**
- * Starts, finds and destroys isolated PostgreSQL instances. They run in a sandbox, with a private socket, no archiving, no replication,
- * and no background jobs.
+ * Starts, finds and destroys isolated PostgreSQL instances. They run in a sandbox, with a private socket, no archiving,
+ * no replication, and no background jobs.
  *
- * A restarted worker finds a running instance through its pid file. Stopping an instance also removes its shared memory.
+ * A restarted worker finds a running instance through its pid file. Stopping an instance also removes its shared
+ * memory.
  */
 import { globSync, realpathSync } from 'node:fs'
 import { lchown, mkdir, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { createMarkedDir, linkShortPath, removeMarkedDir, requireMarkedDir, shortPath } from '../../driver-kit/scratch-dir.ts'
+import {
+  createMarkedDir,
+  linkShortPath,
+  removeMarkedDir,
+  requireMarkedDir,
+  shortPath,
+} from '../../driver-kit/scratch-dir.ts'
 import { type Command, requireProgram } from '../../util/process/command.ts'
 import { processesIn, stopProcessesIn } from '../../util/process/find-processes.ts'
 import { lookUpOsUser, SCRATCH_USER } from '../../util/process/launch.ts'
@@ -31,8 +38,8 @@ interface InstanceOptions {
   /** The paths that the server needs besides its data directory, its socket and its installation. */
   mounts?: Pick<Sandbox, 'readable' | 'writable'>
   /**
-   * Additional server settings. The settings are passed on the command line, so they override all configuration files and must not contain
-   * secrets.
+   * Additional server settings. The settings are passed on the command line, so they override all configuration files
+   * and must not contain secrets.
    */
   settings?: Readonly<Record<string, string>>
   /** Path of the server log. Defaults to `<dataDir>.log`. */
@@ -70,7 +77,10 @@ export const ISOLATION_SETTINGS = {
 /** Returns the socket directory of the instance in scratch folder `dir`, for use as a connection's `host`. */
 export const scratchSocketDir = (dir: string): string => join(shortPath(dir), 'socket')
 
-/** Files of extensions outside PostgreSQL's installation: Debian's dictionaries, and the libraries of PostGIS on Red Hat. */
+/**
+ * Files of extensions outside PostgreSQL's installation: Debian's dictionaries, and the libraries of PostGIS on Red
+ * Hat.
+ */
 const EXTENSION_PATHS = ['/var/cache/postgresql/dicts', '/usr/{gdal,geos,proj,lib}*']
 
 /** Returns a command that runs a PostgreSQL program in a sandbox. A root worker runs it as `SCRATCH_USER`. */
@@ -82,7 +92,12 @@ export function sandboxPostgres(command: Command, sandbox: Sandbox): Promise<Com
 }
 
 /** Runs initdb with `args` for the cluster `<dir>/data`. `dir` must belong to `SCRATCH_USER`. */
-export async function initScratchCluster(dir: string, binDir: string, args: string[], signal?: AbortSignal): Promise<void> {
+export async function initScratchCluster(
+  dir: string,
+  binDir: string,
+  args: string[],
+  signal?: AbortSignal,
+): Promise<void> {
   const initdb = { program: join(binDir, 'initdb'), args: ['-D', join(dir, 'data'), ...args] }
   if (!(await findSandboxProblem())) return void (await run(await sandboxPostgres(initdb, { dir }), { signal }))
   // initdb requires an account, which `SCRATCH_USER` has only in a sandbox.
@@ -92,8 +107,8 @@ export async function initScratchCluster(dir: string, binDir: string, args: stri
 }
 
 /**
- * Starts a PostgreSQL instance and waits until it accepts connections, which are read-only during recovery. Returns immediately if the
- * instance is already running.
+ * Starts a PostgreSQL instance and waits until it accepts connections, which are read-only during recovery. Returns
+ * immediately if the instance is already running.
  *
  * @throws PROCESS_FAILED if the server does not start. The message contains the last error from its log.
  */
@@ -119,10 +134,19 @@ export async function startInstance(options: InstanceOptions): Promise<void> {
   watchInstance(dataDir)
   try {
     const args = ['start', '-D', dataDir, '-w', '-t', String(seconds), '-s', '-o', serverOptions]
-    const sandbox = { ...mounts, dir: dataDir, writable: [socketDir, ...(mounts?.writable ?? [])], outlivesWorker: true }
+    const sandbox = {
+      ...mounts,
+      dir: dataDir,
+      writable: [socketDir, ...(mounts?.writable ?? [])],
+      outlivesWorker: true,
+    }
     const pgCtl = await sandboxPostgres({ program: join(options.binDir, 'pg_ctl'), args }, sandbox)
     // The sandbox keeps its output open for as long as the server runs, and ignores SIGTERM.
-    const logged = { ...pgCtl, program: 'sh', args: ['-c', 'umask 077; exec "$@" >>"$0" 2>&1', logFile, pgCtl.program, ...pgCtl.args] }
+    const logged = {
+      ...pgCtl,
+      program: 'sh',
+      args: ['-c', 'umask 077; exec "$@" >>"$0" 2>&1', logFile, pgCtl.program, ...pgCtl.args],
+    }
     await run(logged, { timeoutMs: seconds * 1000 + 15_000, mustProgress: true, graceMs: 100, signal: options.signal })
   } catch (error) {
     throw await startError(dataDir, logFile, error)
@@ -132,8 +156,8 @@ export async function startInstance(options: InstanceOptions): Promise<void> {
 }
 
 /**
- * Registers the PostgreSQL server with the watchdog that stops stalled activities. The server's CPU and I/O usage counts as progress,
- * because WAL replay and checkpoints produce no other sign of activity.
+ * Registers the PostgreSQL server with the watchdog that stops stalled activities. The server's CPU and I/O usage
+ * counts as progress, because WAL replay and checkpoints produce no other sign of activity.
  */
 function watchInstance(dataDir: string): void {
   const isBusy = createUsageProbe('server')
@@ -145,16 +169,16 @@ function watchInstance(dataDir: string): void {
 }
 
 /**
- * Stops a PostgreSQL instance if it is running. Escalates from a fast shutdown to an immediate shutdown, and finally kills every process in
- * the data directory. `graceMs` limits the fast shutdown and defaults to 60 seconds.
+ * Stops a PostgreSQL instance if it is running. Escalates from a fast shutdown to an immediate shutdown, and finally
+ * kills every process in the data directory. `graceMs` limits the fast shutdown and defaults to 60 seconds.
  */
 export async function stopInstance(options: { dataDir: string; graceMs?: number }): Promise<void> {
   await stopPostmaster(options.dataDir, options.graceMs ?? 60_000)
 }
 
 /**
- * Stops all processes in the scratch folder, releases their shared memory and removes the folder. Idempotent, and safe on a partly created
- * folder.
+ * Stops all processes in the scratch folder, releases their shared memory and removes the folder. Idempotent, and safe
+ * on a partly created folder.
  */
 export async function destroyInstance(dir: string): Promise<void> {
   await requireMarkedDir(dir)
@@ -167,8 +191,9 @@ export async function destroyInstance(dir: string): Promise<void> {
 }
 
 /**
- * Returns the running postmaster of a data directory, or undefined. A pid file can be stale or forged, so the process must also have its
- * working directory in `dataDir`. The result has the PID that the worker sees, while the file has the PID inside the server's sandbox.
+ * Returns the running postmaster of a data directory, or undefined. A pid file can be stale or forged, so the process
+ * must also have its working directory in `dataDir`. The result has the PID that the worker sees, while the file has
+ * the PID inside the server's sandbox.
  */
 export async function findRunningInstance(dataDir: string): Promise<{ pid: number } | undefined> {
   const recorded = (await readPidFile(dataDir))?.[0]
@@ -189,7 +214,9 @@ async function stopPostmaster(dataDir: string, graceMs: number): Promise<void> {
     for (const signal of ['SIGINT', 'SIGQUIT'] as const) {
       const timeoutMs = timeoutsBySignal[signal]
       sendSignal(running.pid, signal)
-      const stopped = await until(hasExited, { timeoutMs, label: `PostgreSQL in ${dataDir} to stop` }).catch(() => false)
+      const stopped = await until(hasExited, { timeoutMs, label: `PostgreSQL in ${dataDir} to stop` }).catch(
+        () => false,
+      )
       if (stopped) break
     }
   }
@@ -199,8 +226,8 @@ async function stopPostmaster(dataDir: string, graceMs: number): Promise<void> {
 }
 
 /**
- * Removes the backend processes, shared memory, socket and pid file that a killed PostgreSQL server left behind. These leftovers could
- * prevent the server from starting again.
+ * Removes the backend processes, shared memory, socket and pid file that a killed PostgreSQL server left behind. These
+ * leftovers could prevent the server from starting again.
  */
 async function cleanUpAfterCrash(dataDir: string, socket: string): Promise<void> {
   const lines = await readPidFile(dataDir)
@@ -216,7 +243,10 @@ async function readPidFile(dataDir: string): Promise<string[] | undefined> {
   return text?.split('\n')
 }
 
-/** Removes the System V shared memory of a killed postmaster that had no sandbox. `pidFile` holds the lines of its postmaster.pid. */
+/**
+ * Removes the System V shared memory of a killed postmaster that had no sandbox. `pidFile` holds the lines of its
+ * postmaster.pid.
+ */
 async function removeSharedMemory(pidFile: string[] | undefined): Promise<void> {
   // Line 7 of the pid file has the segment's key and ID.
   const [, segmentKey, segmentId] = /^\s*(\d+)\s+(\d+)/.exec(pidFile?.[6] ?? '') ?? []
@@ -233,7 +263,9 @@ async function removeSharedMemory(pidFile: string[] | undefined): Promise<void> 
 /** The file in the data directory that holds the settings from `saveScratchSettings`. */
 export const SCRATCH_SETTINGS_FILE = 'holdfast_settings.json'
 
-/** Saves settings for every start of the instance. They may contain secrets, because they are passed in a private file. */
+/**
+ * Saves settings for every start of the instance. They may contain secrets, because they are passed in a private file.
+ */
 export const saveScratchSettings = (dataDir: string, settings: ServerSettings): Promise<void> =>
   writeFile(join(dataDir, SCRATCH_SETTINGS_FILE), JSON.stringify(settings), { mode: 0o600 })
 
@@ -241,15 +273,18 @@ export const saveScratchSettings = (dataDir: string, settings: ServerSettings): 
 export const readScratchSettings = async (dataDir: string): Promise<ServerSettings> =>
   JSON.parse(await readFile(join(dataDir, SCRATCH_SETTINGS_FILE), 'utf8').catch(ifMissing('{}')))
 
-/** Returns the lists of preloaded libraries. A missing list is returned as empty, so that it overrides a restored configuration file. */
+/**
+ * Returns the lists of preloaded libraries. A missing list is returned as empty, so that it overrides a restored
+ * configuration file.
+ */
 export const selectPreloadSettings = (settings: ServerSettings): ServerSettings => ({
   shared_preload_libraries: settings['shared_preload_libraries'] ?? '',
   session_preload_libraries: settings['session_preload_libraries'] ?? '',
 })
 
 /**
- * Writes minimal configuration files, because the source's files refer to paths, certificates and access rules that must not apply to a
- * scratch instance. Returns their paths by setting name.
+ * Writes minimal configuration files, because the source's files refer to paths, certificates and access rules that
+ * must not apply to a scratch instance. Returns their paths by setting name.
  */
 export async function writeConfigFiles(dataDir: string, settings: ServerSettings): Promise<Record<string, string>> {
   const files = {
@@ -280,15 +315,16 @@ async function startError(dataDir: string, logFile: string, cause: unknown): Pro
 }
 
 /**
- * Returns the OS user to run PostgreSQL programs as: `osUser` (default `postgres`) if the worker runs as root, because PostgreSQL refuses
- * to run as root. Otherwise returns undefined, which means the worker's own user.
+ * Returns the OS user to run PostgreSQL programs as: `osUser` (default `postgres`) if the worker runs as root, because
+ * PostgreSQL refuses to run as root. Otherwise returns undefined, which means the worker's own user.
  */
 export function resolvePostgresUser(osUser: string | undefined): string | undefined {
   return process.getuid?.() === 0 ? (osUser ?? 'postgres') : undefined
 }
 
 /**
- * Creates a scratch folder owned by the PostgreSQL OS user, with a marker file that allows Holdfast to delete the folder later.
+ * Creates a scratch folder owned by the PostgreSQL OS user, with a marker file that allows Holdfast to delete the
+ * folder later.
  *
  * @throws SOURCE_UNFIT if that user cannot write to the folder, usually because a parent folder is not accessible.
  */
@@ -299,8 +335,8 @@ export async function makeScratchFolder(dir: string, osUser?: string): Promise<v
 }
 
 /**
- * Makes `SCRATCH_USER` the owner of `dir` and its contents, so that a scratch server has no rights on the files of a live server. Does
- * nothing unless the worker is root.
+ * Makes `SCRATCH_USER` the owner of `dir` and its contents, so that a scratch server has no rights on the files of a
+ * live server. Does nothing unless the worker is root.
  *
  * @throws SOURCE_UNFIT if that user cannot reach the folder from its sandbox.
  */
@@ -332,7 +368,10 @@ export async function makePostgresFolder(path: string, osUser?: string): Promise
   await giveToPostgres(path, osUser)
 }
 
-/** Makes the PostgreSQL OS user the owner of `path`, without recursing or following links. Does nothing unless the worker is root. */
+/**
+ * Makes the PostgreSQL OS user the owner of `path`, without recursing or following links. Does nothing unless the
+ * worker is root.
+ */
 export async function giveToPostgres(path: string, osUser?: string): Promise<void> {
   const user = resolvePostgresUser(osUser)
   if (user) await lchown(path, lookUpOsUser(user).uid, -1)

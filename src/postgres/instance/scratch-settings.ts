@@ -1,6 +1,7 @@
 /**
- * Configures a scratch instance like the source of a recovery point: with its libraries, its custom parameters, and as much of its memory
- * as the worker can spare. Background jobs stay off, because they could change the restored data or contact other systems.
+ * Configures a scratch instance like the source of a recovery point: with its libraries, its custom parameters, and as
+ * much of its memory as the worker can spare. Background jobs stay off, because they could change the restored data or
+ * contact other systems.
  */
 import { readdir, readFile, rm } from 'node:fs/promises'
 import { totalmem } from 'node:os'
@@ -29,14 +30,20 @@ interface ScratchTarget {
   dataDir: string
   binDir: string
   database: string
-  /** The `max_connections` of an instance that loads a dump. Undefined for a physical restore, whose limits must equal the source's. */
+  /**
+   * The `max_connections` of an instance that loads a dump. Undefined for a physical restore, whose limits must equal
+   * the source's.
+   */
   connections?: number
 }
 
 export interface ScratchSetup {
   /** The saved settings. They can contain secrets. */
   settings: ServerSettings
-  /** The custom parameters whose names a configuration file cannot hold, such as `app.settings.secret`. The caller must set them. */
+  /**
+   * The custom parameters whose names a configuration file cannot hold, such as `app.settings.secret`. The caller must
+   * set them.
+   */
   remaining: ServerSettings
   /** The libraries and settings of the source that the worker cannot provide. */
   warnings: string[]
@@ -44,7 +51,10 @@ export interface ScratchSetup {
   notes: string[]
 }
 
-/** Matches the parameters with which libraries log statements. They would copy role passwords and rows to the log, and slow the load. */
+/**
+ * Matches the parameters with which libraries log statements. They would copy role passwords and rows to the log, and
+ * slow the load.
+ */
 const STATEMENT_LOGGING = /^(?:pgaudit|auto_explain)\./
 /** Matches the setting names that the syntax of postgresql.conf allows. */
 const FILE_NAME = /^\w+(?:\.\w+)?$/
@@ -52,17 +62,19 @@ const FILE_NAME = /^\w+(?:\.\w+)?$/
 const EXTERNAL_PARAMETER = /\..*(?:dir|directory|path|file|filename|command|script|host|dsn|conninfo|url)$/
 
 /**
- * Chooses the settings of a scratch instance, and saves them in `dataDir` for every start. Removes postgresql.auto.conf, which would
- * override them.
+ * Chooses the settings of a scratch instance, and saves them in `dataDir` for every start. Removes
+ * postgresql.auto.conf, which would override them.
  *
- * @throws PROCESS_FAILED, not retryable, if the worker cannot load a library that an extension of the backup needs. A restore of selected
- *   tables gets a warning instead.
+ * @throws PROCESS_FAILED, not retryable, if the worker cannot load a library that an extension of the backup needs. A
+ *   restore of selected tables gets a warning instead.
  */
 export async function configureScratchInstance(job: ScratchRestore, target: ScratchTarget): Promise<ScratchSetup> {
   const { manifest } = job
   const recorded = await readRecordedSettings(job)
   const used = listRecordedExtensions(manifest)
-  const inherited = Object.entries(recorded.libraries).filter(([name]) => name.includes('.') && !EXTERNAL_PARAMETER.test(name))
+  const inherited = Object.entries(recorded.libraries).filter(
+    ([name]) => name.includes('.') && !EXTERNAL_PARAMETER.test(name),
+  )
   const all = [...Object.entries(recorded.session), ...inherited].filter(([name]) => !STATEMENT_LOGGING.test(name))
   const settings: ServerSettings = {
     ...Object.fromEntries(all.filter(([name]) => FILE_NAME.test(name))),
@@ -71,7 +83,11 @@ export async function configureScratchInstance(job: ScratchRestore, target: Scra
   }
   await rm(join(target.dataDir, 'postgresql.auto.conf'), { force: true })
   const warnings = await removeRejectedSettings(job, target, settings)
-  const { shared_preload_libraries: shared, session_preload_libraries: session, local_preload_libraries: local } = recorded.libraries
+  const {
+    shared_preload_libraries: shared,
+    session_preload_libraries: session,
+    local_preload_libraries: local,
+  } = recorded.libraries
   // Such a library can break a database without its extension, so it is assumed only if the whole dump is restored.
   const isWholeDump = target.connections !== undefined && !job.options.tables && !job.options.parts
   const assumed = used.flatMap(
@@ -99,7 +115,9 @@ export async function configureScratchInstance(job: ScratchRestore, target: Scra
   return { settings, remaining: Object.fromEntries(all.filter(([name]) => !FILE_NAME.test(name))), warnings, notes }
 }
 
-/** Adds a library to a preload list in `settings`, with its jobs disabled. Returns a `problem` if it cannot be loaded. */
+/**
+ * Adds a library to a preload list in `settings`, with its jobs disabled. Returns a `problem` if it cannot be loaded.
+ */
 async function addLibrary(
   job: ScratchRestore,
   target: ScratchTarget,
@@ -119,9 +137,12 @@ async function addLibrary(
     if (hasJobs && isDump) changes['max_worker_processes'] = '0'
     // WAL replay cannot do without a library that has its own record types.
     else if (hasJobs && !jobsOff && !code.includes('RegisterCustomRmgr'))
-      return { note: `the restored instance runs without the library ${name}, because its background jobs cannot be disabled` }
+      return {
+        note: `the restored instance runs without the library ${name}, because its background jobs cannot be disabled`,
+      }
     const failure = await testSettings(job, target, { ...settings, ...changes })
-    if (failure !== undefined) return { problem: `PostgreSQL cannot load it: ${/FATAL: +(.*)/.exec(failure)?.[1] ?? failure}` }
+    if (failure !== undefined)
+      return { problem: `PostgreSQL cannot load it: ${/FATAL: +(.*)/.exec(failure)?.[1] ?? failure}` }
   }
   Object.assign(settings, changes)
   return {}
@@ -137,26 +158,38 @@ function reportLibrary({ manifest, options }: ScratchRestore, name: string, prob
 }
 
 /**
- * Removes the settings that PostgreSQL rejects on the worker, such as a locale that is not installed, and returns a warning for each. The
- * server checks only built-in settings at this point, so its messages contain no secrets.
+ * Removes the settings that PostgreSQL rejects on the worker, such as a locale that is not installed, and returns a
+ * warning for each. The server checks only built-in settings at this point, so its messages contain no secrets.
  */
-async function removeRejectedSettings(job: ScratchRestore, target: ScratchTarget, settings: ServerSettings): Promise<string[]> {
+async function removeRejectedSettings(
+  job: ScratchRestore,
+  target: ScratchTarget,
+  settings: ServerSettings,
+): Promise<string[]> {
   const failure = (await testSettings(job, target, settings)) ?? ''
   const warnings: string[] = []
   for (const [message, name = ''] of failure.matchAll(/invalid value for parameter "(\w+)".*/g)) {
     const stackLimit = /"max_stack_depth" must not exceed (\d+kB)/.exec(failure)?.[1]
     if (name === 'max_stack_depth' && stackLimit) settings[name] = stackLimit
-    else if (delete settings[name.toLowerCase()]) warnings.push(`the restored instance lacks a setting of the source: ${message}`)
+    else if (delete settings[name.toLowerCase()])
+      warnings.push(`the restored instance lacks a setting of the source: ${message}`)
   }
   return warnings
 }
 
-/** Lets PostgreSQL read `settings`, and since version 15 also load their libraries, without starting. Returns its output if that fails. */
+/**
+ * Lets PostgreSQL read `settings`, and since version 15 also load their libraries, without starting. Returns its output
+ * if that fails.
+ */
 async function testSettings({ signal }: ScratchRestore, { dataDir, binDir }: ScratchTarget, settings: ServerSettings) {
   const { config_file: file } = await writeConfigFiles(dataDir, settings)
-  const shown = parseMajorVersion((await readDataDirVersion(dataDir)) ?? '') >= 15 ? 'shared_memory_size' : 'shared_buffers'
+  const shown =
+    parseMajorVersion((await readDataDirVersion(dataDir)) ?? '') >= 15 ? 'shared_memory_size' : 'shared_buffers'
   const args = ['-C', shown, '-D', dataDir, '-c', `config_file=${file}`, '-c', 'lc_messages=C']
-  const command = await sandboxPostgres({ program: join(binDir, 'postgres'), args, env: { LC_ALL: 'C' } }, { dir: dataDir })
+  const command = await sandboxPostgres(
+    { program: join(binDir, 'postgres'), args, env: { LC_ALL: 'C' } },
+    { dir: dataDir },
+  )
   const { exitCode, stderr } = await run(command, { signal, accept: [0, 1] })
   return exitCode === 0 ? undefined : stderr.trim()
 }
@@ -166,10 +199,11 @@ const DEFAULT_KB = 128 * 1024
 const MIN_LOCKS_PER_CONNECTION = 2048
 
 /**
- * Returns the memory settings of a scratch instance: the source's, limited to a share of the worker's memory. Several instances may run at
- * once, each with several sessions.
+ * Returns the memory settings of a scratch instance: the source's, limited to a share of the worker's memory. Several
+ * instances may run at once, each with several sessions.
  *
- * @param memoryBytes - Defaults to the machine's memory, or to the limit of the worker's control group if that is lower.
+ * @param memoryBytes - Defaults to the machine's memory, or to the limit of the worker's control group if that is
+ *   lower.
  */
 export function chooseSizes(
   source: RecordedSettings['sizes'],
@@ -178,7 +212,12 @@ export function chooseSizes(
 ): ServerSettings {
   const memory = memoryBytes / 1024
   const limit = (kB: number, share: number) => `${Math.floor(Math.min(kB, memory / share, 2 ** 31 - 1))}kB`
-  const { shared_buffers: buffers = 0, maintenance_work_mem: maintenance = 0, work_mem: work = 4096, temp_buffers: temp = 8192 } = source
+  const {
+    shared_buffers: buffers = 0,
+    maintenance_work_mem: maintenance = 0,
+    work_mem: work = 4096,
+    temp_buffers: temp = 8192,
+  } = source
   // The lock table is shared by all connections. An entry needs less than 1 kB.
   const locks = Math.min((source['max_locks_per_transaction'] ?? 0) * (source['max_connections'] ?? 0), memory / 16)
   return {
@@ -188,13 +227,15 @@ export function chooseSizes(
     temp_buffers: limit(temp, 64),
     // An index build that asks for more memory may get half of this amount.
     effective_cache_size: limit(memory, 1),
-    ...(connections && { max_locks_per_transaction: String(Math.max(MIN_LOCKS_PER_CONNECTION, Math.ceil(locks / connections))) }),
+    ...(connections && {
+      max_locks_per_transaction: String(Math.max(MIN_LOCKS_PER_CONNECTION, Math.ceil(locks / connections))),
+    }),
   }
 }
 
 /**
- * Finds a library in a PostgreSQL installation, and returns its file and its entry for a preload list. The library folder differs between
- * packages, so it is recognized by `plpgsql.so`, which every server has.
+ * Finds a library in a PostgreSQL installation, and returns its file and its entry for a preload list. The library
+ * folder differs between packages, so it is recognized by `plpgsql.so`, which every server has.
  */
 async function findLibrary(binDir: string, name: string): Promise<{ path: string; entry: string } | undefined> {
   const list = (folder: string) => readdir(folder).catch(() => [] as string[])
@@ -229,6 +270,8 @@ export async function checkServerSettings(client: Client, binDir: string | undef
     // The backup records this gap and its restores report it, so it is not repeated in the result of every backup.
     ...(unreadable.length > 0 ? [{ ...advice, report: 'byBackup' as const }] : []),
     // A provider preloads its own libraries. The check of the extensions covers the libraries that the database needs.
-    ...(missing.length > 0 && !provider ? [noteCheck('preloaded libraries', false, absent, 'install these libraries on the worker')] : []),
+    ...(missing.length > 0 && !provider
+      ? [noteCheck('preloaded libraries', false, absent, 'install these libraries on the worker')]
+      : []),
   ]
 }

@@ -1,5 +1,6 @@
 /**
- * The client of Patroni's REST API. Holdfast never elects a leader, and never writes to Patroni's configuration store itself.
+ * The client of Patroni's REST API. Holdfast never elects a leader, and never writes to Patroni's configuration store
+ * itself.
  *
  * @see https://patroni.readthedocs.io/en/latest/rest_api.html
  */
@@ -67,33 +68,46 @@ export async function callPatroni(
     peer,
   })
   if (response.status !== 401 && response.status !== 403) return response
-  throw errors.sourceUnfit(`Cannot use ${peer}: it refuses the request with HTTP ${response.status} (${response.text.slice(0, 100)})`, {
-    object: node.host,
-    next: 'set patroni.username, patroni.password and patroni.tls to match restapi in its configuration, and add this machine to restapi.allowlist',
-  })
+  throw errors.sourceUnfit(
+    `Cannot use ${peer}: it refuses the request with HTTP ${response.status} (${response.text.slice(0, 100)})`,
+    {
+      object: node.host,
+      next: 'set patroni.username, patroni.password and patroni.tls to match restapi in its configuration, and add this machine to restapi.allowlist',
+    },
+  )
 }
 
 const readClientFile = async (path: string | undefined): Promise<string | undefined> =>
   path &&
   readFile(path, 'utf8').catch(({ code }: NodeJS.ErrnoException) => {
-    throw errors.secretMissing(`Cannot read ${path} of patroni.tls: ${code}`, { object: path, next: "let the worker's user read it" })
+    throw errors.secretMissing(`Cannot read ${path} of patroni.tls: ${code}`, {
+      object: path,
+      next: "let the worker's user read it",
+    })
   })
 
-/** Like {@link callPatroni}, but returns the JSON body. Throws a retryable SOURCE_UNREACHABLE unless the status is 2xx. */
+/**
+ * Like {@link callPatroni}, but returns the JSON body. Throws a retryable SOURCE_UNREACHABLE unless the status is 2xx.
+ */
 export async function requestPatroni<T = unknown>(...args: Parameters<typeof callPatroni>): Promise<T> {
   const [{ host }, method, path] = args
   const { ok, status, text } = await callPatroni(...args)
   if (ok) return parseJsonObject(text) as T
-  throw errors.sourceUnreachable(`The Patroni of ${host} answered ${method} ${path} with HTTP ${status}: ${text.slice(0, 200)}`, {
-    object: host,
-    next: 'read its log, and check that it reaches its configuration store, such as etcd',
-  })
+  throw errors.sourceUnreachable(
+    `The Patroni of ${host} answered ${method} ${path} with HTTP ${status}: ${text.slice(0, 200)}`,
+    {
+      object: host,
+      next: 'read its log, and check that it reaches its configuration store, such as etcd',
+    },
+  )
 }
 
 export const readMember = (node: PatroniNode) => requestPatroni<MemberStatus>(node, 'GET', '/patroni')
 export const readClusterConfig = (node: PatroniNode) => requestPatroni<ClusterConfig>(node, 'GET', '/config')
 
-/** Merges `change` into the dynamic configuration, in which null removes a key. Also makes the node act on it at once. */
+/**
+ * Merges `change` into the dynamic configuration, in which null removes a key. Also makes the node act on it at once.
+ */
 export async function changeClusterConfig(node: PatroniNode, change: object): Promise<void> {
   // Patroni answers 409 if another request has changed the configuration at the same time.
   if ((await callPatroni(node, 'PATCH', '/config', { json: change })).ok) return
@@ -110,11 +124,20 @@ export async function setPaused(nodes: readonly PatroniNode[], isPaused: boolean
   }
 }
 
-/** Throws unless the node accepts changes from Holdfast. Only such requests need the login, so this one removes a key that does not exist. */
+/**
+ * Throws unless the node accepts changes from Holdfast. Only such requests need the login, so this one removes a key
+ * that does not exist.
+ */
 export const requireControl = (node: PatroniNode): Promise<void> => changeClusterConfig(node, { holdfast: null })
 
-/** Returns a problem if the cluster of `asked` has members that are not among `nodes`. Holdfast could neither stop nor fence them. */
-export async function checkMembersListed(asked: PatroniNode, nodes: readonly PatroniNode[]): Promise<string | undefined> {
+/**
+ * Returns a problem if the cluster of `asked` has members that are not among `nodes`. Holdfast could neither stop nor
+ * fence them.
+ */
+export async function checkMembersListed(
+  asked: PatroniNode,
+  nodes: readonly PatroniNode[],
+): Promise<string | undefined> {
   const { members = [] } = await requestPatroni<{ members?: { name: string }[] }>(asked, 'GET', '/cluster')
   const names = await readMemberNames(nodes)
   const unlisted = members.map(({ name }) => name).filter((name) => !names.includes(name))

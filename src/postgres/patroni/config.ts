@@ -1,7 +1,15 @@
 /** Schemas of the nodes of a PostgreSQL cluster whose leader can change, and of the access to its Patroni. */
 import { z } from 'zod'
 import { withKind } from '../../util/settings/setting-kinds.ts'
-import { credentialFile, file, plainUrl, programConfig, secret, serverPath, taskHost } from '../../util/settings/values.ts'
+import {
+  credentialFile,
+  file,
+  plainUrl,
+  programConfig,
+  secret,
+  serverPath,
+  taskHost,
+} from '../../util/settings/values.ts'
 
 /** One PostgreSQL server of a cluster. Its optional settings replace those of the source or the site. */
 export const nodeSchema = z.strictObject({

@@ -1,4 +1,7 @@
-/** Makes a replica of a Patroni cluster follow its leader. Patroni's own status is no proof of that: a diverged replica shows no lag. */
+/**
+ * Makes a replica of a Patroni cluster follow its leader. Patroni's own status is no proof of that: a diverged replica
+ * shows no lag.
+ */
 import { readFile } from 'node:fs/promises'
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, ignoreErrorCodes, messageOf } from '../../core/errors.ts'
@@ -19,8 +22,8 @@ interface FollowRequest {
 }
 
 /**
- * Waits until a replica follows its leader, and lets Patroni reinitialize it if it cannot. That deletes the replica's data. A retry does not
- * interrupt a copy in progress. Must run on the replica's host.
+ * Waits until a replica follows its leader, and lets Patroni reinitialize it if it cannot. That deletes the replica's
+ * data. A retry does not interrupt a copy in progress. Must run on the replica's host.
  *
  * @returns True if the replica was copied.
  * @throws STANDBY_UNHEALTHY if it makes no progress for three minutes.
@@ -34,7 +37,10 @@ export async function awaitReplica(
   let segment = ''
   let progressAt = performance.now()
   while (!(await isFollowing().catch(() => false))) {
-    const { state, xlog } = await readMember(node).catch((error: unknown) => ({ state: messageOf(error), xlog: undefined }))
+    const { state, xlog } = await readMember(node).catch((error: unknown) => ({
+      state: messageOf(error),
+      xlog: undefined,
+    }))
     onProgress(`${node.host}: ${state}`)
 
     // A copy and a start can take hours, during which Patroni reports no position.
@@ -59,7 +65,9 @@ export async function awaitReplica(
   return isCopied
 }
 
-/** Returns false if the request must be repeated, because Patroni is still starting or the cluster has no leader yet. */
+/**
+ * Returns false if the request must be repeated, because Patroni is still starting or the cluster has no leader yet.
+ */
 async function requestCopy(node: PatroniNode): Promise<boolean> {
   const request = callPatroni(node, 'POST', '/reinitialize', { json: { force: true }, timeoutMs: 60_000 })
   return (await request.catch(ignoreErrorCodes('SOURCE_UNREACHABLE')))?.ok ?? false
@@ -67,6 +75,8 @@ async function requestCopy(node: PatroniNode): Promise<boolean> {
 
 /** Returns the WAL segment in the title of the server's startup process, or an empty string. */
 async function readRecoverySegment(dataDir: string): Promise<string> {
-  const titles = await Promise.all((await processesIn(dataDir)).map(({ pid }) => readFile(`/proc/${pid}/cmdline`, 'utf8').catch(() => '')))
+  const titles = await Promise.all(
+    (await processesIn(dataDir)).map(({ pid }) => readFile(`/proc/${pid}/cmdline`, 'utf8').catch(() => '')),
+  )
   return /startup\s+recovering ([0-9A-F]{24})/.exec(titles.join())?.[1] ?? ''
 }

@@ -27,21 +27,29 @@ const RIGHTS_SQL = `select rolname::text as user, rolsuper as "isSuperuser", rol
 
 export const readLoginRights = (on: Client | string): Promise<LoginRights> => queryRow(on, RIGHTS_SQL)
 
-/** Returns the system identifier, which a server shares with its standbys and clones. Undefined if the role may not read it. */
+/**
+ * Returns the system identifier, which a server shares with its standbys and clones. Undefined if the role may not read
+ * it.
+ */
 export async function readSystemId(on: Client | string): Promise<string | undefined> {
-  if (!(await queryValue<boolean>(on, `select has_function_privilege('pg_control_system()', 'execute')`))) return undefined
+  if (!(await queryValue<boolean>(on, `select has_function_privilege('pg_control_system()', 'execute')`)))
+    return undefined
   return queryValue(on, 'select system_identifier::text from pg_control_system()')
 }
 
 /** Returns `host:port` of all servers of a connection, whichever is selected. Behind a bastion, `@bastion` follows. */
 export function formatAddress(connection: string): string {
   const bastion = getBastion(parseConnection(connection))
-  return formatServers(listConfiguredServers(connection)) + (bastion ? `@${bastion.host}${bastion.port ? `:${bastion.port}` : ''}` : '')
+  return (
+    formatServers(listConfiguredServers(connection)) +
+    (bastion ? `@${bastion.host}${bastion.port ? `:${bastion.port}` : ''}` : '')
+  )
 }
 
 /**
- * Returns true if two connections reach the same running server, also through different names or a pooler. Its start time in microseconds
- * tells a server from its clones. If the second server does not answer within ten seconds, only the addresses are compared.
+ * Returns true if two connections reach the same running server, also through different names or a pooler. Its start
+ * time in microseconds tells a server from its clones. If the second server does not answer within ten seconds, only
+ * the addresses are compared.
  */
 export async function isSameServer(connection: string, other: string): Promise<boolean> {
   const read = (client: Client) => queryValue(client, 'select extract(epoch from pg_postmaster_start_time())::text')
@@ -50,5 +58,7 @@ export async function isSameServer(connection: string, other: string): Promise<b
   const started = await withClient(other, { signal }, read)
     .catch(() => withClient(other, { signal, database: 'postgres' }, read))
     .catch(() => undefined)
-  return started === undefined ? formatAddress(connection) === formatAddress(other) : started === (await withClient(connection, {}, read))
+  return started === undefined
+    ? formatAddress(connection) === formatAddress(other)
+    : started === (await withClient(connection, {}, read))
 }

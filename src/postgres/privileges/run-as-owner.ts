@@ -1,9 +1,10 @@
 /**
- * Runs statements with the privileges of a table's owner. Except for `withOwnerTransaction` and `withOwnerSettings`, every
- * function needs an open transaction.
+ * Runs statements with the privileges of a table's owner. Except for `withOwnerTransaction` and `withOwnerSettings`,
+ * every function needs an open transaction.
  *
- * Writing to a table can execute the owner's code, for example in a trigger or a default. SET ROLE is not enough protection, because that
- * code could switch back to the session's role. The statements therefore run in a SECURITY DEFINER function, which forbids role changes.
+ * Writing to a table can execute the owner's code, for example in a trigger or a default. SET ROLE is not enough
+ * protection, because that code could switch back to the session's role. The statements therefore run in a SECURITY
+ * DEFINER function, which forbids role changes.
  */
 import { type Client, queryColumn, queryValue } from '../connection/client.ts'
 import { NO_EVENT_TRIGGERS, USER_SEARCH_PATH } from '../connection/session-settings.ts'
@@ -17,8 +18,8 @@ interface RunAsOwnerOptions {
   /** If true, bypasses row-level security by running the statements as a temporary role with BYPASSRLS. */
   bypassPolicies?: boolean
   /**
-   * Set for definitions from the restored instance. They run with the user's search path only if it is trustworthy. Some definitions need
-   * that path: NULLIF, for example, has no syntax for the schema of its operator.
+   * Set for definitions from the restored instance. They run with the user's search path only if it is trustworthy.
+   * Some definitions need that path: NULLIF, for example, has no syntax for the schema of its operator.
    */
   isDefinition?: boolean
 }
@@ -31,14 +32,15 @@ const ENTER_OWNER_SQL = `reset timezone; set row_security = on; select set_confi
   (select '"$user"' from pg_settings where name = 'search_path' and strpos(reset_val, '$user') > 0),
   (select string_agg(quote_ident(path.schema), ',' order by path.at) from ${USER_SEARCH_PATH}), 'pg_temp'), false)`
 /**
- * SQL that restores the safe search path after statements have run as the table's owner. Also closes all cursors, because a WITH HOLD
- * cursor would be evaluated at commit time.
+ * SQL that restores the safe search path after statements have run as the table's owner. Also closes all cursors,
+ * because a WITH HOLD cursor would be evaluated at commit time.
  */
 const LEAVE_OWNER_SQL = 'set search_path = pg_catalog, pg_temp; close all'
 
 /**
- * Query that is true if a role without the privileges of the owner `$1` has overloaded a built-in function or operator on the user's search
- * path. A definition could then call `public.cardinality(text[])`, for example, and run that role's code as the owner (CVE-2018-1058).
+ * Query that is true if a role without the privileges of the owner `$1` has overloaded a built-in function or operator
+ * on the user's search path. A definition could then call `public.cardinality(text[])`, for example, and run that
+ * role's code as the owner (CVE-2018-1058).
  */
 const UNTRUSTED_OVERLOAD_SQL = `with callable (name, namespace, owner) as (
     select proname, pronamespace, proowner from pg_proc union all select oprname, oprnamespace, oprowner from pg_operator)
@@ -65,12 +67,17 @@ export async function runAsOwner(
     set quote_all_identifiers = off as ${live.escapeLiteral(body)};
     alter function pg_temp.${name}() owner to ${role}; ${options.enableTriggers ? 'reset session_replication_role;' : ''} ${ENTER_OWNER_SQL}`)
   const [count] = await queryColumn(live, `select pg_temp.${name}()`)
-  await live.query(`${LEAVE_OWNER_SQL}; ${options.enableTriggers ? `${NO_EVENT_TRIGGERS};` : ''} drop function pg_temp.${name}()`)
+  await live.query(
+    `${LEAVE_OWNER_SQL}; ${options.enableTriggers ? `${NO_EVENT_TRIGGERS};` : ''} drop function pg_temp.${name}()`,
+  )
   if (options.bypassPolicies) await live.query(`drop role ${role}`)
   return Number(count)
 }
 
-/** Runs `use` with an application's time zone and search path. Only for commands such as ANALYZE, which switch to the owner themselves. */
+/**
+ * Runs `use` with an application's time zone and search path. Only for commands such as ANALYZE, which switch to the
+ * owner themselves.
+ */
 export async function withOwnerSettings(live: Client, use: () => Promise<unknown>): Promise<void> {
   await live.query(ENTER_OWNER_SQL)
   await use()
@@ -78,8 +85,8 @@ export async function withOwnerSettings(live: Client, use: () => Promise<unknown
 }
 
 /**
- * Fires pending deferred triggers as the table's owner. Call this function before the commit, which would otherwise fire the triggers with
- * the privileges of the session's role.
+ * Fires pending deferred triggers as the table's owner. Call this function before the commit, which would otherwise
+ * fire the triggers with the privileges of the session's role.
  */
 export async function fireDeferredTriggers(live: Client, owner: string, options: RunAsOwnerOptions): Promise<void> {
   const countWrites = async () =>
@@ -90,8 +97,8 @@ export async function fireDeferredTriggers(live: Client, owner: string, options:
 }
 
 /**
- * Grants the owner missing privileges on the tables' schemas, and returns the statements that revoke them. A superuser may have put a table
- * in a schema that its owner cannot use.
+ * Grants the owner missing privileges on the tables' schemas, and returns the statements that revoke them. A superuser
+ * may have put a table in a schema that its owner cannot use.
  */
 export async function grantTemporarySchemaAccess(
   live: Client,
@@ -112,8 +119,8 @@ export async function grantTemporarySchemaAccess(
 }
 
 /**
- * Runs `body` in a new transaction, and commits it. If the session's role is a superuser, `owner` meanwhile has `privileges` on the schemas
- * of `objects`, which are quoted schema names or qualified table names.
+ * Runs `body` in a new transaction, and commits it. If the session's role is a superuser, `owner` meanwhile has
+ * `privileges` on the schemas of `objects`, which are quoted schema names or qualified table names.
  */
 export async function withOwnerTransaction<T>(
   live: Client,

@@ -1,8 +1,10 @@
 /**
- * Lists the table definitions that are known to run no user-defined code. Everything that is not listed counts as unsafe.
+ * Lists the table definitions that are known to run no user-defined code. Everything that is not listed counts as
+ * unsafe.
  *
- * For every query, the planner evaluates parts of a table's index expressions, index predicates, statistics expressions, partition key and
- * virtual columns, with the privileges of the reader. COPY of a table is not planned, so it is the safe way to read any other table.
+ * For every query, the planner evaluates parts of a table's index expressions, index predicates, statistics
+ * expressions, partition key and virtual columns, with the privileges of the reader. COPY of a table is not planned, so
+ * it is the safe way to read any other table.
  */
 import { type Client, queryValue } from '../connection/client.ts'
 import { FIRST_USER_OID } from '../restore/dependencies.ts'
@@ -20,8 +22,8 @@ const isSafeTypeSql = (oid: string): string => `(${oid} < ${FIRST_USER_OID} or e
   left join pg_type e on e.oid = t.typelem where t.oid = ${oid} and coalesce(e.typtype, t.typtype) in ('b', 'e')))`
 
 /**
- * Returns an SQL condition that is true if the text of a `pg_node_tree` is null, or has only safe nodes, functions and types. Its operators
- * must be built in, because the planner may replace an operator with a related one.
+ * Returns an SQL condition that is true if the text of a `pg_node_tree` is null, or has only safe nodes, functions and
+ * types. Its operators must be built in, because the planner may replace an operator with a related one.
  */
 export const isSafeExpressionSql = (tree: string): string => `not exists (
   select from regexp_matches(${tree}, '[{](\\w+)|funcid (\\d+)|type(?:id)? (\\d+)|opno (\\d+)', 'g') m
@@ -32,7 +34,10 @@ const INDEX_EXPRESSIONS = 'concat(indexprs, indpred)'
 /** The column is missing before PostgreSQL 14. */
 const STATISTICS_EXPRESSIONS = `to_jsonb(s) ->> 'stxexprs'`
 
-/** SQL condition that is true if planning a query on only the relation `pg_class c` is known to run no user-defined code. */
+/**
+ * SQL condition that is true if planning a query on only the relation `pg_class c` is known to run no user-defined
+ * code.
+ */
 export const IS_SAFE_TO_QUERY_SQL = `(c.relkind in ('r', 'm', 'p') and ${isSafeExpressionSql(`concat(
   (select string_agg(${INDEX_EXPRESSIONS}, '') from pg_index where indrelid = c.oid),
   (select string_agg(${STATISTICS_EXPRESSIONS}, '') from pg_statistic_ext s where stxrelid = c.oid),
@@ -40,24 +45,36 @@ export const IS_SAFE_TO_QUERY_SQL = `(c.relkind in ('r', 'm', 'p') and ${isSafeE
   (select string_agg(adbin::text, '') from pg_attrdef join pg_attribute on (attrelid, attnum) = (adrelid, adnum) where adrelid = c.oid and attgenerated = 'v'))`)})`
 
 /**
- * Returns true if planning a query on only the table `oid` is known to run no user-defined code now. Call it directly before each query,
- * because a reader's lock does not keep the owner from adding an index or statistics.
+ * Returns true if planning a query on only the table `oid` is known to run no user-defined code now. Call it directly
+ * before each query, because a reader's lock does not keep the owner from adding an index or statistics.
  *
- * @param on - A connection string, or a session outside a transaction. The planner uses the current catalog, which an older snapshot does
- *   not show.
+ * @param on - A connection string, or a session outside a transaction. The planner uses the current catalog, which an
+ *   older snapshot does not show.
  */
 export const isSafeToQuery = async (on: Client | string, oid: number): Promise<boolean> =>
-  (await queryValue<boolean | undefined>(on, `select ${IS_SAFE_TO_QUERY_SQL} from pg_class c where c.oid = $1`, oid)) === true
+  (await queryValue<boolean | undefined>(
+    on,
+    `select ${IS_SAFE_TO_QUERY_SQL} from pg_class c where c.oid = $1`,
+    oid,
+  )) === true
 
-/** SQL for a superuser's transaction that hides the indexes and statistics that are not known to be safe. It must be rolled back. */
+/**
+ * SQL for a superuser's transaction that hides the indexes and statistics that are not known to be safe. It must be
+ * rolled back.
+ */
 export const HIDE_USER_CODE_SQL = `set local session_replication_role = replica;
   update pg_index set indisvalid = false where not ${isSafeExpressionSql(INDEX_EXPRESSIONS)};
   do $$ declare name text; begin
     for name in select format('%s.%I', stxnamespace::regnamespace, stxname) from pg_statistic_ext s where not ${isSafeExpressionSql(STATISTICS_EXPRESSIONS)}
     loop execute 'drop statistics ' || name; end loop; end $$`
 
-/** Returns a WITH clause whose query `family` lists the OIDs of `tables`, an SQL array, and of all tables related to them by inheritance. */
-export const withFamilySql = (tables: string): string => `with recursive family (oid) as (select unnest(${tables})::oid union
+/**
+ * Returns a WITH clause whose query `family` lists the OIDs of `tables`, an SQL array, and of all tables related to
+ * them by inheritance.
+ */
+export const withFamilySql = (
+  tables: string,
+): string => `with recursive family (oid) as (select unnest(${tables})::oid union
   select case oid when inhparent then inhrelid else inhparent end from pg_inherits join family on oid in (inhparent, inhrelid))`
 
 export const SUPERUSERS_SQL = '(select oid from pg_roles where rolsuper)'
@@ -67,8 +84,8 @@ export const HAS_ONLY_TRUSTED_CODE_SQL = `not exists (select from pg_proc where 
   union all select from pg_type where typtype = 'd' and typowner not in ${SUPERUSERS_SQL})`
 
 /**
- * Returns an SQL condition that is true if writing to `tables`, an SQL array of `regclass`, is known to run no code of a role without
- * superuser rights. The caller must disable the triggers of these tables.
+ * Returns an SQL condition that is true if writing to `tables`, an SQL array of `regclass`, is known to run no code of
+ * a role without superuser rights. The caller must disable the triggers of these tables.
  */
 export const isSafeToWriteSql = (tables: string): string => `(${withFamilySql(tables)}
   select bool_and(relowner in ${SUPERUSERS_SQL}) and ${HAS_ONLY_TRUSTED_CODE_SQL} or bool_and(${IS_SAFE_TO_QUERY_SQL} and not relhasrules

@@ -1,6 +1,6 @@
 /**
- * Detects a cluster manager, such as Patroni, on a PostgreSQL server. A manager restarts and promotes servers and rewrites their recovery
- * settings, so Holdfast must neither change the roles of its servers nor replace their data.
+ * Detects a cluster manager, such as Patroni, on a PostgreSQL server. A manager restarts and promotes servers and
+ * rewrites their recovery settings, so Holdfast must neither change the roles of its servers nor replace their data.
  */
 import { readFile } from 'node:fs/promises'
 import { basename, join } from 'node:path'
@@ -10,7 +10,10 @@ interface ClusterManager {
   name: string
   /** Matches the `application_name` of its sessions. */
   session?: RegExp
-  /** A file that it writes, relative to the data directory. The file also reveals a manager that is stopped and may start again. */
+  /**
+   * A file that it writes, relative to the data directory. The file also reveals a manager that is stopped and may
+   * start again.
+   */
   file?: string
   /** Matches a line that it needs in the server's configuration, up to the word that identifies it. */
   setting?: RegExp
@@ -55,13 +58,21 @@ const MANAGERS: ClusterManager[] = [
     program: /^(pcs|crm|crm_resource|pacemaker)$/,
     switchover: 'pcs resource move',
   },
-  { name: 'CloudNativePG', session: /^cnpg-instance-manager$/, setting: /^\s*cnpg\.config_sha256\b/, switchover: 'kubectl cnpg promote' },
+  {
+    name: 'CloudNativePG',
+    session: /^cnpg-instance-manager$/,
+    setting: /^\s*cnpg\.config_sha256\b/,
+    switchover: 'kubectl cnpg promote',
+  },
 ]
 
 /** CloudNativePG writes its settings to custom.conf. */
 const CONFIG_FILES = ['postgresql.conf', 'postgresql.auto.conf', 'custom.conf']
 
-/** Only privileged roles count, because any client can choose its `application_name`, and could otherwise block a recovery. */
+/**
+ * Only privileged roles count, because any client can choose its `application_name`, and could otherwise block a
+ * recovery.
+ */
 const SESSIONS_SQL = `select distinct application_name as name from pg_stat_activity a join pg_roles r on r.oid = a.usesysid
   where r.rolsuper or r.rolreplication`
 
@@ -80,11 +91,17 @@ interface ManagedServer {
 interface DetectedManager extends Pick<ClusterManager, 'name' | 'switchover'> {
   /** A clause for messages, such as "it is connected to the server". */
   evidence: string
-  /** The steps that remove the traces of a manager that is no longer used, such as "delete patroni.dynamic.json". May be empty. */
+  /**
+   * The steps that remove the traces of a manager that is no longer used, such as "delete patroni.dynamic.json". May be
+   * empty.
+   */
   cleanup: string[]
 }
 
-/** Returns the cluster manager of a server, whether it is active, paused or stopped. Files are only found on the server's host. Never throws. */
+/**
+ * Returns the cluster manager of a server, whether it is active, paused or stopped. Files are only found on the
+ * server's host. Never throws.
+ */
 export async function detectClusterManager({
   dataDir,
   configDir,
@@ -121,8 +138,13 @@ export async function detectClusterManager({
   return undefined
 }
 
-/** Lists the words of a command that may name a program or a service. Other paths, such as /var/lib/patroni, do not count. */
+/**
+ * Lists the words of a command that may name a program or a service. Other paths, such as /var/lib/patroni, do not
+ * count.
+ */
 function listProgramNames(command: readonly string[]): string[] {
   const words = command.flatMap((argument) => argument.split(/[\s;&|'"]+/))
-  return words.map((word) => (/\/(s?bin|init\.d)\/[^/]+$/.test(word) ? basename(word) : word).replace(/(@.*|\.service)$/, ''))
+  return words.map((word) =>
+    (/\/(s?bin|init\.d)\/[^/]+$/.test(word) ? basename(word) : word).replace(/(@.*|\.service)$/, ''),
+  )
 }

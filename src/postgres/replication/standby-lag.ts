@@ -3,7 +3,10 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { formatDuration } from '../../core/format.ts'
 import { type Client, queryRow } from '../connection/client.ts'
 
-/** Without pg_read_all_stats, pg_stat_wal_receiver has only the process ID. It has a row only while the receiver is connected. */
+/**
+ * Without pg_read_all_stats, pg_stat_wal_receiver has only the process ID. It has a row only while the receiver is
+ * connected.
+ */
 const RECEIVER_SQL = `select r.pid is not null as "isConnected", r.latest_end_lsn is not null as "hasDetails",
     coalesce(r.latest_end_lsn, pg_last_wal_receive_lsn())::text as "endLsn",
     coalesce(r.last_msg_receipt_time, clock_timestamp() - nullif(current_setting('wal_receiver_timeout')::interval, '0')) as "heardAt"
@@ -21,18 +24,32 @@ const REPLAY_WAIT_MS = 1000
 const MAX_LAG_SECONDS = 3600
 
 /**
- * Returns a moment up to which the standby has every commit of its upstream server. Call it before taking a snapshot. A standby that has
- * replayed all WAL is as recent as the last message from upstream, so an idle primary does not look stale.
+ * Returns a moment up to which the standby has every commit of its upstream server. Call it before taking a snapshot. A
+ * standby that has replayed all WAL is as recent as the last message from upstream, so an idle primary does not look
+ * stale.
  *
  * @returns `dataTime` in ISO 8601, and a warning if the standby is disconnected or far behind.
  * @see https://www.postgresql.org/docs/current/monitoring-stats.html#MONITORING-PG-STAT-WAL-RECEIVER-VIEW
  */
-export async function readStandbyDataTime(standby: Client, signal: AbortSignal): Promise<{ dataTime: string; warnings: string[] }> {
+export async function readStandbyDataTime(
+  standby: Client,
+  signal: AbortSignal,
+): Promise<{ dataTime: string; warnings: string[] }> {
   type Receiver = { isConnected: boolean; hasDetails: boolean; endLsn: string | null; heardAt: Date | null }
-  type Replay = { now: Date; replayedAt: Date; hasReplayed: boolean | null; isReceiving: boolean | null; delaySeconds: number }
+  type Replay = {
+    now: Date
+    replayedAt: Date
+    hasReplayed: boolean | null
+    isReceiving: boolean | null
+    delaySeconds: number
+  }
   const { isConnected, hasDetails, endLsn, heardAt } = await queryRow<Receiver>(standby, RECEIVER_SQL)
   await delay(REPLAY_WAIT_MS, undefined, { signal })
-  const { now, replayedAt, hasReplayed, isReceiving, delaySeconds } = await queryRow<Replay>(standby, REPLAY_SQL, endLsn)
+  const { now, replayedAt, hasReplayed, isReceiving, delaySeconds } = await queryRow<Replay>(
+    standby,
+    REPLAY_SQL,
+    endLsn,
+  )
   // Without the details, the end of the primary's WAL is known only if no more WAL arrives.
   const isCaughtUp = isConnected && hasReplayed && (hasDetails || !isReceiving)
   const time = Math.min(Number(now), Math.max(Number(replayedAt), isCaughtUp ? Number(heardAt) : 0))

@@ -5,13 +5,17 @@
  */
 import { formatSettings } from '../server/server-settings.ts'
 
-/** A parsed setting: each commit waits for `count` standbys. The `names` are in lower case, and `*` matches any standby. */
+/**
+ * A parsed setting: each commit waits for `count` standbys. The `names` are in lower case, and `*` matches any standby.
+ */
 interface StandbyNames {
   count: number
   names: string[]
 }
 
-/** Parses a value that PostgreSQL has accepted: a plain list, or `[FIRST | ANY] n (list)`. An empty value has the count 0. */
+/**
+ * Parses a value that PostgreSQL has accepted: a plain list, or `[FIRST | ANY] n (list)`. An empty value has the count 0.
+ */
 export function parseStandbyNames(setting: string): StandbyNames {
   const [, count = '1', list = setting] = /^\s*(?:(?:any|first)\s+)?(\d+)\s*\((.*)\)\s*$/is.exec(setting) ?? []
   // PostgreSQL ignores case even in quoted names.
@@ -35,11 +39,17 @@ export function isSatisfiedBy(setting: string, applicationNames: string[]): bool
 export const listStreaming = (standbys: { name: string; isStreaming: boolean }[]): string[] =>
   standbys.filter(({ isStreaming }) => isStreaming).map(({ name }) => name)
 
-/** The custom setting that holds the value of `synchronous_standby_names` while it is lifted. ALTER SYSTEM would discard a comment. */
+/**
+ * The custom setting that holds the value of `synchronous_standby_names` while it is lifted. ALTER SYSTEM would discard
+ * a comment.
+ */
 export const LIFTED_SETTING = 'holdfast.lifted_standby_names'
 const LIFT_LINES = /^(synchronous_standby_names = ''\n)?holdfast\.lifted_standby_names = .*\n?/gm
 
-/** Appends two lines to the text of postgresql.auto.conf that override `setting`. The original line stays, in whichever file it is. */
+/**
+ * Appends two lines to the text of postgresql.auto.conf that override `setting`. The original line stays, in whichever
+ * file it is.
+ */
 export function addLiftLines(autoConf: string, setting: string): string {
   return `${removeLiftLines(autoConf).trimEnd()}\n${formatSettings({ synchronous_standby_names: '', [LIFTED_SETTING]: setting.replace(/\s/g, ' ') })}`
 }

@@ -1,4 +1,7 @@
-/** Names WAL files, reads timeline histories, and collects the segments of a timeline from pg_wal and the archive into one directory. */
+/**
+ * Names WAL files, reads timeline histories, and collects the segments of a timeline from pg_wal and the archive into
+ * one directory.
+ */
 import { mkdir, open, readdir, readFile, rm, symlink } from 'node:fs/promises'
 import { join } from 'node:path'
 import { parseHistory, parseLsn, segmentName, segmentNumberAt } from '../../core/wal/lsns.ts'
@@ -31,8 +34,8 @@ async function readSegmentHeader(path: string): Promise<{ pageAddress: bigint; s
 }
 
 /**
- * Returns the WAL segment size in bytes from the first readable segment, or undefined if no segment is readable. Throws if the directory
- * cannot be listed.
+ * Returns the WAL segment size in bytes from the first readable segment, or undefined if no segment is readable. Throws
+ * if the directory cannot be listed.
  */
 export async function readSegmentBytes(walDir: string): Promise<number | undefined> {
   for (const name of (await readdir(walDir)).filter((file) => SEGMENT_NAME.test(file))) {
@@ -42,19 +45,31 @@ export async function readSegmentBytes(walDir: string): Promise<number | undefin
   return undefined
 }
 
-/** Returns true if the file holds the segment that begins at `start`. A recycled file has the right name but still holds older pages. */
+/**
+ * Returns true if the file holds the segment that begins at `start`. A recycled file has the right name but still holds
+ * older pages.
+ */
 export async function holdsSegment(path: string, start: bigint): Promise<boolean> {
   return (await readSegmentHeader(path))?.pageAddress === start
 }
 
 /**
- * Makes the WAL segment that contains `position` available in `folder`. Creates a symbolic link to the file in the WAL directory, or
- * fetches the segment from the archive if that file is missing or holds an older segment. Returns false if the segment is not found.
+ * Makes the WAL segment that contains `position` available in `folder`. Creates a symbolic link to the file in the WAL
+ * directory, or fetches the segment from the archive if that file is missing or holds an older segment. Returns false
+ * if the segment is not found.
  */
-export async function linkSegment(source: WalSegmentSource, position: bigint, segmentBytes: number, folder: string): Promise<boolean> {
-  // A segment that ends before the timeline began has the name of an ancestor, but is linked under the timeline's own name.
+export async function linkSegment(
+  source: WalSegmentSource,
+  position: bigint,
+  segmentBytes: number,
+  folder: string,
+): Promise<boolean> {
+  // A segment that ends before the timeline began has the name of an ancestor, but is linked under the timeline's own
+  // name.
   const end = segmentStart(position, segmentBytes) + BigInt(segmentBytes)
-  const ancestor = parseHistory(await readHistoryFile(source.walDir, source.timeline)).find(({ lsn }) => parseLsn(lsn) >= end)
+  const ancestor = parseHistory(await readHistoryFile(source.walDir, source.timeline)).find(
+    ({ lsn }) => parseLsn(lsn) >= end,
+  )
   const name = segmentNameAt(ancestor?.timeline ?? source.timeline, position, segmentBytes)
   const local = join(source.walDir, name)
   const target = join(folder, segmentNameAt(source.timeline, position, segmentBytes))
@@ -72,7 +87,8 @@ export interface CollectedSegments {
   /** The WAL position at the end of the last consecutive segment. */
   end: bigint
   /**
-   * The name of a later segment of the same timeline that follows a missing segment. If set, the WAL continues beyond the readable range.
+   * The name of a later segment of the same timeline that follows a missing segment. If set, the WAL continues beyond
+   * the readable range.
    */
   beyondGap: string | undefined
 }
@@ -92,9 +108,15 @@ export async function collectSegments(
   return { folder, begin, end, beyondGap: await findSegmentAfterGap(source, end, segmentBytes) }
 }
 
-async function findSegmentAfterGap({ walDir, timeline }: WalSegmentSource, end: bigint, segmentBytes: number): Promise<string | undefined> {
+async function findSegmentAfterGap(
+  { walDir, timeline }: WalSegmentSource,
+  end: bigint,
+  segmentBytes: number,
+): Promise<string | undefined> {
   const prefix = segmentNameAt(timeline, end, segmentBytes).slice(0, 8)
-  for (const name of (await readdir(walDir)).filter((file) => SEGMENT_NAME.test(file) && file.startsWith(prefix)).sort()) {
+  for (const name of (await readdir(walDir))
+    .filter((file) => SEGMENT_NAME.test(file) && file.startsWith(prefix))
+    .sort()) {
     const header = await readSegmentHeader(join(walDir, name))
     const isNotRecycled = header && segmentNameAt(timeline, header.pageAddress, segmentBytes) === name
     if (isNotRecycled && header.pageAddress >= end) return name
@@ -118,21 +140,27 @@ export function historyFileName(timeline: number): string {
 }
 
 /**
- * Returns the LSN at which a later timeline branched off `timeline`, given the text of the later timeline's history file. Returns undefined
- * if `timeline` is not an ancestor.
+ * Returns the LSN at which a later timeline branched off `timeline`, given the text of the later timeline's history
+ * file. Returns undefined if `timeline` is not an ancestor.
  */
 export function findBranchLsn(history: string, timeline: number): string | undefined {
   return parseHistory(history).find((fork) => fork.timeline === timeline)?.lsn
 }
 
 /**
- * Returns the last timeline that an old primary shares with the new one, if the old primary began timelines of its own after they diverged.
- * The new primary may use the same numbers, so the archive's files of later timelines are not those of the old primary.
+ * Returns the last timeline that an old primary shares with the new one, if the old primary began timelines of its own
+ * after they diverged. The new primary may use the same numbers, so the archive's files of later timelines are not
+ * those of the old primary.
  *
  * @param fork - The old primary's newest timeline, and the position at which the two diverged.
  */
-export async function findLastSharedTimeline(walDir: string, fork: { timeline: number; lsn: string }): Promise<number | undefined> {
-  return parseHistory(await readHistoryFile(walDir, fork.timeline)).find(({ lsn }) => parseLsn(lsn) >= parseLsn(fork.lsn))?.timeline
+export async function findLastSharedTimeline(
+  walDir: string,
+  fork: { timeline: number; lsn: string },
+): Promise<number | undefined> {
+  return parseHistory(await readHistoryFile(walDir, fork.timeline)).find(
+    ({ lsn }) => parseLsn(lsn) >= parseLsn(fork.lsn),
+  )?.timeline
 }
 
 /** Reads the history file of a timeline. Returns an empty string if it is missing. */
@@ -141,7 +169,8 @@ export function readHistoryFile(walDir: string, timeline: number): Promise<strin
 }
 
 /** Returns the LSN of the last readable record from the message that pg_waldump prints at the end of the WAL. */
-export const parseStopLsn = (message: string): string | undefined => /error in WAL record at ([0-9A-F]+\/[0-9A-F]+)/.exec(message)?.[1]
+export const parseStopLsn = (message: string): string | undefined =>
+  /error in WAL record at ([0-9A-F]+\/[0-9A-F]+)/.exec(message)?.[1]
 
 /** Returns true if transaction ID `a` was assigned before `b`, allowing for wraparound. */
 export function xidPrecedes(a: number, b: number): boolean {

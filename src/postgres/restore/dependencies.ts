@@ -17,17 +17,23 @@ export const toObjectKey = (catalog: number, oid: number): ObjectKey => `${catal
 export const isInCatalog = (key: ObjectKey, catalog: number): boolean => key.startsWith(`${catalog}/`)
 
 /**
- * The dependencies of each object that is created by a statement of its own. An object that is created with another, such as a row type, a
- * column default or a member of an extension, is merged into that object.
+ * The dependencies of each object that is created by a statement of its own. An object that is created with another,
+ * such as a row type, a column default or a member of an extension, is merged into that object.
  */
 export interface DependencyGraph {
   /** Returns the object that `key` was merged into, or `key` itself. */
   findWhole(key: ObjectKey): ObjectKey
-  /** The objects that each object needs. `isAttached` is true for the table of an index, a trigger, a key or a partition. */
+  /**
+   * The objects that each object needs. `isAttached` is true for the table of an index, a trigger, a key or a
+   * partition.
+   */
   needs: ReadonlyMap<ObjectKey, readonly { key: ObjectKey; isAttached: boolean }[]>
 }
 
-/** Leaves out the link from a sequence to the column that owns it, because the sequence can be created without that column. */
+/**
+ * Leaves out the link from a sequence to the column that owns it, because the sequence can be created without that
+ * column.
+ */
 const DEPENDENCIES_SQL = `select distinct d.classid || '/' || d.objid as object, d.refclassid || '/' || d.refobjid as key, d.deptype = 'a' as "isAttached",
     d.deptype in ('i', 'e') or d.deptype = 'a' and (d.classid = 'pg_attrdef'::regclass or k.contype is not distinct from 'c') as "isPart"
   from pg_depend d left join pg_constraint k on (d.classid, d.objid) = ('pg_constraint'::regclass, k.oid)
@@ -37,13 +43,20 @@ const DEPENDENCIES_SQL = `select distinct d.classid || '/' || d.objid as object,
 
 /** Reads the dependency graph of the current database. Locks no user table. */
 export async function readDependencyGraph(client: Client): Promise<DependencyGraph> {
-  const rows = await queryRows<{ object: ObjectKey; key: ObjectKey; isAttached: boolean; isPart: boolean }>(client, DEPENDENCIES_SQL)
+  const rows = await queryRows<{ object: ObjectKey; key: ObjectKey; isAttached: boolean; isPart: boolean }>(
+    client,
+    DEPENDENCIES_SQL,
+  )
   const wholes = new Map(rows.filter(({ isPart }) => isPart).map(({ object, key }) => [object, key]))
   const findWhole = (key: ObjectKey): ObjectKey => {
     const whole = wholes.get(key)
     return whole === undefined ? key : findWhole(whole)
   }
-  const merged = rows.map(({ object, key, isAttached }) => ({ object: findWhole(object), key: findWhole(key), isAttached }))
+  const merged = rows.map(({ object, key, isAttached }) => ({
+    object: findWhole(object),
+    key: findWhole(key),
+    isAttached,
+  }))
   const external = merged.filter(({ object, key }) => object !== key)
   return { findWhole, needs: Map.groupBy(external, ({ object }) => object) }
 }

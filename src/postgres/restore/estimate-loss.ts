@@ -1,6 +1,6 @@
 /**
- * Compares a live database with the inventory of a recovery point, for the preview of a restore in place. Reads the catalog and the
- * statistics. Only small tables are counted, and no lock is awaited.
+ * Compares a live database with the inventory of a recovery point, for the preview of a restore in place. Reads the
+ * catalog and the statistics. Only small tables are counted, and no lock is awaited.
  */
 import { errors } from '../../core/errors.ts'
 import { plural, printable } from '../../core/format.ts'
@@ -19,7 +19,8 @@ const MAX_ALTERED_TABLES = 10
 const MAX_COUNTED_PAGES = 8192
 
 /**
- * A crash or a promotion resets `n_live_tup` together with the times of the last VACUUM and ANALYZE, so the planner's estimate is the fallback.
+ * A crash or a promotion resets `n_live_tup` together with the times of the last VACUUM and ANALYZE, so the planner's
+ * estimate is the fallback.
  *
  * @see https://www.postgresql.org/docs/current/monitoring-stats.html#MONITORING-PG-STAT-ALL-TABLES-VIEW
  */
@@ -55,13 +56,19 @@ interface EstimateRequest {
 }
 
 /**
- * Lists the tables that a restore in place would remove, bring back or overwrite. Every table in both counts as changed, because equal row
- * counts do not show that it is unchanged.
+ * Lists the tables that a restore in place would remove, bring back or overwrite. Every table in both counts as
+ * changed, because equal row counts do not show that it is unchanged.
  *
  * @throws INPUT_INVALID if the inventory is missing, or does not describe the result of a restore with these options.
  * @throws SOURCE_UNREACHABLE if the live database is down.
  */
-export async function estimateLoss({ connection, manifest, options, signal, isDump }: EstimateRequest): Promise<RestoreDiff> {
+export async function estimateLoss({
+  connection,
+  manifest,
+  options,
+  signal,
+  isDump,
+}: EstimateRequest): Promise<RestoreDiff> {
   const refuse = (reason: string) =>
     errors.inputInvalid(reason, {
       object: manifest.id,
@@ -79,20 +86,35 @@ export async function estimateLoss({ connection, manifest, options, signal, isDu
   const live = all
     .filter(({ name, isExtensionMember }) => !isExtensionMember || backedUp.has(name) || omitted.has(name))
     .map((table) => ({ ...table, growth: isComparable(table) ? table.rows - (backedUp.get(table.name) ?? 0) : 0 }))
-    .toSorted((a, b) => Math.abs(b.growth) - Math.abs(a.growth) || Number(a.isExtensionMember) - Number(b.isExtensionMember))
-  const { removed = [], changed = [] } = Object.groupBy(live, ({ name }) => (backedUp.has(name) ? 'changed' : 'removed'))
+    .toSorted(
+      (a, b) => Math.abs(b.growth) - Math.abs(a.growth) || Number(a.isExtensionMember) - Number(b.isExtensionMember),
+    )
+  const { removed = [], changed = [] } = Object.groupBy(live, ({ name }) =>
+    backedUp.has(name) ? 'changed' : 'removed',
+  )
   const liveNames = new Set(live.map(({ name }) => name))
 
-  const diff: RestoreDiff = { target: describeConnection(connection), added: 0, changed: 0, removed: 0, same: 0, changes: [] }
-  for (const { name, rows } of removed) recordChange(diff, 'removed', name, `about ${plural(rows, 'row')} now, not in the backup`)
+  const diff: RestoreDiff = {
+    target: describeConnection(connection),
+    added: 0,
+    changed: 0,
+    removed: 0,
+    same: 0,
+    changes: [],
+  }
+  for (const { name, rows } of removed)
+    recordChange(diff, 'removed', name, `about ${plural(rows, 'row')} now, not in the backup`)
   for (const table of changed) {
     const { name, rows } = table
     const isOutdated = table.isDoubtful && table.pages > 0
     const builtIn = isComparable(table) ? '' : ", plus the extension's own rows"
-    const now = isOutdated ? `an unknown number of rows now (${rows} at the last ANALYZE)` : `about ${plural(rows, 'row')} now`
+    const now = isOutdated
+      ? `an unknown number of rows now (${rows} at the last ANALYZE)`
+      : `about ${plural(rows, 'row')} now`
     recordChange(diff, 'changed', name, `${now}, ${backedUp.get(name)} in the backup${builtIn}`)
   }
-  for (const [name, rows] of backedUp) if (!liveNames.has(name)) recordChange(diff, 'added', name, `${plural(rows, 'row')} in the backup`)
+  for (const [name, rows] of backedUp)
+    if (!liveNames.has(name)) recordChange(diff, 'added', name, `${plural(rows, 'row')} in the backup`)
 
   const grown = changed.filter(({ growth }) => growth > 0)
   const sumGrowth = (tables: typeof live) =>
@@ -102,22 +124,33 @@ export async function estimateLoss({ connection, manifest, options, signal, isDu
     )
   const altered = diffColumns(columns, manifest.content.columns)
   const estimate = [
-    ...altered.slice(0, MAX_ALTERED_TABLES).map(({ table, changes }) => `The restore changes ${printable(table)}: ${changes.join('; ')}.`),
-    ...(altered.length > MAX_ALTERED_TABLES ? [`It changes the columns of ${altered.length - MAX_ALTERED_TABLES} more tables.`] : []),
+    ...altered
+      .slice(0, MAX_ALTERED_TABLES)
+      .map(({ table, changes }) => `The restore changes ${printable(table)}: ${changes.join('; ')}.`),
+    ...(altered.length > MAX_ALTERED_TABLES
+      ? [`It changes the columns of ${altered.length - MAX_ALTERED_TABLES} more tables.`]
+      : []),
     ...(removed.length > 0
       ? [`${plural(removed.length, 'table')} that the backup does not contain, with about ${sumGrowth(removed)}.`]
       : []),
-    ...(grown.length > 0 ? [`About ${sumGrowth(grown)} that ${plural(grown.length, 'table')} gained since the backup.`] : []),
+    ...(grown.length > 0
+      ? [`About ${sumGrowth(grown)} that ${plural(grown.length, 'table')} gained since the backup.`]
+      : []),
     `The row counts of ${diff.target} are estimates from its statistics. They do not show updates, or changes in other databases.`,
   ]
   return { ...diff, estimate }
 }
 
-/** Counts the small tables whose estimate is doubtful or would show a loss. An ANALYZE just after an INSERT counts the new rows twice. */
+/**
+ * Counts the small tables whose estimate is doubtful or would show a loss. An ANALYZE just after an INSERT counts the
+ * new rows twice.
+ */
 async function readLiveTables(client: Client, backedUp: ReadonlyMap<string, number>) {
   const estimated = await queryRows<LiveTable>(client, LIVE_TABLES_SQL)
   const counted = estimated
-    .filter(({ name, rows, isDoubtful, pages }) => (isDoubtful || rows !== backedUp.get(name)) && pages <= MAX_COUNTED_PAGES)
+    .filter(
+      ({ name, rows, isDoubtful, pages }) => (isDoubtful || rows !== backedUp.get(name)) && pages <= MAX_COUNTED_PAGES,
+    )
     .sort((a, b) => a.pages - b.pages)
   const counts = await countLiveRows(
     client,

@@ -12,13 +12,23 @@ const COLUMNS_SQL = `select format('%I.%I', nspname, relname) as table, quote_id
   where relkind in ('r', 'p') and relpersistence <> 't' and not relispartition and c.oid >= ${FIRST_USER_OID} and attnum > 0 and not attisdropped
   order by 1, attnum`
 
-/** Groups columns by table, for a manifest. Leaves out everything but names and types, because a default can be a secret. */
-export function groupColumnTypes(columns: readonly { table: string; name: string; type: string }[]): Record<string, Columns> {
+/**
+ * Groups columns by table, for a manifest. Leaves out everything but names and types, because a default can be a
+ * secret.
+ */
+export function groupColumnTypes(
+  columns: readonly { table: string; name: string; type: string }[],
+): Record<string, Columns> {
   const byTable = [...Map.groupBy(columns, ({ table }) => table)]
-  return Object.fromEntries(byTable.map(([table, own]) => [table, Object.fromEntries(own.map(({ name, type }) => [name, type]))]))
+  return Object.fromEntries(
+    byTable.map(([table, own]) => [table, Object.fromEntries(own.map(({ name, type }) => [name, type]))]),
+  )
 }
 
-/** Reads the column types of all tables, apart from partitions. Locks no table. The session's search path must be `pg_catalog`. */
+/**
+ * Reads the column types of all tables, apart from partitions. Locks no table. The session's search path must be
+ * `pg_catalog`.
+ */
 export const readColumnTypes = async (client: Client): Promise<Record<string, Columns>> =>
   groupColumnTypes(await queryRows(client, COLUMNS_SQL))
 
@@ -26,8 +36,9 @@ export const readColumnTypes = async (client: Client): Promise<Record<string, Co
 const COUNT_TIMEOUT_MS = 3_000
 
 /**
- * Counts the rows of tables, in order, until the time is up. Skips a table that is locked, unreadable or subject to row security. Holds one
- * ACCESS SHARE lock at a time. Uses COPY, because planning a query can run the code of the table's owner.
+ * Counts the rows of tables, in order, until the time is up. Skips a table that is locked, unreadable or subject to row
+ * security. Holds one ACCESS SHARE lock at a time. Uses COPY, because planning a query can run the code of the table's
+ * owner.
  *
  * @param tables - SQL names from the catalog of this database.
  */
@@ -65,12 +76,21 @@ const TABLE_TREE_SQL = `with recursive tree as (
   from tree join pg_class c using (oid) join pg_namespace n on n.oid = relnamespace left join pg_stat_user_tables on relid = c.oid`
 
 /**
- * Returns the rows of one live table, with `rows` absent if the table is missing. For a table that is too large to count, returns twice the
- * estimate of its statistics, so that only a large loss shows. Returns undefined if the rows are unknown.
+ * Returns the rows of one live table, with `rows` absent if the table is missing. For a table that is too large to
+ * count, returns twice the estimate of its statistics, so that only a large loss shows. Returns undefined if the rows
+ * are unknown.
  */
-export function readLiveTable(connection: string, table: string, signal: AbortSignal): Promise<{ rows?: number } | undefined> {
+export function readLiveTable(
+  connection: string,
+  table: string,
+  signal: AbortSignal,
+): Promise<{ rows?: number } | undefined> {
   return withClient(connection, { signal }, async (client) => {
-    const tree = await queryRows<{ name: string; kind: string; estimate: number; hasStatistics: boolean }>(client, TABLE_TREE_SQL, table)
+    const tree = await queryRows<{ name: string; kind: string; estimate: number; hasStatistics: boolean }>(
+      client,
+      TABLE_TREE_SQL,
+      table,
+    )
     if (!tree.some(({ name }) => normalizeQuoting(name) === normalizeQuoting(table))) return {}
 
     const stored = tree.filter(({ kind }) => kind !== 'p')

@@ -9,12 +9,17 @@ const REPLACE_SCRIPT = `file=$(readlink -f -- "$1") && new="$file.holdfast-$$" &
 cp -p -- "$file" "$new" && cat >"$new" && [ "$(wc -c <"$new")" -eq "$2" ] && sync -- "$new" && mv -f -- "$new" "$file" && sync -- "\${file%/*}"`
 
 /**
- * Replaces a configuration file atomically, and keeps its mode. Writes as the PostgreSQL user, because that user controls the path.
+ * Replaces a configuration file atomically, and keeps its mode. Writes as the PostgreSQL user, because that user
+ * controls the path.
  *
  * @param edit - Receives and returns the content as Latin-1, which preserves the bytes of any encoding.
  * @throws PROCESS_FAILED if the PostgreSQL user cannot write to the file's directory.
  */
-export async function editConfigFile(path: string, osUser: string | undefined, edit: (text: string) => string): Promise<void> {
+export async function editConfigFile(
+  path: string,
+  osUser: string | undefined,
+  edit: (text: string) => string,
+): Promise<void> {
   const before = await readFile(path, 'latin1')
   const after = edit(before)
   if (after === before) return

@@ -4,7 +4,10 @@ import { type Client, parseConnection, queryRows, queryValue, withClient } from 
 import { formatAddress } from '../privileges/login-rights.ts'
 import { detectProvider } from './providers.ts'
 
-/** Matches the databases that restores and drills create: kept databases, staging databases, warm standbys and the copies of drills. */
+/**
+ * Matches the databases that restores and drills create: kept databases, staging databases, warm standbys and the
+ * copies of drills.
+ */
 export const OWN_DATABASE =
   /_pre_restore_\d{8}_\d{6}$|_restore_\d{8}_\d{6}_[a-z0-9_-]+$|^holdfast_drill_[0-9a-f]{12}_\d+$|^holdfast_standby_/
 
@@ -14,7 +17,10 @@ export interface DatabaseListing {
   serverId: string
   /** The names of all databases. */
   existing: string[]
-  /** The databases that need a backup: no templates, none that refuses connections or belongs to a provider or to Holdfast. */
+  /**
+   * The databases that need a backup: no templates, none that refuses connections or belongs to a provider or to
+   * Holdfast.
+   */
   eligible: string[]
   /** As in `Provider`. */
   suspendsWhenIdle?: true
@@ -27,14 +33,21 @@ const IS_EMPTY_SQL = `select not exists (select from pg_class c join pg_namespac
 const MAX_LOGINS = 5
 
 const REST_MS = 3_600_000
-/** The time (`performance.now()`) at which this process last listed a server that suspends when it is idle, by address. */
+/**
+ * The time (`performance.now()`) at which this process last listed a server that suspends when it is idle, by address.
+ */
 const wokenAt = new Map<string, number>()
 
-/** Returns true if a periodic check should leave this server alone. Frequent sessions would keep it from suspending, which costs money. */
-export const isResting = (connection: string): boolean => performance.now() - (wokenAt.get(formatAddress(connection)) ?? -REST_MS) < REST_MS
+/**
+ * Returns true if a periodic check should leave this server alone. Frequent sessions would keep it from suspending,
+ * which costs money.
+ */
+export const isResting = (connection: string): boolean =>
+  performance.now() - (wokenAt.get(formatAddress(connection)) ?? -REST_MS) < REST_MS
 
 /**
- * Lists the databases of a server. The database `postgres` is eligible only if the login finds a table or sequence in it.
+ * Lists the databases of a server. The database `postgres` is eligible only if the login finds a table or sequence in
+ * it.
  *
  * @param connection - Without a database name, the session uses `postgres`.
  * @param options - `fallbacks` are the databases to connect to if the first one is missing or refuses the login.
@@ -75,6 +88,8 @@ async function readListing(client: Client): Promise<DatabaseListing> {
     suspendsWhenIdle,
     serverId: await queryValue(client, 'select extract(epoch from pg_postmaster_start_time())::text'),
     existing: rows.map(({ name }) => name),
-    eligible: rows.flatMap(({ name, isUsable }) => (isUsable && !reserved.includes(name) && !OWN_DATABASE.test(name) ? name : [])),
+    eligible: rows.flatMap(({ name, isUsable }) =>
+      isUsable && !reserved.includes(name) && !OWN_DATABASE.test(name) ? name : [],
+    ),
   }
 }

@@ -1,7 +1,8 @@
 /**
  * Lists what the providers of managed PostgreSQL reserve for themselves, and recognises a provider by its roles.
  *
- * The names may be incomplete, and not all were checked against the linked documentation. No real provider was tested: see docs/managed.md.
+ * The names may be incomplete, and not all were checked against the linked documentation. No real provider was tested:
+ * see docs/managed.md.
  */
 import { type Client, queryColumn } from '../connection/client.ts'
 
@@ -17,7 +18,10 @@ export interface Provider {
   databases: readonly string[]
   /** Roles that the provider creates and maintains. The customer's administrator is not among them. */
   roles: readonly string[]
-  /** Schemas whose definitions the provider maintains. They can hold the customer's rows, such as the accounts in Supabase's `auth`. */
+  /**
+   * Schemas whose definitions the provider maintains. They can hold the customer's rows, such as the accounts in
+   * Supabase's `auth`.
+   */
   schemas: readonly string[]
   /** Extensions that the provider develops, and that the usual package repositories of PostgreSQL lack. */
   extensions: readonly string[]
@@ -36,10 +40,13 @@ export const PROVIDERS: readonly Provider[] = [
     adminRole: 'rds_superuser',
     superuser: 'rdsadmin',
     databases: ['rdsadmin'],
-    roles: names(`rds_ad rds_extension rds_iam rds_password rds_replication rds_reserved rds_superuser rdsadmin rdsproxyadmin rdsrepladmin
+    roles:
+      names(`rds_ad rds_extension rds_iam rds_password rds_replication rds_reserved rds_superuser rdsadmin rdsproxyadmin rdsrepladmin
       rdstopmgr rdswriteforwarduser`),
     schemas: names('apg_plan_mgmt aws_commons aws_lambda aws_s3 rds_tools'),
-    extensions: names('apg_plan_mgmt aurora_stat_utils aws_commons aws_lambda aws_ml aws_s3 pg_transport rds_activity_stream rds_tools'),
+    extensions: names(
+      'apg_plan_mgmt aurora_stat_utils aws_commons aws_lambda aws_ml aws_s3 pg_transport rds_activity_stream rds_tools',
+    ),
   },
   // https://cloud.google.com/sql/docs/postgres/users
   {
@@ -47,7 +54,8 @@ export const PROVIDERS: readonly Provider[] = [
     adminRole: 'cloudsqlsuperuser',
     superuser: 'cloudsqladmin',
     databases: ['cloudsqladmin'],
-    roles: names(`cloudsqladmin cloudsqlagent cloudsqlconnpooladmin cloudsqliamgroup cloudsqliamgroupserviceaccount cloudsqliamgroupuser
+    roles:
+      names(`cloudsqladmin cloudsqlagent cloudsqlconnpooladmin cloudsqliamgroup cloudsqliamgroupserviceaccount cloudsqliamgroupuser
       cloudsqliamserviceaccount cloudsqliamuser cloudsqlimportexport cloudsqlinactiveuser cloudsqllogical cloudsqlobservability
       cloudsqlreplica cloudsqlsuperuser`),
     schemas: names('google_ml google_vacuum_mgmt'),
@@ -63,16 +71,19 @@ export const PROVIDERS: readonly Provider[] = [
     schemas: names('azure_ai azure_cognitive azure_ml azure_openai azure_storage'),
     extensions: names('azure azure_ai azure_storage pg_diskann pgaadauth'),
   },
-  // https://supabase.com/docs/guides/database/postgres/roles, and the names that `supabase db dump` of the Supabase CLI excludes.
+  // https://supabase.com/docs/guides/database/postgres/roles, and the names that `supabase db dump` of the Supabase CLI
+  // excludes.
   {
     name: 'Supabase',
     adminRole: 'postgres',
     superuser: 'supabase_admin',
     databases: ['_supabase'],
-    roles: names(`anon authenticated authenticator dashboard_user pgbouncer pgsodium_keyholder pgsodium_keyiduser pgsodium_keymaker
+    roles:
+      names(`anon authenticated authenticator dashboard_user pgbouncer pgsodium_keyholder pgsodium_keyiduser pgsodium_keymaker
       pgtle_admin service_role supabase_admin supabase_auth_admin supabase_etl_admin supabase_functions_admin supabase_read_only_user
       supabase_realtime_admin supabase_replication_admin supabase_storage_admin`),
-    schemas: names(`_analytics _realtime _supavisor auth extensions graphql graphql_public net pgbouncer pgsodium pgsodium_masks realtime
+    schemas:
+      names(`_analytics _realtime _supavisor auth extensions graphql graphql_public net pgbouncer pgsodium pgsodium_masks realtime
       storage supabase_functions vault`),
     extensions: names('index_advisor pg_graphql pg_jsonschema pg_net pgjwt pgsodium supabase_vault wrappers'),
   },

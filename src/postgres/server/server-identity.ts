@@ -1,6 +1,6 @@
 /**
- * Decides whether the server at an address is the one that runs in a local data directory. Paths, ports and system identifiers cannot decide
- * that, because a primary and its standby may have the same ones.
+ * Decides whether the server at an address is the one that runs in a local data directory. Paths, ports and system
+ * identifiers cannot decide that, because a primary and its standby may have the same ones.
  */
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -11,12 +11,15 @@ import { type Client, queryRow, queryValue, withClient } from '../connection/cli
 
 /** Short, because the server may have been lost with its region. */
 const PROBE_TIMEOUT_MS = 3_000
-/** The longest time between writing the PID file and recording the start time. The server allocates its shared memory in between. */
+/**
+ * The longest time between writing the PID file and recording the start time. The server allocates its shared memory in
+ * between.
+ */
 const MAX_STARTUP_SECONDS = 60
 
 /**
- * Returns the lines of postmaster.pid that stay the same while a server runs: PID, data directory, start time in epoch seconds, port, socket
- * directory, first listen address and shared memory segment. Empty if the file is missing.
+ * Returns the lines of postmaster.pid that stay the same while a server runs: PID, data directory, start time in epoch
+ * seconds, port, socket directory, first listen address and shared memory segment. Empty if the file is missing.
  *
  * @see https://www.postgresql.org/docs/current/storage-file-layout.html
  */
@@ -51,7 +54,8 @@ export async function isServerIn(client: Client, dataDir: string): Promise<boole
  */
 export function identifyServer(connection: string, dataDir: string): Promise<{ isLocal: boolean } | undefined> {
   const ended = new AbortController()
-  const probe = () => withClient(connection, { signal: ended.signal }, async (client) => ({ isLocal: await isServerIn(client, dataDir) }))
+  const probe = () =>
+    withClient(connection, { signal: ended.signal }, async (client) => ({ isLocal: await isServerIn(client, dataDir) }))
   return until(probe, { timeoutMs: PROBE_TIMEOUT_MS, label: 'the server to answer' })
     .catch(() => undefined)
     .finally(() => ended.abort())

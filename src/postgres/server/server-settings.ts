@@ -1,6 +1,7 @@
 /**
- * Records the settings of a PostgreSQL server that a restore depends on. They can contain secrets, such as `app.jwt_secret`, so they are
- * stored as an encrypted artifact, and must not appear in arguments, SQL text or messages.
+ * Records the settings of a PostgreSQL server that a restore depends on. They can contain secrets, such as
+ * `app.jwt_secret`, so they are stored as an encrypted artifact, and must not appear in arguments, SQL text or
+ * messages.
  */
 import { ignoreErrorCodes } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records/schemas.ts'
@@ -14,9 +15,15 @@ import { detectProvider } from './providers.ts'
 /** Values by setting name, in the syntax of postgresql.conf and without quotes. */
 export type ServerSettings = Record<string, string>
 
-/** The content of the artifact `settings`. Names are in lower case. Built-in defaults are missing, except for `lc_monetary`. */
+/**
+ * The content of the artifact `settings`. Names are in lower case. Built-in defaults are missing, except for
+ * `lc_monetary`.
+ */
 export interface RecordedSettings {
-  /** Settings that change the result of a statement, and custom parameters that no library defines. Any session can set them. */
+  /**
+   * Settings that change the result of a statement, and custom parameters that no library defines. Any session can set
+   * them.
+   */
   session: ServerSettings
   /** The lists of preloaded libraries, and the parameters that those libraries define. */
   libraries: ServerSettings
@@ -27,8 +34,9 @@ export interface RecordedSettings {
   /** Describes the settings that the backup role could not read. */
   unreadable: string[]
   /**
-   * The libraries in `shared_preload_libraries` that belong to an extension of the database. Undefined if that list was unreadable. The
-   * manifest repeats them as `consistency.preloads`, so that a restore can check them without decrypting anything.
+   * The libraries in `shared_preload_libraries` that belong to an extension of the database. Undefined if that list was
+   * unreadable. The manifest repeats them as `consistency.preloads`, so that a restore can check them without
+   * decrypting anything.
    */
   preloads?: string[] | undefined
   /** Recorded only by logical backups. */
@@ -59,12 +67,36 @@ export interface DatabaseSetting {
 
 const PART = 'settings'
 const PRELOAD_LISTS = ['shared_preload_libraries', 'session_preload_libraries', 'local_preload_libraries']
-const SIZES = ['shared_buffers', 'maintenance_work_mem', 'work_mem', 'temp_buffers', 'max_locks_per_transaction', 'max_connections']
-/** The built-in settings that decide whether a value can be loaded, or what a query returns. None of them names a file, host or command. */
+const SIZES = [
+  'shared_buffers',
+  'maintenance_work_mem',
+  'work_mem',
+  'temp_buffers',
+  'max_locks_per_transaction',
+  'max_connections',
+]
+/**
+ * The built-in settings that decide whether a value can be loaded, or what a query returns. None of them names a file,
+ * host or command.
+ */
 const BEHAVIOUR = [
-  ...['search_path', 'default_text_search_config', 'default_table_access_method', 'default_toast_compression', 'max_stack_depth'],
+  ...[
+    'search_path',
+    'default_text_search_config',
+    'default_table_access_method',
+    'default_toast_compression',
+    'max_stack_depth',
+  ],
   ...['timezone', 'timezone_abbreviations', 'datestyle', 'intervalstyle', 'lc_monetary', 'lc_numeric', 'lc_time'],
-  ...['extra_float_digits', 'bytea_output', 'xmlbinary', 'xmloption', 'transform_null_equals', 'backslash_quote', 'lo_compat_privileges'],
+  ...[
+    'extra_float_digits',
+    'bytea_output',
+    'xmlbinary',
+    'xmloption',
+    'transform_null_equals',
+    'backslash_quote',
+    'lo_compat_privileges',
+  ],
 ]
 /** Matches the name of a custom parameter. Holdfast's own session markers are not settings of the source. */
 const CUSTOM_NAME = /^(?!holdfast\.)[a-z_][\w$]*(?:\.[a-z_][\w$]*)+$/
@@ -72,8 +104,9 @@ const CUSTOM_NAME = /^(?!holdfast\.)[a-z_][\w$]*(?:\.[a-z_][\w$]*)+$/
 const SETTING_CALL = String.raw`current_setting\s*\(\s*'+([\w$.]+)'`
 
 /**
- * Query for the names that functions, constraints, defaults, indexes, views and policies pass to `current_setting` (OIDs 2077 and 3294). It
- * reads stored expressions as node trees, because `pg_get_expr` would lock their tables. `bytes` is a text datum with its 4-byte header.
+ * Query for the names that functions, constraints, defaults, indexes, views and policies pass to `current_setting`
+ * (OIDs 2077 and 3294). It reads stored expressions as node trees, because `pg_get_expr` would lock their tables.
+ * `bytes` is a text datum with its 4-byte header.
  */
 const USED_NAMES_SQL = String.raw`select found[1] as name, null as bytes from pg_proc, regexp_matches(prosrc, $1, 'gi') found
     where oid >= ${FIRST_USER_OID} and prosrc ilike '%current_setting%'
@@ -89,20 +122,27 @@ interface DefinedSetting {
   value: string
   unit: string | null
   isConfigured: boolean
-  /** True for the text parameters of a library's server processes, which name their hosts, databases, commands and files. */
+  /**
+   * True for the text parameters of a library's server processes, which name their hosts, databases, commands and
+   * files.
+   */
   isServerText: boolean
 }
 
 /**
  * Reads the settings of the server, as far as the session's role may. Takes no table locks.
  *
- * `pg_settings` does not list a custom parameter that no library defines. Such parameters are found in `pg_file_settings`, which needs a
- * privilege, and by their use in the current database or in `checks`.
+ * `pg_settings` does not list a custom parameter that no library defines. Such parameters are found in
+ * `pg_file_settings`, which needs a privilege, and by their use in the current database or in `checks`.
  *
  * @param checks - The user-defined checks of the source.
  * @param options - `withDatabase` includes the values from ALTER DATABASE.
  */
-export async function readServerSettings(client: Client, checks: unknown, { withDatabase = false } = {}): Promise<RecordedSettings> {
+export async function readServerSettings(
+  client: Client,
+  checks: unknown,
+  { withDatabase = false } = {},
+): Promise<RecordedSettings> {
   const recorded: RecordedSettings = { session: {}, libraries: {}, sizes: {}, unreadable: [] }
   const defined = await queryRows<DefinedSetting>(
     client,
@@ -123,7 +163,8 @@ export async function readServerSettings(client: Client, checks: unknown, { with
   const access = await readSettingsAccess(client)
   recorded.unreadable = access.unreadable
   recorded.provider = access.provider
-  // Holdfast's sessions override some settings, whose configured values are therefore only in these sources. Later rows take precedence.
+  // Holdfast's sessions override some settings, whose configured values are therefore only in these sources. Later rows
+  // take precedence.
   const configured = await queryRows<{ name: string; value: string }>(
     client,
     `select lower(name) as name, value from (
@@ -141,7 +182,11 @@ export async function readServerSettings(client: Client, checks: unknown, { with
   }
   for (const name of await listReferencedSettings(client, checks)) {
     if (!isCustom(name) || name in recorded.session) continue
-    const { value } = await queryRow<{ value: string | null }>(client, 'select current_setting($1, true) as value', name).catch((error) => {
+    const { value } = await queryRow<{ value: string | null }>(
+      client,
+      'select current_setting($1, true) as value',
+      name,
+    ).catch((error) => {
       if ((error as { code?: string }).code !== INSUFFICIENT_PRIVILEGE) throw error
       return { value: null }
     })
@@ -149,7 +194,9 @@ export async function readServerSettings(client: Client, checks: unknown, { with
   }
   const shared = recorded.libraries['shared_preload_libraries']
   if (shared === undefined) return recorded
-  const names = (await queryColumn(client, 'select extname::text from pg_extension')).map((name) => EXTENSIONS[name]?.preload ?? name)
+  const names = (await queryColumn(client, 'select extname::text from pg_extension')).map(
+    (name) => EXTENSIONS[name]?.preload ?? name,
+  )
   return { ...recorded, preloads: names.filter((name) => splitLibraryList(shared).map(toLibraryName).includes(name)) }
 }
 
@@ -157,18 +204,28 @@ const INSUFFICIENT_PRIVILEGE = '42501'
 
 async function listReferencedSettings(client: Client, checks: unknown): Promise<Set<string>> {
   const rows = await queryRows<{ name: string | null; bytes: string | null }>(client, USED_NAMES_SQL, SETTING_CALL)
-  const inDatabase = rows.map(({ name, bytes }) => name ?? String.fromCharCode(...(bytes ?? '').split(' ').slice(4, 200).map(Number)))
-  const inChecks = Array.from(JSON.stringify(checks ?? []).matchAll(new RegExp(SETTING_CALL, 'gi')), ([, name = '']) => name)
+  const inDatabase = rows.map(
+    ({ name, bytes }) => name ?? String.fromCharCode(...(bytes ?? '').split(' ').slice(4, 200).map(Number)),
+  )
+  const inChecks = Array.from(
+    JSON.stringify(checks ?? []).matchAll(new RegExp(SETTING_CALL, 'gi')),
+    ([, name = '']) => name,
+  )
   return new Set([...inDatabase, ...inChecks].map((name) => name.toLowerCase()))
 }
 
 /**
- * Describes the settings that the session's role cannot read (`unreadable`), and returns the statements that would allow it (`grants`). The
- * configuration files of a managed server do not count, because they are the provider's and no customer can grant access to them.
+ * Describes the settings that the session's role cannot read (`unreadable`), and returns the statements that would
+ * allow it (`grants`). The configuration files of a managed server do not count, because they are the provider's and no
+ * customer can grant access to them.
  */
 export async function readSettingsAccess(client: Client) {
   const provider = (await detectProvider(client))?.name
-  const { role, canReadAll, canReadFiles } = await queryRow<{ role: string; canReadAll: boolean; canReadFiles: boolean }>(
+  const { role, canReadAll, canReadFiles } = await queryRow<{
+    role: string
+    canReadAll: boolean
+    canReadFiles: boolean
+  }>(
     client,
     `select quote_ident(current_user) as role, pg_has_role('pg_read_all_settings', 'usage') as "canReadAll",
        has_table_privilege('pg_file_settings', 'select') and has_function_privilege('pg_show_all_file_settings()', 'execute') as "canReadFiles"`,
@@ -181,22 +238,37 @@ export async function readSettingsAccess(client: Client) {
 }
 
 /** Stores the settings as an artifact of a backup. */
-export const storeSettings = ({ sink }: Pick<BackupJob<unknown>, 'sink'>, settings: RecordedSettings): Promise<Artifact> =>
-  sink.storeBytes({ part: PART, role: PART, required: true, bytes: Buffer.from(`${JSON.stringify(settings, null, 2)}\n`) })
+export const storeSettings = (
+  { sink }: Pick<BackupJob<unknown>, 'sink'>,
+  settings: RecordedSettings,
+): Promise<Artifact> =>
+  sink.storeBytes({
+    part: PART,
+    role: PART,
+    required: true,
+    bytes: Buffer.from(`${JSON.stringify(settings, null, 2)}\n`),
+  })
 
 /**
- * Returns the settings of a recovery point. They are empty for an imported backup. They are also empty if the artifact is archived or its
- * key is missing, because a restore from a pgBackRest repository may need no other artifact.
+ * Returns the settings of a recovery point. They are empty for an imported backup. They are also empty if the artifact
+ * is archived or its key is missing, because a restore from a pgBackRest repository may need no other artifact.
  */
-export async function readRecordedSettings(job: Pick<RestoreJob<unknown>, 'manifest' | 'artifacts'>): Promise<RecordedSettings> {
+export async function readRecordedSettings(
+  job: Pick<RestoreJob<unknown>, 'manifest' | 'artifacts'>,
+): Promise<RecordedSettings> {
   const isStored = job.manifest.artifacts.some(({ part }) => part === PART)
-  const text = isStored && (await readPart(job.manifest, job.artifacts, PART).catch(ignoreErrorCodes('POINT_ARCHIVED', 'KEY_MISSING')))
+  const text =
+    isStored &&
+    (await readPart(job.manifest, job.artifacts, PART).catch(ignoreErrorCodes('POINT_ARCHIVED', 'KEY_MISSING')))
   return text ? JSON.parse(text) : { session: {}, libraries: {}, sizes: {}, unreadable: [] }
 }
 
 /** Splits a setting such as `shared_preload_libraries` into its entries, without quotes. */
 export const splitLibraryList = (list = ''): string[] =>
-  Array.from(list.matchAll(/"((?:[^"]|"")*)"|([^\s,][^,]*)/g), ([, quoted, plain = '']) => quoted?.replaceAll('""', '"') ?? plain.trim())
+  Array.from(
+    list.matchAll(/"((?:[^"]|"")*)"|([^\s,][^,]*)/g),
+    ([, quoted, plain = '']) => quoted?.replaceAll('""', '"') ?? plain.trim(),
+  )
     // ALTER SYSTEM stores an empty list as one empty entry.
     .filter((entry) => entry !== '')
 
@@ -204,8 +276,9 @@ export const splitLibraryList = (list = ''): string[] =>
 export const toLibraryName = (entry: string): string => entry.replace(/^.*\/|\.so$/g, '')
 
 /**
- * Returns the libraries that a server must preload for the extensions of a recovery point. If the source's list is unknown, relies on
- * `EXTENSIONS`. pg_stat_statements does not count then, because it can be created without its library.
+ * Returns the libraries that a server must preload for the extensions of a recovery point. If the source's list is
+ * unknown, relies on `EXTENSIONS`. pg_stat_statements does not count then, because it can be created without its
+ * library.
  */
 export function listRequiredLibraries({ consistency, versions }: Pick<Manifest, 'consistency' | 'versions'>): string[] {
   const known = listRecordedExtensions({ versions }).flatMap(({ preload }) => preload ?? [])
@@ -215,5 +288,8 @@ export function listRequiredLibraries({ consistency, versions }: Pick<Manifest, 
 /** Formats settings as the lines of a PostgreSQL configuration file. */
 export const formatSettings = (settings: ServerSettings): string =>
   Object.entries(settings)
-    .map(([name, value]) => `${name} = '${value.replaceAll('\\', '\\\\').replaceAll("'", "''").replaceAll('\n', '\\n')}'\n`)
+    .map(
+      ([name, value]) =>
+        `${name} = '${value.replaceAll('\\', '\\\\').replaceAll("'", "''").replaceAll('\n', '\\n')}'\n`,
+    )
     .join('')

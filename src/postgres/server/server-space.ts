@@ -11,8 +11,8 @@ interface SpaceRequirement {
 }
 
 /**
- * Checks that the server has space for a second copy of the database plus 10 %, and for `max_wal_size` of WAL. Relations in other
- * tablespaces count against the disks of those tablespaces.
+ * Checks that the server has space for a second copy of the database plus 10 %, and for `max_wal_size` of WAL.
+ * Relations in other tablespaces count against the disks of those tablespaces.
  *
  * @throws SPACE_SHORT if a disk is too small, or if the role lacks `pg_execute_server_program`.
  */
@@ -28,7 +28,10 @@ export async function requireServerSpace(client: Client, databaseBytes: number):
       next: 'grant pg_execute_server_program to the role of the source, or restore to a new instance',
     })
   }
-  const requirements = [...(await listSpaceRequirements(client, databaseBytes)), { folder: '.', name: dataDir, bytes: Number(wal) }]
+  const requirements = [
+    ...(await listSpaceRequirements(client, databaseBytes)),
+    { folder: '.', name: dataDir, bytes: Number(wal) },
+  ]
   for (const onDisk of await groupByDisk(client, requirements)) {
     const need = onDisk.reduce((sum, { bytes }) => sum + bytes, 0)
     const short = onDisk.find(({ free }) => free < need)
@@ -41,16 +44,16 @@ export async function requireServerSpace(client: Client, databaseBytes: number):
 }
 
 /**
- * Returns the path (`name`) and free bytes of the current database's tablespace. Requires a superuser. As a side effect, the session's
- * `session_replication_role` is reset to its default.
+ * Returns the path (`name`) and free bytes of the current database's tablespace. Requires a superuser. As a side
+ * effect, the session's `session_replication_role` is reset to its default.
  */
 export async function readTablespaceFreeSpace(client: Client): Promise<{ name: string; free: number } | undefined> {
   return (await groupByDisk(client, (await listSpaceRequirements(client, 0)).slice(0, 1)))[0]?.[0]
 }
 
 /**
- * Returns the bytes that a second copy of the database needs in each tablespace, plus 10%. The default tablespace comes first. The sizes in
- * other tablespaces are estimated from statistics, because measuring a relation would lock it.
+ * Returns the bytes that a second copy of the database needs in each tablespace, plus 10%. The default tablespace comes
+ * first. The sizes in other tablespaces are estimated from statistics, because measuring a relation would lock it.
  */
 async function listSpaceRequirements(client: Client, databaseBytes: number): Promise<SpaceRequirement[]> {
   const { rows } = await client.query<SpaceRequirement>(
@@ -70,10 +73,13 @@ async function listSpaceRequirements(client: Client, databaseBytes: number): Pro
 }
 
 /**
- * Measures the free disk space for each space requirement, and groups the requirements by mount point. Paths are relative to the data
- * directory, where `COPY FROM PROGRAM` runs `df`.
+ * Measures the free disk space for each space requirement, and groups the requirements by mount point. Paths are
+ * relative to the data directory, where `COPY FROM PROGRAM` runs `df`.
  */
-async function groupByDisk(client: Client, requirements: readonly SpaceRequirement[]): Promise<(SpaceRequirement & { free: number })[][]> {
+async function groupByDisk(
+  client: Client,
+  requirements: readonly SpaceRequirement[],
+): Promise<(SpaceRequirement & { free: number })[][]> {
   await client.query(`${NO_EVENT_TRIGGERS}; begin read write`)
   try {
     await client.query('create temporary table holdfast_space (line text) on commit drop')

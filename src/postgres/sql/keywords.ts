@@ -6,8 +6,8 @@
 import { type Client, queryColumn } from '../connection/client.ts'
 
 /**
- * The keywords that need quotes as names since PostgreSQL 12 or earlier. Every supported dump has quoted such names, so a word of this
- * list without quotes is syntax, like `integer` or `true`.
+ * The keywords that need quotes as names since PostgreSQL 12 or earlier. Every supported dump has quoted such names, so
+ * a word of this list without quotes is syntax, like `integer` or `true`.
  */
 const OLD_KEYWORDS = `
   all analyse analyze and any array as asc asymmetric authorization between bigint binary bit boolean both case cast char
@@ -20,7 +20,9 @@ const OLD_KEYWORDS = `
   tablesample then time timestamp to trailing treat trim true union unique user using values varchar variadic verbose when where
   window with xmlattributes xmlconcat xmlelement xmlexists xmlforest xmlnamespaces xmlparse xmlpi xmlroot xmlserialize xmltable`
 
-/** Returns the keywords of a server that an older dump may use as unquoted names, such as `system_user` since PostgreSQL 16. */
+/**
+ * Returns the keywords of a server that an older dump may use as unquoted names, such as `system_user` since PostgreSQL 16.
+ */
 export async function listNewKeywords(on: Client | string): Promise<Set<string>> {
   const sql = `select word from pg_get_keywords() where catcode <> 'U' and word <> all($1)`
   return new Set(await queryColumn(on, sql, OLD_KEYWORDS.trim().split(/\s+/)))

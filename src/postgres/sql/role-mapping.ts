@@ -16,7 +16,10 @@ export interface RoleMapping {
 const QUOTED = `(?:"[^"]*")+|(?:'[^']*')+`
 /** pg_dump quotes every name that has an upper case letter, so an unquoted word in upper case is a keyword. */
 const ROLE = '(?:"[^"]*")+|[a-z_][a-z0-9_]*'
-const ROLE_LIST = new RegExp(`${QUOTED}|\\b(TO|FROM|FOR ROLE|AUTHORIZATION|MAPPING FOR) ((?:${ROLE})(?:, (?:${ROLE}))*)`, 'g')
+const ROLE_LIST = new RegExp(
+  `${QUOTED}|\\b(TO|FROM|FOR ROLE|AUTHORIZATION|MAPPING FOR) ((?:${ROLE})(?:, (?:${ROLE}))*)`,
+  'g',
+)
 /** Matches the part of a statement that can name roles. The expressions of a policy are excluded. */
 const PART_WITH_ROLES = new RegExp(
   `^(?:(?:GRANT|REVOKE|ALTER DEFAULT|SET SESSION) .*|ALTER .* OWNER TO (?:${ROLE});$|CREATE (?:POLICY|USER MAPPING) (?:${QUOTED}|[^("'])*)`,
@@ -24,8 +27,8 @@ const PART_WITH_ROLES = new RegExp(
 )
 
 /**
- * Calls `replace` for each role that a statement names as an owner, grantor, grantee or subject of a policy, and returns the changed SQL.
- * Returns an empty string if a list of roles becomes empty.
+ * Calls `replace` for each role that a statement names as an owner, grantor, grantee or subject of a policy, and
+ * returns the changed SQL. Returns an empty string if a list of roles becomes empty.
  *
  * @param replace - Returns the roles that take the place of a role, or undefined to keep it.
  */
@@ -48,8 +51,8 @@ export function replaceRoles(sql: string, replace: (role: string) => string | re
 const IS_RESTRICTIVE = new RegExp(`^CREATE POLICY (?:${QUOTED}|[^("'])* AS RESTRICTIVE `)
 
 /**
- * Applies a mapping to one statement, and returns an empty string if the statement is only about dropped roles. A restrictive policy keeps
- * applying to the members of its roles, because they would otherwise gain rows.
+ * Applies a mapping to one statement, and returns an empty string if the statement is only about dropped roles. A
+ * restrictive policy keeps applying to the members of its roles, because they would otherwise gain rows.
  *
  * @param statement - One character per byte, as in latin1. The result has the same form.
  */

@@ -1,15 +1,25 @@
-/** Splits and edits the SQL that pg_dump and the server print. They write keywords in upper case, and quote every name that has such a letter. */
+/**
+ * Splits and edits the SQL that pg_dump and the server print. They write keywords in upper case, and quote every name
+ * that has such a letter.
+ */
 import { quoteIdentifier } from './quote.ts'
 
-/** Matches a string, a quoted name, a dollar-quoted string, a comment, a word, or one character that structures a list. */
+/**
+ * Matches a string, a quoted name, a dollar-quoted string, a comment, a word, or one character that structures a list.
+ */
 const TOKEN = /(?:'[^']*')+|(?:"[^"]*")+|(\$\w*\$).*?\1|--[^\n]*|[\w$\u0080-\uffff]+|[()[\],]/gs
 const SIMPLE_NAME = /^"[a-z_][a-z0-9_]*"$/
 
-/** Puts the unquoted words for which `shouldQuote` returns true in double quotes. Strings and comments stay as they are. */
+/**
+ * Puts the unquoted words for which `shouldQuote` returns true in double quotes. Strings and comments stay as they are.
+ */
 export const quoteWords = (sql: string, shouldQuote: (word: string) => boolean): string =>
   sql.replace(TOKEN, (token) => (/^[a-z_]/.test(token) && shouldQuote(token) ? quoteIdentifier(token) : token))
 
-/** Removes the quotes that a name needs only if it is a keyword. The result is the same in all versions, but may not be valid SQL. */
+/**
+ * Removes the quotes that a name needs only if it is a keyword. The result is the same in all versions, but may not be
+ * valid SQL.
+ */
 export const unquoteKeywords = (sql: string): string =>
   sql.includes('"') ? sql.replace(TOKEN, (token) => (SIMPLE_NAME.test(token) ? token.slice(1, -1) : token)) : sql
 
@@ -20,7 +30,9 @@ export const maskStrings = (sql: string): string =>
 /** Returns `items` with the keys spelled as in `reference`, if they differ only by the quotes around keywords. */
 export function matchQuoting<T>(items: Record<string, T>, reference: Record<string, unknown>): Record<string, T> {
   const spellings = new Map(Object.keys(reference).map((name) => [unquoteKeywords(name), name]))
-  return Object.fromEntries(Object.entries(items).map(([name, item]) => [spellings.get(unquoteKeywords(name)) ?? name, item]))
+  return Object.fromEntries(
+    Object.entries(items).map(([name, item]) => [spellings.get(unquoteKeywords(name)) ?? name, item]),
+  )
 }
 
 /** A CREATE TABLE statement of pg_dump in three parts. */

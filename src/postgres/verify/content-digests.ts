@@ -1,6 +1,6 @@
 /**
- * Summarizes a database so that two copies can be compared: a row count and an order-independent digest per table, sequence values, large
- * objects and a schema hash.
+ * Summarizes a database so that two copies can be compared: a row count and an order-independent digest per table,
+ * sequence values, large objects and a schema hash.
  */
 import { to as copyTo } from 'pg-copy-streams'
 import type { DatabaseContent } from '../../core/records/schemas.ts'
@@ -12,15 +12,18 @@ import { quoteLiteral } from '../sql/quote.ts'
 
 interface ContentOptions {
   /**
-   * The kind of backup that the measurement is for. `logical` includes unlogged tables. `physical`, the default, skips unlogged tables
-   * because they are empty after recovery.
+   * The kind of backup that the measurement is for. `logical` includes unlogged tables. `physical`, the default, skips
+   * unlogged tables because they are empty after recovery.
    */
   backupKind?: 'logical' | 'physical'
   /** Returns true for each table to measure. By default, all tables are measured. */
   tables?: (relation: Relation) => boolean
   /** The level of detail: row counts only (`counts`), or also row digests (`digests`, the default). */
   depth?: 'counts' | 'digests'
-  /** If true, no query on a table is planned. Set it on a live server, whose owners can add user-defined code to a table at any time. */
+  /**
+   * If true, no query on a table is planned. Set it on a live server, whose owners can add user-defined code to a table
+   * at any time.
+   */
   usesCopy?: boolean
   /** If false, sequences are skipped. */
   sequences?: boolean
@@ -47,7 +50,8 @@ const DIGEST_SETTINGS: Record<string, string> = {
 }
 
 /**
- * Returns `set local` statements that fix the output format of values for the rest of a transaction, so that row digests are comparable.
+ * Returns `set local` statements that fix the output format of values for the rest of a transaction, so that row
+ * digests are comparable.
  */
 export function digestSettingsSql(): string {
   return Object.entries(DIGEST_SETTINGS)
@@ -58,9 +62,13 @@ export function digestSettingsSql(): string {
 /**
  * Reads the content summary of a database, distributing the tables over the given sessions. Read-only.
  *
- * @param clients - Sessions that are each inside a transaction. For a consistent result they must share a snapshot (see `withReaders`).
+ * @param clients - Sessions that are each inside a transaction. For a consistent result they must share a snapshot (see
+ *   `withReaders`).
  */
-export async function measureContent(clients: Client | readonly Client[], options: ContentOptions = {}): Promise<DatabaseContent> {
+export async function measureContent(
+  clients: Client | readonly Client[],
+  options: ContentOptions = {},
+): Promise<DatabaseContent> {
   const readers = [clients].flat()
   const [first] = readers as [Client, ...Client[]]
   const allRelations = await listRelations(first)
@@ -93,7 +101,12 @@ async function measureTables(readers: readonly Client[], relations: Relation[], 
     for (let relation = queue.shift(); relation; relation = queue.shift()) {
       options.signal?.throwIfAborted()
       const isSafeToQuery = relation.isSafeToQuery && !options.usesCopy
-      found[relation.name] = await measureTable(client, { ...relation, isSafeToQuery }, options.depth, conditions?.get(relation.oid))
+      found[relation.name] = await measureTable(
+        client,
+        { ...relation, isSafeToQuery },
+        options.depth,
+        conditions?.get(relation.oid),
+      )
       options.onTable?.(relations.length - queue.length, relations.length)
     }
   }
@@ -101,15 +114,20 @@ async function measureTables(readers: readonly Client[], relations: Relation[], 
   return Object.fromEntries(Object.entries(found).sort(([a], [b]) => (a < b ? -1 : 1)))
 }
 
-/** Returns the WHERE clauses by which pg_dump selects the rows of extensions' tables, by table OID. CREATE EXTENSION inserts the others. */
+/**
+ * Returns the WHERE clauses by which pg_dump selects the rows of extensions' tables, by table OID. CREATE EXTENSION
+ * inserts the others.
+ */
 async function readDumpConditions(client: Client): Promise<Map<number, string>> {
   const sql = 'select unnest(extconfig)::int8::float8 as oid, unnest(extcondition) as condition from pg_extension'
-  return new Map((await queryRows<{ oid: number; condition: string }>(client, sql)).map(({ oid, condition }) => [oid, condition]))
+  return new Map(
+    (await queryRows<{ oid: number; condition: string }>(client, sql)).map(({ oid, condition }) => [oid, condition]),
+  )
 }
 
 /**
- * SQL expression for an order-independent digest of a table's rows. Avoids `::text`, because the table owner may have defined a cast whose
- * function would then run in this session.
+ * SQL expression for an order-independent digest of a table's rows. Avoids `::text`, because the table owner may have
+ * defined a cast whose function would then run in this session.
  */
 const TABLE_DIGEST_SQL = `coalesce(sum(hashtextextended(textin(record_out(holdfast_row.*)) collate "C", 0)), 0)::text`
 
@@ -117,7 +135,8 @@ const TABLE_DIGEST_SQL = `coalesce(sum(hashtextextended(textin(record_out(holdfa
 export async function digestWithCopy(client: Client, table: string): Promise<RowDigest> {
   const copied = new RowDigest()
   // With this encoding, the server sends the stored bytes without converting or validating them.
-  for await (const chunk of client.query(copyTo(`copy ${table} to stdout (encoding 'SQL_ASCII')`))) copied.updateFrom(chunk as Buffer)
+  for await (const chunk of client.query(copyTo(`copy ${table} to stdout (encoding 'SQL_ASCII')`)))
+    copied.updateFrom(chunk as Buffer)
   return copied
 }
 
@@ -149,13 +168,15 @@ const CHUNK_DIGEST_SQL =
 /**
  * Returns the count and a combined digest of all large objects.
  *
- * Does not read the `pg_largeobject` catalog, which requires a superuser and can store equal objects as different pages.
+ * Does not read the `pg_largeobject` catalog, which requires a superuser and can store equal objects as different
+ * pages.
  */
 export async function measureLargeObjects(client: Client, depth: ContentOptions['depth'] = 'digests') {
   const count = Number(await queryValue(client, 'select count(*) from pg_catalog.pg_largeobject_metadata'))
   if (count === 0 || depth === 'counts') return { count, digest: '' }
   let sum = 0n
-  // The first chunk of each object is read without `lo_open`, which gets slower with each object that a transaction opens.
+  // The first chunk of each object is read without `lo_open`, which gets slower with each object that a transaction
+  // opens.
   for (let after = '0'; ; ) {
     const found = await queryRow<{ digest: string | null; last: string | null; long: string[] }>(
       client,
@@ -192,7 +213,10 @@ interface SequenceDefinition {
   increment: string
 }
 
-/** Lists the sequences. An extension's sequences are listed only for a logical backup, and only if the extension registers them for dumps. */
+/**
+ * Lists the sequences. An extension's sequences are listed only for a logical backup, and only if the extension
+ * registers them for dumps.
+ */
 function listSequences(client: Client, backupKind = 'physical'): Promise<SequenceDefinition[]> {
   return queryRows(
     client,
@@ -210,8 +234,8 @@ function listSequences(client: Client, backupKind = 'physical'): Promise<Sequenc
 }
 
 /**
- * Returns the next value and increment of each sequence, by qualified name. Sequences are not transactional, so these are the
- * current values even inside a snapshot.
+ * Returns the next value and increment of each sequence, by qualified name. Sequences are not transactional, so these
+ * are the current values even inside a snapshot.
  */
 export async function readSequences(client: Client): Promise<Sequences> {
   return readSequenceValues(client, await listSequences(client))
@@ -234,8 +258,8 @@ async function readSequenceValues(client: Client, sequences: readonly SequenceDe
 }
 
 /**
- * Merges two readings of the same sequences. Each sequence keeps its `value` from `before`. If the sequence has changed, its value from
- * `after` is added as `endValue`.
+ * Merges two readings of the same sequences. Each sequence keeps its `value` from `before`. If the sequence has
+ * changed, its value from `after` is added as `endValue`.
  */
 export function mergeSequenceReadings(before: Sequences, after: Sequences): Sequences {
   return Object.fromEntries(

@@ -1,13 +1,24 @@
-/** Verification checks that use each extension of a restored database, since equal rows do not show that an extension works. */
+/**
+ * Verification checks that use each extension of a restored database, since equal rows do not show that an extension
+ * works.
+ */
 import pg from 'pg'
 import { messageOf } from '../../core/errors.ts'
 import type { VerificationCheck } from '../../core/records/schemas.ts'
 import { type Client, type ConnectOptions, queryColumn, queryValue, withClient } from '../connection/client.ts'
-import { type ExtensionProbe, type InstalledExtension, listInstalledExtensions, withExtensionSchema } from '../extensions.ts'
+import {
+  type ExtensionProbe,
+  type InstalledExtension,
+  listInstalledExtensions,
+  withExtensionSchema,
+} from '../extensions.ts'
 import { describeCheckError } from './verification-checks.ts'
 
 interface ProbeOptions extends Pick<ConnectOptions, 'database' | 'signal'> {
-  /** True if the backup's configuration excludes tables. An object whose table is missing is then reported as not checked. */
+  /**
+   * True if the backup's configuration excludes tables. An object whose table is missing is then reported as not
+   * checked.
+   */
   excludesTables?: boolean
   /** The extensions that must exist. */
   required?: readonly string[]
@@ -18,10 +29,11 @@ const MAX_NAMES_LISTED = 5
 const UNDEFINED_TABLE = '42P01'
 
 /**
- * Runs the probe of each extension in a read-only transaction, and returns its check. An extension that has tables or sequences but no
- * probe gets a passed check with `isSkipped`.
+ * Runs the probe of each extension in a read-only transaction, and returns its check. An extension that has tables or
+ * sequences but no probe gets a passed check with `isSkipped`.
  *
- * @param connection - A connection to a restored database, which may be in recovery. Its role must be able to read all tables.
+ * @param connection - A connection to a restored database, which may be in recovery. Its role must be able to read all
+ *   tables.
  * @param options - If `database` is set, that database is checked, and the names of the checks include it.
  */
 export function probeExtensions(connection: string, options: ProbeOptions): Promise<VerificationCheck[]> {
@@ -43,9 +55,11 @@ export function probeExtensions(connection: string, options: ProbeOptions): Prom
       const { probe, state } = extension
       const name = `extension ${extension.name}${options.database === undefined ? '' : ` in ${options.database}`}`
       const check = { id: 'extension', object: extension.name, name, expected: EXPECTED }
-      const notChecked = (actual: string) => checks.push({ ...check, name: `${name} (not checked)`, ok: true, actual, isSkipped: true })
+      const notChecked = (actual: string) =>
+        checks.push({ ...check, name: `${name} (not checked)`, ok: true, actual, isSkipped: true })
       if (!probe) {
-        if (state.length > 0) notChecked(`Holdfast has no probe for this extension, which keeps state in ${listNames(state)}`)
+        if (state.length > 0)
+          notChecked(`Holdfast has no probe for this extension, which keeps state in ${listNames(state)}`)
         continue
       }
       const { used, failed, excluded } = await runProbe(client, extension, probe, options)
@@ -86,7 +100,12 @@ function listNames(names: readonly string[]): string {
 }
 
 /** Returns the descriptions of the probe's objects, by outcome. Those in `failed` and `excluded` include the reason. */
-async function runProbe(client: Client, extension: InstalledExtension, { setup = '', queries }: ExtensionProbe, options: ProbeOptions) {
+async function runProbe(
+  client: Client,
+  extension: InstalledExtension,
+  { setup = '', queries }: ExtensionProbe,
+  options: ProbeOptions,
+) {
   const outcomes = { used: [] as string[], failed: [] as string[], excluded: [] as string[] }
   // Each query has its own transaction, which releases its locks.
   const attempt = async (object: string, query: () => Promise<unknown>): Promise<void> => {
@@ -102,11 +121,14 @@ async function runProbe(client: Client, extension: InstalledExtension, { setup =
   }
   let objects: [string, string][] = []
   await attempt('its catalog', async () => {
-    objects = (await client.query<[string, string]>({ text: withExtensionSchema(queries, extension), rowMode: 'array' })).rows
+    objects = (
+      await client.query<[string, string]>({ text: withExtensionSchema(queries, extension), rowMode: 'array' })
+    ).rows
   })
   for (const [object, sql] of objects)
     await attempt(object, async () => {
-      if ((await queryValue<unknown>(client, sql)) === false) outcomes.failed.push(`${object}: this query returns false: ${sql}`)
+      if ((await queryValue<unknown>(client, sql)) === false)
+        outcomes.failed.push(`${object}: this query returns false: ${sql}`)
       else outcomes.used.push(object)
     })
   return outcomes

@@ -1,9 +1,10 @@
 /**
  * Computes an order-independent digest of a table's rows from their COPY text.
  *
- * The digest is a sum over the rows, so it is unaffected by updates or loads that move rows within the table. Each row, without its
- * newline, is read as 32-bit little-endian words. The last word is padded with zero bytes, which COPY never writes. Two hash functions give
- * 64 bits per row, and each half is summed modulo 2^32. The digest detects corruption, but not deliberate tampering.
+ * The digest is a sum over the rows, so it is unaffected by updates or loads that move rows within the table. Each row,
+ * without its newline, is read as 32-bit little-endian words. The last word is padded with zero bytes, which COPY never
+ * writes. Two hash functions give 64 bits per row, and each half is summed modulo 2^32. The digest detects corruption,
+ * but not deliberate tampering.
  */
 const NEWLINE = 10
 /** The end-of-data marker `\.`. pg_dump writes it after the last row, and some versions add empty lines after it. */
@@ -40,7 +41,10 @@ export class RowDigest {
     }
   }
 
-  /** Like `update`, but stops at the end of a row. Returns the offset after its newline, or `to` if no row ends before that. */
+  /**
+   * Like `update`, but stops at the end of a row. Returns the offset after its newline, or `to` if no row ends before
+   * that.
+   */
   updateRow(view: DataView, from: number, to: number): number {
     const { rows } = this
     let at = from
@@ -69,8 +73,9 @@ export class RowDigest {
   }
 
   /**
-   * Hashes the input four bytes at a time. Stops at a possible COPY end-of-data marker (`\.`) or when fewer than four bytes remain, and
-   * returns that offset. This loop is performance-critical, so it uses local variables that `| 0` keeps as 32-bit integers.
+   * Hashes the input four bytes at a time. Stops at a possible COPY end-of-data marker (`\.`) or when fewer than four
+   * bytes remain, and returns that offset. This loop is performance-critical, so it uses local variables that `| 0`
+   * keeps as 32-bit integers.
    */
   #takeWords(view: DataView, from: number, to: number, stopsAfterRow: boolean): number {
     let one = this.#one | 0
@@ -148,7 +153,8 @@ export class RowDigest {
 
 /** Returns the digest of the rows of two tables together, given the result of `RowDigest.digest` for each. */
 export function addRowDigests(first: string, second: string): string {
-  const sumAt = (at: number) => (Number.parseInt(first.slice(at, at + 8), 16) + Number.parseInt(second.slice(at, at + 8), 16)) >>> 0
+  const sumAt = (at: number) =>
+    (Number.parseInt(first.slice(at, at + 8), 16) + Number.parseInt(second.slice(at, at + 8), 16)) >>> 0
   return [0, 8].map((at) => sumAt(at).toString(16).padStart(8, '0')).join('')
 }
 

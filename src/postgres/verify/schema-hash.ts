@@ -23,7 +23,10 @@ export async function hashSchema({ connection, binDir, snapshot, lockWaitMs = 60
   const args = ['--schema-only', `--lock-wait-timeout=${lockWaitMs}`]
   if (snapshot) args.push(`--snapshot=${snapshot}`)
   const env = { ...programEnvironment(await prepareConnection(connection)), PGTZ: 'UTC' }
-  const { stdout, truncated } = await run({ program: join(binDir, 'pg_dump'), args, env }, { maxOutputBytes: MAX_DDL_BYTES, signal })
+  const { stdout, truncated } = await run(
+    { program: join(binDir, 'pg_dump'), args, env },
+    { maxOutputBytes: MAX_DDL_BYTES, signal },
+  )
   if (truncated) throw errors.sourceUnfit(`the DDL of the database is larger than ${MAX_DDL_BYTES / 1024 / 1024} MiB`)
   const ddl = Buffer.from(stdout)
   blankAttverOptions(ddl)

@@ -1,6 +1,7 @@
 /**
- * Keeps the audit log in every repository. A record is appended in one repository that answers, and copied unchanged to the others. Each
- * machine has one chain per repository, and only that repository assigns the chain's numbers, so a partition cannot fork a chain.
+ * Keeps the audit log in every repository. A record is appended in one repository that answers, and copied unchanged to
+ * the others. Each machine has one chain per repository, and only that repository assigns the chain's numbers, so a
+ * partition cannot fork a chain.
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { RepositoryConfig } from '../config.ts'
@@ -27,17 +28,25 @@ type AuditPosition = Pick<AuditKey, 'writer' | 'number'>
 const STRAGGLER_WAIT_MS = 1_000
 /** The same for a comparison, which no run waits for and which must include distant repositories. */
 const COMPARE_WAIT_MS = 10_000
-/** How often the repositories are compared if this process knows of no missing copy. Other processes may have left one. */
+/**
+ * How often the repositories are compared if this process knows of no missing copy. Other processes may have left one.
+ */
 const COMPARE_INTERVAL_MS = 3_600_000
 
-/** The time at which each repository was last compared with the others, by repository ID. Removed if the repository misses a record. */
+/**
+ * The time at which each repository was last compared with the others, by repository ID. Removed if the repository
+ * misses a record.
+ */
 const comparedAt = new Map<string | undefined, number>()
-/** The ID checks in progress, by repository ID. Callers share them, so that only the first one waits for a silent repository. */
+/**
+ * The ID checks in progress, by repository ID. Callers share them, so that only the first one waits for a silent
+ * repository.
+ */
 const pendingChecks = new Map<string, { answer: Promise<unknown>; overdue: Promise<unknown> }>()
 
 /**
- * Appends a record in the first repository that accepts it, and copies it to the others that answer. `catchUpAuditLogs` makes the remaining
- * copies later.
+ * Appends a record in the first repository that accepts it, and copies it to the others that answer. `catchUpAuditLogs`
+ * makes the remaining copies later.
  *
  * @param options - `preferred` is the repository to try first. For `isRetry`, see `Catalog.appendAuditRecord`.
  * @throws The error of a repository if none accepts the record.
@@ -53,9 +62,14 @@ export async function appendToAuditLogs(
   const { found, failures } = await tryRepositories(answering, async (home) => {
     const writer = getLocalAuditWriter(config.repositories[home]?.id)
     const others = await Promise.all(answering.filter((name) => name !== home).map((name) => services.catalog(name)))
-    return { home, writer, number: await (await services.catalog(home)).appendAuditRecord(writer, record, isRetry, others) }
+    return {
+      home,
+      writer,
+      number: await (await services.catalog(home)).appendAuditRecord(writer, record, isRetry, others),
+    }
   })
-  if (!found) throw failures[0]?.error ?? errors.configInvalid('Cannot write the audit record: no repository is configured')
+  if (!found)
+    throw failures[0]?.error ?? errors.configInvalid('Cannot write the audit record: no repository is configured')
   const { home, ...position } = found
   await mapConcurrently(all, async (name) => {
     if (!answering.includes(name)) comparedAt.delete(config.repositories[name]?.id)
@@ -65,12 +79,16 @@ export async function appendToAuditLogs(
 }
 
 /**
- * Copies the records that a repository lacks from the other repositories that answer. Sends no request if there is only one repository, or
- * if all were compared within the last hour and have missed no record since.
+ * Copies the records that a repository lacks from the other repositories that answer. Sends no request if there is only
+ * one repository, or if all were compared within the last hour and have missed no record since.
  *
  * @throws The error of a repository if none answers, or if a listing fails.
  */
-export async function catchUpAuditLogs(services: RepositoryOpener, config: ConfiguredRepositories, signal?: AbortSignal): Promise<void> {
+export async function catchUpAuditLogs(
+  services: RepositoryOpener,
+  config: ConfiguredRepositories,
+  signal?: AbortSignal,
+): Promise<void> {
   const all = Object.keys(config.repositories)
   const getId = (name: string) => config.repositories[name]?.id
   const isDue = (name: string) => Date.now() - (comparedAt.get(getId(name)) ?? 0) > COMPARE_INTERVAL_MS
@@ -92,7 +110,10 @@ export async function catchUpAuditLogs(services: RepositoryOpener, config: Confi
   await mapConcurrently(answering, (name) => copyRecords(services, config, name, listMissing(name), signal))
 }
 
-/** Returns the repositories that confirm their ID, in the given order. Throws the error of the first repository if none does. */
+/**
+ * Returns the repositories that confirm their ID, in the given order. Throws the error of the first repository if none
+ * does.
+ */
 async function findAnswering(
   services: RepositoryOpener,
   config: ConfiguredRepositories,
@@ -103,13 +124,17 @@ async function findAnswering(
   const checks = names.map((name) => {
     const key = config.repositories[name]?.id ?? name
     const check = pendingChecks.get(key) ?? {
-      answer: withoutWatchdog(async () => (await services.catalog(name)).checkRepositoryId(0)).finally(() => pendingChecks.delete(key)),
+      answer: withoutWatchdog(async () => (await services.catalog(name)).checkRepositoryId(0)).finally(() =>
+        pendingChecks.delete(key),
+      ),
       overdue: waitInSteps(STRAGGLER_WAIT_MS),
     }
     pendingChecks.set(key, check)
     return { ...check, answer: check.answer.then(() => answered.add(name)) }
   })
-  await Promise.any(checks.map(({ answer }) => answer)).catch((error: AggregateError) => Promise.reject(error.errors[0]))
+  await Promise.any(checks.map(({ answer }) => answer)).catch((error: AggregateError) =>
+    Promise.reject(error.errors[0]),
+  )
   const minWait = delay(minWaitMs, undefined, { ref: false })
   await Promise.allSettled(checks.map(({ answer, overdue }) => Promise.race([answer, overdue.then(() => minWait)])))
   return names.filter((name) => answered.has(name))
@@ -120,7 +145,10 @@ async function waitInSteps(ms: number): Promise<void> {
   for (let waited = 0; waited < ms; waited += 100) await delay(100, undefined, { ref: false })
 }
 
-/** Copies records to the repository `to`. A failure is logged, because the records are safe in their repositories and are copied later. */
+/**
+ * Copies records to the repository `to`. A failure is logged, because the records are safe in their repositories and
+ * are copied later.
+ */
 async function copyRecords(
   services: RepositoryOpener,
   config: ConfiguredRepositories,
@@ -137,6 +165,9 @@ async function copyRecords(
   } catch (error) {
     // A repository that refuses writes is not listed again before the next regular comparison.
     if (hasErrorCode(error, 'STORE_UNREACHABLE')) comparedAt.delete(config.repositories[to]?.id)
-    logger('audit').warn({ repository: to, error: messageOf(error) }, 'cannot copy audit records; they are copied later')
+    logger('audit').warn(
+      { repository: to, error: messageOf(error) },
+      'cannot copy audit records; they are copied later',
+    )
   }
 }

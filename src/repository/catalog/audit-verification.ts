@@ -1,4 +1,7 @@
-/** Verifies one chain of the audit log in one repository. A chain reveals edits and gaps, but not the removal of its newest records. */
+/**
+ * Verifies one chain of the audit log in one repository. A chain reveals edits and gaps, but not the removal of its
+ * newest records.
+ */
 import type { AuditRecord } from '../../core/records/audit-record.ts'
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { readLink } from './audit-log.ts'
@@ -20,9 +23,15 @@ export interface ChainProblem {
  *
  * @param onRecord - Receives each valid record, in no particular order.
  * @param first - The number of the first record to check. Its link to the previous record is not checked.
- * @returns The number of `records`, the `digests` of the valid records by number, the `last` number, and the `problems` found.
+ * @returns The number of `records`, the `digests` of the valid records by number, the `last` number, and the `problems`
+ *   found.
  */
-export async function verifyAuditLog(context: CatalogReadContext, writer: string, onRecord?: (record: AuditRecord) => void, first = 1) {
+export async function verifyAuditLog(
+  context: CatalogReadContext,
+  writer: string,
+  onRecord?: (record: AuditRecord) => void,
+  first = 1,
+) {
   const numbers = (await listAuditNumbers(context.store, writer)).filter((number) => number >= first)
   // Drops the contents of the records, because a chain can have millions.
   const links = await mapConcurrently(numbers, async (number) => {

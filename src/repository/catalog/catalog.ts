@@ -1,7 +1,16 @@
-/** The catalog API, which reads and writes the metadata stored with the recovery points of a repository (specified in docs/format.md). */
+/**
+ * The catalog API, which reads and writes the metadata stored with the recovery points of a repository (specified in
+ * docs/format.md).
+ */
 import { hasErrorCode, ignoreErrorCodes } from '../../core/errors.ts'
 import { tolerateDeniedCleanup } from '../stores/store.ts'
-import { createRotatedHeaderLookup, findCommonRecipients, holdRecords, keyRotationRecords, verificationRecords } from './annotations.ts'
+import {
+  createRotatedHeaderLookup,
+  findCommonRecipients,
+  holdRecords,
+  keyRotationRecords,
+  verificationRecords,
+} from './annotations.ts'
 import {
   appendAuditRecord,
   copyAuditRecord,
@@ -42,8 +51,8 @@ import { findTakeover, recordTakeover } from './takeover-records.ts'
 export type Catalog = ReturnType<typeof createCatalog>
 
 /**
- * Creates the catalog: the API for the metadata of a repository. If the context has no signing key, operations that sign a record throw.
- * Most methods wrap a function from another file of this folder, and are documented there.
+ * Creates the catalog: the API for the metadata of a repository. If the context has no signing key, operations that
+ * sign a record throw. Most methods wrap a function from another file of this folder, and are documented there.
  */
 export function createCatalog(context: CachingContext) {
   function bind<Args extends unknown[], Result>(operation: (context: CachingContext, ...args: Args) => Result) {
@@ -53,12 +62,13 @@ export function createCatalog(context: CachingContext) {
   function bindAdding<Args extends unknown[], Result>(operation: (context: CachingContext, ...args: Args) => Result) {
     return (...args: Args) => operation({ ...context, store: tolerateDeniedCleanup(context.store) }, ...args)
   }
-  const hasManifest = async (source: string, id: string) => (await context.store.head(manifestKey(source, id))) !== undefined
+  const hasManifest = async (source: string, id: string) =>
+    (await context.store.head(manifestKey(source, id))) !== undefined
 
   return {
     /**
-     * Checks the repository's ID against the configuration, and throws REPOSITORY_MISMATCH if they differ. Call this method before using a
-     * listing to decide on writes. For `maxAgeMs`, see `Store.checkId`.
+     * Checks the repository's ID against the configuration, and throws REPOSITORY_MISMATCH if they differ. Call this
+     * method before using a listing to decide on writes. For `maxAgeMs`, see `Store.checkId`.
      */
     checkRepositoryId: async (maxAgeMs?: number) => context.store.checkId?.(maxAgeMs),
 
@@ -75,7 +85,10 @@ export function createCatalog(context: CachingContext) {
       readManifest(context, source, id).catch((error: unknown) => {
         throw hasErrorCode(error, 'NOT_FOUND') ? pointNotFoundError(source, id, error) : error
       }),
-    /** Reads and validates a manifest, and returns it without its key and digest. Returns undefined if the manifest is missing. */
+    /**
+     * Reads and validates a manifest, and returns it without its key and digest. Returns undefined if the manifest is
+     * missing.
+     */
     async findManifest(source: string, id: string) {
       return (await readManifest(context, source, id).catch(ignoreErrorCodes('NOT_FOUND')))?.manifest
     },
@@ -97,8 +110,8 @@ export function createCatalog(context: CachingContext) {
     listKeyRotations: bind(keyRotationRecords.list),
     findCommonRecipients: bind(findCommonRecipients),
     /**
-     * Creates a lookup function for the encryption headers that key rotations added to an artifact. The lookup caches its results and can
-     * miss later rotations, so call `headers` again for each read operation.
+     * Creates a lookup function for the encryption headers that key rotations added to an artifact. The lookup caches
+     * its results and can miss later rotations, so call `headers` again for each read operation.
      */
     headers: bind(createRotatedHeaderLookup),
 

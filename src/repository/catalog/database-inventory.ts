@@ -1,4 +1,7 @@
-/** Reads and writes the inventory of a server source: the signed record that says which database each of its sources stands for. */
+/**
+ * Reads and writes the inventory of a server source: the signed record that says which database each of its sources
+ * stands for.
+ */
 import { z } from 'zod'
 import { errors } from '../../core/errors.ts'
 import { defineRecord, isoTime } from '../../core/records/schemas.ts'
@@ -16,7 +19,10 @@ const entrySchema = z.looseObject({
   /** Who has confirmed that the drop was intended. */
   dropAccepted: z.object({ at: isoTime, actor: z.string(), reason: z.string().optional() }).optional(),
 })
-/** One database of a server, and the name of its source. An entry is never removed, so that no other database gets the name. */
+/**
+ * One database of a server, and the name of its source. An entry is never removed, so that no other database gets the
+ * name.
+ */
 export type InventoryEntry = z.infer<typeof entrySchema>
 
 const inventorySchema = defineRecord('databases', {
@@ -33,9 +39,13 @@ const inventoryPrefix = (server: string): string => `${INVENTORIES_ROOT}${server
 /**
  * Returns the newest inventory of a server source that has a trusted signature and is stored under its own key, if any.
  *
- * @throws UPGRADE_REQUIRED if that inventory needs a newer version. An earlier one could give a database the name of another.
+ * @throws UPGRADE_REQUIRED if that inventory needs a newer version. An earlier one could give a database the name of
+ *   another.
  */
-export async function findInventory(context: CatalogReadContext, server: string): Promise<DatabaseInventory | undefined> {
+export async function findInventory(
+  context: CatalogReadContext,
+  server: string,
+): Promise<DatabaseInventory | undefined> {
   const prefix = inventoryPrefix(server)
   for (const number of (await listKeyNumbers(context.store, prefix)).toReversed()) {
     const key = numberedKey(prefix, number)
@@ -60,15 +70,26 @@ export async function appendInventory(
 ): Promise<DatabaseInventory> {
   const prefix = inventoryPrefix(server)
   const conflict = () =>
-    errors.busy(`Another process has changed the list of the databases of ${server}`, { object: server, next: 'try again' })
+    errors.busy(`Another process has changed the list of the databases of ${server}`, {
+      object: server,
+      next: 'try again',
+    })
 
-  // Untrusted records may occupy numbers. They are listed before the check, so that a concurrent writer is never mistaken for one.
+  // Untrusted records may occupy numbers. They are listed before the check, so that a concurrent writer is never
+  // mistaken for one.
   const occupied = new Set(await listKeyNumbers(context.store, prefix))
   let number = (previous?.number ?? 0) + 1
   if (((await findInventory(context, server))?.number ?? 0) >= number) throw conflict()
   while (occupied.has(number)) number++
 
-  const record = { format: 'holdfast/v1', type: 'databases', server, number, createdAt: new Date().toISOString(), databases } as const
+  const record = {
+    format: 'holdfast/v1',
+    type: 'databases',
+    server,
+    number,
+    createdAt: new Date().toISOString(),
+    databases,
+  } as const
   const { bytes, signed } = signRecord(context, inventorySchema, record)
   if (!(await putOnce(context.store, numberedKey(prefix, number), bytes))) throw conflict()
   return signed

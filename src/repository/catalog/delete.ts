@@ -28,7 +28,10 @@ import { type CatalogListing, listCatalog, summarizeObjects } from './list.ts'
 
 export interface DeletionResult {
   deleted: string[]
-  /** The keys that object lock protected from deletion. A later cleanup (`sweepOrphans`) deletes these objects after the lock expires. */
+  /**
+   * The keys that object lock protected from deletion. A later cleanup (`sweepOrphans`) deletes these objects after the
+   * lock expires.
+   */
   locked: string[]
 }
 
@@ -49,7 +52,8 @@ interface UnpublishedPoint {
 /**
  * Deletes a recovery point, as {@link deletePoints} does.
  *
- * @throws POINT_PROTECTED if the recovery point is on hold, another recovery point depends on it, or the source has missing records.
+ * @throws POINT_PROTECTED if the recovery point is on hold, another recovery point depends on it, or the source has
+ *   missing records.
  */
 export async function deletePoint(context: CachingContext, source: string, id: string): Promise<DeletionResult> {
   const outcome = (await deletePoints(context, source, [id])).get(id) as DeletionOutcome
@@ -58,9 +62,9 @@ export async function deletePoint(context: CachingContext, source: string, id: s
 }
 
 /**
- * Deletes recovery points with two listings of the source. Idempotent. Objects under object lock are skipped. If a manifest is under object
- * lock, nothing of its recovery point is deleted. The checks use new listings, never cached ones. Each deletion is signed first, so that no
- * check takes it for a loss.
+ * Deletes recovery points with two listings of the source. Idempotent. Objects under object lock are skipped. If a
+ * manifest is under object lock, nothing of its recovery point is deleted. The checks use new listings, never cached
+ * ones. Each deletion is signed first, so that no check takes it for a loss.
  *
  * @param ids - The recovery points, each before its parents.
  * @returns The outcome of each ID, in the same order.
@@ -102,13 +106,17 @@ export async function deletePoints(
     const { deleted, locked } = await deletePointObjects(context.store, others, { isBatched: !sign })
     await sign?.()
     outcomes.set(id, { deleted: [...(manifest ? [manifestKey(source, id)] : []), ...deleted], locked })
-    for (const { key } of objects.filter(isWitnessed)) if (!locked.includes(key)) witnessed[key.slice(sourcePrefix(source).length)] = ''
+    for (const { key } of objects.filter(isWitnessed))
+      if (!locked.includes(key)) witnessed[key.slice(sourcePrefix(source).length)] = ''
   }
   await context.witness?.change(source, witnessed)
   return outcomes
 }
 
-/** Lists the source. Returns a function that returns the objects of a recovery point, or throws the error that prevents its deletion. */
+/**
+ * Lists the source. Returns a function that returns the objects of a recovery point, or throws the error that prevents
+ * its deletion.
+ */
 async function createDeletionCheck(context: CachingContext, source: string, ids: readonly string[]) {
   const sourceObjects = await listSourceObjects(context.store, source)
   const listing = await summarizeObjects(context, sourceObjects)
@@ -122,10 +130,13 @@ async function createDeletionCheck(context: CachingContext, source: string, ids:
         : await listPointObjects(context.store, pointPrefix(source, id))
     const isPublished = objects.some(isManifest)
     if (!isPublished && objects.some(({ kind }) => kind === 'reservation'))
-      throw errors.notFound(`Cannot delete ${source} ${id}: it was never published, and a run may still be writing it`, {
-        object: id,
-        next: `holdfast point list ${source}`,
-      })
+      throw errors.notFound(
+        `Cannot delete ${source} ${id}: it was never published, and a run may still be writing it`,
+        {
+          object: id,
+          next: `holdfast point list ${source}`,
+        },
+      )
 
     // The records are read strictly, because a summary ignores an invalid hold.
     const hasHolds = isPublished && objects.some(({ kind }) => kind === 'hold')
@@ -141,7 +152,10 @@ async function createDeletionCheck(context: CachingContext, source: string, ids:
   }
 }
 
-/** Signs the deletion of a recovery point, and deletes its manifest. Returns undefined if the manifest is under object lock. */
+/**
+ * Signs the deletion of a recovery point, and deletes its manifest. Returns undefined if the manifest is under object
+ * lock.
+ */
 async function deleteManifest(
   context: CachingContext,
   source: string,
@@ -161,19 +175,25 @@ async function deleteManifest(
   const { error: signingError } = await writeIfPossible(sign)
 
   const manifest = await readObject(store, key)
-  // A key that cannot delete leaves the reservation. Without the manifest, it would make a retry take this for a running backup.
+  // A key that cannot delete leaves the reservation. Without the manifest, it would make a retry take this for a
+  // running backup.
   for (const { key, kind } of objects) if (kind === 'reservation') await store.delete(key)
   const { locked } = await deletePointObjects(store, objects.filter(isManifest), { isBatched: !signingError })
   return locked.length > 0 ? undefined : { manifest, objects, sign: signingError && sign }
 }
 
 /**
- * Puts back the manifests that a concurrently published recovery point depends on, and removes them from `unpublished`. The publisher checks
- * the objects after writing its manifest, and this function checks for such a manifest before the objects are deleted.
+ * Puts back the manifests that a concurrently published recovery point depends on, and removes them from `unpublished`.
+ * The publisher checks the objects after writing its manifest, and this function checks for such a manifest before the
+ * objects are deleted.
  *
  * @returns The dependents of each recovery point that is kept.
  */
-async function restoreNeededManifests(context: CachingContext, source: string, unpublished: Map<string, UnpublishedPoint>) {
+async function restoreNeededManifests(
+  context: CachingContext,
+  source: string,
+  unpublished: Map<string, UnpublishedPoint>,
+) {
   const restore = async (id: string) => {
     const { manifest } = unpublished.get(id) ?? {}
     if (manifest) await context.store.put(manifestKey(source, id), manifest, { ifAbsent: true })
@@ -200,22 +220,37 @@ async function restoreNeededManifests(context: CachingContext, source: string, u
   return needed
 }
 
-/** Deletes the uploads, objects and ID reservation of an unpublished backup. Does nothing if the backup is published (has a manifest). */
-export async function discardUnpublished({ store }: CachingContext, source: string, id: string): Promise<DeletionResult> {
+/**
+ * Deletes the uploads, objects and ID reservation of an unpublished backup. Does nothing if the backup is published
+ * (has a manifest).
+ */
+export async function discardUnpublished(
+  { store }: CachingContext,
+  source: string,
+  id: string,
+): Promise<DeletionResult> {
   const prefix = pointPrefix(source, id)
   const objects = await listPointObjects(store, prefix)
   if (objects.some(isManifest)) return { deleted: [], locked: [] }
   await abortPendingUploads(store, prefix)
   const removed = await deletePointObjects(store, objects)
-  // A stale attempt may have published a manifest meanwhile. Delete that manifest too, because its objects no longer exist.
+  // A stale attempt may have published a manifest meanwhile. Delete that manifest too, because its objects no longer
+  // exist.
   const remaining = await listPointObjects(store, prefix)
   if (!remaining.some(isManifest)) return removed
   const lateDeletions = await deletePointObjects(store, remaining)
-  return { deleted: [...removed.deleted, ...lateDeletions.deleted], locked: [...new Set([...removed.locked, ...lateDeletions.locked])] }
+  return {
+    deleted: [...removed.deleted, ...lateDeletions.deleted],
+    locked: [...new Set([...removed.locked, ...lateDeletions.locked])],
+  }
 }
 
 /** Deletes the given objects of a recovery point, starting with the manifest. Stops if the manifest is locked. */
-export async function deletePointObjects(store: Store, objects: PointObject[], options?: { isBatched: boolean }): Promise<DeletionResult> {
+export async function deletePointObjects(
+  store: Store,
+  objects: PointObject[],
+  options?: { isBatched: boolean },
+): Promise<DeletionResult> {
   const removed: DeletionResult = { deleted: [], locked: [] }
   const inOrder = objects.toSorted((a, b) => DELETION_ORDER.indexOf(a.kind) - DELETION_ORDER.indexOf(b.kind))
   for (const { key, kind } of inOrder) {
@@ -228,7 +263,8 @@ export async function deletePointObjects(store: Store, objects: PointObject[], o
 }
 
 /**
- * Maps each of `ids` to the published recovery points that list it as a parent, or that may depend on it. Leaves out an ID without any.
+ * Maps each of `ids` to the published recovery points that list it as a parent, or that may depend on it. Leaves out an
+ * ID without any.
  *
  * @param listing - A new listing of the source.
  */
@@ -238,8 +274,8 @@ export async function findDependents(
   ids: readonly string[],
 ): Promise<Map<string, string[]>> {
   const candidates: { id: string; parents: string[] }[] = [...listing.points]
-  // An untrusted manifest becomes valid again if a removed public key is put back. Reading it unverified is safe, because the result can
-  // only prevent a deletion.
+  // An untrusted manifest becomes valid again if a removed public key is put back. Reading it unverified is safe,
+  // because the result can only prevent a deletion.
   for (const problem of listing.problems) {
     const parsed = parsePointKey(problem.key)
     if (parsed?.kind !== 'manifest') continue
@@ -260,11 +296,17 @@ function parseParents(manifest: Buffer): string[] {
   }
 }
 
-/** Creates the POINT_PROTECTED error for a recovery point that other recovery points depend on. `dependents` has their IDs. */
+/**
+ * Creates the POINT_PROTECTED error for a recovery point that other recovery points depend on. `dependents` has their
+ * IDs.
+ */
 export function pointNeededError(id: string, dependents: readonly string[]): HoldfastError {
   const names = formatShortList(dependents)
   const message = `Cannot delete ${id}: it is the base of ${names}, which cannot be restored without it`
-  return errors.pointProtected(message, { object: id, next: `delete ${names} first, or let retention prune them together with their base` })
+  return errors.pointProtected(message, {
+    object: id,
+    next: `delete ${names} first, or let retention prune them together with their base`,
+  })
 }
 
 /** Creates the POINT_PROTECTED error for a recovery point that is on hold. */

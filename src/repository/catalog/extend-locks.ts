@@ -1,14 +1,20 @@
-/** Keeps the objects that a new recovery point shares with earlier ones under object lock for as long as the new recovery point. */
+/**
+ * Keeps the objects that a new recovery point shares with earlier ones under object lock for as long as the new
+ * recovery point.
+ */
 import { HoldfastError } from '../../core/errors.ts'
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import type { ObjectLock, Store } from '../stores/store.ts'
 import { listOwnerIds, manifestKey, rotationsPrefix, listOwnObjects } from './layout.ts'
 
 const DAY_MS = 86_400_000
-/** Covers the time until the new manifest is written, and the difference between the clocks of the worker and the store. */
+/**
+ * Covers the time until the new manifest is written, and the difference between the clocks of the worker and the store.
+ */
 const MARGIN_MS = 3_600_000
 
-const LOCK_PERMISSIONS_HINT = 'Allow s3:GetBucketObjectLockConfiguration, s3:GetObjectRetention and s3:PutObjectRetention'
+const LOCK_PERMISSIONS_HINT =
+  'Allow s3:GetBucketObjectLockConfiguration, s3:GetObjectRetention and s3:PutObjectRetention'
 
 /** A call of `extendLocks` covers the objects that are written within this time. */
 export const LOCK_EXTENSION_VALID_MS = MARGIN_MS / 2
@@ -20,9 +26,9 @@ interface SharedObjects {
 }
 
 /**
- * Extends the locks of shared objects beyond the lock that the bucket gives to an object written now. Includes the manifests and key
- * rotation records of the recovery points that store them. Idempotent, and never shortens a lock. Makes one request to a bucket without a
- * default retention.
+ * Extends the locks of shared objects beyond the lock that the bucket gives to an object written now. Includes the
+ * manifests and key rotation records of the recovery points that store them. Idempotent, and never shortens a lock.
+ * Makes one request to a bucket without a default retention.
  *
  * @returns The reason and advice if the store refuses. Some locks may have been extended then.
  * @throws A retryable store error.
@@ -42,7 +48,8 @@ export async function extendLocks(store: Store, { source, keys }: SharedObjects)
     const records = [...owners.map((id) => manifestKey(source, id)), ...rotations.flat().map(({ key }) => key)]
     await mapConcurrently([...records, ...keys], async (key) => {
       const { lock } = (await store.head(key)) ?? {}
-      if (!lock || lock.until < until) await locks.set(key, { until, mode: isActive(lock) ? lock.mode : retention.mode })
+      if (!lock || lock.until < until)
+        await locks.set(key, { until, mode: isActive(lock) ? lock.mode : retention.mode })
     })
     return undefined
   } catch (error) {
@@ -57,4 +64,5 @@ export async function extendLocks(store: Store, { source, keys }: SharedObjects)
 const isActive = (lock?: ObjectLock): lock is ObjectLock => lock !== undefined && lock.until > new Date()
 
 /** Describes a refusal of `extendLocks` for a recovery point that is published nevertheless. */
-export const describeShortLock = (id: string, refusal: string): string => `the object lock of the base of ${id} ends too early: ${refusal}`
+export const describeShortLock = (id: string, refusal: string): string =>
+  `the object lock of the base of ${id} ends too early: ${refusal}`

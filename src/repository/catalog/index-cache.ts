@@ -1,30 +1,41 @@
 /**
- * Reads and writes the index, a signed cache of recovery point summaries. Each update writes a new numbered version, called a generation.
- * The manifests remain the source of truth.
+ * Reads and writes the index, a signed cache of recovery point summaries. Each update writes a new numbered version,
+ * called a generation. The manifests remain the source of truth.
  */
 import { z } from 'zod'
 import { isIntegrityError, hasErrorCode } from '../../core/errors.ts'
 import { type PointSummary, defineRecord } from '../../core/records/schemas.ts'
 import { type Store, tolerateDeniedCleanup } from '../stores/store.ts'
 import { indexPrefix, numberedKey, listKeyNumbers } from './layout.ts'
-import { type CatalogContext, readRecord, signRecord, type CatalogProblem, type CatalogReadContext } from './signed-records.ts'
+import {
+  type CatalogContext,
+  readRecord,
+  signRecord,
+  type CatalogProblem,
+  type CatalogReadContext,
+} from './signed-records.ts'
 
 /**
- * The cached summary of one recovery point. `fingerprint` is a hash of the names, sizes and modification times of the recovery point's
- * metadata files. If that hash changes, the summary is stale.
+ * The cached summary of one recovery point. `fingerprint` is a hash of the names, sizes and modification times of the
+ * recovery point's metadata files. If that hash changes, the summary is stale.
  */
 export type IndexEntry = z.infer<typeof entrySchema>
 export interface IndexGeneration {
   number: number
   entries: IndexEntry[]
-  /** The errors of the index versions that were skipped as unreadable. `entries` comes from the newest readable version, if any. */
+  /**
+   * The errors of the index versions that were skipped as unreadable. `entries` comes from the newest readable version,
+   * if any.
+   */
   problems: CatalogProblem[]
 }
 
 const entrySchema = z.object({
   fingerprint: z.string(),
   // A shallow check is enough: the index is signed, and the fields were validated when the manifest was read.
-  summary: z.custom<PointSummary>((value) => value !== null && typeof value === 'object' && 'id' in value && 'source' in value),
+  summary: z.custom<PointSummary>(
+    (value) => value !== null && typeof value === 'object' && 'id' in value && 'source' in value,
+  ),
 })
 const generationSchema = defineRecord('index', {
   number: z.number().int().positive(),
@@ -35,8 +46,9 @@ const generationSchema = defineRecord('index', {
 const KEPT_GENERATIONS = 3
 
 /**
- * Reads the newest valid generation (version) of the index, or returns an empty index if none is valid. Skips the download if `cached` is
- * still current. The result's `number` is always the highest stored generation number, even if that generation is invalid.
+ * Reads the newest valid generation (version) of the index, or returns an empty index if none is valid. Skips the
+ * download if `cached` is still current. The result's `number` is always the highest stored generation number, even if
+ * that generation is invalid.
  */
 export async function readGeneration(context: CatalogReadContext, cached?: IndexGeneration): Promise<IndexGeneration> {
   const numbers = await listKeyNumbers(context.store, indexPrefix)
@@ -48,7 +60,11 @@ export async function readGeneration(context: CatalogReadContext, cached?: Index
     try {
       const { record } = await readRecord(context, generationSchema, key)
       if (record.number === number) return { number: newest, entries: record.entries, problems }
-      problems.push({ key, code: 'INTEGRITY', message: `${key} is stored under the wrong key: it is index generation ${record.number}` })
+      problems.push({
+        key,
+        code: 'INTEGRITY',
+        message: `${key} is stored under the wrong key: it is index generation ${record.number}`,
+      })
     } catch (error) {
       // The index of a newer version is of no use here, and no problem either.
       if (hasErrorCode(error, 'UPGRADE_REQUIRED')) break
@@ -60,7 +76,10 @@ export async function readGeneration(context: CatalogReadContext, cached?: Index
   return { number: newest, entries: [], problems }
 }
 
-/** Writes a new generation (version) of the index and deletes old ones. Returns undefined if another writer has already used the number. */
+/**
+ * Writes a new generation (version) of the index and deletes old ones. Returns undefined if another writer has already
+ * used the number.
+ */
 export async function writeGeneration(
   context: CatalogContext,
   number: number,

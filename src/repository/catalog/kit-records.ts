@@ -1,4 +1,7 @@
-/** Reads and writes the records of exported recovery kits. A record has digests only; the kit itself is never in a repository. */
+/**
+ * Reads and writes the records of exported recovery kits. A record has digests only; the kit itself is never in a
+ * repository.
+ */
 import { z } from 'zod'
 import { defineRecord, isoTime } from '../../core/records/schemas.ts'
 import { KITS_PREFIX, listOwnObjects, timestampedKey } from './layout.ts'

@@ -26,7 +26,8 @@ export function sourcePrefix(source: string): string {
 /** Returns the key prefix of all objects of a recovery point. */
 export function pointPrefix(source: string, id: string): string {
   const prefix = sourcePrefix(source)
-  if (!parsePointId(id)) throw errors.inputInvalid(`"${id}" is not a recovery point ID, such as 20251018_214530_manual`, { object: id })
+  if (!parsePointId(id))
+    throw errors.inputInvalid(`"${id}" is not a recovery point ID, such as 20251018_214530_manual`, { object: id })
   return `${prefix}${id}/`
 }
 
@@ -34,18 +35,21 @@ export const manifestKey = (source: string, id: string): string => `${pointPrefi
 /** Returns the key of the marker that reserves a recovery point ID during a backup. */
 export const reservationKey = (source: string, id: string): string => `${pointPrefix(source, id)}reserved.json`
 /**
- * Returns the key prefix of a recovery point's artifacts. Each attempt uses different keys below it, so a stale attempt cannot overwrite
- * data.
+ * Returns the key prefix of a recovery point's artifacts. Each attempt uses different keys below it, so a stale attempt
+ * cannot overwrite data.
  */
 export const dataPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}data/`
 export const verificationsPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}verifications/`
 export const holdsPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}holds/`
-/** Returns the key prefix of a recovery point's key rotation records, which contain the encryption headers for new recipients. */
+/**
+ * Returns the key prefix of a recovery point's key rotation records, which contain the encryption headers for new
+ * recipients.
+ */
 export const rotationsPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}keys/`
 
 /**
- * Returns the object key for a record that is named after its timestamp. If `attempt` is greater than 1, it is appended to the name to
- * avoid a collision.
+ * Returns the object key for a record that is named after its timestamp. If `attempt` is greater than 1, it is appended
+ * to the name to avoid a collision.
  */
 export function timestampedKey(prefix: string, at: string, attempt = 1): string {
   return `${prefix}${formatKeyTimestamp(new Date(at))}${attempt > 1 ? `-${attempt}` : ''}.json`
@@ -62,27 +66,34 @@ export const KITS_PREFIX = 'holdfast/kits/v1/'
 export const TAKEOVERS_PREFIX = 'holdfast/takeovers/v1/'
 export const PROMOTIONS_ROOT = 'holdfast/promotions/v1/'
 /** Returns the object key of a numbered record. The number is padded with zeros, so that keys sort in numeric order. */
-export const numberedKey = (prefix: string, number: number): string => `${prefix}${String(number).padStart(NUMBER_WIDTH, '0')}.json`
+export const numberedKey = (prefix: string, number: number): string =>
+  `${prefix}${String(number).padStart(NUMBER_WIDTH, '0')}.json`
 
 /** Returns the object keys of missing records, such as `holdfast/v1/orders/<id>/manifest.json`. */
 export const listMissingObjectKeys = (missing: readonly MissingRecords[]): string[] =>
-  missing.flatMap(({ scope, keys }) => keys.map((key) => (scope === AUDIT_SCOPE ? AUDIT_ROOT + key : `${CATALOG_ROOT}${scope}/${key}`)))
+  missing.flatMap(({ scope, keys }) =>
+    keys.map((key) => (scope === AUDIT_SCOPE ? AUDIT_ROOT + key : `${CATALOG_ROOT}${scope}/${key}`)),
+  )
 
-/** Returns the numbers of the numbered records below a prefix, in ascending order. Ignores keys that have another format. */
+/**
+ * Returns the numbers of the numbered records below a prefix, in ascending order. Ignores keys that have another
+ * format.
+ */
 export async function listKeyNumbers(store: StoreReader, prefix: string): Promise<number[]> {
   const names = (await listObjects(store, prefix)).map(({ key }) => key.slice(prefix.length))
   return names.filter((name) => /^\d{12}\.json$/.test(name)).map((name) => Number.parseInt(name, 10))
 }
 
 /**
- * The number of audit records per folder. The folder depends on the number and not on the date, so that two workers which append at the turn
- * of a month still compete for the same key.
+ * The number of audit records per folder. The folder depends on the number and not on the date, so that two workers
+ * which append at the turn of a month still compete for the same key.
  */
 const AUDIT_FOLDER_SIZE = 10_000
 const auditFolder = (writer: string, number: number): string =>
   `${auditLogPrefix(writer)}${String(Math.floor(number / AUDIT_FOLDER_SIZE)).padStart(8, '0')}/`
 
-export const auditRecordKey = (writer: string, number: number): string => numberedKey(auditFolder(writer, number), number)
+export const auditRecordKey = (writer: string, number: number): string =>
+  numberedKey(auditFolder(writer, number), number)
 
 /** Returns the position of an audit record, or undefined if the key does not name a record. */
 export function parseAuditKey(key: string): { writer: string; number: number } | undefined {
@@ -94,10 +105,12 @@ export function parseAuditKey(key: string): { writer: string; number: number } |
 /**
  * Returns the numbers of a writer's audit records, in ascending order.
  *
- * @param from - A number that the chain has reached. The listing then begins at its folder, and ends before the next empty folder.
+ * @param from - A number that the chain has reached. The listing then begins at its folder, and ends before the next
+ *   empty folder.
  */
 export async function listAuditNumbers(store: StoreReader, writer: string, from = 0): Promise<number[]> {
-  const list = async (prefix: string) => (await listObjects(store, prefix)).flatMap(({ key }) => parseAuditKey(key)?.number ?? [])
+  const list = async (prefix: string) =>
+    (await listObjects(store, prefix)).flatMap(({ key }) => parseAuditKey(key)?.number ?? [])
   if (from < AUDIT_FOLDER_SIZE) return list(auditLogPrefix(writer))
   const numbers = await list(auditFolder(writer, from))
   for (let next = from + AUDIT_FOLDER_SIZE; ; next += AUDIT_FOLDER_SIZE) {
@@ -114,8 +127,8 @@ export interface PointKey {
 }
 
 /**
- * Returns the recovery point that a key belongs to and the kind of object. Returns undefined if the key is outside all recovery points, or
- * if it is a foreign file.
+ * Returns the recovery point that a key belongs to and the kind of object. Returns undefined if the key is outside all
+ * recovery points, or if it is a foreign file.
  */
 export function parsePointKey(key: string): PointKey | undefined {
   if (!key.startsWith(CATALOG_ROOT)) return undefined
@@ -127,7 +140,8 @@ export function parsePointKey(key: string): PointKey | undefined {
 }
 
 /** Returns the IDs of the recovery points under which these objects are stored, sorted and once each. */
-export const listOwnerIds = (keys: readonly string[]): string[] => [...new Set(keys.flatMap((key) => parsePointKey(key)?.id ?? []))].sort()
+export const listOwnerIds = (keys: readonly string[]): string[] =>
+  [...new Set(keys.flatMap((key) => parsePointKey(key)?.id ?? []))].sort()
 
 /** The name that `timestampedKey` gives to a record. */
 const TIMESTAMPED_NAME = String.raw`\d{8}T\d{9}Z(-\d+)?\.json`
@@ -143,7 +157,9 @@ const POINT_ENTRIES: [PointKey['kind'], RegExp][] = [
   ['other', /^progress\.\d+\.json$/],
 ]
 
-/** The keys of the other objects, apart from audit records and WAL archives: each prefix with the pattern of the rest. */
+/**
+ * The keys of the other objects, apart from audit records and WAL archives: each prefix with the pattern of the rest.
+ */
 const OTHER_KEYS: [prefix: string, pattern: RegExp][] = [
   [SETS_PREFIX, /^\d{8}_\d{6}_[\w-]+\.json$/],
   [indexPrefix, /^\d{12}\.json$/],
@@ -157,8 +173,8 @@ const OTHER_KEYS: [prefix: string, pattern: RegExp][] = [
 ]
 
 /**
- * Returns true if a key has one of Holdfast's forms, outside the WAL archives. Other files, such as `.DS_Store`, are foreign: they are
- * never read or deleted.
+ * Returns true if a key has one of Holdfast's forms, outside the WAL archives. Other files, such as `.DS_Store`, are
+ * foreign: they are never read or deleted.
  */
 export const isCatalogKey = (key: string): boolean =>
   (parsePointKey(key) ?? parseAuditKey(key)) !== undefined ||
@@ -171,7 +187,10 @@ export const listOwnObjects = async (store: StoreReader, prefix: string): Promis
 /** A stored object that belongs to a recovery point. */
 export type PointObject = ObjectInfo & PointKey
 
-/** Lists the objects of recovery points below a prefix, in key order. `filter` is applied during the listing, to save memory. */
+/**
+ * Lists the objects of recovery points below a prefix, in key order. `filter` is applied during the listing, to save
+ * memory.
+ */
 export async function listPointObjects(store: StoreReader, prefix: string, filter?: (object: PointObject) => boolean) {
   const objects: PointObject[] = []
   for await (const info of store.list(prefix)) {
@@ -182,7 +201,10 @@ export async function listPointObjects(store: StoreReader, prefix: string, filte
   return objects
 }
 
-/** All objects of the recovery points of a source, in key order. `startedAt` is `performance.now()` before the first request. */
+/**
+ * All objects of the recovery points of a source, in key order. `startedAt` is `performance.now()` before the first
+ * request.
+ */
 export interface SourceObjects {
   source: string
   startedAt: number
@@ -202,7 +224,10 @@ export const isWitnessed = ({ kind }: PointKey): boolean => ['manifest', 'verifi
 
 function requireWriterName(writer: string): string {
   if (NAME_PATTERN.test(writer)) return writer
-  throw errors.inputInvalid(`"${writer}" is not a valid audit log writer name: use lower case letters, digits, "-" and "_"`, {
-    object: writer,
-  })
+  throw errors.inputInvalid(
+    `"${writer}" is not a valid audit log writer name: use lower case letters, digits, "-" and "_"`,
+    {
+      object: writer,
+    },
+  )
 }

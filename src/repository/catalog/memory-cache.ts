@@ -1,4 +1,7 @@
-/** Defines what a process remembers about a repository between operations, so that it does not read unchanged records again. */
+/**
+ * Defines what a process remembers about a repository between operations, so that it does not read unchanged records
+ * again.
+ */
 import type { AuditRecord } from '../../core/records/audit-record.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
 import { createSemaphore, type Semaphore } from '../../util/concurrency/semaphore.ts'
@@ -21,7 +24,10 @@ export interface CatalogCache {
   acceptedAuditGaps: Set<string>
   /** Serializes the appends to the audit log. Concurrent appends would compete for the same number. */
   auditLock: Semaphore
-  /** The latest listing that `listRecentPoints` has started. `startedAt` is `performance.now()`. `done` is false if it failed. */
+  /**
+   * The latest listing that `listRecentPoints` has started. `startedAt` is `performance.now()`. `done` is false if it
+   * failed.
+   */
   sharedListing?: { startedAt: number; done: Promise<boolean> }
   poll?: PollState
   pendingPoll?: Promise<void>
@@ -73,6 +79,9 @@ export interface PollState {
   indexMinute: number
   /** The time of the last announced change of each source that a listing has covered. */
   changedAt: Map<string, string>
-  /** The pass over the repository that is in progress. `partial` has the objects of the source that continues on the next page. */
+  /**
+   * The pass over the repository that is in progress. `partial` has the objects of the source that continues on the
+   * next page.
+   */
   pass?: { startedAt: number; lastKey?: string; partial?: SourceObjects }
 }

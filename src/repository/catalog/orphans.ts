@@ -1,4 +1,7 @@
-/** Deletes orphans: objects and incomplete uploads left behind by failed backups, stale attempts and interrupted deletions. */
+/**
+ * Deletes orphans: objects and incomplete uploads left behind by failed backups, stale attempts and interrupted
+ * deletions.
+ */
 import type { Manifest } from '../../core/records/schemas.ts'
 import {
   manifestKey,
@@ -29,12 +32,22 @@ interface SweepOptions {
   olderThan: Date
   /** The IDs of recovery points to skip, because a run is writing or deleting them. */
   inUse: Iterable<string>
-  /** A manifest that was just published, and the source's objects as listed afterwards. Its leftovers are removed regardless of age. */
+  /**
+   * A manifest that was just published, and the source's objects as listed afterwards. Its leftovers are removed
+   * regardless of age.
+   */
   published?: { manifest: Manifest; objects: PointObject[] }
 }
 
-/** Cleans up after the failed backups of a source: aborts old incomplete uploads, and deletes old objects that have no manifest. */
-export async function sweepOrphans(context: CachingContext, source: string, { olderThan, inUse, published }: SweepOptions) {
+/**
+ * Cleans up after the failed backups of a source: aborts old incomplete uploads, and deletes old objects that have no
+ * manifest.
+ */
+export async function sweepOrphans(
+  context: CachingContext,
+  source: string,
+  { olderThan, inUse, published }: SweepOptions,
+) {
   const { store } = context
   const busy = new Set(inUse)
   const swept = await deletePointObjects(store, published ? selectLeftovers(published.manifest, published.objects) : [])
@@ -69,12 +82,16 @@ export async function sweepOrphans(context: CachingContext, source: string, { ol
 }
 
 /**
- * Deletes the objects that failed or timed-out attempts of a backup left behind. Keeps the objects that the backup's manifest lists, or
- * none if no manifest exists. Does nothing while the backup is still running.
+ * Deletes the objects that failed or timed-out attempts of a backup left behind. Keeps the objects that the backup's
+ * manifest lists, or none if no manifest exists. Does nothing while the backup is still running.
  *
  * Call this function at the end of a stale attempt, which can keep uploading after the backup has finished.
  */
-export async function deleteAttemptLeftovers(context: CachingContext, source: string, id: string): Promise<DeletionResult> {
+export async function deleteAttemptLeftovers(
+  context: CachingContext,
+  source: string,
+  id: string,
+): Promise<DeletionResult> {
   const { store } = context
   if (await store.head(reservationKey(source, id))) return { deleted: [], locked: [] }
   const objects = await listPointObjects(store, pointPrefix(source, id))
@@ -85,7 +102,8 @@ export async function deleteAttemptLeftovers(context: CachingContext, source: st
 }
 
 /**
- * Removes the leftovers of a source that a key without the right to delete could not remove. Runs without the lock of the source.
+ * Removes the leftovers of a source that a key without the right to delete could not remove. Runs without the lock of
+ * the source.
  *
  * @throws STORE_DENIED if this worker may not delete either.
  */
@@ -99,7 +117,8 @@ export async function removeLeftovers(
   const published = [...points].filter(([, objects]) => objects.some(isManifest))
   for (const [id, objects] of published) {
     const reservation = objects.filter(({ kind }) => kind === 'reservation')
-    const { manifest } = (reservation.length > 0 && (await readOrReport([], id, () => readManifest(context, source, id)))) || {}
+    const { manifest } =
+      (reservation.length > 0 && (await readOrReport([], id, () => readManifest(context, source, id)))) || {}
     if (!manifest) continue
     // The reservation is deleted last, because it marks the recovery points that have leftovers.
     const { locked } = await deletePointObjects(store, selectLeftovers(manifest, objects))
@@ -111,11 +130,14 @@ export async function removeLeftovers(
   const inUse = [...points.keys()].filter((id) => id > (published.at(-1)?.[0] ?? ''))
   await sweepOrphans(context, source, { olderThan, inUse })
   await deleteOldGenerations(store)
-  for (const { key, modified } of await listOwnObjects(store, PROBE_ROOT)) if (modified < olderThan) await store.delete(key)
+  for (const { key, modified } of await listOwnObjects(store, PROBE_ROOT))
+    if (modified < olderThan) await store.delete(key)
 }
 
 /** Returns the data and staging objects of a published recovery point that its manifest does not list. */
 function selectLeftovers(manifest: Manifest, objects: PointObject[]): PointObject[] {
   const listed = new Set([manifest.chunkIndex?.key, ...manifest.artifacts.map(({ key }) => key)])
-  return objects.filter(({ id, key, kind }) => id === manifest.id && (kind === 'data' || kind === 'other') && !listed.has(key))
+  return objects.filter(
+    ({ id, key, kind }) => id === manifest.id && (kind === 'data' || kind === 'other') && !listed.has(key),
+  )
 }

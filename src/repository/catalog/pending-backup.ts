@@ -1,4 +1,7 @@
-/** Stores the temporary state of a running backup: the reservation of its ID, and the staged result that awaits publication. */
+/**
+ * Stores the temporary state of a running backup: the reservation of its ID, and the staged result that awaits
+ * publication.
+ */
 import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import { type PointKind, formatPointId } from '../../core/points/ids.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
@@ -13,10 +16,17 @@ import { blake3Hex } from './signing.ts'
 const MAX_IDS_PER_SECOND = 100
 
 /**
- * Reserves an unused recovery point ID for the time `at`, so that backups started in the same second get different IDs. A retry by the same
- * owner gets the same ID. Also caches the source's recovery points for the later steps of the backup; see `listEarlierPoints`.
+ * Reserves an unused recovery point ID for the time `at`, so that backups started in the same second get different IDs.
+ * A retry by the same owner gets the same ID. Also caches the source's recovery points for the later steps of the
+ * backup; see `listEarlierPoints`.
  */
-export async function reserveId(context: CachingContext, source: string, kind: PointKind, at: Date, owner?: string): Promise<string> {
+export async function reserveId(
+  context: CachingContext,
+  source: string,
+  kind: PointKind,
+  at: Date,
+  owner?: string,
+): Promise<string> {
   // A backup that cannot sign its manifest fails here, before it reads the source.
   requireSigner(context)
   const { store } = context
@@ -25,12 +35,15 @@ export async function reserveId(context: CachingContext, source: string, kind: P
     const id = formatPointId(at, kind, attempt)
     if (context.cache?.sources.get(source)?.points.has(id)) continue
     const key = reservationKey(source, id)
-    const marker = Buffer.from(JSON.stringify({ format: 'holdfast/v1', type: 'reservation', source, id, at: at.toISOString(), owner }))
+    const marker = Buffer.from(
+      JSON.stringify({ format: 'holdfast/v1', type: 'reservation', source, id, at: at.toISOString(), owner }),
+    )
     if ((await store.put(key, marker, { ifAbsent: true, isTemporary: true })) === 'exists') {
       if (owner !== undefined && (await readReservationOwner(store, key)) === owner) return id
       continue
     }
-    // Creating the marker does not guarantee that the ID is free, because completed and partly deleted backups no longer have a marker.
+    // Creating the marker does not guarantee that the ID is free, because completed and partly deleted backups no
+    // longer have a marker.
     const listing = await listSourceObjects(store, source)
     if (listing.objects.some((object) => object.id === id && object.key !== key)) {
       await store.delete(key)
@@ -39,10 +52,13 @@ export async function reserveId(context: CachingContext, source: string, kind: P
     if (context.cache) await summarizeObjects(context, listing)
     return id
   }
-  throw errors.busy(`Cannot reserve a recovery point ID: ${MAX_IDS_PER_SECOND} other backups of ${source} began in the same second`, {
-    object: source,
-    next: 'start it again',
-  })
+  throw errors.busy(
+    `Cannot reserve a recovery point ID: ${MAX_IDS_PER_SECOND} other backups of ${source} began in the same second`,
+    {
+      object: source,
+      next: 'start it again',
+    },
+  )
 }
 
 async function readReservationOwner(store: Store, key: string): Promise<unknown> {
@@ -51,13 +67,16 @@ async function readReservationOwner(store: Store, key: string): Promise<unknown>
 }
 
 /**
- * The result of a driver's backup. It is stored in the repository until the manifest is published, so that the Temporal workflow history
- * holds only a reference.
+ * The result of a driver's backup. It is stored in the repository until the manifest is published, so that the Temporal
+ * workflow history holds only a reference.
  */
 export type StagedBackup = BackupOutput & {
   versions: Record<string, string>
   startedAt: string
-  /** The completion time of an imported backup. Absent for other backups, which use the time when their manifest is published. */
+  /**
+   * The completion time of an imported backup. Absent for other backups, which use the time when their manifest is
+   * published.
+   */
   completedAt?: string
   imported?: Manifest['imported']
   chunkIndex?: Manifest['chunkIndex']
@@ -67,9 +86,13 @@ export type StagedBackup = BackupOutput & {
 
 type BackupAttempt = { source: string; id: string; attempt: number }
 
-const stagedKey = ({ source, id, attempt }: BackupAttempt): string => `${pointPrefix(source, id)}progress.${attempt}.json`
+const stagedKey = ({ source, id, attempt }: BackupAttempt): string =>
+  `${pointPrefix(source, id)}progress.${attempt}.json`
 
-/** Stores the result of a backup attempt. Returns the digest that `readStagedBackup` checks, so that a tampered result is never signed. */
+/**
+ * Stores the result of a backup attempt. Returns the digest that `readStagedBackup` checks, so that a tampered result
+ * is never signed.
+ */
 export async function writeStagedBackup(store: Store, ref: BackupAttempt, staged: StagedBackup): Promise<string> {
   const bytes = Buffer.from(JSON.stringify(staged))
   await store.put(stagedKey(ref), bytes, { ifAbsent: false })

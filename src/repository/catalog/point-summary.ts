@@ -1,4 +1,7 @@
-/** Summarizes the records of a recovery point, and decides whether it counts as verified. See also `SUMMARY_VERSION` in list.ts. */
+/**
+ * Summarizes the records of a recovery point, and decides whether it counts as verified. See also `SUMMARY_VERSION` in
+ * list.ts.
+ */
 import { clearsFailure, getDepthRank, type VerificationOutcome } from '../../core/points/verification-failures.ts'
 import {
   type Hold,
@@ -13,7 +16,10 @@ import { selectHoldingShrinks } from '../../core/retention/table-shrinks.ts'
 import { hasManualHold } from './annotations.ts'
 import { listRestoreNeeds } from '../../core/points/restore-needs.ts'
 
-/** Matches the ID of a run that a schedule started, and of its children. Temporal appends the due time. The API cannot choose such an ID. */
+/**
+ * Matches the ID of a run that a schedule started, and of its children. Temporal appends the due time. The API cannot
+ * choose such an ID.
+ */
 const SCHEDULED_RUN_ID = /^\w+\/[^/]+\/\w+-\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ(\/|$)/
 
 /** Builds the listing entry of a recovery point. `verifications` and `holds` must be sorted oldest first. */
@@ -54,7 +60,9 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
     counts: manifest.counts,
     isEmpty: (manifest.content && Object.keys(manifest.content.tables).length === 0) || undefined,
     shrink: manifest.shrink,
-    shrinkAcceptedUpTo: holds.some(({ acceptsShrink }) => acceptsShrink) ? manifest.createdAt : manifest.shrinkAcceptedUpTo,
+    shrinkAcceptedUpTo: holds.some(({ acceptsShrink }) => acceptsShrink)
+      ? manifest.createdAt
+      : manifest.shrinkAcceptedUpTo,
     tableShrinks: tableShrinks.length > 0 ? tableShrinks : undefined,
     repairs: repairs.length > 0 ? repairs : undefined,
     gap: manifest.gap,
@@ -63,18 +71,25 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
     held: hasManualHold(holds),
     verification,
     verified: verification?.ok === true && isRestoreDepth(verification.depth),
-    applied: applied && { at: applied.completedAt, isVerified: applied.schemaVerifiedIn !== undefined && verification?.ok !== false },
-    signers: [...new Set([manifest, ...verifications, ...holds].flatMap(({ signature }) => signature?.keyId ?? []))].sort(),
+    applied: applied && {
+      at: applied.completedAt,
+      isVerified: applied.schemaVerifiedIn !== undefined && verification?.ok !== false,
+    },
+    signers: [
+      ...new Set([manifest, ...verifications, ...holds].flatMap(({ signature }) => signature?.keyId ?? [])),
+    ].sort(),
   }
 }
 
-const countOmitted = (omissions: Omission[]) => (omissions.length > 0 ? omissions.reduce((sum, { count }) => sum + count, 0) : undefined)
+const countOmitted = (omissions: Omission[]) =>
+  omissions.length > 0 ? omissions.reduce((sum, { count }) => sum + count, 0) : undefined
 
 /**
  * Reduces the verifications of a recovery point to one result. Verifications that ran no checks are ignored.
  *
- * A failure stays unresolved until a later verification of at least the same depth (thoroughness) passes. The result is the deepest
- * unresolved failure, dated at the latest one. Without unresolved failures, the result is the deepest success since the last failure.
+ * A failure stays unresolved until a later verification of at least the same depth (thoroughness) passes. The result is
+ * the deepest unresolved failure, dated at the latest one. Without unresolved failures, the result is the deepest
+ * success since the last failure.
  */
 function combineVerifications(verifications: VerificationRecord[]): PointSummary['verification'] {
   const mark = verifications.find(({ checks }) => checks.some(({ id, ok }) => id === SKIPPED_PAGES_CHECK && !ok))

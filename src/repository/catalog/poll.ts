@@ -1,8 +1,9 @@
 /**
- * Keeps the listing of a repository current for the status, at a constant number of requests. See "Requests to S3" in docs/repositories.md.
+ * Keeps the listing of a repository current for the status, at a constant number of requests. See "Requests to S3" in
+ * docs/repositories.md.
  *
- * The first call lists everything. After that, a source is listed again when the caller announces a change. To notice all other changes,
- * one page of the listing is read per minute, in passes over the whole repository.
+ * The first call lists everything. After that, a source is listed again when the caller announces a change. To notice
+ * all other changes, one page of the listing is read per minute, in passes over the whole repository.
  */
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import type { ObjectPage } from '../stores/store.ts'
@@ -14,13 +15,17 @@ import type { CachingContext, CatalogCache, PollState } from './memory-cache.ts'
 const INDEX_INTERVAL_MINUTES = 60
 
 /**
- * Returns the recovery points of all sources. The result can be outdated, so never use it to decide on a write or a deletion. Stores that
- * do not charge for requests are listed completely on each call.
+ * Returns the recovery points of all sources. The result can be outdated, so never use it to decide on a write or a
+ * deletion. Stores that do not charge for requests are listed completely on each call.
  *
- * @param changedAt - The ISO time of the last known change of each source. It is compared only with earlier values, never with a clock.
+ * @param changedAt - The ISO time of the last known change of each source. It is compared only with earlier values,
+ *   never with a clock.
  * @throws The error of the store. The next call repeats the failed request.
  */
-export async function pollCatalog(context: CachingContext, changedAt: ReadonlyMap<string, string>): Promise<CatalogListing> {
+export async function pollCatalog(
+  context: CachingContext,
+  changedAt: ReadonlyMap<string, string>,
+): Promise<CatalogListing> {
   const { cache, store } = context
   if (!cache || !store.listPage) return listCatalog(context)
   // The web UI and the notifier share the cache.
@@ -51,7 +56,8 @@ async function refreshCache(context: PollContext, changedAt: ReadonlyMap<string,
   if (poll.minute === minute) return
   if (minute - poll.indexMinute < INDEX_INTERVAL_MINUTES) poll.pass = await readNextPage(context, poll.pass)
   else {
-    // Other listings in this process are served from memory, so only this step keeps the index useful for the command line.
+    // Other listings in this process are served from memory, so only this step keeps the index useful for the command
+    // line.
     cache.index = await readGeneration(context, cache.index)
     await updateIndex(context, cache)
     poll.indexMinute = minute
@@ -59,7 +65,10 @@ async function refreshCache(context: PollContext, changedAt: ReadonlyMap<string,
   poll.minute = minute
 }
 
-/** Reads one page, and updates the sources that end on it. Returns the state for the next page, or undefined at the end of the pass. */
+/**
+ * Reads one page, and updates the sources that end on it. Returns the state for the next page, or undefined at the end
+ * of the pass.
+ */
 async function readNextPage(context: PollContext, pass: PollState['pass']): Promise<PollState['pass']> {
   const { cache, store } = context
   const now = performance.now()
@@ -67,7 +76,11 @@ async function readNextPage(context: PollContext, pass: PollState['pass']): Prom
   const listings = new Map<string, SourceObjects>(pass?.partial && [[pass.partial.source, pass.partial]])
   for (const [source, objects] of Map.groupBy(selectRelevantObjects(page), ({ source }) => source)) {
     const earlier = listings.get(source)
-    listings.set(source, { source, startedAt: earlier?.startedAt ?? now, objects: [...(earlier?.objects ?? []), ...objects] })
+    listings.set(source, {
+      source,
+      startedAt: earlier?.startedAt ?? now,
+      objects: [...(earlier?.objects ?? []), ...objects],
+    })
   }
   const complete = [...listings.values()]
   const partial = page.isLast ? undefined : complete.pop()
@@ -81,12 +94,16 @@ async function readNextPage(context: PollContext, pass: PollState['pass']): Prom
   return undefined
 }
 
-/** Returns the objects of recovery points. To save memory, omits data objects that have the same storage class as their predecessor. */
+/**
+ * Returns the objects of recovery points. To save memory, omits data objects that have the same storage class as their
+ * predecessor.
+ */
 function selectRelevantObjects({ objects }: ObjectPage): PointObject[] {
   const all = objects.flatMap((info) => {
     const parsed = parsePointKey(info.key)
     return parsed ? [{ ...info, ...parsed }] : []
   })
-  const describe = (object?: PointObject) => object && `${object.source}/${object.id} ${object.kind} ${object.storageClass}`
+  const describe = (object?: PointObject) =>
+    object && `${object.source}/${object.id} ${object.kind} ${object.storageClass}`
   return all.filter((object, at) => object.kind !== 'data' || describe(object) !== describe(all[at - 1]))
 }

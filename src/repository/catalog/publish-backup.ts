@@ -7,12 +7,17 @@ import type { CachingContext } from './memory-cache.ts'
 import { ORPHAN_AGE_MS, sweepOrphans } from './orphans.ts'
 
 /**
- * Publishes a manifest like `publishManifest`, and deletes the leftovers of failed attempts and backups. One listing of the source, taken
- * after the manifest was written, serves the second check of the artifacts, the cleanup and the result.
+ * Publishes a manifest like `publishManifest`, and deletes the leftovers of failed attempts and backups. One listing of
+ * the source, taken after the manifest was written, serves the second check of the artifacts, the cleanup and the
+ * result.
  *
  * @returns The recovery points of the source, including the new one.
  */
-export async function publishBackup(context: CachingContext, manifest: Manifest, options: PublishOptions): Promise<PointSummary[]> {
+export async function publishBackup(
+  context: CachingContext,
+  manifest: Manifest,
+  options: PublishOptions,
+): Promise<PointSummary[]> {
   const { source, id } = manifest
   let listing: Promise<SourceObjects> | undefined
   const list = () => (listing ??= listSourceObjects(context.store, source))

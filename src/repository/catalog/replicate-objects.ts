@@ -14,13 +14,13 @@ export interface ReplicateObjectsOptions {
   bandwidth?: BandwidthLimiter
   onProgress?(progress: Progress): void
   /**
-   * If true, downloads and verifies the objects that already exist at the destination. Metadata alone can miss damage, because a damaged
-   * object can have the right size and stored checksum.
+   * If true, downloads and verifies the objects that already exist at the destination. Metadata alone can miss damage,
+   * because a damaged object can have the right size and stored checksum.
    */
   isRepair?: boolean
   /**
-   * Returns true if the key belongs to an earlier recovery point that is already replicated. Many recovery points can share such an object,
-   * so the destination's copy is not downloaded for verification again, unless `isRepair` is set.
+   * Returns true if the key belongs to an earlier recovery point that is already replicated. Many recovery points can
+   * share such an object, so the destination's copy is not downloaded for verification again, unless `isRepair` is set.
    */
   isPublished?(key: string): boolean
 }
@@ -31,7 +31,8 @@ export interface ReplicationTotals {
 }
 
 /**
- * The maximum size of objects that are copied concurrently. Larger objects are copied one at a time, because each saturates the network.
+ * The maximum size of objects that are copied concurrently. Larger objects are copied one at a time, because each
+ * saturates the network.
  */
 const SMALL_OBJECT_BYTES = 1024 * 1024
 
@@ -52,12 +53,15 @@ export async function replicateObjects(
 
   // A delta can share thousands of large objects with its parents. Their metadata is checked concurrently.
   const shared = options.isRepair ? [] : artifacts.filter(({ key }) => options.isPublished?.(key))
-  const intact = new Set(await mapConcurrently(shared, async (object) => (await keepIfIntact(to, object, options)) && object.key))
+  const intact = new Set(
+    await mapConcurrently(shared, async (object) => (await keepIfIntact(to, object, options)) && object.key),
+  )
   const pending = artifacts.filter(({ key }) => !intact.has(key))
 
   const totalBytes = pending.reduce((sum, { storedBytes }) => sum + storedBytes, 0)
   let done = 0
-  const reportProgress = (bytes: number) => options.onProgress?.({ phase: 'replicate', bytes: done + bytes, totalBytes })
+  const reportProgress = (bytes: number) =>
+    options.onProgress?.({ phase: 'replicate', bytes: done + bytes, totalBytes })
   const send = async (artifact: StoredObject) => {
     if (await replicateObject(from, to, artifact, { ...options, onStored: ({ bytes }) => reportProgress(bytes) })) {
       sent.objects += 1
@@ -66,7 +70,9 @@ export async function replicateObjects(
     done += artifact.storedBytes
     reportProgress(0)
   }
-  const { small = [], large = [] } = Object.groupBy(pending, ({ storedBytes }) => (storedBytes <= SMALL_OBJECT_BYTES ? 'small' : 'large'))
+  const { small = [], large = [] } = Object.groupBy(pending, ({ storedBytes }) =>
+    storedBytes <= SMALL_OBJECT_BYTES ? 'small' : 'large',
+  )
   await mapConcurrently(small, send)
   for (const artifact of large) await send(artifact)
   return sent
@@ -74,7 +80,10 @@ export async function replicateObjects(
 
 type ObjectOptions = ReplicateObjectsOptions & { onStored(stored: { bytes: number }): void }
 
-/** Copies one object, and checks its digest before completing the upload. Returns false if the destination already had the object. */
+/**
+ * Copies one object, and checks its digest before completing the upload. Returns false if the destination already had
+ * the object.
+ */
 async function replicateObject(
   from: StoreReader,
   to: Store,
@@ -90,9 +99,12 @@ async function replicateObject(
     const { crc32 } = await uploadStream(to, artifact.key, stream, { signal, bandwidth, onStored })
     const { storeChecksum } = artifact
     if (storeChecksum && storeChecksum.value !== crc32)
-      throw errors.integrity(`${to.name} has ${artifact.key} with the checksum ${crc32}, but its manifest says ${storeChecksum.value}`, {
-        object: artifact.key,
-      })
+      throw errors.integrity(
+        `${to.name} has ${artifact.key} with the checksum ${crc32}, but its manifest says ${storeChecksum.value}`,
+        {
+          object: artifact.key,
+        },
+      )
     return true
   } catch (error) {
     // A stale attempt has uploaded the object in the meantime.
@@ -102,21 +114,29 @@ async function replicateObject(
 }
 
 /**
- * Returns true if the destination repository already has an intact copy of the object. Deletes a damaged copy, so that it can be replaced.
- * Throws OBJECT_LOCKED if an object lock prevents the deletion.
+ * Returns true if the destination repository already has an intact copy of the object. Deletes a damaged copy, so that
+ * it can be replaced. Throws OBJECT_LOCKED if an object lock prevents the deletion.
  */
 async function keepIfIntact(to: Store, artifact: StoredObject, options: ReplicateObjectsOptions): Promise<boolean> {
   const found = await to.head(artifact.key)
   if (!found) return false
   if (await matchesArtifact(to, artifact, found, options)) return true
   if ((await to.delete(artifact.key)) !== 'locked') return false
-  throw errors.objectLocked(`Cannot replicate ${artifact.key} to ${to.name}: a different, locked object exists at this key`, {
-    object: artifact.key,
-    next: 'wait until the object lock expires; until then, restore from another repository',
-  })
+  throw errors.objectLocked(
+    `Cannot replicate ${artifact.key} to ${to.name}: a different, locked object exists at this key`,
+    {
+      object: artifact.key,
+      next: 'wait until the object lock expires; until then, restore from another repository',
+    },
+  )
 }
 
-async function matchesArtifact(to: Store, artifact: StoredObject, found: ObjectInfo, options: ReplicateObjectsOptions): Promise<boolean> {
+async function matchesArtifact(
+  to: Store,
+  artifact: StoredObject,
+  found: ObjectInfo,
+  options: ReplicateObjectsOptions,
+): Promise<boolean> {
   const { signal, isRepair, isPublished } = options
   if (found.size !== artifact.storedBytes) return false
   const canCompareCrc = found.crc32 !== undefined && artifact.storeChecksum !== undefined

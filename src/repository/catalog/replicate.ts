@@ -1,12 +1,18 @@
 /**
- * Replicates recovery points to another repository, with their verification, hold, key rotation and recovery set records.
+ * Replicates recovery points to another repository, with their verification, hold, key rotation and recovery set
+ * records.
  *
- * Objects keep their keys and bytes, so signatures remain valid and a replica is read like the original. The manifest is written last, so
- * an interruption never publishes an incomplete replica.
+ * Objects keep their keys and bytes, so signatures remain valid and a replica is read like the original. The manifest
+ * is written last, so an interruption never publishes an incomplete replica.
  */
 import { z } from 'zod'
 import { errors, ignoreErrorCodes, hasErrorCode } from '../../core/errors.ts'
-import { isRestoreDepth, listStoredObjects, VERIFICATION_DEPTHS, type VerificationDepth } from '../../core/records/schemas.ts'
+import {
+  isRestoreDepth,
+  listStoredObjects,
+  VERIFICATION_DEPTHS,
+  type VerificationDepth,
+} from '../../core/records/schemas.ts'
 import { readObject, type Store, abortPendingUploads, compareKeys, type StoreReader } from '../stores/store.ts'
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { describeShortLock, extendLocks } from './extend-locks.ts'
@@ -23,7 +29,13 @@ import {
   SETS_PREFIX,
 } from './layout.ts'
 import { type PublishOptions, readManifest, writeManifest } from './manifests.ts'
-import { misplacedRecordError, type CatalogProblem, type CatalogReadContext, parseSignedRecord, readOrReport } from './signed-records.ts'
+import {
+  misplacedRecordError,
+  type CatalogProblem,
+  type CatalogReadContext,
+  parseSignedRecord,
+  readOrReport,
+} from './signed-records.ts'
 import { readSet } from './set-records.ts'
 import { blake3Hex } from './signing.ts'
 import { putAnnotation, requireAnnotationKey } from './annotations.ts'
@@ -31,7 +43,10 @@ import { putAnnotation, requireAnnotationKey } from './annotations.ts'
 /** The objects and bytes that were transferred for one recovery point. */
 export interface ReplicatedPoint extends ReplicationTotals {
   id: string
-  /** One message for each invalid verification, hold or key rotation record, which was not replicated, and for a refused lock. */
+  /**
+   * One message for each invalid verification, hold or key rotation record, which was not replicated, and for a refused
+   * lock.
+   */
   problems: string[]
 }
 
@@ -59,10 +74,13 @@ export async function replicatePoint(
   const parentManifests = await mapConcurrently(manifest.parents, (parent) => to.head(manifestKey(source, parent)))
   const missingParent = manifest.parents.find((_, at) => !parentManifests[at])
   if (missingParent)
-    throw errors.notFound(`Cannot replicate ${id}: it depends on ${missingParent}, which has no replica in ${to.name}`, {
-      object: missingParent,
-      next: `holdfast point replicate ${source}`,
-    })
+    throw errors.notFound(
+      `Cannot replicate ${id}: it depends on ${missingParent}, which has no replica in ${to.name}`,
+      {
+        object: missingParent,
+        next: `holdfast point replicate ${source}`,
+      },
+    )
   const replicateOwnAnnotations = async () => {
     const prefix = pointPrefix(source, id)
     const missing = findMissingAnnotations(await listMetadata(from.store, prefix), await listMetadata(to, prefix))
@@ -75,7 +93,8 @@ export async function replicatePoint(
   const isPublished = (object: string) => !object.startsWith(dataPrefix(source, id))
   const objects = listStoredObjects(manifest)
   const sent = await replicateObjects(from.store, to, objects, { ...options, isPublished })
-  // The index is needed only if the replica repository becomes the source's own, and its loss then costs one full backup.
+  // The index is needed only if the replica repository becomes the source's own, and its loss then costs one full
+  // backup.
   const index =
     manifest.chunkIndex &&
     (await replicateObjects(from.store, to, [manifest.chunkIndex], { ...options, onProgress: undefined }).catch(
@@ -84,7 +103,10 @@ export async function replicatePoint(
   const problems = await replicateOwnAnnotations()
   const refusal = await extendLocks(to, { source, keys: objects.map((object) => object.key).filter(isPublished) })
   if (refusal) problems.push(describeShortLock(id, refusal))
-  const isCreated = await writeManifest(to, manifest, bytes, { requireCurrent: options.requireCurrent, next: 'replicate it again' })
+  const isCreated = await writeManifest(to, manifest, bytes, {
+    requireCurrent: options.requireCurrent,
+    next: 'replicate it again',
+  })
   if (!isCreated && !(await readObject(to, key)).equals(bytes)) throw manifestConflictError(to, key)
   return { id, objects: sent.objects + (index?.objects ?? 0), bytes: sent.bytes + (index?.bytes ?? 0), problems }
 }
@@ -97,13 +119,16 @@ async function hasSameManifest(to: Store, key: string, bytes: Buffer): Promise<b
 }
 
 const manifestConflictError = (to: Store, key: string) =>
-  errors.storeConflict(`Cannot write ${key} to ${to.name}: a different manifest already exists, and was kept`, { object: key })
+  errors.storeConflict(`Cannot write ${key} to ${to.name}: a different manifest already exists, and was kept`, {
+    object: key,
+  })
 
 /**
  * Compares the recovery points of a source with their replicas in another store, using only the object listings.
  *
- * @returns One entry per recovery point that is published in both stores. `missingAnnotations` has the keys of the verification, hold and
- *   key rotation records that the replica lacks. `hasOwnVerification` is true if the replica was verified separately.
+ * @returns One entry per recovery point that is published in both stores. `missingAnnotations` has the keys of the
+ *   verification, hold and key rotation records that the replica lacks. `hasOwnVerification` is true if the replica was
+ *   verified separately.
  */
 export async function compareReplicas(from: CatalogReadContext, to: Store, source: string) {
   const originals = Map.groupBy(await listMetadata(from.store, sourcePrefix(source)), ({ id }) => id)
@@ -118,8 +143,8 @@ export async function compareReplicas(from: CatalogReadContext, to: Store, sourc
 }
 
 /**
- * Updates the metadata of a source's recovery points that are already replicated to the store `to`. Copies their missing verification, hold
- * and key rotation records, and the records of the recovery sets that they belong to.
+ * Updates the metadata of a source's recovery points that are already replicated to the store `to`. Copies their
+ * missing verification, hold and key rotation records, and the records of the recovery sets that they belong to.
  *
  * @returns An error message for each invalid record that was skipped.
  */
@@ -128,7 +153,8 @@ export async function replicateAnnotations(from: CatalogReadContext, to: Store, 
   for (const { id, missingAnnotations } of await compareReplicas(from, to, source)) {
     if (missingAnnotations.length === 0) continue
     const published = await readOrReport(problems, manifestKey(source, id), () => readManifest(from, source, id))
-    if (published) problems.push(...(await copyAnnotations(from, to, { source, id, digest: published.digest }, missingAnnotations)))
+    if (published)
+      problems.push(...(await copyAnnotations(from, to, { source, id, digest: published.digest }, missingAnnotations)))
   }
   const replicatedSets = new Set((await listOwnObjects(to, SETS_PREFIX)).map(({ key }) => key))
   for (const { key } of await listOwnObjects(from.store, SETS_PREFIX)) {
@@ -156,10 +182,15 @@ const annotationSchema = z.looseObject({
 type PointIdentity = { source: string; id: string; digest: string }
 
 /**
- * Copies the verification, hold and key rotation records in `keys` to a replica of the recovery point. Skips invalid records, and returns
- * one problem for each. Signed records of a newer version are copied unchanged.
+ * Copies the verification, hold and key rotation records in `keys` to a replica of the recovery point. Skips invalid
+ * records, and returns one problem for each. Signed records of a newer version are copied unchanged.
  */
-async function copyAnnotations(from: CatalogReadContext, to: Store, point: PointIdentity, keys: string[]): Promise<CatalogProblem[]> {
+async function copyAnnotations(
+  from: CatalogReadContext,
+  to: Store,
+  point: PointIdentity,
+  keys: string[],
+): Promise<CatalogProblem[]> {
   const problems: CatalogProblem[] = []
   const copy = async (key: string) => {
     const bytes = await readObject(from.store, key)
@@ -185,7 +216,8 @@ async function copyAnnotations(from: CatalogReadContext, to: Store, point: Point
 }
 
 /** A test restore is valid for every replica. Verifications at other depths test only one repository. */
-const appliesToReplicas = ({ depth }: { depth?: VerificationDepth }): boolean => depth === undefined || isRestoreDepth(depth)
+const appliesToReplicas = ({ depth }: { depth?: VerificationDepth }): boolean =>
+  depth === undefined || isRestoreDepth(depth)
 
 /** Lists the manifests and the verification, hold and key rotation records below a prefix. */
 const listMetadata = (store: StoreReader, prefix: string): Promise<PointObject[]> =>

@@ -1,4 +1,7 @@
-/** Selects the earlier recovery points whose objects a new backup may reuse, and checks that they are intact and stay locked. */
+/**
+ * Selects the earlier recovery points whose objects a new backup may reuse, and checks that they are intact and stay
+ * locked.
+ */
 import {
   type BasePlan,
   canBeBase,
@@ -59,8 +62,8 @@ export interface ChosenBase extends Pick<BasePlan, 'note' | 'warning'> {
 const INDEX_ERRORS = ['INTEGRITY', 'KEY_WRONG', 'NOT_FOUND', 'POINT_ARCHIVED'] as const
 
 /**
- * Selects the base of a new backup, and extends the object locks of its chain. Without a base, all data is stored again. The number of
- * requests depends only on the number of the chain's objects.
+ * Selects the base of a new backup, and extends the object locks of its chain. Without a base, all data is stored
+ * again. The number of requests depends only on the number of the chain's objects.
  */
 export async function selectBasePoint(catalog: Catalog, store: Store, backup: NewBackup): Promise<ChosenBase> {
   const { source, id, kind, driver, settings } = backup
@@ -93,25 +96,45 @@ export async function selectBasePoint(catalog: Catalog, store: Store, backup: Ne
   }
 }
 
-/** Reads the attachments of the newest chain whose indexes have this worker's key. Returns none if one of them is unusable. */
-async function readNewestAttachments(catalog: Catalog, store: Store, { source, id, signal }: NewBackup): Promise<Attachment[]> {
+/**
+ * Reads the attachments of the newest chain whose indexes have this worker's key. Returns none if one of them is
+ * unusable.
+ */
+async function readNewestAttachments(
+  catalog: Catalog,
+  store: Store,
+  { source, id, signal }: NewBackup,
+): Promise<Attachment[]> {
   const points = await catalog.listEarlierPoints(source, id)
   const [newest] = points.filter(({ indexKeyId }) => indexKeyId === catalog.getSigningKeyId()).sort(newestFirst)
   const chain = await mapConcurrently(listChainIds(newest), (link) => catalog.findManifest(source, link))
   if (chain.length === 0 || !chain.every((manifest) => manifest !== undefined)) return []
-  const index = await loadChunkIndex(store, chain, catalog.getIndexSecret(), signal).catch(ignoreErrorCodes(...INDEX_ERRORS))
+  const index = await loadChunkIndex(store, chain, catalog.getIndexSecret(), signal).catch(
+    ignoreErrorCodes(...INDEX_ERRORS),
+  )
   return index?.attachments ?? []
 }
 
-/** Checks the objects of a planned chain, loads its chunk indexes and extends its locks. If a step fails, returns the reason instead. */
-async function openChain(catalog: Catalog, store: Store, backup: NewBackup, { chain: points = [], number }: BasePlan): Promise<ChosenBase> {
+/**
+ * Checks the objects of a planned chain, loads its chunk indexes and extends its locks. If a step fails, returns the
+ * reason instead.
+ */
+async function openChain(
+  catalog: Catalog,
+  store: Store,
+  backup: NewBackup,
+  { chain: points = [], number }: BasePlan,
+): Promise<ChosenBase> {
   const { source, driver, recipients, signal } = backup
   const id = points.at(-1)?.id
   const chain = await mapConcurrently(points, (point) => catalog.findManifest(source, point.id))
-  if (!chain.every((manifest) => manifest !== undefined)) return { warning: `${points[chain.indexOf(undefined)]?.id} was deleted` }
+  if (!chain.every((manifest) => manifest !== undefined))
+    return { warning: `${points[chain.indexOf(undefined)]?.id} was deleted` }
 
   // A removed key could still read the shared data, and a new key could not.
-  const rekeyed = chain.find(({ encryption }) => encryption.recipients.toSorted().join() !== recipients.toSorted().join())
+  const rekeyed = chain.find(
+    ({ encryption }) => encryption.recipients.toSorted().join() !== recipients.toSorted().join(),
+  )
   if (rekeyed) return { note: `${rekeyed.id} was encrypted for other recipients` }
 
   // A new backup must not depend on an object that is damaged, or that takes hours to retrieve.
@@ -123,7 +146,10 @@ async function openChain(catalog: Catalog, store: Store, backup: NewBackup, { ch
   const [damagedKey] = damage.keys()
   if (damagedKey) {
     const owner = parsePointKey(damagedKey)?.id
-    return { warning: `${owner} is damaged (${damage.get(damagedKey)}). Check it: holdfast verify ${source} ${owner}`, damage }
+    return {
+      warning: `${owner} is damaged (${damage.get(damagedKey)}). Check it: holdfast verify ${source} ${owner}`,
+      damage,
+    }
   }
 
   let deltas: Deltas | undefined
@@ -140,25 +166,45 @@ async function openChain(catalog: Catalog, store: Store, backup: NewBackup, { ch
   return { warning: `the object lock of ${id} would end too early: ${refusal}${alternative}` }
 }
 
-async function loadDeltas(catalog: Catalog, store: Store, manifests: Manifest[], number: number, signal: AbortSignal): Promise<Deltas> {
+async function loadDeltas(
+  catalog: Catalog,
+  store: Store,
+  manifests: Manifest[],
+  number: number,
+  signal: AbortSignal,
+): Promise<Deltas> {
   const chain = await loadChunkIndex(store, manifests, catalog.getIndexSecret(), signal)
-  return { chain, builder: willBeBase(number) ? new IndexBuilder(chain.secret, chain.averageChunkBytes, chain.entryCount) : undefined }
+  return {
+    chain,
+    builder: willBeBase(number) ? new IndexBuilder(chain.secret, chain.averageChunkBytes, chain.entryCount) : undefined,
+  }
 }
 
 /**
- * Compares the objects of a chain with their manifests, and returns the problem of each damaged one by its key. Where the store has no
- * checksum, the objects of deltas are downloaded to check their digests, which needs no key. Those of the full backup are too large for that.
+ * Compares the objects of a chain with their manifests, and returns the problem of each damaged one by its key. Where
+ * the store has no checksum, the objects of deltas are downloaded to check their digests, which needs no key. Those of
+ * the full backup are too large for that.
  *
  * @param found - The store's metadata of each object.
  */
-async function findDamage(store: Store, chain: Manifest[], found: Map<string, ObjectInfo | undefined>, signal: AbortSignal) {
+async function findDamage(
+  store: Store,
+  chain: Manifest[],
+  found: Map<string, ObjectInfo | undefined>,
+  signal: AbortSignal,
+) {
   const artifacts = chain.flatMap((manifest) => manifest.artifacts)
-  const failed = (await checkStoredObjects({ head: async (key) => found.get(key) }, { artifacts })).filter(({ ok }) => !ok)
-  const damage = new Map(failed.map(({ name, actual, expected }) => [name, `${name}: ${actual} instead of ${expected}`]))
+  const failed = (await checkStoredObjects({ head: async (key) => found.get(key) }, { artifacts })).filter(
+    ({ ok }) => !ok,
+  )
+  const damage = new Map(
+    failed.map(({ name, actual, expected }) => [name, `${name}: ${actual} instead of ${expected}`]),
+  )
 
   const deltaIds = chain.flatMap(({ id, deltaNumber }) => (deltaNumber ? id : []))
   const unchecked = listStoredObjects({ artifacts }).filter(
-    ({ key }) => deltaIds.includes(parsePointKey(key)?.id ?? '') && !damage.has(key) && found.get(key)?.crc32 === undefined,
+    ({ key }) =>
+      deltaIds.includes(parsePointKey(key)?.id ?? '') && !damage.has(key) && found.get(key)?.crc32 === undefined,
   )
   await mapConcurrently(unchecked, async (object) => {
     try {
@@ -172,14 +218,16 @@ async function findDamage(store: Store, chain: Manifest[], found: Map<string, Ob
 }
 
 /**
- * Returns the newest recovery point that is not on an abandoned timeline, as the base for an engine's own incremental backup. Returns
- * undefined if a failed verification suggests that its objects are damaged. Such backups form a chain, so this considers every recovery
- * point since the start of the chain.
+ * Returns the newest recovery point that is not on an abandoned timeline, as the base for an engine's own incremental
+ * backup. Returns undefined if a failed verification suggests that its objects are damaged. Such backups form a chain,
+ * so this considers every recovery point since the start of the chain.
  */
 export function selectIncrementalBase(points: readonly PointSummary[]): PointSummary | undefined {
   const [base] = points.filter((point) => !isAbandonedPoint(point)).sort(newestFirst)
   const owners = points.filter(({ id }) => id === base?.id || base?.parents.includes(id))
   const since = Math.min(...owners.map(({ createdAt }) => Date.parse(createdAt)))
   if (owners.some(({ hasNewerRecords }) => hasNewerRecords)) return undefined
-  return points.some(({ verification, createdAt }) => verification?.ok === false && Date.parse(createdAt) >= since) ? undefined : base
+  return points.some(({ verification, createdAt }) => verification?.ok === false && Date.parse(createdAt) >= since)
+    ? undefined
+    : base
 }

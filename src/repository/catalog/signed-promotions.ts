@@ -1,4 +1,7 @@
-/** Reads and writes the signed records of promotions, from which an old primary learns of its successor without reaching it. */
+/**
+ * Reads and writes the signed records of promotions, from which an old primary learns of its successor without reaching
+ * it.
+ */
 import { z } from 'zod'
 import { defineRecord } from '../../core/records/schemas.ts'
 import { listOwnObjects, PROMOTIONS_ROOT } from './layout.ts'
@@ -28,10 +31,17 @@ export async function recordPromotion(context: CatalogContext, promotion: Promot
   if (!(await context.store.head(key))) await context.store.put(key, bytes, { ifAbsent: true })
 }
 
-/** Returns the promotions of a group to timelines above `timeline`, in no particular order. Ignores records without a trusted signature. */
+/**
+ * Returns the promotions of a group to timelines above `timeline`, in no particular order. Ignores records without a
+ * trusted signature.
+ */
 export async function listPromotions(context: CatalogContext, group: string, timeline: number): Promise<Promotion[]> {
   const prefix = groupPrefix(group)
-  const newer = (await listOwnObjects(context.store, prefix)).filter(({ key }) => Number.parseInt(key.slice(prefix.length), 10) > timeline)
-  const found = await Promise.all(newer.map(({ key }) => readOrReport([], key, () => readRecord(context, recordSchema, key))))
+  const newer = (await listOwnObjects(context.store, prefix)).filter(
+    ({ key }) => Number.parseInt(key.slice(prefix.length), 10) > timeline,
+  )
+  const found = await Promise.all(
+    newer.map(({ key }) => readOrReport([], key, () => readRecord(context, recordSchema, key))),
+  )
   return found.flatMap((entry) => (entry?.record.group === group ? entry.record : []))
 }

@@ -30,7 +30,10 @@ export interface CatalogContext {
   store: Store
   /** Signs new records. If the signer is absent, every operation that needs a signature throws. */
   signer?: Signer
-  /** The error from loading the configured signing key, if loading failed. Every write that needs a signature throws this error. */
+  /**
+   * The error from loading the configured signing key, if loading failed. Every write that needs a signature throws
+   * this error.
+   */
   signerError?: HoldfastError
   /** The configured ID of the repository. */
   repositoryId?: string
@@ -45,7 +48,10 @@ export interface CatalogReadContext {
   verifier: Verifier
 }
 
-/** Returns the context's signer. Throws KEY_MISSING if no signing key is configured, or CONFIG_INVALID if the key is unusable. */
+/**
+ * Returns the context's signer. Throws KEY_MISSING if no signing key is configured, or CONFIG_INVALID if the key is
+ * unusable.
+ */
 export function requireSigner({ signer, signerError }: CatalogContext): Signer {
   if (signer) return signer
   const next = 'set signing.privateKeyFile in holdfast.yaml'
@@ -68,8 +74,8 @@ export function signRecord<T extends object>(context: CatalogContext, schema: z.
 }
 
 /**
- * Runs an optional write, and returns its error instead of throwing. Restores, verifications and listings use this function, because they
- * must work with read-only access.
+ * Runs an optional write, and returns its error instead of throwing. Restores, verifications and listings use this
+ * function, because they must work with read-only access.
  *
  * @returns The result of the write, or its error, such as a full disk, a read-only repository or a missing signing key.
  * @throws Any error that is not a HoldfastError.
@@ -101,10 +107,12 @@ export function parseSignedRecord<T>(verifier: Verifier, schema: z.ZodType<T>, k
   const parsed = schema.safeParse(json, { reportInput: true })
   if (parsed.success && !unknown) return { record: parsed.data, bytes, digest: blake3Hex(bytes) }
 
-  // Anyone with write access can copy a signed record over another one, which must not pass for the work of a newer version.
+  // Anyone with write access can copy a signed record over another one, which must not pass for the work of a newer
+  // version.
   const issues = parsed.error?.issues ?? []
   const point = parsePointKey(key)
-  if (issues.some(({ path }) => path.join() === 'type')) throw misplacedRecordError(key, `it has the type ${JSON.stringify(json['type'])}`)
+  if (issues.some(({ path }) => path.join() === 'type'))
+    throw misplacedRecordError(key, `it has the type ${JSON.stringify(json['type'])}`)
   if (point && (point.source !== json['source'] || point.id !== json['id']))
     throw misplacedRecordError(key, `it belongs to ${json['source']} ${json['id']}`)
 
@@ -124,11 +132,16 @@ export interface CatalogProblem {
 }
 
 /**
- * Reads a record with the function `read`. If the record is invalid or needs a newer version, adds an entry to `problems` instead of throwing.
+ * Reads a record with the function `read`. If the record is invalid or needs a newer version, adds an entry to
+ * `problems` instead of throwing.
  *
  * @returns The record, or undefined if it is invalid or no longer exists.
  */
-export async function readOrReport<T>(problems: CatalogProblem[], key: string, read: () => Promise<T>): Promise<T | undefined> {
+export async function readOrReport<T>(
+  problems: CatalogProblem[],
+  key: string,
+  read: () => Promise<T>,
+): Promise<T | undefined> {
   try {
     return await read()
   } catch (error) {
@@ -139,8 +152,13 @@ export async function readOrReport<T>(problems: CatalogProblem[], key: string, r
 }
 
 /** Returns the record at a key, or undefined if it is missing or invalid. Throws UPGRADE_REQUIRED. */
-export async function findValidRecord<T>(context: CatalogReadContext, schema: z.ZodType<T>, key: string): Promise<T | undefined> {
-  return (await readRecord(context, schema, key).catch(ignoreErrorCodes('NOT_FOUND', 'SIGNATURE_INVALID', 'INTEGRITY')))?.record
+export async function findValidRecord<T>(
+  context: CatalogReadContext,
+  schema: z.ZodType<T>,
+  key: string,
+): Promise<T | undefined> {
+  return (await readRecord(context, schema, key).catch(ignoreErrorCodes('NOT_FOUND', 'SIGNATURE_INVALID', 'INTEGRITY')))
+    ?.record
 }
 
 /** Returns true if a record is intact, and only a newer version of Holdfast can read it. */

@@ -1,5 +1,16 @@
-/** Computes the canonical JSON, digests and Ed25519 signatures of records. A signature covers every field except `signature`. */
-import { createPrivateKey, createPublicKey, generateKeyPairSync, hkdfSync, type KeyObject, sign, verify } from 'node:crypto'
+/**
+ * Computes the canonical JSON, digests and Ed25519 signatures of records. A signature covers every field except
+ * `signature`.
+ */
+import {
+  createPrivateKey,
+  createPublicKey,
+  generateKeyPairSync,
+  hkdfSync,
+  type KeyObject,
+  sign,
+  verify,
+} from 'node:crypto'
 import { blake3 } from '@napi-rs/blake-hash'
 import canonicalize from 'canonicalize'
 import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
@@ -10,15 +21,18 @@ export interface Signer {
   readonly keyId: string
   /** Returns the record with a new signature, replacing any existing one. Deterministic. */
   sign<T extends object>(record: T): T & { signature: Signature }
-  /** Derives 32 secret bytes from the private key. Every worker that publishes backups has that key, and no repository contains it. */
+  /**
+   * Derives 32 secret bytes from the private key. Every worker that publishes backups has that key, and no repository
+   * contains it.
+   */
   deriveSecret(purpose: string): Buffer
 }
 
 /** Checks record signatures against the configured public keys. */
 export interface Verifier {
   /**
-   * Verifies a record's signature and returns the ID of the signing key. Throws SIGNATURE_INVALID if the signature is missing, wrong or
-   * from an unknown key. `object` names the record in the error message.
+   * Verifies a record's signature and returns the ID of the signing key. Throws SIGNATURE_INVALID if the signature is
+   * missing, wrong or from an unknown key. `object` names the record in the error message.
    */
   verify(record: object, object: string): string
   /** Returns true if a public key with this ID is configured. */
@@ -37,7 +51,8 @@ export function createSigner({ keyId, privateKeyPem, file }: KeyLabel & { privat
   const key = parsePrivateKey(privateKeyPem, { keyId, file })
   return {
     keyId,
-    deriveSecret: (purpose) => Buffer.from(hkdfSync('sha256', key.export({ type: 'pkcs8', format: 'der' }), '', purpose, 32)),
+    deriveSecret: (purpose) =>
+      Buffer.from(hkdfSync('sha256', key.export({ type: 'pkcs8', format: 'der' }), '', purpose, 32)),
     sign(record) {
       const unsigned = withoutSignature(record)
       const value = sign(null, canonicalBytes(unsigned), key).toString('base64')
@@ -59,26 +74,43 @@ export function createVerifier(publicKeys: Record<string, string>): Verifier {
     verify(record, object) {
       const { signature: found } = record as { signature?: { algorithm?: unknown } }
       if (found?.algorithm && found.algorithm !== 'ed25519')
-        throw invalidSignatureError(object, 'its signature has an unknown algorithm. If a newer version wrote it, upgrade Holdfast')
+        throw invalidSignatureError(
+          object,
+          'its signature has an unknown algorithm. If a newer version wrote it, upgrade Holdfast',
+        )
       const signature = signatureSchema.safeParse(found)
       if (!signature.success) throw invalidSignatureError(object, 'it has no signature')
       const { keyId, value } = signature.data
       const key = keys.get(keyId)
-      if (!key) throw invalidSignatureError(object, `it is signed with the key "${keyId}", which is not among the trusted public keys`)
+      if (!key)
+        throw invalidSignatureError(
+          object,
+          `it is signed with the key "${keyId}", which is not among the trusted public keys`,
+        )
       const unsigned = withoutSignature(record)
       const isSigned = (bytes: Buffer) => verify(null, bytes, key, Buffer.from(value, 'base64'))
-      // Fast path: a record parsed from canonical JSON is already in canonical order, and canonicalizing it again takes 20 times as long.
+      // Fast path: a record parsed from canonical JSON is already in canonical order, and canonicalizing it again takes
+      // 20 times as long.
       if (!isSigned(Buffer.from(JSON.stringify(unsigned))) && !isSigned(canonicalBytes(unsigned)))
-        throw invalidSignatureError(object, `it was changed after it was signed with the key "${keyId}", or another key signed it`)
+        throw invalidSignatureError(
+          object,
+          `it was changed after it was signed with the key "${keyId}", or another key signed it`,
+        )
       return keyId
     },
   }
 }
 
-/** Generates an Ed25519 key pair: a PKCS#8 PEM for the worker's key file, and the raw public key in base64 for the configuration. */
+/**
+ * Generates an Ed25519 key pair: a PKCS#8 PEM for the worker's key file, and the raw public key in base64 for the
+ * configuration.
+ */
 export function generateSigningKey(): { privateKeyPem: string; publicKey: string } {
   const { privateKey } = generateKeyPairSync('ed25519')
-  return { privateKeyPem: privateKey.export({ type: 'pkcs8', format: 'pem' }).toString(), publicKey: exportPublicKey(privateKey) }
+  return {
+    privateKeyPem: privateKey.export({ type: 'pkcs8', format: 'pem' }).toString(),
+    publicKey: exportPublicKey(privateKey),
+  }
 }
 
 /**
@@ -91,7 +123,10 @@ export function derivePublicKey(privateKeyPem: string, label: KeyLabel): string 
 }
 
 function exportPublicKey(privateKey: KeyObject): string {
-  return createPublicKey(privateKey).export({ type: 'spki', format: 'der' }).subarray(SPKI_PREFIX.length).toString('base64')
+  return createPublicKey(privateKey)
+    .export({ type: 'spki', format: 'der' })
+    .subarray(SPKI_PREFIX.length)
+    .toString('base64')
 }
 
 /** Identifies a key in error messages. */
@@ -138,7 +173,8 @@ function withoutSignature(record: object): object {
  */
 export function canonicalBytes(record: unknown): Buffer {
   const text = canonicalize(record)
-  if (text === undefined) throw new TypeError('a record must be JSON: objects, arrays, strings, finite numbers, true, false, null')
+  if (text === undefined)
+    throw new TypeError('a record must be JSON: objects, arrays, strings, finite numbers, true, false, null')
   return Buffer.from(text)
 }
 

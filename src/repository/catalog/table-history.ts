@@ -20,7 +20,8 @@ import { describeVerificationFailure } from '../../core/points/verification-fail
 type ManifestReader<Point> = (point: Point) => Promise<Manifest | undefined>
 
 /**
- * Returns the history of each table that is in a recovery point. Reads one manifest for each recovery point, and no data.
+ * Returns the history of each table that is in a recovery point. Reads one manifest for each recovery point, and no
+ * data.
  *
  * @param tables - Names as a person types them, like `orders` or `sales."Orders"`.
  * @throws INPUT_INVALID if a name is ambiguous.
@@ -48,13 +49,16 @@ export const isProposable = (point: PointSummary, points: readonly PointSummary[
   !isFutureDated(point, Date.now()) &&
   !describeVerificationFailure(point, points)
 
-/** Returns the rows of a live table, with `rows` absent if it is missing. Returns undefined if that cannot be found out. */
+/**
+ * Returns the rows of a live table, with `rows` absent if it is missing. Returns undefined if that cannot be found out.
+ */
 type LiveTableReader = (table: string) => Promise<{ rows?: number } | undefined>
 
 /**
  * Proposes the last recovery point from before the tables shrank or vanished.
  *
- * @returns The ID of the recovery point, and a note with the reason. If no table has lost rows, at most a note about changed columns.
+ * @returns The ID of the recovery point, and a note with the reason. If no table has lost rows, at most a note about
+ *   changed columns.
  */
 export async function proposeTablePoint(
   points: readonly PointSummary[],
@@ -67,7 +71,10 @@ export async function proposeTablePoint(
   const histories = await readTableHistories(candidates, tables, readManifest)
 
   // The live table shows a mistake that no backup has yet.
-  const found = await mapConcurrently(histories, async (history) => findLikelyMistake(history, await readLive(history.table), now) ?? [])
+  const found = await mapConcurrently(
+    histories,
+    async (history) => findLikelyMistake(history, await readLive(history.table), now) ?? [],
+  )
 
   // One recovery point must precede every large loss. A small loss in one table must not make it older than that.
   const mistakes = found.flat().sort((a, b) => newestFirst(a.drop.from, b.drop.from))

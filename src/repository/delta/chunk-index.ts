@@ -3,10 +3,21 @@ import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { errors } from '../../core/errors.ts'
 import { type Artifact, type Manifest, type StoredObject, storedObjectSchema } from '../../core/records/schemas.ts'
 import type { StoreReader } from '../stores/store.ts'
-import { COPY_FLAG, type CopyEntry, DIGEST_BYTES, downloadIndex, ENTRY_BYTES, ITEM_FLAG, parseCopyEntry } from './index-builder.ts'
+import {
+  COPY_FLAG,
+  type CopyEntry,
+  DIGEST_BYTES,
+  downloadIndex,
+  ENTRY_BYTES,
+  ITEM_FLAG,
+  parseCopyEntry,
+} from './index-builder.ts'
 import { INSTRUCTION_BYTES } from './instructions.ts'
 
-/** A range of a stored object after decryption and decompression. In a delta, it is within the inserted bytes of one instruction. */
+/**
+ * A range of a stored object after decryption and decompression. In a delta, it is within the inserted bytes of one
+ * instruction.
+ */
 export interface BaseRange {
   object: StoredObject
   offset: number
@@ -21,7 +32,10 @@ interface IndexedObject {
   /** The position of its backup in the chain, from 0. */
   member: number
   firstEntry: number
-  /** For a delta, where each of its entries starts: in the rebuilt content, and in the stored object. The last elements are the ends. */
+  /**
+   * For a delta, where each of its entries starts: in the rebuilt content, and in the stored object. The last elements
+   * are the ends.
+   */
   layout?: { starts: Float64Array; storedStarts: Float64Array }
 }
 
@@ -46,10 +60,16 @@ export interface Attachment {
 
 /** Number of entries between two cached positions. */
 const POSITION_INTERVAL = 16
-/** Number of entries after the previous match that are tried first. This keeps repeated chunks, such as empty pages, in order. */
+/**
+ * Number of entries after the previous match that are tried first. This keeps repeated chunks, such as empty pages, in
+ * order.
+ */
 const LOOKAHEAD = 16
 
-/** Returns the last of `count` positions at which `isReached` is true, or 0. `isReached` must be true up to some position, and then false. */
+/**
+ * Returns the last of `count` positions at which `isReached` is true, or 0. `isReached` must be true up to some
+ * position, and then false.
+ */
 function searchLast(count: number, isReached: (at: number) => boolean): number {
   let low = 0
   for (let high = count - 1; low < high; ) {
@@ -89,7 +109,8 @@ class BackupIndex {
 
   /** Returns an entry with this digest at or shortly after `near`. */
   findNear(digest: Buffer, near: number): number | undefined {
-    for (let entry = near; entry < Math.min(near + LOOKAHEAD, this.count); entry++) if (this.#matches(entry, digest, 0)) return entry
+    for (let entry = near; entry < Math.min(near + LOOKAHEAD, this.count); entry++)
+      if (this.#matches(entry, digest, 0)) return entry
     return undefined
   }
 
@@ -113,7 +134,8 @@ class BackupIndex {
       const length = this.#length(firstEntry + at)
       const copy = this.getCopy(firstEntry + at)
       layout.starts[at + 1] = (layout.starts[at] as number) + length
-      layout.storedStarts[at + 1] = (layout.storedStarts[at] as number) + (copy ? copy.instructions * INSTRUCTION_BYTES : length)
+      layout.storedStarts[at + 1] =
+        (layout.storedStarts[at] as number) + (copy ? copy.instructions * INSTRUCTION_BYTES : length)
     }
     return layout
   }
@@ -196,9 +218,11 @@ export class ChunkIndex {
   }
 
   /**
-   * Returns an entry with this digest. A newer backup is preferred: it has stored the chunk again only because the older one was out of order.
+   * Returns an entry with this digest. A newer backup is preferred: it has stored the chunk again only because the
+   * older one was out of order.
    *
-   * @param near - For each backup of the chain, the entry after its previous match. A match shortly after one of them takes precedence.
+   * @param near - For each backup of the chain, the entry after its previous match. A match shortly after one of them
+   *   takes precedence.
    */
   find(digest: Buffer, near: readonly number[] = []): IndexMatch | undefined {
     let newest: IndexMatch | undefined
@@ -226,9 +250,14 @@ export class ChunkIndex {
 
     const { starts, storedStarts } = layout
     const end = offset + length
-    const unknown = () => errors.unexpected(`the chunk index does not locate the bytes ${offset} to ${end} of ${stored.key}`)
+    const unknown = () =>
+      errors.unexpected(`the chunk index does not locate the bytes ${offset} to ${end} of ${stored.key}`)
     if (end > (starts.at(-1) as number)) throw unknown()
-    for (let at = searchLast(starts.length, (index) => (starts[index] as number) <= offset); (starts[at] as number) < end; at++) {
+    for (
+      let at = searchLast(starts.length, (index) => (starts[index] as number) <= offset);
+      (starts[at] as number) < end;
+      at++
+    ) {
       const start = starts[at] as number
       const from = Math.max(start, offset)
       const count = Math.min(starts[at + 1] as number, end) - from
@@ -248,7 +277,8 @@ export class ChunkIndex {
     let firstEntry = 0
     for (const { key, entries: count } of header.objects) {
       const artifact = listed.get(key)
-      if (!artifact) throw errors.integrity(`${indexKey} refers to ${key}, which is not in the manifest`, { object: indexKey })
+      if (!artifact)
+        throw errors.integrity(`${indexKey} refers to ${key}, which is not in the manifest`, { object: indexKey })
 
       // Later backups copy from the stored form of a delta, and not from its rebuilt content.
       const layout = artifact.bases && index.buildLayout(firstEntry, count)

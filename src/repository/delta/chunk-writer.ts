@@ -1,6 +1,6 @@
 /**
- * Cuts a stream into chunks, stores them and adds them to the chunk index. In a delta backup, a chunk that its chain already has is replaced
- * by an instruction to copy it.
+ * Cuts a stream into chunks, stores them and adds them to the chunk index. In a delta backup, a chunk that its chain
+ * already has is replaced by an instruction to copy it.
  */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { Hasher as GearHasher } from 'gearhash-jit'
@@ -22,9 +22,9 @@ export interface Deltas {
 }
 
 /**
- * A restore reads the objects of each backup of the chain sequentially, so returning to earlier data means reading an object again. This is
- * allowed once the new data since the last return amounts to this fraction of the object. Otherwise one moved chunk could double the time of
- * a restore.
+ * A restore reads the objects of each backup of the chain sequentially, so returning to earlier data means reading an
+ * object again. This is allowed once the new data since the last return amounts to this fraction of the object.
+ * Otherwise one moved chunk could double the time of a restore.
  */
 const REREAD_FRACTION = 1 / 16
 /** The cost of opening an object, as a number of bytes that could be read in the same time. */
@@ -33,7 +33,8 @@ const getRereadCost = ({ object }: BaseRange): number => OPEN_COST_BYTES + (obje
 const MAX_FOUND_ITEMS = 8192
 
 /**
- * Writes one logical stream of a backup. All methods that take bytes copy them. Call `drain` regularly, and finally `end` or `abort`.
+ * Writes one logical stream of a backup. All methods that take bytes copy them. Call `drain` regularly, and finally
+ * `end` or `abort`.
  *
  * An item is a part of the stream, such as a file, that a later backup can reuse by its identity without reading it.
  */
@@ -79,7 +80,10 @@ export class ChunkWriter {
     this.#base = chain
     this.#entries = builder?.openStream()
     this.#hasOnlyChunks = options.hasOnlyChunks === true
-    this.#digests = index && { chunk: createDigest(index.secret, 'chunk'), item: createDigest(index.secret, `item ${options.role}`) }
+    this.#digests = index && {
+      chunk: createDigest(index.secret, 'chunk'),
+      item: createDigest(index.secret, `item ${options.role}`),
+    }
     // The high bits of a gear hash depend on the last 64 bytes. The first half of an average chunk is not searched.
     const bits = BigInt(Math.log2(this.averageChunkBytes) - 1)
     this.#gear = new GearHasher(((1n << bits) - 1n) << (64n - bits))
@@ -94,7 +98,8 @@ export class ChunkWriter {
     this.#content?.update(bytes)
     for (let at = 0; at < bytes.length; ) {
       const skip = this.#digests ? this.averageChunkBytes / 2 - (this.#filled - this.#chunkStart) : bytes.length
-      // The hasher copies its input, so a small window is faster. A window never crosses the point where `#take` ends the chunk.
+      // The hasher copies its input, so a small window is faster. A window never crosses the point where `#take` ends
+      // the chunk.
       const room = this.#maxChunkBytes - (this.#filled - this.#chunkStart)
       const window = bytes.subarray(at, at + (skip > 0 ? skip : Math.min(room, 8192)))
       const match = skip > 0 ? -1 : this.#gear.nextMatch(window)
@@ -104,7 +109,10 @@ export class ChunkWriter {
     }
   }
 
-  /** Appends bytes to the current chunk. The chunk ends only with `cut` or `endItem`, or when it reaches 256 KiB or eight times the average. */
+  /**
+   * Appends bytes to the current chunk. The chunk ends only with `cut` or `endItem`, or when it reaches 256 KiB or
+   * eight times the average.
+   */
   append(bytes: Buffer): void {
     this.#content?.update(bytes)
     this.#take(bytes)
@@ -132,8 +140,8 @@ export class ChunkWriter {
   }
 
   /**
-   * Ends the current chunk and segment, so that the bytes before and after this point can be downloaded separately. A delta backup keeps a
-   * small segment open, because it is cheap to download.
+   * Ends the current chunk and segment, so that the bytes before and after this point can be downloaded separately. A
+   * delta backup keeps a small segment open, because it is cheap to download.
    */
   endSegment(): void {
     this.cut()
@@ -144,7 +152,8 @@ export class ChunkWriter {
 
   /** Ends the item that began after the previous item. Without an identity, later backups can find only its chunks. */
   endItem(identity?: string): void {
-    // An identity has only one entry in a chain. With two, it would be unclear which of them a driver has compared with the source.
+    // An identity has only one entry in a chain. With two, it would be unclear which of them a driver has compared with
+    // the source.
     const isNew = identity !== undefined && this.#entries !== undefined && this.#findItem(identity) === undefined
     const digest = isNew ? this.#digests?.item(identity) : undefined
     // An item of one chunk needs only one index entry.
@@ -156,7 +165,9 @@ export class ChunkWriter {
     this.#itemStart = undefined
   }
 
-  /** Returns true if this is a delta backup, and its chain has an item with this identity in a stream of the same role. */
+  /**
+   * Returns true if this is a delta backup, and its chain has an item with this identity in a stream of the same role.
+   */
   has(identity: string): boolean {
     const match = this.#findItem(identity)
     if (this.#found.size === MAX_FOUND_ITEMS) this.#found.clear()
@@ -165,7 +176,8 @@ export class ChunkWriter {
   }
 
   /**
-   * Appends an item of the chain without reading it. Items should be reused in their original order, which a restore reads fastest.
+   * Appends an item of the chain without reading it. Items should be reused in their original order, which a restore
+   * reads fastest.
    *
    * @returns The length of the item in bytes.
    */
@@ -182,8 +194,8 @@ export class ChunkWriter {
   }
 
   /**
-   * Appends `length` bytes at `offset` in the content of an artifact of the chain, without reading them. If that artifact is a delta, its
-   * stream must have been written without `reuse` and `hasOnlyChunks`.
+   * Appends `length` bytes at `offset` in the content of an artifact of the chain, without reading them. If that
+   * artifact is a delta, its stream must have been written without `reuse` and `hasOnlyChunks`.
    */
   reuseRange(key: string, offset: number, length: number): void {
     const object = this.#base?.findObject(key)
@@ -204,7 +216,10 @@ export class ChunkWriter {
     this.#flush(true)
     const segments = await this.#uploader.end()
     this.#entries?.objects.push(...segments.map(({ artifact, entries }) => ({ key: artifact.key, entries })))
-    return segments.map(({ artifact }) => ({ ...artifact, ...(this.#content && { contentBlake3: this.#content.digest('hex') }) }))
+    return segments.map(({ artifact }) => ({
+      ...artifact,
+      ...(this.#content && { contentBlake3: this.#content.digest('hex') }),
+    }))
   }
 
   /** Aborts the running uploads, and resolves when they have ended. */
@@ -230,7 +245,12 @@ export class ChunkWriter {
 
   #take(bytes: Buffer): void {
     for (let at = 0; at < bytes.length; ) {
-      const count = bytes.copy(this.#block, this.#filled, at, at + this.#maxChunkBytes - (this.#filled - this.#chunkStart))
+      const count = bytes.copy(
+        this.#block,
+        this.#filled,
+        at,
+        at + this.#maxChunkBytes - (this.#filled - this.#chunkStart),
+      )
       at += count
       this.#filled += count
       this.position += count
@@ -263,7 +283,10 @@ export class ChunkWriter {
     return true
   }
 
-  /** Adds the instruction for a stored range. `origin` and `originOffset` are its `object` and `offset` in a `CopyEntry`. */
+  /**
+   * Adds the instruction for a stored range. `origin` and `originOffset` are its `object` and `offset` in a
+   * `CopyEntry`.
+   */
   #copy(range: BaseRange, origin: number, originOffset: number): void {
     const { object, offset, length } = range
     const last = this.#instructions.at(-1) as PendingInstruction
@@ -307,6 +330,9 @@ export class ChunkWriter {
     const before = this.#flushed
     this.#flushed = { position: this.position, entries: this.#entries?.count ?? 0 }
     const counts = { plainBytes: this.position - before.position, entries: this.#flushed.entries - before.entries }
-    this.#uploader.add({ bytes: this.#block.subarray(0, this.#filled), instructions: this.#instructions, ...counts }, isLast)
+    this.#uploader.add(
+      { bytes: this.#block.subarray(0, this.#filled), instructions: this.#instructions, ...counts },
+      isLast,
+    )
   }
 }

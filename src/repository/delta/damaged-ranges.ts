@@ -9,7 +9,8 @@ import { type ByteRange, INSTRUCTION_BYTES, parseInstruction } from './instructi
  * Reads every object of a stream once, including the bases of a delta.
  *
  * @param segments - The stream's artifacts, in order.
- * @returns A function that tells whether any of `length` bytes at `offset` in the stream are in a missing or damaged object.
+ * @returns A function that tells whether any of `length` bytes at `offset` in the stream are in a missing or damaged
+ *   object.
  * @throws Any error that does not show damage, such as KEY_WRONG or STORE_UNREACHABLE.
  */
 export async function scanForDamage(source: ArtifactSource, segments: readonly Artifact[]) {
@@ -38,7 +39,9 @@ export async function scanForDamage(source: ArtifactSource, segments: readonly A
     }
     const isBaseDamaged = await Array.fromAsync(bases, isDamaged)
     if (!isBaseDamaged.includes(true)) continue
-    const reader = new ByteReader(await readStored(segment), () => errors.integrity(`${key} ends early`, { object: key }))
+    const reader = new ByteReader(await readStored(segment), () =>
+      errors.integrity(`${key} ends early`, { object: key }),
+    )
     for (let position = start; position < end; ) {
       const { base, copyBytes, insertBytes } = parseInstruction(await reader.take(INSTRUCTION_BYTES))
       if (copyBytes > 0 && isBaseDamaged[base]) ranges.push({ start: position, end: position + copyBytes })

@@ -1,8 +1,10 @@
 /**
- * Builds the chunk index of a backup, from which later backups learn which data is already stored. Defines its layout, and reads it back.
+ * Builds the chunk index of a backup, from which later backups learn which data is already stored. Defines its layout,
+ * and reads it back.
  *
- * A worker reads the index without an age identity. The index therefore holds only keyed digests, lengths and positions, and is encrypted
- * with a key from the same secret. The secret is not in the repository, and no restore needs it or the index.
+ * A worker reads the index without an age identity. The index therefore holds only keyed digests, lengths and
+ * positions, and is encrypted with a key from the same secret. The secret is not in the repository, and no restore
+ * needs it or the index.
  */
 import { createCipheriv, createDecipheriv, randomBytes } from 'node:crypto'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
@@ -14,8 +16,8 @@ import { downloadArtifact, requireStoredObject } from '../stream/download.ts'
 /**
  * The entries of an object describe its content in order. Each has 12 bytes and a little-endian 32-bit value:
  *
- * - A chunk that the object stores: its digest, and its length. With 96 bits, two indexes of the maximum size have a collision with a
- *   probability of 2^-52.
+ * - A chunk that the object stores: its digest, and its length. With 96 bits, two indexes of the maximum size have a
+ *   collision with a probability of 2^-52.
  * - An item: its digest, and `ITEM_FLAG` plus the number of preceding entries that form it.
  * - Bytes that a delta copies: the fields of a `CopyEntry`, and `COPY_FLAG` plus their length.
  */
@@ -25,15 +27,21 @@ export const ITEM_FLAG = 2 ** 31
 export const COPY_FLAG = 2 ** 30
 
 /**
- * Copied bytes, as a range in the content of an earlier object of the chain. That object may be a delta too, so one entry can stand for
- * many instructions, and the index grows only with the changes of its own backup.
+ * Copied bytes, as a range in the content of an earlier object of the chain. That object may be a delta too, so one
+ * entry can stand for many instructions, and the index grows only with the changes of its own backup.
  */
 export interface CopyEntry {
-  /** The number of the object among those of the chain's indexes, from 1. It is 0 if no later backup needs the origin of the bytes. */
+  /**
+   * The number of the object among those of the chain's indexes, from 1. It is 0 if no later backup needs the origin of
+   * the bytes.
+   */
   object: number
   offset: number
   length: number
-  /** The number of instructions that begin between the previous entry and the next one. They shift the chunks within the stored object. */
+  /**
+   * The number of instructions that begin between the previous entry and the next one. They shift the chunks within the
+   * stored object.
+   */
   instructions: number
 }
 
@@ -45,16 +53,23 @@ export const parseCopyEntry = (entries: Buffer, at: number): CopyEntry => ({
   length: entries.readUInt32LE(at + DIGEST_BYTES) - COPY_FLAG,
 })
 
-/** Limits the memory of a full backup's index to 100 MB. Data beyond this number of entries is not indexed, so a delta stores it again. */
+/**
+ * Limits the memory of a full backup's index to 100 MB. Data beyond this number of entries is not indexed, so a delta
+ * stores it again.
+ */
 const MAX_ENTRIES = 2 ** 22
 /** The same limit for all indexes of a chain. A delta that would exceed it gets no index, so no backup builds on it. */
 const MAX_CHAIN_ENTRIES = 1.25 * MAX_ENTRIES
 
-/** Returns the average chunk size in bytes for a source of the given size. Up to 256 GiB, the index has at most 2^19 chunks. */
+/**
+ * Returns the average chunk size in bytes for a source of the given size. Up to 256 GiB, the index has at most 2^19
+ * chunks.
+ */
 export const chooseChunkBytes = (sourceBytes: number): number =>
   2 ** Math.min(19, Math.max(13, Math.ceil(Math.log2(Math.max(1, sourceBytes))) - 19))
 
-const deriveKey = (secret: Buffer, purpose: string): Buffer => Blake3Hasher.deriveKey(`holdfast/v1 chunk index ${purpose}`, secret)
+const deriveKey = (secret: Buffer, purpose: string): Buffer =>
+  Blake3Hasher.deriveKey(`holdfast/v1 chunk index ${purpose}`, secret)
 
 /** Creates a keyed hash function. Its result is overwritten by the next call. */
 export function createDigest(secret: Buffer, purpose: string): (input: Buffer | string) => Buffer {
@@ -79,7 +94,10 @@ export class StreamEntries {
   /** The copy entry that is not written yet, because the next copy may continue it. */
   #copy: CopyEntry = { object: 0, offset: 0, length: 0, instructions: 0 }
 
-  /** @param budget - The number of entries that the streams of the index may still add. It becomes negative once an entry was dropped. */
+  /**
+   * @param budget - The number of entries that the streams of the index may still add. It becomes negative once an
+   *   entry was dropped.
+   */
   constructor(budget: { entries: number }) {
     this.#budget = budget
   }
@@ -89,7 +107,10 @@ export class StreamEntries {
     this.#write(digest, bytes)
   }
 
-  /** Adds an item that consists of the entries since `count` had the value `first`. Call `endCopy` before reading that value. */
+  /**
+   * Adds an item that consists of the entries since `count` had the value `first`. Call `endCopy` before reading that
+   * value.
+   */
   addItem(digest: Buffer, first: number): void {
     if (this.#copy.length > 0 || this.#copy.instructions > 0) this.#writeCopy()
     this.#write(digest, ITEM_FLAG + this.count - first)
@@ -176,7 +197,8 @@ export class IndexBuilder {
   }
 
   /**
-   * Adds a partial index that an earlier attempt of this backup stored, so that the final index also covers that attempt's objects.
+   * Adds a partial index that an earlier attempt of this backup stored, so that the final index also covers that
+   * attempt's objects.
    *
    * @throws INTEGRITY or KEY_WRONG, as `downloadIndex` does.
    */
@@ -188,12 +210,16 @@ export class IndexBuilder {
     if (stream.count * ENTRY_BYTES === entries.length) stream.objects.push(...header.objects)
   }
 
-  /** Returns the encrypted index of the streams that are completely among `artifacts`, or undefined if there are none. */
+  /**
+   * Returns the encrypted index of the streams that are completely among `artifacts`, or undefined if there are none.
+   */
   encode(artifacts: readonly Artifact[]): Iterable<Buffer> | undefined {
     // The content of a delta cannot be located without all of its entries.
     if (this.#isDelta && this.#budget.entries < 0) return undefined
     const keys = new Set(artifacts.map(({ key }) => key))
-    const streams = this.#streams.filter(({ objects }) => objects.length > 0 && objects.every(({ key }) => keys.has(key)))
+    const streams = this.#streams.filter(
+      ({ objects }) => objects.length > 0 && objects.every(({ key }) => keys.has(key)),
+    )
     if (streams.length === 0) return undefined
     const { averageChunkBytes, attachment } = this
     const header: IndexHeader = {
@@ -208,7 +234,8 @@ export class IndexBuilder {
       yield Buffer.concat([iv, cipher.update(`${MAGIC}${JSON.stringify(header)}\n`)])
       if (attachment) yield cipher.update(attachment)
       for (const { pages, free } of streams)
-        for (const page of pages) yield cipher.update(page === pages.at(-1) ? page.subarray(0, page.length - free) : page)
+        for (const page of pages)
+          yield cipher.update(page === pages.at(-1) ? page.subarray(0, page.length - free) : page)
     })()
   }
 }

@@ -1,8 +1,9 @@
 /**
  * Defines the content of a delta object, and rebuilds the original bytes from it. docs/format.md specifies the format.
  *
- * A delta is a sequence of instructions. Each copies a range from an object of an earlier backup, and then inserts the bytes that follow it.
- * If that object is a delta too, the range is a part of its inserted bytes, so a restore never has to rebuild an earlier delta.
+ * A delta is a sequence of instructions. Each copies a range from an object of an earlier backup, and then inserts the
+ * bytes that follow it. If that object is a delta too, the range is a part of its inserted bytes, so a restore never
+ * has to rebuild an earlier delta.
  */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors } from '../../core/errors.ts'
@@ -39,10 +40,16 @@ export interface ByteRange {
   end: number
 }
 
-/** Returns the start of an object's key that identifies its recovery point. A restore keeps one object of each recovery point open. */
+/**
+ * Returns the start of an object's key that identifies its recovery point. A restore keeps one object of each recovery
+ * point open.
+ */
 export const getOwnerPrefix = ({ key }: StoredObject): string => key.slice(0, key.indexOf('/data/') + 1)
 
-/** Yields the decrypted and decompressed content of one stored object, and fails at the end if its digest does not match. */
+/**
+ * Yields the decrypted and decompressed content of one stored object, and fails at the end if its digest does not
+ * match.
+ */
 type ObjectReader = (object: StoredObject) => Promise<AsyncIterable<Buffer>>
 
 /** Reads ranges of one object at a time, and starts again if a range lies before the previous one. */
@@ -53,7 +60,8 @@ function createRangeReader(readObject: ObjectReader) {
       if (open?.key !== object.key || open.reader.position > offset) {
         await rangeReader.finish()
         const chunks = (await readObject(object))[Symbol.asyncIterator]()
-        const truncated = () => errors.integrity(`${object.key} is shorter than its manifest says`, { object: object.key })
+        const truncated = () =>
+          errors.integrity(`${object.key} is shorter than its manifest says`, { object: object.key })
         open = { key: object.key, chunks, reader: new ByteReader({ [Symbol.asyncIterator]: () => chunks }, truncated) }
       }
       const { reader } = open
@@ -73,10 +81,15 @@ function createRangeReader(readObject: ObjectReader) {
 /**
  * Yields the content of an artifact, which may be a delta.
  *
- * @param ranges - Ascending ranges that do not overlap. If given, only these bytes are yielded, and bases outside them are not downloaded.
+ * @param ranges - Ascending ranges that do not overlap. If given, only these bytes are yielded, and bases outside them
+ *   are not downloaded.
  * @throws INTEGRITY if an object is damaged, or the result does not have the recorded digest.
  */
-export async function* readContent(artifact: Artifact, readObject: ObjectReader, ranges?: readonly ByteRange[]): AsyncGenerator<Buffer> {
+export async function* readContent(
+  artifact: Artifact,
+  readObject: ObjectReader,
+  ranges?: readonly ByteRange[],
+): AsyncGenerator<Buffer> {
   const own = createRangeReader(readObject)
   const readers = new Map<string, typeof own>()
   const getReader = (object: StoredObject) => {
@@ -96,9 +109,14 @@ export async function* readContent(artifact: Artifact, readObject: ObjectReader,
     const start = position
     position += length
     for (let range = wanted[next]; length > 0 && range && range.start < position; range = wanted[++next]) {
-      if (!object) throw errors.integrity(`${key} copies from an object that its manifest does not list`, { object: key })
+      if (!object)
+        throw errors.integrity(`${key} copies from an object that its manifest does not list`, { object: key })
       const from = Math.max(range.start, start)
-      for await (const chunk of getReader(object).read(object, offset + from - start, Math.min(range.end, position) - from)) {
+      for await (const chunk of getReader(object).read(
+        object,
+        offset + from - start,
+        Math.min(range.end, position) - from,
+      )) {
         hasher?.update(chunk)
         yield chunk
       }

@@ -7,15 +7,24 @@ import { INSTRUCTION_BYTES, type Instruction, writeInstruction } from './instruc
 
 export interface ChunkedPart extends Pick<Artifact, 'part' | 'role' | 'required'> {
   /**
-   * Splits the stream into the artifacts `part/000001`, `part/000002` and so on, each with about this many new bytes before compression.
-   * The size grows every 200 artifacts. Without this option, the stream is one artifact, which also gets a `contentBlake3`.
+   * Splits the stream into the artifacts `part/000001`, `part/000002` and so on, each with about this many new bytes
+   * before compression. The size grows every 200 artifacts. Without this option, the stream is one artifact, which also
+   * gets a `contentBlake3`.
    */
   segmentBytes?: number
-  /** A lower limit for the average chunk size, for a source that may be much larger than its estimate. Must be a power of two. */
+  /**
+   * A lower limit for the average chunk size, for a source that may be much larger than its estimate. Must be a power
+   * of two.
+   */
   minChunkBytes?: number
-  /** `auto` compresses unless a sample is incompressible. The default is `auto` with `segmentBytes`, and otherwise true. */
+  /**
+   * `auto` compresses unless a sample is incompressible. The default is `auto` with `segmentBytes`, and otherwise true.
+   */
   compress?: boolean | 'auto'
-  /** Keeps the index of a delta small. Set it unless later backups reuse items or ranges that a delta has stored in this stream. */
+  /**
+   * Keeps the index of a delta small. Set it unless later backups reuse items or ranges that a delta has stored in this
+   * stream.
+   */
   hasOnlyChunks?: boolean
 }
 
@@ -29,7 +38,9 @@ export type ObjectUpload = (object: {
   onInputWritten(chunk: Buffer): void
 }) => Promise<Artifact>
 
-/** An instruction whose space is reserved at `at` in a block. It is written once its object has a number in the segment. */
+/**
+ * An instruction whose space is reserved at `at` in a block. It is written once its object has a number in the segment.
+ */
 export interface PendingInstruction extends Omit<Instruction, 'base'> {
   at: number
   object?: StoredObject
@@ -63,7 +74,10 @@ export class SegmentUploader {
   readonly #failed = new AbortController()
   #open: Segment | undefined
   readonly #unwritten = new WeakSet<Buffer>()
-  /** The memory of blocks that were uploaded. Without reuse, V8 runs a full garbage collection for every 10 MB of the stream. */
+  /**
+   * The memory of blocks that were uploaded. Without reuse, V8 runs a full garbage collection for every 10 MB of the
+   * stream.
+   */
   readonly freeBlocks: Buffer[] = []
 
   constructor(options: ChunkedPart, upload: ObjectUpload) {
@@ -75,10 +89,14 @@ export class SegmentUploader {
     if (this.#failed.signal.aborted) return
     const { segmentBytes, compress = segmentBytes ? 'auto' : true } = this.#options
     if (isLast && block.plainBytes === 0 && block.entries === 0 && this.#results.length > 0) return
-    // An uncompressed segment ends early if the data becomes compressible. Compressing a few incompressible blocks costs only time.
-    if (segmentBytes && compress === 'auto' && this.#open?.isCompressed === false && isCompressible(block.bytes)) this.close()
+    // An uncompressed segment ends early if the data becomes compressible. Compressing a few incompressible blocks
+    // costs only time.
+    if (segmentBytes && compress === 'auto' && this.#open?.isCompressed === false && isCompressible(block.bytes))
+      this.close()
     if (isLast && !this.#open && this.#addWithoutDelta(block)) return
-    const segment = this.#open ?? this.#start(compress === 'auto' ? isCompressible(block.bytes) : compress, block.instructions.length > 0)
+    const segment =
+      this.#open ??
+      this.#start(compress === 'auto' ? isCompressible(block.bytes) : compress, block.instructions.length > 0)
     for (const { object, at, ...instruction } of block.instructions) {
       if (object && !segment.bases.has(object)) segment.bases.set(object, segment.bases.size)
       writeInstruction(block.bytes, at, { ...instruction, base: (object && segment.bases.get(object)) ?? 0 })
@@ -91,7 +109,10 @@ export class SegmentUploader {
     if (segmentBytes && segment.bytes >= segmentBytes * Math.ceil(this.#results.length / 200) ** 2) this.close()
   }
 
-  /** Handles a whole segment that needs no delta, because it copies nothing or is one object of the base. Returns false otherwise. */
+  /**
+   * Handles a whole segment that needs no delta, because it copies nothing or is one object of the base. Returns false
+   * otherwise.
+   */
   #addWithoutDelta(block: Block): boolean {
     const [only, second] = block.instructions
     if (!only || second) return false
@@ -99,7 +120,10 @@ export class SegmentUploader {
     const { entries } = block
     if (!only.object) this.add({ ...block, bytes: block.bytes.subarray(INSTRUCTION_BYTES), instructions: [] }, true)
     else if (only.insertBytes > 0 || only.offset > 0 || only.copyBytes !== only.object.plainBytes) return false
-    else this.#results.push(Promise.resolve({ artifact: { ...only.object, part: this.#nextPart(), role, required }, entries }))
+    else
+      this.#results.push(
+        Promise.resolve({ artifact: { ...only.object, part: this.#nextPart(), role, required }, entries }),
+      )
     return true
   }
 
@@ -116,11 +140,15 @@ export class SegmentUploader {
     const onInputWritten = (chunk: Buffer) => {
       if (this.#unwritten.delete(chunk)) this.freeBlocks.push(Buffer.from(chunk.buffer))
     }
-    const result = this.#upload({ part: this.#nextPart(), stream, isCompressed, isDelta, onInputWritten }).then((artifact) => ({
-      artifact: { ...artifact, plainBytes: segment.plainBytes, ...(isDelta && { bases: [...segment.bases.keys()] }) },
-      entries: segment.entries,
-    }))
-    const settled = result.catch((error: unknown) => this.#failed.abort(error)).finally(() => this.#running.delete(stream))
+    const result = this.#upload({ part: this.#nextPart(), stream, isCompressed, isDelta, onInputWritten }).then(
+      (artifact) => ({
+        artifact: { ...artifact, plainBytes: segment.plainBytes, ...(isDelta && { bases: [...segment.bases.keys()] }) },
+        entries: segment.entries,
+      }),
+    )
+    const settled = result
+      .catch((error: unknown) => this.#failed.abort(error))
+      .finally(() => this.#running.delete(stream))
     this.#running.set(stream, settled)
     this.#results.push(result)
     this.#open = segment
@@ -141,7 +169,8 @@ export class SegmentUploader {
   async drain(): Promise<void> {
     const { signal } = this.#failed
     while (this.#running.size > MAX_UPLOADS && !signal.aborted) await Promise.race(this.#running.values())
-    if (this.#open?.stream.writableNeedDrain) await once(this.#open.stream, 'drain', { signal }).catch(() => Promise.all(this.#results))
+    if (this.#open?.stream.writableNeedDrain)
+      await once(this.#open.stream, 'drain', { signal }).catch(() => Promise.all(this.#results))
     signal.throwIfAborted()
   }
 

@@ -10,8 +10,8 @@ export async function* readSegments(source: ArtifactSource, segments: readonly A
 }
 
 /**
- * Yields the given ranges of the stream, one after the other. Downloads only the objects that overlap them. Digests are checked at the end
- * of each object, so the bytes are confirmed only if the caller reads to the end.
+ * Yields the given ranges of the stream, one after the other. Downloads only the objects that overlap them. Digests are
+ * checked at the end of each object, so the bytes are confirmed only if the caller reads to the end.
  *
  * @param ranges - Ascending ranges that do not overlap.
  * @throws INTEGRITY if a range ends after the stream.

@@ -1,6 +1,6 @@
 /**
- * Stores a file that is never modified as one object, or reuses the object of an earlier backup. The file is not cut into chunks, so zstd can read
- * it directly, which saves a third of the CPU time.
+ * Stores a file that is never modified as one object, or reuses the object of an earlier backup. The file is not cut
+ * into chunks, so zstd can read it directly, which saves a third of the CPU time.
  */
 import { open, stat } from 'node:fs/promises'
 import { errors } from '../../core/errors.ts'
@@ -40,7 +40,10 @@ export async function storeImmutableFile(
   const copied = digest && find('file content', digest)
   if (copied) return { ...copied, ...part }
   const [artifact, contentBlake3] = await runAllOrStop(
-    [async () => upload(isCompressible(await readSample(file, before.size))), async () => digest ?? digestOfFile(file, signal)],
+    [
+      async () => upload(isCompressible(await readSample(file, before.size))),
+      async () => digest ?? digestOfFile(file, signal),
+    ],
     async () => {},
   )
   const after = await stat(file)
@@ -60,6 +63,8 @@ export async function storeImmutableFile(
 async function readSample(file: string, size: number): Promise<Buffer> {
   const handle = await open(file)
   const position = Math.max(0, Math.floor((size - SAMPLE_BYTES) / 2))
-  const { buffer, bytesRead } = await handle.read(Buffer.allocUnsafe(SAMPLE_BYTES), { position }).finally(() => handle.close())
+  const { buffer, bytesRead } = await handle
+    .read(Buffer.allocUnsafe(SAMPLE_BYTES), { position })
+    .finally(() => handle.close())
   return buffer.subarray(0, bytesRead)
 }

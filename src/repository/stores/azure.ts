@@ -5,7 +5,13 @@ import { crc32 } from 'node:zlib'
 import type { BlockBlobClient, ContainerClient } from '@azure/storage-blob'
 import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import { AZURE_ARCHIVE_TIER } from '../../core/retention/storage-classes.ts'
-import { type AzureOptions, createAzureClient, parseAzureError, REHYDRATE_HINT, toAzureStoreError } from './azure-client.ts'
+import {
+  type AzureOptions,
+  createAzureClient,
+  parseAzureError,
+  REHYDRATE_HINT,
+  toAzureStoreError,
+} from './azure-client.ts'
 import { streamSlices } from './http.ts'
 import {
   computeCrc32,
@@ -90,7 +96,10 @@ export async function createAzureStore(options: AzureOptions): Promise<Store> {
 
 type BlobProperties = { contentLength?: number; lastModified?: Date; accessTier?: string }
 
-const toObjectInfo = (key: string, { contentLength = 0, lastModified = new Date(0), accessTier }: BlobProperties): ObjectInfo => ({
+const toObjectInfo = (
+  key: string,
+  { contentLength = 0, lastModified = new Date(0), accessTier }: BlobProperties,
+): ObjectInfo => ({
   key,
   size: contentLength,
   modified: lastModified,
@@ -125,9 +134,17 @@ async function* listPages({ name, container, root }: AzureContext, prefix: strin
   }
 }
 
-async function putBlob(context: AzureContext, key: string, body: Buffer, ifAbsent: boolean): Promise<'created' | 'exists'> {
+async function putBlob(
+  context: AzureContext,
+  key: string,
+  body: Buffer,
+  ifAbsent: boolean,
+): Promise<'created' | 'exists'> {
   validateObjectKey(key)
-  const settings = { conditions: ifAbsent ? CREATE_ONLY : {}, blobHTTPHeaders: { blobContentMD5: hash('md5', body, 'buffer') } }
+  const settings = {
+    conditions: ifAbsent ? CREATE_ONLY : {},
+    blobHTTPHeaders: { blobContentMD5: hash('md5', body, 'buffer') },
+  }
   try {
     await context.blob(key).upload(() => streamSlices(body), body.length, settings)
     return 'created'
@@ -138,11 +155,17 @@ async function putBlob(context: AzureContext, key: string, body: Buffer, ifAbsen
   // Azurite takes uncommitted blocks for an existing blob, except in a commit: findings/azurite-uncommitted-blob.sh.
   const upload = createBlockUpload(context, key)
   if (body.length > 0) await upload.part(1, body)
-  const stored = await upload.complete({ size: body.length, crc32: computeCrc32(body) }).catch(ignoreErrorCodes('STORE_CONFLICT'))
+  const stored = await upload
+    .complete({ size: body.length, crc32: computeCrc32(body) })
+    .catch(ignoreErrorCodes('STORE_CONFLICT'))
   return stored ? 'created' : 'exists'
 }
 
-async function downloadBlob({ name, blob }: AzureContext, key: string, { signal, start }: ReadOptions = {}): Promise<Readable> {
+async function downloadBlob(
+  { name, blob }: AzureContext,
+  key: string,
+  { signal, start }: ReadOptions = {},
+): Promise<Readable> {
   // The SDK also reports a lost connection as an AbortError, so only the signal identifies an abort.
   const toError = (error: unknown) => (signal?.aborted ? signal.reason : toAzureStoreError(error, name, 'read', key))
   const output = new PassThrough()
@@ -159,7 +182,10 @@ async function downloadBlob({ name, blob }: AzureContext, key: string, { signal,
   }
 }
 
-/** Stages each part as a block, whose MD5 the server checks. Azure computes no checksum of the whole blob, so `complete` derives it. */
+/**
+ * Stages each part as a block, whose MD5 the server checks. Azure computes no checksum of the whole blob, so `complete`
+ * derives it.
+ */
 function createBlockUpload(context: AzureContext, key: string): MultipartUpload {
   validateObjectKey(key)
   const blob = context.blob(key)
@@ -171,7 +197,8 @@ function createBlockUpload(context: AzureContext, key: string): MultipartUpload 
 
     async part(number, body, abortSignal) {
       if (isAborted) throw uploadNotFoundError(context.name, key)
-      // All writers of a blob share its uncommitted blocks. With predictable IDs, a stale attempt could replace a block of this upload.
+      // All writers of a blob share its uncommitted blocks. With predictable IDs, a stale attempt could replace a block
+      // of this upload.
       const id = randomBytes(18).toString('base64')
       try {
         await blob.stageBlock(id, () => streamSlices(body), body.length, {
@@ -180,7 +207,9 @@ function createBlockUpload(context: AzureContext, key: string): MultipartUpload 
         })
       } catch (error) {
         abortSignal?.throwIfAborted()
-        throw isExistsError(error) ? objectExistsError(key) : toAzureStoreError(error, context.name, `write part ${number} of`, key)
+        throw isExistsError(error)
+          ? objectExistsError(key)
+          : toAzureStoreError(error, context.name, `write part ${number} of`, key)
       }
       blocks.set(number, { id, size: body.length, crc: crc32(body) })
     },
@@ -190,14 +219,16 @@ function createBlockUpload(context: AzureContext, key: string): MultipartUpload 
       const ordered = [...blocks].sort(([a], [b]) => a - b).map(([, block]) => block)
       const size = ordered.reduce((sum, block) => sum + block.size, 0)
       const checksum = encodeCrc32(ordered.reduce((crc, block) => shiftCrc32(crc, block.size) ^ block.crc, 0))
-      if (size !== whole.size || checksum !== whole.crc32) throw uploadMismatchError(key, { size, crc32: checksum }, whole)
+      if (size !== whole.size || checksum !== whole.crc32)
+        throw uploadMismatchError(key, { size, crc32: checksum }, whole)
       const ids = ordered.map(({ id }) => id)
       try {
         const { lastModified } = await blob.commitBlockList(ids, { conditions: CREATE_ONLY })
         return toObjectInfo(key, { contentLength: size, lastModified })
       } catch (error) {
         if (isExistsError(error)) throw objectExistsError(key)
-        if (parseAzureError(error).code !== 'InvalidBlockList') throw toAzureStoreError(error, context.name, 'complete the upload of', key)
+        if (parseAzureError(error).code !== 'InvalidBlockList')
+          throw toAzureStoreError(error, context.name, 'complete the upload of', key)
         // Another write to the blob has discarded the blocks.
         throw (await headBlob(context, key)) ? objectExistsError(key) : uploadNotFoundError(context.name, key)
       }
@@ -214,7 +245,8 @@ function shiftCrc32(crc: number, bytes: number): number {
   // Polynomials are bit-reversed: the highest bit is x^0.
   const multiply = (a: number, b: number) => {
     let product = 0
-    for (let bits = a, term = b; bits !== 0; bits <<= 1, term = (term >>> 1) ^ (term & 1 ? 0xedb88320 : 0)) if (bits >>> 31) product ^= term
+    for (let bits = a, term = b; bits !== 0; bits <<= 1, term = (term >>> 1) ^ (term & 1 ? 0xedb88320 : 0))
+      if (bits >>> 31) product ^= term
     return product
   }
   let result = crc
@@ -223,7 +255,10 @@ function shiftCrc32(crc: number, bytes: number): number {
   return result
 }
 
-/** Reports immutability, but refuses to extend it, because the Blob service does not reveal the retention period of a container. */
+/**
+ * Reports immutability, but refuses to extend it, because the Blob service does not reveal the retention period of a
+ * container.
+ */
 function createLockOperations(context: AzureContext): ObjectLockOperations {
   const { name, container } = context
   const refuse = (isLocked?: boolean) =>
@@ -239,7 +274,8 @@ function createLockOperations(context: AzureContext): ObjectLockOperations {
       const found = await container.getProperties().catch((error: unknown) => {
         throw toAzureStoreError(error, name, 'read', 'the properties of the container')
       })
-      if (found.hasImmutabilityPolicy || found.isImmutableStorageWithVersioningEnabled) throw refuse(found.hasImmutabilityPolicy)
+      if (found.hasImmutabilityPolicy || found.isImmutableStorageWithVersioningEnabled)
+        throw refuse(found.hasImmutabilityPolicy)
       return undefined
     },
   }

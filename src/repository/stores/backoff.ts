@@ -6,7 +6,10 @@ import { progressWatchdog } from '../../util/concurrency/watchdog.ts'
 export interface BackoffOptions {
   /** Maximum number of attempts, including the first; 6 by default. */
   attempts?: number
-  /** Delay after the first failure; 200 ms by default. It doubles after each failure, and jitter shortens it by up to half. */
+  /**
+   * Delay after the first failure; 200 ms by default. It doubles after each failure, and jitter shortens it by up to
+   * half.
+   */
   firstPauseMs?: number
 }
 
@@ -19,11 +22,19 @@ export interface Backoff {
   progressed(): void
 }
 
-/** Creates the retry state for one operation. `operation` is a description for the final error, such as `read <key>`. */
+/**
+ * Creates the retry state for one operation. `operation` is a description for the final error, such as `read <key>`.
+ */
 export type BackoffFactory = (operation: string, signal?: AbortSignal) => Backoff
 
-/** Returns a function that creates the retry state for each operation on a store. `store` is the store's name in error messages. */
-export function createBackoffFactory(store: string, { attempts = 6, firstPauseMs = 200 }: BackoffOptions = {}): BackoffFactory {
+/**
+ * Returns a function that creates the retry state for each operation on a store. `store` is the store's name in error
+ * messages.
+ */
+export function createBackoffFactory(
+  store: string,
+  { attempts = 6, firstPauseMs = 200 }: BackoffOptions = {},
+): BackoffFactory {
   return (operation, signal) => {
     let failures: string[] = []
     let since = performance.now()

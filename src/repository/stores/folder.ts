@@ -1,8 +1,8 @@
 /**
  * A store in a local directory.
  *
- * An object is written to a staging file, synced, and then linked to its final path. The link fails if the path exists, so nothing is
- * overwritten by accident and readers never see a partial object.
+ * An object is written to a staging file, synced, and then linked to its final path. The link fails if the path exists,
+ * so nothing is overwritten by accident and readers never see a partial object.
  */
 import { randomBytes } from 'node:crypto'
 import { createReadStream } from 'node:fs'
@@ -28,7 +28,8 @@ import {
 import { ifMissing } from '../../util/filesystem/missing-files.ts'
 
 /**
- * Opens a store in a local directory. The directory must exist, so that an unmounted disk is not silently replaced by an empty repository.
+ * Opens a store in a local directory. The directory must exist, so that an unmounted disk is not silently replaced by
+ * an empty repository.
  */
 export async function createFolderStore(path: string): Promise<Store> {
   const root = resolve(path)
@@ -63,12 +64,14 @@ export async function createFolderStore(path: string): Promise<Store> {
         .catch(ifMissing(undefined))
         .catch(failedTo('read', key))
       if (!file) throw objectNotFoundError(name, key)
-      if ((await file.stat()).isFile()) return createReadStream('', { fd: file, start, signal, highWaterMark: 256 * 1024 })
+      if ((await file.stat()).isFile())
+        return createReadStream('', { fd: file, start, signal, highWaterMark: 256 * 1024 })
       await file.close()
       throw objectNotFoundError(name, key)
     },
 
-    put: async (key, body, { ifAbsent }) => putFile(root, await toFilePath(key), body, ifAbsent).catch(failedTo('write', key)),
+    put: async (key, body, { ifAbsent }) =>
+      putFile(root, await toFilePath(key), body, ifAbsent).catch(failedTo('write', key)),
     startUpload: async (key) => startUpload(root, name, key, await toFilePath(key)),
     pendingUploads: (prefix) => listPendingUploads(root, prefix),
     abortUpload: ({ id }) => abortUpload(root, id),
@@ -87,7 +90,10 @@ export async function createFolderStore(path: string): Promise<Store> {
   }
 }
 
-/** Returns a function that throws STORE_UNREACHABLE if the file system of `root` does not answer. It checks at most once a second. */
+/**
+ * Returns a function that throws STORE_UNREACHABLE if the file system of `root` does not answer. It checks at most once
+ * a second.
+ */
 function createMountGuard(root: string): () => Promise<void> {
   let last = { at: performance.now(), state: inspectFileSystem(root) }
   return async () => {
@@ -122,7 +128,10 @@ const CODE_BY_ERRNO: Record<string, ErrorCode> = {
   EMLINK: 'STORE_UNSUPPORTED',
 }
 
-/** Converts a file system error to a `HoldfastError` with a store error code. Returns a `HoldfastError` or `AbortError` unchanged. */
+/**
+ * Converts a file system error to a `HoldfastError` with a store error code. Returns a `HoldfastError` or `AbortError`
+ * unchanged.
+ */
 export function toFolderStoreError(error: unknown, action: string, object: string, next?: string): unknown {
   if (error instanceof HoldfastError || (error instanceof Error && error.name === 'AbortError')) return error
   const code = CODE_BY_ERRNO[(error as NodeJS.ErrnoException).code ?? ''] ?? 'STORE_UNREACHABLE'
@@ -134,7 +143,10 @@ const failedTo = (action: string, object: string, next?: string) => (error: unkn
   throw toFolderStoreError(error, action, object, next)
 }
 
-/** Number of directory entries above which a listing uses the `find` program, which needs a tenth of the CPU time that Node needs. */
+/**
+ * Number of directory entries above which a listing uses the `find` program, which needs a tenth of the CPU time that
+ * Node needs.
+ */
 const FIND_THRESHOLD = 64
 const MAX_FIND_OUTPUT_BYTES = 256 * 1024 * 1024
 
@@ -158,16 +170,32 @@ async function* walkFolder(root: string, below: string, prefix: string): AsyncIt
 }
 
 async function readSortedEntries(root: string, below: string): Promise<{ key: string; folder: boolean }[]> {
-  const entries = await readdir(join(root, below), { withFileTypes: true }).catch(ifMissing([])).catch(failedTo('list', below))
+  const entries = await readdir(join(root, below), { withFileTypes: true })
+    .catch(ifMissing([]))
+    .catch(failedTo('list', below))
   return entries
     .filter((entry) => (entry.isDirectory() || entry.isFile()) && !(below === '' && entry.name === STAGING_DIR))
     .map((entry) => ({ key: `${below}${entry.name}${entry.isDirectory() ? '/' : ''}`, folder: entry.isDirectory() }))
     .sort((a, b) => compareKeys(a.key, b.key))
 }
 
-/** Lists files with GNU `find`. Returns undefined if `find` is unavailable or fails, so that the caller falls back to a directory walk. */
+/**
+ * Lists files with GNU `find`. Returns undefined if `find` is unavailable or fails, so that the caller falls back to a
+ * directory walk.
+ */
 async function findFiles(root: string, below: string): Promise<ObjectInfo[] | undefined> {
-  const args = [`./${below}`, '-ignore_readdir_race', '-path', `./${STAGING_DIR}`, '-prune', '-o', '-type', 'f', '-printf', '%s %T@ %p\\0']
+  const args = [
+    `./${below}`,
+    '-ignore_readdir_race',
+    '-path',
+    `./${STAGING_DIR}`,
+    '-prune',
+    '-o',
+    '-type',
+    'f',
+    '-printf',
+    '%s %T@ %p\\0',
+  ]
   const command = { program: 'find', args, cwd: root, env: { LC_ALL: 'C' } }
   const result = await run(command, { maxOutputBytes: MAX_FIND_OUTPUT_BYTES }).catch(() => undefined)
   if (!result || result.truncated) return undefined
@@ -187,7 +215,10 @@ function parseFindLine(line: string): ObjectInfo {
   return { key: line.slice(afterTime + './ '.length), size: Number(line.slice(0, afterSize)), modified }
 }
 
-/** Name of the staging directory in the repository's root. The name cannot collide with an object, because keys cannot start with a dot. */
+/**
+ * Name of the staging directory in the repository's root. The name cannot collide with an object, because keys cannot
+ * start with a dot.
+ */
 const STAGING_DIR = '.uploads'
 const STAGING_FILE_PREFIX = 'put-'
 const STALE_MS = 24 * 3600 * 1000
@@ -205,10 +236,15 @@ async function putFile(root: string, target: string, body: Buffer, ifAbsent: boo
 }
 
 /**
- * Publishes a synced staging file under its final path, atomically and durably. With `ifAbsent`, creates a hard link instead of renaming,
- * so an existing target is kept and the staging file remains.
+ * Publishes a synced staging file under its final path, atomically and durably. With `ifAbsent`, creates a hard link
+ * instead of renaming, so an existing target is kept and the staging file remains.
  */
-async function publishFile(root: string, file: string, target: string, ifAbsent: boolean): Promise<'created' | 'exists'> {
+async function publishFile(
+  root: string,
+  file: string,
+  target: string,
+  ifAbsent: boolean,
+): Promise<'created' | 'exists'> {
   for (;;) {
     // Throws if the repository was removed. Otherwise, its directory would be created again.
     await stat(file)
@@ -217,7 +253,8 @@ async function publishFile(root: string, file: string, target: string, ifAbsent:
       await (ifAbsent ? link(file, target) : rename(file, target))
       break
     } catch (error) {
-      if (ifAbsent && hasErrnoCode(error, 'EEXIST') && (error as NodeJS.ErrnoException).syscall === 'link') return 'exists'
+      if (ifAbsent && hasErrnoCode(error, 'EEXIST') && (error as NodeJS.ErrnoException).syscall === 'link')
+        return 'exists'
       // A concurrent delete may have removed the empty parent directory. Retry in that case.
       if (!hasErrnoCode(error, 'ENOENT')) throw error
     }
@@ -243,17 +280,23 @@ async function abortUpload(root: string, id: string): Promise<void> {
   if (UPLOAD_ID_PATTERN.test(id)) await rm(join(root, STAGING_DIR, id), { recursive: true, force: true })
 }
 
-/** Lists the incomplete multipart uploads. Also removes staging files that are older than a day, because their writers have crashed. */
+/**
+ * Lists the incomplete multipart uploads. Also removes staging files that are older than a day, because their writers
+ * have crashed.
+ */
 async function* listPendingUploads(root: string, prefix: string): AsyncIterable<PendingUpload> {
   const stagingDir = join(root, STAGING_DIR)
-  const names = (await readdir(stagingDir).catch(ignoreErrno('ENOENT')).catch(failedTo('list uploads of', prefix))) ?? []
+  const names =
+    (await readdir(stagingDir).catch(ignoreErrno('ENOENT')).catch(failedTo('list uploads of', prefix))) ?? []
   for (const name of names.filter((entry) => entry.startsWith(STAGING_FILE_PREFIX))) {
     const stats = await stat(join(stagingDir, name)).catch(() => undefined)
     if (stats && Date.now() - stats.mtimeMs > STALE_MS) await rm(join(stagingDir, name), { force: true })
   }
   const ids = names.filter((name) => UPLOAD_ID_PATTERN.test(name))
   const uploads = await Promise.all(ids.map((id) => readPendingUpload(join(stagingDir, id), id)))
-  yield* uploads.flatMap((upload) => (upload?.key.startsWith(prefix) ? [upload] : [])).sort((a, b) => compareKeys(a.key, b.key))
+  yield* uploads
+    .flatMap((upload) => (upload?.key.startsWith(prefix) ? [upload] : []))
+    .sort((a, b) => compareKeys(a.key, b.key))
 }
 
 async function readPendingUpload(dir: string, id: string): Promise<PendingUpload | undefined> {
@@ -262,7 +305,8 @@ async function readPendingUpload(dir: string, id: string): Promise<PendingUpload
     const { key, started } = JSON.parse(text) as { key: string; started: string }
     return { key, id, started: new Date(started) }
   }
-  // The upload was interrupted before its metadata was written. With an empty key, it appears only in a listing of all uploads.
+  // The upload was interrupted before its metadata was written. With an empty key, it appears only in a listing of all
+  // uploads.
   const found = await stat(dir).catch(() => undefined)
   return found && { key: '', id, started: found.mtime }
 }
@@ -273,7 +317,11 @@ async function startUpload(root: string, store: string, key: string, target: str
   const dir = join(root, STAGING_DIR, id)
   try {
     await mkdir(dir, { recursive: true })
-    await writeSynced(join(dir, UPLOAD_METADATA_FILE), JSON.stringify({ key, started: new Date().toISOString() }), 0o640)
+    await writeSynced(
+      join(dir, UPLOAD_METADATA_FILE),
+      JSON.stringify({ key, started: new Date().toISOString() }),
+      0o640,
+    )
   } catch (error) {
     throw toFolderStoreError(error, 'start an upload of', key)
   }
@@ -319,8 +367,8 @@ async function startUpload(root: string, store: string, key: string, target: str
 }
 
 /**
- * Concatenates the part files of an upload. Each part is deleted after it is appended, so the disk never holds the object twice. Returns
- * the size and CRC32 as read back from the resulting file.
+ * Concatenates the part files of an upload. Each part is deleted after it is appended, so the disk never holds the
+ * object twice. Returns the size and CRC32 as read back from the resulting file.
  */
 async function joinParts(files: string[], whole: string): Promise<{ size: number; crc32: string }> {
   const [first, ...rest] = files

@@ -19,7 +19,10 @@ export function readCaFile(file: string): Buffer {
 
 export const SLICE_BYTES = 256 * 1024
 
-/** Streams a request body in slices. TLS encrypts each write as a whole, and the connection retains a buffer of that size. */
+/**
+ * Streams a request body in slices. TLS encrypts each write as a whole, and the connection retains a buffer of that
+ * size.
+ */
 export const streamSlices = (body: Buffer): Readable => Readable.from(splitIntoSlices(body), { objectMode: false })
 
 function* splitIntoSlices(body: Buffer): Generator<Buffer> {

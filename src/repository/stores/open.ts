@@ -23,12 +23,17 @@ import { noVersionsError } from './versions.ts'
 import type { BackoffOptions } from './backoff.ts'
 
 /**
- * Opens a repository. Writes throw REPOSITORY_MISMATCH if the ID stored in the repository is not `config.id`. Reads skip this check.
+ * Opens a repository. Writes throw REPOSITORY_MISMATCH if the ID stored in the repository is not `config.id`. Reads
+ * skip this check.
  *
  * @param name - The name of the repository in the configuration, for error messages.
  */
 export async function openStore(name: string, config: RepositoryConfig, retryOptions?: BackoffOptions): Promise<Store> {
-  return guardWrites(await openUnguardedStore(config, retryOptions), { name, id: config.id, canBeUnmounted: !isObjectStorage(config) })
+  return guardWrites(await openUnguardedStore(config, retryOptions), {
+    name,
+    id: config.id,
+    canBeUnmounted: !isObjectStorage(config),
+  })
 }
 
 /** Opens a repository without checking its ID. Use it only to create, read or move that ID. */
@@ -48,19 +53,31 @@ async function openBackend(config: RepositoryConfig): Promise<Store> {
 
 async function openAzureStore(config: Extract<RepositoryConfig, { type: 'azure' }>): Promise<Store> {
   if (config.asOf) throw noVersionsError(`azure://${config.account}/${config.container}`)
-  const [accountKey, sasToken] = await Promise.all([config.accountKey, config.sasToken].map((value) => value && resolveSecret(value)))
+  const [accountKey, sasToken] = await Promise.all(
+    [config.accountKey, config.sasToken].map((value) => value && resolveSecret(value)),
+  )
   return (await import('./azure.ts')).createAzureStore({ ...config, accountKey, sasToken })
 }
 
-async function resolveS3Credentials({ bucket, accessKeyId, secretAccessKey }: Extract<RepositoryConfig, { type: 's3' }>) {
+async function resolveS3Credentials({
+  bucket,
+  accessKeyId,
+  secretAccessKey,
+}: Extract<RepositoryConfig, { type: 's3' }>) {
   if (!accessKeyId && !secretAccessKey) return undefined
   if (!accessKeyId || !secretAccessKey) {
-    throw errors.configInvalid(`the repository with the bucket ${bucket} has only one of accessKeyId and secretAccessKey`, {
-      object: bucket,
-      next: 'set both; or set neither, to use the AWS environment variables',
-    })
+    throw errors.configInvalid(
+      `the repository with the bucket ${bucket} has only one of accessKeyId and secretAccessKey`,
+      {
+        object: bucket,
+        next: 'set both; or set neither, to use the AWS environment variables',
+      },
+    )
   }
-  const resolve = async () => ({ accessKeyId: await resolveSecret(accessKeyId), secretAccessKey: await resolveSecret(secretAccessKey) })
+  const resolve = async () => ({
+    accessKeyId: await resolveSecret(accessKeyId),
+    secretAccessKey: await resolveSecret(secretAccessKey),
+  })
   const credentials = await resolve()
   if (![accessKeyId, secretAccessKey].some(hasCommandReference)) return credentials
   // The SDK asks for expired credentials again before each request, and `resolveSecret` decides when a command runs.
@@ -68,7 +85,8 @@ async function resolveS3Credentials({ bucket, accessKeyId, secretAccessKey }: Ex
 }
 
 /**
- * Stores an ID in the repository unless it already has one. Creates the folder of a `folder` repository if it is missing.
+ * Stores an ID in the repository unless it already has one. Creates the folder of a `folder` repository if it is
+ * missing.
  *
  * @param id - A UUID; random by default.
  * @returns The ID that was read back. It differs from `id` if the repository already had one.
@@ -77,17 +95,21 @@ export async function initRepository(config: RepositoryConfig, id: string = rand
   if (config.type === 'folder') await initFolder(config.path, id)
   const store = await openUnguardedStore(config)
   try {
-    if ((await readRepositoryId(store)) === undefined) await store.put(REPOSITORY_ID_KEY, encodeRepositoryId(id), { ifAbsent: true })
+    if ((await readRepositoryId(store)) === undefined)
+      await store.put(REPOSITORY_ID_KEY, encodeRepositoryId(id), { ifAbsent: true })
     const stored = await readRepositoryId(store)
     if (stored !== undefined) return stored
-    throw errors.storeUnsupported(`Cannot initialize ${store.name}: it accepted ${REPOSITORY_ID_KEY}, but does not return it`)
+    throw errors.storeUnsupported(
+      `Cannot initialize ${store.name}: it accepted ${REPOSITORY_ID_KEY}, but does not return it`,
+    )
   } finally {
     store.close()
   }
 }
 
 /** Returns the ID stored in the repository, or undefined if the ID or the folder is missing. */
-export const findRepositoryId = async (config: RepositoryConfig): Promise<string | undefined> => (await findRepositoryMarker(config))?.id
+export const findRepositoryId = async (config: RepositoryConfig): Promise<string | undefined> =>
+  (await findRepositoryMarker(config))?.id
 
 /** Returns the marker stored in the repository, or undefined if the marker or the folder is missing. */
 export async function findRepositoryMarker(config: RepositoryConfig): Promise<RepositoryMarker | undefined> {
@@ -95,8 +117,14 @@ export async function findRepositoryMarker(config: RepositoryConfig): Promise<Re
   return store && readRepositoryMarker(store).finally(() => store.close())
 }
 
-/** Replaces the marker of a repository atomically. With `movedTo`, the store then refuses all writes; without, it accepts them again. */
-export async function replaceRepositoryMarker(config: RepositoryConfig, { id, movedTo }: RepositoryMarker): Promise<void> {
+/**
+ * Replaces the marker of a repository atomically. With `movedTo`, the store then refuses all writes; without, it
+ * accepts them again.
+ */
+export async function replaceRepositoryMarker(
+  config: RepositoryConfig,
+  { id, movedTo }: RepositoryMarker,
+): Promise<void> {
   requireWriterVersion(`the repository ${id}`, await findRepositoryMarker(config))
   const bytes = encodeRepositoryId(id, movedTo)
   if (config.type !== 'folder') {
@@ -116,8 +144,8 @@ export async function replaceRepositoryMarker(config: RepositoryConfig, { id, mo
 }
 
 /**
- * Creates the directory of a `folder` repository and writes its ID file, readable by all users. The store API is bypassed, because it would
- * create files that only the current user can use, and `wal push` runs as another user.
+ * Creates the directory of a `folder` repository and writes its ID file, readable by all users. The store API is
+ * bypassed, because it would create files that only the current user can use, and `wal push` runs as another user.
  */
 async function initFolder(path: string, id: string): Promise<void> {
   const file = join(path, REPOSITORY_ID_KEY)

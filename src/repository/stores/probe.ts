@@ -42,7 +42,8 @@ const PROBES: Probe[] = [
       const first = Buffer.from('first')
       await store.put(key, first, { ifAbsent: true })
       const second = await store.put(key, Buffer.from('second'), { ifAbsent: true })
-      if (second !== 'exists') return fail('the store accepted a second conditional write, so two runs could overwrite each other')
+      if (second !== 'exists')
+        return fail('the store accepted a second conditional write, so two runs could overwrite each other')
       return (await readObject(store, key)).equals(first)
         ? pass('the second write was refused')
         : fail('the store refused the second write, but changed the object anyway')
@@ -57,7 +58,9 @@ const PROBES: Probe[] = [
       if (!(await isListed(store, key))) return fail('the store does not list an object that was just written')
       if ((await store.delete(key)) === 'locked')
         return pass('writes are listed at once; deletes were not tested, because objects cannot be deleted')
-      return (await isListed(store, key)) ? fail('a deleted object is still listed') : pass('writes and deletes are listed at once')
+      return (await isListed(store, key))
+        ? fail('a deleted object is still listed')
+        : pass('writes and deletes are listed at once')
     },
   },
   {
@@ -65,7 +68,8 @@ const PROBES: Probe[] = [
     next: 'use a store that honours If-None-Match on CompleteMultipartUpload, or set "conditionalWrites: emulated" to accept a weaker check',
     async run(store, key) {
       const sent = await uploadTwoParts(store, key)
-      if (!(await readObject(store, key)).equals(sent)) return fail('the data that was read differs from the uploaded data')
+      if (!(await readObject(store, key)).equals(sent))
+        return fail('the data that was read differs from the uploaded data')
       return (await isRefused(uploadTwoParts(store, key), 'STORE_CONFLICT'))
         ? pass('two parts became one object; a second upload to its key was refused')
         : fail('a second upload to the same key overwrote the first')
@@ -92,7 +96,9 @@ const PROBES: Probe[] = [
         return /^(folder|ssh|azure):/.test(store.name)
           ? pass('this type of store has no checksums, so --depth list compares only sizes')
           : fail('the store keeps no CRC32 of whole objects')
-      return crc32 === computeCrc32(sent) ? pass('the store keeps the CRC32 of whole objects') : fail('the store returns a wrong CRC32')
+      return crc32 === computeCrc32(sent)
+        ? pass('the store keeps the CRC32 of whole objects')
+        : fail('the store returns a wrong CRC32')
     },
   },
   {
@@ -110,15 +116,18 @@ const PROBES: Probe[] = [
 ]
 
 /**
- * Tests the store with temporary objects below `holdfast/probe/`, and deletes the objects afterwards. Returns one check per test. An error
- * in a test is returned as a failed check.
+ * Tests the store with temporary objects below `holdfast/probe/`, and deletes the objects afterwards. Returns one check
+ * per test. An error in a test is returned as a failed check.
  */
 export async function probeStore(store: Store): Promise<HealthCheckResult[]> {
   const folder = `${PROBE_ROOT}${Date.now()}-${randomBytes(4).toString('hex')}`
   const checks: HealthCheckResult[] = []
   const isFileSystem = /^(folder|ssh):/.test(store.name)
   for (const [number, { name, next: advice, run }] of PROBES.entries()) {
-    const next = isFileSystem && advice.startsWith('use a store') ? 'move the repository to a local file system with hard links' : advice
+    const next =
+      isFileSystem && advice.startsWith('use a store')
+        ? 'move the repository to a local file system with hard links'
+        : advice
     const outcome = await run(store, `${folder}/${number}`).catch((error: unknown) => ({
       ...fail(messageOf(error)),
       next: hasErrorCode(error, 'STORE_UNSUPPORTED', 'SPACE_SHORT') ? error.next : undefined,
@@ -135,9 +144,11 @@ export async function probeStore(store: Store): Promise<HealthCheckResult[]> {
 }
 
 /** Returns true if `work` fails with the given code and false if it succeeds. Rethrows other errors. */
-const isRefused = async (work: Promise<Buffer>, code: ErrorCode) => (await work.catch(ignoreErrorCodes(code))) === undefined
+const isRefused = async (work: Promise<Buffer>, code: ErrorCode) =>
+  (await work.catch(ignoreErrorCodes(code))) === undefined
 
-const isListed = async (store: Store, key: string) => (await listObjects(store, key)).some((object) => object.key === key)
+const isListed = async (store: Store, key: string) =>
+  (await listObjects(store, key)).some((object) => object.key === key)
 
 /** Uploads two small random parts and returns their bytes. Aborts the upload on failure. */
 async function uploadTwoParts(store: Store, key: string, crc32?: string): Promise<Buffer> {

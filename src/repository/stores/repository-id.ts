@@ -1,8 +1,8 @@
 /**
  * Guards writes with the repository ID, a random value that is stored in both the repository and the configuration.
  *
- * Writers compare the two, so that an empty mount point, another disk or a mistyped bucket is never mistaken for the repository. Readers
- * ignore the ID.
+ * Writers compare the two, so that an empty mount point, another disk or a mistyped bucket is never mistaken for the
+ * repository. Readers ignore the ID.
  */
 import { formatUndeleteCommand } from '../../contract/expected-records.ts'
 import { errors, type HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
@@ -10,8 +10,8 @@ import { type StoreReader, readObject, type Store, type MultipartUpload } from '
 import { VERSION } from '../../core/version.ts'
 
 /**
- * The key of the object that holds the repository ID. The key has no directory part, because a directory created by one user might not be
- * writable for other users.
+ * The key of the object that holds the repository ID. The key has no directory part, because a directory created by one
+ * user might not be writable for other users.
  */
 export const REPOSITORY_ID_KEY = 'holdfast-repository.json'
 
@@ -21,22 +21,28 @@ interface ExpectedRepository {
   name: string
   /** The repository ID from the configuration. If undefined, every write is refused. */
   id: string | undefined
-  /** True if the store is on a file system, which can be unmounted at any time. The repository ID is then also checked after each write. */
+  /**
+   * True if the store is on a file system, which can be unmounted at any time. The repository ID is then also checked
+   * after each write.
+   */
   canBeUnmounted: boolean
 }
 
 /** The content of the object {@link REPOSITORY_ID_KEY}. */
 export interface RepositoryMarker {
   id: string
-  /** The new location, if `repository move` has closed this store for writes. The marker is unsigned, so use it only in messages. */
+  /**
+   * The new location, if `repository move` has closed this store for writes. The marker is unsigned, so use it only in
+   * messages.
+   */
   movedTo?: string
   /** The repository's version for writers, if it is higher than {@link WRITER_VERSION}. */
   newerVersion?: number
 }
 
 /**
- * The version of the rules by which this program writes and deletes. A later version raises the number in a repository before it does
- * anything there that earlier versions could break. Readers ignore it.
+ * The version of the rules by which this program writes and deletes. A later version raises the number in a repository
+ * before it does anything there that earlier versions could break. Readers ignore it.
  */
 const WRITER_VERSION = 1
 
@@ -58,7 +64,10 @@ export const encodeRepositoryId = (id: string, movedTo?: string): Buffer => {
  *
  * @throws REPOSITORY_MISMATCH if the object exists but contains no ID.
  */
-export async function readRepositoryMarker(store: NamedReader, key = REPOSITORY_ID_KEY): Promise<RepositoryMarker | undefined> {
+export async function readRepositoryMarker(
+  store: NamedReader,
+  key = REPOSITORY_ID_KEY,
+): Promise<RepositoryMarker | undefined> {
   const bytes = await readObject(store, key).catch(ignoreErrorCodes('NOT_FOUND'))
   if (bytes === undefined) return undefined
   const id = /"id":\s*"([\w-]+)"/.exec(bytes.toString())?.[1]
@@ -74,7 +83,8 @@ export async function readRepositoryMarker(store: NamedReader, key = REPOSITORY_
 type NamedReader = StoreReader & Pick<Store, 'name'>
 
 /** Like {@link readRepositoryMarker}, but returns only the ID. */
-export const readRepositoryId = async (store: NamedReader): Promise<string | undefined> => (await readRepositoryMarker(store))?.id
+export const readRepositoryId = async (store: NamedReader): Promise<string | undefined> =>
+  (await readRepositoryMarker(store))?.id
 
 /** Creates the error for a write to a store that `repository move` has closed. */
 export const repositoryMovedError = (name: string, location: string, movedTo: string): HoldfastError =>
@@ -87,18 +97,23 @@ export const repositoryMovedError = (name: string, location: string, movedTo: st
 export function requireWriterVersion(location: string, { newerVersion }: Partial<RepositoryMarker> = {}): void {
   if (newerVersion === undefined) return
   const reason = `its version for writers is ${newerVersion}, and Holdfast ${VERSION} knows only ${WRITER_VERSION}`
-  throw errors.upgradeRequired(`Cannot write to ${location}: ${reason}. It can still read the backups`, { object: location })
+  throw errors.upgradeRequired(`Cannot write to ${location}: ${reason}. It can still read the backups`, {
+    object: location,
+  })
 }
 
-/** How long a successful call of `checkId`, with which an operation such as a backup begins, covers the writes to a bucket. */
+/**
+ * How long a successful call of `checkId`, with which an operation such as a backup begins, covers the writes to a
+ * bucket.
+ */
 export const CHECK_MAX_AGE_MS = 30_000
 
 /**
- * Wraps a store so that every write or deletion first checks the repository ID. On a file system the check is never cached, because a disk
- * can be unmounted or swapped at any moment. Reads are not checked.
+ * Wraps a store so that every write or deletion first checks the repository ID. On a file system the check is never
+ * cached, because a disk can be unmounted or swapped at any moment. Reads are not checked.
  *
- * @returns A store whose writes, deletions and `checkId` throw REPOSITORY_MISMATCH if the ID is missing or different, or has moved,
- *   and UPGRADE_REQUIRED if only a newer version may write.
+ * @returns A store whose writes, deletions and `checkId` throw REPOSITORY_MISMATCH if the ID is missing or different,
+ *   or has moved, and UPGRADE_REQUIRED if only a newer version may write.
  */
 export function guardWrites(store: Store, expected: ExpectedRepository): Store {
   const compareIds = async () => {
@@ -155,7 +170,11 @@ export function guardWrites(store: Store, expected: ExpectedRepository): Store {
   }
 }
 
-function repositoryMismatchError(location: string, { name, id }: ExpectedRepository, found: string | undefined): HoldfastError {
+function repositoryMismatchError(
+  location: string,
+  { name, id }: ExpectedRepository,
+  found: string | undefined,
+): HoldfastError {
   const refuse = (reason: string, next: string) =>
     errors.repositoryMismatch(`Cannot write to the repository ${name}: ${reason}`, { object: name, next })
   const isBucket = location.startsWith('s3:')
@@ -163,7 +182,10 @@ function repositoryMismatchError(location: string, { name, id }: ExpectedReposit
   const checkLocation = `${isBucket ? `look for hidden objects with "${formatUndeleteCommand(name)}"` : otherAdvice}, or correct repositories.${name}`
   const attach = `holdfast repository attach ${name}`
   if (id === undefined && found === undefined)
-    return refuse(`${location} is not initialized`, `${checkLocation}. To create a new repository: holdfast repository init ${name}`)
+    return refuse(
+      `${location} is not initialized`,
+      `${checkLocation}. To create a new repository: holdfast repository init ${name}`,
+    )
   if (id === undefined)
     return refuse(
       `the configuration has no repositories.${name}.id, and ${location} has the ID ${found}`,

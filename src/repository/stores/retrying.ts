@@ -1,6 +1,6 @@
 /**
- * Wraps a store with retries for transient errors, including the case that an attempt succeeded but its response was lost. If the store's
- * server goes silent, the circuit breaker ends an operation together with its retries.
+ * Wraps a store with retries for transient errors, including the case that an attempt succeeded but its response was
+ * lost. If the store's server goes silent, the circuit breaker ends an operation together with its retries.
  */
 import { Readable } from 'node:stream'
 import { errors, hasErrorCode } from '../../core/errors.ts'
@@ -10,8 +10,8 @@ import { measureStream, type MultipartUpload, type ObjectInfo, readObject, type 
 import { type BackoffFactory, createBackoffFactory, type BackoffOptions, type Backoff } from './backoff.ts'
 
 /**
- * The assumed speed (10 MB/s) at which a store completes an upload. The stall timeout is extended accordingly, because a store may read the
- * whole object again without reporting progress.
+ * The assumed speed (10 MB/s) at which a store completes an upload. The stall timeout is extended accordingly, because
+ * a store may read the whole object again without reporting progress.
  */
 const COMPLETE_BYTES_PER_MS = 10_000
 
@@ -28,7 +28,8 @@ export function createRetryingStore(store: Store, retryOptions: BackoffOptions =
       }
     }
   }
-  const retry: Retry = (operation, request, signal) => guard(operation, (either) => retryPatiently(operation, request, either), signal)
+  const retry: Retry = (operation, request, signal) =>
+    guard(operation, (either) => retryPatiently(operation, request, either), signal)
   const list = <T>(operation: string, open: () => AsyncIterable<T>, idField: keyof T) =>
     guardEach(guard, operation, (ended) => retryListing(startBackoff(operation, ended), open, idField))
   const { classes, listPage, locks, versions } = store
@@ -55,7 +56,8 @@ export function createRetryingStore(store: Store, retryOptions: BackoffOptions =
 
     async startUpload(key) {
       const upload = await retry(`start an upload of ${key}`, () => store.startUpload(key))
-      // An upload that has begun outlasts a network interruption of about a minute, because repeating it can take hours.
+      // An upload that has begun outlasts a network interruption of about a minute, because repeating it can take
+      // hours.
       const abort = () => retry(`abort the upload of ${key}`, () => upload.abort())
       return { ...withUploadRetries(store, retryPatiently, upload), abort }
     },
@@ -93,7 +95,11 @@ export function createRetryingStore(store: Store, retryOptions: BackoffOptions =
 type Retry = <T>(operation: string, request: (attempt: number) => Promise<T>, signal?: AbortSignal) => Promise<T>
 
 /** Runs `work` under the store's circuit breaker. `work` gets a signal that is aborted by silence or by `signal`. */
-type SilenceGuard = <T>(operation: string, work: (signal?: AbortSignal) => Promise<T>, signal?: AbortSignal) => Promise<T>
+type SilenceGuard = <T>(
+  operation: string,
+  work: (signal?: AbortSignal) => Promise<T>,
+  signal?: AbortSignal,
+) => Promise<T>
 
 function createSilenceGuard(store: Store): SilenceGuard {
   const { peer, name } = store
@@ -105,7 +111,8 @@ function createSilenceGuard(store: Store): SilenceGuard {
       return work(either)
     }
     const createError = () => {
-      // Releases the waiting request and the dead idle connections. Later callers must not do this: it would use up an upload's retries.
+      // Releases the waiting request and the dead idle connections. Later callers must not do this: it would use up an
+      // upload's retries.
       if (isSent) store.close()
       return errors.storeUnreachable(`Cannot ${operation} in ${name}: its server does not answer`, {
         object: name,
@@ -116,8 +123,15 @@ function createSilenceGuard(store: Store): SilenceGuard {
   }
 }
 
-/** Guards each wait for an item, so that a slow consumer does not count as silence. `open` gets a signal that ends its retries. */
-async function* guardEach<T>(guard: SilenceGuard, operation: string, open: (ended: AbortSignal) => AsyncGenerator<T>): AsyncGenerator<T> {
+/**
+ * Guards each wait for an item, so that a slow consumer does not count as silence. `open` gets a signal that ends its
+ * retries.
+ */
+async function* guardEach<T>(
+  guard: SilenceGuard,
+  operation: string,
+  open: (ended: AbortSignal) => AsyncGenerator<T>,
+): AsyncGenerator<T> {
   const ended = new AbortController()
   const items = open(ended.signal)
   try {
@@ -132,7 +146,9 @@ async function* guardEach<T>(guard: SilenceGuard, operation: string, open: (ende
   }
 }
 
-/** Yields the items of a listing. After a failure, restarts the listing and skips the items that were already yielded. */
+/**
+ * Yields the items of a listing. After a failure, restarts the listing and skips the items that were already yielded.
+ */
 async function* retryListing<T>(backoff: Backoff, open: () => AsyncIterable<T>, idField: keyof T) {
   const yielded = new Set<unknown>()
   for (;;) {
@@ -150,7 +166,10 @@ async function* retryListing<T>(backoff: Backoff, open: () => AsyncIterable<T>, 
   }
 }
 
-/** Wraps a download so that it resumes after a lost connection. `reopen` gets the number of bytes that were already received. */
+/**
+ * Wraps a download so that it resumes after a lost connection. `reopen` gets the number of bytes that were already
+ * received.
+ */
 function resumeOnFailure(
   first: Readable,
   reopen: (offset: number) => Promise<Readable>,
@@ -183,7 +202,11 @@ function resumeOnFailure(
     }
   }
 
-  const stream = Readable.from(guardEach(guard, operation, bytes), { objectMode: false, signal, highWaterMark: 1024 * 1024 })
+  const stream = Readable.from(guardEach(guard, operation, bytes), {
+    objectMode: false,
+    signal,
+    highWaterMark: 1024 * 1024,
+  })
   // Without this, a consumer that stops reading would wait for a stalled connection.
   stream.once('close', () => current.destroy())
   return stream
@@ -194,7 +217,8 @@ function withUploadRetries(store: Store, retry: Retry, upload: MultipartUpload):
   return {
     key,
     id,
-    part: (number, body, signal) => retry(`write part ${number} of ${key}`, () => upload.part(number, body, signal), signal),
+    part: (number, body, signal) =>
+      retry(`write part ${number} of ${key}`, () => upload.part(number, body, signal), signal),
     complete: (whole) =>
       retry(`complete the upload of ${key}`, async (attempt) => {
         try {
@@ -210,7 +234,11 @@ function withUploadRetries(store: Store, retry: Retry, upload: MultipartUpload):
   }
 }
 
-async function findCompletedUpload(store: Store, key: string, whole: { size: number; crc32: string }): Promise<ObjectInfo | undefined> {
+async function findCompletedUpload(
+  store: Store,
+  key: string,
+  whole: { size: number; crc32: string },
+): Promise<ObjectInfo | undefined> {
   const found = await store.head(key)
   if (!found || found.size !== whole.size) return undefined
   const crc32 = found.crc32 ?? (await measureStream(await store.get(key))).crc32

@@ -1,4 +1,7 @@
-/** Configures the AWS S3 client, adapts its requests to S3-compatible stores, and translates its errors and object metadata. */
+/**
+ * Configures the AWS S3 client, adapts its requests to S3-compatible stores, and translates its errors and object
+ * metadata.
+ */
 import { S3Client, type S3ClientConfig, HeadObjectCommand, type HeadObjectCommandOutput } from '@aws-sdk/client-s3'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { readCaFile, TLS_ERROR_CODE, TRANSIENT_STATUSES } from './http.ts'
@@ -10,11 +13,14 @@ export interface S3Context {
   client: S3Client
   bucket: string
   storageClass: string | undefined
-  /** If true, the request signature does not cover the data of an upload part or a large object, so it can be sent as a stream. */
+  /**
+   * If true, the request signature does not cover the data of an upload part or a large object, so it can be sent as a
+   * stream.
+   */
   hasUnsignedParts: boolean
   /**
-   * If true, a write that must not overwrite an object also checks for the object with HEAD requests, because some stores ignore
-   * `If-None-Match`.
+   * If true, a write that must not overwrite an object also checks for the object with HEAD requests, because some
+   * stores ignore `If-None-Match`.
    */
   checksCreateOnly: boolean
   name: string
@@ -36,8 +42,9 @@ export interface S3Options {
   /** If false, no checksum headers are sent, and the request signature covers the data instead. True by default. */
   checksums?: boolean
   /**
-   * The method that prevents overwriting an existing object. `native` sends `If-None-Match`, `emulated` checks the object before and after
-   * the write, and `auto` (the default) does both until a test shows that the server enforces the header.
+   * The method that prevents overwriting an existing object. `native` sends `If-None-Match`, `emulated` checks the
+   * object before and after the write, and `auto` (the default) does both until a test shows that the server enforces
+   * the header.
    */
   conditionalWrites?: 'auto' | 'native' | 'emulated'
   /** Socket idle timeout; 60 s by default. */
@@ -60,7 +67,8 @@ const IDLE_MS = 60_000
  * @throws CONFIG_INVALID if `caFile` cannot be read.
  */
 export function createS3Client(options: S3Options, connectMs = CONNECT_MS): S3Client {
-  // A restore keeps one download open for each backup of a chain. With a limit on sockets, two restores could wait for each other for ever.
+  // A restore keeps one download open for each backup of a chain. With a limit on sockets, two restores could wait for
+  // each other for ever.
   const agent = { keepAlive: true, maxSockets: Number.POSITIVE_INFINITY, maxFreeSockets: 16 }
   const client = new S3Client({
     region: options.region,
@@ -86,14 +94,15 @@ export const hasUnsignedParts = ({ endpoint, checksums }: Pick<S3Options, 'endpo
   checksums !== false && (!endpoint || endpoint.startsWith('https:'))
 
 /**
- * Stops the client from hashing the data of upload parts for the request signature. That SHA-256 hash is expensive, and TLS and the CRC32
- * checksum already protect the data.
+ * Stops the client from hashing the data of upload parts for the request signature. That SHA-256 hash is expensive, and
+ * TLS and the CRC32 checksum already protect the data.
  */
 function leaveBodiesUnsigned(client: S3Client): void {
   client.middlewareStack.add(
     (next, context) => (args) => {
       const { request } = args as { request?: { headers?: Record<string, string> } }
-      if (context.commandName === 'UploadPartCommand' && request?.headers) request.headers['x-amz-content-sha256'] = 'UNSIGNED-PAYLOAD'
+      if (context.commandName === 'UploadPartCommand' && request?.headers)
+        request.headers['x-amz-content-sha256'] = 'UNSIGNED-PAYLOAD'
       return next(args)
     },
     { step: 'build', name: 'leaveBodiesUnsigned', priority: 'low' },
@@ -104,12 +113,22 @@ const CLOCK_SKEW_ERRORS = new Set(['RequestTimeTooSkewed', 'RequestExpired'])
 
 /** Extracts the name, message, HTTP status and socket error code from an SDK error. */
 export function parseS3Error(error: unknown) {
-  const { name = 'Error', code, $metadata } = (error ?? {}) as { name?: string; code?: unknown; $metadata?: { httpStatusCode?: number } }
-  return { name, message: messageOf(error), status: $metadata?.httpStatusCode, network: typeof code === 'string' ? code : undefined }
+  const {
+    name = 'Error',
+    code,
+    $metadata,
+  } = (error ?? {}) as { name?: string; code?: unknown; $metadata?: { httpStatusCode?: number } }
+  return {
+    name,
+    message: messageOf(error),
+    status: $metadata?.httpStatusCode,
+    network: typeof code === 'string' ? code : undefined,
+  }
 }
 
 /**
- * Converts an SDK error to a `HoldfastError` with a store error code. Returns a `HoldfastError` or `AbortError` unchanged.
+ * Converts an SDK error to a `HoldfastError` with a store error code. Returns a `HoldfastError` or `AbortError`
+ * unchanged.
  *
  * @param action - A verb for the message, such as `read`.
  * @param key - The object key without the repository's prefix.
@@ -121,8 +140,12 @@ export function toS3StoreError(error: unknown, store: string, action: string, ke
   const text = `Cannot ${action} ${key} in ${store}: ${status ? `${status} ` : ''}${name}${message && message !== name ? `: ${message}` : ''}`
   const options = { object: key, cause: error }
   if (CLOCK_SKEW_ERRORS.has(name))
-    return errors.storeDenied(text, { ...options, next: 'correct the clock of the worker: the store rejects requests with a wrong time' })
-  if (name === 'NoSuchBucket') return errors.notFound(text, { ...options, next: 'create the bucket, or correct repositories.*.bucket' })
+    return errors.storeDenied(text, {
+      ...options,
+      next: 'correct the clock of the worker: the store rejects requests with a wrong time',
+    })
+  if (name === 'NoSuchBucket')
+    return errors.notFound(text, { ...options, next: 'create the bucket, or correct repositories.*.bucket' })
   if (name === 'InvalidObjectState') return errors.pointArchived(text, options)
   if (name === 'InvalidAccessKeyId' || name === 'SignatureDoesNotMatch')
     return errors.storeDenied(text, {
@@ -130,7 +153,10 @@ export function toS3StoreError(error: unknown, store: string, action: string, ke
       next: 'correct accessKeyId and secretAccessKey; the key may be revoked',
     })
   if (status === 403 && action === 'delete')
-    return errors.storeDenied(text, { ...options, next: 'allow this key to delete, or set pruneHost to a worker whose key may' })
+    return errors.storeDenied(text, {
+      ...options,
+      next: 'allow this key to delete, or set pruneHost to a worker whose key may',
+    })
   if (status === 401 || status === 403) return errors.storeDenied(text, options)
   if (status === 404) return objectNotFoundError(store, key, error)
   if (status === 409 && name !== 'BucketNotEmpty') return errors.storeUnreachable(text, options)
@@ -188,8 +214,8 @@ const INVALID_REQUEST = /^(InvalidArgument|InvalidRequest|BadRequest)$/
 type CommandInput = Record<string, unknown>
 
 /**
- * Removes the headers of disabled S3 features (settings `checksums` and `conditionalWrites`) from every request of the client. If the store
- * rejects an enabled feature, the request throws STORE_UNSUPPORTED.
+ * Removes the headers of disabled S3 features (settings `checksums` and `conditionalWrites`) from every request of the
+ * client. If the store rejects an enabled feature, the request throws STORE_UNSUPPORTED.
  */
 export function applyFeatureSettings(client: S3Client, options: S3Options, storeName: string): void {
   const disabled = FEATURES.filter((feature) => !feature.isEnabled(options))
@@ -220,14 +246,18 @@ export function applyFeatureSettings(client: S3Client, options: S3Options, store
 
 function omitFields(input: CommandInput, features: S3Feature[]): CommandInput {
   if (features.length === 0) return input
-  const remaining = Object.fromEntries(Object.entries(input).filter(([field]) => !features.some(({ fields }) => fields.test(field))))
+  const remaining = Object.fromEntries(
+    Object.entries(input).filter(([field]) => !features.some(({ fields }) => fields.test(field))),
+  )
   const { Parts } = (remaining['MultipartUpload'] ?? {}) as { Parts?: CommandInput[] }
-  return Parts ? { ...remaining, MultipartUpload: { Parts: Parts.map((part) => omitFields(part, features)) } } : remaining
+  return Parts
+    ? { ...remaining, MultipartUpload: { Parts: Parts.map((part) => omitFields(part, features)) } }
+    : remaining
 }
 
 /**
- * Returns the optional S3 features that may have caused the server to reject a request. If the error names no feature, returns all features
- * that the request used. The result is empty for an unrelated error.
+ * Returns the optional S3 features that may have caused the server to reject a request. If the error names no feature,
+ * returns all features that the request used. The result is empty for an unrelated error.
  */
 function findRejectedFeatures(error: unknown, commandName: string, input: CommandInput): S3Feature[] {
   const { name, message, status = 0 } = parseS3Error(error)
@@ -256,7 +286,8 @@ export async function headS3Object(
 
 export function toObjectInfo(key: string, found: HeadObjectCommandOutput): ObjectInfo {
   // A composite checksum (such as "…-3") is computed from the part checksums and not from the whole object.
-  const crc32 = found.ChecksumType === 'COMPOSITE' || found.ChecksumCRC32?.includes('-') ? undefined : found.ChecksumCRC32
+  const crc32 =
+    found.ChecksumType === 'COMPOSITE' || found.ChecksumCRC32?.includes('-') ? undefined : found.ChecksumCRC32
   const { ObjectLockRetainUntilDate: until, ObjectLockMode: mode } = found
   return {
     key,
@@ -270,8 +301,8 @@ export function toObjectInfo(key: string, found: HeadObjectCommandOutput): Objec
 }
 
 /**
- * Returns the `storageClass` field of an object's metadata. STANDARD is omitted, because S3 reports it in listings but not in HEAD
- * responses.
+ * Returns the `storageClass` field of an object's metadata. STANDARD is omitted, because S3 reports it in listings but
+ * not in HEAD responses.
  */
 export const toStorageClassField = (storageClass: string | undefined): Pick<ObjectInfo, 'storageClass'> =>
   storageClass && storageClass !== 'STANDARD' ? { storageClass } : {}

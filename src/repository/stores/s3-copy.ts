@@ -14,7 +14,10 @@ import {
 /** The S3 limit on the number of parts in one upload. */
 export const MAX_S3_PARTS = 10_000
 
-/** Default part size for server-side copies. S3 can copy 5 GB in one request, but such a request could exceed the idle timeout. */
+/**
+ * Default part size for server-side copies. S3 can copy 5 GB in one request, but such a request could exceed the idle
+ * timeout.
+ */
 export const COPY_PART_BYTES = 512 * 1024 * 1024
 
 /** The destination of a multipart upload, and how its requests are sent. */
@@ -44,17 +47,26 @@ export function formatCopySource(bucket: string, key: string, version?: string):
   return version === undefined ? path : `${path}?versionId=${encodeURIComponent(version)}`
 }
 
-/** Runs a multipart upload, whose parts the callback `sendParts` sends. On failure, aborts the upload and rethrows the error. */
+/**
+ * Runs a multipart upload, whose parts the callback `sendParts` sends. On failure, aborts the upload and rethrows the
+ * error.
+ */
 export async function runMultipartUpload(
   { client, create, complete, signal, call = (_, request) => request() }: MultipartOptions,
-  sendParts: (upload: Pick<CompleteMultipartUploadCommandInput, 'Bucket' | 'Key' | 'UploadId'>) => Promise<CompletedPart[]>,
+  sendParts: (
+    upload: Pick<CompleteMultipartUploadCommandInput, 'Bucket' | 'Key' | 'UploadId'>,
+  ) => Promise<CompletedPart[]>,
 ): Promise<CompleteMultipartUploadCommandOutput> {
   const { UploadId } = await call('start an upload of', () =>
     client.send(new CreateMultipartUploadCommand(create), { abortSignal: signal }),
   )
   const upload = { Bucket: create.Bucket, Key: create.Key, UploadId }
   try {
-    const command = new CompleteMultipartUploadCommand({ ...upload, ...complete, MultipartUpload: { Parts: await sendParts(upload) } })
+    const command = new CompleteMultipartUploadCommand({
+      ...upload,
+      ...complete,
+      MultipartUpload: { Parts: await sendParts(upload) },
+    })
     return await call('complete', () => client.send(command))
   } catch (error) {
     // The parts of an incomplete upload are billed until it is aborted.
@@ -72,7 +84,12 @@ export function copyInParts(copy: MultipartCopyOptions): Promise<CompleteMultipa
     for (let from = 0; from < size; from += step) {
       const PartNumber = parts.length + 1
       const to = Math.min(from + step, size)
-      const command = new UploadPartCopyCommand({ ...upload, ...source, PartNumber, CopySourceRange: `bytes=${from}-${to - 1}` })
+      const command = new UploadPartCopyCommand({
+        ...upload,
+        ...source,
+        PartNumber,
+        CopySourceRange: `bytes=${from}-${to - 1}`,
+      })
       const response = await call(`copy part ${PartNumber} of`, () => client.send(command, { abortSignal: signal }))
       const { ETag, ChecksumCRC32 } = response.CopyPartResult ?? {}
       parts.push({ PartNumber, ETag, ...(ChecksumCRC32 && { ChecksumCRC32 }) })

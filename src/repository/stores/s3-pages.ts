@@ -15,7 +15,10 @@ export const decodeListedKey = ({ EncodingType }: { EncodingType?: string }, key
 export const hasMoreObjects = ({ IsTruncated, NextContinuationToken }: ListObjectsV2CommandOutput): boolean =>
   IsTruncated ?? Boolean(NextContinuationToken)
 
-/** The SDK parses an empty body or a proxy's HTML page with status 200 as a page without fields, which would look like the last page. */
+/**
+ * The SDK parses an empty body or a proxy's HTML page with status 200 as a page without fields, which would look like
+ * the last page.
+ */
 function requireListing<Page extends object>(page: Page, createError: (reason: string) => Error): Page {
   if (Object.entries(page).some(([field, value]) => field !== '$metadata' && value !== undefined)) return page
   throw createError('its server sent a response that is not a listing')
@@ -28,7 +31,10 @@ function requireListing<Page extends object>(page: Page, createError: (reason: s
  * @throws The error of `createError` if a response is not a listing, or if the listing cannot be continued.
  * @see https://github.com/pgbackrest/pgbackrest/issues/1880
  */
-export function readObjectPages({ request, createError }: S3Listing<ListObjectsV2CommandOutput, ObjectPosition>, StartAfter?: string) {
+export function readObjectPages(
+  { request, createError }: S3Listing<ListObjectsV2CommandOutput, ObjectPosition>,
+  StartAfter?: string,
+) {
   return readAllPages<ListObjectsV2CommandOutput, ObjectPosition>({
     first: { StartAfter },
     createError,
@@ -53,7 +59,10 @@ export function readObjectPages({ request, createError }: S3Listing<ListObjectsV
  *
  * @throws The error of `createError` if a response is not a listing, or if the listing cannot be continued.
  */
-export const readVersionPages = ({ request, createError }: S3Listing<ListObjectVersionsCommandOutput, VersionPosition>) =>
+export const readVersionPages = ({
+  request,
+  createError,
+}: S3Listing<ListObjectVersionsCommandOutput, VersionPosition>) =>
   readAllPages<ListObjectVersionsCommandOutput, VersionPosition>({
     first: {},
     createError,

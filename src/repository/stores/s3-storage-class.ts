@@ -1,6 +1,6 @@
 /**
- * Changes the storage class of S3 objects and retrieves archived ones. S3 changes the class by a server-side copy of the object onto
- * itself.
+ * Changes the storage class of S3 objects and retrieves archived ones. S3 changes the class by a server-side copy of
+ * the object onto itself.
  */
 import {
   AbortMultipartUploadCommand,
@@ -39,9 +39,11 @@ export function createS3StorageClasses(context: S3Context, partBytes = COPY_PART
       if (isLocked(found)) return 'locked'
       // The cast allows storage classes that are newer than the SDK's types.
       const change = { key, found, StorageClass: storageClass as 'STANDARD', partBytes, signal }
-      await ((found.ContentLength ?? 0) > partBytes ? copyParts : copyWhole)(context, change).catch((error: unknown) => {
-        throw signal?.aborted ? signal.reason : toError(error, `move to ${storageClass}`, key)
-      })
+      await ((found.ContentLength ?? 0) > partBytes ? copyParts : copyWhole)(context, change).catch(
+        (error: unknown) => {
+          throw signal?.aborted ? signal.reason : toError(error, `move to ${storageClass}`, key)
+        },
+      )
       const head = await headS3Object(context, key)
       requireUnchangedContent(context, toObjectInfo(key, found), head && toObjectInfo(key, head))
       if (head) await deleteReplacedVersions(context, key, head, found.VersionId)
@@ -77,7 +79,10 @@ async function copyWhole(context: S3Context, { key, found, StorageClass, signal 
   )
 }
 
-async function copyParts(context: S3Context, { key, found, StorageClass, partBytes, signal }: ClassChange): Promise<void> {
+async function copyParts(
+  context: S3Context,
+  { key, found, StorageClass, partBytes, signal }: ClassChange,
+): Promise<void> {
   const { client, bucket, fullKey } = context
   const { ContentType, Metadata, ContentLength: size = 0, ETag } = found
   const { crc32 } = toObjectInfo(key, found)
@@ -96,8 +101,8 @@ async function copyParts(context: S3Context, { key, found, StorageClass, partByt
 }
 
 /**
- * Aborts the multipart uploads that killed attempts left for this key. This is safe, because no other writer uploads to an existing
- * artifact.
+ * Aborts the multipart uploads that killed attempts left for this key. This is safe, because no other writer uploads to
+ * an existing artifact.
  */
 async function abortStaleUploads({ client, bucket, fullKey }: S3Context, key: string): Promise<void> {
   const { Uploads = [] } = await client.send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: fullKey(key) }))
@@ -106,14 +111,15 @@ async function abortStaleUploads({ client, bucket, fullKey }: S3Context, key: st
 }
 
 /**
- * Throws INTEGRITY if a change of storage class altered the size or checksum of an object. Call this function before deleting the previous
- * version.
+ * Throws INTEGRITY if a change of storage class altered the size or checksum of an object. Call this function before
+ * deleting the previous version.
  */
 function requireUnchangedContent({ name }: S3Context, before: ObjectInfo, after: ObjectInfo | undefined): void {
   const { key } = before
   const canCompareCrc = before.crc32 !== undefined && after?.crc32 !== undefined
   if (after && after.size === before.size && (!canCompareCrc || after.crc32 === before.crc32)) return
-  const describe = (info?: ObjectInfo) => (info ? `${info.size} bytes${canCompareCrc ? `, crc32 ${info.crc32}` : ''}` : 'no object')
+  const describe = (info?: ObjectInfo) =>
+    info ? `${info.size} bytes${canCompareCrc ? `, crc32 ${info.crc32}` : ''}` : 'no object'
   throw errors.integrity(
     `${key} in ${name} changed when its storage class was changed: it had ${describe(before)}, and now has ${describe(after)}`,
     { object: key },
@@ -121,17 +127,24 @@ function requireUnchangedContent({ name }: S3Context, before: ObjectInfo, after:
 }
 
 /**
- * Deletes the duplicates that a change of storage class leaves in a versioned bucket: the version `copied`, from which the new version was
- * made, and older versions with the same checksum.
+ * Deletes the duplicates that a change of storage class leaves in a versioned bucket: the version `copied`, from which
+ * the new version was made, and older versions with the same checksum.
  *
  * Versions with different content are kept, because one of them may be the only intact copy.
  */
-async function deleteReplacedVersions(context: S3Context, key: string, head: HeadObjectCommandOutput, copied?: string): Promise<void> {
+async function deleteReplacedVersions(
+  context: S3Context,
+  key: string,
+  head: HeadObjectCommandOutput,
+  copied?: string,
+): Promise<void> {
   if (head.VersionId === undefined) return
   const { client, fullKey, toError } = context
   const object = { Bucket: context.bucket, Key: fullKey(key) }
   try {
-    const { Versions = [] } = await client.send(new ListObjectVersionsCommand({ Bucket: object.Bucket, Prefix: object.Key }))
+    const { Versions = [] } = await client.send(
+      new ListObjectVersionsCommand({ Bucket: object.Bucket, Prefix: object.Key }),
+    )
     const own = Versions.filter(({ Key }) => Key === object.Key)
     const current = own.findIndex(({ VersionId }) => VersionId === head.VersionId)
     // S3 lists versions newest first. Versions newer than ours belong to a concurrent attempt.
@@ -139,7 +152,10 @@ async function deleteReplacedVersions(context: S3Context, key: string, head: Hea
       if (Size !== head.ContentLength || VersionId === undefined) continue
       const version = { ...object, VersionId }
       if (VersionId !== copied) {
-        const { crc32 } = toObjectInfo(key, await client.send(new HeadObjectCommand({ ...version, ChecksumMode: 'ENABLED' })))
+        const { crc32 } = toObjectInfo(
+          key,
+          await client.send(new HeadObjectCommand({ ...version, ChecksumMode: 'ENABLED' })),
+        )
         if (crc32 === undefined || crc32 !== toObjectInfo(key, head).crc32) continue
       }
       await client.send(new DeleteObjectCommand(version))

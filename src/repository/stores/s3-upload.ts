@@ -1,4 +1,7 @@
-/** Multipart uploads to S3. An upload never overwrites an existing object, and fails if the stored data has the wrong size or CRC32. */
+/**
+ * Multipart uploads to S3. An upload never overwrites an existing object, and fails if the stored data has the wrong
+ * size or CRC32.
+ */
 import {
   AbortMultipartUploadCommand,
   CompleteMultipartUploadCommand,
@@ -50,8 +53,8 @@ function createS3Upload(context: S3Context, key: string, id: string): MultipartU
   const parts = new Map<number, CompletedPart>()
   const at = { Bucket: bucket, Key: fullKey(key), UploadId: id }
   /**
-   * Returns true if a part failed because its multipart upload no longer exists. In that case a server may close the connection before its
-   * error response arrives, so a separate ListParts request checks the upload.
+   * Returns true if a part failed because its multipart upload no longer exists. In that case a server may close the
+   * connection before its error response arrives, so a separate ListParts request checks the upload.
    */
   const isDisconnectFromMissingUpload = async (error: unknown): Promise<boolean> => {
     const { name, status } = parseS3Error(error)
@@ -67,11 +70,18 @@ function createS3Upload(context: S3Context, key: string, id: string): MultipartU
       const crc = computeCrc32(body)
       try {
         const Body = toRequestBody(context, body)
-        const command = new UploadPartCommand({ ...at, PartNumber: number, Body, ContentLength: body.length, ChecksumCRC32: crc })
+        const command = new UploadPartCommand({
+          ...at,
+          PartNumber: number,
+          Body,
+          ContentLength: body.length,
+          ChecksumCRC32: crc,
+        })
         const { ETag } = await client.send(command, { abortSignal: signal })
         parts.set(number, { ETag, ChecksumCRC32: crc })
       } catch (error) {
-        if (isUploadMissing(error) || (await isDisconnectFromMissingUpload(error))) throw uploadNotFoundError(context.name, key, error)
+        if (isUploadMissing(error) || (await isDisconnectFromMissingUpload(error)))
+          throw uploadNotFoundError(context.name, key, error)
         throw context.toError(error, `write part ${number} of`, key)
       }
     },
@@ -81,7 +91,9 @@ function createS3Upload(context: S3Context, key: string, id: string): MultipartU
       const Parts = [...parts].sort(([a], [b]) => a - b).map(([PartNumber, part]) => ({ PartNumber, ...part }))
       const expected = { ChecksumType: 'FULL_OBJECT', ChecksumCRC32: whole.crc32, MpuObjectSize: whole.size } as const
       try {
-        await client.send(new CompleteMultipartUploadCommand({ ...at, ...expected, IfNoneMatch: '*', MultipartUpload: { Parts } }))
+        await client.send(
+          new CompleteMultipartUploadCommand({ ...at, ...expected, IfNoneMatch: '*', MultipartUpload: { Parts } }),
+        )
       } catch (error) {
         throw toCompletionError(context, key, error)
       }
@@ -105,16 +117,22 @@ function isUploadMissing(error: unknown): boolean {
   return name === 'NoSuchUpload' || status === 404
 }
 
-/** Translates an error from CompleteMultipartUpload. A 409 means a concurrent write to the key, after which the parts are unusable. */
+/**
+ * Translates an error from CompleteMultipartUpload. A 409 means a concurrent write to the key, after which the parts
+ * are unusable.
+ */
 function toCompletionError(context: S3Context, key: string, error: unknown): unknown {
   const { name, status } = parseS3Error(error)
   const retryable = { object: key, cause: error, retryable: true }
   if (status === 412) return objectExistsError(key, error)
   if (status === 409) {
-    return errors.storeConflict(`Cannot finish the upload of ${key}: ${context.name} reports a concurrent write to the same key`, {
-      ...retryable,
-      next: 'start the run again',
-    })
+    return errors.storeConflict(
+      `Cannot finish the upload of ${key}: ${context.name} reports a concurrent write to the same key`,
+      {
+        ...retryable,
+        next: 'start the run again',
+      },
+    )
   }
   if (isUploadMissing(error) && name !== 'NoSuchBucket') return uploadNotFoundError(context.name, key, error)
   if (status === 400) {
@@ -127,9 +145,14 @@ function toCompletionError(context: S3Context, key: string, error: unknown): unk
 }
 
 /**
- * Aborts a multipart upload. Repeats the abort until the store no longer lists the upload, because a part in flight can revive the upload.
+ * Aborts a multipart upload. Repeats the abort until the store no longer lists the upload, because a part in flight can
+ * revive the upload.
  */
-export async function abortS3Upload({ client, bucket, fullKey, toError }: S3Context, key: string, id: string): Promise<void> {
+export async function abortS3Upload(
+  { client, bucket, fullKey, toError }: S3Context,
+  key: string,
+  id: string,
+): Promise<void> {
   const at = { Bucket: bucket, Key: fullKey(key), UploadId: id }
   // SeaweedFS 4.18 answers ListParts for a missing upload with an empty list instead of an error.
   const isListed = async () => {
@@ -148,6 +171,8 @@ export async function abortS3Upload({ client, bucket, fullKey, toError }: S3Cont
       .catch(() => false)
     if (!stillExists) return
     if (attempt === MAX_ABORT_ATTEMPTS)
-      throw errors.storeUnreachable(`Cannot abort the upload of ${key}: it still exists after ${attempt} attempts`, { object: key })
+      throw errors.storeUnreachable(`Cannot abort the upload of ${key}: it still exists after ${attempt} attempts`, {
+        object: key,
+      })
   }
 }

@@ -1,4 +1,6 @@
-/** A store in an S3 bucket. It relies on conditional writes and full-object checksums, which `holdfast doctor` tests. */
+/**
+ * A store in an S3 bucket. It relies on conditional writes and full-object checksums, which `holdfast doctor` tests.
+ */
 import { PassThrough, type Readable, Transform } from 'node:stream'
 import {
   DeleteObjectCommand,
@@ -86,7 +88,9 @@ export function createS3Store(options: S3Options): Store {
     async get(key, { signal, start, versionId: VersionId } = {}) {
       try {
         const Range = start ? `bytes=${start}-` : undefined
-        const { Body, ContentLength } = await client.send(new GetObjectCommand({ ...at(key), Range, VersionId }), { abortSignal: signal })
+        const { Body, ContentLength } = await client.send(new GetObjectCommand({ ...at(key), Range, VersionId }), {
+          abortSignal: signal,
+        })
         return enforceContentLength(Body as Readable, ContentLength, (error) =>
           signal?.aborted ? signal.reason : toError(error, 'read', key),
         )
@@ -104,17 +108,22 @@ export function createS3Store(options: S3Options): Store {
       const pages = readAllPages<ListMultipartUploadsCommandOutput, { KeyMarker?: string; UploadIdMarker?: string }>({
         first: {},
         request: (marker) =>
-          client.send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: fullKey(prefix), ...marker })).catch((error: unknown) => {
-            throw toError(error, 'list the uploads of', prefix)
-          }),
+          client
+            .send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: fullKey(prefix), ...marker }))
+            .catch((error: unknown) => {
+              throw toError(error, 'list the uploads of', prefix)
+            }),
         getNext({ IsTruncated, NextKeyMarker, NextUploadIdMarker, Uploads }) {
           const last = Uploads?.at(-1)
-          return IsTruncated ? { KeyMarker: NextKeyMarker || last?.Key, UploadIdMarker: NextUploadIdMarker || last?.UploadId } : undefined
+          return IsTruncated
+            ? { KeyMarker: NextKeyMarker || last?.Key, UploadIdMarker: NextUploadIdMarker || last?.UploadId }
+            : undefined
         },
         createError: incompleteListingError(name, `the uploads of ${prefix}`),
       })
       for await (const page of pages) {
-        // SeaweedFS 4.18 omits the start time. Treat such an upload as new, because it may still be running and must not be swept.
+        // SeaweedFS 4.18 omits the start time. Treat such an upload as new, because it may still be running and must
+        // not be swept.
         for (const { Key = '', UploadId = '', Initiated } of page.Uploads ?? [])
           yield { key: relative(Key), id: UploadId, started: Initiated ?? new Date() }
       }
@@ -122,19 +131,32 @@ export function createS3Store(options: S3Options): Store {
 
     abortUpload: ({ key, id }) => abortS3Upload(context, key, id),
     delete: (key, { isExpected } = { isExpected: false }) =>
-      isExpected && learned.isVersioned === false ? deleteUnversioned(context, learned, key) : deleteCurrentVersion(context, key),
+      isExpected && learned.isVersioned === false
+        ? deleteUnversioned(context, learned, key)
+        : deleteCurrentVersion(context, key),
     locks,
     versions,
     classes: createS3StorageClasses(context, options.copyPartBytes),
-    peer: { key: `${options.endpoint ?? options.region} ${name}`, probe: (signal) => probeBucket(options, at(REPOSITORY_ID_KEY), signal) },
+    peer: {
+      key: `${options.endpoint ?? options.region} ${name}`,
+      probe: (signal) => probeBucket(options, at(REPOSITORY_ID_KEY), signal),
+    },
     close: () => client.destroy(),
   }
   return options.asOf ? viewS3AsOf(store, context, versions, options.asOf) : store
 }
 
-/** Returns true if the server answers a HEAD request. Uses a new client, because all connections of the store may be busy or dead. */
-function probeBucket(options: S3Options, object: { Bucket: string; Key: string }, abortSignal: AbortSignal): Promise<boolean> {
-  // The SDK keeps the timer of a connection timeout after an abort, which would delay the exit: findings/smithy-connect-timer.sh.
+/**
+ * Returns true if the server answers a HEAD request. Uses a new client, because all connections of the store may be
+ * busy or dead.
+ */
+function probeBucket(
+  options: S3Options,
+  object: { Bucket: string; Key: string },
+  abortSignal: AbortSignal,
+): Promise<boolean> {
+  // The SDK keeps the timer of a connection timeout after an abort, which would delay the exit:
+  // findings/smithy-connect-timer.sh.
   const client = createS3Client(options, 0)
   return client
     .send(new HeadObjectCommand(object), { abortSignal })
@@ -158,7 +180,17 @@ function createS3Context(options: S3Options): S3Context {
   }
   const { bucket, storageClass } = options
   const checksCreateOnly = options.conditionalWrites !== 'native'
-  return { client, bucket, storageClass, hasUnsignedParts: hasUnsignedParts(options), checksCreateOnly, name, fullKey, head, toError }
+  return {
+    client,
+    bucket,
+    storageClass,
+    hasUnsignedParts: hasUnsignedParts(options),
+    checksCreateOnly,
+    name,
+    fullKey,
+    head,
+    toError,
+  }
 }
 
 function createLockOperations(context: S3Context, learned: BucketFacts): ObjectLockOperations {
@@ -177,21 +209,32 @@ function createLockOperations(context: S3Context, learned: BucketFacts): ObjectL
     },
     async set(key, { until, mode }) {
       const Retention = { RetainUntilDate: until, Mode: mode as ObjectLockRetentionMode }
-      await client.send(new PutObjectRetentionCommand({ Bucket, Key: fullKey(key), Retention })).catch((error: unknown) => {
-        throw toError(error, 'extend the object lock of', key)
-      })
+      await client
+        .send(new PutObjectRetentionCommand({ Bucket, Key: fullKey(key), Retention }))
+        .catch((error: unknown) => {
+          throw toError(error, 'extend the object lock of', key)
+        })
     },
   }
 }
 
-/** Properties of a bucket that were observed in its responses, and that make some requests unnecessary. Undefined while unknown. */
+/**
+ * Properties of a bucket that were observed in its responses, and that make some requests unnecessary. Undefined while
+ * unknown.
+ */
 interface BucketFacts {
   /** True if the server refuses to overwrite an object when a request has `If-None-Match`. */
   enforcesCreateOnly?: boolean
   isVersioned?: boolean
 }
 
-async function putObject(context: S3Context, learned: BucketFacts, key: string, body: Buffer, { ifAbsent, isTemporary }: PutOptions) {
+async function putObject(
+  context: S3Context,
+  learned: BucketFacts,
+  key: string,
+  body: Buffer,
+  { ifAbsent, isTemporary }: PutOptions,
+) {
   validateObjectKey(key)
   const content = {
     Key: context.fullKey(key),
@@ -199,9 +242,12 @@ async function putObject(context: S3Context, learned: BucketFacts, key: string, 
     ChecksumCRC32: computeCrc32(body),
     ...(ifAbsent && { IfNoneMatch: '*' }),
   }
-  const send = () => context.client.send(new PutObjectCommand({ Bucket: context.bucket, Body: toRequestBody(context, body), ...content }))
-  // The checks before and after the write emulate create-only writes on stores that ignore `If-None-Match`, such as Garage 2.2. Two
-  // writers that pass the first check at the same moment can still both succeed.
+  const send = () =>
+    context.client.send(
+      new PutObjectCommand({ Bucket: context.bucket, Body: toRequestBody(context, body), ...content }),
+    )
+  // The checks before and after the write emulate create-only writes on stores that ignore `If-None-Match`, such as
+  // Garage 2.2. Two writers that pass the first check at the same moment can still both succeed.
   const isEmulated = ifAbsent && context.checksCreateOnly && !learned.enforcesCreateOnly
   try {
     if (isEmulated && (await headWithoutChecksum(context, key))) return 'exists'
@@ -210,7 +256,8 @@ async function putObject(context: S3Context, learned: BucketFacts, key: string, 
     if (isEmulated && (await isOverwritten(context, key, body, ETag))) return 'exists'
     if (isEmulated && isTemporary && learned.enforcesCreateOnly === undefined) {
       learned.enforcesCreateOnly = await isRepetitionRefused(send)
-      // Deleting the object later would uncover its first version. Garage 2.2 ignores the version ID here, and removes the object.
+      // Deleting the object later would uncover its first version. Garage 2.2 ignores the version ID here, and removes
+      // the object.
       if (learned.enforcesCreateOnly === false && VersionId) {
         await sendDelete(context, key, VersionId).catch(() => {})
         if (!(await headWithoutChecksum(context, key))) await send()
@@ -223,7 +270,10 @@ async function putObject(context: S3Context, learned: BucketFacts, key: string, 
   }
 }
 
-/** Repeats a successful create-only write, and returns true if the server refuses it. Returns undefined after any other error. */
+/**
+ * Repeats a successful create-only write, and returns true if the server refuses it. Returns undefined after any other
+ * error.
+ */
 const isRepetitionRefused = (send: () => Promise<unknown>): Promise<boolean | undefined> =>
   send().then(
     () => false,
@@ -234,7 +284,11 @@ const sendDelete = ({ client, bucket, fullKey }: S3Context, key: string, Version
   client.send(new DeleteObjectCommand({ Bucket: bucket, Key: fullKey(key), VersionId }))
 
 /** Deletes an object with one request. A bucket without versioning has no object lock, and needs no version ID. */
-async function deleteUnversioned(context: S3Context, learned: BucketFacts, key: string): Promise<'deleted' | 'absent' | 'locked'> {
+async function deleteUnversioned(
+  context: S3Context,
+  learned: BucketFacts,
+  key: string,
+): Promise<'deleted' | 'absent' | 'locked'> {
   try {
     const { DeleteMarker, VersionId } = await sendDelete(context, key)
     if (!DeleteMarker || !VersionId) return 'deleted'
@@ -248,7 +302,11 @@ async function deleteUnversioned(context: S3Context, learned: BucketFacts, key: 
 }
 
 /** Returns a stream that fails if the body's length differs from the announced Content-Length. */
-function enforceContentLength(body: Readable, announced: number | undefined, toError: (error: unknown) => unknown): Readable {
+function enforceContentLength(
+  body: Readable,
+  announced: number | undefined,
+  toError: (error: unknown) => unknown,
+): Readable {
   let received = 0
   const checked = new Transform({
     highWaterMark: 1024 * 1024,
@@ -258,7 +316,11 @@ function enforceContentLength(body: Readable, announced: number | undefined, toE
     },
     flush(done) {
       const isTruncated = announced !== undefined && received !== announced
-      done(isTruncated ? (toError(new Error(`the connection ended after ${received} of ${announced} bytes`)) as Error) : null)
+      done(
+        isTruncated
+          ? (toError(new Error(`the connection ended after ${received} of ${announced} bytes`)) as Error)
+          : null,
+      )
     },
   })
   body.once('error', (error) => checked.destroy(toError(error) as Error))
@@ -267,8 +329,8 @@ function enforceContentLength(body: Readable, announced: number | undefined, toE
 }
 
 /**
- * Deletes the current version of an object by its version ID. Without the ID, a versioned bucket would add a delete marker and keep the
- * data.
+ * Deletes the current version of an object by its version ID. Without the ID, a versioned bucket would add a delete
+ * marker and keep the data.
  */
 async function deleteCurrentVersion(context: S3Context, key: string): Promise<'deleted' | 'absent' | 'locked'> {
   const found = await headS3Object(context, key)
@@ -282,7 +344,8 @@ async function deleteCurrentVersion(context: S3Context, key: string): Promise<'d
     await sendDelete(context, key, found.VersionId)
     return 'deleted'
   } catch (error) {
-    // A HEAD response omits the lock without `s3:GetObjectRetention`, and versitygw omits a lock that comes from the bucket's default.
+    // A HEAD response omits the lock without `s3:GetObjectRetention`, and versitygw omits a lock that comes from the
+    // bucket's default.
     if (/protected by object lock/i.test(parseS3Error(error).message)) return 'locked'
     const current = await headS3Object(context, key)
     if (current && isLocked(current)) return 'locked'
@@ -290,17 +353,28 @@ async function deleteCurrentVersion(context: S3Context, key: string): Promise<'d
   }
 }
 
-/** Checks whether a concurrent writer has overwritten an object that this process just uploaded. `body` and `etag` are from that upload. */
-async function isOverwritten(context: S3Context, key: string, body: Buffer, etag: string | undefined): Promise<boolean> {
+/**
+ * Checks whether a concurrent writer has overwritten an object that this process just uploaded. `body` and `etag` are
+ * from that upload.
+ */
+async function isOverwritten(
+  context: S3Context,
+  key: string,
+  body: Buffer,
+  etag: string | undefined,
+): Promise<boolean> {
   const found = await headWithoutChecksum(context, key)
   if (!found || (etag !== undefined && found.ETag === etag)) return false
   // Proxies can change the form of an ETag, so compare the content to be sure.
-  const { Body } = await context.client.send(new GetObjectCommand({ Bucket: context.bucket, Key: context.fullKey(key) }))
+  const { Body } = await context.client.send(
+    new GetObjectCommand({ Bucket: context.bucket, Key: context.fullKey(key) }),
+  )
   return !body.equals((await Body?.transformToByteArray()) ?? Buffer.alloc(0))
 }
 
 /**
- * Sends a HEAD request without the checksum header. Some stores reject that header, and a HEAD response has no body to explain the error.
+ * Sends a HEAD request without the checksum header. Some stores reject that header, and a HEAD response has no body to
+ * explain the error.
  */
 function headWithoutChecksum({ client, bucket, fullKey, toError }: S3Context, key: string) {
   return client.send(new HeadObjectCommand({ Bucket: bucket, Key: fullKey(key) })).catch((error: unknown) => {

@@ -26,12 +26,15 @@ interface ControlMaster {
 }
 
 /**
- * Maximum number of short scripts that run at once. sshd allows 10 sessions per connection by default, and the remaining sessions are
- * reserved for downloads and listings.
+ * Maximum number of short scripts that run at once. sshd allows 10 sessions per connection by default, and the
+ * remaining sessions are reserved for downloads and listings.
  */
 const MAX_CONCURRENT_CALLS = 6
 
-/** Creates the SSH connection for a store. Every remote script receives the repository's root directory as its first argument. */
+/**
+ * Creates the SSH connection for a store. Every remote script receives the repository's root directory as its first
+ * argument.
+ */
 export function createSshConnection(config: SshRepositoryConfig, name: string) {
   const limit = createLimiter(MAX_CONCURRENT_CALLS)
   let master: Promise<ControlMaster> | undefined
@@ -66,15 +69,18 @@ export function createSshConnection(config: SshRepositoryConfig, name: string) {
   return {
     name,
     /**
-     * Runs a shell script on the remote host. `action` and `key` describe the operation in error messages.
-     * Throws if the repository directory is missing, or if the script's exit code is neither 0 nor listed in `EXIT_CODES`.
+     * Runs a shell script on the remote host. `action` and `key` describe the operation in error messages. Throws if
+     * the repository directory is missing, or if the script's exit code is neither 0 nor listed in `EXIT_CODES`.
      */
     call(action: string, key: string, script: string, args: readonly string[], { body, signal }: ScriptInput = {}) {
       const closed = closing.signal
       return limit(async () => {
         try {
           closed.throwIfAborted()
-          const result = await run(await command(script, args, body), { accept: [0, ...Object.values(EXIT_CODES)], signal })
+          const result = await run(await command(script, args, body), {
+            accept: [0, ...Object.values(EXIT_CODES)],
+            signal,
+          })
           if (result.exitCode === EXIT_CODES.noRoot) throw missingRootError(config, name)
           const start = result.stdout.indexOf(OUTPUT_MARKER)
           if (start < 0) throw noShellError(name)
@@ -87,10 +93,16 @@ export function createSshConnection(config: SshRepositoryConfig, name: string) {
     /** Starts a script and streams its output. The caller converts failures with `toStoreError`. */
     async open(script: string, args: readonly string[]) {
       const chain = startChain([await command(script, args)])
-      return { stdout: Readable.from(skipGreeting(chain.stdout, name), { objectMode: false }), stop: () => chain.stop() }
+      return {
+        stdout: Readable.from(skipGreeting(chain.stdout, name), { objectMode: false }),
+        stop: () => chain.stop(),
+      }
     },
     toStoreError,
-    /** Returns true if the host runs a command, refuses the connection or denies access. Does not queue behind other scripts. */
+    /**
+     * Returns true if the host runs a command, refuses the connection or denies access. Does not queue behind other
+     * scripts.
+     */
     async probe(signal: AbortSignal): Promise<boolean> {
       try {
         await run(await command(':', []), { signal })
@@ -108,12 +120,16 @@ export function createSshConnection(config: SshRepositoryConfig, name: string) {
 }
 
 /**
- * Returns a command that runs `script` in sh, whatever the account's shell is. That shell parses the command first, and shells treat four
- * characters differently inside single quotes: csh the newline and `!`, fish the backslash and the quote. These become octal escapes.
+ * Returns a command that runs `script` in sh, whatever the account's shell is. That shell parses the command first, and
+ * shells treat four characters differently inside single quotes: csh the newline and `!`, fish the backslash and the
+ * quote. These become octal escapes.
  */
 function buildRemoteCommand(script: string, args: readonly string[]): string {
   const program = `set -- ${args.map(quoteShellArg).join(' ')}\n${script}`
-  const escaped = program.replace(/[\n!\\']/g, (character) => `\\0${character.charCodeAt(0).toString(8).padStart(3, '0')}`)
+  const escaped = program.replace(
+    /[\n!\\']/g,
+    (character) => `\\0${character.charCodeAt(0).toString(8).padStart(3, '0')}`,
+  )
   return `sh -c 'eval "$(printf %b "$1")"' holdfast '${escaped}'`
 }
 
@@ -140,9 +156,15 @@ const noShellError = (name: string) =>
   })
 
 /**
- * Opens the shared SSH master connection. If that connection is lost, ssh connects separately for each command until a new master is open.
+ * Opens the shared SSH master connection. If that connection is lost, ssh connects separately for each command until a
+ * new master is open.
  */
-async function openMaster(config: SshRepositoryConfig, name: string, onLost: () => void, closed: AbortSignal): Promise<ControlMaster> {
+async function openMaster(
+  config: SshRepositoryConfig,
+  name: string,
+  onLost: () => void,
+  closed: AbortSignal,
+): Promise<ControlMaster> {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-ssh-'))
   const socket = join(dir, 's')
   const logFile = join(dir, 'log')
@@ -159,7 +181,11 @@ async function openMaster(config: SshRepositoryConfig, name: string, onLost: () 
       if (ready) return removeSocketDir()
     })
     const label = `ssh to ${config.host}`
-    await until(() => ended || closed.aborted || existsSync(socket), { timeoutMs: 2 * SSH_CONNECT_SECONDS * 1000, everyMs: 10, label })
+    await until(() => ended || closed.aborted || existsSync(socket), {
+      timeoutMs: 2 * SSH_CONNECT_SECONDS * 1000,
+      everyMs: 10,
+      label,
+    })
     closed.throwIfAborted()
     if (ended) throw connectionError(name, (await readFile(logFile, 'utf8')).trim())
     ready = true
@@ -177,7 +203,8 @@ const ACCESS_DENIED_PATTERN =
 
 function connectionError(name: string, reason: string, cause?: unknown): HoldfastError {
   const hostKey = explainHostKeyFailure(reason)
-  if (hostKey) return errors.storeDenied(`Cannot connect to ${name}: ${hostKey.reason}`, { object: name, next: hostKey.next })
+  if (hostKey)
+    return errors.storeDenied(`Cannot connect to ${name}: ${hostKey.reason}`, { object: name, next: hostKey.next })
   const denied = ACCESS_DENIED_PATTERN.test(reason)
   return new HoldfastError(denied ? 'STORE_DENIED' : 'STORE_UNREACHABLE', `Cannot connect to ${name}: ${reason}`, {
     object: name,
@@ -189,11 +216,14 @@ function connectionError(name: string, reason: string, cause?: unknown): Holdfas
 }
 
 function missingRootError({ path, host }: SshRepositoryConfig, name: string): HoldfastError {
-  return errors.storeUnreachable(`Cannot open ${name}: the folder ${path} does not exist on ${host}, or is not accessible`, {
-    object: path,
-    retryable: false,
-    next: 'create the folder on that host, or mount its disk',
-  })
+  return errors.storeUnreachable(
+    `Cannot open ${name}: the folder ${path} does not exist on ${host}, or is not accessible`,
+    {
+      object: path,
+      retryable: false,
+      next: 'create the folder on that host, or mount its disk',
+    },
+  )
 }
 
 const CODE_BY_STDERR: [RegExp, ErrorCode][] = [

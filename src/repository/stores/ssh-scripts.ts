@@ -14,19 +14,23 @@ const STAGING_DIR = '.uploads'
 /** The marker is printed in pieces, because a shell may echo the script. */
 const PREAMBLE = `set -eu; printf '<%s>' holdfast-output; umask 027; cd -- "$1" || exit ${EXIT_CODES.noRoot}`
 
-/** A script fragment that exits with an error if permission to the path is denied, so that the path is not reported as missing. */
+/**
+ * A script fragment that exits with an error if permission to the path is denied, so that the path is not reported as
+ * missing.
+ */
 const FAIL_IF_DENIED = `case $(LC_ALL=C stat -L -- "./$2" 2>&1) in *': Permission denied') echo "$2: Permission denied" >&2; exit 1 ;; esac`
 
 /**
- * Returns a script fragment that writes standard input to a file and checks its SHA-256. Without the check, a broken connection would be
- * indistinguishable from the end of the input.
+ * Returns a script fragment that writes standard input to a file and checks its SHA-256. Without the check, a broken
+ * connection would be indistinguishable from the end of the input.
  */
 const receiveFileScript = (file: string, digest: string) => `cat > ${file}
 echo ${digest}"  "${file} | sha256sum -c --status - || exit ${EXIT_CODES.mismatch}`
 
 /**
- * A script fragment that durably moves the staging file "$file" to its final path "$key". If "$mode" is `keep`, an existing object is not
- * overwritten. Makes three attempts, because a concurrent delete can remove the empty parent directory.
+ * A script fragment that durably moves the staging file "$file" to its final path "$key". If "$mode" is `keep`, an
+ * existing object is not overwritten. Makes three attempts, because a concurrent delete can remove the empty parent
+ * directory.
  */
 const PUBLISH_FILE = `sync -- "$file"
 set --; dir=./$key
@@ -42,8 +46,8 @@ done
 [ -n "\${placed:-}" ]`
 
 /**
- * The script that writes a small object from standard input. Arguments: root, key, SHA-256, `keep` or `replace`, unique suffix. Prints
- * `created` or `exists`.
+ * The script that writes a small object from standard input. Arguments: root, key, SHA-256, `keep` or `replace`, unique
+ * suffix. Prints `created` or `exists`.
  */
 export const PUT = `${PREAMBLE}
 key=$2; mode=$4; file=${STAGING_DIR}/put-$5
@@ -60,8 +64,8 @@ export const HEAD = `${PREAMBLE}
 stat -c '%s %.Y' -- "./$2"`
 
 /**
- * The script that reads an object. Arguments: root, key, first byte (from 1). Prints a marker byte to confirm that the object exists,
- * followed by its content.
+ * The script that reads an object. Arguments: root, key, first byte (from 1). Prints a marker byte to confirm that the
+ * object exists, followed by its content.
  */
 export const GET = `${PREAMBLE}
 [ -f "./$2" ] || { ${FAIL_IF_DENIED}; exit ${EXIT_CODES.notFound}; }
@@ -69,7 +73,8 @@ printf +
 tail -c "+$3" -- "./$2"`
 
 /**
- * The script that lists objects. Arguments: root, directory. Prints the path, size and modification time of each file below the directory.
+ * The script that lists objects. Arguments: root, directory. Prints the path, size and modification time of each file
+ * below the directory.
  */
 export const LIST = `${PREAMBLE}
 [ -d "./$2" ] || { ${FAIL_IF_DENIED}; exit 0; }
@@ -88,17 +93,21 @@ mkdir -p -- "${STAGING_DIR}/$2"
 printf %s "$3" > "${STAGING_DIR}/$2/key.new"
 mv -f -- "${STAGING_DIR}/$2/key.new" "${STAGING_DIR}/$2/key"`
 
-/** The script that stores one part of an upload from standard input. Arguments: root, upload ID, part number, SHA-256, unique suffix. */
+/**
+ * The script that stores one part of an upload from standard input. Arguments: root, upload ID, part number, SHA-256,
+ * unique suffix.
+ */
 export const UPLOAD_PART = `${PREAMBLE}
 cd -- "${STAGING_DIR}/$2" || exit ${EXIT_CODES.notFound}
 ${receiveFileScript('"part-$3.$5"', '"$4"')}
 mv -f -- "part-$3.$5" "part-$3"`
 
 /**
- * The script that completes a multipart upload: it joins the parts and checks the size and CRC32 of the result. Safe to retry if
- * interrupted.
+ * The script that completes a multipart upload: it joins the parts and checks the size and CRC32 of the result. Safe to
+ * retry if interrupted.
  *
- * Arguments: repository directory, upload ID, key, size, CRC32, part numbers. Prints the object's size and modification time.
+ * Arguments: repository directory, upload ID, key, size, CRC32, part numbers. Prints the object's size and modification
+ * time.
  */
 export const COMPLETE_UPLOAD = `${PREAMBLE}
 up=${STAGING_DIR}/$2; key=$3; size=$4; crc=$5; mode=keep; file=$up/whole
@@ -115,8 +124,8 @@ rm -rf -- "$up"
 stat -c '%s %.Y' -- "./$key"`
 
 /**
- * The script that prints the ID and key of each incomplete upload. As a side effect, the script deletes temporary files that crashed writes
- * left more than a day ago.
+ * The script that prints the ID and key of each incomplete upload. As a side effect, the script deletes temporary files
+ * that crashed writes left more than a day ago.
  *
  * Argument: repository directory.
  */

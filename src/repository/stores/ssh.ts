@@ -1,8 +1,8 @@
 /**
  * A store in a directory on a remote host, accessed over SSH.
  *
- * An object is written to a staging file, checksummed, synced, and then linked to its final path, so nothing is overwritten by accident and
- * readers never see a partial object.
+ * An object is written to a staging file, checksummed, synced, and then linked to its final path, so nothing is
+ * overwritten by accident and readers never see a partial object.
  */
 import { createHash, randomBytes } from 'node:crypto'
 import { Readable } from 'node:stream'
@@ -81,7 +81,11 @@ async function* listRemoteFiles(ssh: SshConnection, prefix: string): AsyncIterab
   yield* found.sort((a, b) => compareKeys(a.key, b.key))
 }
 
-async function openRemoteFile(ssh: SshConnection, key: string, { signal, start = 0 }: ReadOptions = {}): Promise<Readable> {
+async function openRemoteFile(
+  ssh: SshConnection,
+  key: string,
+  { signal, start = 0 }: ReadOptions = {},
+): Promise<Readable> {
   validateObjectKey(key)
   signal?.throwIfAborted()
   const chain = await ssh.open(scripts.GET, [key, String(start + 1)]).catch((error: unknown) => {
@@ -91,7 +95,9 @@ async function openRemoteFile(ssh: SshConnection, key: string, { signal, start =
   signal?.addEventListener('abort', stop, { once: true })
   const toStoreError = (error: unknown) => {
     const { exitCode } = (error as { details?: { exitCode?: number } }).details ?? {}
-    return exitCode === scripts.EXIT_CODES.notFound ? objectNotFoundError(ssh.name, key, error) : ssh.toStoreError(error, 'read', key)
+    return exitCode === scripts.EXIT_CODES.notFound
+      ? objectNotFoundError(ssh.name, key, error)
+      : ssh.toStoreError(error, 'read', key)
   }
   const chunks = (chain.stdout as AsyncIterable<Buffer>)[Symbol.asyncIterator]()
   // The first byte is a marker that confirms that the object exists.
@@ -128,8 +134,8 @@ function parseStatOutput(key: string, output: string): ObjectInfo {
 }
 
 /**
- * Creates the error for data that arrived with a wrong SHA-256. The code is STORE_UNREACHABLE, because the usual cause is a broken
- * connection that truncated the data.
+ * Creates the error for data that arrived with a wrong SHA-256. The code is STORE_UNREACHABLE, because the usual cause
+ * is a broken connection that truncated the data.
  */
 function truncatedTransferError(key: string, body: Buffer): HoldfastError {
   return errors.storeUnreachable(`${key} arrived damaged: ${body.length} bytes were sent`, { object: key })
@@ -152,7 +158,10 @@ async function* listPendingUploads(ssh: SshConnection, prefix: string): AsyncIte
   yield* uploads.sort((a, b) => compareKeys(a.key, b.key))
 }
 
-/** Starts a multipart upload. Parts are staged as files on the remote host, then concatenated and linked to the object's path. */
+/**
+ * Starts a multipart upload. Parts are staged as files on the remote host, then concatenated and linked to the object's
+ * path.
+ */
 async function startUpload(ssh: SshConnection, key: string): Promise<MultipartUpload> {
   validateObjectKey(key)
   const id = `${Date.now()}-${randomBytes(8).toString('hex')}`
@@ -179,7 +188,11 @@ async function startUpload(ssh: SshConnection, key: string): Promise<MultipartUp
       if (exitCode === scripts.EXIT_CODES.conflict) throw objectExistsError(key)
       if (exitCode === scripts.EXIT_CODES.mismatch) {
         const [size = '0', crc = ''] = stdout.trim().split(' ')
-        throw uploadMismatchError(key, { size: Number(size), crc32: Buffer.from(crc, 'hex').reverse().toString('base64') }, sent)
+        throw uploadMismatchError(
+          key,
+          { size: Number(size), crc32: Buffer.from(crc, 'hex').reverse().toString('base64') },
+          sent,
+        )
       }
       return parseStatOutput(key, stdout)
     },

@@ -19,7 +19,10 @@ export interface ObjectInfo {
   lock?: ObjectLock
   /** The storage class of the object. Absent for the store's default class. */
   storageClass?: string
-  /** Retrieval state of an object in an archive storage class: not requested, requested, or readable. Only `head` sets it. */
+  /**
+   * Retrieval state of an object in an archive storage class: not requested, requested, or readable. Only `head` sets
+   * it.
+   */
   retrieve?: 'none' | 'asked' | 'readable'
 }
 
@@ -37,14 +40,15 @@ export type ObjectPage = { objects: ObjectInfo[]; isLast: boolean }
 /** Read-only access to a store. Prefer it to `Store` in code that does not write. */
 export interface StoreReader {
   /**
-   * Lists the objects whose keys start with the prefix, in key order and without duplicates. The listing includes every completed write.
+   * Lists the objects whose keys start with the prefix, in key order and without duplicates. The listing includes every
+   * completed write.
    */
   list(prefix: string): AsyncIterable<ObjectInfo>
   /** Returns the object's metadata, or undefined if the object is missing. */
   head(key: string): Promise<ObjectInfo | undefined>
   /**
-   * Streams the object from the byte offset `start`. Throws NOT_FOUND if the object is missing. After a lost connection, the stream fails
-   * instead of ending early.
+   * Streams the object from the byte offset `start`. Throws NOT_FOUND if the object is missing. After a lost
+   * connection, the stream fails instead of ending early.
    */
   get(key: string, options?: ReadOptions): Promise<Readable>
 }
@@ -53,11 +57,14 @@ export interface StoreReader {
 export interface MultipartUpload {
   readonly key: string
   readonly id: string
-  /** Stores a part, numbered from 1. Parts may be sent in any order and repeatedly. The buffer may be reused once the promise resolves. */
+  /**
+   * Stores a part, numbered from 1. Parts may be sent in any order and repeatedly. The buffer may be reused once the
+   * promise resolves.
+   */
   part(number: number, body: Buffer, signal?: AbortSignal): Promise<void>
   /**
-   * Makes the object visible atomically. `whole` has the size and base64 CRC32 of the entire object; a store that keeps checksums rejects a
-   * mismatch.
+   * Makes the object visible atomically. `whole` has the size and base64 CRC32 of the entire object; a store that keeps
+   * checksums rejects a mismatch.
    *
    * @throws STORE_CONFLICT if an object exists at the key. That object is unchanged.
    */
@@ -82,8 +89,9 @@ interface RetrievalRequest {
 /** Operations on cheaper storage classes, some of which require a retrieval before a read. */
 export interface StorageClassOperations {
   /**
-   * Changes an object's storage class, and preserves its bytes, checksum and metadata. Idempotent. Skips locked objects. In a versioned
-   * store the change creates a new version, so this method deletes the previous version and any identical older versions.
+   * Changes an object's storage class, and preserves its bytes, checksum and metadata. Idempotent. Skips locked
+   * objects. In a versioned store the change creates a new version, so this method deletes the previous version and any
+   * identical older versions.
    */
   moveTo(key: string, storageClass: string, signal?: AbortSignal): Promise<'moved' | 'there' | 'locked' | 'absent'>
   /** Requests the retrieval of an archived object. Does nothing if it was already requested or is unnecessary. */
@@ -94,13 +102,19 @@ export interface StorageClassOperations {
 export interface ObjectLockOperations {
   /** Returns the bucket's default retention, which every new object gets, or undefined if the bucket has none. */
   getDefault(): Promise<{ days: number; mode: string } | undefined>
-  /** Returns true if the store reports a lock on the object. Sends no request to a bucket that is known to have no versioning. */
+  /**
+   * Returns true if the store reports a lock on the object. Sends no request to a bucket that is known to have no
+   * versioning.
+   */
   isLocked(key: string): Promise<boolean>
   /** Sets the lock of an object. The store refuses to shorten a lock. */
   set(key: string, lock: ObjectLock): Promise<void>
 }
 
-/** A version of an object, or a delete marker. `modified` is its creation time by the store's clock, which may be rounded down to seconds. */
+/**
+ * A version of an object, or a delete marker. `modified` is its creation time by the store's clock, which may be
+ * rounded down to seconds.
+ */
 export interface ObjectVersion extends ObjectInfo {
   id: string
   etag?: string
@@ -122,7 +136,10 @@ export interface VersionOperations {
    * @throws STORE_UNSUPPORTED if versioning was never enabled.
    */
   list(prefix: string): AsyncIterable<ObjectHistory>
-  /** Makes the content of a version current, with its storage class and at least its lock. Idempotent, apart from leaving a second copy. */
+  /**
+   * Makes the content of a version current, with its storage class and at least its lock. Idempotent, apart from
+   * leaving a second copy.
+   */
   restore(history: ObjectHistory, version: ObjectVersion): Promise<void>
   /** Adds a delete marker. */
   hide(key: string): Promise<void>
@@ -131,9 +148,9 @@ export interface VersionOperations {
 /** Read and write access to the objects of one repository. Call `close` to release its connections. */
 export interface Store extends StoreReader {
   /**
-   * Writes a small object atomically. With `ifAbsent`, keeps an existing object and returns `exists`. If a response is lost and the retry
-   * finds the same bytes already stored, the result is `created`. With `isTemporary`, the store may write the same bytes twice, to test
-   * whether its server enforces `ifAbsent`.
+   * Writes a small object atomically. With `ifAbsent`, keeps an existing object and returns `exists`. If a response is
+   * lost and the retry finds the same bytes already stored, the result is `created`. With `isTemporary`, the store may
+   * write the same bytes twice, to test whether its server enforces `ifAbsent`.
    */
   put(key: string, body: Buffer, options: PutOptions): Promise<'created' | 'exists'>
   startUpload(key: string): Promise<MultipartUpload>
@@ -143,26 +160,33 @@ export interface Store extends StoreReader {
   pendingUploads(prefix: string): AsyncIterable<PendingUpload>
   abortUpload(upload: { key: string; id: string }): Promise<void>
   /**
-   * Deletes an object. Returns `locked` for an object under object lock and `absent` for a missing object, instead of throwing. With
-   * `isExpected`, the store may save the request that tells `absent` from `deleted`. With `isBatched`, the caller tells the witness of the
-   * repository later, together with other deletions.
+   * Deletes an object. Returns `locked` for an object under object lock and `absent` for a missing object, instead of
+   * throwing. With `isExpected`, the store may save the request that tells `absent` from `deleted`. With `isBatched`,
+   * the caller tells the witness of the repository later, together with other deletions.
    */
   delete(key: string, options?: { isExpected: boolean; isBatched?: boolean }): Promise<'deleted' | 'absent' | 'locked'>
-  /** Lists the objects after the key `startAfter` with one request. Only stores that charge for requests have this method. */
+  /**
+   * Lists the objects after the key `startAfter` with one request. Only stores that charge for requests have this
+   * method.
+   */
   listPage?(prefix: string, startAfter?: string): Promise<ObjectPage>
   /** The operations on storage classes. Absent if the store has no storage classes. */
   readonly classes?: StorageClassOperations
   /** The operations on object locks. Absent if the type of store has none. */
   readonly locks?: ObjectLockOperations
-  /** The operations on older versions. Absent if the type of store has none. They do not check the repository ID, which may be hidden. */
+  /**
+   * The operations on older versions. Absent if the type of store has none. They do not check the repository ID, which
+   * may be hidden.
+   */
   readonly versions?: VersionOperations
   /** The name of the store in messages, without secrets: `s3://bucket/prefix`, `folder:/path` or `memory`. */
   readonly name: string
   /**
-   * Throws REPOSITORY_MISMATCH if the repository ID in the store differs from the configured ID. Writes run this check automatically. Call
-   * this method in operations that might write nothing, so that they too detect a wrong repository.
+   * Throws REPOSITORY_MISMATCH if the repository ID in the store differs from the configured ID. Writes run this check
+   * automatically. Call this method in operations that might write nothing, so that they too detect a wrong repository.
    *
-   * @param maxAgeMs - How long a successful check of an S3 bucket stays valid; 30 s by default. A file system is always checked again.
+   * @param maxAgeMs - How long a successful check of an S3 bucket stays valid; 30 s by default. A file system is always
+   *   checked again.
    */
   checkId?(maxAgeMs?: number): Promise<void>
   /** The store's server, for the circuit breaker. Absent if the store is on this machine. */
@@ -182,7 +206,8 @@ export async function readObject(store: StoreReader, key: string): Promise<Buffe
 }
 
 /** Returns the objects whose keys start with the prefix, in key order. */
-export const listObjects = (store: StoreReader, prefix: string): Promise<ObjectInfo[]> => Array.fromAsync(store.list(prefix))
+export const listObjects = (store: StoreReader, prefix: string): Promise<ObjectInfo[]> =>
+  Array.fromAsync(store.list(prefix))
 
 /** Returns the first page of a listing that has objects. A server can send an empty page although more follow. */
 export async function findFirstPage(pages: AsyncIterable<ObjectPage>): Promise<ObjectPage> {
@@ -190,14 +215,17 @@ export async function findFirstPage(pages: AsyncIterable<ObjectPage>): Promise<O
   return { objects: [], isLast: true }
 }
 
-/** Writes a small object unless the key exists. Returns false only if the existing object has different content; that object is kept. */
+/**
+ * Writes a small object unless the key exists. Returns false only if the existing object has different content; that
+ * object is kept.
+ */
 export async function putOnce(store: Store, key: string, body: Buffer): Promise<boolean> {
   return (await store.put(key, body, { ifAbsent: true })) === 'created' || (await readObject(store, key)).equals(body)
 }
 
 /**
- * Wraps a store for operations that must succeed with a key that can only read and add. A denied deletion returns `locked`, a denied abort
- * does nothing, and neither is tried again. The worker that prunes removes these leftovers.
+ * Wraps a store for operations that must succeed with a key that can only read and add. A denied deletion returns
+ * `locked`, a denied abort does nothing, and neither is tried again. The worker that prunes removes these leftovers.
  */
 export function tolerateDeniedCleanup(store: Store): Store {
   const denied = new Set<string>()
@@ -262,12 +290,14 @@ export function validateObjectKey(key: string): void {
 
 /** Returns the reason why `validateObjectKey` rejects the key, or undefined if the key is valid. */
 export function findKeyProblem(key: string): string | undefined {
-  if (key === '' || key.length > MAX_KEY_LENGTH) return `has ${key.length} characters; it must have 1 to ${MAX_KEY_LENGTH}`
+  if (key === '' || key.length > MAX_KEY_LENGTH)
+    return `has ${key.length} characters; it must have 1 to ${MAX_KEY_LENGTH}`
   if (!/^[\x20-\x7e]+$/.test(key) || key.includes('\\')) return 'has characters other than printable ASCII'
   const segments = key.split('/')
   if (segments.some((segment) => segment === '')) return 'has an empty segment'
   if (segments.some((segment) => segment.startsWith('.'))) return 'has a segment that begins with "."'
-  if (segments.some((segment) => segment.length > MAX_SEGMENT_LENGTH)) return `has a segment of more than ${MAX_SEGMENT_LENGTH} characters`
+  if (segments.some((segment) => segment.length > MAX_SEGMENT_LENGTH))
+    return `has a segment of more than ${MAX_SEGMENT_LENGTH} characters`
   return undefined
 }
 
@@ -283,16 +313,22 @@ export function objectNotFoundError(store: string, key: string, cause?: unknown)
 
 /** Creates the error for an upload that was already completed or aborted. */
 export function uploadNotFoundError(store: string, key: string, cause?: unknown): HoldfastError {
-  return errors.notFound(`Cannot continue the upload of ${key}: ${store} no longer has it, because it was completed or aborted`, {
-    object: key,
-    cause,
-    retryable: true,
-    next: 'start the run again',
-  })
+  return errors.notFound(
+    `Cannot continue the upload of ${key}: ${store} no longer has it, because it was completed or aborted`,
+    {
+      object: key,
+      cause,
+      retryable: true,
+      next: 'start the run again',
+    },
+  )
 }
 
 export function objectExistsError(key: string, cause?: unknown): HoldfastError {
-  return errors.storeConflict(`Cannot write ${key}: an object already exists at this key, and was kept`, { object: key, cause })
+  return errors.storeConflict(`Cannot write ${key}: an object already exists at this key, and was kept`, {
+    object: key,
+    cause,
+  })
 }
 
 /** Creates the error for an upload whose stored size or CRC32 differs from the data that was sent. */

@@ -2,21 +2,29 @@
 import { errors } from '../../core/errors.ts'
 import type { ObjectHistory, ObjectVersion, Store, VersionOperations } from './store.ts'
 
-/** Returns the version that was current at `time` (epoch milliseconds), or undefined if the object was missing or deleted then. */
+/**
+ * Returns the version that was current at `time` (epoch milliseconds), or undefined if the object was missing or
+ * deleted then.
+ */
 export function selectVersion({ versions, markers }: ObjectHistory, time: number): ObjectVersion | undefined {
   const version = versions.find(({ modified }) => +modified <= time)
   // A listing does not order a marker and a version of the same date, unless one of them is current.
-  const isDeleted = version && markers.some(({ modified, isCurrent }) => +modified <= time && (isCurrent || modified > version.modified))
+  const isDeleted =
+    version &&
+    markers.some(({ modified, isCurrent }) => +modified <= time && (isCurrent || modified > version.modified))
   return isDeleted ? undefined : version
 }
 
 /** Creates the error for a repository that cannot be read as it was. */
 export function noVersionsError(name: string) {
   if (name.startsWith('azure:'))
-    return errors.storeUnsupported(`--as-of and undelete are not supported for ${name}: Holdfast reads older versions only from S3`, {
-      object: name,
-      next: "restore the blobs with Azure's soft delete, versioning or point-in-time restore, or use a replica",
-    })
+    return errors.storeUnsupported(
+      `--as-of and undelete are not supported for ${name}: Holdfast reads older versions only from S3`,
+      {
+        object: name,
+        next: "restore the blobs with Azure's soft delete, versioning or point-in-time restore, or use a replica",
+      },
+    )
   return errors.storeUnsupported(`${name} keeps no older versions: only an S3 bucket with versioning does`, {
     object: name,
     next: 'put the lost files back from a copy or a replica, or restore with --repository REPLICA and without --as-of; see docs/ransomware.md',

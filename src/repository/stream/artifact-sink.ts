@@ -15,32 +15,54 @@ import { progressWatchdog } from '../../util/concurrency/watchdog.ts'
 import { type BandwidthLimiter, uploadStream } from './multipart-upload.ts'
 import { run } from '../../util/process/run.ts'
 
-/** Stores each part of a backup, such as a dump or a file archive, as one compressed and encrypted object (an artifact). */
+/**
+ * Stores each part of a backup, such as a dump or a file archive, as one compressed and encrypted object (an artifact).
+ */
 export interface ArtifactSink {
   /**
-   * Stores the output of a pipeline of programs, but only if all programs exit with 0. `onStderr` receives their stderr even on success.
+   * Stores the output of a pipeline of programs, but only if all programs exit with 0. `onStderr` receives their stderr
+   * even on success.
    */
   store(part: PartDescription & { stages: Command[]; onStderr?(text: string): void }): Promise<Artifact>
-  /** Compresses and stores a local file. The result has no digest of the uncompressed content, because only zstd reads the file. */
+  /**
+   * Compresses and stores a local file. The result has no digest of the uncompressed content, because only zstd reads
+   * the file.
+   */
   storeFile(part: PartDescription & { file: string }): Promise<Artifact>
   /** Stores a stream and records its content digest. If the stream fails, nothing is stored. */
   storeStream(part: PartDescription & { stream: Readable }): Promise<Artifact>
   storeBytes(part: PartDescription & { bytes: Buffer }): Promise<Artifact>
   /** Like `storeStream`, but a delta backup stores only the chunks that its chain lacks. */
   storeChunked(part: Omit<ChunkedPart, 'segmentBytes' | 'hasOnlyChunks'> & { stream: Readable }): Promise<Artifact>
-  /** Like `storeChunked`, for a driver that chooses the chunk boundaries, reuses items or splits the stream into several artifacts. */
+  /**
+   * Like `storeChunked`, for a driver that chooses the chunk boundaries, reuses items or splits the stream into several
+   * artifacts.
+   */
   openChunked(part: ChunkedPart): ChunkWriter
-  /** Stores a file that is never modified, and records its content digest. A delta backup reuses the whole file or nothing of it. */
+  /**
+   * Stores a file that is never modified, and records its content digest. A delta backup reuses the whole file or
+   * nothing of it.
+   */
   storeImmutable(part: ImmutableFile): Promise<Artifact>
-  /** Stores the chunk index of a backup with these artifacts. Returns undefined if this backup builds no index, or it is empty. */
+  /**
+   * Stores the chunk index of a backup with these artifacts. Returns undefined if this backup builds no index, or it is
+   * empty.
+   */
   storeChunkIndex(artifacts: readonly Artifact[], part?: string): Promise<Artifact | undefined>
-  /** For a retry that keeps artifacts of an earlier attempt: adds the index that was stored for them with `storeChunkIndex`. */
+  /**
+   * For a retry that keeps artifacts of an earlier attempt: adds the index that was stored for them with
+   * `storeChunkIndex`.
+   */
   resumeChunkIndex(partial: Artifact): Promise<void>
-  /** Identifies the chain if this backup is a delta. A retry may keep artifacts of an earlier attempt only if it has the same value. */
+  /**
+   * Identifies the chain if this backup is a delta. A retry may keep artifacts of an earlier attempt only if it has the
+   * same value.
+   */
   readonly baseKey?: string
   /**
-   * Data that a driver keeps in the chunk index. `read` returns the data of each backup of this delta's chain, oldest first; for a full
-   * backup, of the newest chain. `write` is absent if no backup will build on this one. Absent if the backup neither builds nor uses an index.
+   * Data that a driver keeps in the chunk index. `read` returns the data of each backup of this delta's chain, oldest
+   * first; for a full backup, of the newest chain. `write` is absent if no backup will build on this one. Absent if the
+   * backup neither builds nor uses an index.
    */
   readonly attachment?: { read(): Promise<Attachment[]>; write?(bytes: Buffer): void }
 }
@@ -49,7 +71,10 @@ interface SinkOptions {
   store: Store
   /** The key prefix of the artifacts: `holdfast/v1/<source>/<id>/data/`. */
   prefix: string
-  /** The activity's attempt number, from 1. Retries add it to their object keys, so that two attempts never write to the same key. */
+  /**
+   * The activity's attempt number, from 1. Retries add it to their object keys, so that two attempts never write to the
+   * same key.
+   */
   attempt: number
   /** The age public keys to encrypt for. If the list is empty, the data is not encrypted. */
   recipients: readonly string[]
@@ -75,8 +100,8 @@ interface StoreRequest extends PartDescription, Partial<Pick<Artifact, 'compress
 }
 
 /**
- * Creates a writer that compresses, encrypts and uploads each part of a backup below `options.prefix`. A part becomes visible in the
- * repository only if all programs in its pipeline succeed.
+ * Creates a writer that compresses, encrypts and uploads each part of a backup below `options.prefix`. A part becomes
+ * visible in the repository only if all programs in its pipeline succeed.
  */
 export function createArtifactSink(options: SinkOptions): ArtifactSink {
   const store = (request: StoreRequest) => storeObject(options, request)
@@ -85,7 +110,14 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
       chunked,
       ({ stream, isCompressed, ...object }) => {
         const { role, required } = chunked
-        return store({ ...object, role, required, stages: [], stdin: stream, compression: isCompressed ? 'zstd' : 'none' })
+        return store({
+          ...object,
+          role,
+          required,
+          stages: [],
+          stdin: stream,
+          compression: isCompressed ? 'zstd' : 'none',
+        })
       },
       options.deltas,
     )
@@ -96,7 +128,10 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
     async storeChunked({ stream, ...part }) {
       const writer = openChunked({ ...part, hasOnlyChunks: true })
       try {
-        for await (const chunk of addAbortSignal(options.signal ?? new AbortController().signal, stream) as AsyncIterable<Buffer>) {
+        for await (const chunk of addAbortSignal(
+          options.signal ?? new AbortController().signal,
+          stream,
+        ) as AsyncIterable<Buffer>) {
           writer.write(chunk)
           await writer.drain()
         }
@@ -116,12 +151,17 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
     async storeChunkIndex(artifacts, name = 'chunk-index') {
       const encoded = options.deltas?.builder?.encode(artifacts)
       const part = { part: name, role: 'chunk-index', required: false }
-      return encoded && store({ ...part, stages: [], stdin: Readable.from(encoded), compression: 'none', encryption: 'none' })
+      return (
+        encoded &&
+        store({ ...part, stages: [], stdin: Readable.from(encoded), compression: 'none', encryption: 'none' })
+      )
     },
     storeImmutable: (part) =>
       storeImmutableFile(part, options, (isCompressed) =>
         store(
-          isCompressed ? { ...part, stages: [] } : { ...part, stages: [{ program: 'cat', args: ['--', part.file] }], compression: 'none' },
+          isCompressed
+            ? { ...part, stages: [] }
+            : { ...part, stages: [{ program: 'cat', args: ['--', part.file] }], compression: 'none' },
         ),
       ),
     storeFile: (part) => store({ ...part, stages: [] }),
@@ -203,15 +243,18 @@ async function storeObject(options: SinkOptions, request: StoreRequest): Promise
 }
 
 /**
- * Returns the zstd and age commands that compress and encrypt an artifact. zstd reads `file` if given, and otherwise its standard input.
- * zstd adds frame checksums by default.
+ * Returns the zstd and age commands that compress and encrypt an artifact. zstd reads `file` if given, and otherwise
+ * its standard input. zstd adds frame checksums by default.
  */
 function buildEncodeCommands(
   { recipients, compressionLevel = 3 }: SinkOptions,
   { compression, encryption }: Pick<Artifact, 'compression' | 'encryption'>,
   file?: string,
 ): Command[] {
-  const zstd: Command = { program: 'zstd', args: ['-q', `-${compressionLevel}`, '-T1', '-c', ...(file ? ['-f', '--', file] : [])] }
+  const zstd: Command = {
+    program: 'zstd',
+    args: ['-q', `-${compressionLevel}`, '-T1', '-c', ...(file ? ['-f', '--', file] : [])],
+  }
   const age: Command = { program: 'age', args: ['-e', ...recipients.flatMap((recipient) => ['-r', recipient])] }
   return [...(compression === 'zstd' ? [zstd] : []), ...(encryption === 'age' ? [age] : [])]
 }

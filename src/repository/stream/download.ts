@@ -1,4 +1,7 @@
-/** Downloads the stored bytes of an artifact, resumes after connection failures, and checks the result against the manifest. */
+/**
+ * Downloads the stored bytes of an artifact, resumes after connection failures, and checks the result against the
+ * manifest.
+ */
 import { Readable } from 'node:stream'
 import { setTimeout as delay } from 'node:timers/promises'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
@@ -29,17 +32,27 @@ export async function requireStoredObject(store: StoreReader, artifact: StoredOb
   const info = await store.head(artifact.key)
   if (!info) throw damagedArtifactError(artifact, `${artifact.key} is missing from the repository`)
   if (info.size !== artifact.storedBytes)
-    throw damagedArtifactError(artifact, `${artifact.key} has ${info.size} bytes, but its manifest says ${artifact.storedBytes}`)
+    throw damagedArtifactError(
+      artifact,
+      `${artifact.key} has ${info.size} bytes, but its manifest says ${artifact.storedBytes}`,
+    )
   const expected = artifact.storeChecksum?.value
   if (expected && info.crc32 && info.crc32 !== expected)
-    throw damagedArtifactError(artifact, `${artifact.key} has the checksum ${info.crc32}, but its manifest says ${expected}`)
+    throw damagedArtifactError(
+      artifact,
+      `${artifact.key} has the checksum ${info.crc32}, but its manifest says ${expected}`,
+    )
 }
 
 /**
- * Streams the stored bytes of an artifact. The last chunk is withheld until the size and BLAKE3 digest match; otherwise the stream fails
- * with INTEGRITY.
+ * Streams the stored bytes of an artifact. The last chunk is withheld until the size and BLAKE3 digest match; otherwise
+ * the stream fails with INTEGRITY.
  */
-export function downloadArtifact(store: StoreReader, artifact: StoredObject, options: DownloadOptions = {}): ArtifactDownload {
+export function downloadArtifact(
+  store: StoreReader,
+  artifact: StoredObject,
+  options: DownloadOptions = {},
+): ArtifactDownload {
   let problem: HoldfastError | undefined
   async function* verified(): AsyncGenerator<Buffer> {
     const hasher = new Blake3Hasher()
@@ -54,14 +67,21 @@ export function downloadArtifact(store: StoreReader, artifact: StoredObject, opt
     }
     const digest = hasher.digest('hex')
     if (size !== artifact.storedBytes)
-      problem = damagedArtifactError(artifact, `${artifact.key} has ${size} bytes, but its manifest says ${artifact.storedBytes}`)
+      problem = damagedArtifactError(
+        artifact,
+        `${artifact.key} has ${size} bytes, but its manifest says ${artifact.storedBytes}`,
+      )
     else if (digest !== artifact.blake3)
-      problem = damagedArtifactError(artifact, `${artifact.key} has the BLAKE3 ${digest}, but its manifest says ${artifact.blake3}`)
+      problem = damagedArtifactError(
+        artifact,
+        `${artifact.key} has the BLAKE3 ${digest}, but its manifest says ${artifact.blake3}`,
+      )
     if (problem) throw problem
     if (withheld) yield withheld
   }
   const stream = Readable.from(verified(), { objectMode: false })
-  // Consumers still receive errors. This handler keeps an error from crashing the worker after the consumer has stopped reading.
+  // Consumers still receive errors. This handler keeps an error from crashing the worker after the consumer has stopped
+  // reading.
   stream.on('error', () => {})
   return { stream, problem: () => problem }
 }
@@ -82,7 +102,8 @@ async function* readWithResume(
       }
       return
     } catch (error) {
-      if (signal?.aborted) throw errors.cancelled(`the download of ${artifact.key} was cancelled`, { object: artifact.key, cause: error })
+      if (signal?.aborted)
+        throw errors.cancelled(`the download of ${artifact.key} was cancelled`, { object: artifact.key, cause: error })
       if (error instanceof HoldfastError && !error.retryable) throw error
       failures += 1
       if (failures > resumes) {

@@ -1,8 +1,9 @@
 /**
  * Parses and rewrites age file headers (C2SP age format) and X25519 keys, for key rotation.
  *
- * An age file's payload is encrypted with a file key, and the header holds that key encrypted for each recipient. A key rotation writes a
- * new header for the new recipients and leaves the payload unchanged. Readers use the new header if they cannot decrypt the original.
+ * An age file's payload is encrypted with a file key, and the header holds that key encrypted for each recipient. A key
+ * rotation writes a new header for the new recipients and leaves the payload unchanged. Readers use the new header if
+ * they cannot decrypt the original.
  */
 import {
   createCipheriv,
@@ -28,7 +29,10 @@ import { run } from '../../util/process/run.ts'
 const VERSION_LINE = 'age-encryption.org/v1\n'
 const X25519_HKDF_INFO = 'age-encryption.org/v1/X25519'
 const FILE_KEY_BYTES = 16
-/** Maximum size of an age header, enough for several hundred recipients. A stream with a longer header is not treated as an age file. */
+/**
+ * Maximum size of an age header, enough for several hundred recipients. A stream with a longer header is not treated as
+ * an age file.
+ */
 const MAX_HEADER_BYTES = 64 * 1024
 const NONCE = Buffer.alloc(12)
 const AEAD_OPTIONS = { authTagLength: 16 } as const
@@ -41,8 +45,8 @@ export function findHeaderLength(bytes: Buffer): number | undefined {
 }
 
 /**
- * Reads the age header from the start of a stream. `rest` holds the bytes that were read beyond the header. `header` is undefined if the
- * stream is not an age file.
+ * Reads the age header from the start of a stream. `rest` holds the bytes that were read beyond the header. `header` is
+ * undefined if the stream is not an age file.
  */
 async function takeHeader(chunks: AsyncIterator<Buffer>): Promise<{ header: Buffer | undefined; rest: Buffer }> {
   let taken = Buffer.alloc(0)
@@ -79,7 +83,8 @@ export async function readAgeHeader(store: StoreReader, key: string): Promise<Bu
 }
 
 /**
- * Decrypts the file key in an age header. Returns undefined if none of the identities matches. `object` names the file in error messages.
+ * Decrypts the file key in an age header. Returns undefined if none of the identities matches. `object` names the file
+ * in error messages.
  *
  * @throws INTEGRITY if the header's MAC is wrong.
  */
@@ -88,7 +93,8 @@ export function unwrapFileKey(header: Buffer, identities: readonly AgeIdentity[]
     for (const identity of identities) {
       const fileKey = decryptStanza(body, deriveWrapKey(identity.agree(share), share, identity.recipient))
       if (!fileKey) continue
-      if (timingSafeEqual(computeHeaderMac(fileKey, header.subarray(0, findMacOffset(header))), parseHeaderMac(header))) return fileKey
+      if (timingSafeEqual(computeHeaderMac(fileKey, header.subarray(0, findMacOffset(header))), parseHeaderMac(header)))
+        return fileKey
       throw errors.integrity(`the header of ${object} was changed: its authentication code is wrong`, { object })
     }
   }
@@ -118,11 +124,15 @@ interface Stanza {
 }
 
 /**
- * Returns the X25519 stanzas of an age header. Each stanza holds the file key, encrypted for one recipient, and its body fits on one line.
+ * Returns the X25519 stanzas of an age header. Each stanza holds the file key, encrypted for one recipient, and its
+ * body fits on one line.
  */
 function parseX25519Stanzas(header: Buffer): Stanza[] {
   const found = header.toString('latin1').matchAll(/^-> X25519 ([A-Za-z0-9+/]{43})\n([A-Za-z0-9+/]{43})$/gm)
-  return [...found].map(([, share = '', body = '']) => ({ share: Buffer.from(share, 'base64'), body: Buffer.from(body, 'base64') }))
+  return [...found].map(([, share = '', body = '']) => ({
+    share: Buffer.from(share, 'base64'),
+    body: Buffer.from(body, 'base64'),
+  }))
 }
 
 function decryptStanza(body: Buffer, key: Buffer): Buffer | undefined {
@@ -147,7 +157,10 @@ const computeHeaderMac = (fileKey: Buffer, signed: Buffer): Buffer =>
 /** Returns the length of the part of an age header that the MAC covers. That part ends just after `---`. */
 const findMacOffset = (header: Buffer): number => header.lastIndexOf('\n--- ') + '\n---'.length
 
-/** Returns the MAC in the header. A MAC of the wrong length is replaced by zeros, so that the comparison fails instead of throwing. */
+/**
+ * Returns the MAC in the header. A MAC of the wrong length is replaced by zeros, so that the comparison fails instead
+ * of throwing.
+ */
 function parseHeaderMac(header: Buffer): Buffer {
   const mac = Buffer.from(header.subarray(findMacOffset(header)).toString('latin1').trim(), 'base64')
   return mac.length === 32 ? mac : Buffer.alloc(32)
@@ -182,10 +195,13 @@ export function decodeRecipient(recipient: string): Buffer {
   const bytes = decodeBech32Key(recipient, 'age')
   if (bytes) return bytes
   const shown = abbreviateRecipient(recipient)
-  throw errors.configInvalid(`Cannot rotate keys for ${shown}: existing backups can only be made readable for X25519 keys`, {
-    object: shown,
-    next: 'keep the old identity in encryption.identityFile, below the new one, for as long as you keep the older backups',
-  })
+  throw errors.configInvalid(
+    `Cannot rotate keys for ${shown}: existing backups can only be made readable for X25519 keys`,
+    {
+      object: shown,
+      next: 'keep the old identity in encryption.identityFile, below the new one, for as long as you keep the older backups',
+    },
+  )
 }
 
 /**
@@ -197,7 +213,9 @@ export async function readAgeIdentities(file: string): Promise<AgeIdentity[]> {
   const lines = (await readKeyFile('identity', file)).split('\n').map((line) => line.trim())
   const found = lines.flatMap((line) => {
     const secret = decodeBech32Key(line.toLowerCase(), 'age-secret-key-')
-    return secret ? [createIdentity(createPrivateKey({ key: Buffer.concat([PKCS8_PREFIX, secret]), format: 'der', type: 'pkcs8' }))] : []
+    return secret
+      ? [createIdentity(createPrivateKey({ key: Buffer.concat([PKCS8_PREFIX, secret]), format: 'der', type: 'pkcs8' }))]
+      : []
   })
   if (found.length > 0) return found
   throw errors.keyMissing(`Cannot rotate keys with ${file}: it has no unencrypted X25519 identity of age`, {
@@ -214,7 +232,8 @@ function generateEphemeralKey(): { share: Buffer; agree(recipient: Buffer): Buff
 
 function createIdentity(key: KeyObject): AgeIdentity {
   const recipient = createPublicKey(key).export({ type: 'spki', format: 'der' }).subarray(SPKI_PREFIX.length)
-  const publicKey = (raw: Buffer) => createPublicKey({ key: Buffer.concat([SPKI_PREFIX, raw]), format: 'der', type: 'spki' })
+  const publicKey = (raw: Buffer) =>
+    createPublicKey({ key: Buffer.concat([SPKI_PREFIX, raw]), format: 'der', type: 'spki' })
   // OpenSSL rejects low-order points, which would give a predictable secret.
   return { recipient, agree: (share) => diffieHellman({ privateKey: key, publicKey: publicKey(share) }) }
 }
@@ -227,10 +246,12 @@ function decodeBech32Key(text: string, prefix: string): Buffer | undefined {
 }
 
 /**
- * Finds the age headers that key rotations added for an artifact. Returns one loader function per rotation, newest first. A loader returns
- * undefined if its rotation has no header for the artifact.
+ * Finds the age headers that key rotations added for an artifact. Returns one loader function per rotation, newest
+ * first. A loader returns undefined if its rotation has no header for the artifact.
  */
-export type RotatedHeaderLookup = (artifact: Pick<StoredObject, 'key'>) => Promise<readonly (() => Promise<string | undefined>)[]>
+export type RotatedHeaderLookup = (
+  artifact: Pick<StoredObject, 'key'>,
+) => Promise<readonly (() => Promise<string | undefined>)[]>
 
 /** Matches the errors that age prints for an identity that is malformed or matches no recipient. */
 export const WRONG_KEY_PATTERN =
@@ -242,8 +263,8 @@ interface DecryptionOptions {
 }
 
 /**
- * Returns the encrypted stream with an age header that the identity can decrypt, using a header from a key rotation if necessary. If no
- * header matches, the original header is kept, so that age reports the error.
+ * Returns the encrypted stream with an age header that the identity can decrypt, using a header from a key rotation if
+ * necessary. If no header matches, the original header is kept, so that age reports the error.
  */
 export async function substituteDecryptableHeader(
   stream: Readable,
@@ -256,14 +277,16 @@ export async function substituteDecryptableHeader(
   const canDecrypt = (header: Buffer) => canDecryptHeader(identityFile, header, signal)
   const rotated = own && !(await canDecrypt(own)) ? await findDecryptableHeader(rotatedHeaders, canDecrypt) : undefined
   const joined = Readable.from(prependChunks([rotated ?? own ?? Buffer.alloc(0), rest], chunks), { objectMode: false })
-  // Consumers still receive errors. This handler keeps an error from crashing the worker after the consumer has stopped reading.
+  // Consumers still receive errors. This handler keeps an error from crashing the worker after the consumer has stopped
+  // reading.
   joined.on('error', () => {})
   return joined
 }
 
 /**
- * Returns the first age header that `canDecrypt` accepts among the headers that key rotations wrote, or undefined. Corrupt headers are
- * skipped, so that they cannot block a restore. If no header is accepted and one was corrupt, throws that integrity error.
+ * Returns the first age header that `canDecrypt` accepts among the headers that key rotations wrote, or undefined.
+ * Corrupt headers are skipped, so that they cannot block a restore. If no header is accepted and one was corrupt,
+ * throws that integrity error.
  */
 async function findDecryptableHeader(
   rotatedHeaders: Awaited<ReturnType<RotatedHeaderLookup>>,
@@ -284,9 +307,16 @@ async function findDecryptableHeader(
 }
 
 /** Returns true if the private key in `identityFile` can decrypt the header of an age-encrypted file. */
-async function canDecryptHeader(identityFile: string, header: Buffer, signal: AbortSignal | undefined): Promise<boolean> {
+async function canDecryptHeader(
+  identityFile: string,
+  header: Buffer,
+  signal: AbortSignal | undefined,
+): Promise<boolean> {
   // Without a payload, age always fails. Only its error message shows whether the key was wrong.
-  const { stderr } = await run({ program: 'age', args: ['-d', '-i', identityFile], stdin: header }, { accept: [0, 1], signal })
+  const { stderr } = await run(
+    { program: 'age', args: ['-d', '-i', identityFile], stdin: header },
+    { accept: [0, 1], signal },
+  )
   return !WRONG_KEY_PATTERN.test(stderr)
 }
 

@@ -17,8 +17,8 @@ export interface UploadOptions {
 }
 
 /**
- * Stores a stream at the key. The object becomes visible only after its last byte. On an error or abort, the stream is destroyed and the
- * upload is aborted.
+ * Stores a stream at the key. The object becomes visible only after its last byte. On an error or abort, the stream is
+ * destroyed and the upload is aborted.
  *
  * @returns The size in bytes, the BLAKE3 digest in hex, and the CRC32 in base64.
  * @throws STORE_CONFLICT if an object already exists at the key.
@@ -99,9 +99,11 @@ function createPartUploader(store: Store, key: string, options: UploadOptions) {
   return {
     async write(chunk: Buffer) {
       for (let at = 0; at < chunk.length; ) {
-        // Flush a full buffer only when more data follows, so that a stream that fits in one part needs only one request.
+        // Flush a full buffer only when more data follows, so that a stream that fits in one part needs only one
+        // request.
         if (buffer && filled === getBufferSize(number)) await flush()
-        buffer ??= number === 1 ? Buffer.allocUnsafeSlow(Math.min(SMALL_STREAM_BYTES, getBufferSize(1))) : acquireBuffer(number)
+        buffer ??=
+          number === 1 ? Buffer.allocUnsafeSlow(Math.min(SMALL_STREAM_BYTES, getBufferSize(1))) : acquireBuffer(number)
         if (filled === buffer.length) {
           const small = buffer
           buffer = acquireBuffer(number)
@@ -137,7 +139,10 @@ function createPartUploader(store: Store, key: string, options: UploadOptions) {
   }
 }
 
-/** Buffers of completed single-part uploads. A backup with many such objects would otherwise allocate as much memory as it uploads. */
+/**
+ * Buffers of completed single-part uploads. A backup with many such objects would otherwise allocate as much memory as
+ * it uploads.
+ */
 const spareBuffers: WeakRef<Buffer>[] = []
 
 function takeSpareBuffer(bytes: number): Buffer | undefined {
@@ -146,7 +151,10 @@ function takeSpareBuffer(bytes: number): Buffer | undefined {
   return spare
 }
 
-/** Frees a buffer from `allocUnsafeSlow` now, because V8 starts a collection only after 64 MB of such garbage. No I/O may still use it. */
+/**
+ * Frees a buffer from `allocUnsafeSlow` now, because V8 starts a collection only after 64 MB of such garbage. No I/O
+ * may still use it.
+ */
 function releaseMemory({ buffer }: Buffer): void {
   ;(buffer as ArrayBuffer).transfer(0)
 }
@@ -192,13 +200,19 @@ export function createBandwidthLimiter(
 
 const MIB = 1024 * 1024
 const FIRST_PART_BYTES = 8 * MIB
-/** An upload begins with a buffer of this size, because allocating a whole part for a small object causes a garbage collection. */
+/**
+ * An upload begins with a buffer of this size, because allocating a whole part for a small object causes a garbage
+ * collection.
+ */
 const SMALL_STREAM_BYTES = 64 * 1024
 /** Memory limit for all parts that one upload sends at once. A part that exceeds the limit is sent alone. */
 const MAX_IN_FLIGHT_BYTES = 32 * MIB
 const MAX_PARTS_IN_FLIGHT = 4
 
-/** Returns the size in bytes of a part, numbered from 1. Sizes grow every 500 parts, so that 10,000 parts hold about 0.8 TiB. */
+/**
+ * Returns the size in bytes of a part, numbered from 1. Sizes grow every 500 parts, so that 10,000 parts hold about 0.8
+ * TiB.
+ */
 export function getPartSize(number: number, minBytes = 0, first = FIRST_PART_BYTES): number {
   return Math.max(minBytes, first * (1 + Math.floor((number - 1) / 500)))
 }

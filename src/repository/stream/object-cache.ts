@@ -1,4 +1,6 @@
-/** Keeps stored objects on the worker's disk, as they are in the repository, so that repeated reads need no download. */
+/**
+ * Keeps stored objects on the worker's disk, as they are in the repository, so that repeated reads need no download.
+ */
 import { hash, randomUUID } from 'node:crypto'
 import { createReadStream, createWriteStream } from 'node:fs'
 import { readdir, rename, rm } from 'node:fs/promises'
@@ -14,7 +16,10 @@ const RESERVED_FRACTION = 0.2
 
 const toFileName = (key: string): string => hash('sha256', key)
 
-/** Returns a reader that downloads each object once into the folder `dir`. Readers must check the digest, as for any store. */
+/**
+ * Returns a reader that downloads each object once into the folder `dir`. Readers must check the digest, as for any
+ * store.
+ */
 export function createCachingReader(store: StoreReader, dir: string): StoreReader {
   return {
     list: (prefix) => store.list(prefix),

@@ -1,9 +1,9 @@
 /**
- * Assigns the files of a WAL archive to PostgreSQL clusters. Clusters reuse timeline numbers and segment names, so files of different
- * clusters must never be compared.
+ * Assigns the files of a WAL archive to PostgreSQL clusters. Clusters reuse timeline numbers and segment names, so
+ * files of different clusters must never be compared.
  *
- * `wal push` stores a file in the folder of its cluster. Files that earlier versions stored outside such a folder are called unlabeled.
- * Their cluster is read from the segment headers, which needs the decryption key.
+ * `wal push` stores a file in the folder of its cluster. Files that earlier versions stored outside such a folder are
+ * called unlabeled. Their cluster is read from the segment headers, which needs the decryption key.
  */
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { createArtifactSource } from '../stream/artifact-source.ts'
@@ -17,8 +17,14 @@ export type IdentifiableWalArchive = ReadableWalArchive & { identityFile?: strin
 /** An archived file with the system identifier of its cluster. `systemId` is absent if the cluster is unknown. */
 export type IdentifiedWalFile = ArchivedWalFile & { systemId?: string | undefined }
 
-/** Returns the files in the same order, each with the system identifier of its cluster. Throws if the store cannot be read. */
-export async function identifyWalFiles(archive: IdentifiableWalArchive, files: readonly ArchivedWalFile[]): Promise<IdentifiedWalFile[]> {
+/**
+ * Returns the files in the same order, each with the system identifier of its cluster. Throws if the store cannot be
+ * read.
+ */
+export async function identifyWalFiles(
+  archive: IdentifiableWalArchive,
+  files: readonly ArchivedWalFile[],
+): Promise<IdentifiedWalFile[]> {
   const identified = files.map((file): IdentifiedWalFile => ({ ...file, systemId: parseWalName(file.name).systemId }))
   const postgresFiles = identified
     .filter(({ name }) => parseWalName(name).kind !== 'other')
@@ -29,7 +35,8 @@ export async function identifyWalFiles(archive: IdentifiableWalArchive, files: r
     postgresFiles.filter((file) => isSegment(file) && file.systemId === undefined),
   )
 
-  // PostgreSQL archives a history file before the segments of its timeline, so a file without a header takes the next segment's cluster.
+  // PostgreSQL archives a history file before the segments of its timeline, so a file without a header takes the next
+  // segment's cluster.
   let next = postgresFiles.findLast(isSegment)?.systemId
   for (const file of postgresFiles.toReversed()) {
     if (isSegment(file)) next = file.systemId
@@ -39,8 +46,9 @@ export async function identifyWalFiles(archive: IdentifiableWalArchive, files: r
 }
 
 /**
- * Sets `systemId` on unlabeled segments, which must be in the order of archiving. One cluster follows another, so a binary search finds each
- * change of cluster with few downloads. Segments between two unreadable headers stay unidentified.
+ * Sets `systemId` on unlabeled segments, which must be in the order of archiving. One cluster follows another, so a
+ * binary search finds each change of cluster with few downloads. Segments between two unreadable headers stay
+ * unidentified.
  */
 async function identifySegments(archive: IdentifiableWalArchive, segments: IdentifiedWalFile[]): Promise<void> {
   const [first, last] = [segments[0], segments.at(-1)]
@@ -55,7 +63,10 @@ async function identifySegments(archive: IdentifiableWalArchive, segments: Ident
   }
 }
 
-/** Returns the system identifier in the header of an archived segment. Returns undefined without a key, or if the segment is damaged. */
+/**
+ * Returns the system identifier in the header of an archived segment. Returns undefined without a key, or if the
+ * segment is damaged.
+ */
 async function readArchivedSystemId(archive: IdentifiableWalArchive, name: string): Promise<string | undefined> {
   if (archive.identityFile === undefined) return undefined
   try {
@@ -78,7 +89,10 @@ async function readHeader({ store, identityFile }: IdentifiableWalArchive, { art
   return header
 }
 
-/** Lists the completely archived files, each with the system identifier of its cluster. Throws if the store cannot be read. */
+/**
+ * Lists the completely archived files, each with the system identifier of its cluster. Throws if the store cannot be
+ * read.
+ */
 export const listIdentifiedWalFiles = async (archive: IdentifiableWalArchive): Promise<IdentifiedWalFile[]> =>
   identifyWalFiles(archive, (await listWalFiles(archive)).files)
 
@@ -88,24 +102,34 @@ export const listSystemIds = (files: readonly IdentifiedWalFile[]): string[] => 
 ]
 
 /**
- * Returns the files of one cluster, and the files whose cluster is unknown. If a name exists both in the cluster's folder and outside it,
- * only the former is returned.
+ * Returns the files of one cluster, and the files whose cluster is unknown. If a name exists both in the cluster's
+ * folder and outside it, only the former is returned.
  */
-export function selectClusterFiles(files: readonly IdentifiedWalFile[], systemId: string | undefined): IdentifiedWalFile[] {
+export function selectClusterFiles(
+  files: readonly IdentifiedWalFile[],
+  systemId: string | undefined,
+): IdentifiedWalFile[] {
   const candidates = files.filter((file) => file.systemId === undefined || file.systemId === systemId)
   const names = new Set(candidates.map(({ name }) => name))
   return candidates.filter(({ name }) => systemId === undefined || !names.has(`${systemId}/${name}`))
 }
 
-/** Returns the system identifier of an unlabeled file, or undefined if it cannot be determined. Throws if the store cannot be read. */
-export async function identifyUnlabeledFile(archive: IdentifiableWalArchive, name: string): Promise<string | undefined> {
+/**
+ * Returns the system identifier of an unlabeled file, or undefined if it cannot be determined. Throws if the store
+ * cannot be read.
+ */
+export async function identifyUnlabeledFile(
+  archive: IdentifiableWalArchive,
+  name: string,
+): Promise<string | undefined> {
   const { kind } = parseWalName(name)
   if (kind === 'segment' || kind === 'partial') return readArchivedSystemId(archive, name)
   return (await listIdentifiedWalFiles(archive)).find((file) => file.name === name)?.systemId
 }
 
 /**
- * Returns the record of a file that the cluster `systemId` has archived, or undefined if it has archived no file of that name.
+ * Returns the record of a file that the cluster `systemId` has archived, or undefined if it has archived no file of
+ * that name.
  *
  * @param name - A file name without a system identifier.
  * @throws SIGNATURE_INVALID or INTEGRITY if the record is invalid.
@@ -123,12 +147,16 @@ export async function findClusterWalRecord(
 }
 
 /**
- * Returns the system identifier of the only cluster that has archived a file, for commands that run outside a data directory. Returns
- * undefined if the file is missing or its cluster is unknown.
+ * Returns the system identifier of the only cluster that has archived a file, for commands that run outside a data
+ * directory. Returns undefined if the file is missing or its cluster is unknown.
  *
  * @throws TARGET_AMBIGUOUS if several clusters have a file of that name.
  */
-export function findOnlyCluster(files: readonly IdentifiedWalFile[], name: string, archive: string): string | undefined {
+export function findOnlyCluster(
+  files: readonly IdentifiedWalFile[],
+  name: string,
+  archive: string,
+): string | undefined {
   const systemIds = listSystemIds(files.filter((file) => parseWalName(file.name).name === name))
   if (systemIds.length <= 1) return systemIds[0]
   throw errors.targetAmbiguous(`${archive} has a file ${name} for each of the clusters ${systemIds.join(' and ')}`, {

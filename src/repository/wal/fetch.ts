@@ -7,7 +7,13 @@ import { hasErrnoCode, errors, HoldfastError, messageOf } from '../../core/error
 import { processExists } from '../../util/process/procfs.ts'
 import { createArtifactSource } from '../stream/artifact-source.ts'
 import { findClusterWalRecord, findOnlyCluster, listIdentifiedWalFiles } from './clusters.ts'
-import { archivePrefix, parseWalName, type ReadableWalArchive, type WalRecord, type FetchableWalArchive } from './layout.ts'
+import {
+  archivePrefix,
+  parseWalName,
+  type ReadableWalArchive,
+  type WalRecord,
+  type FetchableWalArchive,
+} from './layout.ts'
 
 /**
  * Writes an archived file to `destination` atomically, after checking its digests.
@@ -26,7 +32,9 @@ export async function fetchWal(
 ): Promise<WalRecord | undefined> {
   const file = parseWalName(name)
   const systemId =
-    file.kind === 'other' ? undefined : (file.systemId ?? findOnlyCluster(await listIdentifiedWalFiles(archive), name, archive.archive))
+    file.kind === 'other'
+      ? undefined
+      : (file.systemId ?? findOnlyCluster(await listIdentifiedWalFiles(archive), name, archive.archive))
   const record = await findClusterWalRecord(archive, file.name, systemId)
   if (!record) {
     // Only a listing reveals an empty archive, because a missing bucket and a missing object give the same error.
@@ -52,12 +60,20 @@ export async function fetchWal(
 const TEMP_FILE_INFIX = '.holdfast-'
 
 /** Returns true if the archive contains at least one object. */
-export async function hasWalObjects({ archive, store }: Pick<ReadableWalArchive, 'archive' | 'store'>): Promise<boolean> {
+export async function hasWalObjects({
+  archive,
+  store,
+}: Pick<ReadableWalArchive, 'archive' | 'store'>): Promise<boolean> {
   for await (const _ of store.list(archivePrefix(archive))) return true
   return false
 }
 
-async function writeVerifiedFile(archive: FetchableWalArchive, { artifact }: WalRecord, path: string, signal?: AbortSignal) {
+async function writeVerifiedFile(
+  archive: FetchableWalArchive,
+  { artifact }: WalRecord,
+  path: string,
+  signal?: AbortSignal,
+) {
   const source = createArtifactSource({ store: archive.store, identityFile: archive.identityFile, signal })
   const hasher = new Blake3Hasher()
   const plain = await source.read(artifact)
@@ -69,9 +85,12 @@ async function writeVerifiedFile(archive: FetchableWalArchive, { artifact }: Wal
     }
     const digest = hasher.digest('hex')
     if (digest !== artifact.contentBlake3) {
-      throw errors.integrity(`${artifact.key} is damaged: its BLAKE3 is ${digest}, and its record says ${artifact.contentBlake3}`, {
-        object: artifact.key,
-      })
+      throw errors.integrity(
+        `${artifact.key} is damaged: its BLAKE3 is ${digest}, and its record says ${artifact.contentBlake3}`,
+        {
+          object: artifact.key,
+        },
+      )
     }
     await file.sync()
   } finally {
@@ -90,7 +109,11 @@ async function removeStaleTempFiles(destination: string): Promise<void> {
 }
 
 function toWriteError(destination: string, error: unknown, signal: AbortSignal | undefined): HoldfastError {
-  if (signal?.aborted) return errors.cancelled(`${destination} was not written, because the command was stopped`, { cause: error })
+  if (signal?.aborted)
+    return errors.cancelled(`${destination} was not written, because the command was stopped`, { cause: error })
   const code = hasErrnoCode(error, 'ENOSPC') ? 'SPACE_SHORT' : 'INPUT_INVALID'
-  return new HoldfastError(code, `Cannot write ${destination}: ${messageOf(error)}`, { object: destination, cause: error })
+  return new HoldfastError(code, `Cannot write ${destination}: ${messageOf(error)}`, {
+    object: destination,
+    cause: error,
+  })
 }

@@ -5,7 +5,10 @@ import { archivePrefix, isWalKey, parseWalKey, type ReadableWalArchive } from '.
 export interface ArchivedWalFile {
   /** The file name, or `<system identifier>/<file name>` for a file in the folder of a PostgreSQL cluster. */
   name: string
-  /** The time when the file was archived: the modification time of its signed record, or of its newest object if the record is missing. */
+  /**
+   * The time when the file was archived: the modification time of its signed record, or of its newest object if the
+   * record is missing.
+   */
   archivedAt: Date
   storedBytes: number
   /** Keys of the file's data objects, excluding its record. */
@@ -13,7 +16,8 @@ export interface ArchivedWalFile {
 }
 
 /**
- * Lists the files of a WAL archive. `files` has the completely archived files, and `unrecorded` the files with data but no signed record.
+ * Lists the files of a WAL archive. `files` has the completely archived files, and `unrecorded` the files with data but
+ * no signed record.
  */
 export async function listWalFiles({ archive, store }: Pick<ReadableWalArchive, 'archive' | 'store'>) {
   const found = new Map<string, ArchivedWalFile & { record?: Date }>()

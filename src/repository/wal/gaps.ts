@@ -1,11 +1,23 @@
 /**
  * Detects missing files in a WAL archive. For PostgreSQL, the search follows the timeline history.
  *
- * For other databases, gaps are inferred from the numbers in the file names. A number could also be a timestamp, so files are checked only
- * if they match a configured pattern, or if at least half of their numbers are consecutive.
+ * For other databases, gaps are inferred from the numbers in the file names. A number could also be a timestamp, so
+ * files are checked only if they match a configured pattern, or if at least half of their numbers are consecutive.
  */
-import { compareEntryRanges, type EntryRange, parseEntryRange, type EntryGap, findEntryGaps } from '../../core/wal/entry-ranges.ts'
-import { listBranchTimelines, listContiguousRanges, listTimelineSpans, segmentName, type WalArchiveListing } from '../../core/wal/lsns.ts'
+import {
+  compareEntryRanges,
+  type EntryRange,
+  parseEntryRange,
+  type EntryGap,
+  findEntryGaps,
+} from '../../core/wal/entry-ranges.ts'
+import {
+  listBranchTimelines,
+  listContiguousRanges,
+  listTimelineSpans,
+  segmentName,
+  type WalArchiveListing,
+} from '../../core/wal/lsns.ts'
 
 /** A range of missing WAL segments. A recovery that needs these segments stops before the segment `from`. */
 export interface WalGap {
@@ -15,8 +27,8 @@ export interface WalGap {
 }
 
 /**
- * Returns the ranges of missing segments in a PostgreSQL WAL archive, following the history of each timeline branch. A gap that several
- * branches share is reported once.
+ * Returns the ranges of missing segments in a PostgreSQL WAL archive, following the history of each timeline branch. A
+ * gap that several branches share is reported once.
  */
 export function findWalGaps(archive: WalArchiveListing): WalGap[] {
   const gaps = new Map<string, WalGap>()
@@ -39,15 +51,18 @@ export function findWalGaps(archive: WalArchiveListing): WalGap[] {
 }
 
 export interface SegmentSeries {
-  /** The pattern of the sequence's file names, such as `log-*.wal`, or the user's regular expression if that matched them. */
+  /**
+   * The pattern of the sequence's file names, such as `log-*.wal`, or the user's regular expression if that matched
+   * them.
+   */
   form: string
   counts: 'decimal' | 'hexadecimal' | 'entries'
   files: number
   first: string
   last: string
   /**
-   * The gaps in the sequence. `from` and `to` are the first and last missing file name. If each file is named after a range of log entries,
-   * such as `100-199.wal`, they are the first and last missing entry number.
+   * The gaps in the sequence. `from` and `to` are the first and last missing file name. If each file is named after a
+   * range of log entries, such as `100-199.wal`, they are the first and last missing entry number.
    */
   gaps: { from: string; to: string; missing: number }[]
 }
@@ -56,9 +71,10 @@ export interface SegmentSeries {
  * Groups archived log files into sequences by the numbers in their names, and finds the gaps in each sequence.
  *
  * @param all - The names of the archived files.
- * @param names - A regular expression that parses a file name. The capture groups `first` and `last` must match the numbers of the file's
- *   first and last log entry.
- * @returns The sequences in `series`. `unread` lists the files that belong to no sequence and were therefore not checked for gaps.
+ * @param names - A regular expression that parses a file name. The capture groups `first` and `last` must match the
+ *   numbers of the file's first and last log entry.
+ * @returns The sequences in `series`. `unread` lists the files that belong to no sequence and were therefore not
+ *   checked for gaps.
  */
 export function detectSeries(all: readonly string[], names?: string): { series: SegmentSeries[]; unread: string[] } {
   const series: SegmentSeries[] = []
@@ -69,7 +85,11 @@ export function detectSeries(all: readonly string[], names?: string): { series: 
     unread = unread.filter((name) => !taken.has(name))
   }
   if (names !== undefined) take(groupByForm(all, createPatternParser(names)))
-  for (const parser of [parseRangeName, createCounterParser('hexadecimal', HEX), createCounterParser('decimal', DECIMAL)])
+  for (const parser of [
+    parseRangeName,
+    createCounterParser('hexadecimal', HEX),
+    createCounterParser('decimal', DECIMAL),
+  ])
     take(groupByForm(unread, parser).filter(isSequence))
   return { series, unread }
 }
@@ -94,19 +114,24 @@ function groupByForm(all: readonly string[], parse: (name: string) => ParsedName
 }
 
 /**
- * Returns true if the numbers in a group of file names form a sequence: no ranges overlap, and at least half directly follow their
- * predecessor. Unrelated numbers, such as timestamps, fail this test.
+ * Returns true if the numbers in a group of file names form a sequence: no ranges overlap, and at least half directly
+ * follow their predecessor. Unrelated numbers, such as timestamps, fail this test.
  */
 function isSequence(members: NameGroup): boolean {
   const [sample] = members
   if (sample?.counts === 'hexadecimal') {
-    if (!members.some(({ digits }) => /[a-f]/i.test(digits)) || members.some(({ digits }) => digits.length !== sample.digits.length))
+    if (
+      !members.some(({ digits }) => /[a-f]/i.test(digits)) ||
+      members.some(({ digits }) => digits.length !== sample.digits.length)
+    )
       return false
   }
   // Dates appear consecutive, but would show a false gap at the end of each month.
   if (members.every(({ digits }) => isCalendarDate(digits))) return false
   const steps = members.slice(1).map(({ first }, index) => first - (members[index]?.last ?? 0))
-  return steps.length > 0 && steps.every((step) => step > 0) && 2 * steps.filter((step) => step === 1).length >= steps.length
+  return (
+    steps.length > 0 && steps.every((step) => step > 0) && 2 * steps.filter((step) => step === 1).length >= steps.length
+  )
 }
 
 function isCalendarDate(digits: string): boolean {
@@ -125,13 +150,18 @@ function summarizeSeries(members: NameGroup): SegmentSeries {
 }
 
 /**
- * Returns the name of a missing file, formatted like the neighboring file names. If names are ranges of entries, returns just the number.
+ * Returns the name of a missing file, formatted like the neighboring file names. If names are ranges of entries,
+ * returns just the number.
  */
 function formatMissingName(number: number, members: NameGroup): string {
   const before = members.findLast(({ last }) => last < number)
   if (!before || before.counts === 'entries') return String(number)
   const written = number.toString(before.counts === 'decimal' ? 10 : 16).padStart(before.digits.length, '0')
-  return before.prefix + (members.some(({ digits }) => /[A-F]/.test(digits)) ? written.toUpperCase() : written) + before.suffix
+  return (
+    before.prefix +
+    (members.some(({ digits }) => /[A-F]/.test(digits)) ? written.toUpperCase() : written) +
+    before.suffix
+  )
 }
 
 function createPatternParser(names: string): (name: string) => ParsedName | undefined {

@@ -6,7 +6,10 @@ import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import { artifactSchema, defineRecord } from '../../core/records/schemas.ts'
 import { type StoreReader, findKeyProblem } from '../stores/store.ts'
 
-/** The key prefix of all WAL archives. Recovery points have a different prefix, so that listing them does not scan WAL segments. */
+/**
+ * The key prefix of all WAL archives. Recovery points have a different prefix, so that listing them does not scan WAL
+ * segments.
+ */
 const WAL_ROOT = 'holdfast/wal/v1/'
 const RECORD_FILE = 'wal.json'
 /** The folder for files whose names are not PostgreSQL WAL names. */
@@ -36,15 +39,15 @@ const QUALIFIED_NAME = /^(\d{1,20})\/([0-9A-F]{8}[^/]+)$/
 const classifyName = (name: string): WalKind => NAME_PATTERNS.find(([, form]) => form.test(name))?.[0] ?? 'other'
 
 /**
- * Returns `<system identifier>/<file name>`, which is unique in an archive with several clusters. Returns the name unchanged if the cluster
- * is unknown, or if the name is not a plain PostgreSQL WAL file name.
+ * Returns `<system identifier>/<file name>`, which is unique in an archive with several clusters. Returns the name
+ * unchanged if the cluster is unknown, or if the name is not a plain PostgreSQL WAL file name.
  */
 export const qualifyWalName = (name: string, systemId: string | undefined): string =>
   systemId === undefined || classifyName(name) === 'other' ? name : `${systemId}/${name}`
 
 /**
- * Classifies a file name and extracts its timeline. Names that PostgreSQL does not use have the kind `other`. Also accepts the result of
- * {@link qualifyWalName}.
+ * Classifies a file name and extracts its timeline. Names that PostgreSQL does not use have the kind `other`. Also
+ * accepts the result of {@link qualifyWalName}.
  *
  * @throws INPUT_INVALID unless the name is a valid key segment of at most 200 characters.
  */
@@ -72,16 +75,19 @@ export function walFilePrefix(archive: string, { name, timeline, systemId }: Wal
 export const walRecordKey = (archive: string, name: WalName): string => `${walFilePrefix(archive, name)}${RECORD_FILE}`
 
 /**
- * Parses an object key of a WAL archive. Returns the qualified name of the archived file, and whether the object is that file's signed
- * record. Returns undefined for unrelated keys.
+ * Parses an object key of a WAL archive. Returns the qualified name of the archived file, and whether the object is
+ * that file's signed record. Returns undefined for unrelated keys.
  */
 export function parseWalKey(archive: string, key: string): { name: string; isRecord: boolean } | undefined {
-  const [, systemId, name, file] = /^(?:(\d{1,20})\/)?[^/]+\/([^/]+)\/([^/]+)$/.exec(key.slice(archivePrefix(archive).length)) ?? []
+  const [, systemId, name, file] =
+    /^(?:(\d{1,20})\/)?[^/]+\/([^/]+)\/([^/]+)$/.exec(key.slice(archivePrefix(archive).length)) ?? []
   if (name === undefined || (systemId !== undefined && classifyName(name) === 'other')) return undefined
   return { name: qualifyWalName(name, systemId), isRecord: file === RECORD_FILE }
 }
 
-/** The signed record of an archived file. It is written once, after the data; a file without a record is not archived. */
+/**
+ * The signed record of an archived file. It is written once, after the data; a file without a record is not archived.
+ */
 export const walRecordSchema = defineRecord('wal', {
   archive: z.string(),
   name: z.string(),
@@ -92,13 +98,15 @@ export const walRecordSchema = defineRecord('wal', {
   writtenAt: z.iso.datetime({ offset: true }),
   holdfastVersion: z.string(),
   /**
-   * Describes the encrypted object that holds the WAL file. Must include the digest and size of the plaintext, so that a repeated upload of
-   * the file can be compared with the first. Ciphertexts cannot be compared, because they differ on every upload.
+   * Describes the encrypted object that holds the WAL file. Must include the digest and size of the plaintext, so that
+   * a repeated upload of the file can be compared with the first. Ciphertexts cannot be compared, because they differ
+   * on every upload.
    */
   artifact: artifactSchema.required({ contentBlake3: true, plainBytes: true }),
   encryption: z.object({ recipients: z.array(z.string()) }),
   /**
-   * The ancestors of the timeline, if the file is a timeline history file. Storing them here allows gap detection without a decryption key.
+   * The ancestors of the timeline, if the file is a timeline history file. Storing them here allows gap detection
+   * without a decryption key.
    */
   history: z.array(z.object({ timeline: z.number().int(), lsn: z.string() })).optional(),
 })
@@ -116,7 +124,10 @@ export interface FetchableWalArchive extends ReadableWalArchive {
   identityFile: string | undefined
   /** The name of the replica repository, if a replica is read instead of the archive's own repository. */
   replicaRepository?: string
-  /** Opens all reachable copies of this WAL archive, one per repository. The method is absent if only one repository is configured. */
+  /**
+   * Opens all reachable copies of this WAL archive, one per repository. The method is absent if only one repository is
+   * configured.
+   */
   replicas?(): Promise<FetchableWalArchive[]>
 }
 
@@ -130,13 +141,18 @@ export async function findWalRecord(archive: ReadableWalArchive, name: WalName):
 }
 
 /**
- * Reads and validates the signed record of a WAL file, and returns it with its stored bytes. Throws NOT_FOUND if the file is not archived.
+ * Reads and validates the signed record of a WAL file, and returns it with its stored bytes. Throws NOT_FOUND if the
+ * file is not archived.
  */
-export async function readWalRecord(archive: ReadableWalArchive, name: WalName): Promise<{ record: WalRecord; bytes: Buffer }> {
+export async function readWalRecord(
+  archive: ReadableWalArchive,
+  name: WalName,
+): Promise<{ record: WalRecord; bytes: Buffer }> {
   const key = walRecordKey(archive.archive, name)
   const { record, bytes } = await readRecord(archive, walRecordSchema, key)
   // A valid record that was copied from another name, cluster or archive would supply the wrong WAL.
-  if (record.archive === archive.archive && record.name === name.name && record.systemId === name.systemId) return { record, bytes }
+  if (record.archive === archive.archive && record.name === name.name && record.systemId === name.systemId)
+    return { record, bytes }
   throw misplacedRecordError(key, `it belongs to ${record.archive} ${qualifyWalName(record.name, record.systemId)}`)
 }
 

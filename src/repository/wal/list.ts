@@ -31,21 +31,22 @@ export interface WalArchiveSummary {
   /** The time at which the newest file was archived, or null if the archive is empty. */
   newestAt: string | null
   /**
-   * The number of files other than complete PostgreSQL segments: partial segments, backup labels, history files and non-PostgreSQL files.
+   * The number of files other than complete PostgreSQL segments: partial segments, backup labels, history files and
+   * non-PostgreSQL files.
    */
   others: number
   /** The WAL segments of databases other than PostgreSQL, grouped into series of consecutively numbered file names. */
   series: SegmentSeries[]
   /**
-   * The number of WAL files from databases other than PostgreSQL whose names have no recognizable sequence number. These files cannot be
-   * checked for gaps.
+   * The number of WAL files from databases other than PostgreSQL whose names have no recognizable sequence number.
+   * These files cannot be checked for gaps.
    */
   unread: number
   /** The number of files that have data but no signed record, because their upload is still running or was killed. */
   unrecorded: number
   /**
-   * The files whose signed record is invalid. Present only if the option `records` was set. The rest of the summary does not use the
-   * contents of invalid records.
+   * The files whose signed record is invalid. Present only if the option `records` was set. The rest of the summary
+   * does not use the contents of invalid records.
    */
   unreadable?: DamagedWalRecord[]
 }
@@ -70,7 +71,9 @@ export async function summarizeWalArchive(
 
   // Each cluster has its own timelines and gaps.
   const identified = await identifyWalFiles(archive, files)
-  const systemIds = listSystemIds(identified.toSorted((a, b) => b.archivedAt.getTime() - a.archivedAt.getTime())).reverse()
+  const systemIds = listSystemIds(
+    identified.toSorted((a, b) => b.archivedAt.getTime() - a.archivedAt.getTime()),
+  ).reverse()
   const clusters = await mapConcurrently(systemIds.length > 0 ? systemIds : [undefined], async (systemId) => {
     const own = selectClusterFiles(identified, systemId)
     const readable = own.filter(({ name }) => !damagedNames.has(name))
@@ -102,7 +105,8 @@ export async function summarizeWalArchive(
  * Returns the segment size, segments and timeline histories of one PostgreSQL cluster, for planning a recovery.
  *
  * @param files - All files of that cluster. See `selectClusterFiles`.
- * @param readable - The subset of `files` whose signed metadata is intact. Defaults to all files. Reading damaged metadata throws.
+ * @param readable - The subset of `files` whose signed metadata is intact. Defaults to all files. Reading damaged
+ *   metadata throws.
  */
 export async function readPostgresArchive(
   archive: ReadableWalArchive,
@@ -120,7 +124,9 @@ export async function readPostgresArchive(
   }
   return {
     segmentBytes: record?.artifact.plainBytes ?? DEFAULT_SEGMENT_BYTES,
-    segments: files.filter(isSegment).map(({ name, archivedAt }) => ({ wal: parseWalName(name).name, storedAt: archivedAt.toISOString() })),
+    segments: files
+      .filter(isSegment)
+      .map(({ name, archivedAt }) => ({ wal: parseWalName(name).name, storedAt: archivedAt.toISOString() })),
     histories,
   }
 }
@@ -140,7 +146,14 @@ function summarizeTimelines(segments: ArchivedWalFile[]): TimelineSummary[] {
     const timeline = parseSegmentTimeline(name)
     const { segments: count = 0, first = name, storedBytes: bytes = 0 } = timelines.get(timeline) ?? {}
     const lastAt = archivedAt.toISOString()
-    timelines.set(timeline, { timeline, segments: count + 1, first, last: name, lastAt, storedBytes: bytes + storedBytes })
+    timelines.set(timeline, {
+      timeline,
+      segments: count + 1,
+      first,
+      last: name,
+      lastAt,
+      storedBytes: bytes + storedBytes,
+    })
   }
   return [...timelines.values()]
 }
@@ -150,8 +163,15 @@ export interface DamagedWalRecord extends CatalogProblem {
   name: string
 }
 
-/** Reads the record of each file and returns the invalid ones. Skips files that were deleted in the meantime, and rethrows store errors. */
-export async function findDamagedRecords(archive: ReadableWalArchive, names: string[], signal?: AbortSignal): Promise<DamagedWalRecord[]> {
+/**
+ * Reads the record of each file and returns the invalid ones. Skips files that were deleted in the meantime, and
+ * rethrows store errors.
+ */
+export async function findDamagedRecords(
+  archive: ReadableWalArchive,
+  names: string[],
+  signal?: AbortSignal,
+): Promise<DamagedWalRecord[]> {
   const damaged = await mapConcurrently(names.map(parseWalName), async (file) => {
     signal?.throwIfAborted()
     const problems: CatalogProblem[] = []

@@ -8,16 +8,21 @@ import { parseWalName, walRecordKey, findWalRecord, type ReadableWalArchive } fr
 /**
  * Returns the files that precede the oldest segment to keep, in deletion order.
  *
- * Segment numbers continue across timelines, so earlier segments of older timelines are included. Newer timelines are kept, because they
- * may have branched off earlier. History files are always kept, and so are the files of other clusters.
+ * Segment numbers continue across timelines, so earlier segments of older timelines are included. Newer timelines are
+ * kept, because they may have branched off earlier. History files are always kept, and so are the files of other
+ * clusters.
  *
- * @param oldest - A segment name, or the name of a base backup's `.backup` file, which starts with its first segment. The prefix
- *   `<system identifier>/` selects a cluster.
+ * @param oldest - A segment name, or the name of a base backup's `.backup` file, which starts with its first segment.
+ *   The prefix `<system identifier>/` selects a cluster.
  * @throws TARGET_AMBIGUOUS if `oldest` selects no cluster, and several clusters have that segment.
  * @throws INPUT_INVALID if `oldest` is not such a name.
  * @throws NOT_FOUND if the archive does not contain that segment.
  */
-export function selectWalFilesBefore(all: readonly IdentifiedWalFile[], oldest: string, archive: string): ArchivedWalFile[] {
+export function selectWalFilesBefore(
+  all: readonly IdentifiedWalFile[],
+  oldest: string,
+  archive: string,
+): ArchivedWalFile[] {
   const limit = parseWalPosition(oldest)
   if (!limit)
     throw errors.inputInvalid(`${JSON.stringify(oldest)} is not the name of a WAL segment`, {
@@ -42,8 +47,8 @@ export function selectWalFilesBefore(all: readonly IdentifiedWalFile[], oldest: 
 }
 
 /**
- * Parses the timeline and segment number from a WAL file name, or returns undefined if the name contains no segment number. `number` sorts
- * in WAL order for any segment size.
+ * Parses the timeline and segment number from a WAL file name, or returns undefined if the name contains no segment
+ * number. `number` sorts in WAL order for any segment size.
  */
 function parseWalPosition(qualifiedName: string): { timeline: number; number: string } | undefined {
   const { name, kind, timeline } = parseWalName(qualifiedName)
@@ -52,8 +57,8 @@ function parseWalPosition(qualifiedName: string): { timeline: number; number: st
 }
 
 /**
- * Deletes archived WAL files in the given order, which must be oldest first. Each file's signed record is deleted before its data, so an
- * incomplete file is never listed as archived.
+ * Deletes archived WAL files in the given order, which must be oldest first. Each file's signed record is deleted
+ * before its data, so an incomplete file is never listed as archived.
  *
  * @returns The name of the first locked file, if any. Deletion stops at that file to avoid creating a gap.
  * @throws UPGRADE_REQUIRED at the first file whose record needs a newer version.
@@ -64,8 +69,11 @@ export async function deleteWalFiles(
   onRemoved?: (count: number) => void,
 ): Promise<string | undefined> {
   for (const [index, { name, objects }] of files.entries()) {
-    await findWalRecord({ archive, store, verifier }, parseWalName(name)).catch(ignoreErrorCodes('SIGNATURE_INVALID', 'INTEGRITY'))
-    for (const key of [walRecordKey(archive, parseWalName(name)), ...objects]) if ((await store.delete(key)) === 'locked') return name
+    await findWalRecord({ archive, store, verifier }, parseWalName(name)).catch(
+      ignoreErrorCodes('SIGNATURE_INVALID', 'INTEGRITY'),
+    )
+    for (const key of [walRecordKey(archive, parseWalName(name)), ...objects])
+      if ((await store.delete(key)) === 'locked') return name
     onRemoved?.(index + 1)
   }
   return undefined
@@ -75,8 +83,9 @@ export async function deleteWalFiles(
 const ABANDONED_MS = 24 * 3600 * 1000
 
 /**
- * Deletes the objects that interrupted uploads or deletions left in a WAL archive. `unrecorded` lists these leftovers: WAL files that have
- * data but no signed metadata record. Skips locked objects, files from the last 24 hours, and files archived at or after `before`.
+ * Deletes the objects that interrupted uploads or deletions left in a WAL archive. `unrecorded` lists these leftovers:
+ * WAL files that have data but no signed metadata record. Skips locked objects, files from the last 24 hours, and files
+ * archived at or after `before`.
  */
 export async function deleteUnrecordedWal(
   { store }: { store: Store },

@@ -28,13 +28,19 @@ export interface WritableWalArchive extends ReadableWalArchive {
   signer: Signer | undefined
   recipients: readonly string[]
   compressionLevel: number
-  /** The decryption key, if this machine has it. Used only to find the cluster of a file that an earlier version archived. */
+  /**
+   * The decryption key, if this machine has it. Used only to find the cluster of a file that an earlier version
+   * archived.
+   */
   identityFile?: string | undefined
 }
 
 interface WalPushResult {
   name: string
-  /** The result of the push: `archived` if the file was stored now, or `same` if it was already archived with identical content. */
+  /**
+   * The result of the push: `archived` if the file was stored now, or `same` if it was already archived with identical
+   * content.
+   */
   outcome: 'archived' | 'same'
   plainBytes: number
   storedBytes: number
@@ -45,14 +51,21 @@ const DIVERGED_CLUSTER_HINT =
   'either an older copy of the data directory was put back, or a copy of this cluster runs on another server. To keep the data of this server, give it a new archive and take a full backup: see "When a file conflicts" in docs/wal.md'
 
 const MIB = 1024 * 1024
-/** The maximum size of a file that is uploaded in one request. Unlike a multipart upload, an interrupted request leaves no data behind. */
+/**
+ * The maximum size of a file that is uploaded in one request. Unlike a multipart upload, an interrupted request leaves
+ * no data behind.
+ */
 const MAX_SINGLE_REQUEST_BYTES = 64 * MIB
-/** Returns an upper bound for the size of data after zstd compression and age encryption, assuming that the data is incompressible. */
+/**
+ * Returns an upper bound for the size of data after zstd compression and age encryption, assuming that the data is
+ * incompressible.
+ */
 const estimateMaxStoredBytes = (bytes: number): number => bytes + Math.ceil(bytes / 100) + MIB
 
 /**
- * Archives a WAL file: uploads the data, and then a signed metadata record that refers to the data. Resolves once both are durable.
- * Idempotent. Concurrent calls for the same file never delete each other's data. A PostgreSQL file is stored in the folder of its cluster.
+ * Archives a WAL file: uploads the data, and then a signed metadata record that refers to the data. Resolves once both
+ * are durable. Idempotent. Concurrent calls for the same file never delete each other's data. A PostgreSQL file is
+ * stored in the folder of its cluster.
  *
  * @throws STORE_CONFLICT if the same cluster has archived different content under the same name. That content is kept.
  * @throws INPUT_INVALID if the file is unreadable, is a truncated segment, or changes during the push.
@@ -63,7 +76,8 @@ export async function pushWal(archive: WritableWalArchive, path: string, signal?
   // Check the ID first, so that a file found in the wrong repository does not count as archived.
   await store.checkId?.()
   const file = await open(path).catch((error: unknown) => {
-    const next = 'pass the path that the database provides: %p in archive_command of PostgreSQL, relative to its data directory'
+    const next =
+      'pass the path that the database provides: %p in archive_command of PostgreSQL, relative to its data directory'
     throw errors.inputInvalid(`Cannot read ${path}: ${messageOf(error)}`, { object: path, next, cause: error })
   })
   try {
@@ -101,8 +115,8 @@ async function archiveFile(job: PushJob): Promise<PushOutcome> {
   const key = walRecordKey(archive.archive, name)
   // If this throws, the record may have been stored nevertheless, so the data must stay.
   await archive.store.put(key, bytes, { ifAbsent: true })
-  // Without conditional writes, a concurrent call may replace the record. Pruning the WAL file removes the unreferenced data.
-  // Only the stored record tells which of several concurrent attempts won.
+  // Without conditional writes, a concurrent call may replace the record. Pruning the WAL file removes the unreferenced
+  // data. Only the stored record tells which of several concurrent attempts won.
   if ((await readObject(archive.store, key)).equals(bytes)) return { outcome: 'archived', record }
   await archive.store.delete(artifact.key)
   return compareWithWinner(job)
@@ -136,7 +150,8 @@ async function storeContent(job: PushJob): Promise<{ artifact: WalRecord['artifa
     attempt: 1,
     recipients: archive.recipients,
     compressionLevel: archive.compressionLevel,
-    firstPartBytes: before.size <= MAX_SINGLE_REQUEST_BYTES ? estimateMaxStoredBytes(before.size) : MAX_SINGLE_REQUEST_BYTES,
+    firstPartBytes:
+      before.size <= MAX_SINGLE_REQUEST_BYTES ? estimateMaxStoredBytes(before.size) : MAX_SINGLE_REQUEST_BYTES,
     signal,
   })
   const part = randomBytes(8).toString('hex')
@@ -162,12 +177,15 @@ async function storeContent(job: PushJob): Promise<{ artifact: WalRecord['artifa
 async function compareWithWinner(job: PushJob, cause?: unknown): Promise<PushOutcome> {
   const outcome = await compareWithArchived(job)
   if (outcome) return outcome
-  throw cause ?? errors.storeConflict(`a concurrent operation deleted the record of ${job.name.name}`, { object: job.name.name })
+  throw (
+    cause ??
+    errors.storeConflict(`a concurrent operation deleted the record of ${job.name.name}`, { object: job.name.name })
+  )
 }
 
 /**
- * Like {@link compareWithArchived}, for a file of the same name that an earlier version stored outside the cluster's folder. A different
- * file is a conflict only if it is known to come from the same cluster.
+ * Like {@link compareWithArchived}, for a file of the same name that an earlier version stored outside the cluster's
+ * folder. A different file is a conflict only if it is known to come from the same cluster.
  */
 async function compareWithUnlabeled(job: PushJob): Promise<PushOutcome | undefined> {
   const { systemId, ...name } = job.name
@@ -183,13 +201,14 @@ async function compareWithUnlabeled(job: PushJob): Promise<PushOutcome | undefin
 }
 
 /**
- * Compares the local file with the archived file of the same name. Returns the outcome `same` if they match, or undefined if the file is
- * not archived. Throws if the archived file differs or is damaged.
+ * Compares the local file with the archived file of the same name. Returns the outcome `same` if they match, or
+ * undefined if the file is not archived. Throws if the archived file differs or is damaged.
  */
 async function compareWithArchived(job: PushJob): Promise<PushOutcome | undefined> {
   const { archive, store } = job.archive
   const objects = await listObjects(store, walFilePrefix(archive, job.name))
-  const record = objects.some(({ key }) => key === walRecordKey(archive, job.name)) && (await findWalRecord(job.archive, job.name))
+  const record =
+    objects.some(({ key }) => key === walRecordKey(archive, job.name)) && (await findWalRecord(job.archive, job.name))
   if (!record) return undefined
   const { name, archivedAt, artifact } = record
   const digest = await hashFile(job.file)
@@ -203,20 +222,24 @@ async function compareWithArchived(job: PushJob): Promise<PushOutcome | undefine
   if (size !== artifact.storedBytes) {
     throw errors.integrity(
       `${archive} has a damaged ${name}: ${size === undefined ? 'its data is missing' : `it has ${size} bytes`} instead of ${artifact.storedBytes} bytes`,
-      { object: artifact.key, next: `take a new base backup; to archive this file again, delete ${name} from the archive` },
+      {
+        object: artifact.key,
+        next: `take a new base backup; to archive this file again, delete ${name} from the archive`,
+      },
     )
   }
   return { outcome: 'same', record }
 }
 
 /**
- * Validates the size of a WAL file and returns it in bytes. Throws INPUT_INVALID unless a segment's size is a power of two from 1 MiB to 1
- * GiB, so that recovery never receives a truncated segment.
+ * Validates the size of a WAL file and returns it in bytes. Throws INPUT_INVALID unless a segment's size is a power of
+ * two from 1 MiB to 1 GiB, so that recovery never receives a truncated segment.
  */
 async function validateWalFileSize(file: FileHandle, path: string, { kind }: WalName): Promise<number> {
   const stats = await file.stat()
   const isSegment = kind === 'segment' || kind === 'partial'
-  const hasValidSize = !isSegment || (stats.size >= MIB && stats.size <= 1024 * MIB && Number.isInteger(Math.log2(stats.size)))
+  const hasValidSize =
+    !isSegment || (stats.size >= MIB && stats.size <= 1024 * MIB && Number.isInteger(Math.log2(stats.size)))
   if (stats.isFile() && hasValidSize) return stats.size
   const problem = stats.isFile() ? `is not a whole WAL segment: it has ${stats.size} bytes` : 'is not a file'
   throw errors.inputInvalid(`${path} ${problem}`, { object: path, next: 'archive whole segments only' })

@@ -1,21 +1,33 @@
-/** Replicates archived WAL files to another repository with unchanged keys and bytes, so that a fetch can read from either. */
+/**
+ * Replicates archived WAL files to another repository with unchanged keys and bytes, so that a fetch can read from
+ * either.
+ */
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { type ReplicateObjectsOptions, replicateObjects } from '../catalog/replicate-objects.ts'
 import { errors, isUnusableRecordError } from '../../core/errors.ts'
 import { type Store, putOnce } from '../stores/store.ts'
 import { parseWalName, type ReadableWalArchive, walRecordKey, readWalRecord } from './layout.ts'
 
-/** The number of WAL files per replication batch. The files of a batch are copied concurrently, because request latency dominates. */
+/**
+ * The number of WAL files per replication batch. The files of a batch are copied concurrently, because request latency
+ * dominates.
+ */
 const BATCH_SIZE = 64
 
 /**
- * Copies the named WAL files to the store `to`, and skips damaged files. Safe to retry: a file counts as replicated only once its signed
- * record is stored, and the record is written after the data.
+ * Copies the named WAL files to the store `to`, and skips damaged files. Safe to retry: a file counts as replicated
+ * only once its signed record is stored, and the record is written after the data.
  *
- * @returns The number of replicated `segments` and `bytes`. `unusable` lists the files that are damaged or have an invalid signature.
+ * @returns The number of replicated `segments` and `bytes`. `unusable` lists the files that are damaged or have an
+ *   invalid signature.
  * @throws STORE_CONFLICT if the destination has a different record for a file.
  */
-export async function replicateWal(from: ReadableWalArchive, to: Store, names: readonly string[], options: ReplicateObjectsOptions) {
+export async function replicateWal(
+  from: ReadableWalArchive,
+  to: Store,
+  names: readonly string[],
+  options: ReplicateObjectsOptions,
+) {
   const done = { segments: 0, bytes: 0 }
   const unusable: { name: string; message: string }[] = []
   // Batches run in order, so an interrupted attempt leaves gaps only in its last batch.
@@ -36,10 +48,17 @@ export async function replicateWal(from: ReadableWalArchive, to: Store, names: r
   return { ...done, unusable }
 }
 
-async function replicateWalFile(from: ReadableWalArchive, to: Store, name: string, options: ReplicateObjectsOptions): Promise<number> {
+async function replicateWalFile(
+  from: ReadableWalArchive,
+  to: Store,
+  name: string,
+  options: ReplicateObjectsOptions,
+): Promise<number> {
   const key = walRecordKey(from.archive, parseWalName(name))
   const { record, bytes } = await readWalRecord(from, parseWalName(name))
   await replicateObjects(from.store, to, [record.artifact], { ...options, onProgress: undefined })
   if (await putOnce(to, key, bytes)) return record.artifact.storedBytes
-  throw errors.storeConflict(`Cannot replicate ${name} to ${to.name}: a different record exists at ${key}`, { object: key })
+  throw errors.storeConflict(`Cannot replicate ${name} to ${to.name}: a different record exists at ${key}`, {
+    object: key,
+  })
 }

@@ -1,6 +1,7 @@
 /**
- * Reads the system identifier of a PostgreSQL cluster from its files. initdb assigns the identifier, so `pg_upgrade` changes it, while
- * standbys and restored copies keep it. Identifiers are decimal strings, as `pg_control_system()` prints them.
+ * Reads the system identifier of a PostgreSQL cluster from its files. initdb assigns the identifier, so `pg_upgrade`
+ * changes it, while standbys and restored copies keep it. Identifiers are decimal strings, as `pg_control_system()`
+ * prints them.
  */
 import { open } from 'node:fs/promises'
 import { join, resolve } from 'node:path'
@@ -24,7 +25,10 @@ export function parseSegmentSystemId(header: Buffer, segmentBytes: number): stri
   return isHeader ? header.readBigUInt64LE(24).toString() : undefined
 }
 
-/** Returns the system identifier of the cluster in `dataDir`, or undefined if that directory has no readable control file. */
+/**
+ * Returns the system identifier of the cluster in `dataDir`, or undefined if that directory has no readable control
+ * file.
+ */
 export async function readDataDirSystemId(dataDir: string): Promise<string | undefined> {
   // A command that is run by hand may have a working directory that its user cannot read.
   const start = await readFileStart(join(dataDir, 'global', 'pg_control')).catch((error: unknown) => {
@@ -33,12 +37,14 @@ export async function readDataDirSystemId(dataDir: string): Promise<string | und
   return start && start.bytes.length >= 8 ? start.bytes.readBigUInt64LE(0).toString() : undefined
 }
 
-/** Returns the data directory of a file in `pg_wal`. Resolves no links, because `pg_wal` may be a link to another disk. */
+/**
+ * Returns the data directory of a file in `pg_wal`. Resolves no links, because `pg_wal` may be a link to another disk.
+ */
 export const getDataDirOfWalFile = (path: string): string => resolve(path, '..', '..')
 
 /**
- * Returns the system identifier of the cluster that wrote a local WAL file, or undefined if it is unknown. History files and backup labels
- * do not contain the identifier, so it is read from the data directory around them.
+ * Returns the system identifier of the cluster that wrote a local WAL file, or undefined if it is unknown. History
+ * files and backup labels do not contain the identifier, so it is read from the data directory around them.
  */
 export async function readWalFileSystemId(path: string, { kind }: WalName): Promise<string | undefined> {
   if (kind === 'other') return undefined

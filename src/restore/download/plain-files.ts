@@ -23,7 +23,11 @@ export interface OfflineTarget {
 }
 
 /** Decrypts the artifacts into a directory. Returns the paths and the commands to run next. */
-export async function restoreFiles(manifest: Manifest, source: ArtifactSource, { into, format, onProgress }: OfflineTarget) {
+export async function restoreFiles(
+  manifest: Manifest,
+  source: ArtifactSource,
+  { into, format, onProgress }: OfflineTarget,
+) {
   const files: string[] = []
   const pieces = findSplitArchive(manifest)
   const script = format && (await prepareSqlScript(manifest, format))
@@ -41,9 +45,14 @@ export async function restoreFiles(manifest: Manifest, source: ArtifactSource, {
   }
   for (const { part, key, segments } of listPlainFiles(script?.others ?? pieces?.others ?? manifest.artifacts)) {
     const file = resolveArtifactPath({ part, key }, into)
-    onProgress({ phase: `download ${part}`, totalBytes: segments.reduce((sum, { storedBytes }) => sum + storedBytes, 0) })
+    onProgress({
+      phase: `download ${part}`,
+      totalBytes: segments.reduce((sum, { storedBytes }) => sum + storedBytes, 0),
+    })
     await mkdir(dirname(file), { recursive: true, mode: 0o700 })
-    await (segments.length === 1 ? source.toFile(segments[0], file) : writeCompleteFile(file, readSegments(source, segments)))
+    await (segments.length === 1
+      ? source.toFile(segments[0], file)
+      : writeCompleteFile(file, readSegments(source, segments)))
     files.push(file)
   }
   return { files, next: listManualSteps(manifest, into, script) }
@@ -95,7 +104,10 @@ interface DumpConsistency {
 const DUMP_INSTRUCTIONS =
   '# Set PGHOST, PGPORT and PGUSER to a superuser of the new server, then run these commands as the owner of the files. Errors about existing roles are harmless'
 
-/** Returns the commands that load a PostgreSQL dump, in order. They expect PGHOST, PGPORT and PGUSER to point to the new server. */
+/**
+ * Returns the commands that load a PostgreSQL dump, in order. They expect PGHOST, PGPORT and PGUSER to point to the new
+ * server.
+ */
 export function listDumpLoadCommands(
   manifest: Pick<Manifest, 'artifacts' | 'consistency'> & Partial<Pick<Manifest, 'versions'>>,
   into: string,
@@ -121,10 +133,16 @@ export function listDumpLoadCommands(
   if (sql) {
     const psql = `psql -X -q -o /dev/null -d ${name}`
     if (script?.format === 'schema') return [...loadRoles, createdb, `${psql} -f ${sql}`, ...correct]
-    if (script?.format !== 'data') return [...loadRoles, createdb, ...prepare, `${psql} -f ${sql}`, ...correct, ...after]
+    if (script?.format !== 'data')
+      return [...loadRoles, createdb, ...prepare, `${psql} -f ${sql}`, ...correct, ...after]
     // The tables are not sorted by their foreign keys, and triggers must not fire a second time.
     const loadRows = `${psql} -c 'set session_replication_role = replica' -f ${sql}`
-    return ['# The tables must exist and be empty. Refresh materialized views afterwards', ...prepare, loadRows, ...after]
+    return [
+      '# The tables must exist and be empty. Refresh materialized views afterwards',
+      ...prepare,
+      loadRows,
+      ...after,
+    ]
   }
   const restore = (...options: string[]) => ['pg_restore', ...options, `--dbname=${name}`, archive].join(' ')
   const section = before.length > 0 ? ['--section=pre-data'] : []
@@ -135,14 +153,21 @@ export function listDumpLoadCommands(
   return [...loadRoles, ...first, ...rest, ...after]
 }
 
-/** Returns the commands that a dump's extensions need before and after its rows are loaded. `database` is quoted for the shell. */
+/**
+ * Returns the commands that a dump's extensions need before and after its rows are loaded. `database` is quoted for the
+ * shell.
+ */
 function listExtensionCommands(manifest: Pick<Manifest, 'versions'>, database: string) {
   const extensions = listRecordedExtensions(manifest)
   // The manifest does not record the schema of an extension, so these commands rely on the database's search path.
   const psql = (sql: string | undefined) =>
-    sql ? [`psql -X -q -d ${database} -c ${quoteShellArg(sql.replaceAll('@extschema@.', '').replace(/\s+/g, ' '))}`] : []
+    sql
+      ? [`psql -X -q -d ${database} -c ${quoteShellArg(sql.replaceAll('@extschema@.', '').replace(/\s+/g, ' '))}`]
+      : []
   return {
-    before: extensions.flatMap(({ name, beforeLoad }) => psql(beforeLoad && `create extension if not exists ${name}; ${beforeLoad}`)),
+    before: extensions.flatMap(({ name, beforeLoad }) =>
+      psql(beforeLoad && `create extension if not exists ${name}; ${beforeLoad}`),
+    ),
     after: extensions.flatMap(({ afterLoad, startJobs }) => [afterLoad, startJobs].flatMap(psql)),
   }
 }
@@ -151,7 +176,9 @@ function listExtensionCommands(manifest: Pick<Manifest, 'versions'>, database: s
 const listExtensionRequirements = (manifest: Manifest): string[] =>
   listRecordedExtensions(manifest).flatMap(({ name, version, preload, needsSameVersion }) => [
     ...(preload ? [`# The new server needs ${preload} in shared_preload_libraries`] : []),
-    ...(needsSameVersion ? [`# The new server's default version of ${name} must be that of the source: ${version}`] : []),
+    ...(needsSameVersion
+      ? [`# The new server's default version of ${name} must be that of the source: ${version}`]
+      : []),
   ])
 
 /** The heading of the manual restore section in every driver's manual. */
@@ -165,13 +192,15 @@ function listExtractCommands(manifest: Manifest, into: string): string[] {
   const file = quoteShellArg(join(into, found.part))
   const tree = quoteShellArg(join(into, 'tree'))
   const isGpg = found.segments[0]['inner'] === 'gpg'
-  const open = isGpg ? `gpg --decrypt ${file} | zstd -d | ${TAR} --directory=${tree}` : `${TAR} --directory=${tree} --file=${file}`
+  const open = isGpg
+    ? `gpg --decrypt ${file} | zstd -d | ${TAR} --directory=${tree}`
+    : `${TAR} --directory=${tree} --file=${file}`
   return [...listOwnerCheckCommands(manifest), `mkdir ${tree}`, open]
 }
 
 /**
- * Returns the manual restore instruction for a backup of the `command` driver. The user must fill in `<program>`, because an offline
- * restore cannot read the program's name from holdfast.yaml.
+ * Returns the manual restore instruction for a backup of the `command` driver. The user must fill in `<program>`,
+ * because an offline restore cannot read the program's name from holdfast.yaml.
  */
 const listCommandDriverSteps = (_: Manifest, into: string): string[] => [
   `# Pass the data to the restore command of the source: HOLDFAST_TARGET=scratch HOLDFAST_DIR=<a folder> <program> < ${quoteShellArg(join(into, 'data'))}`,
@@ -189,7 +218,9 @@ const STEPS_BY_FORMAT: Readonly<Record<string, (manifest: Manifest, into: string
   cluster: listBaseBackupSteps,
 }
 
-/** Returns the steps that load the files of a recovery point by hand. Falls back to a reference to the driver's manual. */
+/**
+ * Returns the steps that load the files of a recovery point by hand. Falls back to a reference to the driver's manual.
+ */
 export const listManualSteps = (manifest: Manifest, into: string, script?: SqlScript): string[] =>
   STEPS_BY_FORMAT[getFormat(manifest)]?.(manifest, into, script) ?? [
     `# The decrypted files are in ${quoteShellArg(into)}. How to load them: docs/drivers/${manifest.driver}.md, "${MANUAL_RESTORE_HEADING}"`,
@@ -204,7 +235,9 @@ function listBaseBackupSteps({ artifacts, versions }: Manifest, into: string): s
     ...archives.map((archive, index) => `mkdir -m 700 ${folders[index]} && tar -x -f ${archive} -C ${folders[index]}`),
     ...(archives.length > 1 ? [`pg_combinebackup --output cluster ${folders.join(' ')}`] : []),
     'mv wal/* cluster/pg_wal/',
-    ...(archives.length > 1 ? ['# An incremental backup may have stale visibility maps', "find cluster -name '*_vm' -delete"] : []),
+    ...(archives.length > 1
+      ? ['# An incremental backup may have stale visibility maps', "find cluster -name '*_vm' -delete"]
+      : []),
     '# The folder cluster is the data directory as of this backup, without later writes. Check its settings, and start it with archive_mode = off',
   ]
 }

@@ -1,4 +1,7 @@
-/** Converts the pg_dump archive of a recovery point to an SQL script with pg_restore, without a server or a temporary file. */
+/**
+ * Converts the pg_dump archive of a recovery point to an SQL script with pg_restore, without a server or a temporary
+ * file.
+ */
 import { realpath } from 'node:fs/promises'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
@@ -51,11 +54,18 @@ export async function prepareSqlScript(manifest: Manifest, format: SqlFormat): P
 
   const program = await realpath(join(await findBinDir({ version: versions['pg_dump'], newer: true }), 'pg_restore'))
   const restore = await sandboxedReader({ program, args: [...ARGS_BY_FORMAT[format], '--file=-'] }, program)
-  // pg_restore exits once it has read the entries that it needs. The rest must be read too, because the digest is checked at the end.
-  const command = { ...restore, program: 'sh', args: ['-c', '"$@" && cat >/dev/null', 'sh', restore.program, ...restore.args] }
+  // pg_restore exits once it has read the entries that it needs. The rest must be read too, because the digest is
+  // checked at the end.
+  const command = {
+    ...restore,
+    program: 'sh',
+    args: ['-c', '"$@" && cat >/dev/null', 'sh', restore.program, ...restore.args],
+  }
   async function* read(source: ArtifactSource): AsyncGenerator<Buffer> {
     // All definitions are in the table of contents.
-    const archive = split ? streamArchive(format === 'schema' ? { ...split, blocks: [] } : split, source) : readSegments(source, dump)
+    const archive = split
+      ? streamArchive(format === 'schema' ? { ...split, blocks: [] } : split, source)
+      : readSegments(source, dump)
     const stdin = Readable.from(archive, { objectMode: false })
     const chain = startChain([command], { stdin })
     try {

@@ -1,6 +1,6 @@
 /**
- * Streams a recovery point as a ZIP file with the same decrypted files as `restore --offline` writes. ZIP is used instead of tar, because
- * a tar header needs the size of a file, which manifests do not record for every artifact.
+ * Streams a recovery point as a ZIP file with the same decrypted files as `restore --offline` writes. ZIP is used
+ * instead of tar, because a tar header needs the size of a file, which manifests do not record for every artifact.
  */
 import { posix } from 'node:path'
 import { addAbortSignal, type PassThrough, Readable } from 'node:stream'
@@ -17,14 +17,21 @@ import type { SqlScript } from './sql-script.ts'
 const DATA_DIR = 'data'
 
 /**
- * Returns a ZIP file that contains `folder`, with `RESTORE.txt`, `manifest.json` and the decrypted files below `data/`. Artifacts are read
- * one at a time, as fast as the consumer reads. To stop a read in progress, abort the signal of `source`.
+ * Returns a ZIP file that contains `folder`, with `RESTORE.txt`, `manifest.json` and the decrypted files below `data/`.
+ * Artifacts are read one at a time, as fast as the consumer reads. To stop a read in progress, abort the signal of
+ * `source`.
  *
  * With `script`, the ZIP file has that script instead of the dump's archive.
  *
- * If an artifact is damaged, the stream fails with INTEGRITY before the ZIP directory is written, so the partial file cannot be opened.
+ * If an artifact is damaged, the stream fails with INTEGRITY before the ZIP directory is written, so the partial file
+ * cannot be opened.
  */
-export function streamPointAsZip(manifest: Manifest, source: ArtifactSource, folder: string, script?: SqlScript): Readable {
+export function streamPointAsZip(
+  manifest: Manifest,
+  source: ArtifactSource,
+  folder: string,
+  script?: SqlScript,
+): Readable {
   const zip = new ZipFile()
   const output = zip.outputStream as PassThrough
   const fail = (error: Error) => output.destroy(error)

@@ -1,4 +1,7 @@
-/** Remembers which roles an unfinished run of `recover` has created, so that the next run does not take them for the server's own. */
+/**
+ * Remembers which roles an unfinished run of `recover` has created, so that the next run does not take them for the
+ * server's own.
+ */
 import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { ignoreErrno } from '../../core/errors.ts'
@@ -7,9 +10,11 @@ import { queryColumn } from '../../postgres/connection/client.ts'
 import { formatAddress } from '../../postgres/privileges/login-rights.ts'
 
 /**
- * Runs a restore that may create the roles `wanted`. Until it succeeds, a file in `folder` lists those that the server did not have.
+ * Runs a restore that may create the roles `wanted`. Until it succeeds, a file in `folder` lists those that the server
+ * did not have.
  *
- * @param restore - Receives the roles that the server had before the first attempt, or that somebody else has created since.
+ * @param restore - Receives the roles that the server had before the first attempt, or that somebody else has created
+ *   since.
  */
 export async function withCreatedRoles<T>(
   { folder, connection, wanted }: { folder: string; connection: string; wanted: readonly string[] },

@@ -20,7 +20,10 @@ import { isCredential, listSettings } from '../../util/settings/setting-kinds.ts
 /** Matches the settings without which the backups cannot be read or continued. */
 const ESSENTIAL_SETTING = /^(encryption|signing|repositories)\./
 
-/** `askPassphrase` is called only after the keys have passed their checks. `file` defaults to a dated name in the current folder. */
+/**
+ * `askPassphrase` is called only after the keys have passed their checks. `file` defaults to a dated name in the
+ * current folder.
+ */
 interface KitExport {
   configFile: string
   file?: string
@@ -40,7 +43,8 @@ export async function exportKit(services: OpenedServices, config: Config, option
   const passphrase = await options.askPassphrase()
   await writeNewFile(file, await encryptKit(kit, passphrase), 0o600, 'choose another name: holdfast keys export <file>')
   try {
-    if (!isDeepStrictEqual(await openKit(file, passphrase), kit)) throw errors.integrity(`${file} changed on disk`, { object: file })
+    if (!isDeepStrictEqual(await openKit(file, passphrase), kit))
+      throw errors.integrity(`${file} changed on disk`, { object: file })
   } catch (error) {
     await rm(file)
     throw error
@@ -74,29 +78,40 @@ async function requireMatchingKeys({ encryption, signing }: Config): Promise<voi
   await openSigner(signing)
 }
 
-/** Collects the keys, the repositories' secrets, and the files that the configuration names in its own folder or in the identity's folder. */
+/**
+ * Collects the keys, the repositories' secrets, and the files that the configuration names in its own folder or in the
+ * identity's folder.
+ */
 async function collectKit(config: Config, configFile: string): Promise<{ kit: RecoveryKit; warnings: Warning[] }> {
   const folder = dirname(configFile)
   const ownFolders = [folder, dirname(config.encryption.identityFile ?? configFile)]
   const files: RecoveryKit['files'] = []
   const notHeld: string[] = []
   const warnings: Warning[] = []
-  for (const [origin, uses] of Map.groupBy(listSecretsAndFiles(config), ({ kind, name }) => (kind === 'env' ? `env:${name}` : name))) {
+  for (const [origin, uses] of Map.groupBy(listSecretsAndFiles(config), ({ kind, name }) =>
+    kind === 'env' ? `env:${name}` : name,
+  )) {
     const variable = /^env:(.*)/.exec(origin)?.[1]
     const isEssential = uses.some(({ setting }) => ESSENTIAL_SETTING.test(setting))
-    const isOwn = ownFolders.some((own) => isInFolder(own, origin)) || uses.some(({ settingKind }) => settingKind === 'programConfig')
+    const isOwn =
+      ownFolders.some((own) => isInFolder(own, origin)) ||
+      uses.some(({ settingKind }) => settingKind === 'programConfig')
     const content = variable ? isEssential && process.env[variable] : (isEssential || isOwn) && (await readText(origin))
     const description = `${variable ? `the environment variable ${variable}` : origin} (${uses[0]?.setting})`
-    const name = isInFolder(folder, origin) ? relative(folder, origin) : `keys/${files.length}-${basename(variable ?? origin)}`
+    const name = isInFolder(folder, origin)
+      ? relative(folder, origin)
+      : `keys/${files.length}-${basename(variable ?? origin)}`
     if (content) files.push({ name, origin, content })
     else notHeld.push(description)
     if (!content && isEssential)
       warnings.push({ id: 'left-out', message: `cannot read ${description}. Make it available, and export again` })
   }
   for (const [name, repository] of Object.entries(config.repositories)) {
-    const hasLogin = repository.type === 'folder' || listSettings(repositorySchema, repository).some(({ kind }) => isCredential(kind))
+    const hasLogin =
+      repository.type === 'folder' || listSettings(repositorySchema, repository).some(({ kind }) => isCredential(kind))
     if (!hasLogin) notHeld.push(`the login for the repository ${name}, which comes from this machine's environment`)
-    if (repository.type === 'ssh' && !repository.knownHostsFile) notHeld.push(`the SSH host key of the repository ${name}`)
+    if (repository.type === 'ssh' && !repository.knownHostsFile)
+      notHeld.push(`the SSH host key of the repository ${name}`)
   }
   for (const [name, [program]] of Object.entries(config.secretCommands ?? {}))
     notHeld.push(`the program ${program} and its login (secretCommands.${name})`)

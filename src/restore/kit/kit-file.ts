@@ -20,8 +20,17 @@ const kitSchema = z.object({
   /** The absolute path that the configuration file had. */
   configFile: z.string().regex(/^\/.*[^/.]$/),
   config: z.string(),
-  /** `name` is relative to the new folder. `origin` is the former absolute path, or `env:NAME` for an environment variable. */
-  files: z.array(z.object({ name: z.string().refine(isInnerPath, 'the path leaves the folder'), origin: z.string(), content: z.string() })),
+  /**
+   * `name` is relative to the new folder. `origin` is the former absolute path, or `env:NAME` for an environment
+   * variable.
+   */
+  files: z.array(
+    z.object({
+      name: z.string().refine(isInnerPath, 'the path leaves the folder'),
+      origin: z.string(),
+      content: z.string(),
+    }),
+  ),
   /** Describes each secret or file that the configuration needs and the kit lacks. */
   notHeld: z.array(z.string()),
 })
@@ -30,7 +39,11 @@ export type RecoveryKit = z.infer<typeof kitSchema>
 
 /** Encrypts a kit. The result is ASCII text that `age --decrypt` opens. Throws PROCESS_FAILED. */
 export async function encryptKit(kit: RecoveryKit, passphrase: string): Promise<string> {
-  const { output, failure } = await runAge('--passphrase --armor', JSON.stringify(kit, null, 2), `${passphrase}\n${passphrase}\n`)
+  const { output, failure } = await runAge(
+    '--passphrase --armor',
+    JSON.stringify(kit, null, 2),
+    `${passphrase}\n${passphrase}\n`,
+  )
   if (failure !== undefined) throw errors.processFailed(`Cannot encrypt the kit: ${failure}`, { object: 'age' })
   return output
 }
@@ -38,19 +51,30 @@ export async function encryptKit(kit: RecoveryKit, passphrase: string): Promise<
 /**
  * Reads, decrypts and validates a kit.
  *
- * @throws NOT_FOUND if the file is unreadable, KEY_MISSING if the passphrase is wrong, and INTEGRITY if the file is not an intact kit.
+ * @throws NOT_FOUND if the file is unreadable, KEY_MISSING if the passphrase is wrong, and INTEGRITY if the file is not
+ *   an intact kit.
  * @throws UPGRADE_REQUIRED if the kit has a newer format.
  */
 export async function openKit(file: string, passphrase: string): Promise<RecoveryKit> {
   const describe = (reason: string) => `Cannot open the kit ${file}: ${reason}`
   const encrypted = await readFile(file).catch((cause: unknown) => {
-    throw errors.notFound(describe(messageOf(cause)), { object: file, next: 'name the file that holdfast keys export wrote', cause })
+    throw errors.notFound(describe(messageOf(cause)), {
+      object: file,
+      next: 'name the file that holdfast keys export wrote',
+      cause,
+    })
   })
   const { output, failure } = await runAge('--decrypt', encrypted, `${passphrase}\n`)
   if (failure?.includes('incorrect passphrase'))
-    throw errors.keyMissing(describe('the passphrase is wrong'), { object: file, next: 'use the passphrase of holdfast keys export' })
+    throw errors.keyMissing(describe('the passphrase is wrong'), {
+      object: file,
+      next: 'use the passphrase of holdfast keys export',
+    })
   const damaged = (reason: string) =>
-    errors.integrity(describe(`it is damaged, or not a kit (${reason})`), { object: file, next: 'use another copy of the kit' })
+    errors.integrity(describe(`it is damaged, or not a kit (${reason})`), {
+      object: file,
+      next: 'use another copy of the kit',
+    })
   if (failure !== undefined) throw damaged(failure)
   const format = /^\{\s*"format":\s*"(holdfast\/kit\/v\d+)"/.exec(output)?.[1] ?? KIT_FORMAT
   if (format !== KIT_FORMAT)
@@ -63,16 +87,23 @@ export async function openKit(file: string, passphrase: string): Promise<Recover
   } catch (error) {
     // The message of a JSON error quotes the decrypted text.
     throw damaged(
-      error instanceof z.ZodError ? error.issues.map(({ path, message }) => `${path.join('.')}: ${message}`).join('; ') : 'no JSON',
+      error instanceof z.ZodError
+        ? error.issues.map(({ path, message }) => `${path.join('.')}: ${message}`).join('; ')
+        : 'no JSON',
     )
   }
 }
 
 /**
- * Runs age, which reads passphrases only from a terminal. `script` from util-linux provides the terminal, and `typed` is its input. The
- * data and the error messages use other descriptors, so no plaintext is stored and the terminal's echo is discarded.
+ * Runs age, which reads passphrases only from a terminal. `script` from util-linux provides the terminal, and `typed`
+ * is its input. The data and the error messages use other descriptors, so no plaintext is stored and the terminal's
+ * echo is discarded.
  */
-async function runAge(options: string, input: string | Buffer, typed: string): Promise<{ output: string; failure?: string }> {
+async function runAge(
+  options: string,
+  input: string | Buffer,
+  typed: string,
+): Promise<{ output: string; failure?: string }> {
   await ensureBackupPrograms()
   const [script, age = 'age'] = ['script', 'age'].map((program) => findProgram({ program }))
   if (!script)

@@ -1,4 +1,7 @@
-/** Finds the repositories of a recovery kit on the new machine, and refuses a store that a repository was moved away from. */
+/**
+ * Finds the repositories of a recovery kit on the new machine, and refuses a store that a repository was moved away
+ * from.
+ */
 import { dirname, join, resolve } from 'node:path'
 import { parseConfig } from '../../config/load.ts'
 import type { Config, RepositoryConfig } from '../../config/schema.ts'
@@ -17,8 +20,8 @@ const hasRepository = async (path: string) =>
   (await isAccessiblePath(join(path, REPOSITORY_ID_KEY))) || isAccessiblePath(join(path, 'holdfast/v1'))
 
 /**
- * Writes the present location of each repository into the configuration. Without a given location, a folder repository gets the first of
- * its new and its old path that has a repository, or else the answer of `ask`.
+ * Writes the present location of each repository into the configuration. Without a given location, a folder repository
+ * gets the first of its new and its old path that has a repository, or else the answer of `ask`.
  *
  * @param given - A folder or a repository URL, by name. It replaces a store of any type.
  * @throws NOT_FOUND if a folder that is to replace another type of store has no repository.
@@ -36,7 +39,9 @@ export async function locateRepositories(
     if (repository.type === 'folder' && old?.type === 'folder') {
       for (const candidate of [repository.path, resolve(dirname(kit.configFile), old.path)])
         if (location === undefined && (await hasRepository(candidate))) location = candidate
-      location ??= await ask(`The repository ${name} was in ${old.path}. Where is it now? Leave this empty if it is lost`)
+      location ??= await ask(
+        `The repository ${name} was in ${old.path}. Where is it now? Leave this empty if it is lost`,
+      )
     }
     if (location === undefined) continue
     const at = ['repositories', name]
@@ -46,19 +51,28 @@ export async function locateRepositories(
     }
     const path = resolve(location.replace(/^folder:/, ''))
     if (/^\w+:\/\//.test(location))
-      await replaceStore(await storeCredentials(parseNewLocation(location), join(dirname(recovered.file), 'keys'), name))
+      await replaceStore(
+        await storeCredentials(parseNewLocation(location), join(dirname(recovered.file), 'keys'), name),
+      )
     else if (repository.type === 'folder' && old?.type === 'folder') await recovered.set([...at, 'path'], path)
     else await replaceStore({ type: 'folder', path: await findCopy(name, path, old) })
   }
 }
 
-/** Returns the repository's folder in a copy of its store. In the copy of a whole bucket or container, it is below the prefix. */
+/**
+ * Returns the repository's folder in a copy of its store. In the copy of a whole bucket or container, it is below the
+ * prefix.
+ */
 async function findCopy(name: string, folder: string, original: RepositoryConfig | undefined): Promise<string> {
-  for (const path of [join(folder, isObjectStorage(original) ? original.prefix : ''), folder]) if (await hasRepository(path)) return path
-  throw errors.notFound(`Cannot use ${folder} as the repository ${name}: it has neither ${REPOSITORY_ID_KEY} nor holdfast/v1`, {
-    object: folder,
-    next: `name the folder that contains them with --repository ${name}=FOLDER`,
-  })
+  for (const path of [join(folder, isObjectStorage(original) ? original.prefix : ''), folder])
+    if (await hasRepository(path)) return path
+  throw errors.notFound(
+    `Cannot use ${folder} as the repository ${name}: it has neither ${REPOSITORY_ID_KEY} nor holdfast/v1`,
+    {
+      object: folder,
+      next: `name the folder that contains them with --repository ${name}=FOLDER`,
+    },
+  )
 }
 
 /**
@@ -67,7 +81,11 @@ async function findCopy(name: string, folder: string, original: RepositoryConfig
  * @param file - The recovered configuration file.
  * @throws REPOSITORY_MISMATCH with the new location.
  */
-export async function requireUnmovedRepositories(services: OpenedServices, config: Config, file: string): Promise<void> {
+export async function requireUnmovedRepositories(
+  services: OpenedServices,
+  config: Config,
+  file: string,
+): Promise<void> {
   const check = async ([name, repository]: [string, RepositoryConfig]) => {
     const marker = await services
       .store(name)

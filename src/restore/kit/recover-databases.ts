@@ -1,4 +1,7 @@
-/** Adapts the recovered configuration for the databases of server sources, which have no entry of their own in `sources`. */
+/**
+ * Adapts the recovered configuration for the databases of server sources, which have no entry of their own in
+ * `sources`.
+ */
 import type { ConfigPath } from '../../config/locate-problems.ts'
 import type { Config } from '../../config/schema.ts'
 import { expandServerSources } from '../../config/discovery/server-sources.ts'
@@ -23,20 +26,28 @@ export async function loadWithDatabases(recovered: RecoveredConfig, known: Confi
 }
 
 /**
- * Reads the inventories, and moves `awaitingRecovery` from each server source to its databases, which are recovered one by one. A database
- * whose drop was accepted is not recovered. A server source without a readable inventory keeps waiting, and gets a warning.
+ * Reads the inventories, and moves `awaitingRecovery` from each server source to its databases, which are recovered one
+ * by one. A database whose drop was accepted is not recovered. A server source without a readable inventory keeps
+ * waiting, and gets a warning.
  */
-export async function prepareDatabases(recovered: RecoveredConfig, asOf?: string): Promise<{ config: Config; warnings: Warning[] }> {
+export async function prepareDatabases(
+  recovered: RecoveredConfig,
+  asOf?: string,
+): Promise<{ config: Config; warnings: Warning[] }> {
   const config = await loadInventories(await recovered.load(), { asOf })
   const warnings: Warning[] = []
-  for (const [name, { settings, inventory, problem = 'no repository has a trusted list of them' }] of config.serverSources ?? []) {
+  for (const [
+    name,
+    { settings, inventory, problem = 'no repository has a trusted list of them' },
+  ] of config.serverSources ?? []) {
     if (!settings.awaitingRecovery) continue
     if (!inventory) {
       warnings.push({ id: 'repository-unreadable', message: `cannot recover the databases of ${name}: ${problem}` })
       continue
     }
     for (const [source, { server, dropAccepted }] of config.discovered ?? [])
-      if (server === name && !dropAccepted) await recovered.set([...getSettingsPath(config, source), 'awaitingRecovery'], true)
+      if (server === name && !dropAccepted)
+        await recovered.set([...getSettingsPath(config, source), 'awaitingRecovery'], true)
     await recovered.set(['sources', name, 'awaitingRecovery'], undefined)
   }
   return { config: await loadWithDatabases(recovered, config), warnings }

@@ -10,7 +10,13 @@ import { readPart } from '../../driver-kit/manifest.ts'
 import { readRecordedSource } from '../../drivers/postgres-logical/database-info.ts'
 import { getTraits, loadDriver } from '../../drivers/registry.ts'
 import { openSource } from '../../drivers/source.ts'
-import { formatConnection, parseConnection, queryRows, queryValue, withClient } from '../../postgres/connection/client.ts'
+import {
+  formatConnection,
+  parseConnection,
+  queryRows,
+  queryValue,
+  withClient,
+} from '../../postgres/connection/client.ts'
 import { formatAddress, readLoginRights } from '../../postgres/privileges/login-rights.ts'
 import { quoteIdentifier, unquoteIdentifier } from '../../postgres/sql/quote.ts'
 import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
@@ -46,7 +52,10 @@ interface RecoveredLogins {
   warnings: Warning[]
 }
 
-/** Sets up the roles of Holdfast's logins, points the source at the new server, and tests its logins. A failure becomes a warning. */
+/**
+ * Sets up the roles of Holdfast's logins, points the source at the new server, and tests its logins. A failure becomes
+ * a warning.
+ */
 export async function recoverLogins(job: LoginRecovery): Promise<RecoveredLogins> {
   const result: RecoveredLogins = { isReconnected: false, rolesWithPassword: [], warnings: [] }
   const warnOnFailure = (problem: string, step: () => Promise<unknown>) =>
@@ -73,13 +82,19 @@ export async function recoverLogins(job: LoginRecovery): Promise<RecoveredLogins
       const { checks } = await openSource(await loadDriver(source), context).preflight(job)
       for (const { required, ok, detail, next } of checks)
         if (required && !ok)
-          result.warnings.push({ id: 'check-failed', message: `Holdfast cannot back up ${job.name}: ${detail}. Next: ${next}` })
+          result.warnings.push({
+            id: 'check-failed',
+            message: `Holdfast cannot back up ${job.name}: ${detail}. Next: ${next}`,
+          })
     })
     const { restoreLogin } = getTraits(source)
     if (!restoreLogin) return
     const setting = `sources.${job.name}.restore.connection`
     await warnOnFailure(`Holdfast cannot log in with ${setting}`, async () =>
-      queryValue(formatConnection(mergePostgresLogin(parseConnection(connection), await resolveSecret(restoreLogin), setting)), 'select 1'),
+      queryValue(
+        formatConnection(mergePostgresLogin(parseConnection(connection), await resolveSecret(restoreLogin), setting)),
+        'select 1',
+      ),
     )
   })
   return result
@@ -93,8 +108,9 @@ interface ConfiguredLogin {
 }
 
 /**
- * Lists the configured logins of the source's old and new server, with the source's own logins first. The logins of other servers are left
- * out, because a role with the same name may be unrelated. So are the logins whose secrets are not available.
+ * Lists the configured logins of the source's old and new server, with the source's own logins first. The logins of
+ * other servers are left out, because a role with the same name may be unrelated. So are the logins whose secrets are
+ * not available.
  */
 async function listLogins({ name, config, targets, server }: LoginRecovery): Promise<ConfiguredLogin[]> {
   const parse = (text: string | undefined, resolve: (text: string) => Promise<string> = resolveSecret) =>
@@ -108,12 +124,18 @@ async function listLogins({ name, config, targets, server }: LoginRecovery): Pro
     return params && formatAddress(formatConnection(params))
   }
   const addresses = [formatAddress(server), await readAddress(getTraits(getSourceConfig(config, name)).connection)]
-  const isSameServer = async (...args: Parameters<typeof parse>) => addresses.includes((await readAddress(...args)) ?? '')
+  const isSameServer = async (...args: Parameters<typeof parse>) =>
+    addresses.includes((await readAddress(...args)) ?? '')
   const entries = [
     ...Object.entries(config.sources)
       .filter(([, source]) => isDump(source))
       .map(([key, source]) => ({ ...getTraits(source), isOwn: key === name, target: targets.get(key) })),
-    ...Object.values(config.servers).map(({ connection }) => ({ connection, restoreLogin: undefined, isOwn: false, target: undefined })),
+    ...Object.values(config.servers).map(({ connection }) => ({
+      connection,
+      restoreLogin: undefined,
+      isOwn: false,
+      target: undefined,
+    })),
   ]
   const logins: ConfiguredLogin[] = []
   for (const { connection, restoreLogin, isOwn, target } of entries) {
@@ -128,14 +150,21 @@ const SET_PASSWORD_SQL = `do $$ begin
   execute format('alter role %I password %L', current_setting('holdfast.role'), current_setting('holdfast.password')); end $$`
 
 /**
- * Gives a new role its password. Without a superuser, a restore creates only the roles that the database refers to, and may omit their
- * attributes. This function then tries to complete the role, and reports the statements that the server refuses.
+ * Gives a new role its password. Without a superuser, a restore creates only the roles that the database refers to, and
+ * may omit their attributes. This function then tries to complete the role, and reports the statements that the server
+ * refuses.
  */
-async function setUpRole(job: LoginRecovery, role: string, logins: ConfiguredLogin[], result: RecoveredLogins): Promise<void> {
+async function setUpRole(
+  job: LoginRecovery,
+  role: string,
+  logins: ConfiguredLogin[],
+  result: RecoveredLogins,
+): Promise<void> {
   const { server, manifest } = job
   const rights = await readLoginRights(server)
   const isMissing = !rights.roles.includes(role)
-  if (isMissing && !(logins.some(({ isOwn }) => isOwn) && readRecordedSource(manifest).database.roles.includes(role))) return
+  if (isMissing && !(logins.some(({ isOwn }) => isOwn) && readRecordedSource(manifest).database.roles.includes(role)))
+    return
   const statements = [
     ...(isMissing ? [`create role ${quoteIdentifier(role)} login`] : []),
     ...(isMissing || !rights.isSuperuser ? await listRecordedRights(job, role) : []),
@@ -153,7 +182,12 @@ async function setUpRole(job: LoginRecovery, role: string, logins: ConfiguredLog
   if (!isCreated || !password) return
   // Parameters keep the password out of the statements that the server logs for DDL and for errors.
   await withClient(server, {}, async (client) => {
-    await queryRows(client, "select set_config('holdfast.role', $1, false), set_config('holdfast.password', $2, false)", role, password)
+    await queryRows(
+      client,
+      "select set_config('holdfast.role', $1, false), set_config('holdfast.password', $2, false)",
+      role,
+      password,
+    )
     await client.query(SET_PASSWORD_SQL)
   })
   result.rolesWithPassword.push(role)
@@ -166,16 +200,23 @@ const ROLE_ATTRIBUTES = new RegExp(`^ALTER ROLE ${ROLE} WITH ([A-Z ]+)`)
 const MEMBERSHIP = new RegExp(`^GRANT ${ROLE} TO ${ROLE}[ ;](?!.*INHERIT FALSE)`)
 const PRIVILEGED_ATTRIBUTE = /\b(?:LOGIN|SUPERUSER|CREATEDB|CREATEROLE|REPLICATION|BYPASSRLS)\b/g
 
-/** Returns one statement for each attribute and each inherited membership that the role had at the time of the backup. */
+/**
+ * Returns one statement for each attribute and each inherited membership that the role had at the time of the backup.
+ */
 async function listRecordedRights({ manifest, artifacts, server }: LoginRecovery, role: string): Promise<string[]> {
   const name = quoteIdentifier(role)
   if (!manifest.artifacts.some((artifact) => artifact.role === 'globals')) return [`alter role ${name} login`]
   const script = (await readPart(manifest, artifacts, 'globals')).match(STATEMENT) ?? []
-  const findAll = (pattern: RegExp) => script.map((statement) => pattern.exec(statement)).filter((match) => match !== null)
-  const [, , attributes = ''] = findAll(ROLE_ATTRIBUTES).find(([, found = '']) => unquoteIdentifier(found) === role) ?? []
-  const statements = (attributes.match(PRIVILEGED_ATTRIBUTE) ?? []).map((attribute) => `alter role ${name} ${attribute.toLowerCase()}`)
+  const findAll = (pattern: RegExp) =>
+    script.map((statement) => pattern.exec(statement)).filter((match) => match !== null)
+  const [, , attributes = ''] =
+    findAll(ROLE_ATTRIBUTES).find(([, found = '']) => unquoteIdentifier(found) === role) ?? []
+  const statements = (attributes.match(PRIVILEGED_ATTRIBUTE) ?? []).map(
+    (attribute) => `alter role ${name} ${attribute.toLowerCase()}`,
+  )
   // Skips the memberships that exist, and the roles that the server lacks.
-  const sql = "select exists (select from pg_roles where rolname = $1 and pg_has_role(to_regrole($2)::oid, oid, 'member') is not true)"
+  const sql =
+    "select exists (select from pg_roles where rolname = $1 and pg_has_role(to_regrole($2)::oid, oid, 'member') is not true)"
   for (const [, group = '', member = ''] of findAll(MEMBERSHIP))
     if (unquoteIdentifier(member) === role && (await queryValue<boolean>(server, sql, unquoteIdentifier(group), name)))
       statements.push(`grant ${quoteIdentifier(unquoteIdentifier(group))} to ${name}`)
@@ -186,14 +227,23 @@ const KEYWORD_PAIR = /(\w+)\s*=\s*(?:'(?:\\.|[^'\\])*'|\S*)\s*/g
 
 /** Writes the address of the new server into the logins of the source, and returns the changed source. */
 async function reconnectSource({ name, config, targets, recovered, server }: LoginRecovery) {
-  const servers = listConfiguredServers(server).map(({ hostaddr = '', host = hostaddr, port = '5432' }) => ({ host, port }))
-  const address = formatConnection({ host: servers.map(({ host }) => host).join(), port: servers.map(({ port }) => port).join() })
+  const servers = listConfiguredServers(server).map(({ hostaddr = '', host = hostaddr, port = '5432' }) => ({
+    host,
+    port,
+  }))
+  const address = formatConnection({
+    host: servers.map(({ host }) => host).join(),
+    port: servers.map(({ port }) => port).join(),
+  })
   const urlAddress = servers.map(({ host, port }) => `${encodeURIComponent(host)}:${port}`).join()
 
-  // The first recovered database takes its server source along. A later one gets its own connection if it goes to another server.
+  // The first recovered database takes its server source along. A later one gets its own connection if it goes to
+  // another server.
   const { sources, discovered } = await loadWithDatabases(recovered, config)
   const serverSource = discovered?.get(name)?.server
-  const siblings = [...(discovered?.values() ?? [])].filter((entry) => entry.server === serverSource && !entry.dropAccepted)
+  const siblings = [...(discovered?.values() ?? [])].filter(
+    (entry) => entry.server === serverSource && !entry.dropAccepted,
+  )
   const isFirst = siblings.every(({ source }) => sources[source]?.awaitingRecovery && targets.get(source) !== 'keep')
 
   for (const keys of [['connection'], ['restore', 'connection']]) {
@@ -204,10 +254,12 @@ async function reconnectSource({ name, config, targets, recovered, server }: Log
     const path = isFirst && recovered.get(own) === undefined ? shared : own
     const written = recovered.get(own) ?? recovered.get(shared)
     if (typeof written !== 'string') continue
-    // The text is edited instead of parsed, because it may contain secret references. A single reference cannot be edited.
+    // The text is edited instead of parsed, because it may contain secret references. A single reference cannot be
+    // edited.
     let edited = written.replace(/^(postgres(?:ql)?:\/\/(?:[^@]*@)?)[^/?]*/, (_, start) => `${start}${urlAddress}`)
     if (/^\s*\w+\s*=/.test(written))
-      edited = `${address} ${written.replace(KEYWORD_PAIR, (pair, key) => (['host', 'hostaddr', 'port'].includes(key) ? '' : pair))}`.trim()
+      edited =
+        `${address} ${written.replace(KEYWORD_PAIR, (pair, key) => (['host', 'hostaddr', 'port'].includes(key) ? '' : pair))}`.trim()
     if (edited === written) continue
     await recovered.set(path, edited)
     // The new server was reached directly, and the old bastion may be lost.

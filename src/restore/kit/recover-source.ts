@@ -13,12 +13,23 @@ import { hasTable } from '../../drivers/postgres-logical/require-complete.ts'
 import { formatMissingPassword } from '../../drivers/postgres-logical/load/roles-and-database.ts'
 import { identifyDatabase } from '../../drivers/postgres-logical/restore-target.ts'
 import { loadDriver } from '../../drivers/registry.ts'
-import { formatConnection, parseConnection, queryValue, selectServer, withDatabase } from '../../postgres/connection/client.ts'
+import {
+  formatConnection,
+  parseConnection,
+  queryValue,
+  selectServer,
+  withDatabase,
+} from '../../postgres/connection/client.ts'
 import { formatAddress } from '../../postgres/privileges/login-rights.ts'
 import type { OpenedServices } from '../../monitoring/status/opened-services.ts'
 import type { OfflineRepositories } from '../offline/repositories.ts'
 import { restoreDirectly, restoreFromAnyCopy, type chooseOfflinePoint } from '../offline/restore.ts'
-import { createDriverFolderSteps, createServerSteps, createUnpackSteps, type OpenedPoint } from '../offline/destinations.ts'
+import {
+  createDriverFolderSteps,
+  createServerSteps,
+  createUnpackSteps,
+  type OpenedPoint,
+} from '../offline/destinations.ts'
 import { withCreatedRoles } from './created-roles.ts'
 import { resumeSchedules } from './recover-databases.ts'
 import { recoverLogins } from './recover-logins.ts'
@@ -63,7 +74,9 @@ interface SourceRecovery extends RecoveredInstallation, PlannedSource, RecoveryO
   blocker?: string
 }
 
-/** The outcome of `recover` for one source. `unpacked` means that the data is in a folder, and the user must load it. */
+/**
+ * The outcome of `recover` for one source. `unpacked` means that the data is in a folder, and the user must load it.
+ */
 export interface SourceOutcome {
   source: string
   state: 'restored' | 'unpacked' | 'kept' | 'skipped' | 'failed'
@@ -83,7 +96,8 @@ export async function recoverSource(job: SourceRecovery): Promise<SourceOutcome>
   const end = (state: SourceOutcome['state'], summary: string, next?: string): SourceOutcome => {
     return { source, state, summary, warnings: [], notes: next ? [`next: ${next}`] : [], isBlocking: state !== 'kept' }
   }
-  const fail = (error: unknown) => end('failed', `FAILED: ${messageOf(error)}`, error instanceof HoldfastError ? error.next : undefined)
+  const fail = (error: unknown) =>
+    end('failed', `FAILED: ${messageOf(error)}`, error instanceof HoldfastError ? error.next : undefined)
   if (target === 'keep') return resumeSchedules(recovered, job.config, source).then(() => end('kept', 'kept as it is'))
   if (target === 'skip') return end('skipped', 'skipped')
   if (job.error) return fail(job.error)
@@ -93,7 +107,11 @@ export async function recoverSource(job: SourceRecovery): Promise<SourceOutcome>
   }
   if (job.blocker) return end('skipped', `skipped, because ${job.blocker} must be restored first`)
   if (target === undefined && isDump(getSourceConfig(job.config, source)))
-    return end('skipped', 'skipped, because no server was named', "add --server 'host=HOST user=ADMIN', with the password in PGPASSWORD")
+    return end(
+      'skipped',
+      'skipped, because no server was named',
+      "add --server 'host=HOST user=ADMIN', with the password in PGPASSWORD",
+    )
   try {
     const context = { signal: job.signal, onProgress: job.onProgress }
     const restored = await restoreFromAnyCopy(job.repositories, choice, context, (point) => restoreFrom(job, point))
@@ -145,13 +163,20 @@ async function restoreFolder(
   return { state: 'restored', location: into, warnings, notes, isLive }
 }
 
-const HAS_OBJECTS_SQL = 'select exists (select from pg_class where oid >= 16384) or exists (select from pg_largeobject_metadata)'
+const HAS_OBJECTS_SQL =
+  'select exists (select from pg_class where oid >= 16384) or exists (select from pg_largeobject_metadata)'
 
-/** Restores a dump under its original name, with its roles. An existing database must be empty; it is kept under another name. */
+/**
+ * Restores a dump under its original name, with its roles. An existing database must be empty; it is kept under another
+ * name.
+ */
 async function restoreDatabase(job: SourceRecovery, point: OpenedPoint): Promise<RestoredSource> {
   const { name: source, skipUnrestorable } = job
   const { manifest, artifacts } = point
-  const target = formatConnection({ dbname: 'postgres', ...parseConnection(await resolveArgumentSecret(job.target ?? '')) })
+  const target = formatConnection({
+    dbname: 'postgres',
+    ...parseConnection(await resolveArgumentSecret(job.target ?? '')),
+  })
   const connection = await selectServer(target, { role: 'primary' })
   const { name: database, roles } = readRecordedSource(manifest).database
   const server = { name: formatAddress(connection), database, isSource: true }
@@ -176,7 +201,15 @@ async function restoreDatabase(job: SourceRecovery, point: OpenedPoint): Promise
   const obsolete = logins.rolesWithPassword.map(formatMissingPassword)
   const notes = [
     ...[...restored.notes, ...restored.next].filter((note) => !obsolete.includes(note)),
-    ...logins.rolesWithPassword.map((role) => `the role ${role} got the password that Holdfast's configuration has for it`),
+    ...logins.rolesWithPassword.map(
+      (role) => `the role ${role} got the password that Holdfast's configuration has for it`,
+    ),
   ]
-  return { state: 'restored', location, warnings: [...restored.warnings, ...logins.warnings], notes, isLive: logins.isReconnected }
+  return {
+    state: 'restored',
+    location,
+    warnings: [...restored.warnings, ...logins.warnings],
+    notes,
+    isLive: logins.isReconnected,
+  }
 }

@@ -38,11 +38,19 @@ export function openRecovery(installation: RecoveredInstallation) {
         const keys = { identityFile: config.encryption.identityFile ?? '', publicKeys: config.signing.publicKeys }
         const repositories = openOfflineRepositories({ source, config, asOf: config.asOf, ...keys })
         opened.push(repositories)
-        // A lost repository already has its warning, and must not delay each source. The shared catalogs have cached their records.
-        return { ...repositories, catalog: services.catalog, names: repositories.names.filter((name) => listings.has(name)) }
+        // A lost repository already has its warning, and must not delay each source. The shared catalogs have cached
+        // their records.
+        return {
+          ...repositories,
+          catalog: services.catalog,
+          names: repositories.names.filter((name) => listings.has(name)),
+        }
       }
 
-      const record = set === undefined ? undefined : await chooseRecoverySet({ ...services, config }, open, { set }).catch(adviseWithoutSet)
+      const record =
+        set === undefined
+          ? undefined
+          : await chooseRecoverySet({ ...services, config }, open, { set }).catch(adviseWithoutSet)
       warnings.push(...(record?.warnings ?? []))
 
       const waiting = listInRestoreOrder(config).filter(({ name }) => getSourceConfig(config, name).awaitingRecovery)
@@ -54,7 +62,10 @@ export function openRecovery(installation: RecoveredInstallation) {
         const planned = { name, after, id, repositories, holders: [] }
         if (!repositories.names.some((repository) => findCopy(repository))) return planned
         try {
-          const target = id === undefined && usesPgbackrest(getSourceConfig(config, name)) ? ({ endOfLog: true } as const) : undefined
+          const target =
+            id === undefined && usesPgbackrest(getSourceConfig(config, name))
+              ? ({ endOfLog: true } as const)
+              : undefined
           const choice = await chooseOfflinePoint(repositories, { recoveryPoint: id, target })
           const holders = repositories.names.filter((repository) => findCopy(repository, choice.id))
           return { ...planned, choice, holders, point: findCopy(choice.repository ?? repositories.own, choice.id) }
@@ -65,7 +76,10 @@ export function openRecovery(installation: RecoveredInstallation) {
       return { plan, warnings }
     },
 
-    /** Restores the sources of a plan one after another. `waiting` names the sources that still have `awaitingRecovery` afterwards. */
+    /**
+     * Restores the sources of a plan one after another. `waiting` names the sources that still have `awaitingRecovery`
+     * afterwards.
+     */
     async restore(plan: readonly PlannedSource[], options: RecoveryOptions) {
       const sources: SourceOutcome[] = []
       for (const step of plan) {
@@ -73,7 +87,14 @@ export function openRecovery(installation: RecoveredInstallation) {
         const blocker = sources.find(({ source, isBlocking }) => isBlocking && step.after.includes(source))?.source
         const onProgress = ({ phase }: Progress) => options.onProgress({ phase: `${step.name}: ${phase}` })
         sources.push(
-          await recoverSource({ ...installation, ...step, ...options, blocker, target: options.targets.get(step.name), onProgress }),
+          await recoverSource({
+            ...installation,
+            ...step,
+            ...options,
+            blocker,
+            target: options.targets.get(step.name),
+            onProgress,
+          }),
         )
       }
       const after = await loadWithDatabases(recovered, config)
@@ -124,10 +145,15 @@ function listInRestoreOrder({ sources, sets }: Config) {
     const members = set.sources.map((member) => (typeof member === 'string' ? { name: member, after: [] } : member))
     const listEarlier = (name: string) => {
       const at = members.findIndex((member) => member.name === name)
-      return [...(members[at]?.after ?? []), ...(set.order === 'listed' && at > 0 ? members.slice(at - 1, at).map(({ name }) => name) : [])]
+      return [
+        ...(members[at]?.after ?? []),
+        ...(set.order === 'listed' && at > 0 ? members.slice(at - 1, at).map(({ name }) => name) : []),
+      ]
     }
     try {
-      ordered = sortByDependencies(ordered.map(({ name, after }) => ({ name, after: [...after, ...listEarlier(name)] })))
+      ordered = sortByDependencies(
+        ordered.map(({ name, after }) => ({ name, after: [...after, ...listEarlier(name)] })),
+      )
     } catch (error) {
       if (!(error instanceof HoldfastError)) throw error
     }

@@ -26,23 +26,33 @@ export interface RecoveredConfig {
 export const isInFolder = (folder: string, path: string): boolean => `${path}/`.startsWith(join(folder, '/'))
 
 /**
- * Writes the keys and the configuration into `folder`, with mode 0600. By default, every source gets `awaitingRecovery`. If an earlier recovery from
- * this kit wrote the configuration, the files are used with all changes since.
+ * Writes the keys and the configuration into `folder`, with mode 0600. By default, every source gets
+ * `awaitingRecovery`. If an earlier recovery from this kit wrote the configuration, the files are used with all changes
+ * since.
  *
  * @throws INPUT_INVALID, before anything is written, if a file exists with other contents or its path contains a link.
  */
-export async function unpackKit(kit: RecoveryKit, folder: string, { awaitsRecovery = true } = {}): Promise<RecoveredConfig> {
+export async function unpackKit(
+  kit: RecoveryKit,
+  folder: string,
+  { awaitsRecovery = true } = {},
+): Promise<RecoveredConfig> {
   const file = join(folder, basename(kit.configFile))
   const heading = `# Recovered from the kit of ${kit.createdAt}\n`
   const next = 'recover into a new folder with --into'
-  const files = [...kit.files, { name: basename(file), content: heading + formatYaml(relocateConfig(kit, folder, awaitsRecovery)) }]
+  const files = [
+    ...kit.files,
+    { name: basename(file), content: heading + formatYaml(relocateConfig(kit, folder, awaitsRecovery)) },
+  ]
   const isResumed = (await readFile(file, 'utf8').catch(() => '')).startsWith(heading)
   const missing: { path: string; content: string }[] = []
   for (const { name, content } of files) {
     const path = join(folder, name)
-    const refuse = (reason: string) => errors.inputInvalid(`Cannot write ${path}: ${reason}. Nothing was changed`, { object: path, next })
+    const refuse = (reason: string) =>
+      errors.inputInvalid(`Cannot write ${path}: ${reason}. Nothing was changed`, { object: path, next })
     for (let part = name; part !== '.'; part = dirname(part))
-      if ((await lstat(join(folder, part)).catch(() => undefined))?.isSymbolicLink()) throw refuse(`${part} is a symbolic link`)
+      if ((await lstat(join(folder, part)).catch(() => undefined))?.isSymbolicLink())
+        throw refuse(`${part} is a symbolic link`)
     const existing = await readFile(path, 'utf8').catch((error: NodeJS.ErrnoException) =>
       error.code === 'ENOENT' ? undefined : Promise.reject(refuse(error.message)),
     )
@@ -74,7 +84,9 @@ export async function unpackKit(kit: RecoveryKit, folder: string, { awaitsRecove
 
 const formatYaml = (document: Document): string => document.toString({ lineWidth: 0 })
 
-/** Returns the kit's configuration with the paths of the new folder. Comments are kept, unless the file uses aliases. */
+/**
+ * Returns the kit's configuration with the paths of the new folder. Comments are kept, unless the file uses aliases.
+ */
 function relocateConfig(kit: RecoveryKit, folder: string, awaitsRecovery: boolean): Document {
   const { sources } = parseConfig(kit.config, kit.configFile)
   let document: Document = parseDocument(kit.config)
@@ -103,7 +115,9 @@ function relocateConfig(kit: RecoveryKit, folder: string, awaitsRecovery: boolea
     visit(repositoryNodes, {
       Scalar(_, node) {
         if (typeof node.value !== 'string') return
-        node.value = node.value.replace(/\$\{(env:[^}]+)\}/g, (whole, name) => (held.has(name) ? `\${file:${held.get(name)}}` : whole))
+        node.value = node.value.replace(/\$\{(env:[^}]+)\}/g, (whole, name) =>
+          held.has(name) ? `\${file:${held.get(name)}}` : whole,
+        )
       },
     })
   for (const [name, source] of Object.entries(sources)) {

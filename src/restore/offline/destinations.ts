@@ -45,7 +45,8 @@ export interface DestinationSteps
 const nameScratchDir = (): string => join(tmpdir(), `holdfast-offline-${randomUUID()}`)
 
 /** A database on a PostgreSQL server, and the options of its restore. */
-export interface ServerRequest extends Pick<DriverRestoreOptions, 'roles' | 'createRoles' | 'skipUnrestorable' | 'acceptDifferences'> {
+export interface ServerRequest
+  extends Pick<DriverRestoreOptions, 'roles' | 'createRoles' | 'skipUnrestorable' | 'acceptDifferences'> {
   source: string
   /** A libpq connection string to any database of the server, with its password. */
   connection: string
@@ -57,15 +58,24 @@ export interface ServerRequest extends Pick<DriverRestoreOptions, 'roles' | 'cre
 }
 
 /**
- * Returns the steps that load a dump into a database. They need no settings of the source, which may not fit this machine.
- * `check` throws CONFIRM_MISMATCH if the database exists and `confirm` is not its fingerprint.
+ * Returns the steps that load a dump into a database. They need no settings of the source, which may not fit this
+ * machine. `check` throws CONFIRM_MISMATCH if the database exists and `confirm` is not its fingerprint.
  */
-export function createServerSteps({ source, connection, confirm: given, onLimit, ...options }: ServerRequest): DestinationSteps {
+export function createServerSteps({
+  source,
+  connection,
+  confirm: given,
+  onLimit,
+  ...options
+}: ServerRequest): DestinationSteps {
   // The load reads only settings that have defaults. The schema requires the other two.
-  const config = logicalSource.parse({ driver: 'postgres-logical', connection: options.server.name, repository: 'offline' })
-  const inPlace = openSource(logicalDriver(config), { source, config, connection, secret: resolveSecret }).inPlace as NonNullable<
-    Source['inPlace']
-  >
+  const config = logicalSource.parse({
+    driver: 'postgres-logical',
+    connection: options.server.name,
+    repository: 'offline',
+  })
+  const inPlace = openSource(logicalDriver(config), { source, config, connection, secret: resolveSecret })
+    .inPlace as NonNullable<Source['inPlace']>
   const dir = nameScratchDir()
   let confirm = given ?? ''
   let name = ''
@@ -86,7 +96,10 @@ export function createServerSteps({ source, connection, confirm: given, onLimit,
       await inPlace.check({ ...point, options }, confirm).catch((error: unknown) => {
         if (!hasErrorCode(error, 'CONFIRM_MISMATCH')) throw error
         const message = `Nothing was changed. ${given ? 'The confirmation is wrong for' : 'This restore would replace'} ${name}`
-        throw amendError(error, { message, next: `if ${formatCondition(target)}, add --confirm ${quoteShellArg(target.fingerprint)}` })
+        throw amendError(error, {
+          message,
+          next: `if ${formatCondition(target)}, add --confirm ${quoteShellArg(target.fingerprint)}`,
+        })
       })
       return point
     },
@@ -97,7 +110,10 @@ export function createServerSteps({ source, connection, confirm: given, onLimit,
   }
 }
 
-/** Returns the steps with which a driver restores a lost source into a new or empty folder. The driver removes its own partial data. */
+/**
+ * Returns the steps with which a driver restores a lost source into a new or empty folder. The driver removes its own
+ * partial data.
+ */
 export function createDriverFolderSteps(driver: Source, path: string): DestinationSteps {
   const dir = nameScratchDir()
   return {
@@ -106,7 +122,10 @@ export function createDriverFolderSteps(driver: Source, path: string): Destinati
       const request = { dir, options: { into: path }, isSourceLost: true }
       const { notes, warnings = [] } = await driver.restore(context, manifest, artifacts, request)
       await driver.destroy({ dir })
-      return { notes, warnings: [...warnings, ...attributeWarnings('from the backup', omissionWarnings(manifest.omissions))] }
+      return {
+        notes,
+        warnings: [...warnings, ...attributeWarnings('from the backup', omissionWarnings(manifest.omissions))],
+      }
     },
     rollBack: () => driver.destroy({ dir }),
   }
@@ -118,7 +137,10 @@ interface UnpackRequest extends Pick<OfflineTarget, 'into' | 'format'> {
   target?: ReplayStopTarget
 }
 
-/** Returns the steps that write the decrypted files of a recovery point to a new folder. `next` has the commands that load them. */
+/**
+ * Returns the steps that write the decrypted files of a recovery point to a new folder. `next` has the commands that
+ * load them.
+ */
 export function createUnpackSteps(request: UnpackRequest): DestinationSteps {
   const { into } = request
   let isCreated = false
@@ -127,13 +149,20 @@ export function createUnpackSteps(request: UnpackRequest): DestinationSteps {
     async stage(point) {
       await mkdir(into, { mode: 0o700 }).catch((cause: NodeJS.ErrnoException) => {
         const reason = cause.code === 'EEXIST' ? 'it already exists' : cause.message
-        throw errors.inputInvalid(`Cannot create ${into}: ${reason}`, { object: into, next: 'name a new folder with --into', cause })
+        throw errors.inputInvalid(`Cannot create ${into}: ${reason}`, {
+          object: into,
+          next: 'name a new folder with --into',
+          cause,
+        })
       })
       isCreated = true
       return unpackPoint(point, request).catch((error: unknown) => {
         if (!hasErrorCode(error, 'NOT_FOUND')) throw error
         const { source, id } = point.manifest
-        throw errors.integrity(`Cannot restore ${source} ${id}: ${error.message}`, { object: error.object, cause: error })
+        throw errors.integrity(`Cannot restore ${source} ${id}: ${error.message}`, {
+          object: error.object,
+          cause: error,
+        })
       })
     },
     // A folder that existed before belongs to the user.
@@ -148,5 +177,8 @@ async function unpackPoint(point: OpenedPoint, request: UnpackRequest): Promise<
   const written = await (manifest.reference && !request.format
     ? restoreCluster(point, options)
     : restoreFiles(manifest, artifacts, options))
-  return { ...written, warnings: attributeWarnings('from the backup', [...manifest.warnings, ...omissionWarnings(manifest.omissions)]) }
+  return {
+    ...written,
+    warnings: attributeWarnings('from the backup', [...manifest.warnings, ...omissionWarnings(manifest.omissions)]),
+  }
 }

@@ -1,6 +1,6 @@
 /**
- * Restores a pgBackRest backup on a host without Holdfast configuration, using only the manifest, and generates the commands that start the
- * cluster.
+ * Restores a pgBackRest backup on a host without Holdfast configuration, using only the manifest, and generates the
+ * commands that start the cluster.
  */
 import { appendFile, mkdir, readFile, writeFile, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -18,7 +18,12 @@ import { planStanzaRecovery, readStanzaWindows } from '../../drivers/postgres-ph
 import { openStanza, type Stanza } from '../../drivers/postgres-physical/pgbackrest/stanza.ts'
 import { pitrBaseFromManifest } from '../../drivers/postgres-physical/pitr-bases.ts'
 import { findStopLsn } from '../../drivers/postgres-physical/time-target.ts'
-import { getRequiredSettings, readControlData, recoverySettings, writeAutoConf } from '../../drivers/postgres-physical/recovery-settings.ts'
+import {
+  getRequiredSettings,
+  readControlData,
+  recoverySettings,
+  writeAutoConf,
+} from '../../drivers/postgres-physical/recovery-settings.ts'
 import { formatSettings } from '../../postgres/server/server-settings.ts'
 import { createInstanceDirs, toTargetTimeline } from '../../drivers/postgres-physical/restore.ts'
 import { giveToPostgres, resolvePostgresUser, scratchSocketDir } from '../../postgres/instance/isolated-instance.ts'
@@ -40,11 +45,17 @@ export interface OfflinePoint {
 /** Opens the stanza that a manifest refers to, with a new configuration file in `dir`. */
 async function openRecordedStanza({ manifest, artifacts, settings, asOf }: OfflinePoint, dir: string) {
   const reference = getBackupReference(manifest)
-  const pgbackrestConfig = await writeRestoreConfig(manifest, artifacts, dir, { ...readS3SettingsFromEnv(reference), ...settings })
+  const pgbackrestConfig = await writeRestoreConfig(manifest, artifacts, dir, {
+    ...readS3SettingsFromEnv(reference),
+    ...settings,
+  })
   return { reference, pgbackrestConfig, stanza: openStanza({ pgbackrestConfig, stanza: reference.stanza, asOf }) }
 }
 
-/** Returns a reader for the WAL in the pgBackRest repository of a recovery point. Each call removes its configuration, which has secrets. */
+/**
+ * Returns a reader for the WAL in the pgBackRest repository of a recovery point. Each call removes its configuration,
+ * which has secrets.
+ */
 export function openRecordedWal(point: OfflinePoint): WalReader {
   async function withStanza<T>(use: (stanza: Stanza) => Promise<T>): Promise<T> {
     const dir = await mkdtemp(join(tmpdir(), 'holdfast-offline-'))
@@ -62,12 +73,15 @@ export function openRecordedWal(point: OfflinePoint): WalReader {
 }
 
 /**
- * Restores a pgBackRest backup into the folder `into`, without starting the server. Once started, the server replays the archived WAL, up
- * to `target` if there is one, and then accepts writes.
+ * Restores a pgBackRest backup into the folder `into`, without starting the server. Once started, the server replays
+ * the archived WAL, up to `target` if there is one, and then accepts writes.
  *
  * @returns The created files, and the commands to run next.
  */
-export async function restoreCluster(point: OfflinePoint, options: DriverContext & { into: string; target?: ReplayStopTarget }) {
+export async function restoreCluster(
+  point: OfflinePoint,
+  options: DriverContext & { into: string; target?: ReplayStopTarget },
+) {
   const { into, target } = options
   await giveToPostgres(into)
   const dirs = await createInstanceDirs(into)
@@ -97,7 +111,13 @@ export async function restoreCluster(point: OfflinePoint, options: DriverContext
 }
 
 /** Prepares a restored data directory for replay up to a target, and returns the `recovery_target*` settings. */
-async function prepareTarget(stanza: Stanza, manifest: Manifest, target: ReplayStopTarget, dirs: InstanceDirs, context: DriverContext) {
+async function prepareTarget(
+  stanza: Stanza,
+  manifest: Manifest,
+  target: ReplayStopTarget,
+  dirs: InstanceDirs,
+  context: DriverContext,
+) {
   const base = pitrBaseFromManifest(manifest)
   const { timeline = base.timeline, time } = target
   const listing = await stanza.archive(manifest.consistency.systemId)
@@ -122,7 +142,12 @@ const ISOLATION_SETTINGS = {
 function readS3SettingsFromEnv(reference: EngineBackupReference): Record<string, string> {
   const repository = (reference['repository'] ?? {}) as Record<string, string>
   if (repository['repo1-type'] !== 's3') return {}
-  const { AWS_ACCESS_KEY_ID: key, AWS_SECRET_ACCESS_KEY: secret, AWS_SESSION_TOKEN: token, AWS_CA_BUNDLE: ca } = process.env
+  const {
+    AWS_ACCESS_KEY_ID: key,
+    AWS_SECRET_ACCESS_KEY: secret,
+    AWS_SESSION_TOKEN: token,
+    AWS_CA_BUNDLE: ca,
+  } = process.env
   return {
     ...(key && { 'repo1-s3-key': key }),
     ...(secret && { 'repo1-s3-key-secret': secret }),
@@ -132,7 +157,8 @@ function readS3SettingsFromEnv(reference: EngineBackupReference): Record<string,
 }
 
 /**
- * The port of the restored cluster. No conflict with another server is possible, because the cluster listens only on a private Unix socket.
+ * The port of the restored cluster. No conflict with another server is possible, because the cluster listens only on a
+ * private Unix socket.
  */
 export const PORT = '5432'
 
@@ -159,17 +185,19 @@ export async function listStartCommands(dataDir: string, into: string, hasTarget
 }
 
 const DEFAULT_CONFIG_FILES = {
-  'postgresql.conf': '# Holdfast did not back up the configuration of the source. The required settings are in postgresql.auto.conf\n',
-  'pg_hba.conf': '# Holdfast did not back up the rules of the source. Only local users can reach this instance\nlocal all all trust\n',
+  'postgresql.conf':
+    '# Holdfast did not back up the configuration of the source. The required settings are in postgresql.auto.conf\n',
+  'pg_hba.conf':
+    '# Holdfast did not back up the rules of the source. Only local users can reach this instance\nlocal all all trust\n',
   'pg_ident.conf': '',
 }
 
 /**
- * Creates the PostgreSQL configuration files that a restored data directory lacks. Debian keeps these files outside the data directory, so
- * a backup may not contain them.
+ * Creates the PostgreSQL configuration files that a restored data directory lacks. Debian keeps these files outside the
+ * data directory, so a backup may not contain them.
  *
- * @returns The settings to start the server with. WAL replay fails if settings such as `max_connections` are lower than on the source
- *   server. Empty if the backup includes postgresql.conf.
+ * @returns The settings to start the server with. WAL replay fails if settings such as `max_connections` are lower than
+ *   on the source server. Empty if the backup includes postgresql.conf.
  */
 export async function completeConfiguration(dataDir: string): Promise<Record<string, string>> {
   const hasOwnConfig = await pathExists(join(dataDir, 'postgresql.conf'))
@@ -180,8 +208,13 @@ export async function completeConfiguration(dataDir: string): Promise<Record<str
     await giveToPostgres(file)
   }
   // The source's postgresql.conf may point to the source's directories, which the restored server must not use.
-  const paths = { data_directory: dataDir, hba_file: join(dataDir, 'pg_hba.conf'), ident_file: join(dataDir, 'pg_ident.conf') }
-  if (hasOwnConfig) await appendFile(join(dataDir, 'postgresql.conf'), `\n# added by the restore\n${formatSettings(paths)}`)
+  const paths = {
+    data_directory: dataDir,
+    hba_file: join(dataDir, 'pg_hba.conf'),
+    ident_file: join(dataDir, 'pg_ident.conf'),
+  }
+  if (hasOwnConfig)
+    await appendFile(join(dataDir, 'postgresql.conf'), `\n# added by the restore\n${formatSettings(paths)}`)
   const binDir = hasOwnConfig ? undefined : await findInstalledBinDir(await readMajorVersion(dataDir))
   return binDir ? getRequiredSettings(await readControlData(dataDir, binDir)) : {}
 }

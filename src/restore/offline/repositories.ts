@@ -25,7 +25,10 @@ export interface OfflineAccess {
   identityFile: string
   /** The trusted signing keys in base64, by their IDs. */
   publicKeys: Record<string, string>
-  /** pgBackRest options that override those of the manifest and of this machine. They describe one repository, by default the source's own. */
+  /**
+   * pgBackRest options that override those of the manifest and of this machine. They describe one repository, by
+   * default the source's own.
+   */
   engineSettings?: Record<string, string>
 }
 
@@ -41,7 +44,15 @@ export type OfflineRepositories = ReturnType<typeof openOfflineRepositories>
  * @throws INPUT_INVALID if the URL is malformed.
  * @throws NOT_FOUND if the configuration lacks the source or the repository.
  */
-export function openOfflineRepositories({ source, config, repository, asOf, identityFile, publicKeys, engineSettings }: OfflineAccess) {
+export function openOfflineRepositories({
+  source,
+  config,
+  repository,
+  asOf,
+  identityFile,
+  publicKeys,
+  engineSettings,
+}: OfflineAccess) {
   const verifier = createVerifier(publicKeys)
   const settings = config && !isRepositoryUrl(repository) ? getSourceConfig(config, source) : undefined
   const only = repository ?? (engineSettings && settings?.repository)
@@ -58,7 +69,10 @@ export function openOfflineRepositories({ source, config, repository, asOf, iden
     createCatalog({ store: await store(name), verifier, repositoryId: locate(name).id, cache: createCatalogCache() }),
   )
 
-  /** Opens a recovery point for reading. The pgBackRest configuration of this machine, if it has one, supplies the credentials. */
+  /**
+   * Opens a recovery point for reading. The pgBackRest configuration of this machine, if it has one, supplies the
+   * credentials.
+   */
   async function openPoint(name: string, id: string, signal?: AbortSignal): Promise<OfflinePoint> {
     const { readManifest, headers } = await catalog(name)
     const engine = settings && listEngineRepositories(settings).find((found) => found.repository === name)
@@ -93,9 +107,14 @@ export function openOfflineRepositories({ source, config, repository, asOf, iden
   return { ...repositories, openPoint, close }
 }
 
-/** Lists the records below `prefix` that have a delete marker. Empty if the store has no versions, or the key may not list them. */
+/**
+ * Lists the records below `prefix` that have a delete marker. Empty if the store has no versions, or the key may not
+ * list them.
+ */
 async function listHiddenKeys({ versions }: Store, prefix: string): Promise<string[]> {
   const histories = await Array.fromAsync(versions?.list(prefix) ?? []).catch(() => [])
-  const hidden = histories.filter(({ key, markers }) => markers.some(({ isCurrent }) => isCurrent) && key.endsWith('.json'))
+  const hidden = histories.filter(
+    ({ key, markers }) => markers.some(({ isCurrent }) => isCurrent) && key.endsWith('.json'),
+  )
   return hidden.map(({ key }) => key.slice(prefix.length))
 }

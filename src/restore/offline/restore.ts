@@ -16,8 +16,8 @@ const CHECK_ADDRESS_HINT = 'check the address: the repository must have a folder
 const MAX_SUGGESTED_IDS = 5
 
 /**
- * Calls `chooseRecoveryPoint` for an offline restore, which can replay only the WAL in pgBackRest, and always does. For other backups, a
- * time selects the last one before it. The errors give advice that needs no configuration.
+ * Calls `chooseRecoveryPoint` for an offline restore, which can replay only the WAL in pgBackRest, and always does. For
+ * other backups, a time selects the last one before it. The errors give advice that needs no configuration.
  *
  * @returns The choice, and in `target` the position at which the replay stops.
  * @throws INPUT_INVALID if the target needs other WAL.
@@ -35,29 +35,41 @@ export async function chooseOfflinePoint(
   })
   const replaysWal = points.some(({ label }) => label)
   if (target && target.time === undefined && points.length > 0 && !replaysWal)
-    throw errors.inputInvalid(`Cannot recover ${source} to a point in time with --offline: it was not backed up with pgBackRest`, {
-      object: source,
-      next: 'leave the target out, and follow the commands that the restore prints',
-    })
+    throw errors.inputInvalid(
+      `Cannot recover ${source} to a point in time with --offline: it was not backed up with pgBackRest`,
+      {
+        object: source,
+        next: 'leave the target out, and follow the commands that the restore prints',
+      },
+    )
 
   try {
-    if (!target || !replaysWal) return await chooseRecoveryPoint(repositories, { recoveryPoint, replaysWal, notAfter: target?.time })
+    if (!target || !replaysWal)
+      return await chooseRecoveryPoint(repositories, { recoveryPoint, replaysWal, notAfter: target?.time })
     const choice = await chooseRecoveryPoint(repositories, { target })
     return { ...choice, target: { ...target, timeline: choice.timeline } }
   } catch (error) {
     // A key that can read the recovery point may be unable to list the repository.
     if (hasErrorCode(error, 'STORE_DENIED') && !isPointAlias(recoveryPoint))
-      return { id: recoveryPoint, warnings: toWarnings('not-checked', `the state of ${recoveryPoint} is unknown: ${error.message}`) }
+      return {
+        id: recoveryPoint,
+        warnings: toWarnings('not-checked', `the state of ${recoveryPoint} is unknown: ${error.message}`),
+      }
     if (!hasErrorCode(error, 'NOT_FOUND') || error.object !== recoveryPoint) throw error
 
     const ids = points.slice(-MAX_SUGGESTED_IDS).map(({ id }) => id)
-    if (ids.length > 0) throw amendError(error, { next: `name one of these, the newest first: ${ids.reverse().join(', ')}` })
+    if (ids.length > 0)
+      throw amendError(error, { next: `name one of these, the newest first: ${ids.reverse().join(', ')}` })
     const [problem] = (await lister.scan(own)).problems
-    if (!problem) throw errors.notFound(`${own} has no recovery point of ${source}`, { object: source, next: CHECK_ADDRESS_HINT })
-    throw errors.signatureInvalid(`${own} has no recovery point of ${source} that these keys signed: ${problem.message}`, {
-      object: problem.key,
-      next: 'give every public key with --public-key id=base64, as in signing.publicKeys',
-    })
+    if (!problem)
+      throw errors.notFound(`${own} has no recovery point of ${source}`, { object: source, next: CHECK_ADDRESS_HINT })
+    throw errors.signatureInvalid(
+      `${own} has no recovery point of ${source} that these keys signed: ${problem.message}`,
+      {
+        object: problem.key,
+        next: 'give every public key with --public-key id=base64, as in signing.publicKeys',
+      },
+    )
   }
 }
 
@@ -83,8 +95,13 @@ export async function restoreFromAnyCopy<Result extends { warnings: Warning[] }>
     ({ code }) => FALLBACK_ERROR_CODES.includes(code),
   )
   if (!found) throw failures[0]?.error
-  const fallbacks = failures.map(({ repository, error }) => `${repository}: ${error.message}; the replica in ${found.repository} is used`)
-  return { ...found, warnings: [...listChoiceWarnings(choice), ...toWarnings('replica-used', ...fallbacks), ...found.warnings] }
+  const fallbacks = failures.map(
+    ({ repository, error }) => `${repository}: ${error.message}; the replica in ${found.repository} is used`,
+  )
+  return {
+    ...found,
+    warnings: [...listChoiceWarnings(choice), ...toWarnings('replica-used', ...fallbacks), ...found.warnings],
+  }
 }
 
 /**
@@ -94,7 +111,11 @@ export async function restoreFromAnyCopy<Result extends { warnings: Warning[] }>
  * @throws INTEGRITY if an artifact is missing or damaged.
  */
 export async function restoreDirectly(point: OpenedPoint, steps: DestinationSteps) {
-  const { staged, committed = {} } = await runRestoreSequence(steps.destination, { ...steps, select: async () => point, withRollback })
+  const { staged, committed = {} } = await runRestoreSequence(steps.destination, {
+    ...steps,
+    select: async () => point,
+    withRollback,
+  })
   const { files = [], notes = [], next = committed.notes ?? [], warnings = [] } = staged
   return { files, notes, next, warnings: [...warnings, ...(committed.warnings ?? [])] }
 }
@@ -105,7 +126,8 @@ async function withRollback<T>(undo: () => Promise<unknown>, body: () => Promise
     return await body()
   } catch (error) {
     await undo().catch((cause: unknown) => {
-      if (error instanceof HoldfastError) throw amendError(error, { message: `${error.message}. Rollback failed: ${messageOf(cause)}` })
+      if (error instanceof HoldfastError)
+        throw amendError(error, { message: `${error.message}. Rollback failed: ${messageOf(cause)}` })
     })
     throw error
   }

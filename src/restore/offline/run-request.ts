@@ -1,4 +1,7 @@
-/** Runs a restore request without Temporal: finds its repositories, keys and destination, and restores a recovery point there. */
+/**
+ * Runs a restore request without Temporal: finds its repositories, keys and destination, and restores a recovery point
+ * there.
+ */
 import { resolve } from 'node:path'
 import { getSourceConfig } from '../../config/lookup.ts'
 import type { Config } from '../../config/schema.ts'
@@ -21,8 +24,13 @@ import { type ServerRequest, createServerSteps, createUnpackSteps } from './dest
 import { type OfflineAccess, isRepositoryUrl, openOfflineRepositories } from './repositories.ts'
 import { chooseOfflinePoint, restoreDirectly, restoreFromAnyCopy } from './restore.ts'
 
-/** The settings of an offline restore that a worker would take from its configuration. The keys default to those of the configuration. */
-export interface OfflineOptions extends DriverContext, Partial<Pick<OfflineAccess, 'identityFile' | 'publicKeys' | 'engineSettings'>> {
+/**
+ * The settings of an offline restore that a worker would take from its configuration. The keys default to those of the
+ * configuration.
+ */
+export interface OfflineOptions
+  extends DriverContext,
+    Partial<Pick<OfflineAccess, 'identityFile' | 'publicKeys' | 'engineSettings'>> {
   /** Writes a dump as an SQL script. */
   format?: SqlFormat
   hasConfig: boolean
@@ -43,10 +51,11 @@ export const incompleteOfflineError = (source = 'orders', repository = 'folder:/
   })
 
 /**
- * Restores a whole recovery point in place, to a server, or into the new folder `into`. Here, `repository` can also be a URL, and `server`
- * a connection string. Takes no safety backup, stops no application, and writes no audit record.
+ * Restores a whole recovery point in place, to a server, or into the new folder `into`. Here, `repository` can also be
+ * a URL, and `server` a connection string. Takes no safety backup, stops no application, and writes no audit record.
  *
- * @returns The ID of the recovery point, the written files, notes, warnings, and in `next` the commands to run, in order.
+ * @returns The ID of the recovery point, the written files, notes, warnings, and in `next` the commands to run, in
+ *   order.
  * @throws INPUT_INVALID if the request is incomplete, and the errors of `chooseOfflinePoint` and `restoreDirectly`.
  */
 export async function restoreOffline(request: RestoreInput, options: OfflineOptions) {
@@ -64,54 +73,93 @@ export async function restoreOffline(request: RestoreInput, options: OfflineOpti
   const repositories = openOfflineRepositories(access)
   try {
     const choice = await chooseOfflinePoint(repositories, request)
-    const { files, notes, next, warnings } = await restoreFromAnyCopy(repositories, choice, { signal, onProgress }, async (point) => {
-      const steps = database ? createServerSteps(database) : createUnpackSteps({ into: resolve(into), format, target: choice.target })
-      const restored = await restoreDirectly(point, steps)
-      if (steps.destination.kind !== 'in-place') return restored
+    const { files, notes, next, warnings } = await restoreFromAnyCopy(
+      repositories,
+      choice,
+      { signal, onProgress },
+      async (point) => {
+        const steps = database
+          ? createServerSteps(database)
+          : createUnpackSteps({ into: resolve(into), format, target: choice.target })
+        const restored = await restoreDirectly(point, steps)
+        if (steps.destination.kind !== 'in-place') return restored
 
-      // The backups since this recovery point have the data that was just replaced.
-      const repair = toRepair(point.manifest, {})
-      restored.warnings.push(...(await withServices(({ catalog }, config) => recordRepair({ config, catalog }, source, repair))))
-      restored.next.push(`holdfast backup ${source}`)
-      return restored
-    })
+        // The backups since this recovery point have the data that was just replaced.
+        const repair = toRepair(point.manifest, {})
+        restored.warnings.push(
+          ...(await withServices(({ catalog }, config) => recordRepair({ config, catalog }, source, repair))),
+        )
+        restored.next.push(`holdfast backup ${source}`)
+        return restored
+      },
+    )
     return { id: choice.id, files, notes: choice.note ? [choice.note, ...notes] : notes, next, warnings }
   } finally {
     repositories.close()
   }
 }
 
-async function resolveAccess({ source, repository, asOf }: RestoreInput, options: OfflineOptions): Promise<OfflineAccess> {
+async function resolveAccess(
+  { source, repository, asOf }: RestoreInput,
+  options: OfflineOptions,
+): Promise<OfflineAccess> {
   const isUrl = isRepositoryUrl(repository)
   const isComplete = isUrl && options.identityFile && options.publicKeys
   const usesConfig = (repository !== undefined && !isUrl) || (!isComplete && options.hasConfig)
   const config = usesConfig
-    ? await options.withServices(async (services, loaded) => (isUrl ? loaded : includeIfRetired(services, loaded, source)))
+    ? await options.withServices(async (services, loaded) =>
+        isUrl ? loaded : includeIfRetired(services, loaded, source),
+      )
     : undefined
 
-  const { identityFile = config?.encryption.identityFile, publicKeys = config?.signing.publicKeys, engineSettings } = options
+  const {
+    identityFile = config?.encryption.identityFile,
+    publicKeys = config?.signing.publicKeys,
+    engineSettings,
+  } = options
   if (!(config || isUrl) || !identityFile || !publicKeys)
     throw incompleteOfflineError(source, repository ?? config?.sources[source]?.repository)
   return { source, config, repository, asOf, identityFile, publicKeys, engineSettings }
 }
 
 /** Returns the database that a request restores into, or undefined for a folder. */
-async function resolveDatabase(request: RestoreInput, { withServices, onLimit }: OfflineOptions): Promise<ServerRequest | undefined> {
-  const { source, server, into = '', inPlace, credentials, confirm, roles, createRoles, skipUnrestorable, acceptDifferences } = request
+async function resolveDatabase(
+  request: RestoreInput,
+  { withServices, onLimit }: OfflineOptions,
+): Promise<ServerRequest | undefined> {
+  const {
+    source,
+    server,
+    into = '',
+    inPlace,
+    credentials,
+    confirm,
+    roles,
+    createRoles,
+    skipUnrestorable,
+    acceptDifferences,
+  } = request
   const shared = { source, confirm, onLimit, roles, createRoles, skipUnrestorable, acceptDifferences }
 
   // The source's own database is reached with the login for restores.
   if (inPlace)
     return withServices(async ({ liveConnection }, config) => {
       if (!isDump(getSourceConfig(config, source)))
-        throw errors.inputInvalid(`--in-place and --offline cannot be combined: ${source} is not backed up as a PostgreSQL dump`, {
-          object: '--in-place',
-          next: 'use --offline to restore into a folder, or --in-place to replace live data',
-        })
+        throw errors.inputInvalid(
+          `--in-place and --offline cannot be combined: ${source} is not backed up as a PostgreSQL dump`,
+          {
+            object: '--in-place',
+            next: 'use --offline to restore into a folder, or --in-place to replace live data',
+          },
+        )
       const live = await liveConnection(source, { credentials })
       const { user = '', dbname: database = user } = parseConnection(live)
       onLimit('an offline restore takes no safety backup, and stops no application')
-      return { ...shared, server: { name: formatAddress(live), database, isSource: true }, connection: toOtherDatabase(live, database) }
+      return {
+        ...shared,
+        server: { name: formatAddress(live), database, isSource: true },
+        connection: toOtherDatabase(live, database),
+      }
     })
   if (server === undefined) return undefined
 
@@ -123,9 +171,19 @@ async function resolveDatabase(request: RestoreInput, { withServices, onLimit }:
 
   // A configured name means the same as in a workflow.
   return withServices(async ({ liveConnection }, config) => {
-    const { destination, roles: configured } = await resolveServerDestination({ config, liveConnection }, { source, server, into })
+    const { destination, roles: configured } = await resolveServerDestination(
+      { config, liveConnection },
+      { source, server, into },
+    )
     if (destination.isSource)
-      onLimit(`${into} on ${server} is the live database of ${source}, so this is a restore in place, without a safety backup`)
-    return { ...shared, connection: await resolveServerConnection(config, server), server: destination, roles: { ...configured, ...roles } }
+      onLimit(
+        `${into} on ${server} is the live database of ${source}, so this is a restore in place, without a safety backup`,
+      )
+    return {
+      ...shared,
+      connection: await resolveServerConnection(config, server),
+      server: destination,
+      roles: { ...configured, ...roles },
+    }
   })
 }

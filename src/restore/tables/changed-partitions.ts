@@ -1,4 +1,7 @@
-/** Detects the partitions that were dropped, detached or redefined since the backup, so that their rows do not move unnoticed. */
+/**
+ * Detects the partitions that were dropped, detached or redefined since the backup, so that their rows do not move
+ * unnoticed.
+ */
 import { errors } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
@@ -37,8 +40,8 @@ export interface PartitionChanges {
 }
 
 /**
- * Compares the partitions of a restored table with those of the live table. Partitions are matched by their bounds, so a renamed partition
- * is unchanged. Returns undefined if none of the missing rows belongs to a changed partition.
+ * Compares the partitions of a restored table with those of the live table. Partitions are matched by their bounds, so
+ * a renamed partition is unchanged. Returns undefined if none of the missing rows belongs to a changed partition.
  *
  * @param missing - A FROM clause for the rows to copy, with the alias `t`.
  */
@@ -56,9 +59,14 @@ export async function findPartitionChanges(
   const counted = await withoutUserCode(restored, () => queryRows<{ oid: number; rows: number }>(restored, countSql))
   const counts = new Map(counted.map(({ oid, rows }) => [oid, rows]))
   const countMissing = (partitions: Partition[]) => partitions.reduce((sum, { oid }) => sum + (counts.get(oid) ?? 0), 0)
-  const boundsByName = new Map((await queryRows<Partition>(live, PARTITIONS_SQL, table.tree)).map(({ name, bounds }) => [name, bounds]))
-  const classify = (bounds?: string) => (bounds === undefined ? CHANGES.dropped : bounds === '' ? CHANGES.detached : CHANGES.redefined)
-  const changed = candidates.filter(({ oid }) => counts.has(oid)).map((old) => ({ ...old, ...classify(boundsByName.get(old.name)) }))
+  const boundsByName = new Map(
+    (await queryRows<Partition>(live, PARTITIONS_SQL, table.tree)).map(({ name, bounds }) => [name, bounds]),
+  )
+  const classify = (bounds?: string) =>
+    bounds === undefined ? CHANGES.dropped : bounds === '' ? CHANGES.detached : CHANGES.redefined
+  const changed = candidates
+    .filter(({ oid }) => counts.has(oid))
+    .map((old) => ({ ...old, ...classify(boundsByName.get(old.name)) }))
   const [first] = changed
   if (!first) return undefined
   const named = changed.slice(0, MAX_NAMES).map(({ name, change }) => `${name} ${change}`)
@@ -78,25 +86,39 @@ const CHANGES = {
     change: 'no longer exists',
     advise: (name: string) => `recreate the partition first: copy back --table ${quoteShellArg(name)}`,
   },
-  detached: { change: 'is detached', advise: (name: string) => `attach ${name} again, or copy the other partitions back by name` },
-  redefined: { change: 'has other bounds', advise: () => 'create partitions for the rows, or copy the other partitions back by name' },
+  detached: {
+    change: 'is detached',
+    advise: (name: string) => `attach ${name} again, or copy the other partitions back by name`,
+  },
+  redefined: {
+    change: 'has other bounds',
+    advise: () => 'create partitions for the rows, or copy the other partitions back by name',
+  },
 }
 
 /**
  * Runs `insert` in the open transaction, and returns its result.
  *
- * @throws SOURCE_UNFIT if rows of a changed partition fit no partition, or only a default partition. Rows in a default partition would
- *   prevent the creation of their own partition.
+ * @throws SOURCE_UNFIT if rows of a changed partition fit no partition, or only a default partition. Rows in a default
+ *   partition would prevent the creation of their own partition.
  */
-export async function insertOutsideDefaults<T>(live: Client, changes: PartitionChanges, insert: () => Promise<T>): Promise<T> {
+export async function insertOutsideDefaults<T>(
+  live: Client,
+  changes: PartitionChanges,
+  insert: () => Promise<T>,
+): Promise<T> {
   const { table, description, next, defaults, defaultRows } = changes
   const refuse = (reason: string) =>
-    errors.sourceUnfit(`Cannot copy ${table} back, and no row was written: ${description}, and ${reason}`, { object: table, next })
+    errors.sourceUnfit(`Cannot copy ${table} back, and no row was written: ${description}, and ${reason}`, {
+      object: table,
+      next,
+    })
   const sql = 'select coalesce(sum(pg_stat_get_xact_tuples_inserted(oid)), 0)::float8 from unnest($1::oid[]) oid'
   const before = await queryValue<number>(live, sql, defaults)
   const result = await insert().catch((error: { routine?: string; message: string }) => {
     throw error.routine === 'ExecFindPartition' ? refuse(error.message) : error
   })
-  if ((await queryValue<number>(live, sql, defaults)) - before > defaultRows) throw refuse('they would go to a default partition')
+  if ((await queryValue<number>(live, sql, defaults)) - before > defaultRows)
+    throw refuse('they would go to a default partition')
   return result
 }

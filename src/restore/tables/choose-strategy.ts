@@ -1,4 +1,7 @@
-/** Decides whether a restored table is recreated, merged or written to a new table. No strategy changes or deletes a live row. */
+/**
+ * Decides whether a restored table is recreated, merged or written to a new table. No strategy changes or deletes a
+ * live row.
+ */
 import { normalizeQuoting } from '../../core/points/table-history.ts'
 import { errors } from '../../core/errors.ts'
 import { formatRestoreLoginHint } from '../../core/shell.ts'
@@ -6,19 +9,24 @@ import { type Client, queryColumn, queryRow } from '../../postgres/connection/cl
 import { withTablesOnly } from '../../postgres/connection/session-settings.ts'
 import { appendIdentifierSuffix } from '../../postgres/sql/quote.ts'
 import { IS_SAFE_TO_QUERY_SQL } from '../../postgres/privileges/user-code.ts'
-import { buildRowTextSql, generateTempName, type TableRestoreSessions, transferRows } from '../../postgres/restore/restore-sessions.ts'
+import {
+  buildRowTextSql,
+  generateTempName,
+  type TableRestoreSessions,
+  transferRows,
+} from '../../postgres/restore/restore-sessions.ts'
 import { findTable, type TableInfo } from './table-info.ts'
 
 /**
- * The strategy for restoring one table: recreate the table, merge the missing rows, or write a new table. `table` describes the restored
- * table, and `target` names the live table that receives the rows.
+ * The strategy for restoring one table: recreate the table, merge the missing rows, or write a new table. `table`
+ * describes the restored table, and `target` names the live table that receives the rows.
  */
 export type TableRestorePlan = { table: TableInfo; target: string } & (
   | { way: 'recreate' }
   | { way: 'merge'; existing: TableInfo; key: string[] }
   /**
-   * Writes the restored rows to a new table. If the user did not ask for a new table, `reason` explains why the rows cannot be merged into
-   * the live table.
+   * Writes the restored rows to a new table. If the user did not ask for a new table, `reason` explains why the rows
+   * cannot be merged into the live table.
    */
   | { way: 'new table'; reason?: string }
 )
@@ -31,7 +39,11 @@ export interface NewTableNaming {
   suffix: string
 }
 
-export async function planTableRestore(live: Client, table: TableInfo, { into, suffix }: NewTableNaming): Promise<TableRestorePlan> {
+export async function planTableRestore(
+  live: Client,
+  table: TableInfo,
+  { into, suffix }: NewTableNaming,
+): Promise<TableRestorePlan> {
   if (into !== undefined) return { way: 'new table', table, target: await qualifyTableName(live, table, into) }
   const existing = await findTable(live, table.name)
   if (!existing) return { way: 'recreate', table, target: table.name }
@@ -42,7 +54,11 @@ export async function planTableRestore(live: Client, table: TableInfo, { into, s
   if (isKeyGenerated && (await queryColumn(live, PARTS_WITH_USER_CODE_SQL, existing.tree)).length > 0)
     reason = 'its key is a generated column, and a query on the live table may run user-defined code'
   if (key && reason === undefined) return { way: 'merge', table, target: table.name, existing, key }
-  const [name] = await queryColumn(live, 'select quote_ident($1)', appendIdentifierSuffix(table.bareName, `_recovered_${suffix}`))
+  const [name] = await queryColumn(
+    live,
+    'select quote_ident($1)',
+    appendIdentifierSuffix(table.bareName, `_recovered_${suffix}`),
+  )
   return { way: 'new table', table, target: `${table.schema}.${name}`, reason }
 }
 
@@ -57,8 +73,8 @@ function findMergeProblem({ columns }: TableInfo, existing: TableInfo): string |
 }
 
 /**
- * Maps a column type to its family, such as `integer` for `bigint`. A conversion within a family either preserves the value or fails. Other
- * conversions may round the value or shift its time zone.
+ * Maps a column type to its family, such as `integer` for `bigint`. A conversion within a family either preserves the
+ * value or fails. Other conversions may round the value or shift its time zone.
  */
 const getTypeFamily = (type: string): string =>
   normalizeQuoting(type)
@@ -68,7 +84,10 @@ const getTypeFamily = (type: string): string =>
 async function qualifyTableName(live: Client, { schema }: TableInfo, into: string): Promise<string> {
   const parts = await queryColumn(live, 'select quote_ident(unnest(parse_ident($1))::name)', into)
   if (parts.length <= 2) return [schema, ...parts].slice(-2).join('.')
-  throw errors.inputInvalid(`${into} is not the name of a table`, { object: into, next: 'write it as table or schema.table' })
+  throw errors.inputInvalid(`${into} is not the name of a table`, {
+    object: into,
+    next: 'write it as table or schema.table',
+  })
 }
 
 /** Lists the tables in `$1` that hold rows, if a query on any table in `$1` may run user-defined code. */
@@ -76,11 +95,11 @@ const PARTS_WITH_USER_CODE_SQL = `select oid::regclass::text from pg_class where
   and exists (select from pg_class c where c.oid = any($1::regclass[]) and not ${IS_SAFE_TO_QUERY_SQL})`
 
 /**
- * Compares the rows of a restored table with the live table. The comparison runs on the restored instance, so that the live table is read
- * only once and never written.
+ * Compares the rows of a restored table with the live table. The comparison runs on the restored instance, so that the
+ * live table is read only once and never written.
  *
- * @returns FROM clauses, with the alias `t`, for the restored rows that are missing from the live table and for the changed rows. They are
- *   valid until the session ends.
+ * @returns FROM clauses, with the alias `t`, for the restored rows that are missing from the live table and for the
+ *   changed rows. They are valid until the session ends.
  */
 export async function compareRows({ restored, live }: TableRestoreSessions, { table, existing, key }: MergePlan) {
   // Skip generated columns, because reading a virtual column would run an expression that the table owner controls.
@@ -92,7 +111,8 @@ export async function compareRows({ restored, live }: TableRestoreSessions, { ta
   await restored.query(`begin; create temporary table ${liveRows} (key text collate "C", digest int8)`)
   const select = `select ${buildRowTextSql(key)}, ${digest}`
   const parts = await queryColumn(live, PARTS_WITH_USER_CODE_SQL, existing.tree)
-  if (parts.length === 0) await withTablesOnly(live, () => transferRows(live, `(${select} from ${table.name} t)`, restored, liveRows))
+  if (parts.length === 0)
+    await withTablesOnly(live, () => transferRows(live, `(${select} from ${table.name} t)`, restored, liveRows))
   else {
     // Unlike a query, COPY of a table is not planned. It transfers whole rows, so it is used only if necessary.
     await restored.query(`create temporary table ${liveRows}_text (${stored.map((name) => `${name} text`).join(', ')})`)
@@ -108,7 +128,8 @@ export async function compareRows({ restored, live }: TableRestoreSessions, { ta
 }
 
 /** Returns the role whose privileges are used to write the rows. */
-export const getTargetOwner = (plan: TableRestorePlan): string => (plan.way === 'merge' ? plan.existing : plan.table).bareOwner
+export const getTargetOwner = (plan: TableRestorePlan): string =>
+  (plan.way === 'merge' ? plan.existing : plan.table).bareOwner
 
 /** Throws SOURCE_UNFIT if the session's role cannot act as the table's owner. */
 export async function requireOwnerPrivileges(live: Client, plan: TableRestorePlan): Promise<void> {
@@ -119,8 +140,15 @@ export async function requireOwnerPrivileges(live: Client, plan: TableRestorePla
     getTargetOwner(plan),
   )
   const unfit = (reason: string, next: string) =>
-    errors.sourceUnfit(`Cannot write ${plan.target}: ${reason}`, { object: plan.target, next, details: { needsLogin: isMember === false } })
+    errors.sourceUnfit(`Cannot write ${plan.target}: ${reason}`, {
+      object: plan.target,
+      next,
+      details: { needsLogin: isMember === false },
+    })
   if (isMember === null) throw unfit(`its owner ${owner} no longer exists`, `run as a superuser: create role ${owner}`)
   if (!isMember)
-    throw unfit(`the role ${role} lacks the privileges of its owner ${owner}`, formatRestoreLoginHint('the owner or a superuser'))
+    throw unfit(
+      `the role ${role} lacks the privileges of its owner ${owner}`,
+      formatRestoreLoginHint('the owner or a superuser'),
+    )
 }

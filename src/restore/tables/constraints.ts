@@ -13,17 +13,23 @@ const UNVALIDATED_CHECKS_SQL = `select conrelid::regclass::text as table, quote_
 /**
  * Validates the NOT VALID check constraints of a recreated table, without blocking readers or writers.
  *
- * A constraint that queries other tables may have been marked NOT VALID because those tables were empty in the temporary restore. Such a
- * constraint can pass validation in the live database.
+ * A constraint that queries other tables may have been marked NOT VALID because those tables were empty in the
+ * temporary restore. Such a constraint can pass validation in the live database.
  *
  * @returns A warning for each failure, with the statement to retry.
  */
 export async function validateCheckConstraints(live: Client, { tree }: TableInfo): Promise<string[]> {
   const warnings: string[] = []
-  for (const { table, name, owner } of await queryRows<Record<'table' | 'name' | 'owner', string>>(live, UNVALIDATED_CHECKS_SQL, tree)) {
+  for (const { table, name, owner } of await queryRows<Record<'table' | 'name' | 'owner', string>>(
+    live,
+    UNVALIDATED_CHECKS_SQL,
+    tree,
+  )) {
     const validate = `alter table ${table} validate constraint ${name}`
     try {
-      await withOwnerTransaction(live, { owner, objects: [table], privileges: ['usage'] }, () => runAsOwner(live, owner, [validate]))
+      await withOwnerTransaction(live, { owner, objects: [table], privileges: ['usage'] }, () =>
+        runAsOwner(live, owner, [validate]),
+      )
     } catch (error) {
       warnings.push(`the check ${name} of ${table} is NOT VALID: ${messageOf(error)}. To try again: ${validate};`)
     }
@@ -32,11 +38,14 @@ export async function validateCheckConstraints(live: Client, { tree }: TableInfo
 }
 
 /**
- * Returns statements that add to a restored partition the NOT VALID check and not-null constraints that it inherits from its parent
- * table. pg_dump omits these constraints, but ATTACH PARTITION requires them. The definitions are read from the live parent table, so that
- * they match.
+ * Returns statements that add to a restored partition the NOT VALID check and not-null constraints that it inherits
+ * from its parent table. pg_dump omits these constraints, but ATTACH PARTITION requires them. The definitions are read
+ * from the live parent table, so that they match.
  */
-export async function buildInheritedCheckSql({ restored, live }: TableRestoreSessions, { name }: TableInfo): Promise<string[]> {
+export async function buildInheritedCheckSql(
+  { restored, live }: TableRestoreSessions,
+  { name }: TableInfo,
+): Promise<string[]> {
   const { rows } = await restored.query<{ parent: string; check: string }>(
     `select inhparent::regclass::text as parent, conname as check from pg_constraint join pg_inherits on inhrelid = conrelid
      join pg_class c on c.oid = conrelid where conrelid = $1::regclass and relispartition and contype in ('c', 'n') and not convalidated and not conislocal`,
@@ -58,7 +67,10 @@ interface ForeignKey {
   definition: string
   /** The comment on the foreign key, as an SQL literal or `NULL`. */
   comment: string
-  /** True if the referencing table is partitioned. Before PostgreSQL 18, a partitioned table does not accept a NOT VALID foreign key. */
+  /**
+   * True if the referencing table is partitioned. Before PostgreSQL 18, a partitioned table does not accept a NOT VALID
+   * foreign key.
+   */
   isPartitioned: boolean
   owner: string
   referencedTable: string
@@ -74,8 +86,9 @@ const FOREIGN_KEYS_SQL = `select k.conrelid::regclass::text as table, quote_iden
   where k.contype = 'f' and k.conparentid = 0 and k.conrelid = any($1::regclass[]) order by 1, 2`
 
 /**
- * Adds and validates the foreign keys that the live table lacks. Each key is added in its own short transaction, because adding a key
- * blocks writes to the referenced table. The validation runs as the owner, because it evaluates the index expressions of both tables.
+ * Adds and validates the foreign keys that the live table lacks. Each key is added in its own short transaction,
+ * because adding a key blocks writes to the referenced table. The validation runs as the owner, because it evaluates
+ * the index expressions of both tables.
  *
  * @returns A warning for each failure, with the statement to retry.
  */
@@ -86,7 +99,8 @@ export async function addForeignKeys({ restored, live }: TableRestoreSessions, {
   for (const key of await queryRows<ForeignKey>(restored, FOREIGN_KEYS_SQL, tree)) {
     const { table, name, definition, comment, isPartitioned, owner, referencedTable, forcesPolicies } = key
     const access = { owner, objects: [table, referencedTable], privileges: ['usage'] }
-    const asOwner = (sql: string) => runAsOwner(live, owner, [NO_ROW_SECURITY, sql], { bypassPolicies: isSuperuser && forcesPolicies })
+    const asOwner = (sql: string) =>
+      runAsOwner(live, owner, [NO_ROW_SECURITY, sql], { bypassPolicies: isSuperuser && forcesPolicies })
     const add = `alter table ${table} add constraint ${name} ${definition}`
     const validate = `alter table ${table} validate constraint ${name}`
     let isAdded = present.some((other) => other.table === table && other.name === name)

@@ -1,4 +1,7 @@
-/** Copies tables from a restored instance into the live database, and reports the rows and objects that are still missing. */
+/**
+ * Copies tables from a restored instance into the live database, and reports the rows and objects that are still
+ * missing.
+ */
 import pg from 'pg'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { formatRestoreLoginHint } from '../../core/shell.ts'
@@ -35,13 +38,16 @@ import { withoutViolatedDomains } from './violations.ts'
 export interface CopyTablesOptions extends TableRestoreDatabases, NewTableNaming, TransactionOptions {
   /** Table names as the user typed them. */
   tables: readonly string[]
-  /** Whether to recreate the objects that were dropped with the tables. With `only`, the tables themselves are not copied. */
+  /**
+   * Whether to recreate the objects that were dropped with the tables. With `only`, the tables themselves are not
+   * copied.
+   */
   dependents?: 'with' | 'only' | undefined
 }
 
 /**
- * Copies the rows of all given tables into the live database in one transaction. A retry after a commit does not insert them again. The
- * result has a warning if related rows or dependent objects are still lost.
+ * Copies the rows of all given tables into the live database in one transaction. A retry after a commit does not insert
+ * them again. The result has a warning if related rows or dependent objects are still lost.
  *
  * @throws NOT_FOUND if a table was not restored.
  * @throws SOURCE_LOCKED if a lock is unavailable or an earlier attempt is still running.
@@ -56,10 +62,14 @@ export async function copyTablesBack(input: CopyTablesOptions): Promise<CopiedTa
 async function copyTables(sessions: TableRestoreSessions, options: CopyTablesOptions): Promise<CopiedTables> {
   const { restored, live } = sessions
   const tables = await resolveTables(restored, options)
-  const committed = options.dependents === 'only' ? { tables: [], warnings: [] } : await findCommittedResult(live, options.receipt)
+  const committed =
+    options.dependents === 'only' ? { tables: [], warnings: [] } : await findCommittedResult(live, options.receipt)
   const copied: CopiedTables =
-    committed ?? (await planAndWrite(sessions, tables, options).catch((error) => rethrowDatabaseError(error, options.tables)))
-  const recreated = tables.filter(({ name }) => copied.tables.some((result) => result.name === name && result.method === 'recreate'))
+    committed ??
+    (await planAndWrite(sessions, tables, options).catch((error) => rethrowDatabaseError(error, options.tables)))
+  const recreated = tables.filter(({ name }) =>
+    copied.tables.some((result) => result.name === name && result.method === 'recreate'),
+  )
   for (const table of recreated) {
     const failures = [...(await addForeignKeys(sessions, table)), ...(await validateCheckConstraints(live, table))]
     copied.warnings.push(...toWarnings('restored-differently', ...failures))
@@ -69,12 +79,17 @@ async function copyTables(sessions: TableRestoreSessions, options: CopyTablesOpt
   const children = recreated.flatMap(({ isPartitioned, tree }) => (isPartitioned ? [] : tree))
   copied.warnings.push(...toWarnings('statistics', ...(await analyzeTables(live, [...filled, ...children]))))
 
-  let lost = await findLostDependents(sessions, options.dependents ? tables : recreated, options).catch((error: unknown) => {
-    // The rows are committed, so a failure of pg_dump must not fail the run.
-    if (!hasErrorCode(error, 'PROCESS_FAILED')) throw error
-    copied.warnings.push({ id: 'not-checked', message: `cannot list the objects that were dropped with the tables: ${error.message}` })
-    return []
-  })
+  let lost = await findLostDependents(sessions, options.dependents ? tables : recreated, options).catch(
+    (error: unknown) => {
+      // The rows are committed, so a failure of pg_dump must not fail the run.
+      if (!hasErrorCode(error, 'PROCESS_FAILED')) throw error
+      copied.warnings.push({
+        id: 'not-checked',
+        message: `cannot list the objects that were dropped with the tables: ${error.message}`,
+      })
+      return []
+    },
+  )
   if (options.dependents) {
     await options.beforeCommit()
     const { created, remaining, warnings } = await createDependents(live, lost)
@@ -125,17 +140,25 @@ async function planAndWrite(sessions: TableRestoreSessions, tables: readonly Tab
     const plan = await withoutViolatedDomains(sessions, await planTableRestore(live, table, options))
     await requireOwnerPrivileges(live, plan)
     if (!triggers && plan.way === 'merge' && plan.existing.hasReplicaTriggers)
-      throw errors.sourceUnfit(`Cannot disable the triggers of ${table.name}: some are ENABLE ALWAYS or ENABLE REPLICA`, {
-        object: table.name,
-        next: `omit --no-triggers. ${INTO_HINT}`,
-      })
-    planned.push({ plan, ...(await buildTableDdl(sessions, plan, options)), selections: await selectRowsToCopy(sessions, plan) })
+      throw errors.sourceUnfit(
+        `Cannot disable the triggers of ${table.name}: some are ENABLE ALWAYS or ENABLE REPLICA`,
+        {
+          object: table.name,
+          next: `omit --no-triggers. ${INTO_HINT}`,
+        },
+      )
+    planned.push({
+      plan,
+      ...(await buildTableDdl(sessions, plan, options)),
+      selections: await selectRowsToCopy(sessions, plan),
+    })
   }
   const allRows = planned.flatMap(({ selections }) => selections)
   if (isSuperuser) await requireLiveDiskSpace(sessions, allRows)
   // Up to this line, the live database was only read.
   if (isSuperuser) await live.query(NO_EVENT_TRIGGERS)
-  const altersTriggers = !isSuperuser && !triggers && (await live.query(NO_EVENT_TRIGGERS).then(() => false, isPermissionDenied))
+  const altersTriggers =
+    !isSuperuser && !triggers && (await live.query(NO_EVENT_TRIGGERS).then(() => false, isPermissionDenied))
   const all: PreparedTable[] = []
   for (const { selections, ...table } of planned)
     all.push({ ...table, rows: await Array.fromAsync(selections, (rows) => stageRows(sessions, rows)) })
@@ -158,7 +181,8 @@ const HINTS_BY_SQLSTATE: Record<string, string> = {
   '23502': `restored rows violate a NOT NULL constraint. Drop it, copy back, and add it again. ${INTO_HINT}`,
   '23503': `restore both tables together, each with --table, and copy them back in one command. If you already did, a live row in that table conflicts with a restored row on a unique key, or the tables reference each other. ${INTO_HINT}`,
   '23514': `restored rows violate a check constraint or the bounds of a partition, or a default partition has rows within those bounds. ${INTO_HINT}`,
-  '57014': 'attaching a large partition would block other tables for too long. Add --into NAME, and attach that table at a quiet time',
+  '57014':
+    'attaching a large partition would block other tables for too long. Add --into NAME, and attach that table at a quiet time',
   '42P07': 'choose an unused table name: --into NAME',
   '42501': `grant the missing privilege to the table's owner. If a superuser is required, ${formatRestoreLoginHint('a superuser')}`,
 }

@@ -12,7 +12,8 @@ import { LIVE_LOCK_TIMEOUT } from '../../postgres/restore/restore-sessions.ts'
 /**
  * Creates the objects in the given order. An object that the live database rejects does not stop the others.
  *
- * @returns The names of the created objects, the objects that are still missing or incomplete, and a warning for each of those.
+ * @returns The names of the created objects, the objects that are still missing or incomplete, and a warning for each
+ *   of those.
  */
 export async function createDependents(live: Client, dependents: readonly Dependent[]) {
   const isSuperuser = (await queryValue(live, 'show is_superuser')) === 'on'
@@ -25,7 +26,9 @@ export async function createDependents(live: Client, dependents: readonly Depend
       continue
     }
     const run = (privileges: string[], body: () => Promise<Warning[]>) =>
-      retryOnContention(() => withOwnerTransaction(live, { owner, objects: schema === null ? [] : [schema], privileges }, body))
+      retryOnContention(() =>
+        withOwnerTransaction(live, { owner, objects: schema === null ? [] : [schema], privileges }, body),
+      )
     let remaining = dependent
     try {
       const warnings = await run(['usage', 'create'], async () => {

@@ -1,6 +1,6 @@
 /**
- * Builds the statements that create a table in the live database and grant its privileges. The statements are ordered to minimize the time
- * for which their locks block applications.
+ * Builds the statements that create a table in the live database and grant its privileges. The statements are ordered
+ * to minimize the time for which their locks block applications.
  */
 import { normalizeQuoting } from '../../core/points/table-history.ts'
 import { join } from 'node:path'
@@ -52,21 +52,31 @@ const EMPTY_DDL: TableDdl = {
 export type SchemaDumpOptions = Pick<TableRestoreDatabases, 'restored' | 'binDir' | 'signal'>
 
 const KINDS_BEFORE_ROWS = new Set(['TABLE', 'TABLE ATTACH', 'SEQUENCE', 'SEQUENCE OWNED BY', 'DEFAULT'])
-/** Matches the kinds of dump entries that are unrelated to a table: pg_restore's session settings and the database itself. */
+/**
+ * Matches the kinds of dump entries that are unrelated to a table: pg_restore's session settings and the database
+ * itself.
+ */
 const UNRELATED_KINDS = /^(?:ENCODING|STDSTRINGS|SEARCHPATH|DATABASE|DATABASE PROPERTIES)$/
 
 /**
- * Returns the statements that create the target table of a table restore. Foreign keys are not included, because they are added after the
- * commit.
+ * Returns the statements that create the target table of a table restore. Foreign keys are not included, because they
+ * are added after the commit.
  */
-export async function buildTableDdl(sessions: TableRestoreSessions, plan: TableRestorePlan, options: SchemaDumpOptions): Promise<TableDdl> {
+export async function buildTableDdl(
+  sessions: TableRestoreSessions,
+  plan: TableRestorePlan,
+  options: SchemaDumpOptions,
+): Promise<TableDdl> {
   if (plan.way === 'merge') return EMPTY_DDL
   const { restored, live } = sessions
   const { table, target } = plan
   const [hasSchema] = await queryColumn<boolean>(live, 'select to_regnamespace($1) is not null', table.schema)
   const schema = hasSchema || !target.startsWith(`${table.schema}.`) ? [] : await buildSchemaSql(restored, table.schema)
   const { avoided, exclusions } = await planPublications(sessions, plan)
-  const own = plan.way === 'recreate' ? await buildRecreateDdl(sessions, table, options) : await buildNewTableDdl(sessions, plan, avoided)
+  const own =
+    plan.way === 'recreate'
+      ? await buildRecreateDdl(sessions, table, options)
+      : await buildNewTableDdl(sessions, plan, avoided)
   return { ...EMPTY_DDL, schema, exclusions, ...own }
 }
 
@@ -77,7 +87,10 @@ async function buildNewTableDdl(
 ): Promise<Partial<TableDdl>> {
   const { restored, live } = sessions
   const { name, columns, tree, isPartitioned } = table
-  const warnings = toWarnings('restored-differently', reason ? `the rows of ${name} are in ${target} only, because ${reason}` : undefined)
+  const warnings = toWarnings(
+    'restored-differently',
+    reason ? `the rows of ${name} are in ${target} only, because ${reason}` : undefined,
+  )
   if (tree.length > 1 && !isPartitioned)
     warnings.push({
       id: 'not-restored',
@@ -89,10 +102,16 @@ async function buildNewTableDdl(
       id: 'restored-differently',
       message: `${target} is unlogged, because the publication ${avoidedPublications.join(', ')} would publish rows that it did not publish. A crash empties the table, and standbys do not have its rows. To change that: alter table ${target} set logged;`,
     })
-  const beforeRows = [`create ${isUnlogged ? 'unlogged ' : ''}table ${target} (${columns.map(formatColumn).join(', ')})`]
+  const beforeRows = [
+    `create ${isUnlogged ? 'unlogged ' : ''}table ${target} (${columns.map(formatColumn).join(', ')})`,
+  ]
   const created = { relations: [target], beforeRows, warnings }
   if (!(await findTable(live, name)) || (await hasSameAccess(sessions, table)))
-    return { ...created, policies: await buildPolicySql(restored, table, target), grants: await buildGrantSql(restored, name, target) }
+    return {
+      ...created,
+      policies: await buildPolicySql(restored, table, target),
+      grants: await buildGrantSql(restored, name, target),
+    }
   warnings.push({
     id: 'privileges',
     message: `only its owner may use ${target}, because the privileges or policies of ${name} have changed since the backup`,
@@ -107,20 +126,31 @@ const formatColumn = ({ name, type, virtualExpression }: TableColumn): string =>
 export const buildOwnerGrantSql = ({ bareOwner }: TableInfo, target: string): string =>
   `grant all on ${target} to ${quoteIdentifier(bareOwner)}`
 
-async function buildRecreateDdl(sessions: TableRestoreSessions, table: TableInfo, options: SchemaDumpOptions): Promise<Partial<TableDdl>> {
+async function buildRecreateDdl(
+  sessions: TableRestoreSessions,
+  table: TableInfo,
+  options: SchemaDumpOptions,
+): Promise<Partial<TableDdl>> {
   const { restored } = sessions
   const entries = await dumpSchemaEntries(restored, table, options)
   const queryTree = (sql: string) => queryColumn(restored, sql, table.tree)
-  const indexes = await queryTree('select indexrelid::regclass::text from pg_index where indrelid = any($1::regclass[])')
+  const indexes = await queryTree(
+    'select indexrelid::regclass::text from pg_index where indrelid = any($1::regclass[])',
+  )
   const stages = Object.groupBy(entries, ({ kind, name, sql }) => {
     if (kind === 'TABLE ATTACH' && name === table.bareName) return 'attach'
     // ATTACH PARTITION itself attaches the partition's indexes to the parent's current indexes.
-    if (kind === 'INDEX ATTACH' && !indexes.some((index) => normalizeQuoting(sql).startsWith(`ALTER INDEX ${normalizeQuoting(index)} `)))
+    if (
+      kind === 'INDEX ATTACH' &&
+      !indexes.some((index) => normalizeQuoting(sql).startsWith(`ALTER INDEX ${normalizeQuoting(index)} `))
+    )
       return 'never'
     return KINDS_BEFORE_ROWS.has(kind) ? 'before' : 'after'
   })
   // `pg_dump --table` omits extended statistics.
-  const statistics = await queryTree('select pg_get_statisticsobjdef(oid) from pg_statistic_ext where stxrelid = any($1::regclass[])')
+  const statistics = await queryTree(
+    'select pg_get_statisticsobjdef(oid) from pg_statistic_ext where stxrelid = any($1::regclass[])',
+  )
   const toStatements = (stage: TocEntry[] = []) => stage.map(({ sql }) => sql)
   const grants = entries
     .filter(({ kind, owner }) => kind === 'TABLE' && owner !== table.bareOwner)
@@ -128,7 +158,11 @@ async function buildRecreateDdl(sessions: TableRestoreSessions, table: TableInfo
   const relations = [...table.tree, ...table.sequences]
   for (const name of relations) grants.push(...(await buildGrantSql(restored, name)))
   const positions = await Array.fromAsync(table.sequences, (name) =>
-    queryValue(restored, `select format('select setval(%L, %L, %L)', $1::text, last_value, is_called) from ${name}`, name),
+    queryValue(
+      restored,
+      `select format('select setval(%L, %L, %L)', $1::text, last_value, is_called) from ${name}`,
+      name,
+    ),
   )
   return {
     relations,
@@ -140,7 +174,8 @@ async function buildRecreateDdl(sessions: TableRestoreSessions, table: TableInfo
 }
 
 /**
- * Returns the definitions of `tables` in the restored instance, without privileges. If `tables` is empty, returns all definitions.
+ * Returns the definitions of `tables` in the restored instance, without privileges. If `tables` is empty, returns all
+ * definitions.
  *
  * @param session - A session on the restored instance. Names are quoted as in this session.
  */
@@ -159,7 +194,11 @@ export async function dumpSchema(
   return head.entries
 }
 
-async function dumpSchemaEntries(restored: Client, { tree }: TableInfo, options: SchemaDumpOptions): Promise<TocEntry[]> {
+async function dumpSchemaEntries(
+  restored: Client,
+  { tree }: TableInfo,
+  options: SchemaDumpOptions,
+): Promise<TocEntry[]> {
   const entries = await dumpSchema(restored, tree, options)
   const isOmitted = ({ kind }: TocEntry) => UNRELATED_KINDS.test(kind) || ['FK CONSTRAINT', 'STATISTICS'].includes(kind)
   const omitted = new Set(entries.filter(isOmitted).map(({ id }) => id))

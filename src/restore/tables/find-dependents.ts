@@ -1,4 +1,7 @@
-/** Finds the views, foreign keys, policies and other objects that DROP TABLE … CASCADE removed with a table, and builds their SQL. */
+/**
+ * Finds the views, foreign keys, policies and other objects that DROP TABLE … CASCADE removed with a table, and builds
+ * their SQL.
+ */
 import type { LostDependents } from '../../contract/results.ts'
 import { doubleQuote } from '../../core/shell.ts'
 import { queryColumn, queryRows } from '../../postgres/connection/client.ts'
@@ -10,8 +13,9 @@ import type { TableRestoreSessions } from '../../postgres/restore/restore-sessio
 import type { TableInfo } from './table-info.ts'
 
 /**
- * Query for the objects that dropping the tables `$1` with CASCADE would remove, excluding the tables' own indexes, constraints and so on.
- * The names are not localized. If `$2` is false, no definitions are read, because that would lock the tables.
+ * Query for the objects that dropping the tables `$1` with CASCADE would remove, excluding the tables' own indexes,
+ * constraints and so on. The names are not localized. If `$2` is false, no definitions are read, because that would
+ * lock the tables.
  *
  * @see https://www.postgresql.org/docs/current/catalog-pg-depend.html
  */
@@ -70,7 +74,10 @@ interface CatalogObject {
   viewRule: number | null
   /** The statement that creates a constraint or default, which pg_dump may store only as part of CREATE TABLE. */
   definition: string | null
-  /** The slow statement that validates a constraint or fills a materialized view. It blocks neither readers nor writers of a table. */
+  /**
+   * The slow statement that validates a constraint or fills a materialized view. It blocks neither readers nor writers
+   * of a table.
+   */
   completion: string | null
   /** False for a NOT VALID constraint or an unpopulated materialized view. */
   isComplete: boolean
@@ -86,7 +93,10 @@ export interface Dependent extends CatalogObject, ObjectPrivileges {
   statements: string[]
 }
 
-/** Returns the objects that depend on `tables` in the restored instance and that the live database lacks, in dependency order. */
+/**
+ * Returns the objects that depend on `tables` in the restored instance and that the live database lacks, in dependency
+ * order.
+ */
 export async function findLostDependents(
   { restored, live }: TableRestoreSessions,
   tables: readonly TableInfo[],
@@ -94,13 +104,21 @@ export async function findLostDependents(
 ): Promise<Dependent[]> {
   const allNames = tables.flatMap(({ tree }) => tree)
   // The keys and policies of these tables are recreated with them.
-  const droppedTables = await queryColumn(live, 'select name from unnest($1::text[]) name where to_regclass(name) is null', allNames)
+  const droppedTables = await queryColumn(
+    live,
+    'select name from unnest($1::text[]) name where to_regclass(name) is null',
+    allNames,
+  )
   const lost = new Map<string, CatalogObject & { exists: boolean }>()
   for (const { tree } of tables) {
-    const present = new Map((await queryRows<CatalogObject>(live, DEPENDENTS_SQL, tree, false)).map((object) => [object.name, object]))
+    const present = new Map(
+      (await queryRows<CatalogObject>(live, DEPENDENTS_SQL, tree, false)).map((object) => [object.name, object]),
+    )
     for (const object of await queryRows<CatalogObject>(restored, DEPENDENTS_SQL, tree, true)) {
       const current = present.get(object.name)
-      const isLost = current ? !current.isComplete && object.completion !== null : !droppedTables.includes(object.table ?? '')
+      const isLost = current
+        ? !current.isComplete && object.completion !== null
+        : !droppedTables.includes(object.table ?? '')
       if (isLost) lost.set(object.name, { ...object, exists: current !== undefined })
     }
   }
@@ -108,41 +126,63 @@ export async function findLostDependents(
   const dependents: Dependent[] = []
   for (const { object, entries } of matchDumpEntries([...lost.values()], await dumpSchema(restored, [], options))) {
     const { exists, definition, identity, type } = object
-    const dumped = entries.filter(({ kind }) => definition === null || kind === 'COMMENT').map(({ sql }) => sql.trim().replace(/;$/, ''))
+    const dumped = entries
+      .filter(({ kind }) => definition === null || kind === 'COMMENT')
+      .map(({ sql }) => sql.trim().replace(/;$/, ''))
     const statements = exists ? [] : [...(definition === null ? [] : [definition]), ...dumped]
     const relations = !exists && type.endsWith('view') ? [identity] : []
     const routines = !exists && ['function', 'procedure', 'aggregate'].includes(type) ? [identity] : []
     const grants: string[] = []
     for (const name of relations) grants.push(...(await buildGrantSql(restored, name)))
     for (const name of routines) grants.push(...(await buildRoutineGrantSql(restored, name)))
-    dependents.push({ ...object, owner: entries[0]?.owner || object.tableOwner, statements, relations, routines, grants })
+    dependents.push({
+      ...object,
+      owner: entries[0]?.owner || object.tableOwner,
+      statements,
+      relations,
+      routines,
+      grants,
+    })
   }
   return dependents
 }
 
 /** Pairs each object with its entries in a dump, and sorts it after the objects that these entries depend on. */
-function matchDumpEntries<T extends CatalogObject>(objects: readonly T[], dump: readonly TocEntry[]): { object: T; entries: TocEntry[] }[] {
+function matchDumpEntries<T extends CatalogObject>(
+  objects: readonly T[],
+  dump: readonly TocEntry[],
+): { object: T; entries: TocEntry[] }[] {
   const byOid = Map.groupBy(dump, ({ oid }) => oid)
   const comments = dump.filter(({ kind }) => kind === 'COMMENT')
   const pairs = objects.map((object) => {
     const own = (byOid.get(object.oid ?? -1) ?? []).filter(({ catalog }) => catalog === object.catalog)
     const rule = (byOid.get(object.viewRule ?? -1) ?? []).filter(({ kind }) => kind === 'RULE')
-    return { object, entries: [...own, ...rule, ...comments.filter(({ needs }) => own.some(({ id }) => needs.includes(id)))] }
+    return {
+      object,
+      entries: [...own, ...rule, ...comments.filter(({ needs }) => own.some(({ id }) => needs.includes(id)))],
+    }
   })
   const byEntryId = new Map(pairs.flatMap((pair) => pair.entries.map(({ id }) => [id, pair] as const)))
   const remaining = new Set(pairs)
   const take = (pair: (typeof pairs)[number] | undefined): typeof pairs =>
-    pair && remaining.delete(pair) ? [...pair.entries.flatMap(({ needs }) => needs).flatMap((id) => take(byEntryId.get(id))), pair] : []
+    pair && remaining.delete(pair)
+      ? [...pair.entries.flatMap(({ needs }) => needs).flatMap((id) => take(byEntryId.get(id))), pair]
+      : []
   // The dependencies of objects without an entry are unknown, so they come last.
   return [...pairs.filter(({ entries }) => entries.length > 0), ...pairs].flatMap(take)
 }
 
 /** Limits the SQL in the result of a run, because Temporal limits the size of a payload. */
 const MAX_SCRIPT_LENGTH = 100_000
-/** Matches the credentials that definitions commonly contain: in a dblink connection string, a URL or the header of a webhook. */
+/**
+ * Matches the credentials that definitions commonly contain: in a dblink connection string, a URL or the header of a
+ * webhook.
+ */
 const CREDENTIALS = /(\bpassword=|\bBearer |:\/\/[^\s:/@]+:(?=[^\s@/]+@))(?:''[^']+''|[^\s'"@]+)/g
 
-/** Lists lost objects for the result of a run, with their SQL. Hides credentials, because Temporal stores the result. */
+/**
+ * Lists lost objects for the result of a run, with their SQL. Hides credentials, because Temporal stores the result.
+ */
 export function describeDependents(dependents: readonly Dependent[], { restored }: SchemaDumpOptions): LostDependents {
   if (dependents.length === 0) return {}
   const script = dependents.map(formatScript).join('\n\n').replace(CREDENTIALS, '$1[hidden]')
@@ -151,10 +191,21 @@ export function describeDependents(dependents: readonly Dependent[], { restored 
   return { dependents: dependents.map(({ name }) => name), dependentsSql }
 }
 
-function formatScript({ name, type, owner, statements, relations, routines = [], grants, completion }: Dependent): string {
+function formatScript({
+  name,
+  type,
+  owner,
+  statements,
+  relations,
+  routines = [],
+  grants,
+  completion,
+}: Dependent): string {
   const all = [
     ...statements,
-    ...[...relations, ...routines].map((identity) => `alter ${type} ${identity} owner to ${quoteIdentifier(owner ?? '')}`),
+    ...[...relations, ...routines].map(
+      (identity) => `alter ${type} ${identity} owner to ${quoteIdentifier(owner ?? '')}`,
+    ),
     ...routines.map((identity) => `revoke all on routine ${identity} from public`),
     ...grants,
     ...(completion === null ? [] : [completion]),

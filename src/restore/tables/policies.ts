@@ -1,4 +1,7 @@
-/** Copies the row-level security of a table to a new table, and detects whether its policies or privileges changed since the backup. */
+/**
+ * Copies the row-level security of a table to a new table, and detects whether its policies or privileges changed since
+ * the backup.
+ */
 import pg from 'pg'
 import { type Client, queryColumn, queryValue } from '../../postgres/connection/client.ts'
 import type { TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
@@ -18,13 +21,19 @@ const PRIVILEGES_SQL = `select concat_ws(' ', a.privilege_type, a.grantee::regro
     union all select attname, attacl from pg_attribute where attrelid = $1::regclass and not attisdropped) acls (name, acl), aclexplode(acl) a`
 
 /** Returns statements that give `target` the row-level security settings and policies of a table. */
-export async function buildPolicySql(restored: Client, { name, bareName }: TableInfo, target: string): Promise<string[]> {
+export async function buildPolicySql(
+  restored: Client,
+  { name, bareName }: TableInfo,
+  target: string,
+): Promise<string[]> {
   const [oid] = await queryColumn<number>(restored, 'select $1::regclass::oid', name)
   const [[, newName = ''] = []] = await queryColumn<string[]>(restored, 'select parse_ident($1)', target)
   const hasPolicies = (await queryColumn(restored, 'select 1 from pg_policy where polrelid = $1', oid)).length > 0
   return withRollback(restored, async () => {
-    // A subquery in a policy can refer to its own table. Rename the table temporarily so that PostgreSQL prints the new name.
-    if (hasPolicies && newName !== bareName) await restored.query(`alter table ${name} rename to ${restored.escapeIdentifier(newName)}`)
+    // A subquery in a policy can refer to its own table. Rename the table temporarily so that PostgreSQL prints the new
+    // name.
+    if (hasPolicies && newName !== bareName)
+      await restored.query(`alter table ${name} rename to ${restored.escapeIdentifier(newName)}`)
     return queryColumn(restored, ROW_SECURITY_SQL, oid, target)
   })
 }
@@ -34,7 +43,9 @@ export async function hasSameAccess({ restored, live }: TableRestoreSessions, ta
   const { name } = table
   // PostgreSQL 17 added the privilege MAINTAIN, which an upgrade grants to the owner.
   const hasMaintain = Number(await queryValue(restored, 'show server_version_num')) >= 170_000
-  const privileges = (await queryColumn(live, PRIVILEGES_SQL, name)).filter((line) => hasMaintain || !line.startsWith('MAINTAIN '))
+  const privileges = (await queryColumn(live, PRIVILEGES_SQL, name)).filter(
+    (line) => hasMaintain || !line.startsWith('MAINTAIN '),
+  )
   if (!isSameSet(await queryColumn(restored, PRIVILEGES_SQL, name), privileges)) return false
   const before = await queryColumn(restored, ROW_SECURITY_SQL, name, name)
   const now = await queryColumn(live, ROW_SECURITY_SQL, name, name)
@@ -48,8 +59,15 @@ export async function hasSameAccess({ restored, live }: TableRestoreSessions, ta
   }
 }
 
-/** Applies the statements to the restored table, and prints them again. The text of a condition can change in a restore or an upgrade. */
-const reprintRowSecurity = (restored: Client, { name, bareOwner }: TableInfo, statements: readonly string[]): Promise<string[]> =>
+/**
+ * Applies the statements to the restored table, and prints them again. The text of a condition can change in a restore
+ * or an upgrade.
+ */
+const reprintRowSecurity = (
+  restored: Client,
+  { name, bareOwner }: TableInfo,
+  statements: readonly string[],
+): Promise<string[]> =>
   withRollback(restored, async () => {
     const dropSql = `select format('drop policy %I on %s', polname, $1::regclass) from pg_policy where polrelid = $1::regclass`
     const reset = [
@@ -70,4 +88,5 @@ async function withRollback<T>(restored: Client, use: () => Promise<T>): Promise
   }
 }
 
-const isSameSet = (a: readonly string[], b: readonly string[]): boolean => JSON.stringify(a.toSorted()) === JSON.stringify(b.toSorted())
+const isSameSet = (a: readonly string[], b: readonly string[]): boolean =>
+  JSON.stringify(a.toSorted()) === JSON.stringify(b.toSorted())

@@ -1,4 +1,7 @@
-/** Describes what copying tables back would change, and what else was lost with them, without writing to the live database. */
+/**
+ * Describes what copying tables back would change, and what else was lost with them, without writing to the live
+ * database.
+ */
 import type { LostDependents, RestoredTable } from '../../contract/results.ts'
 import { hasErrorCode, messageOf } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
@@ -33,11 +36,13 @@ export interface TablesPreview extends LostDependents {
 }
 
 /**
- * Previews the changes that copying the tables would make. If `names` is empty, only counts the rows of all tables. Errors of the live
- * database are returned as messages and not thrown, because a restore must succeed while the live database is down.
+ * Previews the changes that copying the tables would make. If `names` is empty, only counts the rows of all tables.
+ * Errors of the live database are returned as messages and not thrown, because a restore must succeed while the live
+ * database is down.
  *
- * @param input - `restoredTables`, if set, lists the tables that were restored in addition to `names`. If `dependents` is set,
- *   the lost objects of all named tables are listed, because the copy recreates them even for a table that still exists.
+ * @param input - `restoredTables`, if set, lists the tables that were restored in addition to `names`. If `dependents`
+ *   is set, the lost objects of all named tables are listed, because the copy recreates them even for a table that
+ *   still exists.
  */
 export async function previewTables(
   input: TableRestoreDatabases & Pick<CopyTablesOptions, 'dependents'>,
@@ -71,7 +76,8 @@ export async function previewTables(
     if (merged.length > 0) {
       const related = await findRelatedLosses(databases, named)
       remarks.push(...related.warnings.map(formatWarning))
-      for (const { table, loss } of related.tables) await add(table.name, [loss, ...(await previewChanges(databases, table)).changes], true)
+      for (const { table, loss } of related.tables)
+        await add(table.name, [loss, ...(await previewChanges(databases, table)).changes], true)
     }
     if (withDependents.length === 0) return preview
     const dependents = await withSessions(databases, async (sessions) =>
@@ -99,13 +105,16 @@ async function previewChanges(databases: TableRestoreDatabases, table: TableInfo
   } catch (error) {
     if (databases.signal.aborted) throw error
     const isUnfit = hasErrorCode(error, 'SOURCE_UNFIT')
-    preview.changes.push(isUnfit ? `${error.message}. First ${error.next}` : `Cannot compare it with the live table: ${messageOf(error)}`)
+    preview.changes.push(
+      isUnfit ? `${error.message}. First ${error.next}` : `Cannot compare it with the live table: ${messageOf(error)}`,
+    )
   }
   return preview
 }
 
 async function describePlan(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<string[]> {
-  if (plan.way === 'new table') return [`Copying it back creates ${plan.target} and does not change the live table, because ${plan.reason}`]
+  if (plan.way === 'new table')
+    return [`Copying it back creates ${plan.target} and does not change the live table, because ${plan.reason}`]
   if (plan.way === 'recreate')
     return describeOutcome(
       'The table is missing from the live database. Copying it back recreates it with its indexes, triggers, privileges and policies',
@@ -122,20 +131,30 @@ async function describePlan(sessions: TableRestoreSessions, plan: TableRestorePl
       `Copying it back inserts ${plural(missing, 'row')} that the live table lacks, matched by the key (${plan.key.join(', ')})`,
       missing > 0 ? await findViolations(sessions, plan, rows.missing) : [],
     ),
-    ...(changed > 0 ? [`It skips ${plural(changed, 'changed row')}. To get the old values in a new table, add --into NAME`] : []),
-    ...(partitions ? [`${partitions.description}. The copy-back is refused if these rows fit no partition other than a default`] : []),
+    ...(changed > 0
+      ? [`It skips ${plural(changed, 'changed row')}. To get the old values in a new table, add --into NAME`]
+      : []),
+    ...(partitions
+      ? [`${partitions.description}. The copy-back is refused if these rows fit no partition other than a default`]
+      : []),
     ...(triggers.length > 0 ? [`These triggers fire, unless you add --no-triggers: ${triggers.join(', ')}`] : []),
   ]
 }
 
-/** Returns the sentence `success` with the constraints that could not be evaluated, or else the reason why the copy-back would fail. */
+/**
+ * Returns the sentence `success` with the constraints that could not be evaluated, or else the reason why the copy-back
+ * would fail.
+ */
 function describeOutcome(success: string, violations: readonly Violation[]): string[] {
   const counted = violations.flatMap(({ name, rows }) =>
     rows ? `${plural(rows, 'row')} ${rows === 1 ? 'violates' : 'violate'} ${name}` : [],
   )
-  if (counted.length > 0) return [`Copying it back would be refused: ${counted.join(', ')}. Drop such a constraint first. ${INTO_HINT}`]
+  if (counted.length > 0)
+    return [`Copying it back would be refused: ${counted.join(', ')}. Drop such a constraint first. ${INTO_HINT}`]
   return [
     success,
-    ...violations.map(({ name }) => `The copy-back is refused if a row violates ${name}, which is NOT VALID and was not checked`),
+    ...violations.map(
+      ({ name }) => `The copy-back is refused if a row violates ${name}, which is NOT VALID and was not checked`,
+    ),
   ]
 }

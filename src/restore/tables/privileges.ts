@@ -13,8 +13,8 @@ const RELATION_ACL_SQL = `pg_class c, aclexplode(coalesce(c.relacl, acldefault(c
 const ROUTINE_ACL_SQL = `pg_proc p, aclexplode(coalesce(p.proacl, acldefault('f', p.proowner))) a where p.oid = $1::regprocedure`
 
 /**
- * Returns statements that give `target` the privileges of the relation `name`, including column privileges. An owner with all privileges
- * also gets those that only a newer server has, such as MAINTAIN.
+ * Returns statements that give `target` the privileges of the relation `name`, including column privileges. An owner
+ * with all privileges also gets those that only a newer server has, such as MAINTAIN.
  */
 export const buildGrantSql = (restored: Client, name: string, target = name): Promise<string[]> =>
   queryColumn(
@@ -45,12 +45,15 @@ export interface ObjectPrivileges {
 }
 
 /**
- * Applies the original privileges in the open transaction. First revokes all privileges, because default privileges may grant access that
- * was revoked from the original.
+ * Applies the original privileges in the open transaction. First revokes all privileges, because default privileges may
+ * grant access that was revoked from the original.
  *
  * @returns A warning for each failed grant, for example to a dropped role.
  */
-export async function applyGrants(live: Client, { relations, routines = [], grants }: ObjectPrivileges): Promise<Warning[]> {
+export async function applyGrants(
+  live: Client,
+  { relations, routines = [], grants }: ObjectPrivileges,
+): Promise<Warning[]> {
   const revokeAll = async (name: string, aclSql: string, keyword = '') => {
     const roles = await queryColumn(live, `select distinct ${GRANTEE_SQL} from ${aclSql}`, name)
     if (roles.length > 0) await live.query(`revoke all on ${keyword} ${name} from ${roles.join(', ')} cascade`)

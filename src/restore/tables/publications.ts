@@ -1,6 +1,6 @@
 /**
- * Keeps the tables that a copy-back creates from publishing rows that were not published. A publication of all tables or of a schema
- * includes a new table at once, and DROP TABLE removes a table from the EXCEPT list of PostgreSQL 19.
+ * Keeps the tables that a copy-back creates from publishing rows that were not published. A publication of all tables
+ * or of a schema includes a new table at once, and DROP TABLE removes a table from the EXCEPT list of PostgreSQL 19.
  *
  * @see https://www.postgresql.org/docs/19/sql-createpublication.html
  */
@@ -23,7 +23,10 @@ interface Publication {
 }
 
 async function listPublications(client: Client): Promise<Publication[]> {
-  const hasSchemas = await queryValue<boolean>(client, `select to_regclass('pg_catalog.pg_publication_namespace') is not null`)
+  const hasSchemas = await queryValue<boolean>(
+    client,
+    `select to_regclass('pg_catalog.pg_publication_namespace') is not null`,
+  )
   const schemas = hasSchemas
     ? 'select pnnspid::regnamespace::text from pg_publication_namespace where pnpubid = p.oid'
     : `select '' limit 0`
@@ -37,7 +40,10 @@ async function listPublications(client: Client): Promise<Publication[]> {
   )
 }
 
-/** The properties of a table that decide whether it is published. The lists start with the table, and continue with its partitioned ancestors. */
+/**
+ * The properties of a table that decide whether it is published. The lists start with the table, and continue with its
+ * partitioned ancestors.
+ */
 interface Lineage {
   names: string[]
   schemas: string[]
@@ -56,14 +62,16 @@ const readLineages = (client: Client, tables: readonly string[]): Promise<Lineag
     tables,
   )
 
-const excludes = ({ excluded }: Publication, { names }: Lineage): boolean => names.some((name) => excluded.includes(name))
+const excludes = ({ excluded }: Publication, { names }: Lineage): boolean =>
+  names.some((name) => excluded.includes(name))
 
 /** Returns true if the publication has all rows and columns of the table. */
 const publishes = (publication: Publication, table: Lineage): boolean =>
   table.isLogged &&
   (publication.isAllTables
     ? !excludes(publication, table)
-    : table.schemas.some((schema) => publication.schemas.includes(schema)) || table.names.some((name) => publication.tables.includes(name)))
+    : table.schemas.some((schema) => publication.schemas.includes(schema)) ||
+      table.names.some((name) => publication.tables.includes(name)))
 
 /** An entry to add to the EXCEPT list of a publication. */
 export interface PublicationExclusion {
@@ -86,13 +94,20 @@ interface PublicationPlan {
  *
  * @throws SOURCE_UNFIT if a publication would publish a recreated table that it did not publish, and cannot exclude it.
  */
-export async function planPublications(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<PublicationPlan> {
+export async function planPublications(
+  sessions: TableRestoreSessions,
+  plan: TableRestorePlan,
+): Promise<PublicationPlan> {
   const now = plan.way === 'merge' ? [] : await listPublications(sessions.live)
   if (now.length === 0) return { publishing: [], avoided: [], exclusions: [] }
   return plan.way === 'recreate' ? planRecreatedTable(sessions, plan.table, now) : planNewTable(sessions, plan, now)
 }
 
-async function planNewTable({ restored, live }: TableRestoreSessions, { table, target }: TableRestorePlan, now: Publication[]) {
+async function planNewTable(
+  { restored, live }: TableRestoreSessions,
+  { table, target }: TableRestorePlan,
+  now: Publication[],
+) {
   const { schema, exists } = await queryRow<{ schema: string; exists: boolean }>(
     live,
     'select quote_ident((parse_ident($1))[1]) as schema, to_regclass($2) is not null as exists',
@@ -101,8 +116,12 @@ async function planNewTable({ restored, live }: TableRestoreSessions, { table, t
   )
   const sources = await readLineages(exists ? live : restored, table.isPartitioned ? [table.name] : table.tree)
   const known = exists ? now : await listPublications(restored)
-  const names = now.filter((current) => publishes(current, { names: [], schemas: [schema], isLogged: true })).map(({ name }) => name)
-  const avoided = names.filter((name) => !known.some((other) => other.name === name && sources.every((part) => publishes(other, part))))
+  const names = now
+    .filter((current) => publishes(current, { names: [], schemas: [schema], isLogged: true }))
+    .map(({ name }) => name)
+  const avoided = names.filter(
+    (name) => !known.some((other) => other.name === name && sources.every((part) => publishes(other, part))),
+  )
   return { publishing: avoided.length > 0 ? [] : names, avoided, exclusions: [] }
 }
 
@@ -112,7 +131,8 @@ async function planRecreatedTable({ restored, live }: TableRestoreSessions, tabl
   const exclusions: PublicationExclusion[] = []
   for (const part of await readLineages(restored, table.tree)) {
     const [name = '', parent] = part.names
-    // The rows are inserted before the table is attached to a live parent, so the parent's exclusion does not cover them.
+    // The rows are inserted before the table is attached to a live parent, so the parent's exclusion does not cover
+    // them.
     const created = { ...part, names: part.names.filter((other) => table.tree.includes(other)) }
     const isTopmost = created.names.length === 1
     const [liveParent] = isTopmost && parent !== undefined ? await readLineages(live, [parent]) : []
@@ -122,15 +142,20 @@ async function planRecreatedTable({ restored, live }: TableRestoreSessions, tabl
       const old = before.find((other) => other.name === current.name)
       // A publication that is not in the backup may be new, or may have been renamed.
       const wasPublished = old ? publishes(old, part) : !before.some((other) => excludes(other, part))
-      if (liveParent ? publishes(current, liveParent) || (wasPublished && !excludes(current, liveParent)) : wasPublished)
+      if (
+        liveParent ? publishes(current, liveParent) || (wasPublished && !excludes(current, liveParent)) : wasPublished
+      )
         publishing.add(current.name)
       else if (current.isAllTables && current.isAllSequences !== null)
         exclusions.push({ publication: current.name, table: name, isTemporary: parent !== undefined })
       else
-        throw errors.sourceUnfit(`Cannot recreate ${name}: the publication ${current.name} would publish rows that it did not publish`, {
-          object: name,
-          next: `change the publication, or add --into NAME to get the rows in a table that is not published. To publish them, create ${name} yourself and copy back again`,
-        })
+        throw errors.sourceUnfit(
+          `Cannot recreate ${name}: the publication ${current.name} would publish rows that it did not publish`,
+          {
+            object: name,
+            next: `change the publication, or add --into NAME to get the rows in a table that is not published. To publish them, create ${name} yourself and copy back again`,
+          },
+        )
     }
   }
   return { publishing: [...publishing], avoided: [], exclusions }
@@ -140,16 +165,22 @@ async function planRecreatedTable({ restored, live }: TableRestoreSessions, tabl
 export const describePublications = ({ publishing, avoided, exclusions }: PublicationPlan): string[] => [
   ...publishing.map((name) => `The publication ${name} publishes the copied rows`),
   ...avoided.map((name) => `The new table is unlogged, so that the publication ${name} does not publish it`),
-  ...exclusions.map(({ table, publication }) => `${table} stays excluded from the publication ${publication}. That needs a superuser`),
+  ...exclusions.map(
+    ({ table, publication }) => `${table} stays excluded from the publication ${publication}. That needs a superuser`,
+  ),
 ]
 
 /**
- * Adds tables to the EXCEPT lists of their publications, or removes them, in the open transaction. Add them before inserting rows, because
- * logical decoding applies the definition that a publication had at the time of each insert.
+ * Adds tables to the EXCEPT lists of their publications, or removes them, in the open transaction. Add them before
+ * inserting rows, because logical decoding applies the definition that a publication had at the time of each insert.
  *
  * @throws SOURCE_UNFIT if the session's role may not change a publication.
  */
-export async function changeExclusions(live: Client, change: 'add' | 'remove', exclusions: readonly PublicationExclusion[]): Promise<void> {
+export async function changeExclusions(
+  live: Client,
+  change: 'add' | 'remove',
+  exclusions: readonly PublicationExclusion[],
+): Promise<void> {
   if (exclusions.length === 0) return
   for (const { name, excluded, isAllSequences } of await listPublications(live)) {
     const tables = exclusions.filter(({ publication }) => publication === name).map(({ table }) => table)

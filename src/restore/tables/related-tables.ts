@@ -1,8 +1,10 @@
 /**
- * Finds the tables that lost rows together with the restored tables, by following the foreign keys of the live database.
+ * Finds the tables that lost rows together with the restored tables, by following the foreign keys of the live
+ * database.
  *
- * A row that referred to a missing row must have been deleted or changed too. This holds for every foreign key, so the same check covers ON
- * DELETE CASCADE, TRUNCATE … CASCADE, and applications that delete the referencing rows themselves.
+ * A row that referred to a missing row must have been deleted or changed too. This holds for every foreign key, so the
+ * same check covers ON DELETE CASCADE, TRUNCATE … CASCADE, and applications that delete the referencing rows
+ * themselves.
  */
 import { messageOf } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
@@ -41,7 +43,9 @@ const INCOMING_KEYS_SQL = `select conrelid::regclass::text as child, ${buildColu
 
 const listIncomingKeys = (live: Client, table: string) => queryRows<IncomingKey>(live, INCOMING_KEYS_SQL, table)
 
-/** Returns the live tables that refer to the named tables, directly or indirectly. No table refers to a dropped table. */
+/**
+ * Returns the live tables that refer to the named tables, directly or indirectly. No table refers to a dropped table.
+ */
 export async function listReferencingTables(live: Client, typedNames: readonly string[]): Promise<string[]> {
   const found = new Set<string>()
   for (const typed of typedNames) {
@@ -62,16 +66,23 @@ interface RelatedLosses {
 }
 
 /**
- * Finds the rows of other tables that were deleted or unlinked together with the missing rows of `tables`. Does not write to the live
- * database. Uses its own sessions and returns an error as a warning, so that an unreadable table does not prevent the copy-back.
+ * Finds the rows of other tables that were deleted or unlinked together with the missing rows of `tables`. Does not
+ * write to the live database. Uses its own sessions and returns an error as a warning, so that an unreadable table does
+ * not prevent the copy-back.
  */
-export async function findRelatedLosses(databases: TableRestoreDatabases, tables: readonly TableInfo[]): Promise<RelatedLosses> {
+export async function findRelatedLosses(
+  databases: TableRestoreDatabases,
+  tables: readonly TableInfo[],
+): Promise<RelatedLosses> {
   const losses: RelatedLosses = { tables: [], warnings: [] }
   await withSessions(databases, async (sessions) =>
     collectLosses(sessions, await rereadTables(sessions.restored, tables), databases, losses),
   ).catch((error: unknown) => {
     if (databases.signal.aborted) throw error
-    losses.warnings.push({ id: 'not-checked', message: `cannot check whether related tables lost rows too: ${messageOf(error)}` })
+    losses.warnings.push({
+      id: 'not-checked',
+      message: `cannot check whether related tables lost rows too: ${messageOf(error)}`,
+    })
   })
   return losses
 }
@@ -108,7 +119,12 @@ async function collectLosses(
         })
         continue
       }
-      const { deleted, unlinked, isTruncated } = await countLostRows(sessions, findMissing, { key, parent, child, missing })
+      const { deleted, unlinked, isTruncated } = await countLostRows(sessions, findMissing, {
+        key,
+        parent,
+        child,
+        missing,
+      })
       if (unlinked > 0)
         losses.warnings.push({
           id: 'not-restored',
@@ -118,7 +134,10 @@ async function collectLosses(
       for (const name of child.tree) covered.add(name)
       queue.push(child)
       if (deleted > 0)
-        losses.tables.push({ table: child, loss: `${child.name} lost ${plural(deleted, 'row')} together with ${parent.name}` })
+        losses.tables.push({
+          table: child,
+          loss: `${child.name} lost ${plural(deleted, 'row')} together with ${parent.name}`,
+        })
     }
 }
 
@@ -135,7 +154,10 @@ interface MissingRows {
 }
 type MissingRowFinder = (table: TableInfo) => Promise<MissingRows | undefined>
 
-/** Returns a function that compares each table with the live table once. It returns undefined if the rows cannot be matched by a key. */
+/**
+ * Returns a function that compares each table with the live table once. It returns undefined if the rows cannot be
+ * matched by a key.
+ */
 function createMissingRowFinder(sessions: TableRestoreSessions): MissingRowFinder {
   const compare: MissingRowFinder = async (table) => {
     const plan = await planTableRestore(sessions.live, table, { suffix: '' })
@@ -151,7 +173,10 @@ function createMissingRowFinder(sessions: TableRestoreSessions): MissingRowFinde
   }
 }
 
-/** Counts the rows of `child` that referred to the `missing` rows of the referenced table, and are now deleted or unlinked. */
+/**
+ * Counts the rows of `child` that referred to the `missing` rows of the referenced table, and are now deleted or
+ * unlinked.
+ */
 async function countLostRows(
   { restored }: TableRestoreSessions,
   findMissing: MissingRowFinder,
@@ -160,7 +185,8 @@ async function countLostRows(
   const childKey = buildRowTextSql(key.columns)
   const parentKey = buildRowTextSql(key.referencedColumns)
   const refersToMissing = `${childKey} in (select ${parentKey} from ${missing.from})`
-  // Equal keys can differ as text, like 'A' and 'a' in citext. A missing row with such a key may have referred to a missing row.
+  // Equal keys can differ as text, like 'A' and 'a' in citext. A missing row with such a key may have referred to a
+  // missing row.
   const isUnmatched = `row(${key.columns.map((name) => `t.${name}`).join(', ')}) is not null
     and not exists (select from (select ${parentKey} from ${parent.name} t) p (key) where p.key = ${childKey})`
   const hasUnmatched = (await countRows(restored, `${child.name} t where ${isUnmatched}`)) > 0

@@ -1,6 +1,6 @@
 /**
- * Detects and advances live sequences that were restarted since the backup. Such a sequence would generate the keys of the restored rows
- * again.
+ * Detects and advances live sequences that were restarted since the backup. Such a sequence would generate the keys of
+ * the restored rows again.
  */
 import { errors } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
@@ -23,18 +23,25 @@ const COLUMN_SEQUENCES_SQL = `with tables (oid) as (
 type ColumnSequence = Record<'table' | 'column' | 'name', string>
 
 /** Pairs each restored sequence with the live sequences that have the same name or serve the same column. */
-async function pairSequences({ restored, live }: TableRestoreSessions, { tree }: TableInfo): Promise<{ old: string; name: string }[]> {
+async function pairSequences(
+  { restored, live }: TableRestoreSessions,
+  { tree }: TableInfo,
+): Promise<{ old: string; name: string }[]> {
   const before = await queryRows<ColumnSequence>(restored, COLUMN_SEQUENCES_SQL, tree)
-  const now = await queryRows<ColumnSequence>(live, COLUMN_SEQUENCES_SQL, [...new Set(before.map(({ table }) => table))])
+  const now = await queryRows<ColumnSequence>(live, COLUMN_SEQUENCES_SQL, [
+    ...new Set(before.map(({ table }) => table)),
+  ])
   return before.flatMap(({ table, column, name: old }) => {
-    const ofColumn = now.filter((current) => current.table === table && current.column === column).map(({ name }) => name)
+    const ofColumn = now
+      .filter((current) => current.table === table && current.column === column)
+      .map(({ name }) => name)
     return [...new Set([old, ...ofColumn])].map((name) => ({ old, name }))
   })
 }
 
 /**
- * Returns the live sequences that are behind their values in the backup. Each result includes a statement that advances the sequence and
- * never lowers it.
+ * Returns the live sequences that are behind their values in the backup. Each result includes a statement that advances
+ * the sequence and never lowers it.
  */
 async function findRestartedSequences(sessions: TableRestoreSessions, { table }: TableRestorePlan) {
   const { restored, live } = sessions
@@ -47,19 +54,26 @@ async function findRestartedSequences(sessions: TableRestoreSessions, { table }:
     const [last] = await queryColumn<string | null>(restored, 'select pg_sequence_last_value($1)', old)
     const isBehind = `from ${name} join pg_sequence on seqrelid = ${oid}
       where sign(${last}::numeric - last_value) = sign(seqincrement::numeric) or last_value = ${last} and not is_called`
-    if ((await live.query(`select ${isBehind}`)).rowCount) found.push({ name, advance: `select setval(${oid}, ${last}) ${isBehind}` })
+    if ((await live.query(`select ${isBehind}`)).rowCount)
+      found.push({ name, advance: `select setval(${oid}, ${last}) ${isBehind}` })
   }
   return found
 }
 
 /**
- * Checks that a live table has not reused the keys of the rows to be restored. Keys can be reused if the table's sequence was reset after
- * the backup. Merging the backup into such a table would confuse old rows with unrelated new rows.
+ * Checks that a live table has not reused the keys of the rows to be restored. Keys can be reused if the table's
+ * sequence was reset after the backup. Merging the backup into such a table would confuse old rows with unrelated new
+ * rows.
  *
- * @param changed - SQL that selects the rows that have the same key but different values in the backup and the live table.
+ * @param changed - SQL that selects the rows that have the same key but different values in the backup and the live
+ *   table.
  * @throws SOURCE_UNFIT if a sequence was reset and `changed` returns rows.
  */
-export async function requireNoReusedKeys(sessions: TableRestoreSessions, plan: TableRestorePlan, changed: string): Promise<void> {
+export async function requireNoReusedKeys(
+  sessions: TableRestoreSessions,
+  plan: TableRestorePlan,
+  changed: string,
+): Promise<void> {
   const [sequence] = await findRestartedSequences(sessions, plan)
   const count = sequence ? await countRows(sessions.restored, changed) : 0
   if (count === 0) return
@@ -71,11 +85,12 @@ export async function requireNoReusedKeys(sessions: TableRestoreSessions, plan: 
 }
 
 /**
- * Advances each live sequence that is behind its value in the backup, for example after TRUNCATE … RESTART IDENTITY. When merging into an
- * existing table, locks the table against concurrent inserts during the change.
+ * Advances each live sequence that is behind its value in the backup, for example after TRUNCATE … RESTART IDENTITY.
+ * When merging into an existing table, locks the table against concurrent inserts during the change.
  */
 export async function advanceSequences(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<void> {
   if (plan.way === 'new table') return
   const lock = plan.way === 'merge' ? `lock table ${plan.target} in share row exclusive mode;` : ''
-  for (const { advance } of await findRestartedSequences(sessions, plan)) await sessions.live.query(`begin; ${lock} ${advance}; commit`)
+  for (const { advance } of await findRestartedSequences(sessions, plan))
+    await sessions.live.query(`begin; ${lock} ${advance}; commit`)
 }

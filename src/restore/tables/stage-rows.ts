@@ -1,6 +1,6 @@
 /**
- * Selects the rows to copy, and loads them into a temporary table in the live database. The target table is not locked until the final
- * INSERT.
+ * Selects the rows to copy, and loads them into a temporary table in the live database. The target table is not locked
+ * until the final INSERT.
  */
 import { errors } from '../../core/errors.ts'
 import { formatBytes } from '../../core/format.ts'
@@ -23,7 +23,10 @@ export interface StagedRows {
   count: number
   /** The statement that inserts the staged rows into the target table. */
   insert: string
-  /** A query that returns one row for each staged row that the open transaction has not written to the target table with the same values. */
+  /**
+   * A query that returns one row for each staged row that the open transaction has not written to the target table with
+   * the same values.
+   */
   findDifferences: string
   partitionChanges?: PartitionChanges | undefined
 }
@@ -44,7 +47,9 @@ export async function selectRowsToCopy(sessions: TableRestoreSessions, plan: Tab
     return [{ from: `${table.name} t`, to: { ...table, name: target, columns } }]
   }
   if (plan.way === 'merge') {
-    const columns = getWritableColumns(plan.existing).filter(({ name }) => table.columns.some((column) => column.name === name))
+    const columns = getWritableColumns(plan.existing).filter(({ name }) =>
+      table.columns.some((column) => column.name === name),
+    )
     const { missing, changed } = await compareRows(sessions, plan)
     await requireNoReusedKeys(sessions, plan, changed)
     const partitionChanges = await findPartitionChanges(sessions, plan, missing)
@@ -55,7 +60,10 @@ export async function selectRowsToCopy(sessions: TableRestoreSessions, plan: Tab
   for (const name of table.isPartitioned ? [table.name] : table.tree) {
     const member = await findTable(sessions.restored, name)
     if (member)
-      all.push({ from: `${member.isPartitioned ? '' : 'only '}${name} t`, to: { ...table, name, columns: getWritableColumns(member) } })
+      all.push({
+        from: `${member.isPartitioned ? '' : 'only '}${name} t`,
+        to: { ...table, name, columns: getWritableColumns(member) },
+      })
   }
   return all
 }
@@ -63,10 +71,11 @@ export async function selectRowsToCopy(sessions: TableRestoreSessions, plan: Tab
 const getWritableColumns = ({ columns }: TableInfo): TableColumn[] => columns.filter(({ isGenerated }) => !isGenerated)
 
 /**
- * Copies rows as text into a temporary table of the live database. Returns the row count and an INSERT statement that converts the text to
- * the column types and writes the rows to the target table.
+ * Copies rows as text into a temporary table of the live database. Returns the row count and an INSERT statement that
+ * converts the text to the column types and writes the rows to the target table.
  *
- * Run the INSERT as the table's owner, because the conversion evaluates domain constraints, which may contain untrusted code.
+ * Run the INSERT as the table's owner, because the conversion evaluates domain constraints, which may contain untrusted
+ * code.
  */
 export async function stageRows({ restored, live }: TableRestoreSessions, rows: RowsToCopy): Promise<StagedRows> {
   const { from, to, isMerged, partitionChanges } = rows
@@ -90,11 +99,17 @@ export async function stageRows({ restored, live }: TableRestoreSessions, rows: 
   }
 }
 
-/** Estimated disk usage as a multiple of the row size: the temporary table, the target table, its indexes, and the WAL for the last two. */
+/**
+ * Estimated disk usage as a multiple of the row size: the temporary table, the target table, its indexes, and the WAL
+ * for the last two.
+ */
 const DISK_USAGE_FACTOR = 5
 
 /** Throws SPACE_SHORT if the rows could fill the live server's disk and stop its applications. Requires a superuser. */
-export async function requireLiveDiskSpace({ restored, live }: TableRestoreSessions, all: readonly RowsToCopy[]): Promise<void> {
+export async function requireLiveDiskSpace(
+  { restored, live }: TableRestoreSessions,
+  all: readonly RowsToCopy[],
+): Promise<void> {
   let need = 0
   for (const { from, to } of all) {
     // A reference to the whole row would evaluate virtual columns.

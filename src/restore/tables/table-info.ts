@@ -13,11 +13,13 @@ export interface TableInfo {
   isPartitioned: boolean
   /** True if row-level security also applies to the owner. */
   forcesPolicies: boolean
-  /** True if an INSERT trigger is ENABLE ALWAYS or ENABLE REPLICA, and so fires in a session that has triggers disabled. */
+  /**
+   * True if an INSERT trigger is ENABLE ALWAYS or ENABLE REPLICA, and so fires in a session that has triggers disabled.
+   */
   hasReplicaTriggers: boolean
   /**
-   * True if ATTACH PARTITION for this table would also lock other tables. That happens if the parent table has a default partition, or is
-   * on either side of a foreign key.
+   * True if ATTACH PARTITION for this table would also lock other tables. That happens if the parent table has a
+   * default partition, or is on either side of a foreign key.
    */
   attachBlocksOthers: boolean
   /** The name of the table, followed by the names of its partitions or inheritance children. */
@@ -40,9 +42,14 @@ export interface TableColumn {
   /** The type and collation in CREATE TABLE syntax. */
   type: string
   isGenerated: boolean
-  /** The expression of a virtual generated column. Reading such a column evaluates the expression, which can fail for some rows. */
+  /**
+   * The expression of a virtual generated column. Reading such a column evaluates the expression, which can fail for
+   * some rows.
+   */
   virtualExpression: string | null
-  /** Set if the type is a domain. `baseType` is the underlying type that is not a domain, in the same syntax as `type`. */
+  /**
+   * Set if the type is a domain. `baseType` is the underlying type that is not a domain, in the same syntax as `type`.
+   */
   domain: { name: string; baseType: string; hasBuiltInBase: boolean } | null
 }
 
@@ -54,14 +61,17 @@ export const listUserTables = (client: Client): Promise<string[]> =>
   queryColumn(client, `${USER_TABLES_SQL} and not c.relispartition order by 1`)
 
 /**
- * Resolves a table name typed by the user. An unqualified name matches the only table of that name, or else the first on the search path.
+ * Resolves a table name typed by the user. An unqualified name matches the only table of that name, or else the first
+ * on the search path.
  */
 export async function findTable(client: Client, typed: string): Promise<TableInfo | undefined> {
-  const [parts = []] = await queryColumn<string[]>(client, 'select parse_ident($1)', typed).catch((error: { code?: string }) => {
-    // The input is not a valid identifier, for example because of an unclosed quote.
-    if (error.code === '22023') return []
-    throw error
-  })
+  const [parts = []] = await queryColumn<string[]>(client, 'select parse_ident($1)', typed).catch(
+    (error: { code?: string }) => {
+      // The input is not a valid identifier, for example because of an unclosed quote.
+      if (error.code === '22023') return []
+      throw error
+    },
+  )
   if (parts.length > 2) return undefined
   const matchingTables = `${USER_TABLES_SQL} and c.relname = $1::name and n.nspname = coalesce($2::name, n.nspname)`
   const searchPathPosition = `(select min(path.at) from ${USER_SEARCH_PATH} where path.schema = n.nspname)`
@@ -69,7 +79,11 @@ export async function findTable(client: Client, typed: string): Promise<TableInf
   const all = await queryColumn(client, matchingTables, ...values)
   const [name] =
     all.length > 1
-      ? await queryColumn(client, `${matchingTables} and ${searchPathPosition} > 0 order by ${searchPathPosition}`, ...values)
+      ? await queryColumn(
+          client,
+          `${matchingTables} and ${searchPathPosition} > 0 order by ${searchPathPosition}`,
+          ...values,
+        )
       : all
   return name === undefined ? undefined : (await client.query<TableInfo>(TABLE_INFO_SQL, [name])).rows[0]
 }
@@ -81,8 +95,9 @@ export const rereadTables = (client: Client, tables: readonly TableInfo[]): Prom
 /**
  * Query for the unique keys of a table that INSERT … ON CONFLICT can use to match restored rows with live rows.
  *
- * Excludes partial keys, expression keys, and keys that allow duplicate NULLs, as a NOT VALID not-null constraint does. Returns no keys if
- * the table has a deferrable key, which ON CONFLICT rejects, or non-partition child tables, whose rows the keys do not cover.
+ * Excludes partial keys, expression keys, and keys that allow duplicate NULLs, as a NOT VALID not-null constraint does.
+ * Returns no keys if the table has a deferrable key, which ON CONFLICT rejects, or non-partition child tables, whose
+ * rows the keys do not cover.
  */
 const MERGE_KEYS_SQL = `select array_agg(quote_ident(a.attname) order by a.attname::text) as columns
   from pg_index i join pg_attribute a on a.attrelid = c.oid and a.attnum = any ((i.indkey::int2[])[0:i.indnkeyatts - 1])

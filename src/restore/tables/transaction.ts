@@ -1,6 +1,6 @@
 /**
- * Writes the restored tables to the live database in one transaction. Records the transaction ID in a local file, so that a retry can find
- * out whether the transaction committed.
+ * Writes the restored tables to the live database in one transaction. Records the transaction ID in a local file, so
+ * that a retry can find out whether the transaction committed.
  */
 import { rename, writeFile } from 'node:fs/promises'
 import pg from 'pg'
@@ -30,7 +30,9 @@ export interface PreparedTable extends TableDdl {
 export interface TransactionOptions {
   /** If false, triggers do not fire for the inserted rows. */
   triggers: boolean
-  /** Path of the file that records the transaction ID before the commit. All attempts of a run must use the same path. */
+  /**
+   * Path of the file that records the transaction ID before the commit. All attempts of a run must use the same path.
+   */
   receipt: string
   /** Hook that runs just before the commit. If the hook throws, the transaction is not committed. */
   beforeCommit(): Promise<void>
@@ -40,24 +42,33 @@ interface WriteTablesOptions extends TransactionOptions {
   isSuperuser: boolean
   /** True if the session cannot turn triggers off, so that they must be disabled on the tables. */
   altersTriggers: boolean
-  /** The losses in other tables. They are part of the receipt, because a retry after the commit could no longer detect them. */
+  /**
+   * The losses in other tables. They are part of the receipt, because a retry after the commit could no longer detect
+   * them.
+   */
   losses: Pick<CopiedTables, 'warnings' | 'relatedTables'>
 }
 
 export const INTO_HINT = 'To get all rows in a new table, add --into NAME'
 
 /**
- * Creates and fills all target tables in one transaction of the live database. The rows must already have been read from the backup, so
- * that the transaction does not hold locks while waiting for them.
+ * Creates and fills all target tables in one transaction of the live database. The rows must already have been read
+ * from the backup, so that the transaction does not hold locks while waiting for them.
  */
-export async function writeTables(live: Client, all: readonly PreparedTable[], options: WriteTablesOptions): Promise<CopiedTables> {
+export async function writeTables(
+  live: Client,
+  all: readonly PreparedTable[],
+  options: WriteTablesOptions,
+): Promise<CopiedTables> {
   await live.query('begin')
   const revokes: string[] = []
   for (const { plan, schema, relations, beforeRows } of all) {
     for (const sql of schema) await live.query(sql)
     const privileges = plan.way === 'merge' ? ['usage'] : ['usage', 'create']
     if (options.isSuperuser)
-      revokes.push(...(await grantTemporarySchemaAccess(live, getTargetOwner(plan), [plan.target, ...relations], privileges)))
+      revokes.push(
+        ...(await grantTemporarySchemaAccess(live, getTargetOwner(plan), [plan.target, ...relations], privileges)),
+      )
     await runAsOwner(live, getTargetOwner(plan), beforeRows, { isDefinition: true })
   }
   const exclusions = all.flatMap((table) => table.exclusions)
@@ -83,14 +94,18 @@ export async function writeTables(live: Client, all: readonly PreparedTable[], o
   await options.beforeCommit()
   await writeReceipt(live, options.receipt, copied)
   for (const { plan, attach } of all) {
-    if (attach.length > 0 && plan.table.attachBlocksOthers) await live.query(`set local statement_timeout = '${LIVE_LOCK_TIMEOUT}'`)
+    if (attach.length > 0 && plan.table.attachBlocksOthers)
+      await live.query(`set local statement_timeout = '${LIVE_LOCK_TIMEOUT}'`)
     await runAsOwner(live, getTargetOwner(plan), attach)
   }
   await live.query([...revokes, 'set local statement_timeout = 0', 'commit'].join('; '))
   return copied
 }
 
-/** Applies the policies and privileges of a table, and returns warnings. A new table whose policies fail is only for its owner. */
+/**
+ * Applies the policies and privileges of a table, and returns warnings. A new table whose policies fail is only for its
+ * owner.
+ */
 async function applyAccess(live: Client, prepared: PreparedTable): Promise<Warning[]> {
   const { plan, policies } = prepared
   if (policies.length === 0) return applyGrants(live, prepared)
@@ -98,7 +113,8 @@ async function applyAccess(live: Client, prepared: PreparedTable): Promise<Warni
   try {
     await runAsOwner(live, getTargetOwner(plan), policies, { isDefinition: true })
   } catch (error) {
-    // Class 42 covers missing objects and privileges, and 3F000 is a missing schema. Other errors, such as a lock timeout, may be temporary.
+    // Class 42 covers missing objects and privileges, and 3F000 is a missing schema. Other errors, such as a lock
+    // timeout, may be temporary.
     if (!(error instanceof pg.DatabaseError) || !/^(?:42|3F)/.test(error.code ?? '')) throw error
     await live.query('rollback to policies')
     const message = `only its owner may use ${plan.target}, because the policies of ${plan.table.name} cannot be created: ${error.message}`
@@ -111,7 +127,11 @@ async function applyAccess(live: Client, prepared: PreparedTable): Promise<Warni
   return applyGrants(live, prepared)
 }
 
-async function insertRows(live: Client, all: readonly PreparedTable[], { isSuperuser, triggers, losses }: WriteTablesOptions) {
+async function insertRows(
+  live: Client,
+  all: readonly PreparedTable[],
+  { isSuperuser, triggers, losses }: WriteTablesOptions,
+) {
   const copied: CopiedTables = { ...losses, tables: [] }
   const owners = all.map(({ plan }) => getTargetOwner(plan))
   for (const [at, { plan, rows }] of all.entries()) {
@@ -140,21 +160,30 @@ async function insertRows(live: Client, all: readonly PreparedTable[], { isSuper
 
 const forcesPolicies = (plan: TableRestorePlan): boolean => plan.way === 'merge' && plan.existing.forcesPolicies
 
-/** Throws SOURCE_UNFIT unless the live tables have every restored row with its original values. Only a trigger can change a value. */
-async function requireSameRows(live: Client, all: readonly PreparedTable[], { isSuperuser, losses }: WriteTablesOptions): Promise<void> {
+/**
+ * Throws SOURCE_UNFIT unless the live tables have every restored row with its original values. Only a trigger can
+ * change a value.
+ */
+async function requireSameRows(
+  live: Client,
+  all: readonly PreparedTable[],
+  { isSuperuser, losses }: WriteTablesOptions,
+): Promise<void> {
   const triggers = findLiveTriggers(all.map(({ plan }) => plan))
   if (triggers.names.length === 0) return
   for (const { plan, rows } of all)
     for (const { findDifferences } of rows) {
-      const count = await runAsOwner(live, getTargetOwner(plan), [findDifferences], { bypassPolicies: isSuperuser && forcesPolicies(plan) })
+      const count = await runAsOwner(live, getTargetOwner(plan), [findDifferences], {
+        bypassPolicies: isSuperuser && forcesPolicies(plan),
+      })
       if (count > 0) throw changedRowsError(plan.target, count, triggers)
     }
   await requireNoRelatedInserts(live, losses.relatedTables ?? [], triggers)
 }
 
 /**
- * Records the open transaction's ID and result in a file. Call it before the commit: if the worker dies, the next attempt asks the server
- * whether that transaction committed.
+ * Records the open transaction's ID and result in a file. Call it before the commit: if the worker dies, the next
+ * attempt asks the server whether that transaction committed.
  */
 async function writeReceipt(live: Client, file: string, result: CopiedTables): Promise<void> {
   const [transaction] = await queryColumn(live, 'select txid_current()')
@@ -162,12 +191,15 @@ async function writeReceipt(live: Client, file: string, result: CopiedTables): P
   await rename(`${file}.${transaction}`, file)
 }
 
-/** Returns the result of an earlier attempt if it committed. Throws SOURCE_LOCKED while its transaction is still open. */
+/**
+ * Returns the result of an earlier attempt if it committed. Throws SOURCE_LOCKED while its transaction is still open.
+ */
 export async function findCommittedResult(live: Client, file: string): Promise<CopiedTables | undefined> {
   const receipt = await readJson<{ transaction: string; result: CopiedTables }>(file)
   if (!receipt) return undefined
   const { transaction, result } = receipt
   const [status] = await queryColumn(live, 'select txid_status($1)', transaction)
-  if (status === 'in progress') throw errors.sourceLocked(`An earlier attempt to copy back is still open, as transaction ${transaction}`)
+  if (status === 'in progress')
+    throw errors.sourceLocked(`An earlier attempt to copy back is still open, as transaction ${transaction}`)
   return status === 'committed' ? result : undefined
 }

@@ -1,4 +1,7 @@
-/** Keeps the triggers of live tables from changing the rows of a copy-back. Every function needs the open transaction of the copy. */
+/**
+ * Keeps the triggers of live tables from changing the rows of a copy-back. Every function needs the open transaction of
+ * the copy.
+ */
 import { errors } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
@@ -6,8 +9,8 @@ import { type Client, queryColumn } from '../../postgres/connection/client.ts'
 import type { TableRestorePlan } from './choose-strategy.ts'
 
 /**
- * Disables the insert triggers of the live tables, which their owner may do without being a superuser. Other sessions never see them
- * disabled, but cannot write to these tables until the transaction ends.
+ * Disables the insert triggers of the live tables, which their owner may do without being a superuser. Other sessions
+ * never see them disabled, but cannot write to these tables until the transaction ends.
  *
  * @returns The statements that enable the triggers again.
  */
@@ -47,8 +50,15 @@ export const changedRowsError = (table: string, count: number, triggers: LiveTri
     { object: table, next: triggers.next },
   )
 
-/** Throws SOURCE_UNFIT if a trigger has filled a related table, because the new rows could block a later copy-back of its lost rows. */
-export async function requireNoRelatedInserts(live: Client, related: readonly string[], triggers: LiveTriggers): Promise<void> {
+/**
+ * Throws SOURCE_UNFIT if a trigger has filled a related table, because the new rows could block a later copy-back of
+ * its lost rows.
+ */
+export async function requireNoRelatedInserts(
+  live: Client,
+  related: readonly string[],
+  triggers: LiveTriggers,
+): Promise<void> {
   const [table] = await queryColumn(
     live,
     `select name from unnest($1::text[]) name where exists (

@@ -1,4 +1,7 @@
-/** Finds the NOT NULL and check constraints of the live database that would refuse restored rows. Does not write to the live database. */
+/**
+ * Finds the NOT NULL and check constraints of the live database that would refuse restored rows. Does not write to the
+ * live database.
+ */
 import pg from 'pg'
 import { type Client, queryRows } from '../../postgres/connection/client.ts'
 import { countRows, type TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
@@ -18,7 +21,10 @@ interface RowConstraint {
   requiredColumn?: string | null
 }
 
-/** The text of the check constraint `k`, if it only uses built-in types and functions. Those have OIDs with at most four digits. */
+/**
+ * The text of the check constraint `k`, if it only uses built-in types and functions. Those have OIDs with at most four
+ * digits.
+ */
 const CONDITION_SQL = `case when k.conbin::text !~* 'type(id)? \\d{5}'
   and ${isSafeExpressionSql(`replace(k.conbin::text, '{COERCETODOMAINVALUE', '{VAR')`)} then pg_get_expr(k.conbin, k.conrelid) end`
 
@@ -47,30 +53,42 @@ const DOMAIN_CONSTRAINTS_SQL = `with recursive domains (oid) as (
 export interface Violation {
   /** The name of the constraint in messages. */
   name: string
-  /** The number of rows that violate it. Undefined for a NOT VALID constraint that cannot be evaluated in the restored instance. */
+  /**
+   * The number of rows that violate it. Undefined for a NOT VALID constraint that cannot be evaluated in the restored
+   * instance.
+   */
   rows: number | undefined
   /** The column, if the constraint belongs to its domain. */
   column?: string
 }
 
 /**
- * Evaluates the live constraints on the restored rows. For a table that does not exist yet, only the constraints of domains apply.
+ * Evaluates the live constraints on the restored rows. For a table that does not exist yet, only the constraints of
+ * domains apply.
  *
  * @param from - A FROM clause for the rows to copy, with the alias `t`.
  */
-export async function findViolations(sessions: TableRestoreSessions, plan: TableRestorePlan, from: string): Promise<Violation[]> {
+export async function findViolations(
+  sessions: TableRestoreSessions,
+  plan: TableRestorePlan,
+  from: string,
+): Promise<Violation[]> {
   const { table } = plan
   const found: Violation[] = []
   const check = async ({ name, isValid }: RowConstraint, filter: string | undefined, column?: string) => {
     const rows =
-      filter === undefined ? undefined : await tryCountRows(sessions.restored, `(select t.tableoid, t.* from ${from}) t where ${filter}`)
+      filter === undefined
+        ? undefined
+        : await tryCountRows(sessions.restored, `(select t.tableoid, t.* from ${from}) t where ${filter}`)
     if (rows ?? !isValid) found.push({ name, rows, column })
   }
   if (plan.way === 'merge')
     for (const constraint of await listUnprovenConstraints(sessions, TABLE_CONSTRAINTS_SQL, table.name))
       await check(constraint, buildTableFilter(constraint, table, plan.existing))
   for (const { name, domain } of table.columns)
-    for (const constraint of domain ? await listUnprovenConstraints(sessions, DOMAIN_CONSTRAINTS_SQL, domain.name) : []) {
+    for (const constraint of domain
+      ? await listUnprovenConstraints(sessions, DOMAIN_CONSTRAINTS_SQL, domain.name)
+      : []) {
       const filter = `(select not (${constraint.condition}) from (select t.${name}) v (value))`
       await check(constraint, constraint.condition !== null && domain?.hasBuiltInBase ? filter : undefined, name)
     }
@@ -78,19 +96,30 @@ export async function findViolations(sessions: TableRestoreSessions, plan: Table
 }
 
 /** Returns the live constraints, except for those that are also valid in the restored instance. */
-async function listUnprovenConstraints({ restored, live }: TableRestoreSessions, sql: string, object: string): Promise<RowConstraint[]> {
+async function listUnprovenConstraints(
+  { restored, live }: TableRestoreSessions,
+  sql: string,
+  object: string,
+): Promise<RowConstraint[]> {
   const valid = (await queryRows<RowConstraint>(restored, sql, object)).filter(({ isValid }) => isValid)
   const all = await queryRows<RowConstraint>(live, sql, object)
   return all.filter(({ name, condition }) => !valid.some((old) => old.name === name && old.condition === condition))
 }
 
 /** Returns an SQL condition for the rows that violate a constraint of the live table. */
-function buildTableFilter({ condition, partition, requiredColumn }: RowConstraint, table: TableInfo, existing: TableInfo) {
+function buildTableFilter(
+  { condition, partition, requiredColumn }: RowConstraint,
+  table: TableInfo,
+  existing: TableInfo,
+) {
   if (condition === null) return undefined
   // A column that is newer than the backup stays null, unless a trigger fills it.
-  const staysNull = requiredColumn && existing.triggers.length === 0 && !table.columns.some(({ name }) => name === requiredColumn)
+  const staysNull =
+    requiredColumn && existing.triggers.length === 0 && !table.columns.some(({ name }) => name === requiredColumn)
   const filter = staysNull ? 'true' : `not (${condition})`
-  return partition ? `t.tableoid in (select relid from pg_partition_tree(${pg.escapeLiteral(partition)})) and ${filter}` : filter
+  return partition
+    ? `t.tableoid in (select relid from pg_partition_tree(${pg.escapeLiteral(partition)})) and ${filter}`
+    : filter
 }
 
 /** Returns undefined if the query fails, for example because it uses a column that is newer than the backup. */
@@ -101,8 +130,14 @@ const tryCountRows = (restored: Client, from: string): Promise<number | undefine
     return undefined
   })
 
-/** Replaces the domains of a new table with their base types if they may refuse restored rows, so that the new table can take all rows. */
-export async function withoutViolatedDomains(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<TableRestorePlan> {
+/**
+ * Replaces the domains of a new table with their base types if they may refuse restored rows, so that the new table can
+ * take all rows.
+ */
+export async function withoutViolatedDomains(
+  sessions: TableRestoreSessions,
+  plan: TableRestorePlan,
+): Promise<TableRestorePlan> {
   if (plan.way !== 'new table') return plan
   const violated = new Set((await findViolations(sessions, plan, `${plan.table.name} t`)).map(({ column }) => column))
   const columns = plan.table.columns.map((column) =>

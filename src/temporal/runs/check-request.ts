@@ -1,6 +1,7 @@
 /**
- * Checks the names and options of a request before its run starts, so that a typo leaves no run, report or audit record. The command line,
- * the API, the web UI and MCP all use it. The run checks everything again, so a check that cannot be made here is skipped.
+ * Checks the names and options of a request before its run starts, so that a typo leaves no run, report or audit
+ * record. The command line, the API, the web UI and MCP all use it. The run checks everything again, so a check that
+ * cannot be made here is skipped.
  */
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import {
@@ -36,9 +37,13 @@ type CatalogOpener = { catalog(repository: string): Promise<Catalog> }
 
 /** The fields of all workflow inputs that are checked. */
 type RunRequest = Partial<Omit<ParsedInput<'restore'>, 'target'>> &
-  Partial<Record<'group' | 'set' | 'drill' | 'projection' | 'to' | 'run' | 'scope' | 'subject', string>> & { target?: unknown }
+  Partial<Record<'group' | 'set' | 'drill' | 'projection' | 'to' | 'run' | 'scope' | 'subject', string>> & {
+    target?: unknown
+  }
 
-/** The time that all requests to the repositories may take together. A recovery must not wait for a silent repository. */
+/**
+ * The time that all requests to the repositories may take together. A recovery must not wait for a silent repository.
+ */
 const TIME_LIMIT_MS = 3_000
 
 /**
@@ -46,9 +51,15 @@ const TIME_LIMIT_MS = 3_000
  *
  * @param input - Input that matches the schema of the workflow.
  * @throws NOT_FOUND for an unknown name, recovery point or table. The advice has the most similar name.
- * @throws INPUT_INVALID if an option does not fit the source, or the source is retired and the workflow needs its settings.
+ * @throws INPUT_INVALID if an option does not fit the source, or the source is retired and the workflow needs its
+ *   settings.
  */
-export async function checkRunRequest(services: CatalogOpener, config: Config, type: WorkflowType, input: object): Promise<void> {
+export async function checkRunRequest(
+  services: CatalogOpener,
+  config: Config,
+  type: WorkflowType,
+  input: object,
+): Promise<void> {
   const request: RunRequest = input
   requireConfiguredNames(config, type, request)
   const { source } = request
@@ -64,7 +75,8 @@ export async function checkRunRequest(services: CatalogOpener, config: Config, t
   const { retired, isComplete = false } = (await ifQuick(findRetiredSource(services, config, source))) ?? {}
   const acceptsRetired = RETIRED_SOURCE_WORKFLOWS.includes(type)
   if (!retired && !isComplete && acceptsRetired) return
-  if (retired && !(acceptsRetired && retired.isDump && !needsLiveSource(request) && !request.asOf)) throw retiredSourceError(retired)
+  if (retired && !(acceptsRetired && retired.isDump && !needsLiveSource(request) && !request.asOf))
+    throw retiredSourceError(retired)
   const settings = getSourceConfig(retired ? addRetiredSource(config, retired) : config, source)
 
   const repositories = selectRepositories(settings, source, request.repository ?? request.to)
@@ -86,13 +98,20 @@ export async function checkRunRequest(services: CatalogOpener, config: Config, t
   const candidates = points.filter((point) => point.id === (id ?? point.id))
   const unknown = tables && (await ifQuick(findUnknownTable(candidates, tables, timeLimit)))
   if (unknown)
-    throw errors.notFound(`${id ? `The recovery point ${id} has no` : `No recovery point of ${source} has a`} table "${unknown.table}"`, {
-      object: unknown.table,
-      next: unknown.quoted
-        ? `write capitals in double quotes: --table ${quoteShellArg(unknown.quoted)}`
-        : suggestName(unknown.table, unknown.known, `correct the name${id ? ', or choose another recovery point' : ''}`),
-      details: { isUnknownName: true },
-    })
+    throw errors.notFound(
+      `${id ? `The recovery point ${id} has no` : `No recovery point of ${source} has a`} table "${unknown.table}"`,
+      {
+        object: unknown.table,
+        next: unknown.quoted
+          ? `write capitals in double quotes: --table ${quoteShellArg(unknown.quoted)}`
+          : suggestName(
+              unknown.table,
+              unknown.known,
+              `correct the name${id ? ', or choose another recovery point' : ''}`,
+            ),
+        details: { isUnknownName: true },
+      },
+    )
 }
 
 const needsLiveSource = ({ inPlace, tables }: RunRequest): boolean => inPlace || tables !== undefined
@@ -110,8 +129,15 @@ function requireConfiguredNames(config: Config, type: WorkflowType, request: Run
   for (const [noun, section, name] of references) if (typeof name === 'string') getConfigEntry(noun, section, name)
 }
 
-/** Throws INPUT_INVALID if the driver of the source does not support a restore. `time` is left to the run, which may select a dump by it. */
-async function requireFittingOptions(source: string, config: SourceConfig, request: Partial<RestoreInput>): Promise<void> {
+/**
+ * Throws INPUT_INVALID if the driver of the source does not support a restore. `time` is left to the run, which may
+ * select a dump by it.
+ */
+async function requireFittingOptions(
+  source: string,
+  config: SourceConfig,
+  request: Partial<RestoreInput>,
+): Promise<void> {
   const { server, inPlace = false, tables } = request
   const driver = await loadDriver(config)
   const refuse = (problem: string, next = `restore to a new instance: holdfast restore ${source}`) =>
@@ -120,9 +146,15 @@ async function requireFittingOptions(source: string, config: SourceConfig, reque
   if (server !== undefined && !driver.inPlace?.restoreOptions?.includes('server'))
     throw refuse(`Cannot restore ${source} to a server: only the driver postgres-logical makes dumps`)
   if (inPlace && !driver.inPlace)
-    throw refuse(`Cannot restore ${source} in place: the driver ${config.driver} does not support it`, driver.inPlaceHint)
+    throw refuse(
+      `Cannot restore ${source} in place: the driver ${config.driver} does not support it`,
+      driver.inPlaceHint,
+    )
   if (tables && !isPostgres(config))
-    throw refuse(`Cannot restore a table of ${source}: it is not a PostgreSQL source`, 'choose what to restore with --part')
+    throw refuse(
+      `Cannot restore a table of ${source}: it is not a PostgreSQL source`,
+      'choose what to restore with --part',
+    )
 
   const options = selectsBaseBackup(request) ? {} : { ...toDriverOptions(request), time: undefined }
   refuseUnsupportedOptions({ source, config }, driver, options, server !== undefined || inPlace)
@@ -130,17 +162,25 @@ async function requireFittingOptions(source: string, config: SourceConfig, reque
 
 type StoredPoint = PointSummary & { catalog: Catalog }
 
-/** Lists the recovery points, newest first. Returns undefined if a record is untrusted, because the run explains that better. */
+/**
+ * Lists the recovery points, newest first. Returns undefined if a record is untrusted, because the run explains that
+ * better.
+ */
 async function listPoints({ catalog: open }: CatalogOpener, repositories: readonly string[], source: string) {
   const listings = await mapConcurrently(repositories, async (repository) => {
     const catalog = await open(repository)
     const { points, problems } = await catalog.scan(source)
     return { problems, points: points.map((point): StoredPoint => ({ ...point, catalog })) }
   })
-  return listings.some(({ problems }) => problems.length > 0) ? undefined : listings.flatMap(({ points }) => points).sort(newestFirst)
+  return listings.some(({ problems }) => problems.length > 0)
+    ? undefined
+    : listings.flatMap(({ points }) => points).sort(newestFirst)
 }
 
-/** Returns the first of `tables` that none of the recovery points has, with their table names. Undefined if a manifest lists no tables. */
+/**
+ * Returns the first of `tables` that none of the recovery points has, with their table names. Undefined if a manifest
+ * lists no tables.
+ */
 async function findUnknownTable(points: readonly StoredPoint[], tables: readonly string[], signal: AbortSignal) {
   const known = new Set<string>()
   let missing = tables
@@ -150,14 +190,20 @@ async function findUnknownTable(points: readonly StoredPoint[], tables: readonly
     if (!manifest.content) return undefined
     for (const name of countTableRows(manifest.content).keys()) known.add(name)
     const omitted = (manifest.omissions ?? []).flatMap(({ names }) => names)
-    missing = missing.filter((table) => matchTables(table, known).length === 0 && !omitted.some((name) => isSimilar(table, name)))
+    missing = missing.filter(
+      (table) => matchTables(table, known).length === 0 && !omitted.some((name) => isSimilar(table, name)),
+    )
     if (missing.length === 0) return undefined
   }
 
   // A name without a schema is compared with the names without theirs.
   const [table = ''] = missing
   const quoted = [...known].find((name) => isSimilar(table, name))
-  return { table, quoted, known: [...known].map((name) => (table.includes('.') ? name : name.slice(name.indexOf('.') + 1))) }
+  return {
+    table,
+    quoted,
+    known: [...known].map((name) => (table.includes('.') ? name : name.slice(name.indexOf('.') + 1))),
+  }
 }
 
 /** Returns true if two names of tables differ only in quotes, case or a missing schema. */

@@ -23,7 +23,10 @@ import { toFailure } from './convert-failure.ts'
 import { describeRun, readStart, requireHoldfastRun } from './describe.ts'
 import { findInternalValue } from '../../contract/input-fields.ts'
 
-/** Workflow ID prefixes for types that allow one run per failover group. The ID is fixed, so Temporal rejects a concurrent second run. */
+/**
+ * Workflow ID prefixes for types that allow one run per failover group. The ID is fixed, so Temporal rejects a
+ * concurrent second run.
+ */
 const SINGLETON_ID_PREFIXES: Partial<Record<WorkflowType, string>> = {
   failover: 'failover',
   failback: 'failback',
@@ -31,9 +34,9 @@ const SINGLETON_ID_PREFIXES: Partial<Record<WorkflowType, string>> = {
 }
 
 /**
- * Validates the input and starts a workflow on the control task queue. A repeated request with the same `idempotencyKey` returns the
- * run that the first request started. `startedBy` names the user, also for workflows whose input has no such field. Only
- * the server sets `authentication`.
+ * Validates the input and starts a workflow on the control task queue. A repeated request with the same
+ * `idempotencyKey` returns the run that the first request started. `startedBy` names the user, also for workflows whose
+ * input has no such field. Only the server sets `authentication`.
  *
  * @throws INPUT_INVALID if the input is invalid, or the idempotency key belongs to a different request.
  * @throws NOT_READY if the namespace lacks the search attributes.
@@ -43,12 +46,18 @@ export async function startRun(
   client: Client,
   type: WorkflowType,
   input: Record<string, unknown>,
-  { idempotencyKey, startedBy, authentication }: { idempotencyKey?: string; startedBy?: string; authentication?: Authentication } = {},
+  {
+    idempotencyKey,
+    startedBy,
+    authentication,
+  }: { idempotencyKey?: string; startedBy?: string; authentication?: Authentication } = {},
 ): Promise<WorkflowHandle> {
   validateWorkflowInput(type, input)
   await requireSearchAttributes(client)
   const idempotency =
-    idempotencyKey === undefined ? undefined : { key: shortHash(idempotencyKey), request: shortHash(JSON.stringify([type, input])) }
+    idempotencyKey === undefined
+      ? undefined
+      : { key: shortHash(idempotencyKey), request: shortHash(JSON.stringify([type, input])) }
   const workflowId = buildWorkflowId(type, input, idempotency?.key)
   const existing = idempotency && (await findIdempotentRun(client, workflowId, idempotency))
   if (existing) return existing
@@ -111,7 +120,11 @@ const shortHash = (text: string): string => hash('sha256', text).slice(0, 32)
  *
  * @throws INPUT_INVALID if the key was used for a different request.
  */
-async function findIdempotentRun(client: Client, workflowId: string, { key, request }: { key: string; request: string }) {
+async function findIdempotentRun(
+  client: Client,
+  workflowId: string,
+  { key, request }: { key: string; request: string },
+) {
   const handle = client.workflow.getHandle(workflowId)
   try {
     const { memo } = await handle.describe()
@@ -129,13 +142,15 @@ async function findIdempotentRun(client: Client, workflowId: string, { key, requ
 
 /** Returns the names of Holdfast's search attributes that the namespace lacks. */
 export async function listMissingSearchAttributes(client: Client): Promise<string[]> {
-  const { customAttributes } = await client.connection.operatorService.listSearchAttributes({ namespace: client.options.namespace })
+  const { customAttributes } = await client.connection.operatorService.listSearchAttributes({
+    namespace: client.options.namespace,
+  })
   return Object.values(SEARCH_ATTRIBUTES).flatMap(({ name }) => (name in customAttributes ? [] : [name]))
 }
 
 /**
- * Checks that the namespace has Holdfast's search attributes, because a run that sets an unregistered attribute stalls without an error.
- * The check is skipped if the request to list the attributes fails.
+ * Checks that the namespace has Holdfast's search attributes, because a run that sets an unregistered attribute stalls
+ * without an error. The check is skipped if the request to list the attributes fails.
  *
  * @throws NOT_READY if attributes are missing.
  */
@@ -149,7 +164,10 @@ async function requireSearchAttributes(client: Client): Promise<void> {
   })
 }
 
-/** Sends an update, such as `approve`, to a run and returns the response. Throws the workflow's error if the update is rejected. */
+/**
+ * Sends an update, such as `approve`, to a run and returns the response. Throws the workflow's error if the update is
+ * rejected.
+ */
 export async function updateRun(
   client: Client,
   run: string,
@@ -159,12 +177,16 @@ export async function updateRun(
   const handle = client.workflow.getHandle(run)
   requireHoldfastRun((await handle.describe()).type, run)
   return handle.executeUpdate<UpdateResponse, [object]>(update, { args: [input] }).catch((cause: unknown) => {
-    if (!(cause instanceof WorkflowUpdateFailedError && cause.cause?.message.startsWith('No registered handler'))) throw cause
+    if (!(cause instanceof WorkflowUpdateFailedError && cause.cause?.message.startsWith('No registered handler')))
+      throw cause
     const next = `holdfast run show ${quoteShellArg(run)}`
-    throw errors.inputInvalid(`${run} does not accept the action ${update}: only a failover, failback or standby rebuild does`, {
-      object: run,
-      next,
-    })
+    throw errors.inputInvalid(
+      `${run} does not accept the action ${update}: only a failover, failback or standby rebuild does`,
+      {
+        object: run,
+        next,
+      },
+    )
   })
 }
 
@@ -202,14 +224,18 @@ export async function confirmRun(
 }
 
 /**
- * Stops a run. With a `request`, a failover, failback, standby rebuild or drill gets the update `abort`, which the run may refuse. Other
- * runs are cancelled, and their history records the actor and the reason.
+ * Stops a run. With a `request`, a failover, failback, standby rebuild or drill gets the update `abort`, which the run
+ * may refuse. Other runs are cancelled, and their history records the actor and the reason.
  *
  * @throws NOT_FOUND if the run has ended or is not a Holdfast run.
  * @throws INPUT_INVALID for a failover, failback, standby rebuild or drill without a `request`.
  * @throws PAST_NO_RETURN if the run reports that it has begun to replace or delete data.
  */
-export async function cancelRun(client: Client, run: string, request?: { actor: string; reason: string }): Promise<void> {
+export async function cancelRun(
+  client: Client,
+  run: string,
+  request?: { actor: string; reason: string },
+): Promise<void> {
   const handle = client.workflow.getHandle(run)
   const { status, type } = await handle.describe()
   requireHoldfastRun(type, run)
@@ -224,14 +250,24 @@ export async function cancelRun(client: Client, run: string, request?: { actor: 
   if (needsAbort(type))
     throw errors.inputInvalid(`Cannot cancel a ${type} without a reason`, {
       object: run,
-      next: view?.isIrreversible ? formatRunAdvice(run, view) : `holdfast run cancel ${quoteShellArg(run)} --reason <text>`,
+      next: view?.isIrreversible
+        ? formatRunAdvice(run, view)
+        : `holdfast run cancel ${quoteShellArg(run)} --reason <text>`,
     })
   if (view?.isIrreversible)
-    throw errors.pastNoReturn(`Cannot cancel ${run}: it has begun to change live data`, { object: run, next: 'let the run finish' })
+    throw errors.pastNoReturn(`Cannot cancel ${run}: it has begun to change live data`, {
+      object: run,
+      next: 'let the run finish',
+    })
   if (!request) return void (await handle.cancel())
   const { namespace } = client.options
   const { actor: identity, reason } = request
-  await client.workflowService.requestCancelWorkflowExecution({ namespace, workflowExecution: { workflowId: run }, identity, reason })
+  await client.workflowService.requestCancelWorkflowExecution({
+    namespace,
+    workflowExecution: { workflowId: run },
+    identity,
+    reason,
+  })
 }
 
 /** True for the workflow types that are stopped with the update `abort` instead of a cancellation. */

@@ -1,6 +1,19 @@
 /** Converts any error, including Temporal and gRPC errors, to the `Failure` that users see. */
-import { ApplicationFailure, CancelledFailure, TerminatedFailure, WorkflowFailedError, WorkflowNotFoundError } from '@temporalio/client'
-import { ERRORS, type ErrorCode, explainFullDisk, HoldfastError, messageOf, readFailureParts } from '../../core/errors.ts'
+import {
+  ApplicationFailure,
+  CancelledFailure,
+  TerminatedFailure,
+  WorkflowFailedError,
+  WorkflowNotFoundError,
+} from '@temporalio/client'
+import {
+  ERRORS,
+  type ErrorCode,
+  explainFullDisk,
+  HoldfastError,
+  messageOf,
+  readFailureParts,
+} from '../../core/errors.ts'
 import { missingNamespace } from '../../util/network/temporal-connection.ts'
 import { type Failure, createFailure as failure } from './plain-failure.ts'
 
@@ -15,7 +28,10 @@ const GRPC_UNAVAILABLE = 14
 export function toFailure(error: unknown): Failure {
   if (error instanceof WorkflowNotFoundError) {
     const next = 'list the runs in progress: holdfast status'
-    return failure('NOT_FOUND', `There is no run ${error.workflowId}, or it has ended`, { object: error.workflowId, next })
+    return failure('NOT_FOUND', `There is no run ${error.workflowId}, or it has ended`, {
+      object: error.workflowId,
+      next,
+    })
   }
   const cause = missingNamespace(error) ?? findRootCause(error)
   const rootCause = cause instanceof ApplicationFailure ? cause : explainFullDisk(cause)
@@ -25,18 +41,21 @@ export function toFailure(error: unknown): Failure {
     return failure(rootCause.type, reason, parts)
   }
   if (rootCause instanceof CancelledFailure) return failure('CANCELLED', 'the run was cancelled')
-  if (rootCause instanceof TerminatedFailure) return failure('CANCELLED', `the run was terminated: ${messageOf(rootCause)}`)
+  if (rootCause instanceof TerminatedFailure)
+    return failure('CANCELLED', `the run was terminated: ${messageOf(rootCause)}`)
   const grpc = (rootCause as { code?: unknown } | undefined)?.code
   if (grpc === GRPC_UNAVAILABLE || grpc === GRPC_DEADLINE_EXCEEDED)
     return failure('TEMPORAL_UNREACHABLE', `Temporal does not answer: ${messageOf(rootCause)}`)
-  if (grpc === GRPC_INVALID_ARGUMENT) return failure('INPUT_INVALID', `Temporal rejects the request: ${messageOf(rootCause)}`)
+  if (grpc === GRPC_INVALID_ARGUMENT)
+    return failure('INPUT_INVALID', `Temporal rejects the request: ${messageOf(rootCause)}`)
   return failure('UNEXPECTED', messageOf(rootCause))
 }
 
 /** Unwraps Temporal's wrapper errors and returns the original cause. */
 function findRootCause(error: unknown): unknown {
   let current = error instanceof WorkflowFailedError && error.cause ? error.cause : error
-  const isRoot = () => current instanceof ApplicationFailure || current instanceof HoldfastError || current instanceof CancelledFailure
+  const isRoot = () =>
+    current instanceof ApplicationFailure || current instanceof HoldfastError || current instanceof CancelledFailure
   while (current instanceof Error && !isRoot() && current.cause instanceof Error) current = current.cause
   return current
 }

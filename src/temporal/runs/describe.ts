@@ -1,4 +1,6 @@
-/** Reads the state and progress of one run from Temporal and, if a worker answers, from the workflow's query handler. */
+/**
+ * Reads the state and progress of one run from Temporal and, if a worker answers, from the workflow's query handler.
+ */
 import type { Client, WorkflowExecutionDescription, WorkflowHandle } from '@temporalio/client'
 import { defaultPayloadConverter } from '@temporalio/common'
 import { refreshPreviewUpdate } from '../../contract/decisions.ts'
@@ -36,7 +38,10 @@ export interface RunListing {
 
 /** The user, schedule or parent run that started a run, and the reason. */
 export interface RunOrigin {
-  /** The user, or else the identity of the Temporal client. Absent for most runs that a schedule or a parent run started. */
+  /**
+   * The user, or else the identity of the Temporal client. Absent for most runs that a schedule or a parent run
+   * started.
+   */
   startedBy?: string
   reason?: string
   /** The ID of the schedule that started the run. */
@@ -65,8 +70,8 @@ export interface RunDescription extends Pick<RunListing, 'workflowId' | 'type' |
 }
 
 /**
- * The timeout of a workflow query. A running worker answers a query quickly. Without a worker, the server would hold the request for 30
- * seconds.
+ * The timeout of a workflow query. A running worker answers a query quickly. Without a worker, the server would hold
+ * the request for 30 seconds.
  */
 const QUERY_TIMEOUT_MS = 10_000
 
@@ -90,12 +95,20 @@ export async function describeRun(client: Client, run: string): Promise<RunDescr
   ])
   const times = { startedAt: startTime.toISOString(), endedAt: closeTime?.toISOString() }
   const progress = pending.length > 0 ? pending : undefined
-  const state = { ...start, ...times, ...end, progress, view: view && !isRunning ? toEndedView(view) : view, viewProblem }
+  const state = {
+    ...start,
+    ...times,
+    ...end,
+    progress,
+    view: view && !isRunning ? toEndedView(view) : view,
+    viewProblem,
+  }
   return { workflowId: run, runId: description.runId, type, status: status.name, ...state }
 }
 
 /**
- * Checks that a workflow is a Holdfast run. Rejects internal lock workflows and workflows of other applications in the namespace.
+ * Checks that a workflow is a Holdfast run. Rejects internal lock workflows and workflows of other applications in the
+ * namespace.
  *
  * @throws NOT_FOUND if `type` is not a public Holdfast workflow.
  */
@@ -104,13 +117,16 @@ export function requireHoldfastRun(type: string, workflowId: string): void {
   throw errors.notFound(`${workflowId} is not a Holdfast run`, { object: workflowId, next: 'holdfast status' })
 }
 
-/** A preview that is younger than this is not computed again. Without this limit, each new preview would cause a reload and another one. */
+/**
+ * A preview that is younger than this is not computed again. Without this limit, each new preview would cause a reload
+ * and another one.
+ */
 const PREVIEW_MAX_AGE_MS = 10_000
 const PREVIEW_TIMEOUT_MS = 4_000
 
 /**
- * Like {@link describeRun}, but first computes the preview of a waiting request again. If that takes longer than a few seconds, it
- * continues in the background, and the result has the previous preview with its time.
+ * Like {@link describeRun}, but first computes the preview of a waiting request again. If that takes longer than a few
+ * seconds, it continues in the background, and the result has the previous preview with its time.
  */
 export async function describeRunNow(client: Client, run: string): Promise<RunDescription> {
   const description = await describeRun(client, run)
@@ -123,7 +139,10 @@ export async function describeRunNow(client: Client, run: string): Promise<RunDe
   )
 }
 
-/** Removes all pending work from the view of an ended run. A run that was terminated or timed out could not do that itself. */
+/**
+ * Removes all pending work from the view of an ended run. A run that was terminated or timed out could not do that
+ * itself.
+ */
 function toEndedView({ decision: _, awaiting: __, blockedBy: ___, ...view }: RunView): RunView {
   return {
     ...view,
@@ -143,15 +162,22 @@ export async function readStart(
   const started = history?.events?.[0]?.workflowExecutionStartedEventAttributes
   const [payload] = started?.input?.payloads ?? []
   const input: Record<string, unknown> | undefined = payload ? defaultPayloadConverter.fromPayload(payload) : undefined
-  const firstText = (...values: unknown[]) => values.find((value): value is string => typeof value === 'string' && value !== '')
+  const firstText = (...values: unknown[]) =>
+    values.find((value): value is string => typeof value === 'string' && value !== '')
   const schedule = firstText(run.searchAttributes['TemporalScheduledById']?.[0])
   const parent = firstText(run.parentExecution?.workflowId)
   const clientName = !schedule && !parent && started?.identity && `the Temporal client ${started.identity}`
   const startedBy = firstText(input?.['requestedBy'], run.memo?.['startedBy'], clientName)
-  return { input, origin: { startedBy, reason: firstText(input?.['reason'], input?.['description']), schedule, parent } }
+  return {
+    input,
+    origin: { startedBy, reason: firstText(input?.['reason'], input?.['description']), schedule, parent },
+  }
 }
 
-async function readProgressWithChildren(client: Client, run: WorkflowExecutionDescription): Promise<ActivityProgress[]> {
+async function readProgressWithChildren(
+  client: Client,
+  run: WorkflowExecutionDescription,
+): Promise<ActivityProgress[]> {
   const children = (run.raw.pendingChildren ?? []).map(async ({ workflowId }) => {
     // A child that was requested but has not started yet cannot be described.
     const child = await client.workflow
@@ -172,7 +198,10 @@ async function readOutcome(handle: WorkflowHandle): Promise<Pick<RunDescription,
   }
 }
 
-async function queryView({ connection }: Client, handle: WorkflowHandle): Promise<Pick<RunDescription, 'view' | 'viewProblem'>> {
+async function queryView(
+  { connection }: Client,
+  handle: WorkflowHandle,
+): Promise<Pick<RunDescription, 'view' | 'viewProblem'>> {
   try {
     return { view: await connection.withDeadline(Date.now() + QUERY_TIMEOUT_MS, () => handle.query(viewQuery)) }
   } catch (error) {

@@ -10,9 +10,13 @@ import { isRunOpen, startRun } from './control.ts'
 
 /** Returns the workflow IDs of all running drills. Each has the form `drill/<name or subject>/…`. */
 export async function listOpenDrills(client: Client): Promise<string[]> {
-  const listed = await Array.fromAsync(client.workflow.list({ query: "WorkflowType = 'drill' AND ExecutionStatus = 'Running'" }))
+  const listed = await Array.fromAsync(
+    client.workflow.list({ query: "WorkflowType = 'drill' AND ExecutionStatus = 'Running'" }),
+  )
   // The listing is eventually consistent, and may include runs that have just ended.
-  const open = await Promise.all(listed.map(async ({ workflowId }) => ((await isRunOpen(client, workflowId)) ? [workflowId] : [])))
+  const open = await Promise.all(
+    listed.map(async ({ workflowId }) => ((await isRunOpen(client, workflowId)) ? [workflowId] : [])),
+  )
   return open.flat()
 }
 
@@ -37,18 +41,27 @@ export async function findOpenDrill(client: Client, drill: string): Promise<stri
 }
 
 /**
- * Starts the run of a drill's next due time now, and returns its workflow ID as soon as it accepts updates. The run waits for that time,
- * and the schedule then skips its own run.
+ * Starts the run of a drill's next due time now, and returns its workflow ID as soon as it accepts updates. The run
+ * waits for that time, and the schedule then skips its own run.
  *
  * @param postponedTo - The new start that the caller will request (ISO 8601), if any.
  * @throws NOT_FOUND if the drill is not configured or has no schedule.
  * @throws INPUT_INVALID if `postponedTo` is not after the due time. No run is started then.
  */
-export async function takeOverNextDrill(client: Client, config: Config, drill: string, postponedTo?: string): Promise<string> {
+export async function takeOverNextDrill(
+  client: Client,
+  config: Config,
+  drill: string,
+  postponedTo?: string,
+): Promise<string> {
   const dueAt = findNextDrillTime(getConfigEntry('drill', config.drills, drill))
-  if (!dueAt) throw errors.notFound(`The drill ${drill} has no schedule`, { object: drill, next: 'holdfast drill list' })
+  if (!dueAt)
+    throw errors.notFound(`The drill ${drill} has no schedule`, { object: drill, next: 'holdfast drill list' })
   if (postponedTo !== undefined && Date.parse(postponedTo) <= Date.parse(dueAt))
-    throw errors.inputInvalid(`Cannot postpone: choose a time after ${dueAt}`, { object: drill, next: 'holdfast drill list' })
+    throw errors.inputInvalid(`Cannot postpone: choose a time after ${dueAt}`, {
+      object: drill,
+      next: 'holdfast drill list',
+    })
   const handle = await startRun(client, 'drill', { drill, dueAt, requestedBy: 'schedule', reason: 'scheduled drill' })
   const isWaiting = async () => (await handle.query(viewQuery).catch(() => undefined))?.phase === 'notice'
   await until(isWaiting, { timeoutMs: 60_000, everyMs: 200, label: `a worker to start ${handle.workflowId}` })

@@ -1,9 +1,14 @@
-/** Formats a request that waits for a person, with the same facts for the page, the terminal, notifications and agents. */
+/**
+ * Formats a request that waits for a person, with the same facts for the page, the terminal, notifications and agents.
+ */
 import type { PendingDecision } from '../../contract/decisions.ts'
 import { formatDuration, formatLocalTime } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 
-/** Returns who has made a request, until when it is valid, and why. The reason is last, because the requester controls its text. */
+/**
+ * Returns who has made a request, until when it is valid, and why. The reason is last, because the requester controls
+ * its text.
+ */
 export function listRequestFacts({ requestedBy, reason, expiresAt }: PendingDecision): [label: string, text: string][] {
   const secondsLeft = (Date.parse(expiresAt) - Date.now()) / 1000
   const expiry = formatLocalTime(expiresAt)
@@ -18,7 +23,10 @@ export function listRequestFacts({ requestedBy, reason, expiresAt }: PendingDeci
 export const formatLossHeading = ({ preview }: PendingDecision): string =>
   `What would be lost, as of ${formatLocalTime(preview.computedAt, 'seconds')}`
 
-/** Returns the action and one line per fact. The expiry has no countdown, so that the text does not change as time passes. */
+/**
+ * Returns the action and one line per fact. The expiry has no countdown, so that the text does not change as time
+ * passes.
+ */
 export function summarizeDecision({ requestedBy, reason, expiresAt, preview }: PendingDecision): string[] {
   return [
     preview.action,
@@ -31,8 +39,8 @@ export function summarizeDecision({ requestedBy, reason, expiresAt, preview }: P
 }
 
 /**
- * Formats a preview for a terminal: the action, the warnings, the loss and the changes, and then the rest. Replaces control characters, so
- * that a requester cannot forge or hide a line.
+ * Formats a preview for a terminal: the action, the warnings, the loss and the changes, and then the rest. Replaces
+ * control characters, so that a requester cannot forge or hide a line.
  *
  * @param isBrief - True to leave out the facts that hold for every request of this kind.
  */
@@ -55,6 +63,9 @@ export function formatDecision(decision: PendingDecision, { isBrief = false } = 
   return lines.map((line) => line.replace(/\p{Cc}/gu, ' '))
 }
 
-/** Returns the command that confirms a request. Without the number of a preview, the command shows the current preview and asks. */
+/**
+ * Returns the command that confirms a request. Without the number of a preview, the command shows the current preview
+ * and asks.
+ */
 export const formatConfirmCommand = (run: string, preview?: number): string =>
   `holdfast run confirm ${quoteShellArg(run)}${preview === undefined ? '' : ` --preview ${preview}`}`

@@ -11,7 +11,10 @@ export function formatDrillReport(report: DrillReport & { warnings?: Warning[] }
   return [
     `${formatDrillName(report)}: ${verdict === 'passed' ? verdict : verdict.toUpperCase()}${interruptedBy ? ` by ${interruptedBy}` : ''}`,
     summary,
-    ...recoveries.flatMap(({ name, measurement }) => [`  ${name}`, ...formatMeasurement(measurement).map((line) => `    ${line}`)]),
+    ...recoveries.flatMap(({ name, measurement }) => [
+      `  ${name}`,
+      ...formatMeasurement(measurement).map((line) => `    ${line}`),
+    ]),
     `  ${checks.filter(({ ok }) => ok).length} of ${plural(checks.length, 'check')} passed`,
     ...(cleanup?.ok ? [`  ${cleanup.detail}`] : []),
     ...(skipped.length > 0 ? ['Not tested:', ...skipped.map((part) => `  ${part}`)] : []),

@@ -65,7 +65,9 @@ const RESULT_FORMATTERS: { [T in WorkflowType]?: (result: WorkflowResults[T]) =>
   drill: formatDrillReport,
 }
 
-/** Formats the result of a run. Returns an empty list if the result is undefined or the workflow type has no formatter. */
+/**
+ * Formats the result of a run. Returns an empty list if the result is undefined or the workflow type has no formatter.
+ */
 export function formatWorkflowResult(type: string, result: unknown): string[] {
   const format = RESULT_FORMATTERS[type as WorkflowType] as ((result: unknown) => Lines) | undefined
   if (result === undefined || !format) return []
@@ -145,7 +147,9 @@ function formatVerificationResult(result: VerificationResult): string[] {
   ]
 }
 
-/** Says where a restore has put the data, such as `in place`. The terminal, the page and the report share this phrase. */
+/**
+ * Says where a restore has put the data, such as `in place`. The terminal, the page and the report share this phrase.
+ */
 export function describeDestination({ target, database, server }: RestoreReport): string {
   if (target === 'server') return `to ${database} on ${server}`
   return target === 'in-place' ? 'in place' : 'to a new instance'
@@ -171,8 +175,8 @@ function formatRestoreReport(report: RestoreReport | RecoveryReport): Lines {
 }
 
 /**
- * Formats the restored tables and the command that copies them into the live database. One command covers all tables, so that they are
- * copied in one transaction.
+ * Formats the restored tables and the command that copies them into the live database. One command covers all tables,
+ * so that they are copied in one transaction.
  */
 function formatRestoredTables(report: RestoreReport | RecoveryReport): string[] {
   const { source, instance, tables = [], dependents } = report
@@ -180,7 +184,10 @@ function formatRestoredTables(report: RestoreReport | RecoveryReport): string[] 
   const changedTables = listTablesToCopyBack(tables)
   const flags = dependents ? ['--with-dependents'] : []
   return [
-    ...tables.flatMap(({ name, rows, changes = [] }) => [`${name}: ${plural(rows, 'row')}`, ...changes.map((change) => `  ${change}`)]),
+    ...tables.flatMap(({ name, rows, changes = [] }) => [
+      `${name}: ${plural(rows, 'row')}`,
+      ...changes.map((change) => `  ${change}`),
+    ]),
     ...formatDependents(report),
     'the live database was not changed',
     `to copy back: ${formatCopyBackCommand(source, instance, changedTables.length > 0 ? changedTables : ['NAME'], ...flags)}`,
@@ -190,9 +197,15 @@ function formatRestoredTables(report: RestoreReport | RecoveryReport): string[] 
 const formatDependents = ({ dependents = [], dependentsSql }: LostDependents): string[] =>
   dependentsSql === undefined
     ? []
-    : [`the live database lacks ${plural(dependents.length, 'dependent object')}:`, dependentsSql.replace(/^(?=.)/gm, '  ')]
+    : [
+        `the live database lacks ${plural(dependents.length, 'dependent object')}:`,
+        dependentsSql.replace(/^(?=.)/gm, '  '),
+      ]
 
-/** Returns the names of the restored tables to offer for copying into the live database: those whose preview lists at least one change. */
+/**
+ * Returns the names of the restored tables to offer for copying into the live database: those whose preview lists at
+ * least one change.
+ */
 export const listTablesToCopyBack = (tables: readonly RestoredTable[] = []): string[] =>
   tables.filter(({ changes }) => changes?.length).map(({ name }) => name)
 
@@ -207,7 +220,9 @@ export function formatCopyBackResult(result: CopyBackResult): Lines {
     ...(result.notes ?? []),
     ...formatDependents(result),
     relatedTables && `to copy back the related rows: ${formatCopyBackCommand(source, instance, relatedTables)}`,
-    dependents && names.length > 0 ? `to create them: ${formatCopyBackCommand(source, instance, names, '--only-dependents')}` : undefined,
+    dependents && names.length > 0
+      ? `to create them: ${formatCopyBackCommand(source, instance, names, '--only-dependents')}`
+      : undefined,
   ]
 }
 
@@ -217,7 +232,9 @@ const formatClosingBackup = ({ closingBackup }: { closingBackup?: string }): str
 /** Returns one line for each table that a copy-back wrote and each dependent object that it created. */
 export const describeCopiedObjects = ({ tables, createdDependents = [] }: CopyBackResult): string[] => [
   ...tables.map(({ method, target, rows }) =>
-    method === 'merge' ? `inserted ${plural(rows, 'missing row')} into ${target}` : `created ${target} with ${plural(rows, 'row')}`,
+    method === 'merge'
+      ? `inserted ${plural(rows, 'missing row')} into ${target}`
+      : `created ${target} with ${plural(rows, 'row')}`,
   ),
   ...createdDependents.map((name) => `created the ${name}`),
 ]
@@ -226,10 +243,20 @@ export const describeCopiedObjects = ({ tables, createdDependents = [] }: CopyBa
 export const formatDiscardHint = ({ source, instance }: { source: string; instance: string }): string =>
   `to remove the restored instance: holdfast instance discard ${source} ${instance}`
 
-const formatKeepHint = ({ source, instance, expiresAt, destination }: RestoreReport | RecoveryReport): string | undefined =>
-  expiresAt && !destination ? `it expires at ${expiresAt}; to keep it: holdfast instance keep ${source} ${instance}` : undefined
+const formatKeepHint = ({
+  source,
+  instance,
+  expiresAt,
+  destination,
+}: RestoreReport | RecoveryReport): string | undefined =>
+  expiresAt && !destination
+    ? `it expires at ${expiresAt}; to keep it: holdfast instance keep ${source} ${instance}`
+    : undefined
 
-/** Returns ` on <host>`, or an empty string. Restored instances listen only on a Unix socket, so the user needs the host name. */
+/**
+ * Returns ` on <host>`, or an empty string. Restored instances listen only on a Unix socket, so the user needs the host
+ * name.
+ */
 export const formatHostSuffix = (host: string | undefined) => (host === undefined ? '' : ` on ${host}`)
 
 function formatSiteRecovery({ recoverySet, seconds, members, warnings }: SiteRecoveryResult): string[] {
@@ -273,10 +300,12 @@ const DISPLAY_NAMES: Record<string, string> = {
 }
 
 /**
- * Returns the display name of a run, such as `Verification of orders` or `Restore of orders to server staging`. `subject` is its source, set
- * or failover group.
+ * Returns the display name of a run, such as `Verification of orders` or `Restore of orders to server staging`.
+ * `subject` is its source, set or failover group.
  */
-export function runName(run: Pick<RunListing, 'type' | 'subject' | 'isInPlace' | 'restore'> & { workflowId?: string }): string {
+export function runName(
+  run: Pick<RunListing, 'type' | 'subject' | 'isInPlace' | 'restore'> & { workflowId?: string },
+): string {
   const { type, subject, restore = {}, isInPlace = restore.target === 'in-place', workflowId } = run
   const words = type.replace(/[A-Z]/g, (letter) => ` ${letter.toLowerCase()}`)
   const name = isInPlace ? 'In-place restore' : (DISPLAY_NAMES[type] ?? capitalize(words))
@@ -321,7 +350,11 @@ function formatStandbyReport(report: StandbyReport): Lines {
   ]
 }
 
-const formatRebuildMethod = ({ method, methodReason, seconds }: Pick<StandbyReport, 'method' | 'methodReason' | 'seconds'>): string =>
+const formatRebuildMethod = ({
+  method,
+  methodReason,
+  seconds,
+}: Pick<StandbyReport, 'method' | 'methodReason' | 'seconds'>): string =>
   `by ${method}${methodReason ? ` (${methodReason})` : ''}, in ${seconds.toFixed(1)} s`
 
 const formatOldDataDir = (site: string, kept: string | undefined): string | undefined =>
@@ -350,4 +383,5 @@ function formatFailbackReport(report: FailbackReport): Lines {
 }
 
 const formatFailoverNotes = ({ notes = [] }: Pick<FailoverReport, 'notes'>) => notes.map((note) => `check: ${note}`)
-const formatLostGuarantees = ({ guaranteesLost }: { guaranteesLost: string[] }) => guaranteesLost.map((name) => `guarantee lost: ${name}`)
+const formatLostGuarantees = ({ guaranteesLost }: { guaranteesLost: string[] }) =>
+  guaranteesLost.map((name) => `guarantee lost: ${name}`)

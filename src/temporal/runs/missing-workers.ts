@@ -18,14 +18,17 @@ const SCHEDULED = 1
 export async function describeMissingWorkers(handle: WorkflowHandle, now = Date.now()): Promise<string[]> {
   const { raw, type } = await handle.describe()
   const waiting = (raw.pendingActivities ?? []).filter(
-    ({ state, scheduledTime }) => state === SCHEDULED && now - Number(scheduledTime?.seconds) * 1000 > MAX_START_DELAY_MS,
+    ({ state, scheduledTime }) =>
+      state === SCHEDULED && now - Number(scheduledTime?.seconds) * 1000 > MAX_START_DELAY_MS,
   )
   if (waiting.length === 0) return []
 
   // Only the history has the task queue of an activity.
   const events = (await handle.fetchHistory()).events ?? []
   const hosts = events.flatMap(({ activityTaskScheduledEventAttributes: task }) =>
-    waiting.some(({ activityId }) => activityId === task?.activityId) ? (hostOfQueue(task?.taskQueue?.name ?? '') ?? []) : [],
+    waiting.some(({ activityId }) => activityId === task?.activityId)
+      ? (hostOfQueue(task?.taskQueue?.name ?? '') ?? [])
+      : [],
   )
 
   const payload = events[0]?.workflowExecutionStartedEventAttributes?.input?.payloads?.[0]
@@ -34,5 +37,8 @@ export async function describeMissingWorkers(handle: WorkflowHandle, now = Date.
   const alternative = restore ? `. ${formatOfflineAdvice(restore, input?.source, input?.recoveryPoint)}` : ''
   return [...new Set(hosts)]
     .filter((host) => !isDataWorker(host))
-    .map((host) => `Waiting for a worker on the host ${host}. Start it there: holdfast worker --roles host:${host}${alternative}`)
+    .map(
+      (host) =>
+        `Waiting for a worker on the host ${host}. Start it there: holdfast worker --roles host:${host}${alternative}`,
+    )
 }

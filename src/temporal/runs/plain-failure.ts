@@ -1,6 +1,6 @@
 /**
- * Defines the `Failure` that users see. Unlike convert-failure.ts, this module does not load the Temporal client, so the WAL commands can
- * use it.
+ * Defines the `Failure` that users see. Unlike convert-failure.ts, this module does not load the Temporal client, so
+ * the WAL commands can use it.
  */
 import { ERRORS, type ErrorCode, type FailureParts } from '../../core/errors.ts'
 
@@ -17,7 +17,18 @@ export interface Failure {
 }
 
 /** Creates a `Failure` with the exit code of `code`. `next` defaults to the standard hint for that code. */
-export function createFailure(code: ErrorCode, message: string, { object, next, needsLogin }: FailureParts = {}): Failure {
+export function createFailure(
+  code: ErrorCode,
+  message: string,
+  { object, next, needsLogin }: FailureParts = {},
+): Failure {
   const { exitCode, next: defaultHint } = ERRORS[code]
-  return { code, message, next: next ?? defaultHint, object: object ?? null, exitCode, ...(needsLogin && { needsLogin }) }
+  return {
+    code,
+    message,
+    next: next ?? defaultHint,
+    object: object ?? null,
+    exitCode,
+    ...(needsLogin && { needsLogin }),
+  }
 }

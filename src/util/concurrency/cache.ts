@@ -4,8 +4,8 @@ import { setTimeout as delay } from 'node:timers/promises'
 /** A cached value that all readers share. It is refreshed in the background while it has listeners. */
 export interface RefreshingCache<T> {
   /**
-   * Returns the cached value. If the value is missing or expired, waits for a refresh. If the value is only due for a refresh, waits up to
-   * two seconds and then returns the old value.
+   * Returns the cached value. If the value is missing or expired, waits for a refresh. If the value is only due for a
+   * refresh, waits up to two seconds and then returns the old value.
    */
   read(): Promise<T>
   /** Calls the listener after each refresh. Returns a function that unsubscribes. */
@@ -16,8 +16,8 @@ export interface RefreshingCache<T> {
 }
 
 /**
- * The pause between two cache refreshes, as a multiple of the time that a refresh takes. Values that load slowly are therefore refreshed
- * less often.
+ * The pause between two cache refreshes, as a multiple of the time that a refresh takes. Values that load slowly are
+ * therefore refreshed less often.
  */
 const PAUSE_FACTOR = 20
 const MAX_PAUSE_MS = 300_000
@@ -31,8 +31,8 @@ const MAX_REFRESH_WAIT_MS = 2_000
  * Creates a cache for the result of the function `load`.
  *
  * @param everyMs - The minimum pause between refreshes. The pause grows if `load` is slow.
- * @param isComplete - Returns false for a partial result, for example while a server starts. A partial result is refreshed after `everyMs`,
- *   however slow `load` was.
+ * @param isComplete - Returns false for a partial result, for example while a server starts. A partial result is
+ *   refreshed after `everyMs`, however slow `load` was.
  */
 export function createRefreshingCache<T>(
   load: () => Promise<T>,
@@ -52,7 +52,8 @@ export function createRefreshingCache<T>(
     try {
       const state = await load()
       last = { state, at: Date.now(), begun: started }
-      // Use the faster of the last two refreshes. The first one reads everything, often while the machine is still starting.
+      // Use the faster of the last two refreshes. The first one reads everything, often while the machine is still
+      // starting.
       const usualMs = Math.min(tookMs, last.at - started)
       tookMs = last.at - started
       pauseMs = isComplete(state) ? Math.min(MAX_PAUSE_MS, Math.max(everyMs, PAUSE_FACTOR * usualMs)) : everyMs
@@ -72,7 +73,8 @@ export function createRefreshingCache<T>(
   }
   const scheduleRefresh = () => {
     clearTimeout(timer)
-    if (listeners.size > 0) timer = setTimeout(() => void refreshShared().then(scheduleRefresh, scheduleRefresh), pauseMs)
+    if (listeners.size > 0)
+      timer = setTimeout(() => void refreshShared().then(scheduleRefresh, scheduleRefresh), pauseMs)
   }
   return {
     async read() {
@@ -102,7 +104,10 @@ export function createRefreshingCache<T>(
   }
 }
 
-/** A cache with one value per name. `key` identifies the version of the value, and `read` is called again only if `key` changes. */
+/**
+ * A cache with one value per name. `key` identifies the version of the value, and `read` is called again only if `key`
+ * changes.
+ */
 type KeyedCache<T> = (name: string, key: string, read: () => Promise<T>) => Promise<T>
 
 export function createKeyedCache<T>(): KeyedCache<T> {

@@ -4,16 +4,16 @@
 interface MapOrderedLimits<T> {
   concurrency: number
   /**
-   * Returns the cost of an item, such as its size. The total cost of all pending items is limited to `maxWeight`, but a single item above
-   * that limit may run alone.
+   * Returns the cost of an item, such as its size. The total cost of all pending items is limited to `maxWeight`, but a
+   * single item above that limit may run alone.
    */
   weight(item: T): number
   maxWeight: number
 }
 
 /**
- * Runs `work` on several items concurrently, and yields the results in input order. The generator does not finish until every started
- * `work` call has settled, even if the consumer stops early.
+ * Runs `work` on several items concurrently, and yields the results in input order. The generator does not finish until
+ * every started `work` call has settled, even if the consumer stops early.
  */
 export async function* mapOrdered<T, R>(
   items: AsyncIterable<T>,
@@ -31,7 +31,8 @@ export async function* mapOrdered<T, R>(
   try {
     for await (const item of items) {
       const itemWeight = weight(item)
-      while (pending.length > 0 && (pending.length >= concurrency || pendingWeight() + itemWeight > maxWeight)) yield* first()
+      while (pending.length > 0 && (pending.length >= concurrency || pendingWeight() + itemWeight > maxWeight))
+        yield* first()
       const result = work(item)
       // Avoid an unhandled rejection. The error is thrown when this result is due.
       result.catch(() => {})
@@ -47,7 +48,8 @@ export async function* mapOrdered<T, R>(
 const DEFAULT_CONCURRENCY = 16
 
 /**
- * Maps the items with a concurrency limit and returns the results in input order. Rejects on the first failure and starts no further items.
+ * Maps the items with a concurrency limit and returns the results in input order. Rejects on the first failure and
+ * starts no further items.
  */
 export async function mapConcurrently<T, R>(
   items: readonly T[],
@@ -73,8 +75,8 @@ export async function mapConcurrently<T, R>(
 }
 
 /**
- * Runs `work` on the items of a stream in any order, with a concurrency limit. After a failure it starts no further items, waits for the
- * running work, and throws the first error.
+ * Runs `work` on the items of a stream in any order, with a concurrency limit. After a failure it starts no further
+ * items, waits for the running work, and throws the first error.
  */
 export async function forEachConcurrently<T>(
   items: AsyncIterable<T> | Iterable<T>,
@@ -98,9 +100,14 @@ export async function forEachConcurrently<T>(
   if (failures.length > 0) throw failures[0]
 }
 
-type Results<T extends readonly (() => Promise<unknown>)[]> = { [K in keyof T]: T[K] extends () => Promise<infer R> ? R : never }
+type Results<T extends readonly (() => Promise<unknown>)[]> = {
+  [K in keyof T]: T[K] extends () => Promise<infer R> ? R : never
+}
 
-/** Runs all tasks concurrently. On the first failure it calls `stop`, waits for the other tasks, and then throws that error. */
+/**
+ * Runs all tasks concurrently. On the first failure it calls `stop`, waits for the other tasks, and then throws that
+ * error.
+ */
 export async function runAllOrStop<const T extends readonly (() => Promise<unknown>)[]>(
   tasks: T,
   stop: () => Promise<void>,

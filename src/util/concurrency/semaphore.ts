@@ -11,7 +11,10 @@ export interface SemaphoreTaskOptions {
   signal?: AbortSignal
   /** The task name that is reported to waiting tasks. */
   name?: string
-  /** The priority of the task, from 1 (highest) to 5 (lowest), as in Temporal. Tasks of equal priority run in arrival order. */
+  /**
+   * The priority of the task, from 1 (highest) to 5 (lowest), as in Temporal. Tasks of equal priority run in arrival
+   * order.
+   */
   priority?: number
   /** Called with the names of the running tasks when this task starts to wait, and again as tasks arrive or finish. */
   onWait?(behind: string[]): void
@@ -27,14 +30,18 @@ interface SemaphoreTask extends Required<Pick<SemaphoreTaskOptions, 'name' | 'pr
 }
 
 /**
- * Creates a semaphore with `limit` slots, plus `urgentSlots` that only tasks of priority 1 may use, so that a restore does not wait for a
- * long backup.
+ * Creates a semaphore with `limit` slots, plus `urgentSlots` that only tasks of priority 1 may use, so that a restore
+ * does not wait for a long backup.
  */
 export function createSemaphore(limit: number, urgentSlots = 0): Semaphore {
   const running: SemaphoreTask[] = []
   const waiting: SemaphoreTask[] = []
   const admit = () => {
-    for (let next = waiting[0]; next && running.length < limit + (next.priority <= URGENT_PRIORITY ? urgentSlots : 0); next = waiting[0]) {
+    for (
+      let next = waiting[0];
+      next && running.length < limit + (next.priority <= URGENT_PRIORITY ? urgentSlots : 0);
+      next = waiting[0]
+    ) {
       running.push(next)
       waiting.shift()
       next.enter()

@@ -16,18 +16,25 @@ interface UntilOptions {
 }
 
 /**
- * Polls `check` until it returns a value other than undefined or false, and returns that value. An error from `check` is rethrown, not
- * retried.
+ * Polls `check` until it returns a value other than undefined or false, and returns that value. An error from `check`
+ * is rethrown, not retried.
  *
  * @throws PROCESS_TIMEOUT after `timeoutMs`, even if `check` hangs.
  * @throws CANCELLED if the signal is aborted.
  */
-export async function until<T>(check: () => Promise<T | undefined | false> | T | undefined | false, options: UntilOptions): Promise<T> {
+export async function until<T>(
+  check: () => Promise<T | undefined | false> | T | undefined | false,
+  options: UntilOptions,
+): Promise<T> {
   const { timeoutMs, everyMs = 50, label, signal } = options
   const ended = new AbortController()
   const { promise: interrupted, reject } = Promise.withResolvers<never>()
-  const timer = setTimeout(() => reject(errors.processTimeout(`waited ${timeoutMs / 1000} s for ${label}`, { object: label })), timeoutMs)
-  const cancel = () => reject(errors.cancelled(`cancelled while waiting for ${label}`, { object: label, cause: signal?.reason }))
+  const timer = setTimeout(
+    () => reject(errors.processTimeout(`waited ${timeoutMs / 1000} s for ${label}`, { object: label })),
+    timeoutMs,
+  )
+  const cancel = () =>
+    reject(errors.cancelled(`cancelled while waiting for ${label}`, { object: label, cause: signal?.reason }))
   if (signal?.aborted) cancel()
   signal?.addEventListener('abort', cancel, { once: true })
   try {
@@ -54,7 +61,10 @@ export async function becomesTrue(check: () => Promise<boolean>, options: UntilO
   })
 }
 
-/** Returns true if a TCP connection succeeds within two seconds, and `ifSilent` if it neither succeeds nor fails in that time. */
+/**
+ * Returns true if a TCP connection succeeds within two seconds, and `ifSilent` if it neither succeeds nor fails in that
+ * time.
+ */
 export async function isPortOpen(host: string, port: number, ifSilent = false): Promise<boolean> {
   const socket = connect({ host, port })
   try {
@@ -68,7 +78,8 @@ export async function isPortOpen(host: string, port: number, ifSilent = false): 
 }
 
 /**
- * Awaits `work`, and meanwhile calls `check` after every `intervalMs`. No check is still running when this function returns or throws.
+ * Awaits `work`, and meanwhile calls `check` after every `intervalMs`. No check is still running when this function
+ * returns or throws.
  *
  * @throws The error of `work`, or of `check`. In the latter case `work` goes on, and the caller must stop it.
  */

@@ -1,8 +1,8 @@
 /**
  * The progress watchdog, which aborts an activity attempt that makes no progress.
  *
- * Shared code (programs, stores, database sessions) finds the current watchdog through AsyncLocalStorage, so drivers do not have to pass it
- * along. Without a watchdog, the reporting functions do nothing.
+ * Shared code (programs, stores, database sessions) finds the current watchdog through AsyncLocalStorage, so drivers do
+ * not have to pass it along. Without a watchdog, the reporting functions do nothing.
  */
 import { AsyncLocalStorage } from 'node:async_hooks'
 import { randomBytes } from 'node:crypto'
@@ -14,13 +14,13 @@ interface WatchedResource {
   /** The name of the resource in the error that reports a stall, such as `pg_dump`. */
   label?: string
   /**
-   * Returns true if the resource is busy. The watchdog polls this method while the attempt reports no other progress. An error counts as
-   * false.
+   * Returns true if the resource is busy. The watchdog polls this method while the attempt reports no other progress.
+   * An error counts as false.
    */
   isWorking?(): Promise<boolean> | boolean
   /**
-   * Releases the resource after a stall. Must be idempotent. If this method throws, its message is added to the error that reports the
-   * stall.
+   * Releases the resource after a stall. Must be idempotent. If this method throws, its message is added to the error
+   * that reports the stall.
    */
   stop?(): Promise<void> | void
 }
@@ -38,9 +38,14 @@ interface WatchdogOptions {
   createError(stall: Stall): Error
 }
 
-/** Timeout for checking or releasing a watched resource. Both calls may hang on the same dead connection as the stalled work. */
+/**
+ * Timeout for checking or releasing a watched resource. Both calls may hang on the same dead connection as the stalled
+ * work.
+ */
 const RESOURCE_TIMEOUT_MS = 20_000
-/** How long the watchdog waits for an aborted attempt to clean up, before it reports the stall without waiting further. */
+/**
+ * How long the watchdog waits for an aborted attempt to clean up, before it reports the stall without waiting further.
+ */
 const CLEANUP_MS = 30_000
 const LONGEST_TICK_MS = 30_000
 
@@ -87,8 +92,8 @@ export class Watchdog {
   }
 
   /**
-   * Registers a resource with the watchdog, and returns a function that unregisters the resource. An earlier resource with the same key is
-   * replaced.
+   * Registers a resource with the watchdog, and returns a function that unregisters the resource. An earlier resource
+   * with the same key is replaced.
    */
   watch(resource: WatchedResource, key: unknown = resource): () => void {
     this.#resources.set(key, resource)
@@ -104,8 +109,8 @@ export class Watchdog {
   }
 
   /**
-   * Runs `body` under the watchdog. After a stall, throws the error that the option `createError` builds, even if `body` ignores the abort
-   * signal and never settles.
+   * Runs `body` under the watchdog. After a stall, throws the error that the option `createError` builds, even if
+   * `body` ignores the abort signal and never settles.
    */
   async run<T>(body: () => Promise<T>): Promise<T> {
     const work = storage.run({ watchdog: this, isPolling: false }, async () => body())
@@ -116,7 +121,10 @@ export class Watchdog {
     if (!(await this.#awaitStall(settled))) return work
     const waitingFor = [...new Set([...this.#resources.values()].flatMap(({ label }) => label ?? []))]
     this.#stalled.abort(this.#createError({ waitingFor, leftovers: [] }))
-    const [leftovers, hasEnded] = await Promise.all([this.#stopAll(), raceTimeout(Math.min(this.timeoutMs, CLEANUP_MS), settled)])
+    const [leftovers, hasEnded] = await Promise.all([
+      this.#stopAll(),
+      raceTimeout(Math.min(this.timeoutMs, CLEANUP_MS), settled),
+    ])
     // The clean-up of the work may have opened connections that hang too.
     const stopErrors = hasEnded ? leftovers : await this.#stopAll()
     const error = this.#createError({ waitingFor, leftovers: stopErrors })
@@ -158,7 +166,10 @@ export class Watchdog {
   async #stopAll(): Promise<string[]> {
     const problems = new Set<string>()
     const stops = [...this.#resources.values()].map(async (resource) => resource.stop?.())
-    await raceTimeout(RESOURCE_TIMEOUT_MS, Promise.all(stops.map((stop) => stop.catch((error: Error) => problems.add(error.message)))))
+    await raceTimeout(
+      RESOURCE_TIMEOUT_MS,
+      Promise.all(stops.map((stop) => stop.catch((error: Error) => problems.add(error.message)))),
+    )
     return [...problems]
   }
 }
@@ -174,9 +185,11 @@ function raceTimeout<T>(ms: number, work: Promise<T>): Promise<T | undefined> {
 export const currentWatchdog = (): Watchdog | undefined => storage.getStore()?.watchdog
 
 /**
- * Returns the watchdog that receives progress reports, or undefined inside `asPolling` (polling does not count as progress).
+ * Returns the watchdog that receives progress reports, or undefined inside `asPolling` (polling does not count as
+ * progress).
  *
- * The result depends on the async context. For use in an event callback, get the watchdog before registering the callback.
+ * The result depends on the async context. For use in an event callback, get the watchdog before registering the
+ * callback.
  */
 export function progressWatchdog(): Watchdog | undefined {
   const store = storage.getStore()
@@ -184,21 +197,24 @@ export function progressWatchdog(): Watchdog | undefined {
 }
 
 /**
- * Tells the watchdog that a unit of work was completed, such as a request or a chunk. Never call this from a timer, which would hide a
- * stall.
+ * Tells the watchdog that a unit of work was completed, such as a request or a chunk. Never call this from a timer,
+ * which would hide a stall.
  */
 export const noteProgress = (): void => progressWatchdog()?.noteProgress()
 
 /**
- * Runs a status check without counting its queries and programs as progress. Otherwise an endless polling loop would never be detected as a
- * stall.
+ * Runs a status check without counting its queries and programs as progress. Otherwise an endless polling loop would
+ * never be detected as a stall.
  */
 export function asPolling<T>(check: () => T): T {
   const watchdog = currentWatchdog()
   return watchdog ? storage.run({ watchdog, isPolling: true }, check) : check()
 }
 
-/** Calls `start` outside the current watchdog. Use this to open a resource that outlives the attempt, such as a shared connection. */
+/**
+ * Calls `start` outside the current watchdog. Use this to open a resource that outlives the attempt, such as a shared
+ * connection.
+ */
 export const withoutWatchdog = <T>(start: () => T): T => storage.exit(start)
 
 /** Registers the resource with the watchdog until the request settles. A successful request counts as progress. */
@@ -213,10 +229,15 @@ export async function watchRequest<T>(resource: WatchedResource, request: Promis
   }
 }
 
-/** Time limit for local file operations that report no progress, such as copying a large file or removing a large tree. */
+/**
+ * Time limit for local file operations that report no progress, such as copying a large file or removing a large tree.
+ */
 export const LOCAL_IO_MS = 6 * 3_600_000
 
-/** Suspends the stall timeout during a deliberate wait or a step that cannot report progress, for at most `limitMs` if it is given. */
+/**
+ * Suspends the stall timeout during a deliberate wait or a step that cannot report progress, for at most `limitMs` if
+ * it is given.
+ */
 export async function allowSilence<T>(work: Promise<T>, limitMs?: number): Promise<T> {
   const resume = progressWatchdog()?.suspend()
   if (!resume) return work
@@ -227,8 +248,8 @@ export async function allowSilence<T>(work: Promise<T>, limitMs?: number): Promi
 }
 
 /**
- * Waits for `work`, but rejects if the watchdog abandons the stalled attempt. This lets the caller's `finally` block run even if `work`
- * hangs.
+ * Waits for `work`, but rejects if the watchdog abandons the stalled attempt. This lets the caller's `finally` block
+ * run even if `work` hangs.
  */
 export async function unlessAbandoned<T>(work: Promise<T>): Promise<T> {
   const signal = currentWatchdog()?.abandoned
@@ -248,5 +269,9 @@ export async function* readChunks(path: PathLike, signal?: AbortSignal): AsyncGe
   }
 }
 
-/** Copies a file with `fs.copyFile`. The kernel reports no progress, so the stall timeout is suspended for up to {@link LOCAL_IO_MS}. */
-export const copyLargeFile = (from: PathLike, to: PathLike): Promise<void> => allowSilence(copyFile(from, to), LOCAL_IO_MS)
+/**
+ * Copies a file with `fs.copyFile`. The kernel reports no progress, so the stall timeout is suspended for up to
+ * {@link LOCAL_IO_MS}.
+ */
+export const copyLargeFile = (from: PathLike, to: PathLike): Promise<void> =>
+  allowSilence(copyFile(from, to), LOCAL_IO_MS)

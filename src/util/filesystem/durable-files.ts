@@ -10,10 +10,15 @@ export async function syncFolder(path: string): Promise<void> {
 }
 
 /**
- * Writes a file and calls fsync on it. To make the directory entry durable too, call `syncFolder`. With the flag `wx`, throws EEXIST if the
- * file exists.
+ * Writes a file and calls fsync on it. To make the directory entry durable too, call `syncFolder`. With the flag `wx`,
+ * throws EEXIST if the file exists.
  */
-export async function writeSynced(path: string, body: Buffer | string, mode: number, flags: 'w' | 'wx' = 'w'): Promise<void> {
+export async function writeSynced(
+  path: string,
+  body: Buffer | string,
+  mode: number,
+  flags: 'w' | 'wx' = 'w',
+): Promise<void> {
   await writeFile(path, body, { mode, flag: flags, flush: true })
 }
 
@@ -45,8 +50,8 @@ export async function readJson<T>(path: string): Promise<T | undefined> {
 }
 
 /**
- * Opens a journal: a JSON file that records the progress of a commit, so that a retry or a rollback can continue after a crash. `read`
- * returns undefined if the file is missing.
+ * Opens a journal: a JSON file that records the progress of a commit, so that a retry or a rollback can continue after
+ * a crash. `read` returns undefined if the file is missing.
  */
 export const openJournal = <T>(path: string) => ({
   read: () => readJson<T>(path),

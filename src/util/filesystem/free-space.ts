@@ -6,8 +6,8 @@ import { formatBytes } from '../../core/format.ts'
 import { ifMissing } from './missing-files.ts'
 
 /**
- * Returns the size of the file system at `path`, and the free space that an unprivileged user can use, in bytes. Without a free inode, no
- * space is free. If the path is missing, uses its nearest existing ancestor.
+ * Returns the size of the file system at `path`, and the free space that an unprivileged user can use, in bytes.
+ * Without a free inode, no space is free. If the path is missing, uses its nearest existing ancestor.
  */
 export async function readDiskSpace(path: string): Promise<{ free: number; total: number; lacksInodes: boolean }> {
   const stats = await statfs(path).catch(ifMissing(undefined))
@@ -29,8 +29,11 @@ export const readFreeBytes = async (path: string): Promise<number> => (await rea
 export async function requireFreeSpace(path: string, bytes: number, action: string, next?: string): Promise<void> {
   const free = await readFreeBytes(path)
   if (free >= bytes) return
-  throw errors.spaceShort(`Cannot ${action}: ${path} has ${formatBytes(free)} free, and ${formatBytes(bytes)} are needed`, {
-    object: path,
-    next,
-  })
+  throw errors.spaceShort(
+    `Cannot ${action}: ${path} has ${formatBytes(free)} free, and ${formatBytes(bytes)} are needed`,
+    {
+      object: path,
+      next,
+    },
+  )
 }

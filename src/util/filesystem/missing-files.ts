@@ -3,7 +3,8 @@ import { access, lstat } from 'node:fs/promises'
 import { hasErrnoCode } from '../../core/errors.ts'
 
 /**
- * Returns a rejection handler that yields `fallback` if the path is missing. It rethrows every other error, such as EACCES or EIO.
+ * Returns a rejection handler that yields `fallback` if the path is missing. It rethrows every other error, such as
+ * EACCES or EIO.
  *
  * @example const names = await readdir(folder).catch(ifMissing([]))
  */

@@ -1,7 +1,8 @@
 /**
  * Reads the mount table, and finds network file systems that do not answer.
  *
- * A call to such a file system blocks one of the four threads of Node's pool, and cannot be cancelled. So a child process asks first.
+ * A call to such a file system blocks one of the four threads of Node's pool, and cannot be cancelled. So a child
+ * process asks first.
  */
 import { spawn } from 'node:child_process'
 import { readFile } from 'node:fs/promises'
@@ -29,7 +30,8 @@ const CACHE_MS = 1_000
 export async function readMountTable(): Promise<Mount[]> {
   const table = (await readFile('/proc/self/mountinfo', 'utf8').catch(ignoreErrno('ENOENT'))) ?? ''
   // Paths have octal escapes for white space.
-  const decode = (field = '') => field.replace(/\\([0-7]{3})/g, (_, code: string) => String.fromCharCode(Number.parseInt(code, 8)))
+  const decode = (field = '') =>
+    field.replace(/\\([0-7]{3})/g, (_, code: string) => String.fromCharCode(Number.parseInt(code, 8)))
   return table.split('\n').map((line) => {
     const [, , device = '', origin, path] = line.split(' ')
     return { device, origin: decode(origin), path: decode(path), type: / - (\S+)/.exec(line)?.[1] ?? '' }
@@ -46,8 +48,8 @@ export const findMount = (mounts: readonly Mount[], path: string): Mount | undef
 const probes = new Map<string, Promise<string | undefined>>()
 
 /**
- * Returns the output of a program, or undefined if it has not exited in time. The program then keeps waiting. Until it exits, later calls
- * return undefined at once, so a silent mount costs one process and one timeout.
+ * Returns the output of a program, or undefined if it has not exited in time. The program then keeps waiting. Until it
+ * exits, later calls return undefined at once, so a silent mount costs one process and one timeout.
  */
 function probe(mounts: readonly Mount[], program: string, ...args: string[]): Promise<string | undefined> {
   // A new mount at the same path gets a new probe.
@@ -72,7 +74,10 @@ function probe(mounts: readonly Mount[], program: string, ...args: string[]): Pr
 const isSilent = async (mounts: readonly Mount[], { path }: Mount): Promise<boolean> =>
   (await probe(mounts, 'stat', '--file-system', '--', path)) === undefined
 
-/** Describes the file system of `path`, which need not exist. Starts no process on a machine without network file systems. */
+/**
+ * Describes the file system of `path`, which need not exist. Starts no process on a machine without network file
+ * systems.
+ */
 export async function inspectFileSystem(path: string): Promise<'local' | 'remote' | 'silent'> {
   const mounts = await readMountTable()
   if (!mounts.some(isRemote)) return 'local'

@@ -8,7 +8,10 @@ import { hasErrnoCode } from '../../core/errors.ts'
 /** Containers can share a temporary folder, and a process ID has a meaning only in its own namespace. */
 const getNamespace = (): number => statSync('/proc/self/ns/pid').ino
 
-/** Creates a private directory in the system's temporary folder. `purpose` is one lower-case word. The caller removes the directory. */
+/**
+ * Creates a private directory in the system's temporary folder. `purpose` is one lower-case word. The caller removes
+ * the directory.
+ */
 export const createProcessTempDir = (purpose: string): Promise<string> =>
   mkdtemp(join(tmpdir(), `holdfast-${purpose}-${getNamespace()}-${process.pid}-`))
 

@@ -4,7 +4,10 @@ import { redact } from './redaction.ts'
 
 export type { Logger } from 'pino'
 
-/** Creates a logger that passes each line to `write`, after redacting secrets from all fields, messages and stack traces. */
+/**
+ * Creates a logger that passes each line to `write`, after redacting secrets from all fields, messages and stack
+ * traces.
+ */
 export function createLogger(write: (line: string) => void, level = 'info'): Logger {
   const options: LoggerOptions = {
     level,
@@ -19,7 +22,10 @@ export function createLogger(write: (line: string) => void, level = 'info'): Log
 
 let root: Logger | undefined
 
-/** Returns the logger of a component. HOLDFAST_LOG_LEVEL sets the level: trace, debug, info (the default), warn or error. */
+/**
+ * Returns the logger of a component. HOLDFAST_LOG_LEVEL sets the level: trace, debug, info (the default), warn or
+ * error.
+ */
 export function logger(component: string): Logger {
   root ??= createLogger((line) => process.stderr.write(line), process.env.HOLDFAST_LOG_LEVEL || 'info')
   return root.child({ component })

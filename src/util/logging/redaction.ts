@@ -13,12 +13,17 @@ const CREDENTIAL_ARGUMENT = /(--[\w-]*(pass(word)?|token|secret|key)|\bAUTH( \S+
 /** Matches the text before the password of a URL. */
 const URL_USER = /:\/\/[^:/@\s]*:$/
 
-/** Registers a secret for redaction from log output. For a connection string, also registers the password on its own. */
+/**
+ * Registers a secret for redaction from log output. For a connection string, also registers the password on its own.
+ */
 export function hideSecret(value: string): void {
   for (const word of listSpellings(value)) secrets.add(word)
 }
 
-/** Like {@link hideSecret}, for a secret that changes often. Only the newest `keep` values of each `origin` stay registered. */
+/**
+ * Like {@link hideSecret}, for a secret that changes often. Only the newest `keep` values of each `origin` stay
+ * registered.
+ */
 export function hideRotatingSecret(origin: string, value: string, keep: number): void {
   const values = rotatingSecrets.get(origin) ?? new Map<string, string[]>()
   values.delete(value)
@@ -37,8 +42,8 @@ export function redact(text: string): string {
 }
 
 /**
- * Replaces the given secrets in the text with `mask`. A secret that looks like an ordinary word is replaced only if it is labelled as a
- * credential, because a gap in a known sentence would reveal the word.
+ * Replaces the given secrets in the text with `mask`. A secret that looks like an ordinary word is replaced only if it
+ * is labelled as a credential, because a gap in a known sentence would reveal the word.
  */
 export function maskSecrets(text: string, values: Iterable<string>, mask = '***'): string {
   // Replace the longest first, because one secret may contain another.
@@ -59,9 +64,12 @@ export function maskSecrets(text: string, values: Iterable<string>, mask = '***'
 function extractPasswords(connection: string): string[] {
   const words = /\bpassword\s*=\s*(?:'((?:[^'\\]|\\.)*)'|(\S+))/.exec(connection)
   const url = /^\w+:\/\/[^:/@\s]*:([^@\s]*)@/.exec(connection)
-  return [words?.[1]?.replace(/\\(.)/g, '$1'), words?.[2], url?.[1], url?.[1] === undefined ? undefined : tryDecodeUri(url[1])].filter(
-    (word) => word !== undefined,
-  )
+  return [
+    words?.[1]?.replace(/\\(.)/g, '$1'),
+    words?.[2],
+    url?.[1],
+    url?.[1] === undefined ? undefined : tryDecodeUri(url[1]),
+  ].filter((word) => word !== undefined)
 }
 
 function tryDecodeUri(text: string): string | undefined {

@@ -1,9 +1,9 @@
 /**
  * A circuit breaker for peers that stop answering without closing their connections, as in a network partition.
  *
- * After three seconds without an answer, the peer is probed. If the probe answers, the requests are only slow, and continue. After nine
- * seconds without any answer, they are aborted, and the peer is marked unreachable for all processes of this user. Later callers then wait
- * at most one second for a probe, and its answer removes the mark.
+ * After three seconds without an answer, the peer is probed. If the probe answers, the requests are only slow, and
+ * continue. After nine seconds without any answer, they are aborted, and the peer is marked unreachable for all
+ * processes of this user. Later callers then wait at most one second for a probe, and its answer removes the mark.
  */
 import { createHash } from 'node:crypto'
 import { lstatSync, mkdirSync, readlinkSync, rmSync, writeFileSync } from 'node:fs'
@@ -17,8 +17,9 @@ export interface Peer {
   /** Identifies the peer across processes, for example by its URL. */
   key: string
   /**
-   * Sends a cheap request over a new connection. A rejection counts as an answer too, because a refused connection or a denied request
-   * makes nobody wait. Resolve with false to report that no answer can arrive, for example without a route to the host.
+   * Sends a cheap request over a new connection. A rejection counts as an answer too, because a refused connection or a
+   * denied request makes nobody wait. Resolve with false to report that no answer can arrive, for example without a
+   * route to the host.
    */
   probe(signal: AbortSignal): Promise<unknown>
   /** Builds the error that `callPeer` throws if the peer is silent. */
@@ -30,9 +31,14 @@ const PROBE_AFTER_MS = 3_000
 const UNREACHABLE_AFTER_MS = 9_000
 /** For this long after a peer was marked, callers fail without a probe. */
 const FAIL_FAST_MS = 3_000
-/** How long callers wait for the probe of a marked peer. The probe continues without them, so that a distant peer can still answer it. */
+/**
+ * How long callers wait for the probe of a marked peer. The probe continues without them, so that a distant peer can
+ * still answer it.
+ */
 const SHORT_PROBE_MS = 1_000
-/** A mark expires, because short-lived processes never see the answer of a peer that needs longer than `SHORT_PROBE_MS`. */
+/**
+ * A mark expires, because short-lived processes never see the answer of a peer that needs longer than `SHORT_PROBE_MS`.
+ */
 const MARK_LIFETIME_MS = 300_000
 
 /** The start of the name of each user's folder of marks, in the temporary directory. */
@@ -43,10 +49,15 @@ const circuits = new Map<string, Circuit>()
 /**
  * Runs a request of any duration, and aborts it if the peer is silent.
  *
- * @param request - Gets a signal that is aborted if the peer is silent or `signal` is aborted. After silence, its result is not awaited.
+ * @param request - Gets a signal that is aborted if the peer is silent or `signal` is aborted. After silence, its
+ *   result is not awaited.
  * @throws The error of `peer.createError` if the peer is silent. The request may or may not have reached the peer.
  */
-export function callPeer<T>(peer: Peer, request: (signal: AbortSignal) => Promise<T>, signal?: AbortSignal): Promise<T> {
+export function callPeer<T>(
+  peer: Peer,
+  request: (signal: AbortSignal) => Promise<T>,
+  signal?: AbortSignal,
+): Promise<T> {
   const circuit = circuits.get(peer.key) ?? new Circuit(peer.key)
   circuits.set(peer.key, circuit)
   return circuit.call(peer, request, signal)
@@ -57,11 +68,19 @@ export function stopProbes(): void {
   for (const circuit of circuits.values()) circuit.abandonProbe()
 }
 
-/** Returns true for a Node error code which means that packets do not reach the peer. Any other connection error is an answer. */
-export const isSilenceCode = (code: string | undefined): boolean => /^(ETIMEDOUT|E(HOST|NET)UNREACH|EAI_AGAIN)$/.test(code ?? '')
+/**
+ * Returns true for a Node error code which means that packets do not reach the peer. Any other connection error is an
+ * answer.
+ */
+export const isSilenceCode = (code: string | undefined): boolean =>
+  /^(ETIMEDOUT|E(HOST|NET)UNREACH|EAI_AGAIN)$/.test(code ?? '')
 
 /** A `Peer.probe` that opens a TCP connection, sends `greeting`, and waits for any reaction of the server. */
-export function probePort(address: { host: string; port: number }, greeting: Buffer, signal: AbortSignal): Promise<boolean> {
+export function probePort(
+  address: { host: string; port: number },
+  greeting: Buffer,
+  signal: AbortSignal,
+): Promise<boolean> {
   const socket = connect({ ...address, signal })
   socket.write(greeting)
   return new Promise<boolean>((resolve) => {
@@ -115,7 +134,10 @@ class Circuit {
         this.#startProbe(peer)
         await Promise.race([promise, admitted.promise])
       }
-      const result = await Promise.race([promise, request(signal ? AbortSignal.any([signal, aborter.signal]) : aborter.signal)])
+      const result = await Promise.race([
+        promise,
+        request(signal ? AbortSignal.any([signal, aborter.signal]) : aborter.signal),
+      ])
       this.#noteAnswer()
       return result
     } finally {
@@ -201,12 +223,16 @@ class Circuit {
     return attempt(() => {
       if (createsFolder) mkdirSync(folder, { recursive: true, mode: 0o700 })
       const stats = lstatSync(folder)
-      return stats.isDirectory() && stats.uid === uid && (stats.mode & 0o077) === 0 ? use(join(folder, this.#markName)) : undefined
+      return stats.isDirectory() && stats.uid === uid && (stats.mode & 0o077) === 0
+        ? use(join(folder, this.#markName))
+        : undefined
     })
   }
 }
 
-/** Returns undefined if `action` throws. Without the shared marks, each process only has to detect the silence itself. */
+/**
+ * Returns undefined if `action` throws. Without the shared marks, each process only has to detect the silence itself.
+ */
 function attempt<T>(action: () => T): T | undefined {
   try {
     return action()

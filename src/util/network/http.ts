@@ -1,4 +1,7 @@
-/** The HTTP client for all outgoing requests: timeouts, TLS, cancellation, streaming, and errors that never contain a secret. */
+/**
+ * The HTTP client for all outgoing requests: timeouts, TLS, cancellation, streaming, and errors that never contain a
+ * secret.
+ */
 import { readFile } from 'node:fs/promises'
 import type { LookupFunction } from 'node:net'
 import type { Readable } from 'node:stream'
@@ -27,18 +30,24 @@ export interface HttpRequest {
   /** The trusted certificate authority in PEM format, instead of the system's. */
   ca?: string
   /**
-   * If set, the request uses its own connection instead of the pool, so the host name is resolved again. `lookup` replaces the DNS
-   * resolver. `cert` and `key` are a client certificate and its private key, in PEM format.
+   * If set, the request uses its own connection instead of the pool, so the host name is resolved again. `lookup`
+   * replaces the DNS resolver. `cert` and `key` are a client certificate and its private key, in PEM format.
    */
   newConnection?: { lookup?: LookupFunction; cert?: string; key?: string }
   followRedirects?: boolean
-  /** The name of the server in error messages. Defaults to the origin of the URL, because the rest of the URL may be secret. */
+  /**
+   * The name of the server in error messages. Defaults to the origin of the URL, because the rest of the URL may be
+   * secret.
+   */
   peer?: string
   /** A description of the request for error messages. */
   action?: string
   /** The error code to throw after a connection failure or timeout. Defaults to SOURCE_UNREACHABLE. */
   errorCode?: ErrorCode
-  /** The name of the source setting that controls the timeout. A timeout error advises the operator to raise this setting. */
+  /**
+   * The name of the source setting that controls the timeout. A timeout error advises the operator to raise this
+   * setting.
+   */
   timeoutKey?: string
 }
 
@@ -62,13 +71,19 @@ const loadUndici = () => import('undici')
  * @throws CANCELLED if the signal is aborted.
  * @throws SOURCE_UNREACHABLE, or `errorCode`, if the connection fails or times out.
  */
-export async function withResponse<T>(url: string, options: HttpRequest, read: (response: HttpResponse) => Promise<T> | T): Promise<T> {
+export async function withResponse<T>(
+  url: string,
+  options: HttpRequest,
+  read: (response: HttpResponse) => Promise<T> | T,
+): Promise<T> {
   const { method, json, idleMs = 0, headersMs = idleMs, ca, newConnection } = options
   const { Agent, interceptors, request } = await loadUndici()
   const address = new URL(url)
   const { signal, toError } = startRequest({ ...options, peer: options.peer ?? address.origin })
   const agent = newConnection ? new Agent({ connect: { ca, ...newConnection } }) : await getConnectionPool(ca)
-  const dispatcher = options.followRedirects ? agent.compose(interceptors.redirect({ maxRedirections: MAX_REDIRECTS })) : agent
+  const dispatcher = options.followRedirects
+    ? agent.compose(interceptors.redirect({ maxRedirections: MAX_REDIRECTS }))
+    : agent
   const headers = { ...basicAuthHeader(address), 'content-type': json && 'application/json', ...options.headers }
   const body = json ? JSON.stringify(json) : options.body
   const fail = (error: unknown): never => {
@@ -84,9 +99,22 @@ export async function withResponse<T>(url: string, options: HttpRequest, read: (
   let response: Dispatcher.ResponseData | undefined
   try {
     if (signal.aborted) fail(signal.reason)
-    response = await request(url, { method, headers, body, signal, dispatcher, headersTimeout: headersMs, bodyTimeout: idleMs }).catch(fail)
+    response = await request(url, {
+      method,
+      headers,
+      body,
+      signal,
+      dispatcher,
+      headersTimeout: headersMs,
+      bodyTimeout: idleMs,
+    }).catch(fail)
     const status = response.statusCode
-    return await read({ status, ok: status >= 200 && status < 300, headers: response.headers, body: readBody(response.body) })
+    return await read({
+      status,
+      ok: status >= 200 && status < 300,
+      headers: response.headers,
+      body: readBody(response.body),
+    })
   } finally {
     // Destroying an unread body emits an abort error.
     response?.body.on('error', () => {}).destroy()
@@ -95,7 +123,10 @@ export async function withResponse<T>(url: string, options: HttpRequest, read: (
   }
 }
 
-/** Sends a request, and returns the response with its whole body as UTF-8 text. Throws the same errors as `withResponse`. */
+/**
+ * Sends a request, and returns the response with its whole body as UTF-8 text. Throws the same errors as
+ * `withResponse`.
+ */
 export const requestText = (url: string, options: HttpRequest) =>
   withResponse(url, options, async ({ body, ...response }) => ({ ...response, text: await text(body) }))
 
@@ -131,21 +162,33 @@ export function startRequest(options: HttpRequest & { peer: string }) {
   const timeout = timeoutMs === undefined ? undefined : AbortSignal.timeout(timeoutMs)
   const detail = action === undefined ? '' : `: ${action}`
   const toError = (cause: unknown): HoldfastError => {
-    if (options.signal?.aborted) return errors.cancelled(`The request to ${peer} was cancelled${detail}`, { object: peer, cause })
+    if (options.signal?.aborted)
+      return errors.cancelled(`The request to ${peer} was cancelled${detail}`, { object: peer, cause })
     if (cause instanceof HoldfastError) return cause
     // `fetch` wraps the reason in a generic error.
     const reason = cause instanceof Error && cause.cause instanceof Error ? cause.cause : cause
     if (reason instanceof HoldfastError) return reason
     const { code } = reason as NodeJS.ErrnoException
-    const idleLimits: Record<string, number | undefined> = { UND_ERR_HEADERS_TIMEOUT: headersMs, UND_ERR_BODY_TIMEOUT: idleMs }
+    const idleLimits: Record<string, number | undefined> = {
+      UND_ERR_HEADERS_TIMEOUT: headersMs,
+      UND_ERR_BODY_TIMEOUT: idleMs,
+    }
     const expiredMs = timeout?.aborted ? timeoutMs : idleLimits[code ?? '']
     if (expiredMs) {
       const next = timeoutKey && `check the server's load, or raise ${timeoutKey} of the source`
-      return new HoldfastError(errorCode, `${peer} did not answer within ${expiredMs / 1000} s${detail}`, { object: peer, cause, next })
+      return new HoldfastError(errorCode, `${peer} did not answer within ${expiredMs / 1000} s${detail}`, {
+        object: peer,
+        cause,
+        next,
+      })
     }
     const next = errorCode === 'SOURCE_UNREACHABLE' ? explainNetworkError(code, 'tls.caFile')?.next : undefined
     // If all addresses of a host fail, the error has only a code.
-    return new HoldfastError(errorCode, `Cannot connect to ${peer}${detail}: ${messageOf(reason) || code}`, { object: peer, cause, next })
+    return new HoldfastError(errorCode, `Cannot connect to ${peer}${detail}: ${messageOf(reason) || code}`, {
+      object: peer,
+      cause,
+      next,
+    })
   }
   return { signal: AbortSignal.any([options.signal, timeout].filter((signal) => signal !== undefined)), toError }
 }
@@ -162,7 +205,10 @@ export const isUnencryptedRemoteUrl = (url: string | undefined): boolean =>
 export async function readCaFile({ caFile }: { caFile?: string }): Promise<string | undefined> {
   if (caFile === undefined) return undefined
   return readFile(caFile, 'utf8').catch((error: NodeJS.ErrnoException) => {
-    throw errors.secretMissing(`Cannot read tls.caFile ${caFile}: ${error.code}`, { object: caFile, next: "let the worker's user read it" })
+    throw errors.secretMissing(`Cannot read tls.caFile ${caFile}: ${error.code}`, {
+      object: caFile,
+      next: "let the worker's user read it",
+    })
   })
 }
 

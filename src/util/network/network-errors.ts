@@ -16,16 +16,26 @@ export function explainNetworkError(code: string | undefined, caSetting: string)
   const rules: [RegExp, string, isPermanent?: true][] = [
     [/^ECONNREFUSED$/, 'check that the server is running, and that it listens on this address and port'],
     [/^(ENOTFOUND|EAI_\w+)$/, 'correct the host name, or check the DNS resolver of this machine'],
-    [/^(ETIMEDOUT|E(HOST|NET)UNREACH|UND_ERR_CONNECT_TIMEOUT)$/, 'check the address, and that no firewall blocks this machine'],
+    [
+      /^(ETIMEDOUT|E(HOST|NET)UNREACH|UND_ERR_CONNECT_TIMEOUT)$/,
+      'check the address, and that no firewall blocks this machine',
+    ],
     [/^ERR_TLS_CERT_ALTNAME_INVALID$/, "connect with a host name that the server's certificate lists", true],
-    [/^CERT_(HAS_EXPIRED|NOT_YET_VALID|REVOKED)$/, "replace the server's certificate, or correct the clock of this machine", true],
+    [
+      /^CERT_(HAS_EXPIRED|NOT_YET_VALID|REVOKED)$/,
+      "replace the server's certificate, or correct the clock of this machine",
+      true,
+    ],
     [/CRL/, "provide a current revocation list for every authority in the server's certificate chain", true],
     [
       /SELF_SIGNED|^UNABLE_TO_(GET_ISSUER|VERIFY_LEAF)|^CERT_/,
       `set ${caSetting} to the authority that signed the server's certificate`,
       true,
     ],
-    [/^ERR_(O?SSL|TLS)_|^EPROTO$/, 'check that the port uses TLS, and check the TLS versions and the client certificate and key'],
+    [
+      /^ERR_(O?SSL|TLS)_|^EPROTO$/,
+      'check that the port uses TLS, and check the TLS versions and the client certificate and key',
+    ],
   ]
   const [, next, isPermanent] = rules.find(([pattern]) => pattern.test(code ?? '')) ?? []
   return next === undefined ? undefined : { next, isPermanent }

@@ -13,9 +13,12 @@ export interface PagedListing<Page, Position extends object> {
 /**
  * Yields all pages of a listing.
  *
- * @throws The error of `createError` if a page says that more follow, but its next position is empty or was requested before.
+ * @throws The error of `createError` if a page says that more follow, but its next position is empty or was requested
+ *   before.
  */
-export async function* readAllPages<Page, Position extends object>(listing: PagedListing<Page, Position>): AsyncGenerator<Page> {
+export async function* readAllPages<Page, Position extends object>(
+  listing: PagedListing<Page, Position>,
+): AsyncGenerator<Page> {
   const requested = new Set<string>()
   for (let position: Position | undefined = listing.first; position; ) {
     requested.add(JSON.stringify(position))

@@ -11,7 +11,10 @@ export interface SshHost {
 
 export const SSH_CONNECT_SECONDS = 15
 
-/** Returns the arguments of ssh that precede the host. ssh uses the first value of an option, so earlier arguments override these. */
+/**
+ * Returns the arguments of ssh that precede the host. ssh uses the first value of an option, so earlier arguments
+ * override these.
+ */
 export function buildSshArgs({ port, user, identityFile, knownHostsFile }: SshHost): string[] {
   const options = {
     // Never prompt, because no user is present, and reject unknown host keys.

@@ -1,8 +1,9 @@
 /**
  * Forwards a loopback port of this process to a destination behind an SSH bastion.
  *
- * The port belongs to this process, and so stays the same when ssh is restarted. Its connections are piped to the Unix socket of `ssh -L`
- * in a private folder. ssh starts on demand, stops when it is idle, and never keeps the process from exiting.
+ * The port belongs to this process, and so stays the same when ssh is restarted. Its connections are piped to the Unix
+ * socket of `ssh -L` in a private folder. ssh starts on demand, stops when it is idle, and never keeps the process from
+ * exiting.
  */
 import { once } from 'node:events'
 import { existsSync, mkdtempSync, rmSync } from 'node:fs'
@@ -22,9 +23,15 @@ import { buildSshArgs, SSH_CONNECT_SECONDS, type SshHost } from './ssh-options.t
 export interface SshTunnel {
   /** The port on 127.0.0.1. It stays open until the process exits. */
   port: number
-  /** Starts ssh unless it runs. Throws SOURCE_UNREACHABLE, which is not retryable for a problem with a key, TOOL_MISSING or CANCELLED. */
+  /**
+   * Starts ssh unless it runs. Throws SOURCE_UNREACHABLE, which is not retryable for a problem with a key, TOOL_MISSING
+   * or CANCELLED.
+   */
   start(signal?: AbortSignal): Promise<unknown>
-  /** Returns an error if the bastion has refused to forward a connection after `since`, which is a value of `performance.now()`. */
+  /**
+   * Returns an error if the bastion has refused to forward a connection after `since`, which is a value of
+   * `performance.now()`.
+   */
   findFailure(since: number): Promise<HoldfastError | undefined>
 }
 
@@ -86,7 +93,11 @@ async function createTunnel(bastion: SshHost, destination: string): Promise<SshT
     port: (server.address() as AddressInfo).port,
     start,
     async findFailure(since) {
-      const isRefused = await becomesTrue(async () => refusal.at >= since, { timeoutMs: MESSAGE_WAIT_MS, everyMs: 10, label: 'ssh' })
+      const isRefused = await becomesTrue(async () => refusal.at >= since, {
+        timeoutMs: MESSAGE_WAIT_MS,
+        everyMs: 10,
+        label: 'ssh',
+      })
       return isRefused ? tunnelError(bastion, destination, refusal.reason) : undefined
     },
   }
@@ -103,7 +114,10 @@ function pipeToSocket(client: Socket, path: string): void {
 }
 
 interface SshProcess {
-  /** Resolves with the path of the forwarded socket after the login. Only a caller that waits here keeps this process alive. */
+  /**
+   * Resolves with the path of the forwarded socket after the login. Only a caller that waits here keeps this process
+   * alive.
+   */
   waitForLogin(signal?: AbortSignal): Promise<string>
   isRunning(): boolean
   stop(): void
@@ -151,7 +165,11 @@ function startSsh(bastion: SshHost, destination: string, onRefusal: (reason: str
 
 /** The messages of ssh, each with the next step. */
 const CAUSES = [
-  { pattern: /Host key verification failed/, next: "verify the bastion's host key, and add it to knownHostsFile", retryable: false },
+  {
+    pattern: /Host key verification failed/,
+    next: "verify the bastion's host key, and add it to knownHostsFile",
+    retryable: false,
+  },
   {
     pattern: /Permission denied \(|Too many authentication failures/,
     next: 'check ssh.user, and add the public key of identityFile to authorized_keys on the bastion',
@@ -162,13 +180,18 @@ const CAUSES = [
     next: "allow forwarding to this address in the bastion's sshd_config (AllowTcpForwarding, PermitOpen) and authorized_keys",
     retryable: false,
   },
-  { pattern: /^connect failed/, next: 'check that the server is running, and that the bastion can reach it', retryable: true },
+  {
+    pattern: /^connect failed/,
+    next: 'check that the server is running, and that the bastion can reach it',
+    retryable: true,
+  },
 ]
 
 function tunnelError({ host }: SshHost, destination: string, reason: string): HoldfastError {
   const hostKey = explainHostKeyFailure(reason)
   const cause = hostKey ? { next: hostKey.next, retryable: false } : CAUSES.find(({ pattern }) => pattern.test(reason))
-  const { next = 'check ssh.host and ssh.port, and that this machine can reach the bastion', retryable = true } = cause ?? {}
+  const { next = 'check ssh.host and ssh.port, and that this machine can reach the bastion', retryable = true } =
+    cause ?? {}
   const problem = hostKey?.reason ?? `ssh: ${reason.trim()}`
   const message = `Cannot connect to ${destination} through the bastion ${host}: ${problem}`
   return errors.sourceUnreachable(message, { object: host, next, retryable, details: { problem } })

@@ -20,8 +20,8 @@ const CANCELLED = 1
 const NOT_FOUND = 5
 
 /**
- * By default, gRPC shares sockets within a process, so a new connection would wait for the backoff of an attempt from during a partition.
- * That backoff would grow to two minutes.
+ * By default, gRPC shares sockets within a process, so a new connection would wait for the backoff of an attempt from
+ * during a partition. That backoff would grow to two minutes.
  */
 const CHANNEL_OPTIONS = { 'grpc.use_local_subchannel_pool': 1, 'grpc.max_reconnect_backoff_ms': 5_000 }
 
@@ -41,7 +41,10 @@ export interface TemporalEndpoint {
  * @throws TEMPORAL_UNREACHABLE if the connection fails.
  * @throws CONFIG_INVALID if the environment profile cannot be read.
  */
-export async function connectClient({ address, namespace, standby }: TemporalEndpoint, signal?: AbortSignal): Promise<Client> {
+export async function connectClient(
+  { address, namespace, standby }: TemporalEndpoint,
+  signal?: AbortSignal,
+): Promise<Client> {
   const settings = connectionSettings(address, standby)
   try {
     return new Client({ connection: await openConnection(settings, signal), namespace })
@@ -50,7 +53,9 @@ export async function connectClient({ address, namespace, standby }: TemporalEnd
   }
 }
 
-/** Calls Temporal on a new connection, and closes it. Throws TEMPORAL_UNREACHABLE, or PROCESS_TIMEOUT after `timeoutMs`. */
+/**
+ * Calls Temporal on a new connection, and closes it. Throws TEMPORAL_UNREACHABLE, or PROCESS_TIMEOUT after `timeoutMs`.
+ */
 export async function withShortConnection<T>(
   endpoint: TemporalEndpoint,
   timeoutMs: number,
@@ -61,10 +66,15 @@ export async function withShortConnection<T>(
     const client = await connectClient(endpoint, ended.signal)
     return { result: await client.withDeadline(Date.now() + timeoutMs, () => call(client)) }
   }
-  return (await until(connectAndCall, { timeoutMs, label: `Temporal at ${endpoint.address}` }).finally(() => ended.abort())).result
+  return (
+    await until(connectAndCall, { timeoutMs, label: `Temporal at ${endpoint.address}` }).finally(() => ended.abort())
+  ).result
 }
 
-/** Opens a connection that is safe to close at any time. A call that waits for a retry then fails with the gRPC status CANCELLED. */
+/**
+ * Opens a connection that is safe to close at any time. A call that waits for a retry then fails with the gRPC status
+ * CANCELLED.
+ */
 export async function openConnection(options: ConnectionOptions, signal?: AbortSignal): Promise<Connection> {
   const connection = Connection.lazy({
     ...options,
@@ -84,7 +94,10 @@ export async function openConnection(options: ConnectionOptions, signal?: AbortS
 type Interceptor = ReturnType<typeof makeGrpcRetryInterceptor>
 type GrpcCall = ReturnType<Parameters<Interceptor>[1]>
 
-/** The SDK 1.24 retries from a timer. If the connection was closed meanwhile, gRPC throws in that timer, which would crash the process. */
+/**
+ * The SDK 1.24 retries from a timer. If the connection was closed meanwhile, gRPC throws in that timer, which would
+ * crash the process.
+ */
 const retryUntilClosed: Interceptor = (options, nextCall) =>
   makeGrpcRetryInterceptor(defaultGrpcRetryOptions())(options, (attempt) => {
     try {
@@ -117,7 +130,9 @@ export function parseAddress(address: string): { host: string; port: number } {
   return { host, port: Number(port) }
 }
 
-/** The start of an HTTP/2 connection. A server answers it with its settings, or closes the connection if it expects TLS. */
+/**
+ * The start of an HTTP/2 connection. A server answers it with its settings, or closes the connection if it expects TLS.
+ */
 const HTTP2_PREFACE = Buffer.from('PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n')
 
 /**
@@ -135,8 +150,8 @@ export function callTemporal<T>(address: string, request: (signal: AbortSignal) 
 }
 
 /**
- * Creates a shared connection that opens on first use. After a failed attempt, the next call of `connected` reconnects. Each call checks
- * that the server answers, so that the caller's requests do not wait for a silent server.
+ * Creates a shared connection that opens on first use. After a failed attempt, the next call of `connected` reconnects.
+ * Each call checks that the server answers, so that the caller's requests do not wait for a silent server.
  */
 export function createConnection(endpoint: TemporalEndpoint): { connected(): Promise<Client>; close(): Promise<void> } {
   let client: Promise<Client> | undefined
@@ -147,7 +162,9 @@ export function createConnection(endpoint: TemporalEndpoint): { connected(): Pro
     })
     const opened = await client
     await opened
-      .withAbortSignal(signal, () => opened.withDeadline(Date.now() + CONNECT_TIMEOUT_MS, () => opened.workflowService.getSystemInfo({})))
+      .withAbortSignal(signal, () =>
+        opened.withDeadline(Date.now() + CONNECT_TIMEOUT_MS, () => opened.workflowService.getSystemInfo({})),
+      )
       .catch((cause: unknown) => {
         throw temporalUnreachableError(endpoint.address, cause, endpoint.standby)
       })
@@ -166,7 +183,11 @@ export const parseLocalPort = (address: string): number | undefined =>
   Number(/^(?:127\.0\.0\.1|localhost):(\d+)$/.exec(address)?.[1]) || undefined
 
 /** Creates the TEMPORAL_UNREACHABLE error for a failed connection. `standby` is the other server of a pair. */
-export function temporalUnreachableError(address: string, cause: unknown, standby?: TemporalEndpoint['standby']): HoldfastError {
+export function temporalUnreachableError(
+  address: string,
+  cause: unknown,
+  standby?: TemporalEndpoint['standby'],
+): HoldfastError {
   if (standby)
     return errors.temporalUnreachable(`Temporal at ${address} does not answer: ${messageOf(cause)}`, {
       object: address,
@@ -207,21 +228,26 @@ export function missingNamespace(error: unknown): HoldfastError | undefined {
 
 function parseMissingNamespace(error: unknown): string | undefined {
   // Read the message, because the errors of a NativeConnection have empty `details`.
-  if (isGrpcServiceError(error)) return error.code === NOT_FOUND ? /Namespace (\S+) is not found/.exec(error.message)?.[1] : undefined
+  if (isGrpcServiceError(error))
+    return error.code === NOT_FOUND ? /Namespace (\S+) is not found/.exec(error.message)?.[1] : undefined
   // A worker's error is not a gRPC error, and includes the status code only in its message.
   return /^Namespace (\S+) was not found .*code: NotFound/.exec(messageOf(error))?.[1]
 }
 
 /**
- * Returns the options for `Connection.connect` and `NativeConnection.connect`. TLS, the API key and metadata come from the environment
- * profile (TEMPORAL_* variables, TEMPORAL_CONFIG_FILE). A profile for a different address is ignored, so that its credentials are not sent
- * to the wrong server. A profile for the `standby` of the server applies to both.
+ * Returns the options for `Connection.connect` and `NativeConnection.connect`. TLS, the API key and metadata come from
+ * the environment profile (TEMPORAL_* variables, TEMPORAL_CONFIG_FILE). A profile for a different address is ignored,
+ * so that its credentials are not sent to the wrong server. A profile for the `standby` of the server applies to both.
  *
  * @throws CONFIG_INVALID if the profile cannot be read.
  */
-export function connectionSettings(address: string, standby?: TemporalEndpoint['standby']): ClientConnectConfig['connectionOptions'] {
+export function connectionSettings(
+  address: string,
+  standby?: TemporalEndpoint['standby'],
+): ClientConnectConfig['connectionOptions'] {
   const { connectionOptions } = loadProfile()
-  const isOtherServer = connectionOptions.address !== undefined && ![address, standby?.address].includes(connectionOptions.address)
+  const isOtherServer =
+    connectionOptions.address !== undefined && ![address, standby?.address].includes(connectionOptions.address)
   return isOtherServer ? { address } : { ...connectionOptions, address }
 }
 
@@ -238,5 +264,9 @@ function loadProfile(): ClientConnectConfig {
 }
 
 function invalidProfileError(message: string, object: string | undefined, cause?: unknown): HoldfastError {
-  return errors.configInvalid(message, { object, next: 'correct or unset TEMPORAL_CONFIG_FILE and the TEMPORAL_* variables', cause })
+  return errors.configInvalid(message, {
+    object,
+    next: 'correct or unset TEMPORAL_CONFIG_FILE and the TEMPORAL_* variables',
+    cause,
+  })
 }

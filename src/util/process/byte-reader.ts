@@ -1,8 +1,8 @@
 /** Reads a stream in pieces of a requested length, for parsers of archive formats. */
 
 /**
- * Reads a byte stream sequentially and tracks the position. If the stream ends too early, the methods throw the error that the
- * constructor's `createTruncatedError` callback returns.
+ * Reads a byte stream sequentially and tracks the position. If the stream ends too early, the methods throw the error
+ * that the constructor's `createTruncatedError` callback returns.
  */
 export class ByteReader {
   readonly #chunks: AsyncIterator<Buffer>

@@ -11,7 +11,10 @@ export type Environment = Readonly<Record<string, string | undefined>>
 /** A program with its arguments and environment, for `run`, `startChain` or `startDaemon`. */
 export interface Command {
   program: string
-  /** The program's arguments. They must not contain secrets, because every user of the machine can read the arguments of a process. */
+  /**
+   * The program's arguments. They must not contain secrets, because every user of the machine can read the arguments of
+   * a process.
+   */
   args: readonly string[]
   /** Environment variables for the program, in addition to the worker's environment. They may contain secrets. */
   env?: Environment
@@ -21,8 +24,8 @@ export interface Command {
   /** The program's input. Stdin is closed after this data is written. */
   stdin?: string | Buffer
   /**
-   * If true, a C program writes its standard output in blocks of 64 KiB instead of 4 KiB, which saves CPU time in the program and in its
-   * reader. Ignored if `stdbuf` is not installed.
+   * If true, a C program writes its standard output in blocks of 64 KiB instead of 4 KiB, which saves CPU time in the
+   * program and in its reader. Ignored if `stdbuf` is not installed.
    */
   hasBulkOutput?: boolean
   /** The command that messages show, if `program` is only its wrapper. */
@@ -32,8 +35,12 @@ export interface Command {
 /** Formats a command as one line for messages, without its environment and input. */
 export function describeCommand(command: Command): string {
   if (command.displayed) return describeCommand(command.displayed)
-  const args = command.args.slice(0, MAX_DESCRIBED_ARGS).map((word) => (word.startsWith('age1') ? abbreviateRecipient(word) : word))
-  const line = [command.program, ...args].map((word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : JSON.stringify(word))).join(' ')
+  const args = command.args
+    .slice(0, MAX_DESCRIBED_ARGS)
+    .map((word) => (word.startsWith('age1') ? abbreviateRecipient(word) : word))
+  const line = [command.program, ...args]
+    .map((word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : JSON.stringify(word)))
+    .join(' ')
   return command.args.length > args.length ? `${line} …` : line
 }
 
@@ -52,18 +59,20 @@ export const cacheDir = (): string => resolve(process.env['HOLDFAST_CACHE'] || j
 export const cacheBin = (): string => join(cacheDir(), 'bin')
 
 /**
- * Returns the path of the command's executable, or undefined if it is not found. A name without a slash is searched on PATH, and then among
- * the programs that Holdfast installed.
+ * Returns the path of the command's executable, or undefined if it is not found. A name without a slash is searched on
+ * PATH, and then among the programs that Holdfast installed.
  */
 export function findProgram({ program, env, cwd }: ProgramQuery): string | undefined {
-  const candidates = program.includes('/') ? [resolve(cwd ?? '.', program)] : listPathCandidates(program, env?.PATH ?? process.env.PATH)
+  const candidates = program.includes('/')
+    ? [resolve(cwd ?? '.', program)]
+    : listPathCandidates(program, env?.PATH ?? process.env.PATH)
   const found = candidates.find(isExecutableFile)
   return found || !INSTALLED_PROGRAMS.includes(program) ? found : findProgram({ program: join(cacheBin(), program) })
 }
 
 /**
- * Returns the path of the command's executable. This lookup is done before starting the program, because exit code 127 alone does not show
- * whether a program is missing.
+ * Returns the path of the command's executable. This lookup is done before starting the program, because exit code 127
+ * alone does not show whether a program is missing.
  *
  * @throws TOOL_MISSING if the program is not found or not executable.
  */
@@ -73,7 +82,9 @@ export function requireProgram(command: ProgramQuery): string {
   if (path) return path
   throw errors.toolMissing(`Cannot run ${program}: it is not installed, or not executable`, {
     object: program,
-    next: program.includes('/') ? `correct the path ${program}` : `install ${program} on this machine, or add its folder to PATH`,
+    next: program.includes('/')
+      ? `correct the path ${program}`
+      : `install ${program} on this machine, or add its folder to PATH`,
   })
 }
 

@@ -1,9 +1,12 @@
-/** Locates Node's compile cache. Plain JavaScript, so that the cache can be enabled before the first TypeScript file is compiled. */
+/**
+ * Locates Node's compile cache. Plain JavaScript, so that the cache can be enabled before the first TypeScript file is
+ * compiled.
+ */
 import { join } from 'node:path'
 
 /**
- * Returns the directory for Node's compile cache, or undefined if NODE_COMPILE_CACHE already names a directory. Users must not share the
- * directory, because anyone who can write to the cache can inject code.
+ * Returns the directory for Node's compile cache, or undefined if NODE_COMPILE_CACHE already names a directory. Users
+ * must not share the directory, because anyone who can write to the cache can inject code.
  *
  * @param {NodeJS.ProcessEnv} env
  */

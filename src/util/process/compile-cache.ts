@@ -1,4 +1,7 @@
-/** Enables Node's compile cache. Without it, most CLI commands would spend more time compiling Holdfast's source code than running it. */
+/**
+ * Enables Node's compile cache. Without it, most CLI commands would spend more time compiling Holdfast's source code
+ * than running it.
+ */
 import { enableCompileCache } from 'node:module'
 import type { Command } from './command.ts'
 import { findCompileCacheFolder } from './compile-cache-folder.mjs'

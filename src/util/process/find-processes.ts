@@ -1,4 +1,7 @@
-/** Finds and stops processes by their working directory or by a marker in their environment, even if their parent has exited. */
+/**
+ * Finds and stops processes by their working directory or by a marker in their environment, even if their parent has
+ * exited.
+ */
 import { readdir, readFile, readlink, realpath, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -15,8 +18,8 @@ interface FolderProcess {
 }
 
 /**
- * Maximum number of times to scan /proc if a process that may be using the folder cannot be inspected. A repeated scan often succeeds,
- * because a process is briefly unreadable while it changes its user or exits.
+ * Maximum number of times to scan /proc if a process that may be using the folder cannot be inspected. A repeated scan
+ * often succeeds, because a process is briefly unreadable while it changes its user or exits.
  */
 const SCANS = 10
 const SCAN_PAUSE_MS = 200
@@ -33,33 +36,52 @@ export async function processesIn(folder: string): Promise<FolderProcess[]> {
     const hidden = await findHiddenServer(root, denied, uids)
     if (hidden === undefined) return selectInside(root, directories)
     if (scan === SCANS)
-      throw errors.processHidden(`Cannot tell whether a server uses ${folder}: the worker may not inspect process ${hidden}`, {
-        object: folder,
-      })
+      throw errors.processHidden(
+        `Cannot tell whether a server uses ${folder}: the worker may not inspect process ${hidden}`,
+        {
+          object: folder,
+        },
+      )
     await delay(SCAN_PAUSE_MS)
   }
 }
 
 /**
- * Reads the working directory of every process. In the result, `denied` lists the unreadable processes, and `uids` lists the users whose
- * processes the worker can normally read.
+ * Reads the working directory of every process. In the result, `denied` lists the unreadable processes, and `uids`
+ * lists the users whose processes the worker can normally read.
  */
-async function readWorkingDirectories(): Promise<{ directories: Map<number, string>; denied: number[]; uids: number[] }> {
+async function readWorkingDirectories(): Promise<{
+  directories: Map<number, string>
+  denied: number[]
+  uids: number[]
+}> {
   const directories = new Map<number, string>()
   const denied: number[] = []
   // Reads concurrently, because a failover scans the processes about ten times while clients wait.
-  const links = await Promise.all((await listPids()).map(async (pid) => [pid, await readProc(readlink(`/proc/${pid}/cwd`))] as const))
+  const links = await Promise.all(
+    (await listPids()).map(async (pid) => [pid, await readProc(readlink(`/proc/${pid}/cwd`))] as const),
+  )
   for (const [pid, cwd] of links) {
     if (cwd === DENIED) denied.push(pid)
     else if (cwd !== undefined) directories.set(pid, cwd)
   }
-  const buildArgs = (pids: number[]) => [...pids.map((pid) => `/proc/${pid}/cwd`), '-maxdepth', '0', '-printf', '%h %l\\0']
+  const buildArgs = (pids: number[]) => [
+    ...pids.map((pid) => `/proc/${pid}/cwd`),
+    '-maxdepth',
+    '0',
+    '-printf',
+    '%h %l\\0',
+  ]
   const { records, uids } = await readAsOwners(denied, 'find', buildArgs)
   for (const record of records) {
     const [, pid, cwd] = /^\/proc\/(\d+) (.+)$/s.exec(record) ?? []
     if (cwd !== undefined) directories.set(Number(pid), cwd)
   }
-  return { directories, denied: denied.filter((pid) => !directories.has(pid)), uids: [...uids, process.getuid?.() ?? 0] }
+  return {
+    directories,
+    denied: denied.filter((pid) => !directories.has(pid)),
+    uids: [...uids, process.getuid?.() ?? 0],
+  }
 }
 
 async function selectInside(root: string, directories: Map<number, string>): Promise<FolderProcess[]> {
@@ -75,11 +97,12 @@ async function selectInside(root: string, directories: Map<number, string>): Pro
 }
 
 /**
- * Searches the processes that cannot be inspected for a server that may be running in the folder `root`, and returns its PID.
+ * Searches the processes that cannot be inspected for a server that may be running in the folder `root`, and returns
+ * its PID.
  *
  * @param denied - PIDs of the processes whose working directory is unreadable.
- * @param readableUids - Users whose processes the worker can normally inspect. If the folder's owner is not listed, any process of the
- *   owner counts as a possible server.
+ * @param readableUids - Users whose processes the worker can normally inspect. If the folder's owner is not listed, any
+ *   process of the owner counts as a possible server.
  */
 async function findHiddenServer(root: string, denied: number[], readableUids: number[]): Promise<number | undefined> {
   const folder = await stat(root).catch(ifMissing(undefined))
@@ -87,7 +110,8 @@ async function findHiddenServer(root: string, denied: number[], readableUids: nu
   const read = (name: string) => readFile(join(root, name), 'utf8').catch(() => '')
   // A scratch server records the PID that it has in its sandbox, which belongs to an unrelated process of the host.
   const isScratch = (await read('postmaster.opts')).includes('cluster_name=holdfast_scratch')
-  // If the PID file is unreadable, the folder belongs to another user. The loop below then matches any process of that user.
+  // If the PID file is unreadable, the folder belongs to another user. The loop below then matches any process of that
+  // user.
   const postmaster = isScratch ? 0 : Number.parseInt(await read('postmaster.pid'), 10)
   // The process may exist although /proc omits it, as with the mount option `hidepid=invisible`.
   if (postmaster > 0 && !(await readOwner(postmaster)) && processExists(postmaster)) return postmaster
@@ -103,7 +127,10 @@ async function hasArgumentIn(root: string, pid: number): Promise<boolean> {
   return typeof line === 'string' && ['\0', '/', ' '].some((end) => line.includes(`${root}${end}`))
 }
 
-/** Returns true if a process has an open file or its working directory in `folder`. Ignores processes that the worker may not inspect. */
+/**
+ * Returns true if a process has an open file or its working directory in `folder`. Ignores processes that the worker
+ * may not inspect.
+ */
 export async function isFolderOpen(folder: string): Promise<boolean> {
   if ((await processesIn(folder)).length > 0) return true
   const root = await realpath(folder)
@@ -113,11 +140,17 @@ export async function isFolderOpen(folder: string): Promise<boolean> {
   for (const pid of await listPids()) {
     const descriptors = (await readProc(readdir(`/proc/${pid}/fd`))) ?? []
     const paths =
-      descriptors === DENIED ? [DENIED] : await Promise.all(descriptors.map((fd) => readProc(readlink(`/proc/${pid}/fd/${fd}`))))
+      descriptors === DENIED
+        ? [DENIED]
+        : await Promise.all(descriptors.map((fd) => readProc(readlink(`/proc/${pid}/fd/${fd}`))))
     if (paths.some(isInside)) return true
     if (paths.includes(DENIED)) denied.push(pid)
   }
-  const { records } = await readAsOwners(denied, 'find', (pids) => [...pids.map((pid) => `/proc/${pid}/fd`), '-printf', '%l\\0'])
+  const { records } = await readAsOwners(denied, 'find', (pids) => [
+    ...pids.map((pid) => `/proc/${pid}/fd`),
+    '-printf',
+    '%l\\0',
+  ])
   return records.some(isInside)
 }
 
@@ -137,7 +170,10 @@ export async function stopProcessesIn(folder: string, graceMs = 5_000): Promise<
   await stopProcesses(listTargets, graceMs, `the processes in ${folder} to exit`)
 }
 
-/** Stops the listed processes with SIGTERM, and with SIGKILL after `graceMs`. `label` describes the wait in a timeout error. */
+/**
+ * Stops the listed processes with SIGTERM, and with SIGKILL after `graceMs`. `label` describes the wait in a timeout
+ * error.
+ */
 async function stopProcesses(listTargets: () => Promise<number[]>, graceMs: number, label: string): Promise<void> {
   const signalTargets = async (signal: NodeJS.Signals) => {
     for (const pid of await listTargets()) sendSignal(pid, signal)
@@ -146,7 +182,9 @@ async function stopProcesses(listTargets: () => Promise<number[]>, graceMs: numb
   // Signal on every poll, because a process may fork between the scan and the signal.
   const kill = () => signalTargets('SIGKILL').then(haveExited)
   await signalTargets('SIGTERM')
-  await until(haveExited, { timeoutMs: graceMs, label }).catch(() => until(kill, { timeoutMs: 30_000, label: `${label} after SIGKILL` }))
+  await until(haveExited, { timeoutMs: graceMs, label }).catch(() =>
+    until(kill, { timeoutMs: 30_000, label: `${label} after SIGKILL` }),
+  )
 }
 
 /** Returns the environment that marks a command and all its descendants, so that `stopMarked` can find them. */
@@ -161,7 +199,10 @@ export async function stopMarked(mark: string, graceMs = 5_000): Promise<void> {
   await stopProcesses(() => listMarkedPids(mark), graceMs, `the processes of ${mark} to exit`)
 }
 
-/** Lists the processes whose HOLDFAST_MARK environment variable equals `mark`. Zombies have no environment, so they are not listed. */
+/**
+ * Lists the processes whose HOLDFAST_MARK environment variable equals `mark`. Zombies have no environment, so they are
+ * not listed.
+ */
 export async function listMarkedPids(mark: string): Promise<number[]> {
   const marker = `HOLDFAST_MARK=${mark}`
   const found: number[] = []
@@ -171,6 +212,11 @@ export async function listMarkedPids(mark: string): Promise<number[]> {
     if (environment === DENIED) denied.push(pid)
     else if (environment?.split('\0').includes(marker)) found.push(pid)
   }
-  const { records } = await readAsOwners(denied, 'grep', (pids) => ['-lZzxF', '--', marker, ...pids.map((pid) => `/proc/${pid}/environ`)])
+  const { records } = await readAsOwners(denied, 'grep', (pids) => [
+    '-lZzxF',
+    '--',
+    marker,
+    ...pids.map((pid) => `/proc/${pid}/environ`),
+  ])
   return [...found, ...records.map((path) => Number(path.split('/')[2]))]
 }

@@ -24,8 +24,8 @@ export interface LaunchedProgram {
   /** Resolves when the program exits. Never rejects. */
   exited: Promise<Exit>
   /**
-   * Returns true if the program has exited and left no process in its group. The group ID may then have been reused, so no signal may be
-   * sent to that ID.
+   * Returns true if the program has exited and left no process in its group. The group ID may then have been reused, so
+   * no signal may be sent to that ID.
    */
   allGone(): boolean
 }
@@ -33,8 +33,8 @@ export interface LaunchedProgram {
 /**
  * Spawns a program and registers it with the progress watchdog.
  *
- * If `tied` is true, the kernel sends SIGTERM to the program when the starting thread ends, even if the worker is killed with SIGKILL.
- * Otherwise a dump that waits for a table lock would outlive its worker.
+ * If `tied` is true, the kernel sends SIGTERM to the program when the starting thread ends, even if the worker is
+ * killed with SIGKILL. Otherwise a dump that waits for a table lock would outlive its worker.
  */
 export function launch(command: Command, stdio: StdioOptions, { tied = true, isServer = false } = {}): LaunchedProgram {
   const user = resolveRunAsUser(command.user)
@@ -64,8 +64,8 @@ export function launch(command: Command, stdio: StdioOptions, { tied = true, isS
 }
 
 /**
- * Registers a program with the watchdog of the current attempt. The program's CPU time, I/O and successful exit count as progress. If the
- * attempt stalls, the program is killed.
+ * Registers a program with the watchdog of the current attempt. The program's CPU time, I/O and successful exit count
+ * as progress. If the attempt stalls, the program is killed.
  */
 function watchProgram({ command, pid, exited, allGone }: LaunchedProgram, isServer: boolean): void {
   const watchdog = currentWatchdog()
@@ -96,7 +96,15 @@ function buildArgv(command: Command, user: OsUser | undefined, tied: boolean): [
   const deathSignalArgs = tied ? ['--pdeathsig', 'TERM'] : []
   const stdbuf = command.hasBulkOutput && findProgram({ program: 'stdbuf' })
   const bufferArgs = stdbuf ? [stdbuf, '-o64K'] : []
-  return [requireProgram({ program: 'setpriv' }), ...userArgs, ...deathSignalArgs, '--', ...bufferArgs, program, ...command.args]
+  return [
+    requireProgram({ program: 'setpriv' }),
+    ...userArgs,
+    ...deathSignalArgs,
+    '--',
+    ...bufferArgs,
+    program,
+    ...command.args,
+  ]
 }
 
 function buildEnvironment(command: Command, user: OsUser | undefined): NodeJS.ProcessEnv {
@@ -111,7 +119,9 @@ function spawnFailedError(command: Command): HoldfastError {
   )
 }
 
-/** True if the process group has a running member. Zombies, which accumulate in a container without init, do not count. */
+/**
+ * True if the process group has a running member. Zombies, which accumulate in a container without init, do not count.
+ */
 export function isGroupAlive(group: number): boolean {
   if (!groupExists(group)) return false
   if (process.platform !== 'linux') return true
@@ -128,7 +138,10 @@ function groupExists(group: number): boolean {
   }
 }
 
-/** Returns the state letter of a process from /proc, such as `Z`. Returns undefined if the process is in another group or is unreadable. */
+/**
+ * Returns the state letter of a process from /proc, such as `Z`. Returns undefined if the process is in another group
+ * or is unreadable.
+ */
 function memberState(pid: string, group: number): string | undefined {
   try {
     // The process name, in parentheses, may itself contain spaces and parentheses.
@@ -150,11 +163,15 @@ export interface TerminateOptions {
 const SIGKILL_TIMEOUT_MS = 10_000
 
 /**
- * Stops a program and all members of its process group, even if the program itself has already exited. It is idempotent.
+ * Stops a program and all members of its process group, even if the program itself has already exited. It is
+ * idempotent.
  *
  * @throws PROCESS_TIMEOUT if a member is still running 10 s after SIGKILL.
  */
-export async function terminate(launched: LaunchedProgram, { graceMs = 10_000, signal = 'SIGTERM' }: TerminateOptions = {}): Promise<void> {
+export async function terminate(
+  launched: LaunchedProgram,
+  { graceMs = 10_000, signal = 'SIGTERM' }: TerminateOptions = {},
+): Promise<void> {
   const { pid, command } = launched
   if (launched.allGone()) return
   sendSignal(-pid, signal)
@@ -180,8 +197,8 @@ interface OsUser {
 }
 
 /**
- * The user that runs restored data if the worker is root. It needs no account: without one, it gets an ID that neither Debian nor systemd
- * assigns. `nobody` would not do, because unrelated services run as that user.
+ * The user that runs restored data if the worker is root. It needs no account: without one, it gets an ID that neither
+ * Debian nor systemd assigns. `nobody` would not do, because unrelated services run as that user.
  *
  * @see https://systemd.io/UIDS-GIDS/
  */
@@ -225,7 +242,10 @@ function readPasswdEntry(name: string): string | undefined {
 // Users from a directory service such as LDAP are not in /etc/passwd.
 function queryGetent(name: string): string | undefined {
   try {
-    return execFileSync('getent', ['passwd', '--', name], { encoding: 'utf8', stdio: ['ignore', 'pipe', 'ignore'] }).trim()
+    return execFileSync('getent', ['passwd', '--', name], {
+      encoding: 'utf8',
+      stdio: ['ignore', 'pipe', 'ignore'],
+    }).trim()
   } catch {
     return undefined
   }

@@ -1,1 +1,5 @@
-export function withLock<T>(name: string, work: () => Promise<T>, options?: { onWait?: () => void; signal?: AbortSignal }): Promise<T>
+export function withLock<T>(
+  name: string,
+  work: () => Promise<T>,
+  options?: { onWait?: () => void; signal?: AbortSignal },
+): Promise<T>

@@ -1,6 +1,6 @@
 /**
- * A machine-wide mutex between processes. The lock is an abstract socket, which the kernel releases when its process exits for any
- * reason. No file is left on disk.
+ * A machine-wide mutex between processes. The lock is an abstract socket, which the kernel releases when its process
+ * exits for any reason. No file is left on disk.
  */
 import { createHash } from 'node:crypto'
 import { createServer } from 'node:net'
@@ -36,7 +36,9 @@ export async function withLock(name, work, options = {}) {
 function tryListen(path) {
   const server = createServer()
   return new Promise((resolve, reject) => {
-    server.once('error', (/** @type {NodeJS.ErrnoException} */ error) => (error.code === 'EADDRINUSE' ? resolve(undefined) : reject(error)))
+    server.once('error', (/** @type {NodeJS.ErrnoException} */ error) =>
+      error.code === 'EADDRINUSE' ? resolve(undefined) : reject(error),
+    )
     server.listen(path, () => resolve(server))
   })
 }

@@ -1,7 +1,8 @@
 /**
  * Captures a bounded amount of a program's output, and builds the errors for failed programs.
  *
- * Output is always read to its end, because a full pipe would block the program. Errors never include the environment or input.
+ * Output is always read to its end, because a full pipe would block the program. Errors never include the environment
+ * or input.
  */
 import type { Readable } from 'node:stream'
 import { finished } from 'node:stream/promises'
@@ -25,7 +26,8 @@ export function keepHead(stream: Readable, maxBytes: number): CapturedOutput {
     totalBytes += chunk.length
   })
   const truncated = () => totalBytes > maxBytes
-  const text = () => Buffer.concat(chunks).toString('utf8') + (truncated() ? `\n[truncated: ${totalBytes - maxBytes} more bytes]` : '')
+  const text = () =>
+    Buffer.concat(chunks).toString('utf8') + (truncated() ? `\n[truncated: ${totalBytes - maxBytes} more bytes]` : '')
   return { text, truncated }
 }
 
@@ -45,7 +47,8 @@ export function keepTail(stream: Readable, maxBytes: number): CapturedOutput {
   })
   const truncated = () => totalBytes > maxBytes
   const text = () =>
-    (truncated() ? `[truncated: ${totalBytes - maxBytes} bytes before]\n` : '') + Buffer.concat(chunks).subarray(-maxBytes).toString('utf8')
+    (truncated() ? `[truncated: ${totalBytes - maxBytes} bytes before]\n` : '') +
+    Buffer.concat(chunks).subarray(-maxBytes).toString('utf8')
   return { text, truncated }
 }
 
@@ -62,8 +65,8 @@ export async function* readLines(stream: Readable): AsyncGenerator<string> {
 const DRAIN_MS = 2_000
 
 /**
- * Waits until the output streams of an exited program have ended, then destroys them. It waits at most two seconds, because a server that
- * the program started may keep them open.
+ * Waits until the output streams of an exited program have ended, then destroys them. It waits at most two seconds,
+ * because a server that the program started may keep them open.
  */
 export async function drainStreams(...streams: (Readable | null)[]): Promise<void> {
   const open = streams.filter((stream) => stream !== null)
@@ -91,11 +94,18 @@ export function formatStderrTail(stderr: string, command: Command): string {
   const lines = maskEnvironment(stderr, command).trimEnd().split('\n').slice(-TAIL_LINES)
   // A long line, such as a quoted statement, must not push out the error message before it.
   const half = TAIL_CHARS / 4
-  const tail = lines.map((line, at) => (at > 0 && line.length > 2 * half ? `${line.slice(0, half)}…${line.slice(-half)}` : line)).join('\n')
+  const tail = lines
+    .map((line, at) => (at > 0 && line.length > 2 * half ? `${line.slice(0, half)}…${line.slice(-half)}` : line))
+    .join('\n')
   return tail.length > TAIL_CHARS ? `…${tail.slice(-TAIL_CHARS)}` : tail
 }
 
-export function processFailedError(command: Command, exit: Exit, stderr: string, details: Record<string, unknown> = {}): HoldfastError {
+export function processFailedError(
+  command: Command,
+  exit: Exit,
+  stderr: string,
+  details: Record<string, unknown> = {},
+): HoldfastError {
   const tail = formatStderrTail(stderr, command)
   return errors.processFailed(`${describeCommand(command)} ${describeExit(exit)}${tail ? `: ${tail}` : ''}`, {
     object: (command.displayed ?? command).program,
@@ -109,6 +119,8 @@ export function cancelledError(label: string, signal: AbortSignal | undefined): 
 
 // A program may print a secret from its environment, for example in an error about a connection string.
 function maskEnvironment(text: string, { env = {} }: Command): string {
-  const secrets = Object.entries(env).flatMap(([name, value = '']) => (/PASS|SECRET|TOKEN|KEY|CREDENTIAL/i.test(name) ? value : []))
+  const secrets = Object.entries(env).flatMap(([name, value = '']) =>
+    /PASS|SECRET|TOKEN|KEY|CREDENTIAL/i.test(name) ? value : [],
+  )
   return maskSecrets(text, secrets)
 }

@@ -1,17 +1,29 @@
 /**
  * Runs programs as a pipeline, like `a | b` in a shell. Data between the programs does not pass through JavaScript.
  *
- * The output stream ends normally only if every program succeeds, so truncated output is never mistaken for complete output.
+ * The output stream ends normally only if every program succeeds, so truncated output is never mistaken for complete
+ * output.
  */
 import { PassThrough, type Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { type Command, describeCommand, requireProgram } from './command.ts'
 import { type Exit, launch, type LaunchedProgram, terminate } from './launch.ts'
-import { cancelledError, type CapturedOutput, drainStreams, formatStderrTail, keepTail, processFailedError, waitAtMost } from './output.ts'
+import {
+  cancelledError,
+  type CapturedOutput,
+  drainStreams,
+  formatStderrTail,
+  keepTail,
+  processFailedError,
+  waitAtMost,
+} from './output.ts'
 
 interface ChainOptions {
-  /** Input of the first program. An error on this stream fails the chain. The default is the first command's own `stdin`. */
+  /**
+   * Input of the first program. An error on this stream fails the chain. The default is the first command's own
+   * `stdin`.
+   */
   stdin?: Readable
   /** Called when the operating system has accepted a chunk of `stdin`, so that its memory may be reused. */
   onInputWritten?(chunk: Buffer): void
@@ -35,13 +47,13 @@ export interface ChainStageResult {
 /** A running pipeline of programs. */
 export interface Chain {
   /**
-   * The output stream of the last program. The stream ends only after all programs have succeeded. If the pipeline fails, the stream emits
-   * that error.
+   * The output stream of the last program. The stream ends only after all programs have succeeded. If the pipeline
+   * fails, the stream emits that error.
    */
   stdout: Readable
   /**
-   * A promise that settles after all programs have exited. On failure, the error names the program that caused the failure. The caller must
-   * consume `stdout`, or the pipeline blocks.
+   * A promise that settles after all programs have exited. On failure, the error names the program that caused the
+   * failure. The caller must consume `stdout`, or the pipeline blocks.
    */
   done: Promise<void>
   /** Stops all programs and their children, and resolves when they have exited. */
@@ -68,23 +80,31 @@ export function startChain(commands: Command[], options: ChainOptions = {}): Cha
     await Promise.all(stages.map((stage) => terminate(stage, { graceMs: options.graceMs })))
   }
   const done = superviseChain({ ...options, stages, commandLine, stdout, stop })
-  // A caller handles the error on either the stream or `done`. The other must not crash the worker as an unhandled error.
+  // A caller handles the error on either the stream or `done`. The other must not crash the worker as an unhandled
+  // error.
   stdout.on('error', () => {})
   done.catch(() => {})
   const ended = () =>
-    stages.map(({ ended: end, stderr }) => ({ exitCode: end?.exit.code ?? null, stderr: stderr.text(), truncated: stderr.truncated() }))
+    stages.map(({ ended: end, stderr }) => ({
+      exitCode: end?.exit.code ?? null,
+      stderr: stderr.text(),
+      truncated: stderr.truncated(),
+    }))
   return { stdout, done, stop, ended }
 }
 
 /**
- * Starts all programs of a pipeline synchronously, and closes this process's end of each connecting pipe immediately. Otherwise Node could
- * consume bytes meant for the next program, or a program could keep writing after its reader has exited.
+ * Starts all programs of a pipeline synchronously, and closes this process's end of each connecting pipe immediately.
+ * Otherwise Node could consume bytes meant for the next program, or a program could keep writing after its reader has
+ * exited.
  */
 function startAll(commands: Command[], { stdin, stdoutFd }: ChainOptions): Stage[] {
   const stages: Stage[] = []
   try {
     for (const [index, command] of commands.entries())
-      stages.push(startStage(command, stages.at(-1), stdin !== undefined, index === commands.length - 1 ? stdoutFd : undefined))
+      stages.push(
+        startStage(command, stages.at(-1), stdin !== undefined, index === commands.length - 1 ? stdoutFd : undefined),
+      )
     return stages
   } catch (error) {
     for (const stage of stages) {
@@ -110,7 +130,10 @@ function startStage(command: Command, previous: Stage | undefined, hasInput: boo
 interface Stage extends LaunchedProgram {
   stderr: CapturedOutput
   ended?: { exit: Exit; at: number }
-  /** True if the program was still running when the pipeline was stopped, so that its exit status is not the cause of the failure. */
+  /**
+   * True if the program was still running when the pipeline was stopped, so that its exit status is not the cause of
+   * the failure.
+   */
   stopped?: boolean
 }
 
@@ -123,12 +146,15 @@ interface SupervisedChain extends ChainOptions {
 }
 
 /**
- * How long to wait after one program fails before stopping the others, which may be about to fail for the same reason. The value is
- * generous enough for a busy machine.
+ * How long to wait after one program fails before stopping the others, which may be about to fail for the same reason.
+ * The value is generous enough for a busy machine.
  */
 const SAME_CAUSE_MS = 500
 
-/** Resolves when all programs have succeeded and all input and output is transferred. Otherwise stops the programs and rejects. */
+/**
+ * Resolves when all programs have succeeded and all input and output is transferred. Otherwise stops the programs and
+ * rejects.
+ */
 async function superviseChain(chain: SupervisedChain): Promise<void> {
   const { stages, stdout, signal } = chain
   const aborted = Promise.withResolvers<never>()
@@ -153,7 +179,10 @@ async function requireSuccessfulExit(stage: Stage, { accept = [0] }: SupervisedC
   if (code === null || !accept.includes(code)) throw new StageFailed()
 }
 
-/** An internal error that is thrown if a program in the pipeline fails. The root cause is determined after all programs have exited. */
+/**
+ * An internal error that is thrown if a program in the pipeline fails. The root cause is determined after all programs
+ * have exited.
+ */
 class StageFailed extends Error {}
 
 async function stopAndDiagnose(chain: SupervisedChain, error: unknown): Promise<Error> {
@@ -173,15 +202,18 @@ async function stopAndDiagnose(chain: SupervisedChain, error: unknown): Promise<
 }
 
 /**
- * Returns the error of the program that most likely caused a pipeline to fail. Prefers the leftmost failed program that wrote to stderr and
- * did not fail with a broken pipe.
+ * Returns the error of the program that most likely caused a pipeline to fail. Prefers the leftmost failed program that
+ * wrote to stderr and did not fail with a broken pipe.
  *
  * Exit order is only a fallback: a failing program may close its output early, so that the next program exits first.
  */
 function findRootCause(stages: Stage[]): HoldfastError {
   const byExit = listFailedStages(stages).sort((a, b) => a.ended.at - b.ended.at)
   const causes = listFailedStages(stages).filter((stage) => !hasBrokenPipe(stage))
-  const culprit = causes.find(({ stderr }) => stderr.text().trim() !== '') ?? byExit.find((stage) => causes.includes(stage)) ?? byExit[0]
+  const culprit =
+    causes.find(({ stderr }) => stderr.text().trim() !== '') ??
+    byExit.find((stage) => causes.includes(stage)) ??
+    byExit[0]
   if (!culprit) throw new Error('the pipeline failed, but none of its stages did')
   const all = stages.map((stage) => ({
     command: describeCommand(stage.command),
@@ -191,7 +223,8 @@ function findRootCause(stages: Stage[]): HoldfastError {
   return processFailedError(culprit.command, culprit.ended.exit, culprit.stderr.text(), { stages: all })
 }
 
-// Node's pipes are sockets. A writer sees a connection reset if its reader died with unread bytes, and SIGPIPE or EPIPE otherwise.
+// Node's pipes are sockets. A writer sees a connection reset if its reader died with unread bytes, and SIGPIPE or EPIPE
+// otherwise.
 function hasBrokenPipe({ ended, stderr }: EndedStage): boolean {
   return ended.exit.signal === 'SIGPIPE' || /broken pipe|connection reset by peer/i.test(stderr.text())
 }
@@ -199,10 +232,15 @@ function hasBrokenPipe({ ended, stderr }: EndedStage): boolean {
 type EndedStage = Stage & Required<Pick<Stage, 'ended'>>
 
 function listFailedStages(stages: Stage[]): EndedStage[] {
-  return stages.filter((stage): stage is EndedStage => !stage.stopped && stage.ended !== undefined && stage.ended.exit.code !== 0)
+  return stages.filter(
+    (stage): stage is EndedStage => !stage.stopped && stage.ended !== undefined && stage.ended.exit.code !== 0,
+  )
 }
 
-/** An internal error that is thrown if the first program closes its stdin before the input ends, even if the program exits with 0. */
+/**
+ * An internal error that is thrown if the first program closes its stdin before the input ends, even if the program
+ * exits with 0.
+ */
 class InputRefused extends Error {
   readonly command: Command
 
@@ -231,13 +269,17 @@ async function pipeInput({ stages, stdin, commandLine, onInputWritten }: Supervi
   try {
     const piped = pipeline(stdin, childStdin)
     // This listener runs after the pipe has queued the chunk, and writes complete in order.
-    if (onInputWritten) stdin.on('data', (chunk: Buffer) => childStdin.write('', (error) => error || onInputWritten(chunk)))
+    if (onInputWritten)
+      stdin.on('data', (chunk: Buffer) => childStdin.write('', (error) => error || onInputWritten(chunk)))
     await piped
   } catch (error) {
     // Node closes the stdin of an exited program without emitting an error.
     const exited = first.child.exitCode !== null || first.child.signalCode !== null
     if (origin === 'program' || (origin === undefined && exited)) throw new InputRefused(first.command, error)
-    throw errors.processFailed(`the input of ${commandLine} failed: ${messageOf(error)}`, { object: commandLine, cause: error })
+    throw errors.processFailed(`the input of ${commandLine} failed: ${messageOf(error)}`, {
+      object: commandLine,
+      cause: error,
+    })
   }
 }
 
@@ -248,6 +290,9 @@ async function pipeOutput({ stages, stdout, commandLine }: SupervisedChain): Pro
   try {
     await pipeline(from, stdout, { end: false })
   } catch (error) {
-    throw errors.processFailed(`Cannot read the output of ${commandLine}: ${messageOf(error)}`, { object: commandLine, cause: error })
+    throw errors.processFailed(`Cannot read the output of ${commandLine}: ${messageOf(error)}`, {
+      object: commandLine,
+      cause: error,
+    })
   }
 }

@@ -1,8 +1,10 @@
 /**
- * Forwards TCP ports between the host and a sandbox, through Unix sockets in the working directory, for as long as a command runs.
- * One copy runs on each side. The sandbox's copy imports only Node's own modules, because it sees no other file of Holdfast.
+ * Forwards TCP ports between the host and a sandbox, through Unix sockets in the working directory, for as long as a
+ * command runs. One copy runs on each side. The sandbox's copy imports only Node's own modules, because it sees no
+ * other file of Holdfast.
  *
- * Usage: `port-forwarder.mjs host|sandbox ROUTES PROGRAM [ARGUMENT…]`. ROUTES is a JSON list of `[listen options, connect options]`.
+ * Usage: `port-forwarder.mjs host|sandbox ROUTES PROGRAM [ARGUMENT…]`. ROUTES is a JSON list of `[listen options,
+ * connect options]`.
  */
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'

@@ -1,8 +1,8 @@
 /**
  * Reads the status and resource usage of processes from /proc.
  *
- * In a container, root usually lacks CAP_SYS_PTRACE, and so cannot read `cwd`, `fd`, `fdinfo` or `environ` of another user's process. If
- * such a read is denied, root repeats the read as the user who owns the process.
+ * In a container, root usually lacks CAP_SYS_PTRACE, and so cannot read `cwd`, `fd`, `fdinfo` or `environ` of another
+ * user's process. If such a read is denied, root repeats the read as the user who owns the process.
  *
  * @see https://man7.org/linux/man-pages/man2/ptrace.2.html, "Ptrace access mode checking"
  */
@@ -21,8 +21,8 @@ export async function listPids(): Promise<number[]> {
 }
 
 /**
- * Awaits a read below /proc/PID and returns its result. Returns undefined if the process has ended, and DENIED if permission is missing.
- * Throws any other error.
+ * Awaits a read below /proc/PID and returns its result. Returns undefined if the process has ended, and DENIED if
+ * permission is missing. Throws any other error.
  */
 export async function readProc<T>(read: Promise<T>): Promise<T | undefined | typeof DENIED> {
   try {
@@ -36,8 +36,8 @@ export async function readProc<T>(read: Promise<T>): Promise<T | undefined | typ
 }
 
 /**
- * Returns the name and parent PID of a process. Returns undefined if the process has ended or is a zombie, and DENIED if permission is
- * missing.
+ * Returns the name and parent PID of a process. Returns undefined if the process has ended or is a zombie, and DENIED
+ * if permission is missing.
  */
 export async function readStatus(pid: number): Promise<{ name: string; parent: number } | undefined | typeof DENIED> {
   const text = await readProc(readFile(`/proc/${pid}/stat`, 'utf8'))
@@ -66,16 +66,18 @@ export async function listMappedFiles(): Promise<MappedFiles> {
   const listedAt = Date.now()
   for (const pid of await listPids()) {
     const maps = await readProc(readFile(`/proc/${pid}/maps`, 'latin1'))
-    if (typeof maps === 'string') for (const [, inode = 0] of maps.matchAll(/^\S+ .w.s \S+ \S+ (\d+)/gm)) inodes.add(BigInt(inode))
+    if (typeof maps === 'string')
+      for (const [, inode = 0] of maps.matchAll(/^\S+ .w.s \S+ \S+ (\d+)/gm)) inodes.add(BigInt(inode))
   }
   return { inodes, listedAt }
 }
 
 /**
- * Reads the /proc entries of other users' processes. Runs `program` once for each user who owns any of `pids`, as that user. Does nothing
- * unless the worker is root.
+ * Reads the /proc entries of other users' processes. Runs `program` once for each user who owns any of `pids`, as that
+ * user. Does nothing unless the worker is root.
  *
- * @param buildArgs - Builds the program's arguments from one user's PIDs. The program must end each output record with a NUL byte.
+ * @param buildArgs - Builds the program's arguments from one user's PIDs. The program must end each output record with
+ *   a NUL byte.
  * @returns The output records, and the IDs of the users that the program ran as. An unreadable process has no record.
  */
 export async function readAsOwners(
@@ -102,14 +104,23 @@ export async function readAsOwners(
 }
 
 /**
- * Runs a program as another user and returns its stdout, or undefined if the program could not start or was killed. A non-zero exit code is
- * accepted, because an inspected process may end during the read.
+ * Runs a program as another user and returns its stdout, or undefined if the program could not start or was killed. A
+ * non-zero exit code is accepted, because an inspected process may end during the read.
  */
 function runAs(owner: { uid: number; gid: number }, program: string, args: string[]): Promise<string | undefined> {
   // The other user can read the environment of the program, so it must not inherit the secrets of the worker.
-  const options = { ...owner, env: {}, cwd: '/', timeout: OWNER_READ_TIMEOUT_MS, killSignal: 'SIGKILL', maxBuffer: 2 ** 26 } as const
+  const options = {
+    ...owner,
+    env: {},
+    cwd: '/',
+    timeout: OWNER_READ_TIMEOUT_MS,
+    killSignal: 'SIGKILL',
+    maxBuffer: 2 ** 26,
+  } as const
   return new Promise<string | undefined>((resolve) => {
-    execFile(program, args, options, (error, stdout) => resolve(!error || typeof error.code === 'number' ? stdout : undefined))
+    execFile(program, args, options, (error, stdout) =>
+      resolve(!error || typeof error.code === 'number' ? stdout : undefined),
+    )
   }).catch(() => undefined)
 }
 
@@ -124,18 +135,23 @@ interface Usage {
  *
  * - `tool`: the program writes any data.
  * - `server`: CPU use or I/O exceeds the level of an idle server.
- * - `helper` (a Node program of Holdfast): I/O exceeds a threshold. CPU use is ignored, because a waiting helper uses CPU to poll.
+ * - `helper` (a Node program of Holdfast): I/O exceeds a threshold. CPU use is ignored, because a waiting helper uses
+ *   CPU to poll.
  */
 type ProgramKind = 'tool' | 'server' | 'helper'
 
 /** Milliseconds per CPU time tick in /proc. The tick rate USER_HZ is 100 on every architecture that Node supports. */
 const MS_PER_TICK = 10
-/** The CPU and I/O rates above which a program counts as busy. An idle program that only runs timers is below both rates. */
+/**
+ * The CPU and I/O rates above which a program counts as busy. An idle program that only runs timers is below both
+ * rates.
+ */
 const BUSY = { cpuShare: 0.03, bytesPerSecond: 64 * 1024 }
 
 /**
- * Creates a function that reports whether a process tree has used CPU or done I/O since the previous call. On systems without /proc, the
- * function always returns true, because a stall cannot be detected. See proc_pid_stat(5) and proc_pid_io(5).
+ * Creates a function that reports whether a process tree has used CPU or done I/O since the previous call. On systems
+ * without /proc, the function always returns true, because a stall cannot be detected. See proc_pid_stat(5) and
+ * proc_pid_io(5).
  */
 export function createUsageProbe(kind: ProgramKind): (pid: number) => Promise<boolean> {
   let previous = { at: performance.now(), usages: new Map<number, Usage>() }
@@ -161,11 +177,18 @@ async function readTreeUsage(root: number): Promise<Map<number, Usage>> {
   const all = await Promise.all((await listPids()).map(readCpuStat))
   const tree = new Set(all.filter(({ pid, group }) => pid === root || group === root))
   for (const member of tree) for (const other of all) if (other.parent === member.pid) tree.add(other)
-  return new Map(await Promise.all([...tree].map(async ({ pid, cpuMs }) => [pid, { cpuMs, ...(await readIoCounters(pid)) }] as const)))
+  return new Map(
+    await Promise.all(
+      [...tree].map(async ({ pid, cpuMs }) => [pid, { cpuMs, ...(await readIoCounters(pid)) }] as const),
+    ),
+  )
 }
 
-/** Reads a file below /proc/PID. Returns an empty string if the process has ended or this user may not read the file. */
-const readProcFileOrEmpty = (pid: number, file: string): Promise<string> => readFile(`/proc/${pid}/${file}`, 'utf8').catch(() => '')
+/**
+ * Reads a file below /proc/PID. Returns an empty string if the process has ended or this user may not read the file.
+ */
+const readProcFileOrEmpty = (pid: number, file: string): Promise<string> =>
+  readFile(`/proc/${pid}/${file}`, 'utf8').catch(() => '')
 
 async function readCpuStat(pid: number): Promise<{ pid: number; parent: number; group: number; cpuMs: number }> {
   const stat = await readProcFileOrEmpty(pid, 'stat')
@@ -182,7 +205,9 @@ async function readIoCounters(pid: number): Promise<Omit<Usage, 'cpuMs'>> {
   return { readBytes: counter('rchar') + counter('read_bytes'), writtenBytes: counter('wchar') }
 }
 
-/** Sends a signal to a process, or to a process group if `pid` is negative. Ignores a target that has already exited. */
+/**
+ * Sends a signal to a process, or to a process group if `pid` is negative. Ignores a target that has already exited.
+ */
 export function sendSignal(pid: number, signal: NodeJS.Signals): void {
   try {
     process.kill(pid, signal)

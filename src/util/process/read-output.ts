@@ -11,15 +11,18 @@ import { run } from './run.ts'
 const PIPE_BYTES = 64 * 1024
 
 interface ProgramOutput {
-  /** Yields the output, and throws at its end if the program failed. Each chunk is overwritten when the next one is requested. */
+  /**
+   * Yields the output, and throws at its end if the program failed. Each chunk is overwritten when the next one is
+   * requested.
+   */
   chunks: AsyncGenerator<Buffer>
   /** The running program. Its `stdout` carries no data. */
   chain: Chain
 }
 
 /**
- * Runs a program while `use` reads its output, and stops it afterwards. Node allocates a buffer for each read from a child's stdout, and
- * can reuse one only for a pipe that it opens itself, so the output goes through a named pipe.
+ * Runs a program while `use` reads its output, and stops it afterwards. Node allocates a buffer for each read from a
+ * child's stdout, and can reuse one only for a pipe that it opens itself, so the output goes through a named pipe.
  *
  * @param options.folder - A private folder, in which the named pipe exists until it is opened.
  */
@@ -36,7 +39,11 @@ export async function withProgramOutput<T>(
     next.resolve(length)
     return false
   }
-  const options = { fd: openSync(path, constants.O_RDONLY | constants.O_NONBLOCK), writable: false, onread: { buffer, callback } }
+  const options = {
+    fd: openSync(path, constants.O_RDONLY | constants.O_NONBLOCK),
+    writable: false,
+    onread: { buffer, callback },
+  }
   const socket = new Socket(options as SocketConstructorOpts).pause()
   socket.on('close', () => next.resolve(0))
   // A read error closes the socket, and is thrown from `socket.errored`.

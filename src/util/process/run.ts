@@ -5,20 +5,34 @@ import { errors } from '../../core/errors.ts'
 import { formatBytes } from '../../core/format.ts'
 import { type Command, describeCommand } from './command.ts'
 import { type Exit, launch, type LaunchedProgram, terminate, type TerminateOptions } from './launch.ts'
-import { cancelledError, type CapturedOutput, drainStreams, formatStderrTail, keepHead, keepTail, processFailedError } from './output.ts'
+import {
+  cancelledError,
+  type CapturedOutput,
+  drainStreams,
+  formatStderrTail,
+  keepHead,
+  keepTail,
+  processFailedError,
+} from './output.ts'
 import { allowSilence } from '../concurrency/watchdog.ts'
 
 /** Options of `run`. */
 export interface RunOptions {
   signal?: AbortSignal
-  /** Time limit of the program. If set, the watchdog's stall timeout is suspended while the program runs, unless `mustProgress` is true. */
+  /**
+   * Time limit of the program. If set, the watchdog's stall timeout is suspended while the program runs, unless
+   * `mustProgress` is true.
+   */
   timeoutMs?: number
   mustProgress?: boolean
   /** Exit codes that count as success. The default is `[0]`. */
   accept?: number[]
   /** How many bytes to keep from the beginning of stdout and from the end of stderr. The default is 16 MiB each. */
   maxOutputBytes?: number
-  /** If true, throws PROCESS_FAILED instead of returning a truncated stdout, because the caller takes it for a complete list. */
+  /**
+   * If true, throws PROCESS_FAILED instead of returning a truncated stdout, because the caller takes it for a complete
+   * list.
+   */
   needsAllOutput?: boolean
   /** Time between SIGTERM and SIGKILL when the program is stopped. The default is 10 s. */
   graceMs?: number
@@ -37,8 +51,8 @@ export interface RunResult {
 const MAX_OUTPUT = 16 * 1024 * 1024
 
 /**
- * Runs a program to completion and returns its output. After a timeout or cancellation, it stops the program's process group before it
- * throws.
+ * Runs a program to completion and returns its output. After a timeout or cancellation, it stops the program's process
+ * group before it throws.
  *
  * @throws TOOL_MISSING if the program is not installed.
  * @throws PROCESS_FAILED if it cannot start, is killed, or exits with a code that is not accepted.
@@ -57,12 +71,16 @@ export async function run(command: Command, options: RunOptions = {}): Promise<R
   const exit = await (options.timeoutMs === undefined || options.mustProgress ? ending : allowSilence(ending))
   await drainStreams(child.stdout, child.stderr)
   const stderr = output.stderr.text()
-  if (exit.code === null || !(options.accept ?? [0]).includes(exit.code)) throw processFailedError(command, exit, stderr)
+  if (exit.code === null || !(options.accept ?? [0]).includes(exit.code))
+    throw processFailedError(command, exit, stderr)
   if (options.needsAllOutput && output.stdout.truncated())
-    throw errors.processFailed(`Cannot use the output of ${command.program}: it is longer than ${formatBytes(maxOutputBytes)}`, {
-      object: command.program,
-      next: 'if this is a command of your own, make it print only its results',
-    })
+    throw errors.processFailed(
+      `Cannot use the output of ${command.program}: it is longer than ${formatBytes(maxOutputBytes)}`,
+      {
+        object: command.program,
+        next: 'if this is a command of your own, make it print only its results',
+      },
+    )
   return {
     exitCode: exit.code,
     stdout: output.stdout.text(),
@@ -73,7 +91,11 @@ export async function run(command: Command, options: RunOptions = {}): Promise<R
 }
 
 /** Starts the program and writes `command.stdin` to it. `output` is the destination of both stdout and stderr. */
-function launchWithInput(command: Command, output: 'pipe' | number, options?: Parameters<typeof launch>[2]): LaunchedProgram {
+function launchWithInput(
+  command: Command,
+  output: 'pipe' | number,
+  options?: Parameters<typeof launch>[2],
+): LaunchedProgram {
   const launched = launch(command, [command.stdin === undefined ? 'ignore' : 'pipe', output, output], options)
   // Ignore write errors. If a program does not read its input, its exit code decides.
   launched.child.stdin?.on('error', () => {})
@@ -81,7 +103,11 @@ function launchWithInput(command: Command, output: 'pipe' | number, options?: Pa
   return launched
 }
 
-async function exitOrStop(launched: LaunchedProgram, { signal, timeoutMs, graceMs }: RunOptions, stderr: CapturedOutput): Promise<Exit> {
+async function exitOrStop(
+  launched: LaunchedProgram,
+  { signal, timeoutMs, graceMs }: RunOptions,
+  stderr: CapturedOutput,
+): Promise<Exit> {
   const { command } = launched
   const stopRequest = Promise.withResolvers<'aborted' | 'timeout'>()
   const onAbort = () => stopRequest.resolve('aborted')
@@ -119,8 +145,8 @@ export interface Daemon {
 }
 
 /**
- * Starts a server in the background, without waiting until it is ready. A server that is started from the main thread is stopped when the
- * worker exits.
+ * Starts a server in the background, without waiting until it is ready. A server that is started from the main thread
+ * is stopped when the worker exits.
  */
 export async function startDaemon(command: Command, { logFile, signal }: DaemonOptions): Promise<Daemon> {
   if (signal?.aborted) throw cancelledError(describeCommand(command), signal)

@@ -1,6 +1,6 @@
 /**
- * Runs a program on untrusted data in a bubblewrap sandbox. The program sees its own folder and the system's programs, but not the
- * worker's environment, files, processes or network. SECURITY.md has the threat model.
+ * Runs a program on untrusted data in a bubblewrap sandbox. The program sees its own folder and the system's programs,
+ * but not the worker's environment, files, processes or network. SECURITY.md has the threat model.
  *
  * @see https://github.com/containers/bubblewrap
  */
@@ -12,11 +12,17 @@ import { cacheDir, type Command, requireProgram } from './command.ts'
 import { resolveRunAsUser, SCRATCH_PASSWD_ENTRY, SCRATCH_USER } from './launch.ts'
 import { run } from './run.ts'
 
-/** A TCP port on an IPv4 loopback address, by default 127.0.0.1. It has the same address inside and outside of the sandbox. */
+/**
+ * A TCP port on an IPv4 loopback address, by default 127.0.0.1. It has the same address inside and outside of the
+ * sandbox.
+ */
 export interface Endpoint {
   address?: string
   port: number
-  /** For `listens`: the host's address, instead of `address`, at which everyone can connect. The server must require a password. */
+  /**
+   * For `listens`: the host's address, instead of `address`, at which everyone can connect. The server must require a
+   * password.
+   */
   publicAddress?: string
 }
 
@@ -28,8 +34,8 @@ export interface Sandbox {
   /** Read-only paths, in addition to the system's programs and the command's own program. Missing paths are ignored. */
   readable?: readonly string[]
   /**
-   * The ports of the server. Only the worker's user and root can connect from the host. Until the server listens, a connection is accepted
-   * and closed. With `listens` or `peers`, the command must stay in the foreground.
+   * The ports of the server. Only the worker's user and root can connect from the host. Until the server listens, a
+   * connection is accepted and closed. With `listens` or `peers`, the command must stay in the foreground.
    */
   listens?: readonly Endpoint[]
   /** The ports of the host that the program may connect to. */
@@ -46,7 +52,10 @@ export interface SandboxProblem {
   next: string
 }
 
-/** The ways to create a sandbox. Root needs no user namespace, except in a container. Most containers cannot mount another /proc. */
+/**
+ * The ways to create a sandbox. Root needs no user namespace, except in a container. Most containers cannot mount
+ * another /proc.
+ */
 interface Mode {
   isPrivileged: boolean
   hasProc: boolean
@@ -55,14 +64,17 @@ interface Mode {
 const PROGRAM_FOLDERS = ['bin', 'sbin', 'lib', 'lib64', 'libexec', 'share']
 const SYSTEM_PATHS = [
   ...['/', '/usr', '/usr/local'].flatMap((prefix) => PROGRAM_FOLDERS.map((name) => join(prefix, name))),
-  ...'alternatives group hosts ld.so.cache locale.alias localtime nsswitch.conf ssl/certs'.split(' ').map((name) => `/etc/${name}`),
+  ...'alternatives group hosts ld.so.cache locale.alias localtime nsswitch.conf ssl/certs'
+    .split(' ')
+    .map((name) => `/etc/${name}`),
   // Servers size their thread pools and caches by these.
   ...['/sys/devices/system/cpu', '/sys/fs/cgroup'],
 ]
 
 /**
- * The seccomp architecture and the forbidden system calls: symlink, mknod, io_uring (which can do the same) and the kernel's keyring. The
- * worker opens paths in the sandbox's folder, so a symbolic link or a named pipe there could redirect or block it.
+ * The seccomp architecture and the forbidden system calls: symlink, mknod, io_uring (which can do the same) and the
+ * kernel's keyring. The worker opens paths in the sandbox's folder, so a symbolic link or a named pipe there could
+ * redirect or block it.
  */
 const FORBIDDEN_CALLS: Partial<Record<string, [number, number[]]>> = {
   x64: [0xc000003e, [88, 266, 133, 259, 425, 248, 249, 250]],
@@ -70,10 +82,12 @@ const FORBIDDEN_CALLS: Partial<Record<string, [number, number[]]>> = {
 }
 
 /**
- * Returns a command that runs `command` in a sandbox, with no environment but `command.env`. A root worker runs it as `command.user` or
- * `SCRATCH_USER`, and the caller must give that user the folder. PID files in the folder have the PIDs of the sandbox's own namespace.
+ * Returns a command that runs `command` in a sandbox, with no environment but `command.env`. A root worker runs it as
+ * `command.user` or `SCRATCH_USER`, and the caller must give that user the folder. PID files in the folder have the
+ * PIDs of the sandbox's own namespace.
  *
- * If this machine allows no sandbox (see `findSandboxProblem`), only the environment and the working directory are changed.
+ * If this machine allows no sandbox (see `findSandboxProblem`), only the environment and the working directory are
+ * changed.
  *
  * @throws TOOL_MISSING if the program is not installed.
  */
@@ -84,8 +98,9 @@ export async function sandboxed(command: Command, sandbox: Sandbox): Promise<Com
 }
 
 /**
- * Returns a command that reads the restored file or folder `path` in a sandbox, and can change no file. It keeps the worker's user, because
- * the owner of `path` must not change. There is no sandbox for a root worker in a container, which could not read other users' files in it.
+ * Returns a command that reads the restored file or folder `path` in a sandbox, and can change no file. It keeps the
+ * worker's user, because the owner of `path` must not change. There is no sandbox for a root worker in a container,
+ * which could not read other users' files in it.
  */
 export async function sandboxedReader(command: Command, path: string): Promise<Command> {
   const mode = await findMode()
@@ -110,7 +125,9 @@ async function findMode(): Promise<Mode | SandboxProblem> {
     for (const hasProc of [true, false]) {
       const mode = { isPrivileged, hasProc }
       try {
-        const { exitCode, stderr } = await run(wrap({ program: '/bin/true', args: [] }, undefined, mode), { accept: [0, 1, 126, 127] })
+        const { exitCode, stderr } = await run(wrap({ program: '/bin/true', args: [] }, undefined, mode), {
+          accept: [0, 1, 126, 127],
+        })
         if (exitCode === 0) {
           workingMode = mode
           return mode
@@ -130,14 +147,26 @@ function emptyEnvironment({ env }: Command): Command['env'] {
   return { ...unset, PATH: '/usr/local/bin:/usr/bin:/bin', ...env }
 }
 
-/** Builds the chain of programs: the host's forwarder, bubblewrap, the change of user, the sandbox's forwarder, and the command. */
+/**
+ * Builds the chain of programs: the host's forwarder, bubblewrap, the change of user, the sandbox's forwarder, and the
+ * command.
+ */
 function wrap(command: Command, sandbox: Partial<Sandbox> | undefined, { isPrivileged, hasProc }: Mode): Command {
   // A root worker must not run untrusted data as root. For any other worker, there is no user to change to.
   const user = sandbox?.keepsRoot ? undefined : (resolveRunAsUser(command.user) ?? resolveRunAsUser(SCRATCH_USER))
-  const setUser = user ? [requireProgram({ program: 'setpriv' }), `--reuid=${user.uid}`, `--regid=${user.gid}`, '--clear-groups'] : []
+  const setUser = user
+    ? [requireProgram({ program: 'setpriv' }), `--reuid=${user.uid}`, `--regid=${user.gid}`, '--clear-groups']
+    : []
 
   // Hide the host's processes and network. Only the forwarders carry connections into and out of the sandbox.
-  const bwrap = [requireProgram({ program: 'bwrap' }), '--unshare-pid', '--unshare-net', '--unshare-ipc', '--seccomp', '9']
+  const bwrap = [
+    requireProgram({ program: 'bwrap' }),
+    '--unshare-pid',
+    '--unshare-net',
+    '--unshare-ipc',
+    '--seccomp',
+    '9',
+  ]
   const { hostSide, sandboxSide } = buildForwarders(sandbox)
 
   // Root keeps only the capabilities that it needs to change the user, or to use the files of other users.
@@ -147,10 +176,12 @@ function wrap(command: Command, sandbox: Partial<Sandbox> | undefined, { isPrivi
     for (const name of capabilities) bwrap.push('--cap-add', `CAP_${name}`)
   }
 
-  // With a forwarder on the host, the parent is that forwarder and not the worker, and the sandbox is useless without it.
+  // With a forwarder on the host, the parent is that forwarder and not the worker, and the sandbox is useless without
+  // it.
   if (!sandbox?.outlivesWorker || hostSide.length > 0) bwrap.push('--die-with-parent')
 
-  // Temporal does not start without /proc/self/exe, and the dynamic loader needs it to find the libraries next to a program.
+  // Temporal does not start without /proc/self/exe, and the dynamic loader needs it to find the libraries next to a
+  // program.
   if (hasProc) bwrap.push('--proc', '/proc')
   else bwrap.push('--symlink', realpathSync(command.program), '/proc/self/exe')
 
@@ -165,9 +196,16 @@ function wrap(command: Command, sandbox: Partial<Sandbox> | undefined, { isPrivi
   // bubblewrap reads /etc/passwd and the seccomp filter from file descriptors 8 and 9, so a shell opens them first.
   const passwdInput = `8< <(printf '%s\\n' "$(</etc/passwd)" ${SCRATCH_PASSWD_ENTRY})`
   const filterInput = `9< <(printf '${buildSeccompFilter()}')`
-  const openInputs = [requireProgram({ program: 'bash' }), '--norc', '-c', `exec "$@" ${passwdInput} ${filterInput}`, 'sandbox']
+  const openInputs = [
+    requireProgram({ program: 'bash' }),
+    '--norc',
+    '-c',
+    `exec "$@" ${passwdInput} ${filterInput}`,
+    'sandbox',
+  ]
 
-  // A privileged bubblewrap needs root, so the user changes inside the sandbox. Otherwise it changes before bubblewrap starts.
+  // A privileged bubblewrap needs root, so the user changes inside the sandbox. Otherwise it changes before bubblewrap
+  // starts.
   const chain = [...hostSide]
   if (isPrivileged) {
     chain.push(...openInputs, ...bwrap)
@@ -183,9 +221,14 @@ function wrap(command: Command, sandbox: Partial<Sandbox> | undefined, { isPrivi
 }
 
 function buildMounts(programs: string[], sandbox: Partial<Sandbox> | undefined): string[] {
-  const writable = (sandbox?.dir ? [sandbox.dir, ...(sandbox.writable ?? [])] : []).flatMap((path) => [path, realpathSync(path)])
+  const writable = (sandbox?.dir ? [sandbox.dir, ...(sandbox.writable ?? [])] : []).flatMap((path) => [
+    path,
+    realpathSync(path),
+  ])
   // A program's folder that also has the sandbox is likely to have other data too.
-  const installed = programs.flatMap(listInstallationPaths).filter((path) => !writable.some((dir) => isInside(dir, path)))
+  const installed = programs
+    .flatMap(listInstallationPaths)
+    .filter((path) => !writable.some((dir) => isInside(dir, path)))
   const readable = [...SYSTEM_PATHS, ...installed, ...(sandbox?.readable ?? [])].filter(existsSync)
   const mounts: string[] = []
   const roots: string[] = []
@@ -201,7 +244,10 @@ function buildMounts(programs: string[], sandbox: Partial<Sandbox> | undefined):
   return mounts
 }
 
-/** Returns the paths that a program needs: its file, and the programs, libraries and shared files of its installation prefix. */
+/**
+ * Returns the paths that a program needs: its file, and the programs, libraries and shared files of its installation
+ * prefix.
+ */
 function listInstallationPaths(program: string): string[] {
   const file = realpathSync(program)
   if (isInside(file, cacheDir())) return [program, file, cacheDir()]
@@ -213,7 +259,10 @@ function listInstallationPaths(program: string): string[] {
 
 const isInside = (path: string, folder: string): boolean => path.startsWith(`${folder}/`)
 
-function buildForwarders({ listens = [], peers = [] }: Partial<Sandbox> = {}): { hostSide: string[]; sandboxSide: string[] } {
+function buildForwarders({ listens = [], peers = [] }: Partial<Sandbox> = {}): {
+  hostSide: string[]
+  sandboxSide: string[]
+} {
   const build = (side: string, accepted: readonly Endpoint[], dialed: readonly Endpoint[]) => {
     const toRoute = ({ address = '127.0.0.1', port, publicAddress }: Endpoint) => [
       side === 'host' && publicAddress ? { host: publicAddress, port, isPublic: true } : { host: address, port },
@@ -227,7 +276,8 @@ function buildForwarders({ listens = [], peers = [] }: Partial<Sandbox> = {}): {
 }
 
 /**
- * Returns a BPF program, as escapes for printf, that makes the forbidden calls and all calls of other architectures fail with EPERM.
+ * Returns a BPF program, as escapes for printf, that makes the forbidden calls and all calls of other architectures
+ * fail with EPERM.
  *
  * @see https://docs.kernel.org/userspace-api/seccomp_filter.html
  */

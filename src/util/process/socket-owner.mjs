@@ -1,5 +1,6 @@
 /**
- * Finds the local user who owns a TCP socket. Written in JavaScript, because the port forwarder imports it without a build.
+ * Finds the local user who owns a TCP socket. Written in JavaScript, because the port forwarder imports it without a
+ * build.
  *
  * @see https://docs.kernel.org/networking/proc_net_tcp.html
  */
@@ -24,12 +25,15 @@ export function isFromOwner({ remoteAddress, remotePort, localAddress, localPort
 
 /** Returns the ID of the user who listens on this port of 127.0.0.1, or undefined if there is no such listener. */
 export function findListenerUid(port) {
-  const uid = new RegExp(`: ${formatEndpoint('127.0.0.1', port)} 0+:0+ 0A (?:\\S+ +){3}(\\d+)`).exec(readSocketTable('tcp'))?.[1]
+  const uid = new RegExp(`: ${formatEndpoint('127.0.0.1', port)} 0+:0+ 0A (?:\\S+ +){3}(\\d+)`).exec(
+    readSocketTable('tcp'),
+  )?.[1]
   return uid && Number(uid)
 }
 
 function formatEndpoint(address, port) {
-  const bytes = address === '::1' ? [...Array(12).fill(0), 1, 0, 0, 0] : address.replace('::ffff:', '').split('.').reverse()
+  const bytes =
+    address === '::1' ? [...Array(12).fill(0), 1, 0, 0, 0] : address.replace('::ffff:', '').split('.').reverse()
   return `${Buffer.from(bytes).toString('hex')}:${port.toString(16).padStart(4, '0')}`.toUpperCase()
 }
 

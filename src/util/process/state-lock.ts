@@ -1,4 +1,7 @@
-/** Locks folders, such as the state directory of `holdfast up`. The kernel releases a lock when its holder exits, even after SIGKILL. */
+/**
+ * Locks folders, such as the state directory of `holdfast up`. The kernel releases a lock when its holder exits, even
+ * after SIGKILL.
+ */
 import { type FileHandle, mkdir, open, readFile } from 'node:fs/promises'
 import { dirname, join, resolve } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
@@ -22,7 +25,8 @@ interface StateLock {
 }
 
 /** Returns the absolute path of the state directory. The default is `state`, next to the configuration file. */
-export const resolveStateDir = (configFile: string, stateDir?: string): string => resolve(stateDir ?? join(dirname(configFile), 'state'))
+export const resolveStateDir = (configFile: string, stateDir?: string): string =>
+  resolve(stateDir ?? join(dirname(configFile), 'state'))
 
 /**
  * Creates the state directory if it is missing, and locks it.
@@ -35,7 +39,11 @@ export async function lockStateDir(dir: string): Promise<StateLock> {
     .then(() => open(join(dir, STATE_LOCK_FILE), 'a', 0o600))
     .catch((cause: unknown) => {
       const next = 'run holdfast up as the owner of this folder, or choose another folder with --state-dir'
-      throw errors.permissionDenied(`Cannot write to the state folder ${dir}: ${messageOf(cause)}`, { object: dir, next, cause })
+      throw errors.permissionDenied(`Cannot write to the state folder ${dir}: ${messageOf(cause)}`, {
+        object: dir,
+        next,
+        cause,
+      })
     })
   // Wait briefly, because `findLockHolder` takes the lock for a moment.
   if (!(await tryLock(file, ['--wait', '1']))) {
@@ -72,13 +80,19 @@ export async function withFolderLock(dir: string, use: () => Promise<void>): Pro
   const folder = await open(dir, 'r').catch(ifMissing(undefined))
   try {
     if (!folder || (await tryLock(folder, ['--wait', '120']))) return await use()
-    throw errors.busy(`Cannot lock ${dir}: another process has held its lock for two minutes`, { object: dir, next: 'try again later' })
+    throw errors.busy(`Cannot lock ${dir}: another process has held its lock for two minutes`, {
+      object: dir,
+      next: 'try again later',
+    })
   } finally {
     await folder?.close()
   }
 }
 
-/** Node has no flock(2). The lock that flock(1) takes on an inherited descriptor lasts until this process closes the file. */
+/**
+ * Node has no flock(2). The lock that flock(1) takes on an inherited descriptor lasts until this process closes the
+ * file.
+ */
 async function tryLock(file: FileHandle, args: string[]): Promise<boolean> {
   return (await launch({ program: 'flock', args: [...args, '0'] }, [file.fd, 'ignore', 'ignore']).exited).code === 0
 }

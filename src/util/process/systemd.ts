@@ -7,8 +7,8 @@ import { run } from './run.ts'
 /**
  * Returns a function that reports readiness, or undefined if this process is not a systemd service of `Type=notify`.
  *
- * Call it before any program is started. It removes NOTIFY_SOCKET from the environment, because a restored PostgreSQL instance would
- * otherwise report its own shutdown as the service's shutdown.
+ * Call it before any program is started. It removes NOTIFY_SOCKET from the environment, because a restored PostgreSQL
+ * instance would otherwise report its own shutdown as the service's shutdown.
  *
  * @see https://www.freedesktop.org/software/systemd/man/latest/sd_notify.html
  */
@@ -20,8 +20,8 @@ export function takeReadinessNotifier(): (() => Promise<unknown>) | undefined {
 }
 
 /**
- * Runs a command as root, through sudo if necessary, and returns its stdout. Unlike `run`, it keeps the terminal, so that sudo can ask for
- * a password.
+ * Runs a command as root, through sudo if necessary, and returns its stdout. Unlike `run`, it keeps the terminal, so
+ * that sudo can ask for a password.
  *
  * @param stdin - The input of the command. Pass secrets here, because sudo logs the arguments.
  * @throws PROCESS_FAILED if sudo refuses, or the command fails.
@@ -32,7 +32,12 @@ export function runAsRoot(words: readonly string[], stdin = ''): Promise<string>
   const child = execFile(requireProgram({ program }), args, (error, stdout, stderr) => {
     if (!error) return resolve(stdout)
     const next = 'run the command in a terminal as a user who may use sudo, or as root'
-    reject(errors.processFailed(`Cannot run ${words[0]} as root: ${stderr.trim() || error.message}`, { object: words[0], next }))
+    reject(
+      errors.processFailed(`Cannot run ${words[0]} as root: ${stderr.trim() || error.message}`, {
+        object: words[0],
+        next,
+      }),
+    )
   })
   // If the command does not read its input, its exit code decides.
   child.stdin?.on('error', () => {}).end(stdin)

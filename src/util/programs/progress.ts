@@ -7,7 +7,11 @@ export const printProgress: InstallProgress = (line) => void process.stderr.writ
 const EVERY_MS = 10_000
 
 /** Runs `work`, and reports progress at the start, every ten seconds and on success. */
-export async function withProgressMessages<T>(progress: InstallProgress, label: string, work: () => Promise<T>): Promise<T> {
+export async function withProgressMessages<T>(
+  progress: InstallProgress,
+  label: string,
+  work: () => Promise<T>,
+): Promise<T> {
   const started = Date.now()
   const seconds = () => Math.round((Date.now() - started) / 1000)
   progress(`${label} …`)

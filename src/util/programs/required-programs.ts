@@ -1,4 +1,7 @@
-/** Installs the programs that `holdfast init` and `holdfast up` need. `findProgram` finds them afterwards, without a change to PATH. */
+/**
+ * Installs the programs that `holdfast init` and `holdfast up` need. `findProgram` finds them afterwards, without a
+ * change to PATH.
+ */
 import { existsSync } from 'node:fs'
 import { mkdir, readdir, rename } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -11,8 +14,14 @@ import { printProgress, withProgressMessages } from './progress.ts'
 
 const TEMPORAL_RELEASE = 'https://github.com/temporalio/cli/releases/download/v1.9.1/temporal_cli_1.9.1_linux'
 const TEMPORAL_ARCHIVES = {
-  x64: { url: `${TEMPORAL_RELEASE}_amd64.tar.gz`, sha256: '09a0326a51db84d02735e53542b9ebd8c4758daf47482a9ab0abce15844e60d5' },
-  arm64: { url: `${TEMPORAL_RELEASE}_arm64.tar.gz`, sha256: '6c57c352d52fc3df34412376fd9ba6f74b7e3ace8e426e6cba8600156d36a145' },
+  x64: {
+    url: `${TEMPORAL_RELEASE}_amd64.tar.gz`,
+    sha256: '09a0326a51db84d02735e53542b9ebd8c4758daf47482a9ab0abce15844e60d5',
+  },
+  arm64: {
+    url: `${TEMPORAL_RELEASE}_arm64.tar.gz`,
+    sha256: '6c57c352d52fc3df34412376fd9ba6f74b7e3ace8e426e6cba8600156d36a145',
+  },
 }
 
 /** The Temporal CLI, which contains the server. */
@@ -25,18 +34,25 @@ export const TEMPORAL_ORIGINS: PinnedOrigins = {
 export const BACKUP_PACKAGES = { age: ['age', 'age-keygen'], zstd: ['zstd'] }
 
 /**
- * Installs `age` and `zstd` if they are missing. Root installs the Debian packages. Other users unpack them into their cache directory.
+ * Installs `age` and `zstd` if they are missing. Root installs the Debian packages. Other users unpack them into their
+ * cache directory.
  *
  * @param options - By default, progress is printed to stderr.
  * @throws TOOL_MISSING if the installation fails. The error names the command that installs the packages.
  */
-export async function ensureBackupPrograms({ progress = printProgress, signal }: Partial<InstallOptions> = {}): Promise<void> {
-  const missing = Object.entries(BACKUP_PACKAGES).filter(([, programs]) => programs.some((program) => !findProgram({ program })))
+export async function ensureBackupPrograms({
+  progress = printProgress,
+  signal,
+}: Partial<InstallOptions> = {}): Promise<void> {
+  const missing = Object.entries(BACKUP_PACKAGES).filter(([, programs]) =>
+    programs.some((program) => !findProgram({ program })),
+  )
   if (missing.length === 0) return
   const packages = missing.map(([name]) => name)
   const programs = missing.flatMap(([, names]) => names)
   const options = { progress, signal }
-  const install = () => (process.getuid?.() === 0 ? aptInstall(packages, options) : unpackDebian(packages, programs, options))
+  const install = () =>
+    process.getuid?.() === 0 ? aptInstall(packages, options) : unpackDebian(packages, programs, options)
   await withInstallLock(options, install).catch((error: unknown) => {
     if (signal?.aborted) throw error
     throw errors.toolMissing(`Cannot install ${packages.join(' and ')}: ${messageOf(error)}`, {
@@ -48,12 +64,16 @@ export async function ensureBackupPrograms({ progress = printProgress, signal }:
 }
 
 /**
- * Returns the path of the `temporal` program. Installs the pinned version into the cache directory, unless the program is on PATH.
+ * Returns the path of the `temporal` program. Installs the pinned version into the cache directory, unless the program
+ * is on PATH.
  *
  * @param options - By default, progress is printed to stderr.
  * @throws TOOL_MISSING if the installation fails.
  */
-export async function ensureTemporal({ progress = printProgress, signal }: Partial<InstallOptions> = {}): Promise<string> {
+export async function ensureTemporal({
+  progress = printProgress,
+  signal,
+}: Partial<InstallOptions> = {}): Promise<string> {
   const found = findProgram({ program: 'temporal' })
   // The link in the cache may point to the version that an earlier release of Holdfast installed.
   if (found && found !== join(cacheBin(), 'temporal')) return found
@@ -74,17 +94,23 @@ export function withInstallLock({ progress, signal }: InstallOptions, install: (
 /** Installs Debian packages as root. Does not upgrade installed packages, so that no running server is restarted. */
 export async function aptInstall(packages: readonly string[], { progress, signal }: InstallOptions): Promise<void> {
   const env = { DEBIAN_FRONTEND: 'noninteractive', NEEDRESTART_MODE: 'l' }
-  const apt = (...args: string[]) => run({ program: 'apt-get', args: ['-q', '-o', 'DPkg::Lock::Timeout=300', ...args], env }, { signal })
+  const apt = (...args: string[]) =>
+    run({ program: 'apt-get', args: ['-q', '-o', 'DPkg::Lock::Timeout=300', ...args], env }, { signal })
   await withProgressMessages(progress, 'reading the package lists (apt-get update)', () => apt('update'))
   await withProgressMessages(progress, `installing ${packages.join(', ')}`, () =>
     apt('install', '-y', '--no-upgrade', '--no-install-recommends', ...packages),
   )
 }
 
-/** Extracts programs from Debian packages into the cache directory. apt verifies the downloads against the signed package lists. */
+/**
+ * Extracts programs from Debian packages into the cache directory. apt verifies the downloads against the signed
+ * package lists.
+ */
 function unpackDebian(packages: string[], programs: string[], { progress, signal }: InstallOptions): Promise<void> {
   return withStagingDir(async (cwd) => {
-    await withProgressMessages(progress, `downloading ${packages.join(', ')}`, () => downloadDebian(packages, cwd, signal))
+    await withProgressMessages(progress, `downloading ${packages.join(', ')}`, () =>
+      downloadDebian(packages, cwd, signal),
+    )
     for (const file of await readdir(cwd))
       if (file.endsWith('.deb')) await run({ program: 'dpkg-deb', args: ['-x', file, '.'], cwd }, { signal })
     await mkdir(cacheBin(), { recursive: true })
@@ -97,15 +123,17 @@ function unpackDebian(packages: string[], programs: string[], { progress, signal
   })
 }
 
-/** Downloads packages to `cwd`. The system's package lists may be missing or outdated, and only root can update them, so a retry uses new lists. */
+/**
+ * Downloads packages to `cwd`. The system's package lists may be missing or outdated, and only root can update them, so
+ * a retry uses new lists.
+ */
 async function downloadDebian(packages: string[], cwd: string, signal: AbortSignal | undefined): Promise<void> {
   const apt = (...args: string[]) => run({ program: 'apt-get', args: ['-q', ...args], cwd }, { signal })
   await apt('download', ...packages).catch(async () => {
     await mkdir(join(cwd, 'lists/partial'), { recursive: true })
-    const settings = [`Dir::State::Lists=${cwd}/lists`, `Dir::Cache=${cwd}`, 'Acquire::Languages=none'].flatMap((setting) => [
-      '-o',
-      setting,
-    ])
+    const settings = [`Dir::State::Lists=${cwd}/lists`, `Dir::Cache=${cwd}`, 'Acquire::Languages=none'].flatMap(
+      (setting) => ['-o', setting],
+    )
     // The update also fails if an unrelated repository or a hook fails. The download reports the errors that matter.
     await apt(...settings, 'update').catch(() => undefined)
     await apt(...settings, 'download', ...packages)

@@ -14,23 +14,29 @@ const REDACTED_VALUES = 60
 const ANY_EXIT_CODE = Array.from({ length: 256 }, (_, code) => code)
 
 const commands = new Map<string, Command>()
-/** The latest run of each command, by the command as JSON. `endedAt` is a value of `performance.now()`, and infinite during the run. */
+/**
+ * The latest run of each command, by the command as JSON. `endedAt` is a value of `performance.now()`, and infinite
+ * during the run.
+ */
 const latestRuns = new Map<string, { value: Promise<string>; endedAt: number }>()
 
 /**
- * Declares the commands of a configuration. Those of an earlier configuration stay known, because its activities may still be running.
+ * Declares the commands of a configuration. Those of an earlier configuration stay known, because its activities may
+ * still be running.
  *
  * @param folder - The working directory of the commands.
  */
 export function registerSecretCommands(declared: Readonly<Record<string, readonly string[]>>, folder: string): void {
-  for (const [name, [program = '', ...args]] of Object.entries(declared)) commands.set(name, { program, args, cwd: folder })
+  for (const [name, [program = '', ...args]] of Object.entries(declared))
+    commands.set(name, { program, args, cwd: folder })
 }
 
 /**
  * Returns the output of a command without its final newline. Concurrent callers share one run.
  *
  * @param notBefore - A value of `performance.now()`. An older output is not reused. By default, one minute ago.
- * @throws SECRET_MISSING if the command is unknown, fails or prints nothing. The error never includes its standard output.
+ * @throws SECRET_MISSING if the command is unknown, fails or prints nothing. The error never includes its standard
+ *   output.
  */
 export function readSecretCommand(name: string, notBefore = performance.now() - REUSE_MS): Promise<string> {
   const command = commands.get(name)
@@ -50,16 +56,18 @@ export function readSecretCommand(name: string, notBefore = performance.now() - 
 }
 
 async function runSecretCommand(name: string, command: Command): Promise<string> {
-  const { exitCode, stdout, stderr, truncated } = await run(command, { timeoutMs: TIMEOUT_MS, accept: ANY_EXIT_CODE }).catch(
-    (error: unknown) => Promise.reject(commandError(name, messageOf(error))),
-  )
+  const { exitCode, stdout, stderr, truncated } = await run(command, {
+    timeoutMs: TIMEOUT_MS,
+    accept: ANY_EXIT_CODE,
+  }).catch((error: unknown) => Promise.reject(commandError(name, messageOf(error))))
   const value = stdout.replace(/\r?\n$/, '')
   if (exitCode !== 0) {
     // A script that traces its commands repeats the secret on stderr.
     const tail = formatStderrTail(maskSecrets(stderr, value.split('\n')), command)
     throw commandError(name, `${command.program} exited with ${exitCode}${tail && `: ${tail}`}`)
   }
-  if (value === '' || truncated) throw commandError(name, `${command.program} printed ${truncated ? 'too much' : 'nothing'}`)
+  if (value === '' || truncated)
+    throw commandError(name, `${command.program} printed ${truncated ? 'too much' : 'nothing'}`)
   hideRotatingSecret(`command ${name}`, value, REDACTED_VALUES)
   return value
 }

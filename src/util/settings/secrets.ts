@@ -1,6 +1,6 @@
 /**
- * Resolves secret references such as `${env:NAME}`. The worker resolves a reference only when it needs the value, so the loaded
- * configuration never contains resolved secrets.
+ * Resolves secret references such as `${env:NAME}`. The worker resolves a reference only when it needs the value, so
+ * the loaded configuration never contains resolved secrets.
  */
 import { readFile } from 'node:fs/promises'
 import { errors, type HoldfastError } from '../../core/errors.ts'
@@ -11,12 +11,14 @@ const REFERENCE = /\$\{([^}]*)\}/g
 const REFERENCE_PARTS = /^(env|file):(.+)$/
 
 /**
- * Replaces every `${env:NAME}`, `${file:/path}` and `${command:NAME}` in a value. A value without references is returned unchanged. The
- * result is redacted from all later log output.
+ * Replaces every `${env:NAME}`, `${file:/path}` and `${command:NAME}` in a value. A value without references is
+ * returned unchanged. The result is redacted from all later log output.
  *
- * @param ref - Must come from the configuration, because it can run commands. For a command line, use {@link resolveArgumentSecret}.
+ * @param ref - Must come from the configuration, because it can run commands. For a command line, use
+ *   {@link resolveArgumentSecret}.
  * @param options - `notBefore` is a value of `performance.now()`. A command whose output is older runs again.
- * @throws SECRET_MISSING if a reference is malformed, or its target is missing or empty. The error never includes a value.
+ * @throws SECRET_MISSING if a reference is malformed, or its target is missing or empty. The error never includes a
+ *   value.
  */
 export async function resolveSecret(ref: string, { notBefore }: { notBefore?: number } = {}): Promise<string> {
   const parts: string[] = []
@@ -30,7 +32,11 @@ export async function resolveSecret(ref: string, { notBefore }: { notBefore?: nu
     end = found.index + found[0].length
   }
   if (ref.slice(end).includes('$' + '{'))
-    throw secretMissingError(ref.slice(ref.lastIndexOf('$')), 'the closing brace is missing', 'close the reference with }')
+    throw secretMissingError(
+      ref.slice(ref.lastIndexOf('$')),
+      'the closing brace is missing',
+      'close the reference with }',
+    )
   const value = parts.join('') + ref.slice(end)
   if (hasCommandReference(ref)) hideRotatingSecret(ref, value, 1)
   else hideSecret(value)
@@ -53,8 +59,8 @@ export const listCommandReferences = (ref: string): string[] =>
 export const hasCommandReference = (ref: string): boolean => listCommandReferences(ref).length > 0
 
 /**
- * Escapes the output of a command if `before` puts it in the place of a URL's password or of a parameter's value. Nobody can escape a
- * generated token beforehand, and an IAM token contains `/`, `&` and `%`.
+ * Escapes the output of a command if `before` puts it in the place of a URL's password or of a parameter's value.
+ * Nobody can escape a generated token beforehand, and an IAM token contains `/`, `&` and `%`.
  */
 function escapeValue(value: string, before: string): string {
   const text = before.replace(REFERENCE, 'x')
@@ -62,7 +68,10 @@ function escapeValue(value: string, before: string): string {
   return /(^|\s)\w+\s*=\s*'?$/.test(text) ? value.replace(/[\s'\\]/g, '\\$&') : value
 }
 
-/** Returns true if the value is plain text without a secret reference. Every reader of the configuration can see such a value. */
+/**
+ * Returns true if the value is plain text without a secret reference. Every reader of the configuration can see such a
+ * value.
+ */
 export function isLiteralSecret(ref: string): boolean {
   return ref.match(REFERENCE) === null
 }
@@ -77,7 +86,11 @@ export const mapFileReferences = (ref: string, change: (path: string) => string)
 async function resolveReference(reference: string, inner: string): Promise<string> {
   const [, kind, name] = REFERENCE_PARTS.exec(inner) ?? []
   if (!kind || !name)
-    throw secretMissingError(reference, 'it is not a reference to a secret', `write ${example('env')} or ${example('file')}`)
+    throw secretMissingError(
+      reference,
+      'it is not a reference to a secret',
+      `write ${example('env')} or ${example('file')}`,
+    )
   const value = kind === 'env' ? process.env[name] : await readSecretFile(reference, name)
   if (value === undefined)
     throw secretMissingError(

@@ -5,7 +5,10 @@ import { z } from 'zod'
 export type SettingKind =
   /** A password, token or private key. It should be a secret reference. */
   | 'secret'
-  /** Changes when a login is rotated, but is not always confidential: a key ID, a client certificate, or `name=value` pairs. */
+  /**
+   * Changes when a login is rotated, but is not always confidential: a key ID, a client certificate, or `name=value`
+   * pairs.
+   */
   | 'credential'
   /** The user name with which a source logs in. */
   | 'user'
@@ -42,7 +45,10 @@ type KindMark = SettingKind | ((key: string) => SettingKind)
 // A separate registry keeps the kinds out of the generated JSON Schema.
 const marks = z.registry<{ mark: KindMark }>()
 
-/** Returns a copy of `schema` that has a kind. The kind applies to all text below the schema, and overrides the kinds there. */
+/**
+ * Returns a copy of `schema` that has a kind. The kind applies to all text below the schema, and overrides the kinds
+ * there.
+ */
 export function withKind<S extends z.ZodType>(mark: KindMark, schema: S): S {
   const copy = schema.clone()
   marks.add(copy as z.ZodType, { mark })
@@ -58,21 +64,34 @@ export function getKind(schema: z.core.$ZodType, key: string): SettingKind | und
 }
 
 /** True if the value changes when a login is rotated. */
-export const isCredential = (kind?: SettingKind): boolean => kind === 'secret' || kind === 'credential' || kind === 'credentialFile'
+export const isCredential = (kind?: SettingKind): boolean =>
+  kind === 'secret' || kind === 'credential' || kind === 'credentialFile'
 /** True if the value is the path of a file that a recovery needs. */
-export const isFile = (kind?: SettingKind): boolean => kind === 'file' || kind === 'credentialFile' || kind === 'programConfig'
+export const isFile = (kind?: SettingKind): boolean =>
+  kind === 'file' || kind === 'credentialFile' || kind === 'programConfig'
 /** True if the value is a path, which may be relative to the configuration file. */
 export const isPath = (kind?: SettingKind): boolean => isFile(kind) || kind === 'path' || kind === 'serverPath'
 /** True if `${…}` in the value is not a secret reference. */
 export const isVerbatim = (kind?: SettingKind): boolean => kind === 'verbatim' || kind === 'command'
 
 /**
- * Returns a copy of `root` in which `change` has replaced each text value. If `change` returns undefined, the value is omitted.
+ * Returns a copy of `root` in which `change` has replaced each text value. If `change` returns undefined, the value is
+ * omitted.
  *
- * @param root - Settings that fit `rootSchema`, before or after parsing. Values that the schema does not describe have no kind.
+ * @param root - Settings that fit `rootSchema`, before or after parsing. Values that the schema does not describe have
+ *   no kind.
  */
-export function mapSettings<T>(rootSchema: z.core.$ZodType, root: T, change: (setting: Setting) => string | undefined): T {
-  function visit(schema: z.core.$ZodType | undefined, value: unknown, at: Setting['at'], outerKind?: SettingKind): unknown {
+export function mapSettings<T>(
+  rootSchema: z.core.$ZodType,
+  root: T,
+  change: (setting: Setting) => string | undefined,
+): T {
+  function visit(
+    schema: z.core.$ZodType | undefined,
+    value: unknown,
+    at: Setting['at'],
+    outerKind?: SettingKind,
+  ): unknown {
     const kind = outerKind ?? (schema && getKind(schema, String(at.at(-1))))
 
     // Wrappers and unions describe the same value as the schema inside them.
@@ -82,7 +101,8 @@ export function mapSettings<T>(rootSchema: z.core.$ZodType, root: T, change: (se
     if (typeof value === 'string') return change({ at, value, kind })
     if (typeof value !== 'object' || value === null) return value
 
-    const visitChild = (child: unknown, key: string | number) => visit(getChildSchema(schema, key), child, [...at, key], kind)
+    const visitChild = (child: unknown, key: string | number) =>
+      visit(getChildSchema(schema, key), child, [...at, key], kind)
     if (Array.isArray(value)) return value.map(visitChild).filter((child) => child !== undefined)
     return Object.fromEntries(Object.entries(value).map(([key, child]) => [key, visitChild(child, key)]))
   }
@@ -96,7 +116,10 @@ export function listSettings(schema: z.core.$ZodType, root: unknown): Setting[] 
   return settings
 }
 
-/** Returns the schema inside `optional`, `default`, a transformation or a similar wrapper. Returns undefined for other schemas. */
+/**
+ * Returns the schema inside `optional`, `default`, a transformation or a similar wrapper. Returns undefined for other
+ * schemas.
+ */
 export function unwrapSchema(schema: z.core.$ZodType): z.core.$ZodType | undefined {
   if (schema instanceof z.ZodPipe) return schema.in instanceof z.ZodTransform ? schema.out : schema.in
   return (schema._zod.def as { innerType?: z.core.$ZodType }).innerType
@@ -108,9 +131,15 @@ function getChildSchema(schema: z.core.$ZodType | undefined, key: string | numbe
   return schema instanceof z.ZodArray ? schema.element : undefined
 }
 
-/** Compares only the discriminator if the union has one, because derived configurations have fields that the schema refuses. */
+/**
+ * Compares only the discriminator if the union has one, because derived configurations have fields that the schema
+ * refuses.
+ */
 function selectVariant(union: z.ZodUnion, value: unknown): z.core.$ZodType | undefined {
-  if (!(union instanceof z.ZodDiscriminatedUnion)) return union.options.find((option) => z.safeParse(option, value).success)
+  if (!(union instanceof z.ZodDiscriminatedUnion))
+    return union.options.find((option) => z.safeParse(option, value).success)
   const key = union.def.discriminator
-  return union.options.find((option) => option._zod.propValues?.[key]?.has((value as Record<string, string> | undefined)?.[key]))
+  return union.options.find((option) =>
+    option._zod.propValues?.[key]?.has((value as Record<string, string> | undefined)?.[key]),
+  )
 }

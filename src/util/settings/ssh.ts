@@ -12,6 +12,9 @@ export const sshLoginFields = {
 
 /** The setting `ssh` of a PostgreSQL source or server. */
 export const bastionSchema = z
-  .strictObject({ host: z.string().min(1).describe('SSH host; its host key must be in known_hosts'), ...sshLoginFields })
+  .strictObject({
+    host: z.string().min(1).describe('SSH host; its host key must be in known_hosts'),
+    ...sshLoginFields,
+  })
   .optional()
   .describe('bastion to connect through. It resolves the host names of the connection')

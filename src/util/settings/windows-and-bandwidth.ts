@@ -8,11 +8,16 @@ const timezone = z.string().default('UTC').describe('time zone of the windows, l
 export const windowsSchema = z
   .strictObject({
     open: z.array(span).default([]).describe('scheduled backups start only in these windows; by default at any time'),
-    closed: z.array(z.string()).default([]).describe('dates without scheduled backups, like "2026-12-24" or "2026-12-24 to 2026-12-26"'),
+    closed: z
+      .array(z.string())
+      .default([])
+      .describe('dates without scheduled backups, like "2026-12-24" or "2026-12-24 to 2026-12-26"'),
     cancelOnClose: z.boolean().default(false).describe('cancel a backup that is still running when its window closes'),
     timezone,
   })
-  .describe('when scheduled backups may run. Manual backups and backups before a restore or migration always start immediately')
+  .describe(
+    'when scheduled backups may run. Manual backups and backups before a restore or migration always start immediately',
+  )
 
 export const bandwidthSchema = z.strictObject({
   limit: size.optional().describe('total upload bandwidth per worker, in bytes per second, like 50MB'),

@@ -17,10 +17,14 @@ const refresh = async () => {
   if (text !== undefined) show(request, new DOMParser().parseFromString(text, 'text/html'))
   else if (request > shownRequest) markOutdated()
 }
-// Marks the page as out of date after a failed refresh, so that an old health state is not mistaken for the current state.
+// Marks the page as out of date after a failed refresh, so that an old health state is not mistaken for the current
+// state.
 const markOutdated = () => {
   document.querySelector('main').className = 'outdated'
-  Object.assign(document.querySelector('h1'), { className: 'unknown', textContent: 'This page is out of date: it cannot be refreshed.' })
+  Object.assign(document.querySelector('h1'), {
+    className: 'unknown',
+    textContent: 'This page is out of date: it cannot be refreshed.',
+  })
   document.title = 'Out of date · Holdfast'
 }
 const show = (request, page) => {
@@ -32,11 +36,13 @@ const show = (request, page) => {
   shownRequest = request
   // Keep the sections open that the user has unfolded.
   const unfolded = [...document.querySelectorAll('details[open] > summary')].map(({ textContent }) => textContent)
-  for (const summary of page.querySelectorAll('summary')) summary.parentElement.open ||= unfolded.includes(summary.textContent)
+  for (const summary of page.querySelectorAll('summary'))
+    summary.parentElement.open ||= unfolded.includes(summary.textContent)
   for (const part of ['main', 'footer']) document.querySelector(part).replaceWith(page.querySelector(part))
   document.title = page.title
 }
-// Subscribes to server events only while the tab is visible, because all tabs share a limit of six connections per server.
+// Subscribes to server events only while the tab is visible, because all tabs share a limit of six connections per
+// server.
 const listen = () => {
   events?.close()
   if (document.hidden || hasEnded) return

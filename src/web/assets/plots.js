@@ -7,7 +7,27 @@ const UNITS = {
   seconds: { h: 3600, min: 60, s: 1 },
 }
 // The distances between the ticks of a duration axis, in seconds.
-const DURATION_STEPS = [0.01, 0.05, 0.1, 0.5, 1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21_600, DAY_SECONDS, 7 * DAY_SECONDS]
+const DURATION_STEPS = [
+  0.01,
+  0.05,
+  0.1,
+  0.5,
+  1,
+  2,
+  5,
+  10,
+  30,
+  60,
+  120,
+  300,
+  600,
+  1800,
+  3600,
+  7200,
+  21_600,
+  DAY_SECONDS,
+  7 * DAY_SECONDS,
+]
 const darkMode = matchMedia('(prefers-color-scheme: dark)')
 
 function formatValue(value, unit) {
@@ -42,7 +62,13 @@ function buildOptions(element, { unit, timeZone, series }) {
     cursor: { y: false, dataIdx: (_plot, _series, index) => index },
     scales: { y: { range: (_plot, _min, max) => [0, max * 1.1 || 1] } },
     axes: [
-      { ...axis, size: 32, gap: 10, space: 70, values: (_plot, ticks, _axis, _space, step) => ticks.map((tick) => formatTick(tick, step)) },
+      {
+        ...axis,
+        size: 32,
+        gap: 10,
+        space: 70,
+        values: (_plot, ticks, _axis, _space, step) => ticks.map((tick) => formatTick(tick, step)),
+      },
       {
         ...axis,
         size: unit === 'rows' ? 90 : 60,
@@ -53,12 +79,20 @@ function buildOptions(element, { unit, timeZone, series }) {
     series: [
       {
         label: 'Time',
-        value: (_plot, seconds) => (seconds == null ? '' : formatTime(seconds, { ...date, ...time, timeZoneName: 'short' })),
+        value: (_plot, seconds) =>
+          seconds == null ? '' : formatTime(seconds, { ...date, ...time, timeZoneName: 'short' }),
       },
       ...series.map(({ label, data: [times] }, index) => {
         const stroke = colour(COLOURS[index % COLOURS.length])
         const value = (_plot, amount) => (amount == null ? '' : formatValue(amount, unit))
-        return { label, stroke, width: 2, spanGaps: true, points: { show: times.length <= 30, size: 6, fill: stroke }, value }
+        return {
+          label,
+          stroke,
+          width: 2,
+          spanGaps: true,
+          points: { show: times.length <= 30, size: 6, fill: stroke },
+          value,
+        }
       }),
     ],
   }

@@ -1,4 +1,5 @@
-// Filters the table list of the restore form while the user types. Selected tables stay visible, so that none is restored unnoticed.
+// Filters the table list of the restore form while the user types. Selected tables stay visible, so that none is
+// restored unnoticed.
 const filter = document.querySelector('#table-filter')
 filter.parentElement.hidden = false
 filter.addEventListener('input', () => {

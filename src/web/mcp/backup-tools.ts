@@ -1,6 +1,6 @@
 /**
- * The MCP tools that create, verify and list backups. Tool and field names follow an external specification (the backup plan of the
- * Meridian project).
+ * The MCP tools that create, verify and list backups. Tool and field names follow an external specification (the backup
+ * plan of the Meridian project).
  */
 import { z } from 'zod'
 import { POINT_KINDS } from '../../contract/queues-and-roles.ts'
@@ -25,7 +25,10 @@ import {
 
 const descriptionParameter = z.string().max(1000).optional()
 const schemaVersionParameter = z.union([z.number(), z.string()])
-const runFields = { run: z.string(), running: z.boolean().optional().describe('still in progress: ask recovery.status for the run') }
+const runFields = {
+  run: z.string(),
+  running: z.boolean().optional().describe('still in progress: ask recovery.status for the run'),
+}
 const backupResultSchema = z.object({
   ...runFields,
   backup_id: z.string().optional(),
@@ -34,7 +37,10 @@ const backupResultSchema = z.object({
   file_count: z.number().optional(),
   verified: z.boolean().optional(),
   warnings: z.array(z.string()).optional(),
-  omissions: z.array(omissionSchema).optional().describe('data of the source that the backup does not contain; tell the user'),
+  omissions: z
+    .array(omissionSchema)
+    .optional()
+    .describe('data of the source that the backup does not contain; tell the user'),
 })
 
 /** Registers the tools that create and verify backups. */
@@ -43,7 +49,11 @@ export function addBackupTools(addTool: AddTool, context: McpContext): void {
   addTool('backup.create', {
     ...backupTool,
     description: 'Take a backup now, and verify it by restoring it to a private instance',
-    input: { source: sourceParameter, description: descriptionParameter, tags: z.array(z.string().max(100)).max(20).optional() },
+    input: {
+      source: sourceParameter,
+      description: descriptionParameter,
+      tags: z.array(z.string().max(100)).max(20).optional(),
+    },
     handle: (input) => takeBackup(context, { kind: 'manual', ...input }),
   })
   addTool('backup.create_scheduled', {
@@ -73,7 +83,8 @@ export function addBackupTools(addTool: AddTool, context: McpContext): void {
       failures: z.array(z.string()).optional(),
     }),
     operatorAction: 'verify a backup',
-    handle: async ({ source, backup_id }) => verifyBackup(context, await resolveBackupSource(context, source, backup_id), backup_id),
+    handle: async ({ source, backup_id }) =>
+      verifyBackup(context, await resolveBackupSource(context, source, backup_id), backup_id),
   })
 }
 
@@ -103,8 +114,16 @@ async function verifyBackup(context: McpContext, source: string, recoveryPoint: 
   const result = unwrapRunResult(run)
   if (!result) return { run: run.run, running: true }
   // A restore reads only the artifacts that it needs. The depth `read` compares the checksums of all artifacts.
-  const read = unwrapRunResult(await startAndWait(context, 'verifyRestore', { source, recoveryPoint: result.id, depth: 'read' }, timeout))
-  return { run: run.run, verified: result.ok, verified_at: new Date().toISOString(), checksum_valid: read?.ok, failures: result.failures }
+  const read = unwrapRunResult(
+    await startAndWait(context, 'verifyRestore', { source, recoveryPoint: result.id, depth: 'read' }, timeout),
+  )
+  return {
+    run: run.run,
+    verified: result.ok,
+    verified_at: new Date().toISOString(),
+    checksum_valid: read?.ok,
+    failures: result.failures,
+  }
 }
 
 const listedBackupSchema = z.object({
@@ -132,13 +151,37 @@ export function addListTools(addTool: AddTool, { config, services }: McpContext)
     output: z.object({ backups: z.array(listedBackupSchema), total_count: z.number() }),
     annotations: READ_ONLY,
     async handle({ source, backup_type, verified_only, limit }) {
-      const { points } = await listRecoveryPoints(services, config, source === undefined ? undefined : resolveSourceName(config, source))
-      const matching = points.filter(({ kind, verified }) => (!backup_type || kind === backup_type) && (verified || !verified_only))
+      const { points } = await listRecoveryPoints(
+        services,
+        config,
+        source === undefined ? undefined : resolveSourceName(config, source),
+      )
+      const matching = points.filter(
+        ({ kind, verified }) => (!backup_type || kind === backup_type) && (verified || !verified_only),
+      )
       const newest = matching.toSorted(newestFirst).slice(0, limit)
       const backups = newest.map(async (point) => {
-        const { id, source, kind: backup_type, createdAt: created_at, sizeBytes: size_bytes, fileCount: file_count, verified } = point
+        const {
+          id,
+          source,
+          kind: backup_type,
+          createdAt: created_at,
+          sizeBytes: size_bytes,
+          fileCount: file_count,
+          verified,
+        } = point
         const omissions = point.omitted ? await readOmissions(services, config, point) : undefined
-        return { id, source, backup_type, created_at, size_bytes, file_count, verified, description: point.description, omissions }
+        return {
+          id,
+          source,
+          backup_type,
+          created_at,
+          size_bytes,
+          file_count,
+          verified,
+          description: point.description,
+          omissions,
+        }
       })
       return { backups: await Promise.all(backups), total_count: matching.length }
     },

@@ -1,5 +1,6 @@
 /**
- * The MCP tools for restores and deletions. A person must confirm a restore in place or a deletion in the web UI or on the command line.
+ * The MCP tools for restores and deletions. A person must confirm a restore in place or a deletion in the web UI or on
+ * the command line.
  */
 import { z } from 'zod'
 import { quoteShellArg } from '../../core/shell.ts'
@@ -20,7 +21,12 @@ const requestFields = {
   run: z.string(),
   running: z.boolean().optional(),
   pending: z
-    .object({ reason: z.string(), expires_at: z.string(), confirm_on_page: z.string().optional(), confirm_by_command: z.string() })
+    .object({
+      reason: z.string(),
+      expires_at: z.string(),
+      confirm_on_page: z.string().optional(),
+      confirm_by_command: z.string(),
+    })
     .optional()
     .describe('a person must confirm the request first; tell the user'),
 }
@@ -31,7 +37,10 @@ const reasonParameter = z.string().min(1).optional().describe('why you ask; show
 export function addDestructiveTools(addTool: AddTool, context: McpContext): void {
   const { person, pageUrl } = context
 
-  /** If a run waits for a person's confirmation, returns an MCP tool result with the preview, the web page and the command. */
+  /**
+   * If a run waits for a person's confirmation, returns an MCP tool result with the preview, the web page and the
+   * command.
+   */
   function toPendingRequest({ run, decision }: ToolRun<unknown>) {
     if (!decision) return undefined
     const pending = {
@@ -50,8 +59,14 @@ export function addDestructiveTools(addTool: AddTool, context: McpContext): void
       source: backupSourceParameter,
       backup_id: z.string(),
       reason: reasonParameter,
-      new_instance: z.boolean().default(false).describe('restore to a new instance, and leave the live system unchanged'),
-      target_path: z.string().optional().describe('restore to a new instance in this folder, if the source supports it'),
+      new_instance: z
+        .boolean()
+        .default(false)
+        .describe('restore to a new instance, and leave the live system unchanged'),
+      target_path: z
+        .string()
+        .optional()
+        .describe('restore to a new instance in this folder, if the source supports it'),
     },
     output: z.object({
       ...requestFields,
@@ -64,7 +79,14 @@ export function addDestructiveTools(addTool: AddTool, context: McpContext): void
     async handle({ source: name, backup_id: recoveryPoint, reason, new_instance, target_path: into }) {
       const source = await resolveBackupSource(context, name, recoveryPoint)
       const inPlace = !new_instance && into === undefined
-      const run = await startAndWait(context, 'restore', { source, recoveryPoint, requestedBy: person.name, reason, inPlace, into })
+      const run = await startAndWait(context, 'restore', {
+        source,
+        recoveryPoint,
+        requestedBy: person.name,
+        reason,
+        inPlace,
+        into,
+      })
       const pending = toPendingRequest(run)
       if (pending) return pending
       const result = unwrapRunResult(run)
@@ -82,7 +104,12 @@ export function addDestructiveTools(addTool: AddTool, context: McpContext): void
     operatorAction: 'ask for a deletion',
     async handle({ source: name, backup_id: recoveryPoint, reason }) {
       const source = await resolveBackupSource(context, name, recoveryPoint)
-      const run = await startAndWait(context, 'deleteRecoveryPoint', { source, recoveryPoint, requestedBy: person.name, reason })
+      const run = await startAndWait(context, 'deleteRecoveryPoint', {
+        source,
+        recoveryPoint,
+        requestedBy: person.name,
+        reason,
+      })
       const pending = toPendingRequest(run)
       if (pending) return pending
       unwrapRunResult(run)

@@ -22,8 +22,12 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
   const { config, services } = context
 
   addTool('recovery.status', {
-    description: 'Report whether each source can be recovered, up to which time, and what is wrong; or report the state of one run',
-    input: { source: z.string().optional(), run: z.string().optional().describe('the ID of a run that another tool returned') },
+    description:
+      'Report whether each source can be recovered, up to which time, and what is wrong; or report the state of one run',
+    input: {
+      source: z.string().optional(),
+      run: z.string().optional().describe('the ID of a run that another tool returned'),
+    },
     annotations: READ_ONLY,
     async handle({ source: name, run }) {
       if (run !== undefined) return describeRun(await context.client(), run)
@@ -37,13 +41,20 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
 
   addTool('recovery.plan', {
     description: 'Estimate the duration and data loss of a restore to a point in time. Nothing is restored',
-    input: { source: sourceParameter, moment: z.iso.datetime({ offset: true }).describe('such as 2026-01-15T12:00:00Z') },
+    input: {
+      source: sourceParameter,
+      moment: z.iso.datetime({ offset: true }).describe('such as 2026-01-15T12:00:00Z'),
+    },
     annotations: READ_ONLY,
     async handle({ source: name, moment }) {
       const source = resolveSourceName(config, name)
-      const [{ points }, { sources }] = await Promise.all([listRecoveryPoints(services, config, source), context.overview()])
+      const [{ points }, { sources }] = await Promise.all([
+        listRecoveryPoints(services, config, source),
+        context.overview(),
+      ])
       const { wal: windows, problem } = await readSourceWindows(context, source)
-      if (problem && !windows) throw errors.storeUnreachable(`Cannot read the archived WAL of ${source}: ${problem}`, { object: source })
+      if (problem && !windows)
+        throw errors.storeUnreachable(`Cannot read the archived WAL of ${source}: ${problem}`, { object: source })
       const restoreSeconds = sources.find((candidate) => candidate.source === source)?.restoreSeconds
       const plan = planRecoveryToTime({ source, points, windows, restoreSeconds }, moment)
       if (plan) return plan

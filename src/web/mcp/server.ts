@@ -1,4 +1,7 @@
-/** The Model Context Protocol server. An agent can inspect, back up and verify; a person must confirm destructive operations. */
+/**
+ * The Model Context Protocol server. An agent can inspect, back up and verify; a person must confirm destructive
+ * operations.
+ */
 import { toNodeHandler } from '@modelcontextprotocol/node'
 import { createMcpHandler, McpServer } from '@modelcontextprotocol/server'
 import { VERSION } from '../../core/version.ts'
@@ -31,8 +34,8 @@ type StdioServerOptions = Pick<McpContext, 'config' | 'services' | 'pageUrl'> & 
 /**
  * Serves MCP on stdin and stdout until the client closes stdin.
  *
- * The agent has the operator role without a token, because the local user already has full access. Destructive operations still need
- * confirmation by a person.
+ * The agent has the operator role without a token, because the local user already has full access. Destructive
+ * operations still need confirmation by a person.
  */
 export async function serveStdin({ services, config, name, pageUrl }: StdioServerOptions): Promise<void> {
   const connection = createConnection(config.temporal)
@@ -46,4 +49,5 @@ export async function serveStdin({ services, config, name, pageUrl }: StdioServe
 }
 
 /** Returns a handler for one HTTP request. Each request gets its own server, so that agents share no state. */
-export const createHttpHandler = (context: McpContext) => toNodeHandler(createMcpHandler(() => createMcpServer(context)))
+export const createHttpHandler = (context: McpContext) =>
+  toNodeHandler(createMcpHandler(() => createMcpServer(context)))

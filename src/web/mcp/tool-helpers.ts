@@ -1,4 +1,7 @@
-/** Shared helpers that register MCP tools, format their errors, and start workflows that may run longer than an MCP request. */
+/**
+ * Shared helpers that register MCP tools, format their errors, and start workflows that may run longer than an MCP
+ * request.
+ */
 import { setTimeout as sleep } from 'node:timers/promises'
 import type { McpServer, ToolAnnotations } from '@modelcontextprotocol/server'
 import type { WorkflowHandle } from '@temporalio/client'
@@ -30,7 +33,10 @@ interface Tool<Input extends z.ZodRawShape> {
   /** The schema of the tool's result. By default, any object is accepted. */
   output?: z.ZodObject
   annotations?: ToolAnnotations
-  /** The tool's action as a verb phrase for the permission error, such as `take a backup`. If set, the tool requires the operator role. */
+  /**
+   * The tool's action as a verb phrase for the permission error, such as `take a backup`. If set, the tool requires the
+   * operator role.
+   */
   operatorAction?: string
   handle(input: z.output<z.ZodObject<Input>>): Promise<object>
 }
@@ -39,8 +45,8 @@ interface Tool<Input extends z.ZodRawShape> {
 export type AddTool = <Input extends z.ZodRawShape>(name: string, tool: Tool<Input>) => void
 
 /**
- * Returns a function that registers MCP tools. Each registered tool checks the caller's role, and turns an exception into an error result
- * with a hint for the agent.
+ * Returns a function that registers MCP tools. Each registered tool checks the caller's role, and turns an exception
+ * into an error result with a hint for the agent.
  */
 export function createToolRegistrar(server: McpServer, person: Principal): AddTool {
   return (name, { description, input, output = z.looseObject({}), annotations, operatorAction, handle }) => {
@@ -72,11 +78,17 @@ export function resolveSourceName({ sources }: Config, source: string | undefine
   const names = Object.keys(sources)
   const found = source ?? (names.length === 1 ? names[0] : undefined)
   if (found !== undefined && Object.hasOwn(sources, found)) return found
-  const problem = found === undefined ? 'Specify a source, because several are configured' : `There is no source ${found}`
-  throw errors.notFound(problem, { next: `set "source" to one of ${names.join(', ') || 'none, because none is configured'}` })
+  const problem =
+    found === undefined ? 'Specify a source, because several are configured' : `There is no source ${found}`
+  throw errors.notFound(problem, {
+    next: `set "source" to one of ${names.join(', ') || 'none, because none is configured'}`,
+  })
 }
 
-/** The schema of the `source` parameter of MCP tools that take the ID of a backup. {@link resolveBackupSource} supplies the default. */
+/**
+ * The schema of the `source` parameter of MCP tools that take the ID of a backup. {@link resolveBackupSource} supplies
+ * the default.
+ */
 export const backupSourceParameter = z
   .string()
   .optional()
@@ -86,25 +98,40 @@ export const backupSourceParameter = z
  * Returns the name of the given source, or of the only source that has recovery points with all these IDs.
  *
  * @throws NOT_FOUND if the source is unknown, or no source has the recovery points.
- * @throws INPUT_INVALID if several sources have them. An ID is a time, so backups that start in the same second share it.
+ * @throws INPUT_INVALID if several sources have them. An ID is a time, so backups that start in the same second share
+ *   it.
  */
-export async function resolveBackupSource({ config, services }: McpContext, source: string | undefined, ...ids: string[]): Promise<string> {
+export async function resolveBackupSource(
+  { config, services }: McpContext,
+  source: string | undefined,
+  ...ids: string[]
+): Promise<string> {
   const names = Object.keys(config.sources)
   if (source !== undefined || names.length <= 1) return resolveSourceName(config, source)
   const { points } = await listRecoveryPoints(services, config)
-  const [owner, ...others] = names.filter((name) => ids.every((id) => points.some((point) => point.source === name && point.id === id)))
+  const [owner, ...others] = names.filter((name) =>
+    ids.every((id) => points.some((point) => point.source === name && point.id === id)),
+  )
   const backups = `the backup ${ids.join(' and ')}`
-  if (owner === undefined) throw errors.notFound(`No source has ${backups}`, { next: 'backup.list shows the IDs and their sources' })
+  if (owner === undefined)
+    throw errors.notFound(`No source has ${backups}`, { next: 'backup.list shows the IDs and their sources' })
   if (others.length === 0) return owner
-  throw errors.inputInvalid(`Several sources have ${backups}`, { next: `set "source" to one of ${[owner, ...others].join(', ')}` })
+  throw errors.inputInvalid(`Several sources have ${backups}`, {
+    next: `set "source" to one of ${[owner, ...others].join(', ')}`,
+  })
 }
 
-/** The longest time that a tool waits for a run. MCP clients time out after one minute, so tools must respond earlier. */
+/**
+ * The longest time that a tool waits for a run. MCP clients time out after one minute, so tools must respond earlier.
+ */
 export const MAX_WAIT_MS = 45_000
 
 export interface ToolRun<T> {
   run: string
-  /** The result of the run. Absent if the run failed or is still in progress; the `recovery.status` tool reports a later outcome. */
+  /**
+   * The result of the run. Absent if the run failed or is still in progress; the `recovery.status` tool reports a later
+   * outcome.
+   */
   result?: T
   failure?: Failure
   /** The request, if the run waits for a person. */
@@ -112,8 +139,8 @@ export interface ToolRun<T> {
 }
 
 /**
- * Starts a workflow and waits until it has a result or waits for a person. If the `timeout` signal fires first, returns only the run ID,
- * and the run continues.
+ * Starts a workflow and waits until it has a result or waits for a person. If the `timeout` signal fires first, returns
+ * only the run ID, and the run continues.
  */
 export async function startAndWait<T extends WorkflowType>(
   context: McpContext,

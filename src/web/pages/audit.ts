@@ -52,11 +52,14 @@ const reportSchema = z
     trace: z.object({ restore: restoreSchema }).optional().catch(undefined),
     reason: text,
     message: text,
-    actions: z.array(z.object({ actor: z.string(), authentication: text, action: z.string(), refused: text })).catch([]),
+    actions: z
+      .array(z.object({ actor: z.string(), authentication: text, action: z.string(), refused: text }))
+      .catch([]),
   })
   .catch({ actions: [] })
 
-const formatName = (name: string, authentication = 'declared') => (authentication === 'declared' ? `${name} (not authenticated)` : name)
+const formatName = (name: string, authentication = 'declared') =>
+  authentication === 'declared' ? `${name} (not authenticated)` : name
 
 function renderRow({ writer, number, record, problem, needsUpgrade }: AuditEntry): string[] {
   const position = html` <small class="quiet">${writer}, record ${number}</small>`
@@ -69,7 +72,14 @@ function renderRow({ writer, number, record, problem, needsUpgrade }: AuditEntry
       badge('warn', 'Upgrade Holdfast') + position,
     ]
   // The content of an invalid record may be forged, so it is not shown.
-  if (!record) return [html`<b>Untrusted record</b><small class="quiet">${problem}</small>`, '', '', '', badge('bad', 'Invalid') + position]
+  if (!record)
+    return [
+      html`<b>Untrusted record</b><small class="quiet">${problem}</small>`,
+      '',
+      '',
+      '',
+      badge('bad', 'Invalid') + position,
+    ]
   const { at, workflow: type, subject } = record
   const {
     recoveryPoint,
@@ -106,6 +116,7 @@ function renderRow({ writer, number, record, problem, needsUpgrade }: AuditEntry
 }
 
 function outcomeBadge({ outcome }: AuditRecord): string {
-  const [, known] = Object.entries(OUTCOME_BADGES).find(([name]) => name === (outcome === 'aborted' ? 'cancelled' : outcome)) ?? []
+  const [, known] =
+    Object.entries(OUTCOME_BADGES).find(([name]) => name === (outcome === 'aborted' ? 'cancelled' : outcome)) ?? []
   return known ? badge(...known) : badge('neutral', capitalize(outcome))
 }

@@ -1,9 +1,17 @@
-/** Renders the daily backup history of a source, as a bar and as a calendar. Days begin at midnight in the server's time zone. */
+/**
+ * Renders the daily backup history of a source, as a bar and as a calendar. Days begin at midnight in the server's time
+ * zone.
+ */
 import { html } from 'ghtml'
 import { plural } from '../../core/format.ts'
 import { type DayState, HISTORY_DAYS } from '../../monitoring/status/overview.ts'
 
-const DAY_LABELS: Record<DayState, string> = { verified: 'verified', backup: 'not verified', failed: 'failed', none: 'no recovery point' }
+const DAY_LABELS: Record<DayState, string> = {
+  verified: 'verified',
+  backup: 'not verified',
+  failed: 'failed',
+  none: 'no recovery point',
+}
 const WEEKDAYS = ['Mo', 'Tu', 'We', 'Th', 'Fr', 'Sa', 'Su']
 const MONTHS_SHOWN = 3
 
@@ -41,11 +49,17 @@ export function toLocalDay(time: string | number | Date): string {
  * @param days - The state of each day, ending with the day of `now` (epoch milliseconds).
  * @param getLink - Returns the URL for a day such as `2026-03-10`, or undefined if the day has no link.
  */
-export function dayCalendar(days: readonly DayState[], now: number, getLink: (day: string, state: DayState) => string | undefined): string {
+export function dayCalendar(
+  days: readonly DayState[],
+  now: number,
+  getLink: (day: string, state: DayState) => string | undefined,
+): string {
   const today = new Date(now)
   const year = today.getFullYear()
   const thisMonth = today.getMonth()
-  const states = new Map(days.map((state, at) => [toLocalDay(new Date(year, thisMonth, today.getDate() + at + 1 - days.length)), state]))
+  const states = new Map(
+    days.map((state, at) => [toLocalDay(new Date(year, thisMonth, today.getDate() + at + 1 - days.length)), state]),
+  )
 
   const renderDay = (date: Date) => {
     const state = states.get(toLocalDay(date))
@@ -57,7 +71,10 @@ export function dayCalendar(days: readonly DayState[], now: number, getLink: (da
   const months = Array.from({ length: MONTHS_SHOWN }, (_, at) => {
     const month = thisMonth + at + 1 - MONTHS_SHOWN
     const first = new Date(year, month, 1)
-    const dates = Array.from({ length: new Date(year, month + 1, 0).getDate() }, (_, day) => new Date(year, month, day + 1))
+    const dates = Array.from(
+      { length: new Date(year, month + 1, 0).getDate() },
+      (_, day) => new Date(year, month, day + 1),
+    )
     const padding = '<span></span>'.repeat((first.getDay() + 6) % 7)
     return html`<div class="month"><h3>${first.toLocaleDateString('en-GB', { month: 'long', year: 'numeric' })}</h3>
 !${WEEKDAYS.map((day) => html`<span>${day}</span>`)}!${padding}!${dates.map(renderDay)}</div>`

@@ -22,7 +22,12 @@ export type Tone = 'good' | 'warn' | 'bad' | 'info' | 'neutral'
 
 export const badge = (tone: Tone, label: string): string => html`<b class="badge ${tone}">${label}</b>`
 
-const HEALTH_TONES: Partial<Record<Health, Tone>> = { failing: 'bad', never: 'bad', unknown: 'neutral', recoverable: 'good' }
+const HEALTH_TONES: Partial<Record<Health, Tone>> = {
+  failing: 'bad',
+  never: 'bad',
+  unknown: 'neutral',
+  recoverable: 'good',
+}
 export const getHealthTone = (health: Health): Tone => HEALTH_TONES[health] ?? 'warn'
 export const healthBadge = (health: Health): string => badge(getHealthTone(health), HEALTH_LABELS[health])
 
@@ -47,7 +52,8 @@ export function pageHeading(title: string, { parent, status, description, action
 }
 
 /** Renders buttons, links and forms in a row. In a table cell, the buttons are small. */
-export const actionBar = (actions: Html = ''): string => (html`!${actions}` === '' ? '' : html`<div class="actions">!${actions}</div>`)
+export const actionBar = (actions: Html = ''): string =>
+  html`!${actions}` === '' ? '' : html`<div class="actions">!${actions}</div>`
 
 /** Renders a box with an optional title. To place panels side by side, wrap them in `<div class="columns">`. */
 export function panel(title: string | undefined, body: Html, actions?: Html): string {
@@ -93,7 +99,8 @@ export const linkButton = (label: string, path: string, style: ButtonStyle = 'se
 export const sourceLink = (source: string): string => html`<a href="${sourcePagePath(source)}">${source}</a>`
 
 /** Renders lines of plain text as a list. */
-export const bulletList = (lines: readonly string[]): string => html`<ul>!${lines.map((line) => html`<li>${line}</li>`)}</ul>`
+export const bulletList = (lines: readonly string[]): string =>
+  html`<ul>!${lines.map((line) => html`<li>${line}</li>`)}</ul>`
 
 /** Renders lines of plain text as paragraphs. */
 export const paragraphs = (lines: readonly string[]): string => html`!${lines.map((line) => html`<p>${line}</p>`)}`
@@ -109,14 +116,16 @@ export const renderNextStep = (next: string): string =>
   html`<p>Next: !${isHoldfastCommand(next) ? commandSnippet(next) : html`${next}`}</p>`
 
 /**
- * Renders a table, for use in a {@link panel}. The cells must already be HTML. On a phone, the first cell is the title of its row. The
- * heading `Actions` is visible only to screen readers.
+ * Renders a table, for use in a {@link panel}. The cells must already be HTML. On a phone, the first cell is the title
+ * of its row. The heading `Actions` is visible only to screen readers.
  */
 export function renderTable(label: string, headings: readonly string[], rows: readonly (readonly string[])[]): string {
   const head = headings.map((text) =>
     text === 'Actions' ? html`<th><span class="visually-hidden">${text}</span></th>` : html`<th>${text}</th>`,
   )
-  const body = rows.map((cells) => html`<tr>!${cells.map((cell, at) => html`<td data-label="${headings[at]}">!${cell}</td>`)}</tr>`)
+  const body = rows.map(
+    (cells) => html`<tr>!${cells.map((cell, at) => html`<td data-label="${headings[at]}">!${cell}</td>`)}</tr>`,
+  )
   return html`<div class="scroll" tabindex="0" role="group" aria-label="${label}"><table><thead><tr>!${head}</tr></thead><tbody>!${body}</tbody></table></div>`
 }
 

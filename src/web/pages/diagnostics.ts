@@ -12,7 +12,10 @@ import { postForm } from './forms.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { parseQuery } from './lists.ts'
 
-/** Registers `/diagnostics` and its forms. The checks write test objects and show paths and hosts, so a viewer may not run them. */
+/**
+ * Registers `/diagnostics` and its forms. The checks write test objects and show paths and hosts, so a viewer may not
+ * run them.
+ */
 export function addDiagnosticsPage(server: FastifyInstance, { config, services }: WebContext): void {
   const { channels } = config.notifications
   const options = { config: { role: 'operator', rateLimit: { max: 10 } } } as const
@@ -43,7 +46,10 @@ export function diagnosticsPage({ channels, checks, delivery }: Diagnostics, per
     html`${type}${audience === 'customers' ? ', read by customers' : ''}`,
     actionBar(canAct ? postForm('/diagnostics/test-message', 'Send a test message', { channel }) : ''),
   ])
-  const noChannel = emptyState('No channel is configured', html`Add one to <code>notifications.channels</code> in holdfast.yaml.`)
+  const noChannel = emptyState(
+    'No channel is configured',
+    html`Add one to <code>notifications.channels</code> in holdfast.yaml.`,
+  )
   const about = html`<p class="quiet">Checks the keys, secrets, programs, repositories, Temporal and sources. This can take a minute.</p>`
   const main = [
     pageHeading('Diagnostics', {
@@ -52,8 +58,15 @@ export function diagnosticsPage({ channels, checks, delivery }: Diagnostics, per
     delivery?.problem !== undefined
       ? notice('bad', `The test message to ${delivery.channel} failed`, html`<p>${redact(delivery.problem)}</p>`)
       : delivery && notice('good', undefined, html`<p>The channel ${delivery.channel} accepted the test message.</p>`),
-    panel('Doctor', checks ? renderChecks(checks) : about, canAct ? postForm('/diagnostics/doctor', 'Run the checks', {}) : ''),
-    panel('Notifications', rows.length === 0 ? noChannel : renderTable('Channels', ['Channel', 'Type', 'Actions'], rows)),
+    panel(
+      'Doctor',
+      checks ? renderChecks(checks) : about,
+      canAct ? postForm('/diagnostics/doctor', 'Run the checks', {}) : '',
+    ),
+    panel(
+      'Notifications',
+      rows.length === 0 ? noChannel : renderTable('Channels', ['Channel', 'Type', 'Actions'], rows),
+    ),
   ]
   return renderPage({ title: 'Diagnostics', section: 'diagnostics', person }, main.join(''))
 }
@@ -62,7 +75,11 @@ export function diagnosticsPage({ channels, checks, delivery }: Diagnostics, per
 const renderFix = (next: string): string => (next.includes('\n') ? html`<pre>${next}</pre>` : renderNextStep(next))
 
 function renderChecks(checks: readonly DoctorCheck[]): string[] {
-  const { failed = [], hints = [], passed = [] } = Object.groupBy(checks, ({ ok, next }) => (ok ? (next ? 'hints' : 'passed') : 'failed'))
+  const {
+    failed = [],
+    hints = [],
+    passed = [],
+  } = Object.groupBy(checks, ({ ok, next }) => (ok ? (next ? 'hints' : 'passed') : 'failed'))
   const toRow = ({ area, object, name, ok, detail, next }: DoctorCheck) => [
     html`<b>${redact(object)}</b><small class="quiet">${area}: ${name}</small>`,
     ok ? badge(next ? 'info' : 'good', next ? 'Hint' : 'Passed') : badge('warn', 'Problem'),
@@ -71,7 +88,9 @@ function renderChecks(checks: readonly DoctorCheck[]): string[] {
   const table = (label: string, shown: DoctorCheck[]) =>
     shown.length === 0 ? '' : renderTable(label, ['Check', 'Result', 'Details'], shown.map(toRow))
   const summary =
-    failed.length === 0 ? `All ${checks.length} checks passed.` : `${failed.length} of ${checks.length} checks need attention.`
+    failed.length === 0
+      ? `All ${checks.length} checks passed.`
+      : `${failed.length} of ${checks.length} checks need attention.`
   return [
     html`<p><b>${summary}</b></p>`,
     table('Problems and hints', [...failed, ...hints]),

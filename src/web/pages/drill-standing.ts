@@ -17,7 +17,8 @@ const STATE_BADGES: Record<DrillState, readonly [Tone, label: string]> = {
 
 const EFFECTS: Record<DrillScope, string> = {
   restore: 'Restores a backup to a temporary instance or database, and checks it. Production does not change.',
-  'warm-standby': 'Promotes a copy of the warm standby, checks it, and drops it. Production and the standby do not change.',
+  'warm-standby':
+    'Promotes a copy of the warm standby, checks it, and drops it. Production and the standby do not change.',
   rehearsal: 'Fails a scratch copy over and back. Production does not change.',
   failover: 'Fails PRODUCTION over to the other site, and back. Clients are disconnected at each switch.',
   tabletop: 'Asks the participants the questions of the scenario. They reply with holdfast drill answer.',
@@ -30,8 +31,21 @@ export function drillDialog(
 ): string {
   const isLive = scope === 'failover'
   const reason = inputField('reason', 'Reason', { required: isLive })
-  const form = startForm(context, 'drill', 'Start the drill', drill ? { drill } : { scope, subject }, reason, isLive ? 'danger' : 'primary')
-  return formDialog(`drill-${drill ?? subject}`, 'Run a drill', formatDrillName({ drill, scope, subject }), EFFECTS[scope], form)
+  const form = startForm(
+    context,
+    'drill',
+    'Start the drill',
+    drill ? { drill } : { scope, subject },
+    reason,
+    isLive ? 'danger' : 'primary',
+  )
+  return formDialog(
+    `drill-${drill ?? subject}`,
+    'Run a drill',
+    formatDrillName({ drill, scope, subject }),
+    EFFECTS[scope],
+    form,
+  )
 }
 
 /** Renders nothing if no drill is configured. `now` is in epoch milliseconds. */
@@ -46,5 +60,7 @@ export function drillStandingPanel(drills: readonly DrillStatus[], now: number, 
       actionBar(drillDialog(status, context)),
     ]
   })
-  return rows.length === 0 ? '' : panel('Drills', renderTable('Drills', ['Drill', 'State', 'Last result', 'Actions'], rows))
+  return rows.length === 0
+    ? ''
+    : panel('Drills', renderTable('Drills', ['Drill', 'State', 'Last result', 'Actions'], rows))
 }

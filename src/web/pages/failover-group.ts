@@ -32,14 +32,24 @@ export function addGroupPages(server: FastifyInstance, { state }: WebContext): v
     const { groups, at } = overview
     const description =
       'A failover group is a PostgreSQL primary and its standby at another site. Holdfast checks regularly that a failover would work.'
-    const none = emptyState('No failover groups', html`Add <code>failoverGroups</code> to holdfast.yaml, as docs/failover.md describes.`)
+    const none = emptyState(
+      'No failover groups',
+      html`Add <code>failoverGroups</code> to holdfast.yaml, as docs/failover.md describes.`,
+    )
     const main = html`!${pageHeading('Failover groups', { description })}!${groups.length === 0 ? panel(undefined, none) : groups.map(groupCard)}`
-    return sendHtml(reply, renderPage({ section: 'groups', title: 'Failover groups', at, person, events: getEventsUrl(overview) }, main))
+    return sendHtml(
+      reply,
+      renderPage({ section: 'groups', title: 'Failover groups', at, person, events: getEventsUrl(overview) }, main),
+    )
   })
 
   server.get<{ Params: { name: string } }>('/groups/:name', async ({ params, person }, reply) => {
     const overview = await state.read()
-    const group = getConfigEntry('failover group', Object.fromEntries(overview.groups.map((group) => [group.group, group])), params.name)
+    const group = getConfigEntry(
+      'failover group',
+      Object.fromEntries(overview.groups.map((group) => [group.group, group])),
+      params.name,
+    )
     return sendHtml(reply, groupPage(overview, group, { person, once: overview.at }))
   })
 }
@@ -68,13 +78,14 @@ function groupFigures(group: GroupOverview): string {
 }
 
 /**
- * Returns the label and health state that show whether a failover group is ready to fail over. A readiness check that ran before the last
- * failover or failback is outdated, and is shown as not checked.
+ * Returns the label and health state that show whether a failover group is ready to fail over. A readiness check that
+ * ran before the last failover or failback is outdated, and is shown as not checked.
  */
 function getReadinessLabel(group: GroupOverview): { health: Health; label: string } {
   const ready = isGroupReady(group)
   if (ready === undefined && group.checked && group.isUnobserved) return { health: 'unknown', label: 'Not probed' }
-  if (ready === undefined) return { health: 'unknown', label: group.checked ? 'Not checked since the last switch' : 'Not checked' }
+  if (ready === undefined)
+    return { health: 'unknown', label: group.checked ? 'Not checked since the last switch' : 'Not checked' }
   if (ready) return { health: 'recoverable', label: 'Ready' }
   return { health: 'failing', label: group.failedCheck ? 'The check failed' : 'Not ready' }
 }
@@ -88,7 +99,9 @@ const groupBadge = (group: GroupOverview): string => {
 function failingChecks(group: GroupOverview): string[] {
   const { failedCheck, checked, observed } = group
   if (observed && hasObservedProblem(group))
-    return [html`<p><b>${observed.alarms[0]?.text ?? 'The probes found a problem'}:</b> ${describeObservedSites(group)}</p>`]
+    return [
+      html`<p><b>${observed.alarms[0]?.text ?? 'The probes found a problem'}:</b> ${describeObservedSites(group)}</p>`,
+    ]
   if (failedCheck)
     return [
       html`<p><b>Failover readiness is unknown.</b> <a href="${runPagePath(failedCheck.workflowId)}">See why the check failed</a></p>`,
@@ -121,5 +134,8 @@ export function groupPage(overview: Overview, group: GroupOverview, context: For
 !${failing.length > 0 ? notice('bad', undefined, failing) : ''}!${panel(undefined, groupFigures(group))}
 !${failover && html`<div class="columns">!${switchForms}</div>`}
 !${latestRunsPanel(overview, name)}`
-  return renderPage({ section: 'groups', title: name, at: overview.at, person: context.person, events: getEventsUrl(overview) }, main)
+  return renderPage(
+    { section: 'groups', title: name, at: overview.at, person: context.person, events: getEventsUrl(overview) },
+    main,
+  )
 }

@@ -43,7 +43,11 @@ const STEPS = [
     text: 'A backup counts once a restore of it was verified.',
     command: 'holdfast backup --all --verify full',
   },
-  { title: 'Keep Holdfast running', text: 'Starts it after every reboot, so that the schedules run.', command: 'holdfast service install' },
+  {
+    title: 'Keep Holdfast running',
+    text: 'Starts it after every reboot, so that the schedules run.',
+    command: 'holdfast service install',
+  },
   {
     title: 'Export a recovery kit',
     text: 'Without its keys, the backups cannot be read. Keep it on another machine.',
@@ -52,8 +56,8 @@ const STEPS = [
 ]
 
 /**
- * Renders the steps from an empty installation to backups that survive a reboot. Returns an empty string once a source has a scheduled or
- * second recovery point. The page cannot tell whether the kit has left this machine.
+ * Renders the steps from an empty installation to backups that survive a reboot. Returns an empty string once a source
+ * has a scheduled or second recovery point. The page cannot tell whether the kit has left this machine.
  */
 export function firstSteps({ sources, groups, health }: Overview, newSources: NewSources): string {
   const isYoung = sources.every(({ points, newest = '_manual' }) => points <= 1 && newest.endsWith('_manual'))

@@ -8,7 +8,8 @@ import type { ButtonStyle } from './components.ts'
 export interface FormContext {
   person: Principal
   /**
-   * The time at which the page was rendered. Forms send this time as part of the idempotency key, so a double click starts only one run.
+   * The time at which the page was rendered. Forms send this time as part of the idempotency key, so a double click
+   * starts only one run.
    */
   once: string
 }
@@ -17,8 +18,8 @@ const hiddenInputs = (fields: Record<string, string>): string[] =>
   Object.entries(fields).map(([name, value]) => html`<input type="hidden" name="${name}" value="${value}">`)
 
 /**
- * Renders a form that starts a workflow, or an empty string if the user lacks the role. `input` becomes hidden fields, and `fields` is the
- * HTML of the visible ones.
+ * Renders a form that starts a workflow, or an empty string if the user lacks the role. `input` becomes hidden fields,
+ * and `fields` is the HTML of the visible ones.
  */
 export function startForm(
   { person, once }: FormContext,
@@ -33,7 +34,13 @@ export function startForm(
 }
 
 /** Renders a form with one button. `input` becomes hidden fields, and `fields` is the HTML of the visible ones. */
-export const postForm = (path: string, button: string, input: Record<string, string>, fields = '', style: ButtonStyle = 'second'): string =>
+export const postForm = (
+  path: string,
+  button: string,
+  input: Record<string, string>,
+  fields = '',
+  style: ButtonStyle = 'second',
+): string =>
   html`<form method="post" action="${path}">!${hiddenInputs(input)}!${fields}<button class="${style}">${button}</button></form>`
 
 /** Renders a button that shows `form` in a popover, which needs no JavaScript. Renders nothing if `form` is empty. */
@@ -48,8 +55,16 @@ export interface UpdateButton {
   field?: readonly [name: string, value: string]
 }
 
-/** Renders a form with a reason field and a button for each update that the user may send. `fields` is the HTML of additional inputs. */
-export function updateForm({ person }: Pick<FormContext, 'person'>, run: string, decisions: readonly UpdateButton[], fields = ''): string {
+/**
+ * Renders a form with a reason field and a button for each update that the user may send. `fields` is the HTML of
+ * additional inputs.
+ */
+export function updateForm(
+  { person }: Pick<FormContext, 'person'>,
+  run: string,
+  decisions: readonly UpdateButton[],
+  fields = '',
+): string {
   const buttons = decisions
     .filter(({ update }) => hasRole(person, roleToUpdate(update)))
     .map(({ update, button, field }, at) => {
@@ -87,12 +102,18 @@ export function selectField(
   all: readonly (readonly [value: string, label: string])[],
   selected?: string,
 ): string {
-  const options = all.map(([value, text]) => html`<option value="${value}"!${value === selected ? ' selected' : ''}>${text}</option>`)
+  const options = all.map(
+    ([value, text]) => html`<option value="${value}"!${value === selected ? ' selected' : ''}>${text}</option>`,
+  )
   return html`<label>${label}<select name="${name}">!${options}</select></label>`
 }
 
 /** Renders radio buttons, with the first one selected. */
-export const radioGroup = (name: string, legend: string, all: readonly (readonly [value: string, label: string])[]): string =>
+export const radioGroup = (
+  name: string,
+  legend: string,
+  all: readonly (readonly [value: string, label: string])[],
+): string =>
   html`<fieldset><legend>${legend}</legend>!${all.map(
     ([value, label], at) =>
       html`<label class="choice"><input type="radio" name="${name}" value="${value}"!${at === 0 ? ' checked' : ''}> ${label}</label>`,
@@ -108,6 +129,8 @@ export const credentialsField = (source: string, { required = false } = {}): str
     hint: `${required ? 'Like' : 'Optional, like'} \${file:${source}}: the worker's file credentials/${source}, which has a privileged login for this run. Never the password itself.`,
   })
 
-/** Renders {@link credentialsField} collapsed, because most sources have their login for restores in the configuration. */
+/**
+ * Renders {@link credentialsField} collapsed, because most sources have their login for restores in the configuration.
+ */
 export const optionalCredentials = (source: string): string =>
   html`<details><summary>Use a privileged login</summary><div class="scope-fields">!${credentialsField(source)}</div></details>`

@@ -1,4 +1,7 @@
-/** Renders the health of sources: their key figures, their problems and the advisories about local backups and missing sandboxes. */
+/**
+ * Renders the health of sources: their key figures, their problems and the advisories about local backups and missing
+ * sandboxes.
+ */
 import { html } from 'ghtml'
 import { formatBytes, formatDuration, formatList, formatTimeSpan, plural } from '../../core/format.ts'
 import type { HealthReason, SourceOverview } from '../../monitoring/status/health.ts'
@@ -17,7 +20,8 @@ export function listSourceFigures(source: SourceOverview, now: number): [term: s
   const loss = points === 0 ? 'everything' : formatPotentialLoss(source)
   const restore = restoreSeconds === undefined ? 'unknown' : formatDuration(restoreSeconds)
   const unscheduled = source.reasons.some(({ code }) => code === 'temporalUnreachable') ? 'unknown' : 'not scheduled'
-  const unverified: [string, string][] = newestAt && newest !== verified?.id ? [['Newest backup', renderTime(newestAt)]] : []
+  const unverified: [string, string][] =
+    newestAt && newest !== verified?.id ? [['Newest backup', renderTime(newestAt)]] : []
   const standby: [string, string][] = source.warmStandby
     ? [[`Warm standby on ${source.warmStandby.server}`, html`${formatStandbyStatus(source.warmStandby, now)}`]]
     : []
@@ -32,15 +36,18 @@ export function listSourceFigures(source: SourceOverview, now: number): [term: s
   ]
 }
 
-/** Renders a data loss or restore time with its recovery objective (RPO or RTO), and highlights a value that misses the objective. */
+/**
+ * Renders a data loss or restore time with its recovery objective (RPO or RTO), and highlights a value that misses the
+ * objective.
+ */
 function renderWithObjective(value: string, objective: number | undefined, isMissed: boolean): string {
   if (objective === undefined) return value
   return html`!${isMissed ? html`<b class="over">${value}</b>` : value} <small class="quiet">objective ${formatDuration(objective)}</small>`
 }
 
 /**
- * Renders each health problem with its cause and the command that fixes it. The most severe problem has a button instead of the command, if
- * the user may start the fix.
+ * Renders each health problem with its cause and the command that fixes it. The most severe problem has a button
+ * instead of the command, if the user may start the fix.
  */
 export function renderReasons(reasons: readonly HealthReason[], context: FormContext): string[] {
   return reasons.map(({ text, detail, command, remedy, run }, index) => {
@@ -55,7 +62,9 @@ export function renderReasons(reasons: readonly HealthReason[], context: FormCon
 /** Renders a warning about the workers that have no sandbox. */
 export function sandboxAdvisory(queues: readonly QueueStatus[]): string {
   const exposure = describeMissingSandboxes(queues)
-  return exposure ? notice('warn', undefined, html`<p><b>${exposure.detail}.</b> To fix this, ${exposure.next}.</p>`) : ''
+  return exposure
+    ? notice('warn', undefined, html`<p><b>${exposure.detail}.</b> To fix this, ${exposure.next}.</p>`)
+    : ''
 }
 
 /** Renders the reminder to export a recovery kit, if there is one. */
@@ -64,7 +73,10 @@ export const kitAdvisory = (reminder: string | undefined): string =>
 
 const MAX_NAMES = 3
 
-/** Renders a warning about the sources whose only backups are on the same machine as their data. It does not affect their health. */
+/**
+ * Renders a warning about the sources whose only backups are on the same machine as their data. It does not affect
+ * their health.
+ */
 export function localBackupAdvisory(sources: readonly string[]): string {
   if (sources.length === 0) return ''
   const names = sources.length > MAX_NAMES ? plural(sources.length, 'source') : formatList(sources)

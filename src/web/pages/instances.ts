@@ -24,20 +24,29 @@ import { renderPage, sendHtml } from './layout.ts'
 /** Registers `/instances`. The page does not refresh itself, because each request asks the workers. */
 export function addInstancesPage(server: FastifyInstance, { client, config }: WebContext): void {
   server.get('/instances', async ({ person }, reply) =>
-    sendHtml(reply, instancesPage(await listInstances(await client(), config), { person, once: new Date().toISOString() })),
+    sendHtml(
+      reply,
+      instancesPage(await listInstances(await client(), config), { person, once: new Date().toISOString() }),
+    ),
   )
 }
 
 /** Renders the complete page of the restored instances. */
 export function instancesPage({ instances, problems }: InstanceListing, context: FormContext): string {
   const title = 'Restored instances'
-  const none = emptyState('No restored instances were found', 'A restore to a new instance, or of some tables, creates one.')
+  const none = emptyState(
+    'No restored instances were found',
+    'A restore to a new instance, or of some tables, creates one.',
+  )
   const main = [
     pageHeading(title, {
-      description: 'Private copies that restores created. They hold decrypted data, so they expire unless you keep them.',
+      description:
+        'Private copies that restores created. They hold decrypted data, so they expire unless you keep them.',
     }),
     ...problems.map((problem) => notice('warn', 'This list is incomplete', html`<p>${problem}</p>`)),
-    ...(instances.length === 0 ? [panel(undefined, none)] : instances.map((instance) => renderInstance(instance, context))),
+    ...(instances.length === 0
+      ? [panel(undefined, none)]
+      : instances.map((instance) => renderInstance(instance, context))),
   ]
   return renderPage({ title, section: 'instances', at: context.once, person: context.person }, main.join(''))
 }
@@ -55,7 +64,10 @@ function renderInstance(listed: ListedInstance, context: FormContext): string {
   const figures = figureList([
     ['State', badge(...STATE_BADGES[state])],
     ['Source', sourceLink(source)],
-    ['Recovery point', html`<code>${recoveryPoint}</code>!${recoveredTo && html` <span class="quiet">recovered to ${recoveredTo}</span>`}`],
+    [
+      'Recovery point',
+      html`<code>${recoveryPoint}</code>!${recoveredTo && html` <span class="quiet">recovered to ${recoveredTo}</span>`}`,
+    ],
     ['Restored by', html`${owner ?? 'unknown'} <span class="quiet">!${renderTime(createdAt)}</span>`],
     [destination ? 'Listed until' : 'Expires', renderExpiry(listed, Date.parse(context.once))],
   ])
@@ -78,11 +90,16 @@ export const renderConnectCommand = (connect: string, host: string | undefined):
 
 /** Says that data in a folder that the user chose outlives the instance. */
 export const renderDestinationNote = (destination: string | undefined): string =>
-  destination === undefined ? '' : html`<p class="quiet">Holdfast never deletes ${destination}. Discarding removes only this entry.</p>`
+  destination === undefined
+    ? ''
+    : html`<p class="quiet">Holdfast never deletes ${destination}. Discarding removes only this entry.</p>`
 
 type InstanceRef = Pick<ListedInstance, 'source' | 'instance'> & Partial<ListedInstance>
 
-/** Renders the buttons that keep and discard an instance. A kept instance may have the only copy of some data, so Discard asks first. */
+/**
+ * Renders the buttons that keep and discard an instance. A kept instance may have the only copy of some data, so
+ * Discard asks first.
+ */
 export function renderInstanceActions(listed: InstanceRef, context: FormContext): string {
   const { source, instance, host, expiresAt, destination, keptBecause, state } = listed
   const input = { source, instance, host: host ?? '' }

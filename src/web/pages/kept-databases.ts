@@ -1,4 +1,7 @@
-/** The page of the old databases that restores in place have kept. It asks the source's server, so it does not refresh itself. */
+/**
+ * The page of the old databases that restores in place have kept. It asks the source's server, so it does not refresh
+ * itself.
+ */
 import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { formatBytes } from '../../core/format.ts'
@@ -11,10 +14,13 @@ import { renderPage, sendHtml } from './layout.ts'
 
 /** Registers `/sources/NAME/kept-databases`. */
 export function addKeptDatabasesPage(server: FastifyInstance, { config, services }: WebContext): void {
-  server.get<{ Params: { source: string } }>('/sources/:source/kept-databases', async ({ params: { source }, person }, reply) => {
-    const databases = await listKeptDatabases(services, config, source, () => services.liveConnection(source))
-    return sendHtml(reply, keptDatabasesPage(source, databases, { person, once: new Date().toISOString() }))
-  })
+  server.get<{ Params: { source: string } }>(
+    '/sources/:source/kept-databases',
+    async ({ params: { source }, person }, reply) => {
+      const databases = await listKeptDatabases(services, config, source, () => services.liveConnection(source))
+      return sendHtml(reply, keptDatabasesPage(source, databases, { person, once: new Date().toISOString() }))
+    },
+  )
 }
 
 /** Renders the complete page. */
@@ -26,8 +32,12 @@ export function keptDatabasesPage(source: string, databases: readonly KeptDataba
     bytes === null ? 'unknown' : formatBytes(bytes),
     actionBar(startForm(context, 'dropKeptDatabase', 'Drop…', { source, database: name }, '', 'danger')),
   ])
-  const description = 'A restore in place keeps the database that it replaces. It uses space on the server until an admin drops it.'
-  const list = rows.length === 0 ? emptyState('No kept databases') : renderTable(title, ['Database', 'Replaced', 'Size', 'Actions'], rows)
+  const description =
+    'A restore in place keeps the database that it replaces. It uses space on the server until an admin drops it.'
+  const list =
+    rows.length === 0
+      ? emptyState('No kept databases')
+      : renderTable(title, ['Database', 'Replaced', 'Size', 'Actions'], rows)
   const main = pageHeading(title, { parent: [source, sourcePagePath(source)], description }) + panel(undefined, list)
   return renderPage({ title, section: 'sources', person: context.person }, main)
 }

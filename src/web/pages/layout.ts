@@ -7,7 +7,11 @@ import { renderTime } from './components.ts'
 
 /** The entries of the navigation. Each icon is an SVG path on a grid of 24 by 24 units. */
 const SECTIONS = {
-  sources: { path: '/', label: 'Sources', icon: 'M4 6a8 3 0 0 0 16 0A8 3 0 0 0 4 6v12a8 3 0 0 0 16 0V6M4 12a8 3 0 0 0 16 0' },
+  sources: {
+    path: '/',
+    label: 'Sources',
+    icon: 'M4 6a8 3 0 0 0 16 0A8 3 0 0 0 4 6v12a8 3 0 0 0 16 0V6M4 12a8 3 0 0 0 16 0',
+  },
   groups: { path: '/groups', label: 'Failover groups', icon: 'M4 8h16l-4-4M20 16H4l4 4' },
   runs: { path: '/runs', label: 'Runs', icon: 'M7 4.5v15L19 12z' },
   reports: { path: '/reports', label: 'Reports', icon: 'M5 3h9l5 5v13H5zM9 14l2 2 4-4' },
@@ -25,14 +29,22 @@ interface PageOptions {
   at?: string
   /** The current user. Before sign-in there is none, and the page is a narrow column without navigation. */
   person?: Principal | undefined
-  /** The URL of the event stream that tells the page to reload. Without JavaScript, the page reloads periodically instead. */
+  /**
+   * The URL of the event stream that tells the page to reload. Without JavaScript, the page reloads periodically
+   * instead.
+   */
   events?: string
   /** If true, loads the scripts that draw plots. */
   hasPlots?: boolean
 }
 
-/** Wraps the HTML in `main` in the shared page layout. The top-level elements of `main` are stacked with even spacing. */
-export function renderPage({ title, section, at = new Date().toISOString(), person, events, hasPlots }: PageOptions, main: string): string {
+/**
+ * Wraps the HTML in `main` in the shared page layout. The top-level elements of `main` are stacked with even spacing.
+ */
+export function renderPage(
+  { title, section, at = new Date().toISOString(), person, events, hasPlots }: PageOptions,
+  main: string,
+): string {
   const live =
     events &&
     html`<script src="/live.js" data-events="${events}" defer></script><noscript><meta http-equiv="refresh" content="${section === 'runs' ? 10 : 60}"></noscript>`
@@ -54,7 +66,8 @@ function renderNavigation(current: PageOptions['section']): string {
 }
 
 function renderCurrentUser({ name, role, by }: Principal): string {
-  if (by === 'declared') return html`<div class="user"><span class="quiet">Read only</span> <a href="/sign-in">Sign in</a></div>`
+  if (by === 'declared')
+    return html`<div class="user"><span class="quiet">Read only</span> <a href="/sign-in">Sign in</a></div>`
   const user = html`<span class="quiet">${getDisplayName(name)}, ${role}</span>`
   if (by === 'proxy') return html`<div class="user">!${user}</div>`
   return html`<form class="user" method="post" action="/sign-out">!${user} <button class="plain">Sign out</button></form>`

@@ -6,7 +6,13 @@ import { formatList, plural } from '../../core/format.ts'
 import { formatRepositoryLocation } from '../../repository/repository-url.ts'
 import type { WaitingRun } from '../../monitoring/status/failover-groups.ts'
 import { createCauseLookup } from '../../monitoring/status/failure-causes.ts'
-import { formatHealthHeadline, HEALTHS, type Overview, sortByHealth, type SourceOverview } from '../../monitoring/status/health.ts'
+import {
+  formatHealthHeadline,
+  HEALTHS,
+  type Overview,
+  sortByHealth,
+  type SourceOverview,
+} from '../../monitoring/status/health.ts'
 import { findKitReminder } from '../../monitoring/status/recovery-kit.ts'
 import { createKeyedCache } from '../../util/concurrency/cache.ts'
 import { findSourcesWithoutRemoteCopy } from '../../monitoring/status/storage-locations.ts'
@@ -42,7 +48,10 @@ import { retiredSourcesLine } from './retired-source.ts'
 import { runsPanel } from './runs.ts'
 import { siteLossPanel } from './site-loss.ts'
 
-/** Up to this number of sources, each has a card. Above it, only the worst problems have cards, and the other sources have rows. */
+/**
+ * Up to this number of sources, each has a card. Above it, only the worst problems have cards, and the other sources
+ * have rows.
+ */
 const MAX_CARDS = 6
 const MAX_LOCATIONS = 3
 /** How often an open page asks remote repositories for the record of the recovery kit. */
@@ -66,18 +75,27 @@ interface OverviewPageData {
 export function addOverviewPage(server: FastifyInstance, context: WebContext): void {
   const { state, config } = context
   const addCauses = createCauseLookup(context)
-  const locations = Object.entries(config.repositories).map(([name, settings]) => [name, formatRepositoryLocation(settings)] as const)
+  const locations = Object.entries(config.repositories).map(
+    ([name, settings]) => [name, formatRepositoryLocation(settings)] as const,
+  )
   const reminders = createKeyedCache<string | undefined>()
-  const kitIntervalMs = Object.values(config.repositories).every(({ type }) => type === 'folder') ? 1 : KIT_CHECK_INTERVAL_MS
+  const kitIntervalMs = Object.values(config.repositories).every(({ type }) => type === 'folder')
+    ? 1
+    : KIT_CHECK_INTERVAL_MS
   server.get('/', async ({ query, person }, reply) => {
     const filter = parseQuery(filterSchema, query)
     const overview = await state.read()
     const sources = sortByHealth(overview.sources).filter((source) => matchesFilter(source, filter))
     const cards = sources.length <= MAX_CARDS ? sources : sources.filter(hasOwnProblem).slice(0, MAX_CARDS)
     const rows = sources.filter((source) => !cards.includes(source))
-    const [explained, withoutRemoteCopy] = await Promise.all([addCauses(cards, overview), findSourcesWithoutRemoteCopy(config)])
+    const [explained, withoutRemoteCopy] = await Promise.all([
+      addCauses(cards, overview),
+      findSourcesWithoutRemoteCopy(config),
+    ])
     const period = String(Math.floor(Date.now() / kitIntervalMs))
-    const kitReminder = await reminders('kit', period, () => findKitReminder(config, context.services, overview.unreachable))
+    const kitReminder = await reminders('kit', period, () =>
+      findKitReminder(config, context.services, overview.unreachable),
+    )
     const data = { overview, filter, cards: explained, rows, locations, withoutRemoteCopy, kitReminder }
     return sendHtml(reply, overviewPage(data, { person, once: overview.at }))
   })
@@ -86,7 +104,8 @@ export function addOverviewPage(server: FastifyInstance, context: WebContext): v
 const hasOwnProblem = ({ reasons }: SourceOverview): boolean => reasons.some(({ isAboutSource }) => isAboutSource)
 
 const matchesFilter = ({ source, driver, repositories = [], health }: SourceOverview, filter: SourceFilter): boolean =>
-  health === (filter.health ?? health) && [source, driver, ...repositories].some((name) => name.includes(filter.q?.toLowerCase() ?? ''))
+  health === (filter.health ?? health) &&
+  [source, driver, ...repositories].some((name) => name.includes(filter.q?.toLowerCase() ?? ''))
 
 /** Renders the start page. It must work without JavaScript and stay small with 100 sources. */
 function overviewPage(data: OverviewPageData, context: FormContext): string {
@@ -107,10 +126,18 @@ function overviewPage(data: OverviewPageData, context: FormContext): string {
   return renderPage({ section: 'sources', title, at, person: context.person, events: getEventsUrl(overview) }, main)
 }
 
-function selectHeadline(overview: Overview, newSources: NewSources): { title: string; headline: string; style: string } {
+function selectHeadline(
+  overview: Overview,
+  newSources: NewSources,
+): { title: string; headline: string; style: string } {
   const { health, reasons } = overview
-  if (newSources.size > 0 && reasons.every(({ isAboutSource, subject = '' }) => isAboutSource && newSources.has(subject))) {
-    const headline = [...newSources.values()].some(Boolean) ? 'The first backups are running.' : 'Take the first backups.'
+  if (
+    newSources.size > 0 &&
+    reasons.every(({ isAboutSource, subject = '' }) => isAboutSource && newSources.has(subject))
+  ) {
+    const headline = [...newSources.values()].some(Boolean)
+      ? 'The first backups are running.'
+      : 'Take the first backups.'
     return { title: 'First backups', headline, style: '' }
   }
   const headline = formatHealthHeadline(overview)
@@ -120,7 +147,9 @@ function selectHeadline(overview: Overview, newSources: NewSources): { title: st
 
 function renderLocations(locations: OverviewPageData['locations']): string {
   if (locations.length === 0) return ''
-  const shown = locations.slice(0, MAX_LOCATIONS).map(([name, location]) => html`<a href="/repositories">${name}</a> (${location})`)
+  const shown = locations
+    .slice(0, MAX_LOCATIONS)
+    .map(([name, location]) => html`<a href="/repositories">${name}</a> (${location})`)
   if (locations.length > MAX_LOCATIONS) shown.push(`${locations.length - MAX_LOCATIONS} more`)
   return html`<p>Backups are stored in !${formatList(shown)}.</p>`
 }
@@ -130,12 +159,18 @@ function renderWaitingRun({ run, text }: WaitingRun): string {
   return notice('warn', `${runName(run)} is waiting for an operator`, body)
 }
 
-function renderSources({ overview, filter, cards, rows }: OverviewPageData, newSources: NewSources, context: FormContext): string {
+function renderSources(
+  { overview, filter, cards, rows }: OverviewPageData,
+  newSources: NewSources,
+  context: FormContext,
+): string {
   if (overview.sources.length === 0) return ''
   const now = Date.parse(overview.at)
   const isFiltered = (filter.q ?? filter.health) !== undefined
   const renderCard = (source: SourceOverview) =>
-    newSources.has(source.source) ? newSourceCard(source, newSources.get(source.source), context) : sourceCard(source, now, context)
+    newSources.has(source.source)
+      ? newSourceCard(source, newSources.get(source.source), context)
+      : sourceCard(source, now, context)
   const legend = html`<div class="legend quiet"><span>The loss counts from the backup that a restore takes, or the WAL after it.</span>
 <span>Last 90 days:</span>!${dayLegend()}</div>`
   return html`!${isFiltered || overview.sources.length > MAX_CARDS ? renderFilter(overview.sources, filter, isFiltered) : ''}
@@ -149,8 +184,16 @@ function renderFilter(sources: readonly SourceOverview[], filter: SourceFilter, 
   const states = HEALTHS.filter((health) => byHealth.has(health) || health === filter.health).map(
     (health) => [health, `${HEALTH_LABELS[health]} (${byHealth.get(health)?.length ?? 0})`] as const,
   )
-  const search = inputField('q', 'Search', { type: 'search', value: filter.q, placeholder: 'Name, driver or repository' })
-  return filterForm('/', [search, selectField('health', 'State', [['', `All (${sources.length})`], ...states], filter.health)], isFiltered)
+  const search = inputField('q', 'Search', {
+    type: 'search',
+    value: filter.q,
+    placeholder: 'Name, driver or repository',
+  })
+  return filterForm(
+    '/',
+    [search, selectField('health', 'State', [['', `All (${sources.length})`], ...states], filter.health)],
+    isFiltered,
+  )
 }
 
 function sourceCard(source: SourceOverview, now: number, context: FormContext): string {
@@ -162,12 +205,20 @@ function sourceCard(source: SourceOverview, now: number, context: FormContext): 
   return card(getHealthTone(health), header, [...renderReasons(own, context), facts])
 }
 
-function newSourceCard({ source, driver, reasons }: SourceOverview, run: RunListing | undefined, context: FormContext): string {
+function newSourceCard(
+  { source, driver, reasons }: SourceOverview,
+  run: RunListing | undefined,
+  context: FormContext,
+): string {
   const own = reasons.filter(({ isAboutSource }) => isAboutSource)
   const body = run
     ? html`<div class="reason"><div>The first backup is being taken and verified.</div>!${linkButton('Show progress', runPagePath(run.workflowId))}</div>`
     : renderReasons(own, context)
-  return card(run ? 'info' : 'neutral', { title: sourceLink(source), subtitle: driver, status: newSourceBadge(run) }, body)
+  return card(
+    run ? 'info' : 'neutral',
+    { title: sourceLink(source), subtitle: driver, status: newSourceBadge(run) },
+    body,
+  )
 }
 
 function sourceTable(sources: readonly SourceOverview[], newSources: NewSources, now: number): string {
@@ -178,7 +229,12 @@ function sourceTable(sources: readonly SourceOverview[], newSources: NewSources,
     const figures = new Map(listSourceFigures(source, now))
     if (source.newestAt) figures.set('Newest backup', renderTime(source.newestAt))
     const state = newSources.has(name) ? newSourceBadge(newSources.get(name)) : healthBadge(health)
-    return [sourceLink(name), state, ...terms.map((term) => figures.get(term) ?? ''), source.isUnknown ? '' : dayStrip(days)]
+    return [
+      sourceLink(name),
+      state,
+      ...terms.map((term) => figures.get(term) ?? ''),
+      source.isUnknown ? '' : dayStrip(days),
+    ]
   })
   return html`<section class="panel compact">!${renderTable('Sources', ['Source', 'State', ...terms, 'Last 90 days'], rows)}</section>`
 }

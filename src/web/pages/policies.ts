@@ -27,27 +27,47 @@ const TIMEOUT_MS = 3_000
 const listSourceSchedules = (config: Config, source: string): DesiredSchedule[] =>
   planSchedules(config).filter((schedule) => listScheduledSources(config, schedule).includes(source))
 
-/** Registers the forms that pause and resume a schedule of a source. The note of the Temporal schedule records the user and the reason. */
+/**
+ * Registers the forms that pause and resume a schedule of a source. The note of the Temporal schedule records the user
+ * and the reason.
+ */
 export function addScheduleRoutes(server: FastifyInstance, { client, config, state }: WebContext): void {
   const fields = z.object({ schedule: z.string(), reason: z.string().max(500).default('no reason given') })
   for (const action of ['pause', 'resume'])
-    server.post<{ Params: { source: string } }>(`/sources/:source/${action}`, { config: { role: 'operator' } }, async (request, reply) => {
-      const { params, body, person } = request
-      const { schedule: id, reason } = parseQuery(fields, body ?? {})
-      if (!listSourceSchedules(config, params.source).some((schedule) => schedule.id === id))
-        throw errors.notFound(`${params.source} has no schedule ${id}`, { object: id, next: 'choose one on the page of the source' })
-      const handle = (await client()).schedule.getHandle(id)
-      await (action === 'pause' ? handle.pause(`Paused by ${person.name}: ${reason}`) : handle.unpause(`Resumed by ${person.name}`))
-      state.expire(Date.now())
-      return reply.redirect(sourcePagePath(params.source), 303)
-    })
+    server.post<{ Params: { source: string } }>(
+      `/sources/:source/${action}`,
+      { config: { role: 'operator' } },
+      async (request, reply) => {
+        const { params, body, person } = request
+        const { schedule: id, reason } = parseQuery(fields, body ?? {})
+        if (!listSourceSchedules(config, params.source).some((schedule) => schedule.id === id))
+          throw errors.notFound(`${params.source} has no schedule ${id}`, {
+            object: id,
+            next: 'choose one on the page of the source',
+          })
+        const handle = (await client()).schedule.getHandle(id)
+        await (action === 'pause'
+          ? handle.pause(`Paused by ${person.name}: ${reason}`)
+          : handle.unpause(`Resumed by ${person.name}`))
+        state.expire(Date.now())
+        return reply.redirect(sourcePagePath(params.source), 303)
+      },
+    )
 }
 
 /** Renders the configured schedules of a source. Asks Temporal for their next runs, unless `connect` is undefined. */
-export async function schedulesPanel(config: Config, source: string, person: Principal, connect?: () => Promise<Client>): Promise<string> {
+export async function schedulesPanel(
+  config: Config,
+  source: string,
+  person: Principal,
+  connect?: () => Promise<Client>,
+): Promise<string> {
   const schedules = listSourceSchedules(config, source)
   if (schedules.length === 0)
-    return panel('Schedules', emptyState('Nothing is scheduled', html`Add <code>schedules</code> to this source in holdfast.yaml.`))
+    return panel(
+      'Schedules',
+      emptyState('Nothing is scheduled', html`Add <code>schedules</code> to this source in holdfast.yaml.`),
+    )
   const rows = schedules.map(async (schedule) => {
     // The health of the source already reports an unreachable Temporal server.
     const found = await connect?.()
@@ -57,15 +77,20 @@ export async function schedulesPanel(config: Config, source: string, person: Pri
       html`<b>${describeTask(schedule)}</b>`,
       html`${describeCalendar(schedule.calendar, schedule.timezone)}`,
       renderNextRun(found),
-      actionBar(typeof found === 'object' && hasRole(person, 'operator') ? renderPauseForm(source, schedule, found.state.paused) : ''),
+      actionBar(
+        typeof found === 'object' && hasRole(person, 'operator')
+          ? renderPauseForm(source, schedule, found.state.paused)
+          : '',
+      ),
     ]
   })
   return panel('Schedules', renderTable('Schedules', ['Task', 'When', 'Next run', 'Actions'], await Promise.all(rows)))
 }
 
 const describeSchedule = async (client: Client, id: string): Promise<ScheduleDescription | 'missing'> =>
-  (await client.withDeadline(Date.now() + TIMEOUT_MS, () => client.schedule.getHandle(id).describe().catch(ignoreMissingSchedule))) ??
-  'missing'
+  (await client.withDeadline(Date.now() + TIMEOUT_MS, () =>
+    client.schedule.getHandle(id).describe().catch(ignoreMissingSchedule),
+  )) ?? 'missing'
 
 function renderNextRun(found: ScheduleDescription | 'missing' | undefined): string {
   if (found === 'missing') return badge('warn', 'Not applied')
@@ -78,8 +103,15 @@ function renderPauseForm(source: string, schedule: DesiredSchedule, isPaused: bo
   const path = sourcePagePath(source)
   const input = { schedule: schedule.id }
   if (isPaused) return postForm(`${path}/resume`, 'Resume', input)
-  const form = postForm(`${path}/pause`, 'Pause the schedule', input, inputField('reason', 'Reason', { required: true }), 'primary')
-  const effect = 'The schedule starts no runs until you resume it, and the status reports the pause. A run in progress continues.'
+  const form = postForm(
+    `${path}/pause`,
+    'Pause the schedule',
+    input,
+    inputField('reason', 'Reason', { required: true }),
+    'primary',
+  )
+  const effect =
+    'The schedule starts no runs until you resume it, and the status reports the pause. A run in progress continues.'
   return formDialog(schedule.id, 'Pause', `Pause: ${describeTask(schedule)}`, effect, form)
 }
 
@@ -98,7 +130,8 @@ export function describeCalendar({ minute, hour, dayOfWeek, dayOfMonth, month }:
   if (typeof hour !== 'number') return `${every(hour.step, 'hour')}${minute === 0 ? '' : ` at :${pad(minute)}`}`
   const time = `at ${pad(hour)}:${pad(minute)} ${timezone}`
   const name = (day: string) => day.charAt(0) + day.slice(1).toLowerCase()
-  if (dayOfMonth !== undefined) return `Day ${dayOfMonth} of ${month ? formatList(month.map(name)) : 'every month'} ${time}`
+  if (dayOfMonth !== undefined)
+    return `Day ${dayOfMonth} of ${month ? formatList(month.map(name)) : 'every month'} ${time}`
   const days = dayOfWeek?.map(({ start, end }) => (start === end ? name(start) : `${name(start)} to ${name(end)}`))
   return `${days ? formatList(days) : 'Every day'} ${time}`
 }
@@ -107,7 +140,9 @@ export function describeCalendar({ minute, hour, dayOfWeek, dayOfMonth, month }:
 export function retentionPanel(source: SourceConfig): string {
   const describe = (repository: string) => {
     const { kinds = {}, pitrWindow, ...general } = resolveRetentionRules(source, repository)
-    const byKind = Object.entries(kinds).map(([kind, rules]) => `${KIND_LABELS[kind as PointKind]}: ${describeKeepRules(rules)}`)
+    const byKind = Object.entries(kinds).map(
+      ([kind, rules]) => `${KIND_LABELS[kind as PointKind]}: ${describeKeepRules(rules)}`,
+    )
     const lines = [...byKind, `${byKind.length > 0 ? 'Other kinds' : 'Recovery points'}: ${describeKeepRules(general)}`]
     if (pitrWindow) lines.push(`Everything that point-in-time recovery needs for the last ${formatPeriod(pitrWindow)}`)
     return bulletList(lines)

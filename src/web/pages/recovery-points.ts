@@ -40,7 +40,8 @@ export const pointQuerySchema = z.object({ page: pageNumber, day: z.iso.date().o
 export type PointQuery = z.infer<typeof pointQuerySchema>
 
 /** Returns the URL of the table with this selection. */
-export const pointsUrl = (source: string, query: Partial<PointQuery>): string => `${withQuery(sourcePagePath(source), query)}#points`
+export const pointsUrl = (source: string, query: Partial<PointQuery>): string =>
+  `${withQuery(sourcePagePath(source), query)}#points`
 
 interface PointsPanelData extends Pick<PointListing, 'byRepository'> {
   source: SourceOverview
@@ -51,15 +52,30 @@ interface PointsPanelData extends Pick<PointListing, 'byRepository'> {
 }
 
 /** Renders one page of the recovery points. */
-export function pointsPanel({ source, config, query, points: all, byRepository }: PointsPanelData, context: FormContext): string {
+export function pointsPanel(
+  { source, config, query, points: all, byRepository }: PointsPanelData,
+  context: FormContext,
+): string {
   const { page, day } = query
   const points = day === undefined ? all : all.filter(({ createdAt }) => toLocalDay(createdAt) === day)
   const { items, pager } = paginate(points, page, PAGE_SIZE, (page) => pointsUrl(source.source, { day, page }))
   const rows = addFreedBytes(config, byRepository, items).map((point) => renderRow(point, source, context))
-  const headings = ['Recovery point', 'Kind', 'Size', 'Deletion frees', 'Verification', 'Left out', 'Stored in', 'Actions']
+  const headings = [
+    'Recovery point',
+    'Kind',
+    'Size',
+    'Deletion frees',
+    'Verification',
+    'Left out',
+    'Stored in',
+    'Actions',
+  ]
   const body =
     rows.length === 0
-      ? emptyState('No recovery points', day === undefined ? 'Each backup adds a recovery point here.' : 'Retention may have pruned them.')
+      ? emptyState(
+          'No recovery points',
+          day === undefined ? 'Each backup adds a recovery point here.' : 'Retention may have pruned them.',
+        )
       : renderTable('Recovery points', headings, rows) + pager
   const date = day && new Date(day).toLocaleDateString('en-GB', { dateStyle: 'long', timeZone: 'UTC' })
   const showAll = day && html`<a href="${pointsUrl(source.source, {})}">Show all</a>`
@@ -81,9 +97,13 @@ function renderRow(point: PointWithCost, source: SourceOverview, context: FormCo
   ]
 }
 
-/** Renders the kind of a recovery point, and its base. A safety backup stands out, because it holds the data that a restore replaced. */
+/**
+ * Renders the kind of a recovery point, and its base. A safety backup stands out, because it holds the data that a
+ * restore replaced.
+ */
 export function renderKind({ kind, parents, fork }: LocatedPoint): string {
-  if (kind === 'pre_restore') return html`!${badge('warn', KIND_LABELS[kind])} <small class="quiet">of replaced data</small>`
+  if (kind === 'pre_restore')
+    return html`!${badge('warn', KIND_LABELS[kind])} <small class="quiet">of replaced data</small>`
   if (fork) return html`${KIND_LABELS[kind]} !${badge('warn', FORK_LABELS[fork.state])}`
   const delta = describeParents(parents)
   return delta ? html`${KIND_LABELS[kind]} <small class="quiet">${delta}</small>` : KIND_LABELS[kind]
@@ -99,22 +119,32 @@ export function verificationBadge({ verified, verification, applied }: LocatedPo
 
 function renderOmissions({ kind, omitted, unavailable }: LocatedPoint): string {
   if (unavailable) return html`<b class="over">${unavailable} unreadable</b>`
-  return omitted ? plural(omitted, 'item') : html`<span class="quiet">${kind === 'imported' ? 'unknown' : 'nothing'}</span>`
+  return omitted
+    ? plural(omitted, 'item')
+    : html`<span class="quiet">${kind === 'imported' ? 'unknown' : 'nothing'}</span>`
 }
 
 function renderActions(point: LocatedPoint, overview: SourceOverview, context: FormContext): string {
   const { source, id } = point
   const path = sourcePagePath(source)
   return actionBar([
-    hasRole(context.person, roleToStart('restore')) ? linkButton('Restore', withQuery(`${path}/restore`, { point: id })) : '',
+    hasRole(context.person, roleToStart('restore'))
+      ? linkButton('Restore', withQuery(`${path}/restore`, { point: id }))
+      : '',
     startForm(context, 'verifyRestore', 'Verify', { source, recoveryPoint: id }),
     renderHoldDialog(point, overview, context),
-    canDownload(context.person, point) ? linkButton('Download', `${path}/points/${encodeURIComponent(id)}/download`) : '',
+    canDownload(context.person, point)
+      ? linkButton('Download', `${path}/points/${encodeURIComponent(id)}/download`)
+      : '',
   ])
 }
 
 const HOLD_ACTIONS = {
-  hold: { label: 'Hold', input: { held: 'true' }, effect: 'Retention keeps this recovery point until the hold is released.' },
+  hold: {
+    label: 'Hold',
+    input: { held: 'true' },
+    effect: 'Retention keeps this recovery point until the hold is released.',
+  },
   release: { label: 'Release', input: { held: 'false' }, effect: 'Retention may prune this recovery point again.' },
   acceptShrink: {
     label: 'Release',
@@ -124,11 +154,21 @@ const HOLD_ACTIONS = {
 }
 
 /** Renders a button that asks for the reason of a hold or release. */
-function renderHoldDialog({ source, id, held }: LocatedPoint, { shrink, tableShrinks = [] }: SourceOverview, context: FormContext): string {
+function renderHoldDialog(
+  { source, id, held }: LocatedPoint,
+  { shrink, tableShrinks = [] }: SourceOverview,
+  context: FormContext,
+): string {
   const isShrinkHold = [shrink, ...tableShrinks].some((found) => found?.heldId === id)
   const { label, input, effect } = HOLD_ACTIONS[isShrinkHold ? 'acceptShrink' : held ? 'release' : 'hold']
   const reason = inputField('reason', 'Reason', { required: true })
-  const form = startForm(context, 'holdRecoveryPoint', `${label} the recovery point`, { source, recoveryPoint: id, ...input }, reason)
+  const form = startForm(
+    context,
+    'holdRecoveryPoint',
+    `${label} the recovery point`,
+    { source, recoveryPoint: id, ...input },
+    reason,
+  )
   return formDialog(`hold-${id}`, label, `${label} ${id}`, effect, form)
 }
 
@@ -149,12 +189,23 @@ export function pointPlots(all: readonly LocatedPoint[]): string {
 /** One line of a plot, oldest first. */
 type PlotSeries = { label: string; points: { createdAt: string; value: number }[] }
 
-/** Renders a panel with a plot over time. assets/plots.js draws the element `holdfast-plot`. `label` is for screen readers. */
-export function renderPlot(title: string, label: string, unit: 'bytes' | 'seconds' | 'rows', lines: PlotSeries[]): string {
+/**
+ * Renders a panel with a plot over time. assets/plots.js draws the element `holdfast-plot`. `label` is for screen
+ * readers.
+ */
+export function renderPlot(
+  title: string,
+  label: string,
+  unit: 'bytes' | 'seconds' | 'rows',
+  lines: PlotSeries[],
+): string {
   const series = lines.map(({ label, points }) => ({
     label,
     data: [points.map(({ createdAt }) => Date.parse(createdAt) / 1000), points.map(({ value }) => value)],
   }))
   const data = JSON.stringify({ unit, timeZone: getLocalTimeZone(), series })
-  return panel(title, html`<holdfast-plot role="img" aria-label="${label}" data-plot="${data}">This plot needs JavaScript.</holdfast-plot>`)
+  return panel(
+    title,
+    html`<holdfast-plot role="img" aria-label="${label}" data-plot="${data}">This plot needs JavaScript.</holdfast-plot>`,
+  )
 }

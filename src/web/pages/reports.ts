@@ -1,4 +1,7 @@
-/** The list of past drills and recoveries, and the report of each. Both come from the audit log, so they outlive Temporal's history. */
+/**
+ * The list of past drills and recoveries, and the report of each. Both come from the audit log, so they outlive
+ * Temporal's history.
+ */
 import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify'
 import { html } from 'ghtml'
 import { z } from 'zod'
@@ -13,7 +16,17 @@ import { readRunReport, VERDICT_LABELS } from '../../monitoring/reports/run-docu
 import { buildRunReport } from '../../monitoring/reports/run-report.ts'
 import type { WebContext } from '../api.ts'
 import { reportPagePath } from '../../contract/urls.ts'
-import { actionBar, badge, commandSnippet, emptyState, linkButton, notice, pageHeading, panel, renderTable } from './components.ts'
+import {
+  actionBar,
+  badge,
+  commandSnippet,
+  emptyState,
+  linkButton,
+  notice,
+  pageHeading,
+  panel,
+  renderTable,
+} from './components.ts'
 import { inputField } from './forms.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { filterForm, pageNumber, paginate, parseQuery, withQuery } from './lists.ts'
@@ -49,7 +62,12 @@ export function addReportPages(server: FastifyInstance, { config, services }: We
     const report = await readRunReport(services, config, request.params.run)
     const { runId, workflow, startedAt, title } = report.data
     const name = `${workflow}-${startedAt.slice(0, 10)}-${runId.slice(-12)}`
-    return sendReport(request, reply, { report, title, name, getUrl: (format) => withQuery(reportPagePath(runId), { format }) })
+    return sendReport(request, reply, {
+      report,
+      title,
+      name,
+      getUrl: (format) => withQuery(reportPagePath(runId), { format }),
+    })
   })
 
   // The limit is low, because each request reads and verifies the audit log.
@@ -59,10 +77,19 @@ export function addReportPages(server: FastifyInstance, { config, services }: We
     const { since = yearAgo, until = today } = parseQuery(z.object({ since: date, until: date }), request.query)
     const { buildPeriodReport } = await import('../../monitoring/reports/period-report.ts')
     const report = await buildPeriodReport(services, config, parsePeriod({ since, until }))
-    const dates = [inputField('since', 'From', { type: 'date', value: since }), inputField('until', 'To', { type: 'date', value: until })]
+    const dates = [
+      inputField('since', 'From', { type: 'date', value: since }),
+      inputField('until', 'To', { type: 'date', value: until }),
+    ]
     const form = html`<div class="no-print">!${filterForm(PERIOD_PATH, dates, false)}</div>`
     const getUrl = (format: string) => withQuery(PERIOD_PATH, { since, until, format })
-    return sendReport(request, reply, { report, title: report.document.title, name: `backups-${since}-to-${until}`, getUrl, form })
+    return sendReport(request, reply, {
+      report,
+      title: report.document.title,
+      name: `backups-${since}-to-${until}`,
+      getUrl,
+      form,
+    })
   })
 }
 
@@ -77,7 +104,11 @@ interface ReportView {
 }
 
 /** Sends a report as a page or, with the query parameter `format`, as a download. */
-function sendReport({ query, person }: FastifyRequest, reply: FastifyReply, { report, title, name, getUrl, form }: ReportView) {
+function sendReport(
+  { query, person }: FastifyRequest,
+  reply: FastifyReply,
+  { report, title, name, getUrl, form }: ReportView,
+) {
   const { format } = parseQuery(z.object({ format: z.enum(['html', 'markdown', 'json']).optional() }), query)
   if (format) {
     const { extension, mediaType, render } = REPORT_FORMATS[format]
@@ -92,7 +123,8 @@ function sendReport({ query, person }: FastifyRequest, reply: FastifyReply, { re
 
 function renderRow({ record, problem, repository }: LocatedRecord): string[] {
   // The content of an invalid record may be forged, so it is not shown.
-  if (!record) return [html`<b>Untrusted record</b><small class="quiet">${problem}</small>`, badge('bad', 'Invalid'), '', '', '']
+  if (!record)
+    return [html`<b>Untrusted record</b><small class="quiet">${problem}</small>`, badge('bad', 'Invalid'), '', '', '']
   const run = toRecordedRun(record, repository)
   const { runId, title, verdict, drill, reason, endedAt, seconds, requestedBy, schedule } = buildRunReport(run)
   const details = [drill?.name, run.trace.parentRunId && 'part of another run', reason].filter(Boolean).join(' · ')

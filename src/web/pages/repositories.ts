@@ -1,4 +1,7 @@
-/** The page of the repositories: their locations, usage, replication and problems. It shows the cached overview and reads no repository. */
+/**
+ * The page of the repositories: their locations, usage, replication and problems. It shows the cached overview and
+ * reads no repository.
+ */
 import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { listReplicaTargets } from '../../config/lookup.ts'
@@ -50,19 +53,31 @@ export function addRepositoriesPage(server: FastifyInstance, { state, config }: 
   server.get('/repositories', async ({ person }, reply) => {
     const [overview, withoutRemoteCopy] = await Promise.all([state.read(), findSourcesWithoutRemoteCopy(config)])
     const context = { person, once: overview.at }
-    const cards = Object.entries(config.repositories).map(([name, settings]) => repositoryCard(name, settings, overview, config, context))
+    const cards = Object.entries(config.repositories).map(([name, settings]) =>
+      repositoryCard(name, settings, overview, config, context),
+    )
     const untrusted = overview.reasons.filter(({ code }) => code === 'recordsUntrusted')
-    const description = 'Repositories store the encrypted backups. A repository and the keys are enough to restore everything in it.'
+    const description =
+      'Repositories store the encrypted backups. A repository and the keys are enough to restore everything in it.'
     const main = html`!${pageHeading('Repositories', { description })}
 !${untrusted.length > 0 ? notice('warn', undefined, renderReasons(untrusted, context)) : ''}!${localBackupAdvisory(withoutRemoteCopy)}
 !${cards.length > 0 ? cards : panel(undefined, emptyState('No repository is configured', commandSnippet('holdfast init')))}
 !${withoutRemoteCopy[0] && replicaInstructions(withoutRemoteCopy[0])}`
     const events = getEventsUrl(overview)
-    return sendHtml(reply, renderPage({ section: 'repositories', title: 'Repositories', at: overview.at, person, events }, main))
+    return sendHtml(
+      reply,
+      renderPage({ section: 'repositories', title: 'Repositories', at: overview.at, person, events }, main),
+    )
   })
 }
 
-function repositoryCard(name: string, settings: RepositoryConfig, overview: Overview, config: Config, context: FormContext): string {
+function repositoryCard(
+  name: string,
+  settings: RepositoryConfig,
+  overview: Overview,
+  config: Config,
+  context: FormContext,
+): string {
   const usage = overview.repositories.find(({ repository }) => repository === name)
   const problems = overview.reasons.filter(({ code, subject }) => code in PROBLEM_LABELS && subject === name)
   const [worst] = problems
@@ -75,7 +90,10 @@ function repositoryCard(name: string, settings: RepositoryConfig, overview: Over
     ['Projected', usage?.projection ? renderProjection(usage.projection) : 'unknown'],
     ['Recovery points', usage?.points.toLocaleString('en') ?? 'unknown'],
     ['Backups of', countLink(sources.filter(({ repository }) => repository === name).length)],
-    ['Replicas of', countLink(sources.filter((source) => listReplicaTargets(source).some(({ to }) => to === name)).length)],
+    [
+      'Replicas of',
+      countLink(sources.filter((source) => listReplicaTargets(source).some(({ to }) => to === name)).length),
+    ],
   ])
   const status = badge(tone, PROBLEM_LABELS[worst?.code ?? ''] ?? 'Reachable')
   const body = html`<p><code class="command">${formatRepositoryLocation(settings)}</code></p>
@@ -83,7 +101,11 @@ function repositoryCard(name: string, settings: RepositoryConfig, overview: Over
   return card(tone, { title: html`${name}`, subtitle: TYPE_LABELS[settings.type], status }, body)
 }
 
-function renderProjection({ bytes, exceedsMax, unprojectedSources }: NonNullable<RepositoryUsage['projection']>): string {
+function renderProjection({
+  bytes,
+  exceedsMax,
+  unprojectedSources,
+}: NonNullable<RepositoryUsage['projection']>): string {
   const size = `about ${formatConfigSize(bytes)}`
   const note = unprojectedSources.length > 0 ? `without future backups of ${formatShortList(unprojectedSources)}` : ''
   return html`!${exceedsMax ? html`<b class="over">${size}, above the limit</b>` : size} <small class="quiet">${note}</small>`
@@ -110,7 +132,9 @@ function replicaTable(repository: string, { sources, at }: Overview): string {
       .map((replica) => ({ source, ...replica, state: describeReplica(replica, Date.parse(at)) })),
   )
   if (all.length === 0) return ''
-  const { problems = [], healthy = [] } = Object.groupBy(all, ({ state: [tone] }) => (tone === 'good' ? 'healthy' : 'problems'))
+  const { problems = [], healthy = [] } = Object.groupBy(all, ({ state: [tone] }) =>
+    tone === 'good' ? 'healthy' : 'problems',
+  )
   const shown = [...problems, ...healthy].slice(0, Math.max(problems.length, MAX_REPLICAS_SHOWN))
   const rows = shown.map(({ source, state, points, ageHours }) => [
     sourceLink(source),
@@ -118,8 +142,11 @@ function replicaTable(repository: string, { sources, at }: Overview): string {
     String(points),
     ageHours === undefined ? '–' : `${formatDuration(ageHours * 3600)} old`,
   ])
-  const more = shown.length < all.length ? html`<p class="quiet">And ${all.length - shown.length} more on schedule.</p>` : ''
-  return renderTable(`Replicas in ${repository}`, ['Replica of', 'Replication', 'Recovery points', 'Newest'], rows) + more
+  const more =
+    shown.length < all.length ? html`<p class="quiet">And ${all.length - shown.length} more on schedule.</p>` : ''
+  return (
+    renderTable(`Replicas in ${repository}`, ['Replica of', 'Replication', 'Recovery points', 'Newest'], rows) + more
+  )
 }
 
 function replicaInstructions(source: string): string {

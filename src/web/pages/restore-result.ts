@@ -10,7 +10,10 @@ import { renderConnectCommand, renderDestinationNote, renderInstanceActions } fr
 
 type InstanceReport = RestoreReport | RecoveryReport
 
-/** Renders what a user can do after a run that created or used a restored instance. Returns an empty string for all other runs. */
+/**
+ * Renders what a user can do after a run that created or used a restored instance. Returns an empty string for all
+ * other runs.
+ */
 export function renderRestoreResult({ type, input = {}, result }: RunDescription, context: FormContext): string {
   if (result === undefined) return ''
   if (type === 'copyBack') return renderCopyBackResult(result as CopyBackResult, input, context)
@@ -42,15 +45,24 @@ function renderInstanceReport(report: InstanceReport, context: FormContext): str
 
 type RunInput = Record<string, unknown>
 
-/** Returns the hidden fields of a copy-back form. The reason and the credentials carry over from the run that is displayed. */
-const buildCopyBackInput = ({ source, instance }: { source: string; instance: string }, { reason = '', credentials }: RunInput) => ({
+/**
+ * Returns the hidden fields of a copy-back form. The reason and the credentials carry over from the run that is
+ * displayed.
+ */
+const buildCopyBackInput = (
+  { source, instance }: { source: string; instance: string },
+  { reason = '', credentials }: RunInput,
+) => ({
   source,
   instance,
   reason: String(reason),
   ...(typeof credentials === 'string' && { credentials }),
 })
 
-/** Renders the form that copies restored tables into the live database, with everything that was lost with them selected. */
+/**
+ * Renders the form that copies restored tables into the live database, with everything that was lost with them
+ * selected.
+ */
 function renderCopyBackOffer(report: InstanceReport, input: RunInput, context: FormContext): string {
   const tables = (report.tables ?? []).filter(({ changes }) => changes?.length)
   if (tables.length === 0) return ''
@@ -64,10 +76,17 @@ function renderCopyBackOffer(report: InstanceReport, input: RunInput, context: F
   }
   const hidden = buildCopyBackInput(report, input)
   const login = optionalCredentials(report.source)
-  const form = startForm(context, 'copyBack', 'Copy back to the live database', { ...hidden, review: 'true' }, choices.join('') + login)
+  const form = startForm(
+    context,
+    'copyBack',
+    'Copy back to the live database',
+    { ...hidden, review: 'true' },
+    choices.join('') + login,
+  )
   const names = tables.map(({ name }) => [name, name] as const)
   const newTableFields =
-    selectField('tables[]', 'Table', names) + inputField('into', 'New table', { required: true, hint: 'Like orders_before.' })
+    selectField('tables[]', 'Table', names) +
+    inputField('into', 'New table', { required: true, hint: 'Like orders_before.' })
   const newTable = startForm(context, 'copyBack', 'Create the new table', hidden, newTableFields, 'second')
   return panel('Copy back', [
     form || html`<fieldset class="offers" disabled>!${choices}</fieldset>`,
@@ -103,5 +122,7 @@ function renderCopyBackResult(result: CopyBackResult, input: RunInput, context: 
     sections.push(panel('Dependent objects that are still missing', [renderDependents(result), form]))
   }
   const instanceNote = html`<p>The instance <a href="/instances">${instance}</a> stays until it expires or is discarded.</p>`
-  return sections.join('') + panel('Restored instance', [instanceNote, renderInstanceActions({ source, instance }, context)])
+  return (
+    sections.join('') + panel('Restored instance', [instanceNote, renderInstanceActions({ source, instance }, context)])
+  )
 }

@@ -27,9 +27,11 @@ const LIVE_TIMEOUT_MS = 3_000
 const LIVE_TABLES_SQL = `select oid::regclass::text from pg_class where relkind in ('r', 'p', 'm')`
 
 /**
- * Reads the tables of a recovery point from its manifest, and their existence from the live catalog. Locks no table, and never throws.
+ * Reads the tables of a recovery point from its manifest, and their existence from the live catalog. Locks no table,
+ * and never throws.
  *
- * @param shrinks - The tables that have lost rows in earlier backups. They are listed even if the recovery point lacks them.
+ * @param shrinks - The tables that have lost rows in earlier backups. They are listed even if the recovery point lacks
+ *   them.
  */
 export async function readTableChoices(
   { services, config }: WebContext,
@@ -38,7 +40,9 @@ export async function readTableChoices(
 ): Promise<TableChoices> {
   const listLiveTables = async () => {
     const connection = await services.liveConnection(point.source)
-    return withClient(connection, { signal: AbortSignal.timeout(LIVE_TIMEOUT_MS) }, (live) => queryColumn(live, LIVE_TABLES_SQL))
+    return withClient(connection, { signal: AbortSignal.timeout(LIVE_TIMEOUT_MS) }, (live) =>
+      queryColumn(live, LIVE_TABLES_SQL),
+    )
   }
   const [opened, liveTables] = await Promise.all([
     openPoint(services, config, point).catch(() => undefined),
@@ -64,7 +68,8 @@ export function buildTableChoices(
     const shrankFrom = shrinks.find(({ table }) => table === normalizeQuoting(name))?.before
     return { name, rows, isMissing: live?.has(name) === false, shrankFrom }
   })
-  const getRank = ({ isMissing, shrankFrom }: (typeof all)[number]) => (isMissing ? 0 : shrankFrom === undefined ? 2 : 1)
+  const getRank = ({ isMissing, shrankFrom }: (typeof all)[number]) =>
+    isMissing ? 0 : shrankFrom === undefined ? 2 : 1
   all.sort((a, b) => getRank(a) - getRank(b) || (a.name < b.name ? -1 : 1))
   return { tables: all, isCompared: live !== undefined }
 }
@@ -73,8 +78,14 @@ export function buildTableChoices(
 export const renderShrinkBadge = (rows: number | undefined): string =>
   rows === undefined ? '' : badge('warn', `Had ${formatRowCount(rows)}`)
 
-/** Renders a checkbox for each table. Names can also be typed, because the inventory of a physical backup lacks partitioned tables. */
-export function renderTablePicker({ tables, isCompared, selected, canPropose }: TableChoices, isPointInTime: boolean): string {
+/**
+ * Renders a checkbox for each table. Names can also be typed, because the inventory of a physical backup lacks
+ * partitioned tables.
+ */
+export function renderTablePicker(
+  { tables, isCompared, selected, canPropose }: TableChoices,
+  isPointInTime: boolean,
+): string {
   const typed = inputField('tables[]', tables.length === 0 ? 'Table names' : 'Other tables', {
     hint: 'Names like public.orders, separated by commas.',
   })
@@ -87,9 +98,12 @@ export function renderTablePicker({ tables, isCompared, selected, canPropose }: 
     isCompared
       ? 'Tables that the live database lacks are marked as missing. '
       : 'The live database did not answer, so missing tables are not marked. ',
-    isPointInTime ? 'This list is from the latest backup.' : 'If a table is not listed, choose an older recovery point.',
+    isPointInTime
+      ? 'This list is from the latest backup.'
+      : 'If a table is not listed, choose an older recovery point.',
   ]
-  const skipLabel = 'Do not restore the tables that refer to these. This is faster, but rows that were lost by cascade are not found.'
+  const skipLabel =
+    'Do not restore the tables that refer to these. This is faster, but rows that were lost by cascade are not found.'
   const proposal = html`<label class="choice"><input type="checkbox" name="proposesPoint" value="true" checked><span>If they shrank or vanished, use the last recovery point before that</span></label>`
   const skipRelated = checkbox('relatedTables', skipLabel, 'false')
   return html`<label hidden>Filter ${tables.length.toLocaleString('en')} tables<input id="table-filter" type="search" autocomplete="off"></label>

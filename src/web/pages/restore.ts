@@ -17,7 +17,17 @@ import { addRetiredSource, findRetiredSource, retiredSourceError } from '../../c
 import type { WebContext } from '../api.ts'
 import { hasRole, roleToStart } from '../roles.ts'
 import { sourcePagePath } from '../../contract/urls.ts'
-import { commandSnippet, emptyState, figureList, linkButton, notice, pageHeading, panel, renderTable, renderTime } from './components.ts'
+import {
+  commandSnippet,
+  emptyState,
+  figureList,
+  linkButton,
+  notice,
+  pageHeading,
+  panel,
+  renderTable,
+  renderTime,
+} from './components.ts'
 import { type FormContext, inputField, optionalCredentials, selectField, startForm, checkbox } from './forms.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { renderKind, verificationBadge } from './recovery-points.ts'
@@ -35,7 +45,10 @@ interface RestorePageData {
   isRetired?: boolean
   /** True to offer a point-in-time recovery instead of the selected recovery point. */
   isPointInTime?: boolean
-  /** A description of the parts of a recovery point that can be restored individually. Absent if the driver cannot restore parts. */
+  /**
+   * A description of the parts of a recovery point that can be restored individually. Absent if the driver cannot
+   * restore parts.
+   */
   partsHint?: string | undefined
   /** True if the driver can leave out damaged files or rejected objects. */
   canSkip?: boolean
@@ -51,7 +64,10 @@ interface RestorePageData {
 
 type RestoreRequest = { Params: { name: string }; Querystring: { point?: string; time?: string; table?: string } }
 
-/** Registers the restore page. `?point=ID` selects a recovery point, `?table=NAME` a table, and `?time` switches to point-in-time recovery. */
+/**
+ * Registers the restore page. `?point=ID` selects a recovery point, `?table=NAME` a table, and `?time` switches to
+ * point-in-time recovery.
+ */
 export function addRestorePage(server: FastifyInstance, context: WebContext): void {
   const { services } = context
   server.get<RestoreRequest>('/sources/:name/restore', async ({ params: { name: source }, query, person }, reply) => {
@@ -66,7 +82,9 @@ export function addRestorePage(server: FastifyInstance, context: WebContext): vo
     ])
     const points = listing.points.toSorted(newestFirst)
     const { point = 'latest' } = query
-    const choosing = chooseRecoveryPoint(openSourceRepositories({ ...context, config }, source), { recoveryPoint: point })
+    const choosing = chooseRecoveryPoint(openSourceRepositories({ ...context, config }, source), {
+      recoveryPoint: point,
+    })
     const selected = await (point === 'latest' ? choosing.catch(ignoreErrorCodes('NOT_FOUND')) : choosing)
     const shrinks = point === 'latest' ? listTableShrinks(points) : []
     const hasTables = selected && !retired && isPostgres(settings) && canRestore(form)
@@ -75,7 +93,10 @@ export function addRestorePage(server: FastifyInstance, context: WebContext): vo
     const servers = isDump(settings) ? Object.keys(config.servers) : []
     return sendHtml(
       reply,
-      restorePage({ source, points, selected, tables, servers, isPointInTime: query.time !== undefined, ...choices }, form),
+      restorePage(
+        { source, points, selected, tables, servers, isPointInTime: query.time !== undefined, ...choices },
+        form,
+      ),
     )
   })
 }
@@ -89,7 +110,8 @@ async function readDriverChoices(context: WebContext, source: string): Promise<P
 }
 
 const canRestore = ({ person }: FormContext): boolean => hasRole(person, roleToStart('restore'))
-const listContinuousWindows = ({ windows }: RestorePageData) => (windows?.windows ?? []).filter(({ isBackupOnly }) => !isBackupOnly)
+const listContinuousWindows = ({ windows }: RestorePageData) =>
+  (windows?.windows ?? []).filter(({ isBackupOnly }) => !isBackupOnly)
 
 /** Renders the complete restore page. The form appears only for users who may start a restore. */
 export function restorePage(data: RestorePageData, context: FormContext): string {
@@ -104,9 +126,17 @@ export function restorePage(data: RestorePageData, context: FormContext): string
   const main = [pageHeading(`Restore ${source}`, { parent: [source, path], actions: hasWindows ? otherMode : '' })]
   if (windowProblem !== undefined)
     main.push(notice('warn', undefined, html`<p>The point-in-time recovery windows are unknown: ${windowProblem}</p>`))
-  if (points.length === 0) main.push(panel(undefined, emptyState('There is no recovery point yet', 'Take a backup first.')))
-  else main.push(isPointInTime ? renderWindows(data, now) : renderPointChoice(data, now), renderForm({ ...data, isPointInTime }, context))
-  return renderPage({ title: `Restore ${source}`, section: 'sources', at: context.once, person: context.person }, main.join(''))
+  if (points.length === 0)
+    main.push(panel(undefined, emptyState('There is no recovery point yet', 'Take a backup first.')))
+  else
+    main.push(
+      isPointInTime ? renderWindows(data, now) : renderPointChoice(data, now),
+      renderForm({ ...data, isPointInTime }, context),
+    )
+  return renderPage(
+    { title: `Restore ${source}`, section: 'sources', at: context.once, person: context.person },
+    main.join(''),
+  )
 }
 
 const MAX_POINTS_LISTED = 15
@@ -114,7 +144,8 @@ const MAX_POINTS_LISTED = 15
 function renderPointChoice(data: RestorePageData, now: number): string {
   const { source, points, selected } = data
   const point = points.find(({ id }) => id === selected?.id)
-  const link = (id: string, text: string) => html`<a href="${sourcePagePath(source)}/restore?point=${encodeURIComponent(id)}">!${text}</a>`
+  const link = (id: string, text: string) =>
+    html`<a href="${sourcePagePath(source)}/restore?point=${encodeURIComponent(id)}">!${text}</a>`
   const rows = points
     .slice(0, MAX_POINTS_LISTED)
     .map((other) => [
@@ -127,9 +158,15 @@ function renderPointChoice(data: RestorePageData, now: number): string {
 !${renderTable('Recovery points', ['Taken', 'Kind', 'Verification', 'Size'], rows)}
 !${points.length > rows.length ? html`<p><a href="${sourcePagePath(source)}">All ${points.length} recovery points</a></p>` : ''}</details>`
   if (!point || !selected)
-    return panel('Recovery point', [html`<p>There are only safety backups, which hold data that a restore replaced.</p>`, others])
+    return panel('Recovery point', [
+      html`<p>There are only safety backups, which hold data that a restore replaced.</p>`,
+      others,
+    ])
   const figures = figureList([
-    ['Taken', html`!${renderTime(point.createdAt)} <span class="quiet">${formatTimeSpan(point.createdAt, now)} ago</span>`],
+    [
+      'Taken',
+      html`!${renderTime(point.createdAt)} <span class="quiet">${formatTimeSpan(point.createdAt, now)} ago</span>`,
+    ],
     ['Kind', renderKind(point)],
     ['Verification', verificationBadge(point)],
     ['Size', formatBytes(point.sizeBytes)],
@@ -159,7 +196,9 @@ function renderWindows(data: RestorePageData, now: number): string {
     renderTimeline(windows, now),
     html`<p>You can restore to any time in these windows:</p><ul>!${lines}</ul>`,
     isForked ? html`<p class="quiet">Each failover and each restore in place begins a new timeline.</p>` : '',
-    gaps === 0 ? '' : html`<p class="problem">The WAL has ${plural(gaps, 'gap')}. Times in a gap cannot be restored.</p>`,
+    gaps === 0
+      ? ''
+      : html`<p class="problem">The WAL has ${plural(gaps, 'gap')}. Times in a gap cannot be restored.</p>`,
   ])
 }
 
@@ -175,7 +214,9 @@ function renderTimeline(windows: RecoveryWindows['windows'], now: number): strin
     ({ from, to }) => html`<rect x="${x(from.time)}" width="${Math.max(x(to.time) - x(from.time), 2)}" height="16"/>`,
   )
   const ticks = AXIS_FRACTIONS.map((fraction) => `M${fraction * TIMELINE_WIDTH} 20v6`)
-  const labels = AXIS_FRACTIONS.map((fraction) => html`<span>${formatLocalTime(first + fraction * (now - first))}</span>`)
+  const labels = AXIS_FRACTIONS.map(
+    (fraction) => html`<span>${formatLocalTime(first + fraction * (now - first))}</span>`,
+  )
   return html`<div class="recovery-windows" aria-hidden="true"><svg viewBox="0 0 ${TIMELINE_WIDTH} 26" preserveAspectRatio="none">!${bars}<path d="M0 20H${TIMELINE_WIDTH}${ticks}"/></svg><p class="quiet">!${labels}</p></div>`
 }
 
@@ -187,9 +228,15 @@ function renderForm(data: RestorePageData, context: FormContext): string {
       undefined,
       html`<p>Restoring needs the role operator. The command is: !${commandSnippet(`holdfast restore ${source} ${selected.id}`)}</p>`,
     )
-  const isTableRepair = tables?.tables.some(({ isMissing, shrankFrom }) => isMissing || shrankFrom || tables.selected) === true
+  const isTableRepair =
+    tables?.tables.some(({ isMissing, shrankFrom }) => isMissing || shrankFrom || tables.selected) === true
   const choices = [
-    renderScope('new-instance', 'To a new instance', 'A private copy next to the live system, which is not changed.', !isTableRepair),
+    renderScope(
+      'new-instance',
+      'To a new instance',
+      'A private copy next to the live system, which is not changed.',
+      !isTableRepair,
+    ),
     tables
       ? renderScope(
           'tables',
@@ -227,10 +274,16 @@ function renderForm(data: RestorePageData, context: FormContext): string {
   ]
   const timeHint = `A time before the mistake, in ${getLocalTimeZone()}.`
   const fields = [
-    isPointInTime ? inputField('target.time', 'Target time', { type: 'datetime-local', required: true, hint: timeHint }) : '',
+    isPointInTime
+      ? inputField('target.time', 'Target time', { type: 'datetime-local', required: true, hint: timeHint })
+      : '',
     html`<fieldset class="scopes"><legend class="visually-hidden">What to restore</legend>!${choices}</fieldset>`,
-    partsHint && !isPointInTime ? inputField('parts[]', 'Parts', { hint: `Optional: ${partsHint}, separated by commas.` }) : '',
-    data.canSkip && !isPointInTime ? checkbox('skipUnrestorable', 'Go on without the items that cannot be restored, and list them') : '',
+    partsHint && !isPointInTime
+      ? inputField('parts[]', 'Parts', { hint: `Optional: ${partsHint}, separated by commas.` })
+      : '',
+    data.canSkip && !isPointInTime
+      ? checkbox('skipUnrestorable', 'Go on without the items that cannot be restored, and list them')
+      : '',
     inputField('reason', 'Reason', { hint: 'Optional. It is shown with the run and stored in the audit log.' }),
   ].join('')
   const form = isPointInTime
@@ -245,18 +298,30 @@ const renderScope = (value: string, title: string, explanation: string, isSelect
 !${fields && html`<div class="scope-fields">!${fields}</div>`}</div>`
 
 /**
- * Converts the field `scope` of the restore form to workflow input, and drops the fields of the other choices. Returns input without
- * a scope unchanged, such as that of a repeated request.
+ * Converts the field `scope` of the restore form to workflow input, and drops the fields of the other choices. Returns
+ * input without a scope unchanged, such as that of a repeated request.
  *
  * @throws INPUT_INVALID if tables are to be restored and none is selected.
  */
 export function applyRestoreScope({ scope, ...input }: Record<string, unknown>): Record<string, unknown> {
   if (scope === undefined) return input
-  const { tables, relatedTables, proposesPoint, credentials, safetyBackup, skipUnrestorable, server, into, parts, ...shared } = input
+  const {
+    tables,
+    relatedTables,
+    proposesPoint,
+    credentials,
+    safetyBackup,
+    skipUnrestorable,
+    server,
+    into,
+    parts,
+    ...shared
+  } = input
   if (scope === 'server') return { ...shared, server, into, skipUnrestorable }
   if (scope === 'in-place') return { ...shared, parts, inPlace: true, credentials, safetyBackup, skipUnrestorable }
   if (scope !== 'tables') return { ...shared, parts, skipUnrestorable }
-  if (tables === undefined) throw errors.inputInvalid('No table is selected', { object: 'tables', next: 'go back and select a table' })
+  if (tables === undefined)
+    throw errors.inputInvalid('No table is selected', { object: 'tables', next: 'go back and select a table' })
   return {
     ...shared,
     ...(proposesPoint !== undefined && { recoveryPoint: 'latest' }),

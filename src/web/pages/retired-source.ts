@@ -33,7 +33,12 @@ export const retiredSourcesLine = (sources: readonly string[] = []): string =>
     : html`<p class="quiet">Retired, with recovery points: !${formatList(sources.map((name) => sourceLink(name)))}.</p>`
 
 /** Renders the recovery points of a retired source, with the actions that need no settings of the source. */
-export function retiredSourcePage(retired: RetiredSource, points: readonly LocatedPoint[], { page }: PointQuery, context: FormContext) {
+export function retiredSourcePage(
+  retired: RetiredSource,
+  points: readonly LocatedPoint[],
+  { page }: PointQuery,
+  context: FormContext,
+) {
   const { source, isDump } = retired
   const path = sourcePagePath(source)
   const canRestore = isDump && hasRole(context.person, roleToStart('restore'))
@@ -45,17 +50,27 @@ export function retiredSourcePage(retired: RetiredSource, points: readonly Locat
     actionBar([
       canRestore ? linkButton('Restore', withQuery(`${path}/restore`, { point: point.id })) : '',
       isDump ? startForm(context, 'verifyRestore', 'Verify', { source, recoveryPoint: point.id }) : '',
-      canDownload(context.person, point) ? linkButton('Download', `${path}/points/${encodeURIComponent(point.id)}/download`) : '',
+      canDownload(context.person, point)
+        ? linkButton('Download', `${path}/points/${encodeURIComponent(point.id)}/download`)
+        : '',
     ]),
   ]
 
-  const { items, pager } = paginate(points.toSorted(newestFirst), page, PAGE_SIZE, (page) => pointsUrl(source, { page }))
-  const table = renderTable('Recovery points', ['Recovery point', 'Kind', 'Size', 'Verification', 'Actions'], items.map(renderRow))
+  const { items, pager } = paginate(points.toSorted(newestFirst), page, PAGE_SIZE, (page) =>
+    pointsUrl(source, { page }),
+  )
+  const table = renderTable(
+    'Recovery points',
+    ['Recovery point', 'Kind', 'Size', 'Verification', 'Actions'],
+    items.map(renderRow),
+  )
   const heading = pageHeading(source, {
     parent: ['Sources', '/'],
     status: badge('neutral', 'Retired'),
     description: plural(points.length, 'recovery point'),
-    actions: canRestore ? linkButton('Restore', `${path}/restore`, 'primary') : commandSnippet(formatRetiredRestoreCommand(retired)),
+    actions: canRestore
+      ? linkButton('Restore', `${path}/restore`, 'primary')
+      : commandSnippet(formatRetiredRestoreCommand(retired)),
   })
   const explanation = html`<p>This source is no longer in the configuration. It gets no new backups, and its recovery points are not pruned.</p>`
   const main = html`!${heading}!${notice('neutral', undefined, explanation)}<div id="points">!${panel('Recovery points', table + pager)}</div>`

@@ -55,18 +55,32 @@ type FormRequest = { Body: FormFields; Params: { run: string } }
 /** Registers the form handlers. Each handler starts or changes a run, and then redirects to the page of that run. */
 export function addFormRoutes(server: FastifyInstance, { client, config, services }: WebContext): void {
   for (const type of Object.keys(WORKFLOWS) as WorkflowType[])
-    server.post<FormRequest>(`/start/${toKebabCase(type)}`, { config: { role: roleToStart(type) } }, async ({ body, person }, reply) => {
-      const { once, ...fields } = body ?? {}
-      const input = parseFormInput(type, fields)
-      const run = await startRunAs({ client, config, services }, person, type, input, once && JSON.stringify([once, fields]))
-      return reply.redirect(runPagePath(run.workflowId), 303)
-    })
+    server.post<FormRequest>(
+      `/start/${toKebabCase(type)}`,
+      { config: { role: roleToStart(type) } },
+      async ({ body, person }, reply) => {
+        const { once, ...fields } = body ?? {}
+        const input = parseFormInput(type, fields)
+        const run = await startRunAs(
+          { client, config, services },
+          person,
+          type,
+          input,
+          once && JSON.stringify([once, fields]),
+        )
+        return reply.redirect(runPagePath(run.workflowId), 303)
+      },
+    )
 
   for (const update of Object.keys(UPDATES) as UpdateName[])
-    server.post<FormRequest>(`/runs/:run/${toKebabCase(update)}`, { config: { role: roleToUpdate(update) } }, async (request, reply) => {
-      await updateRunAs({ client, config }, request.person, { run: request.params.run, update, body: request.body })
-      return reply.redirect(runPagePath(request.params.run), 303)
-    })
+    server.post<FormRequest>(
+      `/runs/:run/${toKebabCase(update)}`,
+      { config: { role: roleToUpdate(update) } },
+      async (request, reply) => {
+        await updateRunAs({ client, config }, request.person, { run: request.params.run, update, body: request.body })
+        return reply.redirect(runPagePath(request.params.run), 303)
+      },
+    )
 
   const options = { config: { role: 'operator' } } as const
   server.post<FormRequest>('/runs/:run/confirm', options, async ({ params: { run }, body, person }, reply) => {
@@ -82,9 +96,9 @@ export function addFormRoutes(server: FastifyInstance, { client, config, service
 }
 
 /**
- * Converts form fields to the input of the workflow `type`. Empty fields are omitted, `target.time` becomes a nested property, and
- * `parts[]` becomes a list split at commas outside double quotes. Text that the workflow accepts is never converted, so a database may be
- * named `true` or `[old]`.
+ * Converts form fields to the input of the workflow `type`. Empty fields are omitted, `target.time` becomes a nested
+ * property, and `parts[]` becomes a list split at commas outside double quotes. Text that the workflow accepts is never
+ * converted, so a database may be named `true` or `[old]`.
  *
  * @throws INPUT_INVALID if a field contains malformed JSON or an impossible time.
  */
@@ -95,7 +109,8 @@ export function parseFormInput(type: WorkflowType, fields: FormFields): Record<s
     const text = [value].flat().filter(Boolean).join()
     if (text === '') continue
     const [outer = name, inner] = name.split('.')
-    if (name.endsWith('[]')) input[name.slice(0, -2)] = (text.match(LIST_ITEM) ?? []).map((item) => item.trim()).filter(Boolean)
+    if (name.endsWith('[]'))
+      input[name.slice(0, -2)] = (text.match(LIST_ITEM) ?? []).map((item) => item.trim()).filter(Boolean)
     else if (Object.hasOwn(schemas, name) && schemas[name]?.safeParse(text).success) input[name] = text
     else if (inner === undefined) input[outer] = parseFieldValue(name, text)
     else input[outer] = { ...(input[outer] as object | undefined), [inner]: parseFieldValue(name, text) }
@@ -103,7 +118,10 @@ export function parseFormInput(type: WorkflowType, fields: FormFields): Record<s
   return FORM_CONVERSIONS[type]?.(input) ?? input
 }
 
-/** The conversions of the forms whose fields differ from the input of their workflow. A field name can mean something else in other forms. */
+/**
+ * The conversions of the forms whose fields differ from the input of their workflow. A field name can mean something
+ * else in other forms.
+ */
 const FORM_CONVERSIONS: Partial<Record<WorkflowType, typeof applyRestoreScope>> = {
   restore: applyRestoreScope,
   pointInTimeRecovery: applyRestoreScope,
@@ -113,8 +131,9 @@ const LIST_ITEM = /(?:"[^"]*"|[^,])+/g
 const LOCAL_TIME = /^\d{4}-\d\d-\d\dT\d\d:\d\d(:\d\d)?$/
 
 /**
- * Converts the text of a form field to a boolean, a time, a JSON value or a string. A time without an offset is in the server's time zone,
- * which the page displays. JSON values come from hidden fields that repeat the input of an earlier run.
+ * Converts the text of a form field to a boolean, a time, a JSON value or a string. A time without an offset is in the
+ * server's time zone, which the page displays. JSON values come from hidden fields that repeat the input of an earlier
+ * run.
  */
 function parseFieldValue(name: string, text: string): unknown {
   if (text === 'true' || text === 'false') return text === 'true'

@@ -20,13 +20,22 @@ export function renderDecision({ workflowId, type, view }: RunDescription, conte
   return view?.decision || view?.awaiting ? renderOperatorDecision(workflowId, view, context) : ''
 }
 
-const CHANGE_BADGES = { removed: badge('bad', 'Removed'), changed: badge('warn', 'Overwritten'), added: badge('good', 'Added') }
+const CHANGE_BADGES = {
+  removed: badge('bad', 'Removed'),
+  changed: badge('warn', 'Overwritten'),
+  added: badge('good', 'Added'),
+}
 
-/** Renders one sentence, then the warnings, the loss and the changes. The facts that every such request shares are folded. */
+/**
+ * Renders one sentence, then the warnings, the loss and the changes. The facts that every such request shares are
+ * folded.
+ */
 function renderRequest(decision: PendingDecision): string {
   const { action, changes, details = [], notes = [], background = [], loss, fingerprint } = decision.preview
-  const section = (title: string, lines: string[]) => (lines.length > 0 ? html`<div><h3>${title}</h3>!${bulletList(lines)}</div>` : '')
-  const rows = changes?.items.map(({ change, name, reason }) => [html`${name}`, CHANGE_BADGES[change], html`${reason}`]) ?? []
+  const section = (title: string, lines: string[]) =>
+    lines.length > 0 ? html`<div><h3>${title}</h3>!${bulletList(lines)}</div>` : ''
+  const rows =
+    changes?.items.map(({ change, name, reason }) => [html`${name}`, CHANGE_BADGES[change], html`${reason}`]) ?? []
   if (changes?.unlisted) rows.push([html`<span class="quiet">and ${changes.unlisted} more</span>`, '', ''])
   const facts = listRequestFacts(decision).map(([label, text]) => `${label}: ${text}`)
   return [
@@ -52,7 +61,12 @@ const CONFIRM_BUTTONS: Partial<Record<WorkflowType, string>> = {
   recoverSite: 'Yes, replace them',
 }
 
-function renderConfirmForm(run: string, type: WorkflowType, { preview }: PendingDecision, { person }: FormContext): string {
+function renderConfirmForm(
+  run: string,
+  type: WorkflowType,
+  { preview }: PendingDecision,
+  { person }: FormContext,
+): string {
   const role = roleToStart(type)
   if (!hasRole(person, role)) return html`<p class="quiet">A user with the role ${role} can confirm this request.</p>`
   return html`<form method="post" action="${runPagePath(run)}/confirm"><input type="hidden" name="preview" value="${preview.number}">
@@ -81,7 +95,8 @@ function renderOperatorDecision(run: string, { decision, plan, awaiting }: RunVi
       html`<p>Approved by ${plan.approvals.join(', ') || 'nobody yet'}; ${plan.requiredApprovals} needed</p>`,
     )
     const approve = { update: 'approve', button: 'Approve this plan', field: ['planHash', plan.hash] } as const
-    if (!awaiting) buttons.push(approve, { update: 'reject', button: 'Reject' }, { update: 'abort', button: 'Withdraw the request' })
+    if (!awaiting)
+      buttons.push(approve, { update: 'reject', button: 'Reject' }, { update: 'abort', button: 'Withdraw the request' })
   }
   const stepField: [string, string] = ['step', awaiting?.subject ?? '']
   for (const update of (awaiting?.actions ?? []).filter((name): name is UpdateName => Object.hasOwn(UPDATES, name)))
@@ -91,8 +106,12 @@ function renderOperatorDecision(run: string, { decision, plan, awaiting }: RunVi
       field: update.endsWith('Step') ? stepField : update === 'continueUnplanned' ? ['acceptLoss', 'true'] : undefined,
     })
   // `attestFenced` gets a separate form, because only that update needs a second person's token.
-  const { attest = [], other = [] } = Object.groupBy(buttons, ({ update }) => (update === 'attestFenced' ? 'attest' : 'other'))
+  const { attest = [], other = [] } = Object.groupBy(buttons, ({ update }) =>
+    update === 'attestFenced' ? 'attest' : 'other',
+  )
   const secondToken = inputField('secondToken', "The second person's token", { type: 'password', required: true })
   const forms = [updateForm(context, run, other), updateForm(context, run, attest, secondToken)]
-  return decision ? panel('Approval required', [...parts, ...forms]) : notice('warn', 'Decision required', [...parts, ...forms])
+  return decision
+    ? panel('Approval required', [...parts, ...forms])
+    : notice('warn', 'Decision required', [...parts, ...forms])
 }

@@ -5,7 +5,14 @@ import type { LostWrites, SwitchReport } from '../../contract/failover.ts'
 import type { WorkflowType } from '../../contract/inputs.ts'
 import type { RecoveryReport, RestoreReport, WorkflowResults } from '../../contract/results.ts'
 import type { RunCompletion } from '../../contract/updates-and-signals.ts'
-import { formatBytes, formatLocalTime, formatShortList, formatStopPosition, plural, capitalize } from '../../core/format.ts'
+import {
+  formatBytes,
+  formatLocalTime,
+  formatShortList,
+  formatStopPosition,
+  plural,
+  capitalize,
+} from '../../core/format.ts'
 import { formatMeasurement, type RecoveryMeasurement } from '../../core/measurement.ts'
 import { omissionWarnings } from '../../core/points/omissions.ts'
 import { formatWarning, type Warning } from '../../core/warnings.ts'
@@ -19,7 +26,10 @@ import {
 } from '../../temporal/runs/format.ts'
 import { bulletList, commandSnippet, foldDetails, notice, type Tone } from './components.ts'
 
-/** The sentence about a result, without a full stop, followed by the problems that the result's `warnings` field does not have. */
+/**
+ * The sentence about a result, without a full stop, followed by the problems that the result's `warnings` field does
+ * not have.
+ */
 type ResultSummary = [sentence: string, ...problems: Lines]
 
 const sum = (numbers: number[]): number => numbers.reduce((total, number) => total + number, 0)
@@ -32,25 +42,37 @@ const SUMMARIES: { [T in WorkflowType]: (result: WorkflowResults[T]) => ResultSu
     ...omissionWarnings(omissions).map(formatWarning),
   ],
   backupWhenDue: ({ due, detail }) => [`${due ? 'A' : 'No'} backup was due: ${detail}`],
-  backupSet: ({ id, members }) => [`The recovery set ${id} has ${countMembers(members)}`, ...listMemberProblems(members)],
+  backupSet: ({ id, members }) => [
+    `The recovery set ${id} has ${countMembers(members)}`,
+    ...listMemberProblems(members),
+  ],
   verifyRestore: ({ id, passed, checks, depth, failures = [] }) => [
     `The recovery point ${id} has passed ${passed} of ${plural(checks, 'check')} (${depth})`,
     ...failures,
   ],
-  restore: (report) => [describeTables(report) ?? `The recovery point ${report.id} was restored ${describeDestination(report)}`],
+  restore: (report) => [
+    describeTables(report) ?? `The recovery point ${report.id} was restored ${describeDestination(report)}`,
+  ],
   pointInTimeRecovery: (report) => [
     describeTables(report) ??
       `A new instance was recovered to ${report.stoppedAt.time ? formatLocalTime(report.stoppedAt.time, 'seconds') : formatStopPosition(report.stoppedAt)}`,
   ],
   copyBack: (result) => [`The copy-back ${formatShortList(describeCopiedObjects(result)) || 'created nothing'}`],
-  recoverSite: ({ recoverySet, members }) => [`${recoverySet} was restored for ${countMembers(members)}`, ...listMemberProblems(members)],
+  recoverSite: ({ recoverySet, members }) => [
+    `${recoverySet} was restored for ${countMembers(members)}`,
+    ...listMemberProblems(members),
+  ],
   rebuildProjection: ({ projection }) => [`The application has accepted the request to rebuild ${projection}`],
-  migrate: ({ source, schemaVersion, recoveryPoint }) => [`${source} was migrated to ${schemaVersion}, after the backup ${recoveryPoint}`],
+  migrate: ({ source, schemaVersion, recoveryPoint }) => [
+    `${source} was migrated to ${schemaVersion}, after the backup ${recoveryPoint}`,
+  ],
   discardInstance: ({ discarded }) => [`The instance ${discarded} was removed`],
   keepInstance: ({ instance }) => [`The instance ${instance} no longer expires`],
   dropKeptDatabase: ({ database }) => [`The database ${database} was dropped`],
   updateWarmStandby: (update) => [capitalize(describeStandbyUpdate(update))],
-  promoteWarmStandby: ({ database, server, recoveryPoint }) => [`${database} on ${server} is open, with the data of ${recoveryPoint}`],
+  promoteWarmStandby: ({ database, server, recoveryPoint }) => [
+    `${database} on ${server} is open, with the data of ${recoveryPoint}`,
+  ],
   failover: (report) => [`${report.to} is the primary of ${report.group}`, ...listSwitchProblems(report)],
   failback: (report) => [
     `${report.to} is the primary of ${report.group} again`,
@@ -74,11 +96,15 @@ const SUMMARIES: { [T in WorkflowType]: (result: WorkflowResults[T]) => ResultSu
   deleteRecoveryPoint(report) {
     const problems = listRetentionProblems(report).filter(Boolean)
     return [
-      problems.length > 0 ? 'The deletion is incomplete' : `Deleted ${formatShortList(report.delete.map(({ id }) => id))}`,
+      problems.length > 0
+        ? 'The deletion is incomplete'
+        : `Deleted ${formatShortList(report.delete.map(({ id }) => id))}`,
       ...problems,
     ]
   },
-  holdRecoveryPoint: ({ recoveryPoint, held }) => [`The recovery point ${recoveryPoint} is ${held ? 'on hold' : 'released'}`],
+  holdRecoveryPoint: ({ recoveryPoint, held }) => [
+    `The recovery point ${recoveryPoint} is ${held ? 'on hold' : 'released'}`,
+  ],
   importBackups: ({ imported, dryRun, skipped }) => [
     `${dryRun ? 'Would import' : 'Imported'} ${plural(imported.length, 'backup')}`,
     ...skipped.map(({ from, reason, damaged }) => (damaged ? `${from}: ${reason}` : undefined)),
@@ -96,7 +122,8 @@ const SUMMARIES: { [T in WorkflowType]: (result: WorkflowResults[T]) => ResultSu
 }
 
 type Members = readonly { source: string; problem?: string | undefined }[]
-const listMemberProblems = (members: Members): Lines => members.map(({ source, problem }) => problem && `${source}: ${problem}`)
+const listMemberProblems = (members: Members): Lines =>
+  members.map(({ source, problem }) => problem && `${source}: ${problem}`)
 const countMembers = (members: Members): string =>
   `${members.filter(({ problem }) => !problem).length} of ${plural(members.length, 'source')}`
 
@@ -132,13 +159,17 @@ function listRetentionProblems(report: WorkflowResults['retention'][number]): Li
 }
 
 /** The fields that the results of several workflows share. */
-type SharedFields = Partial<RunCompletion & { warnings: Warning[]; guaranteesLost: string[]; measurement: RecoveryMeasurement }>
+type SharedFields = Partial<
+  RunCompletion & { warnings: Warning[]; guaranteesLost: string[]; measurement: RecoveryMeasurement }
+>
 
 /** Returns the sentence about a result, and all of its warnings. */
 function summarizeResult(type: WorkflowType, result: unknown): { sentence: string; warnings: string[] } {
   const [sentence, ...problems] = SUMMARIES[type](result as never)
   const { warnings = [], guaranteesLost = [], measurement, recordMissing } = result as SharedFields
-  const missed = measurement && formatMeasurement(measurement).filter((_, at) => [measurement.rto, measurement.rpo][at]?.met === false)
+  const missed =
+    measurement &&
+    formatMeasurement(measurement).filter((_, at) => [measurement.rto, measurement.rpo][at]?.met === false)
   const all = [
     ...problems,
     ...warnings.map(formatWarning),
@@ -160,15 +191,21 @@ export function renderResult({ type, result, view }: RunDescription, tone: Tone,
   if (result === undefined) return notes.length > 0 ? notice('warn', 'Notes', bulletList(notes)) : ''
 
   const { sentence, warnings } = summarizeResult(type as WorkflowType, result)
-  const lines = [...formatWorkflowResult(type, { ...result, warnings: [] }), ...notes].filter((line) => !warnings.includes(line))
+  const lines = [...formatWorkflowResult(type, { ...result, warnings: [] }), ...notes].filter(
+    (line) => !warnings.includes(line),
+  )
   const headline = html`<p class="action"><b>${sentence.replace(/\.?$/, '.')}</b></p>`
-  const warningList = warnings.length > 0 ? notice('warn', plural(warnings.length, 'warning'), bulletList(warnings)) : ''
+  const warningList =
+    warnings.length > 0 ? notice('warn', plural(warnings.length, 'warning'), bulletList(warnings)) : ''
   const edge = tone === 'good' && warningList ? 'warn' : tone
   return html`<section class="panel card ${edge}" aria-label="Result">!${headline}!${warningList}!${foldDetails(lines.map(renderResultLine))}</section>!${nextSteps}`
 }
 
-/** Renders one line of a run's result. A command in the line, as in `connect: psql …`, can be selected with one click. */
+/**
+ * Renders one line of a run's result. A command in the line, as in `connect: psql …`, can be selected with one click.
+ */
 function renderResultLine(line: string): string {
-  const [, before, code] = /^([^:"]+: )?((?:psql|pg_dump|redis-cli|nats|holdfast|alter database|drop database) .+)$/s.exec(line) ?? []
+  const [, before, code] =
+    /^([^:"]+: )?((?:psql|pg_dump|redis-cli|nats|holdfast|alter database|drop database) .+)$/s.exec(line) ?? []
   return code === undefined ? html`<p>${line}</p>` : html`<p>${before ?? ''}!${commandSnippet(code)}</p>`
 }

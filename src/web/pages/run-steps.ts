@@ -34,9 +34,12 @@ export function renderProgress({ view, progress = [] }: RunDescription): string 
 const TICK_SECONDS = [0.25, 0.5, 1, 2, 3, 5, 10, 15, 30, 60, 120, 180, 300, 600, 900, 1800, 3600, 7200, 21_600, 86_400]
 const TICKS = [0, 1, 2, 3, 4]
 
-const formatSeconds = (seconds: number): string => (seconds < 10 ? `${Number(seconds.toFixed(2))} s` : formatDuration(seconds))
+const formatSeconds = (seconds: number): string =>
+  seconds < 10 ? `${Number(seconds.toFixed(2))} s` : formatDuration(seconds)
 
-/** Renders the steps of a run as bars on an axis that begins at the start of the run. `now` is in epoch milliseconds. */
+/**
+ * Renders the steps of a run as bars on an axis that begins at the start of the run. `now` is in epoch milliseconds.
+ */
 export function renderSteps({ startedAt, endedAt, view }: RunDescription, now: number): string {
   if (!view || view.steps.length === 0) return ''
   const start = Date.parse(startedAt)

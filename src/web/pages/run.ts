@@ -46,7 +46,11 @@ export function addRunPage(server: FastifyInstance, { state, config, client }: W
 }
 
 /** Renders the complete page of a run. `temporal.ui` is the address of the Temporal UI, if it has one. */
-export function runPage(run: RunDescription, context: FormContext, temporal?: { ui?: string | undefined; namespace: string }): string {
+export function runPage(
+  run: RunDescription,
+  context: FormContext,
+  temporal?: { ui?: string | undefined; namespace: string },
+): string {
   const { workflowId, type, input, endedAt, view, viewProblem } = run
   const now = Date.now()
   const isRunning = endedAt === undefined
@@ -60,7 +64,8 @@ export function runPage(run: RunDescription, context: FormContext, temporal?: { 
   const restore = input && toRestoreScope(type, input)
   const title = `${runName({ type, subject, workflowId, restore })} ${phrase}`
   // The description of a restore lists all its kinds, and the title names the actual one.
-  const description = !restore && Object.hasOwn(WORKFLOWS, type) ? html`${WORKFLOWS[type as WorkflowType].description}` : undefined
+  const description =
+    !restore && Object.hasOwn(WORKFLOWS, type) ? html`${WORKFLOWS[type as WorkflowType].description}` : undefined
   const decision = isRunning ? renderDecision(run, context) : ''
   const isWorking = isRunning && decision === ''
   const main = [
@@ -74,7 +79,11 @@ export function runPage(run: RunDescription, context: FormContext, temporal?: { 
     renderFailure(run, context),
     isRunning &&
       !view &&
-      notice('neutral', undefined, html`<p>The steps of this run are unknown, because no worker responds: ${viewProblem ?? ''}</p>`),
+      notice(
+        'neutral',
+        undefined,
+        html`<p>The steps of this run are unknown, because no worker responds: ${viewProblem ?? ''}</p>`,
+      ),
     isWorking && view && renderProgress(run),
     renderResult(run, status[0], renderRestoreResult(run, context)),
     !view?.decision && panel(undefined, renderOrigin(run, now)),
@@ -98,11 +107,15 @@ const ENDINGS: Record<string, readonly [phrase: string, label: string]> = {
   REJECTED: ['was rejected', 'Rejected'],
 }
 
-function describeState({ status, result, view, failure }: RunDescription): { phrase: string; status: readonly [Tone, string] } {
+function describeState({ status, result, view, failure }: RunDescription): {
+  phrase: string
+  status: readonly [Tone, string]
+} {
   if (status === 'RUNNING') {
     if (view?.decision?.kind === 'confirmation')
       return { phrase: 'is waiting for a confirmation', status: ['warn', 'Nothing has changed yet'] }
-    if (view?.decision || view?.awaiting) return { phrase: 'is waiting for an operator', status: OUTCOME_BADGES.waiting }
+    if (view?.decision || view?.awaiting)
+      return { phrase: 'is waiting for an operator', status: OUTCOME_BADGES.waiting }
     return { phrase: 'is running', status: OUTCOME_BADGES.running }
   }
   const ending = ENDINGS[failure?.code ?? '']
@@ -125,7 +138,12 @@ function renderOrigin({ origin = {}, startedAt, endedAt }: RunDescription, now: 
   ]
   return figureList([
     ['Started by', starter.filter(Boolean).join(', through ') || 'unknown'],
-    ['Reason', reason === undefined ? html`<span class="quiet">${schedule ? 'it was due' : 'none given'}</span>` : html`${reason}`],
+    [
+      'Reason',
+      reason === undefined
+        ? html`<span class="quiet">${schedule ? 'it was due' : 'none given'}</span>`
+        : html`${reason}`,
+    ],
     ['Started', formatLocalTime(startedAt, 'seconds')],
     [endedAt === undefined ? 'Running for' : 'Duration', formatTimeSpan(startedAt, endedAt ?? now)],
   ])
@@ -146,7 +164,9 @@ function renderCancel({ workflowId, type, view }: RunDescription, { person }: Fo
 /** Renders the form that stops a failover or a drill, which needs a reason. A child run accepts no operator actions. */
 function renderAbort({ workflowId, type, view, origin }: RunDescription, context: FormContext): string {
   if (!needsAbort(type) || !view || view.isIrreversible || origin?.parent) return ''
-  const form = updateForm(context, workflowId, [{ update: 'abort', button: type === 'drill' ? 'Cancel the drill' : 'Abort and roll back' }])
+  const form = updateForm(context, workflowId, [
+    { update: 'abort', button: type === 'drill' ? 'Cancel the drill' : 'Abort and roll back' },
+  ])
   return form && panel('Cancel', form)
 }
 
@@ -155,8 +175,14 @@ function renderFailure(run: RunDescription, context: FormContext): string {
   const { code, message, next } = run.failure
   const cause = paragraphs(message.split('\n'))
   if (code in ENDINGS)
-    return notice('neutral', undefined, [cause, code === 'CONFIRM_EXPIRED' ? renderRestartForm(run, context, 'Ask again') : ''])
-  return notice('bad', 'Cause', [cause, renderNextStep(next), html`<p class="quiet">${code}</p>`]) + renderCredentialsForm(run, context)
+    return notice('neutral', undefined, [
+      cause,
+      code === 'CONFIRM_EXPIRED' ? renderRestartForm(run, context, 'Ask again') : '',
+    ])
+  return (
+    notice('bad', 'Cause', [cause, renderNextStep(next), html`<p class="quiet">${code}</p>`]) +
+    renderCredentialsForm(run, context)
+  )
 }
 
 /** Offers to repeat a failed write to the live system with a privileged login, if the login may have been the cause. */
@@ -165,19 +191,32 @@ function renderCredentialsForm(run: RunDescription, context: FormContext): strin
   if (type !== 'copyBack' && type !== 'dropKeptDatabase' && !input['inPlace']) return ''
   if (input['credentials'] === undefined && !failure?.needsLogin) return ''
   const source = String(input['source'])
-  const form = renderRestartForm(run, context, 'Try again with this login', credentialsField(source, { required: true }))
+  const form = renderRestartForm(
+    run,
+    context,
+    'Try again with this login',
+    credentialsField(source, { required: true }),
+  )
   const howTo = html`<p>On the worker, write the login to the file <code>credentials/${source}</code> next to <code>holdfast.yaml</code>. For PostgreSQL, that is
 <code>user=postgres password=…</code>. No restart is needed. Delete the file afterwards.</p>`
   return form && panel('Use a privileged login for one run', [howTo, form])
 }
 
 /** Renders a form that starts a run again with the same input. A destructive request asks for a confirmation again. */
-function renderRestartForm({ type, input = {}, origin }: RunDescription, context: FormContext, button: string, loginField = ''): string {
+function renderRestartForm(
+  { type, input = {}, origin }: RunDescription,
+  context: FormContext,
+  button: string,
+  loginField = '',
+): string {
   // A child run must not be repeated without its parent: the failover of a drill would become a real one.
   if (origin?.parent) return ''
   const { requestedBy: _, confirm: __, confirmWithinSeconds: ___, ...kept } = input
   if (loginField) delete kept['credentials']
-  const fields = Object.entries(kept).map(([key, value]) => [key, typeof value === 'string' ? value : JSON.stringify(value)])
+  const fields = Object.entries(kept).map(([key, value]) => [
+    key,
+    typeof value === 'string' ? value : JSON.stringify(value),
+  ])
   return startForm(context, type as WorkflowType, button, Object.fromEntries(fields), loginField)
 }
 

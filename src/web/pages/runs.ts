@@ -26,7 +26,9 @@ const statusIn = (...statuses: string[]) => statuses.map((status) => `ExecutionS
 const FAILED = `${statusIn('Failed', 'TimedOut')} OR ${SEARCH_ATTRIBUTES.outcome.name} = 'failed'`
 const DEGRADED = `${SEARCH_ATTRIBUTES.outcome.name} = 'degraded'`
 
-/** A Temporal list filter for each outcome. A filter may also match other outcomes, so its results are filtered again. */
+/**
+ * A Temporal list filter for each outcome. A filter may also match other outcomes, so its results are filtered again.
+ */
 const OUTCOME_QUERIES: Record<Outcome | 'problem', string> = {
   running: statusIn('Running'),
   waiting: statusIn('Running'),
@@ -38,7 +40,10 @@ const OUTCOME_QUERIES: Record<Outcome | 'problem', string> = {
   skipped: `${SEARCH_ATTRIBUTES.outcome.name} = 'skipped'`,
 }
 
-/** No value can contain a quote, which prevents injection into the Temporal query. `source` may also name a set or failover group. */
+/**
+ * No value can contain a quote, which prevents injection into the Temporal query. `source` may also name a set or
+ * failover group.
+ */
 const filterSchema = z.object({
   outcome: z.enum(Object.keys(OUTCOME_QUERIES) as (keyof typeof OUTCOME_QUERIES)[]).optional(),
   type: z.enum(VISIBLE_TYPES).optional(),
@@ -65,8 +70,9 @@ export function addRunsPage(server: FastifyInstance, { client, config, state }: 
 }
 
 /**
- * Returns at least `count` groups, if they exist, in Temporal's order: unfinished runs first. Children end before their parent and follow
- * it, so the last groups may be incomplete. Frequent housekeeping runs appear only if `type` selects them.
+ * Returns at least `count` groups, if they exist, in Temporal's order: unfinished runs first. Children end before their
+ * parent and follow it, so the last groups may be incomplete. Frequent housekeeping runs appear only if `type` selects
+ * them.
  */
 async function findRuns(client: Client, { outcome, type, source }: RunFilter, count: number): Promise<RunGroup[]> {
   const conditions = [
@@ -86,7 +92,9 @@ function renderFilter(filter: RunFilter, { sources, sets, failoverGroups }: Conf
   const select = (name: keyof RunFilter, label: string, options: (readonly [string, string])[]) =>
     selectField(name, label, [['', 'All'], ...options], filter[name])
   const outcomes = Object.entries(OUTCOME_BADGES).map(([outcome, [, label]]) => [outcome, label] as const)
-  const types = VISIBLE_TYPES.map((type) => [type, runName({ type })] as const).sort(([, a], [, b]) => a.localeCompare(b))
+  const types = VISIBLE_TYPES.map((type) => [type, runName({ type })] as const).sort(([, a], [, b]) =>
+    a.localeCompare(b),
+  )
   const names = Object.keys({ ...sources, ...sets, ...failoverGroups }).sort()
   const subjects = names.map((name) => [name, name] as const)
   const fields = [
@@ -114,14 +122,17 @@ export function latestRunsPanel({ runs, at }: Overview, name: string): string {
 type RunGroup = RunListing & { children: RunListing[] }
 
 /**
- * Moves each run under its outermost ancestor in the list. The ID of a child starts with its parent's ID. The times tell runs with the
- * same ID apart, such as the failovers of a group. A frequent check does not hide the backup that it starts.
+ * Moves each run under its outermost ancestor in the list. The ID of a child starts with its parent's ID. The times
+ * tell runs with the same ID apart, such as the failovers of a group. A frequent check does not hide the backup that it
+ * starts.
  */
 export function groupRuns(runs: readonly RunListing[]): RunGroup[] {
   const groups = runs.map((run): RunGroup => ({ ...run, children: [] }))
   const byId = Map.groupBy(groups, ({ workflowId }) => workflowId)
   for (const run of groups.toSorted((a, b) => a.startedAt.localeCompare(b.startedAt))) {
-    const ancestors = [...run.workflowId.matchAll(/\//g)].flatMap(({ index }) => byId.get(run.workflowId.slice(0, index)) ?? [])
+    const ancestors = [...run.workflowId.matchAll(/\//g)].flatMap(
+      ({ index }) => byId.get(run.workflowId.slice(0, index)) ?? [],
+    )
     const isParent = ({ type, startedAt, endedAt = run.startedAt }: RunListing) =>
       !FREQUENT_TYPES.includes(type) && startedAt <= run.startedAt && run.startedAt <= endedAt
     ancestors.find(isParent)?.children.push(run)
@@ -136,7 +147,9 @@ function renderChildren({ subject, children }: RunGroup): string {
     html`<span><a href="${runPagePath(workflowId)}">${runName({ ...run, subject: run.subject === subject ? undefined : run.subject })}</a> !${outcome === 'success' ? '' : badge(...OUTCOME_BADGES[outcome])}</span>`
   const list = (runs: RunListing[]) => (runs.length === 0 ? '' : html`<div class="children">!${runs.map(toLink)}</div>`)
   if (children.length <= MAX_VISIBLE_CHILDREN) return list(children)
-  const { done = [], other = [] } = Object.groupBy(children, ({ outcome }) => (outcome === 'success' ? 'done' : 'other'))
+  const { done = [], other = [] } = Object.groupBy(children, ({ outcome }) =>
+    outcome === 'success' ? 'done' : 'other',
+  )
   return html`!${list(other)}!${done[0] && html`<details><summary>${done.length} succeeded</summary>!${list(done)}</details>`}`
 }
 

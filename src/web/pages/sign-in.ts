@@ -24,8 +24,9 @@ export function signInPage({ oidc, next, problem }: SignInPageOptions): string {
 }
 
 /**
- * The button is a link, because the Content Security Policy forbids a form to redirect to the provider. It has the origin of `redirectUrl`,
- * so that the browser returns the cookie of the attempt even if this page was opened under another host name.
+ * The button is a link, because the Content Security Policy forbids a form to redirect to the provider. It has the
+ * origin of `redirectUrl`, so that the browser returns the cookie of the attempt even if this page was opened under
+ * another host name.
  */
 function renderOidcButton({ label, redirectUrl }: OidcConfig, next: string): string {
   const { href } = new URL(`/sign-in/oidc?next=${encodeURIComponent(next)}`, redirectUrl)

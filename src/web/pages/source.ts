@@ -13,14 +13,29 @@ import { formatRepositoryLocation } from '../../repository/repository-url.ts'
 import { listPointsWithForks } from '../../monitoring/status/archived-timelines.ts'
 import { createCauseLookup } from '../../monitoring/status/failure-causes.ts'
 import type { Overview, SourceOverview } from '../../monitoring/status/health.ts'
-import { listRecoveryPoints, type LocatedPoint, type PointListing, readOmissions } from '../../monitoring/status/list-points.ts'
+import {
+  listRecoveryPoints,
+  type LocatedPoint,
+  type PointListing,
+  readOmissions,
+} from '../../monitoring/status/list-points.ts'
 import { findSourcesWithoutRemoteCopy } from '../../monitoring/status/storage-locations.ts'
 import { addRetiredSource, findRetiredSource } from '../../config/discovery/retired-sources.ts'
 import type { WebContext } from '../api.ts'
 import { getEventsUrl } from '../live-updates.ts'
 import { sourcePagePath } from '../../contract/urls.ts'
 import { dayCalendar, toLocalDay } from './calendar.ts'
-import { commandSnippet, emptyState, figureList, getHealthTone, healthBadge, linkButton, notice, pageHeading, panel } from './components.ts'
+import {
+  commandSnippet,
+  emptyState,
+  figureList,
+  getHealthTone,
+  healthBadge,
+  linkButton,
+  notice,
+  pageHeading,
+  panel,
+} from './components.ts'
 import { drillDialog } from './drill-standing.ts'
 import { findNewSources, newSourceBadge } from './first-steps.ts'
 import { type FormContext, startForm } from './forms.ts'
@@ -59,7 +74,10 @@ export function addSourcePage(server: FastifyInstance, context: WebContext): voi
   const addCauses = createCauseLookup(context)
 
   /** The page must also open if the repository is unreachable, so this function returns the error. */
-  async function readPoints({ source, isUnknown }: SourceOverview): Promise<Pick<SourcePageData, keyof typeof NO_POINTS | 'problem'>> {
+  async function readPoints({
+    source,
+    isUnknown,
+  }: SourceOverview): Promise<Pick<SourcePageData, keyof typeof NO_POINTS | 'problem'>> {
     if (isUnknown) return { ...NO_POINTS, problem: 'The repository does not answer.' }
     try {
       const listing = await listPointsWithForks(context, source)
@@ -74,25 +92,40 @@ export function addSourcePage(server: FastifyInstance, context: WebContext): voi
     }
   }
 
-  server.get<{ Params: { name: string } }>('/sources/:name', async ({ params: { name }, query: parameters, person }, reply) => {
-    const query = parseQuery(pointQuerySchema, parameters)
-    const overview = await state.read()
-    const { retired } = await findRetiredSource(services, config, name)
-    if (retired) {
-      const { points } = await listRecoveryPoints(services, addRetiredSource(config, retired), name)
-      return sendHtml(reply, retiredSourcePage(retired, points, query, { person, once: overview.at }))
-    }
+  server.get<{ Params: { name: string } }>(
+    '/sources/:name',
+    async ({ params: { name }, query: parameters, person }, reply) => {
+      const query = parseQuery(pointQuerySchema, parameters)
+      const overview = await state.read()
+      const { retired } = await findRetiredSource(services, config, name)
+      if (retired) {
+        const { points } = await listRecoveryPoints(services, addRetiredSource(config, retired), name)
+        return sendHtml(reply, retiredSourcePage(retired, points, query, { person, once: overview.at }))
+      }
 
-    const found = getConfigEntry('source', Object.fromEntries(overview.sources.map((source) => [source.source, source])), name)
-    const [[source = found], listing, withoutRemoteCopy, schedules] = await Promise.all([
-      addCauses([found], overview),
-      readPoints(found),
-      findSourcesWithoutRemoteCopy(config),
-      schedulesPanel(config, name, person, overview.temporal === undefined ? client : undefined),
-    ])
-    const data = { overview, source, config, query, ...listing, hasNoRemoteCopy: withoutRemoteCopy.includes(name), schedules }
-    return sendHtml(reply, sourcePage(data, { person, once: overview.at }))
-  })
+      const found = getConfigEntry(
+        'source',
+        Object.fromEntries(overview.sources.map((source) => [source.source, source])),
+        name,
+      )
+      const [[source = found], listing, withoutRemoteCopy, schedules] = await Promise.all([
+        addCauses([found], overview),
+        readPoints(found),
+        findSourcesWithoutRemoteCopy(config),
+        schedulesPanel(config, name, person, overview.temporal === undefined ? client : undefined),
+      ])
+      const data = {
+        overview,
+        source,
+        config,
+        query,
+        ...listing,
+        hasNoRemoteCopy: withoutRemoteCopy.includes(name),
+        schedules,
+      }
+      return sendHtml(reply, sourcePage(data, { person, once: overview.at }))
+    },
+  )
 }
 
 function sourcePage(data: SourcePageData, context: FormContext): string {
@@ -111,7 +144,8 @@ function sourcePage(data: SourcePageData, context: FormContext): string {
   const keptDatabases = html`<p class="quiet"><a href="${sourcePagePath(name)}/kept-databases">Databases that restores in place have kept</a></p>`
   const tables = html`<p class="quiet"><a href="${tableHistoryUrl(name)}">Tables, and their rows over time</a></p>`
   const hasTables = points.some(({ counts }) => counts?.['rows'] !== undefined)
-  const unreadable = problem && panel('Recovery points', emptyState('The recovery points cannot be read', html`${problem}`))
+  const unreadable =
+    problem && panel('Recovery points', emptyState('The recovery points cannot be read', html`${problem}`))
   const main = html`!${heading}!${reasons.length === 0 ? '' : notice(tone, undefined, renderReasons(reasons, context))}
 !${renderTableShrinks(name, source.tableShrinks)}!${localBackupAdvisory(data.hasNoRemoteCopy ? [name] : [])}
 !${panel(undefined, [figureList(listSourceFigures(source, now)), renderLocations(source, config), hasTables ? tables : '', getFormat(source) === 'dump' ? keptDatabases : ''])}
@@ -120,7 +154,10 @@ function sourcePage(data: SourcePageData, context: FormContext): string {
 <div class="columns">!${data.schedules}!${settings && retentionPanel(settings)}</div>
 !${latestRunsPanel(overview, name)}`
   const events = getEventsUrl(overview)
-  return renderPage({ section: 'sources', title: name, at: overview.at, person: context.person, events, hasPlots: true }, main)
+  return renderPage(
+    { section: 'sources', title: name, at: overview.at, person: context.person, events, hasPlots: true },
+    main,
+  )
 }
 
 /** Renders action buttons, or the equivalent commands if the user lacks the role. */
@@ -144,7 +181,9 @@ function renderLocations({ source, repositories = [] }: SourceOverview, config: 
     return html`<a href="/repositories">${name}</a>${settings && ` (${formatRepositoryLocation(settings)})`}`
   })
   const replication = replicas.length > 0 ? `Replicated to ${replicas.join(', ')}.` : 'Not replicated.'
-  const stored = usesPgbackrest(config.sources[source]) ? 'Stored in the pgBackRest repository, with the manifests in' : 'Stored in'
+  const stored = usesPgbackrest(config.sources[source])
+    ? 'Stored in the pgBackRest repository, with the manifests in'
+    : 'Stored in'
   return primary === undefined ? '' : html`<p class="quiet">${stored} !${primary}. !${replication}</p>`
 }
 

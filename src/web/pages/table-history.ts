@@ -16,9 +16,11 @@ import { renderPlot } from './recovery-points.ts'
 import { buildTableChoices, renderShrinkBadge } from './restore-tables.ts'
 
 /** Returns the URL of a table's history, or of the list of tables. */
-export const tableHistoryUrl = (source: string, table?: string): string => withQuery(`${sourcePagePath(source)}/tables`, { table })
+export const tableHistoryUrl = (source: string, table?: string): string =>
+  withQuery(`${sourcePagePath(source)}/tables`, { table })
 
-const restoreUrl = (source: string, point: string, table: string) => withQuery(`${sourcePagePath(source)}/restore`, { point, table })
+const restoreUrl = (source: string, point: string, table: string) =>
+  withQuery(`${sourcePagePath(source)}/restore`, { point, table })
 
 /** Registers the page. `?table=NAME` selects a table. */
 export function addTableHistoryPage(server: FastifyInstance, { config, services }: WebContext): void {
@@ -27,20 +29,26 @@ export function addTableHistoryPage(server: FastifyInstance, { config, services 
     const newest = findNewestPoint(points)
     const content = newest && (await openPoint(services, config, newest)).manifest.content
     if (!content) return panel(undefined, emptyState('No tables are known', 'The newest backup does not record any.'))
-    const rows = buildTableChoices(content, undefined, listTableShrinks(points)).tables.map(({ name, rows, shrankFrom }) => [
-      html`<a href="${tableHistoryUrl(source, name)}">${name}</a> !${renderShrinkBadge(shrankFrom)}`,
-      formatRowCount(rows),
-    ])
+    const rows = buildTableChoices(content, undefined, listTableShrinks(points)).tables.map(
+      ({ name, rows, shrankFrom }) => [
+        html`<a href="${tableHistoryUrl(source, name)}">${name}</a> !${renderShrinkBadge(shrankFrom)}`,
+        formatRowCount(rows),
+      ],
+    )
     return panel('Tables of the newest backup', renderTable('Tables', ['Table', 'Rows'], rows))
   }
 
   type Request = { Params: { name: string }; Querystring: { table?: string } }
   server.get<Request>('/sources/:name/tables', async ({ params: { name: source }, query, person }, reply) => {
-    const report = query.table === undefined ? undefined : await readTableReport(services, config, source, String(query.table))
+    const report =
+      query.table === undefined ? undefined : await readTableReport(services, config, source, String(query.table))
     const title = report ? `History of ${report.table}` : `Tables of ${source}`
     const heading = pageHeading(title, { parent: [source, sourcePagePath(source)] })
     const main = heading + (report ? renderHistory(report) : await renderTableList(source))
-    return sendHtml(reply, renderPage({ title, section: 'sources', at: new Date().toISOString(), person, hasPlots: true }, main))
+    return sendHtml(
+      reply,
+      renderPage({ title, section: 'sources', at: new Date().toISOString(), person, hasPlots: true }, main),
+    )
   })
 }
 
@@ -63,9 +71,15 @@ function renderHistory({ source, table, states, drop }: Awaited<ReturnType<typeo
     if (index > 0 && remarks[index]?.length === 0 && remarks[index + 1]?.length === 0) return []
     const taken = html`<b>!${renderTime(createdAt)}</b><small class="quiet">${id}</small>`
     const restore = rows === undefined ? '' : linkButton('Restore', restoreUrl(source, id, table))
-    return [[taken, rows === undefined ? 'Missing' : formatRowCount(rows), html`${remarks[index]?.join('; ')}`, restore]]
+    return [
+      [taken, rows === undefined ? 'Missing' : formatRowCount(rows), html`${remarks[index]?.join('; ')}`, restore],
+    ]
   })
-  const changes = renderTable('Changes', ['Recovery point', 'Rows', 'Changes', 'Actions'], rows.reverse().slice(0, MAX_LISTED_CHANGES))
+  const changes = renderTable(
+    'Changes',
+    ['Recovery point', 'Rows', 'Changes', 'Actions'],
+    rows.reverse().slice(0, MAX_LISTED_CHANGES),
+  )
   return (loss ?? '') + plot + panel('Lost rows and changed columns', changes)
 }
 

@@ -1,4 +1,7 @@
-/** Tests that a restore in place brings back the encryption and storage class of objects, names what it cannot, and keeps equal objects. */
+/**
+ * Tests that a restore in place brings back the encryption and storage class of objects, names what it cannot, and
+ * keeps equal objects.
+ */
 import { randomBytes } from 'node:crypto'
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -52,7 +55,10 @@ const read = async (Key: string) =>
 
 function openDriver(more: object): Source {
   const { endpoint, caFile, accessKeyId, secretAccessKey } = server
-  return driverOn({ endpoint, caFile, accessKeyId, secretAccessKey }, { bucket: Bucket, partSize: '5MB', copyPartSize: '5MB', ...more })
+  return driverOn(
+    { endpoint, caFile, accessKeyId, secretAccessKey },
+    { bucket: Bucket, partSize: '5MB', copyPartSize: '5MB', ...more },
+  )
 }
 async function restore(driver: Source, manifest: Manifest) {
   const live = bindInPlace(driver, repository, join(repository.dir, randomBytes(4).toString('hex')))
@@ -98,33 +104,41 @@ describe.each([
   })
 })
 
-it.each(['rejects', 'ignores'])('restores the data, and names the objects, if the store %s their settings', async (behaviour) => {
-  const prefix = `${behaviour}/`
-  await put(`${prefix}large`, LARGE, SETTINGS)
-  await put(`${prefix}small`, 'small', SETTINGS)
-  const driver = openDriver({ prefix })
-  const manifest = await takePoint(driver, repository, nextRequest())
-  for (const key of ['large', 'small']) await remove(prefix + key)
+it.each(['rejects', 'ignores'])(
+  'restores the data, and names the objects, if the store %s their settings',
+  async (behaviour) => {
+    const prefix = `${behaviour}/`
+    await put(`${prefix}large`, LARGE, SETTINGS)
+    await put(`${prefix}small`, 'small', SETTINGS)
+    const driver = openDriver({ prefix })
+    const manifest = await takePoint(driver, repository, nextRequest())
+    for (const key of ['large', 'small']) await remove(prefix + key)
 
-  // Stands in for a store that has lost these features, which SeaweedFS cannot turn off.
-  const { send } = S3Client.prototype
-  vi.spyOn(S3Client.prototype, 'send').mockImplementation(async function (this: S3Client, ...args: unknown[]) {
-    const { input } = args[0] as PutObjectCommand
-    if (behaviour === 'rejects' && (input.ServerSideEncryption || input.StorageClass))
-      throw Object.assign(new Error('not configured'), { name: 'InvalidArgument', $metadata: { httpStatusCode: 400 } })
-    Object.assign(input, { ServerSideEncryption: undefined, StorageClass: undefined })
-    return Reflect.apply(send, this, args)
-  })
-  const { warnings, notes } = await restore(driver, manifest)
-  expect(warnings).toEqual([
-    {
-      id: 'restored-differently',
-      message: expect.stringMatching(`^2 objects lack the server-side encryption .*: ${prefix}large, ${prefix}small\\.`),
-    },
-  ])
-  expect(notes).toContainEqual(expect.stringMatching('^2 objects lack the storage class'))
-  expect((await read(`${prefix}large`)).equals(LARGE)).toBe(true)
-})
+    // Stands in for a store that has lost these features, which SeaweedFS cannot turn off.
+    const { send } = S3Client.prototype
+    vi.spyOn(S3Client.prototype, 'send').mockImplementation(async function (this: S3Client, ...args: unknown[]) {
+      const { input } = args[0] as PutObjectCommand
+      if (behaviour === 'rejects' && (input.ServerSideEncryption || input.StorageClass))
+        throw Object.assign(new Error('not configured'), {
+          name: 'InvalidArgument',
+          $metadata: { httpStatusCode: 400 },
+        })
+      Object.assign(input, { ServerSideEncryption: undefined, StorageClass: undefined })
+      return Reflect.apply(send, this, args)
+    })
+    const { warnings, notes } = await restore(driver, manifest)
+    expect(warnings).toEqual([
+      {
+        id: 'restored-differently',
+        message: expect.stringMatching(
+          `^2 objects lack the server-side encryption .*: ${prefix}large, ${prefix}small\\.`,
+        ),
+      },
+    ])
+    expect(notes).toContainEqual(expect.stringMatching('^2 objects lack the storage class'))
+    expect((await read(`${prefix}large`)).equals(LARGE)).toBe(true)
+  },
+)
 
 it('names the objects that have lost their legal hold', async () => {
   await client.send(new CreateBucketCommand({ Bucket: 'locked', ObjectLockEnabledForBucket: true }))
@@ -133,6 +147,9 @@ it('names the objects that have lost their legal hold', async () => {
   const manifest = await takePoint(driver, repository, nextRequest())
   await put('held', 'overwritten', { Bucket: 'locked' })
   expect((await restore(driver, manifest)).warnings).toEqual([
-    { id: 'restored-differently', message: expect.stringMatching('^1 objects lack the retention or legal hold .*: held\\.') },
+    {
+      id: 'restored-differently',
+      message: expect.stringMatching('^1 objects lack the retention or legal hold .*: held\\.'),
+    },
   ])
 })

@@ -25,13 +25,24 @@ const versioned = (Bucket: string, Status: 'Enabled' | 'Suspended' = 'Enabled') 
 const remove = (Key: string, VersionId?: string, Bucket = SHOP_BUCKET) =>
   shop.client.send(new DeleteObjectCommand({ Bucket, Key, ...(VersionId !== undefined && { VersionId }) }))
 const versionsOf = async (prefix: string) => {
-  const { Versions = [], DeleteMarkers = [] } = await shop.client.send(new ListObjectVersionsCommand({ Bucket: DR, Prefix: prefix }))
-  return { versions: Versions.length, markers: DeleteMarkers.length, ids: Versions.map(({ VersionId = '' }) => VersionId) }
+  const { Versions = [], DeleteMarkers = [] } = await shop.client.send(
+    new ListObjectVersionsCommand({ Bucket: DR, Prefix: prefix }),
+  )
+  return {
+    versions: Versions.length,
+    markers: DeleteMarkers.length,
+    ids: Versions.map(({ VersionId = '' }) => VersionId),
+  }
 }
 const incremental = (driver: Source, base: Manifest) =>
   takePoint(driver, bench.repository, { ...nextRequest(), kind: 'incremental', base, baseSource: bench.source() })
 
-async function listFailedChecks(driver: Source, manifest: Manifest, depth: 'restore' | 'full' = 'full', checks: UserDefinedCheck[] = []) {
+async function listFailedChecks(
+  driver: Source,
+  manifest: Manifest,
+  depth: 'restore' | 'full' = 'full',
+  checks: UserDefinedCheck[] = [],
+) {
   const dir = join(shop.scratchRoot, 'verification')
   const { target } = await driver.restore(contextFor(), manifest, bench.source(), { dir })
   const found = await driver.verify(contextFor(), manifest, target, { depth, checks })
@@ -57,7 +68,11 @@ describe.each(COPY_METHODS)('a bucket %s', (_, keys, digested) => {
   afterEach(() => bench?.close())
 
   it('keeps metadata and tags in the copy, and is restored from the copy', async () => {
-    await putObject(shop.client, 'big.bin', { body: Buffer.alloc(12_000_000, 'abcdefg'), metadata: { a: 'b' }, tags: 'c=d' })
+    await putObject(shop.client, 'big.bin', {
+      body: Buffer.alloc(12_000_000, 'abcdefg'),
+      metadata: { a: 'b' },
+      tags: 'c=d',
+    })
     const before = await shop.contents()
     const manifest = await takePoint(driver, bench.repository, nextRequest())
     expect(manifest.artifacts.map(({ part }) => part)).toEqual(['index'])
@@ -68,7 +83,11 @@ describe.each(COPY_METHODS)('a bucket %s', (_, keys, digested) => {
     // The ETag of a multipart copy differs from that of its source, which must not count as a change.
     await incremental(driver, manifest)
     expect((await versionsOf('copies/big.bin')).versions).toBe(1)
-    const options = { dir: join(shop.scratchRoot, 'new-instance'), promote: true, options: { parts: ['readme.txt', 'photos/3/'] } }
+    const options = {
+      dir: join(shop.scratchRoot, 'new-instance'),
+      promote: true,
+      options: { parts: ['readme.txt', 'photos/3/'] },
+    }
     const { target } = await driver.restore(contextFor(), manifest, bench.source(), options)
     expect(await readFile(join(target.connection, keyToPath('readme.txt')), 'utf8')).toBe('a shop')
     // Only objects streamed through Holdfast have a digest.
@@ -93,13 +112,19 @@ describe.each(COPY_METHODS)('a bucket %s', (_, keys, digested) => {
     await putObject(shop.client, 'readme.txt', { body: 'another shop' })
     await remove('photos/large.bin')
     const tagging = { TagSet: [{ Key: 'album', Value: 'best' }] }
-    await shop.client.send(new PutObjectTaggingCommand({ Bucket: SHOP_BUCKET, Key: 'photos/1/0001.jpg', Tagging: tagging }))
+    await shop.client.send(
+      new PutObjectTaggingCommand({ Bucket: SHOP_BUCKET, Key: 'photos/1/0001.jpg', Tagging: tagging }),
+    )
     await putObject(shop.client, 'of-somebody-else', { body: 'x' }, DR)
     await putObject(shop.client, 'copies/of-somebody-else', { body: 'x' }, DR)
     const second = await incremental(driver, first)
-    expect(second.warnings).toEqual([{ id: 'leftover', message: expect.stringContaining('1 objects that do not come from this source') }])
+    expect(second.warnings).toEqual([
+      { id: 'leftover', message: expect.stringContaining('1 objects that do not come from this source') },
+    ])
     expect(await versionsOf('copies/')).toMatchObject({ versions: all + 3, markers: 1 })
-    expect(await listKeys(shop.client, DR)).toEqual(expect.arrayContaining(['copies/of-somebody-else', 'of-somebody-else']))
+    expect(await listKeys(shop.client, DR)).toEqual(
+      expect.arrayContaining(['copies/of-somebody-else', 'of-somebody-else']),
+    )
     await remove('copies/of-somebody-else', undefined, DR)
     expect(await shop.contents(DR, 'copies/')).toBe(await shop.contents())
     expect([await listFailedChecks(driver, first), await listFailedChecks(driver, second)]).toEqual([[], []])
@@ -111,7 +136,9 @@ describe.each(COPY_METHODS)('a bucket %s', (_, keys, digested) => {
     const killed = contextFor(({ phase, parts = 0 }) => phase === 'objects' && parts >= 6)
     // One object at a time, so that no copy is still on its way when the next attempt begins.
     const serial = shop.driver({ copyTo: { bucket: DR, prefix: 'copies/', ...keys }, concurrency: 1 })
-    await expect(takePoint(serial, bench.repository, nextRequest(), killed)).rejects.toMatchObject({ code: 'CANCELLED' })
+    await expect(takePoint(serial, bench.repository, nextRequest(), killed)).rejects.toMatchObject({
+      code: 'CANCELLED',
+    })
     const half = await versionsOf('copies/photos/')
     expect(half.versions).toBeGreaterThan(3)
     const manifest = await takePoint(driver, bench.repository, nextRequest(2))
@@ -145,13 +172,18 @@ describe('a bucket source with copyTo', () => {
     ]
     await putObject(shop.client, 'readme.txt', { body: 'a ship' }, DR)
     expect(await listFailedChecks(driver, manifest, 'restore', holds)).toEqual([])
-    expect(await listFailedChecks(driver, manifest, 'full', [{ name: 'other', key: 'readme.txt', text: 'a ship' }])).toEqual(['other'])
+    expect(
+      await listFailedChecks(driver, manifest, 'full', [{ name: 'other', key: 'readme.txt', text: 'a ship' }]),
+    ).toEqual(['other'])
     const { ids } = await versionsOf('photos/large.bin')
     await remove('photos/large.bin', ids[0], DR)
     expect(await listFailedChecks(driver, manifest, 'restore')).toEqual(['objects', 'bytes', 'contents'])
     const before = await shop.contents()
     await putObject(shop.client, 'readme.txt', { body: 'changed' })
-    await expect(bench.restoreInPlace(driver, manifest)).rejects.toMatchObject({ code: 'INTEGRITY', object: 'photos/large.bin' })
+    await expect(bench.restoreInPlace(driver, manifest)).rejects.toMatchObject({
+      code: 'INTEGRITY',
+      object: 'photos/large.bin',
+    })
     await putObject(shop.client, 'readme.txt', { body: 'a shop', type: 'text/plain' })
     expect(await shop.contents()).toBe(before)
   })

@@ -1,4 +1,7 @@
-/** Headers of objects survive a backup and a restore byte for byte. curl writes and reads them, because the SDK would alter them. */
+/**
+ * Headers of objects survive a backup and a restore byte for byte. curl writes and reads them, because the SDK would
+ * alter them.
+ */
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { PutBucketVersioningCommand } from '@aws-sdk/client-s3'
@@ -10,22 +13,42 @@ import { type Bench, openBench } from '../../support/bucket.ts'
 
 const toUtf8Bytes = (text: string) => Buffer.from(text).toString('latin1')
 const HEADERS_BY_KEY: Record<string, Record<string, string>> = {
-  spelling: { 'cache-control': 'max-age=0,no-store', 'content-type': 'Text/Plain;Charset="x"', 'content-language': 'de, en' },
+  spelling: {
+    'cache-control': 'max-age=0,no-store',
+    'content-type': 'Text/Plain;Charset="x"',
+    'content-language': 'de, en',
+  },
   // That day was a Sunday.
   weekday: { expires: 'Mon, 06 Nov 1994 08:49:37 GMT' },
-  utf8: { 'content-disposition': toUtf8Bytes('attachment; filename="Grüße €.txt"'), 'x-amz-meta-author': toUtf8Bytes('Zoë') },
+  utf8: {
+    'content-disposition': toUtf8Bytes('attachment; filename="Grüße €.txt"'),
+    'x-amz-meta-author': toUtf8Bytes('Zoë'),
+  },
 }
 // This object is written and copied in parts.
 HEADERS_BY_KEY['large'] = { ...HEADERS_BY_KEY['weekday'], ...HEADERS_BY_KEY['utf8'] }
 
 let bench: Bench
 /** Sends a signed request for an object, and returns the headers of the response. */
-async function curl(path: string, args: string[], headers: Record<string, string> = {}): Promise<Record<string, string>> {
+async function curl(
+  path: string,
+  args: string[],
+  headers: Record<string, string> = {},
+): Promise<Record<string, string>> {
   const { endpoint, caFile = '', accessKeyId, secretAccessKey } = bench.shop.access
   const [sent, received] = [join(bench.shop.scratchRoot, 'sent'), join(bench.shop.scratchRoot, 'received')]
-  const lines = Object.entries({ ...headers, 'x-amz-content-sha256': 'UNSIGNED-PAYLOAD' }).map((header) => `${header.join(': ')}\n`)
+  const lines = Object.entries({ ...headers, 'x-amz-content-sha256': 'UNSIGNED-PAYLOAD' }).map(
+    (header) => `${header.join(': ')}\n`,
+  )
   await writeFile(sent, lines.join(''), 'latin1')
-  const login = ['--aws-sigv4', 'aws:amz:us-east-1:s3', '--user', `${accessKeyId}:${secretAccessKey}`, '--cacert', caFile]
+  const login = [
+    '--aws-sigv4',
+    'aws:amz:us-east-1:s3',
+    '--user',
+    `${accessKeyId}:${secretAccessKey}`,
+    '--cacert',
+    caFile,
+  ]
   await run({
     program: 'curl',
     args: ['-fsS', '--noproxy', '*', ...login, '-H', `@${sent}`, '-D', received, ...args, `${endpoint}/${path}`],
@@ -34,19 +57,27 @@ async function curl(path: string, args: string[], headers: Record<string, string
   return Object.fromEntries(Array.from(pairs, ([, name = '', value = '']) => [name.toLowerCase(), value]))
 }
 const readHeaders = async (folder: string) =>
-  Object.fromEntries(await Array.fromAsync(Object.keys(HEADERS_BY_KEY), async (key) => [key, await curl(`${folder}/h/${key}`, ['-I'])]))
+  Object.fromEntries(
+    await Array.fromAsync(Object.keys(HEADERS_BY_KEY), async (key) => [key, await curl(`${folder}/h/${key}`, ['-I'])]),
+  )
 
 beforeAll(async () => {
   bench = await openBench(0)
   await bench.shop.createBucket('copies')
-  await bench.shop.client.send(new PutBucketVersioningCommand({ Bucket: 'copies', VersioningConfiguration: { Status: 'Enabled' } }))
+  await bench.shop.client.send(
+    new PutBucketVersioningCommand({ Bucket: 'copies', VersioningConfiguration: { Status: 'Enabled' } }),
+  )
   // SeaweedFS rejects an Expires header that is not a date.
   if (!/seaweedfs/i.test((await curl(SHOP_BUCKET, ['-I']))['server'] ?? ''))
     Object.assign(HEADERS_BY_KEY, { never: { expires: 'never' }, zero: { expires: '0' } })
   const large = join(bench.shop.scratchRoot, 'large')
   await writeFile(large, Buffer.alloc(6_000_000, 'x'))
   for (const [key, headers] of Object.entries(HEADERS_BY_KEY))
-    await curl(`${SHOP_BUCKET}/h/${key}`, ['-X', 'PUT', '--data-binary', key === 'large' ? `@${large}` : 'data'], headers)
+    await curl(
+      `${SHOP_BUCKET}/h/${key}`,
+      ['-X', 'PUT', '--data-binary', key === 'large' ? `@${large}` : 'data'],
+      headers,
+    )
   expect(await readHeaders(SHOP_BUCKET)).toMatchObject(HEADERS_BY_KEY)
 })
 afterAll(() => bench?.close())

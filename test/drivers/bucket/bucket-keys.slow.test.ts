@@ -10,11 +10,24 @@ import {
   type S3Client,
 } from '@aws-sdk/client-s3'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { type BucketAccess, bucketContents, createShopClient, putObject, SHOP_BUCKET } from '../../../scripts/sources/bucket.ts'
+import {
+  type BucketAccess,
+  bucketContents,
+  createShopClient,
+  putObject,
+  SHOP_BUCKET,
+} from '../../../scripts/sources/bucket.ts'
 import { type MotoServer, startMoto } from '../../../scripts/toolbox/moto.ts'
 import { keyToPath } from '../../../src/drivers/bucket/restore.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
-import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
+import {
+  contextFor,
+  failures,
+  nextRequest,
+  openRepository,
+  type Repository,
+  takePoint,
+} from '../../conformance/driver.ts'
 import { driverOn } from '../../support/bucket.ts'
 
 /** The S3 stand-in (moto) accepts these keys unchanged. Servers backed by a file system reject most of them. */
@@ -48,7 +61,10 @@ beforeAll(async () => {
   scratch = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
   repository = await openRepository()
   for (const [number, key] of KEYS.entries())
-    await putObject(client, key, { body: number % 3 === 0 ? '' : `body of ${key}`, metadata: { number: String(number) } })
+    await putObject(client, key, {
+      body: number % 3 === 0 ? '' : `body of ${key}`,
+      metadata: { number: String(number) },
+    })
 })
 afterAll(async () => {
   client?.destroy()
@@ -70,7 +86,11 @@ it('backs up unusual keys and empty objects, and restores them both to files and
   await putObject(client, 'too many', { body: 'x' })
   const live = driver.inPlace
   const confirm = (await live?.fingerprint(contextFor())) ?? ''
-  await live?.commit({ context: contextFor(), manifest, artifacts: source, dir: join(scratch, 'swap') }, confirm, undefined)
+  await live?.commit(
+    { context: contextFor(), manifest, artifacts: source, dir: join(scratch, 'swap') },
+    confirm,
+    undefined,
+  )
   expect(await bucketContents(client)).toBe(before)
 })
 
@@ -116,13 +136,21 @@ describe('replication', () => {
     const driver = driverOn(access, { bucket: REPLICATED, replication: { bucket: 'far-away', within: '0s' } })
     const { checks } = await driver.preflight(contextFor())
     expect(checks.filter(({ required, ok }) => required && !ok)).toEqual([])
-    return Object.fromEntries(checks.filter(({ name }) => name.startsWith('replication')).map(({ name, ok }) => [name, ok]))
+    return Object.fromEntries(
+      checks.filter(({ name }) => name.startsWith('replication')).map(({ name, ok }) => [name, ok]),
+    )
   }
 
   it('preflight reports whether replication is configured and whether the destination is up to date', async () => {
     expect(await replication()).toEqual({ replication: false, 'replication lag': false })
     const Rules = [
-      { ID: 'all', Status: 'Enabled' as const, Priority: 1, Filter: { Prefix: '' }, Destination: { Bucket: 'arn:aws:s3:::far-away' } },
+      {
+        ID: 'all',
+        Status: 'Enabled' as const,
+        Priority: 1,
+        Filter: { Prefix: '' },
+        Destination: { Bucket: 'arn:aws:s3:::far-away' },
+      },
     ]
     await client.send(
       new PutBucketReplicationCommand({

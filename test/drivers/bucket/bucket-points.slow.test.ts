@@ -31,7 +31,8 @@ afterEach(() => bench?.close())
 
 const source = () => bench.source()
 const incremental = (base: Manifest) => takePoint(driver, repository, { ...nextRequest(), kind: 'incremental', base })
-const restoreInPlace = (manifest: Manifest, options?: DriverRestoreOptions) => bench.restoreInPlace(driver, manifest, options)
+const restoreInPlace = (manifest: Manifest, options?: DriverRestoreOptions) =>
+  bench.restoreInPlace(driver, manifest, options)
 
 const setTags = (Key: string, tags: Record<string, string>) => {
   const TagSet = Object.entries(tags).map(([Key, Value]) => ({ Key, Value }))
@@ -73,7 +74,9 @@ it('an incremental backup reports objects that change or vanish after the listin
   }
   const { result: second } = await recordDownloads(() => incremental(full), beforeRequest)
   expect(second.omissions).toMatchObject([{ cause: 'vanished', names: ['photos/3/0003.jpg'] }])
-  expect(second.warnings).toEqual([{ id: 'source-changed', message: expect.stringContaining('1 objects changed during the backup') }])
+  expect(second.warnings).toEqual([
+    { id: 'source-changed', message: expect.stringContaining('1 objects changed during the backup') },
+  ])
   await bench.expectVerified(driver, second, [{ name: 'readme', key: 'readme.txt', text: 'overwritten' }])
 })
 
@@ -124,11 +127,17 @@ it('restores a large object by multipart upload and leaves no pending upload', a
 it('restores selected keys and prefixes to a new instance, or in place without touching other keys', async () => {
   const manifest = await takePoint(driver, repository, nextRequest())
   const parts = ['readme.txt', 'photos/3/']
-  const { target } = await driver.restore(contextFor(), manifest, source(), { dir: join(shop.scratchRoot, 'some'), options: { parts } })
+  const { target } = await driver.restore(contextFor(), manifest, source(), {
+    dir: join(shop.scratchRoot, 'some'),
+    options: { parts },
+  })
   expect(await readFile(join(target.connection, keyToPath('readme.txt')), 'utf8')).toBe('a shop')
   expect((await readFile(join(target.dir, 'index.ndjson'), 'utf8')).split('\n').filter(Boolean)).toHaveLength(4)
 
-  const missing = driver.restore(contextFor(), manifest, source(), { dir: join(shop.scratchRoot, 'none'), options: { parts: ['nope/'] } })
+  const missing = driver.restore(contextFor(), manifest, source(), {
+    dir: join(shop.scratchRoot, 'none'),
+    options: { parts: ['nope/'] },
+  })
   await expect(missing).rejects.toMatchObject({ code: 'NOT_FOUND' })
 
   await putObject(shop.client, 'readme.txt', { body: 'a ship' })
@@ -147,7 +156,9 @@ it('leaves the bucket unchanged on a wrong confirmation, a non-empty target in m
   const manifest = await takePoint(driver, repository, nextRequest())
   await putObject(shop.client, 'readme.txt', { body: 'a ship' })
   const before = await shop.contents()
-  await expect(driver.inPlace?.check(bench.request(manifest), 'another')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
+  await expect(driver.inPlace?.check(bench.request(manifest), 'another')).rejects.toMatchObject({
+    code: 'CONFIRM_MISMATCH',
+  })
   await expect(restoreInPlace(manifest, { mode: 'empty' })).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
   const damaged = {
     ...manifest,
@@ -189,7 +200,10 @@ describe('a restore to another bucket or prefix', () => {
     await putObject(shop.client, 'photos/1/mine.jpg', { body: 'mine' }, 'other')
     const before = await shop.contents('other')
     const options = { into: 'other', parts: ['photos/3/'] }
-    await expect(restoreInPlace(options)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('mine.jpg') })
+    await expect(restoreInPlace(options)).rejects.toMatchObject({
+      code: 'SOURCE_UNFIT',
+      message: expect.stringContaining('mine.jpg'),
+    })
     expect(await shop.contents('other')).toBe(before)
 
     await restoreInPlace({ ...options, mode: 'upsert' })
@@ -211,14 +225,21 @@ describe('a restore to another bucket or prefix', () => {
     ] as const) {
       const refusal = { code: 'CONFIRM_MISMATCH', object: expect.stringContaining(`/${options.into}`) }
       await expect(driver.inPlace?.check(bench.request(manifest, options), ofSource)).rejects.toMatchObject(refusal)
-      await expect(driver.inPlace?.commit(bench.request(manifest, options), ofSource, undefined)).rejects.toMatchObject(refusal)
+      await expect(driver.inPlace?.commit(bench.request(manifest, options), ofSource, undefined)).rejects.toMatchObject(
+        refusal,
+      )
     }
     expect(await shop.contents('other')).toBe(before)
   })
 
   it('refuses a target that overlaps a repository or the copyTo bucket, even if confirmed', async () => {
     await shop.createBucket('other')
-    await putObject(shop.client, 'backups/holdfast/v1/orders/20260101_000000_full/manifest.json', { body: '{}' }, 'other')
+    await putObject(
+      shop.client,
+      'backups/holdfast/v1/orders/20260101_000000_full/manifest.json',
+      { body: '{}' },
+      'other',
+    )
     const before = await shop.contents('other')
     for (const into of ['other', 'other/backups/', 'other/backups/holdfast/v1/'])
       await expect(restoreInPlace({ into, mode: 'replace' })).rejects.toMatchObject({
@@ -227,7 +248,9 @@ describe('a restore to another bucket or prefix', () => {
       })
     expect(await shop.contents('other')).toBe(before)
     const copying = shop.driver({ copyTo: { bucket: 'other' } })
-    await expect(bench.restoreInPlace(copying, manifest, { into: 'other/deep/', mode: 'upsert' })).rejects.toMatchObject({
+    await expect(
+      bench.restoreInPlace(copying, manifest, { into: 'other/deep/', mode: 'upsert' }),
+    ).rejects.toMatchObject({
       code: 'INPUT_INVALID',
       message: expect.stringContaining('it is the copyTo bucket'),
     })
@@ -236,7 +259,8 @@ describe('a restore to another bucket or prefix', () => {
   it('resumes an interrupted restore into a target that was empty', async () => {
     await shop.createBucket('other')
     const confirm = (await driver.inPlace?.fingerprint(contextFor())) ?? ''
-    const swap = (context = contextFor()) => driver.inPlace?.commit(bench.request(manifest, { into: 'other' }, context), confirm, undefined)
+    const swap = (context = contextFor()) =>
+      driver.inPlace?.commit(bench.request(manifest, { into: 'other' }, context), confirm, undefined)
     // Eight uploads run at once, so the ninth starts only after one has finished.
     await expect(swap(contextFor(({ phase, parts = 0 }) => phase === 'extract' && parts > 8))).rejects.toMatchObject({
       code: 'CANCELLED',
@@ -300,7 +324,12 @@ describe('a diff', () => {
       '+ photos/large.bin',
       expect.stringMatching(/^~ readme\.txt {2}\(22 bytes instead of \d+\)$/),
     ])
-    expect(found).toMatchObject({ target: expect.stringContaining(`the live bucket ${SHOP_BUCKET}`), added: 1, changed: 2, removed: 1 })
+    expect(found).toMatchObject({
+      target: expect.stringContaining(`the live bucket ${SHOP_BUCKET}`),
+      added: 1,
+      changed: 2,
+      removed: 1,
+    })
     expect(await shop.contents()).toBe(before)
     await bench.restoreInPlace(driver, manifest)
     expect(await runDiff()).toMatchObject({ lines: [], found: { same: found.same + 3 } })
@@ -309,7 +338,9 @@ describe('a diff', () => {
   it('keys that the backup excluded are listed, and are not removed even if the source selects them now', async () => {
     await putObject(shop.client, 'cache/added.jpg', { body: 'excluded' })
     manifest = await takePoint(driver, bench.repository, nextRequest())
-    expect(manifest.omissions).toMatchObject([{ cause: 'configured', names: expect.arrayContaining(['cache/added.jpg']) }])
+    expect(manifest.omissions).toMatchObject([
+      { cause: 'configured', names: expect.arrayContaining(['cache/added.jpg']) },
+    ])
     driver = shop.driver({})
     expect((await runDiff()).lines).toEqual([])
     const before = await shop.contents()
@@ -319,7 +350,10 @@ describe('a diff', () => {
 
   it('reports no removals for selected keys or upsert, and refuses a key that is not in the recovery point', async () => {
     await modifyBucket()
-    expect((await runDiff({ parts: ['photos/'] })).lines).toEqual(['~ photos/1/0001.jpg  (different ETag)', '+ photos/large.bin'])
+    expect((await runDiff({ parts: ['photos/'] })).lines).toEqual([
+      '~ photos/1/0001.jpg  (different ETag)',
+      '+ photos/large.bin',
+    ])
     expect((await runDiff({ mode: 'upsert' })).found).toMatchObject({ removed: 0, added: 1, changed: 2 })
     expect((await runDiff({ parts: ['photos/'], mode: 'replace' })).found).toMatchObject({ removed: 1 })
     for (const part of ['nowhere/', 'photos/added.jpg'])

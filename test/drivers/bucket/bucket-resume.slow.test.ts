@@ -31,7 +31,11 @@ beforeEach(() => {
 })
 
 /** Runs one attempt of the current backup. The attempt is cancelled after it has stored `stopAt` objects. */
-function runAttempt(attempt: number, stopAt = Number.POSITIVE_INFINITY, source: ArtifactSource = bench.source()): Promise<Manifest> {
+function runAttempt(
+  attempt: number,
+  stopAt = Number.POSITIVE_INFINITY,
+  source: ArtifactSource = bench.source(),
+): Promise<Manifest> {
   const context = contextFor(({ phase, parts = 0 }) => phase === 'objects' && parts >= stopAt)
   const earlier = kept && { previousCheckpoint: { checkpoint: kept, source } }
   const keep = (checkpoint: Artifact) => {
@@ -57,7 +61,9 @@ it('a full backup resumes across three attempts, and its chunk index covers the 
   expect(new Set(base.artifacts.map(({ role }) => role))).toEqual(new Set(['objects', 'index']))
   await expectVerified(base)
 
-  const delta = await recordDownloads(() => takePoint(driver, bench.repository, { ...nextRequest(), kind: 'incremental', base }))
+  const delta = await recordDownloads(() =>
+    takePoint(driver, bench.repository, { ...nextRequest(), kind: 'incremental', base }),
+  )
   expect(delta.downloaded).toEqual([])
   await expectVerified(delta.result)
   for (const Key of ['photos/0/0004.jpg', 'photos/2/0018.jpg', 'readme.txt'])
@@ -89,7 +95,9 @@ it('the dump activity passes its checkpoint to the next attempt in heartbeat det
     last = details
     if ((details as { checkpoint?: unknown }).checkpoint) stopping.abort(new Error('stopped by the test'))
   }
-  await expect(inActivity(() => dump(input), 1, { heartbeat, signal: stopping.signal })).rejects.toMatchObject({ code: 'CANCELLED' })
+  await expect(inActivity(() => dump(input), 1, { heartbeat, signal: stopping.signal })).rejects.toMatchObject({
+    code: 'CANCELLED',
+  })
   const { attempt, digest } = await inActivity(() => dump(input), 2, { heartbeatDetails: last })
   expect(listAttempts(await readStagedBackup(store, { source: 'orders', id, attempt, digest }))).toEqual([1, 2])
 })

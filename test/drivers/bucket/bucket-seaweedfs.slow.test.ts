@@ -9,7 +9,14 @@ import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { type S3Server, startS3 } from '../../../scripts/toolbox/s3.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
 import { until } from '../../../src/util/concurrency/wait.ts'
-import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
+import {
+  contextFor,
+  failures,
+  nextRequest,
+  openRepository,
+  type Repository,
+  takePoint,
+} from '../../conformance/driver.ts'
 import { bindInPlace } from '../../support/bound-in-place.ts'
 import { driverOn } from '../../support/bucket.ts'
 import { warningsOf } from '../../support/warnings.ts'
@@ -35,7 +42,8 @@ describe.skipIf(!lookUpProgram('weed'))('a SeaweedFS bucket', () => {
 
   const fill = async (Bucket: string, keys: readonly string[]) => {
     await server.createBucket(Bucket)
-    if (Bucket !== 'plain') await client.send(new PutBucketVersioningCommand({ Bucket, VersioningConfiguration: { Status: 'Enabled' } }))
+    if (Bucket !== 'plain')
+      await client.send(new PutBucketVersioningCommand({ Bucket, VersioningConfiguration: { Status: 'Enabled' } }))
     // A new bucket rejects some writes until a volume is assigned to it.
     const write = (key: string) =>
       until(
@@ -67,7 +75,11 @@ describe.skipIf(!lookUpProgram('weed'))('a SeaweedFS bucket', () => {
 
   it.each([
     ['where a page ends between a key and those below it', 'border', [...many(999), 'q', 'q/a', 'q/b']],
-    ['where keys are not ASCII, or also folders', 'words', ['Grad', 'Grüße', 'Gr', 'Gr%C3', 'Gr-1', 'Gr/1', 'ähnlich', '日本語/🙂', 'z']],
+    [
+      'where keys are not ASCII, or also folders',
+      'words',
+      ['Grad', 'Grüße', 'Gr', 'Gr%C3', 'Gr-1', 'Gr/1', 'ähnlich', '日本語/🙂', 'z'],
+    ],
     ['without versions', 'plain', ['q', 'q-x', 'q/a', 'q/a/b', 'q/b', 'q0']],
   ])('is backed up completely (%s)', async (_, bucket, keys) => {
     await fill(bucket, keys)

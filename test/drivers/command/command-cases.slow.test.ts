@@ -1,6 +1,6 @@
 /**
- * Tests the guarantees of the command driver: partial backups are not stored, secrets are not disclosed, and a restore in place is first
- * tested on a scratch instance.
+ * Tests the guarantees of the command driver: partial backups are not stored, secrets are not disclosed, and a restore
+ * in place is first tested on a scratch instance.
  */
 import { cpSync } from 'node:fs'
 import { chmod, mkdir, mkdtemp, readdir, readFile, rm, stat, writeFile } from 'node:fs/promises'
@@ -70,7 +70,8 @@ const driverOf = (commands: Record<string, string[] | undefined> = {}, more: obj
 const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 const take = (driver = driverOf()) => takePoint(driver, repository, nextRequest())
 const scratch = () => join(dir, 'scratch')
-const restore = (driver: Source, manifest: Manifest) => driver.restore(contextFor(), manifest, source(), { dir: scratch() })
+const restore = (driver: Source, manifest: Manifest) =>
+  driver.restore(contextFor(), manifest, source(), { dir: scratch() })
 const exists = (path: string) =>
   stat(path).then(
     () => true,
@@ -99,7 +100,10 @@ describe('the backup command', () => {
   })
 
   it('is stopped with its child processes on timeout, and stores nothing', async () => {
-    const hanging = driverOf({ backup: sh(`${SLEEP} & ${SLEEP}`), check: undefined, counts: undefined }, { timeout: '1s' })
+    const hanging = driverOf(
+      { backup: sh(`${SLEEP} & ${SLEEP}`), check: undefined, counts: undefined },
+      { timeout: '1s' },
+    )
     await expect(take(hanging)).rejects.toMatchObject({ code: 'PROCESS_TIMEOUT' })
     expect(await sleeping()).toEqual([])
     expect(await stored()).toEqual([])
@@ -131,7 +135,10 @@ describe('a secret in env', () => {
         },
       } as never)
       .catch((caught: unknown) => caught)
-    expect(error).toMatchObject({ code: 'PROCESS_FAILED', message: expect.stringContaining('the token *** is not valid') })
+    expect(error).toMatchObject({
+      code: 'PROCESS_FAILED',
+      message: expect.stringContaining('the token *** is not valid'),
+    })
     expect(JSON.stringify([error, (error as Error).message, (error as Error).cause])).not.toContain(wrong)
     const check = await driverOf({}, {}, wrong).preflight(contextFor())
     expect(JSON.stringify(check)).not.toContain(wrong)
@@ -163,7 +170,9 @@ describe('preflight', () => {
   })
 
   it('throws TOOL_MISSING if a configured program does not exist', async () => {
-    await expect(driverOf({ restore: ['/no/such/restore'] }).preflight(contextFor())).rejects.toMatchObject({ code: 'TOOL_MISSING' })
+    await expect(driverOf({ restore: ['/no/such/restore'] }).preflight(contextFor())).rejects.toMatchObject({
+      code: 'TOOL_MISSING',
+    })
   })
 })
 
@@ -172,7 +181,12 @@ describe('counts', () => {
     const counter = join(dir, 'counter')
     await writeFile(counter, '5')
     const counts = (value: string) =>
-      driverOf({ counts: sh(value), backup: sh(`echo 9 > ${counter}; echo data`), restore: sh('cat >/dev/null'), verify: ['true'] })
+      driverOf({
+        counts: sh(value),
+        backup: sh(`echo 9 > ${counter}; echo data`),
+        restore: sh('cat >/dev/null'),
+        verify: ['true'],
+      })
     const manifest = await take(counts(`echo rows $(cat ${counter}); echo fixed 1`))
     expect(manifest.warnings).toEqual([
       { id: 'source-changed', message: 'these counts changed during the backup, and are compared as a range: rows' },
@@ -202,7 +216,10 @@ describe('counts', () => {
   })
 
   it('are parsed from lines with a name and a value', () => {
-    expect(parseCounts('# head\nusers 12\n  open orders  3.5 \nalone\n\n')).toEqual({ users: '12', 'open orders': '3.5' })
+    expect(parseCounts('# head\nusers 12\n  open orders  3.5 \nalone\n\n')).toEqual({
+      users: '12',
+      'open orders': '3.5',
+    })
   })
 })
 
@@ -223,13 +240,18 @@ describe('a restore', () => {
   })
 
   it('reports both errors if the restore command and the cleanup command fail', async () => {
-    const driver = driverOf({ restore: sh('cat >/dev/null; echo no room >&2; exit 1'), cleanup: sh('echo busy >&2; exit 1') })
+    const driver = driverOf({
+      restore: sh('cat >/dev/null; echo no room >&2; exit 1'),
+      cleanup: sh('echo busy >&2; exit 1'),
+    })
     await expect(restore(driver, point)).rejects.toThrow(/no room.*removing .* also failed.*busy/s)
   })
 
   it('fails if the restore command reads only part of its input', async () => {
     const manifest = await take(driverOf({ backup: sh('head -c 4000000 /dev/urandom'), counts: undefined }))
-    await expect(restore(driverOf({ restore: sh('head -c 10 >/dev/null') }), manifest)).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
+    await expect(restore(driverOf({ restore: sh('head -c 10 >/dev/null') }), manifest)).rejects.toMatchObject({
+      code: 'PROCESS_FAILED',
+    })
   })
 
   it('has its background processes stopped when another driver instance destroys it', async () => {
@@ -280,10 +302,15 @@ describe('a restore in place', () => {
     expect(driverOf({ fingerprint: undefined }).inPlace).toBeUndefined()
     const fingerprint = await live().fingerprint(contextFor())
     expect(fingerprint).toMatch(/^ledger [0-9a-f-]{36}$/)
-    await expect(live().check(request(), '')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH', details: { fingerprint } })
+    await expect(live().check(request(), '')).rejects.toMatchObject({
+      code: 'CONFIRM_MISMATCH',
+      details: { fingerprint },
+    })
     await expect(live().commit(request(), 'another', undefined)).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
     await live().check(request(), fingerprint)
-    await expect(live(driverOf({ fingerprint: ['true'] })).fingerprint(contextFor())).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
+    await expect(live(driverOf({ fingerprint: ['true'] })).fingerprint(contextFor())).rejects.toMatchObject({
+      code: 'SOURCE_UNFIT',
+    })
   })
 
   it('is staged without changing the live store, and commits idempotently', async () => {
@@ -306,15 +333,17 @@ describe('a restore in place', () => {
     const onProgress = ({ phase }: { phase: string }) => {
       if (phase === 'verify') throw new Error('interrupted')
     }
-    await expect(live().commit({ ...request(), context: { ...contextFor(), onProgress } }, confirm, undefined)).rejects.toThrow(
-      'interrupted',
-    )
+    await expect(
+      live().commit({ ...request(), context: { ...contextFor(), onProgress } }, confirm, undefined),
+    ).rejects.toThrow('interrupted')
     await runLedger('add', root)
     const written = await ledgerContents(root)
     const differing = driverOf({ verify: ['echo', 'not ok 1 - entries'] })
     const { warnings } = await live(differing).commit(request(), confirm, undefined)
     expect(await ledgerContents(root)).toBe(written)
-    expect(warnings).toEqual([{ id: 'restored-differently', message: expect.stringContaining('an interrupted attempt restored the data') }])
+    expect(warnings).toEqual([
+      { id: 'restored-differently', message: expect.stringContaining('an interrupted attempt restored the data') },
+    ])
     await live().rollback(request())
   })
 
@@ -328,7 +357,10 @@ describe('a restore in place', () => {
   })
 
   it('reports both errors if the test restore and the cleanup command fail', async () => {
-    const driver = driverOf({ restore: sh('cat >/dev/null; echo no room >&2; exit 1'), cleanup: sh('echo busy >&2; exit 1') })
+    const driver = driverOf({
+      restore: sh('cat >/dev/null; echo no room >&2; exit 1'),
+      cleanup: sh('echo busy >&2; exit 1'),
+    })
     await expect(live(driver).stage(request())).rejects.toThrow(/no room.*removing .* also failed.*busy/s)
   })
 
@@ -352,7 +384,8 @@ async function openHarness(): Promise<DriverHarness> {
     commands: ledgerCommands(root),
     env: { LEDGER_WORD: 'token' },
   })
-  const entry = ({ dir: folder }: RestoredInstance, number = 7) => join(folder, 'entries', String(number).padStart(8, '0'))
+  const entry = ({ dir: folder }: RestoredInstance, number = 7) =>
+    join(folder, 'entries', String(number).padStart(8, '0'))
   const kept = new Map<string, string>()
   const rewrite = async (file: string, text: (before: string) => string) => {
     const before = await readFile(file, 'utf8')
@@ -372,7 +405,10 @@ async function openHarness(): Promise<DriverHarness> {
       ),
     leaks: async (target) => (((await stat(target.dir)).mode & 0o077) === 0 ? [] : ['others may enter']),
     checks: {
-      holds: { name: 'entries', run: ['sh', '-c', 'test -d "$HOLDFAST_DIR/entries" && test "$HOLDFAST_TARGET" = scratch'] },
+      holds: {
+        name: 'entries',
+        run: ['sh', '-c', 'test -d "$HOLDFAST_DIR/entries" && test "$HOLDFAST_TARGET" = scratch'],
+      },
       red: [{ name: 'fails', run: ['false'] }],
       missingProgram: { name: 'no program', run: ['/no/such/program'] },
     },

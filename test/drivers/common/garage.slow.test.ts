@@ -35,7 +35,15 @@ describe.skipIf(!lookUpProgram('garage'))('a repository on Garage', () => {
   async function createRepository(settings: object = {}): Promise<{ config: RepositoryConfig; store: Store }> {
     const { endpoint, region, bucket, credentials } = server
     const keys = { accessKeyId: credentials.accessKeyId, secretAccessKey: `\${file:${join(archive.dir, 'secret')}}` }
-    const location = repositorySchema.parse({ type: 's3', endpoint, region, bucket, prefix: `r${opened.length}`, ...keys, ...settings })
+    const location = repositorySchema.parse({
+      type: 's3',
+      endpoint,
+      region,
+      bucket,
+      prefix: `r${opened.length}`,
+      ...keys,
+      ...settings,
+    })
     const config = { ...location, id: await initRepository(location) }
     const store = await openStore('hot', config)
     opened.push(store)
@@ -81,7 +89,9 @@ describe.skipIf(!lookUpProgram('garage'))('a repository on Garage', () => {
     expect(await catalog.reserveId('orders', 'manual', at, 'run-2')).not.toBe(first)
     await addPoint(store, first)
     const { manifest, digest } = await catalog.readManifest('orders', first)
-    await expect(catalog.publishManifest({ ...manifest, runId: 'another' })).rejects.toMatchObject({ code: 'STORE_CONFLICT' })
+    await expect(catalog.publishManifest({ ...manifest, runId: 'another' })).rejects.toMatchObject({
+      code: 'STORE_CONFLICT',
+    })
     expect((await catalog.readManifest('orders', first)).digest).toBe(digest)
   })
 
@@ -97,7 +107,9 @@ describe.skipIf(!lookUpProgram('garage'))('a repository on Garage', () => {
   it('refuses writes once its repository ID is gone', async () => {
     const { config, store } = await createRepository()
     await store.delete(REPOSITORY_ID_KEY)
-    await expect(store.put('key', randomBytes(8), { ifAbsent: true })).rejects.toMatchObject({ code: 'REPOSITORY_MISMATCH' })
+    await expect(store.put('key', randomBytes(8), { ifAbsent: true })).rejects.toMatchObject({
+      code: 'REPOSITORY_MISMATCH',
+    })
     expect(await failedChecks(config)).toContainEqual(expect.objectContaining({ name: 'repository ID' }))
   })
 })

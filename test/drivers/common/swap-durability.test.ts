@@ -1,4 +1,7 @@
-/** Tests the order of fsync calls when a restore in place commits. The order determines the possible states after a power loss. */
+/**
+ * Tests the order of fsync calls when a restore in place commits. The order determines the possible states after a
+ * power loss.
+ */
 import { existsSync, readlinkSync } from 'node:fs'
 import { type FileHandle, mkdir, mkdtemp, open, realpath, rm, stat } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -39,7 +42,13 @@ it('syncs the journal of a RocksDB swap before the first rename, and each rename
     requireConfirmed: async () => {},
   }
   await inPlace.commit(job as unknown as ConfirmedJob<RocksdbSourceConfig>, staged)
-  expect(syncs).toEqual(['store.restore-under-way.new [store,staged]', '. [store,staged]', '. [staged]', '. [store]', '. [store]'])
+  expect(syncs).toEqual([
+    'store.restore-under-way.new [store,staged]',
+    '. [store,staged]',
+    '. [staged]',
+    '. [store]',
+    '. [store]',
+  ])
 })
 
 it('syncs the journals of the files and Vault drivers', async () => {

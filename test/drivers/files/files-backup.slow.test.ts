@@ -1,4 +1,7 @@
-/** Tests that a files backup reproduces the tree, applies the filters, and reports files that change while they are read. */
+/**
+ * Tests that a files backup reproduces the tree, applies the filters, and reports files that change while they are
+ * read.
+ */
 import { execFileSync } from 'node:child_process'
 import { randomBytes } from 'node:crypto'
 import { appendFileSync, createReadStream, rmSync, truncateSync, writeFileSync } from 'node:fs'
@@ -19,7 +22,8 @@ import { dir, driverOf, put, repository, root, useFolder } from '../../support/f
 import { describeTree, fillTree } from '../../support/files/tree.ts'
 
 useFolder()
-const take = (more: object = {}, context = contextFor()) => takePoint(driverOf(more), repository, nextRequest(), context)
+const take = (more: object = {}, context = contextFor()) =>
+  takePoint(driverOf(more), repository, nextRequest(), context)
 
 async function restored(manifest: Manifest): Promise<string> {
   const into = join(dir, 'restored')
@@ -130,12 +134,30 @@ describe('secrets', () => {
   const TOKEN = `ghp_${'a1B2'.repeat(9)}`
 
   it('are omitted by file name, while examples and public keys are stored', async () => {
-    for (const name of ['.env', '.env.local', 'a/server.key', 'a/ca.pem', 'id_ed25519', 'secrets.yaml', '.aws/credentials']) await put(name)
-    for (const name of ['.env.example', 'env.production', 'id_ed25519.pub', 'id_map.json', '.env.d/file']) await put(name)
+    for (const name of [
+      '.env',
+      '.env.local',
+      'a/server.key',
+      'a/ca.pem',
+      'id_ed25519',
+      'secrets.yaml',
+      '.aws/credentials',
+    ])
+      await put(name)
+    for (const name of ['.env.example', 'env.production', 'id_ed25519.pub', 'id_map.json', '.env.d/file'])
+      await put(name)
     const manifest = await take()
-    expect(await storedIn(manifest)).toEqual(['.env.d/file', '.env.example', 'env.production', 'id_ed25519.pub', 'id_map.json'])
+    expect(await storedIn(manifest)).toEqual([
+      '.env.d/file',
+      '.env.example',
+      'env.production',
+      'id_ed25519.pub',
+      'id_map.json',
+    ])
     expect(manifest.warnings).toEqual([])
-    expect(manifest.omissions).toMatchObject([{ cause: 'secret', count: 7, names: expect.arrayContaining(['.env', 'a/server.key']) }])
+    expect(manifest.omissions).toMatchObject([
+      { cause: 'secret', count: 7, names: expect.arrayContaining(['.env', 'a/server.key']) },
+    ])
   })
 
   it('are omitted by content, including hard links, and the manifest names the rule but not the secret', async () => {
@@ -214,7 +236,10 @@ describe('a tree that changes while it is read', () => {
     await large('lar\nge', 40 * MB)
     const manifest = await take({}, meanwhile(5 * MB, act))
     expect(manifest.warnings).toEqual([
-      { id: 'source-changed', message: 'these files changed while they were read, and may be inconsistent: "lar\\nge"' },
+      {
+        id: 'source-changed',
+        message: 'these files changed while they were read, and may be inconsistent: "lar\\nge"',
+      },
     ])
     const [, stored] = await indexOf(manifest)
     expect(stored?.size).toBe(size)
@@ -237,14 +262,24 @@ describe('a tree that cannot be read completely', () => {
     await put('closed/file')
     await chmod(join(root, 'closed'), 0o700)
     const failure = await asNobody(() => collect(walkTree(root, SELECT_ALL)).catch((error: unknown) => error))
-    expect(failure).toMatchObject({ code: 'SOURCE_UNFIT', object: join(root, 'closed'), next: expect.stringContaining('exclude') })
+    expect(failure).toMatchObject({
+      code: 'SOURCE_UNFIT',
+      object: join(root, 'closed'),
+      next: expect.stringContaining('exclude'),
+    })
   })
 
   it('fails the backup and names the file if tar cannot read it', () => {
-    const stderr = '/usr/bin/tar: a b: Cannot open: Permission denied\ntar: Exiting with failure status due to previous errors\n'
-    expect(() => parseTarMessages({ exitCode: 2, stderr, truncated: false }, '/srv')).toThrow('Cannot read /srv/a b: Permission denied')
+    const stderr =
+      '/usr/bin/tar: a b: Cannot open: Permission denied\ntar: Exiting with failure status due to previous errors\n'
+    expect(() => parseTarMessages({ exitCode: 2, stderr, truncated: false }, '/srv')).toThrow(
+      'Cannot read /srv/a b: Permission denied',
+    )
     expect(() =>
-      parseTarMessages({ exitCode: 2, stderr: 'tar: x: Read error at byte 0: Input/output error\n', truncated: false }, '/srv'),
+      parseTarMessages(
+        { exitCode: 2, stderr: 'tar: x: Read error at byte 0: Input/output error\n', truncated: false },
+        '/srv',
+      ),
     ).toThrow('Input/output')
   })
 
@@ -261,7 +296,9 @@ it('refuses to restore an archive that does not match the index', async () => {
   const second = await take()
   const mixed = [first, second].map(({ artifacts }, at) => artifacts[at]).filter((artifact) => artifact !== undefined)
   const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-  const restoring = driverOf().restore(contextFor(), { ...second, artifacts: mixed }, source, { dir: join(dir, 'mixed') })
+  const restoring = driverOf().restore(contextFor(), { ...second, artifacts: mixed }, source, {
+    dir: join(dir, 'mixed'),
+  })
   await expect(restoring).rejects.toMatchObject({
     code: 'INTEGRITY',
     message: expect.stringContaining('a in the archive differs from the index'),
@@ -276,7 +313,13 @@ it('writes the index as JSON lines with the path, type, mode, size and digest of
   expect(lines.map((line) => JSON.parse(line))).toMatchObject([
     { path: '.', type: 'folder' },
     // The known BLAKE3 digest of `abc`.
-    { path: 'a b', type: 'file', mode: '0644', size: 3, blake3: '6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85' },
+    {
+      path: 'a b',
+      type: 'file',
+      mode: '0644',
+      size: 3,
+      blake3: '6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85',
+    },
   ])
 })
 

@@ -22,8 +22,9 @@ const TAR = execFileSync('sh', ['-c', 'command -v tar'], { encoding: 'utf8' }).t
 useFolder()
 
 /**
- * Wraps the real tar, to record the paths that it is asked to read, and to change the tree just before it starts. If the sed
- * script `replace` exists, it changes the contents that tar reads, as a write does that leaves the timestamps alone.
+ * Wraps the real tar, to record the paths that it is asked to read, and to change the tree just before it starts. If
+ * the sed script `replace` exists, it changes the contents that tar reads, as a write does that leaves the timestamps
+ * alone.
  */
 beforeEach(async () => {
   await mkdir(join(dir, 'bin'))
@@ -37,7 +38,9 @@ beforeEach(async () => {
 })
 afterEach(() => vi.unstubAllEnvs())
 
-/** Takes a backup. `previous` is the previous full backup for a full backup, and the newest recovery point for a delta. */
+/**
+ * Takes a backup. `previous` is the previous full backup for a full backup, and the newest recovery point for a delta.
+ */
 async function take(base?: Manifest, config: object = {}, beforeTar = '', previous?: Manifest) {
   await waitUntilSettled(root)
   await writeFile(join(dir, 'read'), '')
@@ -52,7 +55,8 @@ async function take(base?: Manifest, config: object = {}, beforeTar = '', previo
 }
 
 /** Takes two full backups, after which a delta trusts the timestamps. */
-const takeConfirmed = async (config: object = {}) => take(undefined, config, '', (await take(undefined, config)).manifest)
+const takeConfirmed = async (config: object = {}) =>
+  take(undefined, config, '', (await take(undefined, config)).manifest)
 /** Removes the paths that the first delta of a full backup reads as its sample. */
 const withoutSample = (paths: string[]) => paths.filter((path) => crc32(path) % SAMPLE_PERIOD !== 0)
 
@@ -62,7 +66,8 @@ async function restore(manifest: Manifest): Promise<string> {
   expect(failures(await driverOf().verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual([])
   return target.connection
 }
-const expectSameTree = async (manifest: Manifest) => expect(await describeTree(await restore(manifest))).toBe(await describeTree(root))
+const expectSameTree = async (manifest: Manifest) =>
+  expect(await describeTree(await restore(manifest))).toBe(await describeTree(root))
 
 describe('a delta', () => {
   it('reads only a sample of an unchanged tree, and records the same inventory', async () => {
@@ -86,7 +91,16 @@ describe('a delta', () => {
     await rm(join(root, 'current.yml'))
     await symlink('zero', join(root, 'current.yml'))
     const { manifest, read } = await take(full)
-    expect(withoutSample(read)).toEqual(['.', 'current.yml', 'env.example', 'holes', 'logs', 'schemas/v1', 'schemas/v1/new.json', 'zero'])
+    expect(withoutSample(read)).toEqual([
+      '.',
+      'current.yml',
+      'env.example',
+      'holes',
+      'logs',
+      'schemas/v1',
+      'schemas/v1/new.json',
+      'zero',
+    ])
     await expectSameTree(manifest)
   })
 
@@ -96,7 +110,10 @@ describe('a delta', () => {
     await writeFile(join(root, 'large'), large)
     await writeFile(join(root, 'medium'), randomBytes(200_000))
     const { manifest: full } = await take()
-    await writeFile(join(root, 'large'), Buffer.concat([large.subarray(0, MB), Buffer.from('inserted'), large.subarray(MB)]))
+    await writeFile(
+      join(root, 'large'),
+      Buffer.concat([large.subarray(0, MB), Buffer.from('inserted'), large.subarray(MB)]),
+    )
     await rename(join(root, 'medium'), join(root, 'moved'))
     const { manifest } = await take(full)
     expect(manifest.storedBytes).toBeLessThan(150_000)
@@ -157,7 +174,9 @@ describe('unchanged timestamps', () => {
     const full = await takeOutdated()
     const { manifest: first } = await take(full, {}, '', full)
     await expectSameTree(first)
-    expect(first.warnings).toEqual([{ id: 'left-out', message: expect.stringContaining('although their timestamps are unchanged: slow.') }])
+    expect(first.warnings).toEqual([
+      { id: 'left-out', message: expect.stringContaining('although their timestamps are unchanged: slow.') },
+    ])
 
     const { manifest: second } = await take(full, {}, '', first)
     await expectSameTree(second)
@@ -170,7 +189,9 @@ describe('unchanged timestamps', () => {
     await put('slow', 'new-bytes')
     const outdated = await takeOutdated(full, {}, '', full)
     const { manifest: first } = await take(outdated, {}, '', outdated)
-    expect(first.warnings).toEqual([{ id: 'left-out', message: expect.stringContaining('although their timestamps are unchanged: slow.') }])
+    expect(first.warnings).toEqual([
+      { id: 'left-out', message: expect.stringContaining('although their timestamps are unchanged: slow.') },
+    ])
     await expectSameTree(first)
     await expectSameTree((await take(first, {}, '', first)).manifest)
   })
@@ -215,7 +236,11 @@ describe('unchanged timestamps', () => {
 describe('hard links', () => {
   it('are kept if the selection changes which path comes first', async () => {
     await put('b', 'content')
-    const names = [Buffer.from(`${root}/a`), Buffer.from(`${root}/${'ü'.repeat(120)}`), Buffer.from(`${root}/z\xff\n`, 'latin1')]
+    const names = [
+      Buffer.from(`${root}/a`),
+      Buffer.from(`${root}/${'ü'.repeat(120)}`),
+      Buffer.from(`${root}/z\xff\n`, 'latin1'),
+    ]
     for (const name of names) await link(join(root, 'b'), name)
     const { manifest: withoutFirst } = await take(undefined, { exclude: ['a'] })
     await expectSameTree((await take(withoutFirst)).manifest)
@@ -260,8 +285,14 @@ it('restores one file from the objects that contain it, and does not compress ra
       keys.add(key)
       return repository.store.get(key, ...rest)
     }
-    const artifacts = createArtifactSource({ store: { ...repository.store, get }, identityFile: repository.identity.file })
-    const { target } = await driverOf().restore(contextFor(), manifest, artifacts, { dir: join(dir, 'one'), options: { parts: [path] } })
+    const artifacts = createArtifactSource({
+      store: { ...repository.store, get },
+      identityFile: repository.identity.file,
+    })
+    const { target } = await driverOf().restore(contextFor(), manifest, artifacts, {
+      dir: join(dir, 'one'),
+      options: { parts: [path] },
+    })
     expect(await readFile(join(target.connection, path), 'utf8')).toBe(path)
     expect((await stat(join(target.connection, 'z'))).mode & 0o7777).toBe(0o2750)
     expect(listStoredObjects(manifest).map(({ key }) => key)).toContain(full.artifacts[0]?.key)
@@ -275,10 +306,18 @@ it.each([
   ['1 s ago, on a file system with whole seconds', 10_000_000, 10_001_000, false],
   ['3 s ago, on a file system with whole seconds', 10_000_000, 10_003_000, true],
   ['in the future', 10_000_500, 9_000_000, false],
-])('a file that changed %s has an identity only if another change would be noticed', (_, changedAt, seenAt, hasIdentity) => {
-  const times = { mtimeMs: 0n, mtimeNs: 0n, ctimeMs: BigInt(changedAt), ctimeNs: BigInt(changedAt) * 1_000_000n } as BigIntStats
-  expect(getIdentity({ path: 'a', stat: times, seenAt }, true) !== undefined).toBe(hasIdentity)
-})
+])(
+  'a file that changed %s has an identity only if another change would be noticed',
+  (_, changedAt, seenAt, hasIdentity) => {
+    const times = {
+      mtimeMs: 0n,
+      mtimeNs: 0n,
+      ctimeMs: BigInt(changedAt),
+      ctimeNs: BigInt(changedAt) * 1_000_000n,
+    } as BigIntStats
+    expect(getIdentity({ path: 'a', stat: times, seenAt }, true) !== undefined).toBe(hasIdentity)
+  },
+)
 
 it('finds the shortest secret in binary data, at every alignment and across chunks', () => {
   for (let at = 0; at < 24; at++) {

@@ -1,4 +1,7 @@
-/** Tests the files driver where names and timestamps mislead: mounts, links that leave the root, and changes that keep the times. */
+/**
+ * Tests the files driver where names and timestamps mislead: mounts, links that leave the root, and changes that keep
+ * the times.
+ */
 import { execFileSync, spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { writeFileSync } from 'node:fs'
@@ -49,7 +52,9 @@ describe('a restore in place, file by file', () => {
     const driver = driverOf({ exclude: ['cache'] })
     const manifest = await take(driver)
     await damage('good', 'evil')
-    expect(await diff(manifest, {}, driver)).toMatchObject({ changes: [{ name: 'good', reason: 'different contents' }] })
+    expect(await diff(manifest, {}, driver)).toMatchObject({
+      changes: [{ name: 'good', reason: 'different contents' }],
+    })
     expect((await (await restoreOver(manifest, {}, driver)).swap()).warnings).toBeUndefined()
     expect(await text('good')).toBe('good')
   })
@@ -63,7 +68,9 @@ describe('a restore in place, file by file', () => {
       return false
     })
     const { warnings } = await live().commit({ ...requestFor(manifest), context }, confirm, staged)
-    expect(warnings).toEqual([{ id: 'restored-differently', message: expect.stringContaining('these files differ from the backup: a.') }])
+    expect(warnings).toEqual([
+      { id: 'restored-differently', message: expect.stringContaining('these files differ from the backup: a.') },
+    ])
   })
 
   it('links a missing name to its intact file, and fills a folder that has only unselected files', async () => {
@@ -73,7 +80,11 @@ describe('a restore in place, file by file', () => {
     const manifest = await take(driver)
     for (const name of ['b.yml', 'sub/c.yml']) await rm(at(name))
     expect((await (await restoreOver(manifest, {}, driver)).swap()).warnings).toBeUndefined()
-    expect([(await stat(at('a.yml'))).nlink, await text('sub/c.yml'), await text('sub/other')]).toEqual([2, 'sub/c.yml', 'sub/other'])
+    expect([(await stat(at('a.yml'))).nlink, await text('sub/c.yml'), await text('sub/other')]).toEqual([
+      2,
+      'sub/c.yml',
+      'sub/other',
+    ])
   })
 })
 
@@ -114,7 +125,9 @@ describe.runIf(process.getuid?.() === 0)('a restore in place of a folder with mo
     const manifest = await take()
     await put('config', 'new')
     const { keptAs = '' } = await (await restoreOver(manifest)).swap()
-    expect(await Promise.all([join(dir, 'outside'), join(keptAs, 'config')].map((path) => readFile(path, 'utf8')))).toEqual(['old', 'new'])
+    expect(
+      await Promise.all([join(dir, 'outside'), join(keptAs, 'config')].map((path) => readFile(path, 'utf8'))),
+    ).toEqual(['old', 'new'])
   })
 
   it('is refused before any change if a file would replace a folder with a mount', async () => {
@@ -123,7 +136,9 @@ describe.runIf(process.getuid?.() === 0)('a restore in place of a folder with mo
     await put('a', 'changed')
     await rm(at('x'))
     await mountTmpfs('x/volume')
-    await expect((await restoreOver(manifest)).swap()).rejects.toMatchObject({ message: expect.stringContaining('is a mount point') })
+    await expect((await restoreOver(manifest)).swap()).rejects.toMatchObject({
+      message: expect.stringContaining('is a mount point'),
+    })
     expect([await text('a'), await listMountPoints(dir)]).toEqual(['changed', [at('x/volume')]])
   })
 })
@@ -139,11 +154,18 @@ describe('a backup', () => {
 
   it('lists the links that lead out of the root, also as a delta', async () => {
     await put('site/a')
-    const links = { 'site/uploads': '/mnt/uploads', 'site/up': '../../sibling', 'site/b': 'a', c: at('site/a'), d: '../root/site' }
+    const links = {
+      'site/uploads': '/mnt/uploads',
+      'site/up': '../../sibling',
+      'site/b': 'a',
+      c: at('site/a'),
+      d: '../root/site',
+    }
     for (const [name, target] of Object.entries(links)) await symlink(target, at(name))
     const full = await takeAfter()
     const names = [`site/up -> ${dir}/sibling`, 'site/uploads -> /mnt/uploads']
-    for (const { omissions } of [full, await takeAfter(full)]) expect(omissions).toMatchObject([{ cause: 'unsupported', names }])
+    for (const { omissions } of [full, await takeAfter(full)])
+      expect(omissions).toMatchObject([{ cause: 'unsupported', names }])
   })
 
   it('reads a file again that was changed through a mapping, even if that mapping has ended', async () => {
@@ -172,19 +194,26 @@ memory[0:1] = b'2'`
     expect(deltas.map(({ consistency }) => consistency['unreadFiles'])).toEqual([1, 0])
   })
 
-  it.runIf(process.getuid?.() === 0)('lists a new mount once, and warns about a missing mount until it is back', async () => {
-    await put('a')
-    const first = await takeAfter()
-    await mountTmpfs('volume')
-    const mounted = await takeAfter(first)
-    expect(omissionLines(mounted.omissions)).toEqual([expect.stringMatching(/^left out \(any files that are hidden .*\): volume$/)])
-    execFileSync('umount', [at('volume')])
-    const missing = await takeAfter(await takeAfter(mounted))
-    expect(omissionLines(missing.omissions)).toEqual([expect.stringMatching(/^warning: .* no longer mounted\): volume\. Mount/)])
-    await mountTmpfs('volume')
-    await put('volume/theirs')
-    expect((await takeAfter(missing)).omissions).toEqual([])
-    await (await restoreOver(missing)).swap()
-    expect(await text('volume/theirs')).toBe('volume/theirs')
-  })
+  it.runIf(process.getuid?.() === 0)(
+    'lists a new mount once, and warns about a missing mount until it is back',
+    async () => {
+      await put('a')
+      const first = await takeAfter()
+      await mountTmpfs('volume')
+      const mounted = await takeAfter(first)
+      expect(omissionLines(mounted.omissions)).toEqual([
+        expect.stringMatching(/^left out \(any files that are hidden .*\): volume$/),
+      ])
+      execFileSync('umount', [at('volume')])
+      const missing = await takeAfter(await takeAfter(mounted))
+      expect(omissionLines(missing.omissions)).toEqual([
+        expect.stringMatching(/^warning: .* no longer mounted\): volume\. Mount/),
+      ])
+      await mountTmpfs('volume')
+      await put('volume/theirs')
+      expect((await takeAfter(missing)).omissions).toEqual([])
+      await (await restoreOver(missing)).swap()
+      expect(await text('volume/theirs')).toBe('volume/theirs')
+    },
+  )
 })

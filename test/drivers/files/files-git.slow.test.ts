@@ -1,6 +1,6 @@
 /**
- * Tests backups of a folder in a git repository. The git state is recorded, and changes are optionally committed and pushed, excluding
- * secrets.
+ * Tests backups of a folder in a git repository. The git state is recorded, and changes are optionally committed and
+ * pushed, excluding secrets.
  */
 import { chmod, mkdir, mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -10,7 +10,14 @@ import { filesSource } from '../../../src/drivers/files/config.ts'
 import { driver as filesDriver } from '../../../src/drivers/files/driver.ts'
 import { run } from '../../../src/util/process/run.ts'
 import { warningsOf } from '../../support/warnings.ts'
-import { contextFor, nextRequest, openRepository, openTestSource, type Repository, takePoint } from '../../conformance/driver.ts'
+import {
+  contextFor,
+  nextRequest,
+  openRepository,
+  openTestSource,
+  type Repository,
+  takePoint,
+} from '../../conformance/driver.ts'
 
 let dir: string
 let root: string
@@ -31,9 +38,16 @@ beforeEach(async () => {
 })
 afterEach(() => rm(dir, { recursive: true, force: true }))
 
-const ana = { GIT_AUTHOR_NAME: 'ana', GIT_AUTHOR_EMAIL: 'ana@x', GIT_COMMITTER_NAME: 'ana', GIT_COMMITTER_EMAIL: 'ana@x' }
+const ana = {
+  GIT_AUTHOR_NAME: 'ana',
+  GIT_AUTHOR_EMAIL: 'ana@x',
+  GIT_COMMITTER_NAME: 'ana',
+  GIT_COMMITTER_EMAIL: 'ana@x',
+}
 const git = async (...args: string[]) =>
-  (await run({ program: 'git', args: ['-C', join(dir, 'checkout'), '-c', 'safe.directory=*', ...args], env: ana })).stdout.trim()
+  (
+    await run({ program: 'git', args: ['-C', join(dir, 'checkout'), '-c', 'safe.directory=*', ...args], env: ana })
+  ).stdout.trim()
 const put = async (name: string, text = name) => {
   await mkdir(join(root, name, '..'), { recursive: true })
   await writeFile(join(root, name), text)
@@ -121,18 +135,23 @@ describe('with git.commit', () => {
     await git('remote', 'add', 'origin', join(dir, 'nowhere'))
     await put('app.yml', 'two')
     const manifest = await take({ git: { commit: true, push: 'origin' } })
-    expect(manifest.warnings).toEqual([{ id: 'step-failed', message: expect.stringMatching(/^Cannot push the commit to origin: /) }])
+    expect(manifest.warnings).toEqual([
+      { id: 'step-failed', message: expect.stringMatching(/^Cannot push the commit to origin: /) },
+    ])
     expect(manifest.inventory?.['git']).toMatchObject({ changed: 0 })
   })
 
-  it.runIf(process.getuid?.() === 0)('keeps the file ownership if it runs as root in the repository of another user', async () => {
-    await chmod(dir, 0o755)
-    await run({ program: 'chown', args: ['-R', 'nobody', join(dir, 'checkout')] })
-    await put('app.yml', 'two')
-    await run({ program: 'chown', args: ['-R', 'nobody', join(dir, 'checkout')] })
-    const manifest = await take({ git: { commit: true } })
-    expect(manifest.inventory?.['git']).toMatchObject({ branch: 'main', changed: 0 })
-    const strangers = await run({ program: 'find', args: [join(dir, 'checkout'), '!', '-user', 'nobody'] })
-    expect(strangers.stdout).toBe('')
-  })
+  it.runIf(process.getuid?.() === 0)(
+    'keeps the file ownership if it runs as root in the repository of another user',
+    async () => {
+      await chmod(dir, 0o755)
+      await run({ program: 'chown', args: ['-R', 'nobody', join(dir, 'checkout')] })
+      await put('app.yml', 'two')
+      await run({ program: 'chown', args: ['-R', 'nobody', join(dir, 'checkout')] })
+      const manifest = await take({ git: { commit: true } })
+      expect(manifest.inventory?.['git']).toMatchObject({ branch: 'main', changed: 0 })
+      const strangers = await run({ program: 'find', args: [join(dir, 'checkout'), '!', '-user', 'nobody'] })
+      expect(strangers.stdout).toBe('')
+    },
+  )
 })

@@ -42,7 +42,9 @@ describe('a restore in place', () => {
     await rename(root, `${root}-old`)
     await mkdir(root)
     await expect(live().check(requestFor(manifest), fingerprint)).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
-    await expect(live().commit(requestFor(manifest), fingerprint, undefined)).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
+    await expect(live().commit(requestFor(manifest), fingerprint, undefined)).rejects.toMatchObject({
+      code: 'CONFIRM_MISMATCH',
+    })
   })
 
   it('swaps the whole folder if the source excludes nothing, and keeps the old folder', async () => {
@@ -73,15 +75,9 @@ describe('a restore in place', () => {
     const { swap } = await restoreOver(manifest, {}, driver)
     const { keptAs = '' } = await swap()
     expect((await stat(root)).ino).toBe(ino)
-    expect(await Promise.all(['a', 'b', 'c/d', '.env', 'c/server.key', 'run/app.sock.txt', 'new/x'].map(text))).toEqual([
-      'a',
-      'b',
-      'c/d',
-      '.env',
-      'c/server.key',
-      'run/app.sock.txt',
-      undefined,
-    ])
+    expect(await Promise.all(['a', 'b', 'c/d', '.env', 'c/server.key', 'run/app.sock.txt', 'new/x'].map(text))).toEqual(
+      ['a', 'b', 'c/d', '.env', 'c/server.key', 'run/app.sock.txt', undefined],
+    )
     expect(await text('token')).toContain('ghp_')
     expect(await readFile(join(keptAs, 'a'), 'utf8')).toBe('changed')
     expect(await readFile(join(keptAs, 'new/x'), 'utf8')).toBe('new/x')
@@ -132,7 +128,9 @@ describe('a restore in place', () => {
       'was-file',
       'was-folder/x',
     ])
-    const kept = await Promise.all(['deep/in/c', 'was-file/now-folder', 'was-folder'].map((name) => readFile(join(keptAs, name), 'utf8')))
+    const kept = await Promise.all(
+      ['deep/in/c', 'was-file/now-folder', 'was-folder'].map((name) => readFile(join(keptAs, name), 'utf8')),
+    )
     expect(kept).toEqual(['changed', 'was-file/now-folder', 'now a file'])
   })
 
@@ -193,7 +191,10 @@ describe('a restore in place', () => {
       // Simulate a crash: the old folder has been renamed, and the staging directory has not.
       const stagingDir = `${root}_restore_${manifest.id}`
       const kept = `${root}_pre_restore_20260101_000000`
-      await writeFile(join(stagingDir, 'swapping.json'), JSON.stringify({ method: 'rename', keptDir: kept, confirmed: confirm }))
+      await writeFile(
+        join(stagingDir, 'swapping.json'),
+        JSON.stringify({ method: 'rename', keptDir: kept, confirmed: confirm }),
+      )
       await rename(root, kept)
       expect(staged).toBeDefined()
       if (end === 'finished') await swap()
@@ -300,7 +301,10 @@ describe('a diff', () => {
 describe('a restore into another folder', () => {
   let runs = 0
   const into = (folder: string, manifest: Manifest, options: DriverRestoreOptions = {}) =>
-    driverOf().restore(contextFor(), manifest, source(), { dir: scratchDir(`into-${++runs}`), options: { into: folder, ...options } })
+    driverOf().restore(contextFor(), manifest, source(), {
+      dir: scratchDir(`into-${++runs}`),
+      options: { into: folder, ...options },
+    })
 
   it('creates the folder and is idempotent', async () => {
     await fillTree(root)

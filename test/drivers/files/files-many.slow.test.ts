@@ -14,7 +14,10 @@ const HEAP = ['--max-old-space-size=28', '--max-semi-space-size=2']
 it('backs up many small files with a heap that is too small to hold their names', { timeout: 600_000 }, async () => {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-many-'))
   try {
-    const { stdout } = await run({ program: process.execPath, args: [...HEAP, PROBE, join(dir, 'root'), String(FILES)] })
+    const { stdout } = await run({
+      program: process.execPath,
+      args: [...HEAP, PROBE, join(dir, 'root'), String(FILES)],
+    })
     const { files, mebibytes } = JSON.parse(stdout) as { files: number; mebibytes: number }
     expect(files).toBe(FILES)
     expect(mebibytes).toBeLessThan(250)

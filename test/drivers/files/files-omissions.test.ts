@@ -7,7 +7,18 @@ import { describeRestorePreview } from '../../../activities/restore/describe-pre
 import { createOmissions, excludedBy, isDegrading, omissionLines } from '../../../src/core/points/omissions.ts'
 import { parseTarMessages } from '../../../src/drivers/files/tar.ts'
 import { contextFor } from '../../conformance/driver.ts'
-import { diff, driverOf, live, put, requestFor, restoreOver, root, take, text, useFolder } from '../../support/files/in-place.ts'
+import {
+  diff,
+  driverOf,
+  live,
+  put,
+  requestFor,
+  restoreOver,
+  root,
+  take,
+  text,
+  useFolder,
+} from '../../support/files/in-place.ts'
 
 useFolder()
 
@@ -16,7 +27,9 @@ it('lists every path that it skipped, and only the default secret filter degrade
   await utimes(join(root, 'app/old'), 1, 1)
   const server = createServer()
   await new Promise<void>((resolve) => server.listen(join(root, 'app/socket'), resolve))
-  const { omissions } = await take(driverOf({ include: ['/app'], exclude: ['cache'], maxAge: '2d' })).finally(() => server.close())
+  const { omissions } = await take(driverOf({ include: ['/app'], exclude: ['cache'], maxAge: '2d' })).finally(() =>
+    server.close(),
+  )
   expect(omissionLines(omissions)).toEqual([
     expect.stringMatching(/^warning: left out \(the name suggests a secret\): app\/pitch.key\. .*secrets\.allow/),
     'left out (excluded by the setting exclude): app/cache/',
@@ -65,7 +78,8 @@ it('the request for confirmation names the omissions', async () => {
 
 it('bounds and escapes the names, and keeps the counts exact', () => {
   const omissions = createOmissions()
-  for (let index = 0; index < 10_000; index++) omissions.add(excludedBy(`setting${index % 100}`), [`a\n${'b'.repeat(1000)}`])
+  for (let index = 0; index < 10_000; index++)
+    omissions.add(excludedBy(`setting${index % 100}`), [`a\n${'b'.repeat(1000)}`])
   omissions.add({ id: 'late', cause: 'vanished', reason: 'late' }, ['last'])
   const list = omissions.list()
   expect(list.reduce((sum, { count }) => sum + count, 0)).toBe(10_001)

@@ -1,4 +1,6 @@
-/** Tests that a restore gives files to the accounts with the recorded names, on a machine whose accounts have other IDs. */
+/**
+ * Tests that a restore gives files to the accounts with the recorded names, on a machine whose accounts have other IDs.
+ */
 import { spawnSync } from 'node:child_process'
 import { createReadStream } from 'node:fs'
 import { chmod, chown, lchown, link, lstat, readFile, symlink, writeFile } from 'node:fs/promises'
@@ -36,7 +38,8 @@ const UNUSED_ID = 4_000_123
 const canMount = spawnSync('unshare', ['--mount', 'true']).status === 0
 
 const shell = (script: string) => run({ program: 'bash', args: ['-e', '-c', script] })
-const listOwners = (tree: string) => Promise.all(PATHS.map((path) => lstat(join(tree, path)).then(({ uid, gid }) => `${uid}:${gid}`)))
+const listOwners = (tree: string) =>
+  Promise.all(PATHS.map((path) => lstat(join(tree, path)).then(({ uid, gid }) => `${uid}:${gid}`)))
 const all = (owner: string) => PATHS.map(() => owner)
 const restore = (manifest: Manifest, options: DriverRestoreOptions = {}) =>
   driverOf().restore(contextFor(), manifest, source(), { dir: scratchDir('new'), options })
@@ -50,7 +53,10 @@ async function setOwner(id: number): Promise<void> {
 async function takeAs(id: number, name: string | null): Promise<Manifest> {
   await setOwner(id)
   const manifest = await take()
-  return { ...manifest, consistency: { ...manifest.consistency, owners: { user: { [id]: name }, group: { [id]: name } } } }
+  return {
+    ...manifest,
+    consistency: { ...manifest.consistency, owners: { user: { [id]: name }, group: { [id]: name } } },
+  }
 }
 
 // Debian has the users and groups daemon with the ID 1, and bin with the ID 2.
@@ -64,19 +70,26 @@ describe.runIf(process.getuid?.() === 0)('the owners of files', () => {
   it('are recorded by name', async () => {
     await setOwner(1)
     await chown(root, UNUSED_ID, 2)
-    expect((await take()).consistency['owners']).toEqual({ user: { 1: 'daemon', [UNUSED_ID]: null }, group: { 1: 'daemon', 2: 'bin' } })
+    expect((await take()).consistency['owners']).toEqual({
+      user: { 1: 'daemon', [UNUSED_ID]: null },
+      group: { 1: 'daemon', 2: 'bin' },
+    })
   })
 
-  it.each([1, UNUSED_ID])('are restored by name to a new instance, which passes the verification (old ID %i)', async (id) => {
-    const manifest = await takeAs(id, 'bin')
-    const { target, warnings } = await restore(manifest)
-    expect([await listOwners(target.connection), warnings]).toEqual([all('2:2'), []])
-    expect((await lstat(join(target.connection, 'app/program'))).mode & 0o7777).toBe(0o4755)
-    const verify = async () => failures(await driverOf().verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))
-    expect(await verify()).toEqual([])
-    await chown(join(target.connection, 'app'), id, id)
-    expect(await verify()).toMatchObject([{ name: 'modes and owners' }])
-  })
+  it.each([1, UNUSED_ID])(
+    'are restored by name to a new instance, which passes the verification (old ID %i)',
+    async (id) => {
+      const manifest = await takeAs(id, 'bin')
+      const { target, warnings } = await restore(manifest)
+      expect([await listOwners(target.connection), warnings]).toEqual([all('2:2'), []])
+      expect((await lstat(join(target.connection, 'app/program'))).mode & 0o7777).toBe(0o4755)
+      const verify = async () =>
+        failures(await driverOf().verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))
+      expect(await verify()).toEqual([])
+      await chown(join(target.connection, 'app'), id, id)
+      expect(await verify()).toMatchObject([{ name: 'modes and owners' }])
+    },
+  )
 
   it.each([{}, { parts: ['app/program', 'app/hard link', 'app/symlink'] }])(
     'are restored by name into a folder with %j',
@@ -95,18 +108,23 @@ describe.runIf(process.getuid?.() === 0)('the owners of files', () => {
     expect(await diff(manifest)).toMatchObject({ changed: 0 })
   })
 
-  it.each([1, UNUSED_ID])('get an unused ID if their name is missing, and the warnings repair that (old ID %i)', async (id) => {
-    const manifest = await takeAs(id, 'holdfast-missing')
-    const into = join(dir, 'into')
-    const warnings = warningsOf(await restore(manifest, { into }))
-    const { uid, gid } = await lstat(into)
-    await expect(shell(`getent passwd ${uid} || getent group ${gid}`)).rejects.toThrow()
-    expect(warnings).toEqual(['user', 'group'].map((kind) => expect.stringContaining(`the ${kind} holdfast-missing does not exist`)))
-    for (const warning of warnings) await shell(warning.replace(/.* run: /, '').replace('holdfast-missing', 'bin'))
-    expect(await listOwners(into)).toEqual(all('2:2'))
-    expect((await live().preview(requestFor(manifest))).limits).toHaveLength(2)
-    expect((await live().stage(requestFor(manifest))).warnings).toHaveLength(2)
-  })
+  it.each([1, UNUSED_ID])(
+    'get an unused ID if their name is missing, and the warnings repair that (old ID %i)',
+    async (id) => {
+      const manifest = await takeAs(id, 'holdfast-missing')
+      const into = join(dir, 'into')
+      const warnings = warningsOf(await restore(manifest, { into }))
+      const { uid, gid } = await lstat(into)
+      await expect(shell(`getent passwd ${uid} || getent group ${gid}`)).rejects.toThrow()
+      expect(warnings).toEqual(
+        ['user', 'group'].map((kind) => expect.stringContaining(`the ${kind} holdfast-missing does not exist`)),
+      )
+      for (const warning of warnings) await shell(warning.replace(/.* run: /, '').replace('holdfast-missing', 'bin'))
+      expect(await listOwners(into)).toEqual(all('2:2'))
+      expect((await live().preview(requestFor(manifest))).limits).toHaveLength(2)
+      expect((await live().stage(requestFor(manifest))).warnings).toHaveLength(2)
+    },
+  )
 
   it('keep an ID that had no name, with a warning if an account has it now', async () => {
     expect((await restore(await takeAs(UNUSED_ID, null))).warnings).toEqual([])
@@ -115,7 +133,9 @@ describe.runIf(process.getuid?.() === 0)('the owners of files', () => {
     expect(warnings?.[0]?.message).toMatch(/user ID 1 had no name.*belongs to daemon.*chown -Rh --from=1 /)
   })
 
-  /** Returns a function that runs a script on a machine where daemon and bin have swapped their IDs, and sys is missing. */
+  /**
+   * Returns a function that runs a script on a machine where daemon and bin have swapped their IDs, and sys is missing.
+   */
   async function openOtherMachine() {
     const mounts: string[] = []
     for (const name of ['passwd', 'group']) {
@@ -125,18 +145,22 @@ describe.runIf(process.getuid?.() === 0)('the owners of files', () => {
       await writeFile(join(dir, name), text)
       mounts.push(`mount --bind ${join(dir, name)} /etc/${name}`)
     }
-    return (script: string) => run({ program: 'unshare', args: ['--mount', 'bash', '-e', '-c', [...mounts, script].join('\n')] })
+    return (script: string) =>
+      run({ program: 'unshare', args: ['--mount', 'bash', '-e', '-c', [...mounts, script].join('\n')] })
   }
 
-  it.runIf(canMount)('are restored by name by the commands of an offline restore, which report a missing name', async () => {
-    await setOwner(1)
-    await put('other')
-    await chown(join(root, 'other'), 3, 0)
-    const { next } = await restoreFiles(await take(), source(), { into: join(dir, 'offline'), onProgress() {} })
-    const { stdout } = await (await openOtherMachine())(next.join('\n'))
-    expect(await listOwners(join(dir, 'offline/tree'))).toEqual(all('2:2'))
-    expect(stdout).toMatch(/^The user sys is missing.*useradd.*\n$/)
-  })
+  it.runIf(canMount)(
+    'are restored by name by the commands of an offline restore, which report a missing name',
+    async () => {
+      await setOwner(1)
+      await put('other')
+      await chown(join(root, 'other'), 3, 0)
+      const { next } = await restoreFiles(await take(), source(), { into: join(dir, 'offline'), onProgress() {} })
+      const { stdout } = await (await openOtherMachine())(next.join('\n'))
+      expect(await listOwners(join(dir, 'offline/tree'))).toEqual(all('2:2'))
+      expect(stdout).toMatch(/^The user sys is missing.*useradd.*\n$/)
+    },
+  )
 
   it.runIf(canMount)('have the same digest of an ACL on a machine with other IDs', async () => {
     /** Grants read access to the ID 1 and write access to the ID 2, or the reverse, in the kernel's format. */
@@ -151,7 +175,8 @@ describe.runIf(process.getuid?.() === 0)('the owners of files', () => {
     setAcl('\x02', '\x04')
     await shell(`${archive}/changed.tar`)
     await (await openOtherMachine())(`${archive}/new.tar`)
-    const readDigest = async (name: string) => (await Array.fromAsync(readTar(createReadStream(join(dir, name)))))[0]?.member?.attributes
+    const readDigest = async (name: string) =>
+      (await Array.fromAsync(readTar(createReadStream(join(dir, name)))))[0]?.member?.attributes
     expect(await readDigest('new.tar')).toBe(await readDigest('old.tar'))
     expect(await readDigest('changed.tar')).not.toBe(await readDigest('old.tar'))
   })

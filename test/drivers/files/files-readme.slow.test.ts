@@ -5,7 +5,13 @@ import { join } from 'node:path'
 import { expect, it } from 'vitest'
 import { parse } from 'yaml'
 import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
-import { runLedger, ledgerCommandLine, ledgerCommands, ledgerContents, TOKEN } from '../../../scripts/sources/command.ts'
+import {
+  runLedger,
+  ledgerCommandLine,
+  ledgerCommands,
+  ledgerContents,
+  TOKEN,
+} from '../../../scripts/sources/command.ts'
 import { listManualSteps, restoreFiles } from '../../../src/restore/download/plain-files.ts'
 import { sourceSchema } from '../../../src/config/schema.ts'
 import type { Manifest } from '../../../src/core/records/schemas.ts'
@@ -67,11 +73,15 @@ it('the documented commands restore a tree and its index with age, zstd and tar'
   await expectManualRestore(delta)
 })
 
-/** Restores the recovery point by following docs/format.md and the README, and by the commands that an offline restore prints. */
+/**
+ * Restores the recovery point by following docs/format.md and the README, and by the commands that an offline restore
+ * prints.
+ */
 async function expectManualRestore(manifest: Manifest): Promise<void> {
   const folder = join(dir, manifest.id)
   await mkdir(join(folder, 'data/tree.tar'), { recursive: true })
-  for (const { key } of manifest.artifacts) await writeFile(join(dir, ...key.split('/').slice(3)), await repository.store.get(key))
+  for (const { key } of manifest.artifacts)
+    await writeFile(join(dir, ...key.split('/').slice(3)), await repository.store.get(key))
   await writeFile(join(folder, 'manifest.json'), JSON.stringify(manifest))
   await copyFile(repository.identity.file, join(folder, 'identity.txt'))
   await shell([`cd ${manifest.id}`, await commandOf('unpack'), blocks('files', 'sh restore')[0] ?? 'exit 1'].join('\n'))
@@ -88,34 +98,37 @@ async function expectManualRestore(manifest: Manifest): Promise<void> {
   expect(await describeTree(join(into, 'tree'))).toBe(expected)
 }
 
-it.runIf(lookUpProgram('gpg') !== undefined)('the documented commands restore a GPG-encrypted tree with the keyring', async () => {
-  await fillTree(root)
-  const home = join(dir, 'g')
-  await mkdir(home, { mode: 0o700 })
-  const env = { GNUPGHOME: home }
-  try {
-    await run({
-      program: 'gpg',
-      args: ['--batch', '--passphrase', '', '--quick-generate-key', 'team@x.org', 'default', 'default', 'never'],
-      env,
-    })
-    const driver = openTestSource(
-      filesDriver,
-      filesSource.parse({ driver: 'files', repository: 'hot', root, gpg: { recipients: ['team@x.org'], home } }),
-    )
-    const manifest = await takePoint(driver, repository, nextRequest())
-    await fetchAll(manifest)
-    await mkdir(join(dir, 'restored'))
-    await shell(blocks('files', 'sh gpg')[0] ?? 'exit 1', env)
-    expect(await describeTree(join(dir, 'restored'))).toBe(await describeTree(root))
-    const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-    for (const artifact of manifest.artifacts) await source.toFile(artifact, join(dir, artifact.part))
-    await shell(listManualSteps(manifest, dir).join('\n'), env)
-    expect(await describeTree(join(dir, 'tree'))).toBe(await describeTree(root))
-  } finally {
-    await run({ program: 'gpgconf', args: ['--kill', 'all'], env })
-  }
-})
+it.runIf(lookUpProgram('gpg') !== undefined)(
+  'the documented commands restore a GPG-encrypted tree with the keyring',
+  async () => {
+    await fillTree(root)
+    const home = join(dir, 'g')
+    await mkdir(home, { mode: 0o700 })
+    const env = { GNUPGHOME: home }
+    try {
+      await run({
+        program: 'gpg',
+        args: ['--batch', '--passphrase', '', '--quick-generate-key', 'team@x.org', 'default', 'default', 'never'],
+        env,
+      })
+      const driver = openTestSource(
+        filesDriver,
+        filesSource.parse({ driver: 'files', repository: 'hot', root, gpg: { recipients: ['team@x.org'], home } }),
+      )
+      const manifest = await takePoint(driver, repository, nextRequest())
+      await fetchAll(manifest)
+      await mkdir(join(dir, 'restored'))
+      await shell(blocks('files', 'sh gpg')[0] ?? 'exit 1', env)
+      expect(await describeTree(join(dir, 'restored'))).toBe(await describeTree(root))
+      const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
+      for (const artifact of manifest.artifacts) await source.toFile(artifact, join(dir, artifact.part))
+      await shell(listManualSteps(manifest, dir).join('\n'), env)
+      expect(await describeTree(join(dir, 'tree'))).toBe(await describeTree(root))
+    } finally {
+      await run({ program: 'gpgconf', args: ['--kill', 'all'], env })
+    }
+  },
+)
 
 it('the documented commands pipe a command backup into the restore program of the store', async () => {
   await runLedger('init', root)

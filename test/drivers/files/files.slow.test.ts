@@ -1,4 +1,17 @@
-import { chmod, lstat, lutimes, mkdir, mkdtemp, readFile, rm, stat, symlink, unlink, utimes, writeFile } from 'node:fs/promises'
+import {
+  chmod,
+  lstat,
+  lutimes,
+  mkdir,
+  mkdtemp,
+  readFile,
+  rm,
+  stat,
+  symlink,
+  unlink,
+  utimes,
+  writeFile,
+} from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
@@ -22,7 +35,8 @@ import {
 } from '../../conformance/driver.ts'
 import { describeTree, fillTree, removeAttribute, setAttribute } from '../../support/files/tree.ts'
 
-const configOf = (more: Partial<FilesSourceConfig> & { root: string }) => filesSource.parse({ driver: 'files', repository: 'hot', ...more })
+const configOf = (more: Partial<FilesSourceConfig> & { root: string }) =>
+  filesSource.parse({ driver: 'files', repository: 'hot', ...more })
 
 const inTree =
   (name: string, act: (file: string) => Promise<unknown>) =>
@@ -47,7 +61,8 @@ async function openHarness(): Promise<DriverHarness> {
   await mkdir(root)
   await fillTree(root)
   // Use whole seconds, because Node cannot set timestamps with nanosecond precision.
-  for (const name of ['binary', 'zero', '-dash', 'current.yml', '.']) await lutimes(join(root, name), 1_700_000_000, 1_700_000_000)
+  for (const name of ['binary', 'zero', '-dash', 'current.yml', '.'])
+    await lutimes(join(root, name), 1_700_000_000, 1_700_000_000)
   const scratchRoot = join(dir, 'scratch')
   await mkdir(scratchRoot)
   return {
@@ -175,26 +190,29 @@ describe('with GPG', () => {
     openTestSource(filesDriver, filesSource.parse({ driver: 'files', repository: 'hot', root, ...(gpg && { gpg }) }))
   const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 
-  it.runIf(present)('records GPG in the manifest, verifies with the secret key, and throws KEY_MISSING without it', async () => {
-    const driver = driverOf({ recipients: [TEAM], home })
-    expect((await driver.preflight(contextFor())).checks.filter(({ ok }) => !ok)).toEqual([])
-    const manifest = await takePoint(driver, repository, nextRequest())
-    expect(manifest.artifacts).toMatchObject([
-      { part: 'tree.tar.zst.gpg', inner: 'gpg', innerRecipients: [TEAM], encryption: 'age' },
-      { part: 'index.jsonl.zst.gpg', inner: 'gpg', encryption: 'age' },
-    ])
-    const { target } = await driver.restore(contextFor(), manifest, source(), { dir: join(dir, 'restored') })
-    expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual([])
-    expect(await describeTree(target.connection)).toBe(await describeTree(root))
+  it.runIf(present)(
+    'records GPG in the manifest, verifies with the secret key, and throws KEY_MISSING without it',
+    async () => {
+      const driver = driverOf({ recipients: [TEAM], home })
+      expect((await driver.preflight(contextFor())).checks.filter(({ ok }) => !ok)).toEqual([])
+      const manifest = await takePoint(driver, repository, nextRequest())
+      expect(manifest.artifacts).toMatchObject([
+        { part: 'tree.tar.zst.gpg', inner: 'gpg', innerRecipients: [TEAM], encryption: 'age' },
+        { part: 'index.jsonl.zst.gpg', inner: 'gpg', encryption: 'age' },
+      ])
+      const { target } = await driver.restore(contextFor(), manifest, source(), { dir: join(dir, 'restored') })
+      expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual([])
+      expect(await describeTree(target.connection)).toBe(await describeTree(root))
 
-    const stranger = join(dir, 'stranger')
-    await mkdir(stranger, { mode: 0o700 })
-    const other = driverOf({ recipients: [TEAM], home: stranger })
-    await expect(other.restore(contextFor(), manifest, source(), { dir: join(dir, 'other') })).rejects.toMatchObject({
-      code: 'KEY_MISSING',
-      next: expect.stringContaining('secret key'),
-    })
-  })
+      const stranger = join(dir, 'stranger')
+      await mkdir(stranger, { mode: 0o700 })
+      const other = driverOf({ recipients: [TEAM], home: stranger })
+      await expect(other.restore(contextFor(), manifest, source(), { dir: join(dir, 'other') })).rejects.toMatchObject({
+        code: 'KEY_MISSING',
+        next: expect.stringContaining('secret key'),
+      })
+    },
+  )
 
   it.runIf(present)('fails preflight if a recipient is not in the keyring', async () => {
     const { checks } = await driverOf({ recipients: ['nobody@example.org'], home }).preflight(contextFor())

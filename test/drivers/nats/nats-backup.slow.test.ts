@@ -34,7 +34,8 @@ beforeEach(async () => {
   return () => nats.close()
 })
 
-const add = async (name: string, more: Partial<StreamConfig> = {}) => nats.jsm.streams.add({ name, subjects: [`${name}.>`], ...more })
+const add = async (name: string, more: Partial<StreamConfig> = {}) =>
+  nats.jsm.streams.add({ name, subjects: [`${name}.>`], ...more })
 const send = async (subject: string, count: number, more: Record<string, string> = {}) => {
   for (let number = 1; number <= count; number += 1) {
     const own = headers()
@@ -45,8 +46,8 @@ const send = async (subject: string, count: number, more: Record<string, string>
 const state = async (name: string) => (await nats.jsm.streams.info(name)).state
 
 /**
- * Runs a backup. `meanwhile` maps artifact parts to actions that run just before the part is stored, while its snapshot is in progress.
- * The backup waits for `onChunk` after each chunk of a snapshot.
+ * Runs a backup. `meanwhile` maps artifact parts to actions that run just before the part is stored, while its snapshot
+ * is in progress. The backup waits for `onChunk` after each chunk of a snapshot.
  */
 async function take(
   meanwhile: Record<string, () => Promise<unknown>> = {},
@@ -57,7 +58,12 @@ async function take(
   const context = contextFor()
   const { versions } = await by.preflight(context)
   const prefix = `holdfast/v1/orders/${request.id}/data/`
-  const sink = createArtifactSink({ store: repository.store, prefix, attempt: 1, recipients: [repository.identity.recipient] })
+  const sink = createArtifactSink({
+    store: repository.store,
+    prefix,
+    attempt: 1,
+    recipients: [repository.identity.recipient],
+  })
   const disturbed: ArtifactSink = {
     ...sink,
     async storeChunked(part) {
@@ -72,10 +78,17 @@ async function take(
 
 const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 
-async function restoreAndVerify(manifest: Manifest, tamper: (dir: string) => Promise<unknown> = async () => {}, parts?: string[]) {
+async function restoreAndVerify(
+  manifest: Manifest,
+  tamper: (dir: string) => Promise<unknown> = async () => {},
+  parts?: string[],
+) {
   const dir = join(root, manifest.id)
   try {
-    const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir, ...(parts && { options: { parts } }) })
+    const { target } = await driver.restore(contextFor(), manifest, artifacts(), {
+      dir,
+      ...(parts && { options: { parts } }),
+    })
     await tamper(dir)
     return await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
   } finally {
@@ -110,7 +123,9 @@ describe('a stream that changes during the backup', () => {
   it('is verified only by a count range, with a warning, if it exceeds digestUpTo', async () => {
     const manifest = await take({ 'BUSY/snapshot': disturb }, nats.driver({ digestUpTo: '1kB' }))
     expect(manifest.inventory?.['stream BUSY']).not.toHaveProperty('content')
-    expect(manifest.warnings).toEqual([{ id: 'source-changed', message: expect.stringMatching(/BUSY: up to \d+ messages were deleted/) }])
+    expect(manifest.warnings).toEqual([
+      { id: 'source-changed', message: expect.stringMatching(/BUSY: up to \d+ messages were deleted/) },
+    ])
     expect(failures(await restoreAndVerify(manifest))).toEqual([])
     const purge = (dir: string) => withScratch({ dir }, (js) => js.request('STREAM.PURGE.BUSY', {}))
     expect(failures(await restoreAndVerify(manifest, purge)).map(({ name }) => name)).toEqual(['stream BUSY'])
@@ -132,7 +147,12 @@ describe('a stream that changes during the backup', () => {
     }
     await work(10)
     const manifest = await take({ 'BUSY/snapshot': () => work(20) })
-    expect(manifest.inventory?.['consumer BUSY/w']).toMatchObject({ ackFloor: 10, ackFloorUpTo: 30, delivered: 10, deliveredUpTo: 30 })
+    expect(manifest.inventory?.['consumer BUSY/w']).toMatchObject({
+      ackFloor: 10,
+      ackFloorUpTo: 30,
+      delivered: 10,
+      deliveredUpTo: 30,
+    })
     expect(failures(await restoreAndVerify(manifest))).toEqual([])
   })
 })
@@ -150,23 +170,28 @@ describe('a subject that is overwritten during the snapshot', () => {
     for (const key of [0, KEYS - 2, KEYS - 1]) await put(key, 'new')
   }
   const expectAllKeys = (dir: string) =>
-    withScratch({ dir }, async (js) => expect((await streamInfo(js, 'KEYS')).state).toMatchObject({ num_subjects: KEYS, messages: KEYS }))
+    withScratch({ dir }, async (js) =>
+      expect((await streamInfo(js, 'KEYS')).state).toMatchObject({ num_subjects: KEYS, messages: KEYS }),
+    )
 
   it.each([
     { storage: StorageType.File, digestUpTo: '256MB' },
     { storage: StorageType.Memory, digestUpTo: '0B' },
-  ])('is restored in place with its new revision ($storage, digestUpTo $digestUpTo)', async ({ storage, digestUpTo }) => {
-    await fill({ max_msgs_per_subject: 1, storage })
-    const manifest = await take({ 'KEYS/snapshot': overwrite }, nats.driver({ digestUpTo }))
-    expect(failures(await restoreAndVerify(manifest, expectAllKeys))).toEqual([])
-    const readLast = () => nats.ask((js) => findMessage(js, 'KEYS', { last_by_subj: `KEYS.${KEYS - 1}` }))
-    const original = await readLast()
-    await nats.jsm.streams.purge('KEYS')
-    const live = bindInPlace(driver, repository, join(root, manifest.id))
-    await live.commit(manifest, await live.fingerprint())
-    expect(await state('KEYS')).toMatchObject({ num_subjects: KEYS, messages: KEYS })
-    expect(await readLast()).toEqual(original)
-  })
+  ])(
+    'is restored in place with its new revision ($storage, digestUpTo $digestUpTo)',
+    async ({ storage, digestUpTo }) => {
+      await fill({ max_msgs_per_subject: 1, storage })
+      const manifest = await take({ 'KEYS/snapshot': overwrite }, nats.driver({ digestUpTo }))
+      expect(failures(await restoreAndVerify(manifest, expectAllKeys))).toEqual([])
+      const readLast = () => nats.ask((js) => findMessage(js, 'KEYS', { last_by_subj: `KEYS.${KEYS - 1}` }))
+      const original = await readLast()
+      await nats.jsm.streams.purge('KEYS')
+      const live = bindInPlace(driver, repository, join(root, manifest.id))
+      await live.commit(manifest, await live.fingerprint())
+      expect(await state('KEYS')).toMatchObject({ num_subjects: KEYS, messages: KEYS })
+      expect(await readLast()).toEqual(original)
+    },
+  )
 
   it('displaces no other key from a stream that is nearly full', async () => {
     await fill({ max_msgs_per_subject: 1, max_bytes: 100e6 })
@@ -183,7 +208,8 @@ describe('a subject that is overwritten during the snapshot', () => {
   it('fails the verification if it is missing, even without a digest', async () => {
     await fill({ max_msgs_per_subject: 1 })
     const manifest = await take({ 'KEYS/snapshot': overwrite }, nats.driver({ digestUpTo: '0B' }))
-    const drop = (dir: string) => withScratch({ dir }, (js) => js.request('STREAM.PURGE.KEYS', { filter: `KEYS.${KEYS - 1}` }))
+    const drop = (dir: string) =>
+      withScratch({ dir }, (js) => js.request('STREAM.PURGE.KEYS', { filter: `KEYS.${KEYS - 1}` }))
     expect(failures(await restoreAndVerify(manifest, drop))).toMatchObject([
       { name: 'stream KEYS', actual: expect.stringContaining('missing subjects 1') },
     ])
@@ -225,7 +251,10 @@ describe('a subject that is overwritten during the snapshot', () => {
 
 describe('an object store', () => {
   const NAMES = Array.from({ length: 20 }, (_, number) => `object-${number}`)
-  /** The first object exceeds the server's send window, so the server reads the others only after the backup has consumed it. */
+  /**
+   * The first object exceeds the server's send window, so the server reads the others only after the backup has
+   * consumed it.
+   */
   async function fill() {
     const os = await nats.js.views.os('o')
     await os.putBlob({ name: 'large' }, randomBytes(20e6))
@@ -237,7 +266,8 @@ describe('an object store', () => {
     await live.stage(manifest)
     return live.commit(manifest, await live.fingerprint())
   }
-  const countChunks = async (nuid = '') => (await nats.jsm.streams.info('OBJ_o', { subjects_filter: `$O.o.C.${nuid}` })).state.subjects
+  const countChunks = async (nuid = '') =>
+    (await nats.jsm.streams.info('OBJ_o', { subjects_filter: `$O.o.C.${nuid}` })).state.subjects
 
   it('has the data of objects that are replaced again while the backup reads their replacement', async () => {
     const os = await fill()
@@ -254,7 +284,8 @@ describe('an object store', () => {
     expect(interruptions).toBeGreaterThan(0)
     expect(manifest.omissions).toEqual([])
     await restoreInPlace(manifest)
-    for (const name of NAMES) expect(Object.values((await countChunks((await os.info(name))?.nuid)) ?? {}), name).toEqual([2])
+    for (const name of NAMES)
+      expect(Object.values((await countChunks((await os.info(name))?.nuid)) ?? {}), name).toEqual([2])
     expect(contents.get('object-19')?.equals((await os.getBlob('object-19')) ?? Buffer.alloc(0))).toBe(true)
   })
 
@@ -302,7 +333,10 @@ it('records streams that are deleted during the backup as omissions, and backs u
     await send(`${name}.x`, 10)
   }
   const { jsm } = nats
-  const manifest = await take({ 'B/snapshot': () => jsm.streams.delete('A'), 'C/snapshot': () => jsm.streams.delete('C') })
+  const manifest = await take({
+    'B/snapshot': () => jsm.streams.delete('A'),
+    'C/snapshot': () => jsm.streams.delete('C'),
+  })
   // Streams are backed up in reverse order.
   expect(manifest.omissions).toContainEqual(expect.objectContaining({ cause: 'vanished', names: ['C', 'A'] }))
   expect(Object.keys(manifest.inventory ?? {})).toEqual(['stream B'])
@@ -319,7 +353,10 @@ it('keeps streams with similar, long or unusual names separate', async () => {
   expect(failures(await restoreAndVerify(manifest))).toEqual([])
   expect(manifest.artifacts).toHaveLength(3 * names.length)
   const dir = join(root, 'named')
-  const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir, options: { parts: ['A1', 'Ünïcødé'] } })
+  const { target } = await driver.restore(contextFor(), manifest, artifacts(), {
+    dir,
+    options: { parts: ['A1', 'Ünïcødé'] },
+  })
   expect(target.database).toBe('A1, Ünïcødé')
   await driver.destroy({ dir })
 })
@@ -332,7 +369,11 @@ it('selects streams by include and exclude, and fails preflight if a pattern mat
   expect(manifest.inventory?.['stream KV_settings']).toMatchObject({ holds: 'key-value bucket settings' })
   const misspelt = nats.driver({ streams: { include: ['ORDER', 'AUDIT'] } })
   const { checks } = await misspelt.preflight(contextFor())
-  expect(checks.find(({ name }) => name === 'streams')).toMatchObject({ ok: false, required: true, detail: 'no stream matches ORDER' })
+  expect(checks.find(({ name }) => name === 'streams')).toMatchObject({
+    ok: false,
+    required: true,
+    detail: 'no stream matches ORDER',
+  })
 })
 
 it('verifies a backup whose messages have since expired by max_age or a per-message TTL', async () => {
@@ -340,7 +381,13 @@ it('verifies a backup whose messages have since expired by max_age or a per-mess
   const seconds = 30
   await add('SHORT', { max_age: seconds * 1e9 })
   await nats.ask((js) =>
-    js.request('STREAM.CREATE.TTL', { name: 'TTL', subjects: ['TTL.>'], storage: 'file', retention: 'limits', allow_msg_ttl: true }),
+    js.request('STREAM.CREATE.TTL', {
+      name: 'TTL',
+      subjects: ['TTL.>'],
+      storage: 'file',
+      retention: 'limits',
+      allow_msg_ttl: true,
+    }),
   )
   await send('TTL.stays', 10)
   await send('TTL.goes', 10, { 'Nats-TTL': `${seconds}s` })
@@ -366,7 +413,10 @@ it('verifies sealed, size-limited, work queue and interest streams on the scratc
   // Without consumers, an interest stream advances its sequence but retains no messages.
   await send('IDLE.x', 3)
   await nats.ask(async (js) =>
-    js.request('STREAM.UPDATE.LARGE', { ...(await js.request<{ config: object }>('STREAM.INFO.LARGE')).config, sealed: true }),
+    js.request('STREAM.UPDATE.LARGE', {
+      ...(await js.request<{ config: object }>('STREAM.INFO.LARGE')).config,
+      sealed: true,
+    }),
   )
   const checks = await restoreAndVerify(await take())
   expect(failures(checks)).toEqual([])
@@ -389,7 +439,8 @@ it('restores deleted key-value and object buckets byte for byte', async () => {
   const again = await js.views.kv('k')
   expect(Buffer.from((await again.get('key'))?.value ?? [])).toEqual(bytes)
   const history: string[] = []
-  for await (const entry of await again.history({ key: 'key' })) history.push(Buffer.from(entry.value).toString('latin1'))
+  for await (const entry of await again.history({ key: 'key' }))
+    history.push(Buffer.from(entry.value).toString('latin1'))
   expect(history).toEqual(['one', 'two', bytes.toString('latin1')])
   expect(Buffer.from((await (await js.views.os('o')).getBlob('large')) ?? []).equals(large)).toBe(true)
 })

@@ -23,7 +23,8 @@ beforeEach(async () => {
 })
 
 const backUp = () => takePoint(nats.driver(), repository, nextRequest())
-const createStream = (config: object) => nats.ask((js) => js.request('STREAM.CREATE.S', { name: 'S', subjects: ['s.>'], ...config }))
+const createStream = (config: object) =>
+  nats.ask((js) => js.request('STREAM.CREATE.S', { name: 'S', subjects: ['s.>'], ...config }))
 const findLast = (subject: string) => nats.ask((js) => findMessage(js, 'S', { last_by_subj: subject }))
 
 async function restore(manifest: Manifest): Promise<string> {
@@ -53,18 +54,30 @@ it('names the watchers that must restart, in the preview and in the result', asy
   watcher.stop()
 })
 
-it.each(['file', 'memory'])('keeps message schedules running in %s storage, including overdue ones', async (storage) => {
-  await createStream({ storage, allow_msg_schedules: true, allow_msg_ttl: true })
-  await publish('s.repeat', { 'Nats-Schedule': '@every 1s', 'Nats-Schedule-Target': 's.tick', 'Nats-Schedule-TTL': '1h' })
-  await publish('s.once', { 'Nats-Schedule': `@at ${new Date(Date.now() + 3_000).toISOString()}`, 'Nats-Schedule-Target': 's.alarm' })
-  const manifest = await backUp()
-  await expect.poll(() => findLast('s.alarm')).toBeDefined()
+it.each(['file', 'memory'])(
+  'keeps message schedules running in %s storage, including overdue ones',
+  async (storage) => {
+    await createStream({ storage, allow_msg_schedules: true, allow_msg_ttl: true })
+    await publish('s.repeat', {
+      'Nats-Schedule': '@every 1s',
+      'Nats-Schedule-Target': 's.tick',
+      'Nats-Schedule-TTL': '1h',
+    })
+    await publish('s.once', {
+      'Nats-Schedule': `@at ${new Date(Date.now() + 3_000).toISOString()}`,
+      'Nats-Schedule-Target': 's.alarm',
+    })
+    const manifest = await backUp()
+    await expect.poll(() => findLast('s.alarm')).toBeDefined()
 
-  await restore(manifest)
-  const { state } = await nats.jsm.streams.info('S')
-  await expect.poll(async () => (await findLast('s.tick'))?.seq ?? 0, { timeout: 15_000 }).toBeGreaterThan(state.last_seq)
-  await expect.poll(() => findLast('s.alarm')).toBeDefined()
-})
+    await restore(manifest)
+    const { state } = await nats.jsm.streams.info('S')
+    await expect
+      .poll(async () => (await findLast('s.tick'))?.seq ?? 0, { timeout: 15_000 })
+      .toBeGreaterThan(state.last_seq)
+    await expect.poll(() => findLast('s.alarm')).toBeDefined()
+  },
+)
 
 it('reports keys that expired since the backup without a delete marker', async () => {
   await createStream({ allow_msg_ttl: true, subject_delete_marker_ttl: 3_600e9, max_msgs_per_subject: 1 })

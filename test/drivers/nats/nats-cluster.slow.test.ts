@@ -12,7 +12,14 @@ import { natsSource } from '../../../src/drivers/nats/config.ts'
 import type { Source } from '../../../src/drivers/source.ts'
 import { forEachConcurrently } from '../../../src/util/concurrency/parallel.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
-import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
+import {
+  contextFor,
+  failures,
+  nextRequest,
+  openRepository,
+  type Repository,
+  takePoint,
+} from '../../conformance/driver.ts'
 import { bindInPlace } from '../../support/bound-in-place.ts'
 import { natsDriver } from '../../support/nats.ts'
 
@@ -37,7 +44,12 @@ beforeAll(async () => {
   const urls = servers.map(({ url }) => url)
   nc = await connect({ servers: urls })
   jsm = await nc.jetstreamManager({ timeout: 60_000, checkAPI: false })
-  const config = natsSource.parse({ driver: 'nats', repository: 'hot', servers: urls, programs: { server: findProgram('nats-server') } })
+  const config = natsSource.parse({
+    driver: 'nats',
+    repository: 'hot',
+    servers: urls,
+    programs: { server: findProgram('nats-server') },
+  })
   driver = natsDriver(config)
 })
 afterAll(async () => {
@@ -67,7 +79,11 @@ it('verifies streams with three replicas on one server, and restores them in pla
     ['A', 3],
     ['A', 1],
   ] as const)
-    await jsm.consumers.add(stream, { durable_name: `w${replicas}`, ack_policy: AckPolicy.Explicit, num_replicas: replicas })
+    await jsm.consumers.add(stream, {
+      durable_name: `w${replicas}`,
+      ack_policy: AckPolicy.Explicit,
+      num_replicas: replicas,
+    })
   await jsm.streams.add({ name: 'INTEREST', subjects: ['i.>'], num_replicas: 3, retention: RetentionPolicy.Interest })
   await jsm.consumers.add('INTEREST', { durable_name: 'all', ack_policy: AckPolicy.Explicit, num_replicas: 3 })
   for (let number = 1; number <= 5; number += 1) await js.publish('i.x', `${number}`)
@@ -102,7 +118,12 @@ it('verifies streams with three replicas on one server, and restores them in pla
   await expect.poll(async () => (await jsm.consumers.info('PLAIN', 'inherits')).num_pending).toBe(5)
   const next = await (await js.consumers.get('A', 'w3')).next({ expires: 60_000 })
   expect(next?.seq).toBe(3)
-  expect((await jsm.streams.list().next()).map((info) => info.config.name).sort()).toEqual(['A', 'INTEREST', 'ONE', 'PLAIN'])
+  expect((await jsm.streams.list().next()).map((info) => info.config.name).sort()).toEqual([
+    'A',
+    'INTEREST',
+    'ONE',
+    'PLAIN',
+  ])
 })
 
 it('restores every key of a replicated bucket that was overwritten during the backup', async () => {
@@ -129,12 +150,16 @@ it('restores every key of a replicated bucket that was overwritten during the ba
 it('backs up and restores the rest if a server is lost, and replaces an offline stream', async () => {
   const isReady = (request: Promise<unknown>) => request.then(Boolean, () => false)
   const impatient = await nc.jetstreamManager({ checkAPI: false })
-  await expect.poll(() => isReady(impatient.streams.add({ name: 'REST', num_replicas: 3 })), { timeout: 120_000 }).toBe(true)
-  for (const { config } of await jsm.streams.list().next()) if (config.name !== 'REST') await jsm.streams.delete(config.name)
+  await expect
+    .poll(() => isReady(impatient.streams.add({ name: 'REST', num_replicas: 3 })), { timeout: 120_000 })
+    .toBe(true)
+  for (const { config } of await jsm.streams.list().next())
+    if (config.name !== 'REST') await jsm.streams.delete(config.name)
   await jsm.consumers.add('REST', { durable_name: 'replicated', ack_policy: AckPolicy.Explicit })
   const lost = (await jsm.streams.add({ name: 'LOST' })).cluster?.leader ?? ''
   const single = { durable_name: 'single', ack_policy: AckPolicy.Explicit, num_replicas: 1 }
-  while ((await jsm.consumers.add('REST', single)).cluster?.leader !== lost) await jsm.consumers.delete('REST', 'single')
+  while ((await jsm.consumers.add('REST', single)).cluster?.leader !== lost)
+    await jsm.consumers.delete('REST', 'single')
   const publish = (name: string, text: string) =>
     expect.poll(() => isReady(nc.jetstream().publish(name, text, { msgID: text })), { timeout: 120_000 }).toBe(true)
   for (const name of ['REST', 'LOST']) await publish(name, 'good')

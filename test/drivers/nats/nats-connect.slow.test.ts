@@ -36,11 +36,17 @@ const start = async (options: NatsOptions): Promise<NatsServer> => {
 }
 
 /**
- * Runs preflight and returns the detail of the streams check, or the error. The server has no streams, so a successful connection returns
- * `CONNECTED`.
+ * Runs preflight and returns the detail of the streams check, or the error. The server has no streams, so a successful
+ * connection returns `CONNECTED`.
  */
 async function preflight(servers: string[], more: Record<string, unknown> = {}) {
-  const config = natsSource.parse({ driver: 'nats', repository: 'hot', servers, programs: { server: findProgram('nats-server') }, ...more })
+  const config = natsSource.parse({
+    driver: 'nats',
+    repository: 'hot',
+    servers,
+    programs: { server: findProgram('nats-server') },
+    ...more,
+  })
   const driver = natsDriver(config)
   return driver.preflight(contextFor()).then(
     ({ checks }) => checks.find(({ name }) => name === 'streams')?.detail,
@@ -55,7 +61,11 @@ describe('credentials', () => {
     expect(await preflight([url], { user: 'holdfast', password: SECRET })).toBe(CONNECTED)
     for (const more of [{ user: 'holdfast', password: `${SECRET}!` }, { token: `${SECRET}!` }, {}]) {
       const error = await preflight([url], more)
-      expect(error).toMatchObject({ code: 'SOURCE_UNFIT', retryable: false, message: expect.stringContaining('rejects the credentials') })
+      expect(error).toMatchObject({
+        code: 'SOURCE_UNFIT',
+        retryable: false,
+        message: expect.stringContaining('rejects the credentials'),
+      })
       expect(JSON.stringify([(error as Error).message, error])).not.toContain(SECRET)
     }
   })
@@ -74,7 +84,9 @@ describe('credentials', () => {
 
   it('validates the TLS certificate against the configured CA file', async () => {
     const { caFile, certFile, keyFile } = await createCertificate(dir)
-    const { port } = await start({ config: `tls { cert_file: ${JSON.stringify(certFile)}, key_file: ${JSON.stringify(keyFile)} }` })
+    const { port } = await start({
+      config: `tls { cert_file: ${JSON.stringify(certFile)}, key_file: ${JSON.stringify(keyFile)} }`,
+    })
     const url = `tls://127.0.0.1:${port}`
     expect(await preflight([url], { tls: { caFile } })).toBe(CONNECTED)
     expect(await preflight([url])).toMatchObject({ code: 'SOURCE_UNREACHABLE' })
@@ -164,12 +176,18 @@ describe('the README of the NATS driver', () => {
 
   it('shows a valid configuration', () => {
     const { sources } = parse(block('yaml')) as { sources: Record<string, unknown> }
-    expect(sourceSchema.parse(sources['events'])).toMatchObject({ driver: 'nats', schedules: { scheduled: { calendar: 'hourly' } } })
+    expect(sourceSchema.parse(sources['events'])).toMatchObject({
+      driver: 'nats',
+      schedules: { scheduled: { calendar: 'hourly' } },
+    })
   })
 
   it('lists permissions that are sufficient for a backup', async () => {
     const account = `authorization { users: [{ user: holdfast, password: secret, permissions: { ${block('conf')} } }] }`
-    const server = await startNats({ dir: join(dir, 'rights'), config: account.replace(' }] }', ' }, { user: all, password: all }] }') })
+    const server = await startNats({
+      dir: join(dir, 'rights'),
+      config: account.replace(' }] }', ' }, { user: all, password: all }] }'),
+    })
     try {
       const nc = await connect({ servers: server.url, user: 'all', pass: 'all' })
       await (await nc.jetstreamManager({ timeout: 60_000 })).streams.add({ name: 'ORDERS', subjects: ['orders.>'] })

@@ -64,7 +64,8 @@ describe('a restore in place of streams', () => {
     const { state } = await info(stream)
     const { jsm } = nats
     const all: string[] = []
-    for (let seq = state.first_seq; seq <= state.last_seq; seq += 1) all.push((await jsm.streams.getMessage(stream, { seq })).string())
+    for (let seq = state.first_seq; seq <= state.last_seq; seq += 1)
+      all.push((await jsm.streams.getMessage(stream, { seq })).string())
     return all
   }
   const openLive = (more: Record<string, unknown> = {}) => bind(nats.driver(more))
@@ -140,11 +141,17 @@ describe('a restore in place of streams', () => {
       ['1', '2', '3'],
       ['1', '2', '3'],
     ])
-    await expect(restore({ parts: ['C'] })).rejects.toMatchObject({ code: 'INPUT_INVALID', next: expect.stringContaining('A, B') })
+    await expect(restore({ parts: ['C'] })).rejects.toMatchObject({
+      code: 'INPUT_INVALID',
+      next: expect.stringContaining('A, B'),
+    })
   })
 
   it('restores only missing streams in mode empty, and rejects mode upsert', async () => {
-    await expect(restore({ mode: 'empty' })).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('A, B') })
+    await expect(restore({ mode: 'empty' })).rejects.toMatchObject({
+      code: 'SOURCE_UNFIT',
+      message: expect.stringContaining('A, B'),
+    })
     await nats.jsm.streams.delete('A')
     await restore({ mode: 'empty', parts: ['A'] })
     expect(await texts('A')).toEqual(['1', '2', '3'])
@@ -174,7 +181,8 @@ describe('a restore in place of streams', () => {
 
   it('is refused if the artifacts belong to a different stream', async () => {
     const point = structuredClone(manifest)
-    for (const artifact of point.artifacts) artifact.part = artifact.part.replace(/^[AB]/, (name) => (name === 'A' ? 'B' : 'A'))
+    for (const artifact of point.artifacts)
+      artifact.part = artifact.part.replace(/^[AB]/, (name) => (name === 'A' ? 'B' : 'A'))
     const confirm = await live.fingerprint()
     await expect(live.commit(point, confirm)).rejects.toMatchObject({ code: 'INTEGRITY' })
     expect([await texts('A'), await texts('B')].map(({ length }) => length)).toEqual([5, 3])
@@ -182,7 +190,8 @@ describe('a restore in place of streams', () => {
 
   it('is refused if the server is older than the server that took the snapshot', async () => {
     const newer = structuredClone(manifest)
-    for (const stream of Object.values(newer.consistency['streams'] as Record<string, { version: string }>)) stream.version = '2.99.0'
+    for (const stream of Object.values(newer.consistency['streams'] as Record<string, { version: string }>))
+      stream.version = '2.99.0'
     await expect(live.check(newer, await live.fingerprint())).rejects.toMatchObject({
       code: 'VERSION_UNFIT',
       next: expect.stringContaining('2.99.0'),
@@ -191,7 +200,8 @@ describe('a restore in place of streams', () => {
 
   it('is refused if the worker has too little disk space', async () => {
     const huge = structuredClone(manifest)
-    for (const stream of Object.values(huge.consistency['streams'] as Record<string, { bytes: number }>)) stream.bytes = 1e17
+    for (const stream of Object.values(huge.consistency['streams'] as Record<string, { bytes: number }>))
+      stream.bytes = 1e17
     await expect(live.check(huge, await live.fingerprint())).rejects.toMatchObject({ code: 'SPACE_SHORT' })
   })
 
@@ -262,9 +272,14 @@ describe('a restore in place of streams', () => {
       part: 'A/backup.json',
       role: 'stream-config',
       required: true,
-      bytes: Buffer.from(JSON.stringify({ config: { name: 'A', subjects: ['a.>'], of_a_newer_server: true }, state: {} })),
+      bytes: Buffer.from(
+        JSON.stringify({ config: { name: 'A', subjects: ['a.>'], of_a_newer_server: true }, state: {} }),
+      ),
     })
-    const point = { ...manifest, artifacts: manifest.artifacts.map((artifact) => (artifact === answer ? altered : artifact)) }
+    const point = {
+      ...manifest,
+      artifacts: manifest.artifacts.map((artifact) => (artifact === answer ? altered : artifact)),
+    }
     await expect(live.commit(point, confirm)).rejects.toThrow('unknown field "of_a_newer_server"')
     expect(await texts('A')).toHaveLength(5)
   })
@@ -305,7 +320,11 @@ describe('a restore in place of streams', () => {
       const { jsm } = nats
       await jsm.streams.add({ name: 'MIRROR', mirror: { name: 'A' } })
       await expect.poll(async () => (await info('MIRROR')).state.last_seq).toBe(5)
-      await expect(restore()).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'MIRROR', next: expect.stringContaining('MIRROR') })
+      await expect(restore()).rejects.toMatchObject({
+        code: 'SOURCE_UNFIT',
+        object: 'MIRROR',
+        next: expect.stringContaining('MIRROR'),
+      })
       expect(await texts('A')).toHaveLength(5)
     })
   })

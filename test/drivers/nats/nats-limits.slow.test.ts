@@ -20,9 +20,13 @@ afterAll(async () => {
   for (const path of [dir, repository.dir]) await rm(path, { recursive: true, force: true })
 })
 
-const accountWith = (limits: string) => `accounts { APP { jetstream { ${limits} }, users [{ user: app }] } }\nno_auth_user: app`
+const accountWith = (limits: string) =>
+  `accounts { APP { jetstream { ${limits} }, users [{ user: app }] } }\nno_auth_user: app`
 
-/** Starts a server for the current test. `restore` runs the steps of the workflow, including the full verification of the staged data. */
+/**
+ * Starts a server for the current test. `restore` runs the steps of the workflow, including the full verification of
+ * the staged data.
+ */
 async function openServer(config = '', jetstream = '') {
   const nats = await openNats({ config, jetstream })
   onTestFinished(() => nats.close())
@@ -34,7 +38,8 @@ async function openServer(config = '', jetstream = '') {
     info,
     request,
     add: (name: string, more: object = {}) => request(`STREAM.CREATE.${name}`, { name, ...more }),
-    update: async (name: string, more: object) => request(`STREAM.UPDATE.${name}`, { ...(await info(name)).config, ...more }),
+    update: async (name: string, more: object) =>
+      request(`STREAM.UPDATE.${name}`, { ...(await info(name)).config, ...more }),
     addConsumer: (name: string, durable_name: string, more: object = {}) =>
       request(`CONSUMER.DURABLE.CREATE.${name}.${durable_name}`, {
         stream_name: name,
@@ -66,11 +71,19 @@ it.each([
   ['max_msg_size', {}, { max_msg_size: 1024 }],
   ['max_consumers', {}, { max_consumers: 1 }],
   ['max_bytes and max_msgs with discard new', {}, { max_bytes: 200, max_msgs: 2, discard: 'new' }],
-  ['max_msgs_per_subject with discard new', {}, { max_msgs_per_subject: 2, discard: 'new', discard_new_per_subject: true }],
+  [
+    'max_msgs_per_subject with discard new',
+    {},
+    { max_msgs_per_subject: 2, discard: 'new', discard_new_per_subject: true },
+  ],
   ['consumer_limits', {}, { consumer_limits: { inactive_threshold: 900e9, max_ack_pending: 2000 } }],
   ['sealed', {}, { sealed: true }],
   ['max_msg_size in memory', { storage: 'memory', retention: 'interest' }, { max_msg_size: 16 }],
-  ['a subject transform and compression', { first_seq: 100 }, { subject_transform: { src: 'a.*', dest: 'b.$1' }, compression: 's2' }],
+  [
+    'a subject transform and compression',
+    { first_seq: 100 },
+    { subject_transform: { src: 'a.*', dest: 'b.$1' }, compression: 's2' },
+  ],
 ])('restores a stream that got %s after its messages were stored', async (_, created, changed) => {
   const server = await openServer()
   await server.add('A', { subjects: ['a.*'], ...created })
@@ -93,7 +106,12 @@ describe('a restore in place', () => {
     ['more than half of max_file_store', '', 'max_file_store: 10MB', { max_bytes: 6 * MB }],
     ['all of max_file_store', '', 'max_file_store: 10MB', { max_bytes: 10 * MB }],
     ['more than half of max_memory_store', '', 'max_memory_store: 10MB', { max_bytes: 6 * MB, storage: 'memory' }],
-    ['all of an account with max_bytes_required', accountWith('max_file: 10MB, max_bytes_required: true'), '', { max_bytes: 10 * MB }],
+    [
+      'all of an account with max_bytes_required',
+      accountWith('max_file: 10MB, max_bytes_required: true'),
+      '',
+      { max_bytes: 10 * MB },
+    ],
     ['the only stream that its account allows', accountWith('max_streams: 1'), '', {}],
   ])('replaces or recreates a stream that takes %s', async (_, config, jetstream, settings) => {
     const server = await openServer(config, jetstream)
@@ -117,20 +135,23 @@ describe('a restore in place', () => {
     ['max_ack_pending of the server', '', 'limits { max_ack_pending: 100 }', /max ack pending exceeds/],
     ['max_request_batch', '', 'limits { max_request_batch: 10 }', /max request batch exceeds/],
     ['disk_max_stream_bytes', accountWith('disk_max_stream_bytes: 5MB'), '', /stream max bytes/],
-  ])('changes nothing and names the cause if %s is too low for the recovery point', async (_, config, jetstream, message) => {
-    const [source, target] = [await openServer(), await openServer(config, jetstream)]
-    await source.add('A', { max_bytes: 5 * MB })
-    await source.add('B', { max_bytes: 6 * MB })
-    for (const name of ['one', 'two']) await source.addConsumer('B', name, { max_batch: 20 })
-    await source.send('B', 'x'.repeat(100_000))
-    for (const name of ['A', 'B']) await target.add(name, { max_bytes: MB })
-    await target.send('B', '1', '2')
-    const before = await target.describeStreams()
-    const restoring = target.restore(await source.backUp())
-    await expect(restoring).rejects.toThrow(message)
-    await expect(restoring).rejects.toMatchObject({ retryable: false })
-    expect(await target.describeStreams()).toEqual(before)
-  })
+  ])(
+    'changes nothing and names the cause if %s is too low for the recovery point',
+    async (_, config, jetstream, message) => {
+      const [source, target] = [await openServer(), await openServer(config, jetstream)]
+      await source.add('A', { max_bytes: 5 * MB })
+      await source.add('B', { max_bytes: 6 * MB })
+      for (const name of ['one', 'two']) await source.addConsumer('B', name, { max_batch: 20 })
+      await source.send('B', 'x'.repeat(100_000))
+      for (const name of ['A', 'B']) await target.add(name, { max_bytes: MB })
+      await target.send('B', '1', '2')
+      const before = await target.describeStreams()
+      const restoring = target.restore(await source.backUp())
+      await expect(restoring).rejects.toThrow(message)
+      await expect(restoring).rejects.toMatchObject({ retryable: false })
+      expect(await target.describeStreams()).toEqual(before)
+    },
+  )
 
   it('restores streams that have exchanged their subjects since the backup', async () => {
     const server = await openServer()
@@ -150,7 +171,9 @@ describe('a restore in place', () => {
     const [manifest, confirm] = [await server.backUp(), await server.live.fingerprint()]
     const countStreamsAfterCancel = async (phase: string) => {
       const context = contextFor((progress) => progress.phase === phase)
-      await expect(server.live.commit(manifest, confirm, null, { context })).rejects.toMatchObject({ code: 'CANCELLED' })
+      await expect(server.live.commit(manifest, confirm, null, { context })).rejects.toMatchObject({
+        code: 'CANCELLED',
+      })
       await server.live.rollback(manifest)
       return (await server.describeStreams()).length
     }
@@ -166,9 +189,12 @@ describe('a restore in place', () => {
       ['A', 'B'],
       ['A_SOURCED', 'B_MIRRORED'],
     ]
-    const readNewest = () => Array.fromAsync(followers, (name) => server.request(`STREAM.MSG.GET.${name}`, { last_by_subj: '*' }))
+    const readNewest = () =>
+      Array.fromAsync(followers, (name) => server.request(`STREAM.MSG.GET.${name}`, { last_by_subj: '*' }))
     const expectNewest = (seq: number, text: string) =>
-      expect.poll(readNewest, { timeout: 90_000 }).toMatchObject(followers.map(() => ({ message: { seq, data: btoa(text) } })))
+      expect
+        .poll(readNewest, { timeout: 90_000 })
+        .toMatchObject(followers.map(() => ({ message: { seq, data: btoa(text) } })))
     for (const name of origins) await server.add(name).then(() => server.send(name, '1', '2'))
     await server.add('A_SOURCED', { sources: [{ name: 'A' }] })
     await server.add('B_MIRRORED', { mirror: { name: 'B' } })

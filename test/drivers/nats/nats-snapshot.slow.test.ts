@@ -8,7 +8,13 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { AckPolicy, RetentionPolicy } from 'nats'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../../src/core/records/schemas.ts'
-import { findStream, type JetStream, listConsumers, type StreamConfig, streamInfo } from '../../../src/drivers/nats/client.ts'
+import {
+  findStream,
+  type JetStream,
+  listConsumers,
+  type StreamConfig,
+  streamInfo,
+} from '../../../src/drivers/nats/client.ts'
 import { loadStream, recreateMissingConsumers, RESTORE_MARKER_KEY } from '../../../src/drivers/nats/load-stream.ts'
 import { readJournal, writeJournal } from '../../../src/drivers/nats/restore-journal.ts'
 import { openSnapshot, type StreamSnapshot, type StreamSnapshotOptions } from '../../../src/drivers/nats/snapshot.ts'
@@ -28,7 +34,12 @@ afterAll(async () => {
 })
 
 /** Creates a stream of incompressible messages. */
-async function fill(name: string, messages: number, bytes: number, more: Partial<{ retention: RetentionPolicy }> = {}): Promise<void> {
+async function fill(
+  name: string,
+  messages: number,
+  bytes: number,
+  more: Partial<{ retention: RetentionPolicy }> = {},
+): Promise<void> {
   await nats.jsm.streams.add({ name, subjects: [`${name}.>`], ...more })
   for (let number = 0; number < messages; number += 1) await nats.js.publish(`${name}.x`, randomBytes(bytes))
 }
@@ -143,10 +154,15 @@ describe('a snapshot', () => {
 })
 
 describe('a subject without a subscriber', () => {
-  /** Returns a connection on which the server answers "no responders" to the data requests that `isRejected` selects by their number. */
+  /**
+   * Returns a connection on which the server answers "no responders" to the data requests that `isRejected` selects by
+   * their number.
+   */
   function withRejections(js: JetStream, isRejected: (number: number) => boolean): JetStream {
     let number = 0
-    return withDataRequest(js, (subject, ...rest) => js.nc.request(isRejected(++number) ? 'no.subscriber' : subject, ...rest))
+    return withDataRequest(js, (subject, ...rest) =>
+      js.nc.request(isRejected(++number) ? 'no.subscriber' : subject, ...rest),
+    )
   }
   let point: StreamSnapshot & { file: string }
   beforeAll(async () => {
@@ -154,7 +170,12 @@ describe('a subject without a subscriber', () => {
     point = await toFile('ROUTED')
   })
   const loadAs = (name: string, isRejected: (number: number) => boolean) => {
-    const options = { ...point, config: renameConfig(point.config, name), signal: new AbortController().signal, onBytes: () => {} }
+    const options = {
+      ...point,
+      config: renameConfig(point.config, name),
+      signal: new AbortController().signal,
+      onBytes: () => {},
+    }
     return nats.ask((js) => loadStream(withRejections(js, isRejected), options))
   }
 
@@ -197,10 +218,15 @@ describe('a failed snapshot restore', () => {
   }
   const shares = [0, 0.0001, 0.3, 0.7, 0.95, 0.9999]
 
-  it.each(shares)('throws INTEGRITY and leaves no partial stream if the snapshot is truncated at fraction %d', async (share) => {
-    expect(await restoreDamaged(whole.subarray(0, Math.floor(whole.length * share)))).toMatchObject({ code: 'INTEGRITY' })
-    expect(await nats.ask((js) => findStream(js, 'DAMAGED'))).toBeUndefined()
-  })
+  it.each(shares)(
+    'throws INTEGRITY and leaves no partial stream if the snapshot is truncated at fraction %d',
+    async (share) => {
+      expect(await restoreDamaged(whole.subarray(0, Math.floor(whole.length * share)))).toMatchObject({
+        code: 'INTEGRITY',
+      })
+      expect(await nats.ask((js) => findStream(js, 'DAMAGED'))).toBeUndefined()
+    },
+  )
 
   it.each(shares)('throws INTEGRITY and leaves no partial stream if a bit is flipped at fraction %d', async (share) => {
     const flipped = Buffer.from(whole)
@@ -227,7 +253,13 @@ describe('a failed snapshot restore', () => {
         await theirs
         return js.nc.request(...args)
       }
-      const options = { config, state: point.state, file: point.file, signal: new AbortController().signal, onBytes: () => {} }
+      const options = {
+        config,
+        state: point.state,
+        file: point.file,
+        signal: new AbortController().signal,
+        onBytes: () => {},
+      }
       return loadStream(withDataRequest(js, request), options)
     })
     await expect(racing).rejects.toThrow()

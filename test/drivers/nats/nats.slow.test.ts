@@ -19,7 +19,12 @@ const scratchRequest =
     })
 
 /** Creates a tampering that is undone by restoring the previous state of the stream. */
-function tampering(name: string, stream: string, red: RegExp, change: (target: RestoredInstance) => Promise<void>): Tampering {
+function tampering(
+  name: string,
+  stream: string,
+  red: RegExp,
+  change: (target: RestoredInstance) => Promise<void>,
+): Tampering {
   let undo = async () => {}
   return {
     name,
@@ -37,7 +42,10 @@ async function alterLast({ dir }: RestoredInstance): Promise<void> {
   await withScratch({ dir }, async (js) => {
     const { state } = await js.request<{ state: { last_seq: number } }>('STREAM.INFO.KV_settings')
     const last = { seq: state.last_seq }
-    const { message } = await js.request<{ message: { subject: string; data: string } }>('STREAM.MSG.GET.KV_settings', last)
+    const { message } = await js.request<{ message: { subject: string; data: string } }>(
+      'STREAM.MSG.GET.KV_settings',
+      last,
+    )
     await js.request('STREAM.MSG.DELETE.KV_settings', last)
     await publishInto(js, 'KV_settings', message.subject, 'other')
   })
@@ -66,7 +74,8 @@ async function leaks({ dir, connection }: RestoredInstance): Promise<string[]> {
     if (config.subjects?.some((subject) => !subject.startsWith('_holdfast.'))) found.push(`${config.name} listens`)
     if (config.max_age !== 0) found.push(`${config.name} forgets`)
   }
-  if (/(cluster|leafnodes|gateway) *[:{]/.test(await readFile(join(dir, 'server.conf'), 'utf8'))) found.push('it is joined to others')
+  if (/(cluster|leafnodes|gateway) *[:{]/.test(await readFile(join(dir, 'server.conf'), 'utf8')))
+    found.push('it is joined to others')
   return found
 }
 
@@ -92,22 +101,40 @@ async function openHarness(): Promise<DriverHarness> {
       ],
     },
     tamperings: [
-      tampering('one missing message', 'ORDERS', /^(stream|content) ORDERS$/, scratchRequest('STREAM.MSG.DELETE.ORDERS', { seq: 50 })),
+      tampering(
+        'one missing message',
+        'ORDERS',
+        /^(stream|content) ORDERS$/,
+        scratchRequest('STREAM.MSG.DELETE.ORDERS', { seq: 50 }),
+      ),
       tampering('one added message', 'ORDERS', /^stream ORDERS$/, ({ dir: folder }) =>
         withScratch({ dir: folder }, (js) => publishInto(js, 'ORDERS', 'orders.new.1', 'added')),
       ),
       tampering('one altered value', 'KV_settings', /^(stream|content) KV_settings$/, alterLast),
       tampering('a missing stream', 'JOBS', /^stream JOBS$/, scratchRequest('STREAM.DELETE.JOBS')),
-      tampering('a missing consumer', 'ORDERS', /^consumer ORDERS\/billing$/, scratchRequest('CONSUMER.DELETE.ORDERS.billing')),
+      tampering(
+        'a missing consumer',
+        'ORDERS',
+        /^consumer ORDERS\/billing$/,
+        scratchRequest('CONSUMER.DELETE.ORDERS.billing'),
+      ),
       tampering('a consumer that has gone on', 'ORDERS', /^consumer ORDERS\/shipping$/, ({ dir: folder }) =>
         withScratch({ dir: folder }, async (js) => {
-          await js.nc.request('$JS.API.CONSUMER.MSG.NEXT.ORDERS.shipping', JSON.stringify({ batch: 1 }), { noMux: true, timeout: 5_000 })
+          await js.nc.request('$JS.API.CONSUMER.MSG.NEXT.ORDERS.shipping', JSON.stringify({ batch: 1 }), {
+            noMux: true,
+            timeout: 5_000,
+          })
         }),
       ),
       {
         name: 'an added stream',
         red: /^no other streams$/,
-        change: scratchRequest('STREAM.CREATE.EXTRA', { name: 'EXTRA', subjects: ['extra'], storage: 'file', retention: 'limits' }),
+        change: scratchRequest('STREAM.CREATE.EXTRA', {
+          name: 'EXTRA',
+          subjects: ['extra'],
+          storage: 'file',
+          retention: 'limits',
+        }),
         undo: scratchRequest('STREAM.DELETE.EXTRA'),
       },
       tampering('another limit', 'CACHE', /^config CACHE$/, async ({ dir: folder }) =>

@@ -8,7 +8,11 @@ it('names the databases without a source once per server, unless a physical back
   const cluster = await createCluster({ dbname: 'orders' })
   onTestFinished(() => cluster.destroy())
   for (const name of ['users', 'forgotten']) await cluster.query(`create database ${name}`)
-  const logical = (database: string) => ({ driver: 'postgres-logical', connection: cluster.connection(database), repository: 'hot' })
+  const logical = (database: string) => ({
+    driver: 'postgres-logical',
+    connection: cluster.connection(database),
+    repository: 'hot',
+  })
   const sources = { orders: logical('orders'), users: logical('users') }
   const { config, configure } = await createAuditFixture({ sources })
   expect(await findDatabasesWithoutSource(config)).toEqual([

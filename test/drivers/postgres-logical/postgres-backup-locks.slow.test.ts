@@ -59,10 +59,16 @@ const withSink = (driver: Source, wrap: (sink: ArtifactSink) => Partial<Artifact
 
 const awaitLockWait = (application: string) => {
   const sql = `select from pg_locks join pg_stat_activity using (pid) where not granted and application_name like '${application}%'`
-  return until(async () => (await cluster.query(sql)).length > 0, { timeoutMs: 60_000, label: `${application} to wait for a lock` })
+  return until(async () => (await cluster.query(sql)).length > 0, {
+    timeoutMs: 60_000,
+    label: `${application} to wait for a lock`,
+  })
 }
 
-/** Lists the statements of a backup's sessions that wait for a lock, while another of its sessions has one on a user's relation. */
+/**
+ * Lists the statements of a backup's sessions that wait for a lock, while another of its sessions has one on a user's
+ * relation.
+ */
 const WAITS_SQL = `with own as (select l.pid, l.granted, a.query, a.query_start from pg_locks l join pg_stat_activity a using (pid)
     where application_name ~ '^holdfast \\S+ \\d' and l.relation >= 16384)
   select distinct w.query from own w where not w.granted and exists (select from own h where h.granted and h.pid <> w.pid)`
@@ -114,9 +120,10 @@ it.each([
   await refresher.query('begin; refresh materialized view totals')
   const backup = backUp(driver({ binDir }, tuning))
   const sql = `select from pg_locks where not granted and waitstart < now() - interval '1 s'`
-  await until(async () => (await cluster.query(sql)).length > 0, { timeoutMs: 20_000, label: 'pg_dump to keep waiting' }).finally(() =>
-    refresher.query('commit'),
-  )
+  await until(async () => (await cluster.query(sql)).length > 0, {
+    timeoutMs: 20_000,
+    label: 'pg_dump to keep waiting',
+  }).finally(() => refresher.query('commit'))
   await backup
   expect(new Set((await readFile(log, 'utf8')).match(/--snapshot=\S+/g)).size).toBe(1)
 })
@@ -129,7 +136,9 @@ describe('a delta reads a table with COPY, which locks no index,', () => {
     const base = await backUp(driver())
     const rebuilder = await open()
     const wrap = (sink: ArtifactSink): Partial<ArtifactSink> => ({
-      attachment: { read: () => rebuilder.query('begin; reindex index orders_pkey').then(() => sink.attachment?.read() ?? []) },
+      attachment: {
+        read: () => rebuilder.query('begin; reindex index orders_pkey').then(() => sink.attachment?.read() ?? []),
+      },
     })
     expect((await backUp(withSink(driver(), wrap), base)).consistency.pages?.readWhole).toEqual(reason)
   })
@@ -142,8 +151,10 @@ describe('a delta reads a table with COPY, which locks no index,', () => {
     await cluster.query('delete from orders where id % 4 = 0', database)
     const rebuilder = await open()
     let rebuilt: Promise<unknown> | undefined
-    const wasCancelled = async () => (await readFile(cluster.logFile, 'utf8')).includes('canceling statement due to user request')
-    // The upload stalls while the server has more rows to send than the socket holds. The server may notice a cancellation only after that.
+    const wasCancelled = async () =>
+      (await readFile(cluster.logFile, 'utf8')).includes('canceling statement due to user request')
+    // The upload stalls while the server has more rows to send than the socket holds. The server may notice a
+    // cancellation only after that.
     const wrap = (sink: ArtifactSink): Partial<ArtifactSink> => ({
       openChunked(part) {
         const writer = sink.openChunked(part)
@@ -155,9 +166,14 @@ describe('a delta reads a table with COPY, which locks no index,', () => {
           })
           const sql = `select from pg_stat_activity m, pg_locks l where not l.granted and m.query like 'select pg_cancel_backend%'
             and m.state = 'idle' and m.query_start > l.waitstart`
-          await until(async () => isRebuilt || (await cluster.query(sql)).length > 0, { timeoutMs: 60_000, label: 'the cancellation' })
+          await until(async () => isRebuilt || (await cluster.query(sql)).length > 0, {
+            timeoutMs: 60_000,
+            label: 'the cancellation',
+          })
         }
-        return part.part === 'database/pages' ? Object.assign(writer, { drain: () => (rebuilt ? drain() : stall()) }) : writer
+        return part.part === 'database/pages'
+          ? Object.assign(writer, { drain: () => (rebuilt ? drain() : stall()) })
+          : writer
       },
     })
     const delta = await backUp(withSink(driver(), wrap), base)
@@ -171,8 +187,12 @@ it('fails the attempt of an event store, instead of queuing behind a migration t
   const { open, database } = await startCase()
   await fillEventStore(cluster, database, 5)
   const migration = await open()
-  const driver = openLogicalSource(eventsConfig({ jobs: 1 }), cluster.connection(database), { settleMs: 50, splitSizes: SPLIT_SIZES })
-  // The dump stays paused until the migration has ended, like a dump of hours. The settings are stored before the event log is read.
+  const driver = openLogicalSource(eventsConfig({ jobs: 1 }), cluster.connection(database), {
+    settleMs: 50,
+    splitSizes: SPLIT_SIZES,
+  })
+  // The dump stays paused until the migration has ended, like a dump of hours. The settings are stored before the event
+  // log is read.
   const migrated = Promise.withResolvers<unknown>()
   const wrap = (sink: ArtifactSink): Partial<ArtifactSink> => ({
     openChunked: (part) => Object.assign(sink.openChunked(part), { drain: () => migrated.promise }),
@@ -206,7 +226,8 @@ it('never queues a reader behind a wait of its own sessions, under random migrat
   }
   // The application's own statements can deadlock with each other, and with a plain pg_dump.
   const ignoreDeadlock = (error: { code?: string }) => (error.code === '40P01' ? undefined : Promise.reject(error))
-  const migrate = () => migration.query(`${chooseStatement()}; ${random(2) ? 'commit; ' : ''}${chooseStatement()}`).catch(ignoreDeadlock)
+  const migrate = () =>
+    migration.query(`${chooseStatement()}; ${random(2) ? 'commit; ' : ''}${chooseStatement()}`).catch(ignoreDeadlock)
 
   let base: Manifest | undefined
   let completed = 0
@@ -214,15 +235,22 @@ it('never queues a reader behind a wait of its own sessions, under random migrat
     const [isFull, isParallel] = [round % 5 === 0, round % 4 === 3]
     let hasEnded = false
     const backUpOnce = async () => {
-      const manifest = await backUp(driver({}, isParallel ? { minParallelBytes: 100_000 } : {}), isFull ? undefined : base)
+      const manifest = await backUp(
+        driver({}, isParallel ? { minParallelBytes: 100_000 } : {}),
+        isFull ? undefined : base,
+      )
       if (isFull) base = manifest
       completed++
     }
     const read = async () => {
-      while (!hasEnded) await reader.query(`select count(*), pg_sleep(0.01) from ${TABLES[round % TABLES.length]}`).catch(ignoreDeadlock)
+      while (!hasEnded)
+        await reader
+          .query(`select count(*), pg_sleep(0.01) from ${TABLES[round % TABLES.length]}`)
+          .catch(ignoreDeadlock)
     }
     const migrateSeveralTimes = async () => {
-      for (let count = random(5); count >= 0; count--) await migration.query(`select pg_sleep(${random(200) / 1000})`).then(migrate)
+      for (let count = random(5); count >= 0; count--)
+        await migration.query(`select pg_sleep(${random(200) / 1000})`).then(migrate)
     }
     const waits = await recordWaits(() => {
       const backup = backUpOnce().finally(() => {

@@ -27,14 +27,17 @@ describe.each([15, 18] as const)('on PostgreSQL %i', (version) => {
     const balancer = createServer((client) => {
       const { port, address } = sessions !== undefined && isDiverted(sessions++) ? other : cluster
       const server = connect(port, address)
-      for (const socket of [client, server]) socket.on('error', () => {}).on('close', () => [client, server].map((end) => end.destroy()))
+      for (const socket of [client, server])
+        socket.on('error', () => {}).on('close', () => [client, server].map((end) => end.destroy()))
       client.pipe(server).pipe(client)
     }).listen(0, '127.0.0.1')
     onTestFinished(() => void balancer.close())
     await once(balancer, 'listening')
 
     const connection = `host=127.0.0.1 port=${(balancer.address() as AddressInfo).port} user=postgres dbname=postgres sslmode=disable`
-    const driver = driverOf({ binDir: cluster.binDir, skipPages, jobs: 1 }, connection, { splitSizes: { own: 32_768, object: 262_144 } })
+    const driver = driverOf({ binDir: cluster.binDir, skipPages, jobs: 1 }, connection, {
+      splitSizes: { own: 32_768, object: 262_144 },
+    })
     const backup: Source['backup'] = (...args) => {
       sessions = 0
       return driver.backup(...args)

@@ -5,7 +5,13 @@ import { afterAll, afterEach, beforeAll, expect, test, vi } from 'vitest'
 import { createCertificate } from '../../../scripts/toolbox/certificate.ts'
 import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { freePort } from '../../../scripts/toolbox/ports.ts'
-import { type Cluster, createAccessibleTempDir, createCluster, OS_USER, POSTGRES_BIN } from '../../../scripts/toolbox/postgres.ts'
+import {
+  type Cluster,
+  createAccessibleTempDir,
+  createCluster,
+  OS_USER,
+  POSTGRES_BIN,
+} from '../../../scripts/toolbox/postgres.ts'
 import { queryValue } from '../../../src/postgres/connection/client.ts'
 import { psqlEnvironment } from '../../../src/postgres/connection/session-settings.ts'
 import { run } from '../../../src/util/process/run.ts'
@@ -34,7 +40,10 @@ beforeAll(async () => {
   const { caFile, certFile, keyFile } = await createCertificate(dir, ['IP:127.0.0.1'])
   if (OS_USER) await run({ program: 'chown', args: [OS_USER, keyFile] })
   await writeFile(join(dir, 'index'), '')
-  await writeFile(join(dir, 'ca.cnf'), '[ca]\ndefault_ca=own\n[own]\ndatabase=index\ndefault_md=sha256\ndefault_crl_days=30\n')
+  await writeFile(
+    join(dir, 'ca.cnf'),
+    '[ca]\ndefault_ca=own\n[own]\ndatabase=index\ndefault_md=sha256\ndefault_crl_days=30\n',
+  )
   const authority = ['ca', '-config', 'ca.cnf', '-cert', 'ca.pem', '-keyfile', 'ca.key']
   await openssl(...authority, '-gencrl', '-out', 'empty.crl')
   await openssl(...authority, '-revoke', 'server.pem')
@@ -43,14 +52,22 @@ beforeAll(async () => {
   await copyFile(join(dir, 'revoked.crl'), join(dir, 'crls/revoked.crl'))
   await openssl('rehash', 'crls')
 
-  const tls = { ssl: 'on', ssl_cert_file: certFile, ssl_key_file: keyFile, ssl_ca_file: caFile, ssl_max_protocol_version: 'TLSv1.2' }
+  const tls = {
+    ssl: 'on',
+    ssl_cert_file: certFile,
+    ssl_key_file: keyFile,
+    ssl_ca_file: caFile,
+    ssl_max_protocol_version: 'TLSv1.2',
+  }
   cluster = await createCluster({ version: 18, settings: tls, start: false })
   await writeFile(join(cluster.dataDir, 'pg_hba.conf'), `local all all trust\n${HBA.join('\n')}\n`)
   await cluster.start()
   for (const role of ['backup', 'trusted', 'cleartext', 'encrypted', 'limited', 'disabled'])
     await cluster.query(`create role ${role} login password 'hunter2'`)
   await cluster.query('create database private')
-  await cluster.query('revoke connect on database private from public; alter role limited connection limit 0; alter role disabled nologin')
+  await cluster.query(
+    'revoke connect on database private from public; alter role limited connection limit 0; alter role disabled nologin',
+  )
 })
 afterEach(() => void vi.unstubAllEnvs())
 afterAll(async () => {
@@ -78,7 +95,8 @@ it.each([
 ])('sessions and programs of old and new versions connect with %s', async (parameters) => {
   vi.stubEnv('SSL_CERT_FILE', join(dir, 'ca.pem'))
   expect(await queryValue(connection(parameters), IS_ENCRYPTED)).toBe('true')
-  for (const binDir of [POSTGRES_BIN, cluster.binDir]) expect((await psql(parameters, IS_ENCRYPTED, binDir)).stdout).toBe('true\n')
+  for (const binDir of [POSTGRES_BIN, cluster.binDir])
+    expect((await psql(parameters, IS_ENCRYPTED, binDir)).stdout).toBe('true\n')
 })
 
 it('sessions and programs get the keepalive interval', async () => {
@@ -110,12 +128,17 @@ it.each([
   ["options='-c no_such_setting=1'", 'correct options', false],
   ['host=DIR', 'unix_socket_directories', true],
 ])('like psql, a session fails with %s, and advises: %s', async (parameters, advice, retryable) => {
-  await expect(queryValue(connection(parameters), 'select 1')).rejects.toMatchObject({ next: expect.stringContaining(advice), retryable })
+  await expect(queryValue(connection(parameters), 'select 1')).rejects.toMatchObject({
+    next: expect.stringContaining(advice),
+    retryable,
+  })
   await expect(psql(parameters, 'select 1')).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
 })
 
 it('does not send the password to a server that asks for a forbidden method', async () => {
-  await expect(queryValue(connection('user=cleartext password=wrong require_auth=md5'), 'select 1')).rejects.toThrow('require_auth=md5')
+  await expect(queryValue(connection('user=cleartext password=wrong require_auth=md5'), 'select 1')).rejects.toThrow(
+    'require_auth=md5',
+  )
   // A later login proves that the server has logged the attempts before it.
   await expect(queryValue(connection('user=marker'), 'select 1')).rejects.toThrow('password authentication failed')
   const log = await readFile(cluster.logFile, 'utf8')
@@ -163,5 +186,8 @@ it('refuses a revocation list that would have no effect', async () => {
 
 it('advises to check the port if nothing listens on it', async () => {
   const refused = queryValue(connection(`port=${await freePort()}`), 'select 1')
-  await expect(refused).rejects.toMatchObject({ retryable: true, next: expect.stringContaining('listens on this address and port') })
+  await expect(refused).rejects.toMatchObject({
+    retryable: true,
+    next: expect.stringContaining('listens on this address and port'),
+  })
 })

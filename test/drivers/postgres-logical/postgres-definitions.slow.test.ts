@@ -23,7 +23,9 @@ import { withClient } from '../../support/session.ts'
 let second: SecondServer
 beforeAll(async () => {
   await openLogicalCases()
-  await cluster.query('create role app login; create role system_user; create role admin login createdb createrole in role app')
+  await cluster.query(
+    'create role app login; create role system_user; create role admin login createdb createrole in role app',
+  )
   second = await openSecondServer()
 })
 afterAll(async () => {
@@ -60,8 +62,15 @@ describe('definitions that the server prints differently', () => {
   })
 
   it.each([15, 18] as const)('pass a verification on version %s, which leaves no second database', async (version) => {
-    const driver = driverOf({ binDir: version === 15 ? POSTGRES_BIN : postgresBin(version) }, cluster.connection('reviews'))
-    const { checks, rows } = await restoreAndAsk(driver, manifest, `select datname from pg_database where datname ~ 'reviews'`)
+    const driver = driverOf(
+      { binDir: version === 15 ? POSTGRES_BIN : postgresBin(version) },
+      cluster.connection('reviews'),
+    )
+    const { checks, rows } = await restoreAndAsk(
+      driver,
+      manifest,
+      `select datname from pg_database where datname ~ 'reviews'`,
+    )
     expect(failures(checks)).toEqual([])
     expect(checks.map(({ name }) => name)).toContain('definitions')
     expect(rows).toEqual([{ datname: 'reviews' }])
@@ -80,7 +89,10 @@ describe('definitions that the server prints differently', () => {
   })
 
   it.each([15, 18] as const)('do not hide a lost or changed object on version %s', async (version) => {
-    const driver = driverOf({ binDir: version === 15 ? POSTGRES_BIN : postgresBin(version) }, cluster.connection('reviews'))
+    const driver = driverOf(
+      { binDir: version === 15 ? POSTGRES_BIN : postgresBin(version) },
+      cluster.connection('reviews'),
+    )
     const dir = join(root, `changed-${version}`)
     onTestFinished(() => driver.destroy({ dir }))
     const { target } = await driver.restore(contextFor(), manifest, source(), { dir })
@@ -89,7 +101,9 @@ describe('definitions that the server prints differently', () => {
         alter table public.review alter note set default 'hunter3', drop constraint few, add constraint few check (stars between 1 and 6);
         alter view public.fine_reviews owner to admin; create index extra on public.a (b_c)`),
     )
-    const [check, ...others] = failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))
+    const [check, ...others] = failures(
+      await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }),
+    )
     expect(others).toEqual([])
     expect(check?.actual.split(' | ').sort()).toEqual([
       'check constraint public.a a_b_c_check: missing',
@@ -100,7 +114,9 @@ describe('definitions that the server prints differently', () => {
       expect.stringMatching(/^table public\.review: /),
       'view public.fine_reviews: owned by admin',
     ])
-    expect(check?.expected).toContain('review few: CONSTRAINT few CHECK ((((stars >= 1) AND (stars <= 5)) AND (stars <> 3)))')
+    expect(check?.expected).toContain(
+      'review few: CONSTRAINT few CHECK ((((stars >= 1) AND (stars <= 5)) AND (stars <> 3)))',
+    )
     expect(JSON.stringify(check)).not.toContain('hunter')
   })
 })
@@ -130,14 +146,20 @@ describe('names that are keywords in a newer version', () => {
     const dir = join(root, `words-${depth}`)
     onTestFinished(() => driver.destroy({ dir }))
     const { target, warnings } = await driver.restore(contextFor(), manifest, source(), { dir })
-    expect([warnings, failures(await driver.verify(contextFor(), manifest, target, { depth, checks: [] }))]).toEqual([undefined, []])
+    expect([warnings, failures(await driver.verify(contextFor(), manifest, target, { depth, checks: [] }))]).toEqual([
+      undefined,
+      [],
+    ])
   })
 
-  it.each(['whole', 'split', 'script'])('keep their meaning on a newer server, in a dump that is stored as %s', async (form) => {
-    const tuning = form === 'split' ? { splitSizes: { own: 1, object: 1024 ** 2 } } : {}
-    const driver = driverOf({}, cluster.connection('words'), tuning)
-    const point = await takePoint(form === 'script' ? storingScripts(driver) : driver, repository, nextRequest())
-    expect((await second.copy(point, `words_${form}`, { createRoles: true })).warnings).toEqual([])
-    expect(await second.listAsApp(`words_${form}`, ask)).toEqual([expected])
-  })
+  it.each(['whole', 'split', 'script'])(
+    'keep their meaning on a newer server, in a dump that is stored as %s',
+    async (form) => {
+      const tuning = form === 'split' ? { splitSizes: { own: 1, object: 1024 ** 2 } } : {}
+      const driver = driverOf({}, cluster.connection('words'), tuning)
+      const point = await takePoint(form === 'script' ? storingScripts(driver) : driver, repository, nextRequest())
+      expect((await second.copy(point, `words_${form}`, { createRoles: true })).warnings).toEqual([])
+      expect(await second.listAsApp(`words_${form}`, ask)).toEqual([expected])
+    },
+  )
 })

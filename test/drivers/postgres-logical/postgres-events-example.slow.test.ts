@@ -23,7 +23,15 @@ import {
   repository,
   root,
 } from '../../support/logical-cases.ts'
-import { AS_APPLICATION, appendEventsSql, GRAPHS, ROLES_SQL, SCHEMA_SQL, startGateway, WORLDS } from '../../support/mnx.ts'
+import {
+  AS_APPLICATION,
+  appendEventsSql,
+  GRAPHS,
+  ROLES_SQL,
+  SCHEMA_SQL,
+  startGateway,
+  WORLDS,
+} from '../../support/mnx.ts'
 import { connect } from '../../support/session.ts'
 import { warningsOf } from '../../support/warnings.ts'
 
@@ -44,7 +52,9 @@ function openNexus(user: string, ...edits: Edit[]) {
   return openLogicalSource({ ...source, binDir: cluster.binDir }, loginAs(user))
 }
 const failedChecks = async (...edits: Edit[]) =>
-  (await openNexus('backup', ...edits).preflight(contextFor())).checks.filter(({ ok, report }) => !ok && report !== 'byBackup')
+  (await openNexus('backup', ...edits).preflight(contextFor())).checks.filter(
+    ({ ok, report }) => !ok && report !== 'byBackup',
+  )
 
 async function restore(options: DriverRestoreOptions, ...edits: Edit[]) {
   const live = inPlaceOf(openNexus(cluster.user, ...edits))
@@ -57,7 +67,10 @@ async function restore(options: DriverRestoreOptions, ...edits: Edit[]) {
 const restoreLens = (part: string, ...edits: Edit[]) => restore({ parts: [part], mode: 'replace' }, ...edits)
 
 function rebuild(projection: string, parameters = {}, ...edits: Edit[]) {
-  const services = { config: loadExample(...edits), liveConnection: async () => loginAs('backup') } as unknown as Services
+  const services = {
+    config: loadExample(...edits),
+    liveConnection: async () => loginAs('backup'),
+  } as unknown as Services
   return inActivity(() => createApplicationActivities(services).rebuildProjection({ projection, parameters }))
 }
 
@@ -68,7 +81,11 @@ const cypher = async (query: string, graph?: string) => (await run(cypherSql(que
 const NOTES = 'match (n:Note) return n.seq order by n.seq'
 const PATHS = 'match (:Note)-[*1..9]->(b) return count(b)'
 const watermarks = async (projector: string) =>
-  (await run(`select last_processed_seq as n from event_core.projector_watermarks where projector_name = '${projector}' order by world_id`))
+  (
+    await run(
+      `select last_processed_seq as n from event_core.projector_watermarks where projector_name = '${projector}' order by world_id`,
+    )
+  )
     .map(({ n }) => n)
     .join()
 
@@ -109,7 +126,10 @@ describe.each(['18-extensions', '17-extensions'] as const)('the MNX example on %
     expect([await cypher('match (n) return n.seq order by n.seq'), await cypher(PATHS)]).toEqual(['2,4,6,8,10', '10'])
     expect([await cypher(NOTES, 'g_33333333_main'), await watermarks('graph-projector')]).toEqual(['', '10,9'])
     await run(`${appendEventsSql(0)} ${cypherSql('create (:Topic)')}`)
-    expect([await cypher(NOTES), await cypher('match (n:Topic) return label(n)')]).toEqual(['2,4,6,8,10,12,14', 'Topic'])
+    expect([await cypher(NOTES), await cypher('match (n:Topic) return label(n)')]).toEqual([
+      '2,4,6,8,10,12,14',
+      'Topic',
+    ])
   })
 
   it('recreates a dropped graph and a dropped label, and refuses a graph whose labels have other numbers', async () => {
@@ -118,12 +138,20 @@ describe.each(['18-extensions', '17-extensions'] as const)('the MNX example on %
       `${drop} select create_graph('${GRAPHS[0]}'), create_elabel('${GRAPHS[0]}', 'FOLLOWS'), create_vlabel('${GRAPHS[0]}', 'Note')`,
     )
     await expect(restoreLens('lens_graph')).rejects.toMatchObject({
-      message: expect.stringContaining('has the edge label FOLLOWS with number 3, but the backup has the vertex label Note'),
+      message: expect.stringContaining(
+        'has the edge label FOLLOWS with number 3, but the backup has the vertex label Note',
+      ),
       next: expect.stringContaining('drop_graph'),
     })
     await run(`${drop} reset role; select drop_label('${GRAPHS[1]}', 'FOLLOWS')`)
-    expect(warningsOf(await restoreLens('lens_graph'))).toEqual([expect.stringContaining(`were created in ${GRAPHS.join(', ')}`)])
-    expect([await cypher(NOTES), await cypher(PATHS), await cypher(PATHS, GRAPHS[1])]).toEqual(['2,4,6,8,10', '10', '10'])
+    expect(warningsOf(await restoreLens('lens_graph'))).toEqual([
+      expect.stringContaining(`were created in ${GRAPHS.join(', ')}`),
+    ])
+    expect([await cypher(NOTES), await cypher(PATHS), await cypher(PATHS, GRAPHS[1])]).toEqual([
+      '2,4,6,8,10',
+      '10',
+      '10',
+    ])
     await run(appendEventsSql(2))
     expect(await cypher(PATHS)).toBe('15')
   })
@@ -134,7 +162,9 @@ describe.each(['18-extensions', '17-extensions'] as const)('the MNX example on %
     expect(notes).toContainEqual(expect.stringMatching(/^lens_graph .* holdfast projection rebuild graph$/))
     expect(await rebuild('graph')).toEqual({ projection: 'graph', response: { status: 'accepted' } })
     expect([await cypher(NOTES), await cypher(NOTES, GRAPHS[1]), await cypher(PATHS)]).toEqual(['2,4,6', '1,3,5', '3'])
-    expect(gateway.requests).toEqual(WORLDS.map((world_id) => ({ world_id, branch: 'main', from_global_seq: 0, clear_existing: true })))
+    expect(gateway.requests).toEqual(
+      WORLDS.map((world_id) => ({ world_id, branch: 'main', from_global_seq: 0, clear_existing: true })),
+    )
   })
 
   // The remaining tests would only repeat themselves with the older AGE.
@@ -146,35 +176,76 @@ describe.each(['18-extensions', '17-extensions'] as const)('the MNX example on %
     onTestFinished(() => driver.destroy({ dir }))
     const artifacts = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const { target } = await driver.restore(contextFor(), manifest, artifacts, { dir })
-    expect((await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })).filter(({ ok }) => !ok)).toEqual([])
+    expect(
+      (await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })).filter(({ ok }) => !ok),
+    ).toEqual([])
   })
 
   it.each<[string, Edit, string, RegExp]>([
-    ['projector', [/(lens_rel: \{ projector:) \w+/, '$1 rel'], 'lens_rel', /"rel" .*graph-projector, projector_rel, projector_sem/],
-    ['schema', ['lens_rel: {', 'lens_relational: {'], 'lens_relational', /lens_relational\.\* .*lens_graph, lens_rel, lens_sem/],
+    [
+      'projector',
+      [/(lens_rel: \{ projector:) \w+/, '$1 rel'],
+      'lens_rel',
+      /"rel" .*graph-projector, projector_rel, projector_sem/,
+    ],
+    [
+      'schema',
+      ['lens_rel: {', 'lens_relational: {'],
+      'lens_relational',
+      /lens_relational\.\* .*lens_graph, lens_rel, lens_sem/,
+    ],
     ['pattern', ['g_*', 'graph_*'], 'lens_graph', /graph_\*\.\* .*g_11111111_main/],
-    ['table', ['table: event_core.outbox', 'table: event_core.out'], 'lens_rel', /event_core\.out .*event_core\.outbox/],
+    [
+      'table',
+      ['table: event_core.outbox', 'table: event_core.out'],
+      'lens_rel',
+      /event_core\.out .*event_core\.outbox/,
+    ],
     ['column', ['sequence: last_processed_seq', 'sequence: seq'], 'lens_rel', /no column seq .*last_processed_seq/],
-    ['pattern that matches the event log', ['g_*', 'ev*'], 'lens_graph', /event_core\.event_log, which belongs to the event store/],
-    ['schema of an extension', ['g_*', 'ag_catalog'], 'lens_graph', /ag_catalog\.ag_graph, which belongs to an extension/],
-  ])('refuses a wrong %s in the preflight and in a restore, and names the alternatives', async (_, edit, part, message) => {
-    expect(await failedChecks(edit)).toContainEqual(expect.objectContaining({ required: true, detail: expect.stringMatching(message) }))
-    await expect(restoreLens(part, edit)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringMatching(message) })
-  })
+    [
+      'pattern that matches the event log',
+      ['g_*', 'ev*'],
+      'lens_graph',
+      /event_core\.event_log, which belongs to the event store/,
+    ],
+    [
+      'schema of an extension',
+      ['g_*', 'ag_catalog'],
+      'lens_graph',
+      /ag_catalog\.ag_graph, which belongs to an extension/,
+    ],
+  ])(
+    'refuses a wrong %s in the preflight and in a restore, and names the alternatives',
+    async (_, edit, part, message) => {
+      expect(await failedChecks(edit)).toContainEqual(
+        expect.objectContaining({ required: true, detail: expect.stringMatching(message) }),
+      )
+      await expect(restoreLens(part, edit)).rejects.toMatchObject({
+        code: 'SOURCE_UNFIT',
+        message: expect.stringMatching(message),
+      })
+    },
+  )
 
   it('refuses a restore to an event with a wrong projector before it stages anything', async () => {
     const live = inPlaceOf(openNexus(cluster.user, [/(lens_rel: \{ projector:) \w+/, '$1 rel']))
-    await expect(live.check(manifest, await live.fingerprint(), { sequence: 6 })).rejects.toThrow(/"rel" .*projector_rel/)
+    await expect(live.check(manifest, await live.fingerprint(), { sequence: 6 })).rejects.toThrow(
+      /"rel" .*projector_rel/,
+    )
   })
 
   it('refuses a lens whose projector was renamed or whose schemas were extended after the backup', async () => {
     await expect(restoreLens('lens_graph', ['g_*', 'g_1*'])).rejects.toThrow('the lens is now configured with')
-    await run(`update event_core.projector_watermarks set projector_name = 'graph-v2' where projector_name = 'graph-projector'`)
+    await run(
+      `update event_core.projector_watermarks set projector_name = 'graph-v2' where projector_name = 'graph-projector'`,
+    )
     await expect(restoreLens('lens_graph')).rejects.toThrow(/"graph-projector" .*graph-v2/)
   })
 
   it('lets an open session see the restored paths', async () => {
-    await run(`truncate lens_graph.graph_metadata, ${GRAPHS.map((graph) => `${graph}._ag_label_vertex, ${graph}._ag_label_edge`)}`)
+    await run(
+      `truncate lens_graph.graph_metadata, ${GRAPHS.map((graph) => `${graph}._ag_label_vertex, ${graph}._ag_label_edge`)}`,
+    )
     const session = await connect(loginAs('mnx'))
     onTestFinished(() => session.end())
     const countPaths = async () => [await session.query(cypherSql(PATHS))].flat().at(-1)?.rows
@@ -199,7 +270,9 @@ describe.each(['18-extensions', '17-extensions'] as const)('the MNX example on %
     const withoutGraphs: Edit = [/, schemas: \[lens_graph.*?\]/, '']
     const uncovered = expect.stringContaining(`no lens covers ${GRAPHS[0]}.*, ${GRAPHS[1]}.*`)
     expect(await failedChecks(withoutGraphs)).toMatchObject([{ required: false, detail: uncovered }])
-    expect(await failedChecks(withoutGraphs, ['      lenses:', '      otherTables: [g_*.*]\n      lenses:'])).toEqual([])
+    expect(await failedChecks(withoutGraphs, ['      lenses:', '      otherTables: [g_*.*]\n      lenses:'])).toEqual(
+      [],
+    )
     expect(warningsOf(await restoreLens('lens_rel', withoutGraphs))).toEqual([uncovered])
     expect(warningsOf(await restore({ sequence: 6 }, withoutGraphs))).toEqual([uncovered])
   })
@@ -217,7 +290,9 @@ describe.each(['18-extensions', '17-extensions'] as const)('the MNX example on %
   })
 
   it('refuses a rebuild of an unknown world, projector or column, and quotes a refusal of the endpoint', async () => {
-    await expect(rebuild('rel', { world_id: 'all' })).rejects.toThrow(`no event has world_id=all; the event log has world_id=${WORLDS[0]}`)
+    await expect(rebuild('rel', { world_id: 'all' })).rejects.toThrow(
+      `no event has world_id=all; the event log has world_id=${WORLDS[0]}`,
+    )
     await expect(rebuild('rel', {}, ['nexus, projector: projector_rel', 'nexus, projector: rel'])).rejects.toThrow(
       /projectors: .*projector_rel/,
     )

@@ -34,7 +34,8 @@ afterAll(async () => {
   for (const dir of [repository?.dir, root]) if (dir) await rm(dir, { recursive: true, force: true })
 })
 
-const driver = () => openLogicalSource(eventsConfig({ binDir: CACHED_INITDB_BIN, scratchDir: root }), cluster.connection('nexus'))
+const driver = () =>
+  openLogicalSource(eventsConfig({ binDir: CACHED_INITDB_BIN, scratchDir: root }), cluster.connection('nexus'))
 const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 async function dump(folder: string, name: string, args: string[], database = 'nexus'): Promise<void> {
   await mkdir(join(root, folder), { recursive: true })
@@ -50,7 +51,11 @@ describe('importing an event store dump', () => {
     await dump(name, name, args)
     const [manifest, ...others] = (await importWithDriver(driver(), repository, [join(root, name)])) as [Manifest]
     expect(others).toEqual([])
-    expect(manifest).toMatchObject({ driver: 'postgres-logical', createdAt: '2025-01-18T21:45:30.000Z', artifacts: [{ part }] })
+    expect(manifest).toMatchObject({
+      driver: 'postgres-logical',
+      createdAt: '2025-01-18T21:45:30.000Z',
+      artifacts: [{ part }],
+    })
     expect(warningsOf(manifest)).toContainEqual(expect.stringContaining('only as a whole'))
     const dir = join(root, `copy of ${part}`)
     const { target } = await driver().restore(contextFor(), manifest, source(), { dir })
@@ -62,7 +67,10 @@ describe('importing an event store dump', () => {
         'event log (not compared: imported without statistics)',
         '20 events up to 20',
       ])
-      await askSql(target.connection, `update event_core.projector_watermarks set last_processed_seq = 21 where projector_name = 'rel'`)
+      await askSql(
+        target.connection,
+        `update event_core.projector_watermarks set last_processed_seq = 21 where projector_name = 'rel'`,
+      )
       expect(failures(await look()).map(({ name: asked }) => asked)).toEqual(['watermarks'])
     } finally {
       await driver().destroy({ dir })
@@ -81,8 +89,12 @@ describe('importing an event store dump', () => {
     await expect(
       driver().restore(contextFor(), manifest, source(), { dir: join(root, 'never'), to: { sequence: 5 } }),
     ).rejects.toMatchObject(outOfRange)
-    await expect(driver().pointInTime?.plan({ sequence: 5 }, [manifest])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
-    await expect(live.check(manifest, confirm, { parts: ['lens_rel'], mode: 'replace' })).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
+    await expect(driver().pointInTime?.plan({ sequence: 5 }, [manifest])).rejects.toMatchObject({
+      code: 'TARGET_OUT_OF_RANGE',
+    })
+    await expect(live.check(manifest, confirm, { parts: ['lens_rel'], mode: 'replace' })).rejects.toMatchObject({
+      code: 'SOURCE_UNFIT',
+    })
     await live.check(manifest, confirm)
     await live.stage(manifest)
     await live.commit(manifest, confirm)
@@ -96,7 +108,9 @@ describe('importing an event store dump', () => {
     await dump('parts', 'other.sql', [], 'other')
     const { backups, skipped } = await findIn(driver(), [join(root, 'parts')])
     expect(backups).toEqual([])
-    expect(Object.fromEntries(skipped.map(({ from, reason }) => [from.slice(root.length + '/parts/'.length), reason]))).toEqual({
+    expect(
+      Object.fromEntries(skipped.map(({ from, reason }) => [from.slice(root.length + '/parts/'.length), reason])),
+    ).toEqual({
       'mnx-eventlog.sql.gz': 'it has only rows, and no definitions',
       'mnx-lens-rel.sql.gz': expect.stringMatching(
         /not a dump of this source.* event_core\.event_log, event_core\.outbox, event_core\.projector_watermarks$/,

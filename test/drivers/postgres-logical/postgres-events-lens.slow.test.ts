@@ -5,7 +5,13 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { createBackupActivities } from '../../../activities/backup/backup.ts'
 import type { Services } from '../../../activities/runtime/services.ts'
-import { appendEvents, eventStoreContents, fillEventStore, runProjectors, WORLDS } from '../../../scripts/sources/event-store.ts'
+import {
+  appendEvents,
+  eventStoreContents,
+  fillEventStore,
+  runProjectors,
+  WORLDS,
+} from '../../../scripts/sources/event-store.ts'
 import { type Cluster, createCluster } from '../../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../../src/core/records/schemas.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
@@ -30,9 +36,11 @@ const contents = () => eventStoreContents(cluster, 'nexus')
 const run = (sql: string) => cluster.query(sql, 'nexus')
 const mark = async (projector: string) =>
   Number(
-    (await run(`select min(last_processed_seq) as seq from event_core.projector_watermarks where projector_name = '${projector}'`))[0]?.[
-      'seq'
-    ],
+    (
+      await run(
+        `select min(last_processed_seq) as seq from event_core.projector_watermarks where projector_name = '${projector}'`,
+      )
+    )[0]?.['seq'],
   )
 async function load(parts: string[], mode: Mode) {
   const confirm = await live.fingerprint()
@@ -135,7 +143,8 @@ describe('restoring a lens in place', () => {
     for (let round = 1; round <= 2; round += 1) {
       await load(['lens_sem', 'lens_graph'], 'replace')
       const after = await contents()
-      for (const table of ['lens_sem.embedding', 'lens_graph.node', 'lens_graph.edge']) expect(after[table]).toBe(before[table])
+      for (const table of ['lens_sem.embedding', 'lens_graph.node', 'lens_graph.edge'])
+        expect(after[table]).toBe(before[table])
       expect([await mark('sem'), await mark('graph'), await mark('rel')]).toEqual([30, 30, 32])
     }
   })
@@ -150,13 +159,17 @@ describe('restoring a lens in place', () => {
   })
 
   it('upsert mode restores changed and deleted rows, keeps new rows and rewinds the watermark', async () => {
-    await run(`update lens_sem.embedding set model = 'other' where entity_id < 5; delete from lens_sem.embedding where entity_id = 9`)
+    await run(
+      `update lens_sem.embedding set model = 'other' where entity_id < 5; delete from lens_sem.embedding where entity_id = 9`,
+    )
     await appendEvents(cluster, 'nexus', 2)
     await run(`select setval('lens_graph.edge_id_seq', 500)`)
     await load(['lens_sem', 'lens_graph'], 'upsert')
-    expect(await run(`select count(*)::int as n, count(*) filter (where model = 'other')::int as other from lens_sem.embedding`)).toEqual([
-      { n: 32, other: 0 },
-    ])
+    expect(
+      await run(
+        `select count(*)::int as n, count(*) filter (where model = 'other')::int as other from lens_sem.embedding`,
+      ),
+    ).toEqual([{ n: 32, other: 0 }])
     expect(await mark('sem')).toBe(30)
     expect(await run(`select last_value::int as at from lens_graph.edge_id_seq`)).toEqual([{ at: 500 }])
   })
@@ -179,12 +192,17 @@ describe('restoring a lens in place', () => {
     })
     manifest = await takePoint(driver, repository, nextRequest())
     await run('update "Search" set n = 2; refresh materialized view b; refresh materialized view a')
-    await inPlaceOf(driver, repository).commit(manifest, await live.fingerprint(), { parts: ['search'], mode: 'replace' })
+    await inPlaceOf(driver, repository).commit(manifest, await live.fingerprint(), {
+      parts: ['search'],
+      mode: 'replace',
+    })
     expect(await run('table a')).toEqual([{ n: 1 }])
   })
 
   it('refuses a lens that has a partition in another schema, because its dump lacks those rows', async () => {
-    await run('create table lens_sem.log (n int) partition by range (n); create table public.log_1 partition of lens_sem.log default')
+    await run(
+      'create table lens_sem.log (n int) partition by range (n); create table public.log_1 partition of lens_sem.log default',
+    )
     await expect(load(['lens_sem'], 'replace')).rejects.toThrow('lens_sem also has rows in public.log_1')
   })
 
@@ -234,7 +252,10 @@ describe('restoring a lens in place', () => {
         `insert into event_core.event_log (world_id, event_id, kind, envelope, occurred_at, payload_hash) values ('${WORLDS[0]}', gen_random_uuid(), 'late', '{}', now(), 'x')`,
       )
       await appendEvents(cluster, 'nexus', 4)
-      const driver = driverOf({ parts: ['database', 'watermarks', 'lenses'], lenses: { lens_emo: { projector: 'emo' } } })
+      const driver = driverOf({
+        parts: ['database', 'watermarks', 'lenses'],
+        lenses: { lens_emo: { projector: 'emo' } },
+      })
       manifest = await takePoint(driver, repository, nextRequest())
       await late.query('commit')
     } finally {
@@ -260,7 +281,10 @@ it('backup, lens restore and restore to an event do not run functions, operators
   const dir = await mkdtemp(join(tmpdir(), 'hfe-'))
   await chmod(dir, 0o755)
   const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-  const { target } = await driver.restore(contextFor(), manifest, source, { dir: join(dir, 'copy'), to: { sequence: 20 } })
+  const { target } = await driver.restore(contextFor(), manifest, source, {
+    dir: join(dir, 'copy'),
+    to: { sequence: 20 },
+  })
   expect(await readTriggeredTraps(join(dir, 'copy', 'data.log'))).toEqual([])
   await driver.destroy(target)
   await rm(dir, { recursive: true })

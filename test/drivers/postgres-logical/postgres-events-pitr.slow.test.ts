@@ -39,7 +39,8 @@ beforeAll(async () => {
   await chmod(root, 0o755)
   await cluster.query('create database seed')
   await fillEventStore(cluster, 'seed', 30)
-  // Make the projector `sem` lag behind. The projector `emo` has no configured lens, as if it stored its data externally.
+  // Make the projector `sem` lag behind. The projector `emo` has no configured lens, as if it stored its data
+  // externally.
   await cluster.query(
     `delete from lens_sem.embedding where entity_id > 10;
      update event_core.projector_watermarks set last_processed_seq = 10 where projector_name = 'sem'`,
@@ -88,7 +89,10 @@ const AT_20 = {
 describe('restoring to an event in a new instance', () => {
   it('truncates the event log and outbox, empties lenses that are past the target, and keeps the others', async () => {
     const dir = join(root, 'copy')
-    const { target, stoppedAt, notes } = await driver.restore(contextFor(), manifest, source(), { dir, to: { sequence: 20 } })
+    const { target, stoppedAt, notes } = await driver.restore(contextFor(), manifest, source(), {
+      dir,
+      to: { sequence: 20 },
+    })
     try {
       expect(stoppedAt).toEqual({ sequence: '20', paused: false })
       expect(await summarizeStore(target.connection)).toEqual(AT_20)
@@ -121,7 +125,9 @@ describe('restoring to an event in a new instance', () => {
         ),
       }
       const dir = join(root, 'refused')
-      await expect(driver.restore(contextFor(), early, source(), { dir, to: { sequence: 33 } })).rejects.toMatchObject(refused)
+      await expect(driver.restore(contextFor(), early, source(), { dir, to: { sequence: 33 } })).rejects.toMatchObject(
+        refused,
+      )
       await expect(driver.pointInTime?.plan({ sequence: 33 }, [early])).rejects.toMatchObject(refused)
       expect(await driver.pointInTime?.plan({ sequence: 30 }, [early])).toMatchObject({ pointId: early.id })
       const later = { ...(await point()), createdAt: new Date(Date.now() + 1000).toISOString() }
@@ -147,9 +153,14 @@ describe('restoring to an event in a new instance', () => {
   })
 
   it('fails if another table has a foreign key to events after the target', async () => {
-    await cluster.query('create table dead (seq bigint references event_core.event_log); insert into dead values (25)', 'nexus')
+    await cluster.query(
+      'create table dead (seq bigint references event_core.event_log); insert into dead values (25)',
+      'nexus',
+    )
     const dir = join(root, 'refer')
-    await expect(driver.restore(contextFor(), await point(), source(), { dir, to: { sequence: 20 } })).rejects.toMatchObject({
+    await expect(
+      driver.restore(contextFor(), await point(), source(), { dir, to: { sequence: 20 } }),
+    ).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',
       message: expect.stringContaining('on table "dead"'),
     })
@@ -184,13 +195,18 @@ describe('restoring to an event in place', () => {
     const confirm = await live.fingerprint()
     await expect(live.check(manifest, confirm, { sequence: 31 })).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
     await expect(live.check(manifest, confirm, { mode: 'upsert' })).rejects.toMatchObject({ code: 'INPUT_INVALID' })
-    await expect(live.check(manifest, confirm, { parts: ['lens_rel'], mode: 'upsert', sequence: 3 })).rejects.toMatchObject({
+    await expect(
+      live.check(manifest, confirm, { parts: ['lens_rel'], mode: 'upsert', sequence: 3 }),
+    ).rejects.toMatchObject({
       code: 'INPUT_INVALID',
     })
   })
 
   it('provides a post-restore step that runs the baseline command against the live database', async () => {
-    const baseline = { run: ['sh', '-c', 'test "$(psql -XAtc "select max(global_seq) from event_core.event_log")" = "$WANTED"'], cwd: root }
+    const baseline = {
+      run: ['sh', '-c', 'test "$(psql -XAtc "select max(global_seq) from event_core.event_log")" = "$WANTED"'],
+      cwd: root,
+    }
     const asking = openLogicalSource(eventsConfig({ baseline }), connection()).inPlace?.postChecks?.[0]
     expect(asking?.name).toBe('baseline')
     process.env['WANTED'] = '30'

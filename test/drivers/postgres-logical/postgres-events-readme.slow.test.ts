@@ -35,14 +35,21 @@ describe('the README of the event store', () => {
     const { sources, applications, projections } = parse(block('yaml')) as Record<string, Record<string, object>>
     const source = sourceSchema.parse(sources?.['nexus'])
     const { lenses: _, otherTables: __, ...names } = eventsConfig().events ?? {}
-    expect(source).toMatchObject({ driver: 'postgres-logical', events: { ...names, baseline: { run: ['make', 'baseline'] } } })
+    expect(source).toMatchObject({
+      driver: 'postgres-logical',
+      events: { ...names, baseline: { run: ['make', 'baseline'] } },
+    })
     expect(applicationSchema.parse(applications?.['services'])).toMatchObject({ type: 'command' })
     expect(projectionSchema.parse(projections?.['rel'])).toMatchObject({ watermark: { source: 'nexus' } })
   })
 
   it('has commands that restore the schema, event log, watermarks, a lens and the event sequence', async () => {
     await fillEventStore(cluster, 'store', 30)
-    const manifest = await takePoint(openLogicalSource(eventsConfig(), cluster.connection('store')), repository, nextRequest())
+    const manifest = await takePoint(
+      openLogicalSource(eventsConfig(), cluster.connection('store')),
+      repository,
+      nextRequest(),
+    )
     for (const { part, key } of manifest.artifacts) {
       const chunks: Buffer[] = []
       for await (const chunk of await repository.store.get(key)) chunks.push(Buffer.from(chunk as Buffer))
@@ -59,7 +66,9 @@ describe('the README of the event store', () => {
     const before = await eventStoreContents(cluster, 'store')
     const after = await eventStoreContents(cluster, 'nexus')
     for (const table of Object.keys(before))
-      expect(after[table], table).toEqual(/^(event_core|lens_rel)/.test(table) ? before[table] : expect.stringMatching(/^0 /))
+      expect(after[table], table).toEqual(
+        /^(event_core|lens_rel)/.test(table) ? before[table] : expect.stringMatching(/^0 /),
+      )
     const [next] = await cluster.query(`select nextval('event_core.event_log_global_seq_seq')::int as n`, 'nexus')
     expect(next).toEqual({ n: 31 })
   })
@@ -71,6 +80,11 @@ it.each([
   ['parts', { events: {}, parts: ['eventlog'] }],
   ['verify', { verify: { checks: [{ run: ['true'] }] } }],
 ])('rejects %s if it does not fit the presence of the section events', (key, settings) => {
-  const { error } = sourceSchema.safeParse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', ...settings })
+  const { error } = sourceSchema.safeParse({
+    driver: 'postgres-logical',
+    connection: '${env:UNUSED}',
+    repository: 'hot',
+    ...settings,
+  })
   expect(error?.issues.map(({ path }) => path)).toEqual([[key]])
 })

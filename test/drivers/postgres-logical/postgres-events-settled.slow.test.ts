@@ -1,6 +1,6 @@
 /**
- * Tests how a recovery point records up to which number its event log is settled (complete). A transaction with a lower sequence number can
- * commit after a transaction with a higher number.
+ * Tests how a recovery point records up to which number its event log is settled (complete). A transaction with a lower
+ * sequence number can commit after a transaction with a higher number.
  */
 import { chmod, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -11,7 +11,14 @@ import { type Cluster, createCluster } from '../../../scripts/toolbox/postgres.t
 import { until } from '../../../src/util/concurrency/wait.ts'
 import type { Artifact } from '../../../src/core/records/schemas.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
-import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
+import {
+  contextFor,
+  failures,
+  nextRequest,
+  openRepository,
+  type Repository,
+  takePoint,
+} from '../../conformance/driver.ts'
 import { askSql, eventsConfig } from '../../support/events.ts'
 import { openLogicalSource } from '../../support/logical-cases.ts'
 import { CACHED_INITDB_BIN } from '../../support/postgres-programs.ts'
@@ -21,7 +28,9 @@ import { warningsOf } from '../../support/warnings.ts'
 let cluster: Cluster
 let repository: Repository
 const open: Client[] = []
-/** The event log inventory is recorded for any selection of parts. Each part costs a dump, so the default is one part. */
+/**
+ * The event log inventory is recorded for any selection of parts. Each part costs a dump, so the default is one part.
+ */
 const take = (more: Record<string, unknown> = { parts: ['database'] }, settleMs = 50) =>
   takePoint(openLogicalSource(eventsConfig(more), cluster.connection('nexus'), { settleMs }), repository, nextRequest())
 const logIn = (manifest: Awaited<ReturnType<typeof take>>) => manifest.inventory?.['event log']
@@ -57,7 +66,13 @@ describe('the event log inventory of a recovery point', () => {
   it('is settled to the end if no writer is active, despite gaps from rollbacks', async () => {
     await (await appending(3)).query('rollback')
     await appendEvents(cluster, 'nexus', 2)
-    expect(logIn(await take())).toEqual({ events: 22, maxSequence: '25', settledTo: '25', settledEvents: 22, inFlight: 0 })
+    expect(logIn(await take())).toEqual({
+      events: 22,
+      maxSequence: '25',
+      settledTo: '25',
+      settledEvents: 22,
+      inFlight: 0,
+    })
   })
 
   it('is settled only up to the first uncommitted event, even if later events are committed', async () => {
@@ -87,7 +102,11 @@ describe('the event log inventory of a recovery point', () => {
     const taking = take(undefined, 200_000)
     await until(
       async () =>
-        (await cluster.query("select from pg_stat_activity where pid <> pg_backend_pid() and query ~ 'virtualtransaction'")).length > 0,
+        (
+          await cluster.query(
+            "select from pg_stat_activity where pid <> pg_backend_pid() and query ~ 'virtualtransaction'",
+          )
+        ).length > 0,
       {
         timeoutMs: 120_000,
         everyMs: 200,
@@ -171,7 +190,11 @@ describe('backup of lenses', () => {
     ])
     expect(inventory).toMatchObject({ 'part lens_emo': { outcome: 'failed' }, 'part lens_rel': { outcome: 'stored' } })
     expect(omissions).toMatchObject([
-      { cause: 'unavailable', reason: expect.stringContaining('no matching tables'), names: ['the separate dump of lens_emo'] },
+      {
+        cause: 'unavailable',
+        reason: expect.stringContaining('no matching tables'),
+        names: ['the separate dump of lens_emo'],
+      },
     ])
   })
 
@@ -188,7 +211,10 @@ describe('backup of lenses', () => {
   })
 
   it('dumps only the configured lenses', async () => {
-    const { artifacts } = await take({ parts: ['database', 'watermarks', 'lenses'], lenses: { lens_sem: { projector: 'sem' } } })
+    const { artifacts } = await take({
+      parts: ['database', 'watermarks', 'lenses'],
+      lenses: { lens_sem: { projector: 'sem' } },
+    })
     expect(artifacts.map(({ part }) => part)).toEqual(['settings', 'watermarks', 'lens_sem', 'database'])
   })
 })

@@ -49,7 +49,9 @@ async function openHarness(): Promise<DriverHarness> {
     tamperings: [
       {
         name: 'an event that came in between',
-        change: on("insert into event_core.event_log values (0, gen_random_uuid(), 'main', md5('x')::uuid, 'k', '{}', '2025-01-01', 'x')"),
+        change: on(
+          "insert into event_core.event_log values (0, gen_random_uuid(), 'main', md5('x')::uuid, 'k', '{}', '2025-01-01', 'x')",
+        ),
         undo: on(
           'alter table event_core.event_log disable trigger user; delete from event_core.event_log where global_seq = 0; alter table event_core.event_log enable trigger user',
         ),

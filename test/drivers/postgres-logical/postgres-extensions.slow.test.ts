@@ -1,5 +1,6 @@
 /**
- * Restores a database of each extension with plain pg_restore and with Holdfast, and compares the application's queries with the source.
+ * Restores a database of each extension with plain pg_restore and with Holdfast, and compares the application's queries
+ * with the source.
  *
  * With `HOLDFAST_UPDATE_DOCS=1`, writes the results to the table in docs/sources.md.
  */
@@ -20,7 +21,15 @@ import {
   SAMPLES,
   withRestored,
 } from '../../support/extension-samples.ts'
-import { closeLogicalCases, cluster, createDatabase, inPlaceOf, openLogicalCases, repository, root } from '../../support/logical-cases.ts'
+import {
+  closeLogicalCases,
+  cluster,
+  createDatabase,
+  inPlaceOf,
+  openLogicalCases,
+  repository,
+  root,
+} from '../../support/logical-cases.ts'
 import { pgEnvironment } from '../../support/session.ts'
 
 const DOCS = new URL('../../../docs/sources.md', import.meta.url)
@@ -41,7 +50,9 @@ async function runProgram(name: string, ...args: string[]): Promise<number | nul
 
 function describeProbe(checks: readonly VerificationCheck[], name: string): string {
   if (checks.some((check) => check.name === `extension ${name}` && check.actual.startsWith('used '))) return 'uses it'
-  return checks.some((check) => check.name === `extension ${name} (not checked)`) ? 'says "not checked"' : 'compares the rows'
+  return checks.some((check) => check.name === `extension ${name} (not checked)`)
+    ? 'says "not checked"'
+    : 'compares the rows'
 }
 
 async function compareRestores(
@@ -53,7 +64,9 @@ async function compareRestores(
   const [driver, live, dump] = [driverFor(name), cluster.connection(name), join(root, `${name}.dump`)]
   const manifest = await takePoint(driver, repository, nextRequest())
   expect(manifest.warnings ?? []).toEqual([])
-  expect(omissionWarnings(manifest.omissions).map(({ message }) => message)).toEqual(isLostByDump ? [expect.stringContaining(name)] : [])
+  expect(omissionWarnings(manifest.omissions).map(({ message }) => message)).toEqual(
+    isLostByDump ? [expect.stringContaining(name)] : [],
+  )
   await runProgram('pg_dump', '--format=custom', `--file=${dump}`, name)
   const expected = await cluster.query(use, name)
   expect(expected).not.toEqual([])
@@ -103,9 +116,13 @@ for (const major of [17, 18] as const)
 it.skipIf(!hasServer(17) || !hasServer(18))('docs/sources.md lists the results', async () => {
   const rows = results.toSorted((a, b) => (a.join() < b.join() ? -1 : 1))
   const docs = await readFile(DOCS, 'utf8')
-  expect(rows).toHaveLength(samples.reduce((sum, [, { versions, alsoUses = [] }]) => sum + versions.length * (1 + alsoUses.length), 0))
+  expect(rows).toHaveLength(
+    samples.reduce((sum, [, { versions, alsoUses = [] }]) => sum + versions.length * (1 + alsoUses.length), 0),
+  )
   const table = [HEADINGS, HEADINGS.map(() => '---'), ...rows].map((cells) => `${formatRow(cells)}\n`).join('')
   if (process.env['HOLDFAST_UPDATE_DOCS']) return writeFile(DOCS, docs.replace(TABLE, table))
   const selectStable = (text = '') => text.split('\n').map((line) => line.split(' | ').slice(0, STABLE_COLUMNS))
-  expect(selectStable(TABLE.exec(docs)?.[0]), 'to update the table, run this file with HOLDFAST_UPDATE_DOCS=1').toEqual(selectStable(table))
+  expect(selectStable(TABLE.exec(docs)?.[0]), 'to update the table, run this file with HOLDFAST_UPDATE_DOCS=1').toEqual(
+    selectStable(table),
+  )
 })

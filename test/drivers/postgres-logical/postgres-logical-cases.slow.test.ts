@@ -79,43 +79,53 @@ describe('backup of a busy server', () => {
   it.each([
     { skipPages: false, holders: 1, twice: [] },
     { skipPages: true, holders: 2, twice: ['wide'] },
-  ])('locks $twice in a second session, and no index, with skipPages: $skipPages', async ({ skipPages, holders, twice }) => {
-    await cluster.query(`create table wide as select repeat('x', 1000) as a from generate_series(1, 4000)`, 'shop')
-    onTestFinished(async () => void (await cluster.query('drop table wide', 'shop')))
-    const driver = driverOf({ parts: ['database'], skipPages })
-    let locks: Promise<unknown> | undefined
-    // The dump is not read further until the locks are read, so pg_dump is blocked within the table.
-    const capture: Source['backup'] = (context, request, sink) =>
-      driver.backup(context, request, {
-        ...sink,
-        openChunked(part) {
-          locks = cluster.query(
-            `with held as (select pid, relname::text, relkind, mode
+  ])(
+    'locks $twice in a second session, and no index, with skipPages: $skipPages',
+    async ({ skipPages, holders, twice }) => {
+      await cluster.query(`create table wide as select repeat('x', 1000) as a from generate_series(1, 4000)`, 'shop')
+      onTestFinished(async () => void (await cluster.query('drop table wide', 'shop')))
+      const driver = driverOf({ parts: ['database'], skipPages })
+      let locks: Promise<unknown> | undefined
+      // The dump is not read further until the locks are read, so pg_dump is blocked within the table.
+      const capture: Source['backup'] = (context, request, sink) =>
+        driver.backup(context, request, {
+          ...sink,
+          openChunked(part) {
+            locks = cluster.query(
+              `with held as (select pid, relname::text, relkind, mode
                from pg_locks l join pg_stat_activity a using (pid) join pg_class c on c.oid = l.relation
                where a.application_name like 'holdfast%' and l.relation >= 16384)
              select count(distinct pid)::int as holders, count(*) filter (where relkind = 'i')::int as indexes, array_agg(distinct mode) as modes,
                array(select relname from held group by relname having count(*) > 1) as twice from held`,
-            'shop',
-          )
-          const writer = sink.openChunked(part)
-          const drain = writer.drain.bind(writer)
-          return Object.assign(writer, { drain: () => Promise.resolve(locks).then(drain) })
-        },
-      })
-    await takePoint({ ...driver, backup: capture }, repository, nextRequest())
-    expect(await locks).toEqual([{ holders, indexes: 0, modes: ['AccessShareLock'], twice }])
-  })
+              'shop',
+            )
+            const writer = sink.openChunked(part)
+            const drain = writer.drain.bind(writer)
+            return Object.assign(writer, { drain: () => Promise.resolve(locks).then(drain) })
+          },
+        })
+      await takePoint({ ...driver, backup: capture }, repository, nextRequest())
+      expect(await locks).toEqual([{ holders, indexes: 0, modes: ['AccessShareLock'], twice }])
+    },
+  )
 })
 
 it('backs up a server whose lock table is just large enough for pg_dump', async () => {
-  const small = await createCluster({ dbname: 'shop', settings: { max_locks_per_transaction: '10', max_connections: '20' } })
+  const small = await createCluster({
+    dbname: 'shop',
+    settings: { max_locks_per_transaction: '10', max_connections: '20' },
+  })
   try {
     for (let hundred = 0; hundred < 3; hundred++)
       await small.query(
         `do $$ begin for i in 1..100 loop execute format('create table part_%s_%s (id int primary key, at int unique)', ${hundred}, i); commit; end loop; end $$`,
         'shop',
       )
-    const manifest = await takePoint(driverOf({ parts: ['database'] }, small.connection('shop')), repository, nextRequest())
+    const manifest = await takePoint(
+      driverOf({ parts: ['database'] }, small.connection('shop')),
+      repository,
+      nextRequest(),
+    )
     expect(Object.keys(manifest.content?.tables ?? {})).toHaveLength(300)
   } finally {
     await small.destroy()
@@ -137,7 +147,9 @@ it('the digest of large objects covers every chunk, for any object size', async 
      select sum(hashtextextended(oid::text || ':' || at::text || ':' || encode(chunk, 'hex') collate "C", 0))::text as digest from chunks`,
     'objects',
   )
-  expect(await withReaders(cluster.connection('objects'), {}, ({ clients: [client] }) => measureLargeObjects(client))).toEqual({
+  expect(
+    await withReaders(cluster.connection('objects'), {}, ({ clients: [client] }) => measureLargeObjects(client)),
+  ).toEqual({
     count,
     ...before,
   })
@@ -182,10 +194,16 @@ describe('a failed dump', () => {
     const request = nextRequest()
     // The dump ends within the rows of this table, while an object for them is being written.
     const splitSizes = { own: 100_000, object: 10_000_000 }
-    const binDir = await programsWith(`case "$*" in *--snapshot*) ${POSTGRES_BIN}/pg_dump "$@" | head -c 2000000; kill -KILL $$;; esac`)
+    const binDir = await programsWith(
+      `case "$*" in *--snapshot*) ${POSTGRES_BIN}/pg_dump "$@" | head -c 2000000; kill -KILL $$;; esac`,
+    )
     try {
       await expect(
-        takePoint(driverOf({ binDir, parts: ['database'], tables: ['bulk'] }, undefined, { splitSizes }), repository, request),
+        takePoint(
+          driverOf({ binDir, parts: ['database'], tables: ['bulk'] }, undefined, { splitSizes }),
+          repository,
+          request,
+        ),
       ).rejects.toMatchObject({
         code: 'PROCESS_FAILED',
         message: expect.stringContaining('SIGKILL'),
@@ -232,14 +250,21 @@ describe('preflight', () => {
     const connection = `${cluster.connection('shop').replace('user=postgres', 'user=reader')} password=p-e-e-k`
     const driver = driverOf({}, connection)
     const check = (await driver.preflight(contextFor())).checks.find(({ name }) => name === 'grants')
-    expect(check).toMatchObject({ ok: false, required: true, next: expect.stringContaining('grant select on sales.orders to "reader"') })
+    expect(check).toMatchObject({
+      ok: false,
+      required: true,
+      next: expect.stringContaining('grant select on sales.orders to "reader"'),
+    })
     await cluster.query(
       'grant pg_read_all_data to reader; grant select on large object 4711, 4712 to reader; alter role reader bypassrls',
       'shop',
     )
     expect((await driver.preflight(contextFor())).checks.filter(({ ok, required }) => required && !ok)).toEqual([])
 
-    await cluster.query(`create subscription news connection 'host=nowhere' publication p with (connect = false)`, 'shop')
+    await cluster.query(
+      `create subscription news connection 'host=nowhere' publication p with (connect = false)`,
+      'shop',
+    )
     const { result, commandLines } = await withCommandLines(() => roundTrip(driver))
     const { checks, manifest } = result
     expect(failures(checks)).toEqual([])
@@ -262,7 +287,9 @@ describe('preflight', () => {
   })
 
   it('throws SOURCE_UNREACHABLE, retryable for a closed port but not for a missing database', async () => {
-    await expect(driverOf({}, `host=127.0.0.1 port=${await freePort()} user=x dbname=x`).preflight(contextFor())).rejects.toMatchObject({
+    await expect(
+      driverOf({}, `host=127.0.0.1 port=${await freePort()} user=x dbname=x`).preflight(contextFor()),
+    ).rejects.toMatchObject({
       code: 'SOURCE_UNREACHABLE',
       retryable: true,
     })
@@ -293,12 +320,18 @@ describe('a restored instance', () => {
     await client.query('checkpoint')
     await client.end()
     process.kill((await findRunningInstance(join(dir, 'data')))?.pid ?? 0, 'SIGKILL')
-    await until(async () => !(await findRunningInstance(join(dir, 'data'))), { timeoutMs: 60_000, label: 'the server to be gone' })
+    await until(async () => !(await findRunningInstance(join(dir, 'data'))), {
+      timeoutMs: 60_000,
+      label: 'the server to be gone',
+    })
     expect(failures(await verify())).toEqual([])
 
     const running = await findRunningInstance(join(dir, 'data'))
     process.kill(running?.pid ?? 0, 'SIGINT')
-    await until(async () => !(await findRunningInstance(join(dir, 'data'))), { timeoutMs: 60_000, label: 'the server to stop' })
+    await until(async () => !(await findRunningInstance(join(dir, 'data'))), {
+      timeoutMs: 60_000,
+      label: 'the server to stop',
+    })
     const file = join(dir, 'data', String(index.file))
     const bytes = await readFile(file)
     bytes.copy(bytes, 8192 + 4000, 8192 + 6000, 8192 + 7000)
@@ -342,7 +375,9 @@ describe('a restored instance', () => {
   it('is not created if disk space is insufficient', async () => {
     const huge = structuredClone(manifest)
     Object.assign(huge.consistency['database'] as object, { bytes: 1e17 })
-    await expect(driverOf().restore(contextFor(), huge, source(), { dir: join(root, 'x') })).rejects.toMatchObject({ code: 'SPACE_SHORT' })
+    await expect(driverOf().restore(contextFor(), huge, source(), { dir: join(root, 'x') })).rejects.toMatchObject({
+      code: 'SPACE_SHORT',
+    })
     expect(await readdir(root)).toEqual([])
   })
 })
@@ -369,39 +404,51 @@ it('backup, verification and restore do not run functions, operators or views pl
   expect(await readTriggeredTraps(cluster.logFile)).toEqual([])
 })
 
-it.skipIf(!lookUpProgram('postgres-17'))('timeouts set on the database do not apply to backup, restore or verification', async () => {
-  const newer = await createCluster({ version: 17, dbname: 'hurried' })
-  onTestFinished(() => newer.destroy())
-  // The function of the index logs the timeouts of each session that builds or analyzes it.
-  const timeouts = `current_setting('transaction_timeout') || ' ' || current_setting('idle_session_timeout')`
-  await newer.query(
-    `create function logged(n int) returns int language plpgsql immutable as $$ begin
+it.skipIf(!lookUpProgram('postgres-17'))(
+  'timeouts set on the database do not apply to backup, restore or verification',
+  async () => {
+    const newer = await createCluster({ version: 17, dbname: 'hurried' })
+    onTestFinished(() => newer.destroy())
+    // The function of the index logs the timeouts of each session that builds or analyzes it.
+    const timeouts = `current_setting('transaction_timeout') || ' ' || current_setting('idle_session_timeout')`
+    await newer.query(
+      `create function logged(n int) returns int language plpgsql immutable as $$ begin
        raise log 'timeouts of %: %', substring(upper(current_query()) from 'CREATE INDEX|ANALYZE'), ${timeouts}; return n; end $$;
      create table kept as select 1 as n; create index on kept (logged(n))`,
-    'hurried',
-  )
-  // The startup packet overrides these three, so they never apply.
-  for (const name of ['statement', 'idle_in_transaction_session', 'lock'])
-    await newer.query(`alter database hurried set ${name}_timeout = '1ms'`)
-  // These two apply until the first statement of a session resets them. They must not expire, so the test reads their values.
-  for (const name of ['transaction', 'idle_session']) await newer.query(`alter database hurried set ${name}_timeout = '1h'`)
-  const { rows } = await withClient(newer.connection('hurried'), {}, (client) => client.query(`select ${timeouts} as timeouts`))
-  expect(rows).toEqual([{ timeouts: '0 0' }])
-  const env = await withClient(newer.connection('hurried'), {}, (client) => longRunningEnvironment(client, newer.connection('hurried')))
-  const psql = await run({ program: join(newer.binDir, 'psql'), args: ['-XAtc', `select ${timeouts}`], env })
-  expect(psql.stdout).toBe('0 0\n')
+      'hurried',
+    )
+    // The startup packet overrides these three, so they never apply.
+    for (const name of ['statement', 'idle_in_transaction_session', 'lock'])
+      await newer.query(`alter database hurried set ${name}_timeout = '1ms'`)
+    // These two apply until the first statement of a session resets them. They must not expire, so the test reads their
+    // values.
+    for (const name of ['transaction', 'idle_session'])
+      await newer.query(`alter database hurried set ${name}_timeout = '1h'`)
+    const { rows } = await withClient(newer.connection('hurried'), {}, (client) =>
+      client.query(`select ${timeouts} as timeouts`),
+    )
+    expect(rows).toEqual([{ timeouts: '0 0' }])
+    const env = await withClient(newer.connection('hurried'), {}, (client) =>
+      longRunningEnvironment(client, newer.connection('hurried')),
+    )
+    const psql = await run({ program: join(newer.binDir, 'psql'), args: ['-XAtc', `select ${timeouts}`], env })
+    expect(psql.stdout).toBe('0 0\n')
 
-  const driver = driverOf({ binDir: newer.binDir }, newer.connection('hurried'))
-  const manifest = await takePoint(driver, repository, nextRequest())
-  const dir = join(root, manifest.id)
-  onTestFinished(() => driver.destroy({ dir }))
-  const { target } = await driver.restore(contextFor(), manifest, source(), { dir })
-  const own = [
-    { name: 'slow', sql: 'select pg_sleep(0.1) is not null' },
-    { name: 'timeouts are off', sql: `select ${timeouts} = '0 0'` },
-    { name: 'timeouts are restored', sql: `select 'idle_session_timeout=1h' = any(setconfig) from pg_db_role_setting` },
-  ]
-  expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: own }))).toEqual([])
-  const logged = (await readFile(join(dir, 'data.log'), 'utf8')).match(/(?<=LOG: +timeouts of ).*/g)
-  expect(new Set(logged)).toEqual(new Set(['CREATE INDEX: 0 0', 'ANALYZE: 0 0']))
-})
+    const driver = driverOf({ binDir: newer.binDir }, newer.connection('hurried'))
+    const manifest = await takePoint(driver, repository, nextRequest())
+    const dir = join(root, manifest.id)
+    onTestFinished(() => driver.destroy({ dir }))
+    const { target } = await driver.restore(contextFor(), manifest, source(), { dir })
+    const own = [
+      { name: 'slow', sql: 'select pg_sleep(0.1) is not null' },
+      { name: 'timeouts are off', sql: `select ${timeouts} = '0 0'` },
+      {
+        name: 'timeouts are restored',
+        sql: `select 'idle_session_timeout=1h' = any(setconfig) from pg_db_role_setting`,
+      },
+    ]
+    expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: own }))).toEqual([])
+    const logged = (await readFile(join(dir, 'data.log'), 'utf8')).match(/(?<=LOG: +timeouts of ).*/g)
+    expect(new Set(logged)).toEqual(new Set(['CREATE INDEX: 0 0', 'ANALYZE: 0 0']))
+  },
+)

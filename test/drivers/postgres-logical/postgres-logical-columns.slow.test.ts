@@ -1,4 +1,7 @@
-/** Tests that the columns of a restored database are compared with those of the source, and that pg_dump's omissions are corrected. */
+/**
+ * Tests that the columns of a restored database are compared with those of the source, and that pg_dump's omissions are
+ * corrected.
+ */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
@@ -35,7 +38,8 @@ it.skipIf(!hasVersion18)("restores a child table's own generation expression", a
      insert into item values (100); insert into book values (100); insert into "novel; x" values (200)`,
     'shop',
   )
-  const ask = 'select gross, code from (table only item union all table only book union all table "novel; x") items order by 1'
+  const ask =
+    'select gross, code from (table only item union all table only book union all table "novel; x") items order by 1'
   const expected = [
     { gross: 107, code: 'b;' },
     { gross: 119, code: 'a' },
@@ -120,6 +124,9 @@ it('starts the backup again if a statement waits for a table with a generated co
        cat; }; exit; fi;; esac`,
   )
   onTestFinished(() => rm(binDir, { recursive: true }))
-  const { rows } = await roundTrip(driverOf({ binDir, parts: ['database'] }, cluster.connection('queued')), 'select max(letters) from item')
+  const { rows } = await roundTrip(
+    driverOf({ binDir, parts: ['database'] }, cluster.connection('queued')),
+    'select max(letters) from item',
+  )
   expect(rows).toEqual([{ max: 1000 }])
 })

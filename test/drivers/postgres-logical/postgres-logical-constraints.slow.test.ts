@@ -1,4 +1,7 @@
-/** Tests that inherited constraints and subscriptions of the newest PostgreSQL versions are restored as they were on the source. */
+/**
+ * Tests that inherited constraints and subscriptions of the newest PostgreSQL versions are restored as they were on the
+ * source.
+ */
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { createCluster } from '../../../scripts/toolbox/postgres.ts'
@@ -28,9 +31,12 @@ describe.skipIf(!lookUpProgram('postgres-18'))('PostgreSQL 18', () => {
   beforeAll(() => openLogicalCases({ version: 18 }))
   afterAll(closeLogicalCases)
 
-  const openDriver = (database: string) => driverOf({ binDir: cluster.binDir, parts: ['database'], jobs: 2 }, cluster.connection(database))
+  const openDriver = (database: string) =>
+    driverOf({ binDir: cluster.binDir, parts: ['database'], jobs: 2 }, cluster.connection(database))
 
-  /** Requires the source's constraints after a verification and after a restore in place. `change` runs between the two. */
+  /**
+   * Requires the source's constraints after a verification and after a restore in place. `change` runs between the two.
+   */
   async function expectSameConstraints(database: string, change: string) {
     const expected = await cluster.query(CONSTRAINTS, database)
     const { manifest, rows, checks, warnings } = await roundTrip(openDriver(database), CONSTRAINTS)
@@ -55,7 +61,10 @@ describe.skipIf(!lookUpProgram('postgres-18'))('PostgreSQL 18', () => {
 
     const [driver, dir] = [openDriver('nulls'), `${root}/tables`]
     onTestFinished(() => driver.destroy({ dir }))
-    const selected = await driver.restore(contextFor(), manifest, source(), { dir, options: { tables: ['public.orders'] } })
+    const selected = await driver.restore(contextFor(), manifest, source(), {
+      dir,
+      options: { tables: ['public.orders'] },
+    })
     expect(selected.warnings).toBeUndefined()
   })
 
@@ -83,7 +92,12 @@ describe.skipIf(!lookUpProgram('postgres-18'))('PostgreSQL 18', () => {
     const { checks, warnings } = await roundTrip(openDriver('broken'))
     expect([failures(checks), warnings]).toEqual([
       [],
-      [{ id: 'restored-differently', message: expect.stringMatching(/^known is NOT VALID, because rows of the source violate it/) }],
+      [
+        {
+          id: 'restored-differently',
+          message: expect.stringMatching(/^known is NOT VALID, because rows of the source violate it/),
+        },
+      ],
     ])
   })
 })
@@ -100,7 +114,10 @@ describe('a subscription', () => {
     await createDatabase('other')
     const readLevel = async (name: string) =>
       (await roundTrip(driverOf({}, cluster.connection(name)), 'show wal_level', { verify: false })).rows
-    expect([await readLevel('subscriber'), await readLevel('other')]).toEqual([[{ wal_level: 'replica' }], [{ wal_level: 'minimal' }]])
+    expect([await readLevel('subscriber'), await readLevel('other')]).toEqual([
+      [{ wal_level: 'replica' }],
+      [{ wal_level: 'minimal' }],
+    ])
   })
 
   it.skipIf(!lookUpProgram('postgres-19'))('with retain_dead_tuples is verified', async () => {

@@ -16,7 +16,10 @@ import {
 describe.each(['17-extensions', '18-extensions'] as const)('PostgreSQL %s', (version) => {
   if (!lookUpProgram(`postgres-${version}`)) return void it.skip('is not installed')
   beforeAll(() => {
-    const settings = { shared_preload_libraries: 'timescaledb,pg_cron,pg_stat_statements', 'timescaledb.telemetry_level': 'off' }
+    const settings = {
+      shared_preload_libraries: 'timescaledb,pg_cron,pg_stat_statements',
+      'timescaledb.telemetry_level': 'off',
+    }
     return openLogicalCases({ version, settings: { ...settings, 'cron.database_name': 'healthy' } })
   })
   afterAll(closeLogicalCases)
@@ -36,7 +39,8 @@ describe.each(['17-extensions', '18-extensions'] as const)('PostgreSQL %s', (ver
        load 'age'; set search_path = ag_catalog; select create_graph('graph')`,
       'healthy',
     )
-    const listOmitted = async () => (await takePoint(open('healthy'), repository, nextRequest())).omissions?.flatMap(({ names }) => names)
+    const listOmitted = async () =>
+      (await takePoint(open('healthy'), repository, nextRequest())).omissions?.flatMap(({ names }) => names)
     expect(await listOmitted()).toEqual(['roles and tablespaces'])
     await cluster.query(`update spatial_ref_sys set proj4text = '' where srid = 4326`, 'healthy')
     expect(await listOmitted()).toEqual(['public.spatial_ref_sys', 'roles and tablespaces'])
@@ -51,7 +55,8 @@ describe.each(['17-extensions', '18-extensions'] as const)('PostgreSQL %s', (ver
          insert into app.kept values ('2020-01-01'), ('2021-01-01'); insert into other values ('2020-01-01')`,
       ),
     )
-    const selections = version === '17-extensions' ? [{ tables: ['app.kept'] }] : [{ schemas: ['app'] }, { excludeTables: ['other'] }]
+    const selections =
+      version === '17-extensions' ? [{ tables: ['app.kept'] }] : [{ schemas: ['app'] }, { excludeTables: ['other'] }]
     it.each<Partial<LogicalSourceConfig>>(selections)('follows the selection %j', async (settings) => {
       const ask = `select (select count(*)::int from app.kept) as kept, (select count(*)::int from public.other) as other,
         (select count(*)::int from public.show_chunks('app.kept')) as chunks`

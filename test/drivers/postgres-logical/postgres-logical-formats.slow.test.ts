@@ -52,7 +52,11 @@ describe.each([
   let manifest: Manifest
   beforeAll(async () => {
     await createDatabase(name, SCHEMA)
-    manifest = await takePoint(driverOf({ parts: ['database'] }, cluster.connection(name), tuning), repository, nextRequest())
+    manifest = await takePoint(
+      driverOf({ parts: ['database'] }, cluster.connection(name), tuning),
+      repository,
+      nextRequest(),
+    )
     expect(manifest.artifacts.filter(({ blocks }) => blocks)).toHaveLength(streams)
   })
 
@@ -73,7 +77,10 @@ describe.each([
   it('has the script instead of the archive in the ZIP file', async () => {
     const dir = join(root, name)
     await mkdir(dir)
-    await writeFile(join(dir, 'point.zip'), streamPointAsZip(manifest, source(), 'point', await prepareSqlScript(manifest, 'schema')))
+    await writeFile(
+      join(dir, 'point.zip'),
+      streamPointAsZip(manifest, source(), 'point', await prepareSqlScript(manifest, 'schema')),
+    )
     await run({ program: 'python3', args: ['-m', 'zipfile', '-e', 'point.zip', '.'], cwd: dir })
     expect(await readFile(join(dir, 'point/data/schema.sql'), 'utf8')).toContain('CREATE TABLE public.parent')
     expect(await readFile(join(dir, 'point/RESTORE.txt'), 'utf8')).toContain('-f data/schema.sql')

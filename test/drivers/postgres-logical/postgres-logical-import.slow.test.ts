@@ -85,10 +85,16 @@ describe('importing a PostgreSQL dump', () => {
     const file = await dump('backup_20250118_214530.dump', '-Fc')
     const [manifest, ...others] = await importWithDriver(driver(), repository, [folder])
     expect(others).toEqual([])
-    expect(manifest).toMatchObject({ kind: 'imported', createdAt: '2025-01-18T21:45:30.000Z', imported: { from: file } })
+    expect(manifest).toMatchObject({
+      kind: 'imported',
+      createdAt: '2025-01-18T21:45:30.000Z',
+      imported: { from: file },
+    })
     expect(manifest?.artifacts.map(({ part }) => part)).toEqual(['database'])
     expect(manifest?.versions).toMatchObject({ encoding: 'UTF8', pg_dump: expect.stringMatching(/^\d+/) })
-    expect(warningsOf(manifest ?? {}).join('\n')).toMatch(/no recorded row counts or digests.*\n.*no roles.*\n.*has no time zone/)
+    expect(warningsOf(manifest ?? {}).join('\n')).toMatch(
+      /no recorded row counts or digests.*\n.*no roles.*\n.*has no time zone/,
+    )
     await withRestoredInstance(manifest as Manifest, async (ask, red, names) => {
       expect(red).toEqual([])
       expect(names).toEqual(['engine', 'content (not compared: imported without statistics)', 'amcheck'])
@@ -99,10 +105,17 @@ describe('importing a PostgreSQL dump', () => {
 
   it('imports an SQL script and its gzipped copy as one recovery point', async () => {
     await dump('2025-01-19T020000Z.sql')
-    await run({ program: 'cp', args: [join(folder, '2025-01-19T020000Z.sql'), join(folder, 'copy_20250119_020000.sql')] })
+    await run({
+      program: 'cp',
+      args: [join(folder, '2025-01-19T020000Z.sql'), join(folder, 'copy_20250119_020000.sql')],
+    })
     await gzip(join(folder, 'copy_20250119_020000.sql'))
     const found = await findIn(driver(), [folder])
-    expect(found).toMatchObject({ alreadyImported: 1, skipped: [], backups: [{ createdAt: '2025-01-19T02:00:00.000Z' }] })
+    expect(found).toMatchObject({
+      alreadyImported: 1,
+      skipped: [],
+      backups: [{ createdAt: '2025-01-19T02:00:00.000Z' }],
+    })
     expect(await findIn(driver(), [folder], new Set(found.backups.map(({ origin }) => origin)))).toMatchObject({
       alreadyImported: 2,
       backups: [],
@@ -187,7 +200,9 @@ describe('importing a PostgreSQL dump', () => {
     })
     const { backups, skipped } = await findIn(driver(), [folder])
     expect(backups).toEqual([])
-    const reasons = Object.fromEntries(skipped.map(({ from, reason, damaged }) => [from.slice(folder.length + 1), damaged || reason]))
+    const reasons = Object.fromEntries(
+      skipped.map(({ from, reason, damaged }) => [from.slice(folder.length + 1), damaged || reason]),
+    )
     expect(reasons).toEqual({
       README: expect.stringMatching(/neither a pg_dump archive nor an SQL script/),
       'connects.sql': expect.stringMatching(/may affect other databases: CREATE DATABASE shop/),
@@ -207,7 +222,9 @@ describe('importing a PostgreSQL dump', () => {
     if (!backup) throw new Error('nothing was found')
     await dump('backup.dump', '-Fc', '--exclude-table=sales.lines')
     const sink = { store: undefined, storeStream: undefined, storeBytes: undefined } as never
-    await expect(driver().importer?.import(contextFor(), backup, 'x', sink)).rejects.toMatchObject({ code: 'INTEGRITY' })
+    await expect(driver().importer?.import(contextFor(), backup, 'x', sink)).rejects.toMatchObject({
+      code: 'INTEGRITY',
+    })
   })
 
   it('reports an unreadable file and continues the search', async () => {

@@ -16,12 +16,20 @@ let cluster: Cluster
 let repository: Repository
 let manifest: Manifest
 let live: InPlaceSteps
-const config = logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', binDir: POSTGRES_BIN })
-const databases = async () => (await cluster.query('select datname from pg_database order by 1')).map(({ datname }) => String(datname))
-const count = async (database = 'shop') => Number((await cluster.query('select count(*)::int as n from sales.orders', database))[0]?.['n'])
+const config = logicalSource.parse({
+  driver: 'postgres-logical',
+  connection: '${env:UNUSED}',
+  repository: 'hot',
+  binDir: POSTGRES_BIN,
+})
+const databases = async () =>
+  (await cluster.query('select datname from pg_database order by 1')).map(({ datname }) => String(datname))
+const count = async (database = 'shop') =>
+  Number((await cluster.query('select count(*)::int as n from sales.orders', database))[0]?.['n'])
 
 async function createShop(): Promise<void> {
-  for (const name of await databases()) if (/shop/.test(name)) await cluster.query(`drop database "${name}" with (force)`)
+  for (const name of await databases())
+    if (/shop/.test(name)) await cluster.query(`drop database "${name}" with (force)`)
   await cluster.query('create database shop strategy file_copy')
   await fillShop(cluster, 'shop', FEW_ORDERS)
 }
@@ -65,7 +73,12 @@ it('previews the tables and rows that would be lost, while a table is locked', a
   const tables = { ...manifest.content?.tables, 'sales.orders': { rows: orders - 7, digest: '' } }
   const older = { ...manifest, content: manifest.content && { ...manifest.content, tables } }
   const facts = await live.preview(older).finally(() => other.end())
-  const { loss, details, changes, atRisk } = describeRestorePreview({ manifest, options: {}, safetyBackup: true, ...facts })
+  const { loss, details, changes, atRisk } = describeRestorePreview({
+    manifest,
+    options: {},
+    safetyBackup: true,
+    ...facts,
+  })
   expect(loss.slice(0, 3)).toEqual([
     expect.stringContaining('All changes to the live data'),
     '1 table that the backup does not contain, with about 30 rows.',
@@ -103,7 +116,10 @@ describe('the preflight check of a restore in place', () => {
 
   it('rejects a role with insufficient privileges instead of asking for confirmation', async () => {
     await cluster.query(`create role weak login password 'weak'`)
-    const weak = inPlaceOf(openLogicalSource(config, `${cluster.connection('shop')} user=weak password=weak`), repository)
+    const weak = inPlaceOf(
+      openLogicalSource(config, `${cluster.connection('shop')} user=weak password=weak`),
+      repository,
+    )
     await expect(weak.check(manifest, '')).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',
       next: expect.stringContaining('restore.connection in holdfast.yaml'),
@@ -113,7 +129,10 @@ describe('the preflight check of a restore in place', () => {
   it('fails if disk space is insufficient for the staging database', async () => {
     const huge = structuredClone(manifest)
     Object.assign(huge.consistency['database'] as object, { bytes: 1e17 })
-    await expect(live.check(huge, await live.fingerprint())).rejects.toMatchObject({ code: 'SPACE_SHORT', object: cluster.dataDir })
+    await expect(live.check(huge, await live.fingerprint())).rejects.toMatchObject({
+      code: 'SPACE_SHORT',
+      object: cluster.dataDir,
+    })
   })
 
   it('rejects a backup of selected tables, because the other tables would be lost', async () => {
@@ -160,7 +179,11 @@ describe('restoring a database in place', () => {
     ['was dropped and created again', ['drop database shop', 'create database shop', 'drop role "Shop; Owner"']],
     [
       'has other properties by now',
-      ['alter database shop owner to clerk', 'grant all on database shop to public', 'alter database shop set jit = off'],
+      [
+        'alter database shop owner to clerk',
+        'grant all on database shop to public',
+        'alter database shop set jit = off',
+      ],
     ],
   ])('restores the owner, privileges and settings of the backup if the database %s', async (_, changes) => {
     await cluster.query(
@@ -187,7 +210,9 @@ describe('restoring a database in place', () => {
   })
 
   it('warns of a database setting that the server rejects, without its value', async () => {
-    await cluster.query(`update pg_db_role_setting set setconfig = setconfig || 'removed_setting=secret'::text where setrole = 0`)
+    await cluster.query(
+      `update pg_db_role_setting set setconfig = setconfig || 'removed_setting=secret'::text where setrole = 0`,
+    )
     const point = await takePoint(openLogicalSource(config, cluster.connection('shop')), repository, nextRequest())
     const { warnings } = await live.stage(point)
     expect(warningsOf({ warnings })).toEqual([expect.stringContaining('lacks the setting removed_setting, because')])
@@ -216,13 +241,16 @@ describe('restoring a database in place', () => {
 
   it('reports affected logical slots and subscriptions before and after the commit, and drops the slots', async () => {
     await cluster.query("select pg_create_logical_replication_slot('cdc', 'test_decoding')", 'shop')
-    const follow = "create subscription follows connection 'host=/nowhere' publication p with (connect = false, slot_name = 's')"
+    const follow =
+      "create subscription follows connection 'host=/nowhere' publication p with (connect = false, slot_name = 's')"
     await cluster.query(follow, 'shop')
     const driver = openLogicalSource(config, cluster.connection('shop'))
     const point = await takePoint(driver, repository, nextRequest())
     await cluster.query('alter subscription follows enable', 'shop')
     await cluster.query(follow.replace('follows', 'newer'), 'shop')
-    await expect(live.check(point, '')).rejects.toMatchObject({ next: expect.stringContaining('subscriptions follows, newer') })
+    await expect(live.check(point, '')).rejects.toMatchObject({
+      next: expect.stringContaining('subscriptions follows, newer'),
+    })
     await expect(live.check(point, '')).rejects.toMatchObject({ next: expect.stringContaining('logical slots cdc') })
     const confirm = await live.fingerprint()
     await live.stage(point)
@@ -267,9 +295,12 @@ describe('restoring a database in place', () => {
     const before = await settings()
     const point = await takePoint(openLogicalSource(config, cluster.connection('shop')), repository, nextRequest())
     await live.stage(point)
-    expect(warningsOf(await live.commit(point, await live.fingerprint()))).toEqual([expect.stringContaining('public.shares is empty')])
+    expect(warningsOf(await live.commit(point, await live.fingerprint()))).toEqual([
+      expect.stringContaining('public.shares is empty'),
+    ])
     expect(await cluster.query('select * from public.k, public.v', 'shop')).toEqual([{ n: 1, by_path: 1 }])
-    const sorted = (rows: Record<string, unknown>[]) => rows.map((row) => [row['setrole'], (row['setconfig'] as string[]).toSorted()])
+    const sorted = (rows: Record<string, unknown>[]) =>
+      rows.map((row) => [row['setrole'], (row['setconfig'] as string[]).toSorted()])
     expect(sorted(await settings())).toEqual(sorted(before))
   })
 

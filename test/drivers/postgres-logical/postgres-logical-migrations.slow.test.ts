@@ -1,4 +1,7 @@
-/** Tests backups during which a migration commits between the snapshot and pg_dump's locks, or while pg_dump reads the rows. */
+/**
+ * Tests backups during which a migration commits between the snapshot and pg_dump's locks, or while pg_dump reads the
+ * rows.
+ */
 import { readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
@@ -29,7 +32,8 @@ const SCHEMA = `create type state as enum ('open', 'paid'); create type pair as 
   create schema other; create type other.kind as enum ('a'); create table other.t (kind other.kind)`
 const REPLACE_PRICE =
   'alter table item rename price to price_old; alter table item add price numeric; update item set price = price_old / 100.0'
-const swap = (rename: string, a: string, b: string) => `${rename} ${a} to tmp; ${rename} ${b} to ${a}; ${rename} tmp to ${b}`
+const swap = (rename: string, a: string, b: string) =>
+  `${rename} ${a} to tmp; ${rename} ${b} to ${a}; ${rename} tmp to ${b}`
 
 let databases = 0
 
@@ -75,7 +79,10 @@ describe('a migration between the snapshot and the locks', () => {
       'changes the bound of a partition',
       'alter table log detach partition log_1; alter table log attach partition log_1 for values in (1, 2)',
     ],
-    ['replaces a partitioned table', 'alter table log rename to log_old; create table log (n int) partition by list (n)'],
+    [
+      'replaces a partitioned table',
+      'alter table log rename to log_old; create table log (n int) partition by list (n)',
+    ],
     ['renames an enum value', `alter type state rename value 'open' to 'new'`],
     ['drops an attribute of a composite type', 'alter type pair drop attribute a'],
     ['renames the function of a default', 'alter function one rename to first'],
@@ -96,7 +103,11 @@ describe('a migration between the snapshot and the locks', () => {
       `create table log_2 partition of log for values in (2); create index on item (price); alter type state add value 'sent'; analyze;
        grant select on item to public; alter table other.t add n int; alter type other.kind rename value 'a' to 'b'`,
     )
-    await takePoint(driverOf({ binDir, parts: ['database'], schemas: ['public'] }, connection), repository, nextRequest())
+    await takePoint(
+      driverOf({ binDir, parts: ['database'], schemas: ['public'] }, connection),
+      repository,
+      nextRequest(),
+    )
     expect(await countSnapshots()).toBe(1)
   })
 })
@@ -108,7 +119,8 @@ it('fails the attempt if an enum value is renamed while the rows are read', asyn
   const backup: Source['backup'] = (context, request, sink) =>
     driver.backup(context, request, {
       ...sink,
-      storeBytes: (part) => cluster.query(`alter type state rename value 'open' to 'new'`, 'relabelled').then(() => sink.storeBytes(part)),
+      storeBytes: (part) =>
+        cluster.query(`alter type state rename value 'open' to 'new'`, 'relabelled').then(() => sink.storeBytes(part)),
     })
   await expect(takePoint({ ...driver, backup }, repository, nextRequest())).rejects.toMatchObject({
     code: 'SOURCE_LOCKED',

@@ -57,5 +57,7 @@ it('reports the duplicate rows of a unique index whose name reads like another e
      create or replace function key(int) returns int language sql immutable as 'select 1'`,
   )
   const { warnings } = await restoreAndAsk(driver, manifest, 'select 1', { verify: false })
-  expect(warningsOf({ warnings })).toEqual([expect.stringMatching(/: could not create unique index .*; remove the duplicate rows/)])
+  expect(warningsOf({ warnings })).toEqual([
+    expect.stringMatching(/: could not create unique index .*; remove the duplicate rows/),
+  ])
 })

@@ -27,11 +27,15 @@ const open = (database: string, settings: Settings = {}, user = 'postgres') =>
   driverOf({ parts: ['database'], ...settings }, cluster.connection(database).replace('user=postgres', `user=${user}`))
 const backUp = (...source: Parameters<typeof open>) => takePoint(open(...source), repository, nextRequest())
 const listLosses = ({ omissions = [] }: Manifest) => omissions.filter(isDegrading).flatMap(({ names }) => names)
-const listAccepted = ({ omissions = [] }: Manifest) => omissions.filter(({ cause }) => cause === 'configured').flatMap(({ names }) => names)
+const listAccepted = ({ omissions = [] }: Manifest) =>
+  omissions.filter(({ cause }) => cause === 'configured').flatMap(({ names }) => names)
 
 describe('data that pg_dump omits', () => {
   it('includes a table that was added to an extension, until the configuration accepts it', async () => {
-    await createDatabase('added', 'create extension hstore; create table q as select 1 as id; alter extension hstore add table q')
+    await createDatabase(
+      'added',
+      'create extension hstore; create table q as select 1 as id; alter extension hstore add table q',
+    )
     const manifest = await backUp('added')
     expect(listLosses(manifest)).toEqual(['public.q'])
     expect(manifest.omissions?.[0]?.next).toContain('alter extension hstore drop')
@@ -42,14 +46,20 @@ describe('data that pg_dump omits', () => {
   })
 
   it('is named before and after a restore in place, as is a table that joined an extension after the backup', async () => {
-    await createDatabase('replaced', 'create extension hstore; create table q as select 1 as id; alter extension hstore add table q')
+    await createDatabase(
+      'replaced',
+      'create extension hstore; create table q as select 1 as id; alter extension hstore add table q',
+    )
     const manifest = await backUp('replaced')
     await cluster.query('create table later (); alter extension hstore add table later', 'replaced')
     const live = inPlaceOf(open('replaced'))
     const preview = await live.preview(manifest)
     expect(preview.target.effects).toContainEqual(expect.stringContaining('public.q'))
     expect(JSON.stringify(preview.difference)).toContain('public.q')
-    expect(warningsOf(await live.stage(manifest))).toEqual([expect.stringContaining('public.q'), expect.stringContaining('public.later')])
+    expect(warningsOf(await live.stage(manifest))).toEqual([
+      expect.stringContaining('public.q'),
+      expect.stringContaining('public.later'),
+    ])
     await live.rollback(manifest)
   })
 
@@ -64,7 +74,9 @@ describe('data that pg_dump omits', () => {
        update pg_extension set extconfig = array['rules'::regclass::oid], extcondition = '{where is_custom}' where extname = 'hstore'`,
     )
     const change = (sql: string) => cluster.query(sql, 'changed')
-    await change('insert into rules values (true); grant select (id) on state to dumper; revoke all on function akeys from public')
+    await change(
+      'insert into rules values (true); grant select (id) on state to dumper; revoke all on function akeys from public',
+    )
     await change('vacuum full state')
     expect(listLosses(await backUp('changed'))).toEqual([])
 
@@ -135,7 +147,10 @@ describe('a selection', () => {
     from pg_class c where c.oid >= 16384 and relkind in ('r', 'p', 'v', 'm')`
   const EVENTS = 'parts."Oldest ""1"""=1 parts.new=1 parts.old=1'
 
-  /** Returns the manifest and the row count of each restored relation. Fails unless the backup, restore and verification are clean. */
+  /**
+   * Returns the manifest and the row count of each restored relation. Fails unless the backup, restore and verification
+   * are clean.
+   */
   async function restore(settings: Settings) {
     const driver = open('selected', settings)
     expect((await driver.preflight(contextFor())).checks.filter(({ ok }) => !ok)).toEqual([])
@@ -147,9 +162,17 @@ describe('a selection', () => {
 
   it('of a schema has the partitions, children and types of its tables', async () => {
     const { manifest, rows } = await restore({ schemas: ['app'] })
-    expect(rows).toEqual(sorted(`app.animals=2 app.events=2 app.names=1 app.notes=1 app.users=1 parts.cats=1 ${EVENTS}`))
+    expect(rows).toEqual(
+      sorted(`app.animals=2 app.events=2 app.names=1 app.notes=1 app.users=1 parts.cats=1 ${EVENTS}`),
+    )
     expect(listAccepted(manifest)).toEqual(
-      expect.arrayContaining(['parts.unrelated', 'shared.moods', 'large objects', 'view app.newest', 'trigger app.notes touch']),
+      expect.arrayContaining([
+        'parts.unrelated',
+        'shared.moods',
+        'large objects',
+        'view app.newest',
+        'trigger app.notes touch',
+      ]),
     )
   })
 
@@ -167,7 +190,10 @@ describe('a selection', () => {
 
   it('of views verifies, with or without the tables that they read', async () => {
     expect((await restore({ tables: ['app.users', 'app.names'] })).rows).toEqual(['app.names=1', 'app.users=1'])
-    expect((await restore({ tables: ['app.animals', 'app.newest', 'app.totals'] })).rows).toEqual(['app.animals=2', 'parts.cats=1'])
+    expect((await restore({ tables: ['app.animals', 'app.newest', 'app.totals'] })).rows).toEqual([
+      'app.animals=2',
+      'parts.cats=1',
+    ])
     const { manifest } = await restore({ tables: ['app.recent', 'app.totals'] })
     expect(warningsOf(manifest)).toEqual([expect.stringContaining('selects only views')])
   })
@@ -190,9 +216,15 @@ describe('a selection', () => {
 
   it('has the partitions with letters beyond ASCII in a database that is not UTF-8', async () => {
     await cluster.query(`create database latin template template0 encoding 'LATIN1' lc_collate 'C' lc_ctype 'C'`)
-    await cluster.query('create table t (id int) partition by list (id); create table "gr\u00fc\u00dfe" partition of t default', 'latin')
+    await cluster.query(
+      'create table t (id int) partition by list (id); create table "gr\u00fc\u00dfe" partition of t default',
+      'latin',
+    )
     const manifest = await backUp('latin', { tables: ['t'] })
-    expect([listLosses(manifest), Object.keys(manifest.content?.tables ?? {})]).toEqual([[], ['public."gr\u00fc\u00dfe"']])
+    expect([listLosses(manifest), Object.keys(manifest.content?.tables ?? {})]).toEqual([
+      [],
+      ['public."gr\u00fc\u00dfe"'],
+    ])
   })
 
   it('still fails verification if an object is lost for another reason', async () => {

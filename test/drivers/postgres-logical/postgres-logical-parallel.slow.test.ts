@@ -7,7 +7,11 @@ import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { type Cluster, createCluster, POSTGRES_BIN } from '../../../scripts/toolbox/postgres.ts'
 import type { LogicalSourceConfig } from '../../../src/config/schema.ts'
 import type { Manifest } from '../../../src/core/records/schemas.ts'
-import { findSplitArchive, type SplitArchive, streamArchive } from '../../../src/drivers/postgres-logical/dump/split-archive.ts'
+import {
+  findSplitArchive,
+  type SplitArchive,
+  streamArchive,
+} from '../../../src/drivers/postgres-logical/dump/split-archive.ts'
 import type { Source } from '../../../src/drivers/source.ts'
 import { run } from '../../../src/util/process/run.ts'
 import { failures, nextRequest, takePoint } from '../../conformance/driver.ts'
@@ -37,7 +41,10 @@ const countRows = ({ content }: Manifest) =>
     .sort((a, b) => a - b)
 const psql = () => `${POSTGRES_BIN}/psql -qAt "${cluster.connection('bank')}" -c`
 
-/** Returns programs in which the additional pg_dump processes run `additional` first, and the main process runs `main` first. */
+/**
+ * Returns programs in which the additional pg_dump processes run `additional` first, and the main process runs `main`
+ * first.
+ */
 async function programsFor({ additional = '', main = '' }): Promise<string> {
   const binDir = await programsWith(`case "$*" in *--section=data*) ${additional};; *--snapshot*) ${main};; esac`)
   onTestFinished(() => rm(binDir, { recursive: true }))
@@ -46,7 +53,8 @@ async function programsFor({ additional = '', main = '' }): Promise<string> {
 
 beforeAll(async () => {
   await openLogicalCases()
-  // Both tables are larger than the buffers, so a pg_dump keeps its locks until its output is read. The additional process gets `credits`.
+  // Both tables are larger than the buffers, so a pg_dump keeps its locks until its output is read. The additional
+  // process gets `credits`.
   await createDatabase(
     'bank',
     `create table credits as select n, repeat(md5(n::text), 30) from generate_series(1, 1500) n;
@@ -69,7 +77,10 @@ const SHAPES = `create schema "Odd ""Schema"; create extension pg_visibility;
   create materialized view totals as select count(*) from animals;
   select lo_from_bytea(4711, 'content')`
 
-/** Converts the stored archive to SQL through a pipe, which requires data in the order of the TOC. Returns the entries, sorted. */
+/**
+ * Converts the stored archive to SQL through a pipe, which requires data in the order of the TOC. Returns the entries,
+ * sorted.
+ */
 async function listStatements(manifest: Manifest, { binDir }: Cluster): Promise<string[]> {
   const stdin = await buffer(streamArchive(findSplitArchive(manifest) as SplitArchive, source()))
   const { stdout } = await run({ program: join(binDir, 'pg_restore'), args: ['--file=-'], stdin })
@@ -78,24 +89,27 @@ async function listStatements(manifest: Manifest, { binDir }: Cluster): Promise<
 }
 
 describe('a parallel dump', () => {
-  it.for([15, 18] as const)('has the contents of a single pg_dump, and restores on PostgreSQL %i', async (version, { skip }) => {
-    skip(version === 18 && !lookUpProgram('postgres-18'))
-    const server = version === 18 ? await createCluster({ version }) : cluster
-    if (server !== cluster) onTestFinished(() => server.destroy())
-    await server.query('create database shapes')
-    await server.query(SHAPES, 'shapes')
-    const config = { excludeTables: ['excluded'], ...(server !== cluster && { binDir: server.binDir }) }
-    const driver = (jobs: number) => parallelDriver({ ...config, jobs }, server.connection('shapes'))
-    const single = await takePoint(driver(1), repository, nextRequest())
-    const parallel = await takePoint(driver(4), repository, nextRequest())
+  it.for([15, 18] as const)(
+    'has the contents of a single pg_dump, and restores on PostgreSQL %i',
+    async (version, { skip }) => {
+      skip(version === 18 && !lookUpProgram('postgres-18'))
+      const server = version === 18 ? await createCluster({ version }) : cluster
+      if (server !== cluster) onTestFinished(() => server.destroy())
+      await server.query('create database shapes')
+      await server.query(SHAPES, 'shapes')
+      const config = { excludeTables: ['excluded'], ...(server !== cluster && { binDir: server.binDir }) }
+      const driver = (jobs: number) => parallelDriver({ ...config, jobs }, server.connection('shapes'))
+      const single = await takePoint(driver(1), repository, nextRequest())
+      const parallel = await takePoint(driver(4), repository, nextRequest())
 
-    expect([countStreams(single), countStreams(parallel)]).toEqual([1, 4])
-    const describeResult = ({ content, omissions, warnings }: Manifest) => ({ content, omissions, warnings })
-    expect(describeResult(parallel)).toEqual(describeResult(single))
-    expect(await listStatements(parallel, server)).toEqual(await listStatements(single, server))
-    const { checks, warnings, rows } = await restoreAndAsk(driver(2), parallel, 'select count::int from totals')
-    expect([failures(checks), warnings, rows]).toEqual([[], [], [{ count: 4001 }]])
-  })
+      expect([countStreams(single), countStreams(parallel)]).toEqual([1, 4])
+      const describeResult = ({ content, omissions, warnings }: Manifest) => ({ content, omissions, warnings })
+      expect(describeResult(parallel)).toEqual(describeResult(single))
+      expect(await listStatements(parallel, server)).toEqual(await listStatements(single, server))
+      const { checks, warnings, rows } = await restoreAndAsk(driver(2), parallel, 'select count::int from totals')
+      expect([failures(checks), warnings, rows]).toEqual([[], [], [{ count: 4001 }]])
+    },
+  )
 
   it("keeps the value of a sequence that a large table's pattern also matches", async () => {
     await cluster.query(`create database latin encoding latin1 locale 'C' template template0`)
@@ -120,7 +134,9 @@ describe('a parallel dump', () => {
 
   it('reads one snapshot, although transactions commit before each process starts', async () => {
     const write = `${psql()} 'insert into credits values (0); insert into debits values (0)' || exit 1`
-    onTestFinished(async () => void (await cluster.query('delete from credits where n = 0; delete from debits where n = 0', 'bank')))
+    onTestFinished(
+      async () => void (await cluster.query('delete from credits where n = 0; delete from debits where n = 0', 'bank')),
+    )
     const binDir = await programsFor({ additional: write, main: write })
     const manifest = await takePoint(parallelDriver({ binDir }), repository, nextRequest())
     expect([countStreams(manifest), manifest.content?.tables]).toMatchObject([

@@ -1,4 +1,7 @@
-/** Tests valid dumps that the server partly rejects. The restore must report the rejected objects and restore everything else. */
+/**
+ * Tests valid dumps that the server partly rejects. The restore must report the rejected objects and restore everything
+ * else.
+ */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
@@ -47,7 +50,9 @@ describe('restoring a dump that the server partly rejects', () => {
       `select (select p from names) as name, (select count(*)::int from small) as small`,
     )
     expect(rows).toEqual([{ name: 'Zoe', small: 2 }])
-    expect(warningsOf({ warnings })).toEqual([expect.stringContaining('few is NOT VALID, because rows of the source violate it')])
+    expect(warningsOf({ warnings })).toEqual([
+      expect.stringContaining('few is NOT VALID, because rows of the source violate it'),
+    ])
     expect(failures(checks)).toEqual([])
 
     const live = inPlaceOf(driver)
@@ -67,10 +72,14 @@ describe('restoring a dump that the server partly rejects', () => {
       revoked: 'revoke insert on revoked from revoked',
       shut: 'create schema closed; alter table shut set schema closed; create view shut as table closed.shut',
       referred: 'create table referring (n int references referred); insert into referring values (7)',
-      child: 'create table up (n int primary key); insert into up values (7); alter table child add foreign key (n) references up',
+      child:
+        'create table up (n int primary key); insert into up values (7); alter table child add foreign key (n) references up',
     }
     const tables = Object.entries(obstacles).map(
-      ([name, sql]) => `create role ${name}; create table ${name} (n int primary key check (by_path() = 1)); insert into ${name} values (7);
+      ([
+        name,
+        sql,
+      ]) => `create role ${name}; create table ${name} (n int primary key check (by_path() = 1)); insert into ${name} values (7);
         alter table ${name} owner to ${name}; ${sql};`,
     )
     // Partitions that are hashed on an enum are loaded through their parent table.
@@ -84,7 +93,11 @@ describe('restoring a dump that the server partly rejects', () => {
     const columns = Object.keys(obstacles).map((name) => `(table ${name}) as ${name}`)
     const ask = `select ${columns.join(', ')}, (select count(*)::int from moods) as moods`
     const { checks, rows, warnings } = await roundTrip(driverOf({}, cluster.connection('obstacles')), ask)
-    expect([rows, warnings, failures(checks)]).toEqual([[{ forced: 7, revoked: 7, shut: 7, referred: 7, child: 7, moods: 3 }], [], []])
+    expect([rows, warnings, failures(checks)]).toEqual([
+      [{ forced: 7, revoked: 7, shut: 7, referred: 7, child: 7, moods: 3 }],
+      [],
+      [],
+    ])
   })
 
   const most = (n: number) => `create or replace function most() returns int language sql immutable as 'select ${n}'`
@@ -95,7 +108,10 @@ describe('restoring a dump that the server partly rejects', () => {
       `${most(10)}; create table up (n int constraint few check (n < most())); create table kept () inherits (up);
        insert into kept values (7), (9); ${most(5)}`,
     )
-    const { checks, rows, warnings } = await roundTrip(driverOf({}, cluster.connection('inherited')), 'select sum(n)::int from kept')
+    const { checks, rows, warnings } = await roundTrip(
+      driverOf({}, cluster.connection('inherited')),
+      'select sum(n)::int from kept',
+    )
     expect([rows, warnings, failures(checks)]).toEqual([
       [{ sum: 16 }],
       [{ id: 'restored-differently', message: expect.stringMatching(/^few is NOT VALID/) }],
@@ -119,7 +135,9 @@ describe('restoring a dump that the server partly rejects', () => {
     )
     expect(rows).toEqual([{ parted: 16, typed: 16, orphan: 7, conname: 'orphans_n_fkey' }])
     expect(warningsOf({ warnings }).toSorted()).toEqual(
-      ['of_domain', 'of_parent', 'orphans_n_fkey'].map((name) => expect.stringMatching(new RegExp(`^${name} is NOT VALID`))),
+      ['of_domain', 'of_parent', 'orphans_n_fkey'].map((name) =>
+        expect.stringMatching(new RegExp(`^${name} is NOT VALID`)),
+      ),
     )
     // pg_dump prints a partition or a domain differently once its check is NOT VALID.
     expect(failures(checks).map(({ name }) => name)).toEqual(['definitions'])
@@ -162,9 +180,13 @@ describe('restoring a dump that the server partly rejects', () => {
        alter table a.t add note text, alter note set default gone(''); update pg_proc set probin = '$libdir/no_such_library' where proname = 'gone'`,
       'tenants',
     )
-    const { rows, warnings } = await roundTrip(driverOf({}, cluster.connection('tenants')), 'table b.t union all table c.t', {
-      verify: false,
-    })
+    const { rows, warnings } = await roundTrip(
+      driverOf({}, cluster.connection('tenants')),
+      'table b.t union all table c.t',
+      {
+        verify: false,
+      },
+    )
     expect(rows).toEqual([{ n: 7 }, { n: 7 }])
     expect(warningsOf({ warnings }).join()).toContain('table a.t')
   })
@@ -205,7 +227,10 @@ describe('restoring a dump that the server partly rejects', () => {
 
     const live = inPlaceOf(driver)
     const restoring = live.stage(manifest)
-    await expect(restoring).rejects.toMatchObject({ code: 'VERIFY_FAILED', message: expect.stringContaining('no_such_library') })
+    await expect(restoring).rejects.toMatchObject({
+      code: 'VERIFY_FAILED',
+      message: expect.stringContaining('no_such_library'),
+    })
     expect(await cluster.query('select n from kept', 'older')).toEqual([{ n: 7 }])
   })
 
@@ -225,7 +250,9 @@ describe('restoring a dump that the server partly rejects', () => {
       binDir: POSTGRES_BIN,
       connection: cluster.connection('postgres'),
     } as unknown as LoadJob
-    expect(await loadRoles(load)).toEqual([{ id: 'privileges', message: 'ALTER ROLE nobody failed: role "nobody" does not exist' }])
+    expect(await loadRoles(load)).toEqual([
+      { id: 'privileges', message: 'ALTER ROLE nobody failed: role "nobody" does not exist' },
+    ])
     expect(await cluster.query(`select pg_has_role('An a', 'team', 'member') as member`)).toEqual([{ member: true }])
   })
 })
@@ -240,7 +267,12 @@ it('preflight reports unavailable extensions and unreadable large objects', asyn
   const connection = formatConnection(parseConnection(cluster.connection('doubtful')), { user: 'dumper' })
   const { checks } = await driverOf({}, connection).preflight(contextFor())
   const wrong = checks.filter(({ ok }) => !ok).map(({ name, required, detail, next }) => [name, required, detail, next])
-  expect(wrong).toContainEqual(['extensions', false, expect.stringContaining('no_such_extension'), expect.stringContaining('install')])
+  expect(wrong).toContainEqual([
+    'extensions',
+    false,
+    expect.stringContaining('no_such_extension'),
+    expect.stringContaining('install'),
+  ])
   expect(wrong).toContainEqual([
     'large objects',
     true,
@@ -260,7 +292,9 @@ it('verification compares check constraints', async () => {
   const failedWith = async (check: string) => {
     const sql = `drop extension if exists amcheck; alter table public.t drop constraint few, add constraint few check (${check})`
     await withClient(target.connection, {}, (client) => client.query(sql))
-    return failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })).map(({ name }) => name)
+    return failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })).map(
+      ({ name }) => name,
+    )
   }
   expect(await failedWith('n < 6')).toEqual(['definitions'])
   expect(await failedWith('n < 5')).toEqual([])
@@ -288,14 +322,19 @@ it('loads a script from another version without the settings and column options 
   )
   expect([warnings, await cluster.query('table t', 'newer')]).toEqual([[], [{ zone: 'Asia/Tokyo' }]])
   // Without pg_dump's comments, the end of the COPY data cannot be determined.
-  await expect(loading('COPY public.none FROM stdin;', 'drop table t;', '\\.')).rejects.toMatchObject({ retryable: false })
+  await expect(loading('COPY public.none FROM stdin;', 'drop table t;', '\\.')).rejects.toMatchObject({
+    retryable: false,
+  })
   expect(await cluster.query('table t', 'newer')).toHaveLength(1)
 })
 
 it('an unreadable archive causes a non-retryable error', async () => {
   await writeFile(join(root, 'noise'), 'x'.repeat(2000))
   const command = { program: join(POSTGRES_BIN, 'pg_restore'), args: ['--file=-', join(root, 'noise')] }
-  await expect(runPgRestore(command, contextFor().signal)).rejects.toMatchObject({ code: 'PROCESS_FAILED', retryable: false })
+  await expect(runPgRestore(command, contextFor().signal)).rejects.toMatchObject({
+    code: 'PROCESS_FAILED',
+    retryable: false,
+  })
 })
 
 it('preflight suggests only BYPASSRLS for a role that is blocked only by row security', async () => {

@@ -1,4 +1,7 @@
-/** Tests the second pass of a restore, which retries statements that failed in the first pass and must change nothing else. */
+/**
+ * Tests the second pass of a restore, which retries statements that failed in the first pass and must change nothing
+ * else.
+ */
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
 import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
@@ -10,7 +13,15 @@ import { loadScript } from '../../../src/drivers/postgres-logical/load/load-scri
 import { retryDefinitions } from '../../../src/drivers/postgres-logical/load/retry-failed.ts'
 import { run } from '../../../src/util/process/run.ts'
 import { contextFor, failures } from '../../conformance/driver.ts'
-import { closeLogicalCases, cluster, createDatabase, driverOf, openLogicalCases, root, roundTrip } from '../../support/logical-cases.ts'
+import {
+  closeLogicalCases,
+  cluster,
+  createDatabase,
+  driverOf,
+  openLogicalCases,
+  root,
+  roundTrip,
+} from '../../support/logical-cases.ts'
 import { storingScripts } from '../../support/script-source.ts'
 
 const BY_PATH = `create function one() returns int language sql immutable as 'select 1';
@@ -63,18 +74,23 @@ it.each(['database', 'plain'] as const)(
   },
 )
 
-it.skipIf(!lookUpProgram('postgres-18'))('a script continues after a rejected COPY with psql 18, which skips the COPY data', async () => {
-  const newer = await createCluster({ dbname: 'traps', version: 18 })
-  onTestFinished(() => newer.destroy())
-  await newer.query(
-    `${ALL} create function gone(text) returns text language c as '$libdir/unaccent', 'unaccent_dict';
+it.skipIf(!lookUpProgram('postgres-18'))(
+  'a script continues after a rejected COPY with psql 18, which skips the COPY data',
+  async () => {
+    const newer = await createCluster({ dbname: 'traps', version: 18 })
+    onTestFinished(() => newer.destroy())
+    await newer.query(
+      `${ALL} create function gone(text) returns text language c as '$libdir/unaccent', 'unaccent_dict';
      create table a_lost (note text default gone('')); insert into a_lost values ('a'), ('b');
      update pg_proc set probin = '$libdir/no_such_library' where proname = 'gone'`,
-    'traps',
-  )
-  const { checks } = await roundTrip(storingScripts(driverOf({ binDir: postgresBin(18) }, newer.connection('traps')), postgresBin(18)))
-  expect(failures(checks).map(({ name }) => name)).toEqual(['table public.a_lost', 'definitions'])
-})
+      'traps',
+    )
+    const { checks } = await roundTrip(
+      storingScripts(driverOf({ binDir: postgresBin(18) }, newer.connection('traps')), postgresBin(18)),
+    )
+    expect(failures(checks).map(({ name }) => name)).toEqual(['table public.a_lost', 'definitions'])
+  },
+)
 
 it('the second pass does not use the search path as a superuser for a definition of another role', async () => {
   await createDatabase('elevated')
@@ -98,10 +114,17 @@ it('duplicate keys cause a missing unique index but no missing rows', async () =
     `${BY_PATH} create table k (n int check (by_path() = 1)); insert into k values (1), (2); ${key('$1')}; create unique index once on k (key(n)); ${key('1')}`,
     'twice',
   )
-  const { warnings, rows } = await roundTrip(driverOf({}, cluster.connection('twice')), 'select count(*)::int from k', { verify: false })
+  const { warnings, rows } = await roundTrip(driverOf({}, cluster.connection('twice')), 'select count(*)::int from k', {
+    verify: false,
+  })
   expect([rows, warnings]).toEqual([
     [{ count: 2 }],
-    [{ id: 'not-restored', message: expect.stringMatching(/^missing: index public\.once: .*remove the duplicate rows/) }],
+    [
+      {
+        id: 'not-restored',
+        message: expect.stringMatching(/^missing: index public\.once: .*remove the duplicate rows/),
+      },
+    ],
   ])
 })
 
@@ -113,7 +136,10 @@ it('row data in a script with INSERT statements is never run as SQL', async () =
     'letters',
   )
   const file = join(root, 'inserts.sql')
-  await run({ program: join(POSTGRES_BIN, 'pg_dump'), args: ['--inserts', `--file=${file}`, cluster.connection('letters')] })
+  await run({
+    program: join(POSTGRES_BIN, 'pg_dump'),
+    args: ['--inserts', `--file=${file}`, cluster.connection('letters')],
+  })
   const load = {
     binDir: POSTGRES_BIN,
     signal: contextFor().signal,
@@ -122,7 +148,9 @@ it('row data in a script with INSERT statements is never run as SQL', async () =
     database: 'loaded',
     dir: root,
   } as LoadJob
-  expect((await loadScript(load, file)).map(formatProblem)).toEqual([expect.stringMatching(/^letters_n_fkey is NOT VALID/)])
+  expect((await loadScript(load, file)).map(formatProblem)).toEqual([
+    expect.stringMatching(/^letters_n_fkey is NOT VALID/),
+  ])
   const ask = `select to_regclass('was_run') as run, relrowsecurity from pg_class where relname = 'up'`
   expect(await cluster.query(ask, 'loaded')).toEqual([{ run: null, relrowsecurity: true }])
 })
@@ -190,7 +218,9 @@ it.each([
   const session = `from pg_stat_activity where query = '${statement}'`
   onTestFinished(async () => void (await cluster.query(`select pg_terminate_backend(pid) ${session}`)))
   const place = { connection: cluster.connection('traps'), database: 'traps', signal: abort.signal }
-  const outcome = retryDefinitions(place, [{ statement, error: { kind: 'other', message: 'refused' } }]).catch((thrown: unknown) => thrown)
+  const outcome = retryDefinitions(place, [{ statement, error: { kind: 'other', message: 'refused' } }]).catch(
+    (thrown: unknown) => thrown,
+  )
   await expect.poll(() => cluster.query(`select ${session}`)).toHaveLength(1)
   if (how === 'abort') abort.abort()
   else await cluster.query(`select ${how}(pid) ${session}`)

@@ -46,7 +46,10 @@ describe('logical backup, restore and verification', () => {
       driverOf({ parts: ['database'], excludeTables: ['sales.events*', 'sales.lines'] }),
       `select rolcanlogin, (${NAMES}) as names from pg_roles where rolname = 'clerk'`,
     )
-    expect([failures(checks), rows]).toEqual([[], [{ rolcanlogin: false, names: '"T.x" "count down" empty orders orders_id_seq' }]])
+    expect([failures(checks), rows]).toEqual([
+      [],
+      [{ rolcanlogin: false, names: '"T.x" "count down" empty orders orders_id_seq' }],
+    ])
   })
 
   it('supports a selection of schemas or tables', async () => {
@@ -63,7 +66,9 @@ describe('logical backup, restore and verification', () => {
   it('supports another encoding, a custom tablespace and the postgres database', async () => {
     const space = await createPostgresDir(join(cluster.dir, 'space'))
     await cluster.query(`create tablespace apart location '${space}'`)
-    await cluster.query(`create database latin template template0 encoding 'LATIN1' lc_collate 'C' lc_ctype 'C' tablespace apart`)
+    await cluster.query(
+      `create database latin template template0 encoding 'LATIN1' lc_collate 'C' lc_ctype 'C' tablespace apart`,
+    )
     const files = await readdir(space, { recursive: true })
     await cluster.query(`create table t as select 'gr\u00fcn' as w`, 'latin')
     const latin = await roundTrip(
@@ -98,7 +103,10 @@ describe('logical backup, restore and verification', () => {
       'select n, list[1] is null as missing, (select a from b) as a from n, t',
     )
     expect([failures(checks), rows]).toEqual([[], [{ n: 1, missing: true, a: 7 }]])
-    expect(warningsOf({ warnings })).toEqual([expect.stringContaining('b_a_fkey is NOT VALID'), expect.stringContaining('no statistics')])
+    expect(warningsOf({ warnings })).toEqual([
+      expect.stringContaining('b_a_fkey is NOT VALID'),
+      expect.stringContaining('no statistics'),
+    ])
 
     const live = inPlaceOf(driver)
     const confirm = await live.fingerprint()
@@ -111,7 +119,10 @@ describe('logical backup, restore and verification', () => {
   })
 
   it('uses one consistent snapshot during concurrent writes', async () => {
-    await cluster.query('create table moved (side text, n int); insert into moved values (1, 1000), (2, 0); create sequence busy', 'shop')
+    await cluster.query(
+      'create table moved (side text, n int); insert into moved values (1, 1000), (2, 0); create sequence busy',
+      'shop',
+    )
     const transfer = `begin; update moved set n = n - 1 where side = '1'; select pg_sleep(0.005);
       update moved set n = n + 1 where side = '2'; insert into sales.orders (note) values (nextval('busy')); commit`
     await cluster.query(transfer, 'shop')
@@ -179,7 +190,9 @@ describe('logical backup, restore and verification', () => {
         detail: expect.stringContaining('public.fast'),
       })
       const { checks, rows, manifest } = await roundTrip(driver, 'select count(*)::int as n from fast')
-      expect(manifest.omissions).toContainEqual(expect.objectContaining({ cause: 'unavailable', names: ['public.fast'] }))
+      expect(manifest.omissions).toContainEqual(
+        expect.objectContaining({ cause: 'unavailable', names: ['public.fast'] }),
+      )
       expect([failures(checks), rows]).toEqual([[], [{ n: 0 }]])
       expect(manifest.artifacts.map(({ part }) => part)).toContainEqual(expect.stringContaining('database/data-1'))
     } finally {
@@ -232,7 +245,8 @@ describe('a dump of a database whose name looks like a pattern or connection str
     await createDatabase(name)
     for (const sql of [partitionsAndInheritance, indexThatNeedsRights, momentAndServerNotes, materializedViews])
       await cluster.query(sql, name)
-    const optionsOf = (column: string) => `(select attoptions from pg_attribute where attname = '${column}') as ${column}`
+    const optionsOf = (column: string) =>
+      `(select attoptions from pg_attribute where attname = '${column}') as ${column}`
     restored = await roundTrip(
       driverOf({}, cluster.connection(`'${name}'`)),
       `select (select count(*)::int from shirts) as shirts, (select count(*)::int from t) as indexed, (select n::int from by_path) as by_path,

@@ -1,4 +1,7 @@
-/** Tests dumps that are stored in segments: full restores, deltas, and restores of one table that do not read the other tables. */
+/**
+ * Tests dumps that are stored in segments: full restores, deltas, and restores of one table that do not read the other
+ * tables.
+ */
 import { copyFile, mkdir, rm, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
@@ -54,7 +57,10 @@ function createRecordingSource(manifest: Manifest) {
     for (const object of objects) if (object.key === key) read.add(object)
     return repository.store.get(key, ...rest)
   }
-  return { read, from: createArtifactSource({ store: { ...repository.store, get }, identityFile: repository.identity.file }) }
+  return {
+    read,
+    from: createArtifactSource({ store: { ...repository.store, get }, identityFile: repository.identity.file }),
+  }
 }
 
 const countDataBytes = (objects: Iterable<StoredObject>) =>
@@ -66,7 +72,10 @@ async function restoreTables(manifest: Manifest, parts: string[], ask: string) {
   const dir = join(root, `tables-${parts.join('-').replaceAll(/\W/g, '')}`)
   const { read, from } = createRecordingSource(manifest)
   try {
-    const { target, warnings } = await driver().restore(contextFor(), manifest, from, { dir, options: { tables: parts } })
+    const { target, warnings } = await driver().restore(contextFor(), manifest, from, {
+      dir,
+      options: { tables: parts },
+    })
     const client = await connect(target.connection)
     const { rows } = await client.query(ask)
     await client.end()
@@ -78,7 +87,11 @@ async function restoreTables(manifest: Manifest, parts: string[], ask: string) {
 
 describe('a dump stored in segments', () => {
   it('restores completely, with large tables split across objects and small tables sharing an object', async () => {
-    const { checks, warnings, manifest, rows } = await restoreAndAsk(driver(), base, 'select count(*)::int as notes from notes')
+    const { checks, warnings, manifest, rows } = await restoreAndAsk(
+      driver(),
+      base,
+      'select count(*)::int as notes from notes',
+    )
     expect([failures(checks), warnings, rows]).toEqual([[], [], [{ notes: 8000 }]])
     const { data = [], blocks = [] } = findSplitArchive(manifest) ?? {}
     expect(data.length).toBeGreaterThan(4)
@@ -89,10 +102,17 @@ describe('a dump stored in segments', () => {
     const dir = join(root, 'streamed')
     await cluster.query('create database streamed')
     await cluster.query('create table large as select md5(i::text) from generate_series(1, 40000) i', 'streamed')
-    const streamed = driverOf({ jobs: 1 }, cluster.connection('streamed'), { splitSizes: { own: 50_000, object: 500_000 } })
+    const streamed = driverOf({ jobs: 1 }, cluster.connection('streamed'), {
+      splitSizes: { own: 50_000, object: 500_000 },
+    })
     const manifest = await takePoint(streamed, repository, nextRequest())
     const last = manifest.artifacts.findLast(({ role }) => role === 'archive-data')
-    const scratch = formatConnection({ host: scratchSocketDir(dir), port: '5432', user: cluster.user, dbname: 'streamed' })
+    const scratch = formatConnection({
+      host: scratchSocketDir(dir),
+      port: '5432',
+      user: cluster.user,
+      dbname: 'streamed',
+    })
     const from = source()
     const read: ArtifactSource['read'] = async (artifact, ranges) => {
       if (artifact.key !== last?.key) return from.read(artifact, ranges)
@@ -100,7 +120,10 @@ describe('a dump stored in segments', () => {
       return from.read({ ...artifact, blake3: '0'.repeat(64) }, ranges)
     }
     const restore = streamed.restore(contextFor(), manifest, { ...from, read }, { dir })
-    await expect(restore.finally(() => streamed.destroy({ dir }))).rejects.toMatchObject({ code: 'INTEGRITY', object: last?.key })
+    await expect(restore.finally(() => streamed.destroy({ dir }))).rejects.toMatchObject({
+      code: 'INTEGRITY',
+      object: last?.key,
+    })
   })
 
   it('fails a full verification if one value of a large table differs', async () => {
@@ -133,7 +156,11 @@ describe('a dump stored in segments', () => {
     const storedData = ({ artifacts }: Manifest) =>
       artifacts.reduce((sum, { role, storedBytes }) => sum + (role === 'archive-data' ? storedBytes : 0), 0)
     expect(storedData(delta)).toBeLessThan(storedData(base) / 10)
-    const { checks, rows } = await restoreAndAsk(driver(), delta, `select count(*)::int from notes where note = 'changed'`)
+    const { checks, rows } = await restoreAndAsk(
+      driver(),
+      delta,
+      `select count(*)::int from notes where note = 'changed'`,
+    )
     expect([failures(checks), rows]).toEqual([[], [{ count: 2 }]])
 
     const { read } = await restoreTables(delta, ['notes'], 'select 1')
@@ -188,7 +215,10 @@ describe('a dump stored in segments', () => {
       database,
     )
     const large = driverOf({}, cluster.connection(database), { splitSizes: { own: 50_000, object: 1_000_000 } })
-    const { checks, warnings, rows } = await roundTrip(large, 'select count(distinct xmin::text)::int as sessions from large')
+    const { checks, warnings, rows } = await roundTrip(
+      large,
+      'select count(distinct xmin::text)::int as sessions from large',
+    )
     expect([failures(checks), warnings, rows]).toEqual([[], [], [{ sessions }]])
   })
 

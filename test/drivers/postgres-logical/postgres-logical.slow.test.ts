@@ -13,7 +13,13 @@ import { connect } from '../../support/session.ts'
 import { FEW_ORDERS, fillShop } from '../../support/shop.ts'
 
 const configOf = (more: Partial<LogicalSourceConfig> = {}): LogicalSourceConfig =>
-  logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', binDir: CACHED_INITDB_BIN, ...more })
+  logicalSource.parse({
+    driver: 'postgres-logical',
+    connection: '${env:UNUSED}',
+    repository: 'hot',
+    binDir: CACHED_INITDB_BIN,
+    ...more,
+  })
 
 async function ask(connection: string, sql: string): Promise<Record<string, unknown>[]> {
   const client = await connect(connection)

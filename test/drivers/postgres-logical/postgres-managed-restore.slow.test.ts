@@ -3,7 +3,15 @@ import { afterAll, beforeAll, expect, it } from 'vitest'
 import { type Cluster, createCluster } from '../../../scripts/toolbox/postgres.ts'
 import { formatConnection, parseConnection } from '../../../src/postgres/connection/conninfo.ts'
 import { nextRequest, takePoint } from '../../conformance/driver.ts'
-import { closeLogicalCases, cluster, driverOf, inPlaceOf, openLogicalCases, repository, runInPlace } from '../../support/logical-cases.ts'
+import {
+  closeLogicalCases,
+  cluster,
+  driverOf,
+  inPlaceOf,
+  openLogicalCases,
+  repository,
+  runInPlace,
+} from '../../support/logical-cases.ts'
 import { imitateRds, imitateSupabase, type ManagedImitation } from '../../support/managed-postgres.ts'
 import { warningsOf } from '../../support/warnings.ts'
 
@@ -45,17 +53,27 @@ it("refuses a restore in place that would take the provider's tables from their 
   )
 })
 
-it.each(['deployer', 'postgres'])('%s restores a database of Supabase to a stock server, and learns what is left out', async (user) => {
-  const steps = inPlaceOf(driverOf({ binDir: stock.binDir }, formatConnection(parseConnection(stock.connection()), { user })))
-  const database = `by_${user}`
-  const { limits, warnings } = await runInPlace(steps, await backUp(supabase), { server: { name: 'stock', database, isSource: false } })
-  const announced = limits.map((limit) => limit.replace(', unless the server allows it. Otherwise it', ', so it'))
-  expect(announced).toEqual(
-    expect.arrayContaining([...warningsOf({ warnings }), 'the server lacks the extension pg_graphql, so it is left out']),
-  )
-  expect(warningsOf({ warnings })).toContain('left out with their extension: rows of vault.secrets')
-  const sql = `select (select count(*)::int from auth.users) as users, (select count(*)::int from pg_event_trigger) as triggers,
+it.each(['deployer', 'postgres'])(
+  '%s restores a database of Supabase to a stock server, and learns what is left out',
+  async (user) => {
+    const steps = inPlaceOf(
+      driverOf({ binDir: stock.binDir }, formatConnection(parseConnection(stock.connection()), { user })),
+    )
+    const database = `by_${user}`
+    const { limits, warnings } = await runInPlace(steps, await backUp(supabase), {
+      server: { name: 'stock', database, isSource: false },
+    })
+    const announced = limits.map((limit) => limit.replace(', unless the server allows it. Otherwise it', ', so it'))
+    expect(announced).toEqual(
+      expect.arrayContaining([
+        ...warningsOf({ warnings }),
+        'the server lacks the extension pg_graphql, so it is left out',
+      ]),
+    )
+    expect(warningsOf({ warnings })).toContain('left out with their extension: rows of vault.secrets')
+    const sql = `select (select count(*)::int from auth.users) as users, (select count(*)::int from pg_event_trigger) as triggers,
     (select count(*)::int from pg_policy) as policies, exists (select from pg_tables where schemaname = 'public' and tableowner = 'postgres') as promoted`
-  // The policy is for a role that the server lacks.
-  expect(await stock.query(sql, database)).toEqual([{ users: 2, triggers: 0, policies: 0, promoted: false }])
-})
+    // The policy is for a role that the server lacks.
+    expect(await stock.query(sql, database)).toEqual([{ users: 2, triggers: 0, policies: 0, promoted: false }])
+  },
+)

@@ -6,10 +6,16 @@ import type { Source } from '../../../src/drivers/source.ts'
 import { detectProvider } from '../../../src/postgres/server/providers.ts'
 import { contextFor } from '../../conformance/driver.ts'
 import { closeLogicalCases, cluster, driverOf, openLogicalCases, roundTrip } from '../../support/logical-cases.ts'
-import { imitateExtensionSql, imitateRds, imitateSupabase, type ManagedImitation } from '../../support/managed-postgres.ts'
+import {
+  imitateExtensionSql,
+  imitateRds,
+  imitateSupabase,
+  type ManagedImitation,
+} from '../../support/managed-postgres.ts'
 
 let server: ManagedImitation
-const openSource = (more: Parameters<typeof driverOf>[0] = {}) => driverOf({ rolePasswords: false, ...more }, server.connection)
+const openSource = (more: Parameters<typeof driverOf>[0] = {}) =>
+  driverOf({ rolePasswords: false, ...more }, server.connection)
 
 const listFailedPreflight = async (source: Source) =>
   (await source.preflight(contextFor())).checks.filter(({ ok }) => !ok).map(({ name }) => name)
@@ -68,9 +74,13 @@ describe('an imitation of RDS', () => {
       `create extension tcn; update pg_extension set extname = 'rds_tools' where extname = 'tcn'`,
       'drop extension rds_tools',
     )
-    await server.asProvider(`create function public.patched() returns int return 1; alter extension rds_tools add function public.patched`)
+    await server.asProvider(
+      `create function public.patched() returns int return 1; alter extension rds_tools add function public.patched`,
+    )
     const { manifest } = await expectCleanRoundTrip(openSource())
-    expect(manifest.omissions).toContainEqual(expect.objectContaining({ cause: 'unsupported', names: ['function public.patched()'] }))
+    expect(manifest.omissions).toContainEqual(
+      expect.objectContaining({ cause: 'unsupported', names: ['function public.patched()'] }),
+    )
   })
 
   it('skips any other missing extension only if acceptOmissions names it', async () => {
@@ -99,7 +109,10 @@ describe('an imitation of Supabase', () => {
       alter extension supabase_vault add sequence vault."Key IDs";
       update pg_extension set extconfig = extconfig || 'vault."Key IDs"'::regclass::oid, extcondition = extcondition || ''::text
         where extname = 'supabase_vault'`)
-    const { rows, manifest } = await expectCleanRoundTrip(openSource(), 'select count(*)::int as accounts from auth.users')
+    const { rows, manifest } = await expectCleanRoundTrip(
+      openSource(),
+      'select count(*)::int as accounts from auth.users',
+    )
     expect(rows).toEqual([{ accounts: 2 }])
     expect(listUnrestored(manifest)).toEqual([
       'extension pg_graphql',

@@ -27,7 +27,8 @@ describe.skipIf(!lookUpProgram('postgres-14'))('a dump of PostgreSQL 14', () => 
     const settings = { session_preload_libraries: 'pgextwlist', 'extwlist.extensions': 'cube,earthdistance' }
     const second = await openSecondServer({ settings })
     onTestFinished(() => second.server.destroy())
-    const sql = 'create extension earthdistance cascade; set role app; create table place as select ll_to_earth(0, 0) as at'
+    const sql =
+      'create extension earthdistance cascade; set role app; create table place as select ll_to_earth(0, 0) as at'
     const { warnings } = await second.copy(await backUpNewDatabase('places', sql), 'places')
     expect([warnings, await second.listAsApp('places', 'select latitude(at) from place')]).toEqual([[], [0]])
   })

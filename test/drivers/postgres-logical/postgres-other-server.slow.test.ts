@@ -1,4 +1,7 @@
-/** Tests that an application works after a restore without a superuser, that nobody gains rights, and that the rows always come back. */
+/**
+ * Tests that an application works after a restore without a superuser, that nobody gains rights, and that the rows
+ * always come back.
+ */
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { nextRequest, takePoint } from '../../conformance/driver.ts'
 import {
@@ -12,7 +15,13 @@ import {
   runInPlace,
 } from '../../support/logical-cases.ts'
 import { storingScripts } from '../../support/script-source.ts'
-import { backUpNewDatabase, connectionOf, listAs, openSecondServer, type SecondServer } from '../../support/second-server.ts'
+import {
+  backUpNewDatabase,
+  connectionOf,
+  listAs,
+  openSecondServer,
+  type SecondServer,
+} from '../../support/second-server.ts'
 import { warningsOf } from '../../support/warnings.ts'
 
 let second: SecondServer
@@ -63,12 +72,17 @@ describe('roles that the server lacks', () => {
   })
 
   it('pass them on by an explicit mapping', async () => {
-    await second.copy(await backUpNewDatabase('explicit', ITEMS_SQL), 'explicit', { roles: { app: 'st_app', support: 'st_app' } })
+    await second.copy(await backUpNewDatabase('explicit', ITEMS_SQL), 'explicit', {
+      roles: { app: 'st_app', support: 'st_app' },
+    })
     expect(await second.listAsApp('explicit', count)).toEqual([2])
   })
 
   it('refuse to make the application the owner of a table whose policies it must obey', async () => {
-    const manifest = await backUpNewDatabase('owned', 'create table item (); alter table item owner to migrator, enable row level security')
+    const manifest = await backUpNewDatabase(
+      'owned',
+      'create table item (); alter table item owner to migrator, enable row level security',
+    )
     await expect(second.copy(manifest, 'owned')).rejects.toMatchObject({ next: containing('--role migrator=NEW') })
   })
 
@@ -100,10 +114,15 @@ describe('roles that the server lacks', () => {
        create table parted (id int, acl aclitem[]) partition by list (id); create table part partition of parted default;
        insert into parted values (1, '{support=r/support}')`,
     )
-    await expect(second.copy(manifest, 'role_values')).rejects.toMatchObject({ message: containing('create this role') })
+    await expect(second.copy(manifest, 'role_values')).rejects.toMatchObject({
+      message: containing('create this role'),
+    })
     const copy = await second.copy(manifest, 'role_values', { skipUnrestorable: true })
     expect(warningsOf(copy)).toContainEqual(containing('with the column as: claims text'))
-    const values = await second.listAsApp('role_values', 'select claims from subscription union all select acl from parted')
+    const values = await second.listAsApp(
+      'role_values',
+      'select claims from subscription union all select acl from parted',
+    )
     expect(values).toEqual(['support', '{support=r/support}'])
   })
 
@@ -118,14 +137,21 @@ describe('roles that the server lacks', () => {
       'by_name',
       `set role app; create table t (); create policy p on t using (current_user <> 'app')`,
     )
-    expect((await second.copy(manifest, 'by_name')).limits).toContainEqual(containing('policy public.t p has the name app in a string'))
+    expect((await second.copy(manifest, 'by_name')).limits).toContainEqual(
+      containing('policy public.t p has the name app in a string'),
+    )
   })
 })
 
 it('does not warn about the setting with which the backup role reads large objects', async () => {
-  await cluster.query('alter role postgres set lo_compat_privileges = on; alter role backup set lo_compat_privileges = on')
+  await cluster.query(
+    'alter role postgres set lo_compat_privileges = on; alter role backup set lo_compat_privileges = on',
+  )
   onTestFinished(() => cluster.query('alter role postgres reset all; alter role backup reset all').then(() => {}))
-  expect((await second.copy(await backUpNewDatabase('compatible', 'set role app; create table t ()'), 'compatible')).warnings).toEqual([])
+  expect(
+    (await second.copy(await backUpNewDatabase('compatible', 'set role app; create table t ()'), 'compatible'))
+      .warnings,
+  ).toEqual([])
 })
 
 describe('an object that the server rejects', () => {
@@ -145,16 +171,29 @@ describe('an object that the server rejects', () => {
     expect((await steps.preview(manifest)).limits).toContainEqual(
       expect.stringMatching(/may not set log_min_messages in function public\.quiet.*needed by .*--skip-unrestorable/),
     )
-    await expect(runInPlace(steps, manifest)).rejects.toMatchObject({ code: 'VERIFY_FAILED', next: containing('--skip-unrestorable') })
+    await expect(runInPlace(steps, manifest)).rejects.toMatchObject({
+      code: 'VERIFY_FAILED',
+      next: containing('--skip-unrestorable'),
+    })
 
     const { warnings } = await runInPlace(steps, manifest, { skipUnrestorable: true })
-    for (const part of ['function public.quiet(integer)', 'view public.small_items', 'is_small in', 'was_small in', 'of small in'])
+    for (const part of [
+      'function public.quiet(integer)',
+      'view public.small_items',
+      'is_small in',
+      'was_small in',
+      'of small in',
+    ])
       expect(warningsOf({ warnings })).toContainEqual(containing(part))
-    expect(await listAs(cluster, 'app', 'quiet', `insert into item (id) values (4); select note from item`)).toEqual(Array(4).fill('a,(b'))
+    expect(await listAs(cluster, 'app', 'quiet', `insert into item (id) values (4); select note from item`)).toEqual(
+      Array(4).fill('a,(b'),
+    )
     expect(await listAs(cluster, 'postgres', 'quiet', 'table secret')).toEqual([1, 3])
     // Without its restrictive policy, the application would see the row 3.
     expect(await listAs(cluster, 'app', 'quiet', 'table secret')).toEqual([])
-    expect(warningsOf({ warnings })).toContainEqual(containing('restrictive policy small_only on public.secret could not be restored'))
+    expect(warningsOf({ warnings })).toContainEqual(
+      containing('restrictive policy small_only on public.secret could not be restored'),
+    )
   })
 
   it('costs no row if it is a check whose function fails during the load', async () => {
@@ -217,12 +256,18 @@ describe('an object that the server rejects', () => {
   })
 
   it('can be an extension that is not installed, or a locale', async () => {
-    const point = await backUpNewDatabase('exotic', `set role app; create extension citext; create table t as select 'A'::citext as name`)
+    const point = await backUpNewDatabase(
+      'exotic',
+      `set role app; create extension citext; create table t as select 'A'::citext as name`,
+    )
     await cluster.query(`update pg_extension set extname = 'exotic' where extname = 'citext'`, 'exotic')
     const manifest = await takePoint(driverOf({}, cluster.connection('exotic')), repository, nextRequest())
     const database = { ...(point.consistency['database'] as object), collate: 'xx_XX.UTF-8' }
     const foreign = { ...manifest, consistency: { ...manifest.consistency, database } }
-    await expect(second.copy(foreign, 'exotic')).rejects.toMatchObject({ code: 'SOURCE_UNFIT', next: containing('--skip-unrestorable') })
+    await expect(second.copy(foreign, 'exotic')).rejects.toMatchObject({
+      code: 'SOURCE_UNFIT',
+      next: containing('--skip-unrestorable'),
+    })
     const { warnings } = await second.copy(foreign, 'exotic', { skipUnrestorable: true })
     expect(warningsOf({ warnings })).toEqual(
       expect.arrayContaining([containing('extension exotic'), containing('missing: locale xx_XX.UTF-8')]),
@@ -234,10 +279,15 @@ describe('an object that the server rejects', () => {
 describe('the application afterwards', () => {
   it('finds the schema of its old name, and keeps the settings of its role', async () => {
     await cluster.query(`alter role app set timezone = 'Asia/Tokyo'`)
-    const manifest = await backUpNewDatabase('own_schema', 'set role app; create schema app; create table app.t as select 7 as n')
+    const manifest = await backUpNewDatabase(
+      'own_schema',
+      'set role app; create schema app; create table app.t as select 7 as n',
+    )
     await cluster.query('alter role app reset timezone')
     expect((await second.copy(manifest, 'own_schema')).warnings).toEqual([])
-    expect(await second.listAsApp('own_schema', `select n || current_setting('timezone') from t`)).toEqual(['7Asia/Tokyo'])
+    expect(await second.listAsApp('own_schema', `select n || current_setting('timezone') from t`)).toEqual([
+      '7Asia/Tokyo',
+    ])
   })
 
   it('is told of transaction IDs that the new server has not reached, with a repair that works', async () => {
@@ -248,7 +298,9 @@ describe('the application afterwards', () => {
     )
     const { limits, warnings } = await second.copy(manifest, 'outbox')
     expect(limits).toContainEqual(containing('table public.outbox can hold transaction IDs'))
-    expect(warningsOf({ warnings })).toEqual([expect.stringMatching(/^public\.outbox\.old_tx, public\.outbox\.tx has transaction IDs/)])
+    expect(warningsOf({ warnings })).toEqual([
+      expect.stringMatching(/^public\.outbox\.old_tx, public\.outbox\.tx has transaction IDs/),
+    ])
     const repair = warnings[0]?.message.replace(/.*: update/, 'update')
     const sql = `${repair} select tx < pg_current_xact_id() and old_tx < txid_current() from outbox`
     expect(await second.listAsApp('outbox', sql)).toEqual([true])
@@ -289,9 +341,13 @@ describe('the application afterwards', () => {
     )
     const { limits, warnings } = await runInPlace(inPlaceAs('postgres', 'wrapped'), manifest)
     expect(limits).toContainEqual(containing('wrapper w will belong to postgres instead of migrator'))
-    expect(warningsOf({ warnings })).toEqual([containing('wrapper w belongs to the login of the restore instead of migrator')])
+    expect(warningsOf({ warnings })).toEqual([
+      containing('wrapper w belongs to the login of the restore instead of migrator'),
+    ])
     await cluster.query(warnings[0]?.message.replace(/.*: begin/, 'begin') ?? '', 'wrapped')
-    expect(await listAs(cluster, 'app', 'wrapped', 'select fdwowner::regrole::text from pg_foreign_data_wrapper')).toEqual(['migrator'])
+    expect(
+      await listAs(cluster, 'app', 'wrapped', 'select fdwowner::regrole::text from pg_foreign_data_wrapper'),
+    ).toEqual(['migrator'])
   })
 
   it('gets no warning for a constraint or a view that was just as incomplete on the source', async () => {
@@ -316,7 +372,10 @@ describe('the application afterwards', () => {
     await cluster.query(
       'create role reports; create role web login in role app, reports; create role cron login in role web; create role stranger',
     )
-    const { limits } = await second.recover(await backUpNewDatabase('members', 'set role app; create table t as select 1'), 'members')
+    const { limits } = await second.recover(
+      await backUpNewDatabase('members', 'set role app; create table t as select 1'),
+      'members',
+    )
     for (const user of ['web', 'cron']) expect(await listAs(second.server, user, 'members', 'table t')).toEqual([1])
     expect(await listAs(second.server, 'web', 'members', `select pg_has_role('reports', 'member')`)).toEqual([true])
     expect(limits).toContainEqual(expect.stringMatching(/are not created: .*stranger/))

@@ -29,7 +29,11 @@ beforeAll(async () => {
 afterAll(closeLogicalCases)
 
 async function startPooler(settings: Record<string, string>, users?: string[]) {
-  const pooler = await startPgBouncer({ database: { host: cluster.address, port: cluster.port, dbname: 'shop' }, settings, users })
+  const pooler = await startPgBouncer({
+    database: { host: cluster.address, port: cluster.port, dbname: 'shop' },
+    settings,
+    users,
+  })
   onTestFinished(() => pooler.stop())
   return pooler
 }
@@ -53,7 +57,9 @@ it.each(OPTIONS)('backs up through a pool of four in session mode that %s the st
   const source = driverOf({}, pooler.connection())
   expect((await source.preflight(contextFor())).checks.filter(({ ok }) => !ok)).toEqual([])
   const { checks, warnings } = await roundTrip(source)
-  expect(checks).toContainEqual(expect.objectContaining({ name: 'table public.orders', expected: expect.stringContaining('100 rows') }))
+  expect(checks).toContainEqual(
+    expect.objectContaining({ name: 'table public.orders', expected: expect.stringContaining('100 rows') }),
+  )
   expect([...warnings, ...checks.filter(({ ok }) => !ok)]).toEqual([])
   expect(await pooler.query(SETTINGS_SQL)).toEqual([DEFAULTS])
 })
@@ -67,22 +73,25 @@ it('refuses the restore of a superuser through a pooler, and names the way aroun
   })
 })
 
-it.each(OPTIONS)('restores in place as an owner through a pooler that %s the startup options', async (kind, settings) => {
-  const [owner, database] = [`owner_${kind}`, `owned_${kind}`]
-  await cluster.query(`create role ${owner} login createdb createrole`)
-  await cluster.query(`create database ${database} owner ${owner} strategy file_copy`)
-  const fill = 'create table t as select n, now() as at from generate_series(1, 1000) n; grant select on t to visitor'
-  await cluster.query(`set role ${owner}; ${fill}`, database)
-  const pooler = await startPooler({ pool_mode: 'session', ...settings }, [owner])
-  const connection = pooler.connection(database).replace('user=postgres', `user=${owner}`)
-  // Such sizes make the restore stream the table, and compare it in its own session.
-  const source = driverOf({ rolePasswords: false }, connection, { splitSizes: { own: 1000, object: 4000 } })
-  const manifest = await takePoint(source, repository, nextRequest())
-  await cluster.query('delete from t', database)
-  expect((await runInPlace(inPlaceOf(source), manifest)).warnings).toEqual([])
-  const sql = `select count(*)::int as n, has_table_privilege('visitor', 'public.t', 'select') as granted from public.t`
-  expect(await queryRow(connection, sql)).toEqual({ n: 1000, granted: true })
-})
+it.each(OPTIONS)(
+  'restores in place as an owner through a pooler that %s the startup options',
+  async (kind, settings) => {
+    const [owner, database] = [`owner_${kind}`, `owned_${kind}`]
+    await cluster.query(`create role ${owner} login createdb createrole`)
+    await cluster.query(`create database ${database} owner ${owner} strategy file_copy`)
+    const fill = 'create table t as select n, now() as at from generate_series(1, 1000) n; grant select on t to visitor'
+    await cluster.query(`set role ${owner}; ${fill}`, database)
+    const pooler = await startPooler({ pool_mode: 'session', ...settings }, [owner])
+    const connection = pooler.connection(database).replace('user=postgres', `user=${owner}`)
+    // Such sizes make the restore stream the table, and compare it in its own session.
+    const source = driverOf({ rolePasswords: false }, connection, { splitSizes: { own: 1000, object: 4000 } })
+    const manifest = await takePoint(source, repository, nextRequest())
+    await cluster.query('delete from t', database)
+    expect((await runInPlace(inPlaceOf(source), manifest)).warnings).toEqual([])
+    const sql = `select count(*)::int as n, has_table_privilege('visitor', 'public.t', 'select') as granted from public.t`
+    expect(await queryRow(connection, sql)).toEqual({ n: 1000, granted: true })
+  },
+)
 
 const SHARING: [string, Record<string, string>][] = [
   ['transaction mode', {}],
@@ -109,7 +118,8 @@ it.each(SHARING)('refuses a pooler in %s, and changes no setting of its connecti
 it('refuses a backup if a default setting would change the dump, and prints a fix that works', async () => {
   await setDefault('bytea_output', 'escape')
   const pooler = await startPooler({ pool_mode: 'session' })
-  const check = async () => (await driverOf({}, pooler.connection()).preflight(contextFor())).checks.find(({ name }) => name === 'pooler')
+  const check = async () =>
+    (await driverOf({}, pooler.connection()).preflight(contextFor())).checks.find(({ name }) => name === 'pooler')
   const failed = await check()
   expect(failed).toMatchObject({ ok: false, required: true })
   await cluster.query(/alter role .*/.exec(failed?.next ?? '')?.[0] ?? '')

@@ -1,4 +1,7 @@
-/** Tests backups and restores with several hosts, through a bastion and with passwords from a command, on real servers and a real sshd. */
+/**
+ * Tests backups and restores with several hosts, through a bastion and with passwords from a command, on real servers
+ * and a real sshd.
+ */
 import dns from 'node:dns/promises'
 import { readFile, rm, writeFile } from 'node:fs/promises'
 import { syncBuiltinESMExports } from 'node:module'
@@ -14,7 +17,13 @@ import { until } from '../../../src/util/concurrency/wait.ts'
 import { loadConfigText } from '../../../src/config/load.ts'
 import type { SourceConfig } from '../../../src/config/schema.ts'
 import { buildRunName } from '../../../src/postgres/backup/backup-sessions.ts'
-import { closeSession, connect, prepareConnection, queryValue, selectServer } from '../../../src/postgres/connection/client.ts'
+import {
+  closeSession,
+  connect,
+  prepareConnection,
+  queryValue,
+  selectServer,
+} from '../../../src/postgres/connection/client.ts'
 import { resolveConnection } from '../../../src/postgres/connection/configured-connection.ts'
 import { psqlEnvironment } from '../../../src/postgres/connection/session-settings.ts'
 import { run } from '../../../src/util/process/run.ts'
@@ -52,7 +61,10 @@ describe('several hosts', () => {
   const toHosts = (hosts: string, more = '') => `host=${hosts} port=${pair.port} user=postgres dbname=shop ${more}`
   const readAddress = (connection: string) => queryValue(connection, 'select host(inet_server_addr())')
   const awaitStandby = (sql: string) =>
-    until(async () => (await pair.standby.query(sql, 'shop').catch(() => [])).length > 0, { timeoutMs: 60_000, label: sql })
+    until(async () => (await pair.standby.query(sql, 'shop').catch(() => [])).length > 0, {
+      timeoutMs: 60_000,
+      label: sql,
+    })
 
   beforeAll(async () => {
     pair = await createPair()
@@ -96,44 +108,63 @@ describe('several hosts', () => {
   })
 
   it('reports the answer of each server, and delays the retry', async () => {
-    const error = await selectServer(toHosts(`127.0.0.9,${STANDBY}`), { role: 'primary' }).catch((error: unknown) => error)
+    const error = await selectServer(toHosts(`127.0.0.9,${STANDBY}`), { role: 'primary' }).catch(
+      (error: unknown) => error,
+    )
     expect(String(error)).toMatch(/no primary server.*127\.0\.0\.9.*ECONNREFUSED.*127\.0\.0\.3:\d+: it is a standby/)
     expect(toFailure(error)).toMatchObject({ type: 'SOURCE_UNREACHABLE', nonRetryable: false, nextRetryDelay: 35_000 })
   })
 
   it('opens a driver while no server is up', async () => {
-    const driver = await (await openOrders({ connection: toHosts('127.0.0.8,127.0.0.9') })).driver('orders', undefined, {})
+    const driver = await (await openOrders({ connection: toHosts('127.0.0.8,127.0.0.9') })).driver(
+      'orders',
+      undefined,
+      {},
+    )
     await expect(driver.inPlace?.fingerprint(contextFor())).rejects.toThrow('no primary server')
   })
 
   it('names a run alike on each server and with each password', async () => {
     const name = async (more: string) =>
-      buildRunName({ name: 'orders', config: {}, connection: await selectServer(toHosts(`${PRIMARY},${STANDBY}`, more)) }, '1')
-    expect(await name('target_session_attrs=standby password=one')).toBe(await name('target_session_attrs=primary password=two'))
+      buildRunName(
+        { name: 'orders', config: {}, connection: await selectServer(toHosts(`${PRIMARY},${STANDBY}`, more)) },
+        '1',
+      )
+    expect(await name('target_session_attrs=standby password=one')).toBe(
+      await name('target_session_attrs=primary password=two'),
+    )
   })
 
-  it.each(['postgres', 'owner'])('dumps a standby, restores on the primary as %s, and ends the sessions on the replica', async (user) => {
-    const connection = toHosts(`${STANDBY},${PRIMARY}`, 'target_session_attrs=prefer-standby')
-    const services = await openOrders({ connection, restore: { connection: `user=${user}` } })
-    const manifest = await takePoint(await services.driver('orders'), repository, nextRequest())
-    const reader = await connect(toHosts(STANDBY, 'user=app'))
-    onTestFinished(() => closeSession(reader))
+  it.each(['postgres', 'owner'])(
+    'dumps a standby, restores on the primary as %s, and ends the sessions on the replica',
+    async (user) => {
+      const connection = toHosts(`${STANDBY},${PRIMARY}`, 'target_session_attrs=prefer-standby')
+      const services = await openOrders({ connection, restore: { connection: `user=${user}` } })
+      const manifest = await takePoint(await services.driver('orders'), repository, nextRequest())
+      const reader = await connect(toHosts(STANDBY, 'user=app'))
+      onTestFinished(() => closeSession(reader))
 
-    const steps = inPlaceOf(await services.driver('orders', undefined, {}), repository)
-    expect((await steps.preview(manifest)).target.effects).toContainEqual(expect.stringContaining('sessions on replicas'))
-    const { notes, warnings } = await runInPlace(steps, manifest)
-    expect(warnings.filter(({ id }) => id === 'dependents')).toEqual([])
-    expect(notes).toContainEqual(expect.stringContaining(`the replica ${STANDBY}`))
-    await expect(reader.query('select')).rejects.toThrow()
-  })
+      const steps = inPlaceOf(await services.driver('orders', undefined, {}), repository)
+      expect((await steps.preview(manifest)).target.effects).toContainEqual(
+        expect.stringContaining('sessions on replicas'),
+      )
+      const { notes, warnings } = await runInPlace(steps, manifest)
+      expect(warnings.filter(({ id }) => id === 'dependents')).toEqual([])
+      expect(notes).toContainEqual(expect.stringContaining(`the replica ${STANDBY}`))
+      await expect(reader.query('select')).rejects.toThrow()
+    },
+  )
 
   it('names a replica that the connection does not list, with a statement that ends its sessions', async () => {
-    const driver = await (await openOrders({ connection: toHosts(PRIMARY), restore: { connection: 'user=owner' } })).driver('orders')
+    const driver = await (
+      await openOrders({ connection: toHosts(PRIMARY), restore: { connection: 'user=owner' } })
+    ).driver('orders')
     const manifest = await takePoint(driver, repository, nextRequest())
     const reader = await connect(toHosts(STANDBY, 'user=app'))
     onTestFinished(() => closeSession(reader))
     const { warnings } = await runInPlace(inPlaceOf(driver, repository), manifest)
-    const [, sql = ''] = /on the replica \S+.*run there: (.*)/.exec(warnings.find(({ id }) => id === 'dependents')?.message ?? '') ?? []
+    const [, sql = ''] =
+      /on the replica \S+.*run there: (.*)/.exec(warnings.find(({ id }) => id === 'dependents')?.message ?? '') ?? []
     expect(await pair.standby.query(sql)).toEqual([{ pg_terminate_backend: true }])
   })
 
@@ -142,7 +173,9 @@ describe('several hosts', () => {
     const blocker = await connect(toHosts(PRIMARY))
     onTestFinished(() => closeSession(blocker))
     await blocker.query('begin; lock table public.t')
-    const interrupted = takePoint(await services.driver('orders'), repository, nextRequest()).catch((error: unknown) => error)
+    const interrupted = takePoint(await services.driver('orders'), repository, nextRequest()).catch(
+      (error: unknown) => error,
+    )
     const isWaiting = async () => (await pair.primary.query('select from pg_locks where not granted')).length > 0
     await until(isWaiting, { timeoutMs: 60_000, label: 'the dump to wait for the lock' })
     await pair.primary.supervise('stop')
@@ -157,13 +190,26 @@ describe('a server with TLS and passwords', () => {
   let cluster: Cluster
   let sshd: SshServer
   let caFile: string
-  const toBastion = ({ host, port, user, identityFile, knownHostsFile }: SshServer) => ({ host, port, user, identityFile, knownHostsFile })
+  const toBastion = ({ host, port, user, identityFile, knownHostsFile }: SshServer) => ({
+    host,
+    port,
+    user,
+    identityFile,
+    knownHostsFile,
+  })
   const toConnection = (more = '') =>
     `host=localhost port=${cluster.port} dbname=shop user=admin sslmode=verify-full sslrootcert=${caFile} ${more}`
   const throughBastion = (more = '', ssh: object = {}) =>
-    resolveConnection({ connection: toConnection(`password=first-password ${more}`), ssh: { ...toBastion(sshd), ...ssh } })
+    resolveConnection({
+      connection: toConnection(`password=first-password ${more}`),
+      ssh: { ...toBastion(sshd), ...ssh },
+    })
   const psql = async (connection: string) =>
-    run({ program: join(cluster.binDir, 'psql'), args: ['-XAtwc', 'select 1'], env: psqlEnvironment(await prepareConnection(connection)) })
+    run({
+      program: join(cluster.binDir, 'psql'),
+      args: ['-XAtwc', 'select 1'],
+      env: psqlEnvironment(await prepareConnection(connection)),
+    })
   const startOtherSshd = async (options: Parameters<typeof startSsh>[0]) => {
     const other = await startSsh(options)
     onTestFinished(() => other.stop())
@@ -213,7 +259,10 @@ describe('a server with TLS and passwords', () => {
     vi.stubEnv('PGPASSFILE', join(dir, 'pgpass'))
     onTestFinished(() => void vi.unstubAllEnvs())
     for (const ssh of [toBastion(sshd), undefined]) {
-      const connection = await resolveConnection({ connection: toConnection('host=db.invalid hostaddr=127.0.0.1'), ssh })
+      const connection = await resolveConnection({
+        connection: toConnection('host=db.invalid hostaddr=127.0.0.1'),
+        ssh,
+      })
       expect([await queryValue(connection, 'select 1'), (await psql(connection)).stdout]).toEqual([1, '1\n'])
     }
   })
@@ -259,7 +308,10 @@ describe('a server with TLS and passwords', () => {
       import { resolveConnection } from './src/postgres/configured-connection.ts'
       process.on('beforeExit', () => console.log('idle'))
       console.log(await queryValue(await resolveConnection(${JSON.stringify(settings)}), 'select 1'))`
-    const { stdout } = await run({ program: process.execPath, args: ['--input-type=module'], stdin: script }, { timeoutMs: 50_000 })
+    const { stdout } = await run(
+      { program: process.execPath, args: ['--input-type=module'], stdin: script },
+      { timeoutMs: 50_000 },
+    )
     expect(stdout).toBe('1\nidle\n')
   })
 
@@ -294,6 +346,9 @@ describe('a server with TLS and passwords', () => {
     expect((await psql(connection)).stdout).toBe('1\n')
 
     await cluster.query("alter role admin password 'unknown'")
-    await expect(queryValue(connection, 'select 1')).rejects.toMatchObject({ retryable: false, details: { sqlstate: '28P01' } })
+    await expect(queryValue(connection, 'select 1')).rejects.toMatchObject({
+      retryable: false,
+      details: { sqlstate: '28P01' },
+    })
   })
 })

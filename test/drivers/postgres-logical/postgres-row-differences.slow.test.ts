@@ -30,7 +30,10 @@ afterAll(closeLogicalCases)
 const driverOn = (server: Cluster, database: string, tuning = {}) =>
   driverOf({ binDir: server.binDir }, server.connection(database), tuning)
 const restoreCopy = (server: Cluster, manifest: Manifest, database: string, more: DriverRestoreOptions = {}) =>
-  runInPlace(inPlaceOf(driverOn(server, 'postgres')), manifest, { server: { name: 'staging', database, isSource: false }, ...more })
+  runInPlace(inPlaceOf(driverOn(server, 'postgres')), manifest, {
+    server: { name: 'staging', database, isSource: false },
+    ...more,
+  })
 const listFailures = (checks: VerificationCheck[]) => checks.filter(({ ok }) => !ok)
 
 async function backUp(name: string, sql: string, tuning = {}): Promise<Manifest> {
@@ -69,7 +72,11 @@ describe('XML with leading line breaks', () => {
     onTestFinished(() => driver.destroy({ dir }))
     const { target } = await driver.restore(contextFor(), manifest, source(), { dir })
     await queryRows(target.connection, `update public.docs set v = '<a/>'`)
-    const checks = await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [], artifacts: source() })
+    const checks = await driver.verify(contextFor(), manifest, target, {
+      depth: 'full',
+      checks: [],
+      artifacts: source(),
+    })
     expect(listFailures(checks)).toMatchObject([
       { object: 'public.docs', hasOtherValues: true, actual: expect.stringMatching(/column v$/) },
     ])
@@ -89,29 +96,38 @@ describe('a value that changes in a load', () => {
   it.each([
     ['whole', {}],
     ['split', { splitSizes }],
-  ])('is refused with its table, its column and the option that accepts it, from a %s archive', async (name, tuning) => {
-    const point = await takePoint(driverOn(cluster, 'shapes', tuning), repository, nextRequest())
-    const error = await restoreCopy(cluster, point, name, { skipUnrestorable: true }).catch((caught) => caught)
-    expect(error).toMatchObject({
-      code: 'VERIFY_FAILED',
-      message: expect.stringMatching(/table public\.shapes: .*other values in column "Shape"$/),
-      next: expect.stringContaining('--accept-difference public.other --accept-difference public.shapes'),
-    })
-    expect(JSON.stringify([error.message, error])).not.toContain('private')
-  })
+  ])(
+    'is refused with its table, its column and the option that accepts it, from a %s archive',
+    async (name, tuning) => {
+      const point = await takePoint(driverOn(cluster, 'shapes', tuning), repository, nextRequest())
+      const error = await restoreCopy(cluster, point, name, { skipUnrestorable: true }).catch((caught) => caught)
+      expect(error).toMatchObject({
+        code: 'VERIFY_FAILED',
+        message: expect.stringMatching(/table public\.shapes: .*other values in column "Shape"$/),
+        next: expect.stringContaining('--accept-difference public.other --accept-difference public.shapes'),
+      })
+      expect(JSON.stringify([error.message, error])).not.toContain('private')
+    },
+  )
 
   it('is accepted only for the named tables', async () => {
-    await expect(restoreCopy(cluster, manifest, 'partly', { acceptDifferences: ['public.shapes'] })).rejects.toMatchObject({
+    await expect(
+      restoreCopy(cluster, manifest, 'partly', { acceptDifferences: ['public.shapes'] }),
+    ).rejects.toMatchObject({
       code: 'VERIFY_FAILED',
       next: expect.stringContaining('--accept-difference public.other'),
     })
-    await expect(restoreCopy(cluster, manifest, 'typo', { acceptDifferences: ['public.shape'] })).rejects.toMatchObject({
-      code: 'INPUT_INVALID',
-    })
+    await expect(restoreCopy(cluster, manifest, 'typo', { acceptDifferences: ['public.shape'] })).rejects.toMatchObject(
+      {
+        code: 'INPUT_INVALID',
+      },
+    )
   })
 
   it('is restored with a warning once it is accepted', async () => {
-    const result = await restoreCopy(cluster, manifest, 'accepted', { acceptDifferences: ['public.shapes', 'public.other'] })
+    const result = await restoreCopy(cluster, manifest, 'accepted', {
+      acceptDifferences: ['public.shapes', 'public.other'],
+    })
     expect(warningsOf(result)).toEqual([
       expect.stringMatching(/^accepted a difference in table public\.other: .*column v$/),
       expect.stringMatching(/^accepted a difference in table public\.shapes: .*column "Shape"$/),
@@ -122,7 +138,8 @@ describe('a value that changes in a load', () => {
 })
 
 describe.skipIf(!lookUpProgram('postgres-18'))('extensions that lose something in a dump', () => {
-  // Stand-ins for RDKit and pgfaceting, which the toolbox does not have. Holdfast reads only their names from the catalog.
+  // Stand-ins for RDKit and pgfaceting, which the toolbox does not have. Holdfast reads only their names from the
+  // catalog.
   const SCRIPTS = { rdkit: 'create domain reaction as text; create domain mol as text', pgfaceting: 'select 1' }
 
   it('are named by the preflight and by the restore, with the advice to add physical backups', async () => {
@@ -132,7 +149,11 @@ describe.skipIf(!lookUpProgram('postgres-18'))('extensions that lose something i
       await writeFile(join(share, 'extension', `${name}.control`), `default_version = '1'\nrelocatable = true\n`)
       await writeFile(join(share, 'extension', `${name}--1.sql`), sql)
     }
-    const server = await createCluster({ version: 18, dbname: 'lab', settings: { extension_control_path: `${share}:$system` } })
+    const server = await createCluster({
+      version: 18,
+      dbname: 'lab',
+      settings: { extension_control_path: `${share}:$system` },
+    })
     onTestFinished(() => server.destroy())
     await server.query(
       `create extension rdkit; create extension pgfaceting; create type step as (r reaction);
@@ -144,10 +165,14 @@ describe.skipIf(!lookUpProgram('postgres-18'))('extensions that lose something i
     const { checks } = await driver.preflight(contextFor())
     expect(checks.find(({ name }) => name === 'lossless dump')).toMatchObject({
       ok: false,
-      detail: expect.stringMatching(/pgfaceting.*reaction of rdkit, in public\.templates\.r and public\.templates\.steps:/),
+      detail: expect.stringMatching(
+        /pgfaceting.*reaction of rdkit, in public\.templates\.r and public\.templates\.steps:/,
+      ),
       next: expect.stringContaining('add physical backups'),
     })
-    expect(warningsOf(await restoreCopy(server, await takePoint(driver, repository, nextRequest()), 'lab_copy'))).toEqual([
+    expect(
+      warningsOf(await restoreCopy(server, await takePoint(driver, repository, nextRequest()), 'lab_copy')),
+    ).toEqual([
       expect.stringMatching(/extension pgfaceting.*add physical backups/),
       expect.stringMatching(/public\.templates\.r.*add physical backups/),
     ])

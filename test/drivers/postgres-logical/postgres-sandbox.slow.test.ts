@@ -16,9 +16,12 @@ const canSwitchUser = IS_ROOT && (await run(canRunProgram, { accept: [0, 1] })).
 
 const isolatedAs = (user: string) => ({ printed: [user], hasMarker: false, failed: [] })
 
-it.each(['logical', 'physical'] as const)("the owner's code in a %s backup reaches no key, live server or network", async (kind) => {
-  expect(await verifyUntrustedDatabase(kind)).toEqual(isolatedAs(IS_ROOT ? 'holdfast-scratch' : userInfo().username))
-})
+it.each(['logical', 'physical'] as const)(
+  "the owner's code in a %s backup reaches no key, live server or network",
+  async (kind) => {
+    expect(await verifyUntrustedDatabase(kind)).toEqual(isolatedAs(IS_ROOT ? 'holdfast-scratch' : userInfo().username))
+  },
+)
 
 it.skipIf(!canSwitchUser)("the owner's code reaches nothing of a worker that is not root", async () => {
   const home = await createAccessibleTempDir('hf-ordinary-')
@@ -34,7 +37,11 @@ it('without a sandbox, verifications still pass', async () => {
   onTestFinished(() => rm(bin, { recursive: true }))
   // Stands in for bubblewrap on a kernel that forbids namespaces.
   await writeFile(join(bin, 'bwrap'), '#!/bin/sh\nexit 1', { mode: 0o755 })
-  const { stdout } = await run({ program: process.execPath, args: [PROGRAM], env: { PATH: `${bin}:${process.env['PATH']}` } })
+  const { stdout } = await run({
+    program: process.execPath,
+    args: [PROGRAM],
+    env: { PATH: `${bin}:${process.env['PATH']}` },
+  })
   const exposed = { hasMarker: true, failed: [] }
   expect(JSON.parse(stdout)).toMatchObject([exposed, exposed])
 })

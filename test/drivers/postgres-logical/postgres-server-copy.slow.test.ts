@@ -30,8 +30,10 @@ const into = (database: string, more: DriverRestoreOptions = {}, script?: string
   server: { name: 'staging', database, isSource: false, script },
   ...more,
 })
-const listOwners = async (database: string) => [...new Set((await staging.query(OWNERS_SQL, database)).map(({ owner }) => owner))].sort()
-const list = async (sql: string, database?: string) => (await staging.query(sql, database)).map((row) => Object.values(row)[0])
+const listOwners = async (database: string) =>
+  [...new Set((await staging.query(OWNERS_SQL, database)).map(({ owner }) => owner))].sort()
+const list = async (sql: string, database?: string) =>
+  (await staging.query(sql, database)).map((row) => Object.values(row)[0])
 const listRoles = () => list('select rolname::text from pg_roles order by 1')
 
 async function writeScript(sql: string): Promise<string> {
@@ -64,7 +66,9 @@ it('creates the database with mapped owners, privileges and policies, and compar
   expect(warnings).toEqual([])
   expect(notes).toContain('the rows of 4 tables match the backup')
   expect(await listOwners('mapped')).toEqual(['stage_app'])
-  expect(await list(`select pg_get_userbyid(datdba)::text from pg_database where datname = 'mapped'`)).toEqual(['stage_app'])
+  expect(await list(`select pg_get_userbyid(datdba)::text from pg_database where datname = 'mapped'`)).toEqual([
+    'stage_app',
+  ])
   expect(await list('select roles::text from pg_policies', 'mapped')).toEqual(['{stage_app,stage_reader}'])
   expect(await list('set role stage_reader; select id from sales.secrets', 'mapped')).toEqual([1])
   expect(await listRoles()).toEqual(roles)
@@ -84,12 +88,17 @@ it.each([
 it('replaces a database only with its fingerprint, keeps its owner, and can repeat the commit', async () => {
   await staging.query('create database existing owner stage_app')
   const [steps, options] = [stepsAs('admin'), into('existing')]
-  await expect(steps.check(manifest, await steps.fingerprint(into('missing')), options)).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
+  await expect(steps.check(manifest, await steps.fingerprint(into('missing')), options)).rejects.toMatchObject({
+    code: 'CONFIRM_MISMATCH',
+  })
   const confirm = await steps.fingerprint(options)
   await steps.stage(manifest, options)
   const { keptAs } = await steps.commit(manifest, confirm, options)
   expect(await steps.commit(manifest, confirm, options)).toMatchObject({ keptAs })
-  expect([keptAs, await listOwners('existing')]).toEqual([expect.stringMatching(/^existing_pre_restore_/), ['stage_app']])
+  expect([keptAs, await listOwners('existing')]).toEqual([
+    expect.stringMatching(/^existing_pre_restore_/),
+    ['stage_app'],
+  ])
 })
 
 it('does not replace a database that appears while the copy is loaded', async () => {
@@ -100,31 +109,48 @@ it('does not replace a database that appears while the copy is loaded', async ()
   await expect(steps.commit(manifest, confirm, options)).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
 })
 
-it.each(['postgres', 'admin', 'tester'])('runs the SQL file without privileges before %s names the copy', async (user) => {
-  const script = await writeScript(`update sales.customers set email = 'masked'; delete from sales.customers where id > 5;
+it.each(['postgres', 'admin', 'tester'])(
+  'runs the SQL file without privileges before %s names the copy',
+  async (user) => {
+    const script =
+      await writeScript(`update sales.customers set email = 'masked'; delete from sales.customers where id > 5;
     update sales.secrets set id = 0; drop table sales.imports; create table sales.ran as select sales.describe_login() as login,
       has_database_privilege('stage_reader', current_database(), 'connect') as was_open`)
-  const database = `masked_by_${user}`
-  expect((await runInPlace(stepsAs(user), manifest, into(database, {}, script))).warnings).toEqual([])
-  const sql = `select (select string_agg(distinct email, ',') from sales.emails) as emails, (select count(*)::int from sales.orders) as orders,
+    const database = `masked_by_${user}`
+    expect((await runInPlace(stepsAs(user), manifest, into(database, {}, script))).warnings).toEqual([])
+    const sql = `select (select string_agg(distinct email, ',') from sales.emails) as emails, (select count(*)::int from sales.orders) as orders,
     (select max(id) from sales.secrets) as secret, (select relforcerowsecurity from pg_class where relname = 'secrets') as forced, * from sales.ran`
-  expect(await staging.query(sql, database)).toEqual([
-    { emails: 'masked', orders: 5, secret: 0, forced: true, login: expect.not.stringContaining('privileged'), was_open: false },
-  ])
-})
+    expect(await staging.query(sql, database)).toEqual([
+      {
+        emails: 'masked',
+        orders: 5,
+        secret: 0,
+        forced: true,
+        login: expect.not.stringContaining('privileged'),
+        was_open: false,
+      },
+    ])
+  },
+)
 
 it('leaves no copy if the SQL file fails, and quotes no row', async () => {
   const options = into('unmasked', {}, await writeScript('select 1;\nupdate sales.customers set email = null'))
   const error = await runInPlace(stepsAs('admin'), manifest, options).catch((failure: Error) => failure)
-  expect(error).toMatchObject({ message: expect.stringMatching(/mask\.sql:2: ERROR: .* not-null constraint$/), retryable: false })
+  expect(error).toMatchObject({
+    message: expect.stringMatching(/mask\.sql:2: ERROR: .* not-null constraint$/),
+    retryable: false,
+  })
   expect(await list(`select datname from pg_database where datname ~ 'unmasked'`)).toEqual([])
 })
 
-it.each(['begin;', '\\set AUTOCOMMIT off'])('leaves no copy if the SQL file starts with %s and does not commit', async (start) => {
-  const options = into('unmasked', {}, await writeScript(`${start}\nupdate sales.customers set email = 'masked';`))
-  await expect(runInPlace(stepsAs('tester'), manifest, options)).rejects.toThrow('ends inside a transaction')
-  expect(await list(`select datname from pg_database where datname ~ 'unmasked'`)).toEqual([])
-})
+it.each(['begin;', '\\set AUTOCOMMIT off'])(
+  'leaves no copy if the SQL file starts with %s and does not commit',
+  async (start) => {
+    const options = into('unmasked', {}, await writeScript(`${start}\nupdate sales.customers set email = 'masked';`))
+    await expect(runInPlace(stepsAs('tester'), manifest, options)).rejects.toThrow('ends inside a transaction')
+    expect(await list(`select datname from pg_database where datname ~ 'unmasked'`)).toEqual([])
+  },
+)
 
 it('leaves subscriptions and user mappings out, and says how to turn them on', async () => {
   await cluster.query('create database linked strategy file_copy')
@@ -139,7 +165,9 @@ it('leaves subscriptions and user mappings out, and says how to turn them on', a
     [],
     expect.stringMatching(/user mapping of app .*subscription feed is off.*create subscription/s),
   ])
-  expect(await list('select subname from pg_subscription union all select usename from pg_user_mappings', 'linked')).toEqual([])
+  expect(
+    await list('select subname from pg_subscription union all select usename from pg_user_mappings', 'linked'),
+  ).toEqual([])
 })
 
 it('does not give objects to a superuser that only shares the name of their owner', async () => {
@@ -161,11 +189,16 @@ it('refuses a missing role in the mapping, and an older server', async () => {
 
 it('recognises a server through another address', async () => {
   const socket = formatConnection(parseConnection(cluster.connection('dropped')), { host: cluster.socketDir })
-  expect([await isSameServer(cluster.connection(), socket), await isSameServer(staging.connection(), socket)]).toEqual([true, false])
+  expect([await isSameServer(cluster.connection(), socket), await isSameServer(staging.connection(), socket)]).toEqual([
+    true,
+    false,
+  ])
 })
 
 it('creates the roles of the source on request, with passwords and memberships but without superusers', async () => {
-  await expect(stepsAs('tester').preview(manifest, into('x', { createRoles: true }))).rejects.toThrow('tester may not create the roles')
+  await expect(stepsAs('tester').preview(manifest, into('x', { createRoles: true }))).rejects.toThrow(
+    'tester may not create the roles',
+  )
   const { warnings } = await runInPlace(stepsAs('admin'), manifest, into('with_roles', { createRoles: true }))
   expect([warnings, await listOwners('with_roles')]).toEqual([[], ['app', 'Étl']])
   const sql = `select pg_has_role('web', 'reader', 'member') as member, (select rolsuper from pg_roles where rolname = 'boss') as superuser,

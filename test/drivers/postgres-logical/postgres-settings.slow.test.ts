@@ -1,4 +1,7 @@
-/** Tests that a dump is restored with the libraries and settings of its source: to a scratch instance, and in place on another server. */
+/**
+ * Tests that a dump is restored with the libraries and settings of its source: to a scratch instance, and in place on
+ * another server.
+ */
 import { mkdir, readdir, readFile, symlink } from 'node:fs/promises'
 import { totalmem } from 'node:os'
 import { join } from 'node:path'
@@ -48,7 +51,8 @@ describe.skipIf(!lookUpProgram('postgres-17-extensions'))('a source with its own
   /** A server without the source's settings that logs every statement. */
   let plain: Cluster
   let manifest: Manifest
-  const driverOn = (server: Cluster, database: string, binDir = server.binDir) => driverOf({ binDir }, server.connection(database))
+  const driverOn = (server: Cluster, database: string, binDir = server.binDir) =>
+    driverOf({ binDir }, server.connection(database))
   const backUp = (database: string) => takePoint(driverOn(cluster, database), repository, nextRequest())
 
   beforeAll(async () => {
@@ -64,10 +68,15 @@ describe.skipIf(!lookUpProgram('postgres-17-extensions'))('a source with its own
       work_mem: '1TB',
     }
     await openLogicalCases({ version: '17-extensions', settings, dbname: 'app' })
-    plain = await createCluster({ version: '17-extensions', settings: { log_statement: 'all', lc_monetary: 'POSIX' }, dbname: 'app' })
+    plain = await createCluster({
+      version: '17-extensions',
+      settings: { log_statement: 'all', lc_monetary: 'POSIX' },
+      dbname: 'app',
+    })
     await cluster.query(`alter system set app.jwt_secret = $$${SECRET}$$`)
     await cluster.query(`alter database app set app.settings.region = 'east'; select pg_reload_conf()`)
-    const isReloaded = async () => (await cluster.query(`select where current_setting('app.jwt_secret', true) <> ''`)).length > 0
+    const isReloaded = async () =>
+      (await cluster.query(`select where current_setting('app.jwt_secret', true) <> ''`)).length > 0
     await until(isReloaded, { timeoutMs: 30_000, label: 'the reload' })
     await cluster.query(SCHEMA, 'app')
     manifest = await backUp('app')
@@ -106,12 +115,20 @@ describe.skipIf(!lookUpProgram('postgres-17-extensions'))('a source with its own
     )
     const advice = (await driver.preflight(contextFor())).checks.find(({ name }) => name === 'server settings')
     expect(advice).toMatchObject({ ok: false, detail: expect.stringContaining('may not read the preloaded libraries') })
-    const { warnings, rows } = await restoreAndAsk(driver, await takePoint(driver, repository, nextRequest()), ASK, { verify: false })
+    const { warnings, rows } = await restoreAndAsk(driver, await takePoint(driver, repository, nextRequest()), ASK, {
+      verify: false,
+    })
     expect([warnings, rows]).toEqual([[], ANSWER])
 
     await cluster.query(advice?.next?.replace(/^.*?: /, '') ?? '', 'app')
-    const recorded = JSON.parse(await readPart(await takePoint(driver, repository, nextRequest()), source(), 'settings'))
-    expect(recorded).toMatchObject({ session: { 'app.only_checked': 'yes' }, preloads: ['pg_stat_statements'], unreadable: [] })
+    const recorded = JSON.parse(
+      await readPart(await takePoint(driver, repository, nextRequest()), source(), 'settings'),
+    )
+    expect(recorded).toMatchObject({
+      session: { 'app.only_checked': 'yes' },
+      preloads: ['pg_stat_statements'],
+      unreadable: [],
+    })
   })
 
   it('warns if the worker lacks a preloaded library, and fails permanently if the database needs it', async () => {
@@ -124,7 +141,9 @@ describe.skipIf(!lookUpProgram('postgres-17-extensions'))('a source with its own
     const check = (await driver.preflight(contextFor())).checks.find(({ name }) => name === 'preloaded libraries')
     expect(check).toMatchObject({ ok: false, detail: expect.stringContaining('pg_stat_statements, pgaudit, pg_cron') })
     const { warnings } = await restoreAndAsk(driver, await backUp('postgres'), undefined, { verify: false })
-    expect(warnings[0]?.message).toContain('runs without the library pg_stat_statements, which the source preloads: it is not installed')
+    expect(warnings[0]?.message).toContain(
+      'runs without the library pg_stat_statements, which the source preloads: it is not installed',
+    )
     await expect(restoreAndAsk(driver, manifest)).rejects.toMatchObject({
       retryable: false,
       message: expect.stringContaining('its database needs the preloaded library pg_stat_statements'),
@@ -133,14 +152,21 @@ describe.skipIf(!lookUpProgram('postgres-17-extensions'))('a source with its own
 
   it('leaves out a setting that the worker rejects, and lowers max_stack_depth to its limit', async () => {
     const point = await backUp('postgres')
-    const recorded = { session: { lc_time: 'xx_XX', max_stack_depth: '1000GB' }, libraries: {}, sizes: {}, unreadable: [] }
+    const recorded = {
+      session: { lc_time: 'xx_XX', max_stack_depth: '1000GB' },
+      libraries: {},
+      sizes: {},
+      unreadable: [],
+    }
     const artifacts = source()
     const read: typeof artifacts.read = async (artifact) =>
       artifact.part === 'settings' ? Readable.from([Buffer.from(JSON.stringify(recorded))]) : artifacts.read(artifact)
     const [driver, dir] = [driverOn(cluster, 'postgres'), join(root, 'rejected')]
     onTestFinished(() => driver.destroy({ dir }))
     const { warnings } = await driver.restore(contextFor(), point, { ...artifacts, read }, { dir })
-    expect(warningsOf({ warnings })).toEqual([expect.stringContaining('invalid value for parameter "lc_time": "xx_XX"')])
+    expect(warningsOf({ warnings })).toEqual([
+      expect.stringContaining('invalid value for parameter "lc_time": "xx_XX"'),
+    ])
   })
 
   it('records a failed verification if the restore fails permanently or on every attempt, unless the worker is at fault', async () => {
@@ -158,12 +184,21 @@ describe.skipIf(!lookUpProgram('postgres-17-extensions'))('a source with its own
         ...{ store: async () => repository.store, catalog: async () => catalog },
         ...{ repositoryDriver: async () => driver, scratchRoot: () => root },
       } as unknown as Services
-      const input = { source: 'orders', id: point.id, depth: 'restore', keep: false, workflowId: 'verify', runId } as const
+      const input = {
+        source: 'orders',
+        id: point.id,
+        depth: 'restore',
+        keep: false,
+        workflowId: 'verify',
+        runId,
+      } as const
       await inActivity(() => createVerifyActivities(services).verifyPoint(input), attempt).catch(() => {})
       const records = await catalog.listVerifications('orders', point.id)
       return records.filter((record) => record.runId === runId && !record.ok).map(({ checks }) => checks[0]?.actual)
     }
-    expect(await verify('fatal', 1)).toEqual([expect.stringContaining('PostgreSQL reports: could not access file "absent"')])
+    expect(await verify('fatal', 1)).toEqual([
+      expect.stringContaining('PostgreSQL reports: could not access file "absent"'),
+    ])
     expect(await verify('early', 3, 'out of shared memory')).toEqual([])
     expect(await verify('last', 4, 'out of shared memory')).toEqual(['out of shared memory'])
     expect(await verify('disk', 4, 'No space left on device')).toEqual([])
@@ -197,7 +232,8 @@ describe.skipIf(!lookUpProgram('postgres-17-extensions'))('a source with its own
     beforeAll(async () => {
       const index = 'using ivfflat (v vector_cosine_ops) with (lists = 500)'
       await createDatabase('vectors')
-      // The source preloads AGE, which breaks materialized views in a database without that extension. A restore must not load it.
+      // The source preloads AGE, which breaks materialized views in a database without that extension. A restore must
+      // not load it.
       await queryRows(
         `${cluster.connection('vectors')} options='-c session_preload_libraries= -c maintenance_work_mem=1GB'`,
         `set search_path = public; create extension vector; create table p (v vector(1536)); create index on p ${index};
@@ -213,13 +249,16 @@ describe.skipIf(!lookUpProgram('postgres-17-extensions'))('a source with its own
       const live = inPlaceOf(driverOn(plain, 'vectors'))
       expect(warningsOf(await live.stage(point)).join()).not.toContain('maintenance_work_mem')
       await live.commit(point, await live.fingerprint())
-      expect(await plain.query(`${INDEXES} and not exists (select from pg_matviews where not ispopulated)`, 'vectors')).toEqual([
-        { count: 2 },
-      ])
+      expect(
+        await plain.query(`${INDEXES} and not exists (select from pg_matviews where not ispopulated)`, 'vectors'),
+      ).toEqual([{ count: 2 }])
     })
 
     it('is not built if the server is too small for that amount', async () => {
-      const small = driverOf({ binDir: plain.binDir }, `${plain.connection('vectors')} options='-c effective_cache_size=256MB'`)
+      const small = driverOf(
+        { binDir: plain.binDir },
+        `${plain.connection('vectors')} options='-c effective_cache_size=256MB'`,
+      )
       await expect(inPlaceOf(small).stage(point)).rejects.toThrow(
         /memory required is .* at most half of effective_cache_size, which is 256MB/,
       )

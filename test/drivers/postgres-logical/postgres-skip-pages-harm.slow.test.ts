@@ -1,4 +1,7 @@
-/** Tests that a backup which skips pages checks itself, runs no user-defined code, and leaves the server's cache and disk alone. */
+/**
+ * Tests that a backup which skips pages checks itself, runs no user-defined code, and leaves the server's cache and
+ * disk alone.
+ */
 import { execFileSync } from 'node:child_process'
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -11,7 +14,14 @@ import type { Source } from '../../../src/drivers/source.ts'
 import type { ArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
 import { nextRequest, takePoint } from '../../conformance/driver.ts'
 import { backUpAndCompare, updateInvisibly } from '../../support/differential-dump.ts'
-import { closeLogicalCases, cluster, createDatabase, driverOf, openLogicalCases, repository } from '../../support/logical-cases.ts'
+import {
+  closeLogicalCases,
+  cluster,
+  createDatabase,
+  driverOf,
+  openLogicalCases,
+  repository,
+} from '../../support/logical-cases.ts'
 
 beforeAll(async () => {
   await openLogicalCases({ settings: { shared_buffers: '16MB' } })
@@ -68,7 +78,9 @@ describe('the checks of a delta', () => {
     ['deleted', 'delete from clips where id between 1001 and 1100'],
     ['inserted', 'insert into clips (id) values (0)'],
   ])('notice a scan that misses %s rows, and the delta reads all tables', async (_, change) => {
-    const { database, query } = await startCase('create table stale (like clips) with (fillfactor = 70); insert into stale table clips')
+    const { database, query } = await startCase(
+      'create table stale (like clips) with (fillfactor = 70); insert into stale table clips',
+    )
     const { manifest: base } = await backUpAndCompare(cluster, database)
     await query(change)
     rewriteQueries((sql) => (isScanOfClips(sql) ? sql.replace('public.clips', 'public.stale') : sql))
@@ -85,7 +97,10 @@ describe('the checks of a delta', () => {
     await updateInvisibly(query, 'clips', `note = 'hidden'`, `ctid = '(34,1)'`)
     const found: unknown[] = []
     for (let previous = base; found.length < 4; ) {
-      const { manifest, pages, differences } = await backUpAndCompare(cluster, database, { base, readPrevious: async () => previous })
+      const { manifest, pages, differences } = await backUpAndCompare(cluster, database, {
+        base,
+        readPrevious: async () => previous,
+      })
       found.push([pages.sampleRound, pages.violation?.tables, differences.length])
       previous = manifest
     }
@@ -99,7 +114,8 @@ describe('the checks of a delta', () => {
 
   it('do not use the page index of an older version', async () => {
     const { database } = await startCase()
-    const withoutVersion = (index: Buffer) => Buffer.from(index.toString('latin1').replace(/"version":\d+,/, ''), 'latin1')
+    const withoutVersion = (index: Buffer) =>
+      Buffer.from(index.toString('latin1').replace(/"version":\d+,/, ''), 'latin1')
     const wrapSink = ({ attachment, ...sink }: ArtifactSink): ArtifactSink => ({
       ...sink,
       attachment: { read: async () => [], write: (index) => attachment?.write?.(withoutVersion(index)) },
@@ -124,12 +140,17 @@ describe('a failed query', () => {
     const full = await backUpAndCompare(cluster, database)
     isBroken = false
     const { pages } = await backUpAndCompare(cluster, database, { base: full.manifest })
-    expect([full.pages.readWhole, pages.readWhole]).toEqual([failure, { 'public.clips': 'the full backup has no page index for it' }])
+    expect([full.pages.readWhole, pages.readWhole]).toEqual([
+      failure,
+      { 'public.clips': 'the full backup has no page index for it' },
+    ])
     expect(pages.skippedPages).toBeGreaterThan(0)
   })
 
   const failAfterSomeRows = (sql: string) =>
-    sql.includes('width_bucket') && sql.includes('public.clips') ? sql.replace('% 2 = 1', '% 2 = 1 and 1 / (u.id - 1800) < 2') : sql
+    sql.includes('width_bucket') && sql.includes('public.clips')
+      ? sql.replace('% 2 = 1', '% 2 = 1 and 1 / (u.id - 1800) < 2')
+      : sql
   it.each([
     ['the scan', failScan],
     ['the changed pages, after some rows', failAfterSomeRows],
@@ -140,7 +161,9 @@ describe('a failed query', () => {
     rewriteQueries(fail)
     const { differences, pages, manifest } = await backUpAndCompare(cluster, database, { base })
     expect([differences, pages.readWhole]).toEqual([[], failure])
-    expect(manifest.content).toEqual((await backUpAndCompare(cluster, database, {}, { skipPages: false })).manifest.content)
+    expect(manifest.content).toEqual(
+      (await backUpAndCompare(cluster, database, {}, { skipPages: false })).manifest.content,
+    )
   })
 })
 
@@ -161,7 +184,12 @@ describe('user-defined code', () => {
     const wrapSink = (sink: ArtifactSink): ArtifactSink => ({
       ...sink,
       openChunked(part) {
-        if (!isAdded) execFileSync(join(cluster.binDir, 'psql'), ['-qc', `set role app; ${statement}`, cluster.connection(database)])
+        if (!isAdded)
+          execFileSync(join(cluster.binDir, 'psql'), [
+            '-qc',
+            `set role app; ${statement}`,
+            cluster.connection(database),
+          ])
         isAdded = true
         return sink.openChunked(part)
       },
@@ -220,14 +248,18 @@ it('evicts no cached pages of another table, and writes no temporary files', asy
     // Repeated reads give the pages the highest usage count.
     await query('select count(*) from hot; '.repeat(5))
     const [before] = await query(cached)
-    const { pages } = await backUp(`${cluster.connection(database)} user=backup`, { ...request, excludeTables: ['hot'] })
+    const { pages } = await backUp(`${cluster.connection(database)} user=backup`, {
+      ...request,
+      excludeTables: ['hot'],
+    })
     const [after] = await query(cached)
     return { readWhole: pages.readWhole ?? {}, isKept: Number(after?.['count']) >= 0.9 * Number(before?.['count']) }
   }
   const kept = { readWhole: {}, isKept: true }
   expect([await measure({}), await measure({ base })]).toEqual([kept, kept])
   await query('delete from big where n % 30 = 0')
-  // The first reader would prune the pages, and a page with unflushed WAL leaves the buffer ring. That holds for pg_dump too.
+  // The first reader would prune the pages, and a page with unflushed WAL leaves the buffer ring. That holds for
+  // pg_dump too.
   await query('vacuum big')
   expect(await measure({ base })).toEqual(kept)
   expect(await readFile(cluster.logFile, 'utf8')).not.toMatch(/temporary file: .*\n.*STATEMENT: +copy/)

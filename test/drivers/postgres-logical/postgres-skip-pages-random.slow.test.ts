@@ -1,8 +1,11 @@
 /**
- * Compares deltas that skip pages with a plain pg_dump of the same snapshot, under random writers, long transactions, VACUUM, schema changes,
- * restarts and failovers. Most deltas build on the previous one, and the others on an earlier link of its chain. The backups use a role that has only `pg_read_all_data`. One table has the words of Holdfast's SQL as its columns.
+ * Compares deltas that skip pages with a plain pg_dump of the same snapshot, under random writers, long transactions,
+ * VACUUM, schema changes, restarts and failovers. Most deltas build on the previous one, and the others on an earlier
+ * link of its chain. The backups use a role that has only `pg_read_all_data`. One table has the words of Holdfast's SQL
+ * as its columns.
  *
- * `DIFFERENTIAL_MINUTES` sets the duration per version instead of a fixed number of rounds. `DIFFERENTIAL_SEED` selects other changes.
+ * `DIFFERENTIAL_MINUTES` sets the duration per version instead of a fixed number of rounds. `DIFFERENTIAL_SEED` selects
+ * other changes.
  */
 import { appendFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -11,7 +14,12 @@ import { createRandom, type Random } from '../../../scripts/rounds/random.ts'
 import { ensureToolbox } from '../../../scripts/toolbox/ensure.ts'
 import { PROGRAMS } from '../../../scripts/toolbox/programs.ts'
 import { freePort } from '../../../scripts/toolbox/ports.ts'
-import { type Cluster, createAccessibleTempDir, createPostgresDir, openCluster } from '../../../scripts/toolbox/postgres.ts'
+import {
+  type Cluster,
+  createAccessibleTempDir,
+  createPostgresDir,
+  openCluster,
+} from '../../../scripts/toolbox/postgres.ts'
 import { until } from '../../../src/util/concurrency/wait.ts'
 import { hasErrorCode } from '../../../src/core/errors.ts'
 import type { Manifest } from '../../../src/core/records/schemas.ts'
@@ -89,7 +97,8 @@ async function openWriters(server: Cluster, random: Random) {
   const clients = await Promise.all([1, 2, 3, 4].map(() => connect(server.connection(DB))))
   for (const client of clients) await client.query(`set lock_timeout = 50; set synchronous_commit = off; commit; begin`)
   const write = async (client: Client, statements: string[]) => {
-    for (const sql of statements) if (!(await client.query(sql).catch(ignoreConflict))) await client.query('rollback; begin')
+    for (const sql of statements)
+      if (!(await client.query(sql).catch(ignoreConflict))) await client.query('rollback; begin')
   }
   // The pause spreads the writes over the backup.
   const chooseStep = () =>
@@ -107,7 +116,10 @@ async function createStandby(primary: Cluster): Promise<Cluster> {
   onTestFinished(() => standby.destroy())
   await createPostgresDir(standby.socketDir, 0o755)
   await primary.basebackupTo(standby.dataDir, ['--write-recovery-conf', '--no-sync'])
-  await appendFile(join(standby.dataDir, 'postgresql.conf'), `port = ${port}\nunix_socket_directories = '${standby.socketDir}'\n`)
+  await appendFile(
+    join(standby.dataDir, 'postgresql.conf'),
+    `port = ${port}\nunix_socket_directories = '${standby.socketDir}'\n`,
+  )
   await standby.start()
   return standby
 }
@@ -143,7 +155,8 @@ async function openSite(random: Random) {
     },
     write: () => writers.write(),
     /** Without `truncate false`, the replay of a VACUUM could wait for the backup's locks. */
-    vacuum: () => maintain(`vacuum (${pick(random, ['freeze', 'analyze'])}, truncate ${!readsStandby}) ${pick(random, TABLES)}`),
+    vacuum: () =>
+      maintain(`vacuum (${pick(random, ['freeze', 'analyze'])}, truncate ${!readsStandby}) ${pick(random, TABLES)}`),
     changeSchema: async (sql: string, delay = 0) => {
       await primary.query(`select pg_sleep(${delay / 1000})`)
       await maintain(sql)
@@ -185,17 +198,33 @@ it.each([14, 15, 18, 19] as const)(
     await cluster.query(SCHEMA, DB)
     const random = createRandom(SEED * 100 + version)
     const site = await openSite(random)
-    const totals = { fulls: 0, deltas: 0, onStandby: 0, skippedPages: 0, readPages: 0, refused: 0, restarts: 0, failovers: 0, restores: 0 }
+    const totals = {
+      fulls: 0,
+      deltas: 0,
+      onStandby: 0,
+      skippedPages: 0,
+      readPages: 0,
+      refused: 0,
+      restarts: 0,
+      failovers: 0,
+      restores: 0,
+    }
     let longestChain = 0
     /** The last backup, preceded by those that it builds on. */
     let chain: Manifest[] = []
 
-    async function backUp(isFull: boolean, change = random(10) === 0 ? chooseSchemaChange(random) : undefined): Promise<void> {
+    async function backUp(
+      isFull: boolean,
+      change = random(10) === 0 ? chooseSchemaChange(random) : undefined,
+    ): Promise<void> {
       // On a standby, the replay of a schema change would wait for the backup, and the plain pg_dump for that replay.
       if (change) await site.commit()
       if (change && site.readsStandby()) await site.changeSchema(change).then(site.replayAll)
       const server = site.source()
-      const asReader = { binDir: server.binDir, connection: (name?: string) => `${server.connection(name)} user=reader` }
+      const asReader = {
+        binDir: server.binDir,
+        connection: (name?: string) => `${server.connection(name)} user=reader`,
+      }
       const links = isFull || random(6) > 0 ? chain : chain.slice(0, 1 + random(chain.length))
       const backup = backUpAndCompare(
         asReader,
@@ -204,13 +233,17 @@ it.each([14, 15, 18, 19] as const)(
         random(2) ? { minParallelBytes: 64 * 1024 } : {},
       )
       const [result] = await Promise.all([
-        backup.catch((error: unknown) => (change && hasErrorCode(error, 'SOURCE_LOCKED') ? undefined : Promise.reject(error))),
+        backup.catch((error: unknown) =>
+          change && hasErrorCode(error, 'SOURCE_LOCKED') ? undefined : Promise.reject(error),
+        ),
         change && !site.readsStandby() ? site.changeSchema(change, random(2) * random(200)) : site.write(),
         random(3) === 0 && site.vacuum(),
       ])
       if (!result) return void totals.refused++
       const { manifest, differences, pages, driver } = result
-      expect({ differences, violation: pages.violation }, JSON.stringify({ totals, pages })).toEqual({ differences: [] })
+      expect({ differences, violation: pages.violation }, JSON.stringify({ totals, pages })).toEqual({
+        differences: [],
+      })
       chain = isFull ? [manifest] : [...links, manifest]
       longestChain = Math.max(longestChain, chain.length - 1)
       totals[isFull ? 'fulls' : 'deltas']++

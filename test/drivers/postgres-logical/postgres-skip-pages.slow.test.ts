@@ -79,8 +79,15 @@ async function startChain(sql = '') {
 
 it('reads only the pages that changed since the previous link of a chain, and indexes only those', async () => {
   const { base, addLink } = await startChain()
-  await addLink(`update t set state = 'paid' where id % 200 = 0; insert into t (id, note) select generate_series(20001, 25000), 'added'`)
-  const changes = ['delete from t where id = 200', 'delete from t where id = 22222', `update t set note = '' where id = 7777`, 'select']
+  await addLink(
+    `update t set state = 'paid' where id % 200 = 0; insert into t (id, note) select generate_series(20001, 25000), 'added'`,
+  )
+  const changes = [
+    'delete from t where id = 200',
+    'delete from t where id = 22222',
+    `update t set note = '' where id = 7777`,
+    'select',
+  ]
   for (const change of changes) {
     const { pages, manifest } = await addLink(change)
     expect(pages.readPages).toBeLessThanOrEqual(2)
@@ -111,7 +118,9 @@ it('finds a hidden change in a page that a link of the chain has stored, in the 
   )
   const { manifest } = await addLink('delete from roomy where id = 5001')
   await updateInvisibly((sql) => cluster.query(sql, database), 'roomy', `note = 'hidden'`, 'id = 5000')
-  expect((await backUpAndCompare(cluster, database, { previous: manifest })).pages.violation?.tables).toEqual(['public.roomy'])
+  expect((await backUpAndCompare(cluster, database, { previous: manifest })).pages.violation?.tables).toEqual([
+    'public.roomy',
+  ])
 })
 
 it('finds the update of a transaction that was open during the full backup', async () => {
@@ -180,7 +189,10 @@ it('reads everything after the crash of a backend, which keeps the start time of
   const ended = new Promise<void>((resolve) => bystander.on('end', resolve))
   process.kill(pid, 'SIGKILL')
   await ended
-  await until(() => cluster.query('select 1').catch(() => false as const), { timeoutMs: 60_000, label: 'crash recovery' })
+  await until(() => cluster.query('select 1').catch(() => false as const), {
+    timeoutMs: 60_000,
+    label: 'crash recovery',
+  })
   expect((await takeDelta()).pages.readWhole).toMatchObject({ 'public.t': expect.stringContaining('restarted') })
 })
 
@@ -233,7 +245,10 @@ it('does not store a table without the rows that a new policy hides', async () =
   const { manifest: base } = await backUpAndCompare(server, 'policy')
   await cluster.query('alter table t enable row level security; create policy few on t using (id < 9)', 'policy')
   const config = { ...configOf(), splitSizes: { own: 32 * 1024, object: 256 * 1024 } }
-  const delta = takePoint(openLogicalSource(config, server.connection('policy')), repository, { ...nextRequest(), base })
+  const delta = takePoint(openLogicalSource(config, server.connection('policy')), repository, {
+    ...nextRequest(),
+    base,
+  })
   await expect(delta).rejects.toThrow(/row.level security/)
 })
 
@@ -245,7 +260,9 @@ it('finds no violation in a full backup after ordinary changes', async () => {
 })
 
 it('keeps skipping off after a violation, until a full backup with skipPages: false', async () => {
-  const { database, base, query } = await startCase('create extension pg_surgery; create table roomy with (fillfactor = 50) as table other')
+  const { database, base, query } = await startCase(
+    'create extension pg_surgery; create table roomy with (fillfactor = 50) as table other',
+  )
   await updateInvisibly(query, 'roomy', `text = 'hidden'`, 'n = 77')
   expect((await backUpAndCompare(cluster, database, { base })).differences).toHaveLength(1)
   const found = await backUpAndCompare(cluster, database, { previous: base })
@@ -260,13 +277,20 @@ it('keeps skipping off after a violation, until a full backup with skipPages: fa
 
 it('finds a hidden change after a reset of the statistics, or says that it could not compare the pages', async () => {
   await cluster.query('create role without_stats login in role pg_read_all_data')
-  const restricted = { binDir: cluster.binDir, connection: (name?: string) => `${cluster.connection(name)} user=without_stats` }
-  const { database, base, query } = await startCase('create extension pg_surgery; create table roomy with (fillfactor = 50) as table other')
+  const restricted = {
+    binDir: cluster.binDir,
+    connection: (name?: string) => `${cluster.connection(name)} user=without_stats`,
+  }
+  const { database, base, query } = await startCase(
+    'create extension pg_surgery; create table roomy with (fillfactor = 50) as table other',
+  )
   const { manifest: restrictedBase } = await backUpAndCompare(restricted, database)
   await updateInvisibly(query, 'roomy', `text = 'hidden'`, 'n = 77')
   await query(`select pg_stat_reset_shared('archiver')`)
 
-  expect((await backUpAndCompare(cluster, database, { previous: base })).pages.violation?.tables).toEqual(['public.roomy'])
+  expect((await backUpAndCompare(cluster, database, { previous: base })).pages.violation?.tables).toEqual([
+    'public.roomy',
+  ])
   const { pages } = await backUpAndCompare(restricted, database, { previous: restrictedBase })
   expect(describePages(0, pages)).toEqual([
     expect.stringMatching(/public\.roomy.* could not be compared, because .* statistics were reset/),

@@ -1,4 +1,7 @@
-/** Tests that the code of a database's owner gains no privileges on a live server. A marker function logs the roles that run it. */
+/**
+ * Tests that the code of a database's owner gains no privileges on a live server. A marker function logs the roles that
+ * run it.
+ */
 import { appendFile, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
@@ -33,7 +36,9 @@ import { storingScripts } from '../../support/script-source.ts'
 
 beforeAll(async () => {
   await openLogicalCases()
-  await cluster.query('create role app; create role other; create role reader; create role backup login in role pg_read_all_data')
+  await cluster.query(
+    'create role app; create role other; create role reader; create role backup login in role pg_read_all_data',
+  )
 })
 afterAll(closeLogicalCases)
 
@@ -56,18 +61,27 @@ const listLogins = () => cluster.query(`select rolname from pg_roles where rolna
 const open = (database: string, more = {}) => driverOf(more, cluster.connection(database))
 const backUp = (database: string, more = {}) => takePoint(open(database, more), repository, nextRequest())
 async function pgDump(database: string, ...args: string[]): Promise<string> {
-  const { stdout } = await run({ program: join(POSTGRES_BIN, 'pg_dump'), args, env: pgEnvironment(cluster.connection(database)) })
+  const { stdout } = await run({
+    program: join(POSTGRES_BIN, 'pg_dump'),
+    args,
+    env: pgEnvironment(cluster.connection(database)),
+  })
   return stdout.replace(/^\\(?:un)?restrict .*$/gm, '')
 }
 
-/** Restores in place, and expects warnings only about `filledByLogin`, the materialized views that their owners could not refresh. */
+/**
+ * Restores in place, and expects warnings only about `filledByLogin`, the materialized views that their owners could
+ * not refresh.
+ */
 async function restoreInPlace(database: string, manifest: Manifest, filledByLogin?: string): Promise<void> {
   const live = inPlaceOf(open(database))
   const confirm = await live.fingerprint()
   await live.check(manifest, confirm)
   const { warnings } = await live.stage(manifest)
   expect(warnings).toEqual(
-    filledByLogin && [{ id: 'restored-differently', message: expect.stringContaining(`instead of their owners: ${filledByLogin}. `) }],
+    filledByLogin && [
+      { id: 'restored-differently', message: expect.stringContaining(`instead of their owners: ${filledByLogin}. `) },
+    ],
   )
   expect((await live.commit(manifest, confirm)).warnings).toBeUndefined()
 }
@@ -101,16 +115,24 @@ describe('a restore in place', () => {
   it.each([
     ['archive', open],
     ['script', (database: string) => storingScripts(open(database))],
-  ])('runs code only as a login without privileges, and restores all owners and privileges (%s)', async (database, openDriver) => {
-    await createDatabase(database, `${OWNERS}; ${PRIVILEGED}`)
-    const [before, manifest] = [await pgDump(database), await takePoint(openDriver(database), repository, nextRequest())]
-    await cluster.query('drop event trigger on_ddl', database)
-    const restore = () => restoreInPlace(database, manifest, 'public.superusers_view')
-    expect(await recordMarkers(restore)).toEqual([`holdfast_load_${database}, own session`])
-    expect(await pgDump(database)).toBe(before)
-    expect(await cluster.query('select * from apps_view, superusers_view', database)).toEqual([{ role: 'app', mark: 1 }])
-    expect(await listLogins()).toEqual([])
-  })
+  ])(
+    'runs code only as a login without privileges, and restores all owners and privileges (%s)',
+    async (database, openDriver) => {
+      await createDatabase(database, `${OWNERS}; ${PRIVILEGED}`)
+      const [before, manifest] = [
+        await pgDump(database),
+        await takePoint(openDriver(database), repository, nextRequest()),
+      ]
+      await cluster.query('drop event trigger on_ddl', database)
+      const restore = () => restoreInPlace(database, manifest, 'public.superusers_view')
+      expect(await recordMarkers(restore)).toEqual([`holdfast_load_${database}, own session`])
+      expect(await pgDump(database)).toBe(before)
+      expect(await cluster.query('select * from apps_view, superusers_view', database)).toEqual([
+        { role: 'app', mark: 1 },
+      ])
+      expect(await listLogins()).toEqual([])
+    },
+  )
 
   it.each([
     ['postgres', 'table'],
@@ -124,7 +146,9 @@ describe('a restore in place', () => {
        create materialized view v as select current_user::text as role from base; alter table v owner to ${owner}`,
     )
     await restoreInPlace(database, await backUp(database), kind === 'view' ? 'public.v' : undefined)
-    expect(await cluster.query('table v', database)).toEqual([{ role: kind === 'view' ? `holdfast_load_${database}` : owner }])
+    expect(await cluster.query('table v', database)).toEqual([
+      { role: kind === 'view' ? `holdfast_load_${database}` : owner },
+    ])
   })
 
   it('is refused if a check needs a revoked function that can have side effects', async () => {
@@ -133,7 +157,9 @@ describe('a restore in place', () => {
       `create function in_c(text) returns int language internal as 'textlen'; revoke all on function in_c from public;
        create table t (word text check (in_c(word) > 0)); insert into t values ('a')`,
     )
-    await expect(inPlaceOf(open('revoked')).stage(await backUp('revoked'))).rejects.toThrow(/function in_c; the temporary role/)
+    await expect(inPlaceOf(open('revoked')).stage(await backUp('revoked'))).rejects.toThrow(
+      /function in_c; the temporary role/,
+    )
   })
 
   it('loads an imported script in the same way, and refuses it if it needs a superuser or has a psql command', async () => {
@@ -148,11 +174,19 @@ describe('a restore in place', () => {
     expect(await recordMarkers(restore)).toEqual(['holdfast_load_imported, own session'])
     expect(await pgDump('imported')).toBe(script)
 
-    const edited = await importScript('backup_20250121_000000.sql', script.replace('CREATE SCHEMA', 'GRANT other TO reader;\n$&'))
+    const edited = await importScript(
+      'backup_20250121_000000.sql',
+      script.replace('CREATE SCHEMA', 'GRANT other TO reader;\n$&'),
+    )
     await expect(inPlaceOf(open('imported')).stage(edited)).rejects.toMatchObject({ code: 'VERIFY_FAILED' })
-    expect(await cluster.query(`select pg_has_role('reader', 'other', 'member') as member`)).toEqual([{ member: false }])
+    expect(await cluster.query(`select pg_has_role('reader', 'other', 'member') as member`)).toEqual([
+      { member: false },
+    ])
 
-    const withCommand = await importScript('backup_20250122_000000.sql', script.replace('CREATE SCHEMA', 'SELECT 1; \\echo marker\n$&'))
+    const withCommand = await importScript(
+      'backup_20250122_000000.sql',
+      script.replace('CREATE SCHEMA', 'SELECT 1; \\echo marker\n$&'),
+    )
     await expect(inPlaceOf(open('imported')).stage(withCommand)).rejects.toThrow('backslash commands are restricted')
   })
 
@@ -182,7 +216,9 @@ describe('a restore in place', () => {
     await createDatabase('crashed', 'create table t ()')
     const [live, manifest] = [inPlaceOf(open('crashed')), await backUp('crashed')]
     for (const next of [live.rollback, live.stage]) {
-      await cluster.query('create role holdfast_load_crashed login; grant create on tablespace pg_default to holdfast_load_crashed')
+      await cluster.query(
+        'create role holdfast_load_crashed login; grant create on tablespace pg_default to holdfast_load_crashed',
+      )
       await next(manifest)
       expect(await listLogins()).toEqual([])
     }
@@ -230,21 +266,31 @@ describe('a query on a table whose index reaches code through a type', () => {
     await cluster.query('delete from t where id = 2', 'typed')
     const copy = () =>
       copyTablesBack({
-        ...{ restored: cluster.connection('typed_copy'), live: async () => cluster.connection('typed'), tables: ['t'], suffix: '' },
-        ...{ triggers: true, signal: contextFor().signal, receipt: join(root, 'receipt'), beforeCommit: async () => {} },
+        ...{
+          restored: cluster.connection('typed_copy'),
+          live: async () => cluster.connection('typed'),
+          tables: ['t'],
+          suffix: '',
+        },
+        ...{
+          triggers: true,
+          signal: contextFor().signal,
+          receipt: join(root, 'receipt'),
+          beforeCommit: async () => {},
+        },
       })
     expect(await recordMarkers(copy)).toEqual(['app, superuser session'])
   })
 
   it('runs the code only as the owner in the SQL check of a failover', async () => {
     const check = async () => {
-      const checks = ['select count(*) > 0 from t', "select current_user = 'postgres' from (select count(*) from plain) counted"].map(
-        (sql) => ({ sql }),
-      )
-      expect(await runServiceChecks(checks, { connection: cluster.connection('typed') }, contextFor().signal)).toMatchObject([
-        { ok: true },
-        { ok: true },
-      ])
+      const checks = [
+        'select count(*) > 0 from t',
+        "select current_user = 'postgres' from (select count(*) from plain) counted",
+      ].map((sql) => ({ sql }))
+      expect(
+        await runServiceChecks(checks, { connection: cluster.connection('typed') }, contextFor().signal),
+      ).toMatchObject([{ ok: true }, { ok: true }])
     }
     expect(await recordMarkers(check)).toEqual(['app, superuser session'])
   })
@@ -253,7 +299,9 @@ describe('a query on a table whose index reaches code through a type', () => {
     const connection = cluster.connection('typed_copy')
     const [{ xmin } = {}] = await cluster.query('select xmin::text from t', 'typed_copy')
     const loss = { tables: [], files: [], bytes: 0, warnings: [] }
-    const sink: RowSink = { store: async ({ stages }) => ({ key: (await run(stages[0] as never)).stdout, storedBytes: 0 }) }
+    const sink: RowSink = {
+      store: async ({ stages }) => ({ key: (await run(stages[0] as never)).stdout, storedBytes: 0 }),
+    }
     const query = {
       connection,
       binDir: POSTGRES_BIN,
@@ -263,13 +311,16 @@ describe('a query on a table whose index reaches code through a type', () => {
       complete: false,
       sink,
     }
-    expect(await recordMarkers(() => withClient(connection, {}, (client) => exportDatabase({ ...query, client }, loss)))).toEqual([])
+    expect(
+      await recordMarkers(() => withClient(connection, {}, (client) => exportDatabase({ ...query, client }, loss))),
+    ).toEqual([])
     expect(loss.files).toEqual(['id\n1\n2\n'])
   })
 })
 
 it('does not let the superuser create an aggregate with an initial value, which the server evaluates', () => {
-  const aggregate = (more: string) => `CREATE AGGREGATE public.a(integer) (\n    SFUNC = f,\n    STYPE = internal,\n    ${more}\n);`
+  const aggregate = (more: string) =>
+    `CREATE AGGREGATE public.a(integer) (\n    SFUNC = f,\n    STYPE = internal,\n    ${more}\n);`
   expect(['FINALFUNC = g', "MINITCOND = '1'"].map(aggregate).map(isInertDefinition)).toEqual([true, false])
 })
 
@@ -280,11 +331,14 @@ it('does not trust an operator of a user, even if its function is built in', asy
      create table custom (n int check (n === 1)); create table plain (n int check (n = 1)); ${MARKER}`,
   )
   const [custom, plain] = ['custom', 'plain'].map((table) => isSafeToWriteSql(`array['${table}']::regclass[]`))
-  expect(await cluster.query(`select ${custom} as custom, ${plain} as plain`, 'operators')).toEqual([{ custom: false, plain: true }])
+  expect(await cluster.query(`select ${custom} as custom, ${plain} as plain`, 'operators')).toEqual([
+    { custom: false, plain: true },
+  ])
 })
 
 describe('an event store', () => {
-  const driver = () => openLogicalSource(eventsConfig({ lenses: { lens_rel: { projector: 'rel' } } }), cluster.connection('nexus'))
+  const driver = () =>
+    openLogicalSource(eventsConfig({ lenses: { lens_rel: { projector: 'rel' } } }), cluster.connection('nexus'))
   let manifest: Manifest
   beforeAll(async () => {
     await createDatabase('nexus', MARKER)
@@ -323,7 +377,10 @@ describe('an event store', () => {
   )
 
   it('fails the preflight instead of querying a table whose index has code', async () => {
-    await queryRows(cluster.connection('nexus'), 'create index on event_core.projector_watermarks ((last_processed_seq::public.marked))')
+    await queryRows(
+      cluster.connection('nexus'),
+      'create index on event_core.projector_watermarks ((last_processed_seq::public.marked))',
+    )
     const preflight = async () => {
       const { checks } = await driver().preflight(contextFor())
       expect(checks.find(({ name }) => name === 'events')).toMatchObject({

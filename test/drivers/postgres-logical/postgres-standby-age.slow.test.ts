@@ -1,4 +1,7 @@
-/** Tests the age that a dump of a standby records, as a superuser and as a role that cannot see the WAL receiver's statistics. */
+/**
+ * Tests the age that a dump of a standby records, as a superuser and as a role that cannot see the WAL receiver's
+ * statistics.
+ */
 import { rm } from 'node:fs/promises'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { warningsOf } from '../../support/warnings.ts'
@@ -18,13 +21,20 @@ const USERS = ['postgres', 'backup']
 
 const readNow = async () => Number((await pair.primary.query('select clock_timestamp() as now'))[0]?.['now'])
 const readAge = (user: string) =>
-  withClient(`${pair.standby.connection()} user=${user}`, {}, (client) => readStandbyDataTime(client, new AbortController().signal))
+  withClient(`${pair.standby.connection()} user=${user}`, {}, (client) =>
+    readStandbyDataTime(client, new AbortController().signal),
+  )
 const readTime = async (user: string) => Date.parse((await readAge(user)).dataTime)
 const awaitStandby = (condition: string) =>
-  until(async () => (await pair.standby.query(`select where ${condition}`)).length > 0, { timeoutMs: 120_000, label: condition })
+  until(async () => (await pair.standby.query(`select where ${condition}`)).length > 0, {
+    timeoutMs: 120_000,
+    label: condition,
+  })
 
 beforeAll(async () => {
-  pair = await createPair({ settings: { wal_receiver_timeout: '6s', max_standby_streaming_delay: '0', hot_standby_feedback: 'off' } })
+  pair = await createPair({
+    settings: { wal_receiver_timeout: '6s', max_standby_streaming_delay: '0', hot_standby_feedback: 'off' },
+  })
   await pair.primary.query('create role backup login in role pg_read_all_data; create table t (id int)')
   await awaitStandby(`to_regclass('t') is not null`)
 })
@@ -34,7 +44,8 @@ it('a recovery conflict fails a dump with a retryable error that names the setti
   await pair.primary.query('create table churn as select generate_series(1, 1000) as id')
   await awaitStandby(`to_regclass('churn') is not null`)
   const removeRows = async () => {
-    for (const sql of ['delete from churn', 'vacuum (truncate off) churn', 'create table vacuumed ()']) await pair.primary.query(sql)
+    for (const sql of ['delete from churn', 'vacuum (truncate off) churn', 'create table vacuumed ()'])
+      await pair.primary.query(sql)
     await awaitStandby(`to_regclass('vacuumed') is not null`)
     return { artifacts: [] }
   }
@@ -42,8 +53,13 @@ it('a recovery conflict fails a dump with a retryable error that names the setti
   onTestFinished(() => rm(repository.dir, { recursive: true }))
   const connection = pair.standby.connection()
   const config = logicalSource.parse({ driver: 'postgres-logical', repository: 'hot', connection })
-  const disturbed = { ...driver(config), backup: (job: BackupJob<LogicalSourceConfig>) => backUpDatabase(job, removeRows) }
-  await expect(takePoint(openTestSource(disturbed, config, { connection }), repository, nextRequest())).rejects.toMatchObject({
+  const disturbed = {
+    ...driver(config),
+    backup: (job: BackupJob<LogicalSourceConfig>) => backUpDatabase(job, removeRows),
+  }
+  await expect(
+    takePoint(openTestSource(disturbed, config, { connection }), repository, nextRequest()),
+  ).rejects.toMatchObject({
     code: 'SOURCE_LOCKED',
     retryable: true,
     message: expect.stringContaining('conflict with recovery'),
@@ -76,9 +92,14 @@ describe('the data of a standby', () => {
     await pair.primary.query('insert into t values (2)')
     const repository = await openRepository()
     const connection = `${pair.standby.connection()} user=backup`
-    const config = logicalSource.parse({ driver: 'postgres-logical', repository: 'hot', connection, rolePasswords: false })
-    const manifest = await takePoint(openTestSource(driver, config, { connection }), repository, nextRequest()).finally(() =>
-      rm(repository.dir, { recursive: true }),
+    const config = logicalSource.parse({
+      driver: 'postgres-logical',
+      repository: 'hot',
+      connection,
+      rolePasswords: false,
+    })
+    const manifest = await takePoint(openTestSource(driver, config, { connection }), repository, nextRequest()).finally(
+      () => rm(repository.dir, { recursive: true }),
     )
     expect(warningsOf(manifest)).toEqual([expect.stringContaining('a standby that is not connected to its primary')])
     expect(Date.parse(summarizePoint(manifest, [], []).dataTime ?? '')).toBeLessThanOrEqual(brokenAt)

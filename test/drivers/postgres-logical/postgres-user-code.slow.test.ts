@@ -29,9 +29,15 @@ it.each([
   expect((await measure('live'))?.digest).not.toBe(original?.digest)
 })
 
-it.each(['id + who()', 'by_path(id)'])('a copy-back evaluates the statistics expression %s only as the owner', async (expression) => {
-  await mistake(`${TABLE}; create statistics s on (${expression}), note from t; analyze t`, 'set role app; delete from t where id = 1')
-  expect(await preview('t')).toMatch(/^Copying it back inserts 1 row [^\n]*$/)
-  expect(await copyBack('t')).toMatchObject({ warnings: [], tables: [{ rows: 1 }] })
-  expect(await cluster.query('select stxname from pg_statistic_ext', 'copy')).toHaveLength(1)
-})
+it.each(['id + who()', 'by_path(id)'])(
+  'a copy-back evaluates the statistics expression %s only as the owner',
+  async (expression) => {
+    await mistake(
+      `${TABLE}; create statistics s on (${expression}), note from t; analyze t`,
+      'set role app; delete from t where id = 1',
+    )
+    expect(await preview('t')).toMatch(/^Copying it back inserts 1 row [^\n]*$/)
+    expect(await copyBack('t')).toMatchObject({ warnings: [], tables: [{ rows: 1 }] })
+    expect(await cluster.query('select stxname from pg_statistic_ext', 'copy')).toHaveLength(1)
+  },
+)

@@ -1,4 +1,6 @@
-/** Tests that no name of a user's table or column captures a name in Holdfast's SQL. The names are taken from that SQL. */
+/**
+ * Tests that no name of a user's table or column captures a name in Holdfast's SQL. The names are taken from that SQL.
+ */
 import { randomUUID } from 'node:crypto'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
@@ -43,12 +45,19 @@ const DELETE_ROWS = forEachTable((name) => `delete from ${name} where id_ betwee
 const CHANGE_ROWS = forEachTable((name) => `update ${name} set note_ = 'changed' where id_ = 50`)
 
 const measure = (database: string) =>
-  withReaders(cluster.connection(database), {}, async ({ clients }) => (await measureContent(clients, { sequences: false })).tables)
-const selectNamed = <T>(tables: Record<string, T>) => Object.entries(tables).filter(([name]) => name.startsWith('names.'))
+  withReaders(
+    cluster.connection(database),
+    {},
+    async ({ clients }) => (await measureContent(clients, { sequences: false })).tables,
+  )
+const selectNamed = <T>(tables: Record<string, T>) =>
+  Object.entries(tables).filter(([name]) => name.startsWith('names.'))
 
 it('finds the names in the queries', () => {
   expect(TABLE_NAMES).toEqual(expect.arrayContaining(['run', 'u', 't', 'excluded', 'holdfast_row', 'answer']))
-  expect(COLUMN_NAMES).toEqual(expect.arrayContaining(['first', 'last', 'page', 'rows', 'line', 'digest', 'before', 'start']))
+  expect(COLUMN_NAMES).toEqual(
+    expect.arrayContaining(['first', 'last', 'page', 'rows', 'line', 'digest', 'before', 'start']),
+  )
 })
 
 describe('tables and columns with the names of these queries', () => {
@@ -68,7 +77,9 @@ describe('tables and columns with the names of these queries', () => {
     await copyDatabase('digested')
     const before = await measure('digested')
     await cluster.query(CHANGE_ROWS, 'digested')
-    const unchanged = selectNamed(await measure('digested')).filter(([name, { digest }]) => before[name]?.digest === digest)
+    const unchanged = selectNamed(await measure('digested')).filter(
+      ([name, { digest }]) => before[name]?.digest === digest,
+    )
     expect([Object.keys(before).length, unchanged]).toEqual([TABLES.length, []])
   })
 
@@ -94,8 +105,17 @@ describe('tables and columns with the names of these queries', () => {
     const [{ xmin } = {}] = await cluster.query('select xmin::text from names.all_columns where id_ = 50', 'lost')
     const connection = cluster.connection('lost')
     const loss: LostRows = { tables: [], files: [], bytes: 0, warnings: [] }
-    const sink: RowSink = { store: async ({ stages }) => ({ key: (await run(stages[0] as never)).stdout, storedBytes: 0 }) }
-    const query = { connection, binDir: POSTGRES_BIN, database: { oid: 0, name: 'lost' }, xids: `{${xmin}}`, changes: new Map(), sink }
+    const sink: RowSink = {
+      store: async ({ stages }) => ({ key: (await run(stages[0] as never)).stdout, storedBytes: 0 }),
+    }
+    const query = {
+      connection,
+      binDir: POSTGRES_BIN,
+      database: { oid: 0, name: 'lost' },
+      xids: `{${xmin}}`,
+      changes: new Map(),
+      sink,
+    }
     await withClient(connection, {}, (client) => exportDatabase({ ...query, complete: false, client }, loss))
     expect(loss.files.map((csv) => /^id_,note_,.*\n50,changed,[0,]+\n$/.test(csv))).toEqual(TABLES.map(() => true))
   })
@@ -103,7 +123,10 @@ describe('tables and columns with the names of these queries', () => {
   it.each(['upsert', 'replace'] as const)('are restored as a lens in the mode %s', async (mode) => {
     await copyDatabase(`lens_${mode}`)
     await fillEventStore(cluster, `lens_${mode}`, 3)
-    const config = eventsConfig({ lenses: { names: { projector: 'rel' } }, parts: ['database', 'watermarks', 'lenses'] })
+    const config = eventsConfig({
+      lenses: { names: { projector: 'rel' } },
+      parts: ['database', 'watermarks', 'lenses'],
+    })
     const driver = openLogicalSource(config, cluster.connection(`lens_${mode}`), { settleMs: 50 })
     const manifest = await takePoint(driver, repository, nextRequest())
     await cluster.query(`${DELETE_ROWS}; ${CHANGE_ROWS}`, `lens_${mode}`)
@@ -120,6 +143,10 @@ it("returns the columns of a user's query that runs as the owner of a table", as
      create table t (${defineColumns(COLUMN_NAMES)}); insert into t default values; create index on t (f(answer));
      alter table t owner to asker; alter function f owner to asker`,
   )
-  const rows = await runUserSql(cluster.connection('asked'), { sql: 'select * from t', isLive: true, timeoutMs: 60_000 })
+  const rows = await runUserSql(cluster.connection('asked'), {
+    sql: 'select * from t',
+    isLive: true,
+    timeoutMs: 60_000,
+  })
   expect(rows).toEqual([COLUMN_NAMES.map(() => 0)])
 })

@@ -1,6 +1,6 @@
 /**
- * Tests that pruning WAL older than the recovery window keeps all recovery points restorable. Uses a real cluster and real pgBackRest, with
- * 1 MB segments instead of the default 16 MB.
+ * Tests that pruning WAL older than the recovery window keeps all recovery points restorable. Uses a real cluster and
+ * real pgBackRest, with 1 MB segments instead of the default 16 MB.
  */
 import { readdir } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -12,7 +12,13 @@ import { hasBundledWal } from '../../../src/drivers/postgres-physical/bundled-wa
 import { openStanza } from '../../../src/drivers/postgres-physical/pgbackrest/stanza.ts'
 import { segmentNumberBefore, parseLsn, segmentName } from '../../../src/core/wal/lsns.ts'
 import { until } from '../../../src/util/concurrency/wait.ts'
-import { createPhysicalSource, withRestoredInstance, type PhysicalSource, quiet, STANZA } from '../../support/physical.ts'
+import {
+  createPhysicalSource,
+  withRestoredInstance,
+  type PhysicalSource,
+  quiet,
+  STANZA,
+} from '../../support/physical.ts'
 
 interface Moment {
   time: string
@@ -23,7 +29,9 @@ interface Moment {
 const WINDOW = '60s'
 const SEGMENT_BYTES = 1024 * 1024
 let source: PhysicalSource
-/** `old` and `oldIncremental` are retained for years. `base` is the recovery point at the start of the recovery window. */
+/**
+ * `old` and `oldIncremental` are retained for years. `base` is the recovery point at the start of the recovery window.
+ */
 const points: Record<'old' | 'oldIncremental' | 'base' | 'newest', Manifest> = {} as never
 const moments: Record<'between' | 'inside', Moment> = {} as never
 /** Start of the recovery window, in milliseconds since the epoch. */
@@ -95,7 +103,10 @@ test('bundles WAL with each recovery point and leaves no temporary files on the 
 test('prunes no WAL if a retained recovery point has no bundled WAL', async () => {
   const before = await archived()
   const older = { ...points.old, artifacts: [] }
-  const kept = [older, points.oldIncremental, points.base, points.newest].map((manifest) => ({ manifest, usable: true }))
+  const kept = [older, points.oldIncremental, points.base, points.newest].map((manifest) => ({
+    manifest,
+    usable: true,
+  }))
   expect(await expire({ points: kept })).toMatchObject({ segments: 0, skipReason: expect.stringContaining(older.id) })
   expect(await archived()).toEqual(before)
 })
@@ -110,7 +121,10 @@ test('prunes no WAL if no verified recovery point is older than the window', asy
 
 test('prunes less WAL if the base backup completed only after the window began', async () => {
   const completedAt = new Date(begins + 1000).toISOString()
-  const late = all().map((manifest) => ({ manifest: manifest === points.base ? { ...manifest, completedAt } : manifest, usable: true }))
+  const late = all().map((manifest) => ({
+    manifest: manifest === points.base ? { ...manifest, completedAt } : manifest,
+    usable: true,
+  }))
   const { segments } = await expire({ points: late, dryRun: true })
   expect(segments).toBeLessThan((await expire({ dryRun: true })).segments)
 })
@@ -126,7 +140,8 @@ test('prunes the segments that a dry run reports and keeps the WAL that makes ea
   expect(await expire()).toEqual(dry)
   const after = await archived()
   expect(before.length - after.length).toBe(dry.segments)
-  for (const { reference } of all()) for (const wal of [reference?.walStart, reference?.walStop]) expect(after).toContain(wal)
+  for (const { reference } of all())
+    for (const wal of [reference?.walStart, reference?.walStop]) expect(after).toContain(wal)
   const begin = String(points.base.reference?.walStart)
   expect(after.filter((wal) => wal >= begin)).toEqual(before.filter((wal) => wal >= begin))
   expect(await expire()).toEqual({ segments: 0, bytes: 0 })
@@ -137,18 +152,24 @@ test.each(['old', 'oldIncremental'] as const)(
   async (name) => {
     const point = points[name]
     const { lsn, timeline = 1 } = point.consistency
-    const marked = segmentName({ timeline, number: segmentNumberBefore(parseLsn(String(lsn)), SEGMENT_BYTES) }, SEGMENT_BYTES)
+    const marked = segmentName(
+      { timeline, number: segmentNumberBefore(parseLsn(String(lsn)), SEGMENT_BYTES) },
+      SEGMENT_BYTES,
+    )
     expect(await archived()).not.toContain(marked)
     await withRestoredInstance(source, point, {}, async ({ target }) => {
       const checks = await source.driver.verify(quiet(), point, target, { depth: 'full', checks: [] })
       expect(checks.filter(({ ok }) => !ok)).toEqual([])
-      expect(checks.map((one) => one.name)).toEqual(expect.arrayContaining(['restore point', 'position', 'sequence public.orders_id_seq']))
+      expect(checks.map((one) => one.name)).toEqual(
+        expect.arrayContaining(['restore point', 'position', 'sequence public.orders_id_seq']),
+      )
     })
   },
 )
 
 test('passes pgBackRest verification for every recovery point after pruning', async () => {
-  for (const point of all()) expect(await source.driver.externalRepository.verify(quiet(), point)).toEqual({ ok: true, problems: [] })
+  for (const point of all())
+    expect(await source.driver.externalRepository.verify(quiet(), point)).toEqual({ ok: true, problems: [] })
 })
 
 test('recovers to a time inside the window', async () => {

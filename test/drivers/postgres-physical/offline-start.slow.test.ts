@@ -27,12 +27,20 @@ it('the printed commands start and connect to a cluster whose data directory has
   const follow = await completeConfiguration(dataDir)
   expect(follow).toMatchObject({ max_connections: '123' })
   for (const folder of [into, join(into, 'socket')]) await makePostgresFolder(folder)
-  await writeAutoConf(dataDir, { ...follow, unix_socket_directories: join(into, 'socket'), listen_addresses: '', port: PORT }, undefined)
+  await writeAutoConf(
+    dataDir,
+    { ...follow, unix_socket_directories: join(into, 'socket'), listen_addresses: '', port: PORT },
+    undefined,
+  )
   const [start = '', connect = ''] = (await listStartCommands(dataDir, into)).filter((line) => !line.startsWith('#'))
   expect(start).toContain('/usr/lib/postgresql/15/bin/pg_ctl -D')
   try {
     await run({ program: 'bash', args: ['-c', start], cwd: '/' })
-    const { stdout } = await run({ program: 'bash', args: ['-c', `${connect} -At -c 'show max_connections'`], cwd: '/' })
+    const { stdout } = await run({
+      program: 'bash',
+      args: ['-c', `${connect} -At -c 'show max_connections'`],
+      cwd: '/',
+    })
     expect(stdout.trim()).toBe('123')
   } finally {
     await run(postgresCommand('pg_ctl', ['-D', dataDir, '-m', 'immediate', '-w', 'stop']), { accept: [0, 1] })

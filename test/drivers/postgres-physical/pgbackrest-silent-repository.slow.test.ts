@@ -1,4 +1,7 @@
-/** Tests WAL archiving to two pgBackRest repositories while one of them accepts connections and never answers. The tests build on each other. */
+/**
+ * Tests WAL archiving to two pgBackRest repositories while one of them accepts connections and never answers. The tests
+ * build on each other.
+ */
 import { readFile, stat, writeFile } from 'node:fs/promises'
 import { type AddressInfo, createServer } from 'node:net'
 import { join } from 'node:path'
@@ -34,7 +37,8 @@ let missed: string
 const stanzaOf = (site: keyof typeof files) => openStanza({ pgbackrestConfig: files[site], stanza: STANZA })
 const backUp = (site: keyof typeof files) => stanzaOf(site).backup('full', site, quiet())
 const planPruning = () => west.pointInTime.pruneWal({ window: '1s', points: [], dryRun: true })
-const checkCommand = async () => (await east.preflight(quiet())).checks.find(({ name }) => name === 'archive_command repositories')
+const checkCommand = async () =>
+  (await east.preflight(quiet())).checks.find(({ name }) => name === 'archive_command repositories')
 
 function openDriver(own: keyof typeof files, other: keyof typeof files): PhysicalDriver {
   const replicas = [{ to: other, pgbackrestConfig: files[other] }]
@@ -44,7 +48,12 @@ function openDriver(own: keyof typeof files, other: keyof typeof files): Physica
 
 const holdfast = (...args: string[]) =>
   run(
-    { program: process.execPath, args: [ENTRY, 'pgbackrest', ...args, '--stanza', STANZA], cwd: source.cluster.dataDir, user: OS_USER },
+    {
+      program: process.execPath,
+      args: [ENTRY, 'pgbackrest', ...args, '--stanza', STANZA],
+      cwd: source.cluster.dataDir,
+      user: OS_USER,
+    },
     { accept: Array.from({ length: 126 }, (_, code) => code) },
   )
 
@@ -54,7 +63,12 @@ beforeAll(async () => {
   const { root, cluster, configFile } = source
   const pg = { path: cluster.dataDir, port: cluster.port, socketDir: cluster.socketDir }
   files.east = configFile
-  files.west = await writePgbackrestConfig({ dir: join(root, 'west'), stanza: STANZA, pg, repo: { type: 'posix', path: join(root, 'dr') } })
+  files.west = await writePgbackrestConfig({
+    dir: join(root, 'west'),
+    stanza: STANZA,
+    pg,
+    repo: { type: 'posix', path: join(root, 'dr') },
+  })
   await createStanza(files.west, STANZA)
   workingEastConfig = await readFile(files.east, 'utf8')
   east = openDriver('east', 'west')
@@ -68,7 +82,9 @@ afterAll(async () => {
 test('the preflight asks for an archive_command that uses both repositories', async () => {
   const { ok, next = '' } = (await checkCommand()) ?? {}
   expect(ok).toBe(false)
-  await source.cluster.query(`alter system ${next.replace('holdfast', `${process.execPath} ${ENTRY}`).replace(' and reload', '')}`)
+  await source.cluster.query(
+    `alter system ${next.replace('holdfast', `${process.execPath} ${ENTRY}`).replace(' and reload', '')}`,
+  )
   await source.cluster.query('select pg_reload_conf()')
   await until(async () => (await checkCommand())?.ok === true, { timeoutMs: 60_000, label: 'the new archive_command' })
   await backUp('east')
@@ -77,8 +93,17 @@ test('the preflight asks for an archive_command that uses both repositories', as
 
 test('archives to west and fetches from it while east is silent, and prunes nothing', async () => {
   const { port } = silentServer.address() as AddressInfo
-  const s3 = { type: 's3', 's3-endpoint': 'localhost', 'storage-port': port, 's3-uri-style': 'path', 's3-bucket': 'b', 's3-region': 'r' }
-  const lines = Object.entries({ ...s3, 's3-key': 'k', 's3-key-secret': 's' }).map(([name, value]) => `repo1-${name}=${value}`)
+  const s3 = {
+    type: 's3',
+    's3-endpoint': 'localhost',
+    'storage-port': port,
+    's3-uri-style': 'path',
+    's3-bucket': 'b',
+    's3-region': 'r',
+  }
+  const lines = Object.entries({ ...s3, 's3-key': 'k', 's3-key-secret': 's' }).map(
+    ([name, value]) => `repo1-${name}=${value}`,
+  )
   await writeFile(files.east, workingEastConfig.replace('repo1-type=posix', lines.join('\n')))
   const reading = expect(stanzaOf('east').info()).rejects.toMatchObject({ code: 'STORE_UNREACHABLE' })
   missed = await east.pointInTime.switchWal()
@@ -97,11 +122,18 @@ test('archives to west and fetches from it while east is silent, and prunes noth
 })
 
 test('the restore_command for pg_rewind leaves out the silent repository', async () => {
-  const clients = Object.values(files).map((pgbackrestConfig) => createPgbackrestClient({ pgbackrestConfig, stanza: STANZA }))
+  const clients = Object.values(files).map((pgbackrestConfig) =>
+    createPgbackrestClient({ pgbackrestConfig, stanza: STANZA }),
+  )
   const to = join(source.root, 'fetched', 'for-rewind')
   await withRestoreCommand(clients, { pgPath: source.cluster.dataDir }, (command) => {
     expect(command).not.toContain(files.east)
-    return run({ program: 'sh', args: ['-c', expandCommandTemplate(command, { f: missed, p: to })], cwd: '/', user: OS_USER })
+    return run({
+      program: 'sh',
+      args: ['-c', expandCommandTemplate(command, { f: missed, p: to })],
+      cwd: '/',
+      user: OS_USER,
+    })
   })
   expect((await stat(to)).size).toBe(2 ** 20)
 })

@@ -1,4 +1,6 @@
-/** Tests that a restored instance is not affected by settings of the database owner or by the backed-up configuration. */
+/**
+ * Tests that a restored instance is not affected by settings of the database owner or by the backed-up configuration.
+ */
 import { readdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
@@ -6,7 +8,13 @@ import { postgresCommand, createPostgresDir, formatPostgresSettings } from '../.
 import { restoreCluster } from '../../../src/restore/offline/pgbackrest-cluster.ts'
 import { run } from '../../../src/util/process/run.ts'
 import { lockOut, setTraps, readTriggeredTraps } from '../../support/traps.ts'
-import { openPhysicalSource, createPhysicalSource, withRestoredInstance, type PhysicalSource, quiet } from '../../support/physical.ts'
+import {
+  openPhysicalSource,
+  createPhysicalSource,
+  withRestoredInstance,
+  type PhysicalSource,
+  quiet,
+} from '../../support/physical.ts'
 
 let source: PhysicalSource
 beforeAll(async () => {
@@ -40,7 +48,10 @@ test('a cluster from restore --offline ignores data_directory and log_directory 
   await writeFile(file, `${text}${formatPostgresSettings(settings)}`)
   const configured = await source.take('configured', 'incremental').finally(() => writeFile(file, text))
   const into = await createPostgresDir(join(source.root, 'laid-out'))
-  const { next } = await restoreCluster({ manifest: configured, artifacts: source.artifacts, settings: {} }, { into, ...quiet() })
+  const { next } = await restoreCluster(
+    { manifest: configured, artifacts: source.artifacts, settings: {} },
+    { into, ...quiet() },
+  )
   const [start = '', connect = ''] = next.filter((line) => !line.startsWith('#'))
   try {
     await run({ program: 'bash', args: ['-c', start], cwd: '/' }, { timeoutMs: 120_000 })
@@ -48,6 +59,8 @@ test('a cluster from restore --offline ignores data_directory and log_directory 
     expect(stdout.trim()).toBe(join(into, 'data'))
     expect(await readdir(outside)).toEqual([])
   } finally {
-    await run(postgresCommand('pg_ctl', ['-D', join(into, 'data'), '-m', 'immediate', '-w', 'stop']), { accept: [0, 1] })
+    await run(postgresCommand('pg_ctl', ['-D', join(into, 'data'), '-m', 'immediate', '-w', 'stop']), {
+      accept: [0, 1],
+    })
   }
 })

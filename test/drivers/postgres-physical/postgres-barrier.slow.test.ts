@@ -15,7 +15,12 @@ it('a backup releases its locks and retries if a TRUNCATE queues between its fir
     ${psql} 'truncate stage' >/dev/null 2>&1 &
     until ${psql} 'select 1 from pg_locks where not granted' | grep -q 1; do sleep 0.1; done
   fi`)
-  const options = { connection: cluster.connection(), binDir, signal: new AbortController().signal, onProgress: () => {} }
+  const options = {
+    connection: cluster.connection(),
+    binDir,
+    signal: new AbortController().signal,
+    onProgress: () => {},
+  }
   expect(await createRestorePointWithBarrier(options, 'mark')).toMatchObject({
     content: { tables: { 'public.stage': { rows: 0 } } },
   })

@@ -1,4 +1,7 @@
-/** Tests the life of a yearly physical backup of a real cluster. moto stands in for Glacier, which no local S3 server supports. */
+/**
+ * Tests the life of a yearly physical backup of a real cluster. moto stands in for Glacier, which no local S3 server
+ * supports.
+ */
 import { rm } from 'node:fs/promises'
 import { afterAll, expect, it } from 'vitest'
 import { createRetentionActivities } from '../../../activities/retention/prune-and-hold-points.ts'
@@ -68,7 +71,8 @@ it('a yearly physical backup goes to Glacier, and is restored from there without
 
   await rm(source.store, { recursive: true })
   const point = { source: 'orders', id }
-  const verify = () => inActivity(() => activities.verifyPoint({ ...point, depth: 'full', keep: false, workflowId: 'w', runId: 'run' }))
+  const verify = () =>
+    inActivity(() => activities.verifyPoint({ ...point, depth: 'full', keep: false, workflowId: 'w', runId: 'run' }))
   await expect(verify()).rejects.toMatchObject({ code: 'POINT_ARCHIVED' })
   await inActivity(() => activities.retrievePoint({ ...point, request: true }))
   expect(await inActivity(() => activities.retrievePoint({ ...point, request: false }))).toMatchObject({ remaining: 0 })

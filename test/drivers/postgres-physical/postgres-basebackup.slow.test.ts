@@ -18,7 +18,10 @@ import { withClient } from '../../support/session.ts'
 import { bindInPlace } from '../../support/bound-in-place.ts'
 import { warningsOf } from '../../support/warnings.ts'
 
-type InstanceCallback<T> = (copy: RestoreOutput, rows: (sql: string) => Promise<Record<string, unknown>[]>) => Promise<T>
+type InstanceCallback<T> = (
+  copy: RestoreOutput,
+  rows: (sql: string) => Promise<Record<string, unknown>[]>,
+) => Promise<T>
 
 async function inCopy<T>(
   source: BasebackupSource,
@@ -29,7 +32,9 @@ async function inCopy<T>(
   const dir = source.scratch()
   try {
     const copy = await source.driver.restore(contextFor(), manifest, source.artifacts, { dir, ...(to && { to }) })
-    return await look(copy, (sql) => withClient(copy.target.connection, {}, async (client) => (await client.query(sql)).rows))
+    return await look(copy, (sql) =>
+      withClient(copy.target.connection, {}, async (client) => (await client.query(sql)).rows),
+    )
   } finally {
     await source.driver.destroy({ dir })
   }
@@ -85,7 +90,9 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17 with summarize_wal
     const archive = join(source.store, 'holdfast/wal/v1/shop')
     expect(await readdir(archive)).not.toEqual([])
     // A running wal push would create the folder again.
-    await expect.poll(() => source.cluster.query("select name from pg_ls_archive_statusdir() where name like '%.ready'")).toEqual([])
+    await expect
+      .poll(() => source.cluster.query("select name from pg_ls_archive_statusdir() where name like '%.ready'"))
+      .toEqual([])
     await rename(archive, `${archive}-away`)
     const checks = await restoreAndVerify(source, full).finally(() => rename(`${archive}-away`, archive))
     expect(failures(checks)).toEqual([])
@@ -121,7 +128,10 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17 with summarize_wal
       const rows = await inCopy(source, full, target, (_, query) => query('select count(*)::int as visits from visits'))
       expect(rows).toEqual([{ visits }])
     }
-    expect(await source.driver.pointInTime.window(listStored(full))).toMatchObject({ windows: [{ timeline: 1 }], gaps: [] })
+    expect(await source.driver.pointInTime.window(listStored(full))).toMatchObject({
+      windows: [{ timeline: 1 }],
+      gaps: [],
+    })
   })
 
   it('restore --offline prints commands that build a complete data directory', async () => {
@@ -149,7 +159,12 @@ describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17 with summarize_wal
     await run({ program: 'chown', args: ['-R', OS_USER ?? '', folder] })
     await run({ program: 'bash', args: ['-e', '-c', await commandOf('cluster')], ...as })
     const port = await freePort()
-    const server = openCluster({ dir: join(folder, 'server'), address: '127.0.0.1', port, binDir: source.cluster.binDir })
+    const server = openCluster({
+      dir: join(folder, 'server'),
+      address: '127.0.0.1',
+      port,
+      binDir: source.cluster.binDir,
+    })
     await mkdir(server.dir)
     await rename(join(as.cwd, 'cluster'), server.dataDir)
     await appendFile(
@@ -202,7 +217,9 @@ describe('a promoted server whose timeline history is missing from the archive',
   afterAll(() => source?.destroy())
 
   it('is recovered to the end of the WAL', async () => {
-    expect(await inCopy(source, full, { endOfLog: true }, (_, query) => query('select id from orders'))).toEqual([{ id: 1 }])
+    expect(await inCopy(source, full, { endOfLog: true }, (_, query) => query('select id from orders'))).toEqual([
+      { id: 1 },
+    ])
   })
 
   it('takes a full backup and warns if its version does not support incremental backups', async () => {
@@ -232,7 +249,10 @@ describe('a promoted server whose timeline history is missing from the archive',
     await source.cluster.query("alter system set archive_command = ''")
     await source.cluster.query('select pg_reload_conf()')
     const cancel = new AbortController()
-    const taking = takePoint(source.driver, source.repository, nextRequest(), { ...contextFor(), signal: cancel.signal })
+    const taking = takePoint(source.driver, source.repository, nextRequest(), {
+      ...contextFor(),
+      signal: cancel.signal,
+    })
     const isWaiting = async () =>
       (await source.cluster.query("select from pg_stat_progress_basebackup where phase like '%archiving%'")).length > 0
     await until(isWaiting, { timeoutMs: 120_000, everyMs: 250, label: 'the backup to wait for the archive' })
@@ -266,7 +286,9 @@ describe('a backup that waits for the archive', () => {
     const onProgress = ({ phase }: { phase: string }) => {
       if (phase === 'wait for WAL archiving') looks += 1
     }
-    const ended = takePoint(source.driver, source.repository, nextRequest(), { ...contextFor(), onProgress }).catch((error) => error)
+    const ended = takePoint(source.driver, source.repository, nextRequest(), { ...contextFor(), onProgress }).catch(
+      (error) => error,
+    )
     const looked = (times: number) => {
       const wanted = looks + times
       return until(() => looks >= wanted, { timeoutMs: 120_000, label: 'the backup to look at the archiver' })

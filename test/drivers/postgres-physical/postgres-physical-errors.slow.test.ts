@@ -61,24 +61,34 @@ it('does not blame the repository for an unreadable file in the data directory',
   const file = join(source.cluster.dataDir, 'certificate.old')
   await writeFile(file, 'x', { mode: 0 })
   onTestFinished(() => giveToPostgres(file).then(() => chmod(file, 0o600)))
-  await expect(backUp()).rejects.toMatchObject({ code: 'SOURCE_UNFIT', next: expect.stringContaining(file), retryable: false })
+  await expect(backUp()).rejects.toMatchObject({
+    code: 'SOURCE_UNFIT',
+    next: expect.stringContaining(file),
+    retryable: false,
+  })
 })
 
-it.skipIf(!lookUpProgram('postgres-17'))('refuses programs of another major version before it downloads anything', async () => {
-  const binDir = postgresBin(17)
-  const driver = openPhysicalSource({ ...source.config, binDir }, source.cluster.connection())
-  const dir = source.scratch()
-  await expect(driver.restore(quiet(), base, source.artifacts, { dir })).rejects.toMatchObject({
-    code: 'VERSION_UNFIT',
-    message: expect.stringMatching(new RegExp(`PostgreSQL 15.*${binDir}.*PostgreSQL 17`)),
-  })
-  expect(await readdir(dir).catch(() => [])).not.toContain('data')
-})
+it.skipIf(!lookUpProgram('postgres-17'))(
+  'refuses programs of another major version before it downloads anything',
+  async () => {
+    const binDir = postgresBin(17)
+    const driver = openPhysicalSource({ ...source.config, binDir }, source.cluster.connection())
+    const dir = source.scratch()
+    await expect(driver.restore(quiet(), base, source.artifacts, { dir })).rejects.toMatchObject({
+      code: 'VERSION_UNFIT',
+      message: expect.stringMatching(new RegExp(`PostgreSQL 15.*${binDir}.*PostgreSQL 17`)),
+    })
+    expect(await readdir(dir).catch(() => [])).not.toContain('data')
+  },
+)
 
 it('quotes pgBackRest, and does not suggest another target, if a WAL segment cannot be read', async () => {
   const archive = join(source.root, 'repo/archive', STANZA)
   const wal = String(base.artifacts.findLast(({ part }) => part.startsWith('wal/'))?.part.slice('wal/'.length))
-  const file = join(archive, String((await readdir(archive, { recursive: true })).find((path) => path.includes(`${wal}-`))))
+  const file = join(
+    archive,
+    String((await readdir(archive, { recursive: true })).find((path) => path.includes(`${wal}-`))),
+  )
   await chmod(file, 0)
   onTestFinished(() => chmod(file, 0o640))
   for (const to of [undefined, { endOfLog: true }])

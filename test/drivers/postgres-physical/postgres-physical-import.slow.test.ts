@@ -1,4 +1,7 @@
-/** Tests the import of existing pgBackRest backups. The recovery points reference the backups in their stanza without copying them. */
+/**
+ * Tests the import of existing pgBackRest backups. The recovery points reference the backups in their stanza without
+ * copying them.
+ */
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { createImportActivities } from '../../../activities/backup/import.ts'
 import { createBackupActivities } from '../../../activities/backup/backup.ts'
@@ -11,7 +14,13 @@ import { openStanza } from '../../../src/drivers/postgres-physical/pgbackrest/st
 import { run } from '../../../src/util/process/run.ts'
 import type { RunCompletion } from '../../../src/contract/updates-and-signals.ts'
 import { catalogOn } from '../../support/catalog.ts'
-import { createPhysicalSource, withRestoredInstance, type PhysicalSource, quiet, STANZA } from '../../support/physical.ts'
+import {
+  createPhysicalSource,
+  withRestoredInstance,
+  type PhysicalSource,
+  quiet,
+  STANZA,
+} from '../../support/physical.ts'
 import { warningsOf } from '../../support/warnings.ts'
 import { awaitFailureDetails, sourceFakes } from '../../support/workflows/source.ts'
 import { openStage, type Stage } from '../../support/workflows/stage.ts'
@@ -39,7 +48,13 @@ afterAll(async () => {
 
 /** Runs pgBackRest directly, so the backup has no Holdfast annotation or marker. */
 async function bareBackup(type: 'full' | 'incr'): Promise<void> {
-  const args = [`--config=${source.configFile}`, `--stanza=${STANZA}`, `--type=${type}`, '--repo1-retention-full=9', 'backup']
+  const args = [
+    `--config=${source.configFile}`,
+    `--stanza=${STANZA}`,
+    `--type=${type}`,
+    '--repo1-retention-full=9',
+    'backup',
+  ]
   await run({ program: 'pgbackrest', args, cwd: '/', user: OS_USER })
 }
 const engine = () => openStanza({ pgbackrestConfig: source.configFile, stanza: STANZA })
@@ -70,11 +85,16 @@ async function runWorkflow<T>(type: string, input: object): Promise<T> {
   }
   return stage.play(fakes as never, async () => {
     const workflowId = `${type}-${++serial}`
-    const started = await stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId, args: [{ source: 'orders', ...input }] })
+    const started = await stage.client.workflow.start(type, {
+      taskQueue: 'holdfast',
+      workflowId,
+      args: [{ source: 'orders', ...input }],
+    })
     return (await started.result().catch(() => awaitFailureDetails(started.result()))) as T
   })
 }
-const runImport = (more: object = {}) => runWorkflow<ImportResult & RunCompletion>('importBackups', { requestedBy: 'ana', ...more })
+const runImport = (more: object = {}) =>
+  runWorkflow<ImportResult & RunCompletion>('importBackups', { requestedBy: 'ana', ...more })
 const manifestOf = async (id = '') => (await catalog.readManifest('orders', id)).manifest
 
 test('a dry run lists the backups and creates no recovery points', async () => {
@@ -91,9 +111,23 @@ test('imports each backup by reference, with its original time and its parent', 
   const { imported } = await runImport({ from: [STANZA] })
   const [full, incremental] = await Promise.all(imported.map(({ id }) => manifestOf(id)))
   const { backups } = await engine().info()
-  expect(full).toMatchObject({ kind: 'full', createdAt: backups[0]?.startedAt, completedAt: backups[0]?.stoppedAt, tags: ['imported'] })
-  expect(full?.reference).toMatchObject({ label: before[0], walStart: backups[0]?.walStart, walStop: backups[0]?.walStop, dependsOn: [] })
-  expect(incremental).toMatchObject({ kind: 'incremental', parents: [full?.id], reference: { label: before[1], dependsOn: [before[0]] } })
+  expect(full).toMatchObject({
+    kind: 'full',
+    createdAt: backups[0]?.startedAt,
+    completedAt: backups[0]?.stoppedAt,
+    tags: ['imported'],
+  })
+  expect(full?.reference).toMatchObject({
+    label: before[0],
+    walStart: backups[0]?.walStart,
+    walStop: backups[0]?.walStop,
+    dependsOn: [],
+  })
+  expect(incremental).toMatchObject({
+    kind: 'incremental',
+    parents: [full?.id],
+    reference: { label: before[1], dependsOn: [before[0]] },
+  })
   // Only the passphrase is stored, because the stanza cannot be read without it.
   expect(full?.artifacts.map(({ part }) => part)).toEqual(['passphrase'])
   expect(warningsOf(full ?? {}).join()).toMatch(/cannot compare them/)
@@ -116,7 +150,9 @@ test('imported backups restore their rows, and verification reports that content
   const rows =
     (id = '') =>
     async () =>
-      withRestoredInstance(source, await manifestOf(id), {}, (_, ask) => ask('select count(*)::int as rows from orders'))
+      withRestoredInstance(source, await manifestOf(id), {}, (_, ask) =>
+        ask('select count(*)::int as rows from orders'),
+      )
   expect(await rows(full?.id)()).toEqual([{ rows: 1000 }])
   expect(await rows(incremental?.id)()).toEqual([{ rows: 1001 }])
 })

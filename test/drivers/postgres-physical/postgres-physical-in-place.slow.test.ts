@@ -1,6 +1,6 @@
 /**
- * Tests restoring a physical backup in place, over a running cluster and on a host without a cluster, including interrupted and rejected
- * commits.
+ * Tests restoring a physical backup in place, over a running cluster and on a host without a cluster, including
+ * interrupted and rejected commits.
  */
 import { mkdir, readdir, readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
@@ -24,8 +24,10 @@ let live: BoundInPlace<StagedDirectory>
 let dataDir: string
 let systemId: string
 const ID = '20260101_000000_full'
-const notes = async () => (await source.cluster.query('select note from orders order by 1')).map(({ note }) => String(note))
-const timeline = async () => (await source.cluster.query(`select substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) as tli`))[0]?.['tli']
+const notes = async () =>
+  (await source.cluster.query('select note from orders order by 1')).map(({ note }) => String(note))
+const timeline = async () =>
+  (await source.cluster.query(`select substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) as tli`))[0]?.['tli']
 const listSiblingDirs = async () =>
   (await readdir(dirname(dataDir))).filter((name) => name.startsWith('data') && !/^data(\.log)?$/.test(name)).sort()
 const liveOf = (config: object, connection = source.cluster.connection()) =>
@@ -46,7 +48,9 @@ beforeAll(async () => {
   dataDir = source.cluster.dataDir
   live = liveOf({})
   await source.cluster.query(`create table orders (note text primary key); insert into orders values ('before')`)
-  await source.cluster.query(`create subscription follows connection 'host=/nowhere' publication p with (connect = false)`)
+  await source.cluster.query(
+    `create subscription follows connection 'host=/nowhere' publication p with (connect = false)`,
+  )
   manifest = await source.take(ID, 'full')
   systemId = manifest.consistency.systemId ?? ''
 })
@@ -160,7 +164,9 @@ describe('restoring a cluster in place', () => {
 
   it('stops at the target time', async () => {
     await source.cluster.query(`insert into orders values ('in time') on conflict do nothing`)
-    const [row] = await source.cluster.query(`select to_char(clock_timestamp() at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as now`)
+    const [row] = await source.cluster.query(
+      `select to_char(clock_timestamp() at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as now`,
+    )
     await source.cluster.query(`insert into orders values ('too late')`)
     await source.driver.pointInTime.switchWal()
     const { timeline: now } = (await source.driver.pointInTime.window()).windows.at(-1) ?? { timeline: 0 }
@@ -181,7 +187,9 @@ describe('restoring a cluster in place', () => {
 
   it('is rejected if disk space is insufficient or the cluster is a standby', async () => {
     const fingerprint = await live.fingerprint()
-    await expect(live.check({ ...manifest, sizeBytes: 1e17 }, fingerprint)).rejects.toMatchObject({ code: 'SPACE_SHORT' })
+    await expect(live.check({ ...manifest, sizeBytes: 1e17 }, fingerprint)).rejects.toMatchObject({
+      code: 'SPACE_SHORT',
+    })
     const signal = join(dataDir, 'standby.signal')
     await writeFile(signal, '')
     await expect(live.check(manifest, fingerprint)).rejects.toMatchObject({
@@ -235,11 +243,16 @@ describe('restoring a cluster in place', () => {
       const connection = `host=127.0.0.1 port=${port} user=postgres dbname=postgres`
       const signal = join(dataDir, 'recovery.signal')
       await writeFile(signal, '')
-      const down = getLiveCluster({ config: { ...source.config, service: { ...service(), start: ['true'] } }, connection })
+      const down = getLiveCluster({
+        config: { ...source.config, service: { ...service(), start: ['true'] } },
+        connection,
+      })
       const ended = new AbortController()
       let looks = 0
       const onProgress = () => void (++looks > 3 && ended.abort())
-      await expect(startServer(down, systemId, { signal: ended.signal, onProgress })).rejects.toMatchObject({ code: 'CANCELLED' })
+      await expect(startServer(down, systemId, { signal: ended.signal, onProgress })).rejects.toMatchObject({
+        code: 'CANCELLED',
+      })
       await rm(signal)
       await withClient(connection, {}, (client) => client.query('checkpoint'))
       const up = await startServer(getLiveCluster({ config: source.config, connection }), systemId, quiet())
@@ -258,7 +271,10 @@ describe('restoring a cluster in place', () => {
 
   it('changes nothing for a wrong fingerprint, and rolls back if the restored server does not start', async () => {
     const own = liveOf({
-      service: { ...service(), start: ['sh', '-c', `[ -e "$0/recovery.signal" ] || exec "$@"; exit 1`, dataDir, ...service().start] },
+      service: {
+        ...service(),
+        start: ['sh', '-c', `[ -e "$0/recovery.signal" ] || exec "$@"; exit 1`, dataDir, ...service().start],
+      },
     })
     const confirm = await own.fingerprint()
     const { staged } = await own.stage(manifest)
@@ -344,7 +360,11 @@ describe('restoring in place on a host that lost its cluster', () => {
     const { staged } = await live.stage(manifest, choice)
     const away = `${source.configFile}.away`
     await rename(source.configFile, away)
-    const failure = { code: 'PROCESS_FAILED', retryable: true, message: expect.stringContaining('could not restore file') }
+    const failure = {
+      code: 'PROCESS_FAILED',
+      retryable: true,
+      message: expect.stringContaining('could not restore file'),
+    }
     await expect(live.commit(manifest, confirm, staged)).rejects.toMatchObject(failure)
     await rename(away, source.configFile)
     const done = await live.commit(manifest, confirm, staged)
@@ -360,7 +380,10 @@ describe('restoring in place on a host that lost its cluster', () => {
     try {
       const confirm = await live.fingerprint()
       expect(confirm).not.toContain(systemId)
-      await expect(live.check(manifest, `db1:${dataDir}:absent`)).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH', object: confirm })
+      await expect(live.check(manifest, `db1:${dataDir}:absent`)).rejects.toMatchObject({
+        code: 'CONFIRM_MISMATCH',
+        object: confirm,
+      })
     } finally {
       await rm(dataDir, { recursive: true })
       await rename(`${dataDir}-hidden`, dataDir)

@@ -14,7 +14,12 @@ describe.skipIf(!lookUpProgram('postgres-17-extensions'))('a cluster with Timesc
       max_worker_processes: '16',
       'app.limit': '7',
     }
-    source = await createBasebackupSource({ version: '17-extensions', settings, initdb: ['--wal-segsize=16'], keepTemplates: true })
+    source = await createBasebackupSource({
+      version: '17-extensions',
+      settings,
+      initdb: ['--wal-segsize=16'],
+      keepTemplates: true,
+    })
     // The backup connects to another database, so only the recorded settings show that the cluster needs TimescaleDB.
     await source.cluster.query('create database metrics strategy file_copy')
     await source.cluster.query('create extension pg_cron; create extension pglogical')
@@ -28,10 +33,14 @@ describe.skipIf(!lookUpProgram('postgres-17-extensions'))('a cluster with Timesc
 
   it('is verified with its libraries and settings, and runs no jobs after its promotion', async () => {
     const manifest = await source.take('full')
-    const { target, notes } = await source.driver.restore(contextFor(), manifest, source.artifacts, { dir: source.scratch() })
+    const { target, notes } = await source.driver.restore(contextFor(), manifest, source.artifacts, {
+      dir: source.scratch(),
+    })
     const checks = [{ name: 'limit', sql: `select current_setting('app.limit') = '7'` }]
     expect(failures(await source.driver.verify(contextFor(), manifest, target, { depth: 'full', checks }))).toEqual([])
-    expect(await queryColumn(withDatabase(target.connection, 'metrics'), 'select sum(d)::int from public.m')).toEqual([55])
+    expect(await queryColumn(withDatabase(target.connection, 'metrics'), 'select sum(d)::int from public.m')).toEqual([
+      55,
+    ])
 
     const jobs = `select backend_type from pg_stat_activity where backend_type ~ 'pglogical|TimescaleDB' union all
       select name from pg_settings where name = 'cron.launch_active_jobs' and setting = 'on'`

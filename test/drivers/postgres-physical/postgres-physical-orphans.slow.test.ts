@@ -1,6 +1,6 @@
 /**
- * Tests pgBackRest backups that never became a recovery point. They are deleted, no later backup builds on them, and backups of recovery
- * points are unaffected.
+ * Tests pgBackRest backups that never became a recovery point. They are deleted, no later backup builds on them, and
+ * backups of recovery points are unaffected.
  */
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import type { PointKind } from '../../../src/core/points/ids.ts'
@@ -17,18 +17,27 @@ afterAll(async () => source?.destroy())
 
 const engine = () => openStanza({ pgbackrestConfig: source.configFile, stanza: STANZA })
 const labels = async () => (await engine().info()).backups.map(({ label }) => label)
-const labelOf = async (id: string) => (await engine().info()).backups.find(({ pointId }) => pointId === id)?.label as string
+const labelOf = async (id: string) =>
+  (await engine().info()).backups.find(({ pointId }) => pointId === id)?.label as string
 
 const capture = (id: string, kind: PointKind, recordedLabels: string[], context = quiet()) => {
-  const sink = createArtifactSink({ store: source.store, prefix: `${id}/`, attempt: 1, recipients: [source.identity.recipient] })
+  const sink = createArtifactSink({
+    store: source.store,
+    prefix: `${id}/`,
+    attempt: 1,
+    recipients: [source.identity.recipient],
+  })
   return source.driver.backup(context, { id, kind, attempt: 1, recordedLabels }, sink)
 }
 
 /** Runs a backup that fails right after pgBackRest has finished, and returns its label. */
 async function createAbandonedBackup(id: string, kind: PointKind, known: string[]): Promise<string> {
   const stopping = new AbortController()
-  const onProgress = ({ phase }: { phase: string }) => phase === 'restore point' && stopping.abort(new Error('stopped after the backup'))
-  await expect(capture(id, kind, known, { signal: stopping.signal, onProgress: (progress) => void onProgress(progress) })).rejects.toThrow()
+  const onProgress = ({ phase }: { phase: string }) =>
+    phase === 'restore point' && stopping.abort(new Error('stopped after the backup'))
+  await expect(
+    capture(id, kind, known, { signal: stopping.signal, onProgress: (progress) => void onProgress(progress) }),
+  ).rejects.toThrow()
   return labelOf(id)
 }
 
@@ -63,9 +72,16 @@ test('does not discard a backup that belongs to a recovery point with the same I
 
 test('builds incremental and differential backups on known backups, and takes a full backup otherwise', async () => {
   const base = await labelOf('second')
-  expect((await capture('fourth', 'incremental', [base])).reference).toMatchObject({ type: 'incremental', dependsOn: [base] })
-  // The fourth backup belongs to no recovery point. An incremental backup would build on it, but a differential would not.
-  expect((await capture('fifth', 'differential', [base])).reference).toMatchObject({ type: 'differential', dependsOn: [base] })
+  expect((await capture('fourth', 'incremental', [base])).reference).toMatchObject({
+    type: 'incremental',
+    dependsOn: [base],
+  })
+  // The fourth backup belongs to no recovery point. An incremental backup would build on it, but a differential would
+  // not.
+  expect((await capture('fifth', 'differential', [base])).reference).toMatchObject({
+    type: 'differential',
+    dependsOn: [base],
+  })
   const sixth = await capture('sixth', 'incremental', [base])
   expect(sixth).toMatchObject({
     reference: { type: 'full', dependsOn: [] },
@@ -79,6 +95,8 @@ test('takes a full backup instead of an incremental if the newest full backup wa
   await source.driver.externalRepository.discard(quiet(), 'seventh', known)
   expect(await capture('eighth', 'incremental', known)).toMatchObject({
     reference: { type: 'full' },
-    warnings: [{ id: 'base-unusable', message: expect.stringContaining('a full backup was taken instead of incremental') }],
+    warnings: [
+      { id: 'base-unusable', message: expect.stringContaining('a full backup was taken instead of incremental') },
+    ],
   })
 })

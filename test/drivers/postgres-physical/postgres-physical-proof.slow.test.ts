@@ -1,4 +1,7 @@
-/** Tests that a restore in place succeeds only if the server's new timeline branches at the target, and that it leaves managed servers alone. */
+/**
+ * Tests that a restore in place succeeds only if the server's new timeline branches at the target, and that it leaves
+ * managed servers alone.
+ */
 import { readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
@@ -20,15 +23,28 @@ let backups = 0
 
 const service = (options?: string) => pgService(dataDir, options)
 const open = (config: object = {}, connection = source.cluster.connection()) =>
-  bindInPlace(openPhysicalSource({ ...source.config, ...config }, connection), source.artifacts, join(source.root, 'in-place'))
+  bindInPlace(
+    openPhysicalSource({ ...source.config, ...config }, connection),
+    source.artifacts,
+    join(source.root, 'in-place'),
+  )
 const countInvoices = async () => (await source.cluster.query('select count(*)::int as n from invoices'))[0]?.['n']
 
-/** Returns a source whose start command runs `script` on a restored data directory (`$0`) first, as a cluster manager would. */
+/**
+ * Returns a source whose start command runs `script` on a restored data directory (`$0`) first, as a cluster manager
+ * would.
+ */
 const openWithInterference = (script: string, options?: string) =>
   open({
     service: {
       ...service(),
-      start: ['sh', '-c', `[ ! -e "$0/recovery.signal" ] || { ${script}; }; exec "$@"`, dataDir, ...service(options).start],
+      start: [
+        'sh',
+        '-c',
+        `[ ! -e "$0/recovery.signal" ] || { ${script}; }; exec "$@"`,
+        dataDir,
+        ...service(options).start,
+      ],
     },
   })
 const editSettings = (expression: string) => `sed -i -E "${expression}" "$0/postgresql.auto.conf"`
@@ -54,7 +70,9 @@ async function prepareMistake(): Promise<void> {
   await source.cluster.query('truncate invoices; insert into invoices values (1)')
   manifest = await source.take(`20260101_0000${10 + backups++}_full`, 'full')
   await source.cluster.query('insert into invoices values (2)')
-  const [row] = await source.cluster.query(`select to_char(clock_timestamp() at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as now`)
+  const [row] = await source.cluster.query(
+    `select to_char(clock_timestamp() at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as now`,
+  )
   time = String(row?.['now'])
   await source.cluster.query('delete from invoices')
   await source.driver.pointInTime.switchWal()
@@ -66,7 +84,11 @@ describe('the end of a recovery in place', { timeout: 60_000 }, () => {
     for (const name of await readdir(dirname(dataDir)))
       if (name.startsWith('data.before-')) await rm(join(dirname(dataDir), name), { recursive: true })
   })
-  const MISSED = { code: 'TARGET_NOT_REACHED', retryable: false, message: expect.stringMatching(/did not recover to .* is kept at /) }
+  const MISSED = {
+    code: 'TARGET_NOT_REACHED',
+    retryable: false,
+    message: expect.stringMatching(/did not recover to .* is kept at /),
+  }
 
   it('fails if the start command drops a target time', async () => {
     await expect(restore(openWithInterference(DROP_TARGET), { time })).rejects.toMatchObject(MISSED)
@@ -94,7 +116,9 @@ describe('the end of a recovery in place', { timeout: 60_000 }, () => {
   it('does not claim the end of the archive if replay stopped before it', async () => {
     await source.cluster.query('insert into invoices values (3)')
     await source.driver.pointInTime.switchWal()
-    const { notes, warnings } = await restore(openWithInterference('true', '-c recovery_target=immediate'), { endOfLog: true })
+    const { notes, warnings } = await restore(openWithInterference('true', '-c recovery_target=immediate'), {
+      endOfLog: true,
+    })
     expect(warningsOf({ warnings }).join()).toContain('before the end of the archive')
     expect(notes?.join()).not.toContain('continues from')
     await callService(service().stop)
@@ -103,8 +127,16 @@ describe('the end of a recovery in place', { timeout: 60_000 }, () => {
 
   it.each([
     ['as a standby', `${DROP_TARGET}; touch "$0/standby.signal"`, 'started as a standby'],
-    ['as a standby without recovery.signal', `${DROP_TARGET}; mv "$0/recovery.signal" "$0/standby.signal"`, 'started as a standby'],
-    ['so that it pauses', editSettings("s/'promote'/'pause'/; s/^hot_standby .*/hot_standby = on/"), 'replay is paused'],
+    [
+      'as a standby without recovery.signal',
+      `${DROP_TARGET}; mv "$0/recovery.signal" "$0/standby.signal"`,
+      'started as a standby',
+    ],
+    [
+      'so that it pauses',
+      editSettings("s/'promote'/'pause'/; s/^hot_standby .*/hot_standby = on/"),
+      'replay is paused',
+    ],
   ])('rolls back instead of waiting if the server is started %s', async (_, script, problem) => {
     await source.cluster.query('insert into invoices values (7), (8), (9)')
     const failure = { code: 'TARGET_NOT_REACHED', message: expect.stringContaining(problem) }
@@ -157,9 +189,9 @@ describe('a server that Holdfast may not replace', () => {
 
   it('is refused if the service commands control a manager, but not if a path only has its name', async () => {
     const commands = (...words: string[]) => ({ service: { stop: words, start: words } })
-    await expect(open(commands('sudo', 'systemctl', 'stop', 'patroni.service')).preview(manifest)).rejects.toMatchObject(
-      refusal('Patroni', 'PostgreSQL itself'),
-    )
+    await expect(
+      open(commands('sudo', 'systemctl', 'stop', 'patroni.service')).preview(manifest),
+    ).rejects.toMatchObject(refusal('Patroni', 'PostgreSQL itself'))
     await open(commands('pg_ctl', '-D', '/var/lib/patroni')).preview(manifest)
   })
 
@@ -169,7 +201,9 @@ describe('a server that Holdfast may not replace', () => {
     const file = join(dataDir, 'patroni.dynamic.json')
     onTestFinished(() => rm(file, { force: true }))
     await writeFile(file, '{}')
-    await expect(live.commit(manifest, await live.fingerprint(), staged)).rejects.toMatchObject(refusal('Patroni', file))
+    await expect(live.commit(manifest, await live.fingerprint(), staged)).rejects.toMatchObject(
+      refusal('Patroni', file),
+    )
     await live.rollback(manifest)
     expect(await countInvoices()).toBe(0)
   })
@@ -178,7 +212,9 @@ describe('a server that Holdfast may not replace', () => {
     const other = await createCluster()
     onTestFinished(() => other.destroy())
     await expect(open({}, other.connection()).preview(manifest)).rejects.toMatchObject({ code: 'WRONG_HOST' })
-    await expect(open({}, 'host=192.0.2.1 user=postgres connect_timeout=1').preview(manifest)).rejects.toMatchObject({ code: 'WRONG_HOST' })
+    await expect(open({}, 'host=192.0.2.1 user=postgres connect_timeout=1').preview(manifest)).rejects.toMatchObject({
+      code: 'WRONG_HOST',
+    })
   })
 
   it("recognizes the source's server with a role that may not read files", async () => {
@@ -186,17 +222,27 @@ describe('a server that Holdfast may not replace', () => {
     onTestFinished(() => other.destroy())
     for (const cluster of [source.cluster, other]) await cluster.query('create role plain login')
     await open({}, `${source.cluster.connection()} user=plain`).preview(manifest)
-    await expect(open({}, `${other.connection()} user=plain`).preview(manifest)).rejects.toMatchObject({ code: 'WRONG_HOST' })
+    await expect(open({}, `${other.connection()} user=plain`).preview(manifest)).rejects.toMatchObject({
+      code: 'WRONG_HOST',
+    })
   })
 
   it('is refused under a real Patroni, also after it has stopped', async () => {
-    const site = { host: 'db1', address: '127.0.0.1', port: source.cluster.port, dataDir, binDir: POSTGRES_BIN } as SiteConfig
+    const site = {
+      host: 'db1',
+      address: '127.0.0.1',
+      port: source.cluster.port,
+      dataDir,
+      binDir: POSTGRES_BIN,
+    } as SiteConfig
     const patroni = await startPatroni(site, join(source.root, 'patroni'))
     try {
       await expect(open().preview(manifest, { time })).rejects.toMatchObject(refusal('Patroni', 'docs/patroni.md'))
     } finally {
       await patroni.stop()
     }
-    await expect(open().preview(manifest)).rejects.toMatchObject(refusal('Patroni', `delete ${dataDir}/patroni.dynamic.json`))
+    await expect(open().preview(manifest)).rejects.toMatchObject(
+      refusal('Patroni', `delete ${dataDir}/patroni.dynamic.json`),
+    )
   })
 })

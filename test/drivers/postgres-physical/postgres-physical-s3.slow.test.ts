@@ -1,4 +1,7 @@
-/** Tests physical backups in an encrypted S3 repository over TLS, including a restore on a host that has only the manifest and the keys. */
+/**
+ * Tests physical backups in an encrypted S3 repository over TLS, including a restore on a host that has only the
+ * manifest and the keys.
+ */
 import { randomBytes } from 'node:crypto'
 import { chmod, mkdtemp, readFile, realpath, stat, symlink } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -59,9 +62,17 @@ afterAll(async () => {
   await s3?.stop()
 })
 
-/** Creates a driver for a host that has no pgBackRest configuration other than the one that it derives from the manifest. */
+/**
+ * Creates a driver for a host that has no pgBackRest configuration other than the one that it derives from the
+ * manifest.
+ */
 async function createUnconfiguredDriver(settings: Record<string, string>, manifest = point): Promise<PhysicalDriver> {
-  const pgbackrestConfig = await writeRestoreConfig(manifest, source.artifacts, join(source.root, 'other-host'), settings)
+  const pgbackrestConfig = await writeRestoreConfig(
+    manifest,
+    source.artifacts,
+    join(source.root, 'other-host'),
+    settings,
+  )
   return openPhysicalSource({ ...source.config, pgbackrestConfig }, source.cluster.connection())
 }
 
@@ -86,11 +97,16 @@ test('the backup passes verification and has a recovery window', async () => {
     expect(checks.map(({ name }) => name)).toContain('table public.orders')
     expect(await readFile(join(target.dir, 'data/postgresql.auto.conf'), 'utf8')).not.toContain(cipherPass)
   })
-  expect((await source.driver.pointInTime.window()).windows).toMatchObject([{ timeline: 1, from: { label: point.reference?.label } }])
+  expect((await source.driver.pointInTime.window()).windows).toMatchObject([
+    { timeline: 1, from: { label: point.reference?.label } },
+  ])
 })
 
 test('another host restores the backup from the manifest, the age identity and the S3 credentials', async () => {
-  const driver = await createUnconfiguredDriver({ 'repo1-s3-key': s3.accessKeyId, 'repo1-s3-key-secret': s3.secretAccessKey })
+  const driver = await createUnconfiguredDriver({
+    'repo1-s3-key': s3.accessKeyId,
+    'repo1-s3-key-secret': s3.secretAccessKey,
+  })
   await withRestoredInstance(source, point, { driver }, async ({ target }, rows) => {
     expect(await rows('select count(*)::int as n from orders')).toEqual([{ n: 500 }])
     const checks = await driver.verify(quiet(), point, target, { depth: 'restore', checks: [] })
@@ -101,7 +117,12 @@ test('another host restores the backup from the manifest, the age identity and t
 test('a wrong passphrase, a missing passphrase and wrong S3 credentials have distinct error codes', async () => {
   const keys = { 'repo1-s3-key': s3.accessKeyId, 'repo1-s3-key-secret': s3.secretAccessKey }
   const restore = async (settings: Record<string, string>, manifest = point) =>
-    withRestoredInstance(source, manifest, { driver: await createUnconfiguredDriver(settings, manifest) }, async () => {})
+    withRestoredInstance(
+      source,
+      manifest,
+      { driver: await createUnconfiguredDriver(settings, manifest) },
+      async () => {},
+    )
   await expect(restore({ ...keys, 'repo1-cipher-pass': 'another' })).rejects.toMatchObject({ code: 'KEY_WRONG' })
   await expect(restore(keys, { ...point, artifacts: [] })).rejects.toMatchObject({ code: 'KEY_MISSING' })
   await expect(restore({ ...keys, 'repo1-s3-key-secret': 'another' })).rejects.toMatchObject({
@@ -110,7 +131,8 @@ test('a wrong passphrase, a missing passphrase and wrong S3 credentials have dis
 })
 
 /** Returns a driver that reads the repository as it was at that time, as `viewConfigAsOf` configures it. */
-const openView = (asOf: string) => openPhysicalSource(Object.assign({ asOf }, source.config), source.cluster.connection())
+const openView = (asOf: string) =>
+  openPhysicalSource(Object.assign({ asOf }, source.config), source.cluster.connection())
 
 test('--as-of is refused if pgBackRest is too old', async ({ skip }) => {
   const { versions } = await source.driver.preflight(quiet())
@@ -121,7 +143,9 @@ test('--as-of is refused if pgBackRest is too old', async ({ skip }) => {
 
 describe('in a bucket with versioning', () => {
   const countRows = (driver: PhysicalDriver) =>
-    withRestoredInstance(source, point, { driver, to: { endOfLog: true } }, (_, rows) => rows('select count(*)::int as n from orders'))
+    withRestoredInstance(source, point, { driver, to: { endOfLog: true } }, (_, rows) =>
+      rows('select count(*)::int as n from orders'),
+    )
   let earlier: string
   beforeAll(async () => {
     for (const note of ['earlier', 'later']) {
@@ -139,10 +163,13 @@ describe('in a bucket with versioning', () => {
     onTestFinished(() => void vi.unstubAllEnvs())
   }
 
-  test.skipIf(!lookUpProgram('pgbackrest-newest'))('--as-of replays only the WAL that was archived at that time', async () => {
-    await useNewestPgbackrest()
-    expect(await countRows(openView(earlier))).toEqual([{ n: 501 }])
-  })
+  test.skipIf(!lookUpProgram('pgbackrest-newest'))(
+    '--as-of replays only the WAL that was archived at that time',
+    async () => {
+      await useNewestPgbackrest()
+      expect(await countRows(openView(earlier))).toEqual([{ n: 501 }])
+    },
+  )
 
   test('undelete brings back the backup and the WAL that a thief has hidden', async () => {
     const asOf = await markTime()
@@ -154,16 +181,19 @@ describe('in a bucket with versioning', () => {
     expect(await countRows(source.driver)).toEqual([{ n: 502 }])
   })
 
-  test.skipIf(!lookUpProgram('pgbackrest-newest'))('a cluster that is restored in place with --as-of archives a new timeline', async () => {
-    const live = bindInPlace(openView(await markTime()), source.artifacts, source.scratch())
-    await source.cluster.query('delete from orders')
-    await source.driver.pointInTime.switchWal()
-    await useNewestPgbackrest()
-    const confirm = await live.fingerprint()
-    await live.check(point, confirm, { endOfLog: true })
-    const { staged } = await live.stage(point, { endOfLog: true })
-    expect((await live.commit(point, confirm, staged)).warnings).toBeUndefined()
-    expect(await source.cluster.query('select count(*)::int as n from orders')).toEqual([{ n: 502 }])
-    await expect(live.check(point, await live.fingerprint())).rejects.toThrow('its WAL archive has a later timeline')
-  })
+  test.skipIf(!lookUpProgram('pgbackrest-newest'))(
+    'a cluster that is restored in place with --as-of archives a new timeline',
+    async () => {
+      const live = bindInPlace(openView(await markTime()), source.artifacts, source.scratch())
+      await source.cluster.query('delete from orders')
+      await source.driver.pointInTime.switchWal()
+      await useNewestPgbackrest()
+      const confirm = await live.fingerprint()
+      await live.check(point, confirm, { endOfLog: true })
+      const { staged } = await live.stage(point, { endOfLog: true })
+      expect((await live.commit(point, confirm, staged)).warnings).toBeUndefined()
+      expect(await source.cluster.query('select count(*)::int as n from orders')).toEqual([{ n: 502 }])
+      await expect(live.check(point, await live.fingerprint())).rejects.toThrow('its WAL archive has a later timeline')
+    },
+  )
 })

@@ -1,4 +1,7 @@
-/** Tests that a physical restore in place starts the staged cluster before it stops the live one, and keeps the site's files and links. */
+/**
+ * Tests that a physical restore in place starts the staged cluster before it stops the live one, and keeps the site's
+ * files and links.
+ */
 import { appendFile, lstat, readdir, readFile, readlink, rename, rm, symlink, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
@@ -25,9 +28,11 @@ const open = (config: object = {}) =>
   )
 const service = (options?: string) => pgService(dataDir, options)
 const value = async (sql: string) => Object.values((await source.cluster.query(sql))[0] ?? {})[0]
-const now = async () => String(await value(`select to_char(clock_timestamp() at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"')`))
+const now = async () =>
+  String(await value(`select to_char(clock_timestamp() at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"')`))
 const read = (name: string) => readFile(join(dataDir, name), 'utf8')
-const listLeftovers = async () => (await readdir(dirname(dataDir))).filter((name) => /^(data|wal)\.(?!before-|log$)/.test(name))
+const listLeftovers = async () =>
+  (await readdir(dirname(dataDir))).filter((name) => /^(data|wal)\.(?!before-|log$)/.test(name))
 
 async function write(name: string, text: string | Buffer): Promise<void> {
   await writeFile(join(dataDir, name), text, { mode: 0o600 })
@@ -86,9 +91,19 @@ afterAll(() => source?.destroy())
 describe('the trial start', () => {
   it.each([
     ['a missing library', 'postgresql.conf', `shared_preload_libraries = 'absent'`, /could not access file "absent"/],
-    ['an invalid setting', 'conf.d/old.conf', `shared_buffers = 'plenty'`, /invalid value for parameter "shared_buffers"/],
+    [
+      'an invalid setting',
+      'conf.d/old.conf',
+      `shared_buffers = 'plenty'`,
+      /invalid value for parameter "shared_buffers"/,
+    ],
     ['an invalid pg_hba.conf', 'pg_hba.conf', 'host all all 10.0.0.0/8 guess', /invalid authentication method "guess"/],
-    ['an invalid certificate', 'postgresql.auto.conf', 'ssl = on', /could not load server certificate file "server.crt"/],
+    [
+      'an invalid certificate',
+      'postgresql.auto.conf',
+      'ssl = on',
+      /could not load server certificate file "server.crt"/,
+    ],
   ])('refuses %s while the live server keeps running, and quotes the log', async (_, file, line, log) => {
     await breakFile(join(dataDir, file), line)
     await expectRefusal(log)
@@ -123,7 +138,10 @@ it('quotes the log and does not retry if the server fails after the swap, and ro
     retryable: false,
     message: expect.stringContaining('could not create lock file "/absent/'),
   })
-  await writeFile(join(`${dataDir}.before-${manifest.id}`, 'postgresql.conf'), text.replace(`unix_socket_directories = '/absent'`, ''))
+  await writeFile(
+    join(`${dataDir}.before-${manifest.id}`, 'postgresql.conf'),
+    text.replace(`unix_socket_directories = '/absent'`, ''),
+  )
   await live.rollback(manifest)
   expect(await value(`select count(*)::int from orders`)).toBe(2)
   expect(await readlink(join(dataDir, 'pg_wal'))).toBe('../wal')
@@ -176,38 +194,48 @@ it("keeps the site's files and the link of pg_wal, and reports how they differ f
   expect(count).toBe(2)
 })
 
-it.skipIf(OS_USER === undefined)('refuses a mount point in the data directory, and keeps a link to a mount point', async (test) => {
-  const [inside, outside] = [join(dataDir, 'disk'), join(source.root, 'disk')]
-  const mount = async (path: string) => {
-    await createPostgresDir(path)
-    const { exitCode } = await run({ program: 'mount', args: ['-t', 'tmpfs', 'none', path] }, { accept: [0, 1, 32] })
-    if (exitCode !== 0) test.skip()
-    await createPostgresDir(path)
-  }
-  await mount(inside)
-  const checking = open().check(manifest, await open().fingerprint())
-  await expect(checking.finally(() => run({ program: 'umount', args: [inside] }))).rejects.toMatchObject({ object: inside })
+it.skipIf(OS_USER === undefined)(
+  'refuses a mount point in the data directory, and keeps a link to a mount point',
+  async (test) => {
+    const [inside, outside] = [join(dataDir, 'disk'), join(source.root, 'disk')]
+    const mount = async (path: string) => {
+      await createPostgresDir(path)
+      const { exitCode } = await run({ program: 'mount', args: ['-t', 'tmpfs', 'none', path] }, { accept: [0, 1, 32] })
+      if (exitCode !== 0) test.skip()
+      await createPostgresDir(path)
+    }
+    await mount(inside)
+    const checking = open().check(manifest, await open().fingerprint())
+    await expect(checking.finally(() => run({ program: 'umount', args: [inside] }))).rejects.toMatchObject({
+      object: inside,
+    })
 
-  await mount(outside)
-  const linkWal = async (from: string, to: string) => {
-    await callService(service().stop)
-    await run({ program: 'cp', args: ['--archive', `${from}/.`, to] })
-    await rm(join(dataDir, 'pg_wal'))
-    await symlink(to, join(dataDir, 'pg_wal'))
-    await callService(service().start)
-  }
-  onTestFinished(() => linkWal(outside, walDir).finally(() => run({ program: 'umount', args: [outside] })))
-  await linkWal(walDir, outside)
-  await rm(join(dataDir, 'base/pgsql_tmp'), { recursive: true, force: true })
-  await symlink(await createPostgresDir(join(source.root, 'temporary')), join(dataDir, 'base/pgsql_tmp'))
-  await restore()
-  expect(await readlink(join(dataDir, 'pg_wal'))).toBe(outside)
-  expect(await readlink(join(dataDir, 'base/pgsql_tmp'))).toBe(join(source.root, 'temporary'))
-  expect((await readdir(outside)).filter((name) => name.startsWith('.'))).toEqual([expect.stringMatching(/^\.holdfast\.before-/)])
-})
+    await mount(outside)
+    const linkWal = async (from: string, to: string) => {
+      await callService(service().stop)
+      await run({ program: 'cp', args: ['--archive', `${from}/.`, to] })
+      await rm(join(dataDir, 'pg_wal'))
+      await symlink(to, join(dataDir, 'pg_wal'))
+      await callService(service().start)
+    }
+    onTestFinished(() => linkWal(outside, walDir).finally(() => run({ program: 'umount', args: [outside] })))
+    await linkWal(walDir, outside)
+    await rm(join(dataDir, 'base/pgsql_tmp'), { recursive: true, force: true })
+    await symlink(await createPostgresDir(join(source.root, 'temporary')), join(dataDir, 'base/pgsql_tmp'))
+    await restore()
+    expect(await readlink(join(dataDir, 'pg_wal'))).toBe(outside)
+    expect(await readlink(join(dataDir, 'base/pgsql_tmp'))).toBe(join(source.root, 'temporary'))
+    expect((await readdir(outside)).filter((name) => name.startsWith('.'))).toEqual([
+      expect.stringMatching(/^\.holdfast\.before-/),
+    ])
+  },
+)
 
 it('restores to a time after CREATE TABLESPACE, for a tablespace that still exists and for a dropped one', async () => {
-  const [kept, dropped] = [await createPostgresDir(join(source.root, 'kept')), await createPostgresDir(join(source.root, 'dropped'))]
+  const [kept, dropped] = [
+    await createPostgresDir(join(source.root, 'kept')),
+    await createPostgresDir(join(source.root, 'dropped')),
+  ]
   for (const [name, location] of Object.entries({ kept, dropped })) {
     await source.cluster.query(`create tablespace ${name} location '${location}'`)
     await source.cluster.query(`create table in_${name} tablespace ${name} as select generate_series(1, 100) as n`)
@@ -237,7 +265,8 @@ it('does not start a restored subscription, and the advice in the result brings 
   await publisher.query(`${table}; create publication feed for table feed`)
   await source.cluster.query(table)
   const point = await source.take('20260102_000000_full', 'full')
-  const subscribe = () => source.cluster.query(`create subscription follows connection '${publisher.connection()}' publication feed`)
+  const subscribe = () =>
+    source.cluster.query(`create subscription follows connection '${publisher.connection()}' publication feed`)
   const awaitRows = (rows: string) =>
     expect.poll(() => value(`select string_agg(n::text, ',' order by n) from feed`), { timeout: 60_000 }).toBe(rows)
   await subscribe()
@@ -252,7 +281,9 @@ it('does not start a restored subscription, and the advice in the result brings 
   const { notes = [] } = await restore({ time: to }, point)
   expect(await value('select subenabled from pg_subscription')).toBe(false)
   expect(await value(`select count(*)::int from pg_stat_activity where backend_type ~ 'logical replication'`)).toBe(0)
-  expect(notes.join()).toMatch(/subscriptions are disabled. To resume: restart the server.*drop each subscription, empty its tables/)
+  expect(notes.join()).toMatch(
+    /subscriptions are disabled. To resume: restart the server.*drop each subscription, empty its tables/,
+  )
   await restart()
   await source.cluster.query('drop subscription follows')
   await source.cluster.query('truncate feed')

@@ -1,6 +1,6 @@
 /**
- * Tests the two renames that commit a physical restore in place, and their rollback, with interference from another attempt or a process
- * supervisor. Uses plain directories and no server.
+ * Tests the two renames that commit a physical restore in place, and their rollback, with interference from another
+ * attempt or a process supervisor. Uses plain directories and no server.
  */
 import fs, { mkdir, readdir, readFile, readlink, rm, stat, symlink, writeFile } from 'node:fs/promises'
 import { syncBuiltinESMExports } from 'node:module'
@@ -8,8 +8,17 @@ import { basename, dirname, join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { createAccessibleTempDir } from '../../../scripts/toolbox/postgres.ts'
 import { HoldfastError } from '../../../src/core/errors.ts'
-import { openSwapJournal, rollBackSwap, type StagedDirectory, swapDirectory } from '../../../src/driver-kit/directory-swap.ts'
-import { type LiveCluster, readClusterFingerprint, toSwapTarget } from '../../../src/drivers/postgres-physical/live-cluster.ts'
+import {
+  openSwapJournal,
+  rollBackSwap,
+  type StagedDirectory,
+  swapDirectory,
+} from '../../../src/driver-kit/directory-swap.ts'
+import {
+  type LiveCluster,
+  readClusterFingerprint,
+  toSwapTarget,
+} from '../../../src/drivers/postgres-physical/live-cluster.ts'
 import { stageLinks } from '../../../src/drivers/postgres-physical/site-layout.ts'
 import { createMarkedDir } from '../../../src/driver-kit/scratch-dir.ts'
 import { startDaemon } from '../../../src/util/process/run.ts'
@@ -72,7 +81,9 @@ describe('between the two renames', () => {
       await expect(swap(place)).rejects.toMatchObject({
         code: 'SOURCE_LOCKED',
         retryable: false,
-        message: expect.stringContaining(`${dataDir}: sleep (pid ${server.pid}) opened it after the server was stopped`),
+        message: expect.stringContaining(
+          `${dataDir}: sleep (pid ${server.pid}) opened it after the server was stopped`,
+        ),
         next: expect.stringContaining('Restart='),
       })
       expect(await nameIn(dataDir)).toBe('old')
@@ -105,7 +116,10 @@ describe('a stale attempt that resumes', () => {
   it('does not move the old cluster if another attempt has rolled back meanwhile', async () => {
     await swap(place)
     await rollBackSwap(
-      toSwapTarget({ ...place, service: service(`mv ${dataDir} ${copy}; mv ${kept} ${dataDir}; rm -r ${root}/data.p-*`) }, 'p'),
+      toSwapTarget(
+        { ...place, service: service(`mv ${dataDir} ${copy}; mv ${kept} ${dataDir}; rm -r ${root}/data.p-*`) },
+        'p',
+      ),
     )
     expect(await nameIn(dataDir)).toBe('old')
     expect(await called()).toEqual(['stop'])
@@ -151,19 +165,24 @@ describe('a linked pg_wal', () => {
   }
 
   async function prepare(): Promise<void> {
-    for (const name of await readdir(root)) if (name !== 'pg_controldata') await rm(join(root, name), { recursive: true })
+    for (const name of await readdir(root))
+      if (name !== 'pg_controldata') await rm(join(root, name), { recursive: true })
     await createMarkedDir(dirname(copy))
     await Promise.all([cluster(dataDir, 'old'), cluster(copy, 'new', ['recovery.signal']), mkdir(wal())])
     await mkdir(join(copy, 'pg_wal'))
     await symlink('wal', join(root, 'disk'))
     await symlink('../disk', join(dataDir, 'pg_wal'))
-    for (const name of SEGMENTS) await Promise.all([writeFile(join(wal(), name), 'old'), writeFile(join(copy, 'pg_wal', name), 'new')])
+    for (const name of SEGMENTS)
+      await Promise.all([writeFile(join(wal(), name), 'old'), writeFile(join(copy, 'pg_wal', name), 'new')])
     await writeFile(join(wal(), 'README'), 'site')
     const { links } = await stageLinks(dataDir, copy, quiet().signal)
     staged = { path: copy, inode: String((await stat(copy)).ino), links }
   }
 
-  /** Makes the rename with the given number throw after it took effect, as a kill would. Returns false if `step` has fewer renames. */
+  /**
+   * Makes the rename with the given number throw after it took effect, as a kill would. Returns false if `step` has
+   * fewer renames.
+   */
   async function interrupt(number: number, step: () => Promise<unknown>): Promise<boolean> {
     const { rename } = fs
     let count = 0
@@ -202,7 +221,12 @@ describe('a linked pg_wal', () => {
       await prepare()
       wasInterrupted = await interrupt(number, () => swap(place))
       while (await interrupt(1, rollBack));
-      expect([await nameIn(dataDir), ...(await readWal(dataDir))], `rename ${number}`).toEqual(['old', 'old', 'old', 'site'])
+      expect([await nameIn(dataDir), ...(await readWal(dataDir))], `rename ${number}`).toEqual([
+        'old',
+        'old',
+        'old',
+        'site',
+      ])
       expect(await readlink(join(dataDir, 'pg_wal'))).toBe('../disk')
       expect((await readdir(root)).sort()).toEqual(['data', 'disk', 'pg_controldata', 'wal'])
     }

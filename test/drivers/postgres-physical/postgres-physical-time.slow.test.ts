@@ -39,7 +39,11 @@ describe.each(['pgbackrest', 'basebackup'] as const)('%s', (engine) => {
         `select to_char(clock_timestamp() at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as time, pg_current_wal_insert_lsn()::text as lsn`,
       )
     )[0] as Moment
-  async function recover<T>(to: ReplayStopTarget, inspect: (restored: RestoreOutput) => Promise<T>, manifest = base): Promise<T> {
+  async function recover<T>(
+    to: ReplayStopTarget,
+    inspect: (restored: RestoreOutput) => Promise<T>,
+    manifest = base,
+  ): Promise<T> {
     const dir = source.scratch()
     try {
       return await inspect(await source.driver.restore(quiet(), manifest, source.artifacts, { dir, to, promote: true }))
@@ -56,7 +60,9 @@ describe.each(['pgbackrest', 'basebackup'] as const)('%s', (engine) => {
     const created = await ENGINES[engine]()
     source = created.source
     await run('create database victim template postgres')
-    await run('create table orders (id int); create sequence tickets; create table emptied as select 1 as id; delete from emptied')
+    await run(
+      'create table orders (id int); create sequence tickets; create table emptied as select 1 as id; delete from emptied',
+    )
     base = await created.take()
     // The end of a backup is recorded in whole seconds.
     const earliest = Date.parse(String(getPhysicalBackup(base).stoppedAt)) + 1000
@@ -89,7 +95,10 @@ describe.each(['pgbackrest', 'basebackup'] as const)('%s', (engine) => {
   it('stops at the end of the backup if nothing was committed between it and the target', async () => {
     // An imported backup is not followed by a commit of Holdfast.
     const backup = { ...getPhysicalBackup(base), lsnStop: idle.lsn }
-    const imported = { ...base, ...(base.reference ? { reference: backup } : { consistency: { ...base.consistency, backup } }) } as Manifest
+    const imported = {
+      ...base,
+      ...(base.reference ? { reference: backup } : { consistency: { ...base.consistency, backup } }),
+    } as Manifest
     const stop = await recover({ time: idle.time }, async ({ stoppedAt }) => String(stoppedAt?.lsn), imported)
     expect(parseLsn(stop)).toBeLessThanOrEqual(parseLsn(idle.lsn))
   })
@@ -107,7 +116,10 @@ describe.each(['pgbackrest', 'basebackup'] as const)('%s', (engine) => {
     await run(`select setval('tickets', 900)`)
     await source.driver.pointInTime.switchWal()
     await recover({ time, timeline: 2 }, async ({ target, stoppedAt, warnings }) => {
-      expect([stoppedAt?.timeline, await queryValue(target.connection, 'select last_value::int from public.tickets')]).toEqual([2, 1])
+      expect([
+        stoppedAt?.timeline,
+        await queryValue(target.connection, 'select last_value::int from public.tickets'),
+      ]).toEqual([2, 1])
       expect(warnings).toEqual([{ id: 'source-damaged', message: expect.stringMatching(/victim is invalid/) }])
     })
   })

@@ -48,7 +48,12 @@ async function upgrade(old: Cluster): Promise<Cluster> {
   await old.stop()
   const folders = ['-b', old.binDir, '-B', cluster.binDir, '-d', old.dataDir, '-D', cluster.dataDir]
   const cwd = await createPostgresDir(join(source.root, 'upgrade'))
-  await run({ program: join(cluster.binDir, 'pg_upgrade'), args: [...folders, '-U', 'postgres', '--no-sync'], cwd, user: OS_USER })
+  await run({
+    program: join(cluster.binDir, 'pg_upgrade'),
+    args: [...folders, '-U', 'postgres', '--no-sync'],
+    cwd,
+    user: OS_USER,
+  })
   const stanza = [`--config=${backrest}`, `--stanza=${STANZA}`, '--no-online', 'stanza-upgrade']
   await run({ program: findProgram('pgbackrest'), args: stanza, cwd: '/', user: OS_USER })
   await cluster.start()
@@ -58,7 +63,10 @@ async function upgrade(old: Cluster): Promise<Cluster> {
   return cluster
 }
 
-const withServerVersion = (manifest: Manifest, postgresql: string): Manifest => ({ ...manifest, versions: { postgresql } })
+const withServerVersion = (manifest: Manifest, postgresql: string): Manifest => ({
+  ...manifest,
+  versions: { postgresql },
+})
 
 describe.skipIf(!lookUpProgram('postgres-17') || !lookUpProgram('pgbackrest-newest'))(
   'after an upgrade of PostgreSQL',
@@ -67,8 +75,8 @@ describe.skipIf(!lookUpProgram('postgres-17') || !lookUpProgram('pgbackrest-newe
     beforeAll(async () => {
       programs = await createAccessibleTempDir('holdfast-upgrade-')
       await mkdir(join(programs, 'bin'))
-      // The pgBackRest of Debian 12 does not support PostgreSQL 17. The link is resolved because the postgres user cannot follow links in
-      // root's directory.
+      // The pgBackRest of Debian 12 does not support PostgreSQL 17. The link is resolved because the postgres user
+      // cannot follow links in root's directory.
       await symlink(await realpath(findProgram('pgbackrest-newest')), join(programs, 'bin', 'pgbackrest'))
       process.env['PATH'] = [join(programs, 'bin'), postgresBin(17), path].join(':')
       source = await createPhysicalSource({ keepTemplates: true })
@@ -76,7 +84,10 @@ describe.skipIf(!lookUpProgram('postgres-17') || !lookUpProgram('pgbackrest-newe
       before = withServerVersion(await source.take('20260101_000000_full', 'full'), '15.1')
       // Backup timestamps have a resolution of one second.
       const taken = Date.parse(before.completedAt)
-      await until(() => Date.now() > taken + 2000, { timeoutMs: 60_000, label: 'a moment that is surely after the backup' })
+      await until(() => Date.now() > taken + 2000, {
+        timeoutMs: 60_000,
+        label: 'a moment that is surely after the backup',
+      })
       await source.cluster.query(`insert into orders values ('kept')`)
       moment = new Date(Date.now() + 1).toISOString()
       await until(() => Date.now() > Date.parse(moment), { timeoutMs: 60_000, label: 'the moment to be over' })
@@ -109,14 +120,19 @@ describe.skipIf(!lookUpProgram('postgres-17') || !lookUpProgram('pgbackrest-newe
       await withRestoredInstance(source, before, { driver, to }, async (_, rows) => {
         expect(await rows('select note from orders order by 1')).toEqual([{ note: 'before' }, { note: 'kept' }])
       })
-      expect(await driver.pointInTime.plan({ endOfLog: true }, [before, after])).toMatchObject({ label: after.reference?.label })
+      expect(await driver.pointInTime.plan({ endOfLog: true }, [before, after])).toMatchObject({
+        label: after.reference?.label,
+      })
     })
 
     it('the preflight check rejects restoring the old version in place of the new version', async () => {
       const service = { stop: ['true'], start: ['true'] }
       const config = { ...source.config, dataDir: upgraded.dataDir, service }
       const live = bindInPlace(openPhysicalSource(config, upgraded.connection()), source.artifacts, source.scratch())
-      await expect(live.check(before, await live.fingerprint())).rejects.toMatchObject({ code: 'VERSION_UNFIT', object: upgraded.dataDir })
+      await expect(live.check(before, await live.fingerprint())).rejects.toMatchObject({
+        code: 'VERSION_UNFIT',
+        object: upgraded.dataDir,
+      })
     })
   },
 )

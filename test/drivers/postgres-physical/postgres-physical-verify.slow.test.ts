@@ -1,4 +1,7 @@
-/** Tests verification of physical recovery points through the workflows, including the checks of the pgBackRest repository. */
+/**
+ * Tests verification of physical recovery points through the workflows, including the checks of the pgBackRest
+ * repository.
+ */
 import { chmod, readdir, readFile, rename, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
@@ -46,10 +49,19 @@ afterAll(async () => {
 
 let serial = 0
 /** Runs a workflow with the real verification or restore activity. Other activities are fakes. */
-async function runWorkflow(type: string, id: string, more: object, drive: object): Promise<VerificationResult | { code: string }> {
+async function runWorkflow(
+  type: string,
+  id: string,
+  more: object,
+  drive: object,
+): Promise<VerificationResult | { code: string }> {
   const driver = async () => drive
   const services = {
-    config: { encryption: { identityFile: source.identity.file }, repositories: {}, sources: { orders: source.config } },
+    config: {
+      encryption: { identityFile: source.identity.file },
+      repositories: {},
+      sources: { orders: source.config },
+    },
     store: async () => source.store,
     catalog: async () => catalog,
     driver,
@@ -77,9 +89,14 @@ const folderOf = (id: string) => join(source.root, 'repo/backup', STANZA, refere
 
 /** Corrupts the largest file of the backup while `act` runs, as a faulty disk would. */
 async function withDamagedFile(id: string, act: () => Promise<void>): Promise<void> {
-  const entries = (await readdir(folderOf(id), { recursive: true, withFileTypes: true })).filter(({ name }) => name.endsWith('.lz4'))
+  const entries = (await readdir(folderOf(id), { recursive: true, withFileTypes: true })).filter(({ name }) =>
+    name.endsWith('.lz4'),
+  )
   const files = await Promise.all(
-    entries.map(async ({ parentPath, name }) => ({ path: join(parentPath, name), bytes: await readFile(join(parentPath, name)) })),
+    entries.map(async ({ parentPath, name }) => ({
+      path: join(parentPath, name),
+      bytes: await readFile(join(parentPath, name)),
+    })),
   )
   const [largest] = files.sort((a, b) => b.bytes.length - a.bytes.length)
   if (!largest) throw new Error('the backup has no file')
@@ -171,7 +188,10 @@ describe('a recovery point whose restore failed', () => {
   }
   async function archived(wal: string | undefined): Promise<string> {
     const archive = join(source.root, 'repo/archive')
-    return join(archive, (await readdir(archive, { recursive: true })).find((path) => path.includes(`${wal}-`)) ?? 'none')
+    return join(
+      archive,
+      (await readdir(archive, { recursive: true })).find((path) => path.includes(`${wal}-`)) ?? 'none',
+    )
   }
   const chosen = async () => selectDefaultPoint(await catalog.listPoints('orders'))?.id
   const throwing = (error: HoldfastError) => ({ ...source.driver, restore: () => Promise.reject(error) })
@@ -182,7 +202,11 @@ describe('a recovery point whose restore failed', () => {
   })
 
   test('is not preferred to a verified one if a restore program failed', async () => {
-    await runVerification(await publish(), 'restore', throwing(new HoldfastError('PROCESS_FAILED', 'refused', { retryable: false })))
+    await runVerification(
+      await publish(),
+      'restore',
+      throwing(new HoldfastError('PROCESS_FAILED', 'refused', { retryable: false })),
+    )
     expect(await chosen()).toBe(verified)
   })
 
@@ -212,7 +236,10 @@ describe('a recovery point whose restore failed', () => {
   test('is not preferred to a verified one if a restore finds a damaged file', async () => {
     const id = await publish()
     await withDamagedFile(FULL, async () =>
-      expect(await restore(id)).toMatchObject({ code: 'INTEGRITY', next: expect.stringContaining(`${id} is now marked as failed`) }),
+      expect(await restore(id)).toMatchObject({
+        code: 'INTEGRITY',
+        next: expect.stringContaining(`${id} is now marked as failed`),
+      }),
     )
     expect(await chosen()).toBe(verified)
   })
@@ -298,13 +325,19 @@ describe('a cluster in which another database uses an extension that the worker 
   })
 
   test('is not marked as failed', async () => {
-    expect(await runVerification(ID, 'full')).toMatchObject({ code: 'TOOL_MISSING', message: expect.stringContaining('library abandoned') })
+    expect(await runVerification(ID, 'full')).toMatchObject({
+      code: 'TOOL_MISSING',
+      message: expect.stringContaining('library abandoned'),
+    })
     expect(await catalog.listVerifications('orders', ID)).toEqual([])
   })
 
   test('is marked as failed if another check fails too', async () => {
     const verify: typeof source.driver.verify = (context, manifest, target, options) =>
-      source.driver.verify(context, manifest, target, { ...options, checks: [{ name: 'has orders', sql: 'select false' }] })
+      source.driver.verify(context, manifest, target, {
+        ...options,
+        checks: [{ name: 'has orders', sql: 'select false' }],
+      })
     expect(await runVerification(ID, 'full', { ...source.driver, verify })).toMatchObject({ code: 'VERIFY_FAILED' })
     expect(await failed(ID)).toEqual(['has orders', 'amcheck'])
   })
@@ -320,5 +353,8 @@ test('the result of a verification names an extension that was not checked', asy
     isSkipped: true,
   }
   const drive = { restore: async () => ({ target: {} }), verify: async () => [check], destroy: async () => {} }
-  expect(await runVerification(OTHER, 'restore', drive)).toMatchObject({ ok: true, notes: [`${check.name}: ${check.actual}`] })
+  expect(await runVerification(OTHER, 'restore', drive)).toMatchObject({
+    ok: true,
+    notes: [`${check.name}: ${check.actual}`],
+  })
 })

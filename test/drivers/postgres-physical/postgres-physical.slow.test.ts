@@ -12,7 +12,14 @@ import { openStanza } from '../../../src/drivers/postgres-physical/pgbackrest/st
 import { run } from '../../../src/util/process/run.ts'
 import { until } from '../../../src/util/concurrency/wait.ts'
 import type { PhysicalSource } from '../../support/physical.ts'
-import { backrestPids, createPhysicalSource, pauseArchiver, quiet, STANZA, withRestoredInstance } from '../../support/physical.ts'
+import {
+  backrestPids,
+  createPhysicalSource,
+  pauseArchiver,
+  quiet,
+  STANZA,
+  withRestoredInstance,
+} from '../../support/physical.ts'
 import { warningsOf } from '../../support/warnings.ts'
 import { withClient } from '../../../src/postgres/connection/client.ts'
 import { readArchiveHealth } from '../../../src/drivers/postgres-physical/archiver-health.ts'
@@ -39,12 +46,19 @@ const engine = () => openStanza({ pgbackrestConfig: source.configFile, stanza: S
 const archived = async () => (await engine().archive()).segments.map(({ wal }) => wal).sort()
 const failures = (checks: { ok: boolean; name: string }[]) => checks.filter(({ ok }) => !ok).map(({ name }) => name)
 
-const backrestSessions = () => source.cluster.query(`select 1 from pg_stat_activity where application_name like 'pgBackRest%'`)
+const backrestSessions = () =>
+  source.cluster.query(`select 1 from pg_stat_activity where application_name like 'pgBackRest%'`)
 
-/** Resolves once a backup holds its lock and has completed a WAL segment, which the paused archiver leaves unarchived. */
+/**
+ * Resolves once a backup holds its lock and has completed a WAL segment, which the paused archiver leaves unarchived.
+ */
 async function untilBackupIsUnderWay(): Promise<void> {
   const sql = `select from pg_ls_archive_statusdir(), pg_stat_activity where name like '%.ready' and application_name like 'pgBackRest%'`
-  await until(async () => (await source.cluster.query(sql)).length > 0, { timeoutMs: 120_000, everyMs: 200, label: 'the backup to begin' })
+  await until(async () => (await source.cluster.query(sql)).length > 0, {
+    timeoutMs: 120_000,
+    everyMs: 200,
+    label: 'the backup to begin',
+  })
 }
 
 describe('backup', () => {
@@ -143,8 +157,8 @@ describe('verification', () => {
   test('a backup taken under write load matches its recorded contents and passes page and index checks', async () => {
     const insert = `insert into orders (note) values ('under load')`
     await source.cluster.query(insert)
-    // Writers are throttled while files are copied. From the `mark` phase on they run at full speed, so that a transaction would commit
-    // between the snapshot and the restore point if no lock prevented it.
+    // Writers are throttled while files are copied. From the `mark` phase on they run at full speed, so that a
+    // transaction would commit between the snapshot and the restore point if no lock prevented it.
     const marking = Promise.withResolvers<void>()
     let writing = true
     const writers = Array.from({ length: 6 }, async () => {
@@ -197,11 +211,13 @@ describe('verification', () => {
   test('fails if one row was changed, and names the table', async () => {
     const manifest = points.get('loaded') as Manifest
     await withRestoredInstance(source, manifest, { promote: true }, async ({ target }, rows) => {
-      expect(failures(await source.driver.verify(quiet(), manifest, target, { depth: 'restore', checks: [] }))).toEqual([])
+      expect(failures(await source.driver.verify(quiet(), manifest, target, { depth: 'restore', checks: [] }))).toEqual(
+        [],
+      )
       await rows(`update orders set note = 'altered' where id = 77`)
-      expect(failures(await source.driver.verify(quiet(), manifest, target, { depth: 'restore', checks: [] }))).toEqual([
-        'table public.orders',
-      ])
+      expect(failures(await source.driver.verify(quiet(), manifest, target, { depth: 'restore', checks: [] }))).toEqual(
+        ['table public.orders'],
+      )
     })
   })
 
@@ -219,8 +235,13 @@ describe('verification', () => {
   })
 
   test('rejects a pgBackRest manifest whose digest does not match', async () => {
-    const manifest = { ...first, reference: { ...(first.reference as NonNullable<Manifest['reference']>), manifestDigest: '0'.repeat(64) } }
-    await expect(source.driver.restore(quiet(), manifest, source.artifacts, { dir: source.scratch() })).rejects.toMatchObject({
+    const manifest = {
+      ...first,
+      reference: { ...(first.reference as NonNullable<Manifest['reference']>), manifestDigest: '0'.repeat(64) },
+    }
+    await expect(
+      source.driver.restore(quiet(), manifest, source.artifacts, { dir: source.scratch() }),
+    ).rejects.toMatchObject({
       code: 'INTEGRITY',
     })
   })
@@ -235,7 +256,10 @@ describe('verification', () => {
       await Promise.all(
         files
           .filter((entry) => entry.name.endsWith('.lz4'))
-          .map(async ({ parentPath, name }) => ({ path: join(parentPath, name), bytes: await readFile(join(parentPath, name)) })),
+          .map(async ({ parentPath, name }) => ({
+            path: join(parentPath, name),
+            bytes: await readFile(join(parentPath, name)),
+          })),
       )
     ).sort((a, b) => b.bytes.length - a.bytes.length)[0] as { path: string; bytes: Buffer }
     const damaged = Buffer.from(large.bytes)
@@ -252,10 +276,12 @@ describe('verification', () => {
   })
 
   test('rejects a restore if disk space is insufficient', async () => {
-    await expect(withRestoredInstance(source, { ...first, sizeBytes: 1e15 }, {}, async () => {})).rejects.toMatchObject({
-      code: 'SPACE_SHORT',
-      message: expect.stringMatching(/has .* free, and .* are needed/),
-    })
+    await expect(withRestoredInstance(source, { ...first, sizeBytes: 1e15 }, {}, async () => {})).rejects.toMatchObject(
+      {
+        code: 'SPACE_SHORT',
+        message: expect.stringMatching(/has .* free, and .* are needed/),
+      },
+    )
   })
 
   test.runIf(process.getuid?.() === 0)('reports SPACE_SHORT if the disk fills up during a restore', async () => {
@@ -263,7 +289,11 @@ describe('verification', () => {
     await mkdir(small)
     await run({ program: 'mount', args: ['-t', 'tmpfs', '-o', 'nr_inodes=100,mode=777', 'tmpfs', small] })
     try {
-      const filled = engine().restore(String(first.reference?.label), { dataDir: join(small, 'data'), workDir: small }, quiet())
+      const filled = engine().restore(
+        String(first.reference?.label),
+        { dataDir: join(small, 'data'), workDir: small },
+        quiet(),
+      )
       await expect(filled).rejects.toMatchObject({ code: 'SPACE_SHORT' })
     } finally {
       await run({ program: 'umount', args: [small] })
@@ -277,8 +307,14 @@ describe('point-in-time recovery', () => {
 
   beforeAll(async () => {
     for (let round = 0; round < 2; round++) {
-      const [state] = await source.cluster.query(`select clock_timestamp()::text as time, pg_current_wal_lsn()::text as lsn`)
-      const before = { count: await count(), time: new Date(String(state?.time)).toISOString(), lsn: String(state?.lsn) }
+      const [state] = await source.cluster.query(
+        `select clock_timestamp()::text as time, pg_current_wal_lsn()::text as lsn`,
+      )
+      const before = {
+        count: await count(),
+        time: new Date(String(state?.time)).toISOString(),
+        lsn: String(state?.lsn),
+      }
       const [given] = await source.cluster.query(
         `insert into orders (note) values ('marked ${round}') returning pg_current_xact_id()::text as xid`,
       )
@@ -308,19 +344,25 @@ describe('point-in-time recovery', () => {
 
   test('the target latest reaches the end of the archive, and the restored instance never archives into the stanza', async () => {
     const before = await archived()
-    const files = async () => (await readdir(source.root, { recursive: true })).filter((name) => name.startsWith('repo/archive')).sort()
+    const files = async () =>
+      (await readdir(source.root, { recursive: true })).filter((name) => name.startsWith('repo/archive')).sort()
     const listing = await files()
-    await withRestoredInstance(source, points.get('loaded') as Manifest, { to: { endOfLog: true } }, async ({ stoppedAt }, rows) => {
-      expect(stoppedAt?.paused).toBe(false)
-      expect(Number((await rows('select count(*) as n from orders'))[0]?.n)).toBe(await count())
-      await rows(`insert into orders (note) select repeat('x', 1000) from generate_series(1, 1000)`)
-      await rows('select pg_switch_wal()')
-      expect(
-        await rows(
-          `select current_setting('archive_mode') as a, (select setting from pg_settings where name = 'archive_command') as b, current_setting('listen_addresses') as c`,
-        ),
-      ).toEqual([{ a: 'off', b: '(disabled)', c: '' }])
-    })
+    await withRestoredInstance(
+      source,
+      points.get('loaded') as Manifest,
+      { to: { endOfLog: true } },
+      async ({ stoppedAt }, rows) => {
+        expect(stoppedAt?.paused).toBe(false)
+        expect(Number((await rows('select count(*) as n from orders'))[0]?.n)).toBe(await count())
+        await rows(`insert into orders (note) select repeat('x', 1000) from generate_series(1, 1000)`)
+        await rows('select pg_switch_wal()')
+        expect(
+          await rows(
+            `select current_setting('archive_mode') as a, (select setting from pg_settings where name = 'archive_command') as b, current_setting('listen_addresses') as c`,
+          ),
+        ).toEqual([{ a: 'off', b: '(disabled)', c: '' }])
+      },
+    )
     expect(await archived()).toEqual(before)
     expect(await files()).toEqual(listing)
   })
@@ -335,7 +377,9 @@ describe('point-in-time recovery', () => {
     })
     expect(await source.driver.pointInTime.plan({ xid: one.xid }, manifests)).toMatchObject({ pointId: 'loaded' })
     const second = points.get('third') as Manifest
-    expect(await source.driver.pointInTime.plan({ lsn: String(second.consistency.lsn) }, manifests)).toMatchObject({ pointId: 'third' })
+    expect(await source.driver.pointInTime.plan({ lsn: String(second.consistency.lsn) }, manifests)).toMatchObject({
+      pointId: 'third',
+    })
   })
 
   test('rejects a target outside the recovery window and reports both ends of the window', async () => {
@@ -348,8 +392,12 @@ describe('point-in-time recovery', () => {
     await expect(source.driver.pointInTime.plan({ time: '2999-01-01T00:00:00Z' }, [])).rejects.toMatchObject({
       code: 'TARGET_OUT_OF_RANGE',
     })
-    await expect(source.driver.pointInTime.plan({ lsn: 'FF/0' }, [])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
-    await expect(source.driver.pointInTime.plan({ time: '2025-01-01 10:00:00' }, [])).rejects.toMatchObject({ code: 'INPUT_INVALID' })
+    await expect(source.driver.pointInTime.plan({ lsn: 'FF/0' }, [])).rejects.toMatchObject({
+      code: 'TARGET_OUT_OF_RANGE',
+    })
+    await expect(source.driver.pointInTime.plan({ time: '2025-01-01 10:00:00' }, [])).rejects.toMatchObject({
+      code: 'INPUT_INVALID',
+    })
   })
 
   test('restores a tablespace created after the backup without touching the live tablespace', async () => {
@@ -373,7 +421,9 @@ describe('point-in-time recovery', () => {
       points.get('loaded') as Manifest,
       { to: { lsn: String(at?.lsn) }, promote: true },
       async (_, rows) => {
-        expect(await rows('select count(*)::int as rows, sum(n)::int as sum from far')).toEqual([{ rows: 1000, sum: 500500 }])
+        expect(await rows('select count(*)::int as rows, sum(n)::int as sum from far')).toEqual([
+          { rows: 1000, sum: 500500 },
+        ])
         await rows('truncate far; create table more (n int) tablespace apart; checkpoint')
       },
     )
@@ -395,10 +445,17 @@ describe('point-in-time recovery', () => {
     const mapped = join(source.root, 'mapped')
     const more = `\n[global:restore]\nlink-all=y\n[${STANZA}:restore]\ntablespace-map=apart=${mapped}\n`
     await writeFile(configFile, `${await readFile(source.configFile, 'utf8')}${more}`)
-    const [dir, workDir] = [await createPostgresDir(source.scratch()), await createPostgresDir(join(source.root, 'work'))]
+    const [dir, workDir] = [
+      await createPostgresDir(source.scratch()),
+      await createPostgresDir(join(source.root, 'work')),
+    ]
     const dataDir = join(dir, 'data')
     try {
-      await openStanza({ pgbackrestConfig: configFile, stanza: STANZA }).restore(String(reference?.label), { dataDir, workDir }, quiet())
+      await openStanza({ pgbackrestConfig: configFile, stanza: STANZA }).restore(
+        String(reference?.label),
+        { dataDir, workDir },
+        quiet(),
+      )
       expect(await readFile(join(dataDir, 'linked', 'note'), 'utf8')).toBe('of the backup')
       expect(await readFile(join(outside, 'note'), 'utf8')).toBe('of today')
       expect(await readdir(source.root)).not.toContain('mapped')
@@ -451,7 +508,9 @@ describe('point-in-time recovery', () => {
     const manifest = points.get('loaded') as Manifest
     const folder = join(source.root, 'repo/archive', STANZA, '15-1', '0000000100000000')
     const stop = String(manifest.reference?.walStop)
-    const after = (await readdir(folder)).sort().filter((name) => /^[0-9A-F]{24}-/.test(name) && name.slice(0, 24) > stop)
+    const after = (await readdir(folder))
+      .sort()
+      .filter((name) => /^[0-9A-F]{24}-/.test(name) && name.slice(0, 24) > stop)
     await rm(join(folder, String(after[2])))
     const { gaps, windows } = await source.driver.pointInTime.window()
     expect(gaps).toContainEqual(expect.objectContaining({ timeline: 1, missing: 1 }))

@@ -14,7 +14,10 @@ const NOW = `select to_char(clock_timestamp() at time zone 'UTC' + interval '2 h
   pg_current_wal_insert_lsn()::text as lsn`
 const fill = (bytes: number) => `select pg_logical_emit_message(true, 'test', repeat('x', ${bytes}))`
 const insert = 'insert into orders values (1)'
-/** Each transaction is its statements and its end. The commit record after 280,000 subtransactions is larger than a segment. */
+/**
+ * Each transaction is its statements and its end. The commit record after 280,000 subtransactions is larger than a
+ * segment.
+ */
 const TRANSACTIONS = [
   [insert, 'commit'],
   [fill(3_500_000), 'commit'],
@@ -42,7 +45,8 @@ describe.each([
       const settings = { wal_keep_size: '1GB', autovacuum: 'off', max_prepared_transactions: '1' }
       cluster = await createCluster({ version, settings, initdb: ['--wal-segsize=1'] })
       await withClient(cluster.connection(), {}, async (client) => {
-        const now = async () => (await client.query<{ time: string; lsn: string }>(NOW)).rows[0] as { time: string; lsn: string }
+        const now = async () =>
+          (await client.query<{ time: string; lsn: string }>(NOW)).rows[0] as { time: string; lsn: string }
         await client.query('create table orders (id int)')
         backupEnd = (await now()).lsn
         for (const [statements, end] of TRANSACTIONS) {
@@ -54,7 +58,9 @@ describe.each([
         }
       })
       const [last] = await cluster.query('select pg_walfile_name(pg_switch_wal()) as name')
-      segments = (await readdir(join(cluster.dataDir, 'pg_wal'))).filter((name) => name.length === 24 && name <= String(last?.['name']))
+      segments = (await readdir(join(cluster.dataDir, 'pg_wal'))).filter(
+        (name) => name.length === 24 && name <= String(last?.['name']),
+      )
     })
     afterAll(() => cluster?.destroy())
 
@@ -90,7 +96,9 @@ describe.each([
         const handle = await open(file, 'r+')
         await handle.write('damage', 5000).finally(() => handle.close())
       }
-      await expect(search(String(moments[3]?.time), '2001-01-01T00:00:00Z', damage)).rejects.toMatchObject({ code: 'INTEGRITY' })
+      await expect(search(String(moments[3]?.time), '2001-01-01T00:00:00Z', damage)).rejects.toMatchObject({
+        code: 'INTEGRITY',
+      })
     })
   })
 })

@@ -1,4 +1,7 @@
-/** Tests that a stale visibility map, which makes index-only scans return deleted rows, is never restored or verified silently. */
+/**
+ * Tests that a stale visibility map, which makes index-only scans return deleted rows, is never restored or verified
+ * silently.
+ */
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
@@ -16,7 +19,8 @@ describe.skipIf(!lookUpProgram('postgres-17'))('a backup with stale visibility m
   const inShop = (connection: string, sql: string) =>
     withClient(withDatabase(connection, 'shop'), {}, async (client) => (await client.query(sql)).rows)
   const run = (sql: string) => inShop(source.cluster.connection(), sql)
-  const restore = (manifest: Manifest) => source.driver.restore(contextFor(), manifest, source.artifacts, { dir: source.scratch() })
+  const restore = (manifest: Manifest) =>
+    source.driver.restore(contextFor(), manifest, source.artifacts, { dir: source.scratch() })
   const listFailures = async (manifest: Manifest, { target }: RestoreOutput) =>
     (await source.driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })).filter(({ ok }) => !ok)
 
@@ -25,13 +29,17 @@ describe.skipIf(!lookUpProgram('postgres-17'))('a backup with stale visibility m
     await source.cluster.query('create database shop template postgres strategy file_copy')
     await source.cluster.query('create role reader login in role pg_read_all_data')
     const tables = ['deleted', 'inserted', 'locked']
-    for (const table of tables) await run(`create table ${table} (id int primary key); insert into ${table} select generate_series(1, 100)`)
+    for (const table of tables)
+      await run(`create table ${table} (id int primary key); insert into ${table} select generate_series(1, 100)`)
     for (const sql of [`vacuum freeze ${tables.join()}`, 'checkpoint']) await run(sql)
-    const paths = await run(`select pg_relation_filepath(name) || '_vm' as path from unnest('{${tables.join()}}'::text[]) name`)
+    const paths = await run(
+      `select pg_relation_filepath(name) || '_vm' as path from unnest('{${tables.join()}}'::text[]) name`,
+    )
     const files = paths.map(({ path }) => join(source.cluster.dataDir, path))
     const maps = await Promise.all(files.map((file) => readFile(file)))
     await run('delete from deleted where id <= 20; insert into inserted values (101); select from locked for update')
-    // Puts the old maps back, so that the test does not depend on a release of PostgreSQL that omits them from an incremental backup.
+    // Puts the old maps back, so that the test does not depend on a release of PostgreSQL that omits them from an
+    // incremental backup.
     await source.cluster.stop()
     for (const [index, file] of files.entries()) await writeFile(file, maps[index] as Buffer)
     await source.cluster.start()

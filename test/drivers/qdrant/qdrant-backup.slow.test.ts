@@ -1,6 +1,6 @@
 /**
- * Tests failures during a Qdrant backup, using the stand-in server. Damaged data must not become a recovery point, and no temporary data
- * may remain on the server.
+ * Tests failures during a Qdrant backup, using the stand-in server. Damaged data must not become a recovery point, and
+ * no temporary data may remain on the server.
  */
 import { truncate, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -85,7 +85,11 @@ describe('a collection that changes during the backup', () => {
     await stage.client.upsert('docs', { wait: true, points: [{ id: 5000, vector: {}, payload: {} }] })
     const manifest = await capture(request, made)
     expect(manifest.warnings).toEqual([])
-    expect(manifest.inventory?.['collection docs']).toMatchObject({ points: 61, sampled: 60, payloads: expect.any(String) })
+    expect(manifest.inventory?.['collection docs']).toMatchObject({
+      points: 61,
+      sampled: 60,
+      payloads: expect.any(String),
+    })
     expect(manifest.inventory?.['export of docs']).toMatchObject({ points: 62 })
     expect(failures(await stage.verification(manifest))).toEqual([])
   })
@@ -96,7 +100,9 @@ describe('a collection that changes during the backup', () => {
     const made = await snapshot(request)
     await stage.client.upsert('docs', { wait: true, points: [{ id: 3, vector: {}, payload: { n: 'another' } }] })
     const manifest = await capture(request, made)
-    expect(manifest.warnings).toEqual([{ id: 'source-changed', message: expect.stringContaining('docs changed during the backup') }])
+    expect(manifest.warnings).toEqual([
+      { id: 'source-changed', message: expect.stringContaining('docs changed during the backup') },
+    ])
     expect(failures(await stage.verification(manifest))).toEqual([])
   })
 
@@ -118,11 +124,16 @@ describe('a collection that changes during the backup', () => {
 
   it.each([
     ['deletes and rewrites points', () => stage.client.delete('images', { wait: true, points: [1, 2, 3, 4, 5] })],
-    ['changes a point and changes it back', () => stage.client.upsert('images', { wait: true, points: [{ id: 1, vector: [0, 0, 0, 0] }] })],
+    [
+      'changes a point and changes it back',
+      () => stage.client.upsert('images', { wait: true, points: [{ id: 1, vector: [0, 0, 0, 0] }] }),
+    ],
   ])('passes verification if a client %s around its snapshot', async (_, change) => {
     const manifest = await backUpDuring(change)
     expect(failures(await stage.verification(manifest))).toEqual([])
-    expect(manifest.warnings).toEqual([{ id: 'source-changed', message: expect.stringContaining('images changed during the backup') }])
+    expect(manifest.warnings).toEqual([
+      { id: 'source-changed', message: expect.stringContaining('images changed during the backup') },
+    ])
   })
 
   it('still fails verification if most of its restored points are missing or different', async () => {
@@ -130,7 +141,10 @@ describe('a collection that changes during the backup', () => {
     const most = Array.from({ length: 15 }, (_, id) => id)
     const failedAfter = async (tamper: (name: string) => Promise<unknown>) =>
       failures(await stage.verification(manifest, (prefix) => tamper(`${prefix}images`))).map(({ name }) => name)
-    expect(await failedAfter((name) => stage.client.delete(name, { points: most }))).toEqual(['collection images', 'sample of images'])
+    expect(await failedAfter((name) => stage.client.delete(name, { points: most }))).toEqual([
+      'collection images',
+      'sample of images',
+    ])
     const points = most.map((id) => ({ id, vector: [0, 0, 0, 0] }))
     expect(await failedAfter((name) => stage.client.upsert(name, { points }))).toEqual(['sample of images'])
   })
@@ -138,7 +152,10 @@ describe('a collection that changes during the backup', () => {
   it('is verified in full if points were rewritten with the same values', async () => {
     const request = nextRequest()
     const made = await snapshot(request)
-    await stage.client.upsert('images', { wait: true, points: [{ id: 3, vector: [3, 1, 2, 3 / 7], payload: { n: 3 } }] })
+    await stage.client.upsert('images', {
+      wait: true,
+      points: [{ id: 3, vector: [3, 1, 2, 3 / 7], payload: { n: 3 } }],
+    })
     const manifest = await capture(request, made)
     expect(manifest.warnings).toEqual([])
     expect(failures(await stage.verification(manifest))).toEqual([])
@@ -188,23 +205,30 @@ it('a collection deleted before its snapshot is recorded as an omission', async 
 it('a collection larger than digestUpTo is verified by a sample', async () => {
   await stage.configure({ compare: { digestUpTo: 60, sample: 30 } })
   const manifest = await stage.point()
-  expect(manifest.warnings).toEqual([{ id: 'not-checked', message: expect.stringContaining('docs has more than 60 points') }])
+  expect(manifest.warnings).toEqual([
+    { id: 'not-checked', message: expect.stringContaining('docs has more than 60 points') },
+  ])
   expect(manifest.inventory?.['collection docs']).toMatchObject({ points: 61, sampled: 30 })
   expect(manifest.inventory?.['export of docs']).toMatchObject({ points: 61 })
   expect(failures(await stage.verification(manifest))).toEqual([])
 })
 
 it('a failed export is recorded as an omission, or fails the backup if the export is required', async () => {
-  const broken = { method: 'POST', path: '/collections/docs/points/scroll', status: 400, error: 'Bad request: ordered' } as const
+  const broken = {
+    method: 'POST',
+    path: '/collections/docs/points/scroll',
+    status: 400,
+    error: 'Bad request: ordered',
+  } as const
   await stage.configure({ compare: { digestUpTo: 0, sample: 0 } })
   await stage.server.fail(broken)
   const manifest = await stage.point()
   expect(manifest.omissions).toMatchObject([
     { cause: 'unavailable', reason: expect.stringContaining('ordered'), names: ['the export of docs'] },
   ])
-  expect(manifest.artifacts.filter(({ role }) => role === 'export').map(({ part, required }) => [part, required])).toEqual([
-    ['collections/images/export', false],
-  ])
+  expect(
+    manifest.artifacts.filter(({ role }) => role === 'export').map(({ part, required }) => [part, required]),
+  ).toEqual([['collections/images/export', false]])
   await stage.configure({ compare: { digestUpTo: 0, sample: 0 }, export: { optional: false } })
   await stage.server.fail(broken)
   await expect(stage.point()).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
@@ -220,7 +244,10 @@ it('deferred points are recorded as an omission of the export, and the recovery 
   expect(manifest.omissions).toMatchObject([{ cause: 'unavailable', names: ['6 points in the export of late'] }])
   expect(failures(await stage.verification(manifest))).toEqual([])
   await (await stage.aside(manifest, { parts: ['late'] })).swap()
-  expect(await stage.client.getCollection('late')).toMatchObject({ points_count: 70, config: { optimizer_config: optimizers_config } })
+  expect(await stage.client.getCollection('late')).toMatchObject({
+    points_count: 70,
+    config: { optimizer_config: optimizers_config },
+  })
 })
 
 it("keeps another client's snapshot that has replaced the backup's snapshot in the same second", async () => {
@@ -237,13 +264,17 @@ it("keeps another client's snapshot that has replaced the backup's snapshot in t
 
 it('says so if the name of a collection is too long for its snapshot', async () => {
   await fillPlain(stage.client, 'x'.repeat(240))
-  await expect(stage.point()).rejects.toMatchObject({ code: 'SOURCE_UNFIT', next: expect.stringContaining('shorter name') })
+  await expect(stage.point()).rejects.toMatchObject({
+    code: 'SOURCE_UNFIT',
+    next: expect.stringContaining('shorter name'),
+  })
 })
 
 describe('updates that are acknowledged but still queued', () => {
   const setQueueRate = (rate: number) =>
     fetch(`${stage.server.url}/_stand-in/queue/queued`, { method: 'POST', body: JSON.stringify({ rate }) })
-  const enqueue = (id: number) => stage.client.upsert('queued', { wait: false, points: [{ id, vector: [id, 1, 2, 3] }] })
+  const enqueue = (id: number) =>
+    stage.client.upsert('queued', { wait: false, points: [{ id, vector: [id, 1, 2, 3] }] })
   beforeEach(async () => {
     await fillPlain(stage.client, 'queued', 20)
     await setQueueRate(0)
@@ -263,9 +294,15 @@ describe('updates that are acknowledged but still queued', () => {
 
   it('are awaited without waiting for later updates', async () => {
     const { url } = stage.server
-    const node = await openServer({ config: qdrantConfig(url, tmpdir()), secret: async () => '', ...contextFor() }, { url })
+    const node = await openServer(
+      { config: qdrantConfig(url, tmpdir()), secret: async () => '', ...contextFor() },
+      { url },
+    )
     // Each request adds an update, so the queue is never empty.
-    const busy = { ...node, request: (...args: Parameters<typeof node.request>) => enqueue(99).then(() => node.request(...args)) }
+    const busy = {
+      ...node,
+      request: (...args: Parameters<typeof node.request>) => enqueue(99).then(() => node.request(...args)),
+    }
     await setQueueRate(1)
     expect(await waitForQueuedUpdates([busy as typeof node], 'queued')).toBe(true)
     expect(await stage.client.retrieve('queued', { ids: [25] })).toHaveLength(1)
@@ -275,7 +312,9 @@ describe('updates that are acknowledged but still queued', () => {
   it('are an omission of the export if the queue does not advance', async () => {
     await stage.configure({ timeouts: { request: '10s' } })
     const manifest = await stage.point()
-    expect(manifest.omissions).toMatchObject([{ cause: 'unavailable', names: ['queued updates in the export of queued'] }])
+    expect(manifest.omissions).toMatchObject([
+      { cause: 'unavailable', names: ['queued updates in the export of queued'] },
+    ])
     expect(failures(await stage.verification(manifest))).toEqual([])
   })
 })
@@ -283,30 +322,48 @@ describe('updates that are acknowledged but still queued', () => {
 it('a 429 without Retry-After or with a long one is reported with the text of the server', async () => {
   const scroll = { method: 'POST', path: '/collections/docs/points/scroll', status: 429 } as const
   await stage.server.fail({ ...scroll, error: 'Read rate limit exceeded', retryAfter: 1000 })
-  await expect(stage.point()).rejects.toMatchObject({ retryable: true, message: expect.stringContaining('Read rate limit exceeded') })
+  await expect(stage.point()).rejects.toMatchObject({
+    retryable: true,
+    message: expect.stringContaining('Read rate limit exceeded'),
+  })
   await stage.server.fail({ ...scroll, error: 'request larger than rate limiter capacity' })
-  await expect(stage.point()).rejects.toMatchObject({ retryable: false, next: expect.stringContaining('strict_mode_config') })
+  await expect(stage.point()).rejects.toMatchObject({
+    retryable: false,
+    next: expect.stringContaining('strict_mode_config'),
+  })
 })
 
 it('an export that the server rejects, or that differs from the manifest, fails a full verification only', async () => {
   const manifest = await stage.initialPoint()
   const { store, identity } = stage.repository
   const withExport = async (attempt: number, line: string) => {
-    const sink = createArtifactSink({ store, prefix: 'holdfast/v1/vectors/exports/data/', attempt, recipients: [identity.recipient] })
-    const artifact = await sink.storeBytes({ part: 'collections/images/export', role: 'export', required: false, bytes: Buffer.from(line) })
+    const sink = createArtifactSink({
+      store,
+      prefix: 'holdfast/v1/vectors/exports/data/',
+      attempt,
+      recipients: [identity.recipient],
+    })
+    const artifact = await sink.storeBytes({
+      part: 'collections/images/export',
+      role: 'export',
+      required: false,
+      bytes: Buffer.from(line),
+    })
     return { ...manifest, artifacts: manifest.artifacts.map((one) => (one.part === artifact.part ? artifact : one)) }
   }
   const rejected = await withExport(1, '{"id":1,"payload":{},"vector":[1]}\n')
   expect(failures(await stage.verification(rejected))).toMatchObject([
     { name: 'export of images', actual: expect.stringContaining('Vector dimension error') },
   ])
-  expect(failures(await stage.verification(await withExport(2, '{"id":1,"payload":{},"vector":[1,2,3,4]}\n')))).toMatchObject([
-    { name: 'export of images', actual: expect.stringContaining('expected points 20') },
-  ])
+  expect(
+    failures(await stage.verification(await withExport(2, '{"id":1,"payload":{},"vector":[1,2,3,4]}\n'))),
+  ).toMatchObject([{ name: 'export of images', actual: expect.stringContaining('expected points 20') }])
   expect(await leftOn(stage.client)).toEqual([])
   const dir = join(stage.scratchRoot, 'shallow')
   const { target } = await stage.driver.restore(contextFor(), rejected, stage.artifacts(), { dir, depth: 'restore' })
-  expect(failures(await stage.driver.verify(contextFor(), rejected, target, { depth: 'restore', checks: [] }))).toEqual([])
+  expect(failures(await stage.driver.verify(contextFor(), rejected, target, { depth: 'restore', checks: [] }))).toEqual(
+    [],
+  )
 })
 
 it('snapshots have their own timeout, and the timeout error names the setting', async () => {
@@ -328,11 +385,26 @@ it('a snapshot that the server cannot unpack fails verification, and the upload 
   const manifest = await stage.initialPoint()
   const noise = Buffer.from('this is no snapshot')
   const { store, identity } = stage.repository
-  const sink = createArtifactSink({ store, prefix: 'holdfast/v1/vectors/damaged/data/', attempt: 1, recipients: [identity.recipient] })
-  const artifact = await sink.storeBytes({ part: 'collections/docs/snapshot', role: 'snapshot', required: true, bytes: noise })
-  const damaged = { ...manifest, artifacts: [artifact, ...manifest.artifacts.filter(({ part }) => part !== artifact.part)] }
+  const sink = createArtifactSink({
+    store,
+    prefix: 'holdfast/v1/vectors/damaged/data/',
+    attempt: 1,
+    recipients: [identity.recipient],
+  })
+  const artifact = await sink.storeBytes({
+    part: 'collections/docs/snapshot',
+    role: 'snapshot',
+    required: true,
+    bytes: noise,
+  })
+  const damaged = {
+    ...manifest,
+    artifacts: [artifact, ...manifest.artifacts.filter(({ part }) => part !== artifact.part)],
+  }
   const red = failures(await stage.verification(damaged))
-  expect(red.map(({ name, actual }) => [name, actual])).toEqual([['load of docs', expect.stringContaining('Malformed tar archive')]])
+  expect(red.map(({ name, actual }) => [name, actual])).toEqual([
+    ['load of docs', expect.stringContaining('Malformed tar archive')],
+  ])
   expect(await leftOn(stage.client)).toEqual([])
   expect(await stage.snapshotFiles()).toEqual([])
   // A restore that is meant for use (`promote`) throws immediately.
@@ -359,12 +431,16 @@ it('a server without collections can be backed up, but preflight fails if an inc
   expect(manifest.inventory).toEqual({ aliases: { count: 0, digest: expect.any(String) } })
   await stage.configure({ collections: { include: ['docs'] } })
   const { checks } = await stage.driver.preflight(contextFor())
-  expect(checks.filter(({ ok, required }) => required && !ok).map(({ detail }) => detail)).toEqual(['there is no collection docs'])
+  expect(checks.filter(({ ok, required }) => required && !ok).map(({ detail }) => detail)).toEqual([
+    'there is no collection docs',
+  ])
 })
 
 it('does not delete snapshots that Holdfast did not create', async () => {
   const theirs = await stage.client.createSnapshot('docs')
   await writeFile(join(stage.server.dir, 'snapshots/docs/by-hand.snapshot'), 'theirs')
   await stage.point()
-  expect((await stage.client.listSnapshots('docs')).map(({ name }) => name).sort()).toEqual(['by-hand.snapshot', theirs?.name].sort())
+  expect((await stage.client.listSnapshots('docs')).map(({ name }) => name).sort()).toEqual(
+    ['by-hand.snapshot', theirs?.name].sort(),
+  )
 })

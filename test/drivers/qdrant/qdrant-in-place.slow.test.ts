@@ -1,6 +1,6 @@
 /**
- * Tests restoring Qdrant in place, on the stand-in or the server in QDRANT_URL. Collections with aliases are restored by switching the aliases. Other
- * collections are overwritten.
+ * Tests restoring Qdrant in place, on the stand-in or the server in QDRANT_URL. Collections with aliases are restored
+ * by switching the aliases. Other collections are overwritten.
  */
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -14,7 +14,16 @@ import { run } from '../../../src/util/process/run.ts'
 import { failures } from '../../conformance/driver.ts'
 import { startFlakyProxy } from '../../support/flaky-proxy.ts'
 import { type Stage, useStage } from '../../support/qdrant-stage.ts'
-import { aliasesOf, contentsOf, fillPlain, IS_REAL, isRealCluster, leftOn, PREFIX, REAL_KEY } from '../../support/qdrant.ts'
+import {
+  aliasesOf,
+  contentsOf,
+  fillPlain,
+  IS_REAL,
+  isRealCluster,
+  leftOn,
+  PREFIX,
+  REAL_KEY,
+} from '../../support/qdrant.ts'
 
 const [DOCS, IMAGES, LIVE] = [`${PREFIX}docs`, `${PREFIX}images`, `${PREFIX}live`]
 const isCluster = await isRealCluster()
@@ -132,12 +141,16 @@ describe('collections without aliases', () => {
 
 it('verifies and restores doubles whose last digit Qdrant changes, and detects other changes of them', async () => {
   const write = (name: string, p: number) =>
-    client.upsert(name, { wait: true, points: [{ id: 1, vector: [1, 1, 1, 1], payload: { p, list: [{ q: -1.5e-30 }] } }] })
+    client.upsert(name, {
+      wait: true,
+      points: [{ id: 1, vector: [1, 1, 1, 1], payload: { p, list: [{ q: -1.5e-30 }] } }],
+    })
   await write(IMAGES, 2.7e-55)
   await stage.configure({ collections: { include: [IMAGES] } })
   const manifest = await stage.point()
   expect(failures(await stage.verification(manifest))).toEqual([])
-  for (const mode of [undefined, 'upsert'] as const) expect((await restore(manifest, { mode })).warnings).toBeUndefined()
+  for (const mode of [undefined, 'upsert'] as const)
+    expect((await restore(manifest, { mode })).warnings).toBeUndefined()
   const changed = failures(await stage.verification(manifest, (prefix) => write(`${prefix}${IMAGES}`, 2.70001e-55)))
   expect(changed.map(({ name }) => name)).toEqual([`sample of ${IMAGES}`, `content of ${IMAGES}`])
 })
@@ -149,7 +162,9 @@ describe('collections with aliases', () => {
     await alias(LIVE, IMAGES)
     const { limits, swap } = await stage.aside(manifest)
     expect((await swap()).warnings).toBeUndefined()
-    expect(await aliasesOf(client, PREFIX)).toEqual([{ alias_name: LIVE, collection_name: expect.stringMatching(`^${DOCS}_restored_`) }])
+    expect(await aliasesOf(client, PREFIX)).toEqual([
+      { alias_name: LIVE, collection_name: expect.stringMatching(`^${DOCS}_restored_`) },
+    ])
     expect(limits).toEqual([
       `the alias ${LIVE} will point to the restored ${DOCS}, so its clients no longer see the current data of ${IMAGES}`,
     ])
@@ -158,7 +173,8 @@ describe('collections with aliases', () => {
   it('do not get a longer name with each restore', async () => {
     await alias(LIVE, IMAGES)
     await stage.configure({ collections: { include: [LIVE] } })
-    for (const _ of [1, 2]) expect((await restore(await stage.point())).database.split('_restored_')).toEqual([IMAGES, expect.any(String)])
+    for (const _ of [1, 2])
+      expect((await restore(await stage.point())).database.split('_restored_')).toEqual([IMAGES, expect.any(String)])
   })
 
   it('name the alias that --into moves before anything is changed', async () => {
@@ -211,21 +227,28 @@ describe('collections with aliases', () => {
     const { swap } = await stage.aside(manifest)
     await stage.server.fail({ method: 'POST', path: '/collections/aliases', status: 500 })
     await expect(swap()).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE' })
-    expect((await aliasesOf(client, PREFIX)).map(({ collection_name }) => collection_name).sort()).toEqual([DOCS, IMAGES])
+    expect((await aliasesOf(client, PREFIX)).map(({ collection_name }) => collection_name).sort()).toEqual([
+      DOCS,
+      IMAGES,
+    ])
     const swapped = await swap()
     const again = await swap()
     expect(proxy.requests.filter((request) => request.startsWith('POST /collections/aliases'))).toHaveLength(2)
     await proxy.stop()
     expect(again).toEqual(swapped)
     expect(swapped.keptAs).toBe(`${DOCS}, ${IMAGES}`)
-    expect((await aliasesOf(client, PREFIX)).map(({ collection_name }) => collection_name).join(', ')).toBe(swapped.database)
+    expect((await aliasesOf(client, PREFIX)).map(({ collection_name }) => collection_name).join(', ')).toBe(
+      swapped.database,
+    )
   })
 
   it('cause a warning if the source configuration would not back up the new collection', async () => {
     await alias(LIVE, DOCS)
     await stage.configure({ collections: { include: [DOCS] } })
     const swapped = await restore(await stage.point())
-    expect(swapped.warnings).toEqual([{ id: 'settings', message: expect.stringMatching(/docs_restored_.* will not be backed up/) }])
+    expect(swapped.warnings).toEqual([
+      { id: 'settings', message: expect.stringMatching(/docs_restored_.* will not be backed up/) },
+    ])
     // Including the collection by its alias covers the new collection.
     await stage.configure({ collections: { include: [LIVE] } })
     expect((await restore(await stage.point())).warnings).toBeUndefined()
@@ -248,15 +271,23 @@ describe('a portable export', () => {
     const manifest = await stage.initialPoint()
     await client.updateCollection(DOCS, { hnsw_config: { m: 32 } })
     expect((await restore(manifest, { mode: 'upsert', parts: [DOCS] })).warnings).toEqual([
-      { id: 'settings', message: expect.stringContaining('hnsw_config.m is 32 instead of 24. --mode upsert keeps the settings') },
+      {
+        id: 'settings',
+        message: expect.stringContaining('hnsw_config.m is 32 instead of 24. --mode upsert keeps the settings'),
+      },
     ])
   })
 
   it('is not recommended by an error if the recovery point has none', async () => {
     await stage.configure({ export: { enabled: false } })
     const older = { ...(await stage.point()), versions: { qdrant: '1.17.2' } }
-    await expect(stage.aside(older)).rejects.toMatchObject({ code: 'VERSION_UNFIT', next: expect.not.stringContaining('--mode') })
-    await expect(stage.aside(older, { mode: 'upsert' })).rejects.toMatchObject({ next: expect.not.stringContaining('--mode') })
+    await expect(stage.aside(older)).rejects.toMatchObject({
+      code: 'VERSION_UNFIT',
+      next: expect.not.stringContaining('--mode'),
+    })
+    await expect(stage.aside(older, { mode: 'upsert' })).rejects.toMatchObject({
+      next: expect.not.stringContaining('--mode'),
+    })
   })
 
   it('recreates missing collections if the snapshots are from an incompatible version', async () => {
@@ -284,7 +315,8 @@ describe('a portable export', () => {
 })
 
 const readme = await readFile('docs/drivers/qdrant.md', 'utf8')
-const blocks = (language: string) => [...readme.matchAll(new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``, 'g'))].map(([, text]) => text ?? '')
+const blocks = (language: string) =>
+  [...readme.matchAll(new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``, 'g'))].map(([, text]) => text ?? '')
 const [snapshotByHand = '', exportByHand = ''] = blocks('sh')
 
 describe('the README of qdrant', () => {

@@ -1,5 +1,6 @@
 /**
- * Tests killed, stale and repeated attempts, using the Qdrant stand-in. Cleanup must remove the data that they created and no other data.
+ * Tests killed, stale and repeated attempts, using the Qdrant stand-in. Cleanup must remove the data that they created
+ * and no other data.
  */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -27,17 +28,25 @@ afterEach(async () => {
 
 const snapshot = (request: BackupRequest) => stage.driver.snapshots?.create(contextFor(), request)
 const remove = ({ id }: BackupRequest) => stage.driver.snapshots?.remove(contextFor(), id)
-const names = async (collection: string) => (await stage.client.listSnapshots(collection)).map(({ name }) => name).sort()
+const names = async (collection: string) =>
+  (await stage.client.listSnapshots(collection)).map(({ name }) => name).sort()
 const FOREIGN_SNAPSHOT = 'by-hand.snapshot'
-const writeForeignSnapshot = (name = FOREIGN_SNAPSHOT) => writeFile(join(stage.server.dir, 'snapshots/docs', name), 'theirs')
+const writeForeignSnapshot = (name = FOREIGN_SNAPSHOT) =>
+  writeFile(join(stage.server.dir, 'snapshots/docs', name), 'theirs')
 
-/** Kills a worker with SIGKILL while the server holds its snapshot request. Returns a function that lets the server create the snapshot. */
+/**
+ * Kills a worker with SIGKILL while the server holds its snapshot request. Returns a function that lets the server
+ * create the snapshot.
+ */
 async function killWorkerDuringSnapshot({ id }: BackupRequest, collection: string): Promise<() => Promise<void>> {
   proxy = await startFlakyProxy(stage.server.url)
   await stage.configure({}, proxy.endpoint)
   const held = await stage.hold('POST', `/collections/${collection}/snapshots`)
   const args = [join(import.meta.dirname, '../../support/qdrant-snapshot-probe.ts'), proxy.endpoint, id]
-  const worker = await startDaemon({ program: process.execPath, args }, { logFile: join(stage.scratchRoot, 'worker.log') })
+  const worker = await startDaemon(
+    { program: process.execPath, args },
+    { logFile: join(stage.scratchRoot, 'worker.log') },
+  )
   await held.arrived()
   process.kill(worker.pid, 'SIGKILL')
   await worker.exited
@@ -86,7 +95,8 @@ describe('snapshots of a killed worker', () => {
     await stage.client.createSnapshot('images')
     const theirs = await names('images')
     const release = await killWorkerDuringSnapshot(request, 'images')
-    const listings = () => proxy?.requests.filter((one) => one.startsWith('GET /collections/images/snapshots')).length ?? 0
+    const listings = () =>
+      proxy?.requests.filter((one) => one.startsWith('GET /collections/images/snapshots')).length ?? 0
     const before = listings()
     const removing = remove(request)
     await until(() => listings() > before, { timeoutMs: 60_000, label: 'the removal to look for the snapshot' })
@@ -117,7 +127,10 @@ describe('snapshots of a killed worker', () => {
     const request = nextRequest()
     const release = await killWorkerDuringSnapshot(request, 'docs')
     await release()
-    await until(async () => (await names('docs')).length === 1, { timeoutMs: 60_000, label: 'the snapshot of the killed worker' })
+    await until(async () => (await names('docs')).length === 1, {
+      timeoutMs: 60_000,
+      label: 'the snapshot of the killed worker',
+    })
     await writeForeignSnapshot()
     await expect(remove(request)).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',
@@ -132,9 +145,14 @@ describe('snapshots of a killed worker', () => {
     const old = { ...nextRequest(), id: '20200101_000000_scheduled' }
     await snapshot(old)
     const request = nextRequest()
-    const today = { ...request, id: `${new Date().toISOString().slice(0, 19).replace(/[-:]/g, '').replace('T', '_')}_manual` }
+    const today = {
+      ...request,
+      id: `${new Date().toISOString().slice(0, 19).replace(/[-:]/g, '').replace('T', '_')}_manual`,
+    }
     await snapshot(today)
-    expect((await leftOn(stage.client)).filter((name) => name.startsWith('holdfast_'))).toEqual([`holdfast_backup_vectors_${today.id}`])
+    expect((await leftOn(stage.client)).filter((name) => name.startsWith('holdfast_'))).toEqual([
+      `holdfast_backup_vectors_${today.id}`,
+    ])
     await remove(today)
     expect(await leftOn(stage.client)).toEqual([])
   })
@@ -172,7 +190,9 @@ describe('a restore for verification', () => {
     const manifest = await stage.initialPoint()
     const dir = join(stage.scratchRoot, 'verify-1')
     const frozen = withHookBeforeStreamEnd(() => stage.driver.destroy({ dir }))
-    await expect(stage.driver.restore(contextFor(), manifest, frozen, { dir })).rejects.toMatchObject({ code: 'CANCELLED' })
+    await expect(stage.driver.restore(contextFor(), manifest, frozen, { dir })).rejects.toMatchObject({
+      code: 'CANCELLED',
+    })
     expect(await leftOn(stage.client)).toEqual([])
     expect(await stage.snapshotFiles()).toEqual([])
   })
@@ -182,7 +202,9 @@ describe('a restore for verification', () => {
     const dir = join(stage.scratchRoot, 'verify-2')
     await stage.driver.restore(contextFor(), manifest, stage.artifacts(), { dir })
     // Simulate a partial restore: the server has the uploaded snapshot, but not the collection.
-    const [made = ''] = (await leftOn(stage.client)).filter((name) => name.startsWith('holdfast_scratch_') && name.endsWith('_docs'))
+    const [made = ''] = (await leftOn(stage.client)).filter(
+      (name) => name.startsWith('holdfast_scratch_') && name.endsWith('_docs'),
+    )
     await stage.client.deleteCollection(made)
     await writeFile(join(stage.server.dir, 'snapshots', made, 'uploaded.snapshot'), 'uploaded')
     await stage.configure({})
@@ -201,7 +223,10 @@ describe('restoring Qdrant in place', () => {
     const again = await swap()
     expect((await stage.client.retrieve('images', { ids: [700] })).length).toBe(1)
     expect(again.warnings).toEqual([
-      { id: 'restored-differently', message: expect.stringContaining('collection images after the restore: expected points 20') },
+      {
+        id: 'restored-differently',
+        message: expect.stringContaining('collection images after the restore: expected points 20'),
+      },
     ])
     expect(await leftOn(stage.client)).toEqual([])
   })
@@ -223,16 +248,23 @@ describe('restoring Qdrant in place', () => {
   it('does not overwrite data if a stale attempt resumes after another attempt has committed', async () => {
     const manifest = await stage.initialPoint()
     const { swap } = await stage.aside(manifest, { parts: ['images'] })
-    const aside = (await leftOn(stage.client)).find((name) => name.startsWith('holdfast_staging_') && !name.includes('/')) ?? ''
+    const aside =
+      (await leftOn(stage.client)).find((name) => name.startsWith('holdfast_staging_') && !name.includes('/')) ?? ''
     await stage.client.upsert('images', { wait: true, points: [{ id: 800, vector: [1, 2, 3, 4] }] })
     const { artifacts } = stage
     const frozen = withHookBeforeStreamEnd(() => stage.client.deleteCollection(aside))
     stage.artifacts = () => frozen
-    await expect(swap()).rejects.toMatchObject({ code: 'CANCELLED', message: 'another attempt has already restored images' })
+    await expect(swap()).rejects.toMatchObject({
+      code: 'CANCELLED',
+      message: 'another attempt has already restored images',
+    })
     stage.artifacts = artifacts
     const { warnings } = await swap()
     expect(warnings).toEqual([
-      { id: 'restored-differently', message: expect.stringContaining('collection images after the restore: expected points 20') },
+      {
+        id: 'restored-differently',
+        message: expect.stringContaining('collection images after the restore: expected points 20'),
+      },
     ])
     expect((await stage.client.retrieve('images', { ids: [800] })).length).toBe(1)
   })
@@ -266,7 +298,9 @@ describe('restoring Qdrant in place', () => {
   })
 
   it('does not remove a staged collection once an alias points to it', async () => {
-    await stage.client.updateCollectionAliases({ actions: [{ create_alias: { alias_name: 'live', collection_name: 'docs' } }] })
+    await stage.client.updateCollectionAliases({
+      actions: [{ create_alias: { alias_name: 'live', collection_name: 'docs' } }],
+    })
     const manifest = await stage.point()
     const { swap, remove: rollback } = await stage.aside(manifest, { parts: ['docs'] })
     await swap()
@@ -279,7 +313,10 @@ describe('restoring Qdrant in place', () => {
     const other = structuredClone(manifest)
     Object.assign(other.inventory?.['collection docs'] ?? {}, { payloads: '0'.repeat(64) })
     const before = await contentsOf(stage.client)
-    await expect(stage.aside(other)).rejects.toMatchObject({ code: 'VERIFY_FAILED', message: expect.stringContaining('content of docs') })
+    await expect(stage.aside(other)).rejects.toMatchObject({
+      code: 'VERIFY_FAILED',
+      message: expect.stringContaining('content of docs'),
+    })
     expect(await contentsOf(stage.client)).toBe(before)
     expect(await leftOn(stage.client)).toEqual([])
   })
@@ -292,7 +329,12 @@ describe('restoring Qdrant in place', () => {
   it('rejects a missing, outdated or wrong fingerprint', async () => {
     const manifest = await stage.initialPoint()
     const live = stage.driver.inPlace
-    const request = { context: contextFor(), manifest, artifacts: stage.artifacts(), dir: join(stage.scratchRoot, 'refused') }
+    const request = {
+      context: contextFor(),
+      manifest,
+      artifacts: stage.artifacts(),
+      dir: join(stage.scratchRoot, 'refused'),
+    }
     await expect(live?.check(request, '')).rejects.toMatchObject({
       code: 'CONFIRM_MISMATCH',
       details: { fingerprint: expect.stringMatching(/^127\.0\.0\.1:\d+\/\d+\/[0-9a-f]{12}$/) },

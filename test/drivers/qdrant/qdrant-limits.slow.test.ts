@@ -18,17 +18,27 @@ async function fillStrict(limits: object): Promise<void> {
   await stage.client.updateCollection(NAME, { strict_mode_config: { enabled: true, ...limits } })
 }
 
-const READ_LIMITS = { max_query_limit: 7, search_allow_exact: false, max_timeout: 1, unindexed_filtering_retrieve: false }
+const READ_LIMITS = {
+  max_query_limit: 7,
+  search_allow_exact: false,
+  max_timeout: 1,
+  unindexed_filtering_retrieve: false,
+}
 const WRITE_LIMITS = { upsert_max_batchsize: 2, write_rate_limit: 5, max_points_count: 10, max_payload_index_count: 1 }
 
 it('backs up and verifies a collection within its limits on reads, and runs a check whose filter has no index', async () => {
   await fillStrict(READ_LIMITS)
   const manifest = await stage.point()
   expect(manifest.warnings).toEqual([])
-  expect(manifest.inventory).toMatchObject({ [`collection ${NAME}`]: { points: 61 }, [`export of ${NAME}`]: { points: 61 } })
+  expect(manifest.inventory).toMatchObject({
+    [`collection ${NAME}`]: { points: 61 },
+    [`export of ${NAME}`]: { points: 61 },
+  })
   const dir = join(stage.scratchRoot, 'strict')
   const { target } = await stage.driver.restore(contextFor(), manifest, stage.artifacts(), { dir })
-  const checks = [{ name: 'unindexed', collection: NAME, filter: { must: [{ key: 'n', match: { value: 3 } }] }, atMost: 1 }]
+  const checks = [
+    { name: 'unindexed', collection: NAME, filter: { must: [{ key: 'n', match: { value: 3 } }] }, atMost: 1 },
+  ]
   expect(failures(await stage.driver.verify(contextFor(), manifest, target, { depth: 'full', checks }))).toEqual([])
   await stage.driver.destroy({ dir })
 })
@@ -37,7 +47,9 @@ it('loads the export of a collection whose limits were lowered under its data, a
   await fillStrict({ ...READ_LIMITS, ...WRITE_LIMITS })
   const before = await contentsOf(stage.client, [NAME], PREFIX)
   const manifest = await stage.point()
-  expect(await stage.verification(manifest)).toContainEqual(expect.objectContaining({ name: `export of ${NAME}`, ok: true }))
+  expect(await stage.verification(manifest)).toContainEqual(
+    expect.objectContaining({ name: `export of ${NAME}`, ok: true }),
+  )
   // The first restore creates the collection, and the second one finds it.
   await stage.client.deleteCollection(NAME)
   for (let round = 1; round <= 2; round += 1) {
@@ -68,5 +80,7 @@ it('verifies the export of vectors that Qdrant changes at every write, and recor
   const checks = await stage.verification(manifest)
   expect(failures(checks)).toEqual([])
   expect(checks.map(({ name }) => name)).toContain(`export of ${NAME}`)
-  expect(manifest.omissions).toContainEqual(expect.objectContaining({ names: [`exact values of turbo in the export of ${NAME}`] }))
+  expect(manifest.omissions).toContainEqual(
+    expect.objectContaining({ names: [`exact values of turbo in the export of ${NAME}`] }),
+  )
 })

@@ -42,7 +42,11 @@ describe('an API key', () => {
   ])('%s causes a non-retryable error that does not contain the key', async (_, apiKey, said) => {
     await stage.configure({ apiKey })
     const refused = await stage.driver.preflight(contextFor()).catch((error: unknown) => error)
-    expect(refused).toMatchObject({ code: 'SOURCE_UNREACHABLE', retryable: false, message: expect.stringContaining(said) })
+    expect(refused).toMatchObject({
+      code: 'SOURCE_UNREACHABLE',
+      retryable: false,
+      message: expect.stringContaining(said),
+    })
     expect(String(refused)).not.toContain('another key')
     const manifestless = stage.driver.snapshots?.create(contextFor(), nextRequest())
     await expect(manifestless).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE', retryable: false })
@@ -57,7 +61,9 @@ describe('an API key', () => {
     const { target } = await stage.driver.restore(contextFor(), manifest, stage.artifacts(), { dir })
     expect(target.connection).toBe(other.url)
     expect(await leftOn(stage.client)).toEqual([])
-    expect(failures(await stage.driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual([])
+    expect(failures(await stage.driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))).toEqual(
+      [],
+    )
     await stage.driver.destroy({ dir })
     expect(await leftOn(clientOf(other.url, 'of the other'))).toEqual([])
   })
@@ -100,7 +106,10 @@ describe('a server with TLS', () => {
   it('is rejected if its CA is not configured', async () => {
     await stage.configure({}, url)
     const refused = stage.driver.preflight(contextFor())
-    await expect(refused).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE', message: expect.stringMatching(/certificate/) })
+    await expect(refused).rejects.toMatchObject({
+      code: 'SOURCE_UNREACHABLE',
+      message: expect.stringMatching(/certificate/),
+    })
   })
 })
 
@@ -123,9 +132,14 @@ describe('a cluster with several nodes', () => {
 
   it('cannot be backed up while a node is down, and nothing is left on the other nodes', async () => {
     await stage.configure({}, [stage.server.url, `http://127.0.0.1:${await freePort()}`])
-    await expect(stage.driver.preflight(contextFor())).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE', retryable: true })
+    await expect(stage.driver.preflight(contextFor())).rejects.toMatchObject({
+      code: 'SOURCE_UNREACHABLE',
+      retryable: true,
+    })
     const request = nextRequest()
-    await expect(stage.driver.snapshots?.create(contextFor(), request)).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE' })
+    await expect(stage.driver.snapshots?.create(contextFor(), request)).rejects.toMatchObject({
+      code: 'SOURCE_UNREACHABLE',
+    })
     await stage.driver.snapshots?.remove(contextFor(), request.id)
     expect(await leftOn(stage.client)).toEqual([])
   })
@@ -134,7 +148,10 @@ describe('a cluster with several nodes', () => {
     await stage.configure({}, [stage.server.url, stage.server.url.replace('127.0.0.1', 'localhost')])
     const { checks } = await stage.driver.preflight(contextFor())
     expect(checks.filter(({ ok, required }) => required && !ok)).toEqual([
-      expect.objectContaining({ name: 'nodes', detail: 'the source has 2 addresses, for 1 of the 2 nodes of the cluster' }),
+      expect.objectContaining({
+        name: 'nodes',
+        detail: 'the source has 2 addresses, for 1 of the 2 nodes of the cluster',
+      }),
     ])
   })
 
@@ -148,7 +165,11 @@ describe('a cluster with several nodes', () => {
   })
 
   it('passes preflight while one of two replicas is dead', async () => {
-    await stage.client.createCollection('twice', { vectors: { size: 1, distance: 'Dot' }, shard_number: 1, replication_factor: 2 })
+    await stage.client.createCollection('twice', {
+      vectors: { size: 1, distance: 'Dot' },
+      shard_number: 1,
+      replication_factor: 2,
+    })
     const [, second = stage.client] = stage.clients
     const snapshot = await second.createShardSnapshot('twice', 0, { wait: true })
     const form = new FormData()
@@ -175,7 +196,9 @@ describe('a cluster with several nodes', () => {
     await stage.client.deleteShardKey('tenants', { shard_key: 'a' })
     await held.release()
     const manifest = await taking
-    expect(manifest.omissions).toContainEqual(expect.objectContaining({ cause: 'vanished', names: ['the shard key "a" of tenants'] }))
+    expect(manifest.omissions).toContainEqual(
+      expect.objectContaining({ cause: 'vanished', names: ['the shard key "a" of tenants'] }),
+    )
     expect(failures(await stage.verification(manifest))).toEqual([])
   })
 })

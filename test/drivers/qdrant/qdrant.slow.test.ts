@@ -1,4 +1,7 @@
-/** Runs the shared driver tests for Qdrant on a standalone and a clustered stand-in, or on the server in QDRANT_URL if that is set. */
+/**
+ * Runs the shared driver tests for Qdrant on a standalone and a clustered stand-in, or on the server in QDRANT_URL if
+ * that is set.
+ */
 import { mkdtemp, readdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -34,9 +37,12 @@ async function openHarness(nodes: number): Promise<DriverHarness> {
   const client = clients[0] as QdrantClient
   await fillRich(client, NAMES.rich)
   await fillPlain(client, NAMES.plain)
-  await client.updateCollectionAliases({ actions: [{ create_alias: { collection_name: NAMES.rich, alias_name: `${NAMES.rich}-live` } }] })
+  await client.updateCollectionAliases({
+    actions: [{ create_alias: { collection_name: NAMES.rich, alias_name: `${NAMES.rich}-live` } }],
+  })
   const scratchRoot = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
-  // Disable sampling. A sample would cover all of these few points, and the test must show that the digests detect changes.
+  // Disable sampling. A sample would cover all of these few points, and the test must show that the digests detect
+  // changes.
   const wanted = { collections: { include: [NAMES.rich, NAMES.plain] }, compare: { sample: 0 } }
   const made = async () => (await listOwn(client, PREFIX)).filter((name) => name.startsWith('holdfast_'))
   return {
@@ -94,14 +100,19 @@ function tamperingsWith(client: QdrantClient): DriverHarness['tamperings'] {
     },
     {
       name: 'one added point',
-      change: async (target) => void (await client.upsert(inPlain(target), { wait: true, points: [{ id: 99, vector: [1, 2, 3, 4] }] })),
+      change: async (target) =>
+        void (await client.upsert(inPlain(target), { wait: true, points: [{ id: 99, vector: [1, 2, 3, 4] }] })),
       undo: async (target) => void (await client.delete(inPlain(target), { wait: true, points: [99] })),
       red: /^(collection|content of) \w*images/,
     },
     {
       name: 'another index',
       change: async (target) =>
-        void (await client.createPayloadIndex(inPlain(target), { field_name: 'n', field_schema: 'integer', wait: true })),
+        void (await client.createPayloadIndex(inPlain(target), {
+          field_name: 'n',
+          field_schema: 'integer',
+          wait: true,
+        })),
       undo: async (target) => void (await client.deletePayloadIndex(inPlain(target), 'n', { wait: true })),
       red: /^settings of \w*images/,
     },

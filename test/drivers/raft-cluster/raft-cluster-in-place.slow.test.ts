@@ -19,7 +19,8 @@ const artifacts = () => createArtifactSource({ store: repository.store, identity
 type InPlace = NonNullable<Source['inPlace']>
 const liveOf = (more?: object) => source.driver(more).inPlace as InPlace
 const request = () => ({ context: contextFor(), manifest, artifacts: artifacts(), dir: join(source.dir, 'scratch') })
-const kept = async () => (await readdir(join(source.dir, 'cluster'))).filter((name) => name.includes('.pre_restore_')).sort()
+const kept = async () =>
+  (await readdir(join(source.dir, 'cluster'))).filter((name) => name.includes('.pre_restore_')).sort()
 const waitForContentsOnAllNodes = async (contents: string) => {
   for (const node of source.cluster.nodes)
     await until(async () => (await source.contents(node).catch(() => '')) === contents, {
@@ -40,7 +41,8 @@ afterAll(async () => {
   await source?.remove()
   await rm(repository.dir, { recursive: true, force: true })
 })
-// The tests share the cluster and must leave it running. Each test starts with data that differs from the recovery point on every node.
+// The tests share the cluster and must leave it running. Each test starts with data that differs from the recovery
+// point on every node.
 beforeEach(async () => {
   for (const name of await source.leftovers()) await rm(join(source.cluster.dir, name), { recursive: true })
   const leader = await source.leader()
@@ -87,7 +89,11 @@ describe('restoring a Raft cluster in place', () => {
     await symlink('/dev', dataDir)
     const { nodes } = source.config()
     const live = liveOf({ nodes: { ...nodes, 'node-2': { ...nodes['node-2'], dataDir } } })
-    const refusal = { code: 'SOURCE_UNFIT', object: 'node-2', message: expect.stringContaining('not on the same file system') }
+    const refusal = {
+      code: 'SOURCE_UNFIT',
+      object: 'node-2',
+      message: expect.stringContaining('not on the same file system'),
+    }
     await expect(live.check(request(), await live.fingerprint(contextFor()))).rejects.toMatchObject(refusal)
     await expect(live.stage(request())).rejects.toMatchObject(refusal)
   })
@@ -122,7 +128,8 @@ describe('an incomplete commit', { timeout: 240_000 }, () => {
 
   it('is rolled back if the Raft log of a node reappears', async () => {
     const nodes = source.config().nodes
-    // This shell recreates the log directory after the data was moved away, as a node would if it were restarted meanwhile.
+    // This shell recreates the log directory after the data was moved away, as a node would if it were restarted
+    // meanwhile.
     const raft = join(cluster(), 'node-2', 'raft')
     const shell = ['sh', '-c', `sh -c "$0" && case "$0" in *touch*) mkdir -p ${raft}/log;; esac`]
     const spoiled = liveOf({ nodes: { ...nodes, 'node-2': { ...nodes['node-2'], shell } } })
@@ -140,7 +147,13 @@ describe('an incomplete commit', { timeout: 240_000 }, () => {
       ...nodes['node-3'],
       service: {
         stop: nodes['node-3']?.service?.stop,
-        start: ['sh', '-c', `test -e ${join(cluster(), 'node-3', 'raft')} && exec "$@"`, 'sh', ...(nodes['node-3']?.service?.start ?? [])],
+        start: [
+          'sh',
+          '-c',
+          `test -e ${join(cluster(), 'node-3', 'raft')} && exec "$@"`,
+          'sh',
+          ...(nodes['node-3']?.service?.start ?? []),
+        ],
       },
     }
     const spoiled = liveOf({ nodes: { ...nodes, 'node-3': broken } })
@@ -158,13 +171,20 @@ describe('an incomplete commit', { timeout: 240_000 }, () => {
     beforeEach(async () => {
       const [first, second] = source.cluster.nodes
       const stamp = '20260101_000000'
-      await writeFile(join(cluster(), 'node-1.restore-under-way.json'), JSON.stringify({ stagedDir: (staged as StagedData).dir, stamp }))
+      await writeFile(
+        join(cluster(), 'node-1.restore-under-way.json'),
+        JSON.stringify({ stagedDir: (staged as StagedData).dir, stamp }),
+      )
       for (const { id } of source.cluster.nodes)
-        await run({ program: source.config().nodes[`node-${id}`]?.service?.stop[0] ?? '', args: ['stop', join(cluster(), `node-${id}`)] })
+        await run({
+          program: source.config().nodes[`node-${id}`]?.service?.stop[0] ?? '',
+          args: ['stop', join(cluster(), `node-${id}`)],
+        })
       // Simulate a kill after all data of the first node and half the data of the second node were moved.
       await mkdir(`${first?.dir}.pre_restore_${stamp}`)
       await mkdir(`${second?.dir}.pre_restore_${stamp}`)
-      for (const part of ['raft', 'store']) await rename(join(first?.dir ?? '', part), join(`${first?.dir}.pre_restore_${stamp}`, part))
+      for (const part of ['raft', 'store'])
+        await rename(join(first?.dir ?? '', part), join(`${first?.dir}.pre_restore_${stamp}`, part))
       await writeFile(join(`${first?.dir}.pre_restore_${stamp}`, '.moved'), '')
       await rename(join(second?.dir ?? '', 'raft'), join(`${second?.dir}.pre_restore_${stamp}`, 'raft'))
     })
@@ -189,7 +209,10 @@ it('restores a lost cluster on new machines with different addresses, using only
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-loss-'))
   const repository = await openRepository()
   const old = await openClusterSource()
-  const cleanup: (() => Promise<unknown>)[] = [() => rm(dir, { recursive: true }), () => rm(repository.dir, { recursive: true })]
+  const cleanup: (() => Promise<unknown>)[] = [
+    () => rm(dir, { recursive: true }),
+    () => rm(repository.dir, { recursive: true }),
+  ]
   try {
     await fill(old.cluster)
     const contents = await old.contents()
@@ -199,8 +222,9 @@ it('restores a lost cluster on new machines with different addresses, using only
     cleanup.unshift(() => next.remove())
     for (const node of next.cluster.nodes) await rm(node.dir, { recursive: true })
     const log = join(dir, 'provisioned')
-    const live = next.driver({ provision: ['sh', '-c', 'mkdir -p "$2" && echo "$0 $1" >> "$3"', '{node}', '{addr}', '{dataDir}', log] })
-      .inPlace as InPlace
+    const live = next.driver({
+      provision: ['sh', '-c', 'mkdir -p "$2" && echo "$0 $1" >> "$3"', '{node}', '{addr}', '{dataDir}', log],
+    }).inPlace as InPlace
     const confirm = await live.fingerprint(contextFor())
     expect(confirm).toMatch(/:absent$/)
     const artifacts = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })

@@ -16,7 +16,14 @@ import { run } from '../../../src/util/process/run.ts'
 import { until } from '../../../src/util/concurrency/wait.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
 import { planSchedules } from '../../../src/temporal/schedules.ts'
-import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
+import {
+  contextFor,
+  failures,
+  nextRequest,
+  openRepository,
+  type Repository,
+  takePoint,
+} from '../../conformance/driver.ts'
 import { type ClusterSource, fill, nodesFor, openClusterSource, put } from '../../support/raft-cluster.ts'
 
 const CHILD = fileURLToPath(new URL('../../support/raft-cluster-child.ts', import.meta.url))
@@ -26,7 +33,8 @@ let driver: Source
 let scratch: string
 const cold = (): BackupRequest => ({ ...nextRequest(), kind: 'full' })
 const soon = (check: () => Promise<boolean>, label: string) => until(check, { timeoutMs: 90_000, label })
-const inProgress = async () => (await source.cluster.metric('neumann_snapshot_in_progress', await source.leader())) === 1
+const inProgress = async () =>
+  (await source.cluster.metric('neumann_snapshot_in_progress', await source.leader())) === 1
 const admin = (command: string) => source.cluster.admin([command])
 
 const totalEntries = async () => source.cluster.metric('neumann_total_entries', await source.leader())
@@ -42,7 +50,8 @@ afterAll(async () => {
   await rm(repository.dir, { recursive: true, force: true })
   await rm(scratch, { recursive: true, force: true })
 })
-// The tests share the cluster. Each starts with all nodes running, no fault, no pause, and an entry that no snapshot has.
+// The tests share the cluster. Each starts with all nodes running, no fault, no pause, and an entry that no snapshot
+// has.
 beforeEach(async () => {
   const { cluster } = source
   driver = source.driver()
@@ -52,7 +61,10 @@ beforeEach(async () => {
   for (const name of await source.leftovers()) await rm(join(cluster.dir, name), { recursive: true })
   const { index } = await put(leader, 'orders/0', 'value 0')
   for (const node of cluster.nodes)
-    await soon(async () => (await cluster.metric('neumann_raft_last_index', node)) >= index, `node ${node.id} to have entry ${index}`)
+    await soon(
+      async () => (await cluster.metric('neumann_raft_last_index', node)) >= index,
+      `node ${node.id} to have entry ${index}`,
+    )
 })
 
 describe('a hot snapshot', () => {
@@ -73,8 +85,12 @@ describe('a hot snapshot', () => {
   it('fails if the worker sees an empty directory in place of dataDir', async () => {
     const dataDir = join(scratch, 'unmounted')
     for (const name of ['raft/snapshots', 'store']) await mkdir(join(dataDir, name), { recursive: true })
-    const nodes = Object.fromEntries(Object.entries(nodesFor(source.cluster)).map(([name, node]) => [name, { ...node, dataDir }]))
-    await expect(takePoint(source.driver({ nodes }), repository, { ...nextRequest(), kind: 'snapshot' })).rejects.toThrow(dataDir)
+    const nodes = Object.fromEntries(
+      Object.entries(nodesFor(source.cluster)).map(([name, node]) => [name, { ...node, dataDir }]),
+    )
+    await expect(
+      takePoint(source.driver({ nodes }), repository, { ...nextRequest(), kind: 'snapshot' }),
+    ).rejects.toThrow(dataDir)
   })
 
   it('fails with a hint about the disk if the disk is full, and leaves no files', async () => {
@@ -97,11 +113,16 @@ describe('a hot snapshot', () => {
     let attempts = 0
     const context = contextFor(({ phase }) => {
       // The first attempt was refused. The call is synchronous, so the held snapshot ends before the second attempt.
-      if (phase.startsWith('snapshot on') && ++attempts === 2) execFileSync('curl', ['-sSf', '-d', '{}', `${leader.url}/_stand-in/fault`])
+      if (phase.startsWith('snapshot on') && ++attempts === 2)
+        execFileSync('curl', ['-sSf', '-d', '{}', `${leader.url}/_stand-in/fault`])
       return false
     })
     const manifest = await takePoint(driver, repository, nextRequest(), context)
-    expect(manifest.inventory?.['snapshot']).toMatchObject({ index, 'entries at least': entries, 'entries at most': entries })
+    expect(manifest.inventory?.['snapshot']).toMatchObject({
+      index,
+      'entries at least': entries,
+      'entries at most': entries,
+    })
   })
 
   it('is requested again after a conflict, even if the other snapshot has ended before the metrics are read', async () => {
@@ -134,7 +155,9 @@ describe('a hot snapshot', () => {
         throw new Error('nothing may be stored')
       },
     }
-    await expect(driver.backup(context, { ...request, ...(snapshot && { snapshot }) }, sink)).rejects.toMatchObject({ code: 'INTEGRITY' })
+    await expect(driver.backup(context, { ...request, ...(snapshot && { snapshot }) }, sink)).rejects.toMatchObject({
+      code: 'INTEGRITY',
+    })
     await driver.snapshots?.remove(context, request.id)
     expect(await source.leftovers()).toEqual([])
   })
@@ -162,7 +185,10 @@ describe('a cold backup', () => {
     const { target } = await driver.restore(contextFor(), manifest, artifacts, { dir: join(scratch, 'cold') })
     const verification = await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
     expect(failures(verification)).toEqual([])
-    expect(verification.find(({ name }) => name === 'total_entries')).toMatchObject({ expected: `${entries}`, actual: `${entries}` })
+    expect(verification.find(({ name }) => name === 'total_entries')).toMatchObject({
+      expected: `${entries}`,
+      actual: `${entries}`,
+    })
     expect(await readdir(join(target.dir, 'data', 'store'))).toEqual(['kv.db'])
     await driver.destroy({ dir: target.dir })
   })
@@ -172,7 +198,10 @@ describe('a cold backup', () => {
     const manifest = await takePoint(offline, repository, cold())
     const artifacts = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const { target } = await offline.restore(contextFor(), manifest, artifacts, { dir: join(scratch, 'offline') })
-    const asked = { depth: 'full', checks: [{ name: 'orders', query: 'SELECT COUNT(*) FROM orders', equals: '20' }] } as const
+    const asked = {
+      depth: 'full',
+      checks: [{ name: 'orders', query: 'SELECT COUNT(*) FROM orders', equals: '20' }],
+    } as const
     const verification = await offline.verify(contextFor(), manifest, target, asked)
     expect(verification.map(({ name, ok }) => [name, ok])).toEqual([
       ['files', true],
@@ -212,7 +241,9 @@ describe('a cold backup', () => {
   it('warns and does not resume writes if they were already paused', async () => {
     await admin('pause-writes')
     const manifest = await takePoint(driver, repository, cold())
-    expect(manifest.warnings).toEqual([{ id: 'check-failed', message: expect.stringContaining('writes were paused outside Holdfast') }])
+    expect(manifest.warnings).toEqual([
+      { id: 'check-failed', message: expect.stringContaining('writes were paused outside Holdfast') },
+    ])
     expect(await source.paused()).toBe(true)
   })
 })
@@ -279,7 +310,8 @@ it('the README commands extract a recovery point with standard tools, and all ch
   try {
     const manifest = await takePoint(driver, repository, { ...nextRequest(), kind: 'full' })
     await copyFile(repository.identity.file, join(dir, 'identity.txt'))
-    for (const { key, part } of manifest.artifacts) await writeFile(join(dir, `${part}.zst.age`), await readObject(repository.store, key))
+    for (const { key, part } of manifest.artifacts)
+      await writeFile(join(dir, `${part}.zst.age`), await readObject(repository.store, key))
     await mkdir(join(dir, 'restore'))
     await run({ program: 'sh', args: ['-e', '-c', block('sh')], cwd: dir })
     const files = JSON.parse(await readFile(join(dir, 'files.json'), 'utf8')) as { name: string; sha256: string }[]
@@ -301,7 +333,8 @@ it('a cluster of one node passes the preflight, and can be backed up online and 
   await fill(single.cluster)
   const alone = single.driver()
   expect((await alone.preflight(contextFor())).checks.filter(({ ok, required }) => required && !ok)).toEqual([])
-  for (const request of [nextRequest(), cold()]) expect((await takePoint(alone, repository, request)).artifacts).not.toEqual([])
+  for (const request of [nextRequest(), cold()])
+    expect((await takePoint(alone, repository, request)).artifacts).not.toEqual([])
 })
 
 it('accesses files through the configured shell command of each node, such as ssh', async () => {
@@ -311,7 +344,9 @@ it('accesses files through the configured shell command of each node, such as ss
   await writeFile(ssh, `#!/bin/sh\necho "$1" >> ${log}\nshift\nexec sh -c "$*"\n`, { mode: 0o755 })
   const { nodes } = source.config()
   const through = (...shell: string[]) =>
-    source.driver({ nodes: Object.fromEntries(Object.entries(nodes).map(([name, node]) => [name, { ...node, shell }])) })
+    source.driver({
+      nodes: Object.fromEntries(Object.entries(nodes).map(([name, node]) => [name, { ...node, shell }])),
+    })
   const manifest = await takePoint(through(ssh, 'backup@node1'), repository, nextRequest())
   expect(manifest.warnings).toEqual([])
   expect(new Set((await readFile(log, 'utf8')).trim().split('\n'))).toEqual(new Set(['backup@node1']))
@@ -397,9 +432,11 @@ describe('expiring snapshots on the nodes', () => {
     const third = await takePoint(driver, repository, nextRequest())
     const [one = '', two = '', three = ''] = [first, second, third].map(({ consistency }) => consistency.snapshot ?? '')
     expect(await names()).toEqual([one, two, three])
-    const clean = (dryRun = false) => driver.snapshots?.prune?.(contextFor(), { keep: '7d', verified: [first, third], dryRun })
+    const clean = (dryRun = false) =>
+      driver.snapshots?.prune?.(contextFor(), { keep: '7d', verified: [first, third], dryRun })
     expect(await clean()).toEqual({ removed: 0, unverified: 0 })
-    // Set modification times one second apart. With equal times, the directory order would decide which snapshot is the newest.
+    // Set modification times one second apart. With equal times, the directory order would decide which snapshot is the
+    // newest.
     for (const [age, name] of [one, two, three].entries()) await utimes(join(folder, name), age + 1, age + 1)
     expect(await clean(true)).toEqual({ removed: 1, unverified: 1 })
     expect(await names()).toEqual([one, two, three])

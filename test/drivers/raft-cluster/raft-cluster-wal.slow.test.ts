@@ -22,7 +22,14 @@ import { replicateWal } from '../../../src/repository/wal/replicate.ts'
 import { pushWal } from '../../../src/repository/wal/push.ts'
 import { deleteWalFiles } from '../../../src/repository/wal/prune.ts'
 import { createServices } from '../../../workers/services.ts'
-import { contextFor, nextRequest, openRepository, openTestSource, type Repository, takePoint } from '../../conformance/driver.ts'
+import {
+  contextFor,
+  nextRequest,
+  openRepository,
+  openTestSource,
+  type Repository,
+  takePoint,
+} from '../../conformance/driver.ts'
 import { inActivity } from '../../support/activity.ts'
 import { catalogOn, signer, SIGNING, verifier } from '../../support/catalog.ts'
 import { type ClusterSource, fill, openClusterSource, put } from '../../support/raft-cluster.ts'
@@ -50,7 +57,9 @@ beforeAll(async () => {
   root = await mkdtemp(join(tmpdir(), 'holdfast-wal-'))
   archive = join(root, 'archive')
   await mkdir(archive)
-  source = await openClusterSource({ wal: { segment_bytes: 1000, archive_timeout: 1, archive_command: `cp %p ${archive}/%f` } })
+  source = await openClusterSource({
+    wal: { segment_bytes: 1000, archive_timeout: 1, archive_command: `cp %p ${archive}/%f` },
+  })
   await fill(source.cluster)
   driver = source.driver({ wal: { dir: archive } })
   manifest = await takePoint(driver, repository, nextRequest())
@@ -88,10 +97,15 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     })
     await expect(driver.pointInTime?.plan({ lsn: '0/1' }, [manifest])).rejects.toMatchObject({ code: 'INPUT_INVALID' })
     const later = { time: new Date(Date.now() + 3_600_000).toISOString() }
-    await expect(driver.restore(contextFor(), manifest, artifacts(), { dir: scratch(), to: later })).rejects.toMatchObject({
+    await expect(
+      driver.restore(contextFor(), manifest, artifacts(), { dir: scratch(), to: later }),
+    ).rejects.toMatchObject({
       code: 'TARGET_NOT_REACHED',
     })
-    expect(await driver.pointInTime?.window?.()).toMatchObject({ windows: [{ to: { time: expect.any(String) } }], gaps: [] })
+    expect(await driver.pointInTime?.window?.()).toMatchObject({
+      windows: [{ to: { time: expect.any(String) } }],
+      gaps: [],
+    })
     const index = Number(manifest.inventory?.['snapshot']?.['index'])
     const lost = (await readdir(archive)).sort().find((name) => Number(name.slice(0, 20)) > index + 1) ?? ''
     await rm(join(archive, lost))
@@ -129,7 +143,10 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     const shop = { archive: 'shop', store: createMemoryStore(), verifier, identityFile: repository.identity.file }
     const pushing = { ...shop, signer, recipients: [repository.identity.recipient], compressionLevel: 3 }
     for (const name of await readdir(archive)) await pushWal(pushing, join(archive, name))
-    const named = openTestSource(raftDriver, source.config({ wal: { archive: 'shop' } }), { source: 'orders', archive: async () => shop })
+    const named = openTestSource(raftDriver, source.config({ wal: { archive: 'shop' } }), {
+      source: 'orders',
+      archive: async () => shop,
+    })
     return { shop, named, taken: { ...manifest, inventory: { ...manifest.inventory, wal: { archive: 'shop' } } } }
   }
   const namesOf = (held: ArchivedWalFile[]) => held.map(({ name }) => name)
@@ -150,7 +167,10 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     await replicateWal(shop, copy, namesOf(held), {})
     const wiring = { source: 'orders', archive: async () => ({ ...shop, store: copy, replicaRepository: 'dr' }) }
     const named = openTestSource(raftDriver, source.config({ wal: { archive: 'shop' } }), wiring)
-    const restored = await named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: { time: wanted.time } })
+    const restored = await named.restore(contextFor(), taken, artifacts(), {
+      dir: scratch(),
+      to: { time: wanted.time },
+    })
     expect(restored.stoppedAt?.time).toBe(wanted.time)
     expect(restored.notes).toEqual([
       expect.stringMatching(/^the WAL was read from its replica in dr, which ends with entry \d+, archived at /),
@@ -173,11 +193,18 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     const places = async () => [shop, { ...shop, store: copy, replicaRepository: 'dr' }]
     const wiring = { source: 'orders', archive: async () => ({ ...shop, replicas: places }) }
     const named = openTestSource(raftDriver, source.config({ wal: { archive: 'shop' } }), wiring)
-    const { target, warnings } = await named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: { endOfLog: true } })
-    expect(warnings).toEqual([{ id: 'replica-used', message: expect.stringMatching(/\.zst\.age has .*; it was read from dr$/) }])
+    const { target, warnings } = await named.restore(contextFor(), taken, artifacts(), {
+      dir: scratch(),
+      to: { endOfLog: true },
+    })
+    expect(warnings).toEqual([
+      { id: 'replica-used', message: expect.stringMatching(/\.zst\.age has .*; it was read from dr$/) },
+    ])
     await named.destroy({ dir: target.dir })
     await damage(copy)
-    await expect(named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: { endOfLog: true } })).rejects.toMatchObject({
+    await expect(
+      named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: { endOfLog: true } }),
+    ).rejects.toMatchObject({
       code: 'INTEGRITY',
       object: key,
     })
@@ -186,7 +213,9 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
   it('rejects a target after the last entry, even if the segments were uploaded after the target', async () => {
     const between = { time: new Date().toISOString() }
     const { named, taken } = await shipped()
-    await expect(named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: between })).rejects.toMatchObject({
+    await expect(
+      named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: between }),
+    ).rejects.toMatchObject({
       code: 'TARGET_NOT_REACHED',
       message: expect.stringContaining('last written at'),
     })
@@ -211,7 +240,9 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     // Deleting one more segment makes recovery impossible.
     const [needle] = held.filter(({ name }) => !prunable.includes(name))
     await deleteWalFiles(shop, needle ? [needle] : [])
-    await expect(named.pointInTime?.plan({ endOfLog: true }, [taken])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
+    await expect(named.pointInTime?.plan({ endOfLog: true }, [taken])).rejects.toMatchObject({
+      code: 'TARGET_OUT_OF_RANGE',
+    })
   })
 
   it('a backup records the name of the WAL archive in its manifest', async () => {
@@ -224,15 +255,24 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     for (const folder of ['hot', 'dr', 'scratch']) await mkdir(join(dir, folder), { recursive: true })
     const { identity } = repository
     const config = configSchema.parse({
-      repositories: { hot: await initFolderRepository(join(dir, 'hot')), dr: await initFolderRepository(join(dir, 'dr')) },
+      repositories: {
+        hot: await initFolderRepository(join(dir, 'hot')),
+        dr: await initFolderRepository(join(dir, 'dr')),
+      },
       encryption: { recipients: [identity.recipient], identityFile: identity.file, check: false },
       signing: { keyId: SIGNING.keyId, publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
       archives: { shop: { repository: 'hot' } },
-      sources: { orders: { ...source.config({ wal: { archive: 'shop' } }), replicas: ['dr'], scratchDir: join(dir, 'scratch') } },
+      sources: {
+        orders: { ...source.config({ wal: { archive: 'shop' } }), replicas: ['dr'], scratchDir: join(dir, 'scratch') },
+      },
     })
     const hot = await createFolderStore(join(dir, 'hot'))
-    for (const { key } of manifest.artifacts) await hot.put(key, await readObject(repository.store, key), { ifAbsent: true })
-    await catalogOn(hot).publishManifest({ ...manifest, inventory: { ...manifest.inventory, wal: { archive: 'shop' } } })
+    for (const { key } of manifest.artifacts)
+      await hot.put(key, await readObject(repository.store, key), { ifAbsent: true })
+    await catalogOn(hot).publishManifest({
+      ...manifest,
+      inventory: { ...manifest.inventory, wal: { archive: 'shop' } },
+    })
     const { time } = wanted
     const shop = {
       archive: 'shop',
@@ -247,15 +287,25 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     const services = createServices(config, {} as never)
     const copies = createReplicationActivities(services)
     await inActivity(() => copies.replicatePoint({ source: 'orders', to: 'dr', id: manifest.id }))
-    expect(await inActivity(() => copies.replicateWalArchives({ source: 'orders', to: 'dr' }))).toMatchObject([{ archive: 'shop' }])
+    expect(await inActivity(() => copies.replicateWalArchives({ source: 'orders', to: 'dr' }))).toMatchObject([
+      { archive: 'shop' },
+    ])
     await rename(join(dir, 'hot'), join(dir, 'hot-gone'))
 
     // Create new services, like a worker that starts after the primary repository was lost.
     const later = createServices(config, {} as never)
     const recover = async (target: PitrTarget) => {
-      const { id, repository, timeline } = await inActivity(() => createPitrActivities(later).planRecovery({ source: 'orders', target }))
+      const { id, repository, timeline } = await inActivity(() =>
+        createPitrActivities(later).planRecovery({ source: 'orders', target }),
+      )
       const replay = { target, timeline, promote: true, tables: [] }
-      const input = { source: 'orders', id, repository, destination: { kind: 'new-instance' }, instance: 'pitr-copy' } as const
+      const input = {
+        source: 'orders',
+        id,
+        repository,
+        destination: { kind: 'new-instance' },
+        instance: 'pitr-copy',
+      } as const
       return inActivity(() => createRestoreActivities(later).stageRestore({ ...input, replay }))
     }
     const report = await recover({ time })
@@ -271,7 +321,9 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     // The replica may end before the original WAL does, so recovery to the latest entry causes a warning.
     const end = await recover({ endOfLog: true })
     expect(end.notes).toBeUndefined()
-    expect(end.warnings).toEqual([{ id: 'replica-used', message: expect.stringContaining('read from its replica in dr') }])
+    expect(end.warnings).toEqual([
+      { id: 'replica-used', message: expect.stringContaining('read from its replica in dr') },
+    ])
     await driver.destroy({ dir: instanceDir })
     const after = new Date(Date.now() + 600_000).toISOString()
     await expect(recover({ time: after })).rejects.toMatchObject({ code: 'TARGET_NOT_REACHED' })
@@ -281,7 +333,13 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
   it('restores the live cluster in place only after a new archive is configured for later WAL', async () => {
     const live = driver.inPlace as InPlace
     const confirm = await live.fingerprint(contextFor())
-    const request = { context: contextFor(), manifest, artifacts: artifacts(), dir: scratch(), options: { time: wanted.time } }
+    const request = {
+      context: contextFor(),
+      manifest,
+      artifacts: artifacts(),
+      dir: scratch(),
+      options: { time: wanted.time },
+    }
     await expect(live.check(request, confirm)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: archive })
     const next = `${archive}-2`
     await mkdir(next)
@@ -297,15 +355,20 @@ describe('point-in-time recovery', { timeout: 240_000 }, () => {
     await over.commit(request, confirm, (await over.stage(request)).staged)
     for (const node of source.cluster.nodes) expect(await source.contents(node)).toBe(wanted.contents)
     await put(await source.leader(), 'orders/1', 'life goes on')
-    await until(async () => (await readdir(next)).length > 0, { timeoutMs: 30_000, label: 'the new archive to get segments' })
+    await until(async () => (await readdir(next)).length > 0, {
+      timeoutMs: 30_000,
+      label: 'the new archive to get segments',
+    })
     expect((await readdir(archive)).sort()).toEqual(held)
 
-    // New recovery points belong to the new archive. A backup that is still configured with the old archive has a warning and cannot be
-    // used for point-in-time recovery.
+    // New recovery points belong to the new archive. A backup that is still configured with the old archive has a
+    // warning and cannot be used for point-in-time recovery.
     expect((await takePoint(moved, repository, nextRequest())).inventory?.['wal']).toEqual({ archive: next })
     const mixed = await takePoint(driver, repository, nextRequest())
     expect(mixed.warnings).toEqual([{ id: 'wal-missing', message: expect.stringContaining('Configure a new archive') }])
-    await expect(driver.pointInTime?.plan({ endOfLog: true }, [mixed])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
+    await expect(driver.pointInTime?.plan({ endOfLog: true }, [mixed])).rejects.toMatchObject({
+      code: 'TARGET_OUT_OF_RANGE',
+    })
   })
 })
 

@@ -7,13 +7,17 @@ import { describeDriver, type DriverHarness } from '../../conformance/driver.ts'
 import { fill, openClusterSource } from '../../support/raft-cluster.ts'
 
 const snapshotsOf = ({ dir }: RestoredInstance) => join(restoredDataDir(dir), 'raft', 'snapshots')
-const newestOf = async (target: RestoredInstance) => join(snapshotsOf(target), (await readdir(snapshotsOf(target))).sort().at(-1) ?? '')
+const newestOf = async (target: RestoredInstance) =>
+  join(snapshotsOf(target), (await readdir(snapshotsOf(target))).sort().at(-1) ?? '')
 
 /** Changes one letter of a value in the newest snapshot. A second call reverts the change. */
 async function flip(target: RestoredInstance): Promise<void> {
   const file = await newestOf(target)
   const text = await readFile(file, 'utf8')
-  await writeFile(file, text.includes('value 7') ? text.replace('value 7', 'valve 7') : text.replace('valve 7', 'value 7'))
+  await writeFile(
+    file,
+    text.includes('value 7') ? text.replace('value 7', 'valve 7') : text.replace('valve 7', 'value 7'),
+  )
 }
 
 async function openHarness(): Promise<DriverHarness> {
@@ -42,7 +46,10 @@ async function openHarness(): Promise<DriverHarness> {
     leaks: async ({ dir }) => {
       const config = await readFile(join(scratchNodeDir(dir), 'etc', 'config.toml'), 'utf8')
       const others = source.cluster.nodes.filter(({ url }) => config.includes(new URL(url).host))
-      return [...others.map(({ url }) => `it knows ${url}`), ...(config.includes('archive_command') ? ['it archives'] : [])]
+      return [
+        ...others.map(({ url }) => `it knows ${url}`),
+        ...(config.includes('archive_command') ? ['it archives'] : []),
+      ]
     },
     tamperings: [
       { name: 'a changed value', change: flip, undo: flip, red: /^(checksum|verify-checksums)$/ },

@@ -70,8 +70,14 @@ async function openHarness(): Promise<DriverHarness> {
       },
       {
         name: 'an edge the other way round',
-        change: changed('social', 'MATCH (a:Person {id: 7})-[e:KNOWS]->(b) DELETE e CREATE (b)-[:KNOWS {since: 7}]->(a)'),
-        undo: changed('social', 'MATCH (a:Person {id: 7})<-[e:KNOWS {since: 7}]-(b) DELETE e CREATE (a)-[:KNOWS {since: 7}]->(b)'),
+        change: changed(
+          'social',
+          'MATCH (a:Person {id: 7})-[e:KNOWS]->(b) DELETE e CREATE (b)-[:KNOWS {since: 7}]->(a)',
+        ),
+        undo: changed(
+          'social',
+          'MATCH (a:Person {id: 7})<-[e:KNOWS {since: 7}]-(b) DELETE e CREATE (a)-[:KNOWS {since: 7}]->(b)',
+        ),
         red: /^graph social$/,
       },
       {
@@ -185,14 +191,19 @@ describe.skipIf(!isInstalled)('FalkorDB', () => {
     })
 
     it('can be restored individually to a new instance', async () => {
-      const { target } = await driver.restore(contextFor(), manifest, artifacts(), { ...place({ parts: ['social'] }), promote: true })
+      const { target } = await driver.restore(contextFor(), manifest, artifacts(), {
+        ...place({ parts: ['social'] }),
+        promote: true,
+      })
       expect(await ask(target.connection, 'GRAPH.LIST')).toEqual(['social'])
       await driver.destroy(place())
     })
 
     it('can be backed up with only the ACL permissions that the README lists', async () => {
       const readme = await readFile('docs/drivers/redis.md', 'utf8')
-      const rights = [...readme.matchAll(/ACL SETUSER holdfast ([^`\n]*)/g)].flatMap(([, words]) => words?.split(' ') ?? [])
+      const rights = [...readme.matchAll(/ACL SETUSER holdfast ([^`\n]*)/g)].flatMap(
+        ([, words]) => words?.split(' ') ?? [],
+      )
       await ask(server.url, 'ACL', 'SETUSER', 'holdfast', ...rights)
       const limited = redisDriver(falkorConfig(server.url, scratchDir, { username: 'holdfast', password: 'password' }))
       const point = await takePoint(limited, repository, nextRequest())
@@ -210,8 +221,13 @@ describe.skipIf(!isInstalled)('FalkorDB', () => {
 
     it('are not checked with a redis-check-rdb that is older than the server', async () => {
       const { checkRdb: old } = REDIS_PROGRAMS()
-      const older = redisDriver(falkorConfig(server.url, scratchDir, { programs: { ...FALKOR_PROGRAMS(), checkRdb: old } }))
-      await expect(older.preflight(contextFor())).rejects.toMatchObject({ code: 'VERSION_UNFIT', object: 'redis-check-rdb' })
+      const older = redisDriver(
+        falkorConfig(server.url, scratchDir, { programs: { ...FALKOR_PROGRAMS(), checkRdb: old } }),
+      )
+      await expect(older.preflight(contextFor())).rejects.toMatchObject({
+        code: 'VERSION_UNFIT',
+        object: 'redis-check-rdb',
+      })
       await ask(server.url, 'SAVE')
       await expect(checkRdb(old, join(server.dir, 'dump.rdb'))).rejects.toMatchObject({ code: 'VERSION_UNFIT' })
     })

@@ -13,7 +13,14 @@ import { checkRdb } from '../../../src/drivers/redis/rdb.ts'
 import { withServer } from '../../../src/drivers/redis/client.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
 import { until } from '../../../src/util/concurrency/wait.ts'
-import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
+import {
+  contextFor,
+  failures,
+  nextRequest,
+  openRepository,
+  type Repository,
+  takePoint,
+} from '../../conformance/driver.ts'
 import { bindInPlace } from '../../support/bound-in-place.ts'
 import { ask, fillRedis, leftIn, REDIS_PROGRAMS, redisConfig, redisDriver, withRedis } from '../../support/redis.ts'
 
@@ -71,7 +78,9 @@ describe('redis', () => {
       })
       await slowly()
       // In one pipeline, so that the rewrite cannot end between the two commands.
-      const replies = await withRedis(server.url, (client) => client.pipeline().bgrewriteaof().info('persistence').exec())
+      const replies = await withRedis(server.url, (client) =>
+        client.pipeline().bgrewriteaof().info('persistence').exec(),
+      )
       expect(replies?.[1]?.[1]).toContain('aof_rewrite_in_progress:1')
       await ask(server.url, 'SET', 'after', 'the rewrite began')
       const driver = fromFolder()
@@ -98,13 +107,19 @@ describe('redis', () => {
       await expect(take(driver)).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
       await writeFile(join(dir, 'dump.rdb'), 'old')
       await utimes(join(dir, 'dump.rdb'), 1, 1)
-      await expect(take(driver)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('1970') })
+      await expect(take(driver)).rejects.toMatchObject({
+        code: 'SOURCE_UNFIT',
+        message: expect.stringContaining('1970'),
+      })
     })
 
     it('reports that the server could not save', async () => {
       const driver = fromFolder()
       await rm(join(dir, 'data'), { recursive: true })
-      await expect(take(driver)).rejects.toMatchObject({ code: 'PROCESS_FAILED', message: expect.stringContaining('could not save') })
+      await expect(take(driver)).rejects.toMatchObject({
+        code: 'PROCESS_FAILED',
+        message: expect.stringContaining('could not save'),
+      })
     })
   })
 
@@ -117,7 +132,10 @@ describe('redis', () => {
     await ask(server.url, 'SET', 'soon', 'gone', 'PX', '1500')
     const driver = over()
     const manifest = await take(driver)
-    await until(async () => (await ask(server.url, 'EXISTS', 'soon')) === 0, { timeoutMs: 60_000, label: 'the key to end' })
+    await until(async () => (await ask(server.url, 'EXISTS', 'soon')) === 0, {
+      timeoutMs: 60_000,
+      label: 'the key to end',
+    })
     expect(manifest.inventory?.['db 0']).toMatchObject({ expires: 2 })
     expect(await restoreAndVerify(driver, manifest)).toEqual([])
   })
@@ -143,7 +161,9 @@ describe('redis', () => {
     await withServer({ host: '127.0.0.1', port: server.port }, async (client) => {
       const seen = await readCounters(client)
       const inventory = { 'db 0': { keys: (seen.keyspace['0']?.keys ?? 0) - 1 }, 'db 3': { keys: 1 } }
-      await expect(requireRdbMatchesServer(client, { before: seen, after: seen, inventory })).rejects.toMatchObject({ code: 'INTEGRITY' })
+      await expect(requireRdbMatchesServer(client, { before: seen, after: seen, inventory })).rejects.toMatchObject({
+        code: 'INTEGRITY',
+      })
       await requireRdbMatchesServer(client, { before: { ...seen, changes: seen.changes - 1 }, after: seen, inventory })
     })
   })
@@ -168,7 +188,10 @@ describe('redis', () => {
     await fillRedis(server.url)
     const driver = over()
     const manifest = await take(driver)
-    const other = { ...manifest, inventory: { ...manifest.inventory, content: { digest: 'of another algorithm', engine: '6.9.9' } } }
+    const other = {
+      ...manifest,
+      inventory: { ...manifest.inventory, content: { digest: 'of another algorithm', engine: '6.9.9' } },
+    }
     expect(await restoreAndVerify(driver, other)).toEqual([])
   })
 
@@ -264,13 +287,23 @@ describe('redis', () => {
 
   it('works with the ACL permissions listed in the README, and names a missing permission', async () => {
     await fillRedis(server.url)
-    const rights = /^ACL SETUSER holdfast (.*)$/m.exec(await readFile('docs/drivers/redis.md', 'utf8'))?.[1]?.split(' ') ?? []
-    await ask(server.url, 'ACL', 'SETUSER', 'holdfast', ...rights.map((right) => (right.startsWith('>') ? '>sesame' : right)))
+    const rights =
+      /^ACL SETUSER holdfast (.*)$/m.exec(await readFile('docs/drivers/redis.md', 'utf8'))?.[1]?.split(' ') ?? []
+    await ask(
+      server.url,
+      'ACL',
+      'SETUSER',
+      'holdfast',
+      ...rights.map((right) => (right.startsWith('>') ? '>sesame' : right)),
+    )
     const driver = over({ username: 'holdfast', password: 'sesame' })
     expect((await driver.preflight(contextFor())).checks.filter(({ ok }) => !ok)).toEqual([])
     expect(await restoreAndVerify(driver, await take(driver))).toEqual([])
     await ask(server.url, 'ACL', 'SETUSER', 'holdfast', '-acl|list', '-info')
-    await expect(driver.preflight(contextFor())).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('info') })
+    await expect(driver.preflight(contextFor())).rejects.toMatchObject({
+      code: 'SOURCE_UNFIT',
+      message: expect.stringContaining('info'),
+    })
   })
 
   it('backs up ACL users with password hashes and restores them on request', async () => {
@@ -284,7 +317,9 @@ describe('redis', () => {
     await live.check(manifest, confirm, options)
     const swapped = await live.commit(manifest, confirm, (await live.stage(manifest, options)).staged, { options })
     expect(swapped?.notes?.join()).toContain('default, reader')
-    expect(String(await ask(server.url, 'ACL', 'LIST'))).toMatch(/user reader on .*#[0-9a-f]{64} ~read:\* .*\+@read \(~more:\* .*\+get\)/)
+    expect(String(await ask(server.url, 'ACL', 'LIST'))).toMatch(
+      /user reader on .*#[0-9a-f]{64} ~read:\* .*\+@read \(~more:\* .*\+get\)/,
+    )
     await withRedis(`redis://reader:offen%20sesam@127.0.0.1:${server.port}`, async (client) => {
       expect(await client.get('more:1')).toBeNull()
       await expect(client.get('other')).rejects.toThrow(/NOPERM/)
@@ -294,13 +329,17 @@ describe('redis', () => {
   it('preflight rejects a disconnected replica, outdated programs and cluster mode', async () => {
     await ask(server.url, 'REPLICAOF', '127.0.0.1', '1')
     const red = async (driver: Source) =>
-      (await driver.preflight(contextFor())).checks.filter(({ ok, required }) => required && !ok).map(({ name }) => name)
+      (await driver.preflight(contextFor())).checks
+        .filter(({ ok, required }) => required && !ok)
+        .map(({ name }) => name)
     expect(await red(over())).toEqual(['replica'])
     await ask(server.url, 'REPLICAOF', 'NO', 'ONE')
     const script = join(dir, 'old')
     await writeFile(script, '#!/bin/sh\necho "redis-check-rdb 6.2.1"\n')
     await chmod(script, 0o755)
-    await expect(over({ programs: { checkRdb: script } }).preflight(contextFor())).rejects.toMatchObject({ code: 'VERSION_UNFIT' })
+    await expect(over({ programs: { checkRdb: script } }).preflight(contextFor())).rejects.toMatchObject({
+      code: 'VERSION_UNFIT',
+    })
     await server.stop()
     server = await startRedis({ args: ['--cluster-enabled', 'yes', '--cluster-port', String(await freePort())] })
     expect(await red(over())).toEqual(['cluster'])

@@ -22,7 +22,8 @@ describe('restoring Redis in place', () => {
   let driver: Source
   let manifest: Manifest
   let before: string
-  const start = (dir: string) => startRedis({ dir, appendonly: true, password: 'sesame', args: ['--repl-diskless-sync-delay', '0'] })
+  const start = (dir: string) =>
+    startRedis({ dir, appendonly: true, password: 'sesame', args: ['--repl-diskless-sync-delay', '0'] })
   // All tests use one recovery point. Each test restores it over a new server.
   beforeAll(async () => {
     repository = await openRepository()
@@ -52,13 +53,14 @@ describe('restoring Redis in place', () => {
   const restoreDir = () => join(scratchDir, 'restore-1')
   const live = (source = driver) => bindInPlace(source, repository, restoreDir())
   const stage = async () => (await live().stage(manifest)).staged
-  const commit = (confirm: string, staged: unknown, context?: DriverContext) => live().commit(manifest, confirm, staged, { context })
+  const commit = (confirm: string, staged: unknown, context?: DriverContext) =>
+    live().commit(manifest, confirm, staged, { context })
   const replication = async () => String(await ask(server.url, 'INFO', 'replication'))
   const setting = async (name: string) => ((await ask(server.url, 'CONFIG', 'GET', name)) as string[])[1]
   const running = async () => (await processesIn(scratchDir)).filter(({ cwd }) => cwd !== join(scratchDir, 'server'))
   /**
-   * Returns a context that runs `script` synchronously when the comparison starts. In the script, `cli` runs redis-cli against the live
-   * server.
+   * Returns a context that runs `script` synchronously when the comparison starts. In the script, `cli` runs redis-cli
+   * against the live server.
    */
   const atCompare = (script: string) => {
     const output: string[] = []
@@ -74,7 +76,11 @@ describe('restoring Redis in place', () => {
   it("lets the live server's user reach the temporary server at `address`, but only with the password", async () => {
     await live(redisDriver(redisConfig(server.url, scratchDir, { address: '127.0.0.2' }))).stage(manifest)
     const { port, password } = (await openLinkFile(restoreDir()).read()) ?? {}
-    const command = { program: REDIS_PROGRAMS().cli, args: ['-h', '127.0.0.2', '-p', String(port), 'PING'], user: 'daemon' }
+    const command = {
+      program: REDIS_PROGRAMS().cli,
+      args: ['-h', '127.0.0.2', '-p', String(port), 'PING'],
+      user: 'daemon',
+    }
     expect((await run(command)).stdout).toContain('NOAUTH')
     expect((await run({ ...command, env: { REDISCLI_AUTH: password } })).stdout).toBe('PONG\n')
   })
@@ -158,7 +164,10 @@ describe('restoring Redis in place', () => {
     const staged = await stage()
     const wrong = {
       ...manifest,
-      inventory: { ...manifest.inventory, content: { digest: '0'.repeat(40), engine: manifest.versions['redis'] ?? '' } },
+      inventory: {
+        ...manifest.inventory,
+        content: { digest: '0'.repeat(40), engine: manifest.versions['redis'] ?? '' },
+      },
     }
     await expect(live().commit(wrong, confirm, staged)).rejects.toMatchObject({ code: 'VERIFY_FAILED' })
     await live().rollback(manifest)
@@ -176,7 +185,9 @@ describe('restoring Redis in place', () => {
     expect(swapped?.warnings).toEqual([
       {
         id: 'not-checked',
-        message: expect.stringContaining(`holds recovery point ${manifest.id} and accepts writes, but could not be compared`),
+        message: expect.stringContaining(
+          `holds recovery point ${manifest.id} and accepts writes, but could not be compared`,
+        ),
       },
     ])
     expect(await contentsOf(server.url)).toBe(before)

@@ -19,7 +19,11 @@ const REFUSES_WRITES = {
 
 describe.each((['redis-server', 'valkey-8'] as const).filter(lookUpProgram))('%s that cannot save', (program) => {
   const folder = dirname(realpathSync(findProgram(program)))
-  const valkey = { server: join(folder, 'valkey-server'), cli: join(folder, 'valkey-cli'), checkRdb: join(folder, 'valkey-check-rdb') }
+  const valkey = {
+    server: join(folder, 'valkey-server'),
+    cli: join(folder, 'valkey-cli'),
+    checkRdb: join(folder, 'valkey-check-rdb'),
+  }
   let dir: string
   let server: RedisServer
   let repository: Repository

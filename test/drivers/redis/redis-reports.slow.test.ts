@@ -13,7 +13,14 @@ import { readCounters, requireRdbMatchesServer } from '../../../src/drivers/redi
 import { withServer } from '../../../src/drivers/redis/client.ts'
 import type { Source } from '../../../src/drivers/source.ts'
 import { type ArtifactSource, createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
-import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
+import {
+  contextFor,
+  failures,
+  nextRequest,
+  openRepository,
+  type Repository,
+  takePoint,
+} from '../../conformance/driver.ts'
 import { bindInPlace } from '../../support/bound-in-place.ts'
 import { falkorConfig } from '../../support/falkordb.ts'
 import { ask, redisConfig, redisDriver } from '../../support/redis.ts'
@@ -34,7 +41,9 @@ afterAll(async () => {
 const backUp = (driver: Source) => takePoint(driver, repository, nextRequest())
 async function verify(driver: Source, manifest: Manifest, checks: UserDefinedCheck[] = [], artifacts = stored) {
   const { target } = await driver.restore(contextFor(), manifest, stored, { dir: join(dir, 'verify') })
-  return driver.verify(contextFor(), manifest, target, { depth: 'full', checks, artifacts }).finally(() => driver.destroy(target))
+  return driver
+    .verify(contextFor(), manifest, target, { depth: 'full', checks, artifacts })
+    .finally(() => driver.destroy(target))
 }
 
 describe('Redis', () => {
@@ -58,11 +67,16 @@ describe('Redis', () => {
     const manifest = await backUp(driver)
     await expect.poll(() => ask(server.url, 'EXISTS', 'a')).toBe(0)
     const note = expect.stringMatching(/^1 of the 3 keys have expired since the backup/)
-    const { target, notes } = await driver.restore(contextFor(), manifest, stored, { dir: join(dir, 'new'), promote: true })
+    const { target, notes } = await driver.restore(contextFor(), manifest, stored, {
+      dir: join(dir, 'new'),
+      promote: true,
+    })
     await driver.destroy(target)
     expect(notes).toEqual([note])
     const live = bindInPlace(driver, repository, join(dir, 'swap'))
-    expect((await live.commit(manifest, await live.fingerprint(), (await live.stage(manifest)).staged)).notes).toContainEqual(note)
+    expect(
+      (await live.commit(manifest, await live.fingerprint(), (await live.stage(manifest)).staged)).notes,
+    ).toContainEqual(note)
   })
 
   it('lists cached scripts as an omission', async () => {
@@ -77,11 +91,19 @@ describe('Redis', () => {
     ['functions', { 'db 0': { keys: 3 }, functions: { libraries: 0 } }, /2 function libraries/],
   ])('rejects an RDB file that lacks %s', async (_, inventory, message) => {
     for (const name of ['one', 'two'])
-      await ask(server.url, 'FUNCTION', 'LOAD', 'REPLACE', `#!lua name=${name}\nredis.register_function('${name}', function() end)`)
+      await ask(
+        server.url,
+        'FUNCTION',
+        'LOAD',
+        'REPLACE',
+        `#!lua name=${name}\nredis.register_function('${name}', function() end)`,
+      )
     await withServer({ host: '127.0.0.1', port: server.port }, async (client) => {
       const before = await readCounters(client)
       await client.set('a', 'written meanwhile')
-      await expect(requireRdbMatchesServer(client, { before, after: await readCounters(client), inventory })).rejects.toThrow(message)
+      await expect(
+        requireRdbMatchesServer(client, { before, after: await readCounters(client), inventory }),
+      ).rejects.toThrow(message)
     })
   })
 
@@ -97,7 +119,8 @@ describe.skipIf(!lookUpProgram('falkordb-redis-server'))('FalkorDB', () => {
   let manifest: Manifest
   beforeAll(async () => {
     const server = await startFalkorDB({ args })
-    for (const name of ['social', 'session']) await ask(server.url, 'GRAPH.QUERY', name, "CREATE (:Person {name: 'Ann'})-[:KNOWS]->()")
+    for (const name of ['social', 'session'])
+      await ask(server.url, 'GRAPH.QUERY', name, "CREATE (:Person {name: 'Ann'})-[:KNOWS]->()")
     await ask(server.url, 'GRAPH.QUERY', 'empty', 'RETURN 1')
     await ask(server.url, 'EXPIRE', 'session', '86400')
     driver = redisDriver(falkorConfig(server.url, dir))

@@ -16,7 +16,9 @@ it('logs in with restore.connection only if the driver is opened for a restore',
     repositories: { hot: { type: 'folder', path: server.dir } },
     encryption: { recipients: ['age1x'] },
     signing: { keyId: 'k', publicKeys: { k: 'k' } },
-    sources: { cache: { driver: 'redis', repository: 'hot', url: server.url, username: 'reader', password: 'weak', restore } },
+    sources: {
+      cache: { driver: 'redis', repository: 'hot', url: server.url, username: 'reader', password: 'weak', restore },
+    },
   }
   const services = openServices(parseConfig(JSON.stringify(config), 'holdfast.yaml'))
   const [forBackup, forRestore] = [await services.driver('cache'), await services.driver('cache', undefined, {})]

@@ -23,7 +23,8 @@ import { ask, contentsOf, fillRedis, REDIS_PROGRAMS, redisConfig, redisDriver } 
 describeDriver('redis', () => openHarness({ start: startRedis, programs: REDIS_PROGRAMS() }))
 
 const readme = await readFile('docs/drivers/redis.md', 'utf8')
-const blocks = (language: string) => [...readme.matchAll(new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``, 'g'))].map(([, text]) => text ?? '')
+const blocks = (language: string) =>
+  [...readme.matchAll(new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``, 'g'))].map(([, text]) => text ?? '')
 const [byHand = '', graphByHand = ''] = blocks('sh')
 
 describe('the README of redis', () => {
@@ -91,16 +92,24 @@ describe('the README of redis', () => {
     expect(await contentsOf(server.url)).toBe(before)
   })
 
-  it.skipIf(lookUpProgram('falkordb-redis-server') === undefined)('has commands that restore a graph with redis-cli', async () => {
-    server = await startFalkorDB({ dir: join(dir, 'data'), args: ['--repl-diskless-sync-delay', '0'] })
-    await fillGraphs(server.url)
-    const before = await graphContents(server.url, 'social')
-    const manifest = await takePoint(redisDriver(falkorConfig(server.url, dir)), repository, nextRequest())
-    await fetchTo(manifest, 'graphs/0/social', 'social.zst.age')
-    await ask(server.url, 'GRAPH.DELETE', 'social')
-    await shell(graphByHand, { PORT: String(server.port), PATH: `${join(REDIS_PROGRAMS().cli, '..')}:${process.env['PATH']}` })
-    await expect.poll(() => graphContents((server as RedisServer).url, 'social'), { timeout: 90_000, interval: 250 }).toBe(before)
-  })
+  it.skipIf(lookUpProgram('falkordb-redis-server') === undefined)(
+    'has commands that restore a graph with redis-cli',
+    async () => {
+      server = await startFalkorDB({ dir: join(dir, 'data'), args: ['--repl-diskless-sync-delay', '0'] })
+      await fillGraphs(server.url)
+      const before = await graphContents(server.url, 'social')
+      const manifest = await takePoint(redisDriver(falkorConfig(server.url, dir)), repository, nextRequest())
+      await fetchTo(manifest, 'graphs/0/social', 'social.zst.age')
+      await ask(server.url, 'GRAPH.DELETE', 'social')
+      await shell(graphByHand, {
+        PORT: String(server.port),
+        PATH: `${join(REDIS_PROGRAMS().cli, '..')}:${process.env['PATH']}`,
+      })
+      await expect
+        .poll(() => graphContents((server as RedisServer).url, 'social'), { timeout: 90_000, interval: 250 })
+        .toBe(before)
+    },
+  )
 })
 
 async function startSentinel(dir: string, master: number): Promise<Server & { url: string }> {
@@ -149,7 +158,8 @@ describe('a Redis server monitored by Sentinel', () => {
   }
 
   it('records when a replica last heard from its master', async () => {
-    const take = (server: RedisServer) => takePoint(redisDriver(redisConfig(server.url, dir)), repository, nextRequest())
+    const take = (server: RedisServer) =>
+      takePoint(redisDriver(redisConfig(server.url, dir)), repository, nextRequest())
     await expect.poll(() => ask(replica.url, 'INFO', 'replication')).toContain('master_link_status:up')
     const { time, dataTime = '' } = (await take(replica)).consistency
     expect(Date.parse(dataTime)).toBeLessThanOrEqual(Date.parse(time))
@@ -168,7 +178,10 @@ describe('a Redis server monitored by Sentinel', () => {
       () => undefined,
       (error: unknown) => error as HoldfastError,
     )
-    expect(refusal).toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('Sentinel monitors the live server as shop') })
+    expect(refusal).toMatchObject({
+      code: 'SOURCE_UNFIT',
+      message: expect.stringContaining('Sentinel monitors the live server as shop'),
+    })
     const [command = ''] = /redis-cli .*/.exec(refusal?.next ?? '') ?? []
     await run({ program: 'sh', args: ['-c', command] })
 
@@ -177,7 +190,10 @@ describe('a Redis server monitored by Sentinel', () => {
     expect(swapped.notes?.join()).toContain('Sentinel is still paused')
     expect(await roles()).toEqual(['master', 'slave'])
     await expect.poll(() => contentsOf(replica.url), { timeout: 120_000, interval: 500 }).toBe(before)
-    expect(await ask(sentinel.url, 'SENTINEL', 'GET-MASTER-ADDR-BY-NAME', 'shop')).toEqual(['127.0.0.1', String(master.port)])
+    expect(await ask(sentinel.url, 'SENTINEL', 'GET-MASTER-ADDR-BY-NAME', 'shop')).toEqual([
+      '127.0.0.1',
+      String(master.port),
+    ])
   })
 
   it('logs in to a paused Sentinel, but only at a configured address', async () => {
@@ -188,7 +204,10 @@ describe('a Redis server monitored by Sentinel', () => {
       const live = bindInPlace(redisDriver(redisConfig(master.url, dir, more)), repository, dir)
       return live.check(manifest, await live.fingerprint())
     }
-    await expect(check({})).rejects.toMatchObject({ code: 'SOURCE_UNFIT', next: expect.stringContaining('sentinel.password') })
+    await expect(check({})).rejects.toMatchObject({
+      code: 'SOURCE_UNFIT',
+      next: expect.stringContaining('sentinel.password'),
+    })
     const unlisted = { sentinel: { addresses: ['127.0.0.1:1'], password: 'sesame' } }
     await expect(check(unlisted)).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
     await check({ sentinel: { addresses: [new URL(sentinel.url).host], password: 'sesame' } })

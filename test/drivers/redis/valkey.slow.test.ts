@@ -24,14 +24,19 @@ describe.each(PROGRAMS)('%s', (program) => {
     cli: join(folder, 'valkey-cli'),
     checkRdb: join(folder, 'valkey-check-rdb'),
   }
-  // Run the driver contract for the newest version only. The restore in place test below backs up, restores and verifies with each version.
-  if (program === PROGRAMS.at(-1)) describeDriver(program, () => openHarness({ start: () => startValkey({}, program), programs }))
+  // Run the driver contract for the newest version only. The restore in place test below backs up, restores and
+  // verifies with each version.
+  if (program === PROGRAMS.at(-1))
+    describeDriver(program, () => openHarness({ start: () => startValkey({}, program), programs }))
 
   it('doctor accepts its programs and rejects a checkRdb program that always fails', async () => {
     const failed = async (checkRdb: string) => {
       const checks = createDoctorRecorder('tools')
       const sources = { cache: redisConfig('redis://127.0.0.1', tmpdir(), { programs: { ...programs, checkRdb } }) }
-      await checkTools({ sources, servers: {}, repositories: {}, failoverGroups: {}, applications: {} } as unknown as Config, checks)
+      await checkTools(
+        { sources, servers: {}, repositories: {}, failoverGroups: {}, applications: {} } as unknown as Config,
+        checks,
+      )
       return checks.all.filter(({ ok }) => !ok).map(({ object }) => object)
     }
     expect([await failed(programs.checkRdb), await failed('false')]).toEqual([[], ['false']])
@@ -51,7 +56,9 @@ describe.each(PROGRAMS)('%s', (program) => {
       const live = bindInPlace(driver, repository, join(dir, 'restore-1'))
       const confirm = await live.fingerprint()
       const redis = redisDriver(redisConfig(server.url, dir))
-      await expect(bindInPlace(redis, repository, dir).check(manifest, confirm)).rejects.toThrow(/the live server is valkey .* is redis/)
+      await expect(bindInPlace(redis, repository, dir).check(manifest, confirm)).rejects.toThrow(
+        /the live server is valkey .* is redis/,
+      )
       await live.check(manifest, confirm)
       const swapped = await live.commit(manifest, confirm, (await live.stage(manifest)).staged)
       expect(swapped.warnings).toBeUndefined()

@@ -23,10 +23,13 @@ const make = async (request: BackupRequest = nextRequest(), more: object = {}) =
   const { checkpoint, ...rest } = (await driver.snapshots?.create(contextFor(), request)) ?? {}
   return { driver, request, folder: String(checkpoint), ...rest }
 }
-const remove = async ({ driver, request }: Awaited<ReturnType<typeof make>>) => driver.snapshots?.remove(contextFor(), request.id)
+const remove = async ({ driver, request }: Awaited<ReturnType<typeof make>>) =>
+  driver.snapshots?.remove(contextFor(), request.id)
 const listSiblings = async () => (await readdir(store.dir)).filter((name) => name !== 'store').sort()
 
-/** Creates a stand-in for ldb that wraps the real one. During the first `times` checkpoints, it makes the store flush. */
+/**
+ * Creates a stand-in for ldb that wraps the real one. During the first `times` checkpoints, it makes the store flush.
+ */
 async function flushingLdb(count: string, times: number): Promise<string> {
   const program = join(store.dir, 'ldb')
   const script = `#!/bin/sh
@@ -74,7 +77,8 @@ describe('a RocksDB checkpoint', () => {
     const { child, stop } = await startWriter(path)
     try {
       for (let round = 0; round < 4; round += 1) {
-        // On a busy machine every attempt may overlap a flush. Then the writer is paused until one attempt has succeeded.
+        // On a busy machine every attempt may overlap a flush. Then the writer is paused until one attempt has
+        // succeeded.
         const pause = setTimeout(() => child.kill('SIGSTOP'), 3_000)
         const made = await make(nextRequest(), { path }).finally(() => clearTimeout(pause))
         child.kill('SIGCONT')
@@ -91,7 +95,8 @@ describe('a RocksDB checkpoint', () => {
   it('is reused by a retry if it is complete, and a partial one from a killed attempt is ignored', async () => {
     const request = nextRequest()
     const folder = join(`${store.path}.checkpoints`, `orders-${request.id}`)
-    for (const half of ['making-1', 'making-1.tmp', 'making-1-secondary']) await mkdir(join(folder, half), { recursive: true })
+    for (const half of ['making-1', 'making-1.tmp', 'making-1-secondary'])
+      await mkdir(join(folder, half), { recursive: true })
     const first = await make({ ...request, attempt: 2 })
     await store.put('later', 'key')
     const second = await make({ ...request, attempt: 3 })
@@ -109,7 +114,9 @@ describe('a RocksDB checkpoint', () => {
     await expect(make(nextRequest(), { checkpoint: { command: ['true'] } })).rejects.toMatchObject({
       message: expect.stringMatching(/^Backup directory not found: .*making-1$/),
     })
-    await expect(make(nextRequest(), { checkpoint: { command: ['false'] } })).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
+    await expect(make(nextRequest(), { checkpoint: { command: ['false'] } })).rejects.toMatchObject({
+      code: 'PROCESS_FAILED',
+    })
   })
 
   it('is created in checkpointDir, which is kept after the checkpoint is removed', async () => {
@@ -135,7 +142,10 @@ describe('a RocksDB checkpoint', () => {
 
   it('fails with SOURCE_UNFIT if the directory is not a RocksDB database', async () => {
     await rm(join(store.path, 'CURRENT'))
-    await expect(make()).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('not a RocksDB database') })
+    await expect(make()).rejects.toMatchObject({
+      code: 'SOURCE_UNFIT',
+      message: expect.stringContaining('not a RocksDB database'),
+    })
   })
 })
 
@@ -149,21 +159,30 @@ describe('RocksDB preflight', () => {
 
   it('names a missing column family and lists the existing ones', async () => {
     const [found] = await checks({ columnFamilies: ['users', 'orders'] })
-    expect(found).toMatchObject({ name: 'column families', required: true, detail: 'missing: orders; found: default, users' })
+    expect(found).toMatchObject({
+      name: 'column families',
+      required: true,
+      detail: 'missing: orders; found: default, users',
+    })
   })
 
   it('reports a checkpointDir that is on another file system or does not exist', async () => {
     const here = (await stat(store.path)).dev
     const elsewhere = async (folder: string) => ((await stat(folder).catch(() => undefined))?.dev ?? here) !== here
     const other = (await elsewhere('/dev/shm')) ? '/dev/shm' : '/var/tmp'
-    if (await elsewhere(other)) expect(await checks({ checkpointDir: other })).toMatchObject([{ name: 'hard links', required: false }])
-    expect(await checks({ checkpointDir: join(store.dir, 'nope') })).toMatchObject([{ name: 'checkpoint folder', required: true }])
+    if (await elsewhere(other))
+      expect(await checks({ checkpointDir: other })).toMatchObject([{ name: 'hard links', required: false }])
+    expect(await checks({ checkpointDir: join(store.dir, 'nope') })).toMatchObject([
+      { name: 'checkpoint folder', required: true },
+    ])
   })
 
   it('only warns if ldb cannot read the store', async () => {
     await cp(store.path, join(store.dir, 'broken'), { recursive: true })
     await writeFile(join(store.dir, 'broken', 'CURRENT'), 'MANIFEST-999999\n')
-    expect(await checks({ path: join(store.dir, 'broken') })).toMatchObject([{ name: 'column families', required: false }])
+    expect(await checks({ path: join(store.dir, 'broken') })).toMatchObject([
+      { name: 'column families', required: false },
+    ])
   })
 })
 
@@ -178,7 +197,10 @@ describe('RocksDB import', () => {
     backups = join(store.dir, 'backups')
   })
 
-  /** Writes a backup in the layout of a third-party backup manager. The store is closed, so a file copy is equivalent to a checkpoint. */
+  /**
+   * Writes a backup in the layout of a third-party backup manager. The store is closed, so a file copy is equivalent to
+   * a checkpoint.
+   */
   async function writeLegacyBackup(id: string, metadata: object = {}): Promise<string> {
     const folder = join(backups, id)
     await mkdir(folder, { recursive: true })
@@ -271,7 +293,14 @@ describe('RocksDB import', () => {
       for (const [day, backup_type] of ['Manual', 'Scheduled', 'PreMigration', 'Incremental', 'PreRestore'].entries()) {
         const created_at = `2025-10-1${day}T21:45:30.123456789Z`
         const renamed = day === 1 && { id: undefined, backup_id: backup_type }
-        await writeLegacyBackup(backup_type, { backup_type, created_at, schema_version: null, verified_at: null, tags: [], ...renamed })
+        await writeLegacyBackup(backup_type, {
+          backup_type,
+          created_at,
+          schema_version: null,
+          verified_at: null,
+          tags: [],
+          ...renamed,
+        })
       }
       const { backups: found } = await findIn(store.driver(), [backups])
       expect(found.map(({ kind }) => kind)).toEqual(['manual', 'scheduled', 'pre_migration', 'incremental', 'imported'])
@@ -299,7 +328,9 @@ describe('RocksDB import', () => {
       await writeLegacyBackup('none', { checksum: null })
       await writeLegacyBackup('less', { file_count: 3 })
       const { backups: found } = await findIn(store.driver(), [backups])
-      const warnings = Object.fromEntries(found.map((backup) => [backup.from.slice(backups.length + 1), warningsOf(backup).join()]))
+      const warnings = Object.fromEntries(
+        found.map((backup) => [backup.from.slice(backups.length + 1), warningsOf(backup).join()]),
+      )
       expect(warnings).toEqual({
         'other-way': expect.stringMatching(/could not be checked/),
         none: expect.stringMatching(/no checksum/),
@@ -313,20 +344,30 @@ describe('RocksDB import', () => {
       const [backup] = (await findIn(on, [folder])).backups
       if (!backup) throw new Error('nothing was found')
       await writeFile(join(folder, 'data', 'added'), 'by somebody')
-      const sink = createArtifactSink({ store: createMemoryStore(), prefix: 'holdfast/v1/orders/x/data/', attempt: 1, recipients: [] })
+      const sink = createArtifactSink({
+        store: createMemoryStore(),
+        prefix: 'holdfast/v1/orders/x/data/',
+        attempt: 1,
+        recipients: [],
+      })
       await expect(on.importer?.import(contextFor(), backup, 'x', sink)).rejects.toMatchObject({ code: 'INTEGRITY' })
     })
 
     it('is reported as broken if it is invalid, while an unrelated directory is only listed as skipped', async () => {
       const holed = await writeLegacyBackup('holed')
-      for (const name of await readdir(join(holed, 'data'))) if (name.startsWith('MANIFEST')) await rm(join(holed, 'data', name))
+      for (const name of await readdir(join(holed, 'data')))
+        if (name.startsWith('MANIFEST')) await rm(join(holed, 'data', name))
       await rm(join(await writeLegacyBackup('without'), 'metadata.json'))
       await writeFile(join(await writeLegacyBackup('unreadable'), 'metadata.json'), '{ "id": 1')
       await writeLegacyBackup('tomorrow', { created_at: new Date(Date.now() + 86_400_000).toISOString() })
       await mkdir(join(backups, 'lost+found'))
       const { backups: found, skipped } = await findIn(store.driver(), [backups])
       expect(found).toEqual([])
-      expect(Object.fromEntries(skipped.map(({ from, damaged, reason }) => [from.slice(backups.length + 1), [damaged, reason]]))).toEqual({
+      expect(
+        Object.fromEntries(
+          skipped.map(({ from, damaged, reason }) => [from.slice(backups.length + 1), [damaged, reason]]),
+        ),
+      ).toEqual({
         holed: [true, expect.stringMatching(/Failed to open backup database/)],
         without: [true, expect.stringMatching(/no metadata.json/)],
         unreadable: [true, expect.stringMatching(/does not describe a backup/)],

@@ -1,4 +1,16 @@
-import { chmod, chown, mkdir, readdir, readFile, readlink, rename, rm, stat, symlink, writeFile } from 'node:fs/promises'
+import {
+  chmod,
+  chown,
+  mkdir,
+  readdir,
+  readFile,
+  readlink,
+  rename,
+  rm,
+  stat,
+  symlink,
+  writeFile,
+} from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../../src/core/records/schemas.ts'
@@ -6,7 +18,14 @@ import { type BoundInPlace, bindInPlace } from '../../support/bound-in-place.ts'
 import type { StagedDirectory } from '../../../src/driver-kit/directory-swap.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
 import { run } from '../../../src/util/process/run.ts'
-import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
+import {
+  contextFor,
+  failures,
+  nextRequest,
+  openRepository,
+  type Repository,
+  takePoint,
+} from '../../conformance/driver.ts'
 import { holdOpen, ldb, makeStore, type Store } from '../../support/rocksdb.ts'
 import { warningsOf } from '../../support/warnings.ts'
 
@@ -16,7 +35,8 @@ let manifest: Manifest
 let live: BoundInPlace<StagedDirectory>
 let before: string
 const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-const liveOf = async (more: object = {}) => bindInPlace<StagedDirectory>(store.driver(more), source(), join(repository.dir, 'in-place'))
+const liveOf = async (more: object = {}) =>
+  bindInPlace<StagedDirectory>(store.driver(more), source(), join(repository.dir, 'in-place'))
 const listSiblings = async () => (await readdir(store.dir)).filter((name) => name !== 'store').sort()
 
 beforeAll(async () => {
@@ -39,7 +59,9 @@ describe('a RocksDB restore in place', () => {
   it('is refused if the store contains a repository', async () => {
     await mkdir(join(store.path, 'backups'))
     await writeFile(join(store.path, 'backups/holdfast-repository.json'), '{}')
-    await expect(live.check(manifest, await live.fingerprint())).rejects.toMatchObject({ message: expect.stringContaining('own storage') })
+    await expect(live.check(manifest, await live.fingerprint())).rejects.toMatchObject({
+      message: expect.stringContaining('own storage'),
+    })
   })
 
   it('is refused without the right fingerprint, and the error shows the correct command', async () => {
@@ -56,8 +78,13 @@ describe('a RocksDB restore in place', () => {
 
   it('is refused if disk space is short or a target path is given', async () => {
     const fingerprint = await live.fingerprint()
-    await expect(live.check({ ...manifest, sizeBytes: 1e17 }, fingerprint)).rejects.toMatchObject({ code: 'SPACE_SHORT' })
-    await expect(live.check(manifest, fingerprint, { into: '/elsewhere' })).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'into' })
+    await expect(live.check({ ...manifest, sizeBytes: 1e17 }, fingerprint)).rejects.toMatchObject({
+      code: 'SPACE_SHORT',
+    })
+    await expect(live.check(manifest, fingerprint, { into: '/elsewhere' })).rejects.toMatchObject({
+      code: 'INPUT_INVALID',
+      object: 'into',
+    })
   })
 
   it('is refused while another process has the store open, and names that process', async () => {
@@ -127,7 +154,10 @@ describe('a RocksDB restore in place', () => {
 
   it('is refused beforehand if the store is a mount point', async () => {
     const mounted = await liveOf({ path: '/proc' })
-    await expect(mounted.check(manifest, await mounted.fingerprint())).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: '/proc' })
+    await expect(mounted.check(manifest, await mounted.fingerprint())).rejects.toMatchObject({
+      code: 'SOURCE_UNFIT',
+      object: '/proc',
+    })
   })
 
   it.runIf(process.getuid?.() === 0)('preserves the owner of the old store', async () => {
@@ -171,7 +201,9 @@ describe('a RocksDB restore in place', () => {
       const into = join(store.dir, 'copy')
       const dir = join(store.dir, 'scratch')
       const { target } = await store.driver().restore(contextFor(), point, source(), { dir, options: { into } })
-      expect(failures(await store.driver().verify(contextFor(), point, target, { depth: 'restore', checks: [] }))).toEqual([])
+      expect(
+        failures(await store.driver().verify(contextFor(), point, target, { depth: 'restore', checks: [] })),
+      ).toEqual([])
       await expectOwnership(into, 0o40700)
     })
 
@@ -197,7 +229,9 @@ describe('a RocksDB restore in place', () => {
     Object.assign(altered.inventory?.['folder'] ?? {}, { checksum: '0'.repeat(64) })
     await expect(live.stage(altered)).rejects.toMatchObject({
       code: 'VERIFY_FAILED',
-      message: expect.stringMatching(new RegExp(`Checksum mismatch for backup ${manifest.id}: expected 0{64}, got [0-9a-f]{64}`)),
+      message: expect.stringMatching(
+        new RegExp(`Checksum mismatch for backup ${manifest.id}: expected 0{64}, got [0-9a-f]{64}`),
+      ),
     })
     expect(await listSiblings()).toEqual([])
   })
@@ -280,7 +314,8 @@ describe('a RocksDB restore in place with service commands', () => {
 
   it('stops the service, replaces the store and starts the service', async () => {
     const close = await holdOpen(store.path)
-    const pid = /pid (\d+)/.exec(String(await live.check(manifest, await live.fingerprint()).catch((error) => error)))?.[1] ?? ''
+    const pid =
+      /pid (\d+)/.exec(String(await live.check(manifest, await live.fingerprint()).catch((error) => error)))?.[1] ?? ''
     await restore({ stop: ['sh', '-c', `echo stop >> "$0"; kill -9 ${pid}`, log()], start: says('start') })
     await close()
     expect(await said()).toBe('stop\nstart')
@@ -289,7 +324,9 @@ describe('a RocksDB restore in place with service commands', () => {
 
   it('restarts the service and leaves the store unchanged if the stop command fails', async () => {
     const changed = await store.contents()
-    await expect(restore({ stop: says('stop', 1), start: says('start') })).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
+    await expect(restore({ stop: says('stop', 1), start: says('start') })).rejects.toMatchObject({
+      code: 'PROCESS_FAILED',
+    })
     expect(await said()).toBe('stop\nstart')
     expect(await store.contents()).toBe(changed)
     const own = await liveOf({ service: { stop: says('stop'), start: says('start') } })
@@ -307,7 +344,10 @@ describe('a RocksDB restore in place with service commands', () => {
     const { warnings } = await restore({ stop: says('stop'), start: says('start') })
     expect(await said()).toBe('stop')
     expect(warnings).toEqual([
-      { id: 'settings', message: expect.stringMatching(/sets wal_dir.* The service was not started. Start it with: sh -c/) },
+      {
+        id: 'settings',
+        message: expect.stringMatching(/sets wal_dir.* The service was not started. Start it with: sh -c/),
+      },
     ])
     expect(await store.contents()).toBe(before)
   })

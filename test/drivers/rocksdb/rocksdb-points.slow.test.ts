@@ -11,7 +11,14 @@ import { digestOfFile } from '../../../src/util/filesystem/digest.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
 import { run } from '../../../src/util/process/run.ts'
 import { until } from '../../../src/util/concurrency/wait.ts'
-import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
+import {
+  contextFor,
+  failures,
+  nextRequest,
+  openRepository,
+  type Repository,
+  takePoint,
+} from '../../conformance/driver.ts'
 import { commandOf } from '../../support/format.ts'
 import { LDB, ldb, makeStore, type Store } from '../../support/rocksdb.ts'
 
@@ -52,8 +59,10 @@ const restoreAndVerify = async (
   const { driver, target } = await restored(manifest, more)
   return driver.verify(contextFor(), manifest, target, { depth, checks })
 }
-const largestOf = ({ artifacts }: Manifest) => artifacts.toSorted((a, b) => (b.plainBytes ?? 0) - (a.plainBytes ?? 0))[0] as Artifact
-const uploadedParts = ({ id, artifacts }: Manifest) => artifacts.filter(({ key }) => key.includes(`/${id}/`)).map(({ part }) => part)
+const largestOf = ({ artifacts }: Manifest) =>
+  artifacts.toSorted((a, b) => (b.plainBytes ?? 0) - (a.plainBytes ?? 0))[0] as Artifact
+const uploadedParts = ({ id, artifacts }: Manifest) =>
+  artifacts.filter(({ key }) => key.includes(`/${id}/`)).map(({ part }) => part)
 
 describe('an incremental RocksDB backup', () => {
   it('uploads only content that its base lacks, and restores completely', async () => {
@@ -158,7 +167,9 @@ describe('RocksDB verification', () => {
       expect.stringContaining(`Failed to open backup database at ${target.connection}`),
     )
     await rm(target.connection, { recursive: true })
-    expect(failures(await ask())).toMatchObject([{ name: 'folder', actual: `Backup directory not found: ${target.connection}` }])
+    expect(failures(await ask())).toMatchObject([
+      { name: 'folder', actual: `Backup directory not found: ${target.connection}` },
+    ])
   })
 
   it('names a modified file and a file that is not in the backup', async () => {
@@ -202,7 +213,10 @@ describe('RocksDB verification', () => {
 describe('a RocksDB restore to a new path', () => {
   const into = () => join(store.dir, 'other', 'restored')
   const restoreInto = async (manifest: Manifest, context = contextFor()) =>
-    store.driver().restore(context, manifest, source(context.signal), { dir: join(scratch, 'restore-1'), options: { into: into() } })
+    store.driver().restore(context, manifest, source(context.signal), {
+      dir: join(scratch, 'restore-1'),
+      options: { into: into() },
+    })
 
   it('creates the store with mode 0700, leaves the live store unchanged, and survives scratch cleanup', async () => {
     const before = await store.contents()
@@ -242,12 +256,21 @@ it('a restore downloads several files concurrently and is complete', async () =>
     await until(() => begun.length > 1, { label: 'a second file beside the first', timeoutMs: 60_000 })
     await real.toFile(artifact, path)
   }
-  const { target } = await store.driver().restore(contextFor(), full, { ...real, toFile }, { dir: join(scratch, 'copy') })
+  const { target } = await store
+    .driver()
+    .restore(contextFor(), full, { ...real, toFile }, { dir: join(scratch, 'copy') })
   expect(await store.contents(target.connection)).toBe(await store.contents())
 })
 
 it('a backup fails if the checkpoint contains a symlink, whose target would not be backed up', async () => {
-  const call = ['sh', '-c', '"$0" --db="$1" checkpoint --checkpoint_dir="$2" && ln -s /etc/passwd "$2/link"', LDB, '{path}', '{checkpoint}']
+  const call = [
+    'sh',
+    '-c',
+    '"$0" --db="$1" checkpoint --checkpoint_dir="$2" && ln -s /etc/passwd "$2/link"',
+    LDB,
+    '{path}',
+    '{checkpoint}',
+  ]
   await expect(take({ checkpoint: { command: call } })).rejects.toMatchObject({
     code: 'SOURCE_UNFIT',
     object: expect.stringMatching(/link$/),
@@ -284,12 +307,18 @@ describe('the RocksDB README', () => {
     const { sources } = parse(block('yaml')) as { sources: Record<string, unknown> }
     const source = sourceSchema.parse(sources['meridian'])
     expect(source).toMatchObject({ driver: 'rocksdb', autoVerify: true, freshness: '48h', sizeLimit: '100GB' })
-    expect(resolveRetentionRules(source, 'hot').kinds).toMatchObject({ scheduled: { keepLast: 7 }, incremental: { keepLast: 10 } })
+    expect(resolveRetentionRules(source, 'hot').kinds).toMatchObject({
+      scheduled: { keepLast: 7 },
+      incremental: { keepLast: 10 },
+    })
   })
 
   it('is right that keepLast of a schedule overrides the default retention', () => {
     const source = store.config({ schedules: { incremental: { calendar: 'hourly', keepLast: 5 } } })
-    expect(resolveRetentionRules(source, 'hot').kinds).toMatchObject({ scheduled: { keepLast: 7 }, incremental: { keepLast: 5 } })
+    expect(resolveRetentionRules(source, 'hot').kinds).toMatchObject({
+      scheduled: { keepLast: 7 },
+      incremental: { keepLast: 5 },
+    })
   })
 
   it('has a script that restores an incremental recovery point manually', async () => {
@@ -302,7 +331,11 @@ describe('the RocksDB README', () => {
     const cwd = join(scratch, 'holdfast/v1/orders', manifest.id)
     await writeFile(join(cwd, 'manifest.json'), JSON.stringify(manifest))
     await writeFile(join(cwd, 'identity.txt'), await readFile(repository.identity.file))
-    const { stdout } = await run({ program: 'sh', args: ['-e', '-c', `${await commandOf('unpack')}${block('sh')}`], cwd })
+    const { stdout } = await run({
+      program: 'sh',
+      args: ['-e', '-c', `${await commandOf('unpack')}${block('sh')}`],
+      cwd,
+    })
     expect(stdout).toContain('{default, users}')
     expect(await store.contents(join(cwd, 'plain'))).toBe(await store.contents())
   })
@@ -335,7 +368,11 @@ describe('storeVersion', () => {
   })
 
   it('substitutes the store path in its command', async () => {
-    expect((await preflightWithVersionCommand('sh', '-c', 'test -f "$0/CURRENT" && echo 3.1', '{path}')).versions['meridian']).toBe('3.1')
+    expect(
+      (await preflightWithVersionCommand('sh', '-c', 'test -f "$0/CURRENT" && echo 3.1', '{path}')).versions[
+        'meridian'
+      ],
+    ).toBe('3.1')
   })
 
   it.each([
@@ -346,7 +383,11 @@ describe('storeVersion', () => {
     const { versions, checks } = await preflightWithVersionCommand(...command)
     expect(Object.keys(versions)).toEqual(['ldb'])
     expect(checks.filter(({ ok }) => !ok)).toEqual([
-      expect.objectContaining({ name: 'version of meridian', required: false, next: expect.stringContaining('storeVersion.command') }),
+      expect.objectContaining({
+        name: 'version of meridian',
+        required: false,
+        next: expect.stringContaining('storeVersion.command'),
+      }),
     ])
   })
 

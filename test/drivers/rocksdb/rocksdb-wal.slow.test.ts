@@ -13,7 +13,15 @@ import { createArtifactSource } from '../../../src/repository/stream/artifact-so
 import { run } from '../../../src/util/process/run.ts'
 import { until } from '../../../src/util/concurrency/wait.ts'
 import { bindInPlace } from '../../support/bound-in-place.ts'
-import { contextFor, failures, nextRequest, openRepository, openTestSource, type Repository, takePoint } from '../../conformance/driver.ts'
+import {
+  contextFor,
+  failures,
+  nextRequest,
+  openRepository,
+  openTestSource,
+  type Repository,
+  takePoint,
+} from '../../conformance/driver.ts'
 
 describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with %s', (name) => {
   const program = findProgram(name)
@@ -22,7 +30,14 @@ describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with 
   let path: string
   const ldb = async (db: string, ...args: string[]) => (await run({ program, args: [`--db=${db}`, ...args] })).stdout
   const driver = (more: object = {}) => {
-    const config = rocksdbSource.parse({ driver: 'rocksdb', host: 'here', repository: 'hot', path, programs: { ldb: program }, ...more })
+    const config = rocksdbSource.parse({
+      driver: 'rocksdb',
+      host: 'here',
+      repository: 'hot',
+      path,
+      programs: { ldb: program },
+      ...more,
+    })
     return openTestSource(rocksdbDriver, config)
   }
   beforeAll(async () => {
@@ -67,7 +82,10 @@ describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with 
     onTestFinished(async () => void (writer.kill('SIGKILL') && (await exited)))
     writer.stdin.write('put b 2\ndelete a\n')
     const keys = async (db: string) => (await ldb(db, 'scan', '--no_value')).trim()
-    await until(async () => (await keys(path).catch(() => '')) === 'b', { timeoutMs: 60_000, label: 'the writes to reach the WAL' })
+    await until(async () => (await keys(path).catch(() => '')) === 'b', {
+      timeoutMs: 60_000,
+      label: 'the writes to reach the WAL',
+    })
     expect(await keys((await backUpAndRestore()).copy)).toBe('b')
   })
 
@@ -104,12 +122,16 @@ describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with 
     const manifest = await takePoint(driver(), repository, nextRequest())
     await ldb(path, 'delete', 'b')
     const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-    const { notes } = await driver().restore(contextFor(), manifest, source, { dir: join(dir, 'scratch'), options: { into } })
+    const { notes } = await driver().restore(contextFor(), manifest, source, {
+      dir: join(dir, 'scratch'),
+      options: { into },
+    })
     expect(notes).toEqual([expect.stringMatching(`its WAL in ${walDir}.* move ${into}/\\*.log into it`)])
 
     await rename(walDir, `${walDir}-old`)
     await mkdir(walDir)
-    for (const file of await readdir(into)) if (file.endsWith('.log')) await rename(join(into, file), join(walDir, file))
+    for (const file of await readdir(into))
+      if (file.endsWith('.log')) await rename(join(into, file), join(walDir, file))
     path = into
     await setOption('wal_dir', walDir)
     expect(await ldb(into, 'get', 'b')).toBe('2\n')
@@ -127,16 +149,26 @@ describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with 
     expect.soft(await restoreInto(join(dir, 'first'))).toEqual([expect.stringContaining(`its WAL in ${walDir}`)])
 
     await rm(path, { recursive: true })
-    expect.soft(await restoreInto(join(dir, 'second'))).toEqual([expect.stringContaining('whether wal_dir was set after the backup')])
+    expect
+      .soft(await restoreInto(join(dir, 'second')))
+      .toEqual([expect.stringContaining('whether wal_dir was set after the backup')])
     const live = bindInPlace(driver(), source, join(dir, 'in-place'))
-    const { notes, warnings } = await live.commit(manifest, await live.fingerprint(), (await live.stage(manifest)).staged)
+    const { notes, warnings } = await live.commit(
+      manifest,
+      await live.fingerprint(),
+      (await live.stage(manifest)).staged,
+    )
     expect(notes?.join()).not.toContain('you can now start')
     expect(warnings).toEqual([{ id: 'settings', message: expect.stringContaining(`move ${path}/*.log into it`) }])
   })
 
-  /** Keeps a new store open through RocksDB's C API. `writes` has `logged` or `unlogged` for each put; the latter go to the family `cache`. */
+  /**
+   * Keeps a new store open through RocksDB's C API. `writes` has `logged` or `unlogged` for each put; the latter go to
+   * the family `cache`.
+   */
   async function openWithWrites(writes: string[]): Promise<void> {
-    const library = /librocksdb\S* => (\S+)/.exec((await run({ program: 'ldd', args: [findProgram('ldb')] })).stdout)?.[1] ?? ''
+    const library =
+      /librocksdb\S* => (\S+)/.exec((await run({ program: 'ldd', args: [findProgram('ldb')] })).stdout)?.[1] ?? ''
     const script = `import sys
 from ctypes import *
 library, path, *writes = sys.argv[1:]

@@ -53,7 +53,8 @@ async function openHarness(): Promise<DriverHarness> {
       ],
       missingProgram: { name: 'no program', run: ['/no/such/program', '{path}'] },
     },
-    leaks: async ({ connection }) => (((await stat(connection)).mode & 0o777) === 0o700 ? [] : ['others may enter the copy']),
+    leaks: async ({ connection }) =>
+      ((await stat(connection)).mode & 0o777) === 0o700 ? [] : ['others may enter the copy'],
     tamperings: [
       { name: 'one flipped byte', change: flip, undo: flip, red: /^(files|checksum|all of default)$/ },
       {

@@ -2,7 +2,21 @@
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { existsSync } from 'node:fs'
-import { chmod, chown, copyFile, link, mkdir, mkdtemp, readdir, readFile, rm, stat, symlink, truncate, writeFile } from 'node:fs/promises'
+import {
+  chmod,
+  chown,
+  copyFile,
+  link,
+  mkdir,
+  mkdtemp,
+  readdir,
+  readFile,
+  rm,
+  stat,
+  symlink,
+  truncate,
+  writeFile,
+} from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { Readable } from 'node:stream'
@@ -27,8 +41,13 @@ const TRANSFER =
   'BEGIN IMMEDIATE; UPDATE accounts SET balance = balance - 1 WHERE id = 1; UPDATE accounts SET balance = balance + 1 WHERE id = 2000; COMMIT;'
 const CHANGE = 'DELETE FROM accounts WHERE id > 10'
 const COUNT = 'SELECT count(*) FROM accounts'
-const BALANCED = { name: 'balanced', sql: '-- Transfers preserve the sum.\nSELECT sum(balance) FROM accounts', expect: 0 }
-const OWNER = process.getuid?.() === 0 ? { uid: 4321, gid: 4322 } : { uid: process.getuid?.() ?? 0, gid: process.getgid?.() ?? 0 }
+const BALANCED = {
+  name: 'balanced',
+  sql: '-- Transfers preserve the sum.\nSELECT sum(balance) FROM accounts',
+  expect: 0,
+}
+const OWNER =
+  process.getuid?.() === 0 ? { uid: 4321, gid: 4322 } : { uid: process.getuid?.() ?? 0, gid: process.getgid?.() ?? 0 }
 
 let repository: Repository
 beforeAll(async () => {
@@ -50,7 +69,10 @@ async function createDatabase(journalMode = 'wal', settings = {}) {
   )
   await chown(path, OWNER.uid, OWNER.gid)
   await chmod(path, 0o640)
-  const source = openTestSource(driver, sqliteSource.parse({ driver: 'sqlite', repository: 'hot', path, scratchDir, ...settings }))
+  const source = openTestSource(
+    driver,
+    sqliteSource.parse({ driver: 'sqlite', repository: 'hot', path, scratchDir, ...settings }),
+  )
   const backup = () => takePoint(source, repository, nextRequest())
   return {
     root,
@@ -58,28 +80,43 @@ async function createDatabase(journalMode = 'wal', settings = {}) {
     scratchDir,
     source,
     backup,
-    leftovers: async () => [...(await readdir(dirname(path))).filter((name) => name !== basename(path)), ...(await readdir(scratchDir))],
+    leftovers: async () => [
+      ...(await readdir(dirname(path))).filter((name) => name !== basename(path)),
+      ...(await readdir(scratchDir)),
+    ],
     async backupAndVerify() {
       const manifest = await backup()
       const { target } = await source.restore(contextFor(), manifest, artifacts(), { dir: join(root, 'restored') })
-      expect(failures(await source.verify(contextFor(), manifest, target, { depth: 'full', checks: [BALANCED] }))).toEqual([])
+      expect(
+        failures(await source.verify(contextFor(), manifest, target, { depth: 'full', checks: [BALANCED] })),
+      ).toEqual([])
       return manifest
     },
     async backupAndStage() {
       const { inPlace } = source
       if (!inPlace) throw new Error('the driver has no restore in place')
-      const request = { context: contextFor(), manifest: await backup(), artifacts: artifacts(), dir: join(root, 'staging') }
+      const request = {
+        context: contextFor(),
+        manifest: await backup(),
+        artifacts: artifacts(),
+        dir: join(root, 'staging'),
+      }
       const fingerprint = await inPlace.fingerprint(contextFor())
       await inPlace.check(request, fingerprint)
       const { staged } = await inPlace.stage(request)
-      return { commit: (confirm = fingerprint) => inPlace.commit(request, confirm, staged), rollback: () => inPlace.rollback(request) }
+      return {
+        commit: (confirm = fingerprint) => inPlace.commit(request, confirm, staged),
+        rollback: () => inPlace.rollback(request),
+      }
     },
   }
 }
 
 /** Opens a second connection that stays open until `kill` or the end of the test. */
 function connect(path: string) {
-  const child = spawn('sqlite3', ['-batch', '-bail', '-cmd', '.timeout 60000', path], { stdio: ['pipe', 'pipe', 'inherit'] })
+  const child = spawn('sqlite3', ['-batch', '-bail', '-cmd', '.timeout 60000', path], {
+    stdio: ['pipe', 'pipe', 'inherit'],
+  })
   const exited = once(child, 'exit')
   let output = ''
   child.stdout.on('data', (chunk) => {
@@ -196,27 +233,35 @@ describe.each(['wal', 'delete'])('in journal mode %s', (journalMode) => {
     ['overwritten', (path) => writeFile(path, 'not a database\n'.repeat(100))],
     ['corrupt after its first page', async (path) => writeFile(path, (await readFile(path)).fill(0xff, 4096))],
     ['truncated', (path) => truncate(path, 8192)],
-  ])('a restore in place ignores the log of a killed writer and keeps owner and mode if the file is %s', async (_, damage) => {
-    const { path, backupAndStage } = await createDatabase(journalMode)
-    const expected = await querySqlite(path, '.sha3sum')
-    const { commit } = await backupAndStage()
-    const connection = connect(path)
-    await connection.query('PRAGMA wal_autocheckpoint = 0')
-    await connection.query('UPDATE accounts SET balance = 7; PRAGMA cache_size = 1; BEGIN; UPDATE accounts SET balance = 8')
-    await connection.kill()
-    expect(existsSync(`${path}-${journalMode === 'wal' ? 'wal' : 'journal'}`)).toBe(true)
-    await damage(path)
-    await commit()
-    expect(await querySqlite(path, 'PRAGMA integrity_check', '.sha3sum')).toBe(`ok\n${expected}`)
-    expect(await stat(path)).toMatchObject({ ...OWNER, mode: 0o100640 })
-  })
+  ])(
+    'a restore in place ignores the log of a killed writer and keeps owner and mode if the file is %s',
+    async (_, damage) => {
+      const { path, backupAndStage } = await createDatabase(journalMode)
+      const expected = await querySqlite(path, '.sha3sum')
+      const { commit } = await backupAndStage()
+      const connection = connect(path)
+      await connection.query('PRAGMA wal_autocheckpoint = 0')
+      await connection.query(
+        'UPDATE accounts SET balance = 7; PRAGMA cache_size = 1; BEGIN; UPDATE accounts SET balance = 8',
+      )
+      await connection.kill()
+      expect(existsSync(`${path}-${journalMode === 'wal' ? 'wal' : 'journal'}`)).toBe(true)
+      await damage(path)
+      await commit()
+      expect(await querySqlite(path, 'PRAGMA integrity_check', '.sha3sum')).toBe(`ok\n${expected}`)
+      expect(await stat(path)).toMatchObject({ ...OWNER, mode: 0o100640 })
+    },
+  )
 })
 
 describe('a backup', () => {
   it('falls back to an incremental copy, and fails after both time limits', async () => {
     await (await createDatabase('delete', { maxWriterPause: '0s' })).backupAndVerify()
     const { backup, leftovers } = await createDatabase('delete', { maxWriterPause: '0s', copyTimeout: '0s' })
-    await expect(backup()).rejects.toMatchObject({ code: 'SOURCE_LOCKED', message: expect.stringContaining('maxWriterPause') })
+    await expect(backup()).rejects.toMatchObject({
+      code: 'SOURCE_LOCKED',
+      message: expect.stringContaining('maxWriterPause'),
+    })
     expect(await leftovers()).toEqual([])
   })
 
@@ -229,7 +274,10 @@ describe('a backup', () => {
   it('rejects a file that is not a database, and does not create a missing file', async () => {
     const { path, backup } = await createDatabase()
     await writeFile(path, 'plain text\n'.repeat(100))
-    await expect(backup()).rejects.toMatchObject({ code: 'INTEGRITY', message: expect.stringContaining('not a database') })
+    await expect(backup()).rejects.toMatchObject({
+      code: 'INTEGRITY',
+      message: expect.stringContaining('not a database'),
+    })
     await rm(path)
     await expect(backup()).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
     expect(await readdir(dirname(path))).toEqual([])
@@ -291,7 +339,11 @@ describe('a restore in place', () => {
     const { path, backupAndStage } = await createDatabase('wal', { path: link })
     await symlink(path, link)
     const { commit } = await backupAndStage()
-    await querySqlite(path, CHANGE, 'PRAGMA journal_mode = delete; PRAGMA page_size = 8192; VACUUM; PRAGMA journal_mode = wal')
+    await querySqlite(
+      path,
+      CHANGE,
+      'PRAGMA journal_mode = delete; PRAGMA page_size = 8192; VACUUM; PRAGMA journal_mode = wal',
+    )
     await commit()
     expect(await querySqlite(path, COUNT, 'PRAGMA page_size')).toBe('2000\n4096')
   })
@@ -304,7 +356,10 @@ it('refuses a database whose application keeps the WAL under another name, and a
   await link(path, otherName)
   const application = connect(otherName)
   await application.query(CHANGE)
-  const refusal = { code: 'SOURCE_UNFIT', message: expect.stringContaining(`process ${application.child.pid} uses it under another name`) }
+  const refusal = {
+    code: 'SOURCE_UNFIT',
+    message: expect.stringContaining(`process ${application.child.pid} uses it under another name`),
+  }
   await expect(backup()).rejects.toMatchObject(refusal)
   await expect(source.inPlace?.preview(request)).rejects.toMatchObject(refusal)
   application.child.stdin.end()
@@ -337,7 +392,9 @@ describe('a database that the worker cannot check', () => {
     if (writerVersion) bytes.writeUInt32BE(writerVersion, 96)
     await writeFile(database.path, bytes)
     const manifest = await database.backup()
-    const { target } = await database.source.restore(contextFor(), manifest, artifacts(), { dir: join(database.root, 'restored') })
+    const { target } = await database.source.restore(contextFor(), manifest, artifacts(), {
+      dir: join(database.root, 'restored'),
+    })
     return {
       ...database,
       manifest,
@@ -350,27 +407,52 @@ describe('a database that the worker cannot check', () => {
     ['a view with newer syntax', VIEW, undefined, /cannot parse the schema.*syntax error/],
     ['a table with newer syntax', TABLE, undefined, /cannot parse the schema/],
     ['an index that another version computes differently', COMPUTED, 3_020_000, /SQLite 3\.20\.0 wrote.*from index i/],
-    ['an index on JSONB', withJsonb('', `CREATE INDEX i ON docs (doc->>'k')`), undefined, /cannot evaluate.*malformed JSON/],
-    ['a virtual column on JSONB', withJsonb(`, k AS (doc->>'k') NOT NULL`), undefined, /cannot evaluate.*malformed JSON/],
-    ['a partial index on JSONB', withJsonb('', `CREATE INDEX i ON docs (doc) WHERE doc->>'k' = 1`), undefined, /cannot evaluate/],
-    ['a partial index that another version computes differently', PARTIAL, 3_020_000, /SQLite 3\.20\.0 wrote.* index i/],
+    [
+      'an index on JSONB',
+      withJsonb('', `CREATE INDEX i ON docs (doc->>'k')`),
+      undefined,
+      /cannot evaluate.*malformed JSON/,
+    ],
+    [
+      'a virtual column on JSONB',
+      withJsonb(`, k AS (doc->>'k') NOT NULL`),
+      undefined,
+      /cannot evaluate.*malformed JSON/,
+    ],
+    [
+      'a partial index on JSONB',
+      withJsonb('', `CREATE INDEX i ON docs (doc) WHERE doc->>'k' = 1`),
+      undefined,
+      /cannot evaluate/,
+    ],
+    [
+      'a partial index that another version computes differently',
+      PARTIAL,
+      3_020_000,
+      /SQLite 3\.20\.0 wrote.* index i/,
+    ],
     ["the application's own function", FUNCTION, undefined, /lacks a feature.*own/],
     ["the application's own collation", COLLATION, undefined, /lacks a feature/],
-  ])('is stored, not verified, and restored in place with a warning if it has %s', async (_, sql, writerVersion, reason) => {
-    const { root, path, source, manifest, target, verify } = await prepare(sql, writerVersion)
-    await expect(verify()).rejects.toMatchObject({ code: 'NOT_VERIFIABLE', message: expect.stringMatching(reason) })
+  ])(
+    'is stored, not verified, and restored in place with a warning if it has %s',
+    async (_, sql, writerVersion, reason) => {
+      const { root, path, source, manifest, target, verify } = await prepare(sql, writerVersion)
+      await expect(verify()).rejects.toMatchObject({ code: 'NOT_VERIFIABLE', message: expect.stringMatching(reason) })
 
-    const lenient = 'PRAGMA writable_schema = ON'
-    await querySqlite(path, lenient, 'CREATE TABLE later (a)')
-    const request = { context: contextFor(), manifest, artifacts: artifacts(), dir: join(root, 'staging') }
-    const { staged, warnings } = (await source.inPlace?.stage(request)) ?? {}
-    expect(warnings).toEqual([{ id: 'not-checked', message: expect.stringContaining('integrity was not checked') }])
-    await source.inPlace?.commit(request, await source.inPlace.fingerprint(contextFor()), staged)
-    expect(await querySqlite(path, lenient, COUNT, "SELECT name FROM sqlite_schema WHERE name = 'later'")).toBe('2000')
+      const lenient = 'PRAGMA writable_schema = ON'
+      await querySqlite(path, lenient, 'CREATE TABLE later (a)')
+      const request = { context: contextFor(), manifest, artifacts: artifacts(), dir: join(root, 'staging') }
+      const { staged, warnings } = (await source.inPlace?.stage(request)) ?? {}
+      expect(warnings).toEqual([{ id: 'not-checked', message: expect.stringContaining('integrity was not checked') }])
+      await source.inPlace?.commit(request, await source.inPlace.fingerprint(contextFor()), staged)
+      expect(await querySqlite(path, lenient, COUNT, "SELECT name FROM sqlite_schema WHERE name = 'later'")).toBe(
+        '2000',
+      )
 
-    await writeFile(target.connection, (await readFile(target.connection)).fill(0xff, 40_960, 45_056))
-    expect(failures(await verify()).map(({ name }) => name)).toContain('file digest')
-  })
+      await writeFile(target.connection, (await readFile(target.connection)).fill(0xff, 40_960, 45_056))
+      expect(failures(await verify()).map(({ name }) => name)).toContain('file digest')
+    },
+  )
 
   it.each([
     ["a wrong computed index that the worker's version wrote", COMPUTED, undefined],

@@ -29,7 +29,9 @@ const restoreAndVerify = async (manifest: Manifest) => {
   const dir = join(bench.scratch, 'verification')
   const driver = bench.driver()
   const { target } = await driver.restore(contextFor(), manifest, bench.source, { dir })
-  return driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }).finally(() => driver.destroy({ dir }))
+  return driver
+    .verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
+    .finally(() => driver.destroy({ dir }))
 }
 const order = async (workflowId: string): Promise<void> => {
   const { client } = bench.sample
@@ -40,7 +42,8 @@ const order = async (workflowId: string): Promise<void> => {
   }
   await until(closed, { timeoutMs: 90_000, everyMs: 250, label: 'the run to be listed' })
 }
-const uploadedParts = ({ id, artifacts }: Manifest) => artifacts.filter(({ key }) => key.includes(`/${id}/`)).map(({ part }) => part)
+const uploadedParts = ({ id, artifacts }: Manifest) =>
+  artifacts.filter(({ key }) => key.includes(`/${id}/`)).map(({ part }) => part)
 /** Serializes canonically, because the API returns map entries in arbitrary order. */
 const events = (history: object): string => canonicalBytes(JSON.parse(JSON.stringify(history))).toString('utf8')
 const allOf = async <T>(items: AsyncIterable<T>): Promise<T[]> => {
@@ -54,7 +57,10 @@ describe('a Temporal recovery point', () => {
   it('contains every run once, with its status, and separates open from closed runs', async () => {
     const manifest = await bench.take(undefined, {}, { histories: 7, bytes: 1_000_000 })
     await bench.withHistories(manifest, async ({ lines }) => {
-      const kinds = Object.groupBy(lines, ({ part, status }) => `${part.startsWith('open/') ? 'open' : 'closed'} ${status}`)
+      const kinds = Object.groupBy(
+        lines,
+        ({ part, status }) => `${part.startsWith('open/') ? 'open' : 'closed'} ${status}`,
+      )
       const counts = Object.fromEntries(Object.entries(kinds).map(([kind, of]) => [kind, of?.length]))
       expect(counts).toEqual({
         'open Running': 4,
@@ -73,7 +79,9 @@ describe('a Temporal recovery point', () => {
   it('contains each history exactly as the server returns it', async () => {
     const { client } = bench.sample
     await bench.withHistories(first, async ({ dir, lines }) => {
-      for (const { part, workflowId, runId } of lines.filter((line) => /^(refund-1|countdown|anna\/reminder)$/.test(line.workflowId))) {
+      for (const { part, workflowId, runId } of lines.filter((line) =>
+        /^(refund-1|countdown|anna\/reminder)$/.test(line.workflowId),
+      )) {
         const at = lines.filter((line) => line.part === part).findIndex((line) => line.runId === runId)
         const bundle = await allOf(readBundle(join(dir, 'histories', part)))
         const server = await client.workflow.getHandle(workflowId, runId).fetchHistory()
@@ -84,9 +92,17 @@ describe('a Temporal recovery point', () => {
 
   it('includes a run that closes during the backup, and passes verification', async () => {
     const { client } = bench.sample
-    const handle = await client.workflow.start('reminder', { workflowId: 'ends-meanwhile', taskQueue: 'shop', args: ['x'] })
+    const handle = await client.workflow.start('reminder', {
+      workflowId: 'ends-meanwhile',
+      taskQueue: 'shop',
+      args: ['x'],
+    })
     const listed = () => client.workflow.count('WorkflowId = "ends-meanwhile"')
-    await until(async () => (await listed()).count === 1, { timeoutMs: 90_000, everyMs: 250, label: 'the run to be listed' })
+    await until(async () => (await listed()).count === 1, {
+      timeoutMs: 90_000,
+      everyMs: 250,
+      label: 'the run to be listed',
+    })
     let ended: Promise<unknown> | undefined
     const context = contextFor(({ phase }) => {
       if (phase === 'open runs') ended ??= handle.terminate('meanwhile')
@@ -149,8 +165,14 @@ describe('an incremental Temporal backup', () => {
     const full = first
     const { workflowService } = bench.sample.client
     const gone = async () =>
-      String((await workflowService.countWorkflowExecutions({ namespace: NAMESPACE, query: 'WorkflowId = "order-3"' })).count) === '0'
-    await workflowService.deleteWorkflowExecution({ namespace: NAMESPACE, workflowExecution: { workflowId: 'order-3' } })
+      String(
+        (await workflowService.countWorkflowExecutions({ namespace: NAMESPACE, query: 'WorkflowId = "order-3"' }))
+          .count,
+      ) === '0'
+    await workflowService.deleteWorkflowExecution({
+      namespace: NAMESPACE,
+      workflowExecution: { workflowId: 'order-3' },
+    })
     await until(gone, { timeoutMs: 120_000, everyMs: 250, label: 'the run to be gone' })
     const holds = (manifest: Manifest) =>
       bench.withHistories(manifest, async ({ lines }) => lines.some(({ workflowId }) => workflowId === 'order-3'))
@@ -180,7 +202,8 @@ describe('replay during verification', () => {
     ])
     return () => bench.driver().destroy({ dir })
   })
-  const verify = (checks: UserDefinedCheck[]) => bench.driver().verify(contextFor(), first, target, { depth: 'full', checks })
+  const verify = (checks: UserDefinedCheck[]) =>
+    bench.driver().verify(contextFor(), first, target, { depth: 'full', checks })
   const ask = async (path: string, more: object = {}) =>
     (await verify([{ name: 'replay', replay: { workflowsPath: path, ...more } }])).find(({ name }) => name === 'replay')
 
@@ -190,7 +213,10 @@ describe('replay during verification', () => {
 
   it('passes with the workflow code that produced the histories', async () => {
     const file = await changed((text) => `${text}\n// a comment\n`)
-    expect(await ask(file, { sample: 12 })).toMatchObject({ ok: true, expected: expect.stringMatching(/^12 histories/) })
+    expect(await ask(file, { sample: 12 })).toMatchObject({
+      ok: true,
+      expected: expect.stringMatching(/^12 histories/),
+    })
   })
 
   it('fails with the run and the nondeterminism error if the workflow code changed', async () => {
@@ -221,7 +247,11 @@ describe('the Temporal README', () => {
 
   it('shows a valid configuration', () => {
     const { sources } = parse(block('yaml')) as { sources: Record<string, unknown> }
-    expect(sourceSchema.parse(sources['workflows'])).toMatchObject({ driver: 'temporal', namespace: 'shop', visibilityDelay: '1m' })
+    expect(sourceSchema.parse(sources['workflows'])).toMatchObject({
+      driver: 'temporal',
+      namespace: 'shop',
+      visibilityDelay: '1m',
+    })
   })
 
   it('names every part that can be selected for a restore', () => {

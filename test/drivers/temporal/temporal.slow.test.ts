@@ -36,11 +36,14 @@ const withConnection = async (
 
 /** Waits for the schedule count, because the schedule list is eventually consistent. */
 const untilListed = ({ workflowService }: Connection, namespace: string, count: number) =>
-  until(async () => (await workflowService.listSchedules({ namespace, maximumPageSize: 100 })).schedules.length === count, {
-    timeoutMs: 90_000,
-    everyMs: 250,
-    label: `${count} schedules in the list`,
-  })
+  until(
+    async () => (await workflowService.listSchedules({ namespace, maximumPageSize: 100 })).schedules.length === count,
+    {
+      timeoutMs: 90_000,
+      everyMs: 250,
+      label: `${count} schedules in the list`,
+    },
+  )
 
 /** Returns a tampering that modifies a schedule. */
 function schedule(name: string, id: string, red: RegExp, alter: (state: Record<string, unknown>) => void): Tampering {
@@ -146,7 +149,12 @@ async function openHarness(): Promise<DriverHarness> {
           withConnection(target, async (connection, namespace) => {
             const { workflowService } = connection
             const { schedule: one } = await workflowService.describeSchedule({ namespace, scheduleId: 'cleanup' })
-            await workflowService.createSchedule({ namespace, scheduleId: 'extra', schedule: one ?? {}, requestId: 'extra' })
+            await workflowService.createSchedule({
+              namespace,
+              scheduleId: 'extra',
+              schedule: one ?? {},
+              requestId: 'extra',
+            })
             await untilListed(connection, namespace, 4)
           }),
         undo: (target) =>
@@ -215,9 +223,12 @@ beforeEach(() => {
 })
 
 const targetDriver = (): Source => bench.driver({ address: other.address, namespace })
-const liveOf = (driver = targetDriver(), dir = 'staging') => bindInPlace(driver, bench.repository, join(bench.scratch, dir))
+const liveOf = (driver = targetDriver(), dir = 'staging') =>
+  bindInPlace(driver, bench.repository, join(bench.scratch, dir))
 
-/** Staging starts a scratch server that the commit does not use, so only one test per selection of parts sets `staged`. */
+/**
+ * Staging starts a scratch server that the commit does not use, so only one test per selection of parts sets `staged`.
+ */
 async function restore(options: DriverRestoreOptions = {}, { staged = false } = {}) {
   const live = liveOf()
   const confirm = await live.fingerprint()
@@ -227,7 +238,10 @@ async function restore(options: DriverRestoreOptions = {}, { staged = false } = 
 }
 
 const register = async (): Promise<void> => {
-  await client.workflowService.registerNamespace({ namespace, workflowExecutionRetentionPeriod: { seconds: 86_400 as never } })
+  await client.workflowService.registerNamespace({
+    namespace,
+    workflowExecutionRetentionPeriod: { seconds: 86_400 as never },
+  })
   const attributes = () =>
     client.connection.operatorService.listSearchAttributes({ namespace }).then(
       () => true,
@@ -279,7 +293,9 @@ describe('a restore into a live namespace', () => {
     expect(String(config?.workflowExecutionRetentionTtl?.seconds)).toBe('259200')
     const found = await describeSampleSchedules(client, namespace)
     const marked = `restored by Holdfast from orders/${point.id}`
-    expect(Object.fromEntries(Object.entries(found).map(([id, { paused, notes: note }]) => [id, `${paused} ${note}`]))).toEqual({
+    expect(
+      Object.fromEntries(Object.entries(found).map(([id, { paused, notes: note }]) => [id, `${paused} ${note}`])),
+    ).toEqual({
       report: `true ${marked}; running at backup time`,
       campaign: `true ${marked}; running at backup time`,
       cleanup: `true ${marked}; paused at backup time, with the note: until the move is done`,
@@ -308,7 +324,12 @@ describe('a restore into a live namespace', () => {
   it('refuses an existing schedule by default, keeps it with upsert and overwrites it with replace', async () => {
     await register()
     const action = { type: 'startWorkflow' as const, workflowType: 'order', taskQueue: 'shop' }
-    await client.schedule.create({ scheduleId: 'report', spec: { intervals: [{ every: '900d' }] }, action, state: { note: 'mine' } })
+    await client.schedule.create({
+      scheduleId: 'report',
+      spec: { intervals: [{ every: '900d' }] },
+      action,
+      state: { note: 'mine' },
+    })
     const mine = (await describeSampleSchedules(client, namespace))['report']
     await expect(restore()).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',
@@ -402,7 +423,12 @@ describe('a Temporal source', () => {
       return `value of ${reference}`
     }
     const place = createNamespaceEndpoint(
-      { address: 'cloud:7233', namespace: 'shop', apiKey: 'key', tls: { ca: 'ca', certificate: 'crt', key: 'pem', serverName: 'inner' } },
+      {
+        address: 'cloud:7233',
+        namespace: 'shop',
+        apiKey: 'key',
+        tls: { ca: 'ca', certificate: 'crt', key: 'pem', serverName: 'inner' },
+      },
       { secret },
     )
     expect(asked).toEqual([])
@@ -414,7 +440,11 @@ describe('a Temporal source', () => {
         clientCertPair: { crt: Buffer.from('value of crt'), key: Buffer.from('value of pem') },
       },
     })
-    expect(await createNamespaceEndpoint({ address: 'a:1', namespace: 'b', apiKey: 'key' }, { secret }).options()).toHaveProperty('tls')
-    expect(await createNamespaceEndpoint({ address: 'a:1', namespace: 'b' }, { secret }).options()).not.toHaveProperty('tls')
+    expect(
+      await createNamespaceEndpoint({ address: 'a:1', namespace: 'b', apiKey: 'key' }, { secret }).options(),
+    ).toHaveProperty('tls')
+    expect(await createNamespaceEndpoint({ address: 'a:1', namespace: 'b' }, { secret }).options()).not.toHaveProperty(
+      'tls',
+    )
   })
 })

@@ -1,4 +1,7 @@
-/** Tests that a restore in place targets the active node, and succeeds only after confirming that the server applied the snapshot. */
+/**
+ * Tests that a restore in place targets the active node, and succeeds only after confirming that the server applied the
+ * snapshot.
+ */
 import { once } from 'node:events'
 import { mkdtemp, rm } from 'node:fs/promises'
 import { createServer, type Server } from 'node:http'
@@ -29,7 +32,11 @@ describe.each(VAULTS)('a restore in place of %s', (program) => {
   let token: string
   let dir: string
   beforeAll(async () => {
-    ;[active, repository, dir] = await Promise.all([openVault(undefined, program), openRepository(), mkdtemp(join(tmpdir(), 'hfa-'))])
+    ;[active, repository, dir] = await Promise.all([
+      openVault(undefined, program),
+      openRepository(),
+      mkdtemp(join(tmpdir(), 'hfa-')),
+    ])
     await fillVault(active)
     token = await backupToken(active)
     manifest = await takePoint(vaultDriver(vaultConfig(active.url, token)), repository, nextRequest())
@@ -39,11 +46,15 @@ describe.each(VAULTS)('a restore in place of %s', (program) => {
     for (const one of [dir, repository?.dir]) if (one) await rm(one, { recursive: true, force: true })
   })
   // Only a value changes, so the names of mounts and keys cannot tell whether the restore happened.
-  const change = () => requestVault(active.url, active.rootToken, 'POST', 'secret/data/api', { data: { password: 'changed' } })
-  const password = async () => (await requestVault(active.url, active.rootToken, 'GET', 'secret/data/api')).body.data?.['data']
+  const change = () =>
+    requestVault(active.url, active.rootToken, 'POST', 'secret/data/api', { data: { password: 'changed' } })
+  const password = async () =>
+    (await requestVault(active.url, active.rootToken, 'GET', 'secret/data/api')).body.data?.['data']
   beforeEach(change)
 
-  /** A node that forwards to the real server, except for `sys/leader` and restore requests, which it records and drops. */
+  /**
+   * A node that forwards to the real server, except for `sys/leader` and restore requests, which it records and drops.
+   */
   async function recordingNode(leader?: object): Promise<{ url: string; restores: string[] }> {
     const restores: string[] = []
     const server: Server = createServer(async (request, response) => {
@@ -56,7 +67,13 @@ describe.each(VAULTS)('a restore in place of %s', (program) => {
         return void response.writeHead(204).end()
       }
       const sent = String(request.headers['x-vault-token'])
-      const reply = await requestVault(active.url, sent, request.method ?? 'GET', path, body.length > 0 ? body : undefined)
+      const reply = await requestVault(
+        active.url,
+        sent,
+        request.method ?? 'GET',
+        path,
+        body.length > 0 ? body : undefined,
+      )
       response.writeHead(reply.status).end(JSON.stringify({ ...reply.body, ...(path === 'sys/leader' && leader) }))
     })
     await once(server.listen(0, '127.0.0.1'), 'listening')
@@ -92,7 +109,10 @@ describe.each(VAULTS)('a restore in place of %s', (program) => {
     const node = await recordingNode()
     // The timeout must be long enough for the upload, so that it expires only while waiting for confirmation.
     const { commit } = await stage(node.url, { timeouts: { snapshot: '15s' } })
-    await expect(commit()).rejects.toMatchObject({ code: 'VERIFY_FAILED', message: expect.stringContaining('Cannot confirm') })
+    await expect(commit()).rejects.toMatchObject({
+      code: 'VERIFY_FAILED',
+      message: expect.stringContaining('Cannot confirm'),
+    })
     expect(node.restores).toHaveLength(1)
   })
 
@@ -102,7 +122,13 @@ describe.each(VAULTS)('a restore in place of %s', (program) => {
       const path = (request.url ?? '').slice('/v1/'.length)
       const body = Buffer.concat((await request.toArray()) as Buffer[])
       const sent = String(request.headers['x-vault-token'])
-      const reply = await requestVault(active.url, sent, request.method ?? 'GET', path, body.length > 0 ? body : undefined)
+      const reply = await requestVault(
+        active.url,
+        sent,
+        request.method ?? 'GET',
+        path,
+        body.length > 0 ? body : undefined,
+      )
       if (path.startsWith('sys/storage/raft/snapshot') && ++uploads === 1) return void response.destroy()
       response.writeHead(reply.status).end(JSON.stringify(reply.body))
     })

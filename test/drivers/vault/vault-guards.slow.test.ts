@@ -1,4 +1,7 @@
-/** Tests the safeguards specific to Vault: archive integrity, unseal keys, and clear reporting when no restore was verified. */
+/**
+ * Tests the safeguards specific to Vault: archive integrity, unseal keys, and clear reporting when no restore was
+ * verified.
+ */
 import { mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -12,7 +15,14 @@ import type { Source } from '../../../src/drivers/source.ts'
 import { validateSnapshotFile } from '../../../src/drivers/vault/snapshot-archive.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
 import { run } from '../../../src/util/process/run.ts'
-import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
+import {
+  contextFor,
+  failures,
+  nextRequest,
+  openRepository,
+  type Repository,
+  takePoint,
+} from '../../conformance/driver.ts'
 import { pack, sumsOf } from '../../support/stand-ins/vault/archive.ts'
 import {
   requestVault,
@@ -58,7 +68,12 @@ describe('the Vault driver', () => {
     for (const one of [dir, repository?.dir]) if (one) await rm(one, { recursive: true, force: true })
   })
   const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
-  const newRequest = () => ({ context: contextFor(), manifest, artifacts: artifacts(), dir: join(dir, crypto.randomUUID()) })
+  const newRequest = () => ({
+    context: contextFor(),
+    manifest,
+    artifacts: artifacts(),
+    dir: join(dir, crypto.randomUUID()),
+  })
   const over = async ({ inPlace }: Source, mode?: 'replace') => {
     assert(inPlace)
     const request = { ...newRequest(), options: { mode } }
@@ -111,20 +126,28 @@ describe('the Vault driver', () => {
     const same = vaultDriver(vaultConfig(source.url, token, { scratch: scratchFor(source, source) }))
     const cancel = new AbortController()
     // Abort during the first request, after the phase has begun.
-    const onProgress = ({ phase }: Progress) => void (phase === 'unseal scratch server' && setImmediate(() => cancel.abort()))
-    const restoring = same.restore({ signal: cancel.signal, onProgress }, manifest, artifacts(), { dir: join(dir, 'cancelled') })
+    const onProgress = ({ phase }: Progress) =>
+      void (phase === 'unseal scratch server' && setImmediate(() => cancel.abort()))
+    const restoring = same.restore({ signal: cancel.signal, onProgress }, manifest, artifacts(), {
+      dir: join(dir, 'cancelled'),
+    })
     await expect(restoring).rejects.toMatchObject({ code: 'CANCELLED' })
     expect(await isSealed(source.url)).toBe(false)
   })
 
   it('fails verification with wrong unseal keys, and leaves the scratch server sealed', async () => {
     const scratch = await openVault()
-    const wrong = vaultDriver(vaultConfig(source.url, token, { scratch: { ...scratchFor(source, scratch), unsealKeys: other.keys } }))
+    const wrong = vaultDriver(
+      vaultConfig(source.url, token, { scratch: { ...scratchFor(source, scratch), unsealKeys: other.keys } }),
+    )
     const place = join(dir, 'wrong')
     const { target } = await wrong.restore(contextFor(), manifest, artifacts(), { dir: place })
     const checks = await wrong.verify(contextFor(), manifest, target, { depth: 'full', checks: [] })
     expect(failures(checks)).toEqual([
-      expect.objectContaining({ name: 'restored on a server', actual: expect.stringMatching(/Cannot unseal the scratch server/) }),
+      expect.objectContaining({
+        name: 'restored on a server',
+        actual: expect.stringMatching(/Cannot unseal the scratch server/),
+      }),
     ])
     expect(await isSealed(scratch.url)).toBe(true)
     await wrong.destroy({ dir: place })
@@ -154,11 +177,15 @@ describe('the Vault driver', () => {
   })
 
   it('prints the required policy if the token lacks permissions', async () => {
-    const { body } = await requestVault(source.url, source.rootToken, 'POST', 'auth/token/create', { policies: ['none'] })
+    const { body } = await requestVault(source.url, source.rootToken, 'POST', 'auth/token/create', {
+      policies: ['none'],
+    })
     const poor = vaultDriver(vaultConfig(source.url, String((body['auth'] as { client_token: string }).client_token)))
     const { checks } = await poor.preflight(contextFor())
     expect(checks.filter(({ ok, required }) => required && !ok)).toEqual([
-      expect.objectContaining({ next: expect.stringContaining('path "sys/storage/raft/snapshot" { capabilities = ["read"] }') }),
+      expect.objectContaining({
+        next: expect.stringContaining('path "sys/storage/raft/snapshot" { capabilities = ["read"] }'),
+      }),
     ])
     expect(checks.map(({ next }) => next).join()).toContain('snapshot-force" { capabilities = ["create", "update"] }')
   })
@@ -180,7 +207,8 @@ describe('Raft snapshot validation', () => {
     await writeFile(file, bytes)
     return file
   }
-  const whole = () => pack({ 'meta.json': META, 'state.bin': STATE, SHA256SUMS: SUMS, 'SHA256SUMS.sealed': Buffer.from('sealed') })
+  const whole = () =>
+    pack({ 'meta.json': META, 'state.bin': STATE, SHA256SUMS: SUMS, 'SHA256SUMS.sealed': Buffer.from('sealed') })
 
   it('returns the index, term, servers and state size of a valid snapshot', async () => {
     expect(await validateSnapshotFile(await written(whole()))).toMatchObject({
@@ -210,7 +238,8 @@ describe('Raft snapshot validation', () => {
       Buffer.from('{"errors":["internal error"]}'),
       Buffer.alloc(0),
     ]
-    for (const bytes of bad) await expect(validateSnapshotFile(await written(bytes))).rejects.toMatchObject({ code: 'INTEGRITY' })
+    for (const bytes of bad)
+      await expect(validateSnapshotFile(await written(bytes))).rejects.toMatchObject({ code: 'INTEGRITY' })
   })
 
   it('can be done manually with the command in the README', async () => {
@@ -224,6 +253,9 @@ describe('the Vault README', () => {
   it('shows a valid configuration', () => {
     const yaml = /```yaml\n(.*?)```/s.exec(README)?.[1] ?? ''
     const { sources } = parse(yaml) as { sources: Record<string, unknown> }
-    expect(sourceSchema.parse(sources['secrets'])).toMatchObject({ driver: 'vault', scratch: { unsealKeys: { length: 3 } } })
+    expect(sourceSchema.parse(sources['secrets'])).toMatchObject({
+      driver: 'vault',
+      scratch: { unsealKeys: { length: 3 } },
+    })
   })
 })

@@ -1,4 +1,7 @@
-/** An OpenBao source with a namespace and a transit seal. The tests share their servers, and the last test breaks the seal. */
+/**
+ * An OpenBao source with a namespace and a transit seal. The tests share their servers, and the last test breaks the
+ * seal.
+ */
 import { randomBytes } from 'node:crypto'
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -10,7 +13,14 @@ import type { Manifest } from '../../../src/core/records/schemas.ts'
 import type { Source } from '../../../src/drivers/source.ts'
 import { until } from '../../../src/util/concurrency/wait.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
-import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
+import {
+  contextFor,
+  failures,
+  nextRequest,
+  openRepository,
+  type Repository,
+  takePoint,
+} from '../../conformance/driver.ts'
 import { bindInPlace } from '../../support/bound-in-place.ts'
 import { vaultConfig, vaultDriver } from '../../support/vault.ts'
 
@@ -44,7 +54,8 @@ describe.skipIf(!lookUpProgram('bao'))('OpenBao with a namespace and a transit s
     await source.request('POST', 'sys/namespaces/team', {})
     await source.request('POST', 'team/sys/mounts/secret', { type: 'kv', options: { version: '2' } })
     // A newly mounted engine briefly rejects all requests.
-    const write = () => source.request('POST', 'team/secret/data/db', { data: { password: 'one' } }).catch(() => undefined)
+    const write = () =>
+      source.request('POST', 'team/secret/data/db', { data: { password: 'one' } }).catch(() => undefined)
     await until(write, { timeoutMs: 30_000, label: 'the KV engine' })
     await source.request('PUT', 'sys/policies/acl/holdfast', { policy: POLICY })
     limitedToken = await createToken(source, 'holdfast')
@@ -87,7 +98,11 @@ describe.skipIf(!lookUpProgram('bao'))('OpenBao with a namespace and a transit s
   it('does not overwrite the scratch server until the instance that uses it is discarded', async () => {
     const [driver, manifest] = [openDriver(), await backUp()]
     const { target } = await restore(driver, manifest, 'kept')
-    const refusal = { code: 'NOT_READY', retryable: false, next: expect.stringContaining('instance discard secrets kept') }
+    const refusal = {
+      code: 'NOT_READY',
+      retryable: false,
+      next: expect.stringContaining('instance discard secrets kept'),
+    }
     await expect(restore(driver, manifest, 'second')).rejects.toMatchObject(refusal)
     await driver.destroy(target)
     await driver.destroy((await restore(driver, manifest, 'second')).target)

@@ -1,6 +1,6 @@
 /**
- * The scratch server used for verification holds all secrets of the source. It must be unsealed only with the configured keys, and never
- * left unsealed.
+ * The scratch server used for verification holds all secrets of the source. It must be unsealed only with the
+ * configured keys, and never left unsealed.
  */
 import { randomBytes } from 'node:crypto'
 import { mkdir, mkdtemp, rm, writeFile } from 'node:fs/promises'
@@ -12,7 +12,14 @@ import { startVault } from '../../../scripts/toolbox/vault.ts'
 import type { Manifest } from '../../../src/core/records/schemas.ts'
 import type { Source } from '../../../src/drivers/source.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
-import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
+import {
+  contextFor,
+  failures,
+  nextRequest,
+  openRepository,
+  type Repository,
+  takePoint,
+} from '../../conformance/driver.ts'
 import {
   requestVault,
   contentsOfVault,
@@ -57,7 +64,10 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
     return failures(await found.finally(() => driver.destroy({ dir: place })))
   }
   const createToken = async (more: object) => {
-    const { body } = await requestVault(source.url, source.rootToken, 'POST', 'auth/token/create', { policies: ['root'], ...more })
+    const { body } = await requestVault(source.url, source.rootToken, 'POST', 'auth/token/create', {
+      policies: ['root'],
+      ...more,
+    })
     return String((body['auth'] as { client_token: string }).client_token)
   }
 
@@ -67,7 +77,10 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
     await unseal(scratch.url, source.keys)
     const wrong = driverWith({ unsealKeys: [randomBytes(33), randomBytes(33)].map((key) => key.toString('base64')) })
     expect(await verified(wrong, manifest)).toEqual([
-      expect.objectContaining({ name: 'restored on a server', actual: expect.stringMatching(/Cannot unseal the scratch server/) }),
+      expect.objectContaining({
+        name: 'restored on a server',
+        actual: expect.stringMatching(/Cannot unseal the scratch server/),
+      }),
     ])
     expect(await isSealed(scratch.url)).toBe(true)
   })
@@ -86,7 +99,9 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
     const withEnding = await takePoint(driverWith({ restoredToken: ending }), repository, nextRequest())
     expect(JSON.stringify(withEnding)).not.toContain(ending)
     await expect(verified(driverWith({ restoredToken: ending }, down), withEnding)).rejects.toThrow(/it expires at/)
-    await expect(verified(driverWith({ restoredToken: newer }, down), manifest)).rejects.toThrow(/no record of this token/)
+    await expect(verified(driverWith({ restoredToken: newer }, down), manifest)).rejects.toThrow(
+      /no record of this token/,
+    )
     expect(await isSealed(scratch.url)).toBe(true)
     expect(await verified(driverWith({}, down), manifest)).toEqual([])
   })
@@ -117,7 +132,10 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
       next: expect.stringContaining('restart the scratch server'),
     })
     await first.stop()
-    await writeFile(join(options.dir, 'keys.json'), JSON.stringify({ unsealKeys: source.keys, token: source.rootToken }))
+    await writeFile(
+      join(options.dir, 'keys.json'),
+      JSON.stringify({ unsealKeys: source.keys, token: source.rootToken }),
+    )
     const restarted = await startVault(options)
     onTestFinished(() => restarted.stop())
     expect(await verified(driver, manifest)).toEqual([])
@@ -134,12 +152,20 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
     expect(await verified(driver, newer)).toEqual([])
 
     const over = async (options: { mode?: 'replace' }) => {
-      const request = { context: contextFor(), manifest: older, artifacts: artifacts(), dir: join(dir, crypto.randomUUID()), options }
+      const request = {
+        context: contextFor(),
+        manifest: older,
+        artifacts: artifacts(),
+        dir: join(dir, crypto.randomUUID()),
+        options,
+      }
       const confirm = (await driver.inPlace?.fingerprint(contextFor())) ?? ''
       await driver.inPlace?.check(request, confirm)
       return driver.inPlace?.commit(request, confirm, (await driver.inPlace.stage(request)).staged)
     }
-    await expect(over({})).rejects.toThrow(/unseal keys of the server were changed.*only 2 of the 3 ORIGINAL unseal keys/)
+    await expect(over({})).rejects.toThrow(
+      /unseal keys of the server were changed.*only 2 of the 3 ORIGINAL unseal keys/,
+    )
     expect(await contentsOfVault(source)).not.toBe(before)
     const swapped = await over({ mode: 'replace' })
     expect(swapped?.warnings).toBeUndefined()

@@ -1,6 +1,6 @@
 /**
- * Lists all crash scenarios in execution order, each with its lane. A lane is an isolated test environment whose scenarios run in sequence,
- * each starting from the state that the previous scenario left.
+ * Lists all crash scenarios in execution order, each with its lane. A lane is an isolated test environment whose
+ * scenarios run in sequence, each starting from the state that the previous scenario left.
  */
 import type { Scenario } from './scenario.ts'
 import { openLogicalLane } from './scenarios/postgres-logical.ts'
@@ -71,16 +71,25 @@ export const EXEMPT_WORKFLOWS: Readonly<Record<string, string>> = {
   watchGroups: 'only reads, and never ends; it runs during the crashes of every scenario with a failover group',
   resourceLock: 'runs no activity; every other scenario acquires and releases locks during its crashes',
 }
-/** Scenarios for the sample sources (Redis, NATS and so on). Each source has its own lane, an isolated test environment. */
+/**
+ * Scenarios for the sample sources (Redis, NATS and so on). Each source has its own lane, an isolated test environment.
+ */
 const OTHERS = Object.keys(ALL_SAMPLES).flatMap((name) =>
   ['backup', 'verifyRestore', 'restore in-place'].map((workflow) => [name, `${workflow} ${name}`] as const),
 )
-export const SCENARIOS: readonly (readonly [lane: string, name: string])[] = [...POSTGRES, ...CATALOG, ...SETS, ...WARM_STANDBY, ...OTHERS]
+export const SCENARIOS: readonly (readonly [lane: string, name: string])[] = [
+  ...POSTGRES,
+  ...CATALOG,
+  ...SETS,
+  ...WARM_STANDBY,
+  ...OTHERS,
+]
 
 /** Starts the servers of a lane (an isolated test environment) and returns the scenarios that run in it. */
 export async function openScenarios(stage: CrashStage, lane: string): Promise<Scenario[]> {
   if (lane === 'postgres-logical') {
-    const { backup, verifyRestore, restore, restoreInPlace, copyBack, discard, retention } = await openLogicalLane(stage)
+    const { backup, verifyRestore, restore, restoreInPlace, copyBack, discard, retention } =
+      await openLogicalLane(stage)
     return [backup, verifyRestore, restore, restoreInPlace, copyBack, discard, retention]
   }
   if (lane === 'catalog') return openCatalogLane(stage)
@@ -90,7 +99,15 @@ export async function openScenarios(stage: CrashStage, lane: string): Promise<Sc
     const { backup, verifyRestore, restoreInPlace } = await openSampleLane(stage, lane)
     return [backup, verifyRestore, restoreInPlace]
   }
-  const { lane: opened, readiness, failoverPlanned, failover, failback, rebuildStandby, restoreInPlace } = await openFailoverLane(stage)
+  const {
+    lane: opened,
+    readiness,
+    failoverPlanned,
+    failover,
+    failback,
+    rebuildStandby,
+    restoreInPlace,
+  } = await openFailoverLane(stage)
   const { backup, verifyRestore, pointInTimeRecovery, walSwitch, retention } = stanzaScenarios(stage, opened)
   return [
     backup,

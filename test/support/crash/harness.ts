@@ -1,6 +1,6 @@
 /**
- * The crash harness. It kills or freezes a workflow's worker at a given activity, continues with a new worker, and reports the outcome. The
- * test checks the resulting state.
+ * The crash harness. It kills or freezes a workflow's worker at a given activity, continues with a new worker, and
+ * reports the outcome. The test checks the resulting state.
  */
 import { existsSync, readFileSync, statSync } from 'node:fs'
 import { mkdtemp, readFile, rm } from 'node:fs/promises'
@@ -28,9 +28,15 @@ export interface CrashOptions {
   /** The activity to crash at: its type, or `type#id` as returned by `listActivities`. */
   activity: string
   when: CrashTime
-  /** Also kills the replacement worker, so that a third worker finishes the run. Requires `when` to be `before` or `after`. */
+  /**
+   * Also kills the replacement worker, so that a third worker finishes the run. Requires `when` to be `before` or
+   * `after`.
+   */
   secondKill?: SecondKill | undefined
-  /** Polled while the worker is frozen; returning true resumes the worker. It also resumes when the activity is retried or the run ends. */
+  /**
+   * Polled while the worker is frozen; returning true resumes the worker. It also resumes when the activity is retried
+   * or the run ends.
+   */
   resumeWhen?(): boolean | Promise<boolean>
   /** Timeout for the entire run; 120 s by default. */
   timeoutMs?: number
@@ -49,10 +55,13 @@ export interface CrashResult {
   /** The attempt that crashed. Undefined if `when` is `never`. */
   crashed?: CrashedAttempt
   /**
-   * A unique string in the `HOLDFAST_CRASH` environment variable. All children of the workers inherit it, so it can be used to find them.
+   * A unique string in the `HOLDFAST_CRASH` environment variable. All children of the workers inherit it, so it can be
+   * used to find them.
    */
   mark: string
-  /** How the frozen worker's activity attempt ended after the worker was resumed. Set only for the `freeze` crash times. */
+  /**
+   * How the frozen worker's activity attempt ended after the worker was resumed. Set only for the `freeze` crash times.
+   */
   late?: 'resolved' | 'rejected'
   /** The longest time that a replacement worker took to start polling. It depends on the load of the machine. */
   outageMs: number
@@ -155,7 +164,10 @@ class CrashRun {
     await this.#startWorker(secondKill ? 'third' : 'second', this.#plan)
     if (!this.#frozen) return
     const retried = () => this.#options.when !== 'freeze-late' && existsSync(this.#files.retried)
-    await this.#wait('the activity to be retried', async () => hasEnded() || retried() || (await this.#options.resumeWhen?.()))
+    await this.#wait(
+      'the activity to be retried',
+      async () => hasEnded() || retried() || (await this.#options.resumeWhen?.()),
+    )
     process.kill(first.pid, 'SIGCONT')
     await this.#wait('the resumed activity to end', () => existsSync(this.#files.late))
   }
@@ -191,7 +203,12 @@ class CrashRun {
   }
 
   #wait<T>(label: string, check: () => T | undefined | false | Promise<T | undefined | false>): Promise<T> {
-    return until(check, { timeoutMs: Math.max(1, this.#deadline - Date.now()), everyMs: 200, label, signal: this.#options.signal })
+    return until(check, {
+      timeoutMs: Math.max(1, this.#deadline - Date.now()),
+      everyMs: 200,
+      label,
+      signal: this.#options.signal,
+    })
   }
 
   #record(file: string): CrashedAttempt & { outcome?: 'resolved' | 'rejected' } {
@@ -199,7 +216,10 @@ class CrashRun {
   }
 }
 
-/** Creates the error for a worker that exited before or after its planned crash, so that the test fails without waiting for its timeout. */
+/**
+ * Creates the error for a worker that exited before or after its planned crash, so that the test fails without waiting
+ * for its timeout.
+ */
 const unexpectedExitError = ({ pid }: Daemon) => new Error(`the worker ${pid} exited unexpectedly`)
 
 /** Returns the process state from /proc (`T` means stopped), or undefined if the process has exited or is a zombie. */

@@ -5,7 +5,10 @@ import { readFileSync } from 'node:fs'
 export interface History {
   events?:
     | {
-        activityTaskScheduledEventAttributes?: { activityId?: string | null; activityType?: { name?: string | null } | null } | null
+        activityTaskScheduledEventAttributes?: {
+          activityId?: string | null
+          activityType?: { name?: string | null } | null
+        } | null
         markerRecordedEventAttributes?: {
           markerName?: string | null
           details?: Record<string, { payloads?: { data?: unknown }[] | null }> | null
@@ -34,7 +37,10 @@ export function listActivities(history: History): ScheduledActivity[] {
     return [{ type: type ?? '', id: id ?? '', local: true }]
   })
   const isUnique = (type: string) => found.filter((other) => other.type === type).length === 1
-  return found.map((activity) => ({ ...activity, name: isUnique(activity.type) ? activity.type : `${activity.type}#${activity.id}` }))
+  return found.map((activity) => ({
+    ...activity,
+    name: isUnique(activity.type) ? activity.type : `${activity.type}#${activity.id}`,
+  }))
 }
 
 /** Reads a history from a JSON file. */
@@ -44,6 +50,7 @@ export function readHistory(file: string): History {
 
 /** Decodes a marker payload, which is base64 in a JSON history and bytes in a fetched history. */
 function decode(data: unknown): { activity_type?: string; activity_id?: string } {
-  const bytes = typeof data === 'string' ? Buffer.from(data, 'base64') : Buffer.from((data as Uint8Array | undefined) ?? [])
+  const bytes =
+    typeof data === 'string' ? Buffer.from(data, 'base64') : Buffer.from((data as Uint8Array | undefined) ?? [])
   return bytes.length ? (JSON.parse(bytes.toString()) as { activity_type?: string; activity_id?: string }) : {}
 }

@@ -1,7 +1,11 @@
 /** An activity interceptor that makes a worker kill or freeze itself once, at a given activity. For tests only. */
 import { existsSync, writeFileSync } from 'node:fs'
 import type { Info } from '@temporalio/activity'
-import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, ActivityInterceptorsFactory } from '@temporalio/worker'
+import type {
+  ActivityExecuteInput,
+  ActivityInboundCallsInterceptor,
+  ActivityInterceptorsFactory,
+} from '@temporalio/worker'
 import { type CrashPlan, decodePlan, markerFiles } from './plan.ts'
 
 type Next = (input: ActivityExecuteInput) => Promise<unknown>
@@ -36,15 +40,22 @@ function inbound(plan: CrashPlan, info: Info): ActivityInboundCallsInterceptor {
   }
 }
 
-/** Kills (SIGKILL) or freezes (SIGSTOP) this process. After a freeze, the call returns when the process receives SIGCONT. */
+/**
+ * Kills (SIGKILL) or freezes (SIGSTOP) this process. After a freeze, the call returns when the process receives
+ * SIGCONT.
+ */
 function crash({ when }: CrashPlan): void {
   process.kill(process.pid, when === 'before' || when === 'after' ? 'SIGKILL' : 'SIGSTOP')
 }
 
-/** Records the activity attempt in a marker file that the harness waits for. Returns false if the file already exists. */
+/**
+ * Records the activity attempt in a marker file that the harness waits for. Returns false if the file already exists.
+ */
 function write(file: string, { activityType, activityId, attempt }: Info, outcome?: string): boolean {
   try {
-    writeFileSync(file, JSON.stringify({ pid: process.pid, activityType, activityId, attempt, outcome }), { flag: 'wx' })
+    writeFileSync(file, JSON.stringify({ pid: process.pid, activityType, activityId, attempt, outcome }), {
+      flag: 'wx',
+    })
     return true
   } catch (error) {
     if ((error as NodeJS.ErrnoException).code === 'EEXIST') return false

@@ -1,6 +1,6 @@
 /**
- * `npm run crash`: tests three crashes for every activity of every workflow: killing the worker before the activity, killing it afterwards,
- * and freezing and resuming it. The last output line is `N passed, N failed`.
+ * `npm run crash`: tests three crashes for every activity of every workflow: killing the worker before the activity,
+ * killing it afterwards, and freezing and resuming it. The last output line is `N passed, N failed`.
  */
 import { parseArgs } from 'node:util'
 import { messageOf } from '../../../src/core/errors.ts'
@@ -35,13 +35,16 @@ async function main(): Promise<number> {
     return 2
   }
   const stop = new AbortController()
-  for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const) process.on(signal, () => stop.abort(new Error(`stopped by ${signal}`)))
+  for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const)
+    process.on(signal, () => stop.abort(new Error(`stopped by ${signal}`)))
   const stage = await openCrashStage(say, stop.signal)
   const rows: ResultRow[] = []
   try {
     const lanes = [...new Set(SCENARIOS.filter((entry) => isSelected(selection, entry)).map(([lane]) => lane))]
     // Wait for all lanes even if some fail, so that the servers are not stopped during a round.
-    const ended = await Promise.allSettled(lanes.map((lane) => runLane(stage, lane, { ...selection, signal: stop.signal }, rows)))
+    const ended = await Promise.allSettled(
+      lanes.map((lane) => runLane(stage, lane, { ...selection, signal: stop.signal }, rows)),
+    )
     for (const lane of ended) if (lane.status === 'rejected') say(messageOf(lane.reason))
     if (ended.some(({ status }) => status === 'rejected'))
       rows.push({ scenario: 'crash', activity: 'lanes', when: 'no crash', seconds: 0, problems: ['ended early'] })
@@ -83,12 +86,17 @@ function parseSelection(): Selection | undefined {
   return validity.every(Boolean) && !values.help ? selection : undefined
 }
 
-/** Returns true if an `--only` value selects the scenario `name`. Matches leading words: `backup` also selects `backup physical`. */
+/**
+ * Returns true if an `--only` value selects the scenario `name`. Matches leading words: `backup` also selects
+ * `backup physical`.
+ */
 const matchesScenario = (word: string, name: string): boolean => name === word || name.startsWith(`${word} `)
 const isSelected = (
   { only, lane: lanes }: Pick<Selection, 'only' | 'lane'>,
   [lane, name]: readonly [lane: string, name: string],
-): boolean => (only.length === 0 || only.some((word) => matchesScenario(word, name))) && (lanes.length === 0 || lanes.includes(lane))
+): boolean =>
+  (only.length === 0 || only.some((word) => matchesScenario(word, name))) &&
+  (lanes.length === 0 || lanes.includes(lane))
 
 async function runLane(stage: CrashStage, lane: string, selection: LaneRunOptions, rows: ResultRow[]): Promise<void> {
   const queues: Round[][] = []
@@ -109,7 +117,8 @@ interface Round {
 }
 
 /**
- * Runs the scenario once without a crash and records the result. Returns one crash run per selected activity of that run and crash time.
+ * Runs the scenario once without a crash and records the result. Returns one crash run per selected activity of that
+ * run and crash time.
  */
 async function planRounds(scenario: Scenario, { when, activity }: Selection, rows: ResultRow[]): Promise<Round[]> {
   let names: string[] = []
@@ -125,7 +134,8 @@ async function planRounds(scenario: Scenario, { when, activity }: Selection, row
 }
 
 /**
- * Puts the crash runs in execution order. Failovers and failbacks come last and alternate, because a failback needs a preceding failover.
+ * Puts the crash runs in execution order. Failovers and failbacks come last and alternate, because a failback needs a
+ * preceding failover.
  */
 function orderRounds(queues: Round[][]): Round[] {
   const names = queues.map(([first]) => first?.scenario.name)
@@ -146,7 +156,9 @@ async function timed(
   const problems = await act().catch((error: unknown) => [messageOf(error)])
   const seconds = (performance.now() - from) / 1000
   rows.push({ ...round, seconds, problems })
-  say(`${problems.length === 0 ? 'ok  ' : 'FAIL'} ${round.scenario}: ${round.activity} ${round.when} (${seconds.toFixed(0)} s)`)
+  say(
+    `${problems.length === 0 ? 'ok  ' : 'FAIL'} ${round.scenario}: ${round.activity} ${round.when} (${seconds.toFixed(0)} s)`,
+  )
   for (const problem of problems) say(`       ${problem}`)
 }
 

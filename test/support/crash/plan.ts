@@ -17,7 +17,10 @@ export interface CrashPlan {
   /** The activity type, or `type#activityId` if there are several of that type. */
   activity: string
   when: CrashTime
-  /** Path of the file that a worker creates just before it crashes. Workers do not crash if it exists, so the crash happens only once. */
+  /**
+   * Path of the file that a worker creates just before it crashes. Workers do not crash if it exists, so the crash
+   * happens only once.
+   */
   marker: string
 }
 
@@ -36,7 +39,10 @@ export function decodePlan(text: string): CrashPlan {
   return { activity, when: when as CrashTime, marker }
 }
 
-/** Returns the paths of the marker files through which workers report their progress to the crash harness. Each is written once. */
+/**
+ * Returns the paths of the marker files through which workers report their progress to the crash harness. Each is
+ * written once.
+ */
 export const markerFiles = (marker: string) => ({
   /** Written just before the worker crashes. */
   crashed: marker,

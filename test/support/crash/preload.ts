@@ -1,6 +1,6 @@
 /**
- * Adds the crash interceptor to every Temporal worker in the process, so that workers need no test hook. Usage: `node --import preload.ts
- * <worker>` with HOLDFAST_CRASH set.
+ * Adds the crash interceptor to every Temporal worker in the process, so that workers need no test hook. Usage:
+ * `node --import preload.ts <worker>` with HOLDFAST_CRASH set.
  */
 import { writeFileSync } from 'node:fs'
 import { Worker, type WorkerOptions } from '@temporalio/worker'
@@ -11,9 +11,12 @@ const text = process.env[CRASH_ENV]
 if (text) {
   const create = Worker.create.bind(Worker)
   const crash = crashInterceptor(text)
-  // Minimize the pollers: a frozen worker's open polls still receive tasks, and each of those is stuck until it times out.
+  // Minimize the pollers: a frozen worker's open polls still receive tasks, and each of those is stuck until it times
+  // out.
   const few = (maximum: number) => ({ type: 'simple-maximum', maximum }) as const
-  const polls = decodePlan(text).when.startsWith('freeze') ? { activityTaskPollerBehavior: few(1), workflowTaskPollerBehavior: few(2) } : {}
+  const polls = decodePlan(text).when.startsWith('freeze')
+    ? { activityTaskPollerBehavior: few(1), workflowTaskPollerBehavior: few(2) }
+    : {}
   Worker.create = (options: WorkerOptions) =>
     create({
       ...options,

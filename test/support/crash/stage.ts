@@ -1,6 +1,6 @@
 /**
- * The environment for crash runs: the quickstart's servers and isolated lanes. Each lane has its own Temporal namespace, configuration and
- * temporary directory, so lanes can run concurrently.
+ * The environment for crash runs: the quickstart's servers and isolated lanes. Each lane has its own Temporal
+ * namespace, configuration and temporary directory, so lanes can run concurrently.
  */
 import { chmod, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -26,7 +26,8 @@ import { listScratchDir } from '../scratch-dir.ts'
 export interface CrashStage {
   stack: Stack
   /**
-   * Creates a lane: an isolated Temporal namespace and configuration. `change` modifies the lane's copy of the quickstart configuration.
+   * Creates a lane: an isolated Temporal namespace and configuration. `change` modifies the lane's copy of the
+   * quickstart configuration.
    */
   openLane(name: string, change: (settings: Settings) => void, env?: Record<string, string>): Promise<Lane>
   /** Registers a cleanup function that runs before the servers stop. */
@@ -73,7 +74,10 @@ export interface RoundResult {
 const WORKER = fileURLToPath(new URL('../../../workers/holdfast.ts', import.meta.url))
 const ROLES = 'control,data,host:east,host:west,host:here'
 
-export async function openCrashStage(say: (line: string) => void = () => {}, signal = new AbortController().signal): Promise<CrashStage> {
+export async function openCrashStage(
+  say: (line: string) => void = () => {},
+  signal = new AbortController().signal,
+): Promise<CrashStage> {
   const cleanup = createCleanup()
   try {
     // Outside the stack's directory, because socket paths are limited to 107 bytes.
@@ -177,7 +181,10 @@ async function openLane({ stack, scratch, bundle, cleanup, signal, name, change,
 
 async function openNamespace({ temporal }: Stack, namespace: string): Promise<Client> {
   const client = await connectClient({ address: temporal.address, namespace })
-  await client.workflowService.registerNamespace({ namespace, workflowExecutionRetentionPeriod: { seconds: 86_400 } as never })
+  await client.workflowService.registerNamespace({
+    namespace,
+    workflowExecutionRetentionPeriod: { seconds: 86_400 } as never,
+  })
   await until(
     () =>
       registerSearchAttributes(client).then(
@@ -190,12 +197,15 @@ async function openNamespace({ temporal }: Stack, namespace: string): Promise<Cl
 }
 
 /**
- * Waits up to a minute for all workflows to end. Call it while a worker is running, because released lock workflows need one to complete.
+ * Waits up to a minute for all workflows to end. Call it while a worker is running, because released lock workflows
+ * need one to complete.
  */
 async function awaitNoOpenRuns(client: Client): Promise<void> {
-  await until(async () => (await openRuns(client)).length === 0, { timeoutMs: 60_000, everyMs: 300, label: 'all runs to end' }).catch(
-    () => {},
-  )
+  await until(async () => (await openRuns(client)).length === 0, {
+    timeoutMs: 60_000,
+    everyMs: 300,
+    label: 'all runs to end',
+  }).catch(() => {})
 }
 
 /** Terminates all workflows after a failed round, so that no run or lock affects the next round. */

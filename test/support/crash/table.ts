@@ -1,4 +1,7 @@
-/** Formats crash test results as a table, with a row per activity and a column per crash time (`before`, `after`, `freeze` and so on). */
+/**
+ * Formats crash test results as a table, with a row per activity and a column per crash time (`before`, `after`,
+ * `freeze` and so on).
+ */
 export interface ResultRow {
   scenario: string
   activity: string

@@ -10,7 +10,14 @@ import { filesSource } from '../../../src/drivers/files/config.ts'
 import { driver as filesDriver } from '../../../src/drivers/files/driver.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
 import { createMemoryStore } from '../memory-store.ts'
-import { contextFor, nextRequest, openRepository, openTestSource, type Repository, takePoint } from '../../conformance/driver.ts'
+import {
+  contextFor,
+  nextRequest,
+  openRepository,
+  openTestSource,
+  type Repository,
+  takePoint,
+} from '../../conformance/driver.ts'
 
 export let dir: string
 export let root: string

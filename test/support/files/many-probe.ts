@@ -1,6 +1,6 @@
 /**
- * Creates the given number of files and backs them up to a store that discards data. Prints the inventory's file count and the peak RSS in
- * MiB.
+ * Creates the given number of files and backs them up to a store that discards data. Prints the inventory's file count
+ * and the peak RSS in MiB.
  */
 import { execFileSync } from 'node:child_process'
 import { filesSource } from '../../../src/drivers/files/config.ts'
@@ -30,9 +30,18 @@ const store = {
 const config = filesSource.parse({ driver: 'files', repository: 'hot', root })
 const orchestrator = { address: '', namespace: '' }
 const source = openSource(driver, { source: 'many', config, connection: '', secret: async () => '', orchestrator })
-const sink = createArtifactSink({ store, prefix: 'probe/', attempt: 1, recipients: [], deltas: await openDeltas(store) })
+const sink = createArtifactSink({
+  store,
+  prefix: 'probe/',
+  attempt: 1,
+  recipients: [],
+  deltas: await openDeltas(store),
+})
 const context = { signal: new AbortController().signal, onProgress: () => {} }
 const { inventory } = await source.backup(context, { id: '20260101_000000_manual', kind: 'manual', attempt: 1 }, sink)
 process.stdout.write(
-  JSON.stringify({ files: inventory?.['tree']?.['files'], mebibytes: Math.round(process.resourceUsage().maxRSS / 1024) }),
+  JSON.stringify({
+    files: inventory?.['tree']?.['files'],
+    mebibytes: Math.round(process.resourceUsage().maxRSS / 1024),
+  }),
 )

@@ -15,7 +15,14 @@ const odd = (root: string, name: string) => Buffer.concat([Buffer.from(`${root}/
 
 /** Creates files of many types, with unusual names and modes. */
 export async function fillTree(root: string): Promise<void> {
-  for (const folder of ['infra', 'empty', 'logs', 'schemas/v1', 'sub folder', `deep/${'d'.repeat(200)}/${'e'.repeat(200)}`])
+  for (const folder of [
+    'infra',
+    'empty',
+    'logs',
+    'schemas/v1',
+    'sub folder',
+    `deep/${'d'.repeat(200)}/${'e'.repeat(200)}`,
+  ])
     await mkdir(join(root, folder), { recursive: true })
   const put = (name: string, text: string | Buffer) => writeFile(join(root, name), text)
   await put('infra/docker-compose.yml', 'services: { app: { image: app } }\n')
@@ -43,7 +50,9 @@ export async function fillTree(root: string): Promise<void> {
   await utimes(join(root, 'env.example'), 1, 1_000_000_000.5)
   execFileSync('truncate', ['--size=20M', join(root, 'sparse')])
   await writeFile(join(root, 'sparse'), 'in the middle', { flag: 'r+' })
-  execFileSync('dd', ['if=/dev/zero', `of=${join(root, 'holes')}`, 'bs=1', 'count=1', 'seek=5000000'], { stdio: 'ignore' })
+  execFileSync('dd', ['if=/dev/zero', `of=${join(root, 'holes')}`, 'bs=1', 'count=1', 'seek=5000000'], {
+    stdio: 'ignore',
+  })
   execFileSync('mkfifo', [join(root, 'fifo')])
   setAttribute(join(root, 'env.example'), 'user.origin', 'line\nbreak\0end')
 }
@@ -59,9 +68,13 @@ export async function waitUntilSettled(root: string): Promise<void> {
 
 /** Uses Python, because Node has no API for extended attributes. */
 export function setAttribute(file: string, name: string, value: string): void {
-  execFileSync(PYTHON, ['-S', '-c', 'import os, sys; os.setxattr(sys.argv[1], sys.argv[2], sys.stdin.buffer.read())', file, name], {
-    input: value,
-  })
+  execFileSync(
+    PYTHON,
+    ['-S', '-c', 'import os, sys; os.setxattr(sys.argv[1], sys.argv[2], sys.stdin.buffer.read())', file, name],
+    {
+      input: value,
+    },
+  )
 }
 
 export function removeAttribute(file: string, name: string): void {
@@ -82,7 +95,10 @@ for folder, folders, files in os.walk(root):
         print(os.path.relpath(path, root), oct(s.st_mode), s.st_uid, s.st_gid, s.st_size if stat.S_ISREG(s.st_mode) else 0, s.st_mtime_ns, s.st_nlink if stat.S_ISREG(s.st_mode) else 0, content, attributes)
 `
 
-/** Describes all contents and metadata that a restore must preserve. Uses Python, to be independent of the code under test. */
+/**
+ * Describes all contents and metadata that a restore must preserve. Uses Python, to be independent of the code under
+ * test.
+ */
 export async function describeTree(root: string): Promise<string> {
   return (await run({ program: PYTHON, args: ['-S', '-c', DESCRIBE, root] })).stdout
 }

@@ -39,7 +39,10 @@ const SCHEMA = `
  * @param onCommand - Receives every command with its result.
  * @param cleanups - Receives the functions that undo the setup, to be called in reverse order.
  */
-export async function createInstallation(onCommand: (args: string[], result: CommandResult) => void, cleanups: (() => unknown)[]) {
+export async function createInstallation(
+  onCommand: (args: string[], result: CommandResult) => void,
+  cleanups: (() => unknown)[],
+) {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-mischief-'))
   cleanups.push(() => rm(dir, { recursive: true, force: true }))
   await chmod(dir, 0o755)
@@ -68,7 +71,12 @@ export async function createInstallation(onCommand: (args: string[], result: Com
 
   await command('init', '--no-connection')
   const schedule = { calendar: getPostponedCalendar() }
-  const common = { repository: 'hot', replicas: [{ to: 'dr', schedule }], scratchDir: folders.scratch, retention: { keepLast: 3 } }
+  const common = {
+    repository: 'hot',
+    replicas: [{ to: 'dr', schedule }],
+    scratchDir: folders.scratch,
+    retention: { keepLast: 3 },
+  }
   const settings = { ...common, autoVerify: false, freshness: '1d' }
   const address = `127.0.0.1:${await freePort()}`
   await editConfig((config) => {

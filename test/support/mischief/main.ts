@@ -1,4 +1,7 @@
-/** `npm run mischief`: a model-based test that searches for a backup that is green and wrong. CONTRIBUTING.md describes it. */
+/**
+ * `npm run mischief`: a model-based test that searches for a backup that is green and wrong. CONTRIBUTING.md describes
+ * it.
+ */
 import { readFile } from 'node:fs/promises'
 import { parseArgs } from 'node:util'
 import fc from 'fast-check'
@@ -22,7 +25,8 @@ const { values } = parseArgs({
 })
 const [seed, minutes] = [Number(values.seed), Number(values.minutes)]
 const startedAt = Date.now()
-const say = (line: string) => void process.stdout.write(`${((Date.now() - startedAt) / 1000).toFixed(0).padStart(5)} s  ${line}\n`)
+const say = (line: string) =>
+  void process.stdout.write(`${((Date.now() - startedAt) / 1000).toFixed(0).padStart(5)} s  ${line}\n`)
 
 if (values.help || !Number.isInteger(seed) || !(minutes > 0) || process.getuid?.() !== 0) {
   process.stdout.write(`${USAGE}\nIt needs root, to mount the disks that it fills.\n`)
@@ -61,15 +65,20 @@ try {
     if (!isDone) throw new Error(`The first backup of ${source} failed: ${text}`)
   }
   await oracle.check()
-  const onStart = (step: Step) => say(`${String(done.push(step)).padStart(4)} ${step.action} ${step.source} ${step.choice}`)
+  const onStart = (step: Step) =>
+    say(`${String(done.push(step)).padStart(4)} ${step.action} ${step.source} ${step.choice}`)
   const commands = steps.map((step) => toCommand(step, onStart, () => Date.now() < deadline))
   await fc.asyncModelRun(() => ({ model: oracle, real: undefined }), commands)
-  say(`${done.length} steps and ${oracle.comparisons} compared restores with up to ${oracle.longestChain} parents, without a failure`)
+  say(
+    `${done.length} steps and ${oracle.comparisons} compared restores with up to ${oracle.longestChain} parents, without a failure`,
+  )
 } catch (error) {
   process.exitCode = 1
   say(`FAILED in step ${done.length}: ${messageOf(error)}`)
   const lines = done.map((step) => JSON.stringify(step))
-  process.stdout.write(`To replay these steps, save them, and run: npm run mischief -- --replay FILE --verbose\n${lines.join('\n')}\n`)
+  process.stdout.write(
+    `To replay these steps, save them, and run: npm run mischief -- --replay FILE --verbose\n${lines.join('\n')}\n`,
+  )
 } finally {
   for (const cleanUp of cleanups.toReversed()) await cleanUp()
 }

@@ -1,4 +1,7 @@
-/** The model of `npm run mischief`: its own copy of every state that each source had, and the checks of Holdfast's claims against them. */
+/**
+ * The model of `npm run mischief`: its own copy of every state that each source had, and the checks of Holdfast's
+ * claims against them.
+ */
 import { readdir, readFile, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { deflateSync, inflateSync } from 'node:zlib'
@@ -8,7 +11,10 @@ import { withClient } from '../../../src/postgres/connection/client.ts'
 import type { Overview } from '../../../src/monitoring/status/health.ts'
 import { type CommandResult, type Installation, SOURCES, type SourceName } from './installation.ts'
 
-/** The contents of a source as compressed text, and the period in epoch milliseconds in which the source may have had them. */
+/**
+ * The contents of a source as compressed text, and the period in epoch milliseconds in which the source may have had
+ * them.
+ */
 interface State {
   contents: Buffer
   from: number
@@ -41,14 +47,19 @@ async function readFolder(root: string): Promise<Buffer> {
   const parts: Buffer[] = []
   for (const name of (await readdir(root, { recursive: true })).filter((path) => !path.endsWith('.tmp')).sort()) {
     const stats = await stat(join(root, name))
-    parts.push(Buffer.from(`\n${name} ${stats.mode.toString(8)}\n`), ...(stats.isFile() ? [await readFile(join(root, name))] : []))
+    parts.push(
+      Buffer.from(`\n${name} ${stats.mode.toString(8)}\n`),
+      ...(stats.isFile() ? [await readFile(join(root, name))] : []),
+    )
   }
   return Buffer.concat(parts)
 }
 
 const readDatabase = (connection: string): Promise<Buffer> =>
   withClient(connection, {}, async (client) => {
-    const tables = ['items', 'tags'].map((table) => `(select string_agg(to_json(t)::text, E'\\n' order by id) from public.${table} t)`)
+    const tables = ['items', 'tags'].map(
+      (table) => `(select string_agg(to_json(t)::text, E'\\n' order by id) from public.${table} t)`,
+    )
     return Buffer.from((await client.query(`select concat_ws(E'\\n', ${tables.join()}) as text`)).rows[0].text)
   })
 
@@ -67,7 +78,8 @@ export class Oracle {
 
   /** Notes the errors that blame a bug, and the damaged objects that Holdfast has found. */
   observe = (args: string[], { text }: CommandResult): void => {
-    if (/looks like a bug|"UNEXPECTED"/.test(text)) this.#bugs.push(`holdfast ${args.join(' ')}: ${text.slice(0, 2000)}`)
+    if (/looks like a bug|"UNEXPECTED"/.test(text))
+      this.#bugs.push(`holdfast ${args.join(' ')}: ${text.slice(0, 2000)}`)
     for (const damage of this.damages.filter(({ isHidden, key }) => isHidden && mentionsObject(text, key))) {
       damage.isHidden = false
       this.recheck(damage.source)
@@ -79,11 +91,16 @@ export class Oracle {
 
   async #read(source: SourceName, location?: string): Promise<Buffer> {
     const { root, cluster } = this.installation
-    const text = await (source === 'site' ? readFolder(location ?? root) : readDatabase(location ?? cluster.connection('shop')))
+    const text = await (source === 'site'
+      ? readFolder(location ?? root)
+      : readDatabase(location ?? cluster.connection('shop')))
     return deflateSync(text, { level: 1 })
   }
 
-  /** Runs `change`, and records the state of the source after it. The change must be atomic, or no backup may run meanwhile. */
+  /**
+   * Runs `change`, and records the state of the source after it. The change must be atomic, or no backup may run
+   * meanwhile.
+   */
   async record<T>(source: SourceName, change: () => Promise<T>): Promise<T> {
     const from = Date.now()
     const result = await change()
@@ -111,7 +128,9 @@ export class Oracle {
   #compare(what: string, actual: Buffer, expected: State[]): void {
     this.comparisons += 1
     if (expected.some(({ contents }) => contents.equals(actual))) return
-    const [found = [], wanted = []] = [actual, expected.at(-1)?.contents].map((text) => text && inflateSync(text).toString().split('\n'))
+    const [found = [], wanted = []] = [actual, expected.at(-1)?.contents].map(
+      (text) => text && inflateSync(text).toString().split('\n'),
+    )
     const line = found.findIndex((text, index) => text !== wanted[index])
     throw new Error(
       `${what} has a wrong state. Line ${line + 1} is\n  ${found[line]?.slice(0, 200)}\nand not\n  ${wanted[line]?.slice(0, 200)}`,
@@ -129,7 +148,10 @@ export class Oracle {
     return result
   }
 
-  /** Restores in place. The source must then have the state of the recovery point. After a failure, it may also be unchanged. */
+  /**
+   * Restores in place. The source must then have the state of the recovery point. After a failure, it may also be
+   * unchanged.
+   */
   async restoreInPlace(source: SourceName, id: string): Promise<void> {
     const { command, awaitIdle } = this.installation
     const restore = (confirm: string) => command('restore', source, id, '--in-place', '--confirm', confirm)
@@ -144,18 +166,25 @@ export class Oracle {
   /** Checks the invariants. Throws an error that describes the first violation. */
   async check(): Promise<void> {
     for (const source of SOURCES) {
-      const waiting = this.damages.filter((damage) => damage.source === source && damage.isHidden && damage.patience-- > 0)
+      const waiting = this.damages.filter(
+        (damage) => damage.source === source && damage.isHidden && damage.patience-- > 0,
+      )
       if (waiting.length > 0) await this.listPoints(source)
       else while (!(await this.#checkClaims(source, await this.installation.awaitIdle())));
     }
     if (this.#bugs.length > 0) throw new Error(`An error blames a bug: ${this.#bugs[0]}`)
   }
 
-  /** Restores what Holdfast calls recoverable. Returns false if that revealed damage, so that Holdfast may withdraw its claims. */
+  /**
+   * Restores what Holdfast calls recoverable. Returns false if that revealed damage, so that Holdfast may withdraw its
+   * claims.
+   */
   async #checkClaims(source: SourceName, { sources }: Overview): Promise<boolean> {
     const points = await this.listPoints(source)
     const { health = '', verified } = sources.find((status) => status.source === source) ?? {}
-    const claims = points.filter((point) => point.verified).map(({ id }) => ({ name: `${id} is verified`, args: [id], since: id }))
+    const claims = points
+      .filter((point) => point.verified)
+      .map(({ id }) => ({ name: `${id} is verified`, args: [id], since: id }))
     if (RECOVERABLE.includes(health))
       claims.unshift({ name: `it is recoverable with ${points.at(-1)?.id}`, args: [], since: verified?.id ?? '' })
     const countHidden = () => this.damages.filter(({ isHidden }) => isHidden).length
@@ -166,7 +195,8 @@ export class Oracle {
       const { isDone, value, text } = await this.restore(source, ...args)
       if (countHidden() < hidden) return false
       if (!isDone) throw new Error(`Holdfast says of ${source} that ${name}, but the restore fails: ${text}`)
-      if (getTime(value.id) < getTime(since)) throw new Error(`Holdfast promised ${source}/${since}, but restored the older ${value.id}`)
+      if (getTime(value.id) < getTime(since))
+        throw new Error(`Holdfast promised ${source}/${since}, but restored the older ${value.id}`)
       this.#checked[source].add(name).add(`${value.id} is verified`)
     }
     return true

@@ -38,7 +38,8 @@ const FILES = Array.from({ length: 8 }, (_, number) => `${number % 2 ? 'media/' 
 export async function fillSources(oracle: Oracle): Promise<void> {
   const { root } = oracle.installation
   await mkdir(join(root, 'media'))
-  for (const [number, name] of [...FILES, 'cache.tmp'].entries()) await writeFile(join(root, name), createText(-number, 400_000))
+  for (const [number, name] of [...FILES, 'cache.tmp'].entries())
+    await writeFile(join(root, name), createText(-number, 400_000))
   // Without this file, a few rewritten files would exceed `deltas.maxSize`, and chains would stay short.
   await writeFile(join(root, 'archive'), createText(-100, 6_000_000))
   for (const source of SOURCES) await oracle.record(source, async () => {})
@@ -55,7 +56,10 @@ async function writeRows({ installation: { cluster } }: Oracle, choice: number):
     `update tags set name = '${choice}' where id = ${choice % 50}`,
   ]
   await cluster.query(pick(statements, choice), 'shop')
-  await cluster.query(pick(['select', 'select', 'vacuum items', 'vacuum freeze items', 'checkpoint'], choice, 1), 'shop')
+  await cluster.query(
+    pick(['select', 'select', 'vacuum items', 'vacuum freeze items', 'checkpoint'], choice, 1),
+    'shop',
+  )
 }
 
 async function writeFiles({ installation: { root } }: Oracle, choice: number): Promise<void> {
@@ -79,10 +83,14 @@ async function overwriteSilently(path: string, choice: number): Promise<void> {
   await run({ program: 'touch', args: [`--date=@${String(mtimeNs).replace(/\d{9}$/, '.$&')}`, path] })
 }
 
-const write: Action = (oracle, source, choice) => oracle.record(source, () => (source === 'shop' ? writeRows : writeFiles)(oracle, choice))
+const write: Action = (oracle, source, choice) =>
+  oracle.record(source, () => (source === 'shop' ? writeRows : writeFiles)(oracle, choice))
 
 const backUp: Action = async (oracle, source, choice) => {
-  const options = [pick([[], [], [], [], [], [], [], ['--kind', 'full']], choice, 10), pick([[], ['--verify', 'full']], choice, 11)].flat()
+  const options = [
+    pick([[], [], [], [], [], [], [], ['--kind', 'full']], choice, 10),
+    pick([[], ['--verify', 'full']], choice, 11),
+  ].flat()
   const before = await oracle.listPoints(source)
   await oracle.installation.command('backup', source, ...options)
   // Retention has deleted something, which the other recovery points may have needed.
@@ -127,7 +135,8 @@ const restore: Action = async (oracle, source, choice) =>
 const restoreInPlace: Action = async (oracle, source, choice) => {
   const { dir, cluster } = oracle.installation
   await oracle.restoreInPlace(source, await pickPoint(oracle, source, choice))
-  for (const name of await readdir(dir)) if (name.startsWith('site_pre_restore_')) await rm(join(dir, name), { recursive: true })
+  for (const name of await readdir(dir))
+    if (name.startsWith('site_pre_restore_')) await rm(join(dir, name), { recursive: true })
   for (const { datname } of await cluster.query("select datname from pg_database where datname ~ '_pre_restore_'"))
     await cluster.query(`drop database "${datname}" with (force)`)
 }
@@ -247,15 +256,26 @@ const ACTIONS = {
   fillDiskDuringRun: [fillDiskDuringRun, 4],
 } as const satisfies Record<string, [Action, number]>
 
-const weightedActions = Object.entries(ACTIONS).map(([name, [, weight]]) => ({ arbitrary: fc.constant(name as Step['action']), weight }))
+const weightedActions = Object.entries(ACTIONS).map(([name, [, weight]]) => ({
+  arbitrary: fc.constant(name as Step['action']),
+  weight,
+}))
 
 /** Steps on the folder are more frequent, because they take a fifth of the time. */
 export const stepArbitrary: fc.Arbitrary<Step> = fc.noBias(
-  fc.record({ action: fc.oneof(...weightedActions), source: fc.constantFrom('shop', 'site', 'site'), choice: fc.nat(999_999) }),
+  fc.record({
+    action: fc.oneof(...weightedActions),
+    source: fc.constantFrom('shop', 'site', 'site'),
+    choice: fc.nat(999_999),
+  }),
 )
 
 /** Converts a step to a command of fast-check, which checks the invariants after its action. */
-export const toCommand = (step: Step, onStart: (step: Step) => void, canStart: () => boolean): fc.AsyncCommand<Oracle, undefined> => ({
+export const toCommand = (
+  step: Step,
+  onStart: (step: Step) => void,
+  canStart: () => boolean,
+): fc.AsyncCommand<Oracle, undefined> => ({
   check: canStart,
   async run(oracle) {
     onStart(step)

@@ -1,4 +1,7 @@
-/** Samples that run on stand-ins, for systems that not every machine can install. They test only Holdfast's side of the interaction. */
+/**
+ * Samples that run on stand-ins, for systems that not every machine can install. They test only Holdfast's side of the
+ * interaction.
+ */
 import type { OpenSample } from '../../../scripts/sources/sample.ts'
 import { SAMPLES } from '../../../scripts/sources/samples.ts'
 

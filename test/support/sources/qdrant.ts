@@ -11,13 +11,17 @@ export const openQdrantSample: OpenSample = async (dir) => {
   const client = clientOf(server.url, KEY)
   await fillRich(client, 'memories_v1', 2000)
   await fillRich(client, 'images', 200)
-  await client.updateCollectionAliases({ actions: [{ create_alias: { alias_name: 'memories', collection_name: 'memories_v1' } }] })
+  await client.updateCollectionAliases({
+    actions: [{ create_alias: { alias_name: 'memories', collection_name: 'memories_v1' } }],
+  })
   return {
     driver: 'qdrant',
     config: {
       url: server.url,
       apiKey: '${env:QDRANT_SAMPLE_KEY}',
-      verify: { checks: [{ collection: 'images', filter: { must: [{ key: 'city', match: { value: 'Rom' } }] }, atLeast: 100 }] },
+      verify: {
+        checks: [{ collection: 'images', filter: { must: [{ key: 'city', match: { value: 'Rom' } }] }, atLeast: 100 }],
+      },
     },
     env: { QDRANT_SAMPLE_KEY: KEY },
     // Reads through the names that clients use, including the alias.

@@ -1,4 +1,7 @@
-/** A sample source on a three-node stand-in for Neumann. Data loss is simulated by deleting every key while the cluster runs. */
+/**
+ * A sample source on a three-node stand-in for Neumann. Data loss is simulated by deleting every key while the cluster
+ * runs.
+ */
 import { mkdir, readdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { blake3 } from '@napi-rs/blake-hash'
@@ -32,7 +35,8 @@ export const openRaftClusterSample: OpenSample = async (dir) => {
     env: {},
     async contents() {
       const { url } = await source.leader()
-      const read = async (name: string) => `${name} ${await (await fetch(`${url}/kv?key=${encodeURIComponent(name)}`)).text()}`
+      const read = async (name: string) =>
+        `${name} ${await (await fetch(`${url}/kv?key=${encodeURIComponent(name)}`)).text()}`
       const all = await Promise.all([...Array.from({ length: KEYS }, (_, count) => key(count)), 'users/new'].map(read))
       return blake3(all.join('')).toString('hex')
     },

@@ -9,7 +9,10 @@ export function replaceFile(file: string, text: string): void {
   renameSync(`${file}.tmp`, file)
 }
 
-/** Returns the complete lines of a file. Truncates a partial last line left by a killed process, so that nothing is appended to it. */
+/**
+ * Returns the complete lines of a file. Truncates a partial last line left by a killed process, so that nothing is
+ * appended to it.
+ */
 export function wholeLines(file: string): string[] {
   const text = readFileSync(file, 'utf8')
   const whole = text.slice(0, text.lastIndexOf('\n') + 1)

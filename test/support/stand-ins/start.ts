@@ -30,7 +30,10 @@ export interface StandInProgram {
 }
 
 /** Resolves once the server responds. A restart with the same `dir` keeps the data. */
-export async function startStandIn({ name, main, ready, env = {} }: StandInProgram, options: StandInOptions): Promise<StandIn> {
+export async function startStandIn(
+  { name, main, ready, env = {} }: StandInProgram,
+  options: StandInOptions,
+): Promise<StandIn> {
   const port = options.port ?? (await freePort())
   const url = `http://127.0.0.1:${port}`
   const { dir, remove } = await createServerDir(options.dir, `holdfast-${basename(dirname(main))}-`)

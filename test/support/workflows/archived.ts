@@ -1,6 +1,6 @@
 /**
- * Fixture: a source whose recovery points are in a bucket with storage classes, with the real transition, retrieval, verification and
- * restore activities.
+ * Fixture: a source whose recovery points are in a bucket with storage classes, with the real transition, retrieval,
+ * verification and restore activities.
  */
 import { mkdir, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'

@@ -1,4 +1,6 @@
-/** The workflow bundle for test workers. `npm test` builds it once for all files; otherwise it is built on first use. */
+/**
+ * The workflow bundle for test workers. `npm test` builds it once for all files; otherwise it is built on first use.
+ */
 import { readFile } from 'node:fs/promises'
 import { bundleWorkflows } from '../../../workers/workflow-bundle.ts'
 

@@ -7,8 +7,16 @@ import { until } from '../../../src/util/concurrency/wait.ts'
 
 const { CommandType, ParentClosePolicy } = proto.temporal.api.enums.v1
 
-/** Acts as the worker of a parent workflow, so that no second workflow bundle is needed. The parent ends when the child has started. */
-export async function startAsChild(client: Client, type: string, workflowId: string, input: object): Promise<WorkflowHandle> {
+/**
+ * Acts as the worker of a parent workflow, so that no second workflow bundle is needed. The parent ends when the child
+ * has started.
+ */
+export async function startAsChild(
+  client: Client,
+  type: string,
+  workflowId: string,
+  input: object,
+): Promise<WorkflowHandle> {
   const { workflowService, options } = client
   const { namespace } = options
   const name = `parent of ${workflowId}`
@@ -26,7 +34,8 @@ export async function startAsChild(client: Client, type: string, workflowId: str
     },
   }
   await workflowService.respondWorkflowTaskCompleted({ namespace, taskToken, commands: [command] })
-  const hasStarted = async () => (await parent.fetchHistory()).events?.some((event) => event.childWorkflowExecutionStartedEventAttributes)
+  const hasStarted = async () =>
+    (await parent.fetchHistory()).events?.some((event) => event.childWorkflowExecutionStartedEventAttributes)
   await until(hasStarted, { timeoutMs: 120_000, label: `the start of ${workflowId}` })
   await parent.terminate()
   return client.workflow.getHandle(workflowId)

@@ -1,4 +1,7 @@
-/** Fixture: an installation with the folder source `documents`, and the real activities for backups, verifications and retention. */
+/**
+ * Fixture: an installation with the folder source `documents`, and the real activities for backups, verifications and
+ * retention.
+ */
 import { randomUUID } from 'node:crypto'
 import { mkdir, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -25,8 +28,8 @@ import { withFailureConversion } from './failing.ts'
 import type { Fakes, Stage } from './stage.ts'
 
 /**
- * `source` and `top` are merged into the source and into the configuration. The default repository is the folder `hot` in `dir`. `onHost`
- * returns the configuration of the workers with a host role.
+ * `source` and `top` are merged into the source and into the configuration. The default repository is the folder `hot`
+ * in `dir`. `onHost` returns the configuration of the workers with a host role.
  */
 export async function installDocuments(
   stage: Stage,
@@ -45,7 +48,11 @@ export async function installDocuments(
     temporal: stage.temporal,
     repositories: { hot: { type: 'folder', path: join(dir, 'hot') } },
     encryption: { recipients: [recipient], identityFile },
-    signing: { keyId: SIGNING.keyId, privateKeyFile: 'signing.pem', publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
+    signing: {
+      keyId: SIGNING.keyId,
+      privateKeyFile: 'signing.pem',
+      publicKeys: { [SIGNING.keyId]: SIGNING.publicKey },
+    },
     sources: { documents: { driver: 'files', root, repository: 'hot', scratchDir: dir, ...settings.source } },
     ...settings.top,
   })
@@ -69,7 +76,9 @@ export async function installDocuments(
     const createAll = (services: Services): Fakes => Object.assign({}, ...factories.map((create) => create(services)))
     const [usual, onHost] = [createAll(restart()), createAll(restart(settings.onHost?.(config)))]
     const select = () => (hostOfQueue(Context.current().info.taskQueue) ? onHost : usual)
-    const activities = Object.fromEntries(Object.keys(usual).map((name) => [name, async (input: unknown) => select()[name]?.(input)]))
+    const activities = Object.fromEntries(
+      Object.keys(usual).map((name) => [name, async (input: unknown) => select()[name]?.(input)]),
+    )
     return stage.play(withFailureConversion(activities), () =>
       stage.client.workflow.execute(type, { taskQueue: 'holdfast', workflowId: randomUUID(), args: [input] }),
     )

@@ -3,7 +3,10 @@ import { FACTS, failoverGroupFakes, PLAN } from './pair.ts'
 import { sourceFakes } from './source.ts'
 import type { Fakes } from './stage.ts'
 
-/** Returns the activities of a group whose primary is east at first. Each plan needs `approvals` approvals within `withinMs`. */
+/**
+ * Returns the activities of a group whose primary is east at first. Each plan needs `approvals` approvals within
+ * `withinMs`.
+ */
 export function switchingGroupFakes({ approvals = 0, withinMs = 600_000 } = {}): Fakes {
   const fakes = failoverGroupFakes()
   let primary = 'east'

@@ -24,7 +24,8 @@ export const start = (input: object = INPUT): Promise<WorkflowHandle> =>
 export const view = (handle: WorkflowHandle) => handle.query(viewQuery) as Promise<RunView>
 export const awaitView = (handle: WorkflowHandle, check: (view: RunView) => boolean, everyMs = 250) =>
   until(async () => check(await view(handle)) && view(handle), { timeoutMs: 120_000, everyMs, label: 'the view' })
-export const atApproval = (handle: WorkflowHandle) => awaitView(handle, (v) => v.phase === 'approval' && v.plan !== undefined)
+export const atApproval = (handle: WorkflowHandle) =>
+  awaitView(handle, (v) => v.phase === 'approval' && v.plan !== undefined)
 export const rejectionMessage = async (refused: Promise<unknown>) => {
   const error = await refused.then(
     () => {

@@ -29,7 +29,13 @@ export const FACTS: SiteFacts = {
 
 export function failoverGroupFakes(plan: Partial<FailoverPlan> = {}, own: Fakes = {}): Fakes {
   return {
-    describeGroup: async () => ({ source: 'shop', sources: ['shop'], slot: 'slot', primary: 'east', sites: { east: 'db1', west: 'db2' } }),
+    describeGroup: async () => ({
+      source: 'shop',
+      sources: ['shop'],
+      slot: 'slot',
+      primary: 'east',
+      sites: { east: 'db1', west: 'db2' },
+    }),
     inspect: async () => FACTS,
     probePorts: async () => ({ east: 'refused', west: 'answers' }),
     planSwitch: async () => ({ ...PLAN, ...plan }),

@@ -25,7 +25,11 @@ export function pointsSource(places: Pick<Services, 'config' | 'store' | 'catalo
   const restored: string[] = []
   const log = { there: true }
   const driver = createFakeDriver(restored, log)
-  const services = { ...places, repositoryDriver: async () => driver, limits: () => ({}) } as Partial<Services> as Services
+  const services = {
+    ...places,
+    repositoryDriver: async () => driver,
+    limits: () => ({}),
+  } as Partial<Services> as Services
   const real = {
     ...createReplicationActivities(services),
     ...createVerifyActivities(services),
@@ -41,10 +45,15 @@ function createFakeDriver(restored: string[], log: { there: boolean }): Reposito
   const driver: Partial<RepositoryDriver> = {
     kind: 'files',
     restore: async (_, { artifacts }, source, { dir, to }) => {
-      for (const artifact of artifacts) restored.push(String(Buffer.concat(await (await source.read(artifact)).toArray())))
+      for (const artifact of artifacts)
+        restored.push(String(Buffer.concat(await (await source.read(artifact)).toArray())))
       await mkdir(dir, { recursive: true })
       const stoppedAt = to && { time: to.time ?? '', paused: false }
-      return { target: { kind: 'scratch', dir, connection: dir, database: 'orders' }, bytes: 1, ...(stoppedAt && { stoppedAt }) }
+      return {
+        target: { kind: 'scratch', dir, connection: dir, database: 'orders' },
+        bytes: 1,
+        ...(stoppedAt && { stoppedAt }),
+      }
     },
     requireOptions: () => {},
     pointInTime: {

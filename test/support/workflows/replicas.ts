@@ -1,4 +1,6 @@
-/** Fixture: a source with folder repositories, and the real replication, verification, retention and restore activities. */
+/**
+ * Fixture: a source with folder repositories, and the real replication, verification, retention and restore activities.
+ */
 import { mkdir, mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -80,10 +82,20 @@ sets: { all: { sources: [orders] } }
     async take(id, more = {}, base = undefined) {
       const store = await createFolderStore(pathOf('hot'))
       const body = Buffer.from(`files of ${id}`)
-      const stored = await putArtifact(store, 'orders', id, base ? `incremental-${base.artifacts.length}` : 'files', body)
+      const stored = await putArtifact(
+        store,
+        'orders',
+        id,
+        base ? `incremental-${base.artifacts.length}` : 'files',
+        body,
+      )
       const artifact = { ...stored, plainBytes: body.length, compression: 'none', encryption: 'none' } as const
       const parents = base ? [...base.parents, base.id] : []
-      const manifest = manifestOf('orders', id, [...(base?.artifacts ?? []), artifact], { driver: 'files', parents, ...more })
+      const manifest = manifestOf('orders', id, [...(base?.artifacts ?? []), artifact], {
+        driver: 'files',
+        parents,
+        ...more,
+      })
       await (await catalog('hot')).publishManifest(manifest)
       return manifest
     },

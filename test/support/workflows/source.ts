@@ -21,8 +21,22 @@ export function sourceFakes(own: Fakes = {}): Fakes {
     preflight: async () => ({ estimateBytes: 1000, warnings: [] }),
     snapshot: async () => ({ snapshot: { name: 'left' } }),
     removeSnapshot: async () => undefined,
-    upload: async () => ({ attempt: 1, digest: 'd'.repeat(64), sizeBytes: 1000, storedBytes: 400, fileCount: 1, warnings: [] }),
-    dump: async () => ({ attempt: 1, digest: 'd'.repeat(64), sizeBytes: 1000, storedBytes: 400, fileCount: 200, warnings: [] }),
+    upload: async () => ({
+      attempt: 1,
+      digest: 'd'.repeat(64),
+      sizeBytes: 1000,
+      storedBytes: 400,
+      fileCount: 1,
+      warnings: [],
+    }),
+    dump: async () => ({
+      attempt: 1,
+      digest: 'd'.repeat(64),
+      sizeBytes: 1000,
+      storedBytes: 400,
+      fileCount: 200,
+      warnings: [],
+    }),
     publish: async () => ({ id: POINT }),
     discard: async () => undefined,
     discardBackup: async () => undefined,
@@ -33,8 +47,23 @@ export function sourceFakes(own: Fakes = {}): Fakes {
     replicatePoint: async ({ id }) => ({ id, objects: 1, bytes: 400, problems: [] }),
     replicateAnnotations: async () => ({ problems: [] }),
     removeIncompleteReplicas: async () => ({ removed: 0 }),
-    verifyPoint: async ({ source, id, depth }) => ({ ok: true, source, id, depth, seconds: 1, checks: 3, passed: 3, failures: [] }),
-    planRetention: async ({ source }) => ({ source, keep: [{ id: POINT, reasons: ['newest'] }], delete: [], locked: [], held: [] }),
+    verifyPoint: async ({ source, id, depth }) => ({
+      ok: true,
+      source,
+      id,
+      depth,
+      seconds: 1,
+      checks: 3,
+      passed: 3,
+      failures: [],
+    }),
+    planRetention: async ({ source }) => ({
+      source,
+      keep: [{ id: POINT, reasons: ['newest'] }],
+      delete: [],
+      locked: [],
+      held: [],
+    }),
     deletePoints: async (report) => report,
     checkDeletable: async () => ({}),
     holdPoint: async () => undefined,
@@ -64,7 +93,11 @@ export function sourceFakes(own: Fakes = {}): Fakes {
     previewCopyBack: async () => ({ action: 'Copy back', loss: ['Nothing.'] }),
     stageRestore: async ({ source, id, destination, instance, replay }) => ({
       ...{ source, id, target: destination.kind, instance, database: 'shop', bytes: 1000 },
-      ...(replay && { stoppedAt: { time: '2026-01-15T12:00:00Z', paused: false }, connection: 'host=/tmp', tables: [] }),
+      ...(replay && {
+        stoppedAt: { time: '2026-01-15T12:00:00Z', paused: false },
+        connection: 'host=/tmp',
+        tables: [],
+      }),
     }),
     commitRestore: async () => ({ database: 'shop', keptAs: 'shop_pre_restore' }),
     rollBackRestore: async () => undefined,
@@ -78,7 +111,11 @@ export function sourceFakes(own: Fakes = {}): Fakes {
     listInstanceHosts: async () => ({ hosts: [] }),
     findInstance: async () => ({ found: true }),
     discardInstance: async () => undefined,
-    previewDatabaseDrop: async ({ database }) => ({ action: `Drop ${database}`, loss: ['The old data.'], fingerprint: `${database}/1` }),
+    previewDatabaseDrop: async ({ database }) => ({
+      action: `Drop ${database}`,
+      loss: ['The old data.'],
+      fingerprint: `${database}/1`,
+    }),
     dropKeptDatabase: async () => undefined,
     keepInstance: async () => undefined,
     listHostInstances: async () => [],
@@ -88,7 +125,12 @@ export function sourceFakes(own: Fakes = {}): Fakes {
 }
 
 /** Builds a non-retryable activity failure in the form that the worker's interceptor produces. */
-export function nonRetryableFailure(code: string, message: string, next = 'look', more: object = {}): ApplicationFailure {
+export function nonRetryableFailure(
+  code: string,
+  message: string,
+  next = 'look',
+  more: object = {},
+): ApplicationFailure {
   const { details } = asFailure(message, { object: 'shop', next, ...more })
   return ApplicationFailure.create({ type: code, nonRetryable: true, message, details })
 }
@@ -110,7 +152,10 @@ export interface Gate {
   /** The number of activities that are blocked now. `cancelled` counts those that ended by cancellation. */
   readonly waiting: number
   readonly cancelled: number
-  /** Returns an activity that waits for the gate to open and then calls `answer`. It ignores cancellation if `deaf` is set. */
+  /**
+   * Returns an activity that waits for the gate to open and then calls `answer`. It ignores cancellation if `deaf` is
+   * set.
+   */
   wait<I, T>(answer: (input: I) => Promise<T>, options?: { deaf?: boolean }): (input: I) => Promise<T>
 }
 
@@ -126,7 +171,8 @@ export function createGate(): Gate {
     get cancelled() {
       return cancelled
     },
-    reached: async () => void (await until(() => seen > 0, { timeoutMs: 60_000, label: 'an activity before the gate' })),
+    reached: async () =>
+      void (await until(() => seen > 0, { timeoutMs: 60_000, label: 'an activity before the gate' })),
     open: () => opened.resolve(),
     wait:
       (answer, { deaf = false } = {}) =>
@@ -135,7 +181,9 @@ export function createGate(): Gate {
           seen += 1
           waiting += 1
           try {
-            const stopped = new Promise<never>((_, reject) => signal.addEventListener('abort', () => reject(signal.reason), { once: true }))
+            const stopped = new Promise<never>((_, reject) =>
+              signal.addEventListener('abort', () => reject(signal.reason), { once: true }),
+            )
             await Promise.race(deaf ? [opened.promise] : [opened.promise, stopped])
           } catch (error) {
             cancelled += 1

@@ -1,6 +1,6 @@
 /**
- * Workflow test environment: a real Temporal server and real workers, with activities supplied by the test. Each host has its own task
- * queue.
+ * Workflow test environment: a real Temporal server and real workers, with activities supplied by the test. Each host
+ * has its own task queue.
  */
 import { randomUUID } from 'node:crypto'
 import { Client, Connection, type WorkflowHandle } from '@temporalio/client'

@@ -1,4 +1,7 @@
-/** Workers for every task queue, including those of two hosts. They are reused across tests and run the current test's activities. */
+/**
+ * Workers for every task queue, including those of two hosts. They are reused across tests and run the current test's
+ * activities.
+ */
 import { Context } from '@temporalio/activity'
 import { ApplicationFailure } from '@temporalio/common'
 import { type NativeConnection, Worker } from '@temporalio/worker'

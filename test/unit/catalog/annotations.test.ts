@@ -6,7 +6,15 @@ import { holdsPrefix, manifestKey, verificationsPrefix } from '../../../src/repo
 import type { Hold, Manifest, VerificationRecord } from '../../../src/core/records/schemas.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
-import { addPoint, catalogOn, keysIn, buildTestVerificationRecord, signer, stranger, verifier } from '../../support/catalog.ts'
+import {
+  addPoint,
+  catalogOn,
+  keysIn,
+  buildTestVerificationRecord,
+  signer,
+  stranger,
+  verifier,
+} from '../../support/catalog.ts'
 
 const ID = '20251018_214530_manual'
 const OTHER = '20251019_214530_manual'
@@ -85,7 +93,9 @@ describe('verification records', () => {
 
   it('are ignored if they contain no checks', async () => {
     const empty = (minute: number, depth: VerificationRecord['depth']) =>
-      catalog.appendVerification(buildTestVerificationRecord(manifest, digest, { depth, checks: [], completedAt: at(minute) }))
+      catalog.appendVerification(
+        buildTestVerificationRecord(manifest, digest, { depth, checks: [], completedAt: at(minute) }),
+      )
     await empty(1, 'full')
     expect((await shown())?.verification).toBeUndefined()
     await recordVerification(2, 'read', false)
@@ -121,18 +131,33 @@ describe('verification records', () => {
     const otherDigest = (await catalog.readManifest('orders', OTHER)).digest
     await catalog.appendVerification(buildTestVerificationRecord({ ...manifest, id: OTHER }, otherDigest))
     const [moved = ''] = await keysIn(store, verificationsPrefix('orders', OTHER))
-    const plant = async (name: string, bytes: Buffer) => store.put(`${verificationsPrefix('orders', ID)}${name}`, bytes, { ifAbsent: true })
+    const plant = async (name: string, bytes: Buffer) =>
+      store.put(`${verificationsPrefix('orders', ID)}${name}`, bytes, { ifAbsent: true })
 
     await catalog.appendVerification(buildTestVerificationRecord(manifest, otherDigest, { completedAt: at(1) }))
     await plant('20260102T030405678Z.json', await readObject(store, moved))
-    await catalogOn(store, stranger).appendVerification(buildTestVerificationRecord(manifest, digest, { completedAt: at(2) }))
-    await plant('20990101T000000000Z.json', await readObject(store, `${verificationsPrefix('orders', ID)}20260102T030100000Z.json`))
+    await catalogOn(store, stranger).appendVerification(
+      buildTestVerificationRecord(manifest, digest, { completedAt: at(2) }),
+    )
+    await plant(
+      '20990101T000000000Z.json',
+      await readObject(store, `${verificationsPrefix('orders', ID)}20260102T030100000Z.json`),
+    )
 
     const { points, problems } = await catalog.scan('orders')
     expect(points.find(({ id }) => id === ID)).toMatchObject({ verified: false })
-    expect(problems.map(({ code }) => code).sort()).toEqual(['INTEGRITY', 'INTEGRITY', 'INTEGRITY', 'SIGNATURE_INVALID'])
-    expect(problems.every(({ key, message }) => key.startsWith(verificationsPrefix('orders', ID)) && message.includes(key))).toBe(true)
-    await expect(catalog.listVerifications('orders', ID)).rejects.toMatchObject({ object: expect.stringContaining('/verifications/') })
+    expect(problems.map(({ code }) => code).sort()).toEqual([
+      'INTEGRITY',
+      'INTEGRITY',
+      'INTEGRITY',
+      'SIGNATURE_INVALID',
+    ])
+    expect(
+      problems.every(({ key, message }) => key.startsWith(verificationsPrefix('orders', ID)) && message.includes(key)),
+    ).toBe(true)
+    await expect(catalog.listVerifications('orders', ID)).rejects.toMatchObject({
+      object: expect.stringContaining('/verifications/'),
+    })
   })
 
   it('cannot be added to a recovery point that does not exist', async () => {
@@ -150,7 +175,11 @@ describe('holds', () => {
     expect(await shown()).toMatchObject({ held: false })
     await catalog.addHold(hold(3, true))
     expect(await shown()).toMatchObject({ held: true })
-    expect(await catalog.listHolds('orders', ID)).toMatchObject([{ held: true }, { held: false }, { held: true, actor: 'ann' }])
+    expect(await catalog.listHolds('orders', ID)).toMatchObject([
+      { held: true },
+      { held: false },
+      { held: true, actor: 'ann' },
+    ])
   })
 
   it('are ignored and reported if they belong to another recovery point', async () => {
@@ -166,7 +195,9 @@ describe('holds', () => {
     await catalog.addHold(hold(1, false))
     await catalog.addHold(hold(2, true))
     const [release = ''] = await keysIn(store, holdsPrefix('orders', ID))
-    await store.put(`${holdsPrefix('orders', ID)}20990101T000000000Z.json`, await readObject(store, release), { ifAbsent: true })
+    await store.put(`${holdsPrefix('orders', ID)}20990101T000000000Z.json`, await readObject(store, release), {
+      ifAbsent: true,
+    })
     await catalogOn(store, stranger).addHold(hold(3, false))
     expect(await shown()).toMatchObject({ held: true })
     expect((await catalog.scan()).problems).toHaveLength(2)

@@ -38,7 +38,9 @@ let preflight: () => Promise<{ checks: (HealthCheckResult & { required: boolean 
 beforeEach(async () => {
   store = createMemoryStore()
   asked = []
-  preflight = async () => ({ checks: [{ name: 'archive_timeout', required: false, ok: false, detail: 'archive_timeout is 0' }] })
+  preflight = async () => ({
+    checks: [{ name: 'archive_timeout', required: false, ok: false, detail: 'archive_timeout is 0' }],
+  })
   for (const source of Object.keys(sources)) for (const id of [OLD, NEWEST]) await addPoint(store, id, { source })
 })
 
@@ -60,16 +62,23 @@ async function recordVerification(source: string, id: string, ok: boolean): Prom
   const catalog = catalogOn(store)
   const { manifest, digest } = await catalog.readManifest(source, id)
   await catalog.appendVerification(
-    buildTestVerificationRecord(manifest, digest, { depth: 'full', ok, completedAt: `2026-01-02T03:0${ok ? 5 : 1}:00.000Z` }),
+    buildTestVerificationRecord(manifest, digest, {
+      depth: 'full',
+      ok,
+      completedAt: `2026-01-02T03:0${ok ? 5 : 1}:00.000Z`,
+    }),
   )
 }
-const idsOf = (points: WalRetentionRequest['points'] = []) => points.map(({ manifest: { source, id } }) => `${source} ${id}`)
+const idsOf = (points: WalRetentionRequest['points'] = []) =>
+  points.map(({ manifest: { source, id } }) => `${source} ${id}`)
 
 describe('WAL expiry', () => {
   it('uses the recovery points of all sources that share the archive, and the longest window', async () => {
     expect(await expire()).toEqual(GONE)
     expect(asked).toMatchObject([{ window: '30d', dryRun: true, pruned: [] }])
-    expect(idsOf(asked[0]?.points).sort()).toEqual(['orders', 'reports'].flatMap((source) => [`${source} ${OLD}`, `${source} ${NEWEST}`]))
+    expect(idsOf(asked[0]?.points).sort()).toEqual(
+      ['orders', 'reports'].flatMap((source) => [`${source} ${OLD}`, `${source} ${NEWEST}`]),
+    )
   })
 
   it('excludes the recovery points that a dry run would delete, for this source only', async () => {
@@ -84,7 +93,12 @@ describe('WAL expiry', () => {
 
   it('expires nothing while any source that shares the archive has an unresolved failed verification', async () => {
     await recordVerification('reports', OLD, false)
-    expect(await expire()).toEqual({ segments: 0, bytes: 0, unhealthy: true, skipReason: `the verification of ${OLD} failed` })
+    expect(await expire()).toEqual({
+      segments: 0,
+      bytes: 0,
+      unhealthy: true,
+      skipReason: `the verification of ${OLD} failed`,
+    })
     await recordVerification('reports', NEWEST, true)
     expect(await expire()).toEqual(GONE)
     expect(asked[0]?.points.filter(({ usable }) => !usable).map(({ manifest }) => manifest.id)).toEqual([OLD])
@@ -101,7 +115,9 @@ describe('WAL expiry', () => {
   })
 
   it('expires nothing if archiving fails or its state cannot be checked', async () => {
-    preflight = async () => ({ checks: [{ name: 'archiver', required: true, ok: false, detail: 'archiving fails now' }] })
+    preflight = async () => ({
+      checks: [{ name: 'archiver', required: true, ok: false, detail: 'archiving fails now' }],
+    })
     expect(await expire()).toMatchObject({ segments: 0, unhealthy: true, skipReason: 'archiving fails now' })
     preflight = async () => {
       throw new Error('connection refused')
@@ -122,10 +138,18 @@ it('keeps a recovery point that the archive reports as needed for the PITR windo
     catalog: async () => catalogOn(store),
     repositoryDriver: async () => ({ pointInTime: { findBases } }),
   }
-  const planned = { source: 'orders', keep: [], delete: [{ id: OLD, reason: 'no rule keeps it', label: '20250101-120000F' }] }
+  const planned = {
+    source: 'orders',
+    keep: [],
+    delete: [{ id: OLD, reason: 'no rule keeps it', label: '20250101-120000F' }],
+  }
   const report = { ...planned, locked: [], held: [], pitrWindow: '7d' }
   const done = await inActivity(() => createRetentionActivities(services as unknown as Services).deletePoints(report))
-  expect(done).toMatchObject({ keep: [{ id: OLD, reasons: ['needed for the 7d point-in-time recovery window'] }], delete: [], held: [] })
+  expect(done).toMatchObject({
+    keep: [{ id: OLD, reasons: ['needed for the 7d point-in-time recovery window'] }],
+    delete: [],
+    held: [],
+  })
   expect(asked).toMatchObject([{ window: '7d' }])
   expect((await catalogOn(store).listPoints('orders')).map(({ id }) => id)).toContain(OLD)
 })

@@ -29,7 +29,8 @@ beforeEach(() => {
 const write = async (count: number) => {
   for (let run = 1; run <= count; run++) await catalog.appendAuditRecord(WRITER, audit(run))
 }
-const json = async (number: number) => JSON.parse(String(await readObject(store, key(number)))) as Record<string, unknown>
+const json = async (number: number) =>
+  JSON.parse(String(await readObject(store, key(number)))) as Record<string, unknown>
 const problems = async () => (await catalog.verifyAuditLog(WRITER)).problems
 
 describe('the audit log chain', () => {
@@ -49,7 +50,11 @@ describe('the audit log chain', () => {
     const open = () => createCatalog({ store: { ...store, list }, signer, verifier, witness })
     for (const run of [1, 2, 3]) await open().appendAuditRecord(WRITER, audit(run))
     expect(key(30_000)).toBe(`${auditLogPrefix(WRITER)}00000003/000000030000.json`)
-    expect(await catalog.verifyAuditLog(WRITER, undefined, 29_999)).toMatchObject({ records: 3, problems: [], last: 30_001 })
+    expect(await catalog.verifyAuditLog(WRITER, undefined, 29_999)).toMatchObject({
+      records: 3,
+      problems: [],
+      last: 30_001,
+    })
     expect(new Set(prefixes.map((prefix) => prefix.slice(auditLogPrefix(WRITER).length)))).toEqual(
       new Set(['00000002/', '00000003/', '00000004/']),
     )
@@ -66,7 +71,9 @@ describe('the audit log chain', () => {
     const faulty = createFaultyStore(store)
     faulty.failNext('put', 'lost reply', 2)
     const patient = catalogOn(createRetryingStore(faulty, { firstPauseMs: 1 }))
-    const numbers = await Promise.all(Array.from({ length: 6 }, (_, run) => patient.appendAuditRecord(WRITER, audit(run))))
+    const numbers = await Promise.all(
+      Array.from({ length: 6 }, (_, run) => patient.appendAuditRecord(WRITER, audit(run))),
+    )
     expect(numbers.sort()).toEqual([1, 2, 3, 4, 5, 6])
     expect(await catalog.verifyAuditLog(WRITER)).toMatchObject({ records: 6, problems: [] })
   })
@@ -86,7 +93,9 @@ describe('the audit log chain', () => {
     store.overwrite(key(2), canonicalBytes(stranger.sign(second)))
     expect((await problems()).map((problem) => problem.key)).toContain(key(2))
     store.overwrite(key(2), canonicalBytes(signer.sign({ ...second, outcome: 'failed' })))
-    expect(await problems()).toMatchObject([{ key: key(3), problem: expect.stringContaining('is not chained to record') }])
+    expect(await problems()).toMatchObject([
+      { key: key(3), problem: expect.stringContaining('is not chained to record') },
+    ])
   })
 
   it('detects a gap, a missing first record and a record stored under the wrong number', async () => {
@@ -94,7 +103,10 @@ describe('the audit log chain', () => {
     await store.delete(key(3))
     expect(await problems()).toMatchObject([{ key: key(4), problem: expect.stringContaining('record 3 is missing') }])
     await store.delete(key(1))
-    expect((await problems())[0]).toMatchObject({ key: key(2), problem: expect.stringContaining('record 1 is missing') })
+    expect((await problems())[0]).toMatchObject({
+      key: key(2),
+      problem: expect.stringContaining('record 1 is missing'),
+    })
     store.overwrite(key(3), await readObject(store, key(5)))
     expect((await problems()).map((problem) => problem.key)).toContain(key(3))
   })
@@ -102,7 +114,9 @@ describe('the audit log chain', () => {
   it('indexes the records of recoveries once, and not those of backups', async () => {
     await catalog.appendAuditRecord(WRITER, { ...audit(1), workflow: 'backup' })
     for (const _ of [1, 2]) await catalog.appendAuditRecord(WRITER, audit(2))
-    expect(await catalog.listIndexedAuditKeys()).toMatchObject([{ workflow: 'failover', writer: WRITER, number: 2, runId: 'run-2' }])
+    expect(await catalog.listIndexedAuditKeys()).toMatchObject([
+      { workflow: 'failover', writer: WRITER, number: 2, runId: 'run-2' },
+    ])
     expect(await catalog.listIndexedAuditKeys('drill')).toEqual([])
   })
 

@@ -20,11 +20,20 @@ const ID = '20251018_214530_manual'
 const POINT = pointPrefix('orders', ID)
 const FOLDERS = [
   ...['', 'data/', 'verifications/', 'holds/', 'keys/'].map((folder) => POINT + folder),
-  ...['v1/sets/', 'v1/index/', 'kits/v1/', 'takeovers/v1/', 'promotions/v1/main/', 'probe/'].map((folder) => `holdfast/${folder}`),
+  ...['v1/sets/', 'v1/index/', 'kits/v1/', 'takeovers/v1/', 'promotions/v1/main/', 'probe/'].map(
+    (folder) => `holdfast/${folder}`,
+  ),
   `holdfast/audit/v1/deletions/orders/${ID}/`,
   'holdfast/wal/v1/main/00000001/000000010000000000000001/',
 ]
-const NAMES = ['.DS_Store', 'Thumbs.db', 'README', '2 (copy).json', '3-résumé.json', '@eaDir/manifest.json@SynoResource']
+const NAMES = [
+  '.DS_Store',
+  'Thumbs.db',
+  'README',
+  '2 (copy).json',
+  '3-résumé.json',
+  '@eaDir/manifest.json@SynoResource',
+]
 const FOREIGN = FOLDERS.flatMap((folder) => NAMES.map((name) => folder + name))
 
 let dir: string
@@ -54,8 +63,16 @@ it('reads and replicates the records around foreign files', async () => {
   await addPoint(store, ID)
   const catalog = openCatalog()
   expect(await catalog.scan()).toMatchObject({ points: [{ id: ID }], problems: [] })
-  const annotations = [catalog.listVerifications, catalog.listHolds, catalog.listKeyRotations].map((list) => list('orders', ID))
-  expect(await Promise.all([...annotations, catalog.listSets(), catalog.listPromotions('main', 1)])).toEqual([[], [], [], [], []])
+  const annotations = [catalog.listVerifications, catalog.listHolds, catalog.listKeyRotations].map((list) =>
+    list('orders', ID),
+  )
+  expect(await Promise.all([...annotations, catalog.listSets(), catalog.listPromotions('main', 1)])).toEqual([
+    [],
+    [],
+    [],
+    [],
+    [],
+  ])
   expect(await Promise.all([catalog.findNewestKit(), catalog.findTakeover()])).toEqual([undefined, undefined])
   expect(await catalog.omitDeleted('orders', [`${ID}/manifest.json`])).toHaveLength(1)
   expect(await listWalFiles({ archive: 'main', store })).toEqual({ files: [], unrecorded: [] })
@@ -84,17 +101,25 @@ it("still reports a file that has a record's name and no valid signature", async
 })
 
 it('names foreign files in holdfast doctor', async () => {
-  const detail = expect.stringMatching(new RegExp(`ignores ${FOREIGN.length} files .*/\\.DS_Store, .* ${FOREIGN.length - 10} more$`))
+  const detail = expect.stringMatching(
+    new RegExp(`ignores ${FOREIGN.length} files .*/\\.DS_Store, .* ${FOREIGN.length - 10} more$`),
+  )
   expect(await checkWithDoctor(dir)).toMatchObject([{ ok: false, detail }])
 })
 
-it.each(['progress.2.json', 'data/chunk-index.2', 'data/index/000001-chunk-index'])('takes %s of a running backup for its own', (name) => {
-  expect(isForeignKey(POINT + name)).toBe(false)
-})
+it.each(['progress.2.json', 'data/chunk-index.2', 'data/index/000001-chunk-index'])(
+  'takes %s of a running backup for its own',
+  (name) => {
+    expect(isForeignKey(POINT + name)).toBe(false)
+  },
+)
 
 it('takes no file of the frozen repositories for a foreign one', async () => {
   const frozen = join(import.meta.dirname, '../../frozen')
   for (const version of (await readdir(frozen)).filter((name) => /^\d/.test(name)))
     for (const repository of ['hot', 'wal'])
-      expect(await findForeignFiles(await createFolderStore(join(frozen, version, repository)), 10)).toEqual({ count: 0, keys: [] })
+      expect(await findForeignFiles(await createFolderStore(join(frozen, version, repository)), 10)).toEqual({
+        count: 0,
+        keys: [],
+      })
 })

@@ -21,7 +21,12 @@ import {
   referenceSchema,
 } from '../../../src/core/records/schemas.ts'
 import { setMemberSchema, setRecordSchema } from '../../../src/core/points/sets.ts'
-import { buildAgeHeader, readAgeHeader, readAgeIdentities, unwrapFileKey } from '../../../src/repository/stream/key-rotation.ts'
+import {
+  buildAgeHeader,
+  readAgeHeader,
+  readAgeIdentities,
+  unwrapFileKey,
+} from '../../../src/repository/stream/key-rotation.ts'
 import { createArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
 import { createFolderStore } from '../../../src/repository/stores/folder.ts'
 import { createMemoryStore } from '../../support/memory-store.ts'
@@ -63,9 +68,15 @@ describe('docs/format.md', () => {
     const recipient = /age1\w+/.exec(keygen.stderr)?.[0] ?? ''
     const cluster = await createCluster({ dbname: 'source' })
     try {
-      await cluster.query('create table orders as select n, repeat(md5(n::text), 9) as note from generate_series(1, 5000) n', 'source')
+      await cluster.query(
+        'create table orders as select n, repeat(md5(n::text), 9) as note from generate_series(1, 5000) n',
+        'source',
+      )
       const dump = `pg_dump -Fc -Z0 -d "$SOURCE" | zstd -q | age -e -r ${recipient} > data/database.zst.age`
-      await exec('bash', ['-eu', '-o', 'pipefail', '-c', dump], { cwd: dir, env: { ...process.env, SOURCE: cluster.connection('source') } })
+      await exec('bash', ['-eu', '-o', 'pipefail', '-c', dump], {
+        cwd: dir,
+        env: { ...process.env, SOURCE: cluster.connection('source') },
+      })
       await cluster.query('create database restored')
       await shell('restore', { DATABASE: cluster.connection('restored') })
       expect(await cluster.query('select count(*)::int as count from orders', 'restored')).toEqual([{ count: 5000 }])
@@ -73,7 +84,9 @@ describe('docs/format.md', () => {
       const whole = await readFile(join(dir, 'data/database.zst.age'))
       await writeFile(join(dir, 'data/database.zst.age'), whole.subarray(0, whole.length - 100))
       await cluster.query('create database cut')
-      await expect(shell('restore', { DATABASE: cluster.connection('cut') })).rejects.toMatchObject({ code: expect.any(Number) })
+      await expect(shell('restore', { DATABASE: cluster.connection('cut') })).rejects.toMatchObject({
+        code: expect.any(Number),
+      })
     } finally {
       await cluster.destroy()
     }
@@ -84,12 +97,21 @@ describe('docs/format.md', () => {
     const store = createMemoryStore()
     const cluster = await createCluster({ dbname: 'source' })
     try {
-      await cluster.query('create table orders as select n, repeat(md5(n::text), 9) as note from generate_series(1, 5000) n', 'source')
-      const sink = createArtifactSink({ store, prefix: dataPrefix('orders', ID), attempt: 1, recipients: [old.recipient] })
+      await cluster.query(
+        'create table orders as select n, repeat(md5(n::text), 9) as note from generate_series(1, 5000) n',
+        'source',
+      )
+      const sink = createArtifactSink({
+        store,
+        prefix: dataPrefix('orders', ID),
+        attempt: 1,
+        recipients: [old.recipient],
+      })
       const dump = { program: 'pg_dump', args: ['-Fc', '-Z0', '-d', cluster.connection('source')] }
       const artifact = await sink.store({ part: 'database', role: 'database', required: true, stages: [dump] })
       const fileKey =
-        unwrapFileKey(await readAgeHeader(store, artifact.key), await readAgeIdentities(old.file), artifact.key) ?? Buffer.alloc(0)
+        unwrapFileKey(await readAgeHeader(store, artifact.key), await readAgeIdentities(old.file), artifact.key) ??
+        Buffer.alloc(0)
       const headers = [{ key: artifact.key, header: buildAgeHeader(fileKey, [next.recipient]).toString() }]
       await writeFile(join(dir, 'data/database.zst.age'), await readObject(store, artifact.key))
       await mkdir(join(dir, 'keys'))
@@ -121,9 +143,18 @@ describe('docs/format.md', () => {
       })
       return addChunkIndex(sink, manifestOf('orders', id, (await Promise.all(stored)).flat()), base)
     }
-    const [noise, text, kept] = [randomBytes(600_000), Buffer.from(randomBytes(300_000).toString('hex')), randomBytes(1000)]
+    const [noise, text, kept] = [
+      randomBytes(600_000),
+      Buffer.from(randomBytes(300_000).toString('hex')),
+      randomBytes(1000),
+    ]
     const full = await take('20251017_214530_manual', { changed: Buffer.concat([noise, text]), kept })
-    const earlier = Buffer.concat([noise.subarray(5000), randomBytes(300_000), text.subarray(0, 500_000), Buffer.from('the end')])
+    const earlier = Buffer.concat([
+      noise.subarray(5000),
+      randomBytes(300_000),
+      text.subarray(0, 500_000),
+      Buffer.from('the end'),
+    ])
     const link = await take('20251017_224530_manual', { changed: earlier, kept }, full)
     const changed = Buffer.concat([earlier.subarray(0, 700_000), randomBytes(100), earlier.subarray(700_000)])
     const delta = await take(ID, { changed, 'folder/kept': kept }, link)
@@ -164,7 +195,10 @@ describe('docs/format.md', () => {
       const cwd = join(archive.dir, 'holdfast/wal/v1/shop')
       await copyFile(archive.identity.file, join(cwd, 'identity.txt'))
       const open = async (name: string) =>
-        exec('bash', ['-eu', '-o', 'pipefail', '-c', await commandOf('wal')], { cwd, env: { ...process.env, NAME: name, TO: 'opened' } })
+        exec('bash', ['-eu', '-o', 'pipefail', '-c', await commandOf('wal')], {
+          cwd,
+          env: { ...process.env, NAME: name, TO: 'opened' },
+        })
       await open(NAME)
       expect((await readFile(join(cwd, 'opened'))).equals(body)).toBe(true)
       await expect(open('000000010000000000000004')).rejects.toMatchObject({ code: 1 })
@@ -196,7 +230,9 @@ describe('docs/format.md', () => {
     for (const kind of ['manifest', 'data', 'verification', 'hold', 'keys', 'reservation']) {
       const keys = [...text.matchAll(/^holdfast\/v1\/<source>\/<id>\/(\S+)/gm)].map(
         ([, rest = '']) =>
-          parsePointKey(`holdfast/v1/orders/${ID}/${rest.replace('<time>', '20251018T214530000Z').replace(/<[^>]+>/g, 'x')}`)?.kind,
+          parsePointKey(
+            `holdfast/v1/orders/${ID}/${rest.replace('<time>', '20251018T214530000Z').replace(/<[^>]+>/g, 'x')}`,
+          )?.kind,
       )
       expect(keys).toContain(kind)
     }

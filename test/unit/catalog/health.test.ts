@@ -22,14 +22,22 @@ beforeEach(async () => {
   store = createMemoryStore()
   for (const id of [OLD, BROKEN, NEWEST]) await addPoint(store, id)
 })
-async function recordVerification(minute: number, id: string, depth: VerificationRecord['depth'], ok = true): Promise<void> {
+async function recordVerification(
+  minute: number,
+  id: string,
+  depth: VerificationRecord['depth'],
+  ok = true,
+): Promise<void> {
   const catalog = catalogOn(store)
   const { manifest, digest } = await catalog.readManifest('orders', id)
   const completedAt = new Date(Date.UTC(2026, 0, 2, 3, minute)).toISOString()
   await catalog.appendVerification(buildTestVerificationRecord(manifest, digest, { depth, ok, completedAt }))
 }
 async function deleted(): Promise<string[]> {
-  const services = { config: { sources: { orders }, repositories: {} }, catalog: async () => catalogOn(store) } as unknown as Services
+  const services = {
+    config: { sources: { orders }, repositories: {} },
+    catalog: async () => catalogOn(store),
+  } as unknown as Services
   return (await createRetentionActivities(services).planRetention({ source: 'orders' })).delete.map(({ id }) => id)
 }
 

@@ -6,7 +6,16 @@ import { createCatalogCache } from '../../../src/repository/catalog/memory-cache
 import { formatPointId } from '../../../src/core/points/ids.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
-import { addPoint, catalogOn, keysIn, manifestOf, buildTestVerificationRecord, signer, stranger, verifier } from '../../support/catalog.ts'
+import {
+  addPoint,
+  catalogOn,
+  keysIn,
+  manifestOf,
+  buildTestVerificationRecord,
+  signer,
+  stranger,
+  verifier,
+} from '../../support/catalog.ts'
 import { createFaultyStore, type FaultyStore } from '../../support/faulty.ts'
 
 const idOf = (number: number) => formatPointId(new Date(Date.UTC(2025, 0, 1) + number * 60_000), 'scheduled')
@@ -40,7 +49,9 @@ describe('ten thousand recovery points', () => {
   beforeAll(async () => {
     for (let number = 0; number < 10_000; number++) {
       const id = idOf(number)
-      await big.put(manifestKey('orders', id), canonicalBytes(signer.sign(manifestOf('orders', id, []))), { ifAbsent: true })
+      await big.put(manifestKey('orders', id), canonicalBytes(signer.sign(manifestOf('orders', id, []))), {
+        ifAbsent: true,
+      })
     }
     await catalogOn(big).rebuildIndex()
   })
@@ -118,7 +129,9 @@ describe('the catalog index', () => {
 
   it('keeps three generations', async () => {
     for (let round = 0; round < 5; round++) await catalog.rebuildIndex()
-    expect(await keysIn(store, indexPrefix)).toEqual([3, 4, 5].map((number) => `${indexPrefix}00000000000${number}.json`))
+    expect(await keysIn(store, indexPrefix)).toEqual(
+      [3, 4, 5].map((number) => `${indexPrefix}00000000000${number}.json`),
+    )
   })
 
   it('is reported and ignored if it is modified, forged or corrupt', async () => {
@@ -206,7 +219,9 @@ describe('a forged or modified recovery point', () => {
     await addPoint(store, idOf(50), {}, catalogOn(store, stranger))
     store.overwrite(
       manifestKey('orders', idOf(5)),
-      Buffer.from(String(await readObject(store, manifestKey('orders', idOf(5)))).replace('"sizeBytes":100', '"sizeBytes":999')),
+      Buffer.from(
+        String(await readObject(store, manifestKey('orders', idOf(5)))).replace('"sizeBytes":100', '"sizeBytes":999'),
+      ),
     )
     for (let round = 0; round < 2; round++) {
       const { points, problems } = await catalog.scan()
@@ -222,7 +237,8 @@ describe('a forged or modified recovery point', () => {
     const { digest, manifest } = await catalog.readManifest('orders', idOf(5))
     const key = await catalogOn(store, stranger).appendVerification(buildTestVerificationRecord(manifest, digest))
     await catalog.rebuildIndex()
-    for (let round = 0; round < 2; round++) expect((await catalog.scan()).problems).toMatchObject([{ key, code: 'SIGNATURE_INVALID' }])
+    for (let round = 0; round < 2; round++)
+      expect((await catalog.scan()).problems).toMatchObject([{ key, code: 'SIGNATURE_INVALID' }])
     expect(await cost(() => catalog.listPoints())).toMatchObject({ get: 1 + 2, put: 0 })
   })
 
@@ -232,7 +248,9 @@ describe('a forged or modified recovery point', () => {
     await new Promise((resolve) => setTimeout(resolve, 5))
     store.overwrite(
       manifestKey('orders', idOf(5)),
-      Buffer.from(String(await readObject(store, manifestKey('orders', idOf(5)))).replace('"sizeBytes":100', '"sizeBytes":999')),
+      Buffer.from(
+        String(await readObject(store, manifestKey('orders', idOf(5)))).replace('"sizeBytes":100', '"sizeBytes":999'),
+      ),
     )
     expect((await catalog.scan()).problems).toMatchObject([{ key: manifestKey('orders', idOf(5)) }])
   })

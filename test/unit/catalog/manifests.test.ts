@@ -7,7 +7,16 @@ import type { Manifest } from '../../../src/core/records/schemas.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { createRetryingStore } from '../../../src/repository/stores/retrying.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
-import { catalogOn, addPoint, keysIn, manifestOf, putArtifact, signer, stranger, verifier } from '../../support/catalog.ts'
+import {
+  catalogOn,
+  addPoint,
+  keysIn,
+  manifestOf,
+  putArtifact,
+  signer,
+  stranger,
+  verifier,
+} from '../../support/catalog.ts'
 import { createFaultyStore } from '../../support/faulty.ts'
 
 const ID = '20251018_214530_manual'
@@ -20,13 +29,18 @@ beforeEach(() => {
   store = createMemoryStore()
   catalog = catalogOn(store)
 })
-const pointWithArtifact = async (more: Partial<Manifest> = {}) => manifestOf('orders', ID, [await putArtifact(store, 'orders', ID)], more)
+const pointWithArtifact = async (more: Partial<Manifest> = {}) =>
+  manifestOf('orders', ID, [await putArtifact(store, 'orders', ID)], more)
 
 describe('publishing a manifest', () => {
   it('stores it with the digest of its bytes and releases the reservation', async () => {
     const id = await catalog.reserveId('orders', 'manual', new Date('2025-10-18T21:45:30Z'))
     expect(id).toBe(ID)
-    const manifest = await pointWithArtifact({ description: 'ünïcode', schemaVersion: 7, unknownToThisVersion: { kept: true } })
+    const manifest = await pointWithArtifact({
+      description: 'ünïcode',
+      schemaVersion: 7,
+      unknownToThisVersion: { kept: true },
+    })
     const published = await catalog.publishManifest(manifest)
     const read = await catalog.readManifest('orders', ID)
     expect(read).toEqual(published)
@@ -89,8 +103,14 @@ describe('publishing a manifest', () => {
   it('rejects artifacts of another recovery point and duplicate parts', async () => {
     const own = await putArtifact(store, 'orders', ID)
     const foreign = await putArtifact(store, 'orders', OTHER)
-    await expect(catalog.publishManifest(manifestOf('orders', ID, [foreign]))).rejects.toMatchObject({ code: 'INTEGRITY', object: KEY })
-    await expect(catalog.publishManifest(manifestOf('orders', ID, [own, own]))).rejects.toMatchObject({ code: 'INTEGRITY', object: KEY })
+    await expect(catalog.publishManifest(manifestOf('orders', ID, [foreign]))).rejects.toMatchObject({
+      code: 'INTEGRITY',
+      object: KEY,
+    })
+    await expect(catalog.publishManifest(manifestOf('orders', ID, [own, own]))).rejects.toMatchObject({
+      code: 'INTEGRITY',
+      object: KEY,
+    })
   })
 
   it('requires a signing key and all mandatory fields', async () => {
@@ -98,13 +118,16 @@ describe('publishing a manifest', () => {
       code: 'KEY_MISSING',
       next: expect.stringContaining('signing.privateKeyFile'),
     })
-    await expect(catalog.publishManifest({ ...(await pointWithArtifact()), tags: undefined } as never)).rejects.toThrow(/tags/)
+    await expect(catalog.publishManifest({ ...(await pointWithArtifact()), tags: undefined } as never)).rejects.toThrow(
+      /tags/,
+    )
     expect(await keysIn(store, KEY)).toEqual([])
   })
 })
 
 describe('reading a manifest fails', () => {
-  const refused = (code: string) => expect(catalog.readManifest('orders', ID)).rejects.toMatchObject({ code, object: KEY })
+  const refused = (code: string) =>
+    expect(catalog.readManifest('orders', ID)).rejects.toMatchObject({ code, object: KEY })
   const altered = async (change: (json: Record<string, unknown>) => unknown) => {
     await addPoint(store, ID)
     store.overwrite(KEY, Buffer.from(JSON.stringify(change(JSON.parse(String(await readObject(store, KEY)))))))

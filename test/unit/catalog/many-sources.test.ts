@@ -44,7 +44,9 @@ it('stops searching for the audit record of an earlier attempt at records that a
   const catalog = cachingCatalogOn(store)
   for (let run = 1; run <= RUNS; run++) await catalog.appendAuditRecord('worker', audit(run))
   const counted = createFaultyStore(store)
-  expect(await cachingCatalogOn(counted).appendAuditRecord('worker', audit(0, '2026-01-03T00:00:00Z'), true)).toBe(RUNS + 1)
+  expect(await cachingCatalogOn(counted).appendAuditRecord('worker', audit(0, '2026-01-03T00:00:00Z'), true)).toBe(
+    RUNS + 1,
+  )
   expect(counted.calls.get).toBeLessThan(RUNS / 2)
 })
 
@@ -61,7 +63,11 @@ it('lists the repository once for the size limit of many backups, and again befo
     sources: Object.fromEntries(sources.map((source) => [source, { repository: 'hot' }])),
   }
   const check = (source: string) =>
-    checkQuota({ config, catalog: async () => catalog } as unknown as Services, { source, kind: 'manual', estimateBytes: 2e6 })
+    checkQuota({ config, catalog: async () => catalog } as unknown as Services, {
+      source,
+      kind: 'manual',
+      estimateBytes: 2e6,
+    })
   await Promise.all(sources.map(check))
   expect(fullListings).toBe(1)
 

@@ -1,4 +1,7 @@
-/** Tests what follows a mistake in a table: its alarm, the choice of a recovery point, and the repair. The clock is simulated. */
+/**
+ * Tests what follows a mistake in a table: its alarm, the choice of a recovery point, and the repair. The clock is
+ * simulated.
+ */
 import { describe, expect, it, vi } from 'vitest'
 import type { Repair } from '../../../src/core/records/schemas.ts'
 import { TABLE_HOLDS } from '../../../src/core/retention/table-shrinks.ts'
@@ -13,10 +16,22 @@ function openDatabase(settings: object = { retention: { keepWithin: '2d', daily:
   const repository = openRepository(settings)
   const { services, points } = repository
 
-  /** Backs up tables with these rows, 15 minutes after the last backup by default. `customers` keeps the whole source from shrinking. */
+  /**
+   * Backs up tables with these rows, 15 minutes after the last backup by default. `customers` keeps the whole source
+   * from shrinking.
+   */
   function backUp(rows: Rows, { columns, partitionParents, ...options }: BackupDetails = {}) {
-    const all = Object.entries({ customers: 100_000, ...rows }).map(([name, count]) => [`public.${name}`, { rows: count, digest: '' }])
-    const content = { tables: Object.fromEntries(all), columns, partitionParents, sequences: {}, largeObjects: { count: 0, digest: '' } }
+    const all = Object.entries({ customers: 100_000, ...rows }).map(([name, count]) => [
+      `public.${name}`,
+      { rows: count, digest: '' },
+    ])
+    const content = {
+      tables: Object.fromEntries(all),
+      columns,
+      partitionParents,
+      sequences: {},
+      largeObjects: { count: 0, digest: '' },
+    }
     return repository.backUp(1, { hoursLater: 0.25, content: { ...content, schema: '' }, ...options })
   }
   const repair = (details: Omit<Repair, 'at'>) => {
@@ -55,7 +70,10 @@ describe('after a repair without a later backup', () => {
     await db.backUp({ orders: 0, customers: 1 })
     const damaged = await db.backUp({ orders: 15, customers: 1 })
     await db.restoreInPlace(good)
-    expect(await db.latest()).toMatchObject({ id: good, warnings: [{ id: 'point-choice', message: expect.stringContaining(damaged) }] })
+    expect(await db.latest()).toMatchObject({
+      id: good,
+      warnings: [{ id: 'point-choice', message: expect.stringContaining(damaged) }],
+    })
     expect(await db.status()).toMatchObject({ newest: good, shrink: undefined, tableShrinks: undefined })
     expect((await db.retention.planRetention({ source })).keep.map(({ id }) => id)).toContain(good)
     expect(listWarningIds(await db.latest({ recoveryPoint: damaged }))).toEqual(['forked-history'])
@@ -75,8 +93,14 @@ describe('after a repair without a later backup', () => {
   })
 
   it.each([
-    ['a copy-back', (db: ReturnType<typeof openDatabase>, from: string) => db.repair({ from, tables: ['public.orders'] })],
-    ['a restore of one part', (db: ReturnType<typeof openDatabase>, from: string) => db.restoreInPlace(from, { parts: ['a'] })],
+    [
+      'a copy-back',
+      (db: ReturnType<typeof openDatabase>, from: string) => db.repair({ from, tables: ['public.orders'] }),
+    ],
+    [
+      'a restore of one part',
+      (db: ReturnType<typeof openDatabase>, from: string) => db.restoreInPlace(from, { parts: ['a'] }),
+    ],
   ])('%s leaves the newest as the default, with a warning until the next backup', async (_, repair) => {
     const db = openDatabase()
     const good = await db.backUp({ orders: 5000 })
@@ -100,31 +124,44 @@ describe('after a repair without a later backup', () => {
 
 describe('a table that shrinks', () => {
   /** Row counts that depend only on the number of the backup, and look random. */
-  const scatter = (index: number, max: number) => Math.floor((Math.abs(Math.sin(index * 12.9898) * 43_758.5453) % 1) * max)
+  const scatter = (index: number, max: number) =>
+    Math.floor((Math.abs(Math.sin(index * 12.9898) * 43_758.5453) % 1) * max)
   const ROUTINES: Record<string, (index: number) => Rows> = {
     'a queue of random depth': (index) => ({ jobs: scatter(index + 1, 2000) }),
-    'a queue that is larger than all other tables': (index) => ({ jobs: index % 5 === 4 ? 900_000 : scatter(index, 20) }),
+    'a queue that is larger than all other tables': (index) => ({
+      jobs: index % 5 === 4 ? 900_000 : scatter(index, 20),
+    }),
     'a queue that has one long backlog': (index) => ({ jobs: index > 20 && index < 80 ? index * 100 : 3 }),
     'a queue that is busy during the day': (index) => ({ jobs: index < 60 ? 200 + scatter(index + 1, 100) : 0 }),
-    'sessions that are purged every night': (index) => ({ sessions: 100 + ((index + 30) % 96) * 50 * Number(index > 5) }),
-    'chunks that expire': (index) => Object.fromEntries([0, 1, 2].map((age) => [`chunk_${Math.floor(index / 8) + age}`, 4000])),
+    'sessions that are purged every night': (index) => ({
+      sessions: 100 + ((index + 30) % 96) * 50 * Number(index > 5),
+    }),
+    'chunks that expire': (index) =>
+      Object.fromEntries([0, 1, 2].map((age) => [`chunk_${Math.floor(index / 8) + age}`, 4000])),
   }
 
-  it.each(Object.entries(ROUTINES))('raises no alarm in 96 backups of %s, unlike an emptied table beside it', async (_, getRows) => {
-    const db = openDatabase()
-    const ids = await db.run(96, (index) => ({ orders: 1000 + index * 50, ...getRows(index) }))
-    expect((await db.held()).length).toBeLessThanOrEqual(TABLE_HOLDS.points)
-    await db.backUp({ orders: 15, ...getRows(96) })
-    expect(await db.shrink()).toMatchObject({ table: 'public.orders', before: 5750, after: 15, heldId: ids.at(-1) })
-  })
+  it.each(Object.entries(ROUTINES))(
+    'raises no alarm in 96 backups of %s, unlike an emptied table beside it',
+    async (_, getRows) => {
+      const db = openDatabase()
+      const ids = await db.run(96, (index) => ({ orders: 1000 + index * 50, ...getRows(index) }))
+      expect((await db.held()).length).toBeLessThanOrEqual(TABLE_HOLDS.points)
+      await db.backUp({ orders: 15, ...getRows(96) })
+      expect(await db.shrink()).toMatchObject({ table: 'public.orders', before: 5750, after: 15, heldId: ids.at(-1) })
+    },
+  )
 
   it('holds the earlier backup without an alarm if its history is short, until that is accepted', async () => {
     const db = openDatabase({ retention: { keepLast: 2 } })
     const [good = ''] = await db.run(6, (index) => ({ orders: index === 0 ? 5069 : 15 }))
-    expect((await db.status()).tableShrinks).toMatchObject([{ table: 'public.orders', heldId: good, before: 5069, after: 15 }])
+    expect((await db.status()).tableShrinks).toMatchObject([
+      { table: 'public.orders', heldId: good, before: 5069, after: 15 },
+    ])
     expect(await db.held()).toEqual([good])
     expect(listWarningIds(await db.latest())).toEqual(['source-shrank'])
-    await expect(db.retention.holdPoint(db.request(good))).rejects.toMatchObject({ next: expect.stringContaining('accept shrink') })
+    await expect(db.retention.holdPoint(db.request(good))).rejects.toMatchObject({
+      next: expect.stringContaining('accept shrink'),
+    })
     await db.accept(good)
     expect(await db.held()).toEqual([])
     await db.run(2, () => ({ orders: 15 }))
@@ -134,7 +171,8 @@ describe('a table that shrinks', () => {
   it('keeps at most three backups, those of the largest losses, and for a limited time', async () => {
     const db = openDatabase({ retention: { keepLast: 2 } })
     const sizes = [9000, 20, 30, 8000, 7000]
-    const getRows = (index: number) => Object.fromEntries(sizes.map((rows, at) => ['abcde'.charAt(at), index > at ? 0 : rows]))
+    const getRows = (index: number) =>
+      Object.fromEntries(sizes.map((rows, at) => ['abcde'.charAt(at), index > at ? 0 : rows]))
     const ids = await db.run(6, getRows)
     expect(await db.held()).toEqual([ids[0], ids[3], ids[4]])
     await db.run(TABLE_HOLDS.days + 1, () => getRows(6), 24)
@@ -181,7 +219,9 @@ describe('a table that shrinks', () => {
     const ids = await db.run(60, () => ({ orders: 1000, items: 3000 }))
     const between = await db.backUp({ orders: 0, items: 3000 })
     await db.backUp({ orders: 0, items: 0 })
-    await expect(db.accept(ids.at(-1) ?? '')).rejects.toMatchObject({ message: expect.stringContaining('public.items') })
+    await expect(db.accept(ids.at(-1) ?? '')).rejects.toMatchObject({
+      message: expect.stringContaining('public.items'),
+    })
     await db.accept(between)
     expect(await db.held()).toEqual([])
   })
@@ -207,7 +247,9 @@ describe('a table restore without a recovery point', () => {
     const [first, , second] = await db.run(4, (index) => ({ orders: [9000, 5000, 5069, 15][index] ?? 0 }))
     const { note } = await db.latest({ tables: ['public.orders'] })
     expect(note).toMatch(
-      new RegExp(`^${second} was chosen, because public.orders shrank from 5,069 rows to 15 between .*${first} has those`),
+      new RegExp(
+        `^${second} was chosen, because public.orders shrank from 5,069 rows to 15 between .*${first} has those`,
+      ),
     )
   })
 
@@ -215,13 +257,19 @@ describe('a table restore without a recovery point', () => {
     const db = openDatabase()
     const before = await db.backUp({ orders: 5 }, { columns: { 'public.orders': { id: 'integer', note: 'text' } } })
     const newest = await db.backUp({ orders: 5 }, { columns: { 'public.orders': { id: 'integer' } } })
-    const note = expect.stringMatching(new RegExp(`column note \\(text\\) removed.*holdfast restore orders ${before} --table`))
+    const note = expect.stringMatching(
+      new RegExp(`column note \\(text\\) removed.*holdfast restore orders ${before} --table`),
+    )
     expect(await db.latest({ tables: ['orders'] })).toMatchObject({ id: newest, note })
   })
 
   it('precedes the losses of all named tables', async () => {
     const db = openDatabase()
-    const ids = await db.run(4, (index) => ({ orders: index < 3 ? 500 : 0, items: index < 2 ? 900 : 0, notes: 100 - Math.sign(index) }))
+    const ids = await db.run(4, (index) => ({
+      orders: index < 3 ? 500 : 0,
+      items: index < 2 ? 900 : 0,
+      notes: 100 - Math.sign(index),
+    }))
     expect((await db.latest({ tables: ['orders', 'items', 'notes'] })).id).toBe(ids[1])
   })
 })
@@ -230,7 +278,8 @@ it('a time selects the newest backup at or before it, even one that a later rest
   const db = openDatabase()
   const [first = '', second] = await db.run(3, () => ({ orders: 1 }))
   const times = (await db.points()).map(({ createdAt }) => Date.parse(createdAt))
-  const at = (index: number, offsetMs: number) => db.latest({ notAfter: new Date((times[index] ?? 0) + offsetMs).toISOString() })
+  const at = (index: number, offsetMs: number) =>
+    db.latest({ notAfter: new Date((times[index] ?? 0) + offsetMs).toISOString() })
   await db.restoreInPlace(first)
   expect(await at(1, 0)).toMatchObject({ id: second, warnings: [{ id: 'forked-history' }] })
   expect(await at(1, -1)).toMatchObject({ id: first, note: expect.stringContaining('15 min') })
@@ -246,6 +295,13 @@ it('the history of a table has its rows and the changes of its columns', async (
   await db.backUp({})
   const read = (table: string) => readTableReport(db.services, db.services.config, source, table)
   const changes = ['column id changed from integer to bigint', 'column note (text) removed', 'column user (text) added']
-  expect((await read('"Orders"')).states).toMatchObject([{ rows: 5, changes: [] }, { rows: 7, changes }, { rows: undefined }])
-  await expect(read('custmers')).rejects.toMatchObject({ code: 'NOT_FOUND', next: expect.stringContaining('public.customers') })
+  expect((await read('"Orders"')).states).toMatchObject([
+    { rows: 5, changes: [] },
+    { rows: 7, changes },
+    { rows: undefined },
+  ])
+  await expect(read('custmers')).rejects.toMatchObject({
+    code: 'NOT_FOUND',
+    next: expect.stringContaining('public.customers'),
+  })
 })

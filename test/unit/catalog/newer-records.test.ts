@@ -52,7 +52,10 @@ describe('a new record', () => {
   it('lists the features that a reader needs', async () => {
     const id = '20260103_000000_manual'
     const { artifacts: bases } = (await catalog.readManifest('orders', NEW)).manifest
-    await addPoint(store, id, { parents: [NEW], artifacts: [{ ...(await putArtifact(store, 'orders', id)), bases, inner: 'gpg' }] })
+    await addPoint(store, id, {
+      parents: [NEW],
+      artifacts: [{ ...(await putArtifact(store, 'orders', id)), bases, inner: 'gpg' }],
+    })
     await catalog.addHold({ ...HOLD, held: false, acceptsGap: true })
 
     expect((await catalog.readManifest('orders', id)).manifest.features).toEqual(['deltas', 'gpg'])
@@ -79,7 +82,10 @@ describe.each([
     const error = await catalog.readManifest('orders', NEW).catch((thrown: Error) => thrown)
     expect(error).toMatchObject({ ...UPGRADE, message: expect.stringContaining(reason) })
     expect(error).toMatchObject({ message: expect.stringContaining('version 9.1.0 wrote it') })
-    expect(await catalog.scan()).toMatchObject({ points: [{ id: OLD }], problems: [{ key: NEW_KEY, code: 'UPGRADE_REQUIRED' }] })
+    expect(await catalog.scan()).toMatchObject({
+      points: [{ id: OLD }],
+      problems: [{ key: NEW_KEY, code: 'UPGRADE_REQUIRED' }],
+    })
   })
 
   it('stops every deletion in its source, and none in other sources', async () => {
@@ -120,10 +126,13 @@ describe('a recovery point with a newer verification record', () => {
     const { manifest, digest } = await catalog.readManifest('orders', id)
     await catalog.appendVerification(buildTestVerificationRecord(manifest, digest))
     const settings = { enabled: true, fullEvery: '7d', maxSize: '50%' }
-    const plan = async () => planDelta(await catalog.listPoints('orders'), settings, SIGNING.keyId, Date.parse(manifest.createdAt))
+    const plan = async () =>
+      planDelta(await catalog.listPoints('orders'), settings, SIGNING.keyId, Date.parse(manifest.createdAt))
     expect(await plan()).toMatchObject({ chain: [{ id, verified: true }] })
 
-    const key = await catalog.appendVerification(buildTestVerificationRecord(manifest, digest, { completedAt: '2026-01-04T00:00:00Z' }))
+    const key = await catalog.appendVerification(
+      buildTestVerificationRecord(manifest, digest, { completedAt: '2026-01-04T00:00:00Z' }),
+    )
     await rewriteRecord(store, key, NEWER)
     const points = await catalog.listPoints('orders')
     expect(points.at(-1)).toMatchObject({ id, verified: false })
@@ -181,11 +190,20 @@ describe('other newer records', () => {
 
   it('an audit record does not break its chain, which continues', async () => {
     const append = (runId: string) =>
-      catalogOn(store).appendAuditRecord('here', { at: HOLD.at, workflow: 'backup', workflowId: 'b', runId, outcome: 'ok', report: {} })
+      catalogOn(store).appendAuditRecord('here', {
+        at: HOLD.at,
+        workflow: 'backup',
+        workflowId: 'b',
+        runId,
+        outcome: 'ok',
+        report: {},
+      })
     await append('1')
     await rewriteRecord(store, auditRecordKey('here', 1), NEWER)
     await append('2')
-    expect((await catalog.verifyAuditLog('here')).problems).toMatchObject([{ key: auditRecordKey('here', 1), needsUpgrade: true }])
+    expect((await catalog.verifyAuditLog('here')).problems).toMatchObject([
+      { key: auditRecordKey('here', 1), needsUpgrade: true },
+    ])
   })
 })
 

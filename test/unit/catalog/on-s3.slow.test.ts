@@ -12,7 +12,15 @@ import { createFolderStore } from '../../../src/repository/stores/folder.ts'
 import { initRepository, openStore } from '../../../src/repository/stores/open.ts'
 import { createS3Store } from '../../../src/repository/stores/s3.ts'
 import { readObject, type Store } from '../../../src/repository/stores/store.ts'
-import { addPoint, catalogOn, keysIn, manifestOf, buildTestVerificationRecord, putArtifact, verifier } from '../../support/catalog.ts'
+import {
+  addPoint,
+  catalogOn,
+  keysIn,
+  manifestOf,
+  buildTestVerificationRecord,
+  putArtifact,
+  verifier,
+} from '../../support/catalog.ts'
 import { createFaultyStore } from '../../support/faulty.ts'
 
 let server: S3Server
@@ -41,7 +49,9 @@ afterAll(async () => {
 
 it('a recovery point can be published, listed, verified, held and deleted on S3', async () => {
   const catalog = catalogOn(store)
-  const ids = Array.from({ length: 20 }, (_, number) => formatPointId(new Date(Date.UTC(2025, 0, 1, number)), 'scheduled'))
+  const ids = Array.from({ length: 20 }, (_, number) =>
+    formatPointId(new Date(Date.UTC(2025, 0, 1, number)), 'scheduled'),
+  )
   for (const id of ids) await addPoint(store, id, {}, catalog)
   expect((await catalog.listPoints('orders')).map(({ id }) => id)).toEqual(ids)
 
@@ -63,7 +73,9 @@ it('a recovery point can be published, listed, verified, held and deleted on S3'
   await expect(catalog.deletePoint('orders', id)).rejects.toMatchObject({ code: 'POINT_PROTECTED' })
 
   const key = manifestKey('orders', ids[1] ?? '')
-  await store.put(key, Buffer.from(String(await readObject(store, key)).replace('"sizeBytes":100', '"sizeBytes":10')), { ifAbsent: false })
+  await store.put(key, Buffer.from(String(await readObject(store, key)).replace('"sizeBytes":100', '"sizeBytes":10')), {
+    ifAbsent: false,
+  })
   expect(await catalog.scan()).toMatchObject({ problems: [{ key, code: 'SIGNATURE_INVALID' }] })
 
   expect(await catalog.deletePoint('orders', ids[2] ?? '')).toMatchObject({ locked: [] })
@@ -106,7 +118,14 @@ describe('replication', () => {
     await server.createBucket(name)
     const { accessKeyId, secretAccessKey, endpoint, caFile } = server
     const credentials = { accessKeyId, secretAccessKey }
-    const store = createS3Store({ bucket: name, region: 'us-east-1', endpoint, prefix: '', credentials, ...(caFile && { caFile }) })
+    const store = createS3Store({
+      bucket: name,
+      region: 'us-east-1',
+      endpoint,
+      prefix: '',
+      credentials,
+      ...(caFile && { caFile }),
+    })
     opened.push(store)
     return store
   }
@@ -115,7 +134,10 @@ describe('replication', () => {
 
   it('preserves all objects from S3 to a folder and on to another bucket', async () => {
     const [hot, folder, dr] = [await bucket('backups-hot'), await createFolderStore(dir), await bucket('backups-dr')]
-    const artifacts = [await putArtifact(hot, 'orders', ID, 'small'), await putArtifact(hot, 'orders', ID, 'large', LARGE)]
+    const artifacts = [
+      await putArtifact(hot, 'orders', ID, 'small'),
+      await putArtifact(hot, 'orders', ID, 'large', LARGE),
+    ]
     await catalogOn(hot).publishManifest(manifestOf('orders', ID, artifacts))
     expect(await copy(hot, folder)).toMatchObject({ objects: 2, problems: [] })
     expect(await copy(folder, dr)).toMatchObject({ objects: 2, problems: [] })

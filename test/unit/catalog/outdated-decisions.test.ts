@@ -41,13 +41,30 @@ it('does not publish a pgBackRest backup whose parent was deleted by another wor
   const store = createMemoryStore()
   const services = createServices(store)
   await addPoint(store, ID, { reference: createReference('full', []) })
-  const place = { source, id: await (await services.catalog('hot')).reserveId(source, 'incremental', new Date()), attempt: 1 }
+  const place = {
+    source,
+    id: await (await services.catalog('hot')).reserveId(source, 'incremental', new Date()),
+    attempt: 1,
+  }
   await catalogOn(store).deletePoint(source, ID)
   const time = new Date().toISOString()
-  const staged = { artifacts: [], consistency: { time }, sizeBytes: 100, fileCount: 1, warnings: [], versions: {}, startedAt: time }
-  const digest = await writeStagedBackup(store, place, { ...staged, reference: createReference('incremental', ['full']) })
+  const staged = {
+    artifacts: [],
+    consistency: { time },
+    sizeBytes: 100,
+    fileCount: 1,
+    warnings: [],
+    versions: {},
+    startedAt: time,
+  }
+  const digest = await writeStagedBackup(store, place, {
+    ...staged,
+    reference: createReference('incremental', ['full']),
+  })
   const input = { ...place, digest, kind: 'incremental' as const, tags: [], workflowId: 'w', runId: 'r' }
-  await expect(inActivity(() => createPublishActivities(services).publish(input))).rejects.toThrow('which has no recovery point')
+  await expect(inActivity(() => createPublishActivities(services).publish(input))).rejects.toThrow(
+    'which has no recovery point',
+  )
 })
 
 it('does not apply a retention plan after the source has moved to another repository', async () => {

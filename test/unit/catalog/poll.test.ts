@@ -1,4 +1,7 @@
-/** Tests the cached listings. The store is a stand-in for S3 with pages of four objects, so that sources span several pages. */
+/**
+ * Tests the cached listings. The store is a stand-in for S3 with pages of four objects, so that sources span several
+ * pages.
+ */
 import { afterEach, beforeEach, expect, it, vi } from 'vitest'
 import { formatPointId } from '../../../src/core/points/ids.ts'
 import { type Catalog, createCatalog } from '../../../src/repository/catalog/catalog.ts'
@@ -26,7 +29,8 @@ beforeEach(async () => {
     return { objects: rest.slice(0, PAGE_SIZE), isLast: rest.length <= PAGE_SIZE }
   }
   catalog = createCatalog({ store: { ...counted, listPage }, signer, verifier, cache: createCatalogCache() })
-  for (const source of ['a', 'a-b', 'c']) for (const number of [1, 2, 3]) await addPoint(store, idOf(number), { source })
+  for (const source of ['a', 'a-b', 'c'])
+    for (const number of [1, 2, 3]) await addPoint(store, idOf(number), { source })
   await poll()
 })
 afterEach(() => void vi.useRealTimers())
@@ -55,16 +59,19 @@ it('lists a source at once if a change is announced, but only once per change', 
   expect(countRequests()).toBe(before)
 })
 
-it.each([0, 1, 2, 3, 4])('notices unannounced changes within two passes, if they happen in minute %i of a pass', async (minute) => {
-  await pollFor(minute)
-  await store.delete(manifestKey('a', idOf(1)))
-  for (const key of await keysIn(store, sourcePrefix('a-b'))) await store.delete(key)
-  store.overwrite(manifestKey('c', idOf(2)), Buffer.from('{}'))
-  await addPoint(store, idOf(1), { source: 'b' })
-  const listing = await pollFor(2 * PASS_MINUTES)
-  expect(listing).toEqual(await catalogOn(store).scan())
-  expect([listing.points.length, listing.problems.length]).toEqual([5, 1])
-})
+it.each([0, 1, 2, 3, 4])(
+  'notices unannounced changes within two passes, if they happen in minute %i of a pass',
+  async (minute) => {
+    await pollFor(minute)
+    await store.delete(manifestKey('a', idOf(1)))
+    for (const key of await keysIn(store, sourcePrefix('a-b'))) await store.delete(key)
+    store.overwrite(manifestKey('c', idOf(2)), Buffer.from('{}'))
+    await addPoint(store, idOf(1), { source: 'b' })
+    const listing = await pollFor(2 * PASS_MINUTES)
+    expect(listing).toEqual(await catalogOn(store).scan())
+    expect([listing.points.length, listing.problems.length]).toEqual([5, 1])
+  },
+)
 
 it('does not replace a new listing of a source with the pages that were read before it', async () => {
   await pollFor(1)
@@ -88,10 +95,18 @@ it('updates the stored index within an hour', async () => {
 })
 
 it('does not delete a recovery point that another process has held or built on since the last listing', async () => {
-  const hold = { format: 'holdfast/v1', type: 'hold', held: true, actor: 'ann', reason: 'x', at: '2026-01-01T00:00:00Z' } as const
+  const hold = {
+    format: 'holdfast/v1',
+    type: 'hold',
+    held: true,
+    actor: 'ann',
+    reason: 'x',
+    at: '2026-01-01T00:00:00Z',
+  } as const
   await catalogOn(store).addHold({ ...hold, source: 'a', id: idOf(1) })
   await addPoint(store, idOf(4), { source: 'a', parents: [idOf(2)] })
-  for (const number of [1, 2]) await expect(catalog.deletePoint('a', idOf(number))).rejects.toMatchObject({ code: 'POINT_PROTECTED' })
+  for (const number of [1, 2])
+    await expect(catalog.deletePoint('a', idOf(number))).rejects.toMatchObject({ code: 'POINT_PROTECTED' })
   expect(counted.calls.delete).toBe(0)
 })
 

@@ -1,6 +1,6 @@
 /**
- * Tests the pruning of WAL that an engine archives. Only planned segments are deleted, and the recovery points of every source that uses
- * the archive are considered.
+ * Tests the pruning of WAL that an engine archives. Only planned segments are deleted, and the recovery points of every
+ * source that uses the archive are considered.
  */
 import { beforeEach, describe, expect, it } from 'vitest'
 import { createRetentionActivities } from '../../../activities/retention/prune-and-hold-points.ts'
@@ -37,7 +37,12 @@ const config = configSchema.parse({
   },
 })
 const point = (id: string, archive: string, index: number, more: object = {}, by = signer) =>
-  addPoint(points, id, { source: 'pages', inventory: { wal: { archive }, snapshot: { index } }, ...more }, catalogOn(points, by))
+  addPoint(
+    points,
+    id,
+    { source: 'pages', inventory: { wal: { archive }, snapshot: { index } }, ...more },
+    catalogOn(points, by),
+  )
 
 let points: MemoryStore
 let log: MemoryStore
@@ -70,7 +75,8 @@ const activities = createRetentionActivities(services)
 const request = (archive: string) => ({ source: 'pages', archive, keep: '30d' })
 const plan = (archive = 'pages-2', prunedIds: string[] = []): Promise<WalPruneReport> =>
   inActivity(() => activities.planWalPruning({ ...request(archive), prunedIds }))
-const removeThrough = (last: string, archive = 'pages-2') => inActivity(() => activities.deleteWal({ ...request(archive), last }))
+const removeThrough = (last: string, archive = 'pages-2') =>
+  inActivity(() => activities.deleteWal({ ...request(archive), last }))
 const entries = async (archive = 'pages-2') =>
   (await listWalFiles({ archive, store: log })).files.map(({ name }) => Number(name.slice(0, 6)))
 
@@ -86,7 +92,13 @@ describe('pruning the WAL of a source', () => {
     await point(NEWEST, 'pages-2', 385)
     const planned = await plan()
     // The segment from 30 days ago is included, because the plan is made slightly after it was written.
-    expect(planned).toMatchObject({ archive: 'pages-2', keep: '30d', segments: 10, first: '000001-000010.wal', last: '000091-000100.wal' })
+    expect(planned).toMatchObject({
+      archive: 'pages-2',
+      keep: '30d',
+      segments: 10,
+      first: '000001-000010.wal',
+      last: '000091-000100.wal',
+    })
     expect(planned.bytes).toBeGreaterThan(0)
     expect(planned.skipReason ?? planned.needed).toBeUndefined()
     expect(await entries()).toHaveLength(40)
@@ -165,7 +177,11 @@ describe('pruning the WAL of a source', () => {
     preflight = async () => {
       throw new Error('connection refused')
     }
-    expect(await plan()).toMatchObject({ segments: 0, unhealthy: true, skipReason: expect.stringContaining('connection refused') })
+    expect(await plan()).toMatchObject({
+      segments: 0,
+      unhealthy: true,
+      skipReason: expect.stringContaining('connection refused'),
+    })
     preflight = async () => ({ checks: [] })
     const catalog = catalogOn(points)
     const { manifest, digest } = await catalog.readManifest('pages', NEWEST)
@@ -184,7 +200,11 @@ describe('pruning the WAL of a source', () => {
     await ship('pages-2', 40)
     await point(NEWEST, 'pages-2', 385)
     const planted = await point(OLD, 'pages-2', 35, {}, stranger)
-    expect(await plan()).toMatchObject({ segments: 0, unhealthy: true, skipReason: expect.stringContaining(`${OLD}/manifest.json`) })
+    expect(await plan()).toMatchObject({
+      segments: 0,
+      unhealthy: true,
+      skipReason: expect.stringContaining(`${OLD}/manifest.json`),
+    })
     await points.delete(manifestKey('pages', planted.id))
     expect(await plan()).toMatchObject({ segments: 10 })
   })
@@ -203,7 +223,9 @@ describe('pruning the WAL of a source', () => {
     const denied = { ...log, delete: async () => Promise.reject(new Error('access denied')) }
     const refusing = createRetentionActivities({ ...services, store: async () => denied } as unknown as Services)
     const { last } = await plan()
-    await expect(inActivity(() => refusing.deleteWal({ ...request('pages-2'), last: String(last) }))).rejects.toThrow('access denied')
+    await expect(inActivity(() => refusing.deleteWal({ ...request('pages-2'), last: String(last) }))).rejects.toThrow(
+      'access denied',
+    )
     expect(await entries()).toHaveLength(40)
   })
 })

@@ -26,7 +26,10 @@ beforeEach(() => {
 })
 
 async function fullPoint(id: string): Promise<void> {
-  const artifacts = [await putArtifact(store, 'orders', id, 'database'), await putArtifact(store, 'orders', id, 'globals')]
+  const artifacts = [
+    await putArtifact(store, 'orders', id, 'database'),
+    await putArtifact(store, 'orders', id, 'globals'),
+  ]
   const { manifest, digest } = await catalog.publishManifest(manifestOf('orders', id, artifacts))
   await catalog.appendVerification(buildTestVerificationRecord(manifest, digest))
   await catalog.addHold({
@@ -91,7 +94,11 @@ describe('deleting a recovery point', () => {
       await expect(catalogOn(dyingAt(step)).deletePoint('orders', ID)).rejects.toThrow('killed')
       const listed = await catalog.listPoints('orders')
       const data = await keysIn(store, dataPrefix('orders', ID))
-      expect({ step, listed: listed.length, whole: data.length === 2 }).toEqual({ step, listed: step === 1 ? 1 : 0, whole: step <= 2 })
+      expect({ step, listed: listed.length, whole: data.length === 2 }).toEqual({
+        step,
+        listed: step === 1 ? 1 : 0,
+        whole: step <= 2,
+      })
       await catalog.deletePoint('orders', ID)
       expect(await below(ID)).toEqual([])
     }
@@ -237,7 +244,15 @@ describe('a batch of deletions', () => {
 
   it('keeps a recovery point that gets a hold meanwhile, and its base', async () => {
     await addChain()
-    const hold = { format: 'holdfast/v1', type: 'hold', source: 'orders', id: OTHER, held: true, actor: 'ann', reason: 'x' } as const
+    const hold = {
+      format: 'holdfast/v1',
+      type: 'hold',
+      source: 'orders',
+      id: OTHER,
+      held: true,
+      actor: 'ann',
+      reason: 'x',
+    } as const
     const racing: Store = {
       ...store,
       async delete(key) {
@@ -245,7 +260,11 @@ describe('a batch of deletions', () => {
         return store.delete(key)
       },
     }
-    expect(listCodes(await catalogOn(racing).deletePoints('orders', IDS))).toEqual(['deleted', 'POINT_PROTECTED', 'POINT_PROTECTED'])
+    expect(listCodes(await catalogOn(racing).deletePoints('orders', IDS))).toEqual([
+      'deleted',
+      'POINT_PROTECTED',
+      'POINT_PROTECTED',
+    ])
   })
 
   it('puts back the whole chain of a backup that is published meanwhile', async () => {
@@ -258,7 +277,11 @@ describe('a batch of deletions', () => {
         return store.delete(key)
       },
     }
-    expect(listCodes(await catalogOn(racing).deletePoints('orders', IDS))).toEqual(['deleted', 'POINT_PROTECTED', 'POINT_PROTECTED'])
+    expect(listCodes(await catalogOn(racing).deletePoints('orders', IDS))).toEqual([
+      'deleted',
+      'POINT_PROTECTED',
+      'POINT_PROTECTED',
+    ])
     expect((await catalog.listPoints('orders')).map(({ id }) => id)).toEqual([ID, OTHER, late])
     expect(await below(ID)).toHaveLength(2)
   })

@@ -39,12 +39,15 @@ beforeEach(async () => {
 })
 afterEach(() => rm(dir, { recursive: true, force: true }))
 
-const copy = (id = ID, options = {}, to = there, from = here) => replicatePoint({ store: from, verifier }, to, 'orders', id, options)
+const copy = (id = ID, options = {}, to = there, from = here) =>
+  replicatePoint({ store: from, verifier }, to, 'orders', id, options)
 const path = (store: 'here' | 'there', key: string) => join(dir, store, key)
 
 async function takePoint(id = ID): Promise<Manifest> {
   const bodies = { a: Buffer.from('small a'), b: Buffer.from('small b'), large: LARGE }
-  const artifacts = await Promise.all(Object.entries(bodies).map(([part, body]) => putArtifact(here, 'orders', id, part, body)))
+  const artifacts = await Promise.all(
+    Object.entries(bodies).map(([part, body]) => putArtifact(here, 'orders', id, part, body)),
+  )
   const manifest = manifestOf('orders', id, artifacts)
   await catalogOn(here).publishManifest(manifest)
   return manifest
@@ -63,8 +66,22 @@ async function contentOf(store: Store): Promise<Record<string, string>> {
 }
 
 const hold = (held: boolean, at: string) =>
-  catalogOn(here).addHold({ format: 'holdfast/v1', type: 'hold', source: 'orders', id: ID, held, actor: 'ana', reason: 'audit', at })
-const recordVerification = async (depth: 'list' | 'read' | 'restore' | 'full', completedAt: string, ok = true, on = here) => {
+  catalogOn(here).addHold({
+    format: 'holdfast/v1',
+    type: 'hold',
+    source: 'orders',
+    id: ID,
+    held,
+    actor: 'ana',
+    reason: 'audit',
+    at,
+  })
+const recordVerification = async (
+  depth: 'list' | 'read' | 'restore' | 'full',
+  completedAt: string,
+  ok = true,
+  on = here,
+) => {
   const { manifest, digest } = await catalogOn(on).readManifest('orders', ID)
   await catalogOn(on).appendVerification(buildTestVerificationRecord(manifest, digest, { depth, completedAt, ok }))
 }
@@ -123,14 +140,17 @@ describe('replicating a recovery point', () => {
     await takePoint()
     await addPoint(there, ID)
     const before = await contentOf(there)
-    for (const isRepair of [false, true]) await expect(copy(ID, { isRepair })).rejects.toMatchObject({ code: 'STORE_CONFLICT' })
+    for (const isRepair of [false, true])
+      await expect(copy(ID, { isRepair })).rejects.toMatchObject({ code: 'STORE_CONFLICT' })
     expect(await contentOf(there)).toEqual(before)
   })
 
   it('requires its parents to be replicated first', async () => {
     const parent = await takePoint()
     const own = await putArtifact(here, 'orders', CHILD, 'new')
-    const child = manifestOf('orders', CHILD, [own, { ...(parent.artifacts[0] as typeof own), part: 'old' }], { parents: [ID] })
+    const child = manifestOf('orders', CHILD, [own, { ...(parent.artifacts[0] as typeof own), part: 'old' }], {
+      parents: [ID],
+    })
     await catalogOn(here).publishManifest(child)
     await expect(copy(CHILD)).rejects.toMatchObject({ code: 'NOT_FOUND', object: ID })
     expect(await keysIn(there)).toEqual([])
@@ -165,7 +185,10 @@ describe('repeating a replication', () => {
       await takePoint()
       const publicKeys = { [SIGNING.keyId]: SIGNING.publicKey }
       const order = { from: join(dir, 'here'), to: join(dir, 'there'), source: 'orders', id: ID, publicKeys, standsAt }
-      const worker = spawn(process.execPath, [join(import.meta.dirname, '../../support/copy-child.ts'), JSON.stringify(order)])
+      const worker = spawn(process.execPath, [
+        join(import.meta.dirname, '../../support/copy-child.ts'),
+        JSON.stringify(order),
+      ])
       await once(worker.stdout, 'data')
       const ended = once(worker, 'exit')
       worker.kill('SIGKILL')
@@ -180,7 +203,8 @@ describe('repeating a replication', () => {
 
   it('replaces objects with wrong content left by an earlier attempt', async () => {
     const { artifacts } = await takePoint()
-    for (const { key, storedBytes } of artifacts) await there.put(key, Buffer.alloc(storedBytes, 'x'), { ifAbsent: true })
+    for (const { key, storedBytes } of artifacts)
+      await there.put(key, Buffer.alloc(storedBytes, 'x'), { ifAbsent: true })
     expect(await copy()).toMatchObject({ objects: PARTS.length })
     expect(await contentOf(there)).toEqual(await contentOf(here))
   })
@@ -250,11 +274,18 @@ describe('replicating annotations', () => {
     await takePoint()
     const { manifest, digest } = await catalogOn(here).readManifest('orders', ID)
     await catalogOn(here, stranger).appendVerification(buildTestVerificationRecord(manifest, digest))
-    await here.put(`${verificationsPrefix('orders', ID)}20250101T000000000Z.json`, await verificationWithOtherTimestamp(), {
-      ifAbsent: true,
-    })
+    await here.put(
+      `${verificationsPrefix('orders', ID)}20250101T000000000Z.json`,
+      await verificationWithOtherTimestamp(),
+      {
+        ifAbsent: true,
+      },
+    )
     const { problems } = await copy()
-    expect(problems).toEqual([expect.stringContaining('its time is'), expect.stringContaining('changed after it was signed')])
+    expect(problems).toEqual([
+      expect.stringContaining('its time is'),
+      expect.stringContaining('changed after it was signed'),
+    ])
     expect(await catalogOn(there).listVerifications('orders', ID)).toEqual([])
   })
 
@@ -290,7 +321,9 @@ it('replicates a set record once its recovery points are replicated', async () =
   const [known, other] = [record('20260115_120000_all', ID), record('20260116_120000_all', CHILD)]
   for (const set of [known, other]) await catalogOn(here).publishSet(set)
   await catalogOn(here, stranger).publishSet(record('20260117_120000_all', ID))
-  expect(await catalogOn(here).replicateAnnotations(there, 'orders')).toEqual([expect.stringContaining('20260117_120000_all')])
+  expect(await catalogOn(here).replicateAnnotations(there, 'orders')).toEqual([
+    expect.stringContaining('20260117_120000_all'),
+  ])
   expect(await catalogOn(there).listSets('all')).toEqual([])
   await copy()
   for (const _ of [1, 2]) expect(await catalogOn(here).replicateAnnotations(there, 'orders')).toHaveLength(1)

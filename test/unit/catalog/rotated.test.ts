@@ -8,7 +8,12 @@ import { dataPrefix, rotationsPrefix } from '../../../src/repository/catalog/lay
 import { listPointRecipients, listOwnEncryptedArtifacts } from '../../../src/repository/catalog/annotations.ts'
 import type { Artifact, KeyRotationRecord, Manifest } from '../../../src/core/records/schemas.ts'
 import { createArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
-import { buildAgeHeader, readAgeHeader, readAgeIdentities, unwrapFileKey } from '../../../src/repository/stream/key-rotation.ts'
+import {
+  buildAgeHeader,
+  readAgeHeader,
+  readAgeIdentities,
+  unwrapFileKey,
+} from '../../../src/repository/stream/key-rotation.ts'
 import { createArtifactSource, readAndDiscardArtifact } from '../../../src/repository/stream/artifact-source.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
@@ -46,11 +51,25 @@ async function stored(id: string, part: string): Promise<Artifact> {
   return sink.storeBytes({ part, role: part, required: true, bytes: Buffer.from(TEXT) })
 }
 
-async function noteFor(recipients: string[], at = '2026-01-02T03:04:05.678Z', from = artifact): Promise<KeyRotationRecord> {
+async function noteFor(
+  recipients: string[],
+  at = '2026-01-02T03:04:05.678Z',
+  from = artifact,
+): Promise<KeyRotationRecord> {
   const fileKey = unwrapFileKey(await readAgeHeader(store, from.key), await readAgeIdentities(old.file), from.key)
   if (!fileKey) throw new Error('not opened')
   const headers = [{ key: from.key, header: buildAgeHeader(fileKey, recipients).toString() }]
-  return { format: 'holdfast/v1', type: 'keys', source: 'orders', id: ID, at, recipients, headers, workflowId: 'rotate', runId: 'run' }
+  return {
+    format: 'holdfast/v1',
+    type: 'keys',
+    source: 'orders',
+    id: ID,
+    at,
+    recipients,
+    headers,
+    workflowId: 'rotate',
+    runId: 'run',
+  }
 }
 
 /** Returns the artifact's content, decrypted with this identity. */
@@ -98,8 +117,14 @@ describe('a key rotation record', () => {
     const body = Buffer.from(await readObject(store, artifact.key))
     body[body.length - 20] = (body[body.length - 20] as number) ^ 1
     store.overwrite(artifact.key, body)
-    const unseen = { ...store, head: async (key: string) => ({ key, size: artifact.storedBytes, modified: new Date() }) }
-    const reading = readAndDiscardArtifact(unseen, artifact, { identityFile: next.file, findHeaders: catalog.headers() })
+    const unseen = {
+      ...store,
+      head: async (key: string) => ({ key, size: artifact.storedBytes, modified: new Date() }),
+    }
+    const reading = readAndDiscardArtifact(unseen, artifact, {
+      identityFile: next.file,
+      findHeaders: catalog.headers(),
+    })
     await expect(reading).rejects.toMatchObject({ code: 'INTEGRITY', object: artifact.key })
   })
 
@@ -128,7 +153,9 @@ describe('a key rotation record', () => {
 
 describe('an untrusted key rotation record', () => {
   it('does not block other identities, and is reported if no other header can be decrypted', async () => {
-    const planted = await catalogOn(store, stranger).addKeyRotation(await noteFor([other.recipient], '2026-03-02T03:04:05.678Z'))
+    const planted = await catalogOn(store, stranger).addKeyRotation(
+      await noteFor([other.recipient], '2026-03-02T03:04:05.678Z'),
+    )
     expect(await readBy(old)).toBe(TEXT)
     await expect(readBy(other)).rejects.toMatchObject({ code: 'SIGNATURE_INVALID', object: planted })
     await catalog.addKeyRotation(await noteFor([next.recipient]))

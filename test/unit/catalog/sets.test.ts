@@ -14,7 +14,16 @@ const record = (day: number, more: Partial<SetRecord> = {}): SetRecord => ({
   createdAt: at(day),
   completedAt: at(day),
   complete: true,
-  members: [{ source: 'orders', repository: 'hot', required: true, after: [], barrier: { lsn: '0/1' }, id: '20251018_214530_manual' }],
+  members: [
+    {
+      source: 'orders',
+      repository: 'hot',
+      required: true,
+      after: [],
+      barrier: { lsn: '0/1' },
+      id: '20251018_214530_manual',
+    },
+  ],
   checks: [],
   workflowId: 'w',
   runId: 'r',
@@ -26,7 +35,10 @@ it('set records are listed newest first, can be filtered by set, and are not lis
   const catalog = catalogOn(store)
   await addPoint(store, '20251018_214530_manual')
   for (const one of [record(18), record(19), record(19, { set: 'some' })]) await catalog.publishSet(one)
-  expect((await catalog.listSets('everything')).map(({ id }) => id)).toEqual(['20251019_214530_everything', '20251018_214530_everything'])
+  expect((await catalog.listSets('everything')).map(({ id }) => id)).toEqual([
+    '20251019_214530_everything',
+    '20251018_214530_everything',
+  ])
   expect(await catalog.listSets()).toHaveLength(3)
   expect((await catalog.listPoints()).map(({ id }) => id)).toEqual(['20251018_214530_manual'])
 })

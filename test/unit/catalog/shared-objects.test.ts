@@ -69,8 +69,13 @@ it('restores the manifest of a parent if a child is published while the parent i
 })
 
 it('withdraws the manifest of a child if the deletion of its parent began just before the write', async () => {
-  const racing: Store = { ...store, put: (...args) => store.delete(manifestKey('orders', FULL)).then(() => store.put(...args)) }
-  await expect(catalogOn(racing).publishManifest(await incremental([FULL]))).rejects.toMatchObject({ code: 'INTEGRITY' })
+  const racing: Store = {
+    ...store,
+    put: (...args) => store.delete(manifestKey('orders', FULL)).then(() => store.put(...args)),
+  }
+  await expect(catalogOn(racing).publishManifest(await incremental([FULL]))).rejects.toMatchObject({
+    code: 'INTEGRITY',
+  })
   expect(await catalogOn(store).listPoints('orders')).toEqual([])
 })
 

@@ -85,7 +85,12 @@ describe('the shrink guard', () => {
   })
 
   const table = (rows: number) => ({
-    content: { tables: { 'public.t': { rows, digest: '' } }, sequences: {}, largeObjects: { count: 0, digest: '' }, schema: '' },
+    content: {
+      tables: { 'public.t': { rows, digest: '' } },
+      sequences: {},
+      largeObjects: { count: 0, digest: '' },
+      schema: '',
+    },
   })
   it.each<[string, BackupOptions, BackupOptions]>([
     ['bytes', { sizeBytes: 100 }, { sizeBytes: 49 }],
@@ -151,7 +156,10 @@ describe('the shrink guard', () => {
     const { backUp, accept, latest } = openRepository()
     const full = await backUp(10)
     const empty = await backUp(0)
-    expect(await latest()).toMatchObject({ id: empty, warnings: [{ message: expect.stringContaining(`holdfast restore orders ${full}`) }] })
+    expect(await latest()).toMatchObject({
+      id: empty,
+      warnings: [{ message: expect.stringContaining(`holdfast restore orders ${full}`) }],
+    })
     await accept(full)
     expect(await latest()).toMatchObject({ id: empty, warnings: [] })
   })

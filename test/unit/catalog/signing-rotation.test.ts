@@ -10,15 +10,25 @@ const NEW = { keyId: 'key-2027', ...generateSigningKey() }
 const BEFORE = '20260102_030405_scheduled'
 const AFTER = '20270102_030405_scheduled'
 const WRITER = 'worker-1'
-const AUDIT_RECORD = { at: '2026-01-02T03:04:05Z', workflow: 'backup', workflowId: 'backup/orders', outcome: 'ok', report: {} }
+const AUDIT_RECORD = {
+  at: '2026-01-02T03:04:05Z',
+  workflow: 'backup',
+  workflowId: 'backup/orders',
+  outcome: 'ok',
+  report: {},
+}
 
 type Key = typeof OLD
-const publicKeys = (...keys: Key[]) => createVerifier(Object.fromEntries(keys.map(({ keyId, publicKey }) => [keyId, publicKey])))
+const publicKeys = (...keys: Key[]) =>
+  createVerifier(Object.fromEntries(keys.map(({ keyId, publicKey }) => [keyId, publicKey])))
 let store: MemoryStore
 const worker = (signing: Key, ...trusted: Key[]) =>
   createCatalog({ store, signer: createSigner(signing), verifier: publicKeys(...trusted) })
 
-/** Creates a verified recovery point with the old key, rotates the key, and creates another recovery point with the new key. */
+/**
+ * Creates a verified recovery point with the old key, rotates the key, and creates another recovery point with the new
+ * key.
+ */
 beforeEach(async () => {
   store = createMemoryStore()
   const former = worker(OLD, OLD)
@@ -50,7 +60,9 @@ describe('after a rotation of the signing key', () => {
   it('a verification signed with the new key applies to an old recovery point, and both signers are listed', async () => {
     const present = worker(NEW, OLD, NEW)
     const { manifest, digest } = await present.readManifest('orders', BEFORE)
-    await present.appendVerification(buildTestVerificationRecord(manifest, digest, { completedAt: '2027-01-02T03:04:05.678Z' }))
+    await present.appendVerification(
+      buildTestVerificationRecord(manifest, digest, { completedAt: '2027-01-02T03:04:05.678Z' }),
+    )
     expect((await present.scan()).points[0]).toMatchObject({ verified: true, signers: ['key-2026', 'key-2027'] })
   })
 

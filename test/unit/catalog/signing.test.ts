@@ -14,7 +14,9 @@ describe('signing', () => {
   it('verifies a signed record regardless of property order', () => {
     const signed = signer.sign(record)
     expect(verifier.verify(signed, 'x')).toBe(SIGNING.keyId)
-    expect(verifier.verify(JSON.parse(JSON.stringify(Object.fromEntries(Object.entries(signed).reverse()))), 'x')).toBe(SIGNING.keyId)
+    expect(verifier.verify(JSON.parse(JSON.stringify(Object.fromEntries(Object.entries(signed).reverse()))), 'x')).toBe(
+      SIGNING.keyId,
+    )
   })
 
   it('is deterministic, so publishing again writes the same bytes', () => {
@@ -26,7 +28,10 @@ describe('signing', () => {
     ['an added field', (r: Record<string, unknown>) => ({ ...r, extra: 1 })],
     ['a removed field', ({ a: _, ...r }: Record<string, unknown>) => r],
     ['no signature', ({ signature: _, ...r }: Record<string, unknown>) => r],
-    ['the signature of another record', (r: Record<string, unknown>) => ({ ...r, signature: signer.sign({ ...record, a: 1 }).signature })],
+    [
+      'the signature of another record',
+      (r: Record<string, unknown>) => ({ ...r, signature: signer.sign({ ...record, a: 1 }).signature }),
+    ],
     ['a key that the config does not name', () => createSigner({ ...SIGNING, keyId: 'other' }).sign(record)],
     ['the key of a stranger under our name', () => stranger.sign(record)],
     [
@@ -44,7 +49,9 @@ describe('signing', () => {
     expect(() => createSigner({ keyId: 'k', privateKeyPem: 'nonsense' })).toThrow(
       expect.objectContaining({ code: 'CONFIG_INVALID', object: 'k' }),
     )
-    expect(() => createVerifier({ k: 'c2hvcnQ=' })).toThrow(expect.objectContaining({ code: 'CONFIG_INVALID', object: 'k' }))
+    expect(() => createVerifier({ k: 'c2hvcnQ=' })).toThrow(
+      expect.objectContaining({ code: 'CONFIG_INVALID', object: 'k' }),
+    )
   })
 
   it('derives the public key from a private key', () => {

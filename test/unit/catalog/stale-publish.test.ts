@@ -1,4 +1,7 @@
-/** Tests the race between a stale publish attempt and the discard of its run. No interleaving may list a recovery point without data. */
+/**
+ * Tests the race between a stale publish attempt and the discard of its run. No interleaving may list a recovery point
+ * without data.
+ */
 import { beforeEach, describe, expect, it } from 'vitest'
 import { dataPrefix, manifestKey } from '../../../src/repository/catalog/layout.ts'
 import type { Manifest } from '../../../src/core/records/schemas.ts'

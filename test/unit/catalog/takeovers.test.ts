@@ -42,7 +42,8 @@ it('moves to the standby only if the takeover names it', () => {
   const written = { address: 'east', namespace: 'backups', ui: 'https://east', standby: { address: 'west' } }
   const moved = { address: 'west', namespace: 'backups', standby: { address: 'east', ui: 'https://east' } }
   expect(followTakeover(written, takeover(1, 'west'))).toEqual(moved)
-  for (const other of [undefined, takeover(2, 'east'), takeover(3, 'unknown')]) expect(followTakeover(written, other)).toEqual(written)
+  for (const other of [undefined, takeover(2, 'east'), takeover(3, 'unknown')])
+    expect(followTakeover(written, other)).toEqual(written)
 })
 
 it('never replaces a remembered takeover with an older one', async () => {

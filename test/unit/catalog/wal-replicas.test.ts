@@ -53,7 +53,9 @@ const point = async (repository: string, id: string, index: number, archive = 'p
 const replicateWalArchives = (to = 'dr') =>
   inActivity(() => createReplicationActivities(services).replicateWalArchives({ source: 'pages', to }))
 const heldOf = async (repository: string, wanted: string) =>
-  (await listWalFiles({ archive: 'pages-2', store: await store(repository) })).files.filter(({ name }) => name === wanted)
+  (await listWalFiles({ archive: 'pages-2', store: await store(repository) })).files.filter(
+    ({ name }) => name === wanted,
+  )
 const removeFrom = async (repository: string, name: string) =>
   deleteWalFiles({ archive: 'pages-2', store: await store(repository), verifier }, await heldOf(repository, name))
 async function damage(repository: string, name: string): Promise<void> {
@@ -62,7 +64,8 @@ async function damage(repository: string, name: string): Promise<void> {
   bytes[bytes.length >> 1] = (bytes[bytes.length >> 1] ?? 0) ^ 1
   await writeFile(join(dir, repository, key), bytes)
 }
-const inDr = async (archive = 'pages-2') => (await listWalFiles({ archive, store: await store('dr') })).files.map(({ name }) => name)
+const inDr = async (archive = 'pages-2') =>
+  (await listWalFiles({ archive, store: await store('dr') })).files.map(({ name }) => name)
 
 describe('WAL replication', () => {
   it('is enabled for a source whose archive is in another repository, unless log is false', async () => {
@@ -88,12 +91,21 @@ describe('WAL replication', () => {
   })
 
   it('copies and retains WAL for a replica that was taken under a former source name', async () => {
-    const former = { source: 'pages-of-old', driver: 'raft-cluster', inventory: { wal: { archive: 'pages-2' }, snapshot: { index: 15 } } }
+    const former = {
+      source: 'pages-of-old',
+      driver: 'raft-cluster',
+      inventory: { wal: { archive: 'pages-2' }, snapshot: { index: 15 } },
+    }
     await addPoint(await store('dr'), OLD, former)
     await point('hot', NEWEST, 30)
     const plan = () =>
       inActivity(() =>
-        createRetentionActivities(services).planWalPruning({ source: 'pages', archive: 'pages-2', keep: '0s', prunedIds: [] }),
+        createRetentionActivities(services).planWalPruning({
+          source: 'pages',
+          archive: 'pages-2',
+          keep: '0s',
+          prunedIds: [],
+        }),
       )
     expect(await plan()).toMatchObject({ segments: 1, needed: { by: `${OLD} in dr, which lacks them,` } })
     expect(await replicateWalArchives()).toMatchObject([{ archive: 'pages-2', segments: 2 }, {}])
@@ -117,7 +129,10 @@ describe('WAL replication', () => {
   it('reports a gap if the WAL starts after the oldest replica', async () => {
     await removeFrom('logs', '1-10.wal')
     await point('dr', OLD, 5)
-    expect(await replicateWalArchives()).toMatchObject([{ problems: [expect.stringContaining('entries 6 to 10 of pages-2')] }, {}])
+    expect(await replicateWalArchives()).toMatchObject([
+      { problems: [expect.stringContaining('entries 6 to 10 of pages-2')] },
+      {},
+    ])
   })
 
   it('skips and reports a segment that is corrupt in the original archive', async () => {
@@ -148,7 +163,10 @@ describe('WAL replication', () => {
     // If that repository is unavailable too, the missing entries are reported.
     await removeFrom('dr', '1-10.wal')
     await rm(join(dir, 'far'), { recursive: true })
-    expect(await replicateWalArchives()).toMatchObject([{ segments: 0, problems: [expect.stringContaining('entries 6 to 10')] }, {}])
+    expect(await replicateWalArchives()).toMatchObject([
+      { segments: 0, problems: [expect.stringContaining('entries 6 to 10')] },
+      {},
+    ])
   })
 
   it('retains WAL in the replica repository for its own recovery points, using the keep setting of the archive', async () => {
@@ -161,10 +179,18 @@ describe('WAL replication', () => {
       walRetention: [{ archive: 'pages-2', keep: '30d' }],
     })
     use([{ to: 'dr', wal: false }])
-    expect((await createRetentionActivities(services).planRetention({ source: 'pages', repository: 'dr' })).walRetention).toBeUndefined()
+    expect(
+      (await createRetentionActivities(services).planRetention({ source: 'pages', repository: 'dr' })).walRetention,
+    ).toBeUndefined()
     const plan = (repository?: string) =>
       inActivity(() =>
-        retention.planWalPruning({ source: 'pages', archive: 'pages-2', keep: '0s', prunedIds: [], ...(repository && { repository }) }),
+        retention.planWalPruning({
+          source: 'pages',
+          archive: 'pages-2',
+          keep: '0s',
+          prunedIds: [],
+          ...(repository && { repository }),
+        }),
       )
     expect(await plan()).toMatchObject({ segments: 3, last: '21-30.wal' })
     expect(await plan('dr')).toMatchObject({ segments: 0, needed: { segments: 2, by: OLD } })
@@ -172,7 +198,9 @@ describe('WAL replication', () => {
     await point('dr', NEWEST, 20)
     const { last = '' } = await plan('dr')
     expect(last).toBe('11-20.wal')
-    await inActivity(() => retention.deleteWal({ source: 'pages', archive: 'pages-2', keep: '0s', repository: 'dr', last }))
+    await inActivity(() =>
+      retention.deleteWal({ source: 'pages', archive: 'pages-2', keep: '0s', repository: 'dr', last }),
+    )
     expect(await inDr()).toEqual(['21-30.wal'])
     expect((await listWalFiles({ archive: 'pages-2', store: await store('logs') })).files).toHaveLength(3)
   })
@@ -189,7 +217,9 @@ describe('WAL replication', () => {
       last: '1-10.wal',
       needed: { segments: 2, by: `${OLD} in dr, which lacks them,` },
     })
-    await expect(inActivity(() => deleteWal({ ...request, last: '21-30.wal' }))).rejects.toMatchObject({ code: 'POINT_PROTECTED' })
+    await expect(inActivity(() => deleteWal({ ...request, last: '21-30.wal' }))).rejects.toMatchObject({
+      code: 'POINT_PROTECTED',
+    })
     await rename(join(dir, 'dr'), join(dir, 'dr-away'))
     expect(await plan()).toMatchObject({
       segments: 0,
@@ -206,7 +236,9 @@ describe('WAL replication', () => {
       await pushWal(under.on(await store('dr'), 'here'), await under.file(name, name))
     await point('hot', NEWEST, 30, 'here')
     const plan = (prunedIds: string[] = []) =>
-      inActivity(() => createRetentionActivities(services).planWalPruning({ source: 'pages', archive: 'here', keep: '0s', prunedIds }))
+      inActivity(() =>
+        createRetentionActivities(services).planWalPruning({ source: 'pages', archive: 'here', keep: '0s', prunedIds }),
+      )
     expect(await plan()).toMatchObject({ segments: 3 })
     for (const repository of ['hot', 'dr']) await point(repository, OLD, 10, 'here')
     expect(await plan()).toMatchObject({ segments: 1, needed: { segments: 2, by: OLD } })
@@ -214,14 +246,18 @@ describe('WAL replication', () => {
     expect(await plan([OLD])).toMatchObject({ segments: 1, needed: { segments: 2, by: OLD } })
     use([{ to: 'dr', wal: false }])
     expect(await plan([OLD])).toMatchObject({ segments: 3 })
-    expect((await createRetentionActivities(services).planRetention({ source: 'pages', repository: 'dr' })).walRetention).toBeUndefined()
+    expect(
+      (await createRetentionActivities(services).planRetention({ source: 'pages', repository: 'dr' })).walRetention,
+    ).toBeUndefined()
   })
 
   it('offers every reachable repository as a location to read WAL from', async () => {
     await point('dr', OLD, 5)
     await replicateWalArchives()
     const places = async () =>
-      (await (await openWalArchive(services.config, 'pages-2')).replicas?.())?.map(({ replicaRepository }) => replicaRepository)
+      (await (await openWalArchive(services.config, 'pages-2')).replicas?.())?.map(
+        ({ replicaRepository }) => replicaRepository,
+      )
     expect(await places()).toEqual([undefined, 'dr'])
     const opened = await openWalArchive(services.config, 'pages-2')
     await rename(join(dir, 'logs'), join(dir, 'gone'))
@@ -246,6 +282,8 @@ describe('WAL replication', () => {
     await rename(join(dir, 'dr'), join(dir, 'dr-gone'))
     expect(await where()).toEqual([`folder:${join(dir, 'logs')}`, undefined])
     await rm(join(dir, 'logs'), { recursive: true })
-    await expect(openWalArchive(services.config, 'pages-2')).rejects.toMatchObject({ message: expect.stringContaining('logs') })
+    await expect(openWalArchive(services.config, 'pages-2')).rejects.toMatchObject({
+      message: expect.stringContaining('logs'),
+    })
   })
 })

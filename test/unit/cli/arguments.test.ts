@@ -11,17 +11,23 @@ import { UPDATES } from '../../../src/contract/updates-and-signals.ts'
 import { EXIT } from '../../../src/core/errors.ts'
 import { holdfast } from './support.ts'
 
-const { command: program } = createProgram({ serve: async () => {}, up: async () => {}, openServices: () => ({}) as never })
+const { command: program } = createProgram({
+  serve: async () => {},
+  up: async () => {},
+  openServices: () => ({}) as never,
+})
 const NOWHERE = ['--config', '/nowhere/holdfast.yaml']
 
-const listCommands = (command: Command): Command[] => command.commands.flatMap((inner) => [inner, ...listCommands(inner)])
+const listCommands = (command: Command): Command[] =>
+  command.commands.flatMap((inner) => [inner, ...listCommands(inner)])
 const commands = listCommands(program)
 
 describe('--help', () => {
   it('documents every exit code at the top level', async () => {
     const { code, stdout } = await holdfast('--help')
     expect(code).toBe(EXIT.ok)
-    for (const [key, meaning] of Object.entries(EXIT_MEANINGS)) expect(stdout).toContain(`${EXIT[key as keyof typeof EXIT]}  ${meaning}`)
+    for (const [key, meaning] of Object.entries(EXIT_MEANINGS))
+      expect(stdout).toContain(`${EXIT[key as keyof typeof EXIT]}  ${meaning}`)
   })
 
   it.each(program.commands.map((command) => command.name()))('of %s does not repeat the exit codes', async (name) => {
@@ -44,7 +50,10 @@ describe('--help', () => {
   })
 
   it('keeps every description within 80 characters', () => {
-    const texts = commands.flatMap((command) => [command.description(), ...command.options.map(({ description }) => description)])
+    const texts = commands.flatMap((command) => [
+      command.description(),
+      ...command.options.map(({ description }) => description),
+    ])
     expect(texts.filter((text) => text.length > 80)).toEqual([])
   })
 
@@ -53,7 +62,9 @@ describe('--help', () => {
   })
 
   it('has a command for every workflow update', () => {
-    const verbs = commands.map((command) => command.name().replace(/-(.)/g, (_, letter: string) => letter.toUpperCase()))
+    const verbs = commands.map((command) =>
+      command.name().replace(/-(.)/g, (_, letter: string) => letter.toUpperCase()),
+    )
     for (const update of Object.keys(UPDATES)) expect(verbs).toContain(update === 'abort' ? 'cancel' : update)
   })
 })
@@ -121,7 +132,9 @@ describe('invalid arguments', () => {
     const { code, stderr } = await holdfast(...args)
     expect(code).toBe(EXIT.usage)
     expect(stderr).toContain('needs a source, --repository, --identity, --public-key and --into')
-    expect(stderr).toMatch(/next: holdfast restore --offline --repository folder:\S+ --identity \S+ --public-key \S+ --into \S+ orders$/m)
+    expect(stderr).toMatch(
+      /next: holdfast restore --offline --repository folder:\S+ --identity \S+ --public-key \S+ --into \S+ orders$/m,
+    )
   })
 
   it.each([
@@ -129,11 +142,20 @@ describe('invalid arguments', () => {
     [['--repository', 'folder:/b'], '--repository needs --offline'],
     [['--target', 'noon'], '--target cannot be "noon"'],
     [['--target', 'lsn=0/1', '--in-place'], '--target lsn cannot be combined with --in-place'],
-    [['ID', '--target', 'end-of-log', '--target', 'timeline=2'], '--target timeline cannot be combined with a recovery point'],
+    [
+      ['ID', '--target', 'end-of-log', '--target', 'timeline=2'],
+      '--target timeline cannot be combined with a recovery point',
+    ],
     [['--target', 'lsn=0/1', '--part', 'x'], '--target lsn cannot be combined with --part'],
     [['--target', 'xid=7', '--into', 'x'], '--target xid cannot be combined with --into'],
-    [['ID', '--target', 'end-of-log', '--table', 'a'], 'a target cannot be combined with both a recovery point and --table'],
-    [['ID', '--target', 'end-of-log', '--offline'], 'a target cannot be combined with both a recovery point and --offline'],
+    [
+      ['ID', '--target', 'end-of-log', '--table', 'a'],
+      'a target cannot be combined with both a recovery point and --table',
+    ],
+    [
+      ['ID', '--target', 'end-of-log', '--offline'],
+      'a target cannot be combined with both a recovery point and --offline',
+    ],
     [
       ['--offline', '--target', 'sequence=0'],
       '--target sequence cannot be combined with --offline, which restores the whole recovery point',
@@ -143,7 +165,10 @@ describe('invalid arguments', () => {
     [['--identity', 'i'], '--identity needs --offline'],
     [['--public-key', 'a=YQ=='], '--public-key needs --offline'],
     [['--engine-setting', 'a=b'], '--engine-setting needs --offline'],
-    [['--offline', '--mode', 'upsert'], '--mode cannot be combined with --offline, which restores the whole recovery point'],
+    [
+      ['--offline', '--mode', 'upsert'],
+      '--mode cannot be combined with --offline, which restores the whole recovery point',
+    ],
     [['--server', 'staging'], '--server needs --into'],
     [['--confirm', 'abc'], '--confirm needs --in-place or --server'],
     [['--no-safety-backup'], '--no-safety-backup needs --in-place or --server'],
@@ -199,7 +224,10 @@ describe('invalid arguments', () => {
   })
 
   it('doctor lists the valid areas if --only is unknown', async () => {
-    expect(await holdfast('doctor', '--only', 'moon')).toMatchObject({ code: EXIT.usage, stderr: expect.stringContaining('repositories') })
+    expect(await holdfast('doctor', '--only', 'moon')).toMatchObject({
+      code: EXIT.usage,
+      stderr: expect.stringContaining('repositories'),
+    })
   })
 })
 
@@ -210,7 +238,16 @@ describe('argument order', () => {
   })
 
   it('a repeatable option does not consume the following argument', async () => {
-    const offline = ['restore', '--offline', '--repository', 'folder:/nowhere', '--identity', '/nowhere/id', '--into', '/nowhere/new']
+    const offline = [
+      'restore',
+      '--offline',
+      '--repository',
+      'folder:/nowhere',
+      '--identity',
+      '/nowhere/id',
+      '--into',
+      '/nowhere/new',
+    ]
     const { stderr } = await holdfast(...offline, '--public-key', 'a=YQ==', 'orders')
     expect(stderr).not.toContain('missing required argument')
   })

@@ -17,7 +17,11 @@ const MENTION = /(?:(?<![\w./-])|(?<=scripts\/))holdfast(?: --config \S+)? ([a-z
 /** Names of database sessions, and SQL or Redis statements about a schema or user named `holdfast`. */
 const NOT_COMMANDS = ['watchdog', 'check', 'on', 'to']
 
-const { command: program } = createProgram({ serve: async () => {}, up: async () => {}, openServices: () => ({}) as never })
+const { command: program } = createProgram({
+  serve: async () => {},
+  up: async () => {},
+  openServices: () => ({}) as never,
+})
 
 function findUnknownCommands(text: string): string[] {
   return [...text.matchAll(MENTION)].flatMap(([mention, name = '', subcommand]) => {
@@ -30,12 +34,16 @@ function findUnknownCommands(text: string): string[] {
 
 it('recognizes unknown commands and subcommands', () => {
   const unknown = ['holdfast bakcup orders', 'holdfast run aprove', 'holdfast --config x.yaml wal psuh']
-  expect(findUnknownCommands([...unknown, 'holdfast run approve x', 'holdfast backup orders'].join('\n'))).toEqual(unknown)
+  expect(findUnknownCommands([...unknown, 'holdfast run approve x', 'holdfast backup orders'].join('\n'))).toEqual(
+    unknown,
+  )
 })
 
 it('finds no unknown command in the production code or the documentation', () => {
   const files = globSync(FILES, { cwd: ROOT, exclude: [...GENERATED_FILES, 'docs/node_modules'] })
   expect(files.length).toBeGreaterThan(100)
-  const unknown = files.flatMap((file) => findUnknownCommands(readFileSync(join(ROOT, file), 'utf8')).map((text) => `${file}: ${text}`))
+  const unknown = files.flatMap((file) =>
+    findUnknownCommands(readFileSync(join(ROOT, file), 'utf8')).map((text) => `${file}: ${text}`),
+  )
   expect(unknown).toEqual([])
 })

@@ -73,7 +73,11 @@ async function holdfast(...args: string[]): Promise<{ code: number; stdout: stri
   const unused = async () => {
     throw new Error('started')
   }
-  const code = await createProgram({ serve: unused, up: unused, openServices }, streams).run(['--config', configFile, ...args])
+  const code = await createProgram({ serve: unused, up: unused, openServices }, streams).run([
+    '--config',
+    configFile,
+    ...args,
+  ])
   return { code, stdout: streams.stdout, stderr: streams.stderr }
 }
 
@@ -81,7 +85,9 @@ it('lists the files that a restore would add, change and remove, and writes noth
   const before = await describeTree(dir)
   const { code, stdout } = await holdfast('point', 'diff', 'conf')
   expect(code).toBe(0)
-  expect(stdout).toMatch(new RegExp(`^Restoring ${ID} over ${root()} on \\S+: 1 added, 1 changed, 1 removed, 1 the same\n`))
+  expect(stdout).toMatch(
+    new RegExp(`^Restoring ${ID} over ${root()} on \\S+: 1 added, 1 changed, 1 removed, 1 the same\n`),
+  )
   expect(stdout.split('\n').slice(1, 4)).toEqual(['~ changed  (10 bytes instead of 4)', '- "new\\nfile"', '+ removed'])
   expect(await describeTree(dir)).toBe(before)
 })
@@ -89,7 +95,14 @@ it('lists the files that a restore would add, change and remove, and writes noth
 it('prints one JSON document for a given recovery point and part', async () => {
   const { code, stdout } = await holdfast('--json', 'point', 'diff', 'conf', ID, '--part', 'changed')
   expect(code).toBe(0)
-  expect(JSON.parse(stdout)).toMatchObject({ id: ID, target: root(), added: 0, changed: 1, removed: 0, changes: [{ name: 'changed' }] })
+  expect(JSON.parse(stdout)).toMatchObject({
+    id: ID,
+    target: root(),
+    added: 0,
+    changed: 1,
+    removed: 0,
+    changes: [{ name: 'changed' }],
+  })
 })
 
 it.each([
@@ -120,7 +133,9 @@ it.each([
   try {
     const { code, stdout } = await holdfast('point', 'diff', 'conf')
     expect(code).toBe(0)
-    expect(stdout).toMatch(new RegExp(`^Restoring ${ID} over ${root()} on \\S+: 1 added, 1 changed, 1 removed, 1 the same\n`))
+    expect(stdout).toMatch(
+      new RegExp(`^Restoring ${ID} over ${root()} on \\S+: 1 added, 1 changed, 1 removed, 1 the same\n`),
+    )
     expect(stdout).toMatch(/^warning: hot: .*; the replica in dr is used$/m)
     expect((await holdfast('point', 'diff', 'conf', ID, '--repository', 'hot')).code).not.toBe(0)
   } finally {

@@ -56,7 +56,9 @@ it('doctor --bare lists external requirements and marks those that are missing o
   await writeFile(file, config('identity.txt', 'dsn'))
   const missing = await holdfast('--config', file, 'doctor', '--bare')
   expect(missing.code).toBe(EXIT.degraded)
-  expect(missing.stdout).toMatch(/^MISSING secret +environment variable HOLDFAST_TEST_BARE_KEY {2}\(repositories\.hot\.accessKeyId\)$/m)
+  expect(missing.stdout).toMatch(
+    /^MISSING secret +environment variable HOLDFAST_TEST_BARE_KEY {2}\(repositories\.hot\.accessKeyId\)$/m,
+  )
   expect(missing.stdout).toMatch(/^MISSING file +\/nowhere\/pgbackrest\.conf/m)
   expect(missing.stdout).toMatch(/^ +key +the age identity of one of age1abc, age1def \(break glass\)/m)
   expect(missing.stdout).toMatch(/^ +secret +\/.*\/dsn {2}\(sources\.shop\.connection\)$/m)

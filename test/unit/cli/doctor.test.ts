@@ -91,7 +91,9 @@ describe('doctor configuration checks', () => {
     const schedules = { logical: { calendar: 'daily 02:30', timezone: 'Europe/Berlin', retention: [] } }
     const orders = { ...config.sources['orders'], schedules } as unknown as Config['sources'][string]
     const all = await runChecks(checkConfig, { ...config, sources: { orders } })
-    const said = all.filter(({ name }) => name === 'clock change').map(({ object, ok, detail }) => `${object} ${ok} ${detail.slice(11)}`)
+    const said = all
+      .filter(({ name }) => name === 'clock change')
+      .map(({ object, ok, detail }) => `${object} ${ok} ${detail.slice(11)}`)
     expect(said.sort()).toEqual([
       'orders/logical true 02:30 does not exist in Europe/Berlin: it runs at 03:30',
       'orders/logical true 02:30 occurs twice in Europe/Berlin: it runs once, at 03:30',
@@ -100,7 +102,10 @@ describe('doctor configuration checks', () => {
 
   it('detect a missing identity file', async () => {
     const all = failedChecks(
-      await runChecks(checkConfig, { ...config, encryption: { ...config.encryption, identityFile: '/nowhere/identity' } }),
+      await runChecks(checkConfig, {
+        ...config,
+        encryption: { ...config.encryption, identityFile: '/nowhere/identity' },
+      }),
     )
     expect(all).toMatchObject([
       {
@@ -113,9 +118,14 @@ describe('doctor configuration checks', () => {
 
   it('report an invalid signing key with its ID and file', async () => {
     const privateKeyFile = join(dir, 'dsn')
-    const all = failedChecks(await runChecks(checkConfig, { ...config, signing: { ...config.signing, privateKeyFile } }))
+    const all = failedChecks(
+      await runChecks(checkConfig, { ...config, signing: { ...config.signing, privateKeyFile } }),
+    )
     expect(all).toMatchObject([
-      { name: 'private key', detail: expect.stringContaining(`the private signing key "k" in ${privateKeyFile} is not an ed25519 key`) },
+      {
+        name: 'private key',
+        detail: expect.stringContaining(`the private signing key "k" in ${privateKeyFile} is not an ed25519 key`),
+      },
     ])
   })
 })
@@ -129,7 +139,8 @@ describe('doctor WAL archive checks', () => {
       forever: { repository: 'hot' },
     }
     const services = { driver: async () => Promise.reject(new Error('not asked here')) } as never
-    const of = (wal: object) => parseConfig(JSON.stringify({ ...config, archives, sources: { pages: { ...pages, wal } } }), 'x')
+    const of = (wal: object) =>
+      parseConfig(JSON.stringify({ ...config, archives, sources: { pages: { ...pages, wal } } }), 'x')
     const about = async (wal: object) =>
       (await runChecks((shown, into) => checkSources(shown, into, services), of(wal)))
         .filter(({ name }) => name === 'keep')
@@ -154,9 +165,17 @@ describe('doctor on another machine', () => {
 
   it('does not look for the folder of another host, but does for its own', async () => {
     const sites = { east: site('far', '192.0.2.1'), west: site('near', '127.0.0.1') }
-    const shop = { primary: 'east', sites, database: { user: 'u', replicationUser: 'r', slot: 's' }, fence: [{ type: 'stop-instance' }] }
+    const shop = {
+      primary: 'east',
+      sites,
+      database: { user: 'u', replicationUser: 'r', slot: 's' },
+      fence: [{ type: 'stop-instance' }],
+    }
     const sources = { far: folder('far'), near: folder('near'), idle: folder('idle') }
-    const split = parseConfig(JSON.stringify({ ...config, temporal: { address: '127.0.0.1:1' }, sources, failoverGroups: { shop } }), 'x')
+    const split = parseConfig(
+      JSON.stringify({ ...config, temporal: { address: '127.0.0.1:1' }, sources, failoverGroups: { shop } }),
+      'x',
+    )
     const locations = await locateSources(split)
     const checks = await runChecks((shown, into) => checkSources(shown, into, services, locations), split)
     expect(checks.filter(({ name }) => name === 'preflight')).toMatchObject([
@@ -185,7 +204,9 @@ describe('doctor secret checks', () => {
       apiKey: 'hunter2',
       restore: { connection: 'apiKey=hunter2' },
     }
-    const all = failedChecks(await runChecks(checkSecrets, parseConfig(JSON.stringify({ ...config, sources: { vectors } }), 'x')))
+    const all = failedChecks(
+      await runChecks(checkSecrets, parseConfig(JSON.stringify({ ...config, sources: { vectors } }), 'x')),
+    )
     expect(all).toMatchObject([
       { object: 'sources.vectors.apiKey', name: 'literal' },
       { object: 'sources.vectors.restore.connection', name: 'literal' },
@@ -198,7 +219,12 @@ describe('doctor secret checks', () => {
       secrets: {
         driver: 'vault',
         ...{ url: 'https://vault:8200', token: 'hunter2', repository: 'hot' },
-        scratch: { url: 'https://drill:8200', token: '${env:PATH}', restoredToken: 'hunter2', unsealKeys: ['${env:PATH}', 'hunter2'] },
+        scratch: {
+          url: 'https://drill:8200',
+          token: '${env:PATH}',
+          restoredToken: 'hunter2',
+          unsealKeys: ['${env:PATH}', 'hunter2'],
+        },
       },
       streams: { driver: 'nats', servers: ['nats://one:4222'], nkeySeed: 'hunter2', repository: 'hot' },
       graph: { driver: 'redis', url: 'redis://:hunter2@graph:6379', repository: 'hot' },
@@ -216,7 +242,10 @@ describe('doctor secret checks', () => {
 
   it('report a reference that cannot be resolved', async () => {
     const lost = parseConfig(
-      JSON.stringify({ ...config, sources: { orders: { ...config.sources['orders'], connection: '${env:HOLDFAST_NO_SUCH_THING}' } } }),
+      JSON.stringify({
+        ...config,
+        sources: { orders: { ...config.sources['orders'], connection: '${env:HOLDFAST_NO_SUCH_THING}' } },
+      }),
       'x',
     )
     expect(failedChecks(await runChecks(checkSecrets, lost))).toMatchObject([
@@ -228,12 +257,19 @@ describe('doctor secret checks', () => {
 describe('other doctor checks', () => {
   it('require only the tools that the configuration needs', async () => {
     const programs = (await listRequiredTools(config, '/usr/lib/postgresql/15/bin')).map(({ program }) => program)
-    expect(programs).toEqual(expect.arrayContaining(['age', 'zstd', 'pgbackrest', '/usr/lib/postgresql/15/bin/pg_dump']))
+    expect(programs).toEqual(
+      expect.arrayContaining(['age', 'zstd', 'pgbackrest', '/usr/lib/postgresql/15/bin/pg_dump']),
+    )
     expect(programs).not.toContain('nsupdate')
     expect(programs).not.toContain('ssh')
     const far: Config = { ...config, repositories: { far: { type: 'ssh', host: 'vault', path: '/srv' } } }
     expect((await listRequiredTools(far)).map(({ program }) => program)).toContain('ssh')
-    const cache = redisSource.parse({ driver: 'redis', url: 'redis://cache', repository: 'hot', programs: { checkRdb: '/opt/check' } })
+    const cache = redisSource.parse({
+      driver: 'redis',
+      url: 'redis://cache',
+      repository: 'hot',
+      programs: { checkRdb: '/opt/check' },
+    })
     const ofCache = (await listRequiredTools({ ...config, sources: { cache } })).map(({ program }) => program)
     expect(ofCache).toEqual(expect.arrayContaining(['redis-server', 'redis-cli', '/opt/check']))
     const missing = { ...config, sources: { orders: { ...config.sources['orders'], binDir: '/nowhere' } } } as Config
@@ -265,8 +301,14 @@ describe('other doctor checks', () => {
     const all = await runChecks((_, into) =>
       into.guard('it', 'check', () => Promise.reject(new HoldfastError('BUSY', 'held', { next: 'wait' }))),
     )
-    expect(all).toEqual([{ area: 'config', object: 'it', name: 'check', ok: false, detail: 'BUSY: held', next: 'wait' }])
-    expect(formatDoctorReport(all)).toEqual(['WARN config it: check: BUSY: held', '     next: wait', '1 of 1 checks need attention'])
+    expect(all).toEqual([
+      { area: 'config', object: 'it', name: 'check', ok: false, detail: 'BUSY: held', next: 'wait' },
+    ])
+    expect(formatDoctorReport(all)).toEqual([
+      'WARN config it: check: BUSY: held',
+      '     next: wait',
+      '1 of 1 checks need attention',
+    ])
   })
 
   it('explain a problem only once if it fails several checks', async () => {
@@ -286,7 +328,12 @@ describe('other doctor checks', () => {
       into.record('it', 'checksums', { ok: false, detail: 'off', next: 'enable them', isAdvice: true })
     })
     expect(formatDoctorReport(all)).toEqual(['all 2 checks passed; holdfast doctor --all shows 1 hint'])
-    const lines = ['ok   config it: size: fine', 'hint config it: checksums: off', '     next: enable them', 'all 2 checks passed']
+    const lines = [
+      'ok   config it: size: fine',
+      'hint config it: checksums: off',
+      '     next: enable them',
+      'all 2 checks passed',
+    ]
     expect(formatDoctorReport(all, true)).toEqual(lines)
   })
 })

@@ -7,16 +7,26 @@ import { createOutput } from '../../../src/cli/output.ts'
 import { asFailure, ERRORS, type ErrorCode, HoldfastError } from '../../../src/core/errors.ts'
 import { catchStreams, holdfast } from './support.ts'
 
-const failed = (cause: Error) => new WorkflowFailedError('Workflow execution failed', cause, 'NON_RETRYABLE_FAILURE' as never)
+const failed = (cause: Error) =>
+  new WorkflowFailedError('Workflow execution failed', cause, 'NON_RETRYABLE_FAILURE' as never)
 
 describe('an error reported by the CLI', () => {
-  it.each(Object.keys(ERRORS) as ErrorCode[])('%s has its registered exit code, whether thrown locally or in a workflow', (code) => {
-    const here = toFailure(new HoldfastError(code, 'what and where', { object: 'it' }))
-    const carried = asFailure('what and where', { object: 'it', next: ERRORS[code].next })
-    const inRun = toFailure(failed(ApplicationFailure.create({ type: code, ...carried })))
-    expect(here).toEqual({ code, message: 'what and where', next: ERRORS[code].next, object: 'it', exitCode: ERRORS[code].exitCode })
-    expect(inRun).toEqual(here)
-  })
+  it.each(Object.keys(ERRORS) as ErrorCode[])(
+    '%s has its registered exit code, whether thrown locally or in a workflow',
+    (code) => {
+      const here = toFailure(new HoldfastError(code, 'what and where', { object: 'it' }))
+      const carried = asFailure('what and where', { object: 'it', next: ERRORS[code].next })
+      const inRun = toFailure(failed(ApplicationFailure.create({ type: code, ...carried })))
+      expect(here).toEqual({
+        code,
+        message: 'what and where',
+        next: ERRORS[code].next,
+        object: 'it',
+        exitCode: ERRORS[code].exitCode,
+      })
+      expect(inRun).toEqual(here)
+    },
+  )
 
   it('is found in a chain of nested causes', () => {
     const cause = new HoldfastError('SPACE_SHORT', 'no space left')
@@ -67,7 +77,8 @@ describe('an error reported by the CLI', () => {
 
   it('for TARGET_OUT_OF_RANGE suggests the status option that shows the recoverable window', async () => {
     const { stdout } = await holdfast('status', '--help')
-    const [, option = 'none'] = /holdfast status (--\S+)/.exec(toFailure(new HoldfastError('TARGET_OUT_OF_RANGE', 'too early')).next) ?? []
+    const [, option = 'none'] =
+      /holdfast status (--\S+)/.exec(toFailure(new HoldfastError('TARGET_OUT_OF_RANGE', 'too early')).next) ?? []
     expect(stdout).toMatch(new RegExp(`${option} .*recoverable window`))
   })
 
@@ -76,7 +87,9 @@ describe('an error reported by the CLI', () => {
     const [json, plain] = [catchStreams(), catchStreams()]
     createOutput(true, json).failure(failure)
     createOutput(false, plain).failure(failure)
-    expect(JSON.parse(json.stderr)).toEqual({ error: { code: 'BUSY', message: 'it runs', next: 'wait', object: null, exitCode: 5 } })
+    expect(JSON.parse(json.stderr)).toEqual({
+      error: { code: 'BUSY', message: 'it runs', next: 'wait', object: null, exitCode: 5 },
+    })
     expect(json.stdout + plain.stdout).toBe('')
     expect(plain.stderr).toBe('BUSY: it runs\nnext: wait\n')
   })

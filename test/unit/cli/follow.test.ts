@@ -22,7 +22,13 @@ function runThatEnds(): WorkflowHandle {
     return view(looked === 1 ? 'running' : 'done')
   }
   const describe = () => Promise.reject(new Error('unavailable'))
-  return { workflowId: 'backup/x', client: { connection }, result: () => end.promise, query, describe } as unknown as WorkflowHandle
+  return {
+    workflowId: 'backup/x',
+    client: { connection },
+    result: () => end.promise,
+    query,
+    describe,
+  } as unknown as WorkflowHandle
 }
 
 test('prints the final steps even if the run ends between two polls', async () => {

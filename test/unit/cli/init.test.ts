@@ -27,7 +27,9 @@ describe('holdfast init', () => {
     expect(code).toBe(0)
     const { identityFile, signingKeyFile } = JSON.parse(stdout)
     const { encryption, signing } = await loadConfig(config)
-    expect(encryption.recipients).toEqual([(await run({ program: 'age-keygen', args: ['-y', identityFile] })).stdout.trim()])
+    expect(encryption.recipients).toEqual([
+      (await run({ program: 'age-keygen', args: ['-y', identityFile] })).stdout.trim(),
+    ])
     expect(signing.publicKeys[signing.keyId]).toBe(derivePublicKey(await readFile(signingKeyFile, 'utf8'), signing))
     for (const file of [identityFile, signingKeyFile]) expect((await stat(file)).mode & 0o777).toBe(0o600)
   })
@@ -35,7 +37,9 @@ describe('holdfast init', () => {
   it('leaves no identity or configuration file if age cannot use the keys', async () => {
     await writeFile(join(dir, 'age'), '#!/bin/sh\necho unknown recipient type >&2; exit 1\n', { mode: 0o755 })
     vi.stubEnv('PATH', `${dir}:${process.env['PATH']}`)
-    const { code, stderr } = await holdfast('init', '--no-connection', '--config', config).finally(() => vi.unstubAllEnvs())
+    const { code, stderr } = await holdfast('init', '--no-connection', '--config', config).finally(() =>
+      vi.unstubAllEnvs(),
+    )
     expect(code).not.toBe(0)
     expect(stderr).toContain('unknown recipient type')
     for (const file of [config, join(dir, 'new/keys/identity.txt')]) await expect(stat(file)).rejects.toThrow('ENOENT')
@@ -99,33 +103,38 @@ describe('the sources generated for the databases of a server', () => {
     [`${'x'.repeat(62)}ä`, `${'x'.repeat(62)}a`],
   ]
 
-  it.each([false, true])('have valid, unique names and the right connection for any database name (one by one: %s)', async (isOneByOne) => {
-    vi.stubEnv('MARKER', 'resolved')
-    onTestFinished(() => void vi.unstubAllEnvs())
-    const databases = NAMES.map(([name]) => ({ name }))
-    expect((await nameSources(databases)).map(({ name, source }) => [name, source])).toEqual(NAMES)
-    const password = `it's \\a "secret" \${x}`
-    const params = { host: '127.0.0.1', user: 'backup', password }
-    const server = { address: '', version: '15.18', databases, superuser: false, warnings: [], params }
-    const { passwordFile = '' } = await createInstallation(await planInitPaths({ config }), server, { isOneByOne })
+  it.each([false, true])(
+    'have valid, unique names and the right connection for any database name (one by one: %s)',
+    async (isOneByOne) => {
+      vi.stubEnv('MARKER', 'resolved')
+      onTestFinished(() => void vi.unstubAllEnvs())
+      const databases = NAMES.map(([name]) => ({ name }))
+      expect((await nameSources(databases)).map(({ name, source }) => [name, source])).toEqual(NAMES)
+      const password = `it's \\a "secret" \${x}`
+      const params = { host: '127.0.0.1', user: 'backup', password }
+      const server = { address: '', version: '15.18', databases, superuser: false, warnings: [], params }
+      const { passwordFile = '' } = await createInstallation(await planInitPaths({ config }), server, { isOneByOne })
 
-    const loaded = await loadInventories(await loadConfig(config))
-    const { sources } = loaded
-    expect(
-      listSecretsAndFiles(loaded)
-        .map(({ name }) => name)
-        .join(),
-    ).not.toMatch(/marker/i)
-    for (const [dbname, source] of NAMES) {
-      const configured = sources[source]
-      if (configured?.driver !== 'postgres-logical') throw new Error(`no source ${source}`)
-      expect(parseConnection(await resolveSecret(configured.connection))).toEqual({ ...params, dbname })
-    }
-    expect(await readFile(config, 'utf8')).not.toContain('secret"')
-    expect((await stat(passwordFile)).mode & 0o777).toBe(0o600)
-  })
+      const loaded = await loadInventories(await loadConfig(config))
+      const { sources } = loaded
+      expect(
+        listSecretsAndFiles(loaded)
+          .map(({ name }) => name)
+          .join(),
+      ).not.toMatch(/marker/i)
+      for (const [dbname, source] of NAMES) {
+        const configured = sources[source]
+        if (configured?.driver !== 'postgres-logical') throw new Error(`no source ${source}`)
+        expect(parseConnection(await resolveSecret(configured.connection))).toEqual({ ...params, dbname })
+      }
+      expect(await readFile(config, 'utf8')).not.toContain('secret"')
+      expect((await stat(passwordFile)).mode & 0o777).toBe(0o600)
+    },
+  )
 
   it('omit databases that are marked as left out', async () => {
-    expect(await nameSources([{ name: 'postgres', leftOut: 'it is empty' }, { name: 'shop' }])).toEqual([{ name: 'shop', source: 'shop' }])
+    expect(await nameSources([{ name: 'postgres', leftOut: 'it is empty' }, { name: 'shop' }])).toEqual([
+      { name: 'shop', source: 'shop' },
+    ])
   })
 })

@@ -1,4 +1,7 @@
-/** Tests the recovery kit with the real age program: its contents, bad input, the recovered configuration, and the reminder. */
+/**
+ * Tests the recovery kit with the real age program: its contents, bad input, the recovered configuration, and the
+ * reminder.
+ */
 import { appendFile, cp, mkdir, mkdtemp, readdir, readFile, rm, stat, symlink, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -20,7 +23,14 @@ let kit: RecoveryKit
 let before: { code: number; stdout: string }
 const at = (path: string) => join(dir, path)
 const status = (file = config) => holdfast(['--config', file, 'status', '--repo-only'])
-const recover = (file: string, passphrase = 'passphrase') => ['recover', at(file), '--into', at('new'), '--passphrase-file', at(passphrase)]
+const recover = (file: string, passphrase = 'passphrase') => [
+  'recover',
+  at(file),
+  '--into',
+  at('new'),
+  '--passphrase-file',
+  at(passphrase),
+]
 
 /** Writes a changed copy of the configuration, and returns its path. */
 async function vary(change: (settings: ReturnType<typeof parse>) => unknown): Promise<string> {
@@ -85,7 +95,10 @@ describe('the reminder', () => {
     await writeFile(at('secret'), 'one')
     const first = await fingerprintInstallation(settings)
     await appendFile(at('secret'), 'two')
-    expect(await fingerprintInstallation(settings)).toEqual({ ...first, credentials: expect.not.stringMatching(String(first.credentials)) })
+    expect(await fingerprintInstallation(settings)).toEqual({
+      ...first,
+      credentials: expect.not.stringMatching(String(first.credentials)),
+    })
   })
 })
 
@@ -93,7 +106,10 @@ describe('recover', () => {
   it('refuses a wrong passphrase, a damaged kit and a path that leaves the folder, and writes nothing', async () => {
     expect(await refusal(recover('kit.age', 'wrong'))).toMatchObject({ code: 'KEY_MISSING' })
     await writeFile(at('cut.age'), (await readFile(at('kit.age'))).subarray(0, 1000))
-    await writeFile(at('evil.age'), await encryptKit({ ...kit, files: [{ name: '../evil', origin: '/evil', content: 'x' }] }, PASSPHRASE))
+    await writeFile(
+      at('evil.age'),
+      await encryptKit({ ...kit, files: [{ name: '../evil', origin: '/evil', content: 'x' }] }, PASSPHRASE),
+    )
     for (const file of ['cut.age', 'evil.age', 'passphrase'])
       expect(await refusal(recover(file)), file).toMatchObject({ code: 'INTEGRITY' })
     expect(await readdir(dir)).not.toContain('new')
@@ -111,24 +127,36 @@ describe('recover', () => {
   it('moves paths and repository variables into the new folder, and suspends the schedules', async () => {
     const cold = { type: 's3', bucket: 'b', accessKeyId: 'id', secretAccessKey: reference('env:COLD') }
     const sets = { all: { sources: ['orders'], schedule: { calendar: 'daily 02:00' } } }
-    const text = await readFile(await vary((all) => Object.assign(all, { sets, repositories: { ...all.repositories, cold } })), 'utf8')
+    const text = await readFile(
+      await vary((all) => Object.assign(all, { sets, repositories: { ...all.repositories, cold } })),
+      'utf8',
+    )
     const files = [...kit.files, { name: 'keys/2-COLD', origin: 'env:COLD', content: 'secret' }]
     const { file } = await unpackKit({ ...kit, config: text, files }, at('moved'))
     expect(await readFile(file, 'utf8')).not.toContain(at('old'))
     const recovered = await loadConfig(file)
-    expect(recovered.repositories['cold']).toMatchObject({ secretAccessKey: reference(`file:${at('moved/keys/2-COLD')}`) })
+    expect(recovered.repositories['cold']).toMatchObject({
+      secretAccessKey: reference(`file:${at('moved/keys/2-COLD')}`),
+    })
     expect(planSchedules(recovered).map(({ workflowType }) => workflowType)).toEqual(['checkKeys'])
   })
 })
 
 it('set list warns about a lost repository, and lists the others', async () => {
-  const file = await vary(({ repositories }) => Object.assign(repositories, { lost: { type: 'folder', path: at('lost') } }))
-  expect(await holdfast(['--config', file, 'set', 'list'])).toMatchObject({ code: 3, stdout: expect.stringContaining('repository lost') })
+  const file = await vary(({ repositories }) =>
+    Object.assign(repositories, { lost: { type: 'folder', path: at('lost') } }),
+  )
+  expect(await holdfast(['--config', file, 'set', 'list'])).toMatchObject({
+    code: 3,
+    stdout: expect.stringContaining('repository lost'),
+  })
 })
 
 it('restore --offline takes the repository and the keys from the configuration', async () => {
   await cp(at('old/repository'), at('copy'), { recursive: true })
   const args = ['--config', config, 'restore', 'orders', '--offline', '--into', at('files')]
   expect((await refusal(args)).message).toContain('hot has no recovery point of orders')
-  expect((await refusal([...args, '--repository', `folder:${at('copy')}`])).message).toContain('copy has no recovery point of orders')
+  expect((await refusal([...args, '--repository', `folder:${at('copy')}`])).message).toContain(
+    'copy has no recovery point of orders',
+  )
 })

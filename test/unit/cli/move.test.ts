@@ -39,14 +39,26 @@ it('changes only the location in the configuration, and can be repeated from the
   expect(await run('repository', 'attach', 'hot', '--force')).toMatchObject({ code: 0 })
   expect((await move(`folder:${dir}/new`)).stderr).toContain('it already holds this repository')
   expect(await move(`folder:${dir}/third`)).toMatchObject({ code: 0 })
-  const again = await holdfast('init', '--no-connection', '--repository', `folder:${dir}/old`, '--config', join(dir, 'other/h.yaml'))
+  const again = await holdfast(
+    'init',
+    '--no-connection',
+    '--repository',
+    `folder:${dir}/old`,
+    '--config',
+    join(dir, 'other/h.yaml'),
+  )
   expect(again.stderr).toContain('it already holds one')
 })
 
 it('refuses bad input before it changes anything', async () => {
   await run('init', '--no-connection')
   const [text, files] = [await readFile(file, 'utf8'), await readdir(dir, { recursive: true })]
-  for (const args of [['bucket'], ['s3://'], ['s3://b', '--setting', 'colour=red'], ['s3://b', '--setting', 'storageClass=GLACIER']])
+  for (const args of [
+    ['bucket'],
+    ['s3://'],
+    ['s3://b', '--setting', 'colour=red'],
+    ['s3://b', '--setting', 'storageClass=GLACIER'],
+  ])
     expect(await move(...(args as [string])), args.join(' ')).toMatchObject({ code: 2 })
   expect([await readFile(file, 'utf8'), await readdir(dir, { recursive: true })]).toEqual([text, files])
   expect((await loadConfig(file)).repositories['hot']).toMatchObject({ type: 'folder', path: join(dir, 'repository') })
@@ -66,7 +78,9 @@ it("stores the shell's key in private files, nothing for a role, and refuses cre
   expect(store).toThrow('AWS_SESSION_TOKEN')
   vi.unstubAllEnvs()
   expect(await resolveSecret(String(secretAccessKey))).toBe('the-secret-key')
-  expect(await Promise.all((await readdir(dir)).map(async (name) => (await stat(join(dir, name))).mode & 0o777))).toEqual([0o600, 0o600])
+  expect(
+    await Promise.all((await readdir(dir)).map(async (name) => (await stat(join(dir, name))).mode & 0o777)),
+  ).toEqual([0o600, 0o600])
 })
 
 it.each([
@@ -74,9 +88,22 @@ it.each([
     'repositories:\n  hot: # a\n    type: s3 # b\n    bucket: x # c\n    transitions:\n      - { after: 30d }\n    # d\n    id: i\n',
     'repositories:\n  hot: # a\n    type: folder # b\n    # c\n    # d\n    path: "/p"\n    id: i\n',
   ],
-  ['repositories: { hot: { type: s3, id: i, bucket: x } } # a', 'repositories: { hot: { type: folder, path: "/p", id: i } } # a'],
-  ['{"repositories":{"hot":{"bucket":"x","type":"s3","id":"i"}}}', '{"repositories":{"hot":{"type": "folder","path": "/p", "id":"i"}}}'],
+  [
+    'repositories: { hot: { type: s3, id: i, bucket: x } } # a',
+    'repositories: { hot: { type: folder, path: "/p", id: i } } # a',
+  ],
+  [
+    '{"repositories":{"hot":{"bucket":"x","type":"s3","id":"i"}}}',
+    '{"repositories":{"hot":{"type": "folder","path": "/p", "id":"i"}}}',
+  ],
 ])('keeps the comments and the style of %j', async (before, after) => {
   await writeFile(file, before)
-  expect(await previewRepositoryChanges(file, 'hot', { type: 'folder', path: '/p', bucket: undefined, transitions: undefined })).toBe(after)
+  expect(
+    await previewRepositoryChanges(file, 'hot', {
+      type: 'folder',
+      path: '/p',
+      bucket: undefined,
+      transitions: undefined,
+    }),
+  ).toBe(after)
 })

@@ -2,7 +2,13 @@ import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { headerOf, type HttpReceiver, type MailServer, startHttpReceiver, startMailServer } from '../../support/receivers.ts'
+import {
+  headerOf,
+  type HttpReceiver,
+  type MailServer,
+  startHttpReceiver,
+  startMailServer,
+} from '../../support/receivers.ts'
 import { holdfast } from './support.ts'
 
 const BASE = `

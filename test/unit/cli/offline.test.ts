@@ -10,7 +10,14 @@ import { computeCrc32 } from '../../../src/repository/stores/store.ts'
 import { createFolderStore } from '../../../src/repository/stores/folder.ts'
 import { parseRepository } from '../../../src/repository/repository-url.ts'
 import { type Identity, makeIdentity } from '../../support/age.ts'
-import { addPoint, catalogOn, manifestOf, buildTestVerificationRecord, SIGNING, stranger } from '../../support/catalog.ts'
+import {
+  addPoint,
+  catalogOn,
+  manifestOf,
+  buildTestVerificationRecord,
+  SIGNING,
+  stranger,
+} from '../../support/catalog.ts'
 import { holdfast } from './support.ts'
 
 const OLD = '20260101_000000_manual'
@@ -23,7 +30,11 @@ let count = 0
 /** Stores an artifact, compressed and encrypted like the backup pipeline does. */
 async function put(id: string, part: string, role: string, plain: string): Promise<Artifact> {
   const file = join(dir, 'sealed')
-  await run({ program: 'bash', args: ['-o', 'pipefail', '-c', `zstd -q -c | age -r ${mine.recipient} > ${file}`], stdin: plain })
+  await run({
+    program: 'bash',
+    args: ['-o', 'pipefail', '-c', `zstd -q -c | age -r ${mine.recipient} > ${file}`],
+    stdin: plain,
+  })
   const body = await readFile(file)
   const key = `holdfast/v1/orders/${id}/data/${part}.zst.age`
   await (await createFolderStore(repository)).put(key, body, { ifAbsent: true })
@@ -44,7 +55,9 @@ async function put(id: string, part: string, role: string, plain: string): Promi
 async function publish(id: string, plain: string, source = 'orders'): Promise<void> {
   const artifacts = [await put(id, 'globals', 'globals', '-- roles'), await put(id, 'database', 'database', plain)]
   const consistency = { time: '2026-01-01T00:00:00Z', database: { name: 'orders' }, selection: {} }
-  await catalogOn(await createFolderStore(repository)).publishManifest(manifestOf(source, id, artifacts, { consistency }))
+  await catalogOn(await createFolderStore(repository)).publishManifest(
+    manifestOf(source, id, artifacts, { consistency }),
+  )
 }
 
 beforeAll(async () => {
@@ -59,7 +72,18 @@ afterAll(() => rm(dir, { recursive: true, force: true }))
 
 const fresh = () => join(dir, `restored-${count++}`)
 const offline = (into: string, ...more: string[]) =>
-  holdfast('--json', 'restore', '--offline', '--repository', `folder:${repository}`, '--identity', mine.file, '--into', into, ...more)
+  holdfast(
+    '--json',
+    'restore',
+    '--offline',
+    '--repository',
+    `folder:${repository}`,
+    '--identity',
+    mine.file,
+    '--into',
+    into,
+    ...more,
+  )
 const signed = `${SIGNING.keyId}=${SIGNING.publicKey}`
 const errorOf = ({ stderr }: { stderr: string }) => JSON.parse(stderr).error
 
@@ -171,7 +195,9 @@ describe('a forged recovery point', () => {
     const catalog = catalogOn(store)
     // The genuine recovery point is verified, so the forged one is the only cause of exit code 3.
     const manifest = await addPoint(store, OLD, { source: 'orders' })
-    await catalog.appendVerification(buildTestVerificationRecord(manifest, (await catalog.readManifest('orders', OLD)).digest))
+    await catalog.appendVerification(
+      buildTestVerificationRecord(manifest, (await catalog.readManifest('orders', OLD)).digest),
+    )
     await addPoint(store, NEW, { source: 'orders' }, catalogOn(store, stranger))
     const { openServices } = await import('../../../workers/services.ts')
     const { createProgram } = await import('../../../src/cli/program.ts')
@@ -211,26 +237,42 @@ describe('the commands that load the files', () => {
 
   it('create the database first if pg_restore cannot, and quote shell characters', () => {
     expect(
-      listDumpLoadCommands({ artifacts: named('database'), consistency: { ...consistency, selection: { tables: ['a'] } } }, '/new place'),
+      listDumpLoadCommands(
+        { artifacts: named('database'), consistency: { ...consistency, selection: { tables: ['a'] } } },
+        '/new place',
+      ),
     ).toEqual([`createdb 'it'\\''s'`, `pg_restore --dbname='it'\\''s' '/new place/database'`])
   })
 
   it('apply the definitions that pg_dump omits before the rows are loaded', () => {
     const commands = listDumpLoadCommands({ artifacts: named('database', 'corrections'), consistency }, '/r')
-    expect(commands.map((line) => /pre-data|corrections|=data/.exec(line)?.[0])).toEqual(['pre-data', 'corrections', '=data'])
+    expect(commands.map((line) => /pre-data|corrections|=data/.exec(line)?.[0])).toEqual([
+      'pre-data',
+      'corrections',
+      '=data',
+    ])
   })
 
   it('run a plain dump as a script', () => {
-    expect(listDumpLoadCommands({ artifacts: named('plain'), consistency: { ...consistency, database: { name: 'x' } } }, '/r')[1]).toBe(
-      'psql -X -q -o /dev/null -d x -f /r/plain',
-    )
+    expect(
+      listDumpLoadCommands(
+        { artifacts: named('plain'), consistency: { ...consistency, database: { name: 'x' } } },
+        '/r',
+      )[1],
+    ).toBe('psql -X -q -o /dev/null -d x -f /r/plain')
   })
 })
 
 describe('--repository', () => {
   it('accepts ssh, folder, s3 and azure locations', () => {
     expect(parseRepository('ssh://vault/srv/b')).toEqual({ type: 'ssh', host: 'vault', path: '/srv/b' })
-    expect(parseRepository('ssh://me@vault:2222/srv/b')).toEqual({ type: 'ssh', user: 'me', host: 'vault', port: 2222, path: '/srv/b' })
+    expect(parseRepository('ssh://me@vault:2222/srv/b')).toEqual({
+      type: 'ssh',
+      user: 'me',
+      host: 'vault',
+      port: 2222,
+      path: '/srv/b',
+    })
     expect(parseRepository('azure://acme/backups/a/b')).toMatchObject({
       type: 'azure',
       account: 'acme',
@@ -238,7 +280,11 @@ describe('--repository', () => {
       prefix: 'a/b',
     })
     expect(parseRepository('folder:/srv/b')).toEqual({ type: 'folder', path: '/srv/b' })
-    expect(parseRepository('s3://bucket/some/prefix')).toMatchObject({ type: 's3', bucket: 'bucket', prefix: 'some/prefix' })
+    expect(parseRepository('s3://bucket/some/prefix')).toMatchObject({
+      type: 's3',
+      bucket: 'bucket',
+      prefix: 'some/prefix',
+    })
   })
 })
 
@@ -251,6 +297,9 @@ it('restore --offline skips newer recovery points that failed verification and e
     await catalog.appendVerification(buildTestVerificationRecord(manifest, digest, { ok: false }))
   }
   const { code, stdout } = await offline(fresh(), '--public-key', signed, 'orders')
-  const warnings = newer.map((id) => ({ id: 'point-choice', message: expect.stringMatching(`${id} is newer, but was not used`) }))
+  const warnings = newer.map((id) => ({
+    id: 'point-choice',
+    message: expect.stringMatching(`${id} is newer, but was not used`),
+  }))
   expect([code, JSON.parse(stdout)]).toMatchObject([3, { id: OLD, warnings: expect.arrayContaining(warnings) }])
 })

@@ -72,7 +72,9 @@ describe('the progress of a run', () => {
 
   it('shows the plan and the approval count while awaiting approval', () => {
     const plan = { hash: 'abc', text: ['fence east', 'promote west'], approvals: [], requiredApprovals: 1 }
-    expect(formatRunPhase({ ...view, phase: 'approval', plan })).toBe('approval: plan abc: fence east; promote west (0 of 1)')
+    expect(formatRunPhase({ ...view, phase: 'approval', plan })).toBe(
+      'approval: plan abc: fence east; promote west (0 of 1)',
+    )
   })
 
   it('shows the phase and the running step', () => {
@@ -88,7 +90,9 @@ describe('the progress of a run', () => {
     expect(formatStep({ id: 'snapshot', name: 'snapshot', status: 'done', seconds: 1.26, detail: '3 objects' })).toBe(
       '  done     Take a snapshot 1.3 s: 3 objects',
     )
-    expect(formatProgress({ phase: 'dump', bytes: 1_500_000, totalBytes: 30_000_000 })).toBe('dump 1.5 MB of about 30.0 MB')
+    expect(formatProgress({ phase: 'dump', bytes: 1_500_000, totalBytes: 30_000_000 })).toBe(
+      'dump 1.5 MB of about 30.0 MB',
+    )
   })
 })
 
@@ -101,9 +105,12 @@ describe('a detached run', () => {
     ])
   })
 
-  it.each(['failover/shop', 'failback/shop', 'rebuild-standby/shop'])('suggests abort instead of cancel for %s', (id) => {
-    expect(new Detached(id).value).toMatchObject({ stop: `holdfast run cancel ${id} --reason <text>` })
-  })
+  it.each(['failover/shop', 'failback/shop', 'rebuild-standby/shop'])(
+    'suggests abort instead of cancel for %s',
+    (id) => {
+      expect(new Detached(id).value).toMatchObject({ stop: `holdfast run cancel ${id} --reason <text>` })
+    },
+  )
 })
 
 describe('numbers and tables', () => {

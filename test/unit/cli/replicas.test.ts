@@ -21,7 +21,15 @@ beforeEach(async () => {
     repositories: { hot: { type: 'folder', path: join(dir, 'hot') }, dr: { type: 'folder', path: join(dir, 'dr') } },
     encryption: { recipients: ['age1unused'] },
     signing: { keyId: SIGNING.keyId, publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
-    sources: { orders: { driver: 'postgres-logical', connection: 'host=/nowhere', repository: 'hot', replicas: ['dr'], freshness: 'off' } },
+    sources: {
+      orders: {
+        driver: 'postgres-logical',
+        connection: 'host=/nowhere',
+        repository: 'hot',
+        replicas: ['dr'],
+        freshness: 'off',
+      },
+    },
   }
   await writeFile(join(dir, 'holdfast.yaml'), JSON.stringify(config))
 })
@@ -36,7 +44,12 @@ async function fill(): Promise<void> {
   for (const repository of ['hot', 'dr']) await recordVerification(repository, YOUNG)
 }
 
-async function recordVerification(repository: string, id: string, ok = true, completedAt = new Date().toISOString()): Promise<void> {
+async function recordVerification(
+  repository: string,
+  id: string,
+  ok = true,
+  completedAt = new Date().toISOString(),
+): Promise<void> {
   const catalog = catalogOn(await storeOf(repository))
   const { manifest, digest } = await catalog.readManifest('orders', id)
   await catalog.appendVerification(buildTestVerificationRecord(manifest, digest, { ok, completedAt }))
@@ -47,7 +60,10 @@ async function run(...args: string[]) {
   const unused = async () => {
     throw new Error('started')
   }
-  const program = createProgram({ serve: unused, up: unused, openServices: async (config) => openServices(config) }, streams)
+  const program = createProgram(
+    { serve: unused, up: unused, openServices: async (config) => openServices(config) },
+    streams,
+  )
   const code = await program.run(['--config', join(dir, 'holdfast.yaml'), ...args])
   return { code, stdout: streams.stdout, stderr: streams.stderr }
 }
@@ -84,7 +100,9 @@ describe('list', () => {
   it('filters by signing key with --signed-by, and show names the signer', async () => {
     await fill()
     const { keyId } = SIGNING
-    expect(JSON.parse((await run('--json', 'point', 'list', 'orders', '--signed-by', keyId)).stdout)).toMatchObject({ total: 2 })
+    expect(JSON.parse((await run('--json', 'point', 'list', 'orders', '--signed-by', keyId)).stdout)).toMatchObject({
+      total: 2,
+    })
     const mistyped = await run('point', 'list', 'orders', '--signed-by', `${keyId}0`)
     expect(mistyped).toMatchObject({ code: 2, stderr: expect.stringContaining(keyId) })
     expect((await run('point', 'show', 'orders', YOUNG)).stdout).toContain(`signed by ${keyId}`)
@@ -93,7 +111,10 @@ describe('list', () => {
   it('takes the verification state from the source repository, not from a replica', async () => {
     await fill()
     await recordVerification('dr', YOUNG, false, '2100-01-01T00:00:00Z')
-    expect(JSON.parse((await run('--json', 'point', 'list', 'orders')).stdout).points[1]).toMatchObject({ id: YOUNG, verified: true })
+    expect(JSON.parse((await run('--json', 'point', 'list', 'orders')).stdout).points[1]).toMatchObject({
+      id: YOUNG,
+      verified: true,
+    })
   })
 })
 
@@ -109,19 +130,27 @@ describe('status', () => {
     await fill()
     const file = join(dir, 'holdfast.yaml')
     await writeFile(file, (await readFile(file, 'utf8')).replace(',"freshness":"off"', ''))
-    expect(await run('status', '--repo-only')).toMatchObject({ code: 3, stdout: expect.stringContaining('no schedule takes backups') })
+    expect(await run('status', '--repo-only')).toMatchObject({
+      code: 3,
+      stdout: expect.stringContaining('no schedule takes backups'),
+    })
   })
 
   it('is degraded if there is no replica or a replica failed verification', async () => {
     await addPoint(await storeOf('hot'), YOUNG)
     await recordVerification('hot', YOUNG)
-    expect(await run('status', '--repo-only')).toMatchObject({ code: 3, stdout: expect.stringContaining('replicas of orders in dr: NONE') })
+    expect(await run('status', '--repo-only')).toMatchObject({
+      code: 3,
+      stdout: expect.stringContaining('replicas of orders in dr: NONE'),
+    })
     await addPoint(await storeOf('dr'), YOUNG)
     expect(await run('status', '--repo-only')).toMatchObject({ code: 0 })
     await recordVerification('dr', YOUNG, false)
     expect(await run('status', '--repo-only')).toMatchObject({
       code: 3,
-      stdout: expect.stringContaining(`orders: the verification of ${YOUNG} in dr failed\n  next: holdfast point replicate orders --to dr`),
+      stdout: expect.stringContaining(
+        `orders: the verification of ${YOUNG} in dr failed\n  next: holdfast point replicate orders --to dr`,
+      ),
     })
   })
 })
@@ -129,14 +158,19 @@ describe('status', () => {
 describe('show', () => {
   it('accepts latest for the newest recovery point', async () => {
     await fill()
-    expect(JSON.parse((await run('--json', 'point', 'show', 'orders', 'latest')).stdout)).toMatchObject({ manifest: { id: YOUNG } })
+    expect(JSON.parse((await run('--json', 'point', 'show', 'orders', 'latest')).stdout)).toMatchObject({
+      manifest: { id: YOUNG },
+    })
   })
 
   it('lists the other repositories of a recovery point, and finds one that exists only as a replica', async () => {
     await fill()
     expect((await run('point', 'show', 'orders', YOUNG)).stdout).toContain('in hot; also in dr')
     expect((await run('point', 'show', 'orders', YOUNG, '--repository', 'dr')).stdout).toContain('in dr; also in hot')
-    expect(JSON.parse((await run('--json', 'point', 'show', 'orders', OLD)).stdout)).toMatchObject({ repository: 'dr', replicas: [] })
+    expect(JSON.parse((await run('--json', 'point', 'show', 'orders', OLD)).stdout)).toMatchObject({
+      repository: 'dr',
+      replicas: [],
+    })
     expect(await run('point', 'show', 'orders', OLD, '--repository', 'hot')).toMatchObject({ code: 6 })
     expect(await run('point', 'show', 'orders', OLD, '--repository', 'cold')).toMatchObject({
       code: 6,
@@ -150,7 +184,7 @@ it('restore --repository accepts a name, and a location only with --offline', as
   expect(code).toBe(2)
   expect(stderr).toContain('--repository needs --offline')
   // A name passes argument validation, so the command goes on to load the configuration.
-  expect((await holdfast('restore', 'orders', '--repository', 'dr', '--config', '/nowhere/holdfast.yaml')).stderr).toContain(
-    '/nowhere/holdfast.yaml',
-  )
+  expect(
+    (await holdfast('restore', 'orders', '--repository', 'dr', '--config', '/nowhere/holdfast.yaml')).stderr,
+  ).toContain('/nowhere/holdfast.yaml')
 })

@@ -67,7 +67,10 @@ describe('a new signing key', () => {
   ])('with the invalid ID %j is refused with the naming rule, and no file is created', async (id) => {
     const { code, stderr } = await make(`--id=${id}`)
     expect(code).toBe(2)
-    expect(JSON.parse(stderr).error).toMatchObject({ code: 'INPUT_INVALID', message: expect.stringContaining('use a letter') })
+    expect(JSON.parse(stderr).error).toMatchObject({
+      code: 'INPUT_INVALID',
+      message: expect.stringContaining('use a letter'),
+    })
     await expect(stat(file())).rejects.toThrow('ENOENT')
   })
 
@@ -77,7 +80,10 @@ describe('a new signing key', () => {
 
   it('can also be generated with openssl', async () => {
     await run({ program: 'openssl', args: ['genpkey', '-algorithm', 'ed25519', '-out', file()] })
-    const shown = await run({ program: 'sh', args: ['-c', 'openssl pkey -in "$0" -pubout -outform DER | tail -c 32 | base64', file()] })
+    const shown = await run({
+      program: 'sh',
+      args: ['-c', 'openssl pkey -in "$0" -pubout -outform DER | tail -c 32 | base64', file()],
+    })
     await rotate(shown.stdout.trim(), 'signing-next.pem')
     expect((await opened())?.keyId).toBe('next')
   })

@@ -34,7 +34,11 @@ describe('statistics of a source', () => {
     [{ autoVerify: true }, POINTS, ['1 unverified backups']],
     [{ autoVerify: true }, POINTS.map((point) => ({ ...point, kind: 'pre_restore' as const })), []],
     [{ autoVerify: false }, POINTS, []],
-    [{ sizeLimit: '100GB' }, [point('2025-10-18T21:00:00Z', 'manual', true, 101 * 1024 ** 3)], ['Backup size 101.00GB exceeds threshold']],
+    [
+      { sizeLimit: '100GB' },
+      [point('2025-10-18T21:00:00Z', 'manual', true, 101 * 1024 ** 3)],
+      ['Backup size 101.00GB exceeds threshold'],
+    ],
     [{ sizeLimit: '100GB' }, [point('2025-10-18T21:00:00Z', 'manual', true, 100 * 1024 ** 3)], []],
   ])('with %j raise an alert only if a threshold is exceeded', (thresholds, points, alerts) => {
     expect(computeSourceStats(points, thresholds, NOW).alerts).toEqual(alerts)
@@ -49,9 +53,15 @@ describe('statistics of a source', () => {
     ['an increment', [sized('1', 'incremental', 2e6), sized('2', 'incremental', 9e6)], []],
     ['so small that shares say nothing', [sized('1', 'full', 1e5), sized('2', 'full', 9e5)], []],
     ['as the one before by now', [sized('1', 'full', 1e6), sized('2', 'full', 3e6), sized('3', 'full', 3e6)], []],
-    ['the same point in two repositories', [sized('1', 'full', 2e6), sized('2', 'full', 2e6), sized('2', 'full', 2e6)], []],
+    [
+      'the same point in two repositories',
+      [sized('1', 'full', 2e6), sized('2', 'full', 2e6), sized('2', 'full', 2e6)],
+      [],
+    ],
   ])('raise a size change alert only if warranted, with a newest recovery point that is %s', (_, points, said) => {
-    expect(computeSourceStats(points).alerts).toEqual(said.map((sizes) => `Backup size changed more than 50%: ${sizes}`))
+    expect(computeSourceStats(points).alerts).toEqual(
+      said.map((sizes) => `Backup size changed more than 50%: ${sizes}`),
+    )
   })
 
   it('are formatted with their alerts, and also for an empty source', () => {

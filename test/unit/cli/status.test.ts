@@ -14,7 +14,14 @@ const point = (hoursAgo: number, good = false, source = 'orders'): PointSummary 
 describe('the status of a source', () => {
   it('has the newest recovery point, the newest verified one and the freshness', () => {
     const status = computeSourceStatus('orders', [point(30, true), point(2), point(1, true, 'others')], '25h', NOW)
-    expect(status).toEqual({ source: 'orders', points: 2, newest: 'point-2', ageHours: 2, newestVerified: 'point-30', fresh: true })
+    expect(status).toEqual({
+      source: 'orders',
+      points: 2,
+      newest: 'point-2',
+      ageHours: 2,
+      newestVerified: 'point-30',
+      fresh: true,
+    })
   })
 
   it('is stale if the freshness limit is exceeded or there is no recovery point', () => {
@@ -30,7 +37,9 @@ describe('the status of a source', () => {
     }
     const status = computeSourceStatus('orders', [verified(30, true), verified(4, false)], '25h', NOW)
     expect(status).toMatchObject({ newestVerified: 'point-30', fresh: true, failed: ['point-4'] })
-    expect(computeSourceStatus('orders', [verified(30, true), verified(4, false), verified(2, true)], '25h', NOW).failed).toBeUndefined()
+    expect(
+      computeSourceStatus('orders', [verified(30, true), verified(4, false), verified(2, true)], '25h', NOW).failed,
+    ).toBeUndefined()
   })
 
   it('shows UNVERIFIED, NONE and STALE in the table', () => {
@@ -49,7 +58,9 @@ describe('the recoverable window', () => {
   }
 
   it('is shown with its start, end and gaps', () => {
-    const gaps = [{ timeline: 2, missing: 3, afterWal: '000000020000000000000004', beforeWal: '000000020000000000000008' }]
+    const gaps = [
+      { timeline: 2, missing: 3, afterWal: '000000020000000000000004', beforeWal: '000000020000000000000008' },
+    ]
     expect(formatRecoveryWindows({ source: 'orders', points: 1, window: { windows: [stretch], gaps } })).toEqual([
       'window of orders: 2026-01-14T02:00:01Z (0/2000) to 2026-01-15T11:59:00Z (0/9000), timeline 2, from 20260114-020000F',
       '  GAP on timeline 2: 3 WAL segments between 000000020000000000000004 and 000000020000000000000008 are missing: nothing in between can be recovered',
@@ -70,15 +81,27 @@ describe('the recoverable window', () => {
     expect(formatRecoveryWindows({ source: 'orders', points: 0, window: { windows: [], gaps: [] } })).toEqual([
       'window of orders: NONE: there is no backup with its WAL',
     ])
-    expect(formatRecoveryWindows({ source: 'orders', points: 0, windowProblem: 'TOOL_MISSING: no pgbackrest' })[0]).toContain(
-      'UNKNOWN: TOOL_MISSING',
-    )
+    expect(
+      formatRecoveryWindows({ source: 'orders', points: 0, windowProblem: 'TOOL_MISSING: no pgbackrest' })[0],
+    ).toContain('UNKNOWN: TOOL_MISSING')
     expect(formatRecoveryWindows({ source: 'orders', points: 0 })).toEqual([])
   })
 })
 
 it('does not count a safety backup as fresh or verified, because a restore would not choose it', () => {
   const [safety, old] = [{ ...point(1, true), kind: 'pre_restore' } as const, point(30, true)]
-  const facts = buildSourceFacts('orders', { driver: 'files', freshness: '25h', points: [safety, old], runs: [], now: NOW })
-  expect(facts).toMatchObject({ points: 2, fresh: false, newest: old.id, verified: { id: old.id }, lossSeconds: 30 * 3600 })
+  const facts = buildSourceFacts('orders', {
+    driver: 'files',
+    freshness: '25h',
+    points: [safety, old],
+    runs: [],
+    now: NOW,
+  })
+  expect(facts).toMatchObject({
+    points: 2,
+    fresh: false,
+    newest: old.id,
+    verified: { id: old.id },
+    lossSeconds: 30 * 3600,
+  })
 })

@@ -1,6 +1,6 @@
 /**
- * Tests which recovery points `verify --unverified` skips and when it stops. test/workflows/backup-cases.slow.test.ts covers the
- * verifications themselves.
+ * Tests which recovery points `verify --unverified` skips and when it stops. test/workflows/backup-cases.slow.test.ts
+ * covers the verifications themselves.
  */
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -65,5 +65,8 @@ it('reports an untrusted record and exits as degraded', async () => {
 })
 
 it('stops after the first recovery point if Temporal is unreachable', async () => {
-  expect(await run({ retrieve: true, fails: [warm.id] })).toMatchObject({ asked: [warm.id], exit: 'TEMPORAL_UNREACHABLE' })
+  expect(await run({ retrieve: true, fails: [warm.id] })).toMatchObject({
+    asked: [warm.id],
+    exit: 'TEMPORAL_UNREACHABLE',
+  })
 })

@@ -40,7 +40,10 @@ afterAll(async () => {
 const list = (...more: string[]) => holdfast('--config', config, 'wal', 'list', 'pages', ...more)
 
 it('--within exits with 3 if the archive is empty or stale, and with 0 if a segment is recent', async () => {
-  expect(await list('--within', '5m')).toMatchObject({ code: 3, stdout: expect.stringContaining('STALE nothing is archived') })
+  expect(await list('--within', '5m')).toMatchObject({
+    code: 3,
+    stdout: expect.stringContaining('STALE nothing is archived'),
+  })
   expect((await list()).code).toBe(0)
   const store = await openStore('near', await initFolderRepository(folder))
   for (const name of ['1-100.wal', '101-200.wal']) await pushWal(under.on(store, 'pages'), await under.file(name))
@@ -48,11 +51,15 @@ it('--within exits with 3 if the archive is empty or stale, and with 0 if a segm
   expect(await list('--within', '5m')).toMatchObject({ code: 0, stdout: expect.not.stringContaining('STALE') })
   // Only the newest segment counts.
   const tenMinutesAgo = new Date(Date.now() - 600_000)
-  const age = (name: string) => utimes(join(folder, walRecordKey('pages', parseWalName(name))), tenMinutesAgo, tenMinutesAgo)
+  const age = (name: string) =>
+    utimes(join(folder, walRecordKey('pages', parseWalName(name))), tenMinutesAgo, tenMinutesAgo)
   await age('1-100.wal')
   expect((await list('--within', '5m')).code).toBe(0)
   await age('101-200.wal')
-  expect(await list('--within', '5m')).toMatchObject({ code: 3, stdout: expect.stringMatching(/^STALE nothing since 20/m) })
+  expect(await list('--within', '5m')).toMatchObject({
+    code: 3,
+    stdout: expect.stringMatching(/^STALE nothing since 20/m),
+  })
   expect((await list('--within', '15m')).code).toBe(0)
 })
 
@@ -93,18 +100,26 @@ describe('with --records', () => {
     const at = `${config}.shop`
     await writeFile(
       at,
-      JSON.stringify({ ...JSON.parse(await readFile(config, 'utf8')), sources: {}, archives: { shop: { repository: 'near' } } }),
+      JSON.stringify({
+        ...JSON.parse(await readFile(config, 'utf8')),
+        sources: {},
+        archives: { shop: { repository: 'near' } },
+      }),
     )
     return holdfast('--config', at, 'wal', 'list', 'shop', ...more)
   }
   beforeAll(async () => {
     const store = await openStore('near', await initFolderRepository(folder))
-    for (const name of [...LOG, HISTORY]) await pushWal(under.on(store, 'shop'), await under.file(name, name.length < 24 ? '' : undefined))
+    for (const name of [...LOG, HISTORY])
+      await pushWal(under.on(store, 'shop'), await under.file(name, name.length < 24 ? '' : undefined))
     store.close()
   })
 
   it('reports that every record is readable and exits with 0', async () => {
-    expect(await shop('--records')).toMatchObject({ code: 0, stdout: expect.stringMatching(/\nevery record was read\n$/) })
+    expect(await shop('--records')).toMatchObject({
+      code: 0,
+      stdout: expect.stringMatching(/\nevery record was read\n$/),
+    })
     expect(JSON.parse((await shop('--json', '--records')).stdout)).toMatchObject({ unreadable: [], segmentBytes: MIB })
     expect(JSON.parse((await shop('--json')).stdout)).not.toHaveProperty('unreadable')
   })
@@ -121,9 +136,13 @@ describe('with --records', () => {
     expect(code).toBe(3)
     const said = stdout.split('\n').filter((line) => line.startsWith('UNREADABLE'))
     expect(said).toHaveLength(4)
-    expect(said[0]).toMatch(new RegExp(`^UNREADABLE ${first}: SIGNATURE_INVALID: .*changed after it was signed with the key "test-key"`))
+    expect(said[0]).toMatch(
+      new RegExp(`^UNREADABLE ${first}: SIGNATURE_INVALID: .*changed after it was signed with the key "test-key"`),
+    )
     expect(said[1]).toMatch(new RegExp(`^UNREADABLE ${second}: INTEGRITY: .*is not JSON`))
-    expect(said[2]).toMatch(new RegExp(`^UNREADABLE ${last}: SIGNATURE_INVALID: .*signed with the key "key-2026", which is not among`))
+    expect(said[2]).toMatch(
+      new RegExp(`^UNREADABLE ${last}: SIGNATURE_INVALID: .*signed with the key "key-2026", which is not among`),
+    )
     expect(said[3]).toContain(HISTORY)
     expect(stdout).not.toContain('every record was read')
     const answer = JSON.parse((await shop('--json', '--records')).stdout)

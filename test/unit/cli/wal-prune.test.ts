@@ -1,4 +1,7 @@
-/** Tests `holdfast wal prune`, which prunes an archive that no source uses. The user gives the start of the oldest base backup. */
+/**
+ * Tests `holdfast wal prune`, which prunes an archive that no source uses. The user gives the start of the oldest base
+ * backup.
+ */
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -24,7 +27,8 @@ beforeAll(async () => {
   near = await initFolderRepository(join(dir, 'repository'))
   await configure()
   const store = await openStore('near', near)
-  for (const name of [at(1), at(2), LABEL, at(3), at(4)]) await pushWal(under.on(store, 'pages'), await under.file(name))
+  for (const name of [at(1), at(2), LABEL, at(3), at(4)])
+    await pushWal(under.on(store, 'pages'), await under.file(name))
   store.close()
 })
 afterAll(async () => {
@@ -60,7 +64,9 @@ it('deletes nothing if the oldest segment to keep is invalid or not in the archi
 
 it('refuses an archive that a source uses', async () => {
   const nodes = { one: { url: 'http://127.0.0.1:1', dataDir: '/pages' } }
-  await configure({ sources: { book: { driver: 'raft-cluster', repository: 'near', nodes, wal: { archive: 'pages' } } } })
+  await configure({
+    sources: { book: { driver: 'raft-cluster', repository: 'near', nodes, wal: { archive: 'pages' } } },
+  })
   expect(await prune(at(3))).toMatchObject({ code: 4, stderr: expect.stringContaining('archives.pages.keepWithin') })
   await configure()
   expect(await names()).toHaveLength(5)
@@ -72,7 +78,10 @@ it('deletes the segments that a dry run lists, and keeps the first segment of th
     stdout: expect.stringContaining(`would be deleted: ${at(1)} to ${at(2)}`),
   })
   expect(await names()).toHaveLength(5)
-  expect(await prune(LABEL)).toMatchObject({ code: 0, stdout: expect.stringContaining(`removed: ${at(1)} to ${at(2)}`) })
+  expect(await prune(LABEL)).toMatchObject({
+    code: 0,
+    stdout: expect.stringContaining(`removed: ${at(1)} to ${at(2)}`),
+  })
   expect(await names()).toEqual([at(3), LABEL, at(4)])
   expect(await prune(at(3))).toMatchObject({ code: 0, stdout: expect.stringContaining('nothing is older') })
 })

@@ -49,7 +49,9 @@ it('returns an allowed path without links', async () => {
 })
 
 it('refuses to import a folder that contains a link to another place', async () => {
-  await expect(resolveImportPath(config, `${dir}/allowed/linked`)).rejects.toMatchObject({ object: `${dir}/allowed/linked/deep/data` })
+  await expect(resolveImportPath(config, `${dir}/allowed/linked`)).rejects.toMatchObject({
+    object: `${dir}/allowed/linked/deep/data`,
+  })
 })
 
 it('refuses a relative path, and the allowed folder itself as the destination', async () => {

@@ -17,7 +17,15 @@ it.each([
   const sources = entries.map((entry) => ({
     name: 'first',
     database: 'shop',
-    settings: logicalSource.parse({ driver: 'postgres-logical', connection: 'dbname=shop', repository: 'hot', ...entry }),
+    settings: logicalSource.parse({
+      driver: 'postgres-logical',
+      connection: 'dbname=shop',
+      repository: 'hot',
+      ...entry,
+    }),
   }))
-  expect(findCoverageGaps(sources, ['shop'])).toEqual({ unlisted: [], partial: isPartial ? [{ database: 'shop', source: 'first' }] : [] })
+  expect(findCoverageGaps(sources, ['shop'])).toEqual({
+    unlisted: [],
+    partial: isPartial ? [{ database: 'shop', source: 'first' }] : [],
+  })
 })

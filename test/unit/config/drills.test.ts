@@ -7,12 +7,19 @@ import { hashDrillPlan } from '../../../src/config/drill-plan.ts'
 import { parseConfig } from '../../../src/config/load.ts'
 import type { DrillConfig } from '../../../src/config/schema.ts'
 
-const EXAMPLE = parse(readFileSync(new URL('../../../examples/resonant-genesis/holdfast.yaml', import.meta.url), 'utf8'))
+const EXAMPLE = parse(
+  readFileSync(new URL('../../../examples/resonant-genesis/holdfast.yaml', import.meta.url), 'utf8'),
+)
 // A rehearsal needs sites that are single servers.
 const { sites } = EXAMPLE.failoverGroups.region
 for (const [name, { nodes, patroni: _, ...site }] of Object.entries<{ nodes: object[]; patroni: object }>(sites))
   sites[name] = { ...site, ...nodes[0] }
-EXAMPLE.drills.rehearsal = { scope: 'rehearsal', group: 'region', scenario: 'region-failure', schedule: { calendar: 'monthly 3 06:00' } }
+EXAMPLE.drills.rehearsal = {
+  scope: 'rehearsal',
+  group: 'region',
+  scenario: 'region-failure',
+  schedule: { calendar: 'monthly 3 06:00' },
+}
 EXAMPLE.servers = { dr: { connection: 'host=dr' }, other: { connection: 'host=other' } }
 EXAMPLE.drills['to-server'] = { scope: 'restore', source: 'database-dump', server: 'dr' }
 EXAMPLE.drills.spare = { scope: 'restore', source: 'logs', scenario: 'region-failure', host: 'api-west' }
@@ -96,7 +103,12 @@ describe('the hash of a plan', () => {
     ['to-server', 'drills.to-server.server', undefined, 'dr'],
     ['restore-database', 'drills.restore-database.from', 'newest', 'random-time'],
     ['failover-test', 'drills.failover-test.stay', '1h', '2h'],
-    ['failover-test', 'drills.failover-test', { scope: 'rehearsal', group: 'region' }, { scope: 'failover', group: 'region' }],
+    [
+      'failover-test',
+      'drills.failover-test',
+      { scope: 'rehearsal', group: 'region' },
+      { scope: 'failover', group: 'region' },
+    ],
     ['rehearsal', 'drills.rehearsal.host', 'api-west', 'api-east'],
     ['spare', 'hosts.api-west.site', 'us-west-2', 'us-east-1'],
     ['base', 'archives.wal.repository', 'primary', 'dr'],

@@ -37,7 +37,8 @@ function problemsOf(text: string): ConfigProblem[] {
   }
   return []
 }
-const findProblemAt = (text: string, path: string): ConfigProblem | undefined => problemsOf(text).find((problem) => problem.path === path)
+const findProblemAt = (text: string, path: string): ConfigProblem | undefined =>
+  problemsOf(text).find((problem) => problem.path === path)
 /** Returns the valid configuration with one piece of text replaced. */
 const configWith = (line: string, otherwise: string): string => {
   expect(good).toContain(line)
@@ -48,7 +49,11 @@ describe('loading a configuration', () => {
   it('applies defaults', () => {
     const config = parseConfig(good, 'holdfast.yaml')
     expect(config.temporal).toEqual({ address: '127.0.0.1:7233', namespace: 'default' })
-    expect(config.sources.orders).toMatchObject({ driver: 'postgres-logical', jobs: 2, connection: '$' + '{env:ORDERS_DSN}' })
+    expect(config.sources.orders).toMatchObject({
+      driver: 'postgres-logical',
+      jobs: 2,
+      connection: '$' + '{env:ORDERS_DSN}',
+    })
   })
 
   it('reports all problems at once, each with its line and key', () => {
@@ -108,9 +113,24 @@ extra: 1
   it.each([
     ['type: s3, bucket', 'type: s3, bukket', 'repositories.hot.bukket', 'did you mean "bucket"?'],
     ['type: s3, bucket', 'type: s4, bucket', 'repositories.hot.type', 'must be one of s3, folder'],
-    ['type: s3, bucket', 'type: azure, account: acme, transitions: [], container', 'repositories.hot.transitions', 'unknown'],
-    ['type: s3, bucket', 'type: azure, account: acme, accountKey: a, sasToken: b, container', 'repositories.hot', 'set only one of'],
-    ['driver: postgres-logical', 'driver: postgres-logicl', 'sources.orders.driver', 'did you mean "postgres-logical"?'],
+    [
+      'type: s3, bucket',
+      'type: azure, account: acme, transitions: [], container',
+      'repositories.hot.transitions',
+      'unknown',
+    ],
+    [
+      'type: s3, bucket',
+      'type: azure, account: acme, accountKey: a, sasToken: b, container',
+      'repositories.hot',
+      'set only one of',
+    ],
+    [
+      'driver: postgres-logical',
+      'driver: postgres-logicl',
+      'sources.orders.driver',
+      'did you mean "postgres-logical"?',
+    ],
     ['repository: hot', 'repository: hott', 'sources.orders.repository', 'no repository "hott"; did you mean "hot"?'],
     [
       'sources:',
@@ -137,7 +157,8 @@ extra: 1
   })
 
   it('refuses a mix of post-quantum and classic recipients, which age would reject at every backup', () => {
-    const keys = (encryption: string) => findProblemAt(configWith('{ recipients: [age1abc] }', encryption), 'encryption')?.message
+    const keys = (encryption: string) =>
+      findProblemAt(configWith('{ recipients: [age1abc] }', encryption), 'encryption')?.message
     expect(keys('{ recipients: [age1pq1abc, age1abc] }')).toMatch(/post-quantum/)
     expect(keys('{ recipients: [age1pq1abc], breakGlass: age1abc }')).toMatch(/post-quantum.*breakGlass/)
     expect(keys('{ recipients: [age1pq1abc, age1tagpq1abc], breakGlass: age1pq1def }')).toBeUndefined()

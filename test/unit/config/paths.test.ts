@@ -44,7 +44,10 @@ it('relative paths are resolved against the configuration folder, not the workin
   const { encryption, signing, repositories, sources } = await load()
   expect(encryption.identityFile).toBe(join(home, 'keys/identity.txt'))
   expect(signing).toMatchObject({ privateKeyFile: join(home, 'keys/signing.pem'), publicKeys: { ofTheFile: 'QQ==' } })
-  expect(repositories).toMatchObject({ hot: { path: join(home, 'repository') }, s3: { prefix: 'a/b', caFile: '/etc/ca.pem' } })
+  expect(repositories).toMatchObject({
+    hot: { path: join(home, 'repository') },
+    s3: { prefix: 'a/b', caFile: '/etc/ca.pem' },
+  })
   const { orders, notes } = sources
   expect(notes).toMatchObject({ gpg: { recipients: ['home'], home: join(home, 'keyring') } })
   expect(orders).toMatchObject({

@@ -22,9 +22,10 @@ describe('the holdfast.yaml reference', () => {
     const rows = page.split('\n').filter((line) => line.startsWith('| `retention.keepLast` |'))
     expect(rows).toHaveLength(1)
     expect(page.indexOf(String(rows[0]))).toBeLessThan(page.indexOf('## `sources.<name> (driver: '))
-    const [shared = '', ofKind = ''] = [/## `sources\.<name>`\n[^#]*/, /## `sources\.<name> \(driver: postgres-physical\)`\n[^#]*/].map(
-      (table) => table.exec(page)?.[0],
-    )
+    const [shared = '', ofKind = ''] = [
+      /## `sources\.<name>`\n[^#]*/,
+      /## `sources\.<name> \(driver: postgres-physical\)`\n[^#]*/,
+    ].map((table) => table.exec(page)?.[0])
     expect(shared).not.toContain('pitrWindow')
     expect(ofKind).toContain('| `pitrWindow` |')
   })

@@ -53,7 +53,14 @@ describe('the replica targets of a source', () => {
     )
     expect(listReplicaTargets(source)).toEqual([
       { to: 'dr', wal: true, verify: 'read' },
-      { to: 'offsite', kinds: ['scheduled'], newest: 1, schedule: { calendar: 'Sun 04:00', timezone: 'UTC' }, wal: true, verify: 'read' },
+      {
+        to: 'offsite',
+        kinds: ['scheduled'],
+        newest: 1,
+        schedule: { calendar: 'Sun 04:00', timezone: 'UTC' },
+        wal: true,
+        verify: 'read',
+      },
     ])
     expect(listSourceRepositories(source)).toEqual(['hot', 'dr', 'offsite'])
     expect(resolveRetentionRules(source, 'offsite')).toMatchObject({ keepLast: 1, keepWithin: '365d' })
@@ -62,7 +69,9 @@ describe('the replica targets of a source', () => {
 
   it('get a Temporal schedule only if they have a calendar', () => {
     const text = config('replicas: [dr, { to: offsite, schedule: { calendar: "Sun 04:00", timezone: Europe/Berlin } }]')
-    const replicas = planSchedules(parseConfig(text, 'holdfast.yaml')).filter(({ workflowType }) => workflowType === 'replicate')
+    const replicas = planSchedules(parseConfig(text, 'holdfast.yaml')).filter(
+      ({ workflowType }) => workflowType === 'replicate',
+    )
     expect(replicas).toMatchObject([
       {
         id: 'holdfast/store/replicate-offsite',
@@ -82,7 +91,9 @@ describe('the replica targets of a source', () => {
   })
 
   it('must have a valid calendar and time zone', () => {
-    const problems = problemsOf(config('replicas: [{ to: dr, schedule: { calendar: "someday", timezone: "Moon/Sea" } }]'))
+    const problems = problemsOf(
+      config('replicas: [{ to: dr, schedule: { calendar: "someday", timezone: "Moon/Sea" } }]'),
+    )
     expect(problems.map(({ path }) => path)).toEqual([
       'sources.store.replicas[0].schedule.calendar',
       'sources.store.replicas[0].schedule.timezone',

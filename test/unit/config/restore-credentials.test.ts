@@ -10,7 +10,10 @@ import { parseConnection } from '../../../src/postgres/connection/conninfo.ts'
 import { validateWorkflowInput } from '../../../src/temporal/runs/control.ts'
 import { WORKFLOWS } from '../../../src/contract/inputs.ts'
 
-const ORDERS = { driver: 'postgres-logical', connection: 'host=db dbname=orders user=backup password=weak sslmode=verify-full' }
+const ORDERS = {
+  driver: 'postgres-logical',
+  connection: 'host=db dbname=orders user=backup password=weak sslmode=verify-full',
+}
 
 let dir: string
 beforeAll(async () => {
@@ -37,27 +40,46 @@ async function openWithFile(settings: object, text: string) {
   return openLogin(settings, '${file:orders.admin}')
 }
 
-const toParams = ({ config }: { config: SourceConfig }) => parseConnection('connection' in config ? config.connection : '')
+const toParams = ({ config }: { config: SourceConfig }) =>
+  parseConnection('connection' in config ? config.connection : '')
 
 it("prefers the run's file to restore.connection, and that to the source's own login", async () => {
   const configured = { ...ORDERS, restore: { connection: 'user=owner' } }
   const address = { host: 'db', dbname: 'orders', sslmode: 'verify-full' }
   expect(toParams(await openLogin(ORDERS))).toEqual({ ...address, user: 'backup', password: 'weak' })
   expect(toParams(await openLogin(configured))).toEqual({ ...address, user: 'owner' })
-  expect(toParams(await openWithFile(configured, 'postgres://root:strong@db/\n'))).toEqual({ ...address, user: 'root', password: 'strong' })
+  expect(toParams(await openWithFile(configured, 'postgres://root:strong@db/\n'))).toEqual({
+    ...address,
+    user: 'root',
+    password: 'strong',
+  })
 })
 
 it("keeps the database of a source that defaults to its user's name", async () => {
-  expect(toParams(await openWithFile({ ...ORDERS, connection: 'host=db user=shop' }, 'user=postgres'))['dbname']).toBe('shop')
+  expect(toParams(await openWithFile({ ...ORDERS, connection: 'host=db user=shop' }, 'user=postgres'))['dbname']).toBe(
+    'shop',
+  )
 })
 
 it.each([
-  [{ driver: 'redis', url: 'redis://cache', username: 'backup' }, 'username=admin password=b', { username: 'admin', password: 'b' }],
-  [{ driver: 'nats', servers: ['nats://one:4222'], token: 'weak' }, 'user=admin password=b', { token: undefined, user: 'admin' }],
+  [
+    { driver: 'redis', url: 'redis://cache', username: 'backup' },
+    'username=admin password=b',
+    { username: 'admin', password: 'b' },
+  ],
+  [
+    { driver: 'nats', servers: ['nats://one:4222'], token: 'weak' },
+    'user=admin password=b',
+    { token: undefined, user: 'admin' },
+  ],
   [{ driver: 'qdrant', url: 'http://vectors:6333' }, 'apiKey=b', { apiKey: 'b' }],
   [{ driver: 'temporal', address: 'temporal:7233' }, 'apiKey=b', { apiKey: 'b' }],
   [{ driver: 'vault', url: 'https://vault:8200', token: 'weak' }, 'token=b', { token: 'b' }],
-  [{ driver: 'bucket', bucket: 'media' }, 'accessKeyId=a secretAccessKey=b', { accessKeyId: 'a', secretAccessKey: 'b' }],
+  [
+    { driver: 'bucket', bucket: 'media' },
+    'accessKeyId=a secretAccessKey=b',
+    { accessKeyId: 'a', secretAccessKey: 'b' },
+  ],
 ])('replaces the whole login of %j', async (settings, connection, expected) => {
   expect((await openLogin({ ...settings, restore: { connection } })).config).toMatchObject(expected)
 })
@@ -67,12 +89,19 @@ it('does not resolve a reference inside the file', async () => {
   expect(await secret('${env:PATH}')).toBe('${env:PATH}')
 })
 
-it.each(['${env:PATH}', '${file:/etc/passwd}', '${file:../orders}', '${file:orders/../../orders}', '${file:billing}', '${file:orders-2}'])(
-  'refuses the reference %s without reading it',
-  async (reference) => {
-    await expect(openLogin(ORDERS, reference)).rejects.toMatchObject({ code: 'INPUT_INVALID', next: expect.stringContaining(dir) })
-  },
-)
+it.each([
+  '${env:PATH}',
+  '${file:/etc/passwd}',
+  '${file:../orders}',
+  '${file:orders/../../orders}',
+  '${file:billing}',
+  '${file:orders-2}',
+])('refuses the reference %s without reading it', async (reference) => {
+  await expect(openLogin(ORDERS, reference)).rejects.toMatchObject({
+    code: 'INPUT_INVALID',
+    next: expect.stringContaining(dir),
+  })
+})
 
 it.each([
   [ORDERS, 'hunter2'],
@@ -89,7 +118,9 @@ it.each([
 })
 
 it('refuses credentials for a driver without a login', async () => {
-  await expect(openWithFile({ driver: 'files', root: '/srv' }, 'user=a')).rejects.toThrow('the files driver has no login')
+  await expect(openWithFile({ driver: 'files', root: '/srv' }, 'user=a')).rejects.toThrow(
+    'the files driver has no login',
+  )
 })
 
 it.each(['hunter2', 'postgres://a:hunter2@db/', 'user=a password=hunter2 ${file:orders}', '${file:orders}hunter2'])(

@@ -22,7 +22,11 @@ function parseFragment(fragment: string) {
   }
   return parseConfig(
     JSON.stringify({
-      repositories: { hot: { type: 'folder', path: '/srv' }, dr: { type: 'folder', path: '/dr' }, ...shown.repositories },
+      repositories: {
+        hot: { type: 'folder', path: '/srv' },
+        dr: { type: 'folder', path: '/dr' },
+        ...shown.repositories,
+      },
       encryption: { recipients: ['age1abc'] },
       signing: { keyId: 'a', publicKeys: { a: 'QQ==' } },
       sources: shown.sources ? { orders } : {},
@@ -35,7 +39,8 @@ const rulesIn = (text: string, repository = 'hot') => {
   return orders && resolveRetentionRules(orders, repository)
 }
 /** Inserts a `retention` example into the page's first example source. */
-const inSource = (line: string) => source.replace(/^ {4}retention:.*\n/m, line).replace(/^ {4}schedules:\n( {6}.*\n)+/m, '')
+const inSource = (line: string) =>
+  source.replace(/^ {4}retention:.*\n/m, line).replace(/^ {4}schedules:\n( {6}.*\n)+/m, '')
 
 it('the first example has rules per kind and general rules', () => {
   expect(rulesIn(source)).toMatchObject({

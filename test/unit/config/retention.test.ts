@@ -49,9 +49,13 @@ describe('retention rules', () => {
   })
 
   it('for a kind can be set under retention or on its schedule', () => {
-    const schedules = 'schedules: { full: { calendar: "Sun 02:00", keepWithin: 90d, yearly: 7 }, incremental: { calendar: hourly } }'
+    const schedules =
+      'schedules: { full: { calendar: "Sun 02:00", keepWithin: 90d, yearly: 7 }, incremental: { calendar: hourly } }'
     const rules = rulesOf('hot', schedules, 'retention: { keepLast: 3, kinds: { incremental: { keepLast: 10 } } }')
-    expect(rules).toMatchObject({ keepLast: 3, kinds: { full: { keepWithin: '90d', yearly: 7 }, incremental: { keepLast: 10 } } })
+    expect(rules).toMatchObject({
+      keepLast: 3,
+      kinds: { full: { keepWithin: '90d', yearly: 7 }, incremental: { keepLast: 10 } },
+    })
   })
 
   it('use the default keepLast if it is not set, and report that with byDefault', () => {
@@ -68,9 +72,15 @@ describe('retention rules', () => {
     ]
     const text = `${config('retention: { keepLast: 1 }')}${more.join('\n')}\n`
     expect(listDefaultRetentionRules(parseConfig(text, 'holdfast.yaml'))).toEqual({
-      store: ['retention.keepLast: 7', 'retention.kinds.scheduled.keepLast: 7', 'retention.kinds.incremental.keepLast: 10'],
+      store: [
+        'retention.keepLast: 7',
+        'retention.kinds.scheduled.keepLast: 7',
+        'retention.kinds.incremental.keepLast: 10',
+      ],
     })
-    expect(listDefaultRetentionRules(parseConfig(config(), 'holdfast.yaml'))).toEqual({ orders: ['retention.keepLast: 7'] })
+    expect(listDefaultRetentionRules(parseConfig(config(), 'holdfast.yaml'))).toEqual({
+      orders: ['retention.keepLast: 7'],
+    })
   })
 
   it('for a repository replace all other rules there', () => {
@@ -78,7 +88,11 @@ describe('retention rules', () => {
       'schedules: { full: { calendar: "Sun 02:00", keepWithin: 90d } }',
       'retention: { keepWithin: 30d, repositories: { dr: { keepLast: 1, weekly: 52, kinds: { manual: { keepLast: 2 } } } } }',
     ]
-    expect(rulesOf('hot', ...lines)).toMatchObject({ keepLast: 7, keepWithin: '30d', kinds: { full: { keepWithin: '90d' } } })
+    expect(rulesOf('hot', ...lines)).toMatchObject({
+      keepLast: 7,
+      keepWithin: '30d',
+      kinds: { full: { keepWithin: '90d' } },
+    })
     const dr = rulesOf('dr', ...lines)
     expect(dr).toMatchObject({ keepLast: 1, weekly: 52, pitrWindow: '7d', kinds: { manual: { keepLast: 2 } } })
     expect(dr).not.toHaveProperty('keepWithin')
@@ -86,7 +100,10 @@ describe('retention rules', () => {
   })
 
   it('are refused if a kind is configured twice, and the error names both keys', () => {
-    const problems = problemsOf('schedules: { full: { calendar: weekly, yearly: 7 } }', 'retention: { kinds: { full: { keepLast: 2 } } }')
+    const problems = problemsOf(
+      'schedules: { full: { calendar: weekly, yearly: 7 } }',
+      'retention: { kinds: { full: { keepLast: 2 } } }',
+    )
     expect(problems).toEqual([
       {
         line: 14,
@@ -107,12 +124,30 @@ describe('retention rules', () => {
       'schedules.walSwitch.keepWithin',
       /how long WAL is kept, set pitrWindow/,
     ],
-    ['retention: { kinds: { full: {} } }', 'retention.kinds.full', /keeps no recovery point: set at least one of keepLast/],
-    ['retention: { kinds: { pre_restore: { keepLast: 1 } } }', 'retention.kinds.pre_restore', /unknown key; .*post_restore/],
-    ['retention: { repositories: { dt: { keepLast: 1 } } }', 'retention.repositories.dt', /no repository "dt"; choose from hot, dr/],
-    ['schedules: { full: { calendar: weekly, keepWithin: { yearly: 7 } } }', 'schedules.full.keepWithin', /must be a string|duration/],
+    [
+      'retention: { kinds: { full: {} } }',
+      'retention.kinds.full',
+      /keeps no recovery point: set at least one of keepLast/,
+    ],
+    [
+      'retention: { kinds: { pre_restore: { keepLast: 1 } } }',
+      'retention.kinds.pre_restore',
+      /unknown key; .*post_restore/,
+    ],
+    [
+      'retention: { repositories: { dt: { keepLast: 1 } } }',
+      'retention.repositories.dt',
+      /no repository "dt"; choose from hot, dr/,
+    ],
+    [
+      'schedules: { full: { calendar: weekly, keepWithin: { yearly: 7 } } }',
+      'schedules.full.keepWithin',
+      /must be a string|duration/,
+    ],
   ])('%s is refused', (line, path, message) => {
-    expect(problemsOf(line)).toEqual([{ line: 14, path: `sources.orders.${path}`, message: expect.stringMatching(message) }])
+    expect(problemsOf(line)).toEqual([
+      { line: 14, path: `sources.orders.${path}`, message: expect.stringMatching(message) },
+    ])
   })
 })
 
@@ -123,6 +158,8 @@ describe('the engine of a physical source', () => {
 
   it('decides which keys are known', () => {
     expect(problemsOf('startFast: true')).toMatchObject([{ message: expect.not.stringContaining('startFast') }])
-    expect(problemsOf('engine: basebackup').map(({ message }) => message)).toContainEqual(expect.stringMatching(/valid keys: .*startFast/))
+    expect(problemsOf('engine: basebackup').map(({ message }) => message)).toContainEqual(
+      expect.stringMatching(/valid keys: .*startFast/),
+    )
   })
 })

@@ -38,7 +38,9 @@ function load(token: string[], source: object = {}, more: object = {}) {
   const config = {
     secretCommands: { token },
     repositories: { hot: { type: 'folder', path: '/backups' } },
-    sources: { orders: { driver: 'postgres-logical', repository: 'hot', connection: 'host=db user=backup', ...source } },
+    sources: {
+      orders: { driver: 'postgres-logical', repository: 'hot', connection: 'host=db user=backup', ...source },
+    },
     encryption: { recipients: ['age1abc'] },
     signing: { keyId: 'k', publicKeys: { k: 'QQ==' } },
     ...more,
@@ -69,14 +71,22 @@ it.each([
 ])('takes the output literally in %s', async (connection) => {
   const password = "db:5432/?Action=connect&X=a%2Fb@ it's \\ $HOME ${env:HOME} host=other"
   await load(['printf', '%s\n', password])
-  expect(parseConnection(await resolveConnection({ connection }))).toMatchObject({ host: 'db', dbname: 'shop', password })
+  expect(parseConnection(await resolveConnection({ connection }))).toMatchObject({
+    host: 'db',
+    dbname: 'shop',
+    password,
+  })
 })
 
 it('renews the user and the password together, but not those of another login', async () => {
   await load(['sh', '-c', 'echo >>runs; n=$(wc -l <runs); echo "user=v-$n password=secret-$n"'])
   const params = parseConnection(await resolveConnection({ connection: `host=db ${TOKEN}` }))
   advanceClock(61_000)
-  expect(await renewLogin({ ...params, dbname: 'other' })).toMatchObject({ user: 'v-2', password: 'secret-2', dbname: 'other' })
+  expect(await renewLogin({ ...params, dbname: 'other' })).toMatchObject({
+    user: 'v-2',
+    password: 'secret-2',
+    dbname: 'other',
+  })
   expect(await renewLogin({ ...params, user: 'loader' })).toMatchObject({ user: 'loader', password: 'secret-1' })
 })
 
@@ -103,10 +113,16 @@ it('keeps the recovery kit up to date when the output of a command changes', asy
   await writeFile(join(dir, 'key'), privateKey.export({ type: 'pkcs8', format: 'pem' }))
   const publicKeys = { k: publicKey.export({ type: 'spki', format: 'der' }).subarray(-32).toString('base64') }
   const hot = { type: 's3', bucket: 'backups', region: 'east', accessKeyId: 'id', secretAccessKey: TOKEN }
-  const config = await load(COUNTER, {}, { repositories: { hot }, signing: { keyId: 'k', privateKeyFile: 'key', publicKeys } })
+  const config = await load(
+    COUNTER,
+    {},
+    { repositories: { hot }, signing: { keyId: 'k', privateKeyFile: 'key', publicKeys } },
+  )
   const { credentials } = await fingerprintInstallation(config)
   advanceClock(61_000)
-  expect(await fingerprintInstallation(config)).toMatchObject({ credentials: expect.stringContaining(String(credentials)) })
+  expect(await fingerprintInstallation(config)).toMatchObject({
+    credentials: expect.stringContaining(String(credentials)),
+  })
 })
 
 it('signs S3 requests with the current output of a command', async () => {
@@ -118,8 +134,17 @@ it('signs S3 requests with the current output of a command', async () => {
   await once(server.listen(0, '127.0.0.1'), 'listening')
   onTestFinished(() => void server.close())
   const endpoint = `http://127.0.0.1:${(server.address() as AddressInfo).port}`
-  const hot = { type: 's3', bucket: 'backups', region: 'east', endpoint, accessKeyId: TOKEN, secretAccessKey: 'secret-key' }
-  const store = await openUnguardedStore((await load(COUNTER, {}, { repositories: { hot } })).repositories['hot'] as RepositoryConfig)
+  const hot = {
+    type: 's3',
+    bucket: 'backups',
+    region: 'east',
+    endpoint,
+    accessKeyId: TOKEN,
+    secretAccessKey: 'secret-key',
+  }
+  const store = await openUnguardedStore(
+    (await load(COUNTER, {}, { repositories: { hot } })).repositories['hot'] as RepositoryConfig,
+  )
   onTestFinished(() => store.close())
   await readRepositoryId(store).catch(() => {})
   advanceClock(61_000)
@@ -141,19 +166,23 @@ it('runs no command for a database name, a credentials file, the content of a se
   const file = join(config.access.credentialsDir, 'orders')
   await writeFile(file, `user=admin password=${TOKEN}`)
   const login = await applyRestoreLogin(config.access, source, { source: 'orders', credentials: '${file:orders}' })
-  expect(await renewLogin(parseConnection(await resolveConnection(login.config, login.secret)))).toMatchObject({ password: TOKEN })
+  expect(await renewLogin(parseConnection(await resolveConnection(login.config, login.secret)))).toMatchObject({
+    password: TOKEN,
+  })
   expect(await resolveSecret(`\${file:${file}}`)).toContain(TOKEN)
 
-  await expect(applyRestoreLogin(config.access, source, { source: 'orders', credentials: TOKEN })).rejects.toThrow('may name only')
+  await expect(applyRestoreLogin(config.access, source, { source: 'orders', credentials: TOKEN })).rejects.toThrow(
+    'may name only',
+  )
   await expect(resolveArgumentSecret(`host=db password=${TOKEN}`)).rejects.toThrow('only the configuration')
   expect(existsSync(join(dir, 'runs'))).toBe(false)
 })
 
 it('does not let a restore login add servers', async () => {
   const config = await load(COUNTER, { restore: { connection: "user=admin holdfast_servers='host=other'" } })
-  await expect(applyRestoreLogin(config.access, config.sources['orders'] as LogicalSourceConfig, { source: 'orders' })).rejects.toThrow(
-    'differs',
-  )
+  await expect(
+    applyRestoreLogin(config.access, config.sources['orders'] as LogicalSourceConfig, { source: 'orders' }),
+  ).rejects.toThrow('differs')
 })
 
 it('makes a runbook read the secret from a variable', () => {

@@ -27,9 +27,15 @@ describe('a secret', () => {
   })
 
   it('may be embedded in a value, and a value without a reference is used literally', async () => {
-    expect(await resolveSecret(`postgres://a:${env('HOLDFAST_TEST_SECRET')}@db/orders`)).toBe('postgres://a:of-the-environment@db/orders')
+    expect(await resolveSecret(`postgres://a:${env('HOLDFAST_TEST_SECRET')}@db/orders`)).toBe(
+      'postgres://a:of-the-environment@db/orders',
+    )
     expect(await resolveSecret('dbname=orders')).toBe('dbname=orders')
-    expect([isLiteralSecret('dbname=orders'), isLiteralSecret(env('A')), isLiteralSecret(`x ${file('/a')}`)]).toEqual([true, false, false])
+    expect([isLiteralSecret('dbname=orders'), isLiteralSecret(env('A')), isLiteralSecret(`x ${file('/a')}`)]).toEqual([
+      true,
+      false,
+      false,
+    ])
   })
 
   it.each([
@@ -39,7 +45,11 @@ describe('a secret', () => {
     ['an unknown form', '$' + '{NAME}', 'not a reference'],
     ['a reference without its end', '$' + '{env:NAME', 'closing brace'],
   ])('that cannot be resolved is reported by its reference: %s', async (_, ref, why) => {
-    await expect(resolveSecret(ref)).rejects.toMatchObject({ code: 'SECRET_MISSING', object: ref, message: expect.stringContaining(why) })
+    await expect(resolveSecret(ref)).rejects.toMatchObject({
+      code: 'SECRET_MISSING',
+      object: ref,
+      message: expect.stringContaining(why),
+    })
   })
 
   it('that is empty or unreadable causes SECRET_MISSING, and the error contains no other secret', async () => {
@@ -47,9 +57,14 @@ describe('a secret', () => {
       code: 'SECRET_MISSING',
       message: expect.stringContaining('empty'),
     })
-    await expect(resolveSecret(file(dir))).rejects.toMatchObject({ code: 'SECRET_MISSING', message: expect.stringContaining('EISDIR') })
+    await expect(resolveSecret(file(dir))).rejects.toMatchObject({
+      code: 'SECRET_MISSING',
+      message: expect.stringContaining('EISDIR'),
+    })
     chmodSync(join(dir, 'dsn'), 0o600)
-    const failure = await resolveSecret(`${env('HOLDFAST_TEST_SECRET')} ${env('HOLDFAST_NOT_SET')}`).catch((error: Error) => error)
+    const failure = await resolveSecret(`${env('HOLDFAST_TEST_SECRET')} ${env('HOLDFAST_NOT_SET')}`).catch(
+      (error: Error) => error,
+    )
     expect(JSON.stringify([failure, String(failure)])).not.toContain('of-the-environment')
   })
 

@@ -1,4 +1,6 @@
-/** Tests the walk over a configuration and its schema, and that the schema gives a kind to each setting that needs one. */
+/**
+ * Tests the walk over a configuration and its schema, and that the schema gives a kind to each setting that needs one.
+ */
 import { describe, expect, it } from 'vitest'
 import { z } from 'zod'
 import { configSchema } from '../../../src/config/schema.ts'
@@ -57,10 +59,12 @@ function listTextSettings(
 function lacksKind({ path, key, description, isList, kind }: TextSetting): boolean {
   if (/(file|files)$|[a-z]Config$/i.test(key)) return !isPath(kind)
   if (/(dir|dirs|folder|path|home|root|cwd)$/i.test(key)) return !isPath(kind)
-  if (/(password|passphrase|secret|token|key|keyId|seed|credential|certificate|authorization)s?$/i.test(key)) return !isCredential(kind)
+  if (/(password|passphrase|secret|token|key|keyId|seed|credential|certificate|authorization)s?$/i.test(key))
+    return !isCredential(kind)
   if (/(url|uri|connection|endpoint|dsn)$/i.test(key)) return kind !== 'address' && !isCredential(kind)
   if (/\.programs\./.test(path)) return kind !== 'program'
-  const isCommand = /^(run|start|stop|shell|exec|hook)$|command$/i.test(key) || /^(command|a program)\b/.test(description)
+  const isCommand =
+    /^(run|start|stop|shell|exec|hook)$|command$/i.test(key) || /^(command|a program)\b/.test(description)
   return isList && isCommand && !isVerbatim(kind)
 }
 
@@ -80,7 +84,13 @@ describe('the schema of holdfast.yaml', () => {
 
   it('would be refused with such a setting that has no kind', () => {
     const text = z.string().optional()
-    const settings = { signingKey: text, crlFile: text, cacheDir: text, adminUrl: text, warmUpCommand: z.array(z.string()) }
+    const settings = {
+      signingKey: text,
+      crlFile: text,
+      cacheDir: text,
+      adminUrl: text,
+      warmUpCommand: z.array(z.string()),
+    }
     expect(listUnmarked(z.object(settings))).toEqual(Object.keys(settings))
   })
 
@@ -91,7 +101,8 @@ describe('the schema of holdfast.yaml', () => {
 })
 
 describe('the walker', () => {
-  const listKinds = (schema: z.ZodType, value: unknown) => listSettings(schema, value).map(({ at, kind }) => `${at.join('.')}: ${kind}`)
+  const listKinds = (schema: z.ZodType, value: unknown) =>
+    listSettings(schema, value).map(({ at, kind }) => `${at.join('.')}: ${kind}`)
 
   it('finds kinds through wrappers, refinements, transformations, lists and mappings', () => {
     const schema = z.object({
@@ -100,21 +111,41 @@ describe('the walker', () => {
       c: secret.transform((text) => text.trim()),
       d: z.preprocess(String, file),
     })
-    expect(listKinds(schema, { a: 'x', b: { c: ['x'] }, c: 'x', d: 'x' })).toEqual(['a: secret', 'b.c.0: file', 'c: secret', 'd: file'])
+    expect(listKinds(schema, { a: 'x', b: { c: ['x'] }, c: 'x', d: 'x' })).toEqual([
+      'a: secret',
+      'b.c.0: file',
+      'c: secret',
+      'd: file',
+    ])
   })
 
   it('selects the variant of a union, also by a nested or default discriminator and despite unknown fields', () => {
-    const variant = (engine: z.ZodType<string>, value: z.ZodType) => z.strictObject({ type: z.literal('a'), engine, value })
-    const nested = z.discriminatedUnion('engine', [variant(z.literal('one').default('one'), secret), variant(z.literal('two'), file)])
-    const schema = z.discriminatedUnion('type', [nested, z.strictObject({ type: z.literal('b'), value: z.union([file, command]) })])
+    const variant = (engine: z.ZodType<string>, value: z.ZodType) =>
+      z.strictObject({ type: z.literal('a'), engine, value })
+    const nested = z.discriminatedUnion('engine', [
+      variant(z.literal('one').default('one'), secret),
+      variant(z.literal('two'), file),
+    ])
+    const schema = z.discriminatedUnion('type', [
+      nested,
+      z.strictObject({ type: z.literal('b'), value: z.union([file, command]) }),
+    ])
     expect(listKinds(schema, { type: 'a', value: 'x', extra: 1 })).toContain('value: secret')
     expect(listKinds(schema, { type: 'a', engine: 'two', value: 'x' })).toContain('value: file')
     expect(listKinds(schema, { type: 'b', value: ['x'] })).toContain('value.0: command')
   })
 
   it('prefers the outer kind, and leaves the original schema unchanged', () => {
-    const schema = z.object({ a: withKind('verbatim', z.object({ run: command })), b: withKind('file', secret), c: secret })
-    expect(listKinds(schema, { a: { run: ['x'] }, b: 'x', c: 'x' })).toEqual(['a.run.0: verbatim', 'b: file', 'c: secret'])
+    const schema = z.object({
+      a: withKind('verbatim', z.object({ run: command })),
+      b: withKind('file', secret),
+      c: secret,
+    })
+    expect(listKinds(schema, { a: { run: ['x'] }, b: 'x', c: 'x' })).toEqual([
+      'a.run.0: verbatim',
+      'b: file',
+      'c: secret',
+    ])
   })
 
   it('copies the values that the schema does not describe', () => {

@@ -13,7 +13,13 @@ it('reuses the result for an unchanged configuration, and validates it after a c
   onTestFinished(() => rm(dir, { recursive: true }))
   const file = join(dir, 'holdfast.yaml')
   const signing = { keyId: SIGNING.keyId, publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } }
-  const config = { temporal: { address: 'first:1' }, repositories: {}, encryption: { recipients: ['age1unused'] }, signing, sources: {} }
+  const config = {
+    temporal: { address: 'first:1' },
+    repositories: {},
+    encryption: { recipients: ['age1unused'] },
+    signing,
+    sources: {},
+  }
   await writeFile(file, JSON.stringify(config))
   expect(await readTemporalEndpoint(file, dir)).toEqual({ address: 'first:1', namespace: 'default' })
 

@@ -2,13 +2,18 @@ import { describe, expect, it } from 'vitest'
 import { parseConfig } from '../../../src/config/load.ts'
 import type { HoldfastError } from '../../../src/core/errors.ts'
 
-const config = (lines: string[], driver = 'driver: files, root: /srv/orders', type = 'type: s3, bucket: backups') => `repositories:
+const config = (
+  lines: string[],
+  driver = 'driver: files, root: /srv/orders',
+  type = 'type: s3, bucket: backups',
+) => `repositories:
   cold: { ${[type, ...lines].join(', ')} }
 encryption: { recipients: [age1abc] }
 signing: { keyId: a, publicKeys: { a: QQ== } }
 sources: { orders: { ${driver}, repository: cold } }
 `
-const read = (...given: Parameters<typeof config>) => parseConfig(config(...given), 'holdfast.yaml').repositories['cold']
+const read = (...given: Parameters<typeof config>) =>
+  parseConfig(config(...given), 'holdfast.yaml').repositories['cold']
 function problemsOf(...given: Parameters<typeof config>): string[] {
   try {
     read(...given)
@@ -31,19 +36,25 @@ describe('storage class settings', () => {
   })
 
   it('require an S3 storage class and an S3 repository', () => {
-    expect(problemsOf(['transitions: [{ after: 90d, storageClass: COLD }]'])).toEqual([expect.stringContaining('storageClass')])
+    expect(problemsOf(['transitions: [{ after: 90d, storageClass: COLD }]'])).toEqual([
+      expect.stringContaining('storageClass'),
+    ])
     expect(problemsOf([`transitions: [${GLACIER}]`], undefined, 'type: folder, path: /srv')).toEqual([
       expect.stringContaining('transitions'),
     ])
   })
 
   it('refuse an archive class for new recovery points, which verification must read immediately', () => {
-    expect(problemsOf(['storageClass: DEEP_ARCHIVE'])).toEqual([expect.stringContaining('use transitions to move old backups there')])
+    expect(problemsOf(['storageClass: DEEP_ARCHIVE'])).toEqual([
+      expect.stringContaining('use transitions to move old backups there'),
+    ])
   })
 
   it('refuse a transition out of an archive class', () => {
     const later = '{ after: 365d, storageClass: DEEP_ARCHIVE }'
-    expect(problemsOf([`transitions: [${GLACIER}, ${later}]`])).toEqual([expect.stringContaining('cannot be moved from GLACIER')])
+    expect(problemsOf([`transitions: [${GLACIER}, ${later}]`])).toEqual([
+      expect.stringContaining('cannot be moved from GLACIER'),
+    ])
     const kinds = [
       '{ after: 90d, storageClass: GLACIER, kinds: [manual] }',
       '{ after: 365d, storageClass: DEEP_ARCHIVE, kinds: [scheduled] }',
@@ -60,8 +71,8 @@ describe('storage class settings', () => {
   })
 
   it('refuse a retrieval tier that the storage class does not support', () => {
-    expect(problemsOf(['transitions: [{ after: 90d, storageClass: DEEP_ARCHIVE }]', 'retrieval: { tier: Expedited }'])).toEqual([
-      expect.stringContaining('retrieval.tier: for DEEP_ARCHIVE the tier must be Standard'),
-    ])
+    expect(
+      problemsOf(['transitions: [{ after: 90d, storageClass: DEEP_ARCHIVE }]', 'retrieval: { tier: Expedited }']),
+    ).toEqual([expect.stringContaining('retrieval.tier: for DEEP_ARCHIVE the tier must be Standard')])
   })
 })

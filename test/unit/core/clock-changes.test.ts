@@ -7,7 +7,8 @@ const inYear = (calendar: string, timezone: string, year = 2027) =>
   )
 
 it.each([
-  // Scheduled local time, replacement local time, and replacement in UTC. The time is skipped in spring and repeated in autumn.
+  // Scheduled local time, replacement local time, and replacement in UTC. The time is skipped in spring and repeated in
+  // autumn.
   [
     'daily 02:30',
     'Europe/Berlin',

@@ -15,7 +15,11 @@ it.each([
   ['nobody knows how long', { lag: at(1), maxLagSeconds: 300 }, 'behind; the limit is 5 min'],
   ['nothing, while nothing is written', { lag: at(0, 9999), maxLagSeconds: 300 }, undefined],
   ['nothing once the old log is drained', { lag: at(), maxLagSeconds: 300 }, undefined],
-  ['nobody knows how much', { lag: { known: false, text: 'lag unknown' }, maxLagBytes: 1000 }, 'lag unknown; the limit is 1000B'],
+  [
+    'nobody knows how much',
+    { lag: { known: false, text: 'lag unknown' }, maxLagBytes: 1000 },
+    'lag unknown; the limit is 1000B',
+  ],
 ])('checks the lag limit of a standby that is behind by %s', (_, behind, why) => {
   expect(checkLagLimit(behind)).toBe(why)
 })

@@ -46,6 +46,8 @@ it.each([
   ['Mon 01:00', 3, '2026-03-08T22:00:00.000Z'],
   ['daily 01:00', 2, '2026-03-10T23:00:00.000Z'],
 ])('%s, moved %d hours earlier, was last due at %s', (calendar, hours, due) => {
-  const times = shiftCalendar(parseCalendar(calendar), hours * 3600).map((start) => findLastDueTime(start, 'UTC', Date.parse(NOW)) ?? 0)
+  const times = shiftCalendar(parseCalendar(calendar), hours * 3600).map(
+    (start) => findLastDueTime(start, 'UTC', Date.parse(NOW)) ?? 0,
+  )
   expect(new Date(Math.max(...times)).toISOString()).toBe(due)
 })

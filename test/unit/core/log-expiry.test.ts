@@ -1,17 +1,28 @@
-/** Tests WAL expiry planning: only the oldest segments expire, never recent ones or those that a recovery point needs. */
+/**
+ * Tests WAL expiry planning: only the oldest segments expire, never recent ones or those that a recovery point needs.
+ */
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
 import type { EntrySegment } from '../../../src/core/wal/entry-ranges.ts'
 import { planArchivePruning } from '../../../src/core/wal/wal-retention.ts'
 
 const at = (day: number) => new Date(Date.UTC(2026, 0, day))
-const segment = (first: number, last: number, day: number): EntrySegment => ({ name: `${first}-${last}`, first, last, archivedAt: at(day) })
+const segment = (first: number, last: number, day: number): EntrySegment => ({
+  name: `${first}-${last}`,
+  first,
+  last,
+  archivedAt: at(day),
+})
 const log = [segment(1, 10, 1), segment(11, 20, 2), segment(21, 30, 3), segment(31, 40, 4)]
 
 /** Plans for a recovery point that contains the entries up to `through`. */
 function plan(segments: EntrySegment[], through: number, before: Date) {
   const files = segments.map((file) => ({ ...file, position: file.last }))
-  const { prunable, needed } = planArchivePruning(files, { before, oldest: { id: 'point', position: through + 1 }, isCurrent: true })
+  const { prunable, needed } = planArchivePruning(files, {
+    before,
+    oldest: { id: 'point', position: through + 1 },
+    isCurrent: true,
+  })
   return { prunable, needed: needed?.segments ?? 0 }
 }
 
@@ -35,7 +46,9 @@ it('for any input, expires exactly the longest prefix of segments that are old a
   const segments = fc
     .array(fc.record({ first: fc.nat(50), length: fc.nat(9), day: fc.integer({ min: 1, max: 20 }) }))
     .map((all) =>
-      all.map(({ first, length, day }) => segment(first, first + length, day)).sort((a, b) => a.first - b.first || a.last - b.last),
+      all
+        .map(({ first, length, day }) => segment(first, first + length, day))
+        .sort((a, b) => a.first - b.first || a.last - b.last),
     )
   fc.assert(
     fc.property(segments, fc.nat(60), fc.integer({ min: 1, max: 20 }), (all, through, day) => {

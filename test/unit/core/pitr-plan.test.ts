@@ -20,7 +20,10 @@ const base = (label: string, number: number, more: Partial<PitrBase> = {}): Pitr
   stoppedAt: at(number),
   ...more,
 })
-const archive = (held: Record<number, number[]>, histories: WalArchiveListing['histories'] = {}): WalArchiveListing => ({
+const archive = (
+  held: Record<number, number[]>,
+  histories: WalArchiveListing['histories'] = {},
+): WalArchiveListing => ({
   segmentBytes: SEGMENT,
   histories,
   segments: Object.entries(held).flatMap(([timeline, numbers]) =>
@@ -68,7 +71,9 @@ describe('choosing a base backup', () => {
         (held, taken, goal) => {
           const present = new Set(held)
           const all = taken.map((number) => base(String(number), number))
-          const good = taken.filter((number) => number < goal && upTo(number, goal - 1).every((each) => present.has(each)))
+          const good = taken.filter(
+            (number) => number < goal && upTo(number, goal - 1).every((each) => present.has(each)),
+          )
           const choose = () => choosePitrBase(all, { lsn: lsn(goal, 0) }, archive({ 1: held }))
           if (good.length === 0) expect(choose).toThrow(refused('TARGET_OUT_OF_RANGE'))
           else expect(choose().label).toBe(String(Math.max(...good)))
@@ -81,9 +86,18 @@ describe('choosing a base backup', () => {
 describe('unreachable targets', () => {
   test('a target outside the window is refused with the first and last recoverable time', () => {
     const whole = archive({ 1: upTo(2, 20) })
-    for (const target of [{ time: at(1) }, { time: '2026-01-01T00:03:00.500Z' }, { time: at(22) }, { lsn: lsn(2) }, { lsn: lsn(30) }]) {
+    for (const target of [
+      { time: at(1) },
+      { time: '2026-01-01T00:03:00.500Z' },
+      { time: at(22) },
+      { lsn: lsn(2) },
+      { lsn: lsn(30) },
+    ]) {
       expect(() => choosePitrBase([base('a', 3)], target, whole)).toThrow(
-        refused('TARGET_OUT_OF_RANGE', /first recoverable moment is 2026-01-01T00:03:01.000Z .*the last 2026-01-01T00:21:00.000Z/),
+        refused(
+          'TARGET_OUT_OF_RANGE',
+          /first recoverable moment is 2026-01-01T00:03:01.000Z .*the last 2026-01-01T00:21:00.000Z/,
+        ),
       )
     }
   })
@@ -91,12 +105,17 @@ describe('unreachable targets', () => {
   test('a WAL gap makes later targets unreachable until the next base backup', () => {
     const holed = archive({ 1: [...upTo(2, 9), ...upTo(12, 20)] })
     expect(() => choosePitrBase([base('a', 3)], { endOfLog: true }, holed)).toThrow(
-      refused('TARGET_OUT_OF_RANGE', /2 WAL segments between 000000010000000000000009 and 00000001000000000000000C are missing/),
+      refused(
+        'TARGET_OUT_OF_RANGE',
+        /2 WAL segments between 000000010000000000000009 and 00000001000000000000000C are missing/,
+      ),
     )
     expect(() => choosePitrBase([base('a', 3)], { lsn: lsn(13) }, holed)).toThrow(refused('TARGET_OUT_OF_RANGE'))
     expect(choosePitrBase([base('a', 3)], { lsn: lsn(9) }, holed).label).toBe('a')
     expect(choosePitrBase([base('a', 3), base('b', 14)], { endOfLog: true }, holed).label).toBe('b')
-    expect(() => choosePitrBase([base('a', 3), base('b', 14)], { lsn: lsn(13) }, holed)).toThrow(refused('TARGET_OUT_OF_RANGE'))
+    expect(() => choosePitrBase([base('a', 3), base('b', 14)], { lsn: lsn(13) }, holed)).toThrow(
+      refused('TARGET_OUT_OF_RANGE'),
+    )
   })
 
   test('expired WAL is distinguished from lost WAL and is not part of a window', () => {
@@ -123,8 +142,16 @@ describe('unreachable targets', () => {
     const holed = archive({ 1: [...upTo(2, 9), ...upTo(12, 20)] })
     expect(computePitrWindows(holed, [base('a', 3), base('b', 14)])).toEqual({
       windows: [
-        { timeline: 1, from: { lsn: lsn(3), time: at(3), label: 'a' }, to: { lsn: '0/A000000', time: at(10), wal: wal(1, 9) } },
-        { timeline: 1, from: { lsn: lsn(14), time: at(14), label: 'b' }, to: { lsn: '0/15000000', time: at(21), wal: wal(1, 20) } },
+        {
+          timeline: 1,
+          from: { lsn: lsn(3), time: at(3), label: 'a' },
+          to: { lsn: '0/A000000', time: at(10), wal: wal(1, 9) },
+        },
+        {
+          timeline: 1,
+          from: { lsn: lsn(14), time: at(14), label: 'b' },
+          to: { lsn: '0/15000000', time: at(21), wal: wal(1, 20) },
+        },
       ],
       gaps: [{ timeline: 1, afterWal: wal(1, 9), beforeWal: wal(1, 12), missing: 2 }],
     })
@@ -147,9 +174,9 @@ describe('unreachable targets', () => {
   })
 
   test('backups of another database system are not used', () => {
-    expect(() => choosePitrBase([base('a', 3)], { endOfLog: true }, archive({ 1: upTo(2, 9) }), { systemId: 'other' })).toThrow(
-      refused('TARGET_AMBIGUOUS'),
-    )
+    expect(() =>
+      choosePitrBase([base('a', 3)], { endOfLog: true }, archive({ 1: upTo(2, 9) }), { systemId: 'other' }),
+    ).toThrow(refused('TARGET_AMBIGUOUS'))
     expect(() => choosePitrBase([], { endOfLog: true }, archive({}))).toThrow(refused('NOT_FOUND'))
   })
 })
@@ -173,7 +200,9 @@ describe('forked timelines', () => {
     expect(() => choosePitrBase(bases, { time: at(13) }, gapped)).toThrow(refusal)
     expect(choosePitrBase(bases, { time: at(13), timeline: 1 }, gapped)).toMatchObject({ timeline: 1 })
     // A test restore has left timeline 2 behind, and the cluster has continued on timeline 1.
-    expect(choosePitrBase(bases, { time: at(13) }, archive({ 1: upTo(2, 14), 2: [10] }, history))).toMatchObject({ timeline: 1 })
+    expect(choosePitrBase(bases, { time: at(13) }, archive({ 1: upTo(2, 14), 2: [10] }, history))).toMatchObject({
+      timeline: 1,
+    })
   })
 
   test('a target before the fork needs no timeline', () => {
@@ -188,7 +217,9 @@ describe('forked timelines', () => {
   })
 
   test('a backup taken on the old timeline after the fork cannot reach the new timeline', () => {
-    expect(() => choosePitrBase([base('old', 12)], { lsn: lsn(15), timeline: 2 }, forked)).toThrow(refused('TARGET_OUT_OF_RANGE'))
+    expect(() => choosePitrBase([base('old', 12)], { lsn: lsn(15), timeline: 2 }, forked)).toThrow(
+      refused('TARGET_OUT_OF_RANGE'),
+    )
   })
 
   test('an unknown timeline is refused', () => {

@@ -58,7 +58,11 @@ describe('comparing two recovery points', () => {
       largeObjects: { count: 0, digest: '0' },
       schema: 'same',
     })
-    const before = point('a', [], { inventory: { folder: { files: 2 }, gone: { keys: 1 } }, content: content(10), schemaVersion: 2 })
+    const before = point('a', [], {
+      inventory: { folder: { files: 2 }, gone: { keys: 1 } },
+      content: content(10),
+      schemaVersion: 2,
+    })
     const after = point('b', [], { inventory: { folder: { files: 3 } }, content: content(11), schemaVersion: 3 })
     expect(diffManifests(before, after).facts).toEqual([
       { item: 'application', metric: 'schema version', before: 2, after: 3 },
@@ -71,7 +75,10 @@ describe('comparing two recovery points', () => {
   })
 
   it('prints no counts of files if a stream cannot be compared, because zero changes would be misleading', () => {
-    const found = diffManifests(point('a', [file('tree', undefined, 10, 'first')]), point('b', [file('tree', undefined, 10, 'second')]))
+    const found = diffManifests(
+      point('a', [file('tree', undefined, 10, 'first')]),
+      point('b', [file('tree', undefined, 10, 'second')]),
+    )
     expect(formatPointDifference(found)[0]).toBe('store from a to b: the data cannot be compared file by file')
   })
 

@@ -9,7 +9,12 @@ import { selectIncrementalBase } from '../../../src/repository/catalog/select-ba
 import type { PointSummary } from '../../../src/core/records/schemas.ts'
 
 const point = (day: number, kind: PointSummary['kind']) =>
-  ({ id: `${day} ${kind}`, kind, parents: [] as string[], createdAt: `2026-01-0${day}T00:00:00Z` }) as unknown as PointSummary
+  ({
+    id: `${day} ${kind}`,
+    kind,
+    parents: [] as string[],
+    createdAt: `2026-01-0${day}T00:00:00Z`,
+  }) as unknown as PointSummary
 
 it('findNewestPoint skips pre_restore backups unless there are no others', () => {
   expect(findNewestPoint([point(1, 'manual'), point(3, 'pre_restore'), point(2, 'scheduled')])?.id).toBe('2 scheduled')
@@ -24,7 +29,8 @@ describe('the default recovery point of a restore', () => {
     verified: ok,
     ...more,
   })
-  const saying = (...words: string[]) => words.map((word) => expect.objectContaining({ message: expect.stringMatching(word) }))
+  const saying = (...words: string[]) =>
+    words.map((word) => expect.objectContaining({ message: expect.stringMatching(word) }))
 
   it('is the newest that has not failed verification, with a warning for each skipped one', () => {
     const over = saying('^3 manual is newer, but was not used: .*FAILED')
@@ -65,7 +71,12 @@ describe('the default recovery point of a restore', () => {
   })
 
   it('has a note that names the newest verified recovery point, if it is newer and not verified', () => {
-    const points = [point(1, 'manual'), verified(2, true), verified(3, true, { kind: 'pre_restore' }), point(4, 'manual')]
+    const points = [
+      point(1, 'manual'),
+      verified(2, true),
+      verified(3, true, { kind: 'pre_restore' }),
+      point(4, 'manual'),
+    ]
     expect(describeUnverifiedChoice('4 manual', points)).toMatch(/^4 manual was not verified when.* was 2 manual/)
     for (const id of ['1 manual', '2 manual']) expect(describeUnverifiedChoice(id, points)).toBeUndefined()
   })
@@ -73,7 +84,8 @@ describe('the default recovery point of a restore', () => {
 
 it('the incremental base is the newest recovery point, unless a verification failed since its oldest parent', () => {
   const sharing = { ...point(4, 'scheduled'), parents: ['2 manual'] }
-  const failed = (day: number) => ({ ...point(day, 'manual'), verification: { depth: 'full', at: '', ok: false } }) as PointSummary
+  const failed = (day: number) =>
+    ({ ...point(day, 'manual'), verification: { depth: 'full', at: '', ok: false } }) as PointSummary
   expect(selectIncrementalBase([point(1, 'manual'), point(2, 'manual'), sharing])?.id).toBe('4 scheduled')
   expect(selectIncrementalBase([failed(1), point(2, 'manual'), sharing])?.id).toBe('4 scheduled')
   expect(selectIncrementalBase([point(2, 'manual'), failed(3), sharing])).toBeUndefined()

@@ -1,4 +1,6 @@
-/** Tests repository size limits: a warning threshold, and a cap that refuses backups. Nothing is deleted to free space. */
+/**
+ * Tests repository size limits: a warning threshold, and a cap that refuses backups. Nothing is deleted to free space.
+ */
 import { describe, expect, it } from 'vitest'
 import { POINT_KINDS } from '../../../src/core/points/ids.ts'
 import type { PointSummary } from '../../../src/core/records/schemas.ts'
@@ -9,7 +11,11 @@ const GB = 1024 ** 3
 const sized = (daysAgo: number, gigabytes: number, more: Partial<PointSummary> = {}) =>
   point(daysAgo, { storedBytes: gigabytes * GB, ...more })
 const LIMIT = { warn: '80GB', max: '100GB' }
-const checkQuota = (points: PointSummary[], more: Partial<PlannedBackup> = {}, limit: { warn?: string; max?: string } = LIMIT) =>
+const checkQuota = (
+  points: PointSummary[],
+  more: Partial<PlannedBackup> = {},
+  limit: { warn?: string; max?: string } = LIMIT,
+) =>
   checkRepositoryQuota(computeRepositoryUsage('hot', limit, points), points, {
     source: 'orders',
     kind: 'scheduled',
@@ -30,7 +36,12 @@ describe('repository usage', () => {
     })
     expect(computeRepositoryUsage('hot', LIMIT, [...points, sized(3, 2)]).state).toBe('warn')
     expect(computeRepositoryUsage('hot', LIMIT, [...points, sized(3, 21)]).state).toBe('full')
-    expect(computeRepositoryUsage('hot', {}, points)).toEqual({ repository: 'hot', points: 2, usedBytes: 79 * GB, state: 'ok' })
+    expect(computeRepositoryUsage('hot', {}, points)).toEqual({
+      repository: 'hot',
+      points: 2,
+      usedBytes: 79 * GB,
+      state: 'ok',
+    })
   })
 })
 
@@ -53,7 +64,8 @@ describe('a backup', () => {
       expect.objectContaining({
         code: 'REPOSITORY_FULL',
         object: 'hot',
-        message: 'the repository hot holds 92GB of recovery points, and this backup would bring it to about 104GB: its limit is 100GB',
+        message:
+          'the repository hot holds 92GB of recovery points, and this backup would bring it to about 104GB: its limit is 100GB',
         next: expect.stringMatching(/prune --dry-run.* repositories\.hot\.limit\.max if the store has space$/),
       }),
     )

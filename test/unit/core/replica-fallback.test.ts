@@ -13,7 +13,10 @@ const ask = async (answers: Record<string, string | undefined | Error>) => {
     if (answer instanceof Error) throw answer
     return answer
   }
-  return { ...(await tryRepositories(Object.keys(answers), look, ({ code }) => FALLBACK_ERROR_CODES.includes(code))), asked }
+  return {
+    ...(await tryRepositories(Object.keys(answers), look, ({ code }) => FALLBACK_ERROR_CODES.includes(code))),
+    asked,
+  }
 }
 
 describe('tryRepositories', () => {
@@ -27,7 +30,10 @@ describe('tryRepositories', () => {
   })
 
   it('returns the failure of each repository if none has a result', async () => {
-    expect(await ask({ hot: away, dr: away })).toMatchObject({ found: undefined, failures: [{ repository: 'hot' }, { repository: 'dr' }] })
+    expect(await ask({ hot: away, dr: away })).toMatchObject({
+      found: undefined,
+      failures: [{ repository: 'hot' }, { repository: 'dr' }],
+    })
   })
 
   it('rethrows an error that is not eligible for fallback', async () => {

@@ -88,6 +88,9 @@ describe('selecting recovery points to replicate', () => {
 
   it('respects the limit per run and counts the remainder', () => {
     const here = [1, 2, 3, 4].map((days) => point(days))
-    expect(choose(here, [], { maxPoints: 3 })).toMatchObject({ points: here.slice(0, 3).map(({ id }) => ({ id })), remaining: 1 })
+    expect(choose(here, [], { maxPoints: 3 })).toMatchObject({
+      points: here.slice(0, 3).map(({ id }) => ({ id })),
+      remaining: 1,
+    })
   })
 })

@@ -7,14 +7,16 @@ const names = (members: { name: string }[]) => members.map(({ name }) => name).j
 
 describe('restore order of set members', () => {
   it('puts each member after its dependencies, and otherwise keeps the listed order', () => {
-    expect(names(sortByDependencies([member('app', 'db', 'graph'), member('graph', 'db'), member('files'), member('db')]))).toBe(
-      'files db graph app',
-    )
+    expect(
+      names(sortByDependencies([member('app', 'db', 'graph'), member('graph', 'db'), member('files'), member('db')])),
+    ).toBe('files db graph app')
     expect(names(sortByDependencies([member('a'), member('b'), member('c')]))).toBe('a b c')
   })
 
   it('throws on a dependency cycle', () => {
-    expect(() => sortByDependencies([member('a'), member('b', 'c'), member('c', 'b')])).toThrow(/^b, c depend on each other/)
+    expect(() => sortByDependencies([member('a'), member('b', 'c'), member('c', 'b')])).toThrow(
+      /^b, c depend on each other/,
+    )
   })
 })
 
@@ -25,7 +27,12 @@ describe('a check between two set members', () => {
   ])
   const check = (operator: '=' | '<=' | '>=', item = 'stream EVENTS', metric = 'messages') =>
     evaluateSetCheck(
-      { name: 'c', left: { source: 'db', item: 'public.events', metric: 'rows' }, operator, right: { source: 'bus', item, metric } },
+      {
+        name: 'c',
+        left: { source: 'db', item: 'public.events', metric: 'rows' },
+        operator,
+        right: { source: 'bus', item, metric },
+      },
       points,
     )
 

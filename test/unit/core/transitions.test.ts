@@ -8,8 +8,10 @@ const WEEKLY: Transition[] = [
   { after: '30d', storageClass: 'STANDARD_IA' },
   { after: '90d', storageClass: 'GLACIER' },
 ]
-const plan = (points: PointSummary[], rules = WEEKLY, healthy = true) => planTransitions(points, rules, NOW, { healthy })
-const movesOf = (...args: Parameters<typeof plan>) => plan(...args).transitions.map(({ id, storageClass }) => [id, storageClass])
+const plan = (points: PointSummary[], rules = WEEKLY, healthy = true) =>
+  planTransitions(points, rules, NOW, { healthy })
+const movesOf = (...args: Parameters<typeof plan>) =>
+  plan(...args).transitions.map(({ id, storageClass }) => [id, storageClass])
 
 describe('storage class transitions', () => {
   it('move a recovery point by age, unless all its objects are already in the target class', () => {
@@ -55,7 +57,10 @@ describe('transitions to an archive class', () => {
   it('skip the parent of an unarchived recovery point, unless the class has instant retrieval', () => {
     const base = point(200)
     const young = point(1, { parents: [base.id] })
-    expect(plan([base, young])).toEqual({ transitions: [], skippedTransitions: [{ id: base.id, reason: `${young.id} needs it` }] })
+    expect(plan([base, young])).toEqual({
+      transitions: [],
+      skippedTransitions: [{ id: base.id, reason: `${young.id} needs it` }],
+    })
     expect(movesOf([base, young], [{ after: '90d', storageClass: 'GLACIER_IR' }])).toEqual([[base.id, 'GLACIER_IR']])
     const old = point(150, { parents: [base.id] })
     expect(movesOf([base, old, point(1)])).toEqual([
@@ -87,10 +92,18 @@ describe('a recovery point', () => {
 
   it('in an archive class is skipped by replication, with a reason, until it is retrieved', () => {
     const [cold, warm] = [point(100, { storageClasses: ['DEEP_ARCHIVE'] }), point(1)]
-    const { points, skipped } = selectPointsToReplicate([cold, warm], [], { rules: { ...NONE, keepWithin: '365d' }, maxPoints: 9 }, NOW)
+    const { points, skipped } = selectPointsToReplicate(
+      [cold, warm],
+      [],
+      { rules: { ...NONE, keepWithin: '365d' }, maxPoints: 9 },
+      NOW,
+    )
     expect(points).toEqual([{ id: warm.id }])
     expect(skipped).toEqual([
-      { id: cold.id, reason: expect.stringContaining('it is in DEEP_ARCHIVE. To retrieve it: holdfast point replicate --retrieve') },
+      {
+        id: cold.id,
+        reason: expect.stringContaining('it is in DEEP_ARCHIVE. To retrieve it: holdfast point replicate --retrieve'),
+      },
     ])
     const asked = selectPointsToReplicate(
       [cold, warm],

@@ -27,9 +27,13 @@ const backup = (number: number, more: Partial<ArchivedBackup> = {}): ArchivedBac
 })
 const onTop = (number: number, full: number, more: Partial<ArchivedBackup> = {}) =>
   backup(number, { type: 'incremental', needs: [`b${full}`], ...more })
-const upTo = (from: number, to: number) => Array.from({ length: Math.max(0, to - from + 1) }, (_, index) => from + index)
+const upTo = (from: number, to: number) =>
+  Array.from({ length: Math.max(0, to - from + 1) }, (_, index) => from + index)
 /** Segment n was stored in minute n + 1. */
-const archive = (held: Record<number, number[]>, histories: WalArchiveListing['histories'] = {}): WalArchiveListing => ({
+const archive = (
+  held: Record<number, number[]>,
+  histories: WalArchiveListing['histories'] = {},
+): WalArchiveListing => ({
   segmentBytes: SEGMENT,
   histories,
   segments: Object.entries(held).flatMap(([timeline, numbers]) =>
@@ -61,7 +65,9 @@ describe('WAL expiry', () => {
       keepFulls: 2,
       segments: [wal(1, 1)],
     })
-    expect(planWalExpiry(whole, [backup(10)], minute(100))).toEqual({ skipReason: 'nothing was archived within the window' })
+    expect(planWalExpiry(whole, [backup(10)], minute(100))).toEqual({
+      skipReason: 'nothing was archived within the window',
+    })
   })
 
   test('expires nothing if WAL is missing after the base backup of the window', () => {
@@ -82,14 +88,20 @@ describe('WAL expiry', () => {
       keepFulls: 1,
       segments: [...names(1, [...upTo(1, 9), ...upTo(11, 19), ...upTo(21, 26)]), ...names(2, [25, 26, 27])],
     })
-    expect(planWalExpiry(forked, [backup(10), backup(20), backup(28, { timeline: 2 })], minute(26.5))).toMatchObject({ keepFulls: 2 })
+    expect(planWalExpiry(forked, [backup(10), backup(20), backup(28, { timeline: 2 })], minute(26.5))).toMatchObject({
+      keepFulls: 2,
+    })
   })
 
   test('keeps WAL that replay on an active branch of an old timeline needs', () => {
     const branched = archive({ 1: upTo(1, 40), 2: upTo(25, 40) }, { 2: [{ timeline: 1, lsn: lsn(25) }] })
     const backups = [backup(10), backup(28, { timeline: 2 }), backup(29)]
-    expect(planWalExpiry(branched, backups, minute(35))).toMatchObject({ skipReason: expect.stringMatching(/is needed/) })
-    expect(planWalExpiry(branched, [backup(10), backup(28, { timeline: 2 })], minute(35))).toMatchObject({ keepFulls: 2 })
+    expect(planWalExpiry(branched, backups, minute(35))).toMatchObject({
+      skipReason: expect.stringMatching(/is needed/),
+    })
+    expect(planWalExpiry(branched, [backup(10), backup(28, { timeline: 2 })], minute(35))).toMatchObject({
+      keepFulls: 2,
+    })
   })
 
   test('expires nothing if backups have different system identifiers, or their full backup is not listed', () => {
@@ -124,7 +136,9 @@ describe('WAL expiry with arbitrary backups, windows, timeline forks and gaps', 
       .map((number, index) => {
         const more = { base: points[index] !== 0, ...(fork !== null && number > fork && { timeline: 2 }) }
         const made: ArchivedBackup =
-          full && incremental[index] ? backup(number, { ...more, type: 'incremental', needs: [full.label] }) : backup(number, more)
+          full && incremental[index]
+            ? backup(number, { ...more, type: 'incremental', needs: [full.label] })
+            : backup(number, more)
         if (made.type === 'full') full = made
         return made
       })

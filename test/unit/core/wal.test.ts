@@ -25,7 +25,9 @@ const lsns = fc.bigInt({ min: 0n, max: 0xffff_ffff_ffffn })
 
 describe('LSNs and WAL segments', () => {
   test('an LSN round-trips through formatting and parsing', () => {
-    fc.assert(fc.property(fc.bigInt({ min: 0n, max: 0xffff_ffff_ffff_ffffn }), (lsn) => parseLsn(formatLsn(lsn)) === lsn))
+    fc.assert(
+      fc.property(fc.bigInt({ min: 0n, max: 0xffff_ffff_ffff_ffffn }), (lsn) => parseLsn(formatLsn(lsn)) === lsn),
+    )
   })
 
   test('a segment name round-trips for every segment size', () => {
@@ -60,8 +62,12 @@ describe('LSNs and WAL segments', () => {
   })
 
   test('segment names match those of PostgreSQL', () => {
-    expect(segmentName({ timeline: 1, number: segmentNumberAt(parseLsn('0/3000148')) })).toBe('000000010000000000000003')
-    expect(segmentName({ timeline: 0x2a, number: segmentNumberAt(parseLsn('16/FF000000')) })).toBe('0000002A00000016000000FF')
+    expect(segmentName({ timeline: 1, number: segmentNumberAt(parseLsn('0/3000148')) })).toBe(
+      '000000010000000000000003',
+    )
+    expect(segmentName({ timeline: 0x2a, number: segmentNumberAt(parseLsn('16/FF000000')) })).toBe(
+      '0000002A00000016000000FF',
+    )
     // A record that ends exactly at a segment boundary belongs to the previous segment.
     expect(segmentNumberBefore(parseLsn('1/0'))).toBe(255)
     expect(parseSegmentName('0000000100000000000000FF')).toEqual({ timeline: 1, number: 255 })
@@ -71,11 +77,16 @@ describe('LSNs and WAL segments', () => {
 
   test('rejects an invalid LSN and shows an example', () => {
     for (const text of ['', '0', '0/', 'G/1', '0/123456789'])
-      expect(() => parseLsn(text)).toThrow(expect.objectContaining({ code: 'INPUT_INVALID', next: 'write it as 16/B374D848' }))
+      expect(() => parseLsn(text)).toThrow(
+        expect.objectContaining({ code: 'INPUT_INVALID', next: 'write it as 16/B374D848' }),
+      )
   })
 })
 
-const archiveOf = (names: Record<number, number[]>, histories: WalArchiveListing['histories'] = {}): WalArchiveListing => ({
+const archiveOf = (
+  names: Record<number, number[]>,
+  histories: WalArchiveListing['histories'] = {},
+): WalArchiveListing => ({
   segmentBytes: 16 * MIB,
   histories,
   segments: Object.entries(names).flatMap(([timeline, numbers]) =>
@@ -107,14 +118,18 @@ describe('WAL ranges and timelines', () => {
       { timeline: 1, from: 0, to: 4 },
       { timeline: 2, from: 5, to: Number.POSITIVE_INFINITY },
     ])
-    expect(listContiguousRanges(2, archive)).toMatchObject([{ first: { timeline: 1, number: 3 }, last: { timeline: 2, number: 6 } }])
+    expect(listContiguousRanges(2, archive)).toMatchObject([
+      { first: { timeline: 1, number: 3 }, last: { timeline: 2, number: 6 } },
+    ])
     expect(listBranchTimelines(archive)).toEqual([1, 2])
     expect(listBranchTimelines(archiveOf({ 1: [3, 4], 2: [5] }, archive.histories))).toEqual([2])
   })
 
   test('finds the timeline that contains an LSN', () => {
     const histories = parseHistories({ 3: '1\t0/5000000\tx\n2\t0/7000000\ty\n' })
-    expect(['0/4000000', '0/5000000', '0/5000001', '0/7000001'].map((lsn) => timelineAt(lsn, 3, histories))).toEqual([1, 1, 2, 3])
+    expect(['0/4000000', '0/5000000', '0/5000001', '0/7000001'].map((lsn) => timelineAt(lsn, 3, histories))).toEqual([
+      1, 1, 2, 3,
+    ])
     expect(timelineAt('0/9000000', 1, histories)).toBe(1)
   })
 

@@ -1,5 +1,10 @@
 import { describe, expect, it } from 'vitest'
-import { parseDateRange, parseWeeklyWindow, getWindowState, type WindowSchedule } from '../../../src/core/time/time-windows.ts'
+import {
+  parseDateRange,
+  parseWeeklyWindow,
+  getWindowState,
+  type WindowSchedule,
+} from '../../../src/core/time/time-windows.ts'
 
 const windows = (open: string[], closed: string[] = [], timezone = 'UTC'): WindowSchedule => ({
   open: open.map(parseWeeklyWindow),
@@ -24,7 +29,9 @@ describe('a schedule window', () => {
   })
 
   it('merges with an adjacent window', () => {
-    expect(state(windows(['Sat 20:00-24:00', 'Sun 00:00-04:00']), '2026-11-21T21:00')).toBe('open until 2026-11-22T04:00')
+    expect(state(windows(['Sat 20:00-24:00', 'Sun 00:00-04:00']), '2026-11-21T21:00')).toBe(
+      'open until 2026-11-22T04:00',
+    )
   })
 
   it('is closed on the configured closed dates', () => {
@@ -56,7 +63,10 @@ describe('a schedule window', () => {
     expect(() => parseWeeklyWindow(text)).toThrow(/is not a window: .*write for example "daily 22:00-06:00"/)
   })
 
-  it.each(['2026-12-32', '2026-12-26 to 2026-12-24', 'christmas', '2026-02-30'])('rejects the invalid date range %s', (text) => {
-    expect(() => parseDateRange(text)).toThrow(/is not a date/)
-  })
+  it.each(['2026-12-32', '2026-12-26 to 2026-12-24', 'christmas', '2026-02-30'])(
+    'rejects the invalid date range %s',
+    (text) => {
+      expect(() => parseDateRange(text)).toThrow(/is not a date/)
+    },
+  )
 })

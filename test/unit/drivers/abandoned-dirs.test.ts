@@ -2,7 +2,12 @@ import { chown, mkdir, mkdtemp, readdir, rm, stat, utimes, writeFile } from 'nod
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, expect, it, vi } from 'vitest'
-import { createMarkedDir, keepDirAlive, removeAbandonedDirs, removeMarkedDir } from '../../../src/driver-kit/scratch-dir.ts'
+import {
+  createMarkedDir,
+  keepDirAlive,
+  removeAbandonedDirs,
+  removeMarkedDir,
+} from '../../../src/driver-kit/scratch-dir.ts'
 import { until } from '../../../src/util/concurrency/wait.ts'
 
 let root: string
@@ -45,7 +50,8 @@ it('finishes the removal of a scratch directory after an interrupted attempt', a
   const dir = join(root, 'scratch')
   await createMarkedDir(dir)
   await writeFile(join(dir, 'data'), '')
-  // Replaces an `rm` that is killed after its first deletion, which happens to be the marker if that is among its targets.
+  // Replaces an `rm` that is killed after its first deletion, which happens to be the marker if that is among its
+  // targets.
   await writeFile(join(root, 'rm'), '#!/bin/sh\nfind "$3" -name .holdfast-scratch -delete\nexit 1\n', { mode: 0o755 })
   vi.stubEnv('PATH', `${root}:${process.env['PATH']}`)
   await expect(removeMarkedDir(dir).finally(() => vi.unstubAllEnvs())).rejects.toMatchObject({ code: 'PROCESS_FAILED' })

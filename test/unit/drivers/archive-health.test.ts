@@ -30,11 +30,15 @@ test('a problem that prevents WAL archiving fails a required check, which names 
     [{ failing: true, lastFailedWal: 'x', lastFailedAt: 'y' }, 'archiver', /PostgreSQL log/],
   ]
   for (const [change, name, next] of cases)
-    expect(failedChecks(change)).toEqual([expect.objectContaining({ name, required: true, next: expect.stringMatching(next) })])
+    expect(failedChecks(change)).toEqual([
+      expect.objectContaining({ name, required: true, next: expect.stringMatching(next) }),
+    ])
 })
 
 test('compares archive_timeout with the RPO in an optional check', () => {
-  expect(failedChecks({ archiveTimeoutSeconds: 0 })).toEqual([expect.objectContaining({ name: 'archive_timeout', required: false })])
+  expect(failedChecks({ archiveTimeoutSeconds: 0 })).toEqual([
+    expect.objectContaining({ name: 'archive_timeout', required: false }),
+  ])
   expect(failedChecks({ archiveTimeoutSeconds: 900 }, 900)).toEqual([])
   expect(failedChecks({ archiveTimeoutSeconds: 900 }, 300)).toEqual([
     expect.objectContaining({ name: 'archive_timeout', next: expect.stringMatching(/at most 300 s/) }),
@@ -44,13 +48,18 @@ test('compares archive_timeout with the RPO in an optional check', () => {
 test('a cluster that has archived no WAL yet fails only an optional check', () => {
   const { lastArchivedWal, lastArchivedAt, ...fresh } = healthy
   expect([lastArchivedWal, lastArchivedAt]).toHaveLength(2)
-  expect(checkArchiveHealth(fresh, { command, program: 'pgbackrest' }).find(({ name }) => name === 'archiver')).toMatchObject({
+  expect(
+    checkArchiveHealth(fresh, { command, program: 'pgbackrest' }).find(({ name }) => name === 'archiver'),
+  ).toMatchObject({
     ok: false,
     required: false,
   })
 })
 
 test('a command that only copies to a folder named wal is not mistaken for wal push', () => {
-  const checks = checkArchiveHealth({ ...healthy, archiveCommand: 'cp %p /mnt/wal/%f' }, { command, program: 'wal push' })
+  const checks = checkArchiveHealth(
+    { ...healthy, archiveCommand: 'cp %p /mnt/wal/%f' },
+    { command, program: 'wal push' },
+  )
   expect(checks.find(({ name }) => name === 'archive_command')).toMatchObject({ ok: false })
 })

@@ -40,12 +40,17 @@ const archive = Buffer.concat([
   Buffer.alloc(2 * BLOCK),
 ])
 
-it.each([1, 7, 512, 100_000])('finds the backup manifest in a tar stream that arrives in chunks of %i bytes', async (size) => {
-  const chunks = Array.from({ length: Math.ceil(archive.length / size) }, (_, index) => archive.subarray(index * size, (index + 1) * size))
-  const pieces = await Array.fromAsync(readTar(Readable.from(chunks)))
-  const found = pieces.filter((piece) => piece.kind === 'data' && piece.member.path === 'backup_manifest')
-  expect(Buffer.concat(found.map(({ bytes }) => bytes)).toString()).toBe(manifest)
-})
+it.each([1, 7, 512, 100_000])(
+  'finds the backup manifest in a tar stream that arrives in chunks of %i bytes',
+  async (size) => {
+    const chunks = Array.from({ length: Math.ceil(archive.length / size) }, (_, index) =>
+      archive.subarray(index * size, (index + 1) * size),
+    )
+    const pieces = await Array.fromAsync(readTar(Readable.from(chunks)))
+    const found = pieces.filter((piece) => piece.kind === 'data' && piece.member.path === 'backup_manifest')
+    expect(Buffer.concat(found.map(({ bytes }) => bytes)).toString()).toBe(manifest)
+  },
+)
 
 it('passes the tar stream through, and saves the backup manifest unless the stream is truncated', async () => {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-manifest-'))
@@ -56,7 +61,12 @@ it('passes the tar stream through, and saves the backup manifest unless the stre
   expect(await readdir(dir)).toEqual([])
   expect(spawnSync(process.execPath, program, { input: archive })).toMatchObject({ status: 0, stdout: archive })
   expect(await readFile(join(dir, 'manifest'), 'utf8')).toBe(manifest)
-  expect(JSON.parse(await readFile(join(dir, 'manifest.json'), 'utf8'))).toMatchObject({ files: 1, bytes: 5, timeline: 2, lsnStop: '0/20' })
+  expect(JSON.parse(await readFile(join(dir, 'manifest.json'), 'utf8'))).toMatchObject({
+    files: 1,
+    bytes: 5,
+    timeline: 2,
+    lsnStop: '0/20',
+  })
 })
 
 describe('WAL pruning', () => {
@@ -71,7 +81,12 @@ describe('WAL pruning', () => {
       consistency: { backup: { label: id, walStart: wal(from), walStop: wal(from), archive: 'shop' } },
     }) as unknown as Manifest
   /** One segment a day, the oldest first. */
-  const files = Array.from({ length: 30 }, (_, index) => ({ name: wal(index), archivedAt: ago(30 - index), storedBytes: 1, objects: [] }))
+  const files = Array.from({ length: 30 }, (_, index) => ({
+    name: wal(index),
+    archivedAt: ago(30 - index),
+    storedBytes: 1,
+    objects: [],
+  }))
   const plan = (points: Manifest[], unusable: string[] = []) =>
     planWalPruning(
       { wal: { archive: 'shop', previousArchives: [] }, pitrWindow: '7d' },
@@ -86,7 +101,10 @@ describe('WAL pruning', () => {
   })
 
   it('keeps WAL from the start of a newer backup that begins at an earlier segment after a restore', () => {
-    expect(plan([point('b', 10, 20), point('c', 3, 12)])).toMatchObject({ prunable: { length: 12 }, needed: { by: 'c' } })
+    expect(plan([point('b', 10, 20), point('c', 3, 12)])).toMatchObject({
+      prunable: { length: 12 },
+      needed: { by: 'c' },
+    })
   })
 
   it('keeps WAL for the previous backup if verification of the base backup failed', () => {

@@ -1,4 +1,7 @@
-/** Replaces an S3 server with a plain HTTP server, because SeaweedFS rejects an Expires header that is not a date, and MinIO drops it. */
+/**
+ * Replaces an S3 server with a plain HTTP server, because SeaweedFS rejects an Expires header that is not a date, and
+ * MinIO drops it.
+ */
 import { once } from 'node:events'
 import { createServer, type IncomingHttpHeaders } from 'node:http'
 import type { AddressInfo } from 'node:net'
@@ -15,7 +18,13 @@ it.each(['never', '0'])('sends Expires: %s and a file name in Latin-1 unchanged'
   })
   await once(server.listen(0, '127.0.0.1'), 'listening')
   const endpoint = `http://127.0.0.1:${(server.address() as AddressInfo).port}`
-  const client = createS3Client({ bucket: 'b', region: 'r', prefix: '', endpoint, credentials: { accessKeyId: 'a', secretAccessKey: 's' } })
+  const client = createS3Client({
+    bucket: 'b',
+    region: 'r',
+    prefix: '',
+    endpoint,
+    credentials: { accessKeyId: 'a', secretAccessKey: 's' },
+  })
   onTestFinished(() => {
     client.destroy()
     server.close()

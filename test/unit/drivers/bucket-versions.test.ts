@@ -3,7 +3,11 @@ import { expect, it } from 'vitest'
 import type { BucketClient } from '../../../src/drivers/bucket/client.ts'
 import { groupVersionsByKey, listVersions } from '../../../src/drivers/bucket/listing.ts'
 
-const version = (Key: string, VersionId: string, second: number) => ({ Key, VersionId, LastModified: new Date(second * 1000) })
+const version = (Key: string, VersionId: string, second: number) => ({
+  Key,
+  VersionId,
+  LastModified: new Date(second * 1000),
+})
 
 it('lists all versions of a key that spans two pages, newest first, including delete markers', async () => {
   const pages: Record<string, object> = {
@@ -16,12 +20,22 @@ it('lists all versions of a key that spans two pages, newest first, including de
     },
     'b/b2': { Versions: [version('b', 'b1', 1), version('c', 'c1', 1)] },
   }
-  const send = async (_action: string, _key: string, { input: { KeyMarker = '', VersionIdMarker = '' } }: ListObjectVersionsCommand) =>
-    pages[`${KeyMarker}/${VersionIdMarker}`]
-  const bucket = { name: 'copies', keyPrefix: '', config: { prefix: '' }, send, onProgress: () => {} } as unknown as BucketClient
+  const send = async (
+    _action: string,
+    _key: string,
+    { input: { KeyMarker = '', VersionIdMarker = '' } }: ListObjectVersionsCommand,
+  ) => pages[`${KeyMarker}/${VersionIdMarker}`]
+  const bucket = {
+    name: 'copies',
+    keyPrefix: '',
+    config: { prefix: '' },
+    send,
+    onProgress: () => {},
+  } as unknown as BucketClient
 
   const found: [string, string[]][] = []
-  for await (const { key, versions } of groupVersionsByKey(listVersions(bucket))) found.push([key, [...versions.keys()]])
+  for await (const { key, versions } of groupVersionsByKey(listVersions(bucket)))
+    found.push([key, [...versions.keys()]])
   expect(found).toEqual([
     ['a', ['a1']],
     ['b', ['b3', 'b2', 'b1']],

@@ -31,9 +31,17 @@ const jobOf = (skipUnrestorable = false) => ({
   options: { skipUnrestorable },
 })
 
-function compareTables(expected: DatabaseContent['tables'], actual: DatabaseContent['tables'], repairedTables: string[] = []) {
+function compareTables(
+  expected: DatabaseContent['tables'],
+  actual: DatabaseContent['tables'],
+  repairedTables: string[] = [],
+) {
   const rest = { sequences: {}, largeObjects: { count: 0, digest: '' }, schema: '' }
-  return compareContent({ ...rest, tables: expected }, { ...rest, tables: actual }, { sequences: 'equal', repairedTables })
+  return compareContent(
+    { ...rest, tables: expected },
+    { ...rest, tables: actual },
+    { sequences: 'equal', repairedTables },
+  )
 }
 
 it.each([
@@ -99,7 +107,10 @@ describe.each(NAMES)('an object named %s', (name) => {
 
 describe('the completeness of a restore', () => {
   const [routine, view] = [entryOf('FUNCTION', 'f()'), entryOf('VIEW', 'v')]
-  const losses = toLosses([reject(routine, 'permission denied for language c'), reject(view, 'function public.f() does not exist')])
+  const losses = toLosses([
+    reject(routine, 'permission denied for language c'),
+    reject(view, 'function public.f() does not exist'),
+  ])
   const recorded = { 'public.t': { rows: 2, digest: 'a' } }
 
   it.each([
@@ -135,7 +146,10 @@ describe('the completeness of a restore', () => {
 
   it('finds lost rows among more dependents than a warning names', () => {
     const dependents = [...NAMES.map((name) => entryOf('VIEW', name)), entryOf('TABLE DATA', 't')]
-    const rejected = [reject(routine, 'division by zero'), ...dependents.map((entry) => reject(entry, 'type "t" does not exist'))]
+    const rejected = [
+      reject(routine, 'division by zero'),
+      ...dependents.map((entry) => reject(entry, 'type "t" does not exist')),
+    ]
     expect(toLosses(rejected).some(hasLostRows)).toBe(true)
   })
 
@@ -152,12 +166,17 @@ describe('the completeness of a restore', () => {
   })
 
   it('uses the warning of the plan for an object that needs a superuser', () => {
-    const plan = { ...planOf(routine, view), refusals: new Map([[routine, { warning: 'left out', affected: [routine, view] }]]) }
+    const plan = {
+      ...planOf(routine, view),
+      refusals: new Map([[routine, { warning: 'left out', affected: [routine, view] }]]),
+    }
     expect(requireComplete(jobOf(), plan, losses, [])).toEqual([{ id: 'not-restored', message: 'left out' }])
   })
 
   it('fails for an unexpected loss, unless skipUnrestorable is set', () => {
-    expect(() => requireComplete(jobOf(), planOf(), losses, [])).toThrow('it is incomplete on this server: missing: function public.f()')
+    expect(() => requireComplete(jobOf(), planOf(), losses, [])).toThrow(
+      'it is incomplete on this server: missing: function public.f()',
+    )
     expect(requireComplete(jobOf(true), planOf(), losses, []).map(formatWarning)).toEqual([
       expect.stringMatching(/^missing: function public\.f\(\): permission denied for language c; /),
       'also missing, because of a missing dependency: view public.v (function public.f() does not exist)',

@@ -48,9 +48,15 @@ describe('stream order', () => {
   })
 
   it('lists every stream once, even with cycles or external origins', () => {
-    const round = [config('A', { sources: [{ name: 'B' }] }), config('B', { sources: [{ name: 'A' }, { name: 'gone' }] })]
+    const round = [
+      config('A', { sources: [{ name: 'B' }] }),
+      config('B', { sources: [{ name: 'A' }, { name: 'gone' }] }),
+    ]
     expect(names(round).sort()).toEqual(['A', 'B'])
-    expect(names([config('A', { mirror: { name: 'B', external: { api: '$JS.hub.API' } } }), config('B')])).toEqual(['A', 'B'])
+    expect(names([config('A', { mirror: { name: 'B', external: { api: '$JS.hub.API' } } }), config('B')])).toEqual([
+      'A',
+      'B',
+    ])
   })
 })
 
@@ -61,7 +67,8 @@ it('a set of sequence ranges contains exactly the added sequences, in any insert
       for (const seq of sequences) ranges.add(seq)
       const all = ranges.all()
       for (let seq = 0; seq <= 61; seq += 1) expect(isInRanges(all, seq)).toBe(sequences.includes(seq))
-      for (const [index, [from]] of all.entries()) if (index > 0) expect(from).toBeGreaterThan((all[index - 1]?.[1] ?? 0) + 1)
+      for (const [index, [from]] of all.entries())
+        if (index > 0) expect(from).toBeGreaterThan((all[index - 1]?.[1] ?? 0) + 1)
     }),
   )
 })
@@ -107,7 +114,9 @@ it('rejects a server URL that contains a password', () => {
 })
 
 describe('the resume sequence of a sourcing stream', () => {
-  const sourcing = config('S', { sources: [{ name: 'O', filter_subject: 'a.>' }, { name: 'O', filter_subject: 'b.>' }, { name: 'X' }] })
+  const sourcing = config('S', {
+    sources: [{ name: 'O', filter_subject: 'a.>' }, { name: 'O', filter_subject: 'b.>' }, { name: 'X' }],
+  })
   const positions = [
     { name: 'X', seq: 7 },
     { name: 'O', filter_subject: 'b.>', seq: 30 },

@@ -17,12 +17,22 @@ const find = (backups: Partial<StanzaBackup>[], { known, own }: { known: string[
   classifyBackups('main', { systemId: '7', backups } as StanzaInfo, new Set(known), new Set(own))
 
 it('skips a backup whose parent belongs to another source without marking it broken, and imports the others', () => {
-  const backups = [backup('theirs'), backup('on-theirs', 'theirs'), backup('ours'), backup('on-ours', 'ours'), backup('on-none', 'gone')]
+  const backups = [
+    backup('theirs'),
+    backup('on-theirs', 'theirs'),
+    backup('ours'),
+    backup('on-ours', 'ours'),
+    backup('on-none', 'gone'),
+  ]
   const found = find(backups, { known: ['theirs'], own: [] })
   expect(found.alreadyImported).toBe(1)
   expect(found.backups.map(({ origin }) => origin)).toEqual(['ours', 'on-ours'])
   expect(found.skipped).toEqual([
-    { from: 'stanza main, on-theirs', reason: expect.stringContaining('theirs, which belongs to another source'), damaged: false },
+    {
+      from: 'stanza main, on-theirs',
+      reason: expect.stringContaining('theirs, which belongs to another source'),
+      damaged: false,
+    },
     { from: 'stanza main, on-none', reason: expect.stringContaining('cannot be imported'), damaged: true },
   ])
 })

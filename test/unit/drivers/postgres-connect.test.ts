@@ -23,7 +23,10 @@ async function server(answer: Buffer | string, toStatements = ''): Promise<numbe
       .on('error', () => {})
       .once('data', () => {
         socket.write(answer)
-        socket.on('data', (said: Buffer) => said.toString('latin1').startsWith('Q') && socket.write(toStatements, 'latin1'))
+        socket.on(
+          'data',
+          (said: Buffer) => said.toString('latin1').startsWith('Q') && socket.write(toStatements, 'latin1'),
+        )
       })
   })
   await new Promise<void>((resolve) => listening.listen(0, '127.0.0.1', resolve))
@@ -49,23 +52,36 @@ test('returns the result even if the server never closes the socket', async () =
 
 test('times out if the server hangs after authentication', async () => {
   const port = await server(WELCOME)
-  const connecting = withClient(`host=127.0.0.1 port=${port} user=postgres sslmode=disable`, { timeoutMs: 200 }, async () => {})
+  const connecting = withClient(
+    `host=127.0.0.1 port=${port} user=postgres sslmode=disable`,
+    { timeoutMs: 200 },
+    async () => {},
+  )
   await expect(connecting).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE' })
 })
 
-/** Stand-in replies for PgBouncer. It rejects the startup parameter `options`, or silently drops it if configured to ignore it. */
+/**
+ * Stand-in replies for PgBouncer. It rejects the startup parameter `options`, or silently drops it if configured to
+ * ignore it.
+ */
 const POOLERS = {
-  'refuses the settings of a session': [message('E', 'SFATAL\0C08P01\0Munsupported startup parameter: options\0\0'), ''],
+  'refuses the settings of a session': [
+    message('E', 'SFATAL\0C08P01\0Munsupported startup parameter: options\0\0'),
+    '',
+  ],
   'drops the settings of a session': [WELCOME, done('SELECT 0')],
 } as const
 
-test.each(Object.entries(POOLERS))('rejects a pooler that %s if a direct connection is required', async (_, [welcome, toStatements]) => {
-  const port = await server(welcome, toStatements)
-  await expect(
-    withClient(`host=127.0.0.1 port=${port} user=postgres sslmode=disable`, { isDirect: true }, async () => {}),
-  ).rejects.toMatchObject({
-    code: 'SOURCE_UNFIT',
-    message: expect.stringContaining('PgBouncer'),
-    next: expect.stringContaining('connect directly to PostgreSQL'),
-  })
-})
+test.each(Object.entries(POOLERS))(
+  'rejects a pooler that %s if a direct connection is required',
+  async (_, [welcome, toStatements]) => {
+    const port = await server(welcome, toStatements)
+    await expect(
+      withClient(`host=127.0.0.1 port=${port} user=postgres sslmode=disable`, { isDirect: true }, async () => {}),
+    ).rejects.toMatchObject({
+      code: 'SOURCE_UNFIT',
+      message: expect.stringContaining('PgBouncer'),
+      next: expect.stringContaining('connect directly to PostgreSQL'),
+    })
+  },
+)

@@ -6,7 +6,10 @@ import { programEnvironment } from '../../../src/postgres/connection/session-set
 afterEach(() => void vi.unstubAllEnvs())
 
 it.each([
-  ['postgres://ana:p%40ss#?@db:6432/shop', { user: 'ana', password: 'p@ss#?', host: 'db', port: '6432', dbname: 'shop' }],
+  [
+    'postgres://ana:p%40ss#?@db:6432/shop',
+    { user: 'ana', password: 'p@ss#?', host: 'db', port: '6432', dbname: 'shop' },
+  ],
   ['postgresql://ana@/shop?host=/run/postgresql', { user: 'ana', host: '/run/postgresql', dbname: 'shop' }],
   ['postgres://[::1]:5433/?password=a+b&ssl=true', { host: '::1', port: '5433', password: 'a+b', sslmode: 'require' }],
   ['postgres://a:1,[::1],c:3/shop', { host: 'a,::1,c', port: '1,,3', dbname: 'shop' }],
@@ -34,7 +37,11 @@ it.each([
   ['sslrootcert=system sslmode=require', 'sslmode=verify-full'],
   ['sslnegotiation=direct', 'sslmode=require'],
 ])('refuses %s without quoting a value', (connection, advice) => {
-  const error = { code: 'CONFIG_INVALID', message: expect.not.stringContaining('hunter2'), next: expect.stringContaining(advice) }
+  const error = {
+    code: 'CONFIG_INVALID',
+    message: expect.not.stringContaining('hunter2'),
+    next: expect.stringContaining(advice),
+  }
   expect(() => pgEnvironment(connection)).toThrow(expect.objectContaining(error))
 })
 

@@ -40,9 +40,17 @@ describe('PostgreSQL programs', () => {
     { folder: '17', version: '17.12', server: true },
   ]
   it.each([
-    ['a dump of 15 takes the newest minor release of 15', { version: '15.19 (Debian 15.19-0+deb12u1)', newer: true }, '15 updated'],
+    [
+      'a dump of 15 takes the newest minor release of 15',
+      { version: '15.19 (Debian 15.19-0+deb12u1)', newer: true },
+      '15 updated',
+    ],
     ['a dump of 16 needs no server programs', { version: '16.9', newer: true }, '16'],
-    ['a copy of a dump of 16 starts on 17 where 16 has no server programs', { version: '16.9', newer: true, server: true }, '17'],
+    [
+      'a copy of a dump of 16 starts on 17 where 16 has no server programs',
+      { version: '16.9', newer: true, server: true },
+      '17',
+    ],
     ['a dump of 14 takes the nearest newer version', { version: '14.23', newer: true }, '15 updated'],
     ['the files of a cluster need their own major version', { version: '14', server: true }, undefined],
     ['a dump of 18 cannot be taken by older programs', { version: '18.6', newer: true }, undefined],

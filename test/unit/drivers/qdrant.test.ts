@@ -1,16 +1,33 @@
 import { describe, expect, it } from 'vitest'
 import { createUnorderedDigest } from '../../../src/util/filesystem/digest.ts'
-import { canonicalJson, isNear, isSamePayload, normalizePoint, parseJson } from '../../../src/drivers/qdrant/sample-points.ts'
+import {
+  canonicalJson,
+  isNear,
+  isSamePayload,
+  normalizePoint,
+  parseJson,
+} from '../../../src/drivers/qdrant/sample-points.ts'
 import { openReader } from '../../../src/drivers/qdrant/read-points.ts'
 import { selectCollections } from '../../../src/drivers/qdrant/collections.ts'
 import type { QdrantServer } from '../../../src/drivers/qdrant/client.ts'
-import { requireCompatibleVersion, requireSameOrNewerVersion } from '../../../src/drivers/qdrant/version-compatibility.ts'
+import {
+  requireCompatibleVersion,
+  requireSameOrNewerVersion,
+} from '../../../src/drivers/qdrant/version-compatibility.ts'
 import type { Manifest } from '../../../src/core/records/schemas.ts'
 
 describe('canonical JSON of a Qdrant point', () => {
   it('does not depend on the order of keys, vector names or sparse vector entries', () => {
-    const one = { id: 1, payload: { b: 1, a: [{ d: 1, c: 2 }] }, vector: { y: [1, 2], x: { indices: [9, 3], values: [0.9, 0.3] } } }
-    const other = { vector: { x: { values: [0.3, 0.9], indices: [3, 9] }, y: [1, 2] }, payload: { a: [{ c: 2, d: 1 }], b: 1 }, id: 1 }
+    const one = {
+      id: 1,
+      payload: { b: 1, a: [{ d: 1, c: 2 }] },
+      vector: { y: [1, 2], x: { indices: [9, 3], values: [0.9, 0.3] } },
+    }
+    const other = {
+      vector: { x: { values: [0.3, 0.9], indices: [3, 9] }, y: [1, 2] },
+      payload: { a: [{ c: 2, d: 1 }], b: 1 },
+      id: 1,
+    }
     expect(canonicalJson(normalizePoint(one))).toBe(canonicalJson(normalizePoint(other)))
     expect(canonicalJson(normalizePoint({ ...one, vector: { y: [2, 1] } }))).not.toBe(
       canonicalJson(normalizePoint({ ...one, vector: { y: [1, 2] } })),
@@ -94,12 +111,15 @@ it('scrolls in smaller batches for large points, and up to batchSize for small p
 it('includes and excludes collections by name or alias, and never selects a scratch collection', () => {
   const names = ['docs_v1', 'docs_v2', 'tmp_1', 'holdfast_scratch_x']
   const aliases = [{ alias_name: 'docs', collection_name: 'docs_v2' }]
-  const chosen = (include: string[], exclude: string[] = []) => selectCollections({ collections: { include, exclude } }, names, aliases)
+  const chosen = (include: string[], exclude: string[] = []) =>
+    selectCollections({ collections: { include, exclude } }, names, aliases)
   expect(chosen(['*'])).toEqual(['docs_v1', 'docs_v2', 'tmp_1'])
   expect(chosen(['docs'])).toEqual(['docs_v2'])
   expect(chosen(['*'], ['tmp_*', 'docs'])).toEqual(['docs_v1'])
   expect(chosen(['docs_v?'])).toEqual([])
-  expect(selectCollections({ collections: { include: ['*'], exclude: [] } }, ['holdfast_manual'], [])).toEqual(['holdfast_manual'])
+  expect(selectCollections({ collections: { include: ['*'], exclude: [] } }, ['holdfast_manual'], [])).toEqual([
+    'holdfast_manual',
+  ])
 })
 
 it.each([
@@ -109,15 +129,18 @@ it.each([
   ['1.19.0', '1.20.0', true, false],
   ['1.19.3', '1.18.9', false, false],
   ['1.19.0', '2.0.0', true, false],
-])('a snapshot of version %s on version %s: restore allowed %s, restore in place allowed %s', (had, has, tried, promised) => {
-  const manifest = { id: 'p', versions: { qdrant: had } } as unknown as Manifest
-  const takes = (require: typeof requireSameOrNewerVersion) => {
-    try {
-      require(manifest, has, 'http://q', [])
-      return true
-    } catch {
-      return false
+])(
+  'a snapshot of version %s on version %s: restore allowed %s, restore in place allowed %s',
+  (had, has, tried, promised) => {
+    const manifest = { id: 'p', versions: { qdrant: had } } as unknown as Manifest
+    const takes = (require: typeof requireSameOrNewerVersion) => {
+      try {
+        require(manifest, has, 'http://q', [])
+        return true
+      } catch {
+        return false
+      }
     }
-  }
-  expect([takes(requireSameOrNewerVersion), takes(requireCompatibleVersion)]).toEqual([tried, promised])
-})
+    expect([takes(requireSameOrNewerVersion), takes(requireCompatibleVersion)]).toEqual([tried, promised])
+  },
+)

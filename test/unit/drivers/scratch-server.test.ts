@@ -17,7 +17,10 @@ beforeEach(async () => {
 /** A server that runs `script`, records its start and leaves its working directory. */
 const buildServer = (script: string): ScratchServer => ({
   engine: 'test',
-  prepare: async () => ({ program: 'sh', args: ['-c', `${script}; cd /; echo started >> "$HOME/starts"; exec sleep 600`] }),
+  prepare: async () => ({
+    program: 'sh',
+    args: ['-c', `${script}; cd /; echo started >> "$HOME/starts"; exec sleep 600`],
+  }),
   probe: async () => (await readStarts().catch(() => '')) !== '' || undefined,
 })
 const readStarts = () => readFile(join(serverDir(dir), 'starts'), 'utf8')
@@ -32,6 +35,8 @@ it('starts once, and later stops, a server that leaves its scratch directory', a
 })
 
 it('removes the directory of a server that deletes the marker file and locks a folder', async () => {
-  await withServerDir(dir, () => ensureServer({ dir }, buildServer('rm -f ../.holdfast-scratch; mkdir -p a/b; chmod 0 a')))
+  await withServerDir(dir, () =>
+    ensureServer({ dir }, buildServer('rm -f ../.holdfast-scratch; mkdir -p a/b; chmod 0 a')),
+  )
   expect(existsSync(dir)).toBe(false)
 })

@@ -10,7 +10,13 @@ const read = (lines: string[], size = 7) => summarizeScript(pieces(`${lines.join
 
 describe('the summary of a pg_dump script', () => {
   it.each([1, 3, 64, 100_000])('is the same for chunks of %i bytes', async (size) => {
-    const lines = ['--', '-- PostgreSQL database dump', '--', 'CREATE TABLE public.ö (x int);', '-- PostgreSQL database dump complete']
+    const lines = [
+      '--',
+      '-- PostgreSQL database dump',
+      '--',
+      'CREATE TABLE public.ö (x int);',
+      '-- PostgreSQL database dump complete',
+    ]
     expect(await read(lines, size)).toMatchObject({
       begins: true,
       complete: true,
@@ -35,7 +41,17 @@ describe('the summary of a pg_dump script', () => {
       '\\.',
       'ALTER TABLE public.lines OWNER TO last;',
     ])
-    expect(found.roles).toEqual(['Odd "Role"', 'clerk', 'first', 'former', 'last', 'maker', 'reader', 'second', 'taker'])
+    expect(found.roles).toEqual([
+      'Odd "Role"',
+      'clerk',
+      'first',
+      'former',
+      'last',
+      'maker',
+      'reader',
+      'second',
+      'taker',
+    ])
   })
 
   it('reports psql commands that connect or run a program, but not restrict and unrestrict', async () => {
@@ -55,7 +71,11 @@ describe('the summary of a pg_dump script', () => {
   })
 
   it('lists the schemas that tables need but the script does not create', async () => {
-    expect((await read(['CREATE TABLE sales.orders (x int);', 'CREATE TABLE public.y (x int);'])).missingSchemas).toEqual(['sales'])
-    expect((await read(['CREATE SCHEMA sales;', 'CREATE UNLOGGED TABLE sales.orders (x int);'])).missingSchemas).toEqual([])
+    expect(
+      (await read(['CREATE TABLE sales.orders (x int);', 'CREATE TABLE public.y (x int);'])).missingSchemas,
+    ).toEqual(['sales'])
+    expect(
+      (await read(['CREATE SCHEMA sales;', 'CREATE UNLOGGED TABLE sales.orders (x int);'])).missingSchemas,
+    ).toEqual([])
   })
 })

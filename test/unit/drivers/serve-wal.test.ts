@@ -22,6 +22,8 @@ it('asks the archive only for WAL segments and timeline histories', async () => 
     },
   }
   const areAnswered = async () => !(await readdir(folder)).some((name) => name.endsWith('.asked'))
-  await serveWal(archive, workDir, new AbortController().signal, () => until(areAnswered, { timeoutMs: 30_000, label: 'the answers' }))
+  await serveWal(archive, workDir, new AbortController().signal, () =>
+    until(areAnswered, { timeoutMs: 30_000, label: 'the answers' }),
+  )
   expect(asked.sort()).toEqual(valid)
 })

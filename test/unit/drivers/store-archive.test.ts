@@ -1,4 +1,7 @@
-/** Tests how a pg_dump archive is cut and reassembled. The archives are synthetic, so that input chunks can end at any byte. */
+/**
+ * Tests how a pg_dump archive is cut and reassembled. The archives are synthetic, so that input chunks can end at any
+ * byte.
+ */
 import { buffer } from 'node:stream/consumers'
 import { hash } from 'node:crypto'
 import fc from 'fast-check'
@@ -19,14 +22,19 @@ const HEADER = Buffer.concat([Buffer.from('PGDMP\x01\x0e\x00\x04\x08\x01'), Buff
 const END = '\\.\n\n\n'
 
 const encodeTable = (id: number, pieces: string[]) =>
-  Buffer.concat([Buffer.of(1), number(id), ...[...pieces, ''].flatMap((piece) => [number(piece.length), Buffer.from(piece)])])
+  Buffer.concat([
+    Buffer.of(1),
+    number(id),
+    ...[...pieces, ''].flatMap((piece) => [number(piece.length), Buffer.from(piece)]),
+  ])
 const encodeArchive = (tables: string[][], firstId = 1) =>
   Buffer.concat([HEADER, ...tables.map((rows, index) => encodeTable(firstId + index, [...rows, END]))])
 /** Holdfast reassembles a table of up to 1 MiB as one piece. */
 const reassembled = (tables: string[][]) =>
   Buffer.concat([HEADER, ...tables.map((rows, index) => encodeTable(1 + index, [rows.join('') + END]))])
 
-const makeRows = (count: number, seed = '') => Array.from({ length: count }, (_, n) => `${n}\t${hash('sha256', `${seed} ${n}`)}\n`)
+const makeRows = (count: number, seed = '') =>
+  Array.from({ length: count }, (_, n) => `${n}\t${hash('sha256', `${seed} ${n}`)}\n`)
 
 function* readInChunks(bytes: Buffer, size: number): Generator<Buffer> {
   const shared = Buffer.alloc(size)
@@ -36,7 +44,8 @@ function* readInChunks(bytes: Buffer, size: number): Generator<Buffer> {
 const store = createMemoryStore()
 const source = createArtifactSource({ store })
 let backups = 0
-const openSink = (deltas?: Deltas) => createArtifactSink({ store, prefix: `${++backups}/`, attempt: 1, recipients: [], deltas })
+const openSink = (deltas?: Deltas) =>
+  createArtifactSink({ store, prefix: `${++backups}/`, attempt: 1, recipients: [], deltas })
 
 async function storeBytes(bytes: Buffer, options: Partial<StoreArchiveOptions> = {}, inputBytes = 65_536) {
   const archive = await openArchive(readInChunks(bytes, inputBytes))
@@ -45,10 +54,15 @@ async function storeBytes(bytes: Buffer, options: Partial<StoreArchiveOptions> =
 
 async function readBack(artifacts: Artifact[]): Promise<string> {
   const split = findSplitArchive({ artifacts })
-  return (await buffer(split ? streamArchive(split, source) : await source.read(artifacts[0] as Artifact))).toString('latin1')
+  return (await buffer(split ? streamArchive(split, source) : await source.read(artifacts[0] as Artifact))).toString(
+    'latin1',
+  )
 }
 
-/** Stores a full backup and a delta, checks the delta's content, and returns its data's size as a fraction of the full backup's. */
+/**
+ * Stores a full backup and a delta, checks the delta's content, and returns its data's size as a fraction of the full
+ * backup's.
+ */
 async function measureDelta(before: string[][], after: string[][]): Promise<number> {
   const sink = openSink(await openDeltas(store))
   const artifacts = await storeBytes(encodeArchive(before, 7), { sink })
@@ -64,14 +78,18 @@ it('reassembles the same rows for any table sizes, row sizes and input chunks', 
   const tables = fc.array(fc.array(row, { maxLength: 6 }), { maxLength: 4 })
   await fc.assert(
     fc.asyncProperty(tables, fc.constantFrom(101, 4096, 65_536), async (rows, inputBytes) => {
-      expect((await readBack(await storeBytes(encodeArchive(rows), {}, inputBytes))) === reassembled(rows).toString('latin1')).toBe(true)
+      expect(
+        (await readBack(await storeBytes(encodeArchive(rows), {}, inputBytes))) ===
+          reassembled(rows).toString('latin1'),
+      ).toBe(true)
     }),
     { numRuns: 20, examples: [[[['a\n', '\n', 'abcdefgh\n'], [], ['b\n']], 1]] },
   )
 })
 
 it('stores a small archive as one object, and gives a large table its own object', async () => {
-  const sizes = async (tables: string[][]) => (await storeBytes(encodeArchive(tables))).map(({ part, plainBytes }) => [part, plainBytes])
+  const sizes = async (tables: string[][]) =>
+    (await storeBytes(encodeArchive(tables))).map(({ part, plainBytes }) => [part, plainBytes])
   expect(await sizes([['a\n']])).toEqual([['database', expect.any(Number)]])
   expect(await sizes([['a\n'], ['b\n'], Array(30_000).fill('c\n'), ['d\n']])).toEqual([
     ['database/contents', HEADER.length],
@@ -95,7 +113,10 @@ it('joins the archives of several pg_dump processes under the IDs of the first',
   const sink = openSink()
   const tables = [makeRows(3), makeRows(1000), makeRows(2)]
   const first = await storeBytes(encodeArchive(tables.slice(0, 1)), { sink, stream: { number: 0 } })
-  const second = await storeBytes(encodeArchive(tables.slice(1), 50), { sink, stream: { number: 1, mapId: (id) => id - 48 } })
+  const second = await storeBytes(encodeArchive(tables.slice(1), 50), {
+    sink,
+    stream: { number: 1, mapId: (id) => id - 48 },
+  })
   expect(await readBack([...first, ...second])).toBe(reassembled(tables).toString('latin1'))
 })
 
@@ -103,17 +124,26 @@ it('fails if the archive ends within a table', async () => {
   await expect(storeBytes(encodeArchive([makeRows(1000)]).subarray(0, -3))).rejects.toThrow('it is truncated')
 })
 
-it.each([7, 1000, 131_072])('finds the same rows and chunks if pg_dump writes pieces of %i bytes, like version 19', async (size) => {
-  const rows = [...makeRows(700), `${'long '.repeat(9000)}\n`, '\n', ...makeRows(700, 'more')]
-  const text = rows.join('') + END
-  const pieces = Array.from({ length: Math.ceil(text.length / size) }, (_, at) => text.slice(at * size, (at + 1) * size))
-  const sink = openSink(await openDeltas(store))
-  const artifacts = await storeBytes(encodeArchive([rows]), { sink })
-  const deltas = await openDeltas(store, { artifacts, chunkIndex: await sink.storeChunkIndex(artifacts) })
+it.each([7, 1000, 131_072])(
+  'finds the same rows and chunks if pg_dump writes pieces of %i bytes, like version 19',
+  async (size) => {
+    const rows = [...makeRows(700), `${'long '.repeat(9000)}\n`, '\n', ...makeRows(700, 'more')]
+    const text = rows.join('') + END
+    const pieces = Array.from({ length: Math.ceil(text.length / size) }, (_, at) =>
+      text.slice(at * size, (at + 1) * size),
+    )
+    const sink = openSink(await openDeltas(store))
+    const artifacts = await storeBytes(encodeArchive([rows]), { sink })
+    const deltas = await openDeltas(store, { artifacts, chunkIndex: await sink.storeChunkIndex(artifacts) })
 
-  const lengths: number[] = []
-  const recorder = { begin() {}, endRow: (bytes: number) => void lengths.push(bytes), async drain() {} }
-  const delta = await storeBytes(Buffer.concat([HEADER, encodeTable(1, pieces)]), { sink: openSink(deltas), recorder }, 4099)
-  expect(lengths).toEqual(rows.map(({ length }) => length))
-  expect(delta.map(({ key }) => key)).toEqual(artifacts.map(({ key }) => key))
-})
+    const lengths: number[] = []
+    const recorder = { begin() {}, endRow: (bytes: number) => void lengths.push(bytes), async drain() {} }
+    const delta = await storeBytes(
+      Buffer.concat([HEADER, encodeTable(1, pieces)]),
+      { sink: openSink(deltas), recorder },
+      4099,
+    )
+    expect(lengths).toEqual(rows.map(({ length }) => length))
+    expect(delta.map(({ key }) => key)).toEqual(artifacts.map(({ key }) => key))
+  },
+)

@@ -56,7 +56,9 @@ describe('mapOrdered', () => {
       running -= 1
       return item
     }
-    expect(await all(mapOrdered(from([1, 9, 1, 1]), { concurrency: 4, weight: (item) => item, maxWeight: 5 }, heavy))).toEqual([1, 9, 1, 1])
+    expect(
+      await all(mapOrdered(from([1, 9, 1, 1]), { concurrency: 4, weight: (item) => item, maxWeight: 5 }, heavy)),
+    ).toEqual([1, 9, 1, 1])
     expect(seen[1]).toBe(1)
   })
 
@@ -67,7 +69,8 @@ describe('mapOrdered', () => {
     }
     const seen: number[] = []
     const failed = async () => {
-      for await (const item of mapOrdered(from([1, 2, 3]), { concurrency: 3, weight: () => 0, maxWeight: 1 }, failing)) seen.push(item)
+      for await (const item of mapOrdered(from([1, 2, 3]), { concurrency: 3, weight: () => 0, maxWeight: 1 }, failing))
+        seen.push(item)
     }
     await expect(failed()).rejects.toThrow('two')
     expect(seen).toEqual([1])
@@ -95,7 +98,10 @@ describe('a bundle', () => {
   afterAll(() => rm(dir, { recursive: true, force: true }))
   const write = async (messages: Buffer[]) => {
     const file = join(dir, 'bundle')
-    await writeFile(file, Buffer.concat(messages.flatMap((one) => [Buffer.from(Writer.create().uint32(one.length).finish()), one])))
+    await writeFile(
+      file,
+      Buffer.concat(messages.flatMap((one) => [Buffer.from(Writer.create().uint32(one.length).finish()), one])),
+    )
     return file
   }
 
@@ -119,7 +125,9 @@ describe('a bundle', () => {
 describe('a workflow history', () => {
   const { EVENT_TYPE_WORKFLOW_EXECUTION_STARTED: started, EVENT_TYPE_TIMER_STARTED: timer } = EventType
   const problemOf = (...events: [id: number, type: number][]) =>
-    inspectHistory(History.encode({ events: events.map(([id, eventType]) => ({ eventId: id as never, eventType })) }).finish()).problem
+    inspectHistory(
+      History.encode({ events: events.map(([id, eventType]) => ({ eventId: id as never, eventType })) }).finish(),
+    ).problem
 
   it('is valid only if it begins with the start event and has no missing events', () => {
     expect(problemOf([1, started], [2, timer], [3, timer])).toBeUndefined()

@@ -1,4 +1,7 @@
-/** Tests rewriting of WAL records that create a tablespace, across page and segment boundaries. Tests in test/drivers replay real WAL. */
+/**
+ * Tests rewriting of WAL records that create a tablespace, across page and segment boundaries. Tests in test/drivers
+ * replay real WAL.
+ */
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { findCreations, removeLocation } from '../../../src/drivers/postgres-physical/wal-guard.mjs'
@@ -32,7 +35,8 @@ function recordOf(manager: number, data: Buffer): Buffer {
   record.writeUInt32LE(checksumOf(record), 20)
   return record
 }
-const creation = (location: string) => recordOf(TABLESPACE, Buffer.concat([Buffer.from([1, 64, 0, 0]), Buffer.from(`${location}\0`)]))
+const creation = (location: string) =>
+  recordOf(TABLESPACE, Buffer.concat([Buffer.from([1, 64, 0, 0]), Buffer.from(`${location}\0`)]))
 
 /** Lays out the records consecutively in WAL pages and segments. */
 function segmentsOf(records: readonly Buffer[]): Buffer[] {
@@ -64,7 +68,9 @@ function segmentsOf(records: readonly Buffer[]): Buffer[] {
 
 /** Reads the records back from the segments, as replay does. */
 function recordsIn(segments: readonly Buffer[]): Buffer[] {
-  const pages = segments.flatMap((wal) => Array.from({ length: SEGMENT / PAGE }, (_, page) => wal.subarray(page * PAGE, (page + 1) * PAGE)))
+  const pages = segments.flatMap((wal) =>
+    Array.from({ length: SEGMENT / PAGE }, (_, page) => wal.subarray(page * PAGE, (page + 1) * PAGE)),
+  )
   const bytes = Buffer.concat(pages.map((page, index) => page.subarray(index % (SEGMENT / PAGE) === 0 ? 40 : 24)))
   const records: Buffer[] = []
   for (let at = 0; at + 4 <= bytes.length; ) {

@@ -35,7 +35,8 @@ failoverGroups:
 `,
     'holdfast.yaml',
   )
-const activities = (config: Config) => createFailoverActivities({ config } as Parameters<typeof createFailoverActivities>[0])
+const activities = (config: Config) =>
+  createFailoverActivities({ config } as Parameters<typeof createFailoverActivities>[0])
 
 describe('fencing by command', () => {
   const commands = (name: string, release = '') =>
@@ -43,7 +44,10 @@ describe('fencing by command', () => {
 
   it('runs only the command of the fenced site', async () => {
     const { fenceByCommand } = activities(configOf({ fence: commands('east') + commands('west') }))
-    expect(await inActivity(() => fenceByCommand({ group: 'shop', site: 'west' }))).toMatchObject({ verified: true, method: 'command' })
+    expect(await inActivity(() => fenceByCommand({ group: 'shop', site: 'west' }))).toMatchObject({
+      verified: true,
+      method: 'command',
+    })
     expect(await readFile(join(dir, 'west'), 'utf8')).toBe('')
     await expect(readFile(join(dir, 'east'))).rejects.toThrow('ENOENT')
   })
@@ -69,7 +73,9 @@ describe('fencing by command', () => {
   })
 
   it('rejects a site that is not in the failover group', () => {
-    expect(() => configOf({ fence: commands('north') })).toThrow(/fence\[1\]\.site: there is no site "north"; choose from east, west/)
+    expect(() => configOf({ fence: commands('north') })).toThrow(
+      /fence\[1\]\.site: there is no site "north"; choose from east, west/,
+    )
   })
 })
 
@@ -126,7 +132,8 @@ describe('the failover plan', () => {
   it('reports an unreachable DNS server for a failover, but not for a standby rebuild', async () => {
     const { planSwitch } = activities(
       configOf({
-        traffic: '{ type: rfc2136, server: 127.0.0.9:1, zone: example.com, record: db.example.com, key: { name: k, secret: QQ== } }',
+        traffic:
+          '{ type: rfc2136, server: 127.0.0.9:1, zone: example.com, record: db.example.com, key: { name: k, secret: QQ== } }',
       }),
     )
     const primary = facts({ running: true, role: 'primary' })

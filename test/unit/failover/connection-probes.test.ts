@@ -6,8 +6,8 @@ import type { Site } from '../../../src/failover/site.ts'
 import { probePort, openConnectionProbes } from '../../../src/failover/fence/connection-probes.ts'
 
 /**
- * Stand-in for a PostgreSQL server. It sends HELLO on connect and ANSWER on a request, if they are set. It exits after the number of
- * milliseconds written to its stdin.
+ * Stand-in for a PostgreSQL server. It sends HELLO on connect and ANSWER on a request, if they are set. It exits after
+ * the number of milliseconds written to its stdin.
  */
 const SILENT = `
   const { HELLO, ANSWER } = process.env
@@ -21,7 +21,10 @@ const SILENT = `
 const stall = (ms: number) => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms)
 
 async function silentServer(says: { HELLO?: string; ANSWER?: string } = {}) {
-  const child = spawn(process.execPath, ['-e', SILENT], { stdio: ['pipe', 'pipe', 'inherit'], env: { ...process.env, ...says } })
+  const child = spawn(process.execPath, ['-e', SILENT], {
+    stdio: ['pipe', 'pipe', 'inherit'],
+    env: { ...process.env, ...says },
+  })
   onTestFinished(() => void child.kill('SIGKILL'))
   const [port] = (await once(child.stdout, 'data')) as [Buffer]
   const site = {

@@ -9,7 +9,15 @@ import type { SiteFacts } from '../../../src/contract/failover.ts'
 import { decideFailover } from '../../../src/failover/direction-and-preconditions.ts'
 import { mergeNodeFacts } from '../../../workflows/failover-steps/patroni-nodes.ts'
 
-const STOPPED: SiteFacts = { reachable: true, running: false, role: 'down', isFenced: false, epoch: 0, walReadable: true, timeline: 1 }
+const STOPPED: SiteFacts = {
+  reachable: true,
+  running: false,
+  role: 'down',
+  isFenced: false,
+  epoch: 0,
+  walReadable: true,
+  timeline: 1,
+}
 const REPLICA: SiteFacts = { ...STOPPED, running: true, isReplica: true }
 const PRIMARY: SiteFacts = { ...STOPPED, running: true, role: 'primary' }
 const STANDBY: SiteFacts = { ...PRIMARY, role: 'standby' }
@@ -36,9 +44,15 @@ test('a run gets a higher epoch than any node has seen', () => {
 
 test('a planned switch needs every node of the old site, but only the leader of the new one', () => {
   const check = (east: SiteFacts, west: SiteFacts) =>
-    decideFailover({ group: 'shop', mode: 'planned', home: 'east', facts: { east, west } }).checks.filter(({ ok }) => !ok)
-  expect(check(merge(PRIMARY, SILENT), merge(STANDBY, REPLICA))).toMatchObject([{ name: 'Patroni of east', blocking: true }])
-  expect(check(merge(PRIMARY, REPLICA), merge(STANDBY, SILENT))).toMatchObject([{ name: 'Patroni of west', blocking: false }])
+    decideFailover({ group: 'shop', mode: 'planned', home: 'east', facts: { east, west } }).checks.filter(
+      ({ ok }) => !ok,
+    )
+  expect(check(merge(PRIMARY, SILENT), merge(STANDBY, REPLICA))).toMatchObject([
+    { name: 'Patroni of east', blocking: true },
+  ])
+  expect(check(merge(PRIMARY, REPLICA), merge(STANDBY, SILENT))).toMatchObject([
+    { name: 'Patroni of west', blocking: false },
+  ])
 })
 
 const EXAMPLE = readFileSync(new URL('../../../examples/resonant-genesis/holdfast.yaml', import.meta.url), 'utf8')
@@ -64,7 +78,11 @@ test.each([
   ['sources.database', { host: undefined, nodes: [NODE] }, 'under the sites of the failover group'],
   ['sources.database', { patroni: {} }, 'list the members'],
   ['failoverGroups.region.sites.us-east-1', { nodes: [NODE, NODE] }, 'a host of its own'],
-  ['failoverGroups.region.sites.us-east-1', { nodes: [NODE, { ...NODE, host: 'b', port: 5433 }] }, 'different ports (5432, 5433)'],
+  [
+    'failoverGroups.region.sites.us-east-1',
+    { nodes: [NODE, { ...NODE, host: 'b', port: 5433 }] },
+    'different ports (5432, 5433)',
+  ],
   ['failoverGroups.region.sites.us-east-1', { patroni: undefined }, 'needs patroni'],
   ['failoverGroups.region.sites.us-east-1', { host: 'other' }, 'each entry of nodes names its host'],
   ['drills', { clone: { scope: 'rehearsal', group: 'region' } }, 'cannot clone a Patroni cluster'],

@@ -5,7 +5,8 @@ import { parseConfig } from '../../../src/config/load.ts'
 import { formatPsql, formatSecret, formatTemplate } from '../../../src/failover/runbook/shell.ts'
 import { inActivity } from '../../support/activity.ts'
 
-const site = '{ host: db, address: 127.0.0.9, dataDir: /nowhere, supervisor: { start: [x], stop: [x], mask: [x], unmask: [x] } }'
+const site =
+  '{ host: db, address: 127.0.0.9, dataDir: /nowhere, supervisor: { start: [x], stop: [x], mask: [x], unmask: [x] } }'
 const parseSteps = (steps: string) =>
   parseConfig(
     `repositories: {}
@@ -31,7 +32,10 @@ test.each([
   ['before: [{ type: http, name: a, url: x, to: north }]', /there is no site "north"/],
   [`before: [${manual('a')}], after: [${manual('a')}]`, /another step is named "a"/],
   [`before: [{ type: parallel, steps: [${manual('a')}, ${manual('b')}] }]`, /one person at a time/],
-  ['after: [{ type: pgbouncer, name: a, connection: x, database: d }]', /move this step to "before".*set clientConnection/s],
+  [
+    'after: [{ type: pgbouncer, name: a, connection: x, database: d }]',
+    /move this step to "before".*set clientConnection/s,
+  ],
   ['after: [{ type: redis, name: a, addresses: { east: "a:1" } }]', /add the address for west/],
 ])('rejects %s', (steps, message) => {
   expect(() => parseSteps(steps)).toThrow(message)
@@ -46,7 +50,11 @@ test.each([
     const { checkPlanStep } = createPlanStepActivities({ config: parseSteps(`after: [{ name: a, ${step} }]`) })
     for (const mode of ['planned', 'unplanned'] as const) {
       const check = await inActivity(() => checkPlanStep({ group: 'shop', name: 'a', from: 'east', to: 'west', mode }))
-      expect(check).toEqual({ ok: false, blocking: blocksBoth || mode === 'planned', detail: expect.stringContaining(text) })
+      expect(check).toEqual({
+        ok: false,
+        blocking: blocksBoth || mode === 'planned',
+        detail: expect.stringContaining(text),
+      })
     }
   },
 )
@@ -56,7 +64,8 @@ test('a runbook reads references in the shell, and replaces literal credentials 
   expect(formatTemplate(`https://u:\${env:PW}@api/$x?key=\${file:/run/a b}`, 'url')).toBe(
     `"https://u:\${PW:?}@api/\\$x?key=$(cat '/run/a b')"`,
   )
-  for (const url of ['https://u:hunter2@api/', `https://\${env:HOST}/?key=hunter2`]) expect(formatTemplate(url, 'url')).toBe(`"\${URL:?}"`)
+  for (const url of ['https://u:hunter2@api/', `https://\${env:HOST}/?key=hunter2`])
+    expect(formatTemplate(url, 'url')).toBe(`"\${URL:?}"`)
   expect(formatPsql("host=a password='hunter 2' user=u", 'pool', 'x')).toBe(
     `PGPASSWORD="\${POOL_PASSWORD:?}" psql -XAtq "host=a user=u" -c x`,
   )

@@ -1,4 +1,7 @@
-/** Tests how `synchronous_standby_names` is interpreted, which readiness checks follow from it, and when a crash provably lost nothing. */
+/**
+ * Tests how `synchronous_standby_names` is interpreted, which readiness checks follow from it, and when a crash
+ * provably lost nothing.
+ */
 import { describe, expect, it } from 'vitest'
 import type { SiteFacts, SynchronousState } from '../../../src/contract/failover.ts'
 import { checkSynchronous, assessCommitLoss } from '../../../src/failover/synchronous/assess.ts'
@@ -73,16 +76,23 @@ describe('the proof that a crash lost no commit', () => {
   }
   const prove = ({ recorded, standby, west, east, minutes = 31 }: Situation) => {
     const evidence = { at: AT, standbyStartedAt: '100', primary: { ...PRIMARY, ...recorded } }
-    const facts = { east: { ...FACTS, ...east }, west: { ...FACTS, synchronous: { ...STANDBY, ...standby }, evidence, ...west } }
+    const facts = {
+      east: { ...FACTS, ...east },
+      west: { ...FACTS, synchronous: { ...STANDBY, ...standby }, evidence, ...west },
+    }
     return assessCommitLoss({ ...SITES, mode: 'unplanned', facts }, Date.parse(AT) + minutes * 60_000)
   }
 
-  it.each<Situation>([{}, { recorded: { names: 'West' } }, { recorded: { names: 'ANY 2 (west, north)', standbys: [WEST, NORTH] } }])(
-    'holds in the situation %j, and states its assumptions',
-    (situation) => {
-      expect(prove(situation)).toEqual({ isConfirmed: true, text: expect.stringContaining('no session lowered synchronous_commit') })
-    },
-  )
+  it.each<Situation>([
+    {},
+    { recorded: { names: 'West' } },
+    { recorded: { names: 'ANY 2 (west, north)', standbys: [WEST, NORTH] } },
+  ])('holds in the situation %j, and states its assumptions', (situation) => {
+    expect(prove(situation)).toEqual({
+      isConfirmed: true,
+      text: expect.stringContaining('no session lowered synchronous_commit'),
+    })
+  })
 
   it.each<[Situation, string]>([
     [{ west: { evidence: undefined } }, 'no readiness check'],

@@ -1,12 +1,17 @@
 /** Tests the WAL parsers against recorded output of pg_waldump 15. */
 import { expect, test } from 'vitest'
 import { formatLsn, parseLsn } from '../../../src/core/wal/lsns.ts'
-import { findBranchLsn, historyFileName, segmentNameAt, xidPrecedes } from '../../../src/postgres/replication/wal-files.ts'
+import {
+  findBranchLsn,
+  historyFileName,
+  segmentNameAt,
+  xidPrecedes,
+} from '../../../src/postgres/replication/wal-files.ts'
 import { createTally, parseChange, parseRecord } from '../../../src/failover/lost-writes/wal-scan.ts'
 
 /**
- * Recorded output: a commit before the fork, a commit with one committed and one aborted subtransaction, an update, a delete, a prepared
- * transaction, a rollback, and a row moved between partitions.
+ * Recorded output: a commit before the fork, a commit with one committed and one aborted subtransaction, an update, a
+ * delete, a prepared transaction, a rollback, and a row moved between partitions.
  */
 const RECORDED = `
 rmgr: Standby     len (rec/tot):     50/    50, tx:          0, lsn: 0/0153B9C0, prev 0/0153B9B8, desc: RUNNING_XACTS nextXid 728 latestCompletedXid 727 oldestRunningXid 728
@@ -65,14 +70,20 @@ test('parses the pg_waldump format of newer PostgreSQL versions', () => {
     parseRecord(
       `rmgr: Heap        len (rec/tot):     54/    54, tx:        733, lsn: 0/0153BCE8, prev 0/0153BCC0, desc: ${desc}, blkref #0: rel 1663/5/16384 blk 0`,
     )
-  expect(parseChange(line('DELETE xmax: 733, off: 2, infobits: [KEYS_UPDATED], flags: 0x00') as never)?.changes.deletes).toBe(1)
+  expect(
+    parseChange(line('DELETE xmax: 733, off: 2, infobits: [KEYS_UPDATED], flags: 0x00') as never)?.changes.deletes,
+  ).toBe(1)
   expect(parseChange(line('MULTI_INSERT+INIT ntuples: 4, flags: 0x02') as never)?.changes.inserts).toBe(4)
   expect(parseChange(line('LOCK xmax: 733, off: 2') as never)).toBeUndefined()
 })
 
 test('finds the LSN at which a timeline forked in the history file', () => {
   const history = '1\t0/5000148\tno recovery target specified\n\n2\t0/70000A0\tno recovery target specified\n'
-  expect([findBranchLsn(history, 1), findBranchLsn(history, 2), findBranchLsn(history, 3)]).toEqual(['0/5000148', '0/70000A0', undefined])
+  expect([findBranchLsn(history, 1), findBranchLsn(history, 2), findBranchLsn(history, 3)]).toEqual([
+    '0/5000148',
+    '0/70000A0',
+    undefined,
+  ])
   expect(historyFileName(26)).toBe('0000001A.history')
 })
 

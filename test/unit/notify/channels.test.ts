@@ -2,7 +2,13 @@
 import { afterAll, afterEach, beforeAll, describe, expect, it } from 'vitest'
 import type { NotificationMessage } from '../../../src/contract/notify.ts'
 import { sendPing, send } from '../../../src/monitoring/notify/send.ts'
-import { headerOf, type HttpReceiver, type MailServer, startHttpReceiver, startMailServer } from '../../support/receivers.ts'
+import {
+  headerOf,
+  type HttpReceiver,
+  type MailServer,
+  startHttpReceiver,
+  startMailServer,
+} from '../../support/receivers.ts'
 import { configOf, message } from './support.ts'
 
 let receiver: HttpReceiver
@@ -89,7 +95,10 @@ describe('e-mail', () => {
     const gone = await startMailServer()
     await gone.close()
     const attempt = through(channel(', user: a, password: "a secret word"').replace(mail.server, gone.server))
-    await expect(attempt).rejects.toMatchObject({ code: 'RECEIVER_UNREACHABLE', message: expect.not.stringContaining('a secret word') })
+    await expect(attempt).rejects.toMatchObject({
+      code: 'RECEIVER_UNREACHABLE',
+      message: expect.not.stringContaining('a secret word'),
+    })
   })
 })
 
@@ -99,7 +108,9 @@ describe('Slack', () => {
   it('receives a text with the incident ID in every message', async () => {
     const first = await posted(channel())
     const second = await posted(channel(), later)
-    expect(first?.body.text).toMatch(/^\[P2\] orders: the last backup failed\n\norders: the last backup failed: the bucket/)
+    expect(first?.body.text).toMatch(
+      /^\[P2\] orders: the last backup failed\n\norders: the last backup failed: the bucket/,
+    )
     expect(second?.body.text).toMatch(/^Resolved: \[P2\] orders/)
     for (const one of [first, second]) expect(one?.body.text).toContain('Incident source/orders abc123')
   })
@@ -121,7 +132,11 @@ describe('PagerDuty', () => {
     const third = await posted(channel(), later)
     expect(receiver.received.map(({ path }) => path)).toEqual(Array(3).fill('/v2/enqueue'))
     const about = { routing_key: 'the-key', dedup_key: 'abc123' }
-    expect(first?.body).toMatchObject({ ...about, event_action: 'trigger', payload: { severity: 'error', source: 'source/orders' } })
+    expect(first?.body).toMatchObject({
+      ...about,
+      event_action: 'trigger',
+      payload: { severity: 'error', source: 'source/orders' },
+    })
     expect(second?.body).toMatchObject({ ...about, event_action: 'trigger' })
     expect(third?.body).toEqual({ ...about, event_action: 'resolve' })
   })
@@ -133,7 +148,13 @@ describe('ntfy', () => {
     expect(sent).toMatchObject({
       path: '/',
       headers: { authorization: 'Bearer tk_1' },
-      body: { topic: 'my-topic', priority: 4, tags: ['abc123'], click: message.link, title: '[P2] orders: the last backup failed' },
+      body: {
+        topic: 'my-topic',
+        priority: 4,
+        tags: ['abc123'],
+        click: message.link,
+        title: '[P2] orders: the last backup failed',
+      },
     })
   })
 })
@@ -168,13 +189,16 @@ describe('a webhook', () => {
     [503, 'RECEIVER_UNREACHABLE'],
     [429, 'RECEIVER_UNREACHABLE'],
     [404, 'MESSAGE_REFUSED'],
-  ])('that returns status %i fails with %s, and the error has the response body but not the URL', async (status, code) => {
-    receiver.answer = { status, body: 'no\nroom' }
-    await expect(through(`{ type: slack, url: "${receiver.url}/services/secret" }`)).rejects.toMatchObject({
-      code,
-      message: expect.stringMatching(/^(?!.*secret).*status \d+: no room$/),
-    })
-  })
+  ])(
+    'that returns status %i fails with %s, and the error has the response body but not the URL',
+    async (status, code) => {
+      receiver.answer = { status, body: 'no\nroom' }
+      await expect(through(`{ type: slack, url: "${receiver.url}/services/secret" }`)).rejects.toMatchObject({
+        code,
+        message: expect.stringMatching(/^(?!.*secret).*status \d+: no room$/),
+      })
+    },
+  )
 
   it('that redirects is not followed', async () => {
     receiver.answer = { status: 302, headers: { location: `${receiver.url}/other` } }
@@ -185,13 +209,20 @@ describe('a webhook', () => {
 
 describe('a receiver on a private network', () => {
   const to = (url: string, allowPrivateAddresses = false) =>
-    send(configOf(`{ allowPrivateAddresses: ${allowPrivateAddresses}, channels: { ops: { type: webhook, url: "${url}" } } }`), message)
+    send(
+      configOf(
+        `{ allowPrivateAddresses: ${allowPrivateAddresses}, channels: { ops: { type: webhook, url: "${url}" } } }`,
+      ),
+      message,
+    )
   const refused = (next: string) => ({ code: 'MESSAGE_REFUSED', next: expect.stringContaining(next) })
 
   it('is rejected under any spelling of its address unless allowPrivateAddresses is set', async () => {
     const { port } = new URL(receiver.url)
     for (const host of ['127.0.0.1', 'localhost', '2130706433', '[::ffff:127.0.0.1]', '0.0.0.0'])
-      await expect(to(`http://${host}:${port}/`), host).rejects.toMatchObject(refused('notifications.allowPrivateAddresses: true'))
+      await expect(to(`http://${host}:${port}/`), host).rejects.toMatchObject(
+        refused('notifications.allowPrivateAddresses: true'),
+      )
     expect(receiver.received).toEqual([])
     await to(`http://localhost:${port}/`, true)
     expect(receiver.received).toHaveLength(1)

@@ -92,7 +92,9 @@ describe('a failed run', () => {
       { once: true, text: { summary: 'no space' } },
     ])
     expect(runIncidents(overviewOf({ runs: [run], at: minutesLater(1440) }), new Map())).toEqual([])
-    expect(healthIncidents(overviewOf({ runs: [scheduled('15')], at: minutesLater(1440) }), config, new Map())).toHaveLength(1)
+    expect(
+      healthIncidents(overviewOf({ runs: [scheduled('15')], at: minutesLater(1440) }), config, new Map()),
+    ).toHaveLength(1)
   })
 })
 
@@ -101,7 +103,9 @@ describe('untrusted records', () => {
     const problems = ['a', 'b', 'c', 'd'].map((key) => ({ key, message: 'bad signature' }))
     const [incident, ...others] = healthIncidents(overviewOf({ problems }), config, new Map())
     expect(others).toEqual([])
-    expect(incident?.text.summary).toBe('4 records cannot be trusted: a: bad signature; b: bad signature; c: bad signature; and 1 more.')
+    expect(incident?.text.summary).toBe(
+      '4 records cannot be trusted: a: bad signature; b: bad signature; c: bad signature; and 1 more.',
+    )
   })
 })
 
@@ -116,14 +120,17 @@ it('reports WAL gaps and an unreadable WAL archive', () => {
 describe('a failover', () => {
   const group: GroupOverview = { group: 'shop', command: 'holdfast standby check shop' }
   const failover = (more = {}) =>
-    runOf('failover', { workflowId: 'failover/shop', subject: 'shop', endedAt: undefined, outcome: 'running', ...more } as object)
+    runOf('failover', {
+      workflowId: 'failover/shop',
+      subject: 'shop',
+      endedAt: undefined,
+      outcome: 'running',
+      ...more,
+    } as object)
   const told = (more: object, groups = [group], reasons = new Map<string, string>()) =>
-    groupIncidents(overviewOf({ groups, runs: [failover(more)] }), config, reasons).map(({ customers, state, endedAt, text }) => [
-      customers ? 'customers' : 'operators',
-      state,
-      endedAt,
-      text.summary,
-    ])
+    groupIncidents(overviewOf({ groups, runs: [failover(more)] }), config, reasons).map(
+      ({ customers, state, endedAt, text }) => [customers ? 'customers' : 'operators', state, endedAt, text.summary],
+    )
 
   it('of a drill is named as such to operators', () => {
     const [operators] = told({ workflowId: 'drill/half-yearly/x/failover', phase: 'fence' })
@@ -132,11 +139,16 @@ describe('a failover', () => {
 
   it('that awaits approval is reported only to operators, with the approval command', () => {
     const run = failover({ phase: 'approval', outcome: 'waiting' })
-    const waiting = [{ run, text: ['east to west'], commands: ['holdfast run approve failover/shop --plan ab --reason <text>'] }]
+    const waiting = [
+      { run, text: ['east to west'], commands: ['holdfast run approve failover/shop --plan ab --reason <text>'] },
+    ]
     const incidents = groupIncidents(overviewOf({ groups: [group], runs: [run], waiting }), config, new Map())
-    expect(incidents).toMatchObject([{ id: 'switch/shop', state: 'waiting', text: { commands: [expect.stringContaining('approve')] } }])
+    expect(incidents).toMatchObject([
+      { id: 'switch/shop', state: 'waiting', text: { commands: [expect.stringContaining('approve')] } },
+    ])
     expect(
-      planNotifications({ overview: overviewOf({ groups: [group], runs: [run], waiting }), reasons: new Map() }, config).messages,
+      planNotifications({ overview: overviewOf({ groups: [group], runs: [run], waiting }), reasons: new Map() }, config)
+        .messages,
     ).toHaveLength(3)
   })
 
@@ -181,7 +193,9 @@ describe('a failover', () => {
       ['customers', 'interrupted'],
     ])
     const checked = { at: AT, ready: true, primary: 'east', standby: 'west', lag: '0', maxLagBytes: 0, failing: [] }
-    expect(told(stuck, [{ ...group, checked }]).map(([who, , endedAt]) => [who, endedAt])).toEqual([['operators', minutesLater(-1)]])
+    expect(told(stuck, [{ ...group, checked }]).map(([who, , endedAt]) => [who, endedAt])).toEqual([
+      ['operators', minutesLater(-1)],
+    ])
   })
 })
 
@@ -209,7 +223,12 @@ describe('a failover group that is not ready', () => {
   })
 
   it('is reported as unknown if its checks predate the last failover', () => {
-    const lastSwitch = runOf('failover', { subject: 'shop', workflowId: 'failover/shop', outcome: 'cancelled', endedAt: minutesLater(1) })
+    const lastSwitch = runOf('failover', {
+      subject: 'shop',
+      workflowId: 'failover/shop',
+      outcome: 'cancelled',
+      endedAt: minutesLater(1),
+    })
     expect(told({ ...group, lastSwitch })).toEqual(['It is unknown whether shop is ready for a failover.'])
   })
 })

@@ -3,9 +3,13 @@ import { planPings } from '../../../src/monitoring/notify/pings.ts'
 import type { RunListing } from '../../../src/temporal/runs/describe.ts'
 import { configOf, minutesLater, overviewOf, runOf, well } from './support.ts'
 
-const config = configOf('{}', '{ orders: { driver: files, root: /etc, repository: hot, ping: "https://hc.example/uuid" } }')
+const config = configOf(
+  '{}',
+  '{ orders: { driver: files, root: /etc, repository: hot, ping: "https://hc.example/uuid" } }',
+)
 const running = (id: string) => runOf('backup', { workflowId: id, endedAt: undefined, outcome: 'running' } as object)
-const ended = (id: string, more: Partial<RunListing> = {}) => runOf('backup', { workflowId: id, outcome: 'success', ...more })
+const ended = (id: string, more: Partial<RunListing> = {}) =>
+  runOf('backup', { workflowId: id, outcome: 'success', ...more })
 
 describe('monitoring pings', () => {
   it('are sent once when a backup starts and once with its outcome', () => {

@@ -6,11 +6,19 @@ import type { Observations } from '../../../src/monitoring/status/overview.ts'
 import { CHANNELS, configOf, minutesLater, overviewOf, runOf, stale, well } from './support.ts'
 
 const config = configOf(CHANNELS)
-const waiting = { run: runOf('restore', { outcome: 'waiting' }), text: ['delete the old copy?'], commands: ['holdfast status'] }
+const waiting = {
+  run: runOf('restore', { outcome: 'waiting' }),
+  text: ['delete the old copy?'],
+  commands: ['holdfast status'],
+}
 
 interface NotifierSimulation {
   /** Polls the state `minutes` after noon and returns the messages sent. Delivery to the channels in `down` fails. */
-  look(minutes: number, state: Partial<Observations>, how?: { down?: string[]; unreachable?: [string, string][] }): string[]
+  look(
+    minutes: number,
+    state: Partial<Observations>,
+    how?: { down?: string[]; unreachable?: [string, string][] },
+  ): string[]
   watch(): NotifyState | undefined
 }
 
@@ -87,7 +95,10 @@ describe('an incident', () => {
     const older = { ...stale, ageHours: 27 }
     expect(look(60, { sources: [older] })).toEqual([])
     const failing = { ...stale, failedBackup: 'x' }
-    expect(look(61, { sources: [failing], runs: [runOf('backup')] })).toEqual([`mail changed ${STALE}`, `chat changed ${STALE}`])
+    expect(look(61, { sources: [failing], runs: [runOf('backup')] })).toEqual([
+      `mail changed ${STALE}`,
+      `chat changed ${STALE}`,
+    ])
   })
 
   it('that escalates uses the delay of the new severity, counted from the escalation', () => {
@@ -100,7 +111,9 @@ describe('an incident', () => {
 
   it('that drops in severity keeps updating all channels that were notified', () => {
     const { look } = simulateNotifier(configOf(`${CHANNELS}  incidents: { failing: P1 }`))
-    expect(look(0, { sources: [{ ...stale, failedBackup: 'x' }] })).toContain('pager opened orders: the last backup failed')
+    expect(look(0, { sources: [{ ...stale, failedBackup: 'x' }] })).toContain(
+      'pager opened orders: the last backup failed',
+    )
     expect(look(1, { sources: [stale] })).toContain('pager changed orders: the last backup failed')
     expect(look(2, {})).toContain('pager ended orders: the last backup failed')
   })
@@ -118,7 +131,9 @@ describe('a channel that is down', () => {
     const { look } = simulateNotifier()
     expect(look(0, { waiting: [waiting] }, { down: ['mail'] })).toHaveLength(2)
     expect(look(1, { waiting: [waiting] }, { down: ['mail'] })).toEqual([])
-    expect(look(16, { waiting: [waiting] }, { down: ['mail'] })).toEqual(['chat opened Messages cannot be delivered to mail'])
+    expect(look(16, { waiting: [waiting] }, { down: ['mail'] })).toEqual([
+      'chat opened Messages cannot be delivered to mail',
+    ])
     expect(look(17, { waiting: [waiting] })).toEqual([
       'mail opened Restore of orders is waiting for an operator',
       'mail opened Messages cannot be delivered to mail',

@@ -26,24 +26,30 @@ describe('the logger', () => {
     hideSecret('say "friend"')
     hideSecret('say "friend" and enter')
     log.error(
-      { env: { PGPASSWORD: 'say "friend"' }, list: ['x say "friend" and enter y'], error: new Error('refused: say "friend"') },
+      {
+        env: { PGPASSWORD: 'say "friend"' },
+        list: ['x say "friend" and enter y'],
+        error: new Error('refused: say "friend"'),
+      },
       'with say "friend"',
     )
     expect(written.join()).not.toMatch(/friend|enter/)
     expect(JSON.parse(written[0] ?? '')).toMatchObject({ msg: 'with [hidden]', list: ['x [hidden] y'] })
   })
 
-  it.each(["host=db password='it\\'s hidden' dbname=a", 'host=db password=plainly-hidden dbname=a', 'postgres://ana:url%20hidden@db/a'])(
-    'redacts the password of the connection string %s when it appears alone',
-    (connection) => {
-      const { log, written } = lines()
-      hideSecret(connection)
-      for (const word of ["it's hidden", 'plainly-hidden', 'url hidden', 'url%20hidden'])
-        if (decodeURIComponent(connection.replaceAll('\\', '')).includes(decodeURIComponent(word))) log.info(`with ${word}`)
-      expect(written.length).toBeGreaterThan(0)
-      for (const line of written) expect(JSON.parse(line).msg).toBe('with [hidden]')
-    },
-  )
+  it.each([
+    "host=db password='it\\'s hidden' dbname=a",
+    'host=db password=plainly-hidden dbname=a',
+    'postgres://ana:url%20hidden@db/a',
+  ])('redacts the password of the connection string %s when it appears alone', (connection) => {
+    const { log, written } = lines()
+    hideSecret(connection)
+    for (const word of ["it's hidden", 'plainly-hidden', 'url hidden', 'url%20hidden'])
+      if (decodeURIComponent(connection.replaceAll('\\', '')).includes(decodeURIComponent(word)))
+        log.info(`with ${word}`)
+    expect(written.length).toBeGreaterThan(0)
+    for (const line of written) expect(JSON.parse(line).msg).toBe('with [hidden]')
+  })
 
   it('does not reveal a secret that is an ordinary word by a gap in a sentence', () => {
     const { log, written } = lines()

@@ -35,9 +35,11 @@ describe('a process chain', () => {
   })
 
   it('takes its input from a stream or from the stdin of the first command', async () => {
-    expect(await read(startChain([command('tr', 'a-z', 'A-Z'), command('rev')], { stdin: Readable.from([Buffer.from('abc')]) }))).toContain(
-      'CBA',
-    )
+    expect(
+      await read(
+        startChain([command('tr', 'a-z', 'A-Z'), command('rev')], { stdin: Readable.from([Buffer.from('abc')]) }),
+      ),
+    ).toContain('CBA')
     expect(await read(startChain([{ ...command('cat'), stdin: 'abc' }, command('cat')]))).toBe('abc')
   })
 
@@ -64,19 +66,25 @@ describe('a failing process chain', () => {
   }
 
   it('reports a failed middle program on both done and stdout, although the last exits with 0', async () => {
-    const [failure, stream] = await failing(startChain([shell('seq 1 100'), shell('cat; echo no room >&2; exit 4'), command('cat')]))
+    const [failure, stream] = await failing(
+      startChain([shell('seq 1 100'), shell('cat; echo no room >&2; exit 4'), command('cat')]),
+    )
     expect(failure).toMatchObject({ code: 'PROCESS_FAILED', message: expect.stringMatching(/exited with 4: no room$/) })
     expect(stream).toBe(failure)
   })
 
   it('reports a first program that was killed midway, although all others exit with 0', async () => {
-    const [failure, stream] = await failing(startChain([shell('echo half a dump; kill -9 $$'), command('gzip', '-c'), command('cat')]))
+    const [failure, stream] = await failing(
+      startChain([shell('echo half a dump; kill -9 $$'), command('gzip', '-c'), command('cat')]),
+    )
     expect(failure).toMatchObject({ code: 'PROCESS_FAILED', message: expect.stringContaining('was ended by SIGKILL') })
     expect(stream).toBe(failure)
   })
 
   it('reports the program that failed, not the upstream program with a broken pipe', async () => {
-    const [failure] = await failing(startChain([command('yes'), shell('head -c 100000; echo broke >&2; exit 5'), command('cat')]))
+    const [failure] = await failing(
+      startChain([command('yes'), shell('head -c 100000; echo broke >&2; exit 5'), command('cat')]),
+    )
     expect(failure).toMatchObject({ message: expect.stringMatching(/exited with 5: broke$/) })
   })
 
@@ -135,7 +143,9 @@ describe('stopping a process chain', () => {
   it('by abort signal leaves no process, even while data flows', async () => {
     const sleep = uniqueSleep()
     const stop = new AbortController()
-    const chain = startChain([shell('yes & sleep "$1"', sleep), shell('cat & sleep "$1"', sleep), command('cat')], { signal: stop.signal })
+    const chain = startChain([shell('yes & sleep "$1"', sleep), shell('cat & sleep "$1"', sleep), command('cat')], {
+      signal: stop.signal,
+    })
     await sleeps(sleep)
     stop.abort()
     await expect(chain.done).rejects.toMatchObject({ code: 'CANCELLED' })

@@ -1,4 +1,7 @@
-/** Tests the timing rules of the circuit breaker with a fake clock. test/e2e/silent-peers.slow.test.ts uses real servers. */
+/**
+ * Tests the timing rules of the circuit breaker with a fake clock. test/e2e/silent-peers.slow.test.ts uses real
+ * servers.
+ */
 import { randomUUID } from 'node:crypto'
 import { chmod, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -8,7 +11,11 @@ import { callPeer, MARK_FOLDER_PREFIX, type Peer, stopProbes } from '../../../sr
 
 const never = () => new Promise<never>(() => {})
 const after = (ms: number) => () => new Promise((resolve) => setTimeout(resolve, ms, 'answer'))
-const createPeer = (probe: Peer['probe']): Peer => ({ key: randomUUID(), probe, createError: () => new Error('silent') })
+const createPeer = (probe: Peer['probe']): Peer => ({
+  key: randomUUID(),
+  probe,
+  createError: () => new Error('silent'),
+})
 
 /** Returns the outcome of a call after `ms` on the fake clock. */
 async function callFor(ms: number, peer: Peer, request: () => Promise<unknown>, call = callPeer): Promise<unknown> {

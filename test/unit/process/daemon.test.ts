@@ -13,7 +13,8 @@ beforeEach(() => {
 })
 afterEach(() => rmSync(dir, { recursive: true, force: true }))
 
-const source = (file: string): string => JSON.stringify(new URL(`../../../src/util/process/${file}`, import.meta.url).href)
+const source = (file: string): string =>
+  JSON.stringify(new URL(`../../../src/util/process/${file}`, import.meta.url).href)
 
 describe('a daemon', () => {
   it('runs until it is stopped, and writes its output to the log file', async () => {
@@ -75,9 +76,13 @@ describe('a worker that is killed with SIGKILL', () => {
       startChain([${as}, ${as}])
       await startDaemon(${as}, { logFile: ${JSON.stringify(join(dir, 'log'))} })
       await run(${as})`
-    const worker = spawn(process.execPath, ['--disable-warning=ExperimentalWarning', '--input-type=module', '-e', script], {
-      stdio: 'inherit',
-    })
+    const worker = spawn(
+      process.execPath,
+      ['--disable-warning=ExperimentalWarning', '--input-type=module', '-e', script],
+      {
+        stdio: 'inherit',
+      },
+    )
     await sleeps(sleep, 4)
     worker.kill('SIGKILL')
     await ends(sleep)

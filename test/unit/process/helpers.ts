@@ -28,6 +28,9 @@ const isSleep = (pid: number): boolean => readFileSync(`/proc/${pid}/comm`, 'utf
 
 /** Waits until `count` sleep processes are running, which means that their shells have finished setup. */
 export const sleeps = (word: string, count = 1): Promise<true> =>
-  until(() => processesWith(word).filter(isSleep).length >= count, { timeoutMs: 60_000, label: `${count} programs with ${word}` })
+  until(() => processesWith(word).filter(isSleep).length >= count, {
+    timeoutMs: 60_000,
+    label: `${count} programs with ${word}`,
+  })
 export const ends = (word: string): Promise<true> =>
   until(() => processesWith(word).length === 0, { timeoutMs: 30_000, label: `every process with ${word} to end` })

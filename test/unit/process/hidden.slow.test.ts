@@ -1,4 +1,7 @@
-/** Processes and files of another user, inspected by root without CAP_SYS_PTRACE (as in a container) and by an ordinary user. */
+/**
+ * Processes and files of another user, inspected by root without CAP_SYS_PTRACE (as in a container) and by an ordinary
+ * user.
+ */
 import { spawn, spawnSync } from 'node:child_process'
 import { once } from 'node:events'
 import { chmod, chown, mkdtemp, rm, writeFile } from 'node:fs/promises'
@@ -13,7 +16,11 @@ const OWNER = 54_321
 const STRANGER = 54_322
 const INSPECT = join(import.meta.dirname, '../../support/inspect-processes.ts')
 
-async function inspect(what: string, path: string, { drop = '-sys_ptrace', uid = [] as number[] } = {}): Promise<unknown> {
+async function inspect(
+  what: string,
+  path: string,
+  { drop = '-sys_ptrace', uid = [] as number[] } = {},
+): Promise<unknown> {
   const args = ['--bounding-set', drop, process.execPath, INSPECT, what, path, ...uid.map(String)]
   return JSON.parse((await run({ program: 'setpriv', args })).stdout)
 }
@@ -28,7 +35,10 @@ describe.skipIf(process.getuid?.() !== 0)('a server process of another user', ()
   })
   afterEach(() => rm(dir, { recursive: true, force: true }))
 
-  /** Starts a process that has the folder as its working directory, locks the file LOCK, and has the folder's marker in its environment. */
+  /**
+   * Starts a process that has the folder as its working directory, locks the file LOCK, and has the folder's marker in
+   * its environment.
+   */
   async function startServer(): Promise<number | undefined> {
     const options = { cwd: dir, uid: OWNER, gid: OWNER, env: { PATH: '/usr/bin:/bin', ...markerEnv(dir) } }
     const server = spawn('flock', ['--no-fork', 'LOCK', 'sh', '-c', 'echo ready; exec cat'], options)
@@ -58,7 +68,10 @@ describe.skipIf(process.getuid?.() !== 0)('a server process of another user', ()
 
   it('causes PROCESS_HIDDEN if the worker cannot act as that user', async () => {
     await startServer()
-    const results = [inspect('folder', dir, { uid: [STRANGER] }), inspect('folder', dir, { drop: '-sys_ptrace,-setuid' })]
+    const results = [
+      inspect('folder', dir, { uid: [STRANGER] }),
+      inspect('folder', dir, { drop: '-sys_ptrace,-setuid' }),
+    ]
     expect(await Promise.all(results)).toEqual(['PROCESS_HIDDEN', 'PROCESS_HIDDEN'])
   })
 
@@ -71,7 +84,10 @@ describe.skipIf(process.getuid?.() !== 0)('a server process of another user', ()
     await chmod(dir, 0o700)
     expect(await inspect('pinned', dir, { uid: [STRANGER] })).toBe('EACCES')
     for (const script of [HEAD, LIST]) {
-      const { status, stderr } = spawnSync('sh', ['-c', script, 'holdfast', '/', `${dir}/LOCK`], { uid: STRANGER, encoding: 'utf8' })
+      const { status, stderr } = spawnSync('sh', ['-c', script, 'holdfast', '/', `${dir}/LOCK`], {
+        uid: STRANGER,
+        encoding: 'utf8',
+      })
       expect([status, stderr]).toEqual([1, expect.stringContaining('Permission denied')])
     }
   })

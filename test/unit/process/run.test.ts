@@ -42,7 +42,10 @@ describe('run', () => {
   })
 
   it('fails with TOOL_MISSING for a missing program, but not for exit code 127 or a missing directory', async () => {
-    await expect(run(command('no-such-program'))).rejects.toMatchObject({ code: 'TOOL_MISSING', object: 'no-such-program' })
+    await expect(run(command('no-such-program'))).rejects.toMatchObject({
+      code: 'TOOL_MISSING',
+      object: 'no-such-program',
+    })
     await expect(run(command('/nowhere/program'))).rejects.toMatchObject({ code: 'TOOL_MISSING' })
     await expect(run(command(tmpdir()))).rejects.toMatchObject({ code: 'TOOL_MISSING' })
     await expect(run(shell('exit 127'))).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
@@ -75,7 +78,9 @@ describe('run', () => {
     }
     const failure = await run(failing).catch((error: unknown) => error)
     expect(failure).toMatchObject({ code: 'PROCESS_FAILED', message: expect.stringContaining('no entry with ***') })
-    expect(JSON.stringify([failure, (failure as Error).message, (failure as Error).stack])).not.toMatch(/correct horse|battery staple/)
+    expect(JSON.stringify([failure, (failure as Error).message, (failure as Error).stack])).not.toMatch(
+      /correct horse|battery staple/,
+    )
   })
 
   it('does not wait for a background process that keeps stdout open', async () => {
@@ -132,7 +137,8 @@ describe('the user option of run', () => {
   })
 
   it('fails with CONFIG_INVALID for an unknown user if the worker is root', async () => {
-    if (process.getuid?.() !== 0) return expect((await run({ ...command('true'), user: 'nobody-knows-me' })).exitCode).toBe(0)
+    if (process.getuid?.() !== 0)
+      return expect((await run({ ...command('true'), user: 'nobody-knows-me' })).exitCode).toBe(0)
     await expect(run({ ...command('true'), user: 'nobody-knows-me' })).rejects.toMatchObject({
       code: 'CONFIG_INVALID',
       object: 'nobody-knows-me',
@@ -142,5 +148,8 @@ describe('the user option of run', () => {
 
 it('fails instead of returning a part of the output that the caller needs completely', async () => {
   const listing = run({ program: 'seq', args: ['1000'] }, { maxOutputBytes: 100, needsAllOutput: true })
-  await expect(listing).rejects.toMatchObject({ code: 'PROCESS_FAILED', message: expect.stringContaining('longer than') })
+  await expect(listing).rejects.toMatchObject({
+    code: 'PROCESS_FAILED',
+    message: expect.stringContaining('longer than'),
+  })
 })

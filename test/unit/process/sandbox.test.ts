@@ -65,8 +65,13 @@ describe('a sandboxed program', () => {
   it('reads a private restored file as a reader, but cannot change it or read its neighbour', async () => {
     const [file, neighbour] = [join(dir, 'restored'), join(dir, 'neighbour')]
     for (const path of [file, neighbour]) await writeFile(path, 'marker', { mode: 0o600 })
-    const result = await run(await sandboxedReader(shell(`cat ${file} ${neighbour}; : > ${file}`), file), { accept: [0, 1] })
-    expect(result).toMatchObject({ stdout: 'marker', stderr: expect.stringMatching(/No such file.*Read-only file system/s) })
+    const result = await run(await sandboxedReader(shell(`cat ${file} ${neighbour}; : > ${file}`), file), {
+      accept: [0, 1],
+    })
+    expect(result).toMatchObject({
+      stdout: 'marker',
+      stderr: expect.stringMatching(/No such file.*Read-only file system/s),
+    })
   })
 
   it('has only its own environment, and does not see the processes of the worker', async () => {

@@ -10,7 +10,9 @@ describe('until', () => {
   it('times out with a description of the condition, even if the check hangs', async () => {
     const failure = { code: 'PROCESS_TIMEOUT', message: 'waited 0.05 s for a miracle' }
     await expect(until(() => false, { timeoutMs: 50, everyMs: 1, label: 'a miracle' })).rejects.toMatchObject(failure)
-    await expect(until(() => new Promise<never>(() => {}), { timeoutMs: 50, label: 'a miracle' })).rejects.toMatchObject(failure)
+    await expect(
+      until(() => new Promise<never>(() => {}), { timeoutMs: 50, label: 'a miracle' }),
+    ).rejects.toMatchObject(failure)
   })
 
   it('rejects if the check throws or the signal is aborted', async () => {
@@ -26,7 +28,9 @@ describe('until', () => {
     const waiting = until(() => false, { timeoutMs: 30_000, label: 'x', signal: stop.signal })
     stop.abort()
     await expect(waiting).rejects.toMatchObject({ code: 'CANCELLED' })
-    await expect(until(() => true, { timeoutMs: 30_000, label: 'x', signal: AbortSignal.abort() })).rejects.toMatchObject({
+    await expect(
+      until(() => true, { timeoutMs: 30_000, label: 'x', signal: AbortSignal.abort() }),
+    ).rejects.toMatchObject({
       code: 'CANCELLED',
     })
   })

@@ -8,7 +8,10 @@ import { afterEach, beforeEach, expect, it } from 'vitest'
 import { requireProgram } from '../../../src/util/process/command.ts'
 
 const SRC = join(import.meta.dirname, '../../../src')
-/** The child process gives up root after it has loaded its modules, because another user may not be able to read the checkout. */
+/**
+ * The child process gives up root after it has loaded its modules, because another user may not be able to read the
+ * checkout.
+ */
 const INSTALL_AND_RUN = `
   import { ensureBackupPrograms } from '${SRC}/programs/required-programs.ts'
   import { run } from '${SRC}/process/run.ts'
@@ -27,7 +30,9 @@ afterEach(() => rm(dir, { recursive: true }))
 async function installWith(programs: string[], variables = {}) {
   for (const program of programs) await symlink(requireProgram({ program }), join(dir, 'path', program))
   const env = { ...process.env, ...variables, PATH: join(dir, 'path'), HOLDFAST_CACHE: join(dir, 'cache') }
-  return (await promisify(execFile)(process.execPath, ['--input-type=module', '-e', INSTALL_AND_RUN], { env, cwd: dir })).stdout
+  return (
+    await promisify(execFile)(process.execPath, ['--input-type=module', '-e', INSTALL_AND_RUN], { env, cwd: dir })
+  ).stdout
 }
 
 it('unpacks age and zstd without root, and later commands find them without a change to PATH', async () => {
@@ -54,7 +59,9 @@ it('downloads its own package lists if the system has none', async () => {
     'sort',
     'touch',
   ]
-  const output = await installWith(['setpriv', 'apt-get', 'dpkg-deb', 'tar', ...aptKeyPrograms], { APT_CONFIG: join(dir, 'apt.conf') })
+  const output = await installWith(['setpriv', 'apt-get', 'dpkg-deb', 'tar', ...aptKeyPrograms], {
+    APT_CONFIG: join(dir, 'apt.conf'),
+  })
   expect(output).toMatch(/AGE-SECRET-KEY-1.*Zstandard/s)
 })
 

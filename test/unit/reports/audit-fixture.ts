@@ -25,7 +25,10 @@ export async function createAuditFixture(sections: object = {}) {
   const file = join(dir, 'holdfast.yaml')
   const configure = async (changed: object) => {
     const defaults = {
-      repositories: { hot: { type: 'folder', path: join(dir, 'hot'), id: HOT_ID }, dr: { type: 'folder', path: join(dir, 'dr') } },
+      repositories: {
+        hot: { type: 'folder', path: join(dir, 'hot'), id: HOT_ID },
+        dr: { type: 'folder', path: join(dir, 'dr') },
+      },
       encryption: { recipients: ['age1unused'] },
       signing: { keyId: SIGNING.keyId, publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
       sources: { orders: { driver: 'files', root: '/etc', repository: 'hot' } },
@@ -44,12 +47,21 @@ export async function createAuditFixture(sections: object = {}) {
     async append(at: string, workflow: string, fields: Partial<NewAuditRecord> = {}) {
       const runId = `run-${++runs}`
       const defaults = { subject: 'orders', workflowId: `${workflow}/${runId}`, runId, outcome: 'success', report: {} }
-      await catalogOn(hot).appendAuditRecord(WRITER, { at: new Date(at).toISOString(), workflow, ...defaults, ...fields })
+      await catalogOn(hot).appendAuditRecord(WRITER, {
+        at: new Date(at).toISOString(),
+        workflow,
+        ...defaults,
+        ...fields,
+      })
     },
     async holdfast(...args: string[]) {
       const streams = catchStreams()
       const unused = () => Promise.reject(new Error('started'))
-      const code = await createProgram({ serve: unused, up: unused, openServices }, streams).run(['--config', file, ...args])
+      const code = await createProgram({ serve: unused, up: unused, openServices }, streams).run([
+        '--config',
+        file,
+        ...args,
+      ])
       return { code, stdout: streams.stdout, stderr: streams.stderr }
     },
   }

@@ -1,4 +1,7 @@
-/** Tests that audit records reach every repository. In-memory stores replace S3, so that a test can silence them without waiting. */
+/**
+ * Tests that audit records reach every repository. In-memory stores replace S3, so that a test can silence them without
+ * waiting.
+ */
 import { randomUUID } from 'node:crypto'
 import { expect, it, vi } from 'vitest'
 import { createAuditActivities } from '../../../activities/runtime/audit-log.ts'
@@ -99,7 +102,8 @@ it('sends no request while no copy is missing', async () => {
 it('does not spread a forged record, and reports from the valid copy of an altered one', async () => {
   const { stores, config, services, append, catchUp } = createRegions()
   const { writer } = await append('altered')
-  for (const number of [1, 2]) await stores.main.put(auditRecordKey(writer, number), Buffer.from('{}'), { ifAbsent: false })
+  for (const number of [1, 2])
+    await stores.main.put(auditRecordKey(writer, number), Buffer.from('{}'), { ifAbsent: false })
   await catchUp()
   expect(await keysIn(stores.dr, auditLogPrefix(writer))).toHaveLength(1)
   expect((await findRecordedRun(services, config, 'altered')).run.repository).toBe('dr')
@@ -109,7 +113,8 @@ it('retries a deferred record after any error, and stores it once under its orig
   const { config, faults, services } = createRegions()
   const { writeAuditRecord } = createAuditActivities({ ...services, config } as unknown as Services)
   const deferred = { workflowId: 'failover/shop', runId: 'late', at: '2026-01-02T03:04:05.000Z' }
-  const write = () => inActivity(() => writeAuditRecord({ workflow: 'failover', outcome: 'success', report: {}, deferred }))
+  const write = () =>
+    inActivity(() => writeAuditRecord({ workflow: 'failover', outcome: 'success', report: {}, deferred }))
   faults.main = faults.dr = () => Promise.reject(errors.storeDenied('read-only'))
   await expect(write()).rejects.toMatchObject({ retryable: true })
   faults.main = undefined

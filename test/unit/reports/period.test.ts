@@ -15,13 +15,27 @@ const drillRecord = (verdict: string) => ({
 async function createHistory() {
   const fixture = await createAuditFixture({
     sources: {
-      orders: { driver: 'files', root: '/etc', repository: 'hot', autoVerify: true, verify: { restore: 'monthly 2 05:00' } },
+      orders: {
+        driver: 'files',
+        root: '/etc',
+        repository: 'hot',
+        autoVerify: true,
+        verify: { restore: 'monthly 2 05:00' },
+      },
       users: { driver: 'postgres-logical', connection: 'host=/nowhere dbname=users', repository: 'hot' },
     },
-    drills: { monthly: { scope: 'restore', source: 'orders', schedule: { calendar: 'monthly 1 04:00', timezone: 'Europe/Berlin' } } },
+    drills: {
+      monthly: {
+        scope: 'restore',
+        source: 'orders',
+        schedule: { calendar: 'monthly 1 04:00', timezone: 'Europe/Berlin' },
+      },
+    },
   })
   const { append, hot } = fixture
-  const omissions = [{ id: 'secret', cause: 'secret' as const, reason: 'looks like a key', count: 1, names: ['tls.key'] }]
+  const omissions = [
+    { id: 'secret', cause: 'secret' as const, reason: 'looks like a key', count: 1, names: ['tls.key'] },
+  ]
   await addPoint(hot, '20260401_000000_manual', { omissions })
   await append('2025-12-31', 'backup', { outcome: 'failed', report: { code: 'BUSY', message: 'before the period' } })
   await append('2026-01-01T03:30Z', 'drill', { workflowId: 'drill/monthly', ...drillRecord('passed') })
@@ -31,7 +45,10 @@ async function createHistory() {
   await append('2026-02-01T03:30Z', 'drill', drillRecord('failed'))
   await append('2026-02-02T05:10Z', 'verifyRestore', { report: { depth: 'read', location: 'verifier' } })
   for (const day of ['10', '11'])
-    await append(`2026-02-${day}`, 'backup', { outcome: 'failed', report: { code: 'SPACE_SHORT', message: 'disk full' } })
+    await append(`2026-02-${day}`, 'backup', {
+      outcome: 'failed',
+      report: { code: 'SPACE_SHORT', message: 'disk full' },
+    })
   await append('2026-03-01T03:30Z', 'drill', drillRecord('cancelled'))
   await append('2026-03-21', 'backup', { outcome: 'degraded', report: { verification: { ok: false, depth: 'full' } } })
   await append('2026-04-30T23:00Z', 'drill', drillRecord('passed'))
@@ -43,7 +60,13 @@ it('compares due tests with the runs, and lists failures, gaps and the hosts of 
   const { holdfast } = await createHistory()
   const report = JSON.parse((await holdfast('--json', 'report', ...PERIOD)).stdout)
   expect(report.tests).toMatchObject([
-    { test: 'Drill monthly (restore)', due: 4, passed: 2, failedAt: ['2026-02-01T03:00:00.000Z'], missedAt: ['2026-03-01T03:00:00.000Z'] },
+    {
+      test: 'Drill monthly (restore)',
+      due: 4,
+      passed: 2,
+      failedAt: ['2026-02-01T03:00:00.000Z'],
+      missedAt: ['2026-03-01T03:00:00.000Z'],
+    },
     // The verification in February only read the objects.
     { test: 'Verification of orders (restore)', due: 4, passed: 1, failedAt: [], missedAt: { length: 3 } },
     { test: 'Verification of orders', due: 2, passed: 1, failedAt: ['2026-03-21T00:00:00.000Z'] },
@@ -56,7 +79,12 @@ it('compares due tests with the runs, and lists failures, gaps and the hosts of 
     { workflow: 'drill', subject: 'monthly', count: 1, resolvedAt: '2026-04-30T23:00:00.000Z' },
     { workflow: 'backup', code: 'SPACE_SHORT', count: 2, resolvedAt: '2026-03-21T00:00:00.000Z' },
   ])
-  expect(report.recoveries.map(({ result }: { result: string }) => result)).toEqual(['passed', 'failed', 'cancelled', 'passed'])
+  expect(report.recoveries.map(({ result }: { result: string }) => result)).toEqual([
+    'passed',
+    'failed',
+    'cancelled',
+    'passed',
+  ])
   expect(report.notBackedUp).toEqual([
     'orders: tls.key (looks like a key).',
     'users has no recovery point.',
@@ -75,9 +103,16 @@ it('counts a drill that failed at its notice for its own due time, and the faile
     drills: { monthly: { scope: 'restore', source: 'orders', schedule: { calendar: 'monthly 1 04:00' } } },
   })
   await append('2026-01-01', 'restore', { workflowId: 'drill/monthly/x/orders', outcome: 'failed' })
-  await append('2026-01-30', 'drill', { report: { ...drillRecord('failed').report, dueAt: '2026-02-01T04:00:00.000Z' } })
-  const report = JSON.parse((await holdfast('--json', 'report', '--since', '2026-01-01', '--until', '2026-02-10')).stdout)
-  expect(report.tests[0]).toMatchObject({ missedAt: ['2026-01-01T04:00:00.000Z'], failedAt: ['2026-02-01T04:00:00.000Z'] })
+  await append('2026-01-30', 'drill', {
+    report: { ...drillRecord('failed').report, dueAt: '2026-02-01T04:00:00.000Z' },
+  })
+  const report = JSON.parse(
+    (await holdfast('--json', 'report', '--since', '2026-01-01', '--until', '2026-02-10')).stdout,
+  )
+  expect(report.tests[0]).toMatchObject({
+    missedAt: ['2026-01-01T04:00:00.000Z'],
+    failedAt: ['2026-02-01T04:00:00.000Z'],
+  })
   expect(report.failures).toMatchObject([{ workflow: 'drill' }])
 })
 
@@ -130,15 +165,18 @@ it.each([
   ['verifyRestore', undefined, 'dr', 'hot'],
   ['verifyRestore', 'hot', 'dr', undefined],
   ['replicate', 'dr', 'archive', undefined],
-] as const)('does not count a failed %s in repository %s as resolved in repository %s', async (workflow, failed, other, same) => {
-  const orders = { driver: 'files', root: '/etc', repository: 'hot', replicas: ['dr'] }
-  const { holdfast, append } = await createAuditFixture({ sources: { orders } })
-  await append('2026-01-02', workflow, { outcome: 'failed', report: { code: 'STORE_DENIED', repository: failed } })
-  await append('2026-01-03', workflow, { report: { repository: other } })
-  await append('2026-01-04', workflow, { report: { repository: same } })
-  const { failures } = JSON.parse((await holdfast('--json', 'report', ...PERIOD)).stdout)
-  expect(failures).toMatchObject([{ resolvedAt: '2026-01-04T00:00:00.000Z' }])
-})
+] as const)(
+  'does not count a failed %s in repository %s as resolved in repository %s',
+  async (workflow, failed, other, same) => {
+    const orders = { driver: 'files', root: '/etc', repository: 'hot', replicas: ['dr'] }
+    const { holdfast, append } = await createAuditFixture({ sources: { orders } })
+    await append('2026-01-02', workflow, { outcome: 'failed', report: { code: 'STORE_DENIED', repository: failed } })
+    await append('2026-01-03', workflow, { report: { repository: other } })
+    await append('2026-01-04', workflow, { report: { repository: same } })
+    const { failures } = JSON.parse((await holdfast('--json', 'report', ...PERIOD)).stdout)
+    expect(failures).toMatchObject([{ resolvedAt: '2026-01-04T00:00:00.000Z' }])
+  },
+)
 
 it('reads only the last record before the period, and notices a gap after it', async () => {
   const { holdfast, append, dir } = await createAuditFixture()
@@ -147,10 +185,14 @@ it('reads only the last record before the period, and notices a gap after it', a
     await append(day, 'backup')
     await utimes(pathOf(index + 1), new Date(day), new Date(day))
   }
-  const readAuditLog = async () => JSON.parse((await holdfast('--json', 'report', '--since', '2026-01-01')).stdout).auditLog
+  const readAuditLog = async () =>
+    JSON.parse((await holdfast('--json', 'report', '--since', '2026-01-01')).stdout).auditLog
   expect(await readAuditLog()).toMatchObject({ ok: true, chains: [{ records: 3 }] })
   await rm(pathOf(3))
-  expect(await readAuditLog()).toMatchObject({ ok: false, chains: [{ problems: [{ problem: 'record 3 is missing' }] }] })
+  expect(await readAuditLog()).toMatchObject({
+    ok: false,
+    chains: [{ problems: [{ problem: 'record 3 is missing' }] }],
+  })
 })
 
 it('counts due tests from the first record if the log begins within the period, and says so', async () => {

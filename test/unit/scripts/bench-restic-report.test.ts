@@ -14,7 +14,9 @@ const WORKLOAD: Workload = {
 /** Returns for each result row whether it meets its goal. */
 function report(samples: Record<string, Partial<Sample>>): Record<string, boolean> {
   const rows: BenchRow[] = []
-  const log = new Map(Object.entries(samples).map(([key, sample]) => [key, [{ seconds: 1, bytes: 1, sentBytes: 1, cpu: {}, ...sample }]]))
+  const log = new Map(
+    Object.entries(samples).map(([key, sample]) => [key, [{ seconds: 1, bytes: 1, sentBytes: 1, cpu: {}, ...sample }]]),
+  )
   reportComparison({ add: (row) => rows.push(row), say: () => {} }, [WORKLOAD], log)
   return Object.fromEntries(rows.map((row) => [row.name, isGoalMet(row)]))
 }

@@ -57,9 +57,12 @@ test("runs the project's Node even if npm did not link it into node_modules/.bin
   const nodeBin = join(dir, `node_modules/node-linux-${process.arch}/bin`)
   for (const folder of [nodeBin, join(dir, 'node_modules/.bin')]) await mkdir(folder, { recursive: true })
   await symlink(process.execPath, join(nodeBin, 'node'))
-  for (const file of ['package-lock.json', 'node_modules/.package-lock.json']) await writeFile(join(dir, file), '{"packages":{}}')
+  for (const file of ['package-lock.json', 'node_modules/.package-lock.json'])
+    await writeFile(join(dir, file), '{"packages":{}}')
   await writeFile(join(dir, 'script.mjs'), 'console.log(process.argv0)')
-  const output = execFileSync(process.execPath, [join(dir, 'scripts/bootstrap.mjs'), 'script.mjs'], { encoding: 'utf8' })
+  const output = execFileSync(process.execPath, [join(dir, 'scripts/bootstrap.mjs'), 'script.mjs'], {
+    encoding: 'utf8',
+  })
   expect(output).toBe(`${dir}/node_modules/.bin/node\n`)
 })
 
@@ -72,6 +75,8 @@ test('runs a brief command in its own process, with the arguments and the exit c
     '#!/usr/bin/env -S node --no-deprecation\nconsole.log(...process.execArgv, ...process.argv.slice(1))\nprocess.exitCode = 3',
   )
   // A second start of Node would lose this flag.
-  const result = spawnSync(process.execPath, ['--no-warnings', BOOTSTRAP, '--brief', script, 'backup'], { encoding: 'utf8' })
+  const result = spawnSync(process.execPath, ['--no-warnings', BOOTSTRAP, '--brief', script, 'backup'], {
+    encoding: 'utf8',
+  })
   expect(result).toMatchObject({ status: 3, stdout: `--no-warnings ${script} backup\n` })
 })

@@ -9,7 +9,8 @@ import { lintImports } from '../../../scripts/lint/main.ts'
 import { findWordingDecisions } from '../../../scripts/lint/wording.ts'
 
 describe('findWordingDecisions', () => {
-  const messages = 'export const format = (name) => `missing: ${name} is not restored`\nexport const MISSING = /^missing: /'
+  const messages =
+    'export const format = (name) => `missing: ${name} is not restored`\nexport const MISSING = /^missing: /'
   const lint = (code: string) => findWordingDecisions(new Map(Object.entries({ 'a.ts': messages, 'b.ts': code })))
 
   it.each([
@@ -47,7 +48,9 @@ describe('parseImports', () => {
       "export const h = () => import('./h.ts')",
       "export type I = import('./i.ts').I",
     ].join('\n')
-    const found = parseImports(source).map(({ specifier, typeOnly, line }) => `${line} ${specifier} ${typeOnly ? 'type' : 'value'}`)
+    const found = parseImports(source).map(
+      ({ specifier, typeOnly, line }) => `${line} ${specifier} ${typeOnly ? 'type' : 'value'}`,
+    )
     expect(found).toEqual([
       '1 ./a.ts type',
       '2 ./b.ts value',
@@ -62,7 +65,8 @@ describe('parseImports', () => {
 })
 
 describe('import rules', () => {
-  const check = (file: string, specifier: string, typeOnly = false) => checkImport(file, { specifier, typeOnly, line: 1 })
+  const check = (file: string, specifier: string, typeOnly = false) =>
+    checkImport(file, { specifier, typeOnly, line: 1 })
 
   it.each([
     ['workflows/backup.ts', '../activities/backup.ts'],
@@ -155,6 +159,8 @@ describe('lintImports', () => {
   it('reports a cycle that consists only of type imports', () => {
     write('src/drivers/b.ts', "import type { C } from './c.ts'\nexport type B = C\n")
     write('src/drivers/c.ts', "import type { B } from './b.ts'\nexport type C = B\n")
-    expect(lintImports(root)).toEqual(['src/drivers/b.ts: import cycle: src/drivers/b.ts → src/drivers/c.ts → src/drivers/b.ts'])
+    expect(lintImports(root)).toEqual([
+      'src/drivers/b.ts: import cycle: src/drivers/b.ts → src/drivers/c.ts → src/drivers/b.ts',
+    ])
   })
 })

@@ -13,7 +13,9 @@ it.each([
   const dir = mkdtempSync(join(ROOT, '.flags-'))
   try {
     writeFileSync(join(dir, 'script.mjs'), `${first}\nprocess.stdout.write(JSON.stringify(process.execArgv))\n`)
-    const { stdout } = spawnSync('node', [join(ROOT, 'scripts', 'bootstrap.mjs'), join(dir, 'script.mjs')], { encoding: 'utf8' })
+    const { stdout } = spawnSync('node', [join(ROOT, 'scripts', 'bootstrap.mjs'), join(dir, 'script.mjs')], {
+      encoding: 'utf8',
+    })
     expect(JSON.parse(stdout)).toEqual(flags)
   } finally {
     rmSync(dir, { recursive: true })

@@ -22,9 +22,16 @@ beforeEach(() => {
 })
 afterEach(() => rmSync(root, { recursive: true }))
 
-/** Writes `NAME.test.mjs` for each entry and runs the suites. Returns the closing lines without the duration, and the exit code. */
-async function runProject(files: Record<string, string>, { rerunsFailures = true, suites = [{}] as Partial<TestSuite>[] } = {}) {
-  for (const [name, code] of Object.entries(files)) writeFileSync(join(root, `${name}.test.mjs`), `${PROLOGUE}\n${code}`)
+/**
+ * Writes `NAME.test.mjs` for each entry and runs the suites. Returns the closing lines without the duration, and the
+ * exit code.
+ */
+async function runProject(
+  files: Record<string, string>,
+  { rerunsFailures = true, suites = [{}] as Partial<TestSuite>[] } = {},
+) {
+  for (const [name, code] of Object.entries(files))
+    writeFileSync(join(root, `${name}.test.mjs`), `${PROLOGUE}\n${code}`)
   const results = await runSuites(
     suites.map((suite) => ({ name: 'suite', options: [], allowsSkips: false, ...suite })),
     { root, workflowBundle: '', output: 'ignore', signal: new AbortController().signal, say: () => {}, rerunsFailures },
@@ -50,9 +57,16 @@ describe('with reruns', () => {
   })
 
   it('accepts a file that passes the third time, and fails if a file fails three times', async () => {
-    const files = { a: `test('works', () => { if (attempt < 3) fail() })`, b: `describe('group', () => test('works', fail))` }
+    const files = {
+      a: `test('works', () => { if (attempt < 3) fail() })`,
+      b: `describe('group', () => test('works', fail))`,
+    }
     expect(await runProject(files)).toEqual({
-      lines: ['FAIL b.test.mjs > group > works: attempt 3', 'FLAKY a.test.mjs > works: attempt 1', '1 passed, 1 failed'],
+      lines: [
+        'FAIL b.test.mjs > group > works: attempt 3',
+        'FLAKY a.test.mjs > works: attempt 1',
+        '1 passed, 1 failed',
+      ],
       exitCode: 1,
     })
     expect(readAttempts('b')).toHaveLength(3)
@@ -79,7 +93,9 @@ describe('with reruns', () => {
 
   it('reruns nothing if five files fail in all suites together', async () => {
     const names = ['a', 'b', 'c', 'd', 'e']
-    const suites = [names.slice(0, 2), names.slice(2)].map((part) => ({ files: part.map((name) => `${name}.test.mjs`) }))
+    const suites = [names.slice(0, 2), names.slice(2)].map((part) => ({
+      files: part.map((name) => `${name}.test.mjs`),
+    }))
     expect(await runProject(Object.fromEntries(names.map((name) => [name, FAILS_ONCE])), { suites })).toEqual({
       lines: [...names.map((name) => `FAIL ${name}.test.mjs > works: attempt 1`), '0 passed, 5 failed'],
       exitCode: 1,
@@ -87,12 +103,17 @@ describe('with reruns', () => {
   })
 
   it('ignores the leftovers of a failed run, and gives the rerun a new temporary folder', async () => {
-    expect(await runProject({ a: `test('works', () => { if (attempt === 1) { litter(); fail() } })` })).toMatchObject({ exitCode: 0 })
+    expect(await runProject({ a: `test('works', () => { if (attempt === 1) { litter(); fail() } })` })).toMatchObject({
+      exitCode: 0,
+    })
     expect(readAttempts('a')[1]).not.toContain('litter')
   })
 
   it('fails if the reruns leave files behind or skip a test', async () => {
-    const files = { a: `${FAILS_ONCE}\nafterAll(litter)`, b: `${FAILS_ONCE}\ntest.skipIf(attempt > 1)('later', () => {})` }
+    const files = {
+      a: `${FAILS_ONCE}\nafterAll(litter)`,
+      b: `${FAILS_ONCE}\ntest.skipIf(attempt > 1)('later', () => {})`,
+    }
     expect((await runProject(files)).lines).toEqual([
       'FAIL a.test.mjs > (leftovers): litter was left in the temporary folder',
       'FAIL b.test.mjs > later: skipped, but this suite must run every test',
@@ -101,7 +122,10 @@ describe('with reruns', () => {
   })
 
   it('fails if passing tests leave files behind, or if a listed file is missing', async () => {
-    expect((await runProject({ a: `test('works', litter)` }, { suites: [{ files: ['a.test.mjs', 'gone.test.mjs'] }] })).lines).toEqual([
+    expect(
+      (await runProject({ a: `test('works', litter)` }, { suites: [{ files: ['a.test.mjs', 'gone.test.mjs'] }] }))
+        .lines,
+    ).toEqual([
       'FAIL suite > gone.test.mjs: this file is listed, but is missing or did not run',
       'FAIL suite > (leftovers): litter was left in the temporary folder',
       '1 passed, 2 failed',
@@ -111,7 +135,11 @@ describe('with reruns', () => {
 
 describe('without reruns', () => {
   it('fails at the first failure, and counts a file that cannot be loaded and an error outside of every test', async () => {
-    const files = { a: `${PASSES}\n${FAILS_ONCE}\ntest.skip('optional', () => {})`, b: 'fail()', c: `${PASSES}\nafterAll(fail)` }
+    const files = {
+      a: `${PASSES}\n${FAILS_ONCE}\ntest.skip('optional', () => {})`,
+      b: 'fail()',
+      c: `${PASSES}\nafterAll(fail)`,
+    }
     expect(await runProject(files, { rerunsFailures: false, suites: [{ allowsSkips: true }] })).toEqual({
       lines: [
         'skipped: a.test.mjs > optional',

@@ -18,11 +18,18 @@ const withRedis = it.skipIf(!REDIS.every(lookUpProgram))
 
 async function redis({ port }: RedisServer, args: string[], password?: string): Promise<string> {
   const env = password ? { REDISCLI_AUTH: password } : undefined
-  const { stdout } = await run({ program: findProgram('redis-cli'), args: ['-p', String(port), ...args], env }, { accept: [0, 1] })
+  const { stdout } = await run(
+    { program: findProgram('redis-cli'), args: ['-p', String(port), ...args], env },
+    { accept: [0, 1] },
+  )
   return stdout.trim()
 }
 
-async function stream({ port }: NatsServer, verb: string, config?: object): Promise<{ state?: { messages: number }; error?: object }> {
+async function stream(
+  { port }: NatsServer,
+  verb: string,
+  config?: object,
+): Promise<{ state?: { messages: number }; error?: object }> {
   return JSON.parse(await natsRequest(port, `$JS.API.STREAM.${verb}.ORDERS`, config ? JSON.stringify(config) : ''))
 }
 
@@ -63,7 +70,11 @@ serverPromises<S3Server>({
   name: 'a SeaweedFS server',
   needs: ['weed'],
   start: (options) =>
-    startS3({ ...options, program: 'weed', credentials: { accessKeyId: 'shop', secretAccessKey: 'a secret of the shop' } }),
+    startS3({
+      ...options,
+      program: 'weed',
+      credentials: { accessKeyId: 'shop', secretAccessKey: 'a secret of the shop' },
+    }),
   write: async (server) => {
     await server.createBucket('orders', { objectLock: true })
     await createShopClient(server).send(new PutObjectCommand({ Bucket: 'orders', Key: 'new/42', Body: 'paid' }))
@@ -88,7 +99,12 @@ serverPromises<NatsServer>({
 withRedis('reports a slow startup failure even if another server responds on the same port', async () => {
   const { port, stop } = await startRedis()
   try {
-    const slow = { name: 'Slow', program: findProgram('sh'), before: ['-c', 'sleep 0.5; echo no; exit 1'], settings: [] }
+    const slow = {
+      name: 'Slow',
+      program: findProgram('sh'),
+      before: ['-c', 'sleep 0.5; echo no; exit 1'],
+      settings: [],
+    }
     await expect(startRedisCompatible(slow, { port })).rejects.toMatchObject({
       code: 'PROCESS_FAILED',
       message: expect.stringContaining('during start-up: no'),

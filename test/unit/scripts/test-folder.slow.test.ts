@@ -23,13 +23,16 @@ describe('a folder for test data', () => {
     await look().finally(() => run({ program: 'umount', args: [folder] }))
   }
 
-  it.runIf(process.getuid?.() === 0)('is accepted on a tmpfs that allows execution, and the check leaves no files', async () => {
-    await mounted('exec', async () => {
-      expect(await canHostTests(folder, room)).toBe(true)
-      expect(readdirSync(folder)).toEqual([])
-    })
-    await mounted('noexec', async () => expect(await canHostTests(folder, room)).toBe(false))
-  })
+  it.runIf(process.getuid?.() === 0)(
+    'is accepted on a tmpfs that allows execution, and the check leaves no files',
+    async () => {
+      await mounted('exec', async () => {
+        expect(await canHostTests(folder, room)).toBe(true)
+        expect(readdirSync(folder)).toEqual([])
+      })
+      await mounted('noexec', async () => expect(await canHostTests(folder, room)).toBe(false))
+    },
+  )
 
   it.runIf(process.getuid?.() === 0)('is rejected if the tmpfs or the machine memory is too small', async () => {
     await mounted('exec', async () => {
@@ -46,20 +49,24 @@ describe('a folder for test data', () => {
 
 it('removes the folders of killed test runs, but not those of live runs or unrelated folders', async () => {
   const { pid: dead } = spawnSync('true')
-  for (const name of [`hf-${dead}`, `hf-${process.ppid}`, 'hf-else']) mkdirSync(join(folder, name, 'data'), { recursive: true })
+  for (const name of [`hf-${dead}`, `hf-${process.ppid}`, 'hf-else'])
+    mkdirSync(join(folder, name, 'data'), { recursive: true })
   await removeAbandoned(folder)
   expect(readdirSync(folder).sort()).toEqual([`hf-${process.ppid}`, 'hf-else'].sort())
 })
 
-it.runIf(process.getuid?.() === 0)('unmounts what a killed test run left mounted, without deleting the files of a bind mount', async () => {
-  const [outer, kept] = [join(folder, `hf-${spawnSync('true').pid}`, 'a mount'), join(folder, 'kept')]
-  for (const path of [outer, join(kept, 'data')]) mkdirSync(path, { recursive: true })
-  await run({ program: 'mount', args: ['-t', 'tmpfs', 'tmpfs', outer] })
-  mkdirSync(join(outer, 'inner'))
-  await run({ program: 'mount', args: ['--bind', kept, join(outer, 'inner')] })
-  await removeAbandoned(folder).finally(() => spawnSync('umount', ['--recursive', outer]))
-  expect(readdirSync(folder, { recursive: true })).toEqual(['kept', 'kept/data'])
-})
+it.runIf(process.getuid?.() === 0)(
+  'unmounts what a killed test run left mounted, without deleting the files of a bind mount',
+  async () => {
+    const [outer, kept] = [join(folder, `hf-${spawnSync('true').pid}`, 'a mount'), join(folder, 'kept')]
+    for (const path of [outer, join(kept, 'data')]) mkdirSync(path, { recursive: true })
+    await run({ program: 'mount', args: ['-t', 'tmpfs', 'tmpfs', outer] })
+    mkdirSync(join(outer, 'inner'))
+    await run({ program: 'mount', args: ['--bind', kept, join(outer, 'inner')] })
+    await removeAbandoned(folder).finally(() => spawnSync('umount', ['--recursive', outer]))
+    expect(readdirSync(folder, { recursive: true })).toEqual(['kept', 'kept/data'])
+  },
+)
 
 describe('the order of the test files', () => {
   it('is by folder, then by descending duration', async () => {
@@ -68,8 +75,11 @@ describe('the order of the test files', () => {
       moduleId: join(ROOT, 'test', `${name}.test.ts`),
       project: { name: '', config: { sequence: { groupOrder: 0 } } },
     }))
-    const durationOf = ({ moduleId }: TestSpecification) => took[moduleId.slice(join(ROOT, 'test').length + 1, -'.test.ts'.length)]
-    const cache = { getTestSpecificationResult: (spec: TestSpecification) => ({ failed: false, duration: durationOf(spec) }) }
+    const durationOf = ({ moduleId }: TestSpecification) =>
+      took[moduleId.slice(join(ROOT, 'test').length + 1, -'.test.ts'.length)]
+    const cache = {
+      getTestSpecificationResult: (spec: TestSpecification) => ({ failed: false, duration: durationOf(spec) }),
+    }
     const order = new LongestFirst({ config: { root: ROOT }, cache } as unknown as Vitest)
     const sorted = await order.sort(specs as unknown as TestSpecification[])
     expect(sorted.map(durationOf)).toEqual([2, 3, 1, 9])

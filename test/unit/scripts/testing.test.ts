@@ -62,7 +62,9 @@ describe('a process left behind by tests', () => {
       stdio: ['ignore', 'pipe', 'ignore'],
       detached: true,
     })
-    const pid = await new Promise<number>((resolve) => parent.stdout.once('data', (data) => resolve(Number(String(data)))))
+    const pid = await new Promise<number>((resolve) =>
+      parent.stdout.once('data', (data) => resolve(Number(String(data)))),
+    )
     if (parent.exitCode === null) await new Promise((resolve) => parent.once('exit', resolve))
     // Between fork and exec, the process still has the shell's command line.
     const becameSleep = () => readFileSync(`/proc/${pid}/cmdline`, 'utf8').startsWith('sleep')
@@ -96,12 +98,29 @@ describe('a lock', () => {
 })
 
 describe('findMissingPackages', () => {
-  const biome = { version: '1.0.0', dev: true, optionalDependencies: { '@x/cli-darwin-arm64': '1.0.0', '@x/cli-linux-x64-musl': '1.0.0' } }
+  const biome = {
+    version: '1.0.0',
+    dev: true,
+    optionalDependencies: { '@x/cli-darwin-arm64': '1.0.0', '@x/cli-linux-x64-musl': '1.0.0' },
+  }
 
   it('lists platform packages that are missing from the lock file', () => {
     expect(findMissingPackages({ packages: { '': {}, 'node_modules/x': biome } })).toEqual({
-      'node_modules/@x/cli-darwin-arm64': { version: '1.0.0', dev: true, optional: true, os: ['darwin'], cpu: ['arm64'] },
-      'node_modules/@x/cli-linux-x64-musl': { version: '1.0.0', dev: true, optional: true, os: ['linux'], cpu: ['x64'], libc: ['musl'] },
+      'node_modules/@x/cli-darwin-arm64': {
+        version: '1.0.0',
+        dev: true,
+        optional: true,
+        os: ['darwin'],
+        cpu: ['arm64'],
+      },
+      'node_modules/@x/cli-linux-x64-musl': {
+        version: '1.0.0',
+        dev: true,
+        optional: true,
+        os: ['linux'],
+        cpu: ['x64'],
+        libc: ['musl'],
+      },
     })
   })
 

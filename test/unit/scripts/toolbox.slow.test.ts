@@ -1,7 +1,17 @@
 import { execFileSync, spawn } from 'node:child_process'
 import { createHash } from 'node:crypto'
 import { once } from 'node:events'
-import { chmodSync, cpSync, mkdirSync, mkdtempSync, readdirSync, readFileSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
+import {
+  chmodSync,
+  cpSync,
+  mkdirSync,
+  mkdtempSync,
+  readdirSync,
+  readFileSync,
+  rmSync,
+  symlinkSync,
+  writeFileSync,
+} from 'node:fs'
 import { createServer as createHttpServer, type Server } from 'node:http'
 import { type AddressInfo, createServer, Server as NetServer } from 'node:net'
 import { tmpdir } from 'node:os'
@@ -110,7 +120,9 @@ describe('a user who cannot install packages', () => {
 
   it('cannot run the fast suite without an engine, because that suite skips nothing', async () => {
     have(PROGRAMS.filter(({ name }) => name !== 'redis-cli'))
-    await expect(ensureForFastTests({ progress })).rejects.toMatchObject({ next: expect.stringContaining('redis-tools') })
+    await expect(ensureForFastTests({ progress })).rejects.toMatchObject({
+      next: expect.stringContaining('redis-tools'),
+    })
   })
 
   it('can run the fast suite without the programs of the slow suite', async () => {
@@ -121,7 +133,10 @@ describe('a user who cannot install packages', () => {
 
   it('cannot run the slow suite if a core program such as zstd is missing', async () => {
     have([...QUICKSTART_PROGRAMS, ...ENGINES].filter(({ name }) => name !== 'zstd'))
-    await expect(ensureForSlowTests({ progress })).rejects.toMatchObject({ code: 'TOOL_MISSING', next: expect.stringContaining('zstd') })
+    await expect(ensureForSlowTests({ progress })).rejects.toMatchObject({
+      code: 'TOOL_MISSING',
+      next: expect.stringContaining('zstd'),
+    })
   })
 })
 
@@ -146,7 +161,9 @@ describe('a free port', () => {
       while (!(await reservePort(port))) port++
       console.log(String(port))
       process.stdin.resume()`
-    const other = spawn(process.execPath, ['--input-type=module', '-e', program], { stdio: ['pipe', 'pipe', 'inherit'] })
+    const other = spawn(process.execPath, ['--input-type=module', '-e', program], {
+      stdio: ['pipe', 'pipe', 'inherit'],
+    })
     const next = Number(String((await once(other.stdout, 'data'))[0]))
     try {
       expect(await reservePort(next)).toBe(false)
@@ -164,12 +181,16 @@ describe('a free port', () => {
     const listen = vi.spyOn(NetServer.prototype, 'listen')
     onTestFinished(() => listen.mockRestore())
     const port = await freePort()
-    const wasBound = (port: number) => listen.mock.calls.some(([options]) => (options as { port?: number }).port === port)
+    const wasBound = (port: number) =>
+      listen.mock.calls.some(([options]) => (options as { port?: number }).port === port)
     expect([wasBound(port), wasBound(reserved)]).toEqual([true, false])
   })
 
   it('cannot be requested for an address that this machine does not have', async () => {
-    await expect(freePort('192.0.2.1')).rejects.toMatchObject({ code: 'NOT_FOUND', next: expect.stringContaining('ip address') })
+    await expect(freePort('192.0.2.1')).rejects.toMatchObject({
+      code: 'NOT_FOUND',
+      next: expect.stringContaining('ip address'),
+    })
   })
 })
 
@@ -224,7 +245,9 @@ describe('a prebuilt program', () => {
   it.each(['/missing', '/other', '/silent'])('is built with Go if the release is unavailable: %s', async (path) => {
     program('go', '#!/bin/sh\nmkdir -p "$GOBIN" && printf "#!/bin/sh\\necho built $2\\n" > "$GOBIN/some-tool"\n')
     process.env.PATH = `${join(folder, 'bin')}:${before.PATH}`
-    expect(await install({ release: release(path), go: 'example.com/some-tool@v1' })).toBe('built example.com/some-tool@v1\n')
+    expect(await install({ release: release(path), go: 'example.com/some-tool@v1' })).toBe(
+      'built example.com/some-tool@v1\n',
+    )
   })
 
   it('is installed from conda-forge, pinned by digest, if the release is unavailable', async () => {
@@ -240,7 +263,9 @@ describe('a prebuilt program', () => {
 
   it('that cannot be installed is reported with each failed method and the next step', async () => {
     process.env.PATH = folder
-    await expect(install({ release: release('/missing'), conda: { name: 'some-package==1', sha256: 'abc' } })).rejects.toMatchObject({
+    await expect(
+      install({ release: release('/missing'), conda: { name: 'some-package==1', sha256: 'abc' } }),
+    ).rejects.toMatchObject({
       code: 'TOOL_MISSING',
       message: expect.stringMatching(/some-tool.*HTTP status 404.*none of micromamba, mamba, conda is on PATH/),
       next: expect.stringMatching(/\/missing.*; or: install micromamba, and repeat the command/),
@@ -270,7 +295,8 @@ describe.each([
       await cluster.query('create extension amcheck; create table item as select generate_series(1, 3) as id', 'shop')
       const args = ['-h', cluster.address, '-p', String(cluster.port), '-U', cluster.user, '-t', 'item', 'shop']
       const { stdout } = await run(postgresCommand('pg_dump', args, {}, cluster.binDir))
-      for (const who of ['database', 'pg_dump']) expect(stdout).toMatch(new RegExp(`^-- Dumped (from|by) ${who} version ${major}\\.`, 'm'))
+      for (const who of ['database', 'pg_dump'])
+        expect(stdout).toMatch(new RegExp(`^-- Dumped (from|by) ${who} version ${major}\\.`, 'm'))
       expect(stdout).toContain('1\n2\n3\n')
     } finally {
       await cluster.destroy()

@@ -1,4 +1,7 @@
-/** Tests the page of the audit log with real catalogs. An in-memory store replaces S3, so that a test can count reads and alter records. */
+/**
+ * Tests the page of the audit log with real catalogs. An in-memory store replaces S3, so that a test can count reads
+ * and alter records.
+ */
 import { afterEach, beforeEach, expect, it, vi } from 'vitest'
 import { openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
 import { errors } from '../../../src/core/errors.ts'
@@ -13,13 +16,18 @@ let page: SamplePage
 beforeEach(async () => {
   store = createMemoryStore()
   for (let number = 1; number <= RECORDS; number++) {
-    const report = { source: 'orders', requestedBy: `<user-${number}>`, target: number === RECORDS ? 'in-place' : 'new-instance' }
+    const report = {
+      source: 'orders',
+      requestedBy: `<user-${number}>`,
+      target: number === RECORDS ? 'in-place' : 'new-instance',
+    }
     const run = { workflow: 'restore', workflowId: 'restore/orders', runId: `${number}`, outcome: 'success' }
     await catalogOn(store).appendAuditRecord('host', { ...run, at: new Date().toISOString(), report })
   }
   page = await openSamplePage(() => ({}), {
     config: 'repositories: { hot: { type: folder, path: /hot }, dr: { type: folder, path: /dr } }',
-    catalog: async (name) => (name === 'hot' ? catalogOn(store) : Promise.reject(errors.storeUnreachable('dr timed out'))),
+    catalog: async (name) =>
+      name === 'hot' ? catalogOn(store) : Promise.reject(errors.storeUnreachable('dr timed out')),
   })
 })
 afterEach(() => page.close())

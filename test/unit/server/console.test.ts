@@ -1,4 +1,6 @@
-/** Tests the views of the web UI with sample installations, in which stand-ins replace Temporal and the repositories. */
+/**
+ * Tests the views of the web UI with sample installations, in which stand-ins replace Temporal and the repositories.
+ */
 import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import { openSamplePage } from '../../../scripts/sample-page.ts'
 import { SAMPLE_INSTALLATIONS, type SampleInstallation } from '../../../scripts/samples/installations.ts'
@@ -14,7 +16,8 @@ async function open(installation: SampleInstallation, role: Role = 'admin') {
   const page = await serveInstallation(installation)
   onTestFinished(() => page.close())
   const headers = { authorization: `Bearer ${await page.token('ana', role)}`, accept: 'text/html' }
-  return async (url: string) => (await page.server.inject({ url, headers })).body.replaceAll('&#61;', '=').replaceAll('&#38;', '&')
+  return async (url: string) =>
+    (await page.server.inject({ url, headers })).body.replaceAll('&#61;', '=').replaceAll('&#38;', '&')
 }
 const findAll = (body: string, pattern: RegExp) => [...body.matchAll(pattern)].map(([, found]) => found)
 const listSources = (body: string) => findAll(body, /href="\/sources\/([\w-]+)"/g)
@@ -105,7 +108,10 @@ describe('the page of a source', () => {
     ['operator', ['Restore', 'Verify']],
     ['admin', ['Restore', 'Verify', 'Release', 'Download']],
   ] as const)('offers the role %s only the actions that it may use', async (role, actions) => {
-    const [row = ''] = findAll(await (await open(typical, role))('/sources/orders'), /(20260306_091600_manual<.*?)<\/tr>/gs)
+    const [row = ''] = findAll(
+      await (await open(typical, role))('/sources/orders'),
+      /(20260306_091600_manual<.*?)<\/tr>/gs,
+    )
     expect(findAll(row, />(\w+)<\/(?:a|button)>/g)).toEqual(actions)
   })
 
@@ -140,5 +146,7 @@ it.each(['100GB', '1500GB'])('shows the limit %s of a repository as configured',
     config: 'repositories: { hot: { type: folder, path: /hot } }',
   })
   onTestFinished(() => page.close())
-  expect((await page.server.inject({ url: '/repositories', headers: { host: 'localhost' } })).body).toContain(`Limit: ${max}`)
+  expect((await page.server.inject({ url: '/repositories', headers: { host: 'localhost' } })).body).toContain(
+    `Limit: ${max}`,
+  )
 })

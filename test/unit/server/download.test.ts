@@ -1,4 +1,7 @@
-/** Tests the download of a recovery point with real folder repositories, age and zstd. Python's zipfile reads the result. */
+/**
+ * Tests the download of a recovery point with real folder repositories, age and zstd. Python's zipfile reads the
+ * result.
+ */
 import { randomBytes } from 'node:crypto'
 import { mkdir, mkdtemp, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -54,9 +57,19 @@ afterEach(async () => {
 })
 
 /** Publishes a recovery point with one artifact for each part, after the artifacts in `more`. */
-async function publish(id: string, parts: Record<string, Buffer | string>, more: Partial<Manifest> = {}, repository = 'hot') {
+async function publish(
+  id: string,
+  parts: Record<string, Buffer | string>,
+  more: Partial<Manifest> = {},
+  repository = 'hot',
+) {
   const store = await services.store(repository)
-  const sink = createArtifactSink({ store, prefix: dataPrefix('orders', id), attempt: 1, recipients: config.encryption.recipients })
+  const sink = createArtifactSink({
+    store,
+    prefix: dataPrefix('orders', id),
+    attempt: 1,
+    recipients: config.encryption.recipients,
+  })
   const artifacts = [...(more.artifacts ?? [])]
   for (const [part, bytes] of Object.entries(parts))
     artifacts.push(await sink.storeBytes({ part, role: part, required: true, bytes: Buffer.from(bytes) }))
@@ -92,8 +105,14 @@ it('sends the decrypted artifacts, including those of a base, with instructions 
   const response = await request()
   expect(response.headers.get('content-disposition')).toBe(`attachment; filename="orders-${ID}.zip"`)
   const read = await extract(response)
-  expect(await Promise.all(['data/base/files', 'data/globals', 'data/database'].map(read))).toEqual(['old rows', '', 'new rows'])
-  expect(await read('RESTORE.txt')).toMatch(/warning: no passwords\n.*pg_restore --create --dbname=postgres data\/database\n$/s)
+  expect(await Promise.all(['data/base/files', 'data/globals', 'data/database'].map(read))).toEqual([
+    'old rows',
+    '',
+    'new rows',
+  ])
+  expect(await read('RESTORE.txt')).toMatch(
+    /warning: no passwords\n.*pg_restore --create --dbname=postgres data\/database\n$/s,
+  )
   expect(JSON.parse(await read('manifest.json'))).toMatchObject({ id: ID, signature: { keyId: SIGNING.keyId } })
   const record = {
     workflow: 'download',
@@ -107,7 +126,11 @@ it('refuses approvers, agents and cross-site forms and links, and sends no data 
   const page = `/sources/orders/points/${ID}/download`
   for (const owner of [{ role: 'approver' }, { role: 'admin', agent: true }] as const) {
     const token = await createToken(config.access.tokensFile, { name: owner.role, ...owner })
-    const responses = [await request(PATH, { token }), await request(page, { token }), await request(page, { token, method: 'POST' })]
+    const responses = [
+      await request(PATH, { token }),
+      await request(page, { token }),
+      await request(page, { token, method: 'POST' }),
+    ]
     expect(responses.map(({ status }) => status)).toEqual([403, 403, 403])
     expect(canDownload({ name: 'bo', by: 'token', ...owner }, {})).toBe(false)
   }
@@ -170,26 +193,45 @@ it('uses a replica if an object is missing', async () => {
 it('explains why the server cannot decrypt or audit a download', async () => {
   await publish(ID, { database: 'rows' })
   const { identityFile } = config.encryption
-  for (const [code, file] of Object.entries({ KEY_MISSING: undefined, KEY_WRONG: (await makeIdentity(dir, 'other')).file })) {
+  for (const [code, file] of Object.entries({
+    KEY_MISSING: undefined,
+    KEY_WRONG: (await makeIdentity(dir, 'other')).file,
+  })) {
     config.encryption.identityFile = file
-    expect(await (await request()).json()).toMatchObject({ status: 409, code, next: expect.stringContaining('encryption.identityFile') })
+    expect(await (await request()).json()).toMatchObject({
+      status: 409,
+      code,
+      next: expect.stringContaining('encryption.identityFile'),
+    })
   }
   config.encryption.identityFile = identityFile
   services.catalog = openServices({ ...config, signing: { ...config.signing, privateKeyFile: undefined } }).catalog
-  expect(await (await request()).json()).toMatchObject({ status: 409, detail: expect.stringContaining('audit log is not writable') })
+  expect(await (await request()).json()).toMatchObject({
+    status: 409,
+    detail: expect.stringContaining('audit log is not writable'),
+  })
 })
 
 it('explains that an archived recovery point must be retrieved', async () => {
   await publish(ID, { database: 'rows' })
   // Stands in for the answer of S3, because a folder has no storage classes.
-  vi.spyOn(await services.store('hot'), 'head').mockResolvedValue({ storageClass: 'GLACIER', retrieve: 'none' } as never)
-  expect(await (await request()).json()).toMatchObject({ code: 'POINT_ARCHIVED', next: `holdfast verify orders ${ID} --retrieve` })
+  vi.spyOn(await services.store('hot'), 'head').mockResolvedValue({
+    storageClass: 'GLACIER',
+    retrieve: 'none',
+  } as never)
+  expect(await (await request()).json()).toMatchObject({
+    code: 'POINT_ARCHIVED',
+    next: `holdfast verify orders ${ID} --retrieve`,
+  })
 })
 
 it('explains that a pgBackRest backup cannot be downloaded, and answers 404 for an unknown recovery point', async () => {
   const location = { stanza: 's', repoPath: '/', label: 'F', walStart: '', walStop: '', manifestDigest: '0'.repeat(64) }
   await publish(ID, {}, { reference: { engine: 'pgbackrest', type: 'full', dependsOn: [], ...location } })
   expect(await (await request()).json()).toMatchObject({ status: 409, code: 'DOWNLOAD_UNSUPPORTED' })
-  expect([{}, { label: 'F' }].map((point) => canDownload({ name: 'ana', role: 'admin', by: 'token' }, point))).toEqual([true, false])
+  expect([{}, { label: 'F' }].map((point) => canDownload({ name: 'ana', role: 'admin', by: 'token' }, point))).toEqual([
+    true,
+    false,
+  ])
   expect((await request(PATH.replace(ID, BASE))).status).toBe(404)
 })

@@ -1,4 +1,7 @@
-/** Tests how MCP tools find the source of a backup ID. A fake client replaces Temporal, and reports the source of the run. */
+/**
+ * Tests how MCP tools find the source of a backup ID. A fake client replaces Temporal, and reports the source of the
+ * run.
+ */
 import { beforeAll, expect, it } from 'vitest'
 import { parseConfig } from '../../../src/config/load.ts'
 import { addBackupTools } from '../../../src/web/mcp/backup-tools.ts'
@@ -21,7 +24,8 @@ beforeAll(async () => {
   const store = createMemoryStore()
   await addPoint(store, UNIQUE, { source: 'users' })
   for (const source of ['orders', 'users']) await addPoint(store, SHARED, { source })
-  const start = async (_: string, { args }: { args: [{ source: string }] }) => Promise.reject(new Error(`started for ${args[0].source}`))
+  const start = async (_: string, { args }: { args: [{ source: string }] }) =>
+    Promise.reject(new Error(`started for ${args[0].source}`))
   const context = {
     config: parseConfig(CONFIG, 'test'),
     services: { catalog: async () => catalogOn(store) },
@@ -32,15 +36,18 @@ beforeAll(async () => {
   for (const addTools of [addBackupTools, addDestructiveTools, addRecoveryTools]) addTools(addTool, context)
 })
 
-it.each(['backup.verify', 'backup.restore', 'backup.delete'])('%s needs the source only if the ID is ambiguous', async (tool) => {
-  await expect(call(tool, { backup_id: UNIQUE })).rejects.toThrow('started for users')
-  await expect(call(tool, { backup_id: SHARED })).rejects.toMatchObject({
-    code: 'INPUT_INVALID',
-    next: 'set "source" to one of orders, users',
-  })
-  await expect(call(tool, { backup_id: SHARED, source: 'orders' })).rejects.toThrow('started for orders')
-  await expect(call(tool, { backup_id: 'unknown' })).rejects.toMatchObject({ code: 'NOT_FOUND' })
-})
+it.each(['backup.verify', 'backup.restore', 'backup.delete'])(
+  '%s needs the source only if the ID is ambiguous',
+  async (tool) => {
+    await expect(call(tool, { backup_id: UNIQUE })).rejects.toThrow('started for users')
+    await expect(call(tool, { backup_id: SHARED })).rejects.toMatchObject({
+      code: 'INPUT_INVALID',
+      next: 'set "source" to one of orders, users',
+    })
+    await expect(call(tool, { backup_id: SHARED, source: 'orders' })).rejects.toThrow('started for orders')
+    await expect(call(tool, { backup_id: 'unknown' })).rejects.toMatchObject({ code: 'NOT_FOUND' })
+  },
+)
 
 it('backup.diff uses the source that has both backups', async () => {
   expect(await call('backup.diff', { backup_id_a: SHARED, backup_id_b: UNIQUE })).toMatchObject({ source: 'users' })

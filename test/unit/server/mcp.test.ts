@@ -1,4 +1,7 @@
-/** Tests the MCP tool `backup.verify`. A fake client replaces Temporal, so that the test decides how each verification ends. */
+/**
+ * Tests the MCP tool `backup.verify`. A fake client replaces Temporal, so that the test decides how each verification
+ * ends.
+ */
 import type { Client } from '@temporalio/client'
 import { expect, it } from 'vitest'
 import { parseConfig } from '../../../src/config/load.ts'
@@ -15,7 +18,10 @@ sources: { orders: { driver: files, root: /etc, repository: hot } }`
 /** Calls the tool. A restore always passes; `checkChecksums` stands for the verification at depth `read`. */
 function callVerifyTool(checkChecksums: () => void): Promise<object> | undefined {
   const connection = { withAbortSignal: (_: AbortSignal, request: () => unknown) => request() }
-  const start = async (_: string, { workflowId, args: [input] }: { workflowId: string; args: [{ depth?: string }] }) => ({
+  const start = async (
+    _: string,
+    { workflowId, args: [input] }: { workflowId: string; args: [{ depth?: string }] },
+  ) => ({
     workflowId,
     client: { connection },
     async result() {

@@ -10,7 +10,12 @@ const REDIRECT_URL = 'https://backup.example.com/sign-in/oidc/callback'
 const ACCOUNTS = {
   ana: { email: 'ana@example.com', email_verified: true, groups: ['staff', 'dba'] },
   kim: { email: 'Kim@Example.com', email_verified: true },
-  unverified: { email: 'kim@example.com', email_verified: false, preferred_username: 'eve', groups: ['sales', 'constructor'] },
+  unverified: {
+    email: 'kim@example.com',
+    email_verified: false,
+    preferred_username: 'eve',
+    groups: ['sales', 'constructor'],
+  },
 }
 const RULES = { groups: { staff: 'viewer', dba: 'admin' }, emails: { 'kim@example.com': 'approver' } }
 
@@ -19,7 +24,13 @@ let page: SamplePage
 let settings: OidcConfig
 beforeEach(async () => {
   provider = await startOidcProvider(REDIRECT_URL, ACCOUNTS)
-  const oidc = { issuer: provider.issuer, clientId: 'holdfast', clientSecret: CLIENT_SECRET, redirectUrl: REDIRECT_URL, ...RULES }
+  const oidc = {
+    issuer: provider.issuer,
+    clientId: 'holdfast',
+    clientSecret: CLIENT_SECRET,
+    redirectUrl: REDIRECT_URL,
+    ...RULES,
+  }
   page = await openSamplePage(() => ({}), { config: JSON.stringify({ access: { oidc } }) })
   settings = page.config.access.oidc as OidcConfig
 })
@@ -29,9 +40,13 @@ afterEach(async () => {
 })
 
 const get = (url: string, cookies: Record<string, string> = {}) => page.server.inject({ url, cookies })
-const cookiesOf = ({ cookies }: Awaited<ReturnType<typeof get>>) => Object.fromEntries(cookies.map(({ name, value }) => [name, value]))
+const cookiesOf = ({ cookies }: Awaited<ReturnType<typeof get>>) =>
+  Object.fromEntries(cookies.map(({ name, value }) => [name, value]))
 
-/** Starts a sign-in and logs in at the provider. Returns the path to which the provider redirects, and the cookies of the page. */
+/**
+ * Starts a sign-in and logs in at the provider. Returns the path to which the provider redirects, and the cookies of
+ * the page.
+ */
 async function visitProvider(login: string) {
   const started = await get('/sign-in/oidc?next=/runs')
   const jar: string[] = []
@@ -50,19 +65,24 @@ async function signIn(login: string) {
   return get(callback, cookies)
 }
 
-it.each(['client_secret_post', 'client_secret_basic'] as const)('gives a user the highest role of the groups, with %s', async (method) => {
-  settings.authMethod = method
-  expect((await get('/')).statusCode).toBe(401)
-  const response = await signIn('ana')
-  expect(response.headers.location).toBe('/runs')
-  expect((await get('/', cookiesOf(response))).body).toContain('ana@example.com, admin')
-})
+it.each(['client_secret_post', 'client_secret_basic'] as const)(
+  'gives a user the highest role of the groups, with %s',
+  async (method) => {
+    settings.authMethod = method
+    expect((await get('/')).statusCode).toBe(401)
+    const response = await signIn('ana')
+    expect(response.headers.location).toBe('/runs')
+    expect((await get('/', cookiesOf(response))).body).toContain('ana@example.com, admin')
+  },
+)
 
 it('matches only verified addresses, and refuses users without a rule', async () => {
   expect((await get('/', cookiesOf(await signIn('kim')))).body).toContain('Kim@Example.com, approver')
   const refused = await signIn('unverified')
   expect([refused.statusCode, cookiesOf(refused)['holdfast']]).toEqual([403, undefined])
-  expect(refused.body).toContain('eve has no role in Holdfast. The provider reported no verified email address and the groups sales')
+  expect(refused.body).toContain(
+    'eve has no role in Holdfast. The provider reported no verified email address and the groups sales',
+  )
 })
 
 it('applies changed rules to existing sessions', async () => {
@@ -106,7 +126,10 @@ it('reports an unreachable provider, while sessions and tokens keep working', as
   const cookies = cookiesOf(await signIn('ana'))
   provider.stop()
   const { statusCode, body } = await get('/sign-in/oidc')
-  expect([statusCode, body]).toEqual([503, expect.stringMatching(/is not available: \w.*Tokens and one-time links still work/)])
+  expect([statusCode, body]).toEqual([
+    503,
+    expect.stringMatching(/is not available: \w.*Tokens and one-time links still work/),
+  ])
   expect((await get('/', cookies)).statusCode).toBe(200)
   expect((await get('/', { holdfast: await page.token('bo', 'viewer') })).statusCode).toBe(200)
 })
@@ -118,13 +141,22 @@ it('reads groups from a nested claim, a single value and a claim whose name is a
 })
 
 it('does not combine the address of one claim set with the verification of another, or match a similar letter', () => {
-  const roleOf = (...claims: Record<string, unknown>[]) => findOidcRole(settings, identifyOidcUser(settings, claims).oidc)
+  const roleOf = (...claims: Record<string, unknown>[]) =>
+    findOidcRole(settings, identifyOidcUser(settings, claims).oidc)
   expect(roleOf({ email: 'kim@example.com' }, { email: 'eve@example.com', email_verified: true })).toBeUndefined()
   expect(roleOf({ email: '\u212Aim@example.com', email_verified: true })).toBeUndefined()
 })
 
 it('counts other spellings of a name as the same person', () => {
-  const spellings = ['Ana Groß', 'ANA.GROSS', 'ana-gross ', 'Ána Groß', 'ａna gro\u200Bss', 'ana gross (agent)', 'Ana Gross (oidc:1f)']
+  const spellings = [
+    'Ana Groß',
+    'ANA.GROSS',
+    'ana-gross ',
+    'Ána Groß',
+    'ａna gro\u200Bss',
+    'ana gross (agent)',
+    'Ana Gross (oidc:1f)',
+  ]
   expect(spellings.filter((name) => !isSamePerson('ana gross', name))).toEqual([])
   expect([isSamePerson('ana', 'ana2'), isSamePerson('李', '王')]).toEqual([false, false])
 })
@@ -144,5 +176,10 @@ it('accepts HTTP only on the loopback interface, and only the path of the callba
     { issuer: 'http://localhost.example.com' },
     { redirectUrl: 'https://a.example' },
   ]
-  expect(changes.map((change) => accessSchema.safeParse({ oidc: { ...settings, ...change } }).success)).toEqual([true, false, false, false])
+  expect(changes.map((change) => accessSchema.safeParse({ oidc: { ...settings, ...change } }).success)).toEqual([
+    true,
+    false,
+    false,
+    false,
+  ])
 })

@@ -1,4 +1,7 @@
-/** Checks every API route against the OpenAPI document, and the 404 for unknown names. New routes are covered without a change here. */
+/**
+ * Checks every API route against the OpenAPI document, and the 404 for unknown names. New routes are covered without a
+ * change here.
+ */
 import { globSync, readFileSync } from 'node:fs'
 import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
 import { ORDERS_CONFIG, openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
@@ -23,7 +26,10 @@ let operations: (Operation & { method: 'get' | 'post'; path: string })[]
 
 beforeAll(async () => {
   watch = watchApi()
-  page = await openSamplePage(() => ({}), { config: ORDERS_CONFIG, catalog: async () => catalogOn(createMemoryStore()) })
+  page = await openSamplePage(() => ({}), {
+    config: ORDERS_CONFIG,
+    catalog: async () => catalogOn(createMemoryStore()),
+  })
   admin = { authorization: `Bearer ${await page.token('ana', 'admin')}` }
   const document = (await page.server.inject({ url: '/api/v1/openapi.json', headers: admin })).json()
   components = document.components
@@ -45,13 +51,18 @@ it('documents every route, with a schema for each of its responses', () => {
     for (const [status, response] of Object.entries(responses)) {
       const { description, content = {} } = components.responses[response.$ref?.split('/').at(-1) ?? ''] ?? response
       expect(description, `${path} ${status} needs a response schema with describe()`).not.toBe('Default Response')
-      expect(Object.keys(Object.values(content)[0]?.schema ?? {}), `${path} ${status} needs a response schema`).not.toEqual([])
+      expect(
+        Object.keys(Object.values(content)[0]?.schema ?? {}),
+        `${path} ${status} needs a response schema`,
+      ).not.toEqual([])
     }
   }
 })
 
 it('answers valid and invalid requests to every route only with documented responses', async () => {
-  const agent = { authorization: `Bearer ${await createToken(page.tokensFile, { name: 'bot', role: 'admin', agent: true })}` }
+  const agent = {
+    authorization: `Bearer ${await createToken(page.tokensFile, { name: 'bot', role: 'admin', agent: true })}`,
+  }
   const json = { ...admin, 'content-type': 'application/json' }
   const statuses = new Set<number>()
   for (const [index, { method, path, requestBody }] of operations.entries()) {
@@ -59,12 +70,14 @@ it('answers valid and invalid requests to every route only with documented respo
       // A separate address for each operation keeps the test below the rate limit.
       const request = { method, url: path.replace(/\{\w+\}/g, name), headers, remoteAddress: `192.0.2.${index}` }
       const response = await page.server.inject({ ...request, ...(method === 'post' && payload && { payload }) })
-      if (response.statusCode >= 400) expect(response.headers['content-type'], path).toContain('application/problem+json')
+      if (response.statusCode >= 400)
+        expect(response.headers['content-type'], path).toContain('application/problem+json')
       statuses.add(response.statusCode)
     }
     const example = requestBody?.content['application/json'].schema.example ?? { reason: 'test' }
     for (const name of ['orders', 'unknown', '%zz', 'x'.repeat(600)]) await send(name, admin, example)
-    for (const headers of [{}, agent, { ...admin, 'content-type': 'application/xml' }]) await send('orders', headers, '<a/>')
+    for (const headers of [{}, agent, { ...admin, 'content-type': 'application/xml' }])
+      await send('orders', headers, '<a/>')
     for (const payload of ['{', '[]', `"${'x'.repeat(70_000)}"`]) await send('orders', json, payload)
   }
   expect(watch.violations).toEqual([])
@@ -75,7 +88,11 @@ it('answers valid and invalid requests to every route only with documented respo
 const NAMED_FIELDS = Object.entries(WORKFLOWS).flatMap(([type, { schema, example }]) =>
   ['source', 'group', 'set', 'projection', type === 'replicate' ? 'to' : 'repository']
     .filter((field) => field in schema.shape)
-    .map((field) => ({ type, field, input: { ...example, requestedBy: undefined, actor: undefined, [field]: 'ordres' } })),
+    .map((field) => ({
+      type,
+      field,
+      input: { ...example, requestedBy: undefined, actor: undefined, [field]: 'ordres' },
+    })),
 )
 
 // The sample page has no Temporal server, so an attempt to start the run would give 503.
@@ -91,18 +108,24 @@ it('answers 404 for an unknown name in any workflow input, from the API and from
   })
 })
 
-it.each(['orders', 'maybe-retired'])('tries to start the restore of %s although the repository is silent', async (source) => {
-  const silent = await openSamplePage(() => ({}), { config: ORDERS_CONFIG, catalog: () => new Promise(() => {}) })
-  onTestFinished(() => silent.close())
-  const headers = { authorization: `Bearer ${await silent.token('ana', 'admin')}` }
-  const payload = { source, recoveryPoint: '20260115_120000_manual' }
-  const response = await silent.server.inject({ method: 'POST', url: '/api/v1/admin/restore', headers, payload })
-  expect(response.json()).toMatchObject({ code: 'TEMPORAL_UNREACHABLE' })
-})
+it.each(['orders', 'maybe-retired'])(
+  'tries to start the restore of %s although the repository is silent',
+  async (source) => {
+    const silent = await openSamplePage(() => ({}), { config: ORDERS_CONFIG, catalog: () => new Promise(() => {}) })
+    onTestFinished(() => silent.close())
+    const headers = { authorization: `Bearer ${await silent.token('ana', 'admin')}` }
+    const payload = { source, recoveryPoint: '20260115_120000_manual' }
+    const response = await silent.server.inject({ method: 'POST', url: '/api/v1/admin/restore', headers, payload })
+    expect(response.json()).toMatchObject({ code: 'TEMPORAL_UNREACHABLE' })
+  },
+)
 
 it('answers 404 for the cursor of a pruned recovery point, instead of starting the list again', async () => {
   const empty = await openSamplePage(() => ({}))
-  const response = await empty.server.inject({ url: '/api/v1/admin/backups?after=orders/pruned', headers: { host: 'localhost' } })
+  const response = await empty.server.inject({
+    url: '/api/v1/admin/backups?after=orders/pruned',
+    headers: { host: 'localhost' },
+  })
   await empty.close()
   expect(response.json()).toMatchObject({ status: 404, object: 'orders/pruned' })
 })

@@ -36,7 +36,9 @@ it('offers a viewer none of these actions', async () => {
 })
 
 it('pauses only the schedules of the source', async () => {
-  expect(await (await open('operator')).post('/sources/orders/pause', { schedule: 'holdfast/keys', reason: 'test' })).toBe(404)
+  expect(
+    await (await open('operator')).post('/sources/orders/pause', { schedule: 'holdfast/keys', reason: 'test' }),
+  ).toBe(404)
 })
 
 const run = (workflowId: string, start: number, end?: number): RunListing => ({
@@ -55,7 +57,9 @@ it('groups runs under the outermost ancestor that was running when they started'
     run('backupWhenDue/orders/1/backup', 6, 8),
     run('backup/unlisted/verify', 1, 2),
   ]
-  expect(groupRuns(runs).map(({ workflowId, children }) => [workflowId, ...children.map((child) => child.workflowId)])).toEqual([
+  expect(
+    groupRuns(runs).map(({ workflowId, children }) => [workflowId, ...children.map((child) => child.workflowId)]),
+  ).toEqual([
     ['failover/shop', 'failover/shop/backup-2', 'failover/shop/backup-2/verify'],
     ['failover/shop', 'failover/shop/backup-1'],
     ['backupWhenDue/orders/1'],

@@ -11,9 +11,20 @@ import { createMemoryStore } from '../../support/memory-store.ts'
 
 const { writer: _, number: __, ...FAILOVER } = SAMPLE_FAILOVER_RECORD
 const DRILL: DrillReport = {
-  ...{ drill: 'half-yearly', scope: 'failover', subject: 'shop', planHash: 'abc', verdict: 'failed', summary: 'Failed over.' },
+  ...{
+    drill: 'half-yearly',
+    scope: 'failover',
+    subject: 'shop',
+    planHash: 'abc',
+    verdict: 'failed',
+    summary: 'Failed over.',
+  },
   recoveries: [
-    { kind: 'switch', name: 'failover', measurement: { rto: { objectiveSeconds: 60, waitingSeconds: 0, basis: '' }, rpo: { basis: '' } } },
+    {
+      kind: 'switch',
+      name: 'failover',
+      measurement: { rto: { objectiveSeconds: 60, waitingSeconds: 0, basis: '' }, rpo: { basis: '' } },
+    },
   ],
   checks: [{ name: '<script>rows', ok: false, expected: '100', found: '97' }],
   skipped: [],
@@ -87,7 +98,9 @@ it.each([
 
 it('refuses an altered record, and names it as a gap in the report of its parent', async () => {
   const key = auditRecordKey('host', 1)
-  await store.put(key, Buffer.from((await readObject(store, key)).toString().replaceAll('"bo"', '"eve"')), { ifAbsent: false })
+  await store.put(key, Buffer.from((await readObject(store, key)).toString().replaceAll('"bo"', '"eve"')), {
+    ifAbsent: false,
+  })
   expect((await get(`/reports/${FAILOVER.runId}`)).json()).toMatchObject({ code: 'INTEGRITY' })
   const { body } = await get('/reports/d1')
   expect(body).toMatch(/may be incomplete.*The steps of the failover \S+ are missing/s)
@@ -97,7 +110,10 @@ it('refuses an altered record, and names it as a gap in the report of its parent
 
 it('refuses an index entry that points to the record of another run', async () => {
   await store.put(`${AUDIT_INDEX_ROOT}drill/host/1.forged`, Buffer.from('\n'), { ifAbsent: true })
-  expect((await get('/reports/forged')).json()).toMatchObject({ code: 'INTEGRITY', detail: expect.stringContaining('another run') })
+  expect((await get('/reports/forged')).json()).toMatchObject({
+    code: 'INTEGRITY',
+    detail: expect.stringContaining('another run'),
+  })
 })
 
 it('formats durations precisely enough to compare them with an objective', () => {

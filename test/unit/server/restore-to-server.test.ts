@@ -10,14 +10,17 @@ it('lets an operator restore to a server', () => {
   expect(startAsOperator({})).not.toThrow()
 })
 
-it.each([{ roles: { app: 'postgres' } }, { createRoles: true }, { acceptDifferences: ['public.docs'] }, { safetyBackup: false }])(
-  'needs the role admin for %j',
-  (more) => {
-    expect(startAsOperator(more)).toThrow('the role admin is required')
-  },
-)
+it.each([
+  { roles: { app: 'postgres' } },
+  { createRoles: true },
+  { acceptDifferences: ['public.docs'] },
+  { safetyBackup: false },
+])('needs the role admin for %j', (more) => {
+  expect(startAsOperator(more)).toThrow('the role admin is required')
+})
 
 it('sends the server and the database only if that choice of the form is selected', () => {
   expect(applyRestoreScope({ ...REQUEST, scope: 'server', credentials: 'unused' })).toEqual(REQUEST)
-  for (const scope of ['new-instance', 'in-place']) expect(applyRestoreScope({ ...REQUEST, scope })).not.toHaveProperty('server')
+  for (const scope of ['new-instance', 'in-place'])
+    expect(applyRestoreScope({ ...REQUEST, scope })).not.toHaveProperty('server')
 })

@@ -13,7 +13,10 @@ const operator: Principal = { name: 'op', role: 'operator', by: 'token' }
 const view: RunView = { phase: 'restore', steps: [], paused: false, log: [], isIrreversible: false }
 const input = { source: 'orders', inPlace: true, requestedBy: 'somebody', confirm: 'ab12' }
 const render = (run: Partial<RunDescription>) =>
-  runPage({ workflowId: 'r', type: 'restore', status: 'RUNNING', startedAt: AT, input, view, ...run }, { person: operator, once: AT })
+  runPage(
+    { workflowId: 'r', type: 'restore', status: 'RUNNING', startedAt: AT, input, view, ...run },
+    { person: operator, once: AT },
+  )
 
 const preview = { number: 3, computedAt: AT, action: 'Replace orders', loss: ['Everything.'] }
 const decision: PendingDecision = { kind: 'confirmation', requestedBy: 'bot', expiresAt: AT, refreshedAt: AT, preview }
@@ -55,17 +58,34 @@ it('offers a secret reference if a restore lacks privileges, and does not repeat
 it('shows the changes of a restore as a table below one sentence, and its effects as a list', () => {
   const changes = { items: [{ change: 'removed' as const, name: '<img>', reason: '30 rows' }], unlisted: 2 }
   const notes = ['it loses writes', 'it lacks a (no access; see b)', 'clients reconnect']
-  const page = render({ view: { ...view, decision: { ...decision, preview: { ...preview, changes, notes, details: ['- old line'] } } } })
+  const page = render({
+    view: { ...view, decision: { ...decision, preview: { ...preview, changes, notes, details: ['- old line'] } } },
+  })
   expect(page).toMatch(/Replace orders\..*<table>.*Removed.*30 rows.*and 2 more.*<\/table>/s)
-  expect(page).toContain('<ul><li>it loses writes</li><li>it lacks a (no access; see b)</li><li>clients reconnect</li></ul>')
+  expect(page).toContain(
+    '<ul><li>it loses writes</li><li>it lacks a (no access; see b)</li><li>clients reconnect</li></ul>',
+  )
   expect(page).not.toMatch(/<img|old line/)
 })
 
 it('reports neither success nor a data loss for a table that is not copied back yet', () => {
   const measurement = { rto: { seconds: 3, waitingSeconds: 0, basis: '' }, rpo: { seconds: 20, basis: '' } }
   const tables = [{ name: 'public.orders', rows: 5, copyBack: '', changes: ['creates the table'] }]
-  const result = { source: 'orders', id: 'p1', instance: 'restore-1', target: 'new-instance', connection: 'host=/tmp', tables, measurement }
-  const page = render({ status: 'COMPLETED', endedAt: AT, input: { source: 'orders', tables: ['public.orders'] }, result })
+  const result = {
+    source: 'orders',
+    id: 'p1',
+    instance: 'restore-1',
+    target: 'new-instance',
+    connection: 'host=/tmp',
+    tables,
+    measurement,
+  }
+  const page = render({
+    status: 'COMPLETED',
+    endedAt: AT,
+    input: { source: 'orders', tables: ['public.orders'] },
+    result,
+  })
   expect(page).toContain('Restore of table public.orders of orders is ready to be copied back')
   for (const text of [page, formatWorkflowResult('restore', result).join('\n')]) {
     expect(text).toContain('Age of the restored data: 20 s')
@@ -77,7 +97,10 @@ it('reports neither success nor a data loss for a table that is not copied back 
 const hideFolded = (page: string) => page.replace(/<details>.*?<\/details>/gs, '')
 
 it('folds the routine facts of a confirmation, and never its warnings or its loss', () => {
-  const full = { ...decision, preview: { ...preview, notes: ['Slots are dropped.'], background: ['Clients reconnect.'] } }
+  const full = {
+    ...decision,
+    preview: { ...preview, notes: ['Slots are dropped.'], background: ['Clients reconnect.'] },
+  }
   const page = render({ view: { ...view, decision: full } })
   for (const text of [hideFolded(page), formatDecision(full, { isBrief: true }).join('\n')]) {
     expect(text).toMatch(/Replace orders.*Slots are dropped.*Everything/s)
@@ -88,13 +111,19 @@ it('folds the routine facts of a confirmation, and never its warnings or its los
 
 it('shows a result as one sentence, then the warnings, with the rest folded', () => {
   const warnings = [{ id: 'privileges', message: 'the owner differs' }]
-  const page = render({ status: 'COMPLETED', endedAt: AT, result: { id: 'p1', target: 'in-place', safetyBackup: 'p2', warnings } })
+  const page = render({
+    status: 'COMPLETED',
+    endedAt: AT,
+    result: { id: 'p1', target: 'in-place', safetyBackup: 'p2', warnings },
+  })
   expect(page).toMatch(/p1 was restored in place\..*notice warn.*the owner differs.*<details>.*safety backup p2/s)
   expect(page.match(/the owner differs/g)).toHaveLength(1)
 })
 
 it('shows a note of a restore, but not as a step', () => {
-  const page = render({ view: { ...view, steps: [{ id: 'note', subject: '1', name: 'note 1', status: 'done', detail: 'needs 4 GB' }] } })
+  const page = render({
+    view: { ...view, steps: [{ id: 'note', subject: '1', name: 'note 1', status: 'done', detail: 'needs 4 GB' }] },
+  })
   expect(hideFolded(page)).toContain('needs 4 GB')
   expect(page).not.toContain('Note 1')
 })
@@ -104,12 +133,18 @@ it.each([
   ['restore', { server: 'staging' }, /^Restore of shop to server staging is/],
   ['restore', { tables: ['a', 'b'] }, /^Restore of 2 tables of shop is/],
   ['restore', { inPlace: true, target: { time: AT } }, /^In-place restore of shop to 1\d Mar, [\d:]+ \S+ is/],
-  ['pointInTimeRecovery', { target: { time: AT }, tables: [] }, /^Point-in-time recovery of shop to 1\d Mar, [\d:]+ \S+ is/],
+  [
+    'pointInTimeRecovery',
+    { target: { time: AT }, tables: [] },
+    /^Point-in-time recovery of shop to 1\d Mar, [\d:]+ \S+ is/,
+  ],
 ])('names the kind of a %s with the input %j in its title', (type, more, title) => {
   expect(/<h1>(.*)<\/h1>/.exec(render({ type, input: { source: 'shop', ...more } }))?.[1]).toMatch(title)
 })
 
 it('does not offer to repeat the expired failover of a drill as a real failover', () => {
   const failure = { code: 'CONFIRM_EXPIRED', message: 'Nobody approved', next: '', object: null, exitCode: 9 }
-  expect(render({ type: 'failover', status: 'FAILED', endedAt: AT, failure, origin: { parent: 'drill/shop' } })).not.toContain('Ask again')
+  expect(
+    render({ type: 'failover', status: 'FAILED', endedAt: AT, failure, origin: { parent: 'drill/shop' } }),
+  ).not.toContain('Ask again')
 })

@@ -11,11 +11,17 @@ let overview: Observations
 let page: SamplePage
 beforeEach(async () => {
   const source = buildSourceFacts('orders', { driver: 'postgres-logical', points: [], runs: [], now: NOW })
-  overview = { ...emptyObservations(), at: new Date(NOW).toISOString(), sources: [source], problems: [{ key: 'hot', message: EVIL }] }
+  overview = {
+    ...emptyObservations(),
+    at: new Date(NOW).toISOString(),
+    sources: [source],
+    problems: [{ key: 'hot', message: EVIL }],
+  }
   page = await openSamplePage(() => overview)
 })
 afterEach(() => page.close())
-const get = (url: string, host = 'localhost:8600') => page.server.inject({ url, headers: { host, accept: 'text/html' } })
+const get = (url: string, host = 'localhost:8600') =>
+  page.server.inject({ url, headers: { host, accept: 'text/html' } })
 
 describe('the overview page', () => {
   it('starts with the overall status, followed by the problem and the command to run', async () => {
@@ -58,16 +64,20 @@ it('exports the time and size of the last backup under the metric names that ale
   const [source] = overview.sources as [Observations['sources'][number]]
   overview.sources = [{ ...source, newestAt: '2026-03-10T00:00:00.000Z', sizeBytes: 1234 }]
   const { body } = await get('/metrics')
-  expect(body).toContain(`backup_last_success_timestamp_seconds{source="orders"} ${Date.parse('2026-03-10T00:00:00Z') / 1000}\n`)
+  expect(body).toContain(
+    `backup_last_success_timestamp_seconds{source="orders"} ${Date.parse('2026-03-10T00:00:00Z') / 1000}\n`,
+  )
   expect(body).toContain('backup_size_bytes{source="orders"} 1234\n')
 })
 
 it('docs/monitoring.md lists every metric, and the alerts and dashboard use only existing metrics', async () => {
   const { body } = await get('/metrics')
   const names = [...body.matchAll(/^# TYPE (\S+)/gm)].map(([, name]) => name)
-  const [docs = '', rules = '', dashboard = ''] = ['monitoring.md', 'prometheus/holdfast.rules.yaml', 'grafana/holdfast.json'].map((path) =>
-    readFileSync(`docs/${path}`, 'utf8'),
-  )
+  const [docs = '', rules = '', dashboard = ''] = [
+    'monitoring.md',
+    'prometheus/holdfast.rules.yaml',
+    'grafana/holdfast.json',
+  ].map((path) => readFileSync(`docs/${path}`, 'utf8'))
   const { panels } = JSON.parse(dashboard) as { panels: { targets: { expr: string }[] }[] }
   expect([...docs.matchAll(/^\| `(\w+)` \|/gm)].map(([, name]) => name).sort()).toEqual(names.sort())
   const asked = [...rules.matchAll(/expr: (.*)/g)].map(([, expression = '']) => expression)
@@ -82,9 +92,29 @@ it('docs/monitoring.md lists every metric, and the alerts and dashboard use only
 it('sends a change event only if the state changed, not on every poll', async () => {
   const source = (now: number, sizeBytes: number) => {
     const createdAt = new Date(NOW).toISOString()
-    const point = { source: 'orders', id: '20260310_120000_manual', kind: 'manual', driver: 'postgres-logical', createdAt, sizeBytes }
-    const rest = { completedAt: createdAt, storedBytes: 1, fileCount: 1, tags: [], parents: [], held: false, verified: true }
-    return buildSourceFacts('orders', { driver: point.driver, points: [{ ...point, ...rest, kind: 'manual' }], runs: [], now })
+    const point = {
+      source: 'orders',
+      id: '20260310_120000_manual',
+      kind: 'manual',
+      driver: 'postgres-logical',
+      createdAt,
+      sizeBytes,
+    }
+    const rest = {
+      completedAt: createdAt,
+      storedBytes: 1,
+      fileCount: 1,
+      tags: [],
+      parents: [],
+      held: false,
+      verified: true,
+    }
+    return buildSourceFacts('orders', {
+      driver: point.driver,
+      points: [{ ...point, ...rest, kind: 'manual' }],
+      runs: [],
+      now,
+    })
   }
   let [looks, sizeBytes] = [0, 100]
   const aging = await openSamplePage(() => {

@@ -16,7 +16,8 @@ sources: {}
 let dir: string
 let server: RunningWebServer
 const run = (...args: string[]) => holdfast('--config', join(dir, 'holdfast.yaml'), ...args)
-const start = async () => startWebServer({ config: await loadConfig(join(dir, 'holdfast.yaml')), services: {} as never, port: 0 })
+const start = async () =>
+  startWebServer({ config: await loadConfig(join(dir, 'holdfast.yaml')), services: {} as never, port: 0 })
 
 beforeEach(async () => {
   dir = await mkdtemp(join(tmpdir(), 'holdfast-link-'))
@@ -34,7 +35,8 @@ afterEach(async () => {
 })
 
 const createLink = async () => new URL((await run('sign-in', '--by', 'ana')).stdout)
-const redeem = (link: URL) => fetch(new URL(link.pathname, link), { method: 'POST', body: link.searchParams, redirect: 'manual' })
+const redeem = (link: URL) =>
+  fetch(new URL(link.pathname, link), { method: 'POST', body: link.searchParams, redirect: 'manual' })
 const cookieOf = ({ headers }: Response) => String(headers.get('set-cookie')).split(';')[0] ?? ''
 const signIn = async () => cookieOf(await redeem(await createLink()))
 /** Returns 401 without a session, 403 below the role admin, and 400 for an admin, because the body is missing. */
@@ -47,7 +49,10 @@ it('prints a link to the running server, which previews do not use up and which 
   expect(link.origin).toBe(server.url)
   await fetch(link, { method: 'HEAD' })
   const preview = await fetch(link)
-  expect([preview.headers.get('set-cookie'), await preview.text()]).toEqual([null, expect.stringContaining('Sign in as ana')])
+  expect([preview.headers.get('set-cookie'), await preview.text()]).toEqual([
+    null,
+    expect.stringContaining('Sign in as ana'),
+  ])
 
   const responses = await Promise.all([redeem(link), redeem(link), redeem(link)])
   expect(responses.map(({ status }) => status).sort()).toEqual([303, 401, 401])
@@ -104,5 +109,7 @@ it('token create prints only the token on stdout, and explains its use on stderr
   expect(stdout).toMatch(/^hft_[\w-]{43}\n$/)
   expect(stderr).toContain('shown only once')
   expect(stderr).toContain(`${server.url}/sign-in`)
-  expect((await run('token', 'create', '--name', 'bot', '--role', 'viewer', '--agent')).stderr).toContain(`${server.url}/mcp`)
+  expect((await run('token', 'create', '--name', 'bot', '--role', 'viewer', '--agent')).stderr).toContain(
+    `${server.url}/mcp`,
+  )
 })

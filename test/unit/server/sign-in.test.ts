@@ -24,7 +24,12 @@ async function sendRequest(url: string, { method = 'GET', headers = {}, payload 
     statusCode,
     headers: said,
     body,
-  } = await page.server.inject({ url, method, headers: { host: 'localhost:8600', ...headers }, ...(payload !== undefined && { payload }) })
+  } = await page.server.inject({
+    url,
+    method,
+    headers: { host: 'localhost:8600', ...headers },
+    ...(payload !== undefined && { payload }),
+  })
   return { status: statusCode, headers: said, body, problem: () => JSON.parse(body) }
 }
 const bearer = (token: string) => ({ authorization: `Bearer ${token}` })
@@ -32,7 +37,10 @@ const bearer = (token: string) => ({ authorization: `Bearer ${token}` })
 describe('when no token exists', () => {
   it('allows local clients to read, but not to start actions', async () => {
     expect((await sendRequest('/api/v1/status')).status).toBe(200)
-    const { status, problem } = await sendRequest('/api/v1/admin/backup', { method: 'POST', payload: { source: 'orders' } })
+    const { status, problem } = await sendRequest('/api/v1/admin/backup', {
+      method: 'POST',
+      payload: { source: 'orders' },
+    })
     expect([status, problem()]).toEqual([
       403,
       expect.objectContaining({ code: 'PERMISSION_DENIED', next: expect.stringContaining('holdfast token create') }),
@@ -61,23 +69,28 @@ describe('when a token exists', () => {
     const token = await page.token('ana', 'viewer')
     const form = { 'content-type': 'application/x-www-form-urlencoded' }
     const signIn = (next: string) =>
-      sendRequest('/sign-in', { method: 'POST', headers: form, payload: new URLSearchParams({ token, next }).toString() })
+      sendRequest('/sign-in', {
+        method: 'POST',
+        headers: form,
+        payload: new URLSearchParams({ token, next }).toString(),
+      })
     const { headers } = await signIn('/sources/orders')
     expect(headers.location).toBe('/sources/orders')
     expect(headers['set-cookie']).toMatch(/^holdfast=hft_[\w-]+; .*HttpOnly; SameSite=Lax$/)
-    expect((await sendRequest('/', { headers: { cookie: String(headers['set-cookie']).split(';')[0] ?? '' } })).body).toContain(
-      'ana, viewer',
-    )
+    expect(
+      (await sendRequest('/', { headers: { cookie: String(headers['set-cookie']).split(';')[0] ?? '' } })).body,
+    ).toContain('ana, viewer')
     for (const next of ['//attacker.example', 'https://attacker.example', '/\\attacker.example', '/sources/a\tb'])
       expect((await signIn(next)).headers.location).toBe('/')
-    expect((await sendRequest('/sign-in', { method: 'POST', headers: form, payload: 'token=hft_wrong' })).body).toContain(
-      'This token is not valid',
-    )
+    expect(
+      (await sendRequest('/sign-in', { method: 'POST', headers: form, payload: 'token=hft_wrong' })).body,
+    ).toContain('This token is not valid')
   })
 
   it('sign-in sets a Secure cookie if a proxy terminates TLS', async () => {
     const payload = { token: await page.token('ana', 'viewer') }
-    const signIn = async (headers = {}) => (await sendRequest('/sign-in', { method: 'POST', headers, payload })).headers['set-cookie']
+    const signIn = async (headers = {}) =>
+      (await sendRequest('/sign-in', { method: 'POST', headers, payload })).headers['set-cookie']
     expect(await signIn({ 'x-forwarded-proto': 'https' })).toContain('; Secure')
     expect(await signIn({ origin: 'https://localhost:8600' })).toContain('; Secure')
     expect(await signIn({ origin: 'http://localhost:8600' })).not.toContain('; Secure')
@@ -116,7 +129,9 @@ describe('roles', () => {
   ] as const)('%s posting to %s gets status %d', async (role, url, expected) => {
     const token = await page.token('ana', role)
     const point = { recoveryPoint: '1', confirm: '1' }
-    const payload = url.endsWith('approve') ? { reason: 'seen', planHash: 'x' } : { source: 'orders', ...(url.includes('delete') && point) }
+    const payload = url.endsWith('approve')
+      ? { reason: 'seen', planHash: 'x' }
+      : { source: 'orders', ...(url.includes('delete') && point) }
     // 503 means that the request was authorized, but the test server has no Temporal connection.
     expect((await sendRequest(url, { method: 'POST', headers: bearer(token), payload })).status).toBe(expected)
   })
@@ -143,7 +158,9 @@ describe('roles', () => {
   ])('the form and the API both refuse %s with %j', async (update, payload) => {
     const headers = bearer(await page.token('ana', 'approver'))
     for (const prefix of ['', '/api/v1'])
-      expect((await sendRequest(`${prefix}/runs/failover%2Fshop/${update}`, { method: 'POST', headers, payload })).status).toBe(400)
+      expect(
+        (await sendRequest(`${prefix}/runs/failover%2Fshop/${update}`, { method: 'POST', headers, payload })).status,
+      ).toBe(400)
   })
 
   const IN_PLACE = { source: 'orders', recoveryPoint: 'latest', inPlace: true }
@@ -160,7 +177,9 @@ describe('roles', () => {
   ])('only an admin may request %s with %j', async (route, payload) => {
     expect(await sendJson(await page.token('ana', 'approver'), route, payload)).toBe(403)
     // The sample page has neither sets nor projections, and no Temporal server. Its source does not support `into`.
-    expect('into' in payload ? [400] : [404, 503]).toContain(await sendJson(await page.token('bo', 'admin'), route, payload))
+    expect('into' in payload ? [400] : [404, 503]).toContain(
+      await sendJson(await page.token('bo', 'admin'), route, payload),
+    )
   })
 
   it('an operator may restore in place with a safety backup, but not skip it through the form', async () => {
@@ -173,14 +192,21 @@ describe('roles', () => {
   it('the form and the API refuse internal values, also from an admin', async () => {
     const headers = bearer(await page.token('ana', 'admin'))
     for (const url of ['/start/rebuild-standby', '/api/v1/admin/rebuild-standby']) {
-      const { status, body } = await sendRequest(url, { method: 'POST', headers, payload: { group: 'shop', discardOldData: true } })
+      const { status, body } = await sendRequest(url, {
+        method: 'POST',
+        headers,
+        payload: { group: 'shop', discardOldData: true },
+      })
       expect([status, body]).toEqual([400, expect.stringContaining('of discardOldData is internal')])
     }
   })
 
   it('refuses a second token for another spelling of a name', async () => {
     await page.token('ap', 'approver')
-    await expect(page.token('Ap', 'approver')).rejects.toMatchObject({ code: 'BUSY', next: expect.stringMatching(/revoke ap$/) })
+    await expect(page.token('Ap', 'approver')).rejects.toMatchObject({
+      code: 'BUSY',
+      next: expect.stringMatching(/revoke ap$/),
+    })
   })
 
   it('a viewer sees the command, and an operator sees a button', async () => {
@@ -192,10 +218,17 @@ describe('roles', () => {
 
 describe('invalid requests', () => {
   const post = async (payload: object | string, headers: Record<string, string> = {}, url = '/api/v1/admin/backup') =>
-    sendRequest(url, { method: 'POST', payload, headers: { ...bearer(await page.token(`ana ${Math.random()}`, 'admin')), ...headers } })
+    sendRequest(url, {
+      method: 'POST',
+      payload,
+      headers: { ...bearer(await page.token(`ana ${Math.random()}`, 'admin')), ...headers },
+    })
 
   it('rejects cross-site form submissions', async () => {
-    for (const headers of [{ 'sec-fetch-site': 'cross-site' }, { origin: 'https://attacker.example' }] as Record<string, string>[])
+    for (const headers of [{ 'sec-fetch-site': 'cross-site' }, { origin: 'https://attacker.example' }] as Record<
+      string,
+      string
+    >[])
       expect((await post({ source: 'orders' }, headers)).status).toBe(403)
     expect((await post({ source: 'orders' }, { 'sec-fetch-site': 'same-origin' })).status).toBe(503)
   })
@@ -207,11 +240,15 @@ describe('invalid requests', () => {
       expect.stringContaining('application/problem+json'),
       expect.objectContaining({ code: 'INPUT_INVALID', detail: expect.stringContaining('kind') }),
     ])
-    expect((await post({ source: 'orders', requestedBy: 'somebody else' }, {}, '/api/v1/admin/restore')).status).toBe(400)
+    expect((await post({ source: 'orders', requestedBy: 'somebody else' }, {}, '/api/v1/admin/restore')).status).toBe(
+      400,
+    )
     expect((await post({ source: 'x'.repeat(100_000) })).status).toBe(413)
     expect((await sendRequest('/api/v1/admin/backups/orders/..%2F..%2Fkeys')).status).toBe(401)
     const token = await page.token('ana', 'viewer')
-    expect((await sendRequest('/api/v1/admin/backups/orders/..%2F..%2Fkeys', { headers: bearer(token) })).status).toBe(400)
+    expect((await sendRequest('/api/v1/admin/backups/orders/..%2F..%2Fkeys', { headers: bearer(token) })).status).toBe(
+      400,
+    )
   })
 })
 

@@ -11,9 +11,22 @@ let dir: string
 const pem: Record<number, string> = {}
 beforeAll(async () => {
   dir = await mkdtemp(join(tmpdir(), 'holdfast-certificates-'))
-  const key = ['-newkey', 'ec', '-pkeyopt', 'ec_paramgen_curve:prime256v1', '-nodes', '-keyout', join(dir, 'key'), '-subj', '/CN=test']
+  const key = [
+    '-newkey',
+    'ec',
+    '-pkeyopt',
+    'ec_paramgen_curve:prime256v1',
+    '-nodes',
+    '-keyout',
+    join(dir, 'key'),
+    '-subj',
+    '/CN=test',
+  ]
   for (const days of [10, 400]) {
-    const { stdout } = await run({ program: findProgram('openssl'), args: ['req', '-x509', ...key, '-days', String(days)] })
+    const { stdout } = await run({
+      program: findProgram('openssl'),
+      args: ['req', '-x509', ...key, '-days', String(days)],
+    })
     pem[days] = stdout
   }
 })
@@ -29,7 +42,8 @@ it('reads the expiry dates of certificate files anywhere in the configuration', 
   }
   const seen = await readCertificateExpiries(config, { TEMPORAL_TLS_CLIENT_CERT_PATH: own })
   const days = seen.map(({ file, endsAt }) => [file, Math.round((Date.parse(endsAt) - Date.now()) / DAY_MS)])
-  // In a certificate chain, the first (leaf) certificate counts. In a CA bundle, the latest expiry counts, because one CA succeeds another.
+  // In a certificate chain, the first (leaf) certificate counts. In a CA bundle, the latest expiry counts, because one
+  // CA succeeds another.
   expect(days).toEqual([
     [own, 10],
     [authorities, 400],
@@ -40,7 +54,9 @@ it('a malformed certificate does not hide the expiry of the other files', async 
   const [malformed, valid] = [join(dir, 'malformed.pem'), join(dir, 'valid.pem')]
   await writeFile(malformed, '-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n')
   await writeFile(valid, pem[10] ?? '')
-  expect(await readCertificateExpiries({ tls: { certFile: valid, caFile: malformed } }, {})).toMatchObject([{ file: valid }])
+  expect(await readCertificateExpiries({ tls: { certFile: valid, caFile: malformed } }, {})).toMatchObject([
+    { file: valid },
+  ])
 })
 
 it('a malformed certificate does not hide the other certificates of its file', async () => {

@@ -15,7 +15,8 @@ async function createDrill(settings: object = MONTHLY) {
   const notifications = { channels: { chat: { type: 'slack', url: 'https://chat.example.com' } } }
   const fixture = await createAuditFixture({ notifications, drills: { monthly: settings } })
   const planHash = hashDrillPlan(fixture.config, fixture.config.drills['monthly'] as DrillConfig)
-  const record = (at: string, verdict: string, drill = 'monthly') => fixture.append(at, 'drill', { report: { drill, verdict, planHash } })
+  const record = (at: string, verdict: string, drill = 'monthly') =>
+    fixture.append(at, 'drill', { report: { drill, verdict, planHash } })
   return { ...fixture, record }
 }
 
@@ -38,7 +39,9 @@ it.each([
   const { config, record } = await createDrill()
   for (const [at, verdict] of Object.entries(verdicts)) await record(at, verdict)
   await record('2026-04-01', 'passed', 'another')
-  expect(await createInspector(config)(Date.parse('2026-04-02'))).toMatchObject([{ drill: 'monthly', subject: 'orders', state }])
+  expect(await createInspector(config)(Date.parse('2026-04-02'))).toMatchObject([
+    { drill: 'monthly', subject: 'orders', state },
+  ])
 })
 
 it('reports a drill as overdue whose first scheduled run has never ended', async () => {

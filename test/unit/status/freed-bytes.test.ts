@@ -24,61 +24,88 @@ beforeAll(async () => {
 afterAll(() => rm(dir, { recursive: true, force: true }))
 afterEach(() => vi.useRealTimers())
 
-const PGBACKREST = { driver: 'postgres-physical', host: 'db', stanza: 'orders', pgbackrestConfig: '/etc/pgbackrest.conf' }
+const PGBACKREST = {
+  driver: 'postgres-physical',
+  host: 'db',
+  stanza: 'orders',
+  pgbackrestConfig: '/etc/pgbackrest.conf',
+}
 
 it.each([
-  ['daily deltas', { schedules: { logical: { calendar: 'daily 03:30' } }, retention: { keepLast: 2, weekly: 4, monthly: 3 } }, 'deltas'],
-  ['hourly deltas', { schedules: { logical: { calendar: 'hourly' } }, retention: { keepWithin: '6h', daily: 7, weekly: 4 } }, 'deltas'],
+  [
+    'daily deltas',
+    { schedules: { logical: { calendar: 'daily 03:30' } }, retention: { keepLast: 2, weekly: 4, monthly: 3 } },
+    'deltas',
+  ],
+  [
+    'hourly deltas',
+    { schedules: { logical: { calendar: 'hourly' } }, retention: { keepWithin: '6h', daily: 7, weekly: 4 } },
+    'deltas',
+  ],
   [
     'the chains of pgBackRest',
     {
       ...PGBACKREST,
-      schedules: { full: { calendar: 'Sun 02:00', keepLast: 1 }, incremental: { calendar: 'Mon-Sat 02:00', keepWithin: '1d', monthly: 3 } },
+      schedules: {
+        full: { calendar: 'Sun 02:00', keepLast: 1 },
+        incremental: { calendar: 'Mon-Sat 02:00', keepWithin: '1d', monthly: 3 },
+      },
     },
     'native',
   ],
-] as const)('the figure of every recovery point is what its deletion and a prune free, for %s', (_, settings, increments) => {
-  const { config, stored, run } = simulateSchedule(settings, { changed: (days) => 0.02 * days, increments })
-  const rules = resolveRetentionRules(getSourceConfig(config, source), 'hot')
-  vi.useFakeTimers({ toFake: ['Date'] })
-  run(40)
-  for (let days = 41; days <= 47; days++) {
-    run(1)
-    vi.setSystemTime(START + days * DAY - 1)
-    const prune = (points: typeof stored.hot) => {
-      const { keep } = planRetention(points, rules, new Date(), { healthy: true })
-      return points.filter(({ id }) => keep.some((kept) => kept.id === id))
+] as const)(
+  'the figure of every recovery point is what its deletion and a prune free, for %s',
+  (_, settings, increments) => {
+    const { config, stored, run } = simulateSchedule(settings, { changed: (days) => 0.02 * days, increments })
+    const rules = resolveRetentionRules(getSourceConfig(config, source), 'hot')
+    vi.useFakeTimers({ toFake: ['Date'] })
+    run(40)
+    for (let days = 41; days <= 47; days++) {
+      run(1)
+      vi.setSystemTime(START + days * DAY - 1)
+      const prune = (points: typeof stored.hot) => {
+        const { keep } = planRetention(points, rules, new Date(), { healthy: true })
+        return points.filter(({ id }) => keep.some((kept) => kept.id === id))
+      }
+      const points = prune(stored.hot)
+      const freed = points.map(({ id }) =>
+        points.some(({ parents }) => parents.includes(id))
+          ? 0
+          : sumBytes(points) - sumBytes(prune(points.filter((other) => other.id !== id))),
+      )
+      expect(
+        addFreedBytes(config, new Map([['hot', points]]), points).map(({ freedBytes }) => freedBytes['hot']),
+      ).toEqual(freed)
     }
-    const points = prune(stored.hot)
-    const freed = points.map(({ id }) =>
-      points.some(({ parents }) => parents.includes(id))
-        ? 0
-        : sumBytes(points) - sumBytes(prune(points.filter((other) => other.id !== id))),
-    )
-    expect(addFreedBytes(config, new Map([['hot', points]]), points).map(({ freedBytes }) => freedBytes['hot'])).toEqual(freed)
-  }
-})
+  },
+)
 
 it('a protected recovery point frees nothing, and no prune follows a failed verification', () => {
   const { config } = simulateSchedule({ retention: { keepLast: 1, keepWithin: '3d' } }, { changed: () => 0 })
   vi.useFakeTimers({ toFake: ['Date'], now: Date.parse(point(0).createdAt) })
   const full = point(9, { storedBytes: 100 })
   const points = [point(0, verified), point(1, { held: true }), point(2, { parents: [full.id] }), full]
-  const list = () => addFreedBytes(config, new Map([['hot', points]]), points).map(({ freedBytes }) => freedBytes['hot'])
+  const list = () =>
+    addFreedBytes(config, new Map([['hot', points]]), points).map(({ freedBytes }) => freedBytes['hot'])
   expect(list()).toEqual([0, 0, 101, 0])
   points.push(point(20, { verification: { depth: 'full', at: new Date().toISOString(), ok: false } }))
   expect(list()).toEqual([0, 0, 1, 0, 1])
 })
 
 it('point list shows what the real deletion and prune free in each repository, also with a filter', async () => {
-  const repositories = { hot: { type: 'folder', path: join(dir, 'hot') }, dr: { type: 'folder', path: join(dir, 'dr') } }
+  const repositories = {
+    hot: { type: 'folder', path: join(dir, 'hot') },
+    dr: { type: 'folder', path: join(dir, 'dr') },
+  }
   const openFolder = (name: string) => mkdir(join(dir, name)).then(() => createFolderStore(join(dir, name)))
   const retention = { keepLast: 1, kinds: { manual: { keepLast: 1 } }, repositories: { dr: { keepLast: 10 } } }
   const stores = { hot: await openFolder('hot'), dr: await openFolder('dr') }
   const orders = createDeltaSource({ identity: await makeIdentity(dir), settings: { retention }, ...stores })
   const { encryption, signing } = orders.config
   const schedules = { scheduled: { calendar: 'daily 03:00' } }
-  const sources = { orders: { driver: 'files', root: '/srv/orders', repository: 'hot', replicas: ['dr'], retention, schedules } }
+  const sources = {
+    orders: { driver: 'files', root: '/srv/orders', repository: 'hot', replicas: ['dr'], retention, schedules },
+  }
   await writeFile(join(dir, 'holdfast.yaml'), JSON.stringify({ repositories, encryption, signing, sources }))
   const print = async (...args: string[]) => {
     const streams = catchStreams()
@@ -117,5 +144,7 @@ it('point list shows what the real deletion and prune free in each repository, a
   expect(listed.freedBytes).toEqual(freed)
   expect(freed['hot']).toBeGreaterThan(1_000_000)
   expect(freed['dr']).toBe(manual?.storedBytes)
-  expect(text).toMatch(new RegExp(`${listed.id} .* ${Object.values(freed).map(formatBytes).join(', ')} .* ${second?.id}\n`))
+  expect(text).toMatch(
+    new RegExp(`${listed.id} .* ${Object.values(freed).map(formatBytes).join(', ')} .* ${second?.id}\n`),
+  )
 })

@@ -1,11 +1,23 @@
 import { describe, expect, it } from 'vitest'
 import type { FailoverPlan } from '../../../src/contract/failover.ts'
 import type { RunView } from '../../../src/contract/updates-and-signals.ts'
-import { buildGroupOverview, isGroupReady, getCurrentSites, describeWaitingRun } from '../../../src/monitoring/status/failover-groups.ts'
+import {
+  buildGroupOverview,
+  isGroupReady,
+  getCurrentSites,
+  describeWaitingRun,
+} from '../../../src/monitoring/status/failover-groups.ts'
 import type { RunListing } from '../../../src/temporal/runs/describe.ts'
 
 const run = (type: string, outcome: RunListing['outcome'] = 'success'): RunListing => ({
-  ...{ workflowId: `${type}/shop`, type, subject: 'shop', startedAt: '2026-03-10T09:00:00Z', endedAt: '2026-03-10T09:01:00Z', outcome },
+  ...{
+    workflowId: `${type}/shop`,
+    type,
+    subject: 'shop',
+    startedAt: '2026-03-10T09:00:00Z',
+    endedAt: '2026-03-10T09:01:00Z',
+    outcome,
+  },
 })
 const plan = (ready: boolean) =>
   ({
@@ -18,14 +30,18 @@ const plan = (ready: boolean) =>
 
 describe('a failover group', () => {
   it('that is ready shows its primary site and the failover command', () => {
-    const { checked, command, lastSwitch } = buildGroupOverview('shop', [run('evaluateReadiness'), run('failback')], { plan: plan(true) })
+    const { checked, command, lastSwitch } = buildGroupOverview('shop', [run('evaluateReadiness'), run('failback')], {
+      plan: plan(true),
+    })
     expect(checked).toMatchObject({ ready: true, primary: 'east', standby: 'west', lag: '0 B behind', failing: [] })
     expect(command).toBe('holdfast failover shop --planned --reason <text>')
     expect(lastSwitch?.type).toBe('failback')
   })
 
   it('that is not ready shows the failed checks', () => {
-    const { checked, command } = buildGroupOverview('shop', [run('evaluateReadiness', 'degraded')], { plan: plan(false) })
+    const { checked, command } = buildGroupOverview('shop', [run('evaluateReadiness', 'degraded')], {
+      plan: plan(false),
+    })
     expect(checked?.failing).toEqual([{ name: 'slots', detail: 'a slot keeps WAL' }])
     expect(command).toBe('holdfast standby check shop')
   })
@@ -37,9 +53,11 @@ describe('a failover group', () => {
       report: { from: 'east', to: 'west' },
     })
     expect(getCurrentSites(switched)).toEqual({ isChecked: false })
-    expect(getCurrentSites(buildGroupOverview('shop', [run('evaluateReadiness')], { plan: plan(true) }))).toMatchObject({
-      isChecked: true,
-    })
+    expect(getCurrentSites(buildGroupOverview('shop', [run('evaluateReadiness')], { plan: plan(true) }))).toMatchObject(
+      {
+        isChecked: true,
+      },
+    )
   })
 
   it('is not ready if its last readiness run failed, regardless of earlier results', () => {
@@ -72,7 +90,10 @@ describe('a run that waits for an operator', () => {
   })
 
   it('shows the reason for waiting, or the status command if no worker responds', () => {
-    const parked: RunView = { ...view, awaiting: { subject: 'fence', reason: 'the host does not answer', actions: ['attestFenced'] } }
+    const parked: RunView = {
+      ...view,
+      awaiting: { subject: 'fence', reason: 'the host does not answer', actions: ['attestFenced'] },
+    }
     expect(describeWaitingRun(waiting, parked).text).toEqual(['fence: the host does not answer'])
     expect(describeWaitingRun(waiting)).toMatchObject({ text: [], commands: ['holdfast run show failover/shop'] })
   })

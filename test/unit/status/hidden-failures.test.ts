@@ -21,8 +21,15 @@ const scheduled = (
   return { workflowId, type: step.type, subject: 'orders', startedAt: at, endedAt: at, outcome }
 }
 
-/** The reason codes for a source with one verified recovery point, taken `minutes` from now. `runs` are newest first. */
-async function reasonsOf(kind: PointKind, minutes: number, runs: RunListing[], more: Partial<Manifest> = {}): Promise<string[]> {
+/**
+ * The reason codes for a source with one verified recovery point, taken `minutes` from now. `runs` are newest first.
+ */
+async function reasonsOf(
+  kind: PointKind,
+  minutes: number,
+  runs: RunListing[],
+  more: Partial<Manifest> = {},
+): Promise<string[]> {
   const store = createMemoryStore()
   const at = minutesLater(minutes)
   await addPoint(store, formatPointId(new Date(at), kind), { kind, createdAt: at, completedAt: at, ...more })
@@ -36,7 +43,9 @@ it.each([
   ['pre_restore', ['backupFailed', 'neverVerified']],
   ['manual', []],
 ] as const)('after a failed scheduled full backup, a later %s backup leaves the reasons %j', async (kind, reasons) => {
-  expect(await reasonsOf(kind, -10, [scheduled(kind, -9, 'success'), scheduled('full', -60, 'failed')])).toEqual(reasons)
+  expect(await reasonsOf(kind, -10, [scheduled(kind, -9, 'success'), scheduled('full', -60, 'failed')])).toEqual(
+    reasons,
+  )
 })
 
 it('the next run of a schedule clears its failure', async () => {
@@ -45,7 +54,10 @@ it('the next run of a schedule clears its failure', async () => {
 })
 
 it('a later backup that needs no retention clears the retention failure of the same schedule', async () => {
-  const earlier = [scheduled('full', -59, 'failed', { type: 'retention', suffix: '/retention' }), scheduled('full', -60, 'degraded')]
+  const earlier = [
+    scheduled('full', -59, 'failed', { type: 'retention', suffix: '/retention' }),
+    scheduled('full', -60, 'degraded'),
+  ]
   expect(await reasonsOf('full', -10, earlier)).toEqual(['runFailed'])
   expect(await reasonsOf('full', -10, [scheduled('full', -9, 'success'), ...earlier])).toEqual([])
 })

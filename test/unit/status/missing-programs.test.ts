@@ -13,26 +13,37 @@ const config = configOf(
      pinned: { driver: postgres-logical, connection: x, repository: hot, binDir: /opt/pg/bin/ },
      etc: { driver: files, root: /etc, host: web, repository: hot } }`,
 )
-const postgres = (version: string, ...extensions: string[]) => ({ folder: `/pg/${version}`, version, server: true, extensions })
+const postgres = (version: string, ...extensions: string[]) => ({
+  folder: `/pg/${version}`,
+  version,
+  server: true,
+  extensions,
+})
 const worker = (more: Partial<WorkerPrograms>): WorkerPrograms => ({
   ...{ machine: 'one', isData: true, hosts: [], installations: [], missing: [], missingBySource: {} },
   ...more,
 })
 const find = (source: string, manifest: Partial<Manifest>, ...workers: WorkerPrograms[]) =>
-  findMissingPrograms(config, [summarizePoint(manifestOf(source, '20200101_000000_manual', [], manifest), [], [])], workers).flatMap(
-    ({ names }) => names,
-  )
+  findMissingPrograms(
+    config,
+    [summarizePoint(manifestOf(source, '20200101_000000_manual', [], manifest), [], [])],
+    workers,
+  ).flatMap(({ names }) => names)
 const versions = { postgresql: '14.5 (Debian)', pg_dump: '15.2', 'extension postgis': '3.2' }
 
 it('a dump needs the version of its pg_dump or a later one', () => {
   expect(find('orders', { versions }, worker({ installations: [postgres('18.1', 'postgis')] }))).toEqual([])
-  expect(find('orders', { versions }, worker({ installations: [postgres('14.9', 'postgis')] }))).toEqual(['PostgreSQL 15 or newer'])
+  expect(find('orders', { versions }, worker({ installations: [postgres('14.9', 'postgis')] }))).toEqual([
+    'PostgreSQL 15 or newer',
+  ])
 })
 
 it('a physical backup needs its own major version, also after its source was removed', () => {
   const manifest = { driver: 'postgres-physical', versions: { postgresql: '14.5' } }
   expect(find('retired', manifest, worker({ installations: [postgres('18.1')] }))).toEqual(['PostgreSQL 14'])
-  expect(find('retired', manifest, worker({ installations: [{ ...postgres('14.9'), server: false }] }))).toEqual(['PostgreSQL 14'])
+  expect(find('retired', manifest, worker({ installations: [{ ...postgres('14.9'), server: false }] }))).toEqual([
+    'PostgreSQL 14',
+  ])
   expect(find('retired', manifest, worker({ installations: [postgres('14.9')] }))).toEqual([])
 })
 
@@ -55,7 +66,9 @@ it('a configured binDir serves only its own source', () => {
 it('one worker with the software is enough, if it restores that source', () => {
   const installations = [postgres('16.1', 'postgis')]
   expect(find('orders', { versions }, worker({}), worker({ installations }))).toEqual([])
-  expect(find('orders', { versions }, worker({}), worker({ installations, isData: false, hosts: ['web'] }))).toHaveLength(1)
+  expect(
+    find('orders', { versions }, worker({}), worker({ installations, isData: false, hosts: ['web'] })),
+  ).toHaveLength(1)
 })
 
 it('reports the programs of a driver, and those that only a recovery point needs', () => {

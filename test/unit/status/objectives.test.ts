@@ -27,7 +27,9 @@ const point = (minutes: number, good = true) =>
 /** Builds a WAL window that was observed five minutes ago. `from` and `to` are in minutes before now. */
 const wal = (from: number, to: number, more: Partial<ObservedWindows> = {}): ObservedWindows => ({
   inspectedAt: NOW - 5 * 60_000,
-  windows: [{ timeline: 1, from: { lsn: '0/1', time: ago(from), label: 'a' }, to: { lsn: '0/9', time: ago(to), wal: 'b' } }],
+  windows: [
+    { timeline: 1, from: { lsn: '0/1', time: ago(from), label: 'a' }, to: { lsn: '0/9', time: ago(to), wal: 'b' } },
+  ],
   gaps: [],
   ...more,
 })
@@ -49,7 +51,9 @@ describe('potential data loss', () => {
     expect(lossOf(wal(300, 7, { gaps: [gap] }))).toBe(600 * 60)
     expect(lossOf(wal(300, 7, { gaps: [gap] }), point(200))).toBe(7 * 60)
     expect(lossOf(wal(300, 7, { gaps: [{ ...gap, expired: true }] }))).toBe(7 * 60)
-    expect(lossOf(wal(600, 7, { windows: wal(600, 7).windows.map((one) => ({ ...one, isBackupOnly: true })) }))).toBe(600 * 60)
+    expect(lossOf(wal(600, 7, { windows: wal(600, 7).windows.map((one) => ({ ...one, isBackupOnly: true })) }))).toBe(
+      600 * 60,
+    )
     expect(lossOf(wal(0, 0, { windows: [] }))).toBe(600 * 60)
   })
 })
@@ -66,7 +70,9 @@ describe('a recovery objective', () => {
 
   it('is shown next to the actual value, and highlighted if missed', () => {
     const lines = (rpo: string, rto: string) => formatObjectives({ source: 'orders', points: 1, ...standing(rpo, rto) })
-    expect(lines('1h', '1h')).toEqual(['orders: would lose at most 20 min (objective: 1 h), a restore takes 30 min (objective: 1 h)'])
+    expect(lines('1h', '1h')).toEqual([
+      'orders: would lose at most 20 min (objective: 1 h), a restore takes 30 min (objective: 1 h)',
+    ])
     expect(lines('15m', '1h')[0]).toMatch(/^OBJECTIVE MISSED orders: /)
     expect(formatObjectives({ source: 'orders', points: 1, lossSeconds: 1200 })).toEqual([])
   })
@@ -84,7 +90,13 @@ describe('a recovery objective', () => {
     ['a log that is no longer shipped', { points: [point(90)], wal: wal(90, 60) }, 'holdfast doctor --only sources'],
     ['a slow restore', { points: [point(1)], restoreSeconds: 7200 }, 'holdfast point show orders point-1'],
   ])('that is missed because of %s raises an incident with the next command', (_, windows, command) => {
-    const source = buildSourceFacts('orders', { driver: 'x', objectives: { rpo: '15m', rto: '1h' }, runs: [], now: NOW, ...windows })
+    const source = buildSourceFacts('orders', {
+      driver: 'x',
+      objectives: { rpo: '15m', rto: '1h' },
+      runs: [],
+      now: NOW,
+      ...windows,
+    })
     const state = stateOf({ sources: [source] })
     expect([state.sources[0]?.health, state.reasons[0]?.command]).toEqual(['missed', command])
     const incidents = healthIncidents(state, configOf('{}'), new Map())

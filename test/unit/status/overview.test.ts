@@ -19,7 +19,15 @@ function point(hours: number, verified?: boolean): PointSummary {
       createdAt,
       completedAt: createdAt,
     },
-    ...{ sizeBytes: 1000, storedBytes: 400, fileCount: 1, tags: [], parents: [], held: false, verified: verified === true },
+    ...{
+      sizeBytes: 1000,
+      storedBytes: 400,
+      fileCount: 1,
+      tags: [],
+      parents: [],
+      held: false,
+      verified: verified === true,
+    },
     ...(verified !== undefined && { verification: { depth: 'full', at: createdAt, ok: verified } }),
   }
 }
@@ -32,7 +40,14 @@ const known = (more: Partial<SourceFactsInput>): SourceFactsInput => ({
   ...more,
 })
 const backup = (hours: number, outcome: RunListing['outcome']): RunListing => ({
-  ...{ workflowId: `backup/orders/${hours}`, type: 'backup', subject: 'orders', startedAt: ago(hours), endedAt: ago(hours), outcome },
+  ...{
+    workflowId: `backup/orders/${hours}`,
+    type: 'backup',
+    subject: 'orders',
+    startedAt: ago(hours),
+    endedAt: ago(hours),
+    outcome,
+  },
 })
 
 describe('a source', () => {
@@ -48,7 +63,12 @@ describe('a source', () => {
   it.each([
     ['recoverable', 'a new and verified recovery point', known({ points: [point(2, true)] }), undefined],
     ['never', 'nothing', known({}), 'holdfast backup orders --verify full'],
-    ['unverified', 'points that nobody has restored', known({ points: [point(2)] }), `holdfast verify orders ${point(2).id}`],
+    [
+      'unverified',
+      'points that nobody has restored',
+      known({ points: [point(2)] }),
+      `holdfast verify orders ${point(2).id}`,
+    ],
     ['stale', 'no point since yesterday', known({ points: [point(30, true)] }), 'holdfast backup orders'],
     [
       'stale',
@@ -92,7 +112,9 @@ describe('a source', () => {
   })
 
   it('shows its newest verified recovery point, ignoring newer unverified ones', () => {
-    expect(buildSourceFacts('orders', known({ points: [point(1), point(5, true), point(20, true)] })).verified?.at).toBe(ago(5))
+    expect(
+      buildSourceFacts('orders', known({ points: [point(1), point(5, true), point(20, true)] })).verified?.at,
+    ).toBe(ago(5))
   })
 
   it('shows one status per day, ending with today', () => {
@@ -108,7 +130,12 @@ describe('a source', () => {
 it('sorts the least healthy sources first', () => {
   const of = (source: string, points: PointSummary[]) =>
     buildSourceFacts(source, known({ points: points.map((one) => ({ ...one, source })) }))
-  const all = [of('fine', [point(1, true)]), of('old', [point(40, true)]), of('bad', [point(1, false)]), of('also-fine', [point(1, true)])]
+  const all = [
+    of('fine', [point(1, true)]),
+    of('old', [point(40, true)]),
+    of('bad', [point(1, false)]),
+    of('also-fine', [point(1, true)]),
+  ]
   expect(sortByHealth(assess({ at: ago(0), sources: all }).sources).map(({ source }) => source)).toEqual([
     'bad',
     'old',

@@ -18,7 +18,10 @@ async function replicaReasons(settings: string, ages: { hot: number[]; dr: numbe
       await addPoint(stores[name], formatPointId(at, kind), { kind, createdAt: at.toISOString() })
     }
   const config = configOf('{}', `{ orders: { driver: files, root: /etc, repository: hot, ${settings} } }`)
-  const services = { catalog: async (name: string) => catalogOn(stores[name as 'hot' | 'dr']), repositoryDriver: async () => ({}) }
+  const services = {
+    catalog: async (name: string) => catalogOn(stores[name as 'hot' | 'dr']),
+    repositoryDriver: async () => ({}),
+  }
   const { reasons } = await createOverviewCollector({ config, services })()
   return reasons.filter(({ code }) => code.startsWith('replica') || code === 'primaryMissing')
 }
@@ -27,14 +30,22 @@ const WEEKLY = 'replicas: [{ to: dr, newest: 1, schedule: { calendar: "Sun 04:00
 
 it('a replica that stopped receiving copies degrades the source', async () => {
   expect(await replicaReasons('replicas: [dr]', { hot: [96, 72, 48, 1], dr: [96] })).toMatchObject([
-    { health: 'degraded', text: 'The replica dr has been behind for 3 days', command: 'holdfast point replicate orders --to dr' },
+    {
+      health: 'degraded',
+      text: 'The replica dr has been behind for 3 days',
+      command: 'holdfast point replicate orders --to dr',
+    },
   ])
 })
 
 it.each([
   ['the delay exceeds freshness', 'freshness: 2h, replicas: [dr]', { hot: [4, 3, 1], dr: [4] }],
   ['retention pruned the older pending recovery points', 'replicas: [dr]', { hot: [2, 1], dr: [96] }],
-  ['retention pruned them but kept the original of the last copy', 'replicas: [dr]', { hot: [240, 3, 2, 1], dr: [240] }],
+  [
+    'retention pruned them but kept the original of the last copy',
+    'replicas: [dr]',
+    { hot: [240, 3, 2, 1], dr: [240] },
+  ],
   ['a weekly copy was missed', WEEKLY, { hot: [240, 216, 1], dr: [240] }],
 ])('a replica is stale if %s', async (_, settings, ages) => {
   expect(await replicaReasons(settings, ages)).toMatchObject([{ code: 'replicaStale' }])
@@ -50,5 +61,7 @@ it.each([
 })
 
 it('a primary repository that lost its recovery points degrades the source', async () => {
-  expect(await replicaReasons('replicas: [dr]', { hot: [], dr: [1] })).toMatchObject([{ code: 'primaryMissing', health: 'degraded' }])
+  expect(await replicaReasons('replicas: [dr]', { hot: [], dr: [1] })).toMatchObject([
+    { code: 'primaryMissing', health: 'degraded' },
+  ])
 })

@@ -26,9 +26,18 @@ async function inspect(last: string, now: number, { running = [] as string[], co
 it.each([
   ['ran when it was due is not missed', '2026-03-11T03:00:04Z', NOW, undefined],
   ['did not run since it was due is missed', '2026-03-10T03:00:04Z', NOW, '2026-03-11T03:00:00.000Z'],
-  ['is late by less than an hour is not missed yet', '2026-03-10T03:00:04Z', Date.parse('2026-03-11T03:59:00Z'), undefined],
+  [
+    'is late by less than an hour is not missed yet',
+    '2026-03-10T03:00:04Z',
+    Date.parse('2026-03-11T03:59:00Z'),
+    undefined,
+  ],
 ])('a schedule that %s', async (_, last, now, missedAt) => {
-  expect(await inspect(last, now)).toEqual({ schedule: 'orders/scheduled', sources: ['orders'], ...(missedAt && { missedAt }) })
+  expect(await inspect(last, now)).toEqual({
+    schedule: 'orders/scheduled',
+    sources: ['orders'],
+    ...(missedAt && { missedAt }),
+  })
 })
 
 it.each([
@@ -36,7 +45,12 @@ it.each([
   ['does not block its schedule before the next run is due', '2026-03-11T02:59:00Z', '', undefined],
   ['does not block its schedule within the freshness limit', '2026-03-11T04:30:00Z', 'freshness: 26h,', undefined],
   ['blocks its schedule after the freshness limit', '2026-03-11T05:01:00Z', 'freshness: 26h,', 'slow'],
-  ['does not block its schedule outside the backup window', '2026-03-11T03:02:00Z', 'windows: { open: ["Sat 00:00-24:00"] },', undefined],
+  [
+    'does not block its schedule outside the backup window',
+    '2026-03-11T03:02:00Z',
+    'windows: { open: ["Sat 00:00-24:00"] },',
+    undefined,
+  ],
 ])('an unfinished backup %s', async (_, now, more, blockedBy) => {
   const seen = await inspect('2026-03-10T03:00:04Z', Date.parse(now), { running: ['slow'], config: configWith(more) })
   expect(seen?.blockedBy).toBe(blockedBy)

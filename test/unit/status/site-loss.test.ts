@@ -1,4 +1,7 @@
-/** Tests the recovery windows of each repository, and the answer for each site. Fixed windows replace the drivers' WAL listings. */
+/**
+ * Tests the recovery windows of each repository, and the answer for each site. Fixed windows replace the drivers' WAL
+ * listings.
+ */
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
 import { formatRecoveryWindows, formatSiteLosses } from '../../../src/cli/format-status.ts'
 import { parseConfig } from '../../../src/config/load.ts'
@@ -36,7 +39,8 @@ interface Installation {
 }
 
 function buildConfig({ source, sites = { main: 'east', dr: 'west' }, network = '10.0.0', more = '' }: Installation) {
-  const repository = (name: string) => `${name}: { type: folder, path: /${name}${sites[name] ? `, site: ${sites[name]}` : ''} }`
+  const repository = (name: string) =>
+    `${name}: { type: folder, path: /${name}${sites[name] ? `, site: ${sites[name]}` : ''} }`
   const server = (host: string, number: number) =>
     `${host}: { host: ${host}, address: ${network}.${number}, dataDir: /d, supervisor: { start: [a], stop: [a], mask: [a], unmask: [a] } }`
   const yaml = `
@@ -56,7 +60,10 @@ ${more}`
 }
 
 const toWindows = ([from, to, timeline = 1]: (number | undefined)[]): RecoveryWindows => ({
-  windows: from && to ? [{ timeline, from: { lsn: '0/1', time: ago(from), label: 'a' }, to: { lsn: '0/9', time: ago(to), wal: 'b' } }] : [],
+  windows:
+    from && to
+      ? [{ timeline, from: { lsn: '0/1', time: ago(from), label: 'a' }, to: { lsn: '0/9', time: ago(to), wal: 'b' } }]
+      : [],
   gaps: [],
 })
 
@@ -64,7 +71,8 @@ async function install(installation: Installation) {
   const { points = { main: 60, dr: 60 }, windows = { main: [60, 1], dr: [60, 2] }, isHost = true } = installation
   const stores = { main: createMemoryStore(), dr: createMemoryStore() }
   const getStore = (name: string) => stores[name as keyof typeof stores]
-  for (const [name, minutes] of Object.entries(points)) await addPoint(getStore(name), formatPointId(new Date(ago(minutes)), 'full'))
+  for (const [name, minutes] of Object.entries(points))
+    await addPoint(getStore(name), formatPointId(new Date(ago(minutes)), 'full'))
   const reads: string[] = []
   const repositoryDriver = async (_: string, __?: string, repository?: string, walRepository?: string) => ({
     externalRepository: { check: async () => [{ ok: isHost }] } as never,
@@ -85,14 +93,19 @@ const collect = async (installation: Installation) => createOverviewCollector(aw
 const readLines = async (installation: Installation) => formatSiteLosses((await collect(installation)).sources)
 
 describe('without a site', () => {
-  it.each([TWO_REGIONS, BASEBACKUP])('a source can be restored up to the end of the WAL in the other site: %s', async (source) => {
-    const overview = await collect({ source })
-    expect(formatSiteLosses(overview.sources)).toEqual([
-      `without east: orders can be restored from dr, up to ${ago(2)} (2 min ago)`,
-      `without west: orders can be restored from main, up to ${ago(1)} (1 min ago)`,
-    ])
-    expect((await renderMetrics(overview)).text).toContain('holdfast_data_loss_without_site_seconds{source="orders",site="east"} 120')
-  })
+  it.each([TWO_REGIONS, BASEBACKUP])(
+    'a source can be restored up to the end of the WAL in the other site: %s',
+    async (source) => {
+      const overview = await collect({ source })
+      expect(formatSiteLosses(overview.sources)).toEqual([
+        `without east: orders can be restored from dr, up to ${ago(2)} (2 min ago)`,
+        `without west: orders can be restored from main, up to ${ago(1)} (1 min ago)`,
+      ])
+      expect((await renderMetrics(overview)).text).toContain(
+        'holdfast_data_loss_without_site_seconds{source="orders",site="east"} 120',
+      )
+    },
+  )
 
   it('the WAL that an old primary archived after a failover does not count', async () => {
     const overview = await collect({ source: TWO_REGIONS, windows: { main: [60, 1], dr: [60, 9, 2] } })
@@ -114,11 +127,21 @@ describe('without a site', () => {
     const options = await install(installation)
     const overview = await createOverviewCollector(options)()
     expect(overview.reasons).toContainEqual(expect.objectContaining({ code: 'lostWithSite', detail }))
-    expect((await renderMetrics(overview)).text).toContain('holdfast_restorable_without_site{source="orders",site="east"} 0')
+    expect((await renderMetrics(overview)).text).toContain(
+      'holdfast_restorable_without_site{source="orders",site="east"} 0',
+    )
     const checked = { at: ago(0), ready: true, primary: 'east', standby: 'west', lag: '', failing: [] }
-    expect(isGroupReady(addSiteLoss(options.config, { group: 'shop', command: '', checked }, overview.sources))).toBe(false)
+    expect(isGroupReady(addSiteLoss(options.config, { group: 'shop', command: '', checked }, overview.sources))).toBe(
+      false,
+    )
     const [check] = await checkSiteLoss(options, ['orders'])
-    expect(check).toEqual({ id: 'site-loss', name: 'orders without east', ok: false, blocking: false, detail: `LOST: ${detail}` })
+    expect(check).toEqual({
+      id: 'site-loss',
+      name: 'orders without east',
+      ok: false,
+      blocking: false,
+      detail: `LOST: ${detail}`,
+    })
   })
 
   it('the outcome is unknown if the pgBackRest repository of the other site cannot be read', async () => {
@@ -133,7 +156,10 @@ describe('without a site', () => {
   })
 
   it('WAL that lags in the other site misses the objective', async () => {
-    const { reasons } = await collect({ source: `${BASEBACKUP}, objectives: { rpo: 15m }`, windows: { main: [60, 1], dr: [60, 20] } })
+    const { reasons } = await collect({
+      source: `${BASEBACKUP}, objectives: { rpo: 15m }`,
+      windows: { main: [60, 1], dr: [60, 20] },
+    })
     expect(reasons.map(({ text }) => text)).toContain('Without east, the data loss would exceed the objective')
   })
 })
@@ -153,7 +179,9 @@ it.each([
 describe('a recovery window', () => {
   it('is unknown on a machine with an unrelated pgBackRest configuration, and so is the data loss', async () => {
     const [source] = (await collect({ source: PGBACKREST, isHost: false })).sources
-    expect(source && formatRecoveryWindows(source)).toEqual([expect.stringContaining('UNKNOWN: no worker on east or west reported it')])
+    expect(source && formatRecoveryWindows(source)).toEqual([
+      expect.stringContaining('UNKNOWN: no worker on east or west reported it'),
+    ])
     expect(source?.lossSeconds).toBeUndefined()
   })
 
@@ -182,7 +210,9 @@ describe('a recovery window', () => {
     const readForEver = vi.fn(() => new Promise<never>(() => {}))
     expect([await inspect(query, readForEver), await inspect(query, readForEver)]).toEqual([first, first])
     vi.setSystemTime(NOW + 3_600_000)
-    expect(await inspect(query, readForEver)).toEqual({ main: { problem: expect.stringContaining('has not finished') } })
+    expect(await inspect(query, readForEver)).toEqual({
+      main: { problem: expect.stringContaining('has not finished') },
+    })
     expect(readForEver).toHaveBeenCalledTimes(1)
   })
 })

@@ -6,13 +6,22 @@ import { point } from '../../support/retention.ts'
 import { FULL_BYTES, simulateSchedule, type Workload } from '../../support/simulated-schedule.ts'
 
 const every = (calendar: string) => ({ logical: { calendar } })
-/** The policies of `init` and `init --frequent`. The latter keeps two months instead of twelve, to shorten the simulation. */
+/**
+ * The policies of `init` and `init --frequent`. The latter keeps two months instead of twelve, to shorten the
+ * simulation.
+ */
 const DAILY = { schedules: every('daily 03:30'), retention: { keepLast: 7, weekly: 4, monthly: 12 }, autoVerify: true }
 const FREQUENT = {
   schedules: { ...every('every 15m'), verify: { calendar: 'daily 03:30' } },
   retention: { keepWithin: '6h', hourly: 24, daily: 7, weekly: 4, monthly: 2 },
 }
-const PHYSICAL = { driver: 'postgres-physical', host: 'db', stanza: 'orders', pgbackrestConfig: '/etc/pgbackrest.conf', pitrWindow: '7d' }
+const PHYSICAL = {
+  driver: 'postgres-physical',
+  host: 'db',
+  stanza: 'orders',
+  pgbackrestConfig: '/etc/pgbackrest.conf',
+  pitrWindow: '7d',
+}
 
 const scattered = (perDay: number): Workload => ({ changed: (days) => 1 - Math.exp(-perDay * days) })
 const APPENDS: Workload = { changed: (days) => 0.01 * days }
@@ -41,7 +50,11 @@ const CASES: Record<string, Case> = {
   'frequent backups of scattered changes': { source: FREQUENT, workload: scattered(0.3), days: [3, 35] },
   'frequent backups of appends': { source: FREQUENT, workload: APPENDS, days: [1, 35] },
   'frequent backups of the same rewritten data': { source: FREQUENT, workload: REWRITES, days: [3, 35] },
-  'a source that is too small for deltas': { source: DAILY, workload: { ...APPENDS, increments: 'none' }, days: [1, 370] },
+  'a source that is too small for deltas': {
+    source: DAILY,
+    workload: { ...APPENDS, increments: 'none' },
+    days: [1, 370],
+  },
   'backups on weekdays without deltas': {
     source: { schedules: every('Mon-Fri 01:00'), deltas: { enabled: false }, retention: { keepWithin: '30d' } },
     workload: APPENDS,
@@ -52,7 +65,11 @@ const CASES: Record<string, Case> = {
     workload: scattered(0.05),
     days: [2, 20],
   },
-  'yearly rules': { source: { ...DAILY, retention: { keepWithin: '30d', yearly: 3 } }, workload: scattered(0.05), days: [8, 740] },
+  'yearly rules': {
+    source: { ...DAILY, retention: { keepWithin: '30d', yearly: 3 } },
+    workload: scattered(0.05),
+    days: [8, 740],
+  },
   'a weekly verification, whose backups count separately': {
     source: { schedules: { ...every('daily 03:30'), verify: { calendar: 'Sat 12:00' } } },
     workload: scattered(0.05),
@@ -71,7 +88,10 @@ const CASES: Record<string, Case> = {
     days: [14, 100],
   },
   'monthly full backups': {
-    source: { ...PHYSICAL, schedules: { full: { calendar: 'monthly 1 01:00' }, incremental: { calendar: 'daily 02:00' } } },
+    source: {
+      ...PHYSICAL,
+      schedules: { full: { calendar: 'monthly 1 01:00' }, incremental: { calendar: 'daily 02:00' } },
+    },
     workload: NATIVE,
     days: [35, 40],
   },
@@ -97,14 +117,17 @@ const CASES: Record<string, Case> = {
   },
 }
 
-it.each(Object.entries(CASES))('projects the size within 15 percent for %s', (_, { source, workload, days, repository = 'hot' }) => {
-  const simulation = simulateSchedule(source, workload)
-  simulation.run(days[0])
-  const projected = simulation.project()[repository]?.projection?.bytes ?? 0
-  simulation.run(days[1])
-  const reached = simulation.run(35)[repository]
-  expect(Math.abs(projected / reached - 1)).toBeLessThan(0.15)
-})
+it.each(Object.entries(CASES))(
+  'projects the size within 15 percent for %s',
+  (_, { source, workload, days, repository = 'hot' }) => {
+    const simulation = simulateSchedule(source, workload)
+    simulation.run(days[0])
+    const projected = simulation.project()[repository]?.projection?.bytes ?? 0
+    simulation.run(days[1])
+    const reached = simulation.run(35)[repository]
+    expect(Math.abs(projected / reached - 1)).toBeLessThan(0.15)
+  },
+)
 
 describe('there is no projection', () => {
   it.each([
@@ -131,7 +154,10 @@ describe('there is no projection', () => {
   })
 
   it('for a chain of incremental backups that never ends', () => {
-    const simulation = simulateSchedule({ ...PHYSICAL, schedules: { incremental: { calendar: 'daily 02:00' } } }, NATIVE)
+    const simulation = simulateSchedule(
+      { ...PHYSICAL, schedules: { incremental: { calendar: 'daily 02:00' } } },
+      NATIVE,
+    )
     simulation.run(10)
     expect(simulation.project().hot).not.toHaveProperty('projection')
   })
@@ -148,6 +174,11 @@ it('counts holds, retired sources and sources without a projection with their pr
   simulation.stored.hot.push(point(1, { storedBytes: 100 }), point(90, { storedBytes: 400, held: true }), ...others)
   const usage = simulation.project().hot as RepositoryUsage
   // `keepLast: 7` keeps the backup of today and seven earlier ones.
-  expect(usage).toMatchObject({ state: 'ok', projection: { bytes: 800 + 400 + 20 + 3, exceedsMax: true, unprojectedSources: ['uploads'] } })
-  expect(formatProjection(usage)).toMatch(/about 1\.2kB .*future backups of uploads\n.*exceeds the limit.*repositories\.hot\.limit\.max/)
+  expect(usage).toMatchObject({
+    state: 'ok',
+    projection: { bytes: 800 + 400 + 20 + 3, exceedsMax: true, unprojectedSources: ['uploads'] },
+  })
+  expect(formatProjection(usage)).toMatch(
+    /about 1\.2kB .*future backups of uploads\n.*exceeds the limit.*repositories\.hot\.limit\.max/,
+  )
 })

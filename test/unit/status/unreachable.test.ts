@@ -36,7 +36,10 @@ it('an empty mount point is reported as the wrong repository, not as a source wi
   const checkRepositoryId = async () => {
     throw new HoldfastError('REPOSITORY_MISMATCH', 'it has no repository ID')
   }
-  const catalog = async (name: string) => ({ ...catalogOn(createMemoryStore()), ...(name === 'hot' && { checkRepositoryId }) })
+  const catalog = async (name: string) => ({
+    ...catalogOn(createMemoryStore()),
+    ...(name === 'hot' && { checkRepositoryId }),
+  })
   const client = async () => {
     throw new HoldfastError('TEMPORAL_UNREACHABLE', 'nobody is there')
   }

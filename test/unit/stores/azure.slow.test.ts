@@ -1,4 +1,6 @@
-/** Tests the Azure store beyond the conformance suite: credentials, network faults, the archive tier and immutability. */
+/**
+ * Tests the Azure store beyond the conformance suite: credentials, network faults, the archive tier and immutability.
+ */
 import { randomBytes } from 'node:crypto'
 import { once } from 'node:events'
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
@@ -52,13 +54,17 @@ const describeWhole = (body: Buffer) => ({ size: body.length, crc32: computeCrc3
 describe('credentials', () => {
   it('uses a SAS token, and keeps it out of errors', async () => {
     const permissions = ContainerSASPermissions.parse('rcwl')
-    const { search, searchParams } = new URL(await azurite.container.generateSasUrl({ permissions, expiresOn: new Date('2100-01-01') }))
+    const { search, searchParams } = new URL(
+      await azurite.container.generateSasUrl({ permissions, expiresOn: new Date('2100-01-01') }),
+    )
     const store = await open({ accountKey: undefined, sasToken: search })
     expect(await put(store, 'a')).toBe('created')
     expect(await listObjects(store, '')).toMatchObject([{ key: 'a' }])
     const error = await store.delete('a').catch((reason: unknown) => reason)
     expect(error).toMatchObject({ code: 'STORE_DENIED' })
-    expect(inspect(error, { depth: 10, showHidden: true })).not.toContain(encodeURIComponent(searchParams.get('sig') ?? ''))
+    expect(inspect(error, { depth: 10, showHidden: true })).not.toContain(
+      encodeURIComponent(searchParams.get('sig') ?? ''),
+    )
   })
 
   it('reports a wrong account key and a missing container', async () => {
@@ -87,12 +93,23 @@ describe('credentials', () => {
       message: expect.stringContaining('az login'),
     })
 
-    const claims = { aud: 'https://storage.azure.com', iss: 'https://sts.windows.net/test/', iat: 1, nbf: 1, exp: 4_000_000_000 }
-    const token = [{ alg: 'HS256', typ: 'JWT' }, claims, 'unsigned'].map((part) => Buffer.from(JSON.stringify(part)).toString('base64url'))
+    const claims = {
+      aud: 'https://storage.azure.com',
+      iss: 'https://sts.windows.net/test/',
+      iat: 1,
+      nbf: 1,
+      exp: 4_000_000_000,
+    }
+    const token = [{ alg: 'HS256', typ: 'JWT' }, claims, 'unsigned'].map((part) =>
+      Buffer.from(JSON.stringify(part)).toString('base64url'),
+    )
     await writeAz(`echo '${JSON.stringify({ accessToken: token.join('.'), expires_on: claims.exp })}'`)
     expect(await put(await open(settings), 'a')).toBe('created')
     const untrusted = await open({ ...secure.settings, caFile: undefined })
-    await expect(put(untrusted, 'a')).rejects.toMatchObject({ retryable: false, next: expect.stringContaining('caFile') })
+    await expect(put(untrusted, 'a')).rejects.toMatchObject({
+      retryable: false,
+      next: expect.stringContaining('caFile'),
+    })
   })
 })
 
@@ -152,7 +169,10 @@ it('reports a blob in the archive tier, and refuses to retrieve it', async () =>
   expect(await store.head('a')).toMatchObject({ retrieve: 'none' })
   const next = expect.stringContaining('set-tier')
   await expect(store.get('a')).rejects.toMatchObject({ code: 'POINT_ARCHIVED', next })
-  await expect(store.classes?.retrieve('a', { tier: 'Standard', days: 1 })).rejects.toMatchObject({ code: 'STORE_UNSUPPORTED', next })
+  await expect(store.classes?.retrieve('a', { tier: 'Standard', days: 1 })).rejects.toMatchObject({
+    code: 'STORE_UNSUPPORTED',
+    next,
+  })
 })
 
 describe('immutability', () => {
@@ -165,7 +185,12 @@ describe('immutability', () => {
   it.each(['BlobImmutableDueToPolicy', 'BlobImmutableDueToLegalHold'])('treats %s as a lock', async (code) => {
     const store = await openStandIn(({ method }, response) => {
       const isRead = method === 'GET' || method === 'HEAD'
-      response.writeHead(isRead ? 200 : 409, isRead ? { 'x-ms-has-immutability-policy': 'true' } : { 'x-ms-error-code': code }).end()
+      response
+        .writeHead(
+          isRead ? 200 : 409,
+          isRead ? { 'x-ms-has-immutability-policy': 'true' } : { 'x-ms-error-code': code },
+        )
+        .end()
     })
     expect(await store.delete('a')).toBe('locked')
     expect(await put(store, 'a')).toBe('exists')
@@ -177,7 +202,9 @@ describe('immutability', () => {
       'x-ms-immutable-storage-with-versioning-enabled': 'true',
       'x-ms-immutability-policy-until-date': new Date('2100-01-01').toUTCString(),
     }
-    const store = await openStandIn(({ method }, response) => response.writeHead(method === 'DELETE' ? 202 : 200, headers).end())
+    const store = await openStandIn(({ method }, response) =>
+      response.writeHead(method === 'DELETE' ? 202 : 200, headers).end(),
+    )
     expect(await store.delete('a')).toBe('locked')
     expect(await extendLocks(store, shared)).toContain('immutability policy')
   })

@@ -100,7 +100,10 @@ describe('a folder store', () => {
   it('fails with STORE_DENIED and the object name without write permission', async () => {
     // Even root cannot create files in /sys.
     const closed = await createFolderStore('/sys')
-    await expect(closed.put('holdfast/x', body, { ifAbsent: true })).rejects.toMatchObject({ code: 'STORE_DENIED', object: 'holdfast/x' })
+    await expect(closed.put('holdfast/x', body, { ifAbsent: true })).rejects.toMatchObject({
+      code: 'STORE_DENIED',
+      object: 'holdfast/x',
+    })
     await expect(closed.startUpload('holdfast/x')).rejects.toMatchObject({ code: 'STORE_DENIED', object: 'holdfast/x' })
   })
 

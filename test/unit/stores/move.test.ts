@@ -68,7 +68,10 @@ it('keeps the old store in use after a failure at any write, and finishes when i
     to = createMemoryStore()
     await mark(from)
     let writes = 0
-    const failing: Store = { ...to, put: (...args) => (writes++ >= failAt ? Promise.reject(new Error('cut')) : to.put(...args)) }
+    const failing: Store = {
+      ...to,
+      put: (...args) => (writes++ >= failAt ? Promise.reject(new Error('cut')) : to.put(...args)),
+    }
     await expect(moveRepository(from, failing, id, steps)).rejects.toThrow('cut')
     await asWorker(from).checkId?.()
     await moveRepository(from, to, id, steps)
@@ -82,7 +85,9 @@ it('opens the old store again if a late copy is damaged, and replaces that copy 
     ...to,
     put: (key, body, options) => to.put(key, key.endsWith('02.json') ? (body.toReversed() as Buffer) : body, options),
   }
-  await expect(moveRepository(from, damaging, id, { ...steps, closeSource })).rejects.toMatchObject({ code: 'INTEGRITY' })
+  await expect(moveRepository(from, damaging, id, { ...steps, closeSource })).rejects.toMatchObject({
+    code: 'INTEGRITY',
+  })
   expect(await to.head(REPOSITORY_ID_KEY)).toBeUndefined()
   await audit(from, 'three')
   await moveRepository(from, to, id, steps)
@@ -110,7 +115,8 @@ it.each([
 
 it('names the recovery points in an archive storage class, and copies nothing', async () => {
   async function* list(prefix: string) {
-    for await (const object of from.list(prefix)) yield object.key.includes('/data/') ? { ...object, storageClass: 'GLACIER' } : object
+    for await (const object of from.list(prefix))
+      yield object.key.includes('/data/') ? { ...object, storageClass: 'GLACIER' } : object
   }
   await expect(moveRepository({ ...from, list }, to, id, steps)).rejects.toThrow(`orders ${FIRST} must be retrieved`)
   expect(await keysIn(to)).toEqual([])

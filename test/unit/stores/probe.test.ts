@@ -7,7 +7,11 @@ import { keysIn } from '../../support/catalog.ts'
 import { createFaultyStore } from '../../support/faulty.ts'
 
 const broken: [string, string[], (store: Store) => Partial<Store>][] = [
-  ['ignores If-None-Match on put', ['conditional writes'], (store) => ({ put: (key, body) => store.put(key, body, { ifAbsent: false }) })],
+  [
+    'ignores If-None-Match on put',
+    ['conditional writes'],
+    (store) => ({ put: (key, body) => store.put(key, body, { ifAbsent: false }) }),
+  ],
   [
     'ignores If-None-Match on complete',
     ['upload in parts'],
@@ -55,7 +59,11 @@ const broken: [string, string[], (store: Store) => Partial<Store>][] = [
       },
     }),
   ],
-  ['lists late', ['listing'], (store) => ({ list: (prefix) => (prefix.endsWith('/') ? store.list(prefix) : (async function* () {})()) })],
+  [
+    'lists late',
+    ['listing'],
+    (store) => ({ list: (prefix) => (prefix.endsWith('/') ? store.list(prefix) : (async function* () {})()) }),
+  ],
   ['does not delete', ['listing', 'delete'], () => ({ delete: async () => 'deleted' })],
 ]
 

@@ -61,13 +61,18 @@ archives: { shop: { repository: hot } }
 async function holdfast(...args: string[]) {
   const streams = catchStreams()
   const unused = async () => {}
-  const code = await createProgram({ serve: unused, up: unused, openServices }, streams).run(['--config', configFile, ...args])
+  const code = await createProgram({ serve: unused, up: unused, openServices }, streams).run([
+    '--config',
+    configFile,
+    ...args,
+  ])
   return { code, output: streams.stdout + streams.stderr }
 }
 
 const push = async (name = SEGMENT) => holdfast('wal', 'push', 'shop', await archive.file(name))
 const configuredId = async (name = 'hot') => (await loadConfig(configFile)).repositories[name]?.id
-const filesIn = async (path: string) => (existsSync(path) ? (await readdir(path, { recursive: true })).sort() : undefined)
+const filesIn = async (path: string) =>
+  existsSync(path) ? (await readdir(path, { recursive: true })).sort() : undefined
 
 async function replaceDisk(path: string, createReplacement: (path: string) => Promise<unknown>): Promise<void> {
   await rename(path, `${path}-disk`)
@@ -123,7 +128,9 @@ describe.each([
       expect(inActivity(activity)).rejects.toMatchObject({ ...REFUSED, object })
 
     await replaceDisk(join(dir, 'dr'), createReplacement)
-    await expectRefusal('dr', () => createReplicationActivities(services).planReplication({ source: 'orders', to: 'dr' }))
+    await expectRefusal('dr', () =>
+      createReplicationActivities(services).planReplication({ source: 'orders', to: 'dr' }),
+    )
     await expectRefusal('dr', () => planRetention({ source: 'orders', repository: 'dr' }))
     await expectRefusal('dr', () => createKeyActivities(services).rotateKeys({ source: 'orders', dryRun: false }))
 
@@ -138,7 +145,10 @@ describe.each([
 it('a write fails if the disk was unmounted between the check and the write', async () => {
   const [memory, id] = [createMemoryStore(), randomUUID()]
   await memory.put(REPOSITORY_ID_KEY, encodeRepositoryId(id), { ifAbsent: true })
-  const unmounting: Store = { ...memory, put: (...args) => memory.delete(REPOSITORY_ID_KEY).then(() => memory.put(...args)) }
+  const unmounting: Store = {
+    ...memory,
+    put: (...args) => memory.delete(REPOSITORY_ID_KEY).then(() => memory.put(...args)),
+  }
   const store = guardWrites(unmounting, { name: 'hot', id, canBeUnmounted: true })
   await expect(store.put('small', BODY, { ifAbsent: true })).rejects.toMatchObject(REFUSED)
 })
@@ -150,7 +160,10 @@ it('a repository without its ID can be read, but wal push does not accept a segm
   await rm(join(hot, REPOSITORY_ID_KEY))
   expect(await holdfast('wal', 'fetch', 'shop', SEGMENT, join(dir, 'fetched'))).toMatchObject({ code: 0 })
   expect((await readFile(join(dir, 'fetched'))).equals(await readFile(segment))).toBe(true)
-  expect(await holdfast('wal', 'push', 'shop', segment)).toMatchObject({ code: 4, output: expect.stringContaining('has no repository ID') })
+  expect(await holdfast('wal', 'push', 'shop', segment)).toMatchObject({
+    code: 4,
+    output: expect.stringContaining('has no repository ID'),
+  })
 })
 
 describe('holdfast repository init', () => {
@@ -159,9 +172,12 @@ describe('holdfast repository init', () => {
     await chmod(configFile, 0o640)
     const original = await readFile(configFile, 'utf8')
     expect(await push()).toMatchObject({ code: 4, output: expect.stringContaining('holdfast repository init hot') })
-    for (const name of ['hot', 'dr', 'hot']) expect(await holdfast('repository', 'init', name)).toMatchObject({ code: 0 })
+    for (const name of ['hot', 'dr', 'hot'])
+      expect(await holdfast('repository', 'init', name)).toMatchObject({ code: 0 })
     const edited = await readFile(configFile, 'utf8')
-    expect(edited.replace(`id: "${await configuredId()}"\n    `, '').replace(`id: "${await configuredId('dr')}", `, '')).toBe(original)
+    expect(
+      edited.replace(`id: "${await configuredId()}"\n    `, '').replace(`id: "${await configuredId('dr')}", `, ''),
+    ).toBe(original)
     expect((await stat(configFile)).mode & 0o777).toBe(0o640)
     // Another user, such as postgres, must be able to read the ID and to create the directories.
     expect(await filesIn(hot)).toEqual([REPOSITORY_ID_KEY])
@@ -172,7 +188,10 @@ describe('holdfast repository init', () => {
   it('initializes the empty mount point of a configured repository only with --id', async () => {
     await initRepositories(configFile)
     await replaceDisk(hot, mkdir)
-    expect(await holdfast('repository', 'init', 'hot')).toMatchObject({ code: 4, output: expect.stringContaining('mount its disk') })
+    expect(await holdfast('repository', 'init', 'hot')).toMatchObject({
+      code: 4,
+      output: expect.stringContaining('mount its disk'),
+    })
     expect(await filesIn(hot)).toEqual([])
     expect(await holdfast('repository', 'init', 'hot', '--id', String(await configuredId()))).toMatchObject({ code: 0 })
     expect(await push()).toMatchObject({ code: 0 })
@@ -222,6 +241,8 @@ it('a loss of the Temporal state is reported if a repository is not mounted, but
   const services = openServices(config)
   expect(await describeLostState(services, config, 'temporal.db')).toBeUndefined()
   await replaceDisk(hot, (path) => mkdir(path))
-  expect(await describeLostState(services, config, 'temporal.db')).toContain('Temporal started empty. A repository is unavailable')
+  expect(await describeLostState(services, config, 'temporal.db')).toContain(
+    'Temporal started empty. A repository is unavailable',
+  )
   await services.close()
 })

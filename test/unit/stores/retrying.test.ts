@@ -38,7 +38,9 @@ describe('retries', () => {
     expect(error).toMatchObject({
       code: 'STORE_UNREACHABLE',
       object: KEY,
-      message: expect.stringMatching(/Cannot write a\/key in memory: 4 attempts failed within \d+ s, the last one with: 503 SlowDown/),
+      message: expect.stringMatching(
+        /Cannot write a\/key in memory: 4 attempts failed within \d+ s, the last one with: 503 SlowDown/,
+      ),
     })
     expect(error.details.tries).toEqual(Array(4).fill('503 SlowDown'))
     expect(faulty.calls.put).toBe(4)
@@ -72,20 +74,23 @@ describe('a retry after an uncertain result', () => {
     expect(await store.delete(KEY)).toBe('deleted')
   })
 
-  it.each(['with', 'without'])('of an upload completion succeeds if the key holds that upload, %s store checksums', async (checksums) => {
-    if (checksums === 'without') {
-      const head = faulty.head
-      faulty.head = async (key) => {
-        const found = await head(key)
-        return found && { ...found, crc32: undefined }
+  it.each(['with', 'without'])(
+    'of an upload completion succeeds if the key holds that upload, %s store checksums',
+    async (checksums) => {
+      if (checksums === 'without') {
+        const head = faulty.head
+        faulty.head = async (key) => {
+          const found = await head(key)
+          return found && { ...found, crc32: undefined }
+        }
       }
-    }
-    const body = randomBytes(1000)
-    const upload = await store.startUpload(KEY)
-    await upload.part(1, body)
-    faulty.failNext('complete', 'lost reply')
-    expect(await upload.complete(whole(body))).toMatchObject({ key: KEY, size: 1000 })
-  })
+      const body = randomBytes(1000)
+      const upload = await store.startUpload(KEY)
+      await upload.part(1, body)
+      faulty.failNext('complete', 'lost reply')
+      expect(await upload.complete(whole(body))).toMatchObject({ key: KEY, size: 1000 })
+    },
+  )
 
   it('of an upload completion fails with STORE_CONFLICT if the key holds another object', async () => {
     const upload = await store.startUpload(KEY)
@@ -105,7 +110,9 @@ describe('an interrupted stream', () => {
     expect((await readObject(store, KEY)).equals(body)).toBe(true)
     expect(faulty.calls.get).toBe(10)
     faulty.failNext('get', 'cut', 2)
-    expect(Buffer.concat(await (await store.get(KEY, { start: 500_000 })).toArray()).equals(body.subarray(500_000))).toBe(true)
+    expect(
+      Buffer.concat(await (await store.get(KEY, { start: 500_000 })).toArray()).equals(body.subarray(500_000)),
+    ).toBe(true)
   })
 
   it('fails with STORE_UNREACHABLE if it makes no progress', async () => {

@@ -1,7 +1,17 @@
 /** Tests moving objects between storage classes, against an S3 stand-in that supports them. */
-import { CopyObjectCommand, ListObjectVersionsCommand, PutObjectCommand, PutObjectRetentionCommand } from '@aws-sdk/client-s3'
+import {
+  CopyObjectCommand,
+  ListObjectVersionsCommand,
+  PutObjectCommand,
+  PutObjectRetentionCommand,
+} from '@aws-sdk/client-s3'
 import { afterAll, beforeAll, expect, it } from 'vitest'
-import { computeCrc32, readObject, type StorageClassOperations, type Store } from '../../../src/repository/stores/store.ts'
+import {
+  computeCrc32,
+  readObject,
+  type StorageClassOperations,
+  type Store,
+} from '../../../src/repository/stores/store.ts'
 import { createS3StorageClasses } from '../../../src/repository/stores/s3-storage-class.ts'
 import type { S3Context } from '../../../src/repository/stores/s3-client.ts'
 import { type ArchivingS3, startArchivingS3 } from '../../support/archived.ts'
@@ -17,12 +27,14 @@ afterAll(async () => s3?.stop())
 
 const KEY = 'holdfast/v1/orders/data/a+b=%41.zst'
 const classesOf = ({ classes }: Store): StorageClassOperations => classes as StorageClassOperations
-const versionsOf = async (Bucket: string) => (await s3.client.send(new ListObjectVersionsCommand({ Bucket }))).Versions ?? []
+const versionsOf = async (Bucket: string) =>
+  (await s3.client.send(new ListObjectVersionsCommand({ Bucket }))).Versions ?? []
 
 async function upload(store: Store, key: string, body: Buffer): Promise<void> {
   const parts = await store.startUpload(key)
   const step = Math.max(store.minPartBytes, 1)
-  for (let from = 0, number = 1; from < body.length; from += step, number++) await parts.part(number, body.subarray(from, from + step))
+  for (let from = 0, number = 1; from < body.length; from += step, number++)
+    await parts.part(number, body.subarray(from, from + step))
   await parts.complete({ size: body.length, crc32: computeCrc32(body) })
 }
 
@@ -36,7 +48,8 @@ it('moves an object to another storage class idempotently, keeping its content a
   expect(await readObject(store, KEY)).toEqual(body)
   expect(await classesOf(store).moveTo(KEY, 'STANDARD_IA')).toBe('there')
   expect(await classesOf(store).moveTo('holdfast/none', 'STANDARD_IA')).toBe('absent')
-  for await (const info of store.list('holdfast/')) expect(info).toMatchObject({ key: KEY, storageClass: 'STANDARD_IA' })
+  for await (const info of store.list('holdfast/'))
+    expect(info).toMatchObject({ key: KEY, storageClass: 'STANDARD_IA' })
 })
 
 it('reading an archived object fails with POINT_ARCHIVED until its retrieval has completed', async () => {
@@ -46,7 +59,11 @@ it('reading an archived object fails with POINT_ARCHIVED until its retrieval has
   await upload(store, key, Buffer.from('kept for years'))
   await classesOf(store).moveTo(key, 'GLACIER')
   expect(await store.head(key)).toMatchObject({ storageClass: 'GLACIER', retrieve: 'none' })
-  await expect(store.get(key)).rejects.toMatchObject({ code: 'POINT_ARCHIVED', object: key, next: expect.stringContaining('--retrieve') })
+  await expect(store.get(key)).rejects.toMatchObject({
+    code: 'POINT_ARCHIVED',
+    object: key,
+    next: expect.stringContaining('--retrieve'),
+  })
   await classesOf(store).retrieve(key, { tier: 'Standard', days: 3 })
   expect(await store.head(key)).toMatchObject({ retrieve: 'asked' })
   await classesOf(store).retrieve(key, { tier: 'Standard', days: 3 })
@@ -63,7 +80,11 @@ it('moves a large object in parts, and aborts an upload left by a killed attempt
   const crc32 = (await store.head(key))?.crc32
   await store.startUpload(key)
   expect(await classesOf(store).moveTo(key, 'GLACIER_IR')).toBe('moved')
-  expect(await store.head(key)).toMatchObject({ size: body.length, storageClass: 'GLACIER_IR', ...(crc32 && { crc32 }) })
+  expect(await store.head(key)).toMatchObject({
+    size: body.length,
+    storageClass: 'GLACIER_IR',
+    ...(crc32 && { crc32 }),
+  })
   expect((await readObject(store, key)).equals(body)).toBe(true)
   const left: unknown[] = []
   for await (const pending of store.pendingUploads('holdfast/')) left.push(pending)
@@ -127,7 +148,8 @@ it('keeps a newer version that a concurrent attempt wrote during the move', asyn
   await upload(s3.open('two-tries'), KEY, Buffer.from('an artifact'))
   let newer: string | undefined
   const seen = async () => {
-    if ((await versionsOf('two-tries')).length === 2) newer = await overwrite('two-tries', Key, 'an artifact', 'GLACIER')
+    if ((await versionsOf('two-tries')).length === 2)
+      newer = await overwrite('two-tries', Key, 'an artifact', 'GLACIER')
   }
   const client = betweenHeadAndListing(seen)
   const context = {

@@ -1,4 +1,7 @@
-/** Tests deltas with object lock on a real S3 server, and with archive storage classes on moto, because no local server has those. */
+/**
+ * Tests deltas with object lock on a real S3 server, and with archive storage classes on moto, because no local server
+ * has those.
+ */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -46,7 +49,10 @@ describe('object lock', () => {
     cleanup.add(async () => store.close())
     cleanup.add(async () => client.destroy())
     const retainFor = (Days: number) => {
-      const ObjectLockConfiguration = { ObjectLockEnabled: 'Enabled', Rule: { DefaultRetention: { Mode: 'COMPLIANCE', Days } } } as const
+      const ObjectLockConfiguration = {
+        ObjectLockEnabled: 'Enabled',
+        Rule: { DefaultRetention: { Mode: 'COMPLIANCE', Days } },
+      } as const
       return client.send(new PutObjectLockConfigurationCommand({ Bucket: bucket, ObjectLockConfiguration }))
     }
     if (days !== undefined) await retainFor(days)
@@ -62,7 +68,12 @@ describe('object lock', () => {
     const { backUp, replicate, isRestorable, catalogOf } = createDeltaSource({ identity, hot, dr })
     const full = await backUp()
     const rotation = { format: 'holdfast/v1', type: 'keys', source, id: full.id, workflowId: 'w', runId: 'r' } as const
-    await catalogOf('hot').addKeyRotation({ ...rotation, at: full.createdAt, recipients: [identity.recipient], headers: [] })
+    await catalogOf('hot').addKeyRotation({
+      ...rotation,
+      at: full.createdAt,
+      recipients: [identity.recipient],
+      headers: [],
+    })
     await backUp()
     await replicate()
     // A longer default has the same effect as the passing of time: a new object is locked beyond the base.
@@ -82,14 +93,23 @@ describe('object lock', () => {
   })
 
   it('gives a full backup and a warning if it cannot be extended, and only a warning in a replica', async () => {
-    const { backUp, replicate, isRestorable } = createDeltaSource({ identity, hot: await createBucket(1), dr: await createBucket(1) })
+    const { backUp, replicate, isRestorable } = createDeltaSource({
+      identity,
+      hot: await createBucket(1),
+      dr: await createBucket(1),
+    })
     await backUp()
     proxy.failNext(isLockRequest, 'denied')
     const full = await backUp()
-    expect(full).toMatchObject({ parents: [], warnings: [{ message: expect.stringMatching(/403 AccessDenied.*s3:PutObjectRetention/) }] })
+    expect(full).toMatchObject({
+      parents: [],
+      warnings: [{ message: expect.stringMatching(/403 AccessDenied.*s3:PutObjectRetention/) }],
+    })
     const delta = await backUp()
     proxy.failNext(isLockRequest, 'denied')
-    expect(await replicate()).toEqual([expect.stringContaining(`the object lock of the base of ${delta.id} ends too early`)])
+    expect(await replicate()).toEqual([
+      expect.stringContaining(`the object lock of the base of ${delta.id} ends too early`),
+    ])
     expect(await isRestorable(delta, 'dr')).toBe(true)
   })
 
@@ -99,7 +119,9 @@ describe('object lock', () => {
     expect(await backUp()).toMatchObject({ parents: [full.id], warnings: [] })
     proxy.failNext((_, url) => url.includes('object-lock'), 'denied')
     expect(await backUp()).toMatchObject({ parents: [full.id], warnings: [] })
-    expect(proxy.requests.filter((request) => request.includes(`bucket-${buckets}/`) && request.includes('retention'))).toEqual([])
+    expect(
+      proxy.requests.filter((request) => request.includes(`bucket-${buckets}/`) && request.includes('retention')),
+    ).toEqual([])
   })
 })
 
@@ -112,14 +134,21 @@ it('a base goes to Glacier only after its deltas, and is retrieved with them', a
   const repository = { transitions: [{ after: '0s', storageClass: 'GLACIER' }] }
   const { backUp, activities, isRestorable } = createDeltaSource({ identity, hot, repository })
   const [full, delta] = [await backUp(), await backUp()]
-  expect((await activities.planRetention({ source })).skippedTransitions).toContainEqual({ id: full.id, reason: `${delta.id} needs it` })
+  expect((await activities.planRetention({ source })).skippedTransitions).toContainEqual({
+    id: full.id,
+    reason: `${delta.id} needs it`,
+  })
 
   const transitions = [delta, full].map(({ id }) => ({ id, storageClass: 'GLACIER' as const }))
   const { moveTo } = hot.classes as StorageClassOperations
   const classes = Object.assign(hot.classes ?? {}, {
     moveTo: async (...args: Parameters<typeof moveTo>) => (args[0] === delta.key ? 'locked' : moveTo(...args)),
   })
-  expect(await inActivity(() => activities.movePoints({ source, transitions }))).toEqual({ objects: 0, bytes: 0, locked: 1 })
+  expect(await inActivity(() => activities.movePoints({ source, transitions }))).toEqual({
+    objects: 0,
+    bytes: 0,
+    locked: 1,
+  })
   Object.assign(classes, { moveTo })
   expect(await inActivity(() => activities.movePoints({ source, transitions }))).toEqual({
     objects: 3,
@@ -128,6 +157,8 @@ it('a base goes to Glacier only after its deltas, and is retrieved with them', a
   })
 
   await expect(isRestorable(delta)).rejects.toMatchObject({ code: 'POINT_ARCHIVED' })
-  expect(await inActivity(() => activities.retrievePoint({ source, id: delta.id, request: true }))).toMatchObject({ archived: 2 })
+  expect(await inActivity(() => activities.retrievePoint({ source, id: delta.id, request: true }))).toMatchObject({
+    archived: 2,
+  })
   expect(await isRestorable(delta)).toBe(true)
 })

@@ -55,7 +55,9 @@ it('sets the configured storage class on artifact uploads, but not on small obje
   const body = Buffer.from('an artifact')
   await upload.part(1, body)
   await upload.complete(whole(body))
-  const asked = proxy.requests.slice(since).map((request, index) => [request.split('?')[1], proxy.headers[since + index]])
+  const asked = proxy.requests
+    .slice(since)
+    .map((request, index) => [request.split('?')[1], proxy.headers[since + index]])
   const classes = asked.map(([query, headers]) => [query, (headers as Record<string, string>)['x-amz-storage-class']])
   expect(classes.filter(([, value]) => value !== undefined)).toEqual([['uploads=', 'STANDARD_IA']])
   infrequent.close()
@@ -79,7 +81,10 @@ describe('when S3 responds with 503', () => {
     const key = fresh()
     proxy.failNext(is('GET', key), 'busy', 99)
     const before = proxy.requests.length
-    await expect(store.get(key)).rejects.toMatchObject({ code: 'STORE_UNREACHABLE', message: expect.stringContaining('4 attempts failed') })
+    await expect(store.get(key)).rejects.toMatchObject({
+      code: 'STORE_UNREACHABLE',
+      message: expect.stringContaining('4 attempts failed'),
+    })
     expect(proxy.requests.length - before).toBe(4)
   })
 })
@@ -123,7 +128,10 @@ describe('when a late part revives an aborted S3 upload', () => {
   it('throws an error with the key if the upload still exists after 5 attempts', async () => {
     const { key, upload } = await begun()
     proxy.failNext(is('DELETE', key), 'no effect', 5)
-    await expect(upload.abort()).rejects.toMatchObject({ object: key, message: expect.stringContaining('still exists after 5 attempts') })
+    await expect(upload.abort()).rejects.toMatchObject({
+      object: key,
+      message: expect.stringContaining('still exists after 5 attempts'),
+    })
     await upload.abort()
   })
 })
@@ -136,13 +144,20 @@ describe('when an S3 response is interrupted', () => {
     return { key, body }
   }
 
-  it.each(['cut', 'silent'] as const)('a download (%s) fails with a stream error instead of returning truncated data', async (fault) => {
-    const { key } = await stored()
-    proxy.failNext(is('GET', key), fault)
-    const impatient = open({ idleMs: 2_000 })
-    await expect(readObject(impatient, key)).rejects.toMatchObject({ code: 'STORE_UNREACHABLE', retryable: true, object: key })
-    impatient.close()
-  })
+  it.each(['cut', 'silent'] as const)(
+    'a download (%s) fails with a stream error instead of returning truncated data',
+    async (fault) => {
+      const { key } = await stored()
+      proxy.failNext(is('GET', key), fault)
+      const impatient = open({ idleMs: 2_000 })
+      await expect(readObject(impatient, key)).rejects.toMatchObject({
+        code: 'STORE_UNREACHABLE',
+        retryable: true,
+        object: key,
+      })
+      impatient.close()
+    },
+  )
 
   it('a download completes with retries', async () => {
     const { key, body } = await stored()
@@ -162,7 +177,9 @@ describe('when an S3 response is interrupted', () => {
 
 describe('S3 errors', () => {
   it('wrong credentials fail with a non-retryable STORE_DENIED', async () => {
-    const denied = createRetryingStore(open({ credentials: { accessKeyId: server.accessKeyId, secretAccessKey: 'wrong' } }))
+    const denied = createRetryingStore(
+      open({ credentials: { accessKeyId: server.accessKeyId, secretAccessKey: 'wrong' } }),
+    )
     await expect(denied.put(fresh(), Buffer.from('x'), { ifAbsent: true })).rejects.toMatchObject({
       code: 'STORE_DENIED',
       retryable: false,
@@ -245,7 +262,12 @@ async function retain(key: string): Promise<void> {
 
 async function withClient<T>(use: (client: S3Client) => Promise<T>): Promise<T> {
   const { endpoint, accessKeyId, secretAccessKey } = server
-  const client = new S3Client({ endpoint, region: 'us-east-1', forcePathStyle: true, credentials: { accessKeyId, secretAccessKey } })
+  const client = new S3Client({
+    endpoint,
+    region: 'us-east-1',
+    forcePathStyle: true,
+    credentials: { accessKeyId, secretAccessKey },
+  })
   try {
     return await use(client)
   } finally {

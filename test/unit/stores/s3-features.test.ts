@@ -1,4 +1,7 @@
-/** S3-compatible stores that reject or ignore headers. The server is a stand-in, because no installable store rejects them on demand. */
+/**
+ * S3-compatible stores that reject or ignore headers. The server is a stand-in, because no installable store rejects
+ * them on demand.
+ */
 import { createHash } from 'node:crypto'
 import { once } from 'node:events'
 import { createServer } from 'node:http'
@@ -24,7 +27,10 @@ interface Behaviour {
 }
 
 /** The server ignores `If-None-Match`, and takes uploads of one part. */
-async function openStandIn({ reject, overwriteWith, versions }: Behaviour, options: Partial<S3Options> = {}): Promise<Store> {
+async function openStandIn(
+  { reject, overwriteWith, versions }: Behaviour,
+  options: Partial<S3Options> = {},
+): Promise<Store> {
   const objects = new Map<string, Buffer>()
   let versionCount = 0
   const etag = (body: Buffer) => ({ etag: `"${createHash('md5').update(body).digest('hex')}"` })
@@ -32,21 +38,27 @@ async function openStandIn({ reject, overwriteWith, versions }: Behaviour, optio
     const body = await buffer(request)
     const { pathname, searchParams } = new URL(request.url ?? '', 'http://stand-in')
     if (reject && Object.keys(request.headers).some((name) => reject[0].test(name)))
-      return response.writeHead(reject[1]).end(`<Error><Code>${reject[2]}</Code><Message>${reject[3]}</Message></Error>`)
+      return response
+        .writeHead(reject[1])
+        .end(`<Error><Code>${reject[2]}</Code><Message>${reject[3]}</Message></Error>`)
     if (request.method === 'POST') {
       if (searchParams.has('uploadId')) objects.set(pathname, objects.get(`${pathname}#part`) ?? Buffer.alloc(0))
       return response.end('<Result><UploadId>1</UploadId></Result>')
     }
     if (request.method === 'PUT') {
       objects.set(searchParams.has('partNumber') ? `${pathname}#part` : pathname, overwriteWith ?? body)
-      return response.writeHead(200, { ...etag(body), ...(versions && { 'x-amz-version-id': String(++versionCount) }) }).end()
+      return response
+        .writeHead(200, { ...etag(body), ...(versions && { 'x-amz-version-id': String(++versionCount) }) })
+        .end()
     }
     if (request.method === 'DELETE') {
       if (versions !== 'kept' || --versionCount === 0) objects.delete(pathname)
       return response.writeHead(204).end()
     }
     const found = objects.get(pathname)
-    return found ? response.writeHead(200, { ...etag(found), 'content-length': found.length }).end(found) : response.writeHead(404).end()
+    return found
+      ? response.writeHead(200, { ...etag(found), 'content-length': found.length }).end(found)
+      : response.writeHead(404).end()
   })
   await once(server.listen(0, '127.0.0.1'), 'listening')
   const endpoint = `http://127.0.0.1:${(server.address() as AddressInfo).port}`
@@ -77,18 +89,28 @@ it.each<Required<Pick<Behaviour, 'reject'>> & { feature: string; setting: string
   { reject: [CHECKSUM, 400, 'InvalidArgument', "Unsupported header 'x-amz-checksum-crc32' received"], ...NO_CHECKSUMS },
   { reject: [CHECKSUM, 400, 'InvalidRequest', 'Invalid request'], ...NO_CHECKSUMS },
   { reject: [CHECKSUM, 403, 'AccessDenied', 'This header is not supported'], ...NO_CHECKSUMS },
-  { reject: [CONDITION, 501, 'NotImplemented', 'A header you provided implies functionality that is not implemented'], ...EMULATED },
+  {
+    reject: [CONDITION, 501, 'NotImplemented', 'A header you provided implies functionality that is not implemented'],
+    ...EMULATED,
+  },
   { reject: [CONDITION, 400, 'InvalidArgument', 'If-None-Match is invalid here'], ...EMULATED },
-])('names $feature if the store answers $reject, and works with $setting', async ({ reject, feature, setting, options }) => {
-  const error = { code: 'STORE_UNSUPPORTED', message: expect.stringContaining(feature), next: expect.stringContaining(setting) }
-  const rejecting = await openStandIn({ reject })
-  await expect(put(rejecting)).rejects.toMatchObject(error)
-  await expect(upload(rejecting)).rejects.toMatchObject(error)
+])(
+  'names $feature if the store answers $reject, and works with $setting',
+  async ({ reject, feature, setting, options }) => {
+    const error = {
+      code: 'STORE_UNSUPPORTED',
+      message: expect.stringContaining(feature),
+      next: expect.stringContaining(setting),
+    }
+    const rejecting = await openStandIn({ reject })
+    await expect(put(rejecting)).rejects.toMatchObject(error)
+    await expect(upload(rejecting)).rejects.toMatchObject(error)
 
-  const configured = await openStandIn({ reject }, options)
-  expect(await put(configured)).toBe('created')
-  expect(await upload(configured)).toMatchObject({ size: BODY.length })
-})
+    const configured = await openStandIn({ reject }, options)
+    expect(await put(configured)).toBe('created')
+    expect(await upload(configured)).toMatchObject({ size: BODY.length })
+  },
+)
 
 it('doctor offers the setting instead of blaming permissions', async () => {
   const store = await openStandIn({ reject: [CONDITION, 501, 'NotImplemented', 'If-None-Match'] })
@@ -122,10 +144,13 @@ it('keeps its checks after a temporary object has shown that the store ignores I
   expect(await readObject(store, 'small')).toEqual(BODY)
 })
 
-it.each(['kept', 'ignored'] as const)('leaves exactly one version of a temporary object (versions are %s)', async (versions) => {
-  const store = await openStandIn({ versions })
-  await store.put('small', BODY, { ifAbsent: true, isTemporary: true })
-  expect(await readObject(store, 'small')).toEqual(BODY)
-  await store.delete('small')
-  expect(await store.head('small')).toBeUndefined()
-})
+it.each(['kept', 'ignored'] as const)(
+  'leaves exactly one version of a temporary object (versions are %s)',
+  async (versions) => {
+    const store = await openStandIn({ versions })
+    await store.put('small', BODY, { ifAbsent: true, isTemporary: true })
+    expect(await readObject(store, 'small')).toEqual(BODY)
+    await store.delete('small')
+    expect(await store.head('small')).toBeUndefined()
+  },
+)

@@ -25,11 +25,22 @@ const accessThrough = (endpoint: string) => ({
   secretAccessKey: server.secretAccessKey,
 })
 const openStore = (endpoint: string) =>
-  createS3Store({ bucket: SHOP_BUCKET, region: 'us-east-1', prefix: '', endpoint, idleMs: 60_000, credentials: accessThrough(endpoint) })
+  createS3Store({
+    bucket: SHOP_BUCKET,
+    region: 'us-east-1',
+    prefix: '',
+    endpoint,
+    idleMs: 60_000,
+    credentials: accessThrough(endpoint),
+  })
 const damageListings = (parameter: string, fault: 'no next page' | 'truncated') =>
   proxy.failNext((_, url) => url.includes(parameter), fault, 100)
 const backUpBucket = () =>
-  takePoint(driverOn(accessThrough(proxy.endpoint), {}), { store: createMemoryStore(), identity: IDENTITY }, nextRequest())
+  takePoint(
+    driverOn(accessThrough(proxy.endpoint), {}),
+    { store: createMemoryStore(), identity: IDENTITY },
+    nextRequest(),
+  )
 
 beforeAll(async () => {
   server = await startS3({ tls: false })
@@ -65,13 +76,21 @@ it('fails if a truncated listing cannot be continued', async () => {
   await expect(backUpBucket()).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message })
 
   damageListings('uploads', 'truncated')
-  await expect(Array.fromAsync(store.pendingUploads('objects/'))).rejects.toMatchObject({ code: 'STORE_UNSUPPORTED', message })
+  await expect(Array.fromAsync(store.pendingUploads('objects/'))).rejects.toMatchObject({
+    code: 'STORE_UNSUPPORTED',
+    message,
+  })
 })
 
 it('fails if a truncated listing of versions has no next marker', async () => {
   const client = createShopClient(accessThrough(server.endpoint))
-  const enabling = new PutBucketVersioningCommand({ Bucket: SHOP_BUCKET, VersioningConfiguration: { Status: 'Enabled' } })
+  const enabling = new PutBucketVersioningCommand({
+    Bucket: SHOP_BUCKET,
+    VersioningConfiguration: { Status: 'Enabled' },
+  })
   await client.send(enabling).finally(() => client.destroy())
   damageListings('versions', 'no next page')
-  await expect(Array.fromAsync(store.versions?.list('objects/') ?? [])).rejects.toMatchObject({ code: 'STORE_UNSUPPORTED' })
+  await expect(Array.fromAsync(store.versions?.list('objects/') ?? [])).rejects.toMatchObject({
+    code: 'STORE_UNSUPPORTED',
+  })
 })

@@ -1,4 +1,7 @@
-/** Tests the view of an earlier time and the undoing of deletions, on two real S3 servers with versioning and object lock. */
+/**
+ * Tests the view of an earlier time and the undoing of deletions, on two real S3 servers with versioning and object
+ * lock.
+ */
 import { randomBytes } from 'node:crypto'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
@@ -31,11 +34,20 @@ for (const program of ['versitygw', 'weed'] as const)
         return store
       }
       const store = open()
-      return { thief, open, store, put: (key: string) => store.put(key, Buffer.from(`original ${key}`), { ifAbsent: true }) }
+      return {
+        thief,
+        open,
+        store,
+        put: (key: string) => store.put(key, Buffer.from(`original ${key}`), { ifAbsent: true }),
+      }
     }
 
     const readAll = async (store: Store) =>
-      (await mapConcurrently(await listObjects(store, ''), async ({ key }) => (await readObject(store, key)).toString())).sort()
+      (
+        await mapConcurrently(await listObjects(store, ''), async ({ key }) =>
+          (await readObject(store, key)).toString(),
+        )
+      ).sort()
 
     /** Returns the changed keys. */
     async function undelete(store: Store, asOf: string) {
@@ -125,13 +137,18 @@ for (const program of ['versitygw', 'weed'] as const)
       const keys = ['orders-eu/a', 'orders.old/a', 'orders/a', 'orders/b', 'orders/c', 'shop/a']
       for (const key of keys) await put(key).then(() => thief.hide(key))
       const histories = await Array.fromAsync(requireVersions(open({ versionsPerPage: 3 })).list(''))
-      expect(histories.map(({ key, versions, markers }) => [key, versions.length, markers.length])).toEqual(keys.map((key) => [key, 1, 1]))
+      expect(histories.map(({ key, versions, markers }) => [key, versions.length, markers.length])).toEqual(
+        keys.map((key) => [key, 1, 1]),
+      )
     })
 
     it('refuses a bucket without versioning', async () => {
       const { open } = await setUp()
       await server.createBucket('plain')
-      const refusal = { code: 'STORE_UNSUPPORTED', message: expect.stringContaining('s3://plain keeps no older versions') }
+      const refusal = {
+        code: 'STORE_UNSUPPORTED',
+        message: expect.stringContaining('s3://plain keeps no older versions'),
+      }
       await expect(open({ bucket: 'plain', asOf: new Date().toISOString() }).head('a')).rejects.toMatchObject(refusal)
     })
   })

@@ -1,4 +1,7 @@
-/** Tests connection and host handling of the SSH store against a real sshd. The store contract is tested in test/conformance. */
+/**
+ * Tests connection and host handling of the SSH store against a real sshd. The store contract is tested in
+ * test/conformance.
+ */
 import { spawnSync } from 'node:child_process'
 import { mkdir, mkdtemp, readdir, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -32,7 +35,10 @@ beforeEach(async () => {
   await mkdir(path)
 })
 
-async function withStore<T>(use: (store: Store) => Promise<T>, change: Partial<Parameters<typeof createSshStore>[0]> = {}): Promise<T> {
+async function withStore<T>(
+  use: (store: Store) => Promise<T>,
+  change: Partial<Parameters<typeof createSshStore>[0]> = {},
+): Promise<T> {
   const { pid: _, stop: __, ...access } = server
   const store = createSshStore({ type: 'ssh', path, ...access, ...change })
   try {
@@ -48,7 +54,8 @@ describe('connection errors', () => {
     const knownHostsFile = join(dir, 'known-none')
     await writeFile(knownHostsFile, '')
     await withStore(
-      (store) => expect(put(store)).rejects.toMatchObject({ code: 'STORE_DENIED', message: expect.stringMatching(/host key/i) }),
+      (store) =>
+        expect(put(store)).rejects.toMatchObject({ code: 'STORE_DENIED', message: expect.stringMatching(/host key/i) }),
       {
         knownHostsFile,
       },
@@ -62,7 +69,10 @@ describe('connection errors', () => {
   })
 
   it('fails with a retryable error if the host is unreachable', async () => {
-    await withStore((store) => expect(put(store)).rejects.toMatchObject({ code: 'STORE_UNREACHABLE', retryable: true }), { port: 1 })
+    await withStore(
+      (store) => expect(put(store)).rejects.toMatchObject({ code: 'STORE_UNREACHABLE', retryable: true }),
+      { port: 1 },
+    )
   })
 })
 
@@ -70,7 +80,11 @@ it('treats a missing folder as an error and not as an empty store, because its d
   await rm(path, { recursive: true })
   const trouble = { code: 'STORE_UNREACHABLE', retryable: false, object: path }
   await withStore(async (store) => {
-    const calls = [put, keysIn, ...(['head', 'get', 'delete', 'startUpload'] as const).map((name) => (to: Store) => to[name]('key'))]
+    const calls = [
+      put,
+      keysIn,
+      ...(['head', 'get', 'delete', 'startUpload'] as const).map((name) => (to: Store) => to[name]('key')),
+    ]
     for (const call of calls) await expect(call(store)).rejects.toMatchObject(trouble)
   })
   expect(await readdir(root)).toEqual([])
@@ -100,7 +114,8 @@ it.each(['tcsh -f', 'fish --no-config', 'bash', 'dash'])('works if the shell of 
   await mkdir(path)
   await withStore(
     async (store) => {
-      for (const key of keys) expect([await put(store, key), String(await readObject(store, key))]).toEqual(['created', 'body'])
+      for (const key of keys)
+        expect([await put(store, key), String(await readObject(store, key))]).toEqual(['created', 'body'])
       expect(await keysIn(store)).toEqual(keys.toSorted())
       expect((await probeStore(store)).filter(({ ok }) => !ok)).toEqual([])
     },
@@ -120,7 +135,8 @@ it('reports no success if the account exits without running the command', async 
 
 it('a truncated transfer creates no object and leaves no temporary file', async () => {
   const body = Buffer.from('all of it')
-  const far = (input: Buffer) => spawnSync('sh', ['-c', PUT, 'holdfast', path, 'a/key', sha256(body), 'keep', 'unique'], { input })
+  const far = (input: Buffer) =>
+    spawnSync('sh', ['-c', PUT, 'holdfast', path, 'a/key', sha256(body), 'keep', 'unique'], { input })
   expect(far(body.subarray(0, 3)).status).toBe(EXIT_CODES.mismatch)
   expect(await readdir(path, { recursive: true })).toEqual(['.uploads'])
   expect(far(body).status).toBe(0)
@@ -161,7 +177,10 @@ it('reconnects after the connection was lost', () =>
       await put(store, 'before')
       await server.stop()
       await expect(put(store, 'while it is down')).rejects.toMatchObject({ code: 'STORE_UNREACHABLE', retryable: true })
-      await until(async () => (await connections()) === 0, { timeoutMs: 60_000, label: 'the first connection to be gone' })
+      await until(async () => (await connections()) === 0, {
+        timeoutMs: 60_000,
+        label: 'the first connection to be gone',
+      })
       server = await startServer(server.port)
       expect(await put(store, 'after')).toBe('created')
       expect(await keysIn(store)).toEqual(['after', 'before'])

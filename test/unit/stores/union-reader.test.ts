@@ -28,6 +28,11 @@ it('reports an object as missing if no store has it', async () => {
 })
 
 it('propagates the error of a store instead of falling back to the next', async () => {
-  const away = { ...(await createStoreWith('a')), get: () => Promise.reject(new HoldfastError('STORE_UNREACHABLE', 'away')) }
-  await expect(readObject(createUnionReader([away, await createStoreWith('a')]), 'a')).rejects.toMatchObject({ code: 'STORE_UNREACHABLE' })
+  const away = {
+    ...(await createStoreWith('a')),
+    get: () => Promise.reject(new HoldfastError('STORE_UNREACHABLE', 'away')),
+  }
+  await expect(readObject(createUnionReader([away, await createStoreWith('a')]), 'a')).rejects.toMatchObject({
+    code: 'STORE_UNREACHABLE',
+  })
 })

@@ -35,7 +35,10 @@ afterAll(() => rm(dir, { recursive: true, force: true }))
 async function encrypted(body: Buffer, identities: Identity[]): Promise<Buffer> {
   const [plain, file] = [join(dir, 'plain'), join(dir, 'encrypted')]
   await writeFile(plain, body)
-  await run({ program: 'age', args: ['-e', '-o', file, ...identities.flatMap(({ recipient }) => ['-r', recipient]), plain] })
+  await run({
+    program: 'age',
+    args: ['-e', '-o', file, ...identities.flatMap(({ recipient }) => ['-r', recipient]), plain],
+  })
   return readFile(file)
 }
 
@@ -47,7 +50,8 @@ async function openedBy(identity: Identity, file: Buffer): Promise<Buffer> {
 }
 
 const headerOf = (file: Buffer) => file.subarray(0, findHeaderLength(file))
-const keyOf = async (file: Buffer, identity: Identity) => unwrapFileKey(headerOf(file), await readAgeIdentities(identity.file), 'it')
+const keyOf = async (file: Buffer, identity: Identity) =>
+  unwrapFileKey(headerOf(file), await readAgeIdentities(identity.file), 'it')
 /** Replaces the header with one for `recipients`. The payload is unchanged. */
 async function rewrapped(file: Buffer, by: Identity, recipients: string[]): Promise<Buffer> {
   const fileKey = await keyOf(file, by)
@@ -103,7 +107,9 @@ describe('readAgeHeader', () => {
     await store.put('a', stored, { ifAbsent: true })
     const pieces = Array.from({ length: 100 }, (_, n) => stored.subarray(n * 7, n * 7 + 7))
     expect((await readAgeHeader(store, 'a')).equals(headerOf(stored))).toBe(true)
-    expect((await readAgeHeader({ ...store, get: async () => Readable.from(pieces) }, 'a')).equals(headerOf(stored))).toBe(true)
+    expect(
+      (await readAgeHeader({ ...store, get: async () => Readable.from(pieces) }, 'a')).equals(headerOf(stored)),
+    ).toBe(true)
   })
 
   it.each([

@@ -31,8 +31,18 @@ const noise = (bytes: number, seed: number | string = 0) =>
 
 type Point = { artifacts: Artifact[]; chunkIndex?: Artifact }
 
-async function backUp(fill: Buffer | ((writer: ChunkWriter) => void), base?: Point, options: Partial<ChunkedPart> = {}): Promise<Point> {
-  const sink = createArtifactSink({ store, prefix: `${++serial}/data/`, attempt: 1, recipients: [], deltas: await openDeltas(store, base) })
+async function backUp(
+  fill: Buffer | ((writer: ChunkWriter) => void),
+  base?: Point,
+  options: Partial<ChunkedPart> = {},
+): Promise<Point> {
+  const sink = createArtifactSink({
+    store,
+    prefix: `${++serial}/data/`,
+    attempt: 1,
+    recipients: [],
+    deltas: await openDeltas(store, base),
+  })
   const writer = sink.openChunked({ ...PART, compress: 'auto', ...options })
   if (Buffer.isBuffer(fill)) writer.write(fill)
   else fill(writer)
@@ -65,7 +75,8 @@ describe('a delta of a stream', () => {
     { kind, position: at, length: bytes, to }: typeof change extends fc.Arbitrary<infer T> ? T : never,
   ) => {
     const piece = data.subarray(at, at + bytes)
-    if (kind === 'move' || kind === 'repeat') return splice(kind === 'move' ? splice(data, at, bytes) : data, to, 0, piece)
+    if (kind === 'move' || kind === 'repeat')
+      return splice(kind === 'move' ? splice(data, at, bytes) : data, to, 0, piece)
     if (kind === 'zero') return splice(data, at, 0, Buffer.alloc(bytes))
     return splice(data, at, kind === 'insert' ? 0 : bytes, noise(kind === 'delete' ? 0 : bytes, at))
   }
@@ -74,22 +85,31 @@ describe('a delta of a stream', () => {
     const changes = fc.array(change, { maxLength: 6 })
     const segmentBytes = fc.constantFrom(undefined, 200 * KB)
     const cuts = fc.array(position, { maxLength: 6 })
-    const property = fc.asyncProperty(position, changes, changes, segmentBytes, cuts, async (size, first, second, segmentBytes, cuts) => {
-      store = createMemoryStore()
-      const before = first.reduce(applyChange, noise(size))
-      const after = second.reduce(applyChange, before)
-      const options = { segmentBytes, compress: false }
-      const full = await backUp(before, undefined, options)
-      const bounds = cuts.map((cut) => Math.min(cut, after.length)).sort((a, b) => a - b)
-      const writeInPieces = (writer: ChunkWriter) =>
-        [...bounds, after.length].map((end) => writer.write(after.subarray(writer.position, end)))
-      const delta = await backUp(writeInPieces, full, options)
-      expect((await restore(full)).equals(before)).toBe(true)
-      expect((await restore(delta)).equals(after)).toBe(true)
-      const ranges = bounds.flatMap((start, index) => (index % 2 === 0 ? [{ start, end: bounds[index + 1] ?? after.length }] : []))
-      const expected = Buffer.concat(ranges.map(({ start, end }) => after.subarray(start, end)))
-      expect((await buffer(readRanges(source(), delta.artifacts, ranges))).equals(expected)).toBe(true)
-    })
+    const property = fc.asyncProperty(
+      position,
+      changes,
+      changes,
+      segmentBytes,
+      cuts,
+      async (size, first, second, segmentBytes, cuts) => {
+        store = createMemoryStore()
+        const before = first.reduce(applyChange, noise(size))
+        const after = second.reduce(applyChange, before)
+        const options = { segmentBytes, compress: false }
+        const full = await backUp(before, undefined, options)
+        const bounds = cuts.map((cut) => Math.min(cut, after.length)).sort((a, b) => a - b)
+        const writeInPieces = (writer: ChunkWriter) =>
+          [...bounds, after.length].map((end) => writer.write(after.subarray(writer.position, end)))
+        const delta = await backUp(writeInPieces, full, options)
+        expect((await restore(full)).equals(before)).toBe(true)
+        expect((await restore(delta)).equals(after)).toBe(true)
+        const ranges = bounds.flatMap((start, index) =>
+          index % 2 === 0 ? [{ start, end: bounds[index + 1] ?? after.length }] : [],
+        )
+        const expected = Buffer.concat(ranges.map(({ start, end }) => after.subarray(start, end)))
+        expect((await buffer(readRanges(source(), delta.artifacts, ranges))).equals(expected)).toBe(true)
+      },
+    )
     await fc.assert(property, { numRuns: 60 })
   })
 
@@ -112,33 +132,36 @@ describe('a delta of a stream', () => {
 
   it('can reuse any range of the previous link of a chain', async () => {
     const piece = fc.record({ from: position, length, isNew: fc.boolean(), endsSegment: fc.boolean() })
-    const property = fc.asyncProperty(fc.array(fc.array(piece, { maxLength: 8 }), { minLength: 2, maxLength: 5 }), async (rounds) => {
-      store = createMemoryStore()
-      const options = { segmentBytes: 200 * KB, compress: false }
-      let data: Buffer = noise(1500 * KB)
-      let point = await backUp(data, undefined, options)
-      for (const pieces of rounds) {
-        const written: Buffer[] = []
-        const fill = (writer: ChunkWriter) => {
-          for (const { from, length, isNew, endsSegment } of pieces) {
-            const start = from % (data.length + 1)
-            const bytes = isNew ? noise(length, from) : data.subarray(start, start + length)
-            written.push(bytes)
-            if (isNew) writer.write(bytes)
-            let offset = start
-            for (const { key, plainBytes = 0 } of isNew ? [] : point.artifacts) {
-              const [first, end] = [Math.max(0, offset), Math.min(plainBytes, offset + bytes.length)]
-              if (first < end) writer.reuseRange(key, first, end - first)
-              offset -= plainBytes
+    const property = fc.asyncProperty(
+      fc.array(fc.array(piece, { maxLength: 8 }), { minLength: 2, maxLength: 5 }),
+      async (rounds) => {
+        store = createMemoryStore()
+        const options = { segmentBytes: 200 * KB, compress: false }
+        let data: Buffer = noise(1500 * KB)
+        let point = await backUp(data, undefined, options)
+        for (const pieces of rounds) {
+          const written: Buffer[] = []
+          const fill = (writer: ChunkWriter) => {
+            for (const { from, length, isNew, endsSegment } of pieces) {
+              const start = from % (data.length + 1)
+              const bytes = isNew ? noise(length, from) : data.subarray(start, start + length)
+              written.push(bytes)
+              if (isNew) writer.write(bytes)
+              let offset = start
+              for (const { key, plainBytes = 0 } of isNew ? [] : point.artifacts) {
+                const [first, end] = [Math.max(0, offset), Math.min(plainBytes, offset + bytes.length)]
+                if (first < end) writer.reuseRange(key, first, end - first)
+                offset -= plainBytes
+              }
+              if (endsSegment) writer.endSegment()
             }
-            if (endsSegment) writer.endSegment()
           }
+          point = await backUp(fill, point, options)
+          data = Buffer.concat(written)
+          expect((await restore(point)).equals(data)).toBe(true)
         }
-        point = await backUp(fill, point, options)
-        data = Buffer.concat(written)
-        expect((await restore(point)).equals(data)).toBe(true)
-      }
-    })
+      },
+    )
     await fc.assert(property, { numRuns: 60 })
   })
 
@@ -171,7 +194,9 @@ describe('a delta of a stream', () => {
     ['an append', (data: Buffer) => Buffer.concat([data, noise(10, 1)])],
   ])('stores only the chunks around %s, and reads each base once', async (_, edit) => {
     const data = Buffer.concat([noise(1500 * KB), Buffer.alloc(600 * KB), noise(900 * KB, 2)])
-    const delta = await backUp(edit(data), await backUp(data, undefined, { segmentBytes: 500 * KB }), { compress: false })
+    const delta = await backUp(edit(data), await backUp(data, undefined, { segmentBytes: 500 * KB }), {
+      compress: false,
+    })
     expect(storedBytes(delta)).toBeLessThan(40 * KB)
     expect((await restore(delta)).equals(edit(data))).toBe(true)
     expect(downloads).toEqual([...new Set(downloads)])
@@ -199,7 +224,10 @@ describe('a delta of a stream', () => {
     await source().feed(delta, count)
     const { key } = full.artifacts[0] as Artifact
     store.overwrite(key, splice(await readObject(store, key), 899 * KB, 4, noise(4, 1)))
-    await expect(source().feed(delta, count)).rejects.toMatchObject({ code: 'INTEGRITY', message: expect.stringContaining(key) })
+    await expect(source().feed(delta, count)).rejects.toMatchObject({
+      code: 'INTEGRITY',
+      message: expect.stringContaining(key),
+    })
   })
 
   it('is stored intact while the memory of uploaded blocks is reused', async () => {
@@ -211,7 +239,13 @@ describe('a delta of a stream', () => {
   })
 
   it('stores nothing if the stream fails', async () => {
-    const sink = createArtifactSink({ store, prefix: 'failed/', attempt: 1, recipients: [], deltas: await openDeltas(store) })
+    const sink = createArtifactSink({
+      store,
+      prefix: 'failed/',
+      attempt: 1,
+      recipients: [],
+      deltas: await openDeltas(store),
+    })
     const stream = Readable.from(
       (function* () {
         yield noise(900 * KB)
@@ -226,7 +260,9 @@ describe('a delta of a stream', () => {
 describe('items', () => {
   it('are reused by identity after random additions and deletions', async () => {
     const size = fc.oneof(fc.constant(0), fc.nat(3 * KB), fc.nat(600 * KB))
-    const files = fc.array(fc.record({ size, state: fc.constantFrom('kept', 'kept', 'deleted', 'added') }), { maxLength: 12 })
+    const files = fc.array(fc.record({ size, state: fc.constantFrom('kept', 'kept', 'deleted', 'added') }), {
+      maxLength: 12,
+    })
     const property = fc.asyncProperty(files, fc.constantFrom(undefined, 200 * KB), async (list, segmentBytes) => {
       store = createMemoryStore()
       const all = list.map((file, index) => ({ ...file, identity: `file ${index}`, data: noise(file.size, index) }))
@@ -235,7 +271,11 @@ describe('items', () => {
         writer.endItem(identity)
       }
       const options = { segmentBytes, compress: false }
-      const full = await backUp((writer) => all.map((file) => file.state === 'added' || add(writer, file)), undefined, options)
+      const full = await backUp(
+        (writer) => all.map((file) => file.state === 'added' || add(writer, file)),
+        undefined,
+        options,
+      )
       const current = all.filter(({ state }) => state !== 'deleted')
       const fill = (writer: ChunkWriter) => {
         for (const file of current) {
@@ -244,7 +284,9 @@ describe('items', () => {
           else add(writer, file)
         }
       }
-      expect((await restore(await backUp(fill, full, options))).equals(Buffer.concat(current.map(({ data }) => data)))).toBe(true)
+      expect(
+        (await restore(await backUp(fill, full, options))).equals(Buffer.concat(current.map(({ data }) => data))),
+      ).toBe(true)
     })
     await fc.assert(property, { numRuns: 60 })
   })
@@ -303,7 +345,9 @@ it('limits how often a restore reads the base if new items are duplicates of lat
       writer.reuse(`${index}.jpg`)
     }
   }
-  expect((await restore(await backUp(addDuplicates, full))).equals(Buffer.concat(files.flatMap((data) => [data, data])))).toBe(true)
+  expect(
+    (await restore(await backUp(addDuplicates, full))).equals(Buffer.concat(files.flatMap((data) => [data, data]))),
+  ).toBe(true)
   expect(downloads.length).toBeLessThan(files.length / 2)
 })
 

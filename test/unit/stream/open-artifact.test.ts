@@ -25,7 +25,12 @@ beforeAll(async () => {
   stranger = await makeIdentity(dir, 'stranger.txt')
   store = createMemoryStore()
   const sink = createArtifactSink({ store, prefix: 'p/', attempt: 1, recipients: [identity.recipient] })
-  artifact = await sink.storeBytes({ part: 'database', role: 'database', required: true, bytes: randomBytes(20_000_000) })
+  artifact = await sink.storeBytes({
+    part: 'database',
+    role: 'database',
+    required: true,
+    bytes: randomBytes(20_000_000),
+  })
 })
 afterAll(() => rm(dir, { recursive: true, force: true }))
 

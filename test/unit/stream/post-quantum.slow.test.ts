@@ -35,7 +35,9 @@ describe.skipIf(!lookUpProgram('age-1.3'))('post-quantum keys', () => {
     const sink = createArtifactSink({ store, prefix: 'holdfast/v1/orders/', attempt: 1, recipients })
     const artifact = await sink.storeBytes({ part: 'one', role: 'one', required: true, bytes: Buffer.from('a secret') })
     for (const { file } of [own, safe])
-      expect(String(await buffer(await createArtifactSource({ store, identityFile: file }).read(artifact)))).toBe('a secret')
+      expect(String(await buffer(await createArtifactSource({ store, identityFile: file }).read(artifact)))).toBe(
+        'a secret',
+      )
   })
 
   it('cannot be mixed with classic keys or added to older backups, and are abbreviated in errors', async () => {

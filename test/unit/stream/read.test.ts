@@ -45,7 +45,10 @@ const flip = (at: (length: number) => number) =>
     return body
   })
 /** Returns a reader whose metadata matches the manifest, so that corruption is detected only by reading. */
-const unseen = (): StoreReader => ({ ...store, head: async (key) => ({ key, size: artifact.storedBytes, modified: new Date() }) })
+const unseen = (): StoreReader => ({
+  ...store,
+  head: async (key) => ({ key, size: artifact.storedBytes, modified: new Date() }),
+})
 
 describe('an intact artifact', () => {
   it('can be piped to a program', async () => {
@@ -87,7 +90,9 @@ describe('an identity file', () => {
       code: 'KEY_WRONG',
       object: artifact.key,
     })
-    await expect(readAndDiscardArtifact(store, artifact, { identityFile: stranger.file })).rejects.toMatchObject({ code: 'KEY_WRONG' })
+    await expect(readAndDiscardArtifact(store, artifact, { identityFile: stranger.file })).rejects.toMatchObject({
+      code: 'KEY_WRONG',
+    })
   })
 
   it.each([
@@ -97,7 +102,9 @@ describe('an identity file', () => {
   ])('that is %s fails with KEY_WRONG instead of INTEGRITY', async (name, create) => {
     const file = join(dir, name)
     await create(file)
-    await expect(source(store, file).feed(artifact, shell('cat > /dev/null'))).rejects.toMatchObject({ code: 'KEY_WRONG' })
+    await expect(source(store, file).feed(artifact, shell('cat > /dev/null'))).rejects.toMatchObject({
+      code: 'KEY_WRONG',
+    })
   })
 
   it('that is missing fails with KEY_MISSING and names the file', async () => {
@@ -121,12 +128,19 @@ describe('reading an artifact fails with INTEGRITY', () => {
     await flip((length) => length - 200)
     await refused()
     await refused(unseen())
-    await expect(readAndDiscardArtifact(unseen(), artifact, { identityFile: identity.file })).rejects.toMatchObject({ code: 'INTEGRITY' })
+    await expect(readAndDiscardArtifact(unseen(), artifact, { identityFile: identity.file })).rejects.toMatchObject({
+      code: 'INTEGRITY',
+    })
   })
 
   it('if a bit of the header is flipped, although age reports a wrong key', async () => {
     // The artifact is large enough that age exits long before the download ends.
-    artifact = await createArtifactSink({ store, prefix: 'large/', attempt: 1, recipients: [identity.recipient] }).store({
+    artifact = await createArtifactSink({
+      store,
+      prefix: 'large/',
+      attempt: 1,
+      recipients: [identity.recipient],
+    }).store({
       part: 'database',
       role: 'database',
       required: true,
@@ -148,7 +162,12 @@ describe('reading an artifact fails with INTEGRITY', () => {
   })
 
   it('if another valid object replaces it, although every program exits with 0', async () => {
-    const other = await createArtifactSink({ store, prefix: 'other/', attempt: 1, recipients: [identity.recipient] }).store({
+    const other = await createArtifactSink({
+      store,
+      prefix: 'other/',
+      attempt: 1,
+      recipients: [identity.recipient],
+    }).store({
       part: 'database',
       role: 'database',
       required: true,
@@ -202,14 +221,19 @@ describe('an interrupted download', () => {
   it('fails with STORE_UNREACHABLE after the resume limit', async () => {
     const { reader, starts } = breaking(1_000, 10)
     await expect(
-      createArtifactSource({ store: reader, identityFile: identity.file, resumes: 3 }).feed(artifact, shell('cat > /dev/null')),
+      createArtifactSource({ store: reader, identityFile: identity.file, resumes: 3 }).feed(
+        artifact,
+        shell('cat > /dev/null'),
+      ),
     ).rejects.toMatchObject({ code: 'STORE_UNREACHABLE', object: artifact.key })
     expect(starts).toEqual([0, 10, 20, 30])
   })
 })
 
 it('reports the exit code of a consumer that fails', async () => {
-  await expect(source().feed(artifact, shell('cat > /dev/null; echo no room for this >&2; exit 4'))).rejects.toMatchObject({
+  await expect(
+    source().feed(artifact, shell('cat > /dev/null; echo no room for this >&2; exit 4')),
+  ).rejects.toMatchObject({
     code: 'PROCESS_FAILED',
     details: { exitCode: 4 },
   })
@@ -227,7 +251,9 @@ it('reports the error of a consumer that fails immediately, not the broken pipes
 
 it('fails if the consumer stops reading early, even with exit code 0', async () => {
   for (let round = 0; round < 10; round += 1) {
-    await expect(source().feed(artifact, shell('head -c 10 > /dev/null'))).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
+    await expect(source().feed(artifact, shell('head -c 10 > /dev/null'))).rejects.toMatchObject({
+      code: 'PROCESS_FAILED',
+    })
   }
 })
 

@@ -62,7 +62,9 @@ async function left(): Promise<{ objects: string[]; uploads: string[] }> {
 }
 
 it('a dump that is killed after many parts leaves no object or pending upload in the bucket', async () => {
-  await expect(sink().store(part('dying', 'head -c 40M /dev/urandom; kill -9 $$'))).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
+  await expect(sink().store(part('dying', 'head -c 40M /dev/urandom; kill -9 $$'))).rejects.toMatchObject({
+    code: 'PROCESS_FAILED',
+  })
   expect(await left()).toEqual({ objects: [], uploads: [] })
 })
 
@@ -87,7 +89,9 @@ it('a multipart upload round-trips, and records the checksum that the store comp
   expect(artifact.storedBytes).toBeGreaterThan(16 * 1024 * 1024)
   expect(artifact.storeChecksum?.value).toBe((await store.head(artifact.key))?.crc32)
   const plain = (await run({ program: 'sh', args: ['-c', `${script} | wc -c`] })).stdout
-  expect((await readAndDiscardArtifact(store, artifact, { identityFile: identity.file })).plainBytes).toBe(Number(plain))
+  expect((await readAndDiscardArtifact(store, artifact, { identityFile: identity.file })).plainBytes).toBe(
+    Number(plain),
+  )
   await createArtifactSource({ store, identityFile: identity.file }).feed(artifact, {
     program: 'sh',
     args: ['-c', `test "$(md5sum)" = "$(${script} | md5sum)"`],

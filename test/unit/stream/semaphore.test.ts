@@ -38,7 +38,9 @@ it('the semaphore starts tasks by priority, and reserves slots for urgent tasks'
   const did: string[] = []
   const gates = [gated(), gated(), gated()] as const
   const backup = slots.run(gates[0].body(did, 'backup'))
-  const others = ['verify', 'next backup'].map((name, index) => slots.run(async () => did.push(name), { priority: 4 - index }))
+  const others = ['verify', 'next backup'].map((name, index) =>
+    slots.run(async () => did.push(name), { priority: 4 - index }),
+  )
   const restore = slots.run(gates[1].body(did, 'restore'), { priority: 1 })
   const second = slots.run(gates[2].body(did, 'second restore'), { priority: 1 })
   await setImmediate()

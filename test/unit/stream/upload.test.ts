@@ -5,7 +5,11 @@ import { Readable } from 'node:stream'
 import { blake3 } from '@napi-rs/blake-hash'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { HoldfastError } from '../../../src/core/errors.ts'
-import { createBandwidthLimiter, getPartConcurrency, getPartSize } from '../../../src/repository/stream/multipart-upload.ts'
+import {
+  createBandwidthLimiter,
+  getPartConcurrency,
+  getPartSize,
+} from '../../../src/repository/stream/multipart-upload.ts'
 import { createArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
 import type { Command } from '../../../src/util/process/command.ts'
 import { run } from '../../../src/util/process/run.ts'
@@ -69,7 +73,12 @@ describe('a stored artifact', () => {
     const store = createMemoryStore()
     const body = Buffer.from('holdfast '.repeat(100_000))
     const chunks = [body.subarray(0, 1000), body.subarray(1000)]
-    const artifact = await sinkOn(store).storeStream({ part: 'file', role: 'file', required: true, stream: Readable.from(chunks) })
+    const artifact = await sinkOn(store).storeStream({
+      part: 'file',
+      role: 'file',
+      required: true,
+      stream: Readable.from(chunks),
+    })
     expect(artifact).toMatchObject({ plainBytes: body.length, contentBlake3: blake3(body).toString('hex') })
     async function* breaks(error: Error) {
       yield body
@@ -79,7 +88,10 @@ describe('a stored artifact', () => {
       sinkOn(store).storeStream({ part: 'other', role: 'file', required: true, stream: Readable.from(breaks(error)) })
     await expect(storing(new Error('the source went away'))).rejects.toThrow('the source went away')
     // A HoldfastError keeps its code.
-    await expect(storing(new HoldfastError('INTEGRITY', 'too short'))).rejects.toMatchObject({ code: 'INTEGRITY', message: 'too short' })
+    await expect(storing(new HoldfastError('INTEGRITY', 'too short'))).rejects.toMatchObject({
+      code: 'INTEGRITY',
+      message: 'too short',
+    })
     expect(await leftIn(store)).toEqual({ objects: [artifact.key], uploads: [] })
   })
 
@@ -102,7 +114,12 @@ describe('a stored artifact', () => {
 
   it('from a buffer has a content digest', async () => {
     const store = createMemoryStore()
-    const artifact = await sinkOn(store).storeBytes({ part: 'settings', role: 'settings', required: false, bytes: Buffer.from('a=1\n') })
+    const artifact = await sinkOn(store).storeBytes({
+      part: 'settings',
+      role: 'settings',
+      required: false,
+      bytes: Buffer.from('a=1\n'),
+    })
     expect(artifact).toMatchObject({ plainBytes: 4, required: false })
     expect(artifact.contentBlake3).toMatch(/^[0-9a-f]{64}$/)
   })
@@ -111,7 +128,11 @@ describe('a stored artifact', () => {
     const store = createMemoryStore()
     const later = await sinkOn(store, { attempt: 3 }).store(part([shell('echo x')]))
     const open = await sinkOn(store, { recipients: [] }).store(part([shell('echo x')]))
-    expect([later.key, open.key, open.encryption]).toEqual([`${PREFIX}database.3.zst.age`, `${PREFIX}database.zst`, 'none'])
+    expect([later.key, open.key, open.encryption]).toEqual([
+      `${PREFIX}database.3.zst.age`,
+      `${PREFIX}database.zst`,
+      'none',
+    ])
   })
 })
 
@@ -157,7 +178,9 @@ describe('an upload', () => {
     ).store(part([shell(`echo $$ > ${pidFile}; head -c 40M /dev/urandom; exec sleep 60`)]))
     await expect(storing).rejects.toMatchObject({ code: 'CANCELLED' })
     expect(await leftIn(store)).toEqual({ objects: [], uploads: [] })
-    const runs = await run(shell(`grep -s '^State:' /proc/$(cat ${pidFile})/status | grep -v '[ZX] ('`), { accept: [0, 1] })
+    const runs = await run(shell(`grep -s '^State:' /proc/$(cat ${pidFile})/status | grep -v '[ZX] ('`), {
+      accept: [0, 1],
+    })
     expect(runs.stdout).toBe('')
   })
 
@@ -166,7 +189,9 @@ describe('an upload', () => {
     const full = watched(store, async (number) => {
       if (number === 3) throw new Error('the disk is full')
     })
-    await expect(sinkOn(full, { firstPartBytes: 64 * 1024 }).store(part([noise(4)]))).rejects.toThrow('the disk is full')
+    await expect(sinkOn(full, { firstPartBytes: 64 * 1024 }).store(part([noise(4)]))).rejects.toThrow(
+      'the disk is full',
+    )
     expect(await leftIn(store)).toEqual({ objects: [], uploads: [] })
   })
 
@@ -175,7 +200,9 @@ describe('an upload', () => {
     await sinkOn(store).store(part([shell('echo first')]))
     const before = await readObject(store, `${PREFIX}database.zst.age`)
     await expect(sinkOn(store).store(part([shell('echo second')]))).rejects.toMatchObject({ code: 'STORE_CONFLICT' })
-    await expect(sinkOn(store, { firstPartBytes: 64 * 1024 }).store(part([noise(1)]))).rejects.toMatchObject({ code: 'STORE_CONFLICT' })
+    await expect(sinkOn(store, { firstPartBytes: 64 * 1024 }).store(part([noise(1)]))).rejects.toMatchObject({
+      code: 'STORE_CONFLICT',
+    })
     expect(await readObject(store, `${PREFIX}database.zst.age`)).toEqual(before)
     expect((await leftIn(store)).uploads).toEqual([])
   })
@@ -224,9 +251,10 @@ describe('upload parts', () => {
 
   it('are reported as progress', async () => {
     const seen: { bytes?: number; parts?: number }[] = []
-    const artifact = await sinkOn(createMemoryStore(), { firstPartBytes: 256 * 1024, onProgress: (progress) => seen.push(progress) }).store(
-      part([noise(1)]),
-    )
+    const artifact = await sinkOn(createMemoryStore(), {
+      firstPartBytes: 256 * 1024,
+      onProgress: (progress) => seen.push(progress),
+    }).store(part([noise(1)]))
     expect(seen.at(-1)).toEqual({ phase: 'database', bytes: artifact.storedBytes, parts: seen.length })
   })
 

@@ -1,4 +1,7 @@
-/** Tests that an archive keeps the WAL of PostgreSQL clusters apart, including files that earlier versions stored without a cluster. */
+/**
+ * Tests that an archive keeps the WAL of PostgreSQL clusters apart, including files that earlier versions stored
+ * without a cluster.
+ */
 import { mkdir, mkdtemp, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
@@ -20,7 +23,8 @@ import { createMemoryStore, type MemoryStore } from '../../support/memory-store.
 const OLD = '7000000000000000001'
 const NEW = '7000000000000000002'
 const HISTORY = '00000002.history'
-const segment = (number: number, timeline = 1) => `0000000${timeline}${number.toString(16).toUpperCase().padStart(16, '0')}`
+const segment = (number: number, timeline = 1) =>
+  `0000000${timeline}${number.toString(16).toUpperCase().padStart(16, '0')}`
 
 let fixture: ArchiveUnderTest
 let store: MemoryStore
@@ -67,7 +71,9 @@ async function pushUnlabeled(systemId: string, name: string): Promise<string> {
 /** Returns true if fetching `name` yields the content of the file `path`, or undefined if the file is not archived. */
 async function fetchesAs(name: string, path: string, from = store): Promise<boolean | undefined> {
   const destination = join(fixture.dir, 'fetched')
-  return (await fetchWal(fixture.on(from), name, destination)) && (await readFile(destination)).equals(await readFile(path))
+  return (
+    (await fetchWal(fixture.on(from), name, destination)) && (await readFile(destination)).equals(await readFile(path))
+  )
 }
 
 describe('two clusters in one archive', () => {
@@ -77,7 +83,8 @@ describe('two clusters in one archive', () => {
     const names = (await listWalFiles(fixture.on(store))).files.map((file) => file.name)
     await replicateWal(fixture.on(store), replica, names, {})
     for (const from of [store, replica])
-      for (const [systemId, path] of Object.entries(paths)) expect(await fetchesAs(`${systemId}/${name}`, path, from)).toBe(true)
+      for (const [systemId, path] of Object.entries(paths))
+        expect(await fetchesAs(`${systemId}/${name}`, path, from)).toBe(true)
     await expect(fetchesAs(name, paths[OLD])).rejects.toMatchObject({ code: 'TARGET_AMBIGUOUS' })
   })
 
@@ -97,7 +104,9 @@ describe('two clusters in one archive', () => {
   it('are pruned by hand one at a time', async () => {
     for (const systemId of [OLD, NEW]) for (const number of [1, 2]) await push(systemId, segment(number))
     const files = await listIdentifiedWalFiles(fixture.on(store))
-    expect(() => selectWalFilesBefore(files, segment(2), 'shop')).toThrow(expect.objectContaining({ code: 'TARGET_AMBIGUOUS' }))
+    expect(() => selectWalFilesBefore(files, segment(2), 'shop')).toThrow(
+      expect.objectContaining({ code: 'TARGET_AMBIGUOUS' }),
+    )
     await deleteWalFiles(fixture.on(store), selectWalFilesBefore(files, `${NEW}/${segment(2)}`, 'shop'))
     const remaining = (await listWalFiles(fixture.on(store))).files.map(({ name }) => name)
     expect(remaining).toEqual([`${OLD}/${segment(1)}`, `${OLD}/${segment(2)}`, `${NEW}/${segment(2)}`])
@@ -140,7 +149,9 @@ describe('a file that an earlier version archived', () => {
     ] as const
     for (const [systemId, name] of written) await pushUnlabeled(systemId, name)
     const files = written.map(([, name], index) => ({ name, archivedAt: new Date(index), storedBytes: 1, objects: [] }))
-    expect((await identifyWalFiles(fixture.on(store), files)).map(({ systemId, name }) => [systemId, name])).toEqual(written)
+    expect((await identifyWalFiles(fixture.on(store), files)).map(({ systemId, name }) => [systemId, name])).toEqual(
+      written,
+    )
   })
 })
 
@@ -160,7 +171,8 @@ describe('retention', () => {
   describe.each([`${OLD}/`, ''])('with the old WAL under the prefix "%s"', (prefix) => {
     const files = [...list(prefix, 30, [50, 51, 52]), ...list(`${NEW}/`, 20, [1, 2, 3])]
     const config = { wal: { archive: 'shop', previousArchives: [] }, pitrWindow: '7d' }
-    const plan = (...points: Manifest[]) => planWalPruning(config, { archive: 'shop', files, points, before: ago(1) }, now).prunable
+    const plan = (...points: Manifest[]) =>
+      planWalPruning(config, { archive: 'shop', files, points, before: ago(1) }, now).prunable
 
     it('keeps the WAL of a new cluster that has no backup yet', () => {
       expect(plan(point(OLD, 30, 51))).toEqual([prefix + segment(50)])

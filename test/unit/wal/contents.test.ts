@@ -14,11 +14,14 @@ const archiveOf = (names: string[], histories: WalArchiveListing['histories'] = 
   segments: names.map((wal) => ({ wal, storedAt: '2026-01-01T00:00:00Z' })),
   histories,
 })
-const names = (timeline: number, ...numbers: number[]) => numbers.map((number) => segmentName({ timeline, number }, SIZE))
+const names = (timeline: number, ...numbers: number[]) =>
+  numbers.map((number) => segmentName({ timeline, number }, SIZE))
 
 describe('findWalGaps', () => {
   it('finds no gap between consecutive segments when the name rolls over', () => {
-    expect(findWalGaps(archiveOf(['0000000100000000000000FE', '0000000100000000000000FF', '000000010000000100000000']))).toEqual([])
+    expect(
+      findWalGaps(archiveOf(['0000000100000000000000FE', '0000000100000000000000FF', '000000010000000100000000'])),
+    ).toEqual([])
   })
 
   it('reports the first and last missing segment', () => {
@@ -41,17 +44,19 @@ describe('findWalGaps', () => {
     const histories = { 2: [{ timeline: 1, lsn: '0/5000100' }] }
     const whole = archiveOf([...names(1, 3, 4), ...names(2, 5, 6)], histories)
     expect(findWalGaps(whole)).toEqual([])
-    expect(findWalGaps({ ...whole, segments: whole.segments.filter(({ wal }) => wal !== '000000010000000000000004') })).toEqual([
-      { from: '000000010000000000000004', to: '000000010000000000000004', segments: 1 },
-    ])
-    expect(findWalGaps({ ...whole, segments: whole.segments.filter(({ wal }) => wal !== '000000020000000000000005') })).toEqual([
-      { from: '000000020000000000000005', to: '000000020000000000000005', segments: 1 },
-    ])
+    expect(
+      findWalGaps({ ...whole, segments: whole.segments.filter(({ wal }) => wal !== '000000010000000000000004') }),
+    ).toEqual([{ from: '000000010000000000000004', to: '000000010000000000000004', segments: 1 }])
+    expect(
+      findWalGaps({ ...whole, segments: whole.segments.filter(({ wal }) => wal !== '000000020000000000000005') }),
+    ).toEqual([{ from: '000000020000000000000005', to: '000000020000000000000005', segments: 1 }])
   })
 
   it('reports a gap in the shared history of two timelines once', () => {
     const histories = { 2: [{ timeline: 1, lsn: '0/9000100' }], 3: [{ timeline: 1, lsn: '0/9000200' }] }
-    expect(findWalGaps(archiveOf([...names(1, 3, 5, 6, 7, 8), ...names(2, 9), ...names(3, 9)], histories))).toHaveLength(1)
+    expect(
+      findWalGaps(archiveOf([...names(1, 3, 5, 6, 7, 8), ...names(2, 9), ...names(3, 9)], histories)),
+    ).toHaveLength(1)
   })
 })
 

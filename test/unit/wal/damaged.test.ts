@@ -35,7 +35,9 @@ it('throws if the store is unreachable, instead of reporting a damaged record', 
     if (key === keyOf('21-30.wal')) throw new HoldfastError('STORE_UNREACHABLE', 'no answer', { object: key })
     return store.get(key, options)
   }
-  await expect(findDamagedRecords(under.on({ ...store, get }), NAMES)).rejects.toMatchObject({ code: 'STORE_UNREACHABLE' })
+  await expect(findDamagedRecords(under.on({ ...store, get }), NAMES)).rejects.toMatchObject({
+    code: 'STORE_UNREACHABLE',
+  })
 })
 
 it('throws if it is aborted', async () => {

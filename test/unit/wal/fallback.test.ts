@@ -15,7 +15,12 @@ const createRepository = (replicaRepository?: string): FetchableWalArchive => ({
 })
 const own = {
   ...createRepository(),
-  replicas: async () => [createRepository(), createRepository('away'), createRepository('empty'), createRepository('dr')],
+  replicas: async () => [
+    createRepository(),
+    createRepository('away'),
+    createRepository('empty'),
+    createRepository('dr'),
+  ],
 }
 const damaged = new HoldfastError('INTEGRITY', 'one is damaged')
 const reading =

@@ -33,7 +33,8 @@ beforeEach(async () => {
   await pushWal(under.on(store), await under.file(NAME, body))
 })
 
-const keyOf = async (name: string, end: RegExp) => (await keysIn(store)).find((key) => key.includes(`/${name}/`) && end.test(key)) ?? ''
+const keyOf = async (name: string, end: RegExp) =>
+  (await keysIn(store)).find((key) => key.includes(`/${name}/`) && end.test(key)) ?? ''
 
 async function expectFetchError(code: string, archive = under.on(store)): Promise<void> {
   await expect(fetchWal(archive, NAME, to)).rejects.toMatchObject({ code })
@@ -93,7 +94,10 @@ describe('fetchWal fails and writes nothing', () => {
   it('if the content does not match the checksum in the record', async () => {
     const key = await keyOf(NAME, /json$/)
     const own = JSON.parse(String(await readObject(store, key)))
-    store.overwrite(key, canonicalBytes(signer.sign({ ...own, artifact: { ...own.artifact, contentBlake3: '0'.repeat(64) } })))
+    store.overwrite(
+      key,
+      canonicalBytes(signer.sign({ ...own, artifact: { ...own.artifact, contentBlake3: '0'.repeat(64) } })),
+    )
     await expectFetchError('INTEGRITY')
   })
 
@@ -104,7 +108,9 @@ describe('fetchWal fails and writes nothing', () => {
   })
 
   it('if the destination cannot be written', async () => {
-    await expect(fetchWal(under.on(store), NAME, join(folder, 'none', 'x'))).rejects.toMatchObject({ code: 'INPUT_INVALID' })
+    await expect(fetchWal(under.on(store), NAME, join(folder, 'none', 'x'))).rejects.toMatchObject({
+      code: 'INPUT_INVALID',
+    })
   })
 
   it('if it is aborted during the download', async () => {

@@ -1,5 +1,6 @@
 /**
- * Tests gap detection for segments of other engines. Names without a recognizable sequence are reported as unknown, not as free of gaps.
+ * Tests gap detection for segments of other engines. Names without a recognizable sequence are reported as unknown, not
+ * as free of gaps.
  */
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
@@ -37,7 +38,9 @@ describe('sequentially numbered segments', () => {
     expect(gapsOf(['0008.log', '0009.log', '000c.log', '000d.log'])).toEqual([
       ['*.log', 'hexadecimal', [{ from: '000a.log', to: '000b.log', missing: 2 }]],
     ])
-    expect(gapsOf(['0008.log', '0009.log', '000C.log', '000D.log'])[0]?.[2]).toEqual([{ from: '000A.log', to: '000B.log', missing: 2 }])
+    expect(gapsOf(['0008.log', '0009.log', '000C.log', '000D.log'])[0]?.[2]).toEqual([
+      { from: '000A.log', to: '000B.log', missing: 2 },
+    ])
     expect(gapsOf(['0008.log', '0009.log', '0010.log'])).toEqual([['*.log', 'decimal', []]])
   })
 
@@ -73,7 +76,9 @@ describe('a configured segment pattern', () => {
       [ENTRY_RANGE_PATTERN, 'entries', [{ from: '10', to: '11', missing: 2 }]],
     ])
     expect(detectSeries(['1-5.wal', '3-9.wal', '6-9.wal', '12-14.wal']).unread).toHaveLength(4)
-    expect(gapsOf(['1-9.wal', '2-3.wal', '10-12.wal'], ENTRY_RANGE_PATTERN)).toEqual([[ENTRY_RANGE_PATTERN, 'entries', []]])
+    expect(gapsOf(['1-9.wal', '2-3.wal', '10-12.wal'], ENTRY_RANGE_PATTERN)).toEqual([
+      [ENTRY_RANGE_PATTERN, 'entries', []],
+    ])
     expect(gapsOf(['1-5.wal', '20-25.wal'], ENTRY_RANGE_PATTERN)).toEqual([
       [ENTRY_RANGE_PATTERN, 'entries', [{ from: '6', to: '19', missing: 14 }]],
     ])

@@ -34,7 +34,9 @@ describe('WAL storage keys', () => {
 
   it('have non-overlapping prefixes for different files and archives', () => {
     const names = ['000000010000000000000003', '000000010000000000000003.partial', '00000001', 'other', 'other.log']
-    const places = ['shop', 'shop2', 'other'].flatMap((archive) => names.map((name) => walFilePrefix(archive, parseWalName(name))))
+    const places = ['shop', 'shop2', 'other'].flatMap((archive) =>
+      names.map((name) => walFilePrefix(archive, parseWalName(name))),
+    )
     for (const place of places) expect(places.filter((one) => one.startsWith(place))).toEqual([place])
   })
 

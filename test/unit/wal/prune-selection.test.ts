@@ -4,12 +4,22 @@ import { expect, it } from 'vitest'
 import { segmentName } from '../../../src/core/wal/lsns.ts'
 import { selectWalFilesBefore } from '../../../src/repository/wal/prune.ts'
 
-const held = (...names: string[]) => names.map((name) => ({ name, archivedAt: new Date(0), storedBytes: 1, objects: [] }))
-const selectNames = (names: string[], oldest: string) => selectWalFilesBefore(held(...names), oldest, 'shop').map(({ name }) => name)
+const held = (...names: string[]) =>
+  names.map((name) => ({ name, archivedAt: new Date(0), storedBytes: 1, objects: [] }))
+const selectNames = (names: string[], oldest: string) =>
+  selectWalFilesBefore(held(...names), oldest, 'shop').map(({ name }) => name)
 const at = (timeline: number, number: number) => segmentName({ timeline, number })
 
 it('selects the files of older segments, oldest first, and keeps the cutoff segment and history files', () => {
-  const names = [at(1, 7), `${at(1, 5)}.00000028.backup`, at(1, 5), at(1, 6), `${at(1, 4)}.partial`, '00000002.history', 'notes']
+  const names = [
+    at(1, 7),
+    `${at(1, 5)}.00000028.backup`,
+    at(1, 5),
+    at(1, 6),
+    `${at(1, 4)}.partial`,
+    '00000002.history',
+    'notes',
+  ]
   expect(selectNames(names, at(1, 6))).toEqual([`${at(1, 4)}.partial`, `${at(1, 5)}.00000028.backup`, at(1, 5)])
   expect(selectNames(names, at(1, 4 + 1))).toEqual([`${at(1, 4)}.partial`])
 })
@@ -44,7 +54,9 @@ it('never leaves a gap in a timeline or selects a segment at or after the cutoff
       for (const one of goes.filter((each) => each.gone)) {
         expect(one.number).toBeLessThan(oldest.number)
         expect(one.timeline).toBeLessThanOrEqual(oldest.timeline)
-        expect(goes.filter(({ timeline, number, gone: also }) => timeline === one.timeline && number < one.number && !also)).toEqual([])
+        expect(
+          goes.filter(({ timeline, number, gone: also }) => timeline === one.timeline && number < one.number && !also),
+        ).toEqual([])
       }
     }),
   )

@@ -24,7 +24,10 @@ beforeEach(() => {
   store = { ...memory, put: (key, body) => memory.put(key, body, { ifAbsent: false }) }
 })
 
-/** Starts a push, and resolves once it is paused before or after the write of its record. `resume` resolves to its result. */
+/**
+ * Starts a push, and resolves once it is paused before or after the write of its record. `resume` resolves to its
+ * result.
+ */
 async function pausePush(when: 'before' | 'after', path = segment) {
   const [paused, resumed] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()]
   const pauseIf = async (isDue: boolean) => {

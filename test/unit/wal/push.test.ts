@@ -41,7 +41,10 @@ const beforePut = (act: (key: string) => Promise<void>): Store => ({
 describe('pushWal', () => {
   it('stores one encrypted object and one record, from which the file is fetched unchanged', async () => {
     const body = segmentBytes(2 * MIB)
-    expect(await pushWal(under.on(store), await under.file(NAME, body))).toMatchObject({ outcome: 'archived', plainBytes: 2 * MIB })
+    expect(await pushWal(under.on(store), await under.file(NAME, body))).toMatchObject({
+      outcome: 'archived',
+      plainBytes: 2 * MIB,
+    })
     const keys = await keysIn(store)
     expect(keys).toHaveLength(2)
     expect(keys[0]).toMatch(new RegExp(`^${PLACE}[0-9a-f]{16}\\.zst\\.age$`))
@@ -73,7 +76,10 @@ describe('pushWal', () => {
     const first = segmentBytes()
     await pushWal(under.on(store), await under.file(NAME, first))
     const keys = await keysIn(store)
-    await expect(pushWal(under.on(store), await under.file(NAME))).rejects.toMatchObject({ code: 'STORE_CONFLICT', object: NAME })
+    await expect(pushWal(under.on(store), await under.file(NAME))).rejects.toMatchObject({
+      code: 'STORE_CONFLICT',
+      object: NAME,
+    })
     expect(await keysIn(store)).toEqual(keys)
     expect((await fetched()).equals(first)).toBe(true)
   })
@@ -124,7 +130,10 @@ describe('concurrent pushes', () => {
         const upload = await store.startUpload(key)
         // The second push starts and finishes while this upload is still pending.
         first ??= pushWal(under.on(store), path)
-        return { ...upload, complete: async (whole) => first?.then(() => upload.complete(whole)) as ReturnType<typeof upload.complete> }
+        return {
+          ...upload,
+          complete: async (whole) => first?.then(() => upload.complete(whole)) as ReturnType<typeof upload.complete>,
+        }
       },
     }
     expect(await pushWal(under.on(slow), path)).toMatchObject({ outcome: 'same' })
@@ -163,14 +172,19 @@ describe('an interrupted or failed push', () => {
 
   it('has its multipart upload cleaned up by the next push', async () => {
     const path = await under.file('large.log', Buffer.alloc(65 * MIB))
-    await (await store.startUpload('holdfast/wal/v1/shop/other/large.log/00aa00aa00aa00aa.zst.age')).part(1, Buffer.from('half'))
+    await (await store.startUpload('holdfast/wal/v1/shop/other/large.log/00aa00aa00aa00aa.zst.age')).part(
+      1,
+      Buffer.from('half'),
+    )
     await pushWal(under.on(store), path)
     for await (const { key } of store.pendingUploads('')) expect(key).toBe('no upload at all')
     expect(await keysIn(store)).toHaveLength(2)
   })
 
   it('stores nothing if the signing key is missing', async () => {
-    await expect(pushWal({ ...under.on(store), signer: undefined }, await under.file(NAME))).rejects.toMatchObject({ code: 'KEY_MISSING' })
+    await expect(pushWal({ ...under.on(store), signer: undefined }, await under.file(NAME))).rejects.toMatchObject({
+      code: 'KEY_MISSING',
+    })
     expect(await keysIn(store)).toEqual([])
   })
 })

@@ -1,4 +1,7 @@
-/** Tests deletion of archived WAL files: oldest first, and the record before the data. Orphaned data is cleaned up later. */
+/**
+ * Tests deletion of archived WAL files: oldest first, and the record before the data. Orphaned data is cleaned up
+ * later.
+ */
 import { afterAll, beforeAll, beforeEach, expect, it } from 'vitest'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import type { Store } from '../../../src/repository/stores/store.ts'

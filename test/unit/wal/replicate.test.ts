@@ -92,6 +92,8 @@ it('fails with STORE_CONFLICT instead of overwriting a different record', async 
 it('skips and reports a valid record that was copied to the key of another file', async () => {
   const keyOf = (name: string) => walRecordKey('shop', parseWalName(name))
   from.overwrite(keyOf('11-20.wal'), await readObject(from, keyOf('1-10.wal')))
-  expect((await copy()).unusable).toEqual([{ name: '11-20.wal', message: expect.stringContaining('it belongs to shop 1-10.wal') }])
+  expect((await copy()).unusable).toEqual([
+    { name: '11-20.wal', message: expect.stringContaining('it belongs to shop 1-10.wal') },
+  ])
   expect(await held()).toEqual(['1-10.wal', '21-30.wal'])
 })

@@ -8,7 +8,13 @@ import { restoredArchiveCommand } from '../dump/pg-dump.ts'
 import { type LoadJob, skipOutsideSelection, STANDBY_SCHEMA } from '../load/load-job.ts'
 import type { LoadPlan } from '../load/load-plan.ts'
 import { createRewriter } from '../load/rewrite-dump.ts'
-import { type DefinitionDifference, diffDefinitions, FORCED_ROW_SECURITY, listDefinitions, toDefinitionsCheck } from './list-definitions.ts'
+import {
+  type DefinitionDifference,
+  diffDefinitions,
+  FORCED_ROW_SECURITY,
+  listDefinitions,
+  toDefinitionsCheck,
+} from './list-definitions.ts'
 import { removePrintingDifferences } from './reprint.ts'
 
 /** A load into a live server, and the header and table of contents of its archive. */
@@ -37,15 +43,21 @@ async function diffWithBackup({ load, plan, contents, kinds }: StagedLoad, dumpe
   const isRecord = ({ schema, name }: TocEntry) => [schema, name.replace(/^SCHEMA /, '')].includes(STANDBY_SCHEMA)
   const found = load.isStandby ? dumped.filter((entry) => !isRecord(entry)) : dumped
   const { shouldSkip } = skipOutsideSelection(load)
-  const entries = parseContents(rewriteContents(contents, await createRewriter(load))).filter((entry) => !shouldSkip?.(entry))
+  const entries = parseContents(rewriteContents(contents, await createRewriter(load))).filter(
+    (entry) => !shouldSkip?.(entry),
+  )
   const optional = new Set([...plan.optional].map(({ id }) => id))
   // The name of a user mapping has its role, and only that role can read its options.
   const all = diffDefinitions(listDefinitions(entries), listDefinitions(found)).filter(
     ({ definition }) => definition.kind !== 'USER MAPPING' && (kinds?.has(definition.entry.kind) ?? true),
   )
-  const isRefused = ({ type, definition }: DefinitionDifference) => type === 'missing' && optional.has(definition.entry.id)
+  const isRefused = ({ type, definition }: DefinitionDifference) =>
+    type === 'missing' && optional.has(definition.entry.id)
   const refused = new Set(all.filter(isRefused).map(({ definition }) => definition.entry))
-  return { entries: entries.filter((entry) => !refused.has(entry)), differences: all.filter((difference) => !isRefused(difference)) }
+  return {
+    entries: entries.filter((entry) => !refused.has(entry)),
+    differences: all.filter((difference) => !isRefused(difference)),
+  }
 }
 
 /**
@@ -53,7 +65,10 @@ async function diffWithBackup({ load, plan, contents, kinds }: StagedLoad, dumpe
  *
  * @param found - The entries of a dump of the staging database.
  */
-export async function checkLoadedDefinitions(staged: StagedLoad, found: readonly TocEntry[]): Promise<VerificationCheck[]> {
+export async function checkLoadedDefinitions(
+  staged: StagedLoad,
+  found: readonly TocEntry[],
+): Promise<VerificationCheck[]> {
   const { entries, differences } = await diffWithBackup(staged, found)
   const loaded = differences.filter((difference) => !isHandedOver(difference))
   return toChecks(await removePrintingDifferences(staged.load, { contents: staged.contents, entries }, loaded))
@@ -67,7 +82,10 @@ export async function listMissingObjects(staged: StagedLoad, found: readonly Toc
     .map(({ definition }) => definition.label)
 }
 
-/** Compares the owners, privileges and comments. The server must have the source's major version, and the roles their own names. */
+/**
+ * Compares the owners, privileges and comments. The server must have the source's major version, and the roles their
+ * own names.
+ */
 export async function checkHandedOverDefinitions(staged: StagedLoad): Promise<VerificationCheck[]> {
   return toChecks((await diffWithBackup(staged, await dumpDefinitions(staged.load))).differences.filter(isHandedOver))
 }

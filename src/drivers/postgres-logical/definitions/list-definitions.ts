@@ -1,11 +1,21 @@
-/** Lists the definitions of a dump object by object, and finds and describes the differences between two such lists. Performs no I/O. */
+/**
+ * Lists the definitions of a dump object by object, and finds and describes the differences between two such lists.
+ * Performs no I/O.
+ */
 import { hash } from 'node:crypto'
 import type { VerificationCheck } from '../../../core/records/schemas.ts'
 import { describeEntry, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
-import { joinTableDefinition, maskStrings, splitTableDefinition, unquoteKeywords } from '../../../postgres/sql/sql-text.ts'
+import {
+  joinTableDefinition,
+  maskStrings,
+  splitTableDefinition,
+  unquoteKeywords,
+} from '../../../postgres/sql/sql-text.ts'
 import { unquoteIdentifier } from '../../../postgres/sql/quote.ts'
 
-/** One object of a database. An entry of a table also yields its CHECK constraints, and its FORCE ROW LEVEL SECURITY. */
+/**
+ * One object of a database. An entry of a table also yields its CHECK constraints, and its FORCE ROW LEVEL SECURITY.
+ */
 interface Definition {
   /** The entry of the archive that creates the object. */
   entry: TocEntry
@@ -28,13 +38,17 @@ export interface DefinitionDifference {
   actual?: Definition | undefined
 }
 
-const NON_DEFINITION_KINDS = /^(?:ENCODING|STDSTRINGS|SEARCHPATH|SEQUENCE SET|BLOBS?|BLOB METADATA|DATABASE(?: PROPERTIES)?)$| DATA$/
+const NON_DEFINITION_KINDS =
+  /^(?:ENCODING|STDSTRINGS|SEARCHPATH|SEQUENCE SET|BLOBS?|BLOB METADATA|DATABASE(?: PROPERTIES)?)$| DATA$/
 
 /** The database itself does not count, because a restore may use another name. Large objects count as data. */
 export const isDefinition = ({ kind, name }: TocEntry): boolean =>
-  !NON_DEFINITION_KINDS.test(kind) && !(/^(?:ACL|COMMENT|SECURITY LABEL)$/.test(kind) && /^(?:DATABASE|LARGE OBJECTS?) /.test(name))
+  !NON_DEFINITION_KINDS.test(kind) &&
+  !(/^(?:ACL|COMMENT|SECURITY LABEL)$/.test(kind) && /^(?:DATABASE|LARGE OBJECTS?) /.test(name))
 
-/** pg_dump writes these entries even for the objects of an extension, which belong to the role that restores the dump. */
+/**
+ * pg_dump writes these entries even for the objects of an extension, which belong to the role that restores the dump.
+ */
 const KINDS_WITHOUT_OWNER = /^(?:ACL|POLICY|ROW SECURITY|SECURITY LABEL)$/
 
 /** The kind of the definition that says that a table's owner is subject to its policies. */
@@ -45,8 +59,8 @@ const ADDED_CHECK = /^ALTER (?:FOREIGN )?TABLE .+\n {4}ADD (CONSTRAINT [\s\S]*?)
 const FORCE_STATEMENT = /^ALTER TABLE ONLY .* FORCE ROW LEVEL SECURITY;$/m
 
 /**
- * Splits an entry into its objects. A restore adds a constraint as NOT VALID if existing rows violate it, and pg_dump then prints a CHECK
- * outside of its table. Neither changes the result.
+ * Splits an entry into its objects. A restore adds a constraint as NOT VALID if existing rows violate it, and pg_dump
+ * then prints a CHECK outside of its table. Neither changes the result.
  */
 export function splitEntry({ kind, name, sql }: TocEntry): { kind: string; name: string; text: string }[] {
   const text = sql.trim()
@@ -96,11 +110,13 @@ export function listDefinitions(entries: readonly TocEntry[]): Definitions {
 
 /** Returns true if both definitions exist, and their texts differ at most by the quotes around keywords. */
 export const hasSameText = (one: Definition | undefined, other: Definition | undefined): boolean =>
-  one !== undefined && other !== undefined && (one.text === other.text || unquoteKeywords(one.text) === unquoteKeywords(other.text))
+  one !== undefined &&
+  other !== undefined &&
+  (one.text === other.text || unquoteKeywords(one.text) === unquoteKeywords(other.text))
 
 /**
- * Returns the SHA-256 of all definitions, in hexadecimal. It ignores what a restore may change, such as whether a constraint is validated,
- * so equal digests do not prove that two dumps create the same objects.
+ * Returns the SHA-256 of all definitions, in hexadecimal. It ignores what a restore may change, such as whether a
+ * constraint is validated, so equal digests do not prove that two dumps create the same objects.
  */
 export function hashDefinitions(definitions: Definitions): string {
   const lines = Array.from(definitions, ([key, { owner, text }]) => JSON.stringify([key, owner, unquoteKeywords(text)]))
@@ -113,13 +129,18 @@ export function diffDefinitions(expected: Definitions, found: Definitions): Defi
   for (const [key, definition] of expected) {
     const actual = found.get(key)
     if (actual && actual.owner !== definition.owner) differences.push({ key, type: 'owner', definition, actual })
-    if (!hasSameText(definition, actual)) differences.push({ key, type: actual ? 'text' : 'missing', definition, actual })
+    if (!hasSameText(definition, actual))
+      differences.push({ key, type: actual ? 'text' : 'missing', definition, actual })
   }
-  for (const [key, actual] of found) if (!expected.has(key)) differences.push({ key, type: 'unexpected', definition: actual, actual })
+  for (const [key, actual] of found)
+    if (!expected.has(key)) differences.push({ key, type: 'unexpected', definition: actual, actual })
   return differences.toSorted((a, b) => Number(b.type === 'missing') - Number(a.type === 'missing'))
 }
 
-/** Checks are stored unencrypted. The strings of other kinds, such as a default, a function or a user mapping, can contain a secret. */
+/**
+ * Checks are stored unencrypted. The strings of other kinds, such as a default, a function or a user mapping, can
+ * contain a secret.
+ */
 export const KINDS_WITH_VISIBLE_STRINGS = /CONSTRAINT$|^INDEX$|^POLICY$/
 const MAX_TEXT_LENGTH = 300
 const MAX_LISTED = 10
@@ -151,8 +172,16 @@ function formatSides({ type, definition, actual }: DefinitionDifference): [expec
 export function toDefinitionsCheck(differences: readonly DefinitionDifference[]): VerificationCheck {
   const more = differences.length > MAX_LISTED ? [`and ${differences.length - MAX_LISTED} more`] : []
   const format = (side: 0 | 1) => {
-    const listed = differences.slice(0, MAX_LISTED).map((difference) => `${difference.definition.label}: ${formatSides(difference)[side]}`)
+    const listed = differences
+      .slice(0, MAX_LISTED)
+      .map((difference) => `${difference.definition.label}: ${formatSides(difference)[side]}`)
     return [...listed, ...more].join(' | ') || 'as in the backup'
   }
-  return { id: 'definitions', name: 'definitions', ok: differences.length === 0, expected: format(0), actual: format(1) }
+  return {
+    id: 'definitions',
+    name: 'definitions',
+    ok: differences.length === 0,
+    expected: format(0),
+    actual: format(1),
+  }
 }

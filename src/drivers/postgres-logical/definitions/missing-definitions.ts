@@ -1,8 +1,8 @@
 /**
  * Finds the constraints, indexes, triggers, rules and policies of a backup that a database lacks.
  *
- * The check reads names from the system catalogs. Unlike a comparison of two dumps, it does not depend on how a major version prints an
- * object, and it needs neither locks nor privileges on the tables.
+ * The check reads names from the system catalogs. Unlike a comparison of two dumps, it does not depend on how a major
+ * version prints an object, and it needs neither locks nor privileges on the tables.
  */
 import { isUtf8 } from 'node:buffer'
 import { queryRows } from '../../../postgres/connection/client.ts'
@@ -17,7 +17,10 @@ import { FORCED_ROW_SECURITY, KINDS_WITH_VISIBLE_STRINGS, splitEntry } from './l
 export interface MissingDefinition {
   /** Names the object for a person, like `check constraint public.acct nonneg`. */
   label: string
-  /** The SQL that creates the object, on one line. The strings of a trigger or a rule are masked, because they can be secrets. */
+  /**
+   * The SQL that creates the object, on one line. The strings of a trigger or a rule are masked, because they can be
+   * secrets.
+   */
   statement: string
 }
 
@@ -25,8 +28,8 @@ const CHECKED_KINDS = /CONSTRAINT$|^INDEX$|TRIGGER$|^RULE$|^POLICY$|ROW SECURITY
 const DOMAIN_CHECK = /^\tCONSTRAINT ((?:"[^"]*")+|\S+) CHECK .*?(?=;?$)/gm
 
 /**
- * Lists the objects with the names that pg_dump gives to their entries, in the encoding `$1`. An index on a partitioned table is invalid
- * until all partitions have theirs, also on the source.
+ * Lists the objects with the names that pg_dump gives to their entries, in the encoding `$1`. An index on a partitioned
+ * table is invalid until all partitions have theirs, also on the source.
  */
 const OBJECTS_SQL = `select kind, convert_to(coalesce(nspname, ''), encoding) as schema, convert_to(name, encoding) as name from (
     select 'CONSTRAINT', connamespace, concat(relname, typname, ' ', conname)
@@ -43,7 +46,8 @@ const OBJECTS_SQL = `select kind, convert_to(coalesce(nspname, ''), encoding) as
 /** Decodes a name in the same way as the table of contents of an archive. */
 const decodeName = (name: Buffer): string => name.toString(isUtf8(name) ? 'utf8' : 'latin1')
 
-const toKey = (kind: string, schema: string, name: string): string => JSON.stringify([kind.replace(/.* (?=CONSTRAINT)/, ''), schema, name])
+const toKey = (kind: string, schema: string, name: string): string =>
+  JSON.stringify([kind.replace(/.* (?=CONSTRAINT)/, ''), schema, name])
 
 /** Lists the objects that an entry creates, including the CHECK constraints inside a table or a domain. */
 function listObjects(entry: TocEntry): { kind: string; name: string; sql: string }[] {
@@ -62,12 +66,16 @@ function listObjects(entry: TocEntry): { kind: string; name: string; sql: string
 }
 
 /**
- * Returns the constraints, indexes, triggers, rules and policies that the loaded database should have, and lacks. Ignores the entries that
- * the load skips, and those that the plan allows the server to refuse, because the plan has its own warnings about them.
+ * Returns the constraints, indexes, triggers, rules and policies that the loaded database should have, and lacks.
+ * Ignores the entries that the load skips, and those that the plan allows the server to refuse, because the plan has
+ * its own warnings about them.
  *
  * @throws SOURCE_UNREACHABLE if the connection fails.
  */
-export async function listMissingDefinitions(load: LoadJob, { entries, optional }: LoadPlan): Promise<MissingDefinition[]> {
+export async function listMissingDefinitions(
+  load: LoadJob,
+  { entries, optional }: LoadPlan,
+): Promise<MissingDefinition[]> {
   const encoding = /'(\w+)'/.exec(entries.find(({ kind }) => kind === 'ENCODING')?.sql ?? '')?.[1]
   const rows = await withLoadSession({ ...load, login: undefined }, async (client) => {
     await client.query('set search_path = pg_catalog, pg_temp')

@@ -1,9 +1,10 @@
 /**
  * Lets PostgreSQL decide whether a restored definition differs from the backup's.
  *
- * The server stores a parsed definition, and does not always print the text that it was given. For example, `a BETWEEN 1 AND 5 AND b > 0`
- * loses parentheses in a restore, and each major version prints some objects in its own way. So the differing definitions of the backup
- * are created once more, in an empty database on the same server, and the two printed texts are compared.
+ * The server stores a parsed definition, and does not always print the text that it was given. For example,
+ * `a BETWEEN 1 AND 5 AND b > 0` loses parentheses in a restore, and each major version prints some objects in its own
+ * way. So the differing definitions of the backup are created once more, in an empty database on the same server, and
+ * the two printed texts are compared.
  */
 import { hash } from 'node:crypto'
 import { mkdtemp, rm } from 'node:fs/promises'
@@ -35,7 +36,11 @@ interface BackupDefinitions {
  *
  * @param load - The load of the restored database. The second load has the same login, and so the same rights.
  */
-export async function removePrintingDifferences(load: LoadJob, backup: BackupDefinitions, differences: readonly DefinitionDifference[]) {
+export async function removePrintingDifferences(
+  load: LoadJob,
+  backup: BackupDefinitions,
+  differences: readonly DefinitionDifference[],
+) {
   // It is usually enough to create the differing objects and those that they need.
   const byId = new Map(backup.entries.map((entry) => [entry.id, entry]))
   const differing = differences.flatMap(({ type, definition }) => (type === 'text' ? definition.entry : []))
@@ -99,7 +104,10 @@ const DROP_SUBSCRIPTIONS_SQL = `select format(template, subname) from pg_subscri
   where datname = $1 order by step`
 
 /** Drops the temporary database of a load, if it exists. */
-export async function dropReprintDatabase({ connection, database: restored }: Pick<LoadJob, 'connection' | 'database'>): Promise<void> {
+export async function dropReprintDatabase({
+  connection,
+  database: restored,
+}: Pick<LoadJob, 'connection' | 'database'>): Promise<void> {
   const database = formatReprintName(restored)
   const statements = await queryColumn(connection, DROP_SUBSCRIPTIONS_SQL, database)
   if (statements.length > 0)

@@ -1,4 +1,7 @@
-/** Examines the tables whose digests differ after a load: passes XML that is stored as dumped, and names the columns that differ. */
+/**
+ * Examines the tables whose digests differ after a load: passes XML that is stored as dumped, and names the columns
+ * that differ.
+ */
 import pg from 'pg'
 import { to as copyTo } from 'pg-copy-streams'
 import { hasErrorCode } from '../../../core/errors.ts'
@@ -32,9 +35,9 @@ interface LoadedDump extends DriverContext {
 const MAX_TABLES_EXPLAINED = 10
 
 /**
- * Returns `checks`, after examining each table that has the expected number of rows but another digest. Its check passes if the rows
- * have the backup's digest with their XML as stored. Otherwise it gets `hasOtherValues`, and names the differing columns if they are known.
- * No value is part of a check.
+ * Returns `checks`, after examining each table that has the expected number of rows but another digest. Its check
+ * passes if the rows have the backup's digest with their XML as stored. Otherwise it gets `hasOtherValues`, and names
+ * the differing columns if they are known. No value is part of a check.
  *
  * @throws A store error if the repository cannot be reached.
  */
@@ -66,7 +69,8 @@ export async function explainRowDifferences(
       if (query.hasXml) {
         const stored = new RowDigest()
         for await (const chunk of readRows()) stored.updateFrom(chunk)
-        if (stored.rows === recorded?.rows && stored.digest() === recorded.digest) return { ...check, ok: true, actual: check.expected }
+        if (stored.rows === recorded?.rows && stored.digest() === recorded.digest)
+          return { ...check, ok: true, actual: check.expected }
       }
 
       dump ??= openDump(loaded)
@@ -76,24 +80,36 @@ export async function explainRowDifferences(
       const before = await digestColumnValues(readDumpedRows(loaded, stored, table))
       const after = await digestColumnValues(readRows())
       // The columns cannot be matched if the table has lost one.
-      return markOtherValues(check, before.length === after.length ? query.columns.filter((_, at) => before[at] !== after[at]) : [])
+      return markOtherValues(
+        check,
+        before.length === after.length ? query.columns.filter((_, at) => before[at] !== after[at]) : [],
+      )
     }
 
     // The table still differs if it cannot be examined, such as an extension's table that the login may not read.
     const keepFailure = (check: VerificationCheck) => (error: unknown) =>
       isUnreadable(error) ? markOtherValues(check, []) : Promise.reject(error)
     const results: VerificationCheck[] = []
-    for (const check of checks) results.push(hasOtherDigest(check) ? await examine(check).catch(keepFailure(check)) : check)
+    for (const check of checks)
+      results.push(hasOtherDigest(check) ? await examine(check).catch(keepFailure(check)) : check)
     return results
   })
 }
 
-/** Returns true for a rejected query or a damaged object, and false for a lost connection, a lack of resources or a cancellation. */
+/**
+ * Returns true for a rejected query or a damaged object, and false for a lost connection, a lack of resources or a
+ * cancellation.
+ */
 const isUnreadable = (error: unknown): boolean =>
-  error instanceof pg.DatabaseError ? !/^(?:08|53|57)/.test(error.code ?? '') : hasErrorCode(error, 'INTEGRITY', 'NOT_FOUND')
+  error instanceof pg.DatabaseError
+    ? !/^(?:08|53|57)/.test(error.code ?? '')
+    : hasErrorCode(error, 'INTEGRITY', 'NOT_FOUND')
 
 function markOtherValues(check: VerificationCheck, columns: readonly string[]): VerificationCheck {
-  const detail = columns.length > 0 ? `, with other values in ${columns.length > 1 ? 'columns' : 'column'} ${formatShortList(columns)}` : ''
+  const detail =
+    columns.length > 0
+      ? `, with other values in ${columns.length > 1 ? 'columns' : 'column'} ${formatShortList(columns)}`
+      : ''
   return { ...check, actual: `${check.actual}${detail}`, hasOtherValues: true }
 }
 
@@ -120,7 +136,10 @@ const TAB = 9
 const NEWLINE = 10
 const END_OF_VALUE = Buffer.from([NEWLINE])
 
-/** Returns an order-independent digest of each column of COPY text. Chunks may end at any byte. Values have no unescaped tabs. */
+/**
+ * Returns an order-independent digest of each column of COPY text. Chunks may end at any byte. Values have no unescaped
+ * tabs.
+ */
 async function digestColumnValues(text: AsyncIterable<Buffer>): Promise<string[]> {
   const digests: RowDigest[] = []
   const endOfValue = new DataView(END_OF_VALUE.buffer, END_OF_VALUE.byteOffset, 1)

@@ -1,8 +1,9 @@
 /**
  * Finds the objects and rows of extensions that a restore does not bring back.
  *
- * A dump has only CREATE EXTENSION and the rows of configuration tables, so everything else that changed since the extension's script ran is
- * lost. PostgreSQL does not record such changes. They are inferred from the transactions that wrote the catalog rows and the table rows.
+ * A dump has only CREATE EXTENSION and the rows of configuration tables, so everything else that changed since the
+ * extension's script ran is lost. PostgreSQL does not record such changes. They are inferred from the transactions that
+ * wrote the catalog rows and the table rows.
  *
  * @see https://www.postgresql.org/docs/current/extend-extensions.html
  */
@@ -17,17 +18,23 @@ import type { SourceRelation } from './resolve-selection.ts'
 
 const IS_SAME_COMMAND = `own.deptype <> 'e' and own.xmin = d.xmin and own.cmin = d.cmin`
 const IS_AFTER_SCRIPT = 's.first is not null and m.age >= s.last and age(xmin) between 0 and s.last - 1'
-/** A script may remove its own table and add it again. Such a table is a configuration table, or the script created more objects after it. */
+/**
+ * A script may remove its own table and add it again. Such a table is a configuration table, or the script created more
+ * objects after it.
+ */
 const IS_CREATED_BY_SCRIPT = `(m.objid = any(coalesce(e.extconfig, '{}')) or m.objid > e.oid and exists (select from member later
   where later.extension = e.oid and later.is_scripted and later.objid > m.objid and later.age in (
     select age(xmin) from pg_depend where (refclassid, refobjid, deptype) = (m.classid, m.objid, 'i'))))`
 
 /**
- * Query for the members of extensions and the objects on their tables. `change` is null for a table that the script created.
+ * Query for the members of extensions and the objects on their tables. `change` is null for a table that the script
+ * created.
  *
  * - A script creates an object and its membership in one command. ALTER EXTENSION … ADD is a command of its own.
- * - pg_upgrade adds all members with ALTER EXTENSION, so a member is judged only if a script has run before it was added.
- * - `first` and `last` are the ages of the transactions of the oldest and the newest script. A negative age belongs to an old row, after a wraparound.
+ * - pg_upgrade adds all members with ALTER EXTENSION, so a member is judged only if a script has run before it was
+ *   added.
+ * - `first` and `last` are the ages of the transactions of the oldest and the newest script. A negative age belongs to
+ *   an old row, after a wraparound.
  * - Dependencies are examined instead of the objects, because GRANT and VACUUM also update an object's catalog row.
  */
 const CHANGES_SQL = `with member as materialized (
@@ -66,7 +73,10 @@ interface ExtensionObject {
   scriptAge: number
   change: 'added' | 'changed' | 'indexed' | null
   key: ObjectKey
-  /** The condition that selects the rows to dump. Empty if all rows are dumped, and null unless the member is a configuration table. */
+  /**
+   * The condition that selects the rows to dump. Empty if all rows are dumped, and null unless the member is a
+   * configuration table.
+   */
   filter: string | null
   /** Null if the object was dropped after the snapshot. */
   name: string | null
@@ -89,7 +99,8 @@ interface DumpContents {
 }
 
 /**
- * Returns the omissions within the extensions that the dump contains. Leaves out the tables that `excludeTables` matches.
+ * Returns the omissions within the extensions that the dump contains. Leaves out the tables that `excludeTables`
+ * matches.
  *
  * @param source.reader - A session in a transaction on the dump's snapshot.
  */
@@ -98,7 +109,9 @@ export async function findExtensionOmissions(
   objects: readonly ExtensionObject[],
   { relations, dumped, rowCounts }: DumpContents,
 ) {
-  const members = new Map(relations.filter(({ extension }) => extension !== null).map((relation) => [relation.oid, relation]))
+  const members = new Map(
+    relations.filter(({ extension }) => extension !== null).map((relation) => [relation.oid, relation]),
+  )
   const omissions: { reason: OmissionReason; name: string; extension: string }[] = []
   for (const object of objects) {
     const { extensionOid, extension, change, key, filter, name } = object
@@ -139,8 +152,8 @@ function describeChange(change: NonNullable<ExtensionObject['change']>, extensio
 }
 
 /**
- * Returns an omission if more rows of an extension's table were written after its script than the dump has. Holds an ACCESS SHARE lock for
- * one query, and does not wait for the lock.
+ * Returns an omission if more rows of an extension's table were written after its script than the dump has. Holds an
+ * ACCESS SHARE lock for one query, and does not wait for the lock.
  */
 async function checkRows(
   { reader, connection }: DumpedSource,
@@ -160,8 +173,16 @@ async function checkRows(
     if (!(await isSafeToQuery(connection, member))) return unchecked('a query would run the functions of its indexes')
     const newRows = `select from only ${name} u where age(u.xmin) between 0 and ${scriptAge - 1} offset ${dumpedRows}`
     if (!(await queryValue<boolean>(reader, `select exists (${newRows})`))) return undefined
-    const reason = filter === null ? 'does not mark the table for pg_dump' : 'excludes some new or changed rows of the table from dumps'
-    return { id: 'extension-rows', cause: 'unavailable', reason: `the extension ${extension} ${reason}`, next: 'Add a physical backup' }
+    const reason =
+      filter === null
+        ? 'does not mark the table for pg_dump'
+        : 'excludes some new or changed rows of the table from dumps'
+    return {
+      id: 'extension-rows',
+      cause: 'unavailable',
+      reason: `the extension ${extension} ${reason}`,
+      next: 'Add a physical backup',
+    }
   } catch (error) {
     if (!(error instanceof pg.DatabaseError)) throw error
     return unchecked(error.message)

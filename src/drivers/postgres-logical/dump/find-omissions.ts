@@ -2,7 +2,13 @@
 import { globToRegExp } from '../../../core/format.ts'
 import { excludedBy, type OmissionCollector, type OmissionReason } from '../../../core/points/omissions.ts'
 import { type Client, queryColumn, queryRows, queryValue } from '../../../postgres/connection/client.ts'
-import { CATALOGS, FIRST_USER_OID, isInCatalog, type ObjectKey, toObjectKey } from '../../../postgres/restore/dependencies.ts'
+import {
+  CATALOGS,
+  FIRST_USER_OID,
+  isInCatalog,
+  type ObjectKey,
+  toObjectKey,
+} from '../../../postgres/restore/dependencies.ts'
 import { describeEntry, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
 import { listUsedSettings } from '../../../postgres/backup/table-selection.ts'
 import type { LogicalSourceConfig } from '../config.ts'
@@ -38,8 +44,9 @@ interface DumpedSnapshot {
 /**
  * Records the omissions of a dump. Runs no user-defined code, and never waits for a table lock.
  *
- * @returns The entries of the dump, as `describeEntry` names them, that cannot be restored because of the selection (`skipped`), and those
- *   that need an extension of the provider (`providerOnly`). `skippedExtensions` names those extensions.
+ * @returns The entries of the dump, as `describeEntry` names them, that cannot be restored because of the selection
+ *   (`skipped`), and those that need an extension of the provider (`providerOnly`). `skippedExtensions` names those
+ *   extensions.
  */
 export async function recordDumpOmissions(omissions: OmissionCollector, snapshot: DumpedSnapshot) {
   const { reader, config, selection, candidates } = snapshot
@@ -75,12 +82,26 @@ export async function recordDumpOmissions(omissions: OmissionCollector, snapshot
 
   const rowCounts = new Map(Object.entries(tables).map(([name, { rows }]) => [name, rows]))
   const contents = { relations: selection.relations, dumped, rowCounts }
-  const ownTables = selection.relations.filter((table) => table.kind === 'r' && table.extension === null && isSelected(table))
-  const providerExtensions = await findProviderExtensions(reader, { ...snapshot, tables: ownTables.map(({ oid }) => oid) })
+  const ownTables = selection.relations.filter(
+    (table) => table.kind === 'r' && table.extension === null && isSelected(table),
+  )
+  const providerExtensions = await findProviderExtensions(reader, {
+    ...snapshot,
+    tables: ownTables.map(({ oid }) => oid),
+  })
   const { provider, names: skippedExtensions } = providerExtensions
   // A customer cannot change the provider's extensions, nor take a physical backup.
-  for (const { reason, name, extension } of await findExtensionOmissions(snapshot, candidates.extensionObjects, contents))
-    add(provider?.extensions.includes(extension) ? { id: reason.id, cause: 'unsupported', reason: reason.reason } : reason, name)
+  for (const { reason, name, extension } of await findExtensionOmissions(
+    snapshot,
+    candidates.extensionObjects,
+    contents,
+  ))
+    add(
+      provider?.extensions.includes(extension)
+        ? { id: reason.id, cause: 'unsupported', reason: reason.reason }
+        : reason,
+      name,
+    )
 
   const providerOnly = findProviderEntries(entries, providerExtensions)
   const needsExtension: OmissionReason = skippedExtensions.every((name) => provider?.extensions.includes(name))
@@ -104,13 +125,15 @@ export async function recordDumpOmissions(omissions: OmissionCollector, snapshot
 }
 
 const listEntryNames = (entries: readonly TocEntry[]): string[] => [...new Set(entries.map(describeEntry))]
-const listObjectNames = (entries: readonly TocEntry[]) => listEntryNames(entries.filter(({ kind }) => kind !== 'MATERIALIZED VIEW DATA'))
+const listObjectNames = (entries: readonly TocEntry[]) =>
+  listEntryNames(entries.filter(({ kind }) => kind !== 'MATERIALIZED VIEW DATA'))
 
 /** The beginning of the omission reason for the entries that a restore skips. */
 const NOT_RESTORED = 'in the dump, but not restored'
 
 /** Returns true if the dump has the omitted items, but a restore on the worker skips them. */
-export const isSkippedByRestore = ({ id }: OmissionReason): boolean => id === 'needs-extension' || id === 'needs-excluded-object'
+export const isSkippedByRestore = ({ id }: OmissionReason): boolean =>
+  id === 'needs-extension' || id === 'needs-excluded-object'
 
 const NOT_DUMPED: OmissionReason = {
   id: 'not-dumped',
@@ -142,7 +165,10 @@ const HIDDEN_OPTIONS: OmissionReason = {
   next: 'Back up as a superuser',
 }
 
-/** Returns a function that records one omission. An unexpected omission counts as configured if a pattern in `accepted` matches its name. */
+/**
+ * Returns a function that records one omission. An unexpected omission counts as configured if a pattern in `accepted`
+ * matches its name.
+ */
 function withAcceptance(omissions: OmissionCollector, accepted: readonly string[] = []) {
   const patterns = accepted.map(globToRegExp)
   return (omission: OmissionReason, name: string): void => {
@@ -159,7 +185,8 @@ const DATABASE_OBJECTS_SQL = `select tableoid || '/' || oid as key, format('exte
     from pg_subscription s join pg_database d on d.oid = subdbid where datname = current_database() order by 2`
 
 /**
- * Lists the user mappings whose options the view hides from the current role. pg_dump dumps such a mapping without options or a warning.
+ * Lists the user mappings whose options the view hides from the current role. pg_dump dumps such a mapping without
+ * options or a warning.
  *
  * @see https://www.postgresql.org/docs/current/view-pg-user-mappings.html
  */
@@ -169,10 +196,14 @@ const HIDDEN_USER_MAPPINGS_SQL = `select format('user mapping for %s on server %
     else usename = current_user and (pg_has_role(srvowner, 'usage') or has_server_privilege(srvid, 'usage')) end order by 1`
 
 /**
- * Returns the entries that depend on an object that the selection leaves out, or on its rows. Never returns a table, so that the loss of
- * selected rows always fails a verification.
+ * Returns the entries that depend on an object that the selection leaves out, or on its rows. Never returns a table, so
+ * that the loss of selected rows always fails a verification.
  */
-function findUnrestorableEntries(entries: readonly TocEntry[], selection: ResolvedSelection, dumped: ReadonlySet<ObjectKey>): TocEntry[] {
+function findUnrestorableEntries(
+  entries: readonly TocEntry[],
+  selection: ResolvedSelection,
+  dumped: ReadonlySet<ObjectKey>,
+): TocEntry[] {
   const { graph } = selection
   if (!graph) return []
   const emptied = new Set(selection.emptied.map(({ key }) => key))

@@ -17,15 +17,22 @@ export interface DumpStats {
   entries: readonly TocEntry[]
   /** The last value and `is_called` flag of each sequence, keyed by SQL name. */
   sequences: Record<string, { last: string; called: boolean }>
-  /** The increment of each sequence, keyed by SQL name. Increments are read from the definitions in the dump, not from its data. */
+  /**
+   * The increment of each sequence, keyed by SQL name. Increments are read from the definitions in the dump, not from
+   * its data.
+   */
   increments: Record<string, string>
   /**
-   * SQL names of the tables that use INHERITS. A restore puts inherited columns first, so it may change the column order of these tables.
+   * SQL names of the tables that use INHERITS. A restore puts inherited columns first, so it may change the column
+   * order of these tables.
    */
   inheritingTables: string[]
   /** The parent table of each partition, keyed by SQL name. */
   partitionParents: Record<string, string>
-  /** The row count and digest of each table, keyed by SQL name. `columns` is the SQL column list in the order of the dumped rows. */
+  /**
+   * The row count and digest of each table, keyed by SQL name. `columns` is the SQL column list in the order of the
+   * dumped rows.
+   */
   tables: Record<string, { rows: number; digest: string; columns: string }>
   largeObjects: { count: number; digest: string }
   /** Size of the archive in bytes. */
@@ -35,13 +42,17 @@ export interface DumpStats {
 /** The element that the parser expects next. */
 type ParserState = 'block' | 'entry' | 'rows' | 'object' | 'content'
 
-/** Receives the data of an archive. The visitor may overwrite input that it has received, and must copy the bytes that it keeps. */
+/**
+ * Receives the data of an archive. The visitor may overwrite input that it has received, and must copy the bytes that
+ * it keeps.
+ */
 export interface ArchiveVisitor {
   /** Called when the data of an archive entry, such as a table, begins. `kind` is pg_dump's block type, and `id` is the entry's dump ID.
    * For a table, `digest` has the rows that the visitor has received. */
   begin(kind: number, id: number, digest: RowDigest): void
   /**
-   * Receives a row of COPY text, or a part of it, from `from` up to but excluding `to`. The end marker arrives as a part that never ends.
+   * Receives a row of COPY text, or a part of it, from `from` up to but excluding `to`. The end marker arrives as a
+   * part that never ends.
    *
    * @param hash - The row's unsigned 32-bit hash, or -1 if the row does not end here.
    */
@@ -127,12 +138,18 @@ const summarize = (entries: readonly TocEntry[], { tables, objects }: DataDigest
   bytes,
 })
 
-/** Creates a streaming parser for the data blocks that follow the table of contents. It adds their content to the digests. */
+/**
+ * Creates a streaming parser for the data blocks that follow the table of contents. It adds their content to the
+ * digests.
+ */
 function createBlockParser({ tables, objects }: DataDigests, visitor?: ArchiveVisitor) {
   let state: ParserState = 'block'
   let kind = 0
   let table = new RowDigest()
-  /** The remaining bytes of the current piece. Up to version 18, pg_dump writes one piece per row. Later, a piece ends anywhere. */
+  /**
+   * The remaining bytes of the current piece. Up to version 18, pg_dump writes one piece per row. Later, a piece ends
+   * anywhere.
+   */
   let remaining = 0
   /** Buffer for an integer that is split across two input chunks. */
   const number = new Uint8Array(NUMBER_BYTES)
@@ -184,7 +201,8 @@ function createBlockParser({ tables, objects }: DataDigests, visitor?: ArchiveVi
         at = to
       } else if (state === 'block') {
         kind = view.getUint8(at)
-        if (kind !== BLOCK_TABLE_DATA && kind !== BLOCK_LARGE_OBJECTS) throw unreadableArchive(`it has a block of the unknown kind ${kind}`)
+        if (kind !== BLOCK_TABLE_DATA && kind !== BLOCK_LARGE_OBJECTS)
+          throw unreadableArchive(`it has a block of the unknown kind ${kind}`)
         state = 'entry'
         at += 1
       } else if (digits === 0 && at + NUMBER_BYTES <= chunk.length) {
@@ -206,7 +224,14 @@ function createBlockParser({ tables, objects }: DataDigests, visitor?: ArchiveVi
 }
 
 /** Adds COPY text to `digest`, and passes it to the visitor row by row. */
-function visitRows(visitor: ArchiveVisitor, digest: RowDigest, chunk: Buffer, view: DataView, from: number, to: number): void {
+function visitRows(
+  visitor: ArchiveVisitor,
+  digest: RowDigest,
+  chunk: Buffer,
+  view: DataView,
+  from: number,
+  to: number,
+): void {
   for (let at = from; at < to; ) {
     const { rows } = digest
     const end = digest.updateRow(view, at, to)
@@ -222,11 +247,14 @@ function readArchiveNumber(view: DataView, at: number): number {
 }
 
 /**
- * Returns the row count and digest of each table, including empty tables. The partitions of a table that is hash-partitioned on an enum
- * column are counted together under the parent table. Enum values hash differently in each database, so a restore may put a row into a
- * different partition.
+ * Returns the row count and digest of each table, including empty tables. The partitions of a table that is
+ * hash-partitioned on an enum column are counted together under the parent table. Enum values hash differently in each
+ * database, so a restore may put a row into a different partition.
  */
-function groupDigestsByTable(entries: readonly TocEntry[], digests: ReadonlyMap<number, RowDigest>): DumpStats['tables'] {
+function groupDigestsByTable(
+  entries: readonly TocEntry[],
+  digests: ReadonlyMap<number, RowDigest>,
+): DumpStats['tables'] {
   const found = new Map<string, { columns: string; digest: RowDigest }>()
   for (const { id, kind, copy } of entries) {
     if (kind !== 'TABLE DATA') continue
@@ -236,12 +264,14 @@ function groupDigestsByTable(entries: readonly TocEntry[], digests: ReadonlyMap<
     found.set(name, table)
   }
   const sorted = [...found].sort(([a], [b]) => (a < b ? -1 : 1))
-  return Object.fromEntries(sorted.map(([name, { columns, digest }]) => [name, { rows: digest.rows, digest: digest.digest(), columns }]))
+  return Object.fromEntries(
+    sorted.map(([name, { columns, digest }]) => [name, { rows: digest.rows, digest: digest.digest(), columns }]),
+  )
 }
 
 /**
- * Creates an order-independent digest of large objects: the sum of the first 64 bits of each object's BLAKE3, computed over its OID and
- * content.
+ * Creates an order-independent digest of large objects: the sum of the first 64 bits of each object's BLAKE3, computed
+ * over its OID and content.
  */
 function createLargeObjectDigest() {
   let count = 0
@@ -261,9 +291,13 @@ function createLargeObjectDigest() {
   }
 }
 
-/** Yields the content of a file descriptor. All chunks share one buffer, so the caller must copy the bytes that it keeps. */
+/**
+ * Yields the content of a file descriptor. All chunks share one buffer, so the caller must copy the bytes that it
+ * keeps.
+ */
 export function* readChunksSync(descriptor: number, buffer: Buffer): Generator<Buffer> {
-  for (let length = readSync(descriptor, buffer); length > 0; length = readSync(descriptor, buffer)) yield buffer.subarray(0, length)
+  for (let length = readSync(descriptor, buffer); length > 0; length = readSync(descriptor, buffer))
+    yield buffer.subarray(0, length)
 }
 
 function measureSchema(entries: readonly TocEntry[]) {
@@ -302,4 +336,5 @@ function parseSequenceIncrements(entries: readonly TocEntry[]): DumpStats['incre
 }
 
 /** Captures the name and increment from the definition of a standalone sequence or an identity column. */
-const SEQUENCE_DEFINITION = /^(?:CREATE (?:UNLOGGED )?SEQUENCE|\s+SEQUENCE NAME) (.+)$[\s\S]*?^\s+INCREMENT BY (-?\d+)$/m
+const SEQUENCE_DEFINITION =
+  /^(?:CREATE (?:UNLOGGED )?SEQUENCE|\s+SEQUENCE NAME) (.+)$[\s\S]*?^\s+INCREMENT BY (-?\d+)$/m

@@ -12,8 +12,9 @@ import { measureDump, measureRows, toDatabaseContent } from '../dump-stats.ts'
 import { copyRowsCommand, type PgDumpOptions, restoredArchiveCommand } from './pg-dump.ts'
 
 /**
- * Dumps a restored database, and returns its statistics as `content`, and its `entries`. One pg_dump uses only one core of the server, so large
- * tables are read by separate sessions, `config.jobs` at a time. The database must not change meanwhile.
+ * Dumps a restored database, and returns its statistics as `content`, and its `entries`. One pg_dump uses only one core
+ * of the server, so large tables are read by separate sessions, `config.jobs` at a time. The database must not change
+ * meanwhile.
  *
  * @param expected - The statistics of the backup, which have the column order of inheriting tables.
  */
@@ -24,13 +25,17 @@ export async function measureRestored(
 ): Promise<{ content: DatabaseContent; entries: readonly TocEntry[] }> {
   const { config, connection, signal } = options
   const { object: minBytes } = getSplitSizes(config)
-  const large = (await queryColumn(connection, LARGE_TABLES_SQL, minBytes)).filter((name) => expected.tables[name] !== undefined)
+  const large = (await queryColumn(connection, LARGE_TABLES_SQL, minBytes)).filter(
+    (name) => expected.tables[name] !== undefined,
+  )
   const excludeRows = [...(selection.excludeRows ?? []), ...large]
   const dumped = measureDump(await restoredArchiveCommand(options, { ...selection, excludeRows }), signal)
   const tables: DatabaseContent['tables'] = {}
   const measureTable = async (name: string) => {
     // The backup's version may not have quoted a name that is a keyword on this server.
-    const [table = '', columns] = [name, expected.tables[name]?.columns].map((sql) => sql && quoteWords(sql, () => true))
+    const [table = '', columns] = [name, expected.tables[name]?.columns].map(
+      (sql) => sql && quoteWords(sql, () => true),
+    )
     tables[name] = await measureRows(await copyRowsCommand(table, columns, options), signal)
   }
   const tasks = [() => dumped, ...large.map((name) => () => measureTable(name))]
@@ -43,7 +48,10 @@ export async function measureRestored(
   return { content: { ...actual, tables: { ...actual.tables, ...tables } }, entries: stats.entries }
 }
 
-/** Returns `actual` with the names of tables and sequences quoted as in `expected`, which another version may have recorded. */
+/**
+ * Returns `actual` with the names of tables and sequences quoted as in `expected`, which another version may have
+ * recorded.
+ */
 export const matchNames = (actual: DatabaseContent, expected: DatabaseContent): DatabaseContent => ({
   ...actual,
   tables: matchQuoting(actual.tables, expected.tables),
@@ -51,8 +59,8 @@ export const matchNames = (actual: DatabaseContent, expected: DatabaseContent): 
 })
 
 /**
- * Lists the tables of at least $1 bytes, largest first. Omits the tables of extensions, of which pg_dump may select only some rows, and
- * names outside of ASCII, which would need a conversion to the server's encoding.
+ * Lists the tables of at least $1 bytes, largest first. Omits the tables of extensions, of which pg_dump may select
+ * only some rows, and names outside of ASCII, which would need a conversion to the server's encoding.
  */
 const LARGE_TABLES_SQL = `select c.oid::regclass::text from pg_class c
   where c.relkind = 'r' and c.oid >= ${FIRST_USER_OID} and pg_table_size(c.oid) >= $1 and c.oid::regclass::text ~ '^[ -~]+$'

@@ -1,8 +1,9 @@
 /**
  * Reads several large tables at once, because one pg_dump uses only one core of the server.
  *
- * The main pg_dump locks all tables and dumps everything except the rows of some large tables. Each additional pg_dump locks and reads a
- * group of those tables, from the same snapshot. Their entries are added to the main table of contents, so the result is a single archive.
+ * The main pg_dump locks all tables and dumps everything except the rows of some large tables. Each additional pg_dump
+ * locks and reads a group of those tables, from the same snapshot. Their entries are added to the main table of
+ * contents, so the result is a single archive.
  */
 import { errors } from '../../../core/errors.ts'
 import type { Artifact } from '../../../core/records/schemas.ts'
@@ -15,7 +16,15 @@ import { runAllOrStop } from '../../../util/concurrency/parallel.ts'
 import { getSplitSizes } from '../config.ts'
 import type { ArchiveReader, DumpStats } from './measure-archive.ts'
 import type { PagePlan } from '../pages/plan-pages.ts'
-import { archiveCommand, createRelease, type DumpJob, listTableOids, rowsCommand, type RunningDump, startArchiveDump } from './pg-dump.ts'
+import {
+  archiveCommand,
+  createRelease,
+  type DumpJob,
+  listTableOids,
+  rowsCommand,
+  type RunningDump,
+  startArchiveDump,
+} from './pg-dump.ts'
 import { countAllowedReaders, MIN_PARALLEL_BYTES } from './parallel-limits.ts'
 import { hasExactPattern, isSelected, type SourceRelation } from './resolve-selection.ts'
 import { storeArchive } from './store-archive.ts'
@@ -24,30 +33,45 @@ import { withoutLockQueue } from './table-locks.ts'
 /** The tables whose rows one additional pg_dump reads. */
 type TableGroup = SourceRelation[]
 
-/** Signals that a parallel dump failed before anything was stored, so that the backup can start over with one pg_dump. */
+/**
+ * Signals that a parallel dump failed before anything was stored, so that the backup can start over with one pg_dump.
+ */
 export class ParallelStartError extends Error {}
 
 /**
- * Distributes the large tables, so that up to `config.jobs` processes read about the same amount. Returns one group per additional process,
- * and no group if the main pg_dump should read everything.
+ * Distributes the large tables, so that up to `config.jobs` processes read about the same amount. Returns one group per
+ * additional process, and no group if the main pg_dump should read everything.
  *
  * @param monitor - A session outside a transaction, because reading a table's size briefly locks the table.
  */
-export async function planTableGroups(monitor: Client, { config, info }: DumpJob, relations: SourceRelation[]): Promise<TableGroup[]> {
+export async function planTableGroups(
+  monitor: Client,
+  { config, info }: DumpJob,
+  relations: SourceRelation[],
+): Promise<TableGroup[]> {
   const { jobs, minParallelBytes = MIN_PARALLEL_BYTES } = config
   if (jobs === 1 || info.bytes < 2 * minParallelBytes) return []
-  const selected = relations.filter((table) => table.kind === 'r' && isSelected(table) && !(info.replica && table.isUnlogged))
+  const selected = relations.filter(
+    (table) => table.kind === 'r' && isSelected(table) && !(info.replica && table.isUnlogged),
+  )
   const byOid = new Map(selected.map((table) => [table.oid, table]))
   const large: { table: SourceRelation; bytes: number }[] = []
   let otherBytes = 0
   for (const { oid, bytes } of await listRelations(monitor, {}, [...byOid.keys()])) {
     const table = byOid.get(oid)
-    // An extension decides which rows of its tables are dumped. An inexact pattern could also exclude the value of a sequence.
+    // An extension decides which rows of its tables are dumped. An inexact pattern could also exclude the value of a
+    // sequence.
     if (table?.extension === null && hasExactPattern(table) && bytes >= minParallelBytes) large.push({ table, bytes })
     else otherBytes += bytes
   }
-  const length = Math.min(await countAllowedReaders(monitor, jobs), large.length + (otherBytes >= minParallelBytes ? 1 : 0))
-  const processes = Array.from({ length }, (_, number) => ({ bytes: number === 0 ? otherBytes : 0, tables: [] as TableGroup }))
+  const length = Math.min(
+    await countAllowedReaders(monitor, jobs),
+    large.length + (otherBytes >= minParallelBytes ? 1 : 0),
+  )
+  const processes = Array.from({ length }, (_, number) => ({
+    bytes: number === 0 ? otherBytes : 0,
+    tables: [] as TableGroup,
+  }))
   // The tables are sorted by descending size.
   for (const { table, bytes } of large) {
     const idlest = processes.reduce((best, other) => (other.bytes < best.bytes ? other : best))
@@ -58,8 +82,8 @@ export async function planTableGroups(monitor: Client, { config, info }: DumpJob
 }
 
 /**
- * Starts the pg_dump processes of the part `database`. Its `locked` rejects if a process has selected other tables than planned,
- * or if an additional process has to wait for a lock.
+ * Starts the pg_dump processes of the part `database`. Its `locked` rejects if a process has selected other tables than
+ * planned, or if an additional process has to wait for a lock.
  */
 export function startParallelDump(
   monitor: Client,
@@ -78,21 +102,33 @@ export function startParallelDump(
       const stream = { number, mapId: (id: number) => ids[number]?.get(id) ?? id }
       return storeArchive(
         { ...archive, contents },
-        { sink: job.sink, sizes: getSplitSizes(job.config), stream, recorder: recorder?.forArchive(archive, stream.mapId) },
+        {
+          sink: job.sink,
+          sizes: getSplitSizes(job.config),
+          stream,
+          recorder: recorder?.forArchive(archive, stream.mapId),
+        },
       )
     }
     return startArchiveDump({ ...job, signal }, buildCommand, store, after)
   }
 
-  // The others start once the main process has all its locks. It may then wait for a migration without holding up a second one.
+  // The others start once the main process has all its locks. It may then wait for a migration without holding up a
+  // second one.
   const main = start(() => archiveCommand(job, { ...job.selection, excludeRows }), 0)
-  const dumps = [main, ...groups.map((tables, at) => start(() => rowsCommand(job, toPatterns(tables)), at + 1, main.archive))]
+  const dumps = [
+    main,
+    ...groups.map((tables, at) => start(() => rowsCommand(job, toPatterns(tables)), at + 1, main.archive)),
+  ]
   const archives = dumps.map(({ archive }) => archive)
-  const merged = Promise.all(archives).then((all) => addDataEntries([...all.map(({ contents }) => contents), ...(skipper?.contents ?? [])]))
+  const merged = Promise.all(archives).then((all) =>
+    addDataEntries([...all.map(({ contents }) => contents), ...(skipper?.contents ?? [])]),
+  )
   merged.catch(() => {})
 
   const skipping = createRelease()
-  const release = async (shouldStore: boolean) => void (await Promise.all([...dumps, skipping].map((dump) => dump.release(shouldStore))))
+  const release = async (shouldStore: boolean) =>
+    void (await Promise.all([...dumps, skipping].map((dump) => dump.release(shouldStore))))
   const stop = () => {
     failed.abort()
     return release(false)
@@ -109,7 +145,9 @@ export function startParallelDump(
     async locked() {
       await main.archive
       const all = await withoutLockQueue(monitor, job.applicationName, Promise.all(archives))
-      return [...new Set(all.flatMap(({ entries }, number) => requirePlannedTables(entries, [...groups, skipped], number)))]
+      return [
+        ...new Set(all.flatMap(({ entries }, number) => requirePlannedTables(entries, [...groups, skipped], number))),
+      ]
     },
     finished: runAllOrStop(tasks, stop).then((results) => ({
       artifacts: results.flatMap(({ artifacts }) => artifacts),
@@ -119,8 +157,8 @@ export function startParallelDump(
 }
 
 /**
- * Returns the OIDs of the tables that a process dumps. Throws unless each table of a group is defined in the main archive, and has its
- * rows in the archive of that group only.
+ * Returns the OIDs of the tables that a process dumps. Throws unless each table of a group is defined in the main
+ * archive, and has its rows in the archive of that group only.
  *
  * @param number - 0 for the main process, and otherwise the position of its group, from 1.
  */
@@ -131,11 +169,15 @@ function requirePlannedTables(entries: readonly TocEntry[], groups: readonly Tab
   const isAsPlanned = group
     ? withRows.size === group.length && group.every(({ oid }) => withRows.has(oid))
     : groups.flat().every(({ oid }) => defined.has(oid) && !withRows.has(oid))
-  if (!isAsPlanned) throw errors.unexpected('the pg_dump processes of a parallel dump have selected other tables than planned')
+  if (!isAsPlanned)
+    throw errors.unexpected('the pg_dump processes of a parallel dump have selected other tables than planned')
   return listTableOids(entries)
 }
 
-/** Adds the rows of an additional archive to the statistics of the main archive. Sequence values count only in the main archive. */
+/**
+ * Adds the rows of an additional archive to the statistics of the main archive. Sequence values count only in the main
+ * archive.
+ */
 function addTableStats(main: DumpStats, added: DumpStats): DumpStats {
   const tables = { ...main.tables }
   for (const [name, table] of Object.entries(added.tables)) {

@@ -5,7 +5,10 @@ import { type Client, queryValue } from '../../../postgres/connection/client.ts'
 export const MIN_PARALLEL_BYTES = 32 * 1024 ** 2
 /** One thread of the worker parses the output of all processes, and each has its own upload buffers. */
 const MAX_PROCESSES = 4
-/** A backup starts one additional process per this many free connection slots, so that it never takes the application's last slots. */
+/**
+ * A backup starts one additional process per this many free connection slots, so that it never takes the application's
+ * last slots.
+ */
 const FREE_SLOTS_PER_PROCESS = 8
 
 /** Query for the number of sessions that the limits of the server, the role and the database still allow. */

@@ -36,8 +36,8 @@ export interface ScriptSummary {
 }
 
 /**
- * Number of bytes to keep from each line of a script. Lines are truncated because a row can be a gigabyte long. The statements that are
- * inspected fit within this limit.
+ * Number of bytes to keep from each line of a script. Lines are truncated because a row can be a gigabyte long. The
+ * statements that are inspected fit within this limit.
  */
 const MAX_LINE_PREFIX_BYTES = 16 * 1024
 const NEWLINE = 10
@@ -73,7 +73,15 @@ type ScriptFacts = Omit<ScriptSummary, 'roles' | 'owners' | 'tableNames' | 'miss
 type ScriptNames = Record<'roles' | 'owners' | 'tables' | 'createdSchemas' | 'usedSchemas', Set<string>>
 
 export async function summarizeScript(stream: AsyncIterable<Buffer>): Promise<ScriptSummary> {
-  const script: ScriptFacts = { bytes: 0, begins: false, complete: false, cluster: false, extensions: [], tables: 0, dataStatements: 0 }
+  const script: ScriptFacts = {
+    bytes: 0,
+    begins: false,
+    complete: false,
+    cluster: false,
+    extensions: [],
+    tables: 0,
+    dataStatements: 0,
+  }
   const seen: ScriptNames = {
     roles: new Set(),
     owners: new Set(),
@@ -94,7 +102,13 @@ export async function summarizeScript(stream: AsyncIterable<Buffer>): Promise<Sc
     recordNames(seen, text)
   }
   const missingSchemas = [...seen.usedSchemas].filter((name) => !seen.createdSchemas.has(name)).sort()
-  return { ...script, roles: [...seen.roles].sort(), owners: [...seen.owners].sort(), tableNames: seen.tables, missingSchemas }
+  return {
+    ...script,
+    roles: [...seen.roles].sort(),
+    owners: [...seen.owners].sort(),
+    tableNames: seen.tables,
+    missingSchemas,
+  }
 }
 
 function recordLine(script: ScriptFacts, line: string): void {
@@ -113,7 +127,8 @@ function recordLine(script: ScriptFacts, line: string): void {
   if (TABLE.test(line)) script.tables += 1
   if (/^(COPY .* FROM stdin;|INSERT INTO .*)$/.test(line)) script.dataStatements += 1
   // Detects `pg_dump --clean`, whose DROP statements come before the first CREATE TABLE.
-  if (script.tables === 0 && /^(DROP|ALTER TABLE .* DROP CONSTRAINT) /.test(line) && !/ IF EXISTS /.test(line)) script.drops ??= line
+  if (script.tables === 0 && /^(DROP|ALTER TABLE .* DROP CONSTRAINT) /.test(line) && !/ IF EXISTS /.test(line))
+    script.drops ??= line
   if (/^\\(?!(un)?restrict )/.test(line) && line !== '\\.') script.command ??= line
 }
 
@@ -153,16 +168,22 @@ const HEADING =
   /^-- (?:Data for )?Name: (?<name>.*); Type: (?<kind>[A-Z ]+); Schema: (?<schema>.*); Owner: (?<owner>.*?)(?:; Tablespace: .*)?$/
 const SETTING = /^(?:(?:RE)?SET \w+|SELECT pg_catalog\.set_config)/
 /**
- * Matches a line that starts a statement. Such a line is never indented, whereas pg_dump indents the statements inside a rule or function.
+ * Matches a line that starts a statement. Such a line is never indented, whereas pg_dump indents the statements inside
+ * a rule or function.
  */
 const BEGINS_STATEMENT = /^(?!END;)[a-z]/i
 
-/** Moves forward through a script line by line, and tracks the settings that a new session needs to resume at that position. */
+/**
+ * Moves forward through a script line by line, and tracks the settings that a new session needs to resume at that
+ * position.
+ */
 export class ScriptCursor {
   /** Number of lines and bytes read so far. */
   line = 0
   offset = 0
-  /** The table, index or other object that the script is currently defining, according to pg_dump's last header comment. */
+  /**
+   * The table, index or other object that the script is currently defining, according to pg_dump's last header comment.
+   */
   entry: TocEntry | undefined
   /** The last line that was read. */
   text = ''
@@ -181,8 +202,8 @@ export class ScriptCursor {
   }
 
   /**
-   * Reads lines until `isDone` returns true or the file ends. Never stops within the rows of a COPY, because psql would run the remaining
-   * rows as SQL.
+   * Reads lines until `isDone` returns true or the file ends. Never stops within the rows of a COPY, because psql would
+   * run the remaining rows as SQL.
    */
   async moveUntil(isDone: () => boolean): Promise<void> {
     while (this.#within === 'rows' || !isDone()) {
@@ -194,7 +215,10 @@ export class ScriptCursor {
     }
   }
 
-  /** Returns the SET statements and similar lines that a new session must run before resuming the script at the current position. */
+  /**
+   * Returns the SET statements and similar lines that a new session must run before resuming the script at the current
+   * position.
+   */
   settings = (): string[] => [...this.#settings.values()]
 
   close = async (): Promise<void> => void (await this.#lines.return(undefined))
@@ -228,8 +252,8 @@ export class ScriptCursor {
 }
 
 /**
- * Returns the SQL quote delimiter (`'`, `"` or a dollar quote) that is still open at the end of the line `text`, or an empty string if none
- * is open. `before` is the delimiter that was open at the start of the line.
+ * Returns the SQL quote delimiter (`'`, `"` or a dollar quote) that is still open at the end of the line `text`, or an
+ * empty string if none is open. `before` is the delimiter that was open at the start of the line.
  */
 function findOpenQuote(text: string, before: string): string {
   const opening = /--|['"]|(?<![\w$])\$(?:[a-z_]\w*)?\$/gi
@@ -254,7 +278,20 @@ export async function findSectionOffsets(file: string): Promise<number[]> {
   return starts
 }
 
-function entryFromHeading({ name = '', kind = '', schema = '', owner = '' }: Record<string, string>, id: number): TocEntry {
+function entryFromHeading(
+  { name = '', kind = '', schema = '', owner = '' }: Record<string, string>,
+  id: number,
+): TocEntry {
   const dashToEmpty = (word: string) => (word === '-' ? '' : word)
-  return { id, oid: 0, kind, name, schema: dashToEmpty(schema), owner: dashToEmpty(owner), sql: '', copy: '', needs: [] }
+  return {
+    id,
+    oid: 0,
+    kind,
+    name,
+    schema: dashToEmpty(schema),
+    owner: dashToEmpty(owner),
+    sql: '',
+    copy: '',
+    needs: [],
+  }
 }

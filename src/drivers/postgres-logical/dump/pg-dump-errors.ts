@@ -52,17 +52,21 @@ const PERMANENT_CAUSES: readonly { pattern: RegExp; cause: string; next: string 
 /** Matches the errors of a server that does not know an exported snapshot, before and since PostgreSQL 17. */
 const UNKNOWN_SNAPSHOT = /invalid snapshot identifier|snapshot "[\dA-F-]+" does not exist/
 
-/** Returns the error for a backup whose sessions have reached different servers. It is retried, because a failover has the same effect. */
+/**
+ * Returns the error for a backup whose sessions have reached different servers. It is retried, because a failover has
+ * the same effect.
+ */
 export function severalServersError(connection: string, cause?: unknown): HoldfastError {
   const server = describeConnection(connection)
   const message = `Cannot back up ${server}: this address has led to different servers, or the server has ended a session, so the sessions cannot share a snapshot`
-  const next = "put the address of one server into the source's connection, or make the load balancer keep each client on one server"
+  const next =
+    "put the address of one server into the source's connection, or make the load balancer keep each client on one server"
   return errors.sourceUnfit(message, { object: server, next, cause, retryable: true })
 }
 
 /**
- * Converts a permanent failure of pg_dump to SOURCE_UNFIT, which is not retried, and an unknown snapshot to `severalServersError`. Returns
- * any other error unchanged.
+ * Converts a permanent failure of pg_dump to SOURCE_UNFIT, which is not retried, and an unknown snapshot to
+ * `severalServersError`. Returns any other error unchanged.
  */
 export function translateDumpError(error: unknown, connection: string): unknown {
   if (UNKNOWN_SNAPSHOT.test(messageOf(error))) return severalServersError(connection, error)
@@ -74,7 +78,9 @@ export function translateDumpError(error: unknown, connection: string): unknown 
   const role = quoteIdentifier(parseConnection(connection)['user'] ?? 'ROLE')
   const table = /ommand was: COPY ((?:"[^"]*"|[^\s"(])+) /.exec(stderr)?.[1]
   // The failed statement is left out, because it may list every table.
-  const quoted = stderr.replace(/\s*pg_dump\w*: (?:detail|error): (?:The command|Command|Query|query) was: .*/s, '').replace(/\s+/g, ' ')
+  const quoted = stderr
+    .replace(/\s*pg_dump\w*: (?:detail|error): (?:The command|Command|Query|query) was: .*/s, '')
+    .replace(/\s+/g, ' ')
   return errors.sourceUnfit(`Cannot back up ${table ? `${table} of ` : ''}${server}: ${known.cause}: ${quoted}`, {
     object: table ?? server,
     next: known.next.replace('ROLE', () => role),

@@ -40,11 +40,14 @@ export interface DumpJob extends BackupJob<LogicalSourceConfig>, PgDumpOptions {
 
 export interface RunningDump {
   /**
-   * Resolves to the OIDs of the dumped tables once every pg_dump process has locked its tables. The dump then pauses until `release` is
-   * called, so that the caller can check the tables before anything is uploaded.
+   * Resolves to the OIDs of the dumped tables once every pg_dump process has locked its tables. The dump then pauses
+   * until `release` is called, so that the caller can check the tables before anything is uploaded.
    */
   locked(): Promise<readonly number[]>
-  /** Ends the pause that follows pg_dump's locking of the tables. Uploads the dump if `shouldStore` is true, and otherwise aborts it. */
+  /**
+   * Ends the pause that follows pg_dump's locking of the tables. Uploads the dump if `shouldStore` is true, and
+   * otherwise aborts it.
+   */
   release(shouldStore: boolean): Promise<void>
   finished: Promise<{ artifacts: Artifact[]; stats: DumpStats }>
 }
@@ -63,7 +66,8 @@ export const startDump = (job: DumpJob, pages?: { forArchive(archive: ArchiveRea
   startArchiveDump(
     job,
     () => archiveCommand(job),
-    (archive) => storeArchive(archive, { sink: job.sink, sizes: getSplitSizes(job.config), recorder: pages?.forArchive(archive) }),
+    (archive) =>
+      storeArchive(archive, { sink: job.sink, sizes: getSplitSizes(job.config), recorder: pages?.forArchive(archive) }),
   )
 
 /** Starts a dump of the rows of some tables, which is stored as an SQL script. */
@@ -120,17 +124,28 @@ export function startArchiveDump(
     })
   const finished = after.then(buildCommand).then(run)
   finished.catch(opened.reject)
-  return { finished, archive: opened.promise, locked: async () => listTableOids((await opened.promise).entries), release }
+  return {
+    finished,
+    archive: opened.promise,
+    locked: async () => listTableOids((await opened.promise).entries),
+    release,
+  }
 }
 
-/** Returns the OIDs of the tables that have an archive entry of one of the kinds. By default, these are definitions and rows. */
+/**
+ * Returns the OIDs of the tables that have an archive entry of one of the kinds. By default, these are definitions and
+ * rows.
+ */
 export const listTableOids = (entries: readonly TocEntry[], kinds = ['TABLE', 'TABLE DATA']): number[] =>
   entries.filter(({ kind }) => kinds.includes(kind)).map(({ oid }) => oid)
 
 export function createRelease(): Pick<RunningDump, 'release'> & { released: Promise<void> } {
   const { promise, resolve, reject } = Promise.withResolvers<void>()
   promise.catch(() => {})
-  return { released: promise, release: async (shouldStore) => (shouldStore ? resolve() : reject(new Error('the dump was stopped'))) }
+  return {
+    released: promise,
+    release: async (shouldStore) => (shouldStore ? resolve() : reject(new Error('the dump was stopped'))),
+  }
 }
 
 /** Stores the roles and tablespaces of the server. */
@@ -140,7 +155,13 @@ export async function storeGlobals(job: DumpJob): Promise<Artifact> {
   const args = ['--globals-only', `--database=${databaseArgument(info.name)}`]
   if (!info.superuser || !config.rolePasswords) args.push('--no-role-passwords')
   const stages = [await dumpProgramCommand(job, 'pg_dumpall', args)]
-  return job.sink.store({ part: 'globals', role: 'globals', required: true, stages, onStderr: (stderr) => reportWarnings(job, stderr) })
+  return job.sink.store({
+    part: 'globals',
+    role: 'globals',
+    required: true,
+    stages,
+    onStderr: (stderr) => reportWarnings(job, stderr),
+  })
 }
 
 /** Builds the pg_dump command for the definitions and rows of a selection, by default the selection in `options`. */
@@ -148,8 +169,8 @@ export const archiveCommand = (options: PgDumpOptions, selection = options.selec
   pgDumpCommand(options, [], selection)
 
 /**
- * Like `archiveCommand`, for a restored database. A restore may have skipped every selected view, and pg_dump fails if `--table` matches
- * nothing. A catalog is therefore both selected and excluded.
+ * Like `archiveCommand`, for a restored database. A restore may have skipped every selected view, and pg_dump fails if
+ * `--table` matches nothing. A catalog is therefore both selected and excluded.
  */
 export async function restoredArchiveCommand(options: PgDumpOptions, selection: DumpSelection = {}): Promise<Command> {
   const command = await archiveCommand(options, selection)
@@ -159,17 +180,21 @@ export async function restoredArchiveCommand(options: PgDumpOptions, selection: 
 }
 
 /**
- * Builds the pg_dump command that reads only the rows of the tables that match the patterns. `--data-only` would also warn about each
- * self-referencing foreign key.
+ * Builds the pg_dump command that reads only the rows of the tables that match the patterns. `--data-only` would also
+ * warn about each self-referencing foreign key.
  */
 export const rowsCommand = (options: PgDumpOptions, tables: readonly string[]): Promise<Command> =>
   pgDumpCommand(options, ['--section=data'], { tables })
 
 /**
- * Builds a pg_dump command. The output has the custom format, because only that format lets Holdfast compute row counts and digests while
- * streaming. Compression is off, because zstd compresses the dump later with a better ratio.
+ * Builds a pg_dump command. The output has the custom format, because only that format lets Holdfast compute row counts
+ * and digests while streaming. Compression is off, because zstd compresses the dump later with a better ratio.
  */
-async function pgDumpCommand(options: PgDumpOptions, contentArgs: string[], selection: DumpSelection): Promise<Command> {
+async function pgDumpCommand(
+  options: PgDumpOptions,
+  contentArgs: string[],
+  selection: DumpSelection,
+): Promise<Command> {
   const args = ['--format=custom', ...contentArgs, '--compress=0', ...selectionArguments(selection)]
   if (options.snapshot) args.push(`--snapshot=${options.snapshot}`)
   // A standby has no rows of unlogged tables.
@@ -178,8 +203,8 @@ async function pgDumpCommand(options: PgDumpOptions, contentArgs: string[], sele
 }
 
 /**
- * Builds a pg_dump or pg_dumpall command. Its session has no statement timeout, detects a dead client promptly, and prints values in a
- * fixed format. The password is never in the arguments.
+ * Builds a pg_dump or pg_dumpall command. Its session has no statement timeout, detects a dead client promptly, and
+ * prints values in a fixed format. The password is never in the arguments.
  */
 async function dumpProgramCommand(options: PgDumpOptions, name: string, args: string[]): Promise<Command> {
   const { config, binDir, info, applicationName } = options
@@ -194,9 +219,12 @@ async function dumpProgramCommand(options: PgDumpOptions, name: string, args: st
     // Errors are recognized by their English text. Only a superuser may choose the language.
     ...(info.superuser && { lc_messages: 'C' }),
   }
-  // A pooler passes on only the time zone. pg_dump disables the timeouts itself, and the preflight checks the defaults of the other settings.
+  // A pooler passes on only the time zone. pg_dump disables the timeouts itself, and the preflight checks the defaults
+  // of the other settings.
   const isPooled = isBehindPooler(connection)
-  const session = isPooled ? { ...pgEnvironment(connection), PGTZ: settings.timezone } : programEnvironment(connection, settings)
+  const session = isPooled
+    ? { ...pgEnvironment(connection), PGTZ: settings.timezone }
+    : programEnvironment(connection, settings)
   return {
     program: join(binDir, name),
     args: [
@@ -205,17 +233,28 @@ async function dumpProgramCommand(options: PgDumpOptions, name: string, args: st
       `--lock-wait-timeout=${config.lockWaitMs ?? 60_000}`,
       '--no-password',
     ],
-    // `LC_ALL=C` keeps the warnings in English, because Holdfast parses them. The server encoding is used because the database's default
-    // client encoding may be unable to represent all stored characters.
+    // `LC_ALL=C` keeps the warnings in English, because Holdfast parses them. The server encoding is used because the
+    // database's default client encoding may be unable to represent all stored characters.
     env: { PGCLIENTENCODING: info.encoding, ...session, PGAPPNAME: applicationName, LC_ALL: 'C' },
   }
 }
 
 /** The settings with which a session prints values as in a dump. */
-export const DUMP_TEXT_SETTINGS = { timezone: 'UTC', bytea_output: 'hex', extra_float_digits: '3', IntervalStyle: 'postgres' }
+export const DUMP_TEXT_SETTINGS = {
+  timezone: 'UTC',
+  bytea_output: 'hex',
+  extra_float_digits: '3',
+  IntervalStyle: 'postgres',
+}
 
-/** Builds a psql command that prints the rows of a table in pg_dump's text format. `columns` overrides the column order. */
-export async function copyRowsCommand(table: string, columns: string | undefined, options: PgDumpOptions): Promise<Command> {
+/**
+ * Builds a psql command that prints the rows of a table in pg_dump's text format. `columns` overrides the column order.
+ */
+export async function copyRowsCommand(
+  table: string,
+  columns: string | undefined,
+  options: PgDumpOptions,
+): Promise<Command> {
   const { binDir, info } = options
   const connection = await prepareConnection(options.connection)
   const settings = { ...DUMP_TEXT_SETTINGS, role: 'none' }
@@ -226,7 +265,10 @@ export async function copyRowsCommand(table: string, columns: string | undefined
 
 const MAX_WARNINGS = 20
 
-/** Reports the warnings of a successful pg_dump for the manifest. Detail lines are joined to their warning, and hints are dropped. */
+/**
+ * Reports the warnings of a successful pg_dump for the manifest. Detail lines are joined to their warning, and hints
+ * are dropped.
+ */
 function reportWarnings({ onWarning }: DumpJob, stderr: string): void {
   const warnings: string[] = []
   for (const line of stderr.split('\n').map((text) => text.trim())) {

@@ -1,11 +1,17 @@
 /**
- * Finds the extensions that only a provider of managed PostgreSQL can install, and the entries of a dump that need them. The dump keeps
- * these entries, so that they can be restored at the provider. A restore on the worker skips them.
+ * Finds the extensions that only a provider of managed PostgreSQL can install, and the entries of a dump that need
+ * them. The dump keeps these entries, so that they can be restored at the provider. A restore on the worker skips them.
  */
 import { globToRegExp } from '../../../core/format.ts'
 import { type Client, queryColumn, queryRows } from '../../../postgres/connection/client.ts'
 import { listMissingExtensions } from '../../../postgres/backup/collations-and-extensions.ts'
-import { CATALOGS, collectReachable, type ObjectKey, readDependencyGraph, toObjectKey } from '../../../postgres/restore/dependencies.ts'
+import {
+  CATALOGS,
+  collectReachable,
+  type ObjectKey,
+  readDependencyGraph,
+  toObjectKey,
+} from '../../../postgres/restore/dependencies.ts'
 import { detectProvider, type Provider } from '../../../postgres/server/providers.ts'
 import type { LogicalSourceConfig } from '../config.ts'
 import type { TocEntry } from '../../../postgres/backup/dump-toc.ts'
@@ -30,8 +36,9 @@ interface ExtensionSearch {
 }
 
 /**
- * Finds the extensions that the worker lacks, and that belong to the provider or match `acceptOmissions`. An extension that a selected table
- * needs is never among them, because a verification must not pass without that table's rows. Locks no user table.
+ * Finds the extensions that the worker lacks, and that belong to the provider or match `acceptOmissions`. An extension
+ * that a selected table needs is never among them, because a verification must not pass without that table's rows.
+ * Locks no user table.
  */
 export async function findProviderExtensions(
   client: Client,
@@ -41,8 +48,12 @@ export async function findProviderExtensions(
   const none = { provider, names: [], hasObject: () => false, members: new Set<string>() }
   const accepted = (config.acceptOmissions ?? []).map(globToRegExp)
   if (!provider && accepted.length === 0) return none
-  const all = await queryRows<{ oid: number; name: string }>(client, 'select oid, extname as name from pg_extension order by 2')
-  const isOptional = (name: string) => provider?.extensions.includes(name) || accepted.some((pattern) => pattern.test(`extension ${name}`))
+  const all = await queryRows<{ oid: number; name: string }>(
+    client,
+    'select oid, extname as name from pg_extension order by 2',
+  )
+  const isOptional = (name: string) =>
+    provider?.extensions.includes(name) || accepted.some((pattern) => pattern.test(`extension ${name}`))
   const missing = await listMissingExtensions(binDir, all.map(({ name }) => name).filter(isOptional), signal)
   if (!missing?.length) return none
 
@@ -52,8 +63,12 @@ export async function findProviderExtensions(
   const toKey = ({ oid }: { oid: number }) => toObjectKey(CATALOGS.extension, oid)
   const objects = new Set<ObjectKey>()
   for (const extension of all.filter(({ name }) => missing.includes(name))) {
-    const reached = collectReachable([toKey(extension)], (key) => dependents.get(key)?.map(({ object }) => object) ?? [])
-    if (!tables.some((oid) => reached.has(toObjectKey(CATALOGS.relation, oid)))) for (const key of reached) objects.add(key)
+    const reached = collectReachable(
+      [toKey(extension)],
+      (key) => dependents.get(key)?.map(({ object }) => object) ?? [],
+    )
+    if (!tables.some((oid) => reached.has(toObjectKey(CATALOGS.relation, oid))))
+      for (const key of reached) objects.add(key)
   }
   const skipped = all.filter((extension) => objects.has(toKey(extension)))
   const members = await queryColumn<string | null>(
@@ -73,13 +88,17 @@ export async function findProviderExtensions(
 const toPlainName = (name: string): string => name.replace(/\(.*/s, '').replaceAll('"', '')
 
 /** Returns the entries of an archive that cannot be restored without the extensions. */
-export function findProviderEntries(entries: readonly TocEntry[], { names, hasObject, members }: ProviderExtensions): TocEntry[] {
+export function findProviderEntries(
+  entries: readonly TocEntry[],
+  { names, hasObject, members }: ProviderExtensions,
+): TocEntry[] {
   if (names.length === 0) return []
   const ids = new Set(entries.map(({ id }) => id))
   const needsExtension = ({ catalog, oid, kind, schema, name, needs }: TocEntry): boolean => {
     // The rows and the row security of a table have its OID, and no catalog.
     if (oid) return hasObject(toObjectKey(catalog || CATALOGS.relation, oid))
-    // Privileges and sequence values have only a name, like `FUNCTION resolve(query text)`. A member has no entry that they could refer to.
+    // Privileges and sequence values have only a name, like `FUNCTION resolve(query text)`. A member has no entry that
+    // they could refer to.
     if (needs.some((id) => ids.has(id))) return false
     const object = kind === 'SEQUENCE SET' ? name : name.replace(/^(?:[A-Z]+ )+/, '')
     const member = name.startsWith('COLUMN ') ? object.replace(/\.(?:"[^"]*"|[^."]+)$/, '') : object

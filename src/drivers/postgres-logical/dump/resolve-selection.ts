@@ -1,8 +1,9 @@
 /**
  * Translates the settings `schemas`, `tables` and `excludeTables` into arguments for pg_dump.
  *
- * pg_dump takes patterns literally: it dumps a partitioned table without its partitions, and a table without the types of its columns.
- * Here, a table stands for all of its descendants, and the definitions that a selected table needs are dumped with it.
+ * pg_dump takes patterns literally: it dumps a partitioned table without its partitions, and a table without the types
+ * of its columns. Here, a table stands for all of its descendants, and the definitions that a selected table needs are
+ * dumped with it.
  */
 import { errors } from '../../../core/errors.ts'
 import { type Client, queryRows } from '../../../postgres/connection/client.ts'
@@ -85,11 +86,20 @@ export async function resolveSelection(client: Client, selection: TableSelection
       ? isSelected(relation) || needed.has(relation.key)
       : !relation.isExcluded && needed.has(graph.findWhole(relation.key))
   const { kept = [], dropped = [] } = Object.groupBy(relations, (relation) => (isKept(relation) ? 'kept' : 'dropped'))
-  const emptied = kept.filter((relation) => relation.kind === 'r' && relation.extension === null && !isSelected(relation))
-  const resolved = (dump: DumpSelection) => ({ relations, graph, emptied, dump: { ...dump, excludeRows: toPatterns(emptied) } })
+  const emptied = kept.filter(
+    (relation) => relation.kind === 'r' && relation.extension === null && !isSelected(relation),
+  )
+  const resolved = (dump: DumpSelection) => ({
+    relations,
+    graph,
+    emptied,
+    dump: { ...dump, excludeRows: toPatterns(emptied) },
+  })
   if (!isPartial) return resolved({ excludeTables: toPatterns(dropped) })
 
-  const neededObjects = [...needed].filter((key) => !isInCatalog(key, CATALOGS.relation) && !isInCatalog(key, CATALOGS.schema))
+  const neededObjects = [...needed].filter(
+    (key) => !isInCatalog(key, CATALOGS.relation) && !isInCatalog(key, CATALOGS.schema),
+  )
   const names = new Set(kept.filter(({ extension }) => extension === null).map(({ schema }) => schema))
   for (const { key, name, isIncluded } of schemas) if (isIncluded || needed.has(key)) names.add(name)
   // An extension's own table can be selected alone.
@@ -119,8 +129,8 @@ export async function addDescendants(client: Client, tables: readonly string[]):
 const toPatterns = (objects: readonly { pattern: string }[]): string[] => objects.map(({ pattern }) => pattern)
 
 /**
- * Returns SQL for the pg_dump pattern that matches the name in `column`. Arguments are UTF-8, but pg_dump reads them in the database's
- * encoding. In another encoding, a letter beyond ASCII therefore becomes a character class.
+ * Returns SQL for the pg_dump pattern that matches the name in `column`. Arguments are UTF-8, but pg_dump reads them in
+ * the database's encoding. In another encoding, a letter beyond ASCII therefore becomes a character class.
  */
 const toPatternSql = (
   column: string,
@@ -130,8 +140,14 @@ const toPatternSql = (
 /** Returns false if the relation's pattern has a character class, and so may match other relations too. */
 export const hasExactPattern = ({ pattern }: SourceRelation): boolean => !pattern.includes('"[^ -~]"')
 
-/** Lists the relations, and matches each against the patterns. Leaves out identity sequences, which pg_dump treats as part of a table. */
-function listSourceRelations(client: Client, { schemas, tables, excludeTables = [] }: TableSelection): Promise<SourceRelation[]> {
+/**
+ * Lists the relations, and matches each against the patterns. Leaves out identity sequences, which pg_dump treats as
+ * part of a table.
+ */
+function listSourceRelations(
+  client: Client,
+  { schemas, tables, excludeTables = [] }: TableSelection,
+): Promise<SourceRelation[]> {
   const values: string[] = []
   const ownDependencies = `pg_depend d where (d.classid, d.objid) = ('pg_class'::regclass, c.oid)`
   return queryRows(
@@ -183,7 +199,10 @@ async function listExtensions(client: Client): Promise<SourceExtension[]> {
   return extensions
 }
 
-/** Makes each inclusion and exclusion apply to the partitions, inheritance children and extension-managed parts of its table. */
+/**
+ * Makes each inclusion and exclusion apply to the partitions, inheritance children and extension-managed parts of its
+ * table.
+ */
 function selectDescendants(relations: readonly SourceRelation[], extensions: readonly SourceExtension[]): void {
   const links = [
     ...relations.flatMap(({ oid, parents }) => parents.map((parent) => ({ oid, parent }))),
@@ -197,19 +216,33 @@ function selectDescendants(relations: readonly SourceRelation[], extensions: rea
   }
 }
 
-/** Returns the extensions that are in a selected schema, or that a selected object uses. pg_dump leaves them out of a partial dump. */
-function findUsedExtensions(graph: DependencyGraph, relations: readonly SourceRelation[], schemas: readonly SourceSchema[]): ObjectKey[] {
-  const selected = new Set([...relations.filter(isSelected), ...schemas.filter(({ isIncluded }) => isIncluded)].map(({ key }) => key))
+/**
+ * Returns the extensions that are in a selected schema, or that a selected object uses. pg_dump leaves them out of a
+ * partial dump.
+ */
+function findUsedExtensions(
+  graph: DependencyGraph,
+  relations: readonly SourceRelation[],
+  schemas: readonly SourceSchema[],
+): ObjectKey[] {
+  const selected = new Set(
+    [...relations.filter(isSelected), ...schemas.filter(({ isIncluded }) => isIncluded)].map(({ key }) => key),
+  )
   const isRelation = new Set(relations.map(({ key }) => key))
   const used = [...selected].map(graph.findWhole)
   for (const [object, needs] of graph.needs) {
-    const isInSelected = needs.some(({ key, isAttached }) => selected.has(key) && (isAttached || isInCatalog(key, CATALOGS.schema)))
+    const isInSelected = needs.some(
+      ({ key, isAttached }) => selected.has(key) && (isAttached || isInCatalog(key, CATALOGS.schema)),
+    )
     if (isRelation.has(object) ? selected.has(object) : isInSelected) used.push(object, ...needs.map(({ key }) => key))
   }
   return used.filter((key) => isInCatalog(key, CATALOGS.extension))
 }
 
-/** Returns the selected tables and the `used` extensions, with all objects that must exist before they can be created and filled. */
+/**
+ * Returns the selected tables and the `used` extensions, with all objects that must exist before they can be created
+ * and filled.
+ */
 function findNeededObjects(
   graph: DependencyGraph,
   relations: readonly SourceRelation[],
@@ -217,7 +250,9 @@ function findNeededObjects(
   used: readonly ObjectKey[],
 ): Set<ObjectKey> {
   const tables = relations.filter((relation) => isSelected(relation) && ['r', 'p'].includes(relation.kind))
-  const managed = new Map(extensions.map(({ key, managed }) => [key, managed.map(({ oid }) => toObjectKey(CATALOGS.relation, oid))]))
+  const managed = new Map(
+    extensions.map(({ key, managed }) => [key, managed.map(({ oid }) => toObjectKey(CATALOGS.relation, oid))]),
+  )
   return collectReachable([...used, ...tables.map(({ key }) => graph.findWhole(key))], (object) => [
     ...(graph.needs.get(object) ?? []).map(({ key }) => key),
     ...(managed.get(object) ?? []),

@@ -1,6 +1,6 @@
 /**
- * Reassembles a pg_dump archive that is stored as a table of contents and a stream of data, so that single tables can be read.
- * store-archive.ts writes this layout, and docs/format.md specifies it.
+ * Reassembles a pg_dump archive that is stored as a table of contents and a stream of data, so that single tables can
+ * be read. store-archive.ts writes this layout, and docs/format.md specifies it.
  */
 import { open, writeFile } from 'node:fs/promises'
 import { buffer } from 'node:stream/consumers'
@@ -19,7 +19,10 @@ import type { ByteRange } from '../../../repository/delta/instructions.ts'
 import { readRanges } from '../../../repository/delta/segments.ts'
 import type { ArtifactSource } from '../../../repository/stream/artifact-source.ts'
 
-/** The artifact roles of the table of contents and of the data. An archive that is stored as a single object has the role `database`. */
+/**
+ * The artifact roles of the table of contents and of the data. An archive that is stored as a single object has the
+ * role `database`.
+ */
 export const TOC_ROLE = 'archive'
 export const DATA_ROLE = 'archive-data'
 
@@ -40,7 +43,10 @@ export interface LocatedBlock extends ByteRange {
   length: number
 }
 
-/** Groups a manifest's artifacts into the TOC, the data segments and the rest. Returns undefined if the archive was not split. */
+/**
+ * Groups a manifest's artifacts into the TOC, the data segments and the rest. Returns undefined if the archive was not
+ * split.
+ */
 export function findSplitArchive({ artifacts }: Pick<Manifest, 'artifacts'>): SplitArchive | undefined {
   const contents = artifacts.find(({ role }) => role === TOC_ROLE)
   const data = artifacts.filter(({ role }) => role === DATA_ROLE)
@@ -56,12 +62,15 @@ export function locateBlocks(blocks: readonly DumpBlock[]): LocatedBlock[] {
   })
 }
 
-/** Downloads the data of the given entries of an archive, by default of all entries. Entries that are already local are skipped. */
+/**
+ * Downloads the data of the given entries of an archive, by default of all entries. Entries that are already local are
+ * skipped.
+ */
 export type DownloadEntries = (entries?: readonly TocEntry[]) => Promise<void>
 
 /**
- * Creates a file that pg_restore can read, with the table of contents of a split archive and the offset of each entry's data. The data
- * itself is a hole in the file until the returned function downloads it.
+ * Creates a file that pg_restore can read, with the table of contents of a split archive and the offset of each entry's
+ * data. The data itself is a hole in the file until the returned function downloads it.
  *
  * @param head - The header and table of contents. The offsets are written into it.
  */
@@ -82,7 +91,8 @@ export async function createArchiveFile(
       for await (const { id, at, bytes } of encodeBlocks(needed, readRanges(source, archive.data, needed))) {
         const position = (offsets.get(id) ?? 0) + at
         // A write can be partial, for example just before the disk is full.
-        for (let done = 0; done < bytes.length; ) done += (await file.write(bytes, done, bytes.length - done, position + done)).bytesWritten
+        for (let done = 0; done < bytes.length; )
+          done += (await file.write(bytes, done, bytes.length - done, position + done)).bytesWritten
       }
     } finally {
       await file.close()
@@ -96,7 +106,8 @@ export async function* streamArchive(archive: SplitArchive, source: ArtifactSour
   const head = await readContents(archive, source)
   placeBlocks(head, archive.blocks)
   yield head
-  for await (const { bytes } of encodeBlocks(archive.blocks, readRanges(source, archive.data, archive.blocks))) yield bytes
+  for await (const { bytes } of encodeBlocks(archive.blocks, readRanges(source, archive.data, archive.blocks)))
+    yield bytes
 }
 
 /** Writes the offsets of the data into the header and TOC, and returns them by entry ID. */
@@ -119,8 +130,8 @@ function placeBlocks(head: Buffer, blocks: readonly LocatedBlock[]): Map<number,
 const PIECE_BYTES = 1024 ** 2
 
 /**
- * Converts the stored data of archive entries to data blocks of the custom format. Reads `data` to its end, because a download checks its
- * digest there.
+ * Converts the stored data of archive entries to data blocks of the custom format. Reads `data` to its end, because a
+ * download checks its digest there.
  *
  * @returns Pieces of the blocks, each with the ID of its entry and its offset `at` in that entry's block.
  * @throws INTEGRITY if `data` is shorter than the blocks.

@@ -1,8 +1,10 @@
 /**
- * Stores a pg_dump archive so that a later backup stores only the rows that changed, and a restore can read single tables.
+ * Stores a pg_dump archive so that a later backup stores only the rows that changed, and a restore can read single
+ * tables.
  *
- * The data stream has the COPY text of each table, without dump IDs, which shift when a table is added, and without the length prefixes that
- * pg_dump inserts. Large objects keep pg_dump's encoding. split-archive.ts reassembles the archive.
+ * The data stream has the COPY text of each table, without dump IDs, which shift when a table is added, and without the
+ * length prefixes that pg_dump inserts. Large objects keep pg_dump's encoding. split-archive.ts reassembles the
+ * archive.
  */
 import { Readable } from 'node:stream'
 import type { Artifact, DumpBlock } from '../../../core/records/schemas.ts'
@@ -27,22 +29,33 @@ export interface StoreArchiveOptions {
   sizes: SplitSizes
   recorder?: ArchiveRecorder | undefined
   /**
-   * Set if several pg_dump processes share one backup. Each has a different `number`. The archive with number 0 provides the table of
-   * contents, and `mapId` translates the dump IDs of another archive to the IDs in that table of contents.
+   * Set if several pg_dump processes share one backup. Each has a different `number`. The archive with number 0
+   * provides the table of contents, and `mapId` translates the dump IDs of another archive to the IDs in that table of
+   * contents.
    */
   stream?: { number: number; mapId?(id: number): number }
 }
 
 /**
- * Reads the data of an archive and stores it. An archive below `sizes.own` that is not one of several streams becomes the single object
- * `database`.
+ * Reads the data of an archive and stores it. An archive below `sizes.own` that is not one of several streams becomes
+ * the single object `database`.
  *
- * @returns The artifacts, which must stay in this order in the manifest. The results of several streams can be concatenated in any order.
+ * @returns The artifacts, which must stay in this order in the manifest. The results of several streams can be
+ *   concatenated in any order.
  */
-export async function storeArchive(archive: ArchiveReader, { sink, sizes, stream, recorder }: StoreArchiveOptions): Promise<Artifact[]> {
+export async function storeArchive(
+  archive: ArchiveReader,
+  { sink, sizes, stream, recorder }: StoreArchiveOptions,
+): Promise<Artifact[]> {
   const { number = 0, mapId = (id: number) => id } = stream ?? {}
   const part = `database/data${number === 0 ? '' : `-${number}`}`
-  const writer = sink.openChunked({ part, role: DATA_ROLE, required: true, segmentBytes: sizes.object, hasOnlyChunks: true })
+  const writer = sink.openChunked({
+    part,
+    role: DATA_ROLE,
+    required: true,
+    segmentBytes: sizes.object,
+    hasOnlyChunks: true,
+  })
   const splitter = createSplitter(writer, sizes, stream ? 0 : sizes.own - archive.contents.length)
   const chunker = createRowChunker(writer, splitter.add)
   let rowBytes = 0
@@ -77,12 +90,17 @@ export async function storeArchive(archive: ArchiveReader, { sink, sizes, stream
   const small = splitter.finish()
   if (small) {
     await writer.abort(new Error('the archive is stored as one object'))
-    const pieces = await Array.fromAsync(encodeBlocks(locateBlocks(splitter.blocks), Readable.from(small)), ({ bytes }) => bytes)
+    const pieces = await Array.fromAsync(
+      encodeBlocks(locateBlocks(splitter.blocks), Readable.from(small)),
+      ({ bytes }) => bytes,
+    )
     return [await store('database', 'database', [archive.contents, ...pieces])]
   }
   const blocks = splitter.blocks.map(([id, kind, length]): DumpBlock => [mapId(id), kind, length])
   // A segment may be an artifact of an earlier backup, with that backup's blocks.
-  const segments = (await writer.end()).map(({ blocks: _, ...segment }, index) => (index === 0 ? { ...segment, blocks } : segment))
+  const segments = (await writer.end()).map(({ blocks: _, ...segment }, index) =>
+    index === 0 ? { ...segment, blocks } : segment,
+  )
   return number === 0 ? [await store('database/contents', TOC_ROLE, [archive.contents]), ...segments] : segments
 }
 
@@ -101,8 +119,8 @@ function writePiece(writer: ChunkWriter, { bytes, isOpaque, endsChunk }: Piece):
 }
 
 /**
- * Passes pieces to the writer, and puts large tables into their own chunks and segments. The size of a table is not known in advance, so
- * its first `sizes.own` bytes are buffered.
+ * Passes pieces to the writer, and puts large tables into their own chunks and segments. The size of a table is not
+ * known in advance, so its first `sizes.own` bytes are buffered.
  *
  * @param minBytes - Nothing is written until there is this much data.
  */
@@ -150,9 +168,9 @@ function createSplitter(writer: ChunkWriter, sizes: SplitSizes, minBytes: number
 }
 
 /**
- * Groups rows into chunks of about `averageBytes`. Whether a chunk ends after a row depends on the row's hash, so an inserted or deleted
- * row changes only the chunks next to it. Removes the length prefixes by moving the rows within the input buffer. The result
- * does not depend on how the rows are divided into parts.
+ * Groups rows into chunks of about `averageBytes`. Whether a chunk ends after a row depends on the row's hash, so an
+ * inserted or deleted row changes only the chunks next to it. Removes the length prefixes by moving the rows within the
+ * input buffer. The result does not depend on how the rows are divided into parts.
  */
 export function createRowChunker(
   writer: ChunkWriter,

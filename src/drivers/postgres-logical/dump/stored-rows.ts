@@ -1,4 +1,6 @@
-/** Locates the rows of tables in the stored objects of a dump, and finds the byte ranges in which two dumps can differ. */
+/**
+ * Locates the rows of tables in the stored objects of a dump, and finds the byte ranges in which two dumps can differ.
+ */
 import { Readable } from 'node:stream'
 import { errors } from '../../../core/errors.ts'
 import type { Artifact, DumpBlock } from '../../../core/records/schemas.ts'
@@ -42,8 +44,13 @@ interface Extent extends ByteRange {
 }
 
 /** @param entries - The table of contents of the recovery point. */
-export async function openStoredRows({ manifest, artifacts }: ReadablePoint, entries: readonly TocEntry[]): Promise<StoredRows> {
-  const tables = new Map(entries.flatMap(({ id, kind, copy }) => (kind === 'TABLE DATA' ? [[id, parseCopyTarget(copy).name]] : [])))
+export async function openStoredRows(
+  { manifest, artifacts }: ReadablePoint,
+  entries: readonly TocEntry[],
+): Promise<StoredRows> {
+  const tables = new Map(
+    entries.flatMap(({ id, kind, copy }) => (kind === 'TABLE DATA' ? [[id, parseCopyTarget(copy).name]] : [])),
+  )
   const nameBlocks = (blocks: readonly LocatedBlock[]) =>
     blocks.flatMap(({ id, start, end }) => (tables.has(id) ? { table: tables.get(id) as string, id, start, end } : []))
 
@@ -83,7 +90,11 @@ async function extractRows(stream: AsyncIterable<Buffer>): Promise<{ text: Buffe
   return { text: Buffer.concat(pieces), blocks }
 }
 
-async function listExtents(artifacts: ArtifactSource, segments: readonly Artifact[], ranges: readonly ByteRange[]): Promise<Extent[]> {
+async function listExtents(
+  artifacts: ArtifactSource,
+  segments: readonly Artifact[],
+  ranges: readonly ByteRange[],
+): Promise<Extent[]> {
   const extents: Extent[] = []
   let position = 0
   const add = (key: string, offset: number, length: number) => {
@@ -97,7 +108,8 @@ async function listExtents(artifacts: ArtifactSource, segments: readonly Artifac
     else if (!bases) add(segment.key, 0, end - position)
     else {
       // Without its bases, a delta is read as it is stored: instructions, each followed by the bytes that it inserts.
-      const truncated = () => errors.integrity(`${segment.key} is shorter than its manifest says`, { object: segment.key })
+      const truncated = () =>
+        errors.integrity(`${segment.key} is shorter than its manifest says`, { object: segment.key })
       const reader = new ByteReader(await artifacts.read(segment), truncated)
       while (position < end) {
         const { base, offset, copyBytes, insertBytes } = parseInstruction(await reader.take(INSTRUCTION_BYTES))
@@ -112,17 +124,22 @@ async function listExtents(artifacts: ArtifactSource, segments: readonly Artifac
 }
 
 /**
- * Returns, for each of two dumps, the ranges of the given tables whose bytes the other dump does not take from the same place in the
- * repository. Reads only the deltas. The ranges end at row boundaries, unless a long row has changed in part.
+ * Returns, for each of two dumps, the ranges of the given tables whose bytes the other dump does not take from the same
+ * place in the repository. Reads only the deltas. The ranges end at row boundaries, unless a long row has changed in
+ * part.
  */
-export async function listUnsharedRanges(dumps: readonly [StoredRows, StoredRows], tables: ReadonlySet<string>): Promise<TableRange[][]> {
+export async function listUnsharedRanges(
+  dumps: readonly [StoredRows, StoredRows],
+  tables: ReadonlySet<string>,
+): Promise<TableRange[][]> {
   const blocks = dumps.map((dump) => dump.blocks.filter(({ table }) => tables.has(table)))
   const [before = [], after = []] = await Promise.all(dumps.map((dump, side) => dump.listExtents(blocks[side] ?? [])))
   removeSharedBytes(before, after)
   return [before, after].map((extents, side) => intersectRanges(blocks[side] ?? [], extents))
 }
 
-const compareLocations = (a: Extent, b: Extent): number => (a.key === b.key ? a.offset - b.offset : a.key < b.key ? -1 : 1)
+const compareLocations = (a: Extent, b: Extent): number =>
+  a.key === b.key ? a.offset - b.offset : a.key < b.key ? -1 : 1
 
 /** Changes both lists so that they keep only the bytes without a counterpart, in the order of their streams. */
 function removeSharedBytes(before: Extent[], after: Extent[]): void {
@@ -153,7 +170,8 @@ function intersectRanges(blocks: readonly TableRange[], ranges: readonly ByteRan
   let next = 0
   for (const { start, end, ...block } of blocks)
     for (let range = ranges[next]; range && range.start < end; range = ranges[++next]) {
-      if (range.end > start) parts.push({ ...block, start: Math.max(start, range.start), end: Math.min(end, range.end) })
+      if (range.end > start)
+        parts.push({ ...block, start: Math.max(start, range.start), end: Math.min(end, range.end) })
       if (range.end > end) break
     }
   return parts

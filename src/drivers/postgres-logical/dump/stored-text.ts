@@ -1,8 +1,8 @@
 /**
  * Builds a query that prints a table as a dump does, but with XML values exactly as they are stored.
  *
- * The output function of `xml` drops a leading line break each time that it runs, so a loaded value can print differently from the text
- * that it was loaded from. The cast to `text` does not call that function.
+ * The output function of `xml` drops a leading line break each time that it runs, so a loaded value can print
+ * differently from the text that it was loaded from. The cast to `text` does not call that function.
  *
  * @see `xml_out_internal` in PostgreSQL's src/backend/utils/adt/xml.c
  */
@@ -27,7 +27,10 @@ const TYPE_SQL = `with recursive chain as (select * from pg_type where oid = $1:
 const describeType = (client: Client, type: string) =>
   queryRow<{ isXml: boolean; element: string | null; relation: string | null }>(client, TYPE_SQL, type)
 
-/** Returns an expression that prints like `value`, with its XML as stored. Returns undefined if the type contains no XML. */
+/**
+ * Returns an expression that prints like `value`, with its XML as stored. Returns undefined if the type contains no
+ * XML.
+ */
 async function castXmlToText(client: Client, value: string, type: string, depth = 0): Promise<string | undefined> {
   const { isXml, element, relation } = await describeType(client, type)
   if (isXml) return `${value}::text`
@@ -61,20 +64,24 @@ const outputFunction = async (client: Client, type: string) =>
   (await describeType(client, type)).relation === null ? 'array_out' : 'record_out'
 
 /** IS NULL would also be true for a composite value whose fields are all null. */
-const unlessNull = (value: string, expression: string): string => `case when num_nonnulls(${value}) = 1 then ${expression} end`
+const unlessNull = (value: string, expression: string): string =>
+  `case when num_nonnulls(${value}) = 1 then ${expression} end`
 
 /** Splits a column list of pg_dump, and quotes every name, because this server may have other keywords. */
 const splitColumnList = (list: string): string[] => list.match(/(?:"[^"]*")+|[^\s,]+/g) ?? []
 const quoteAlways = (name: string): string => (name.startsWith('"') ? name : quoteIdentifier(name))
 
 /**
- * Returns the SELECT statement for a table's dumped columns, the SQL names of these columns, and whether any of them contains XML.
+ * Returns the SELECT statement for a table's dumped columns, the SQL names of these columns, and whether any of them
+ * contains XML.
  *
  * @param table - The SQL name of the table.
  * @param columnList - The column list of the dump, if its order can differ from that of the table.
  */
 export async function buildStoredTextQuery(client: Client, table: string, columnList: string | undefined) {
-  const attributes = (await queryRows<Attribute>(client, ATTRIBUTES_SQL, table)).filter(({ isGenerated }) => !isGenerated)
+  const attributes = (await queryRows<Attribute>(client, ATTRIBUTES_SQL, table)).filter(
+    ({ isGenerated }) => !isGenerated,
+  )
   const order = splitColumnList(columnList ?? '').map(quoteAlways)
   attributes.sort((a, b) => order.indexOf(quoteAlways(a.name)) - order.indexOf(quoteAlways(b.name)))
 
@@ -87,7 +94,11 @@ export async function buildStoredTextQuery(client: Client, table: string, column
   }
 
   // A dump has a partitioned table as a whole if it loads the rows through the parent.
-  const { only } = await queryRow<{ only: boolean }>(client, `select relkind <> 'p' as only from pg_class where oid = $1::regclass`, table)
+  const { only } = await queryRow<{ only: boolean }>(
+    client,
+    `select relkind <> 'p' as only from pg_class where oid = $1::regclass`,
+    table,
+  )
   const sql = `select ${values.join(', ')} from ${only ? 'only ' : ''}${table} holdfast_row`
   return { sql, columns: attributes.map(({ name }) => name), hasXml }
 }

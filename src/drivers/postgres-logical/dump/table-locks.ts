@@ -1,6 +1,15 @@
-/** Checks that the pg_dump processes of a backup have locked the tables of their snapshot, and that they do not block each other. */
+/**
+ * Checks that the pg_dump processes of a backup have locked the tables of their snapshot, and that they do not block
+ * each other.
+ */
 import { errors, type HoldfastError, messageOf } from '../../../core/errors.ts'
-import { type Client, describeConnection, queryColumn, queryRows, withClient } from '../../../postgres/connection/client.ts'
+import {
+  type Client,
+  describeConnection,
+  queryColumn,
+  queryRows,
+  withClient,
+} from '../../../postgres/connection/client.ts'
 import {
   CATALOGS,
   collectReachable,
@@ -16,8 +25,9 @@ import { asPolling } from '../../../util/concurrency/watchdog.ts'
 import { readColumns } from '../columns.ts'
 
 /**
- * Signals that a definition changed between the snapshot and pg_dump's lock, so a new snapshot is needed. TRUNCATE and table rewrites also
- * count, because an older snapshot sees the table as empty. So does a statement that still waits for the backup's locks.
+ * Signals that a definition changed between the snapshot and pg_dump's lock, so a new snapshot is needed. TRUNCATE and
+ * table rewrites also count, because an older snapshot sees the table as empty. So does a statement that still waits
+ * for the backup's locks.
  */
 export class SchemaChangedError extends Error {
   readonly objects: string[]
@@ -36,13 +46,18 @@ export class SchemaChangedError extends Error {
  */
 export async function lockWithoutWaiting(client: Client, tables: readonly string[]): Promise<void> {
   if (tables.length === 0) return
-  await client.query(`lock table ${tables.map((name) => `only ${name}`).join(', ')} in access share mode nowait`).catch((error) => {
-    // The codes are lock_not_available, undefined_table and invalid_schema_name.
-    throw ['55P03', '42P01', '3F000'].includes(error.code) ? new SchemaChangedError([...tables]) : error
-  })
+  await client
+    .query(`lock table ${tables.map((name) => `only ${name}`).join(', ')} in access share mode nowait`)
+    .catch((error) => {
+      // The codes are lock_not_available, undefined_table and invalid_schema_name.
+      throw ['55P03', '42P01', '3F000'].includes(error.code) ? new SchemaChangedError([...tables]) : error
+    })
 }
 
-/** Lists schemas, functions, types, tables and sequences. Functions such as `pg_get_expr` would lock tables, and ignore the snapshot. */
+/**
+ * Lists schemas, functions, types, tables and sequences. Functions such as `pg_get_expr` would lock tables, and ignore
+ * the snapshot.
+ */
 const OBJECTS_SQL = `select catalog || '/' || o.oid as key, name,
     array(select hashtextextended(part collate "C", 0)::text from unnest(name || parts) part) as parts
   from (
@@ -65,7 +80,8 @@ const OBJECTS_SQL = `select catalog || '/' || o.oid as key, name,
 
 async function listCatalogObjects(client: Client) {
   await client.query(CATALOG_SETTINGS)
-  // `parts` has a hash of each part of the definition. A new part, such as an index, does not affect a dump of the older snapshot.
+  // `parts` has a hash of each part of the definition. A new part, such as an index, does not affect a dump of the
+  // older snapshot.
   return queryRows<{ key: ObjectKey; name: string; parts: string[] }>(client, OBJECTS_SQL)
 }
 
@@ -79,7 +95,10 @@ export type SchemaSnapshot = Awaited<ReturnType<typeof readSchemaSnapshot>>
 const GENERATING_TABLES_SQL = `select format('%I.%I', nspname, relname) from pg_class c join pg_namespace n on n.oid = relnamespace
   where c.oid in (select unnest($1::oid[])) and relkind in ('r', 'p') and exists (select from pg_attribute where attrelid = c.oid and attgenerated <> '')`
 
-/** Reads the columns of the locked tables. Throws `SchemaChangedError` instead of queuing behind a statement that waits for the dumps. */
+/**
+ * Reads the columns of the locked tables. Throws `SchemaChangedError` instead of queuing behind a statement that waits
+ * for the dumps.
+ */
 export async function readLockedColumns(reader: Client, tables: readonly number[]) {
   // The server locks a table to print a generation expression.
   await reader.query('savepoint generated')
@@ -90,11 +109,11 @@ export async function readLockedColumns(reader: Client, tables: readonly number[
 }
 
 /**
- * Throws `SchemaChangedError` if one of the tables, or an object that it needs, has changed since the snapshot. pg_dump reads definitions
- * from the snapshot, but the server resolves names and prints values with the current catalog.
+ * Throws `SchemaChangedError` if one of the tables, or an object that it needs, has changed since the snapshot. pg_dump
+ * reads definitions from the snapshot, but the server resolves names and prints values with the current catalog.
  *
- * @param options.hasDumpEnded - If true, ignores the changes that may have waited for the dump's locks: those to tables, and dropped
- *   objects whose names were not reused.
+ * @param options.hasDumpEnded - If true, ignores the changes that may have waited for the dump's locks: those to
+ *   tables, and dropped objects whose names were not reused.
  */
 export async function requireUnchangedSchema(
   monitor: Client | string,
@@ -102,7 +121,9 @@ export async function requireUnchangedSchema(
   tables: readonly number[],
   { hasDumpEnded = false } = {},
 ): Promise<void> {
-  const current = await (typeof monitor === 'string' ? withClient(monitor, {}, listCatalogObjects) : listCatalogObjects(monitor))
+  const current = await (typeof monitor === 'string'
+    ? withClient(monitor, {}, listCatalogObjects)
+    : listCatalogObjects(monitor))
   const [before, now] = [objects, current].map((list) => new Map(list.map(({ key, parts }) => [key, parts])))
   const names = new Set(current.map(({ name }) => name))
   const keys = tables.map((oid) => toObjectKey(CATALOGS.relation, oid))
@@ -113,18 +134,22 @@ export async function requireUnchangedSchema(
   if (changed.length > 0) throw new SchemaChangedError([...new Set(changed.map(({ name }) => name))])
 }
 
-/** Lists the relations for which a session of the backup attempt `$1` waits, while another of its sessions has locked a user's relation. */
+/**
+ * Lists the relations for which a session of the backup attempt `$1` waits, while another of its sessions has locked a
+ * user's relation.
+ */
 const LOCK_QUEUE_SQL = `with own as (select l.pid, l.relation, l.granted from pg_locks l join pg_stat_activity a on a.pid = l.pid
     where starts_with(a.application_name || ' ', $1 || ' ') and l.relation >= ${FIRST_USER_OID})
   select distinct w.relation::regclass::text from own w where not w.granted and exists (select from own h where h.granted and h.pid <> w.pid)`
 const LOCK_QUEUE_INTERVAL_MS = 50
 
 /**
- * Awaits `work`, and throws `SchemaChangedError` if one session of the backup waits for a lock while another holds locks. The caller must
- * then end the sessions.
+ * Awaits `work`, and throws `SchemaChangedError` if one session of the backup waits for a lock while another holds
+ * locks. The caller must then end the sessions.
  *
- * Readers do not block each other, so the waiting session is probably queued behind a statement such as ALTER TABLE, which waits for the other
- * session. PostgreSQL cannot see this deadlock, and the application's queries on that table are queued too.
+ * Readers do not block each other, so the waiting session is probably queued behind a statement such as ALTER TABLE,
+ * which waits for the other session. PostgreSQL cannot see this deadlock, and the application's queries on that table
+ * are queued too.
  *
  * @param monitor - A session outside a transaction.
  */
@@ -135,8 +160,8 @@ export const withoutLockQueue = <T>(monitor: Client, applicationName: string, wo
   })
 
 /**
- * Converts an error to a `SchemaChangedError` if a table changed before pg_dump could lock the table. A dropped table or schema counts as
- * such a change. Returns undefined for any other error.
+ * Converts an error to a `SchemaChangedError` if a table changed before pg_dump could lock the table. A dropped table
+ * or schema counts as such a change. Returns undefined for any other error.
  */
 export function asSchemaChange(error: unknown): SchemaChangedError | undefined {
   if (error instanceof SchemaChangedError) return error
@@ -149,6 +174,9 @@ export function schemaChangeError({ objects }: SchemaChangedError, connection: s
   const names = objects.slice(0, 5).join(', ')
   return errors.sourceLocked(
     `Cannot back up ${names} of ${describeConnection(connection)}: it was changed or rewritten after the backup's snapshot, so the dump would have wrong or missing rows`,
-    { object: names, next: 'back up while no migration, TRUNCATE or VACUUM FULL runs, or add the table to excludeTables of the source' },
+    {
+      object: names,
+      next: 'back up while no migration, TRUNCATE or VACUUM FULL runs, or add the table to excludeTables of the source',
+    },
   )
 }

@@ -1,8 +1,9 @@
 /**
  * Keeps the catalog of Apache AGE consistent with a restored lens.
  *
- * A graph is a schema with one table per label. The ID of each vertex and edge contains the number that `ag_catalog.ag_label` assigns to
- * its label, in order of creation. Rows can therefore be loaded only into a graph whose labels have the same numbers as in the backup.
+ * A graph is a schema with one table per label. The ID of each vertex and edge contains the number that
+ * `ag_catalog.ag_label` assigns to its label, in order of creation. Rows can therefore be loaded only into a graph
+ * whose labels have the same numbers as in the backup.
  */
 import { errors, messageOf } from '../../../core/errors.ts'
 import type { Inventory, Manifest } from '../../../core/records/schemas.ts'
@@ -42,7 +43,13 @@ function listRecordedLabels({ inventory = {} }: Manifest): GraphLabel[] {
     .filter(([key]) => key.startsWith('graph '))
     .flatMap(([key, { owner, ...labels }]) =>
       Object.entries(labels).map(([label, id]) => {
-        return { graph: key.slice('graph '.length), owner: String(owner), kind: label.slice(0, 1), name: label.slice(2), id: Number(id) }
+        return {
+          graph: key.slice('graph '.length),
+          owner: String(owner),
+          kind: label.slice(0, 1),
+          name: label.slice(2),
+          id: Number(id),
+        }
       }),
     )
     .sort((a, b) => a.id - b.id)
@@ -51,10 +58,12 @@ function listRecordedLabels({ inventory = {} }: Manifest): GraphLabel[] {
 /**
  * Lists the labels of a backed-up lens that the live database lacks, ordered by number.
  *
- * @throws SOURCE_UNFIT if a live graph numbers its labels differently, because Cypher would show restored rows under wrong labels.
+ * @throws SOURCE_UNFIT if a live graph numbers its labels differently, because Cypher would show restored rows under
+ *   wrong labels.
  */
 export async function findMissingLabels(client: Client, manifest: Manifest, lens: Lens): Promise<GraphLabel[]> {
-  const isInLens = ({ graph, name }: GraphLabel) => matchesTable(lens.patterns, `${quoteIdentifier(graph)}.${quoteIdentifier(name)}`)
+  const isInLens = ({ graph, name }: GraphLabel) =>
+    matchesTable(lens.patterns, `${quoteIdentifier(graph)}.${quoteIdentifier(name)}`)
   const recorded = listRecordedLabels(manifest).filter(isInLens)
   const liveByGraph = Map.groupBy(recorded.length > 0 ? await listLabels(client) : [], ({ graph }) => graph)
   return recorded.flatMap((label) => {
@@ -62,7 +71,8 @@ export async function findMissingLabels(client: Client, manifest: Manifest, lens
     const other = live.find(({ name, id }) => name === label.name || id === label.id)
     if (!other) return [{ ...label, owner: live[0]?.owner ?? label.owner }]
     if (other.name === label.name && other.id === label.id && other.kind === label.kind) return []
-    const describe = ({ kind, name, id }: GraphLabel) => `the ${kind === 'v' ? 'vertex' : 'edge'} label ${name} with number ${id}`
+    const describe = ({ kind, name, id }: GraphLabel) =>
+      `the ${kind === 'v' ? 'vertex' : 'edge'} label ${name} with number ${id}`
     throw errors.sourceUnfit(
       `Cannot restore ${lens.name}: the graph ${label.graph} has ${describe(other)}, but the backup has ${describe(label)}`,
       {
@@ -92,12 +102,16 @@ export async function createLabels(client: Client, labels: readonly GraphLabel[]
       select ag_catalog.create_${kind === 'v' ? 'v' : 'e'}label(${quoteLiteral(graph)}, ${quoteLiteral(name)});`
   })
   // AGE looks up its operator classes on the search path.
-  await client.query(`begin; set local search_path = pg_catalog, ag_catalog, pg_temp; ${statements.join('\n')} commit`).catch((cause) => {
-    throw errors.sourceUnfit(`Cannot create the missing labels of ${graphs}: ${messageOf(cause)}`, {
-      object: graphs,
-      cause,
-      next: 'fix that, or restore the whole recovery point',
+  await client
+    .query(`begin; set local search_path = pg_catalog, ag_catalog, pg_temp; ${statements.join('\n')} commit`)
+    .catch((cause) => {
+      throw errors.sourceUnfit(`Cannot create the missing labels of ${graphs}: ${messageOf(cause)}`, {
+        object: graphs,
+        cause,
+        next: 'fix that, or restore the whole recovery point',
+      })
     })
-  })
-  return [`missing graphs or labels were created in ${graphs}. If you had added indexes or grants to them, add these again`]
+  return [
+    `missing graphs or labels were created in ${graphs}. If you had added indexes or grants to them, add these again`,
+  ]
 }

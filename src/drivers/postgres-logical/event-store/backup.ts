@@ -1,6 +1,6 @@
 /**
- * Backs up an event store from one exported snapshot. In addition to the logical dump, stores SQL scripts of the event log, the projector
- * watermarks and each lens (the tables that a projector fills).
+ * Backs up an event store from one exported snapshot. In addition to the logical dump, stores SQL scripts of the event
+ * log, the projector watermarks and each lens (the tables that a projector fills).
  */
 import { errors, messageOf } from '../../../core/errors.ts'
 import type { Artifact, Inventory } from '../../../core/records/schemas.ts'
@@ -31,7 +31,10 @@ export async function backUpEventStore(job: BackupJob<EventStoreConfig>): Promis
   return backUpDatabase(job, async ({ read, store, omissions, signal, onWarning }) => {
     // An owner may have added an index since the preflight. The snapshot would not show it, but the planner uses it.
     const requireSafeTables = async () =>
-      requireNames('back up the event store', await withClient(job.connection, { signal }, (on) => findEventColumnProblems(on, events)))
+      requireNames(
+        'back up the event store',
+        await withClient(job.connection, { signal }, (on) => findEventColumnProblems(on, events)),
+      )
     const readState = async (client: Client) => {
       const log = await readEventLog(client, events, boundary, requireSafeTables)
       await requireSafeTables()
@@ -58,7 +61,9 @@ export async function backUpEventStore(job: BackupJob<EventStoreConfig>): Promis
       } catch (error) {
         if (part.required || signal.aborted) throw error
         inventory[`part ${part.part}`] = { outcome: 'failed' }
-        omissions.add({ id: 'separate-dump', cause: 'unavailable', reason: messageOf(error) }, [`the separate dump of ${part.part}`])
+        omissions.add({ id: 'separate-dump', cause: 'unavailable', reason: messageOf(error) }, [
+          `the separate dump of ${part.part}`,
+        ])
       }
     }
     return { artifacts, inventory }

@@ -1,11 +1,18 @@
 /**
- * Reads the state of an event store for the manifest: the event number up to which the event log is complete, and the last event that each
- * projector (event consumer) has processed.
+ * Reads the state of an event store for the manifest: the event number up to which the event log is complete, and the
+ * last event that each projector (event consumer) has processed.
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors } from '../../../core/errors.ts'
 import type { Inventory, Manifest } from '../../../core/records/schemas.ts'
-import { type Client, queryColumn, queryRow, queryRows, queryValue, withClient } from '../../../postgres/connection/client.ts'
+import {
+  type Client,
+  queryColumn,
+  queryRow,
+  queryRows,
+  queryValue,
+  withClient,
+} from '../../../postgres/connection/client.ts'
 import { withTablesOnly } from '../../../postgres/connection/session-settings.ts'
 import { quoteIdentifier } from '../../../postgres/sql/quote.ts'
 import type { Job } from '../../../driver-kit/job.ts'
@@ -19,7 +26,8 @@ interface EventGap {
 }
 
 /**
- * Counts the events in the event log table, and finds the gaps in the event numbers that open transactions may still fill.
+ * Counts the events in the event log table, and finds the gaps in the event numbers that open transactions may still
+ * fill.
  *
  * @param beforeQuery - Called directly before each query on the event log.
  * @returns An object with these fields:
@@ -29,7 +37,12 @@ interface EventGap {
  * - `settled`: the event number just before the first gap, or `max` if `inFlight` is empty.
  * - `settledEvents`: the number of events up to and including `settled`.
  */
-export async function readEventLog(client: Client, events: EventsConfig, boundary: SettledSequence, beforeQuery: () => Promise<void>) {
+export async function readEventLog(
+  client: Client,
+  events: EventsConfig,
+  boundary: SettledSequence,
+  beforeQuery: () => Promise<void>,
+) {
   await beforeQuery()
   const { count, max } = await readLogSize(client, events)
   await beforeQuery()
@@ -39,7 +52,10 @@ export async function readEventLog(client: Client, events: EventsConfig, boundar
   return { events: count, max, settled, settledEvents: await countEventsUpTo(client, events, settled), inFlight }
 }
 
-export async function readLogSize(client: Client, { table, sequence }: EventsConfig): Promise<{ count: number; max: bigint }> {
+export async function readLogSize(
+  client: Client,
+  { table, sequence }: EventsConfig,
+): Promise<{ count: number; max: bigint }> {
   const sql = `select count(*), coalesce(max(${quoteIdentifier(sequence)}), 0)::text as max from ${quoteQualifiedName(table)}`
   const { count, max } = await queryRow<{ count: string; max: string }>(client, sql)
   return { count: Number(count), max: BigInt(max) }
@@ -67,10 +83,16 @@ const LOG_INVENTORY_KEY = 'event log'
 const MAX_LISTED_GAPS = 50
 
 /**
- * Converts the result of `readEventLog` to an entry for the backup's manifest. The entry lists at most 50 of the gaps in the event numbers
- * that open transactions may still fill.
+ * Converts the result of `readEventLog` to an entry for the backup's manifest. The entry lists at most 50 of the gaps
+ * in the event numbers that open transactions may still fill.
  */
-export function describeLog({ events, max, settled, settledEvents, inFlight }: Awaited<ReturnType<typeof readEventLog>>): Inventory {
+export function describeLog({
+  events,
+  max,
+  settled,
+  settledEvents,
+  inFlight,
+}: Awaited<ReturnType<typeof readEventLog>>): Inventory {
   const shown = inFlight.slice(0, MAX_LISTED_GAPS).map(({ from, to }) => (from === to ? `${from}` : `${from}-${to}`))
   return {
     [LOG_INVENTORY_KEY]: {
@@ -79,7 +101,9 @@ export function describeLog({ events, max, settled, settledEvents, inFlight }: A
       settledTo: String(settled),
       settledEvents,
       inFlight: Number(inFlight.reduce((sum, { from, to }) => sum + to - from + 1n, 0n)),
-      ...(shown.length > 0 && { inFlightNumbers: `${shown.join(', ')}${inFlight.length > MAX_LISTED_GAPS ? ', …' : ''}` }),
+      ...(shown.length > 0 && {
+        inFlightNumbers: `${shown.join(', ')}${inFlight.length > MAX_LISTED_GAPS ? ', …' : ''}`,
+      }),
     },
   }
 }
@@ -105,13 +129,19 @@ export function readRecordedLog(manifest: Manifest) {
 /**
  * The boundary between event numbers that are final and event numbers that an open transaction may still commit.
  *
- * Sequences are not transactional, so a lower number can commit after a higher one. The highest number in the log is therefore not a safe
- * boundary.
+ * Sequences are not transactional, so a lower number can commit after a higher one. The highest number in the log is
+ * therefore not a safe boundary.
  */
 interface SettledSequence {
-  /** The lowest event number that an open transaction may still commit. Every lower number is committed or permanently unused. */
+  /**
+   * The lowest event number that an open transaction may still commit. Every lower number is committed or permanently
+   * unused.
+   */
   firstOpen: bigint
-  /** The reason why Holdfast cannot tell which event numbers are final. If set, any gap in the event log may still be filled. */
+  /**
+   * The reason why Holdfast cannot tell which event numbers are final. If set, any gap in the event log may still be
+   * filled.
+   */
   unsettledReason?: string
 }
 
@@ -123,9 +153,13 @@ interface EventSequence {
 }
 
 /**
- * Finds the SQL sequence that numbers the events. The sequence is either owned by the event number column or named in the column's default.
+ * Finds the SQL sequence that numbers the events. The sequence is either owned by the event number column or named in
+ * the column's default.
  */
-export async function findEventSequence(client: Client, { table, sequence }: EventsConfig): Promise<EventSequence | undefined> {
+export async function findEventSequence(
+  client: Client,
+  { table, sequence }: EventsConfig,
+): Promise<EventSequence | undefined> {
   const { rows } = await client.query<EventSequence>(
     `select s.seqrelid::text as oid, s.seqcache::text as cache, s.seqincrement::text as increment, s.seqstart::text as start
      from pg_sequence s where s.seqrelid = coalesce(
@@ -140,19 +174,30 @@ export async function findEventSequence(client: Client, { table, sequence }: Eve
 }
 
 /**
- * Determines the event number up to which no transaction can still add an event. Call this function before taking the snapshot.
+ * Determines the event number up to which no transaction can still add an event. Call this function before taking the
+ * snapshot.
  *
- * A transaction that calls `nextval` holds a lock on the sequence until it ends. This function reads the sequence's last value, then waits
- * for the transactions that hold the lock. After that, each number up to that value is committed or permanently unused.
+ * A transaction that calls `nextval` holds a lock on the sequence until it ends. This function reads the sequence's
+ * last value, then waits for the transactions that hold the lock. After that, each number up to that value is committed
+ * or permanently unused.
  */
-export async function waitForSettledSequence({ connection, config, signal }: Job<EventStoreConfig>): Promise<SettledSequence> {
+export async function waitForSettledSequence({
+  connection,
+  config,
+  signal,
+}: Job<EventStoreConfig>): Promise<SettledSequence> {
   const { events, settleMs = 5_000 } = config
   return withClient(connection, {}, async (client) => {
     const sequence = await findEventSequence(client, events)
-    const unsettled = (unsettledReason: string): SettledSequence => ({ firstOpen: BigInt(sequence?.start ?? 1), unsettledReason })
+    const unsettled = (unsettledReason: string): SettledSequence => ({
+      firstOpen: BigInt(sequence?.start ?? 1),
+      unsettledReason,
+    })
     if (!sequence) return unsettled(`${events.table}.${events.sequence} has no sequence`)
     if (sequence.cache !== '1' || sequence.increment !== '1')
-      return unsettled('its sequence has a cache or an increment other than 1, so sessions can use numbers out of order')
+      return unsettled(
+        'its sequence has a cache or an increment other than 1, so sessions can use numbers out of order',
+      )
     const sql = 'select pg_is_in_recovery() as replica, pg_sequence_last_value($1::oid)::text as last'
     const { replica, last } = await queryRow<{ replica: boolean; last: string | null }>(client, sql, sequence.oid)
     if (replica) return unsettled('a standby cannot see the open transactions of its primary')
@@ -170,10 +215,14 @@ export async function waitForSettledSequence({ connection, config, signal }: Job
 }
 
 /**
- * Lists the open transactions that use the event sequence or write to the event log. Writers count too, because they may insert an explicit
- * event number.
+ * Lists the open transactions that use the event sequence or write to the event log. Writers count too, because they
+ * may insert an explicit event number.
  */
-function listEventWriters(client: Client, sequence: string, { table }: EventsConfig): Promise<{ id: string; label: string }[]> {
+function listEventWriters(
+  client: Client,
+  sequence: string,
+  { table }: EventsConfig,
+): Promise<{ id: string; label: string }[]> {
   return queryRows(
     client,
     `select distinct l.virtualtransaction as id,
@@ -186,14 +235,19 @@ function listEventWriters(client: Client, sequence: string, { table }: EventsCon
   )
 }
 
-/** Returns the lowest and highest watermark (last processed event number) of each projector. A projector can have several watermarks. */
+/**
+ * Returns the lowest and highest watermark (last processed event number) of each projector. A projector can have
+ * several watermarks.
+ */
 export async function readWatermarks(client: Client, { watermarks }: EventsConfig): Promise<Inventory> {
   const { table, projector, sequence } = watermarks
   const { rows } = await client.query<{ projector: string; rows: string; least: string; most: string }>(
     `select ${columnAsText(projector)} as projector, count(*)::text as rows, format('%s', min(${quoteQualifiedName(sequence)})) as least, format('%s', max(${quoteQualifiedName(sequence)})) as most
      from ${quoteQualifiedName(table)} group by 1 order by 1`,
   )
-  return Object.fromEntries(rows.map((row) => [watermarkKey(row.projector), { rows: Number(row.rows), least: row.least, most: row.most }]))
+  return Object.fromEntries(
+    rows.map((row) => [watermarkKey(row.projector), { rows: Number(row.rows), least: row.least, most: row.most }]),
+  )
 }
 
 const watermarkKey = (projector: string) => `watermark ${projector}`
@@ -209,8 +263,8 @@ export const listRecordedProjectors = ({ inventory = {} }: Manifest): string[] =
   Object.keys(inventory).flatMap((key) => /^watermark (.*)$/s.exec(key)?.[1] ?? [])
 
 /**
- * Returns the number of the last event that a projector (event consumer) had processed at backup time. Returns undefined if the backup's
- * manifest has no position for that projector.
+ * Returns the number of the last event that a projector (event consumer) had processed at backup time. Returns
+ * undefined if the backup's manifest has no position for that projector.
  */
 export function readRecordedWatermark(manifest: Manifest, projector: string): bigint | undefined {
   const most = manifest.inventory?.[watermarkKey(projector)]?.['most']

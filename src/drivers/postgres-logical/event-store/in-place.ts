@@ -1,6 +1,6 @@
 /**
- * Restores an event store in place. Replaces either the whole database, optionally rewound to an event, or individual lenses (the tables that
- * projectors fill).
+ * Restores an event store in place. Replaces either the whole database, optionally rewound to an event, or individual
+ * lenses (the tables that projectors fill).
  */
 import { errors } from '../../../core/errors.ts'
 import { toWarnings, type Warning } from '../../../core/warnings.ts'
@@ -31,9 +31,9 @@ import { findOwnerForLogin, withTableWriter } from './table-writer.ts'
 import { listBaselineCommands, runCheckCommand } from './verify.ts'
 
 /**
- * Restores an event store over its live database. For a whole database, `stage` restores into a temporary database and returns its OID, and
- * `commit` replaces the live database with it. For individual lenses (read-model schemas), `commit` loads the rows directly into the live
- * database in one transaction.
+ * Restores an event store over its live database. For a whole database, `stage` restores into a temporary database and
+ * returns its OID, and `commit` replaces the live database with it. For individual lenses (read-model schemas),
+ * `commit` loads the rows directly into the live database in one transaction.
  */
 export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
   restoreOptions: ['parts', 'mode', 'sequence', ...databaseInPlace.restoreOptions],
@@ -57,12 +57,17 @@ export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
     if (!parts) {
       const warnings: Warning[] = []
       const staged = await stageDatabase(job, async (connection, role) => {
-        if (sequence !== undefined) warnings.push(...(await rewindToEvent(job.config.events, connection, job.manifest, sequence, role)))
+        if (sequence !== undefined)
+          warnings.push(...(await rewindToEvent(job.config.events, connection, job.manifest, sequence, role)))
       })
       return warnings.length > 0 ? { ...staged, warnings: [...(staged.warnings ?? []), ...warnings] } : staged
     }
     const selected = job.manifest.artifacts.filter(({ part }) => parts.includes(part))
-    return { database: parts.join(', '), bytes: selected.reduce((sum, { storedBytes }) => sum + storedBytes, 0), staged: '' }
+    return {
+      database: parts.join(', '),
+      bytes: selected.reduce((sum, { storedBytes }) => sum + storedBytes, 0),
+      staged: '',
+    }
   },
   async commit(job, oid) {
     const { parts, sequence } = job.options
@@ -89,10 +94,12 @@ function requireValidOptions({ parts, mode, sequence, server, roles, acceptDiffe
   const refuse = (object: string, message: string, next: string): never => {
     throw errors.inputInvalid(message, { object, next })
   }
-  if (parts && (server || roles)) refuse('parts', 'Cannot restore single lenses to a server or with other roles', 'omit --part')
+  if (parts && (server || roles))
+    refuse('parts', 'Cannot restore single lenses to a server or with other roles', 'omit --part')
   if (parts && acceptDifferences)
     refuse('parts', 'Cannot accept a difference in single lenses', 'omit --part to restore the whole database')
-  if (mode && !parts) refuse('mode', '--mode needs --part: it applies to single lenses', 'choose lenses with --part, or omit --mode')
+  if (mode && !parts)
+    refuse('mode', '--mode needs --part: it applies to single lenses', 'choose lenses with --part, or omit --mode')
   if (parts && !mode) {
     const message = `Cannot restore ${parts.join(', ')} into the live database without --mode: the mode decides what happens to existing rows`
     refuse('mode', message, 'add --mode empty, replace or upsert')
@@ -115,17 +122,26 @@ async function commitLenses(job: ConfirmedJob<EventStoreConfig>): Promise<InPlac
       'not-restored',
       'these tables were not restored',
     )
-    return { lenses: labels.length > 0 ? await selectLenses(client, job) : selected, warnings: [...created, ...uncovered] }
+    return {
+      lenses: labels.length > 0 ? await selectLenses(client, job) : selected,
+      warnings: [...created, ...uncovered],
+    }
   })
   const load = { ...job, binDir, lenses, mode: job.options.mode ?? 'empty' }
   const role = await readLoginName(job)
   if (load.mode !== 'empty' || !(await isAlreadyLoaded(load))) {
     await withClient(job.connection, {}, (client) => requireLoadable(client, job, lenses))
     job.onProgress({ phase: 'load' })
-    await withTableWriter({ ...job, tables: listWrittenTables(job, lenses), role }, (connection) => loadLenses({ ...load, connection }))
+    await withTableWriter({ ...job, tables: listWrittenTables(job, lenses), role }, (connection) =>
+      loadLenses({ ...load, connection }),
+    )
   } else await dropLogin(job.connection, role)
   const notes = lenses.map((lens) => describeLensRestore(load, lens))
-  return { database: lenses.map(({ name }) => name).join(', '), notes, warnings: warnings.length > 0 ? warnings : undefined }
+  return {
+    database: lenses.map(({ name }) => name).join(', '),
+    notes,
+    warnings: warnings.length > 0 ? warnings : undefined,
+  }
 }
 
 function describeLensRestore(load: LensLoad, { name, projectors }: SelectedLens): string {
@@ -134,9 +150,12 @@ function describeLensRestore(load: LensLoad, { name, projectors }: SelectedLens)
     const watermark = readRecordedWatermark(load.manifest, projector)
     const isCapped = watermark !== undefined && watermark > settled
     const from = isCapped ? `${settled}, before the events that were not committed yet` : (watermark ?? 'the beginning')
-    return mayOnlyRewind(load, projector) ? `${projector} continues from ${from} or earlier` : `${projector} continues from ${from}`
+    return mayOnlyRewind(load, projector)
+      ? `${projector} continues from ${from} or earlier`
+      : `${projector} continues from ${from}`
   })
-  return [load.mode === 'upsert' ? `the rows of the backup were added to ${name}` : `${name} now matches the backup`, ...positions].join(
-    '; ',
-  )
+  return [
+    load.mode === 'upsert' ? `the rows of the backup were added to ${name}` : `${name} now matches the backup`,
+    ...positions,
+  ].join('; ')
 }

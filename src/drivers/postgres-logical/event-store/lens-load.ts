@@ -1,6 +1,6 @@
 /**
- * Restores lenses, which are the tables that projectors build from the event log. Validates the selected lenses, then loads their rows and
- * the projectors' positions into the live database in one transaction.
+ * Restores lenses, which are the tables that projectors build from the event log. Validates the selected lenses, then
+ * loads their rows and the projectors' positions into the live database in one transaction.
  */
 import { errors } from '../../../core/errors.ts'
 import type { Artifact, Manifest } from '../../../core/records/schemas.ts'
@@ -19,7 +19,13 @@ import {
   findProjectorProblems,
   requireNames,
 } from './configured-names.ts'
-import { listProjectors, listRecordedProjectors, readLogSize, readRecordedLog, readRecordedWatermark } from './event-log.ts'
+import {
+  listProjectors,
+  listRecordedProjectors,
+  readLogSize,
+  readRecordedLog,
+  readRecordedWatermark,
+} from './event-log.ts'
 import {
   type CatalogTable,
   describeMissedPartitions,
@@ -52,7 +58,8 @@ const PRIMARY_KEY_SQL = `select quote_ident(c.conname) as constraint,
 const INCOMING_FOREIGN_KEYS_SQL = `select distinct format('%s by %s', c.confrelid::regclass, c.conrelid::regclass) from pg_constraint c
   where c.contype = 'f' and c.confrelid = any($1::regclass[]::oid[]) and c.conrelid <> all($1::regclass[]::oid[])`
 
-const listTableNames = (lenses: readonly SelectedLens[]): string[] => lenses.flatMap(({ tables }) => tables.map(({ name }) => name))
+const listTableNames = (lenses: readonly SelectedLens[]): string[] =>
+  lenses.flatMap(({ tables }) => tables.map(({ name }) => name))
 
 /** Returns the quoted names of the tables that a load of the lenses changes. */
 export const listWrittenTables = ({ config }: LensJob, lenses: readonly SelectedLens[]): string[] => [
@@ -73,7 +80,8 @@ export interface SelectedLens extends Lens {
  * Finds the artifact and the live tables of each lens that the user selected.
  *
  * @throws INPUT_INVALID if a lens is not configured.
- * @throws SOURCE_UNFIT if a configured name matches nothing, the recovery point lacks the lens, or the live database lacks its tables.
+ * @throws SOURCE_UNFIT if a configured name matches nothing, the recovery point lacks the lens, or the live database
+ *   lacks its tables.
  */
 export async function selectLenses(client: Client, job: LensJob): Promise<SelectedLens[]> {
   const { config, manifest, options } = job
@@ -81,19 +89,24 @@ export async function selectLenses(client: Client, job: LensJob): Promise<Select
   const lenses = [...new Set(options.parts)].map((part) => {
     const lens = all.find(({ name }) => name === part)
     if (lens) return lens
-    throw errors.inputInvalid(`${manifest.source} has no lens "${part}" (lenses: ${formatNames(all.map(({ name }) => name))})`, {
-      object: part,
-      next: 'choose one of these; everything else is restored with the whole recovery point',
-    })
+    throw errors.inputInvalid(
+      `${manifest.source} has no lens "${part}" (lenses: ${formatNames(all.map(({ name }) => name))})`,
+      {
+        object: part,
+        next: 'choose one of these; everything else is restored with the whole recovery point',
+      },
+    )
   })
   const action = `restore ${lenses.map(({ name }) => name).join(', ')}`
   requireNames(action, await findEventColumnProblems(client, config.events))
   const tables = await listCatalogTables(client)
   const live = await listProjectors(client, config.events)
   const recorded = listRecordedProjectors(manifest)
-  // The live watermarks may have been deleted along with the lens, so a recorded name counts too. A new name that no lens has suggests
-  // instead that the projector was renamed.
-  const hasNewName = live.some((name) => !recorded.includes(name) && !all.some(({ projectors }) => projectors.includes(name)))
+  // The live watermarks may have been deleted along with the lens, so a recorded name counts too. A new name that no
+  // lens has suggests instead that the projector was renamed.
+  const hasNewName = live.some(
+    (name) => !recorded.includes(name) && !all.some(({ projectors }) => projectors.includes(name)),
+  )
   requireNames(action, [
     ...findProjectorProblems(lenses, hasNewName ? live : [...new Set([...live, ...recorded])]),
     ...findOverlapProblems(config.events, lenses, tables),
@@ -102,7 +115,12 @@ export async function selectLenses(client: Client, job: LensJob): Promise<Select
   return Array.fromAsync(lenses, (lens) => selectLens(client, job, lens, tables))
 }
 
-async function selectLens(client: Client, { manifest, options }: LensJob, lens: Lens, all: CatalogTable[]): Promise<SelectedLens> {
+async function selectLens(
+  client: Client,
+  { manifest, options }: LensJob,
+  lens: Lens,
+  all: CatalogTable[],
+): Promise<SelectedLens> {
   // The load compares the digests of the tables with the manifest.
   if (manifest.content) selectDigestMethod(manifest, { 'copy-1': true })
   const backedUp = Object.keys(manifest.content?.tables ?? {})
@@ -111,61 +129,92 @@ async function selectLens(client: Client, { manifest, options }: LensJob, lens: 
   const relations = all.filter(({ name }) => matchesTable(lens.patterns, name))
   const missingLabels = await findMissingLabels(client, manifest, lens)
   const isCreated = (table: string) =>
-    options.mode !== 'upsert' && missingLabels.some(({ graph, name }) => `${graph}.${name}` === splitTableName(table).join('.'))
+    options.mode !== 'upsert' &&
+    missingLabels.some(({ graph, name }) => `${graph}.${name}` === splitTableName(table).join('.'))
   const live = new Set(relations.map(({ name }) => name))
-  const missing = backedUp.filter((table) => matchesTable(lens.patterns, table) && !live.has(table) && !isCreated(table))
+  const missing = backedUp.filter(
+    (table) => matchesTable(lens.patterns, table) && !live.has(table) && !isCreated(table),
+  )
   if (missing.length > 0) {
     const reason = `it has no ${formatNames(missing)}, and the backup of a lens contains only rows`
     const next =
       missingLabels.length > 0 && options.mode === 'upsert'
         ? 'choose --mode replace, which creates missing graphs and labels'
         : 'create the tables first (the "schema" part of the recovery point defines them), or restore the whole recovery point'
-    throw errors.sourceUnfit(`Cannot restore ${lens.name} into the live database: ${reason}`, { object: lens.name, next })
+    throw errors.sourceUnfit(`Cannot restore ${lens.name} into the live database: ${reason}`, {
+      object: lens.name,
+      next,
+    })
   }
   const tables: LensTable[] = []
   for (const { name, isView } of relations)
     if (!isView) tables.push({ name, key: (await queryRows<PrimaryKey>(client, PRIMARY_KEY_SQL, name))[0] })
-  return { ...lens, artifact, tables, missingLabels, views: relations.filter(({ isView }) => isView).map(({ name }) => name) }
+  return {
+    ...lens,
+    artifact,
+    tables,
+    missingLabels,
+    views: relations.filter(({ isView }) => isView).map(({ name }) => name),
+  }
 }
 
-/** Returns the dump of a lens. Throws SOURCE_UNFIT if it is missing, or was taken while the lens was configured with other tables. */
+/**
+ * Returns the dump of a lens. Throws SOURCE_UNFIT if it is missing, or was taken while the lens was configured with
+ * other tables.
+ */
 function requireLensArtifact(manifest: Manifest, { name, patterns }: Lens, backedUp: readonly string[]): Artifact {
   const object = `${manifest.source}/${manifest.id}`
   const artifact = manifest.artifacts.find(({ role, part }) => role === 'lens' && part === name)
   const dumped = String(manifest.inventory?.[`part ${name}`]?.['tables']).split(' ')
-  if (artifact && backedUp.every((table) => matchesTable(dumped, table) === matchesTable(patterns, table))) return artifact
+  if (artifact && backedUp.every((table) => matchesTable(dumped, table) === matchesTable(patterns, table)))
+    return artifact
   const problem = artifact
     ? `The part ${name} of ${object} has ${dumped.join(', ')}, but the lens is now configured with ${patterns.join(', ')}`
     : `${object} has no part ${name}`
-  throw errors.sourceUnfit(problem, { object, next: 'choose another recovery point, or rebuild the lens from the events' })
+  throw errors.sourceUnfit(problem, {
+    object,
+    next: 'choose another recovery point, or rebuild the lens from the events',
+  })
 }
 
 /**
  * Checks that backed-up lenses (read models built from the event log) can be loaded into the live database.
  *
- * @throws SOURCE_UNFIT if a lens was built from events that the live event log lacks, or if a live table does not suit the mode:
+ * @throws SOURCE_UNFIT if a lens was built from events that the live event log lacks, or if a live table does not suit
+ *   the mode:
  * - `empty`: the table has rows.
  * - `upsert`: the table has no primary key.
  * - `replace`: a table outside the lenses has a foreign key to the table.
  */
-export async function requireLoadable(client: Client, { config, manifest, options }: LensJob, lenses: SelectedLens[]): Promise<void> {
+export async function requireLoadable(
+  client: Client,
+  { config, manifest, options }: LensJob,
+  lenses: SelectedLens[],
+): Promise<void> {
   const { mode = 'empty' } = options
-  const unfit = (message: string, next: string) => errors.sourceUnfit(message, { object: lenses.map(({ name }) => name).join(', '), next })
+  const unfit = (message: string, next: string) =>
+    errors.sourceUnfit(message, { object: lenses.map(({ name }) => name).join(', '), next })
   if (mode === 'empty') {
     const filled: string[] = []
     for (const name of listTableNames(lenses)) if (await hasRows(client, name)) filled.push(name)
     if (filled.length > 0)
-      throw unfit(`these tables are not empty: ${filled.join(', ')}`, 'choose --mode replace or upsert, or empty them first')
+      throw unfit(
+        `these tables are not empty: ${filled.join(', ')}`,
+        'choose --mode replace or upsert, or empty them first',
+      )
   } else if (mode === 'upsert') {
     const keyless = lenses.flatMap(({ tables }) => tables.filter(({ key }) => !key).map(({ name }) => name))
-    if (keyless.length > 0) throw unfit(`tables without a primary key: ${keyless.join(', ')}`, 'choose --mode replace or empty')
+    if (keyless.length > 0)
+      throw unfit(`tables without a primary key: ${keyless.join(', ')}`, 'choose --mode replace or empty')
   } else {
     // Truncating with CASCADE would silently empty the referring tables.
     const referring = await queryColumn(client, INCOMING_FOREIGN_KEYS_SQL, listTableNames(lenses))
     if (referring.length > 0) throw unfit(`other tables refer to ${referring.join(', ')}`, 'choose --mode upsert')
   }
   const { max } = await readLogSize(client, config.events)
-  for (const [lens, projector] of lenses.flatMap(({ name, projectors }) => projectors.map((projector) => [name, projector] as const))) {
+  for (const [lens, projector] of lenses.flatMap(({ name, projectors }) =>
+    projectors.map((projector) => [name, projector] as const),
+  )) {
     const watermark = readRecordedWatermark(manifest, projector)
     if (watermark === undefined || watermark <= max) continue
     const next = 'choose an earlier recovery point, or rebuild the lens from the events'
@@ -173,9 +222,16 @@ export async function requireLoadable(client: Client, { config, manifest, option
   }
 }
 
-/** Reads one row with a query if that is safe. Otherwise reads the whole table with COPY, which runs no user-defined code. */
+/**
+ * Reads one row with a query if that is safe. Otherwise reads the whole table with COPY, which runs no user-defined
+ * code.
+ */
 async function hasRows(client: Client, table: string): Promise<boolean> {
-  const isSafe = await queryValue<boolean>(client, `select ${IS_SAFE_TO_QUERY_SQL} from pg_class c where oid = $1::regclass`, table)
+  const isSafe = await queryValue<boolean>(
+    client,
+    `select ${IS_SAFE_TO_QUERY_SQL} from pg_class c where oid = $1::regclass`,
+    table,
+  )
   if (isSafe) return (await queryRows(client, `select from only ${table} limit 1`)).length > 0
   return (await digestWithCopy(client, table)).rows > 0
 }
@@ -190,8 +246,8 @@ export interface LensLoad extends LensJob {
 const EMPTY_TABLE = { rows: 0, digest: new RowDigest().digest() }
 
 /**
- * Returns true if the live tables have rows and their digests match the recovery point. In that case an earlier attempt has already
- * committed the load.
+ * Returns true if the live tables have rows and their digests match the recovery point. In that case an earlier attempt
+ * has already committed the load.
  */
 export async function isAlreadyLoaded(load: LensLoad): Promise<boolean> {
   let isEqual = true
@@ -220,15 +276,23 @@ export async function loadLenses(load: LensLoad): Promise<void> {
   await runPsqlScript(load, async function* (digestTable) {
     yield `begin;\n${digestSettingsSql()};\nlock table ${written.join(', ')} in share row exclusive mode;\n`
     const isSafe = isSafeToWriteSql(`array[${written.map(quoteLiteral)}]::regclass[]`)
-    yield checkSql(`current_setting('is_superuser') = 'off' or ${isSafe}`, 'the definitions of the tables changed before they were locked')
+    yield checkSql(
+      `current_setting('is_superuser') = 'off' or ${isSafe}`,
+      'the definitions of the tables changed before they were locked',
+    )
     yield `${triggers.off};\n`
     if (mode === 'replace') yield `truncate ${tables.join(', ')};\n`
-    if (mode === 'empty') for (const name of tables) yield checkSql(`not exists (select from ${name})`, `${name} is not empty`)
+    if (mode === 'empty')
+      for (const name of tables) yield checkSql(`not exists (select from ${name})`, `${name} is not empty`)
     for (const lens of lenses) {
       const hooks = mode === 'upsert' ? upsertHooks(lens) : directCopyHooks(columns)
       yield* generateCopyStatements(await artifacts.read(lens.artifact), listTableNames([lens]), hooks)
     }
-    yield* generateCopyStatements(await artifacts.read(requireWatermarksArtifact(manifest)), [watermarks], watermarkHooks(load))
+    yield* generateCopyStatements(
+      await artifacts.read(requireWatermarksArtifact(manifest)),
+      [watermarks],
+      watermarkHooks(load),
+    )
     // After an upsert the tables also contain live rows, so they cannot be compared with the manifest.
     for (const name of mode === 'upsert' ? [] : tables) {
       const { rows, digest } = yield* digestTable(name, columns.get(name) ?? '')
@@ -244,7 +308,10 @@ function checkSql(condition: string, message: string): string {
   return `do ${quoteLiteral(`begin if not (${condition}) then raise exception using message = ${quoteLiteral(message)}; end if; end`)};\n`
 }
 
-/** Returns hooks that make each COPY of a dump write directly to the live table. Each table's column list is saved in `columns`. */
+/**
+ * Returns hooks that make each COPY of a dump write directly to the live table. Each table's column list is saved in
+ * `columns`.
+ */
 const directCopyHooks = (columns: Map<string, string>): CopyHooks => ({
   into: (table) => table,
   before: () => '',
@@ -273,7 +340,8 @@ function upsertHooks({ tables }: SelectedLens): CopyHooks {
       return `insert into ${name} as t ${columns} overriding system value select ${list} from pg_temp.${tempTable(name)} on conflict on constraint ${key?.constraint} do ${action};
 drop table pg_temp.${tempTable(name)};`
     },
-    // Never lower a sequence, because live rows may already use higher values. The first call fails unless the name is a sequence's.
+    // Never lower a sequence, because live rows may already use higher values. The first call fails unless the name is
+    // a sequence's.
     sequence: (name, value) =>
       `select pg_sequence_last_value('${name}'); select pg_catalog.setval('${name}', greatest(${value}, (select last_value from ${name.replaceAll("''", "'")})), true);`,
   }
@@ -283,25 +351,31 @@ export function requireWatermarksArtifact(manifest: Manifest): Artifact {
   const artifact = manifest.artifacts.find(({ role }) => role === 'watermarks')
   const object = `${manifest.source}/${manifest.id}`
   if (artifact) return artifact
-  throw errors.sourceUnfit(`Cannot restore a lens from ${object}: it has no watermarks, so the lens would not know where to continue`, {
-    object,
-    next: 'restore the whole recovery point, or rebuild the lens from the events; add watermarks to the parts of the source for the next backup',
-  })
+  throw errors.sourceUnfit(
+    `Cannot restore a lens from ${object}: it has no watermarks, so the lens would not know where to continue`,
+    {
+      object,
+      next: 'restore the whole recovery point, or rebuild the lens from the events; add watermarks to the parts of the source for the next backup',
+    },
+  )
 }
 
 /**
- * Returns COPY hooks that restore the watermark of each selected projector. A watermark is the number of the last event that the projector
- * has applied to its read model.
+ * Returns COPY hooks that restore the watermark of each selected projector. A watermark is the number of the last event
+ * that the projector has applied to its read model.
  *
- * Events can commit out of order, so the backup's event log may have gaps. A watermark beyond the first gap is lowered to that gap, so that
- * the projector skips no event. A live watermark that is lower still is kept for the projectors that `mayOnlyRewind`.
+ * Events can commit out of order, so the backup's event log may have gaps. A watermark beyond the first gap is lowered
+ * to that gap, so that the projector skips no event. A live watermark that is lower still is kept for the projectors
+ * that `mayOnlyRewind`.
  */
 function watermarkHooks(load: LensLoad): CopyHooks {
   const { config, manifest, lenses } = load
   const { table: into, projector: name, sequence: mark } = quoteEventNames(config.events).watermarks
   const settled = readRecordedLog(manifest).settled
   const selected = lenses.flatMap(({ projectors }) => projectors)
-  const { rewound = [], replaced = [] } = Object.groupBy(selected, (projector) => (mayOnlyRewind(load, projector) ? 'rewound' : 'replaced'))
+  const { rewound = [], replaced = [] } = Object.groupBy(selected, (projector) =>
+    mayOnlyRewind(load, projector) ? 'rewound' : 'replaced',
+  )
   const isIn = (projectors: string[]) =>
     `${columnAsText(config.events.watermarks.projector)} = any(array[${projectors.map(quoteLiteral).join(', ')}]::text[])`
   const least = `(select min(p.${mark}) from pg_temp.holdfast_watermarks p where p.${name} = t.${name})`
@@ -317,8 +391,8 @@ insert into ${into} ${columns} overriding system value select ${columns.slice(1,
 }
 
 /**
- * Returns true if the restore must not raise the projector's watermark, because live data that the projector has derived remains: in mode
- * `upsert`, or in a lens that is not restored.
+ * Returns true if the restore must not raise the projector's watermark, because live data that the projector has
+ * derived remains: in mode `upsert`, or in a lens that is not restored.
  */
 export function mayOnlyRewind({ config, lenses, mode }: LensLoad, projector: string): boolean {
   const others = listLenses(config.events).filter((lens) => !lenses.some(({ name }) => name === lens.name))

@@ -1,4 +1,7 @@
-/** Builds the psql script that loads a lens (projector schema) from its dump, and computes table digests from psql's output. */
+/**
+ * Builds the psql script that loads a lens (projector schema) from its dump, and computes table digests from psql's
+ * output.
+ */
 import { randomUUID } from 'node:crypto'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
@@ -11,7 +14,10 @@ import { startChain } from '../../../util/process/pipeline.ts'
 
 /** Controls how the rows and sequences of a dump are loaded. Each method returns SQL. */
 export interface CopyHooks {
-  /** Returns the name of the table into which COPY loads the dumped rows of `table`: either `table` itself or a temporary table. */
+  /**
+   * Returns the name of the table into which COPY loads the dumped rows of `table`: either `table` itself or a
+   * temporary table.
+   */
   into(table: string): string
   /** Statements to run before the COPY. */
   before(table: string): string
@@ -27,8 +33,8 @@ const ENCODING = /^SET client_encoding = '[A-Za-z0-9_]+';$/
 const NEWLINE = 10
 
 /**
- * Converts a dump to load statements. Only the client encoding, the rows of `expected` tables and sequence values are used, so no other SQL
- * in the dump is ever run. Sequences are set last, because a rollback does not undo `setval`.
+ * Converts a dump to load statements. Only the client encoding, the rows of `expected` tables and sequence values are
+ * used, so no other SQL in the dump is ever run. Sequences are set last, because a rollback does not undo `setval`.
  *
  * @throws INTEGRITY if the dump has rows of an unexpected table or is truncated.
  */
@@ -60,7 +66,8 @@ export async function* generateCopyStatements(
     const [, name, value, called] = SEQUENCE.exec(text) ?? []
     if (name !== undefined) sequences.push(hooks.sequence(name, value ?? '', called ?? ''))
   }
-  if (copying) throw errors.integrity(`the dump is truncated within the rows of ${copying.table}`, { object: copying.table })
+  if (copying)
+    throw errors.integrity(`the dump is truncated within the rows of ${copying.table}`, { object: copying.table })
   for (const statement of sequences) yield `${statement}\n`
 }
 
@@ -84,12 +91,16 @@ async function* splitLines(part: Readable): AsyncGenerator<Buffer> {
 type TableDigest = DatabaseContent['tables'][string]
 
 /**
- * Computes the row count and digest of a table in a running psql session. The generator yields the psql commands that print the table's
- * rows, and returns the count and digest of the printed rows. `columns` is a list such as `(id, name)`, or empty for all columns.
+ * Computes the row count and digest of a table in a running psql session. The generator yields the psql commands that
+ * print the table's rows, and returns the count and digest of the printed rows. `columns` is a list such as
+ * `(id, name)`, or empty for all columns.
  */
 type TableDigester = (table: string, columns: string) => AsyncGenerator<string, TableDigest>
 
-/** Runs a generated script in psql and stops at the first error. The script can compute table digests inside its own transaction. */
+/**
+ * Runs a generated script in psql and stops at the first error. The script can compute table digests inside its own
+ * transaction.
+ */
 export async function runPsqlScript(
   { binDir, connection, signal }: { binDir: string; connection: string; signal: AbortSignal },
   generate: (digestTable: TableDigester) => AsyncGenerator<string | Buffer>,
@@ -103,8 +114,14 @@ export async function runPsqlScript(
     yield `\\o\ncopy ${table} ${columns} to stdout;\ncopy (select '${marker}') to stdout;\n\\o /dev/null\n`
     return await pending.promise
   })
-  const env = await withClient(connection, {}, async (client) => longRunningEnvironment(client, await prepareConnection(connection)))
-  const psql = { program: join(binDir, 'psql'), args: ['-Xqw', '--set=ON_ERROR_STOP=1', '--output=/dev/null', '--file=-'], env }
+  const env = await withClient(connection, {}, async (client) =>
+    longRunningEnvironment(client, await prepareConnection(connection)),
+  )
+  const psql = {
+    program: join(binDir, 'psql'),
+    args: ['-Xqw', '--set=ON_ERROR_STOP=1', '--output=/dev/null', '--file=-'],
+    env,
+  }
   const chain = startChain([psql], { stdin: Readable.from(script, { objectMode: false }), signal })
   let digest = new RowDigest()
   for await (const line of splitLines(chain.stdout)) {

@@ -1,4 +1,7 @@
-/** Resolves the configured lenses (the tables that projectors derive from the events) to tables, and finds the tables that no lens covers. */
+/**
+ * Resolves the configured lenses (the tables that projectors derive from the events) to tables, and finds the tables
+ * that no lens covers.
+ */
 import { globToRegExp } from '../../../core/format.ts'
 import type { Warning, WarningId } from '../../../core/warnings.ts'
 import { type Client, queryColumn, queryRows } from '../../../postgres/connection/client.ts'
@@ -14,14 +17,18 @@ export interface Lens {
   patterns: string[]
 }
 
-/** Returns the configured lenses. A lens that names neither schemas nor tables consists of the schema with its own name. */
+/**
+ * Returns the configured lenses. A lens that names neither schemas nor tables consists of the schema with its own name.
+ */
 export function listLenses({ lenses }: EventsConfig): Lens[] {
-  return Object.entries(lenses).map(([name, { projector, projection = [], tables, schemas = tables ? [] : [name] }]) => ({
-    name,
-    projectors: [projector].flat(),
-    projections: [projection].flat(),
-    patterns: [...schemas.map((schema) => `${schema}.*`), ...(tables ?? [])],
-  }))
+  return Object.entries(lenses).map(
+    ([name, { projector, projection = [], tables, schemas = tables ? [] : [name] }]) => ({
+      name,
+      projectors: [projector].flat(),
+      projections: [projection].flat(),
+      patterns: [...schemas.map((schema) => `${schema}.*`), ...(tables ?? [])],
+    }),
+  )
 }
 
 /** Splits a qualified name such as `g_main."Note"` into its unquoted schema and table. */
@@ -33,7 +40,9 @@ export function splitTableName(name: string): [schema: string, table: string] {
 /** Returns true if one of the `schema.table` patterns matches the qualified, SQL-quoted table name. */
 export function matchesTable(patterns: readonly string[], name: string): boolean {
   const parts = splitTableName(name)
-  return patterns.some((pattern) => pattern.split('.').every((glob, index) => globToRegExp(glob).test(parts[index] ?? '')))
+  return patterns.some((pattern) =>
+    pattern.split('.').every((glob, index) => globToRegExp(glob).test(parts[index] ?? '')),
+  )
 }
 
 /** Converts a pattern for pg_dump, which would otherwise fold it to lower case. */
@@ -68,18 +77,35 @@ export const coversTable = (patterns: readonly string[], { name, ancestors }: Ca
   [name, ...ancestors].some((table) => matchesTable(patterns, table))
 
 /** Returns the names of the event log, the outbox and the watermarks table. */
-export const listEventTables = ({ table, outbox, watermarks }: EventsConfig): string[] => [table, outbox.table, watermarks.table]
+export const listEventTables = ({ table, outbox, watermarks }: EventsConfig): string[] => [
+  table,
+  outbox.table,
+  watermarks.table,
+]
 
-/** Describes the partitions and child tables of a lens that its patterns miss. A separate dump of the lens would lack their rows. */
-export function describeMissedPartitions({ name, patterns }: Lens, tables: readonly CatalogTable[]): string | undefined {
+/**
+ * Describes the partitions and child tables of a lens that its patterns miss. A separate dump of the lens would lack
+ * their rows.
+ */
+export function describeMissedPartitions(
+  { name, patterns }: Lens,
+  tables: readonly CatalogTable[],
+): string | undefined {
   const missed = tables.filter((table) => coversTable(patterns, table) && !matchesTable(patterns, table.name))
   if (missed.length === 0) return undefined
   return `${name} also has rows in ${formatNames(missed.map((table) => table.name))}, which events.lenses.${name} does not name`
 }
 
-/** Lists the tables that belong neither to the event log, nor to a lens, nor to `otherTables`. An entire schema is listed as `schema.*`. */
+/**
+ * Lists the tables that belong neither to the event log, nor to a lens, nor to `otherTables`. An entire schema is
+ * listed as `schema.*`.
+ */
 export function listUncoveredTables(events: EventsConfig, all: readonly CatalogTable[]): string[] {
-  const patterns = [...listEventTables(events), ...events.otherTables, ...listLenses(events).flatMap((lens) => lens.patterns)]
+  const patterns = [
+    ...listEventTables(events),
+    ...events.otherTables,
+    ...listLenses(events).flatMap((lens) => lens.patterns),
+  ]
   const tables = all.filter(({ isView, isExtensionMember }) => !isView && !isExtensionMember)
   return [...Map.groupBy(tables, ({ name }) => splitTableName(name)[0])].flatMap(([schema, group]) => {
     const uncovered = group.filter((table) => !coversTable(patterns, table)).map(({ name }) => name)
@@ -87,12 +113,23 @@ export function listUncoveredTables(events: EventsConfig, all: readonly CatalogT
   })
 }
 
-export const UNCOVERED_ADVICE = 'add derived tables to the schemas or tables of a lens, and all others to events.otherTables'
+export const UNCOVERED_ADVICE =
+  'add derived tables to the schemas or tables of a lens, and all others to events.otherTables'
 
-/** Returns a warning about the tables that no lens covers, or no warning if there are none. `effect` says what the restore did to them. */
-export function warnOfUncoveredTables(events: EventsConfig, tables: readonly CatalogTable[], id: WarningId, effect: string): Warning[] {
+/**
+ * Returns a warning about the tables that no lens covers, or no warning if there are none. `effect` says what the
+ * restore did to them.
+ */
+export function warnOfUncoveredTables(
+  events: EventsConfig,
+  tables: readonly CatalogTable[],
+  id: WarningId,
+  effect: string,
+): Warning[] {
   const names = listUncoveredTables(events, tables)
-  return names.length === 0 ? [] : [{ id, message: `no lens covers ${formatNames(names)}, so ${effect}. Next: ${UNCOVERED_ADVICE}` }]
+  return names.length === 0
+    ? []
+    : [{ id, message: `no lens covers ${formatNames(names)}, so ${effect}. Next: ${UNCOVERED_ADVICE}` }]
 }
 
 const MAX_LISTED_NAMES = 20
@@ -104,8 +141,9 @@ export function formatNames(names: readonly string[]): string {
 }
 
 /**
- * Lists the materialized views to refresh after `relations` have changed, in dependency order: the views among `relations`, and the
- * populated views that read any of them, directly or through other views. The depth limit ends the search if views form a cycle.
+ * Lists the materialized views to refresh after `relations` have changed, in dependency order: the views among
+ * `relations`, and the populated views that read any of them, directly or through other views. The depth limit ends the
+ * search if views form a cycle.
  */
 export const listViewsToRefresh = (client: Client, relations: readonly string[]): Promise<string[]> =>
   queryColumn(

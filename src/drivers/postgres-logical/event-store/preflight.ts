@@ -13,7 +13,14 @@ import {
   NAMES_ADVICE,
 } from './configured-names.ts'
 import { findEventSequence, listProjectors } from './event-log.ts'
-import { formatNames, listCatalogTables, listEventTables, listLenses, listUncoveredTables, UNCOVERED_ADVICE } from './lenses.ts'
+import {
+  formatNames,
+  listCatalogTables,
+  listEventTables,
+  listLenses,
+  listUncoveredTables,
+  UNCOVERED_ADVICE,
+} from './lenses.ts'
 
 export async function preflightEventStore(job: Job<EventStoreConfig>): Promise<PreflightResult> {
   const { events } = job.config
@@ -24,9 +31,15 @@ export async function preflightEventStore(job: Job<EventStoreConfig>): Promise<P
     await client.query('set lock_timeout = 10000')
     const problems = await findEventColumnProblems(client, events)
     result.checks.push(
-      requiredCheck('events', problems.length === 0, problems.join('; ') || listEventTables(events).join(', '), NAMES_ADVICE),
+      requiredCheck(
+        'events',
+        problems.length === 0,
+        problems.join('; ') || listEventTables(events).join(', '),
+        NAMES_ADVICE,
+      ),
     )
-    if (problems.length === 0) result.checks.push(await checkEventSequence(client, events), ...(await checkLenses(client, events)))
+    if (problems.length === 0)
+      result.checks.push(await checkEventSequence(client, events), ...(await checkLenses(client, events)))
   })
   return result
 }
@@ -37,7 +50,12 @@ async function checkEventSequence(client: Client, events: EventsConfig): Promise
   const detail = ok
     ? 'the event sequence has cache 1 and increment 1'
     : 'Holdfast cannot tell which event numbers are still uncommitted, so it assumes that any gap may be filled later'
-  return noteCheck('sequence', ok, detail, `use a sequence with cache 1 and increment 1 for ${events.table}.${events.sequence}`)
+  return noteCheck(
+    'sequence',
+    ok,
+    detail,
+    `use a sequence with cache 1 and increment 1 for ${events.table}.${events.sequence}`,
+  )
 }
 
 async function checkLenses(client: Client, events: EventsConfig): Promise<SourcePreflightCheck[]> {
@@ -48,7 +66,9 @@ async function checkLenses(client: Client, events: EventsConfig): Promise<Source
   const problems = [
     ...findProjectorProblems(lenses, projectors),
     ...findPatternProblems(patterns, listTableNames(tables)),
-    ...findPatternProblems(events.otherTables, [...new Set(tables.flatMap(({ name, ancestors }) => [name, ...ancestors]))]),
+    ...findPatternProblems(events.otherTables, [
+      ...new Set(tables.flatMap(({ name, ancestors }) => [name, ...ancestors])),
+    ]),
     ...findOverlapProblems(events, lenses, tables),
   ]
   const detail = problems.join('; ') || formatNames(lenses.map(({ name }) => name))
@@ -59,5 +79,13 @@ async function checkLenses(client: Client, events: EventsConfig): Promise<Source
     adviceCheck('derived data', uncovered.length === 0, coverage, UNCOVERED_ADVICE),
   ]
   if (projectors.length > 0 || lenses.length === 0) return checks
-  return [...checks, adviceCheck('projectors', false, `${events.watermarks.table} is empty, so their names were not checked`, 'start them')]
+  return [
+    ...checks,
+    adviceCheck(
+      'projectors',
+      false,
+      `${events.watermarks.table} is empty, so their names were not checked`,
+      'start them',
+    ),
+  ]
 }

@@ -12,8 +12,10 @@ import { columnAsText, quoteEventNames } from './sql.ts'
 /**
  * Lists the streams of the event log, and returns a reader for the projector's watermark in each stream. Read-only.
  *
- * @param per - The columns that identify a stream in both the event log and the watermarks table. If empty, the whole log is one stream.
- * @throws SOURCE_UNFIT if the projector or a column does not exist, or the projector has several watermarks in one stream.
+ * @param per - The columns that identify a stream in both the event log and the watermarks table. If empty, the whole
+ *   log is one stream.
+ * @throws SOURCE_UNFIT if the projector or a column does not exist, or the projector has several watermarks in one
+ *   stream.
  */
 export async function openProjectorWatermarks(
   client: Client,
@@ -21,7 +23,11 @@ export async function openProjectorWatermarks(
   { projector, per }: { projector: string; per: string[] },
 ): Promise<ProjectorWatermarks> {
   const refuseIf = (problems: string[]) =>
-    requireNames(`observe the rebuild by ${projector}`, problems, 'correct "watermark" of the projection in holdfast.yaml')
+    requireNames(
+      `observe the rebuild by ${projector}`,
+      problems,
+      'correct "watermark" of the projection in holdfast.yaml',
+    )
   const { table, sequence, watermarks } = quoteEventNames(events)
   const query = <Row extends object>(sql: string, ...values: unknown[]) =>
     withTablesOnly(client, () => queryRows<Row>(client, sql, ...values))
@@ -33,9 +39,12 @@ export async function openProjectorWatermarks(
   )
   const existing = await listProjectors(client, events)
   const configured = listLenses(events).flatMap(({ projectors }) => projectors)
-  // A failed rebuild may have deleted the watermarks of a lens's projector. Its name is doubtful only if an unknown name exists instead.
-  const mayBeDeleted = existing.every((name) => configured.includes(name)) && (existing.length === 0 || configured.includes(projector))
-  if (!existing.includes(projector) && !mayBeDeleted) refuseIf([`it has no watermark (projectors: ${formatNames(existing)})`])
+  // A failed rebuild may have deleted the watermarks of a lens's projector. Its name is doubtful only if an unknown
+  // name exists instead.
+  const mayBeDeleted =
+    existing.every((name) => configured.includes(name)) && (existing.length === 0 || configured.includes(projector))
+  if (!existing.includes(projector) && !mayBeDeleted)
+    refuseIf([`it has no watermark (projectors: ${formatNames(existing)})`])
 
   const key = `array[${per.map(columnAsText).join(', ')}]::text[]`
   const found = await query<{ values: string[]; last: string }>(
@@ -55,7 +64,8 @@ export async function openProjectorWatermarks(
     const byStream = Map.groupBy(rows, ({ values }) => JSON.stringify(values))
     return selected.map((stream) => {
       const [row, second] = byStream.get(JSON.stringify(per.map((column) => stream.key[column]))) ?? []
-      if (second) refuseIf(['it has several watermarks for one stream, so "per" must name the columns that distinguish them'])
+      if (second)
+        refuseIf(['it has several watermarks for one stream, so "per" must name the columns that distinguish them'])
       return { position: BigInt(row?.position ?? 0), version: row?.version ?? '' }
     })
   }

@@ -16,7 +16,14 @@ import {
   requireNames,
 } from './configured-names.ts'
 import { listRecordedProjectors, readLogSize, readRecordedLog, readRecordedWatermark } from './event-log.ts'
-import { coversTable, listCatalogTables, listLenses, listViewsToRefresh, matchesTable, warnOfUncoveredTables } from './lenses.ts'
+import {
+  coversTable,
+  listCatalogTables,
+  listLenses,
+  listViewsToRefresh,
+  matchesTable,
+  warnOfUncoveredTables,
+} from './lenses.ts'
 import { buildTriggerToggles, columnAsText, quoteEventNames } from './sql.ts'
 import { withTableWriter } from './table-writer.ts'
 import { checkInvariants } from './verify.ts'
@@ -30,7 +37,10 @@ export async function restoreEventStore(job: RestoreJob<EventStoreConfig>): Prom
   const restored = await restoreDatabase({ ...job, options: {} })
   if (sequence === undefined) return restored
   job.onProgress({ phase: 'rewind' })
-  const warnings = [...(restored.warnings ?? []), ...(await rewindToEvent(config.events, restored.target.connection, manifest, sequence))]
+  const warnings = [
+    ...(restored.warnings ?? []),
+    ...(await rewindToEvent(config.events, restored.target.connection, manifest, sequence)),
+  ]
   return {
     ...restored,
     stoppedAt: { sequence: String(sequence), paused: false },
@@ -42,21 +52,27 @@ export async function restoreEventStore(job: RestoreJob<EventStoreConfig>): Prom
 function requireTargetSequence(target: ReplayStopTarget): number {
   if (target.sequence !== undefined) return target.sequence
   const given = Object.keys(target).filter((key) => key !== 'timeline')
-  throw errors.inputInvalid(`Cannot recover an event store by ${given.join(', ') || 'nothing'}: the target must be an event number`, {
-    object: 'target',
-    next: 'add a target like --target sequence=12345; to recover by time, use a source with the driver postgres-physical',
-  })
+  throw errors.inputInvalid(
+    `Cannot recover an event store by ${given.join(', ') || 'nothing'}: the target must be an event number`,
+    {
+      object: 'target',
+      next: 'add a target like --target sequence=12345; to recover by time, use a source with the driver postgres-physical',
+    },
+  )
 }
 
 /**
- * Selects the backup for recovering an event store to a given event number: the oldest backup that has every event up to that number. The
- * recovery deletes later events, but cannot undo later changes to ordinary tables. The oldest backup has the fewest such changes.
+ * Selects the backup for recovering an event store to a given event number: the oldest backup that has every event up
+ * to that number. The recovery deletes later events, but cannot undo later changes to ordinary tables. The oldest
+ * backup has the fewest such changes.
  *
  * @throws TARGET_OUT_OF_RANGE if no recovery point covers the event.
  */
 export function planEventRecovery(target: ReplayStopTarget, manifests: readonly Manifest[]) {
   const sequence = requireTargetSequence(target)
-  const points = manifests.filter(({ inventory }) => inventory?.['event log']).toSorted((a, b) => (a.createdAt < b.createdAt ? -1 : 1))
+  const points = manifests
+    .filter(({ inventory }) => inventory?.['event log'])
+    .toSorted((a, b) => (a.createdAt < b.createdAt ? -1 : 1))
   const selected = points.find((manifest) => readRecordedLog(manifest).settled >= BigInt(sequence)) ?? points.at(-1)
   if (!selected)
     throw errors.targetOutOfRange('Cannot recover to an event: no recovery point has an event log', {
@@ -70,8 +86,8 @@ export function planEventRecovery(target: ReplayStopTarget, manifests: readonly 
 /**
  * Checks that a recovery point of an event store contains every committed event up to the event number `sequence`.
  *
- * @throws TARGET_OUT_OF_RANGE if any of these events may be missing. Always thrown for an imported recovery point, which does not record
- *   how complete its event log is.
+ * @throws TARGET_OUT_OF_RANGE if any of these events may be missing. Always thrown for an imported recovery point,
+ *   which does not record how complete its event log is.
  */
 function requireSettled(manifest: Manifest, sequence: number): void {
   const object = `${manifest.source}/${manifest.id}`
@@ -113,8 +129,9 @@ export function requireRewindable(events: EventsConfig, manifest: Manifest, sequ
 }
 
 /**
- * Returns the read models (called lenses) that may contain the effects of events after the event number `sequence`. These effects cannot be
- * undone, so the read models must be emptied and rebuilt. `position` is the last event that a read model processed, if recorded.
+ * Returns the read models (called lenses) that may contain the effects of events after the event number `sequence`.
+ * These effects cannot be undone, so the read models must be emptied and rebuilt. `position` is the last event that a
+ * read model processed, if recorded.
  */
 function findLensesAhead(events: EventsConfig, manifest: Manifest, sequence: number) {
   const tables = Object.entries(manifest.content?.tables ?? {})
@@ -127,11 +144,13 @@ function findLensesAhead(events: EventsConfig, manifest: Manifest, sequence: num
 }
 
 /**
- * Rewinds a restored event store to the event number `target` in one transaction. Deletes later events and their outbox rows, moves the
- * projectors' positions back, and empties the lenses (read models) that contain the effects of later events. The SQL sequence is not
- * reset, so event numbers are never reused. Materialized views of the changed tables are refreshed.
+ * Rewinds a restored event store to the event number `target` in one transaction. Deletes later events and their outbox
+ * rows, moves the projectors' positions back, and empties the lenses (read models) that contain the effects of later
+ * events. The SQL sequence is not reset, so event numbers are never reused. Materialized views of the changed tables
+ * are refreshed.
  *
- * @param role - Required on a live server: the name for a temporary login, in case the tables can run user-defined code.
+ * @param role - Required on a live server: the name for a temporary login, in case the tables can run user-defined
+ *   code.
  * @returns A warning if the database has tables that no lens covers.
  */
 export async function rewindToEvent(
@@ -164,7 +183,9 @@ export async function rewindToEvent(
       if (lensTables.length > 0) await client.query(`truncate ${lensTables.join(', ')}`)
       const setWatermark = `update ${watermarks.table} set ${watermarks.sequence}`
       const projectors = ahead.flatMap((lens) => lens.projectors)
-      await client.query(`${setWatermark} = 0 where ${columnAsText(events.watermarks.projector)} = any($1)`, [projectors])
+      await client.query(`${setWatermark} = 0 where ${columnAsText(events.watermarks.projector)} = any($1)`, [
+        projectors,
+      ])
       await client.query(`${setWatermark} = $1 where ${watermarks.sequence} > $1`, [target])
       await client.query(`delete from ${outbox.table} where ${outbox.sequence} > $1`, [target])
       await client.query(`delete from ${table} where ${sequence} > $1`, [target])
@@ -186,15 +207,20 @@ export async function rewindToEvent(
     const remaining = await listCatalogTables(client)
     for (const name of listTableNames(remaining)) if (lensTables.includes(name)) await client.query(`analyze ${name}`)
     if (readRecordedLog(manifest).max <= BigInt(target)) return []
-    return warnOfUncoveredTables(events, remaining, 'dependents', `these tables may still have the effects of events after ${target}`)
+    return warnOfUncoveredTables(
+      events,
+      remaining,
+      'dependents',
+      `these tables may still have the effects of events after ${target}`,
+    )
   }
   const rewindAs = (writer: string) => withClient(writer, {}, rewind)
   return role === undefined ? rewindAs(connection) : withTableWriter({ connection, tables: written, role }, rewindAs)
 }
 
 /**
- * Returns notes for the operator after an event store was rewound. The notes name the lenses (read models) to rebuild, and any other
- * projectors that had processed the deleted events.
+ * Returns notes for the operator after an event store was rewound. The notes name the lenses (read models) to rebuild,
+ * and any other projectors that had processed the deleted events.
  */
 export function describeRewind(events: EventsConfig, manifest: Manifest, sequence: number): string[] {
   const ahead = findLensesAhead(events, manifest, sequence)
@@ -205,11 +231,13 @@ export function describeRewind(events: EventsConfig, manifest: Manifest, sequenc
   return [
     ...ahead.map(({ name, projectors, position, projections }) => {
       const processed = position === undefined ? 'that its watermark does not show' : `up to ${position}`
-      const rebuild = projections.map((projection) => `holdfast projection rebuild ${projection}`).join(' && ') || 'run its projector'
+      const rebuild =
+        projections.map((projection) => `holdfast projection rebuild ${projection}`).join(' && ') || 'run its projector'
       return `${name} had processed events ${processed}, so it was emptied, and the watermark of ${projectors.join(' and ')} is 0. To rebuild it: ${rebuild}`
     }),
     ...others.map(
-      (projector) => `${projector} was set back to ${sequence}. Any data that it stores elsewhere still has the removed events`,
+      (projector) =>
+        `${projector} was set back to ${sequence}. Any data that it stores elsewhere still has the removed events`,
     ),
     `event numbers are not reused: numbering continues after the removed events`,
   ]

@@ -19,15 +19,21 @@ export function quoteEventNames(events: EventsConfig) {
   }
 }
 
-/** Converts a column to text with its type's output function. `::text` could run the function of a user-defined cast. */
+/**
+ * Converts a column to text with its type's output function. `::text` could run the function of a user-defined cast.
+ */
 export const columnAsText = (column: string): string => `format('%s', ${quoteQualifiedName(column)})`
 
 /**
- * Returns SQL that disables the user-defined triggers of `tables` (`off`), and SQL that re-enables them (`on`). The triggers could
- * otherwise block the deletion of events or overwrite timestamps. Foreign keys are still enforced. The trigger of Apache AGE stays
- * enabled, because open sessions would otherwise answer path queries from their cached copy of a graph.
+ * Returns SQL that disables the user-defined triggers of `tables` (`off`), and SQL that re-enables them (`on`). The
+ * triggers could otherwise block the deletion of events or overwrite timestamps. Foreign keys are still enforced. The
+ * trigger of Apache AGE stays enabled, because open sessions would otherwise answer path queries from their cached copy
+ * of a graph.
  */
-export async function buildTriggerToggles(client: Client, tables: readonly string[]): Promise<{ off: string; on: string }> {
+export async function buildTriggerToggles(
+  client: Client,
+  tables: readonly string[],
+): Promise<{ off: string; on: string }> {
   const { rows } = await client.query<{ table: string; trigger: string; state: string }>(
     `select format('%I.%I', n.nspname, c.relname) as table, quote_ident(t.tgname) as trigger, t.tgenabled as state
      from pg_trigger t join pg_class c on c.oid = t.tgrelid join pg_namespace n on n.oid = c.relnamespace
@@ -40,6 +46,8 @@ export async function buildTriggerToggles(client: Client, tables: readonly strin
   const modes: Record<string, string> = { A: 'always', R: 'replica' }
   return {
     off: rows.map(({ table, trigger }) => `alter table ${table} disable trigger ${trigger}`).join('; '),
-    on: rows.map(({ table, trigger, state }) => `alter table ${table} enable ${modes[state] ?? ''} trigger ${trigger}`).join('; '),
+    on: rows
+      .map(({ table, trigger, state }) => `alter table ${table} enable ${modes[state] ?? ''} trigger ${trigger}`)
+      .join('; '),
   }
 }

@@ -1,4 +1,6 @@
-/** Selects the role that changes the tables of an event store on a live server, so that their code gains no privileges. */
+/**
+ * Selects the role that changes the tables of an event store on a live server, so that their code gains no privileges.
+ */
 import { errors } from '../../../core/errors.ts'
 import { queryRow, queryRows } from '../../../postgres/connection/client.ts'
 import { quoteIdentifier } from '../../../postgres/sql/quote.ts'
@@ -17,23 +19,33 @@ const OWNER_SQL = `select ${isSafeToWriteSql('$1::regclass[]')} as "isSafe", cur
     and not exists (select from ${SUPERUSERS_SQL} s where pg_has_role(min(relowner), s.oid, 'member'))) as owner`
 
 /**
- * Returns the owner whose privileges a temporary login needs to change the tables, or undefined if the role of `connection` can do it.
+ * Returns the owner whose privileges a temporary login needs to change the tables, or undefined if the role of
+ * `connection` can do it.
  *
  * @throws SOURCE_UNFIT if the tables may run user-defined code, and no login is possible.
  */
 export async function findOwnerForLogin({ connection, tables, role }: TableWrite): Promise<string | undefined> {
-  const { isSafe, user, isSuperuser, owner } = await queryRow<Record<string, string | boolean | null>>(connection, OWNER_SQL, tables)
+  const { isSafe, user, isSuperuser, owner } = await queryRow<Record<string, string | boolean | null>>(
+    connection,
+    OWNER_SQL,
+    tables,
+  )
   if (isSafe || owner === user) return undefined
   if (typeof owner !== 'string' || !isSuperuser)
-    throw errors.sourceUnfit(`Cannot change ${tables.join(', ')}: their definitions may run user-defined code as the role ${user}`, {
-      object: tables.join(', '),
-      next: 'give these tables one owner without superuser rights, and restore as that role or a superuser. Or restore the whole recovery point without a target event',
-    })
+    throw errors.sourceUnfit(
+      `Cannot change ${tables.join(', ')}: their definitions may run user-defined code as the role ${user}`,
+      {
+        object: tables.join(', '),
+        next: 'give these tables one owner without superuser rights, and restore as that role or a superuser. Or restore the whole recovery point without a target event',
+      },
+    )
   await requireLoginAllowed(connection, role)
   return owner
 }
 
-/** Runs `write` with a connection string that is safe for changing the tables. Throws the errors of `findOwnerForLogin`. */
+/**
+ * Runs `write` with a connection string that is safe for changing the tables. Throws the errors of `findOwnerForLogin`.
+ */
 export async function withTableWriter<T>(request: TableWrite, write: (connection: string) => Promise<T>): Promise<T> {
   const owner = await findOwnerForLogin(request)
   if (owner === undefined) return write(request.connection)

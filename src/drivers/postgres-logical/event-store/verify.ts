@@ -1,4 +1,7 @@
-/** Verifies a restored event store. Runs the standard database checks, checks the event log's invariants, and runs the user's commands. */
+/**
+ * Verifies a restored event store. Runs the standard database checks, checks the event log's invariants, and runs the
+ * user's commands.
+ */
 import { messageOf } from '../../../core/errors.ts'
 import { parseDurationMs } from '../../../core/format.ts'
 import type { Manifest, VerificationCheck } from '../../../core/records/schemas.ts'
@@ -21,13 +24,17 @@ export async function verifyEventStore(job: VerifyJob<EventStoreConfig>): Promis
   if (isServerDown) return results
   try {
     results.push(
-      ...(await withClient(connection, {}, (client) => withTablesOnly(client, () => checkEventLog(client, events, job.manifest)))),
+      ...(await withClient(connection, {}, (client) =>
+        withTablesOnly(client, () => checkEventLog(client, events, job.manifest)),
+      )),
     )
   } catch (error) {
     results.push({ id: 'event-log', name: 'events', ok: false, expected: 'readable', actual: messageOf(error) })
   }
 
-  const commands: CheckCommand[] = job.checks.flatMap(({ name, run }) => (Array.isArray(run) ? [{ name, run: run.map(String) }] : []))
+  const commands: CheckCommand[] = job.checks.flatMap(({ name, run }) =>
+    Array.isArray(run) ? [{ name, run: run.map(String) }] : [],
+  )
   for (const command of [...commands, ...listBaselineCommands(events)]) {
     job.onProgress({ phase: command.name })
     const expected = `${command.run.join(' ')} exits 0`
@@ -51,18 +58,28 @@ async function checkEventLog(client: Client, events: EventsConfig, manifest: Man
   const settledEvents = await countEventsUpTo(client, events, log.settled)
   return [
     equalCheck('event-log', 'event log', describe(log.events, log.max), describe(count, max)),
-    equalCheck('settled-events', 'settled events', describe(log.settledEvents, log.settled), describe(settledEvents, log.settled)),
+    equalCheck(
+      'settled-events',
+      'settled events',
+      describe(log.settledEvents, log.settled),
+      describe(settledEvents, log.settled),
+    ),
     ...invariants,
   ]
 }
 
 /**
- * Checks that an event store is consistent. No projector (event consumer) may have recorded progress beyond `max`, the sequence number of
- * the last event, and every row in the outbox table must refer to an existing event.
+ * Checks that an event store is consistent. No projector (event consumer) may have recorded progress beyond `max`, the
+ * sequence number of the last event, and every row in the outbox table must refer to an existing event.
  */
 export async function checkInvariants(client: Client, events: EventsConfig, max: bigint): Promise<VerificationCheck[]> {
   const { table, sequence, outbox, watermarks } = quoteEventNames(events)
-  const expectNoRows = async (id: string, expected: string, sql: string, ...values: string[]): Promise<VerificationCheck> => {
+  const expectNoRows = async (
+    id: string,
+    expected: string,
+    sql: string,
+    ...values: string[]
+  ): Promise<VerificationCheck> => {
     const found = await queryColumn(client, `${sql} limit 5`, ...values)
     return { id, name: id, ok: found.length === 0, expected, actual: found.length === 0 ? expected : found.join(', ') }
   }
@@ -85,12 +102,16 @@ interface CheckCommand {
 }
 
 /**
- * Returns the configured `baseline` check as a list of zero or one commands. The user supplies this command to test that replaying the
- * restored events produces the expected result.
+ * Returns the configured `baseline` check as a list of zero or one commands. The user supplies this command to test
+ * that replaying the restored events produces the expected result.
  */
-export const listBaselineCommands = ({ baseline }: EventsConfig): CheckCommand[] => (baseline ? [{ name: 'baseline', ...baseline }] : [])
+export const listBaselineCommands = ({ baseline }: EventsConfig): CheckCommand[] =>
+  baseline ? [{ name: 'baseline', ...baseline }] : []
 
-/** Runs a user's check command with `PG*` and `DATABASE_URL` pointing to the database. Throws if the command fails or times out. */
+/**
+ * Runs a user's check command with `PG*` and `DATABASE_URL` pointing to the database. Throws if the command fails or
+ * times out.
+ */
 export async function runCheckCommand(command: CheckCommand, connection: string, signal: AbortSignal): Promise<void> {
   const [program = '', ...args] = command.run
   const prepared = await prepareConnection(connection)
@@ -98,9 +119,20 @@ export async function runCheckCommand(command: CheckCommand, connection: string,
   await run({ program, args, env, cwd: command.cwd }, { signal, timeoutMs: parseDurationMs(command.timeout ?? '1h') })
 }
 
-/** Formats a connection string as a `postgresql://` URL. The URL omits the password, which is passed in `PGPASSWORD`. */
+/**
+ * Formats a connection string as a `postgresql://` URL. The URL omits the password, which is passed in `PGPASSWORD`.
+ */
 function formatDatabaseUrl(connection: string): string {
-  const { user = '', host = '', hostaddr, port = '5432', dbname = '', holdfast_tunnel: tunnel } = parseConnection(connection)
-  const params = new URLSearchParams(tunnel ? { host: '127.0.0.1', port: tunnel, user } : { host: hostaddr ?? host, port, user })
+  const {
+    user = '',
+    host = '',
+    hostaddr,
+    port = '5432',
+    dbname = '',
+    holdfast_tunnel: tunnel,
+  } = parseConnection(connection)
+  const params = new URLSearchParams(
+    tunnel ? { host: '127.0.0.1', port: tunnel, user } : { host: hostaddr ?? host, port, user },
+  )
   return `postgresql:///${encodeURIComponent(dbname)}?${params}`
 }

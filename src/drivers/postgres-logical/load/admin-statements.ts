@@ -1,8 +1,8 @@
 /**
  * Selects the statements of a dump that a superuser may run on a live server, because they evaluate no expression.
  *
- * An imported dump can contain any text, so a statement must match one of the forms below as a whole. All other statements are left to the
- * temporary login.
+ * An imported dump can contain any text, so a statement must match one of the forms below as a whole. All other
+ * statements are left to the temporary login.
  */
 import { open } from 'node:fs/promises'
 import type { TocEntry } from '../../../postgres/backup/dump-toc.ts'
@@ -36,10 +36,15 @@ const PLAIN_STATEMENT =
 /** Only encodings in which no character contains an ASCII byte. */
 const ENCODING = /^SET client_encoding = '(?:UTF8|SQL_ASCII|WIN(?:8\d\d|125\d)|(?:LATIN|EUC_|ISO_|KOI)\w+)';$/
 
-/** Returns the step in which a superuser runs the statement, or undefined if the statement is left to the temporary login. */
+/**
+ * Returns the step in which a superuser runs the statement, or undefined if the statement is left to the temporary
+ * login.
+ */
 function classifyStatement({ statement, entry }: AdminStatement) {
   // A quoted name that touches a word keeps its quotes, and so is rejected.
-  const masked = statement.replace(/(?<!\w)(?:"[^"]*")+(?!\w)|(?:'[^']*')+/g, (quoted) => (quoted.startsWith('"') ? 'x' : '?'))
+  const masked = statement.replace(/(?<!\w)(?:"[^"]*")+(?!\w)|(?:'[^']*')+/g, (quoted) =>
+    quoted.startsWith('"') ? 'x' : '?',
+  )
   if (!PLAIN_STATEMENT.test(masked)) return undefined
   // pg_dump switches the role to record the grantor of a privilege.
   if (entry?.kind === 'ACL' && /^(?:RE)?SET SESSION AUTHORIZATION\b/.test(masked)) return 'handOver'
@@ -49,8 +54,8 @@ function classifyStatement({ statement, entry }: AdminStatement) {
 /**
  * Returns the superuser's statements of an SQL script, and overwrites them in the file with comments.
  *
- * @param isImported - If true, event triggers stay in the script, so the server rejects them. The script's `\restrict` commands are
- *   removed, because the load chooses its own key.
+ * @param isImported - If true, event triggers stay in the script, so the server rejects them. The script's `\restrict`
+ *   commands are removed, because the load chooses its own key.
  */
 export async function extractAdminStatements(file: string, isImported: boolean): Promise<AdminStatements> {
   const found: AdminStatements = { prepare: [], handOver: [], eventTriggers: [] }
@@ -81,18 +86,21 @@ const PRIVILEGED_DEFINITION =
   /^(?:CREATE (?:CONSTRAINT |OR REPLACE |TRUSTED |UNLOGGED )*(?:ACCESS|AGGREGATE|CAST|FOREIGN|FUNCTION|OPERATOR|PROCEDUR\w+|PUBLICATION|SERVER|SUBSCRIPTION|TABLE|TEXT|TRANSFORM|TRIGGER|TYPE|USER MAPPING)|ALTER (?:PUBLICATION|OPERATOR)|SECURITY LABEL)\s/
 
 /**
- * The server evaluates generated columns, partition keys and the initial value of an aggregate. It also checks the domains in a literal of
- * an array, composite or range type.
+ * The server evaluates generated columns, partition keys and the initial value of an aggregate. It also checks the
+ * domains in a literal of an array, composite or range type.
  */
 const EVALUATED_EXPRESSION =
   /^(?!CREATE (?:FUNCTION|PROCEDURE) ).*(?:GENERATED ALWAYS AS \(|PARTITION (?:BY|OF) |INITCOND = )|'[{([][^']*(?:''[^']*)*'::(?:"|\w+\.)/s
 
-/** Returns true if a superuser can run a definition that pg_dump wrote, such as a C function or a foreign table, without running any code. */
+/**
+ * Returns true if a superuser can run a definition that pg_dump wrote, such as a C function or a foreign table, without
+ * running any code.
+ */
 export const isInertDefinition = (statement: string): boolean =>
   PRIVILEGED_DEFINITION.test(statement) && !EVALUATED_EXPRESSION.test(statement)
 
 /**
- * SQL condition that is true if the login may call the function `pg_proc p`, although its source revoked that from PUBLIC. The
- * function must have no side effects, or no more privileges than its caller.
+ * SQL condition that is true if the login may call the function `pg_proc p`, although its source revoked that from
+ * PUBLIC. The function must have no side effects, or no more privileges than its caller.
  */
 export const MAY_LOGIN_EXECUTE_SQL = `(not p.prosecdef and (p.provolatile = 'i' or p.prolang in (select oid from pg_language where lanpltrusted)))`

@@ -12,7 +12,8 @@ const TABLES_SQL = `select oid::regclass::text from pg_class where oid >= ${FIRS
   and relpersistence <> 't' and relispopulated and pg_has_role(relowner, 'usage') order by relpages desc`
 
 /**
- * Runs ANALYZE on all tables of the role that has loaded them, in `load.jobs` sessions. Returns a warning if it fails for any table.
+ * Runs ANALYZE on all tables of the role that has loaded them, in `load.jobs` sessions. Returns a warning if it fails
+ * for any table.
  *
  * @param settingsSql - Statements that each session runs first.
  */
@@ -40,5 +41,7 @@ export async function analyzeTables(load: LoadJob, settingsSql = ''): Promise<st
   const tables = formatShortList([...failures.keys()])
   return error === undefined
     ? []
-    : [`queries on ${tables} may be slow, because ANALYZE failed and left no statistics: ${error}. To try again: analyze NAME`]
+    : [
+        `queries on ${tables} may be slow, because ANALYZE failed and left no statistics: ${error}. To try again: analyze NAME`,
+      ]
 }

@@ -12,9 +12,13 @@ export const limitJobs = (load: LoadJob): LoadJob =>
   listRecordedExtensions(load.manifest).some(({ needsSerialLoad }) => needsSerialLoad) ? { ...load, jobs: 1 } : load
 
 /** Returns true if an extension of the recovery point has a step that must run before its rows are loaded. */
-export const hasBeforeLoadStep = (manifest: Manifest): boolean => listRecordedExtensions(manifest).some(({ beforeLoad }) => beforeLoad)
+export const hasBeforeLoadStep = (manifest: Manifest): boolean =>
+  listRecordedExtensions(manifest).some(({ beforeLoad }) => beforeLoad)
 
-/** Runs a step of each extension in the database, as the administrator. Returns a problem for each step that the server rejects. */
+/**
+ * Runs a step of each extension in the database, as the administrator. Returns a problem for each step that the server
+ * rejects.
+ */
 export function runExtensionSteps(target: LoadTarget, step: ExtensionStep): Promise<LoadProblem[]> {
   return withLoadSession({ ...target, login: undefined }, async (client) => {
     const problems: LoadProblem[] = []
@@ -25,7 +29,12 @@ export function runExtensionSteps(target: LoadTarget, step: ExtensionStep): Prom
         if (step === 'afterLoad' && extension.state.length > 0) await advanceUndumpedSequences(client, extension.state)
       } catch (error) {
         if (!(error instanceof pg.DatabaseError)) throw error
-        problems.push({ kind: 'extension-step-failed', extension: extension.name, step, error: parseServerError(error.message) })
+        problems.push({
+          kind: 'extension-step-failed',
+          extension: extension.name,
+          step,
+          error: parseServerError(error.message),
+        })
       }
     }
     return problems
@@ -33,8 +42,8 @@ export function runExtensionSteps(target: LoadTarget, step: ExtensionStep): Prom
 }
 
 /**
- * Advances the sequences of an extension's serial columns past the loaded rows. Some extensions, such as pgq, register a table for pg_dump
- * but not its sequence, so the next insert would repeat a key.
+ * Advances the sequences of an extension's serial columns past the loaded rows. Some extensions, such as pgq, register
+ * a table for pg_dump but not its sequence, so the next insert would repeat a key.
  */
 async function advanceUndumpedSequences(client: Client, members: readonly string[]): Promise<void> {
   const statements = await queryColumn(
@@ -50,9 +59,14 @@ async function advanceUndumpedSequences(client: Client, members: readonly string
 }
 
 const listPinnedExtensions = (manifest: Manifest) =>
-  listRecordedExtensions(manifest).filter(({ needsSameVersion, version }) => needsSameVersion && /^\d[\w.-]*$/.test(version))
+  listRecordedExtensions(manifest).filter(
+    ({ needsSameVersion, version }) => needsSameVersion && /^\d[\w.-]*$/.test(version),
+  )
 
-/** Adds the source's version to the CREATE EXTENSION statements in `sql`. The length stays the same, because optional words are removed. */
+/**
+ * Adds the source's version to the CREATE EXTENSION statements in `sql`. The length stays the same, because optional
+ * words are removed.
+ */
 function pinVersions(sql: Buffer, manifest: Manifest): void {
   for (const { name, version } of listPinnedExtensions(manifest)) {
     const original = `CREATE EXTENSION IF NOT EXISTS ${name} WITH `
@@ -62,10 +76,16 @@ function pinVersions(sql: Buffer, manifest: Manifest): void {
   }
 }
 
-/** Edits a downloaded archive so that it creates the source's version of the extensions that need it. Returns the edited archive. */
+/**
+ * Edits a downloaded archive so that it creates the source's version of the extensions that need it. Returns the edited
+ * archive.
+ */
 export async function pinArchiveVersions(archive: LocalArchive, manifest: Manifest): Promise<LocalArchive> {
   if (listPinnedExtensions(manifest).length === 0) return archive
-  const entries = await patchArchiveFile(archive.path, (sql, kind) => kind === 'EXTENSION' && pinVersions(sql, manifest))
+  const entries = await patchArchiveFile(
+    archive.path,
+    (sql, kind) => kind === 'EXTENSION' && pinVersions(sql, manifest),
+  )
   return { ...archive, entries: entries ?? [] }
 }
 
@@ -95,7 +115,8 @@ export function listOmittedExtensions(manifest: Manifest): OmittedExtension[] {
         effect: `${name} is not restored, so it stops working until you restore ${table}`,
         warning: `${name} was not restored, so ${table} has no effect. To restore it, ${steps}`,
         copyNote: `${name} is not created, so its scheduled jobs are off. To turn them on, create the extension, and add the rows of: holdfast restore ${manifest.source} ${manifest.id} --table ${table}`,
-        hasEntry: (entry) => (entry.schema === schema ? entry.kind === 'ACL' || objects.test(entry.name) : ownNames.includes(entry.name)),
+        hasEntry: (entry) =>
+          entry.schema === schema ? entry.kind === 'ACL' || objects.test(entry.name) : ownNames.includes(entry.name),
         hasCheck: ({ id, object = '' }) => (id === 'table' || id === 'sequence') && object.startsWith(`${schema}.`),
       },
     ]

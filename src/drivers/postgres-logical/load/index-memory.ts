@@ -1,4 +1,7 @@
-/** Repeats a statement of a load that has failed because it had too little `maintenance_work_mem`, or asked for too much memory. */
+/**
+ * Repeats a statement of a load that has failed because it had too little `maintenance_work_mem`, or asked for too much
+ * memory.
+ */
 import { errors, messageOf } from '../../../core/errors.ts'
 import { type Client, queryValue } from '../../../postgres/connection/client.ts'
 import { parseServerError, type ServerError } from './server-errors.ts'
@@ -6,11 +9,17 @@ import { parseServerError, type ServerError } from './server-errors.ts'
 /** The settings with which a statement needs no dynamic shared memory, and only the memory of one process. */
 export const NO_PARALLEL_WORKERS = { max_parallel_maintenance_workers: '0', max_parallel_workers_per_gather: '0' }
 
-/** Lowers the session's memory to PostgreSQL's defaults or below. A scratch instance has Holdfast's tuning in its configuration file. */
+/**
+ * Lowers the session's memory to PostgreSQL's defaults or below. A scratch instance has Holdfast's tuning in its
+ * configuration file.
+ */
 const REDUCE_MEMORY_SQL = `select set_config(name, least(boot_val::int8, reset_val::int8)::text, false) from pg_settings
   where name in ('maintenance_work_mem', 'work_mem') union all select set_config(key, value, false) from json_each_text($1)`
 
-/** Throws a retryable PROCESS_FAILED if the server has run out of memory, which must not be reported as a rejected object. */
+/**
+ * Throws a retryable PROCESS_FAILED if the server has run out of memory, which must not be reported as a rejected
+ * object.
+ */
 export function rethrowOutOfMemory(error: ServerError | undefined): void {
   if (error?.kind !== 'out-of-memory') return
   throw errors.processFailed(`Cannot restore the whole dump: ${error.message}`, {
@@ -19,15 +28,19 @@ export function rethrowOutOfMemory(error: ServerError | undefined): void {
   })
 }
 
-/** Matches an error that names the required amount, such as pgvector's "memory required is 191 MB, maintenance_work_mem is 128 MB". */
+/**
+ * Matches an error that names the required amount, such as pgvector's "memory required is 191 MB, maintenance_work_mem
+ * is 128 MB".
+ */
 const MEMORY_REQUIRED = /^[^"]*?\b(\d+ ?[kMG]B)\b[^"]*\bmaintenance_work_mem\b/
 
 /**
- * Runs `statement` outside a transaction, and repeats it with the `maintenance_work_mem` that its error names. The limit is half of
- * `effective_cache_size`, which is a server's only description of its memory. A scratch instance sets it to the worker's memory.
+ * Runs `statement` outside a transaction, and repeats it with the `maintenance_work_mem` that its error names. The
+ * limit is half of `effective_cache_size`, which is a server's only description of its memory. A scratch instance sets
+ * it to the worker's memory.
  *
- * If the server runs out of memory, repeats the statement with the default memory and without parallel workers. The session keeps the
- * changed settings.
+ * If the server runs out of memory, repeats the statement with the default memory and without parallel workers. The
+ * session keeps the changed settings.
  *
  * @throws The statement's error. If the limit is the cause, the message says so.
  */
@@ -61,6 +74,8 @@ export async function withRequiredMemory(client: Client, statement: () => Promis
     )
     if (isRaised) continue
     const available = await queryValue(client, 'show effective_cache_size')
-    throw new Error(`${messageOf(failure.error)}, and a restore uses at most half of effective_cache_size, which is ${available}`)
+    throw new Error(
+      `${messageOf(failure.error)}, and a restore uses at most half of effective_cache_size, which is ${available}`,
+    )
   }
 }

@@ -1,4 +1,7 @@
-/** Loads the large tables of a dump while they download. Their rows go from the repository to COPY, without a local file. */
+/**
+ * Loads the large tables of a dump while they download. Their rows go from the repository to COPY, without a local
+ * file.
+ */
 import { Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import { from as copyFrom } from 'pg-copy-streams'
@@ -21,7 +24,9 @@ interface LargeTable {
 /** Returns the large tables among the entries of a pg_dump archive, largest first. */
 function selectLargeTables({ manifest, artifacts, config }: LoadJob, entries: readonly TocEntry[]): LargeTable[] {
   const { data = [], blocks = [] } = findSplitArchive(manifest) ?? {}
-  const tables = new Map(entries.filter((entry) => entry.kind === 'TABLE DATA' && !hasInserts(entry)).map((entry) => [entry.id, entry]))
+  const tables = new Map(
+    entries.filter((entry) => entry.kind === 'TABLE DATA' && !hasInserts(entry)).map((entry) => [entry.id, entry]),
+  )
   return blocks
     .filter(({ length }) => length >= getSplitSizes(config).own)
     .flatMap((block) => {
@@ -32,13 +37,19 @@ function selectLargeTables({ manifest, artifacts, config }: LoadJob, entries: re
 }
 
 /**
- * Loads the large tables among the entries, with at most `load.jobs` sessions at a time. No foreign key may refer to these tables yet.
+ * Loads the large tables among the entries, with at most `load.jobs` sessions at a time. No foreign key may refer to
+ * these tables yet.
  *
  * @param encodingSql - The archive's statement that sets the client encoding.
- * @returns The entries that were loaded. The other tables are still empty, and a later pg_restore run retries them and reports the reason.
+ * @returns The entries that were loaded. The other tables are still empty, and a later pg_restore run retries them and
+ *   reports the reason.
  * @throws INTEGRITY or a store error if a download fails.
  */
-export async function loadLargeTables(load: LoadJob, entries: readonly TocEntry[], encodingSql: string): Promise<Set<TocEntry>> {
+export async function loadLargeTables(
+  load: LoadJob,
+  entries: readonly TocEntry[],
+  encodingSql: string,
+): Promise<Set<TocEntry>> {
   const tables = selectLargeTables(load, entries)
   const loaded = new Set<TocEntry>()
   const loadWith = (sessions: number) => async (table: LargeTable) =>
@@ -54,8 +65,14 @@ export async function loadLargeTables(load: LoadJob, entries: readonly TocEntry[
 }
 
 /** Loads one table through parallel COPY sessions, which commit only after the last object's digest has matched. */
-async function loadTable(load: LoadJob, { entry, read }: LargeTable, sessionCount: number, encodingSql: string): Promise<boolean> {
-  // With FREEZE, later index builds and VACUUM do not rewrite every page. It requires a TRUNCATE in the same transaction.
+async function loadTable(
+  load: LoadJob,
+  { entry, read }: LargeTable,
+  sessionCount: number,
+  encodingSql: string,
+): Promise<boolean> {
+  // With FREEZE, later index builds and VACUUM do not rewrite every page. It requires a TRUNCATE in the same
+  // transaction.
   const freezes = sessionCount === 1 && isLoadedDirectly(entry)
   const begin = `${encodingSql} set xmloption = content; begin read write; ${freezes ? `truncate only ${loadTargetName(entry)}` : ''}`
   const copy = freezes ? entry.copy.replace(/;\n$/, ' (FREEZE)') : entry.copy
@@ -86,8 +103,8 @@ const NEWLINE = 10
 const END_OF_DATA = '\\.\n'
 
 /**
- * Yields batches of whole rows from the COPY text of a table, without the end-of-data marker. Reads the stream to its end, because a
- * download checks its digest there.
+ * Yields batches of whole rows from the COPY text of a table, without the end-of-data marker. Reads the stream to its
+ * end, because a download checks its digest there.
  *
  * @throws INTEGRITY if the text has no end-of-data marker.
  */

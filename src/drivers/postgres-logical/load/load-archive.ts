@@ -1,4 +1,6 @@
-/** Runs pg_restore on a local archive, section by section, with parallel jobs and optionally for selected tables only. */
+/**
+ * Runs pg_restore on a local archive, section by section, with parallel jobs and optionally for selected tables only.
+ */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors } from '../../../core/errors.ts'
@@ -18,30 +20,47 @@ import type { RestoreJob } from '../../../driver-kit/job.ts'
 import { findSplitArchive, readTocEntries } from '../dump/split-archive.ts'
 import { rethrowOutOfMemory } from './index-memory.ts'
 import { loadLargeTables } from './large-tables.ts'
-import { loadEnvironment, type LoadJob, type LoadTuning, type LocalArchive, sandboxLoader, withLoadSession } from './load-job.ts'
+import {
+  loadEnvironment,
+  type LoadJob,
+  type LoadTuning,
+  type LocalArchive,
+  sandboxLoader,
+  withLoadSession,
+} from './load-job.ts'
 import { matchRejectedDefinitions, prepareReload, runPgRestore } from './parse-restore-errors.ts'
-import { hasNoLoadedRows, queryByName, type RejectedDefinition, reloadRows, type ReportMissing, retryDefinitions } from './retry-failed.ts'
+import {
+  hasNoLoadedRows,
+  queryByName,
+  type RejectedDefinition,
+  reloadRows,
+  type ReportMissing,
+  retryDefinitions,
+} from './retry-failed.ts'
 import { formatProblem, hasLostRows, type LoadProblem, type MissingObject, toLosses } from './load-problems.ts'
 
 interface RestorePass {
   /**
-   * The section of the pg_dump archive to restore. Each section gets its own pass, so that failed entries can be retried before a later
-   * section needs their objects.
+   * The section of the pg_dump archive to restore. Each section gets its own pass, so that failed entries can be
+   * retried before a later section needs their objects.
    */
   section?: ArchiveSection
   /** The archive entries to restore. Defaults to all entries. */
   entries?: readonly TocEntry[]
   /** If true, pg_restore also creates the database. */
   creates?: boolean
-  /** If true, triggers are disabled during the load. This is needed if foreign keys already exist but the referenced rows do not. */
+  /**
+   * If true, triggers are disabled during the load. This is needed if foreign keys already exist but the referenced
+   * rows do not.
+   */
   withoutTriggers?: boolean
   /** Handles the definitions that the server still rejects. By default, they become losses. */
   reportMissing?: ReportMissing<RejectedDefinition>
 }
 
 /**
- * Restores data and indexes with parallel jobs and everything else serially, then retries the entries that the server rejected. Returns a
- * problem for each object that is missing or NOT VALID.
+ * Restores data and indexes with parallel jobs and everything else serially, then retries the entries that the server
+ * rejected. Returns a problem for each object that is missing or NOT VALID.
  */
 export async function runRestorePass(load: LoadJob, archive: LocalArchive, pass: RestorePass): Promise<LoadProblem[]> {
   const { section, creates, withoutTriggers } = pass
@@ -56,19 +75,23 @@ export async function runRestorePass(load: LoadJob, archive: LocalArchive, pass:
   )
 
   // Only the errors of a serial run can be parsed, so it repeats whatever the parallel jobs have not restored.
-  const inParallel = async (entries: readonly TocEntry[]) => (await restore({ entries, args: [`--jobs=${load.jobs}`] })).isClean
+  const inParallel = async (entries: readonly TocEntry[]) =>
+    (await restore({ entries, args: [`--jobs=${load.jobs}`] })).isClean
   const rest = load.jobs > 1 ? await restoreInParallel(load, selected, inParallel) : selected
   const refused = rest.length > 0 ? await restoreSerially(rest, restore) : []
 
-  // Rejected rows may need their owner's role and search path. They come first, because a rejected definition may need them.
+  // Rejected rows may need their owner's role and search path. They come first, because a rejected definition may need
+  // them.
   const loadRows = async (entry: TocEntry) => {
     const args = entry.owner === '' || load.login ? [] : [`--role=${entry.owner}`]
-    const error = (await restore({ entries: [entry], args, withoutTriggers: true, tuning: 'minimal' })).refused[0]?.error
+    const error = (await restore({ entries: [entry], args, withoutTriggers: true, tuning: 'minimal' })).refused[0]
+      ?.error
     rethrowOutOfMemory(error)
     return error
   }
   const rows = await prepareReload(load, [...archive.entries.filter(({ kind }) => kind === 'TABLE'), ...rest], refused)
-  const reloaded = rows.toRetry.length > 0 ? await withDatabaseSearchPath(archive, () => reloadRows(load, rows.toRetry, loadRows)) : []
+  const reloaded =
+    rows.toRetry.length > 0 ? await withDatabaseSearchPath(archive, () => reloadRows(load, rows.toRetry, loadRows)) : []
 
   // An error that matches no entry of the archive cannot be retried.
   const definitions = matchRejectedDefinitions(rest, refused)
@@ -76,14 +99,23 @@ export async function runRestorePass(load: LoadJob, archive: LocalArchive, pass:
   return [...reloaded, ...missing, ...(await retryDefinitions(load, definitions.toRetry, pass.reportMissing))]
 }
 
-/** Returns the losses for objects that will not be retried. Throws PROCESS_FAILED if the server only lacked the memory for one. */
+/**
+ * Returns the losses for objects that will not be retried. Throws PROCESS_FAILED if the server only lacked the memory
+ * for one.
+ */
 function toFinalLosses(objects: readonly MissingObject[]): LoadProblem[] {
   for (const { error } of objects) rethrowOutOfMemory(error)
   return toLosses(objects)
 }
 
-/** Restores entries with one job, and repeats without tuning the definitions that have run out of memory. Returns the rejected objects. */
-async function restoreSerially(entries: readonly TocEntry[], restore: (run: RestoreRun) => Promise<{ refused: MissingObject[] }>) {
+/**
+ * Restores entries with one job, and repeats without tuning the definitions that have run out of memory. Returns the
+ * rejected objects.
+ */
+async function restoreSerially(
+  entries: readonly TocEntry[],
+  restore: (run: RestoreRun) => Promise<{ refused: MissingObject[] }>,
+) {
   const { refused } = await restore({ entries })
   const outOfMemory = refused.filter(({ error }) => error.kind === 'out-of-memory')
   const repeated = matchRejectedDefinitions(entries, outOfMemory).toRetry.flatMap(({ entry }) => entry ?? [])
@@ -98,12 +130,18 @@ async function restoreSerially(entries: readonly TocEntry[], restore: (run: Rest
 const isLeftToSuperuser = ({ login }: LoadJob, { kind }: TocEntry): boolean =>
   login !== undefined && (kind === 'SCHEMA' || kind === 'EXTENSION' || (kind === 'EVENT TRIGGER' && !login.isImported))
 
-type RestoreRun = Pick<RestorePass, 'entries' | 'creates' | 'withoutTriggers'> & { args?: string[]; tuning?: LoadTuning }
+type RestoreRun = Pick<RestorePass, 'entries' | 'creates' | 'withoutTriggers'> & {
+  args?: string[]
+  tuning?: LoadTuning
+}
 
 async function restoreEntries(load: LoadJob, { path, download }: LocalArchive, run: RestoreRun) {
   const { binDir, database, dir, isIsolated } = load
   await download?.(run.entries)
-  const args = [...(run.args ?? []), ...(run.creates ? ['--create', '--dbname=template1'] : [`--dbname=${databaseArgument(database)}`])]
+  const args = [
+    ...(run.args ?? []),
+    ...(run.creates ? ['--create', '--dbname=template1'] : [`--dbname=${databaseArgument(database)}`]),
+  ]
   if (isIsolated || load.ignoresTablespaces) args.push('--no-tablespaces')
   if (load.login) args.push('--no-owner', '--no-privileges', '--no-comments')
   if (run.entries) {
@@ -117,8 +155,8 @@ async function restoreEntries(load: LoadJob, { path, download }: LocalArchive, r
 }
 
 /**
- * Runs `restore` with a temporarily patched pg_dump archive, so that pg_restore uses the database's default search path. Without the patch,
- * a statement in the archive would set an empty search path.
+ * Runs `restore` with a temporarily patched pg_dump archive, so that pg_restore uses the database's default search
+ * path. Without the patch, a statement in the archive would set an empty search path.
  */
 async function withDatabaseSearchPath<T>({ path, entries }: LocalArchive, restore: () => Promise<T>): Promise<T> {
   const write = (text = '') => patchArchiveFile(path, (sql, kind) => kind === 'SEARCHPATH' && sql.fill(' ').write(text))
@@ -145,16 +183,20 @@ export async function restoreContents(load: LoadJob, archive: LocalArchive): Pro
       next: 'fix the reported problem, or restore another recovery point',
     })
 
-  // A foreign key or CHECK constraint may need rows of tables that were not loaded. A table restore validates them in the target database.
+  // A foreign key or CHECK constraint may need rows of tables that were not loaded. A table restore validates them in
+  // the target database.
   return problems.filter(({ kind }) => kind !== 'not-valid')
 }
 
-/** Matches a NOT VALID not-null constraint of PostgreSQL 18, and captures its table. pg_dump writes valid ones inside CREATE TABLE. */
+/**
+ * Matches a NOT VALID not-null constraint of PostgreSQL 18, and captures its table. pg_dump writes valid ones inside
+ * CREATE TABLE.
+ */
 const ADD_NOT_NULL = /^ALTER TABLE (?:ONLY )?(.+)\n +ADD CONSTRAINT (?:"(?:[^"]|"")+"|\S+) NOT NULL /
 
 /**
- * Moves the not-null constraints to the front, ordered from child tables to their parents. pg_dump sorts them by name, but a
- * table that has inherited such a constraint refuses its own.
+ * Moves the not-null constraints to the front, ordered from child tables to their parents. pg_dump sorts them by name,
+ * but a table that has inherited such a constraint refuses its own.
  */
 async function sortNotNullConstraints(load: LoadJob, entries: readonly TocEntry[]): Promise<readonly TocEntry[]> {
   const constraints = entries.filter(({ sql }) => ADD_NOT_NULL.test(sql))
@@ -168,11 +210,20 @@ async function sortNotNullConstraints(load: LoadJob, entries: readonly TocEntry[
   return [...new Set([...rows.flatMap(({ index }) => constraints[index] ?? []), ...entries])]
 }
 
-async function restoreRows(load: LoadJob, archive: LocalArchive, selected: readonly TocEntry[]): Promise<LoadProblem[]> {
-  // The tables of extensions already have rows and unique indexes. They must not be truncated, and parallel sessions could deadlock on them.
+async function restoreRows(
+  load: LoadJob,
+  archive: LocalArchive,
+  selected: readonly TocEntry[],
+): Promise<LoadProblem[]> {
+  // The tables of extensions already have rows and unique indexes. They must not be truncated, and parallel sessions
+  // could deadlock on them.
   const extensionData = new Set(listExtensionData(archive.entries))
   const candidates = selected.filter((entry) => !load.shouldSkip?.(entry) && !extensionData.has(entry))
-  const loaded = await loadLargeTables(load, candidates, archive.entries.find(({ kind }) => kind === 'ENCODING')?.sql ?? '')
+  const loaded = await loadLargeTables(
+    load,
+    candidates,
+    archive.entries.find(({ kind }) => kind === 'ENCODING')?.sql ?? '',
+  )
   const remaining = selected.filter((entry) => !loaded.has(entry))
   return [
     ...(await runRestorePass(load, archive, { section: 'data', entries: remaining })),
@@ -181,12 +232,17 @@ async function restoreRows(load: LoadJob, archive: LocalArchive, selected: reado
 }
 
 /**
- * Creates indexes and constraints first, and then loads the rows with triggers disabled, so that foreign keys are not checked.
+ * Creates indexes and constraints first, and then loads the rows with triggers disabled, so that foreign keys are not
+ * checked.
  *
- * A restore of selected tables needs this order if it includes partitions. The rows may reference tables that were not selected, and before
- * PostgreSQL 18 a foreign key cannot be added to a partitioned table as NOT VALID.
+ * A restore of selected tables needs this order if it includes partitions. The rows may reference tables that were not
+ * selected, and before PostgreSQL 18 a foreign key cannot be added to a partitioned table as NOT VALID.
  */
-async function restoreKeysFirst(load: LoadJob, archive: LocalArchive, selected: readonly TocEntry[]): Promise<LoadProblem[]> {
+async function restoreKeysFirst(
+  load: LoadJob,
+  archive: LocalArchive,
+  selected: readonly TocEntry[],
+): Promise<LoadProblem[]> {
   const { keys = [], rest = [] } = Object.groupBy(selected, (entry) => (isIndexOrConstraint(entry) ? 'keys' : 'rest'))
   return [
     ...(await runRestorePass(load, archive, { section: 'post-data', entries: keys })),
@@ -196,10 +252,12 @@ async function restoreKeysFirst(load: LoadJob, archive: LocalArchive, selected: 
 }
 
 /**
- * Restores rows, indexes and constraints with parallel jobs, and returns the entries that remain to be restored, in their original order.
+ * Restores rows, indexes and constraints with parallel jobs, and returns the entries that remain to be restored, in
+ * their original order.
  *
- * The error messages of parallel jobs interleave and cannot be parsed. After an error, this function therefore queries the system catalogs
- * to find out which entries succeeded. Entries whose success the catalogs cannot show are not run in parallel.
+ * The error messages of parallel jobs interleave and cannot be parsed. After an error, this function therefore queries
+ * the system catalogs to find out which entries succeeded. Entries whose success the catalogs cannot show are not run
+ * in parallel.
  *
  * @param restore - Resolves to false if the server rejected anything.
  */
@@ -208,11 +266,15 @@ async function restoreInParallel(
   entries: readonly TocEntry[],
   restore: (chosen: readonly TocEntry[]) => Promise<boolean>,
 ): Promise<readonly TocEntry[]> {
-  const slow = entries.filter((entry) => (entry.kind === 'TABLE DATA' ? isLoadedAtomically(entry) : isIndexOrConstraint(entry)))
+  const slow = entries.filter((entry) =>
+    entry.kind === 'TABLE DATA' ? isLoadedAtomically(entry) : isIndexOrConstraint(entry),
+  )
   if (slow.length < 2) return entries
   const chosen = await withLoadSession(target, (client) => filterCheckable(client, slow))
   if (chosen.length < 2) return entries
-  const done = new Set((await restore(chosen)) ? chosen : await withLoadSession(target, (client) => filterRestored(client, chosen)))
+  const done = new Set(
+    (await restore(chosen)) ? chosen : await withLoadSession(target, (client) => filterRestored(client, chosen)),
+  )
   return entries.filter((entry) => !done.has(entry))
 }
 
@@ -224,8 +286,8 @@ const isIndexOrConstraint = ({ kind, sql }: TocEntry): boolean =>
 const isLoadedAtomically = (entry: TocEntry): boolean => !hasInserts(entry) && isLoadedDirectly(entry)
 
 /**
- * Returns the pg_dump archive entries whose successful restore can be confirmed with a query afterwards. Only these entries may be restored
- * in parallel, because the error messages of parallel jobs interleave and cannot be parsed.
+ * Returns the pg_dump archive entries whose successful restore can be confirmed with a query afterwards. Only these
+ * entries may be restored in parallel, because the error messages of parallel jobs interleave and cannot be parsed.
  */
 async function filterCheckable(client: Client, entries: readonly TocEntry[]): Promise<TocEntry[]> {
   const { utf8, tablespaces } = await queryRow<{ utf8: boolean; tablespaces: string[] }>(
@@ -233,39 +295,42 @@ async function filterCheckable(client: Client, entries: readonly TocEntry[]): Pr
     `select getdatabaseencoding() = 'UTF8' as utf8, array(select spcname::text from pg_tablespace where spcname ~ '^[ -~]+$') as tablespaces`,
   )
   const fit = entries.filter(
-    ({ schema, name, tablespace }) => (utf8 || /^[ -~]+$/.test(schema + name)) && (!tablespace || tablespaces.includes(tablespace)),
+    ({ schema, name, tablespace }) =>
+      (utf8 || /^[ -~]+$/.test(schema + name)) && (!tablespace || tablespaces.includes(tablespace)),
   )
   const unused = await matchEntryIds(client, fit, UNUSED_TABLES)
   return fit.filter(({ kind, id }) => kind !== 'TABLE DATA' || unused.has(id))
 }
 
 /**
- * Returns the pg_dump archive entries that the database already contains: existing indexes and constraints, and the data of non-empty
- * tables. INDEX ATTACH entries are not checked and count as missing, because running them twice is harmless.
+ * Returns the pg_dump archive entries that the database already contains: existing indexes and constraints, and the
+ * data of non-empty tables. INDEX ATTACH entries are not checked and count as missing, because running them twice is
+ * harmless.
  */
 async function filterRestored(client: Client, entries: readonly TocEntry[]): Promise<TocEntry[]> {
   const existing = await matchEntryIds(client, entries, EXISTING_KEYS)
-  for (const entry of entries) if (entry.kind === 'TABLE DATA' && !(await hasNoLoadedRows(client, entry))) existing.add(entry.id)
+  for (const entry of entries)
+    if (entry.kind === 'TABLE DATA' && !(await hasNoLoadedRows(client, entry))) existing.add(entry.id)
   return entries.filter(({ id }) => existing.has(id))
 }
 
 /**
- * Query that lists the empty tables of the database. Excludes the configuration tables of extensions, because triggers may add rows to
- * those tables during the restore.
+ * Query that lists the empty tables of the database. Excludes the configuration tables of extensions, because triggers
+ * may add rows to those tables during the restore.
  */
 const UNUSED_TABLES = `select 'TABLE DATA', relnamespace, relname::text from pg_class where relkind = 'r' and pg_relation_size(oid) = 0
   and oid not in (select unnest(extconfig) from pg_extension)`
 /**
- * Query that lists the indexes and constraints of the database. Excludes the foreign keys that the server adds for partitions, because
- * their generated names may equal the name of an archive entry.
+ * Query that lists the indexes and constraints of the database. Excludes the foreign keys that the server adds for
+ * partitions, because their generated names may equal the name of an archive entry.
  */
 const EXISTING_KEYS = `select 'INDEX', relnamespace, relname::text from pg_class where relkind in ('i', 'I') union all
   select case contype when 'f' then 'FK CONSTRAINT' else 'CONSTRAINT' end, relnamespace, relname || ' ' || conname
   from pg_constraint join pg_class on pg_class.oid = conrelid where contype <> 'f' or conparentid = 0`
 
 /**
- * Returns the ids of the archive entries that match a database object. `objects` is a query that lists the kind, schema and name of each
- * object, spelled as in an archive.
+ * Returns the ids of the archive entries that match a database object. `objects` is a query that lists the kind, schema
+ * and name of each object, spelled as in an archive.
  */
 async function matchEntryIds(client: Client, entries: readonly TocEntry[], objects: string): Promise<Set<number>> {
   // Group instead of joining. The catalog has no statistics yet, so a join could compare every object with every entry.
@@ -286,12 +351,16 @@ const isData = ({ kind, name }: TocEntry): boolean =>
   DATA_KINDS.has(kind) || (['ACL', 'COMMENT', 'SECURITY LABEL'].includes(kind) && /^LARGE OBJECTS? /.test(name))
 
 /**
- * Resolves table names to qualified names, and adds their partitions and inheriting tables. A name is `schema.table`. The schema may be
- * omitted if the table name is unique.
+ * Resolves table names to qualified names, and adds their partitions and inheriting tables. A name is `schema.table`.
+ * The schema may be omitted if the table name is unique.
  *
  * @throws INPUT_INVALID if a name is unknown or ambiguous.
  */
-function resolveTableNames(entries: readonly TocEntry[], names: readonly string[], { source, id }: Manifest): Set<string> {
+function resolveTableNames(
+  entries: readonly TocEntry[],
+  names: readonly string[],
+  { source, id }: Manifest,
+): Set<string> {
   const tables = entries.filter(({ kind }) => kind === 'TABLE')
   // For an extension's table, a dump has only the data entry.
   const known = [...tables, ...entries.filter(({ kind }) => kind === 'TABLE DATA')]
@@ -319,20 +388,30 @@ function resolveTableNames(entries: readonly TocEntry[], names: readonly string[
 const isDataOfTables = (tables: ReadonlySet<string>, entry: TocEntry): boolean =>
   entry.kind === 'TABLE DATA' && tables.has(qualifiedEntryName(entry))
 
-/** Returns the entries with the rows of extensions' tables. CREATE EXTENSION creates these tables, so no entry defines them. */
+/**
+ * Returns the entries with the rows of extensions' tables. CREATE EXTENSION creates these tables, so no entry defines
+ * them.
+ */
 export function listExtensionData(entries: readonly TocEntry[]): TocEntry[] {
   const created = new Set(entries.filter(({ kind }) => kind.endsWith('TABLE')).map(qualifiedEntryName))
   return entries.filter((entry) => entry.kind === 'TABLE DATA' && !created.has(qualifiedEntryName(entry)))
 }
 
-/** Returns the ids of the data entries that a restore of the named tables loads: their own, and the extensions' entries. */
+/**
+ * Returns the ids of the data entries that a restore of the named tables loads: their own, and the extensions' entries.
+ */
 function findDataEntryIds(entries: readonly TocEntry[], names: readonly string[], manifest: Manifest): Set<number> {
   const tables = resolveTableNames(entries, names, manifest)
-  return new Set([...entries.filter((entry) => isDataOfTables(tables, entry)), ...listExtensionData(entries)].map(({ id }) => id))
+  return new Set(
+    [...entries.filter((entry) => isDataOfTables(tables, entry)), ...listExtensionData(entries)].map(({ id }) => id),
+  )
 }
 
 /** Returns the fraction of the dump, from 0 to 1, that must be read to restore the named tables. */
-export async function estimateDumpFraction({ manifest, artifacts }: RestoreJob<unknown>, names: readonly string[]): Promise<number> {
+export async function estimateDumpFraction(
+  { manifest, artifacts }: RestoreJob<unknown>,
+  names: readonly string[],
+): Promise<number> {
   const archive = findSplitArchive(manifest)
   if (!archive) return 1
   const ids = findDataEntryIds(await readTocEntries(archive, artifacts), names, manifest)

@@ -27,7 +27,9 @@ import { NO_PARALLEL_WORKERS } from './index-memory.ts'
 import type { Loss } from './load-problems.ts'
 import { parseServerError } from './server-errors.ts'
 
-/** The login of a load into a live server, and the work that remains for the administrator. The load fills the lists. */
+/**
+ * The login of a load into a live server, and the work that remains for the administrator. The load fills the lists.
+ */
 export interface LoadLogin extends TemporaryLogin, AdminStatements {
   /** True if Holdfast did not write the dump, so that its text cannot be trusted. */
   isImported: boolean
@@ -38,9 +40,12 @@ export interface LoadLogin extends TemporaryLogin, AdminStatements {
   views: string[]
 }
 
-export interface LoadJob extends Pick<RestoreJob<LogicalSourceConfig>, 'config' | 'manifest' | 'artifacts' | 'signal' | 'onProgress'> {
+export interface LoadJob
+  extends Pick<RestoreJob<LogicalSourceConfig>, 'config' | 'manifest' | 'artifacts' | 'signal' | 'onProgress'> {
   binDir: string
-  /** The administrator's connection to any database of the server. The administrator is a superuser, or has CREATEDB. */
+  /**
+   * The administrator's connection to any database of the server. The administrator is a superuser, or has CREATEDB.
+   */
   connection: string
   isSuperuser: boolean
   /** If true, all objects go to the default tablespace, as they do in a scratch instance. */
@@ -53,8 +58,8 @@ export interface LoadJob extends Pick<RestoreJob<LogicalSourceConfig>, 'config' 
   dir: string
   jobs: number
   /**
-   * True if the dump is loaded into an isolated scratch instance instead of a live server. Such a load ignores tablespaces and must not
-   * connect to other servers.
+   * True if the dump is loaded into an isolated scratch instance instead of a live server. Such a load ignores
+   * tablespaces and must not connect to other servers.
    */
   isIsolated?: boolean
   /** True for a warm standby, whose load ends with the indexes. Its promotion calls `finishArchive`. */
@@ -63,11 +68,16 @@ export interface LoadJob extends Pick<RestoreJob<LogicalSourceConfig>, 'config' 
   indexMemory?: string | undefined
   /** If set, only the rows of these tables (`schema.table`) are loaded. All definitions are still restored. */
   tables?: readonly string[]
-  /** Receives the rejected extensions and forbidden definitions before any row is loaded, and can throw to end the load. */
+  /**
+   * Receives the rejected extensions and forbidden definitions before any row is loaded, and can throw to end the load.
+   */
   onPrepared?: ((losses: readonly Loss[]) => void) | undefined
   /** Receives the header and table of contents of the archive, as stored. Not called for an SQL script. */
   onContents?(contents: Buffer): void
-  /** If true, a table or a locale that the server rejects is replaced with a simpler one, so that the rows can be loaded. */
+  /**
+   * If true, a table or a locale that the server rejects is replaced with a simpler one, so that the rows can be
+   * loaded.
+   */
   canSimplify?: boolean | undefined
   /** Filter that returns true for each archive entry that must not be restored. */
   shouldSkip?: (entry: TocEntry) => boolean
@@ -106,7 +116,10 @@ export interface LocalArchive {
  */
 export type LoadTuning = 'fast' | 'none' | 'minimal'
 
-function selectMemorySettings({ indexMemory = '128MB', isIsolated }: LoadJob, tuning: LoadTuning): Record<string, string> {
+function selectMemorySettings(
+  { indexMemory = '128MB', isIsolated }: LoadJob,
+  tuning: LoadTuning,
+): Record<string, string> {
   if (tuning === 'fast') return { maintenance_work_mem: indexMemory }
   if (tuning === 'none') return {}
   // Holdfast has also tuned the configuration of a scratch instance, so PostgreSQL's defaults must be named.
@@ -114,8 +127,8 @@ function selectMemorySettings({ indexMemory = '128MB', isIsolated }: LoadJob, tu
 }
 
 /**
- * Returns the environment variables for running pg_restore or psql during a restore. The variables override restored role and database
- * settings that could break the restore, such as a lock timeout or a read-only default.
+ * Returns the environment variables for running pg_restore or psql during a restore. The variables override restored
+ * role and database settings that could break the restore, such as a lock timeout or a read-only default.
  */
 export async function loadEnvironment(load: LoadJob, { withoutTriggers = false, tuning = 'fast' as LoadTuning }) {
   const connection = await prepareConnection(withDatabase((load.login ?? load).connection, load.database))
@@ -129,7 +142,8 @@ export async function loadEnvironment(load: LoadJob, { withoutTriggers = false, 
     role: 'none',
     synchronous_commit: 'off',
     ...selectMemorySettings(load, tuning),
-    // The dump names the method of each of its tables. The source's default may not exist yet when an extension creates tables.
+    // The dump names the method of each of its tables. The source's default may not exist yet when an extension creates
+    // tables.
     default_table_access_method: 'heap',
     // Only a superuser may choose these settings. A login has them as its defaults.
     ...(!load.login && { lc_messages: 'C', ...(withoutTriggers && { session_replication_role: 'replica' }) }),
@@ -138,8 +152,8 @@ export async function loadEnvironment(load: LoadJob, { withoutTriggers = false, 
 }
 
 /**
- * Puts psql or pg_restore into a sandbox if it loads into a scratch instance, because a dump can contain commands for the client. The
- * program reaches only `load.dir` and the instance's socket.
+ * Puts psql or pg_restore into a sandbox if it loads into a scratch instance, because a dump can contain commands for
+ * the client. The program reaches only `load.dir` and the instance's socket.
  */
 export async function sandboxLoader({ isIsolated, dir, connection }: LoadJob, command: Command): Promise<Command> {
   if (!isIsolated) return command
@@ -150,10 +164,13 @@ export async function sandboxLoader({ isIsolated, dir, connection }: LoadJob, co
 /**
  * Runs `use` with a session on the database that is being restored. The session is writable and has triggers disabled.
  *
- * @throws SOURCE_UNREACHABLE if the connection was lost, even if `use` caught the resulting query error. Throws the abort reason instead if
- *   `signal` was aborted.
+ * @throws SOURCE_UNREACHABLE if the connection was lost, even if `use` caught the resulting query error. Throws the
+ *   abort reason instead if `signal` was aborted.
  */
-export function withLoadSession<T>({ connection, login, database, signal }: LoadTarget, use: (client: Client) => Promise<T>): Promise<T> {
+export function withLoadSession<T>(
+  { connection, login, database, signal }: LoadTarget,
+  use: (client: Client) => Promise<T>,
+): Promise<T> {
   const throwConnectionLost = (cause: unknown) => {
     signal.throwIfAborted()
     throw errors.sourceUnreachable(`Lost the connection to database ${database} while restoring it`, {
@@ -170,17 +187,23 @@ export function withLoadSession<T>({ connection, login, database, signal }: Load
 }
 
 /**
- * Matches an error of psql in any language, and captures the line number, the SQLSTATE and the message. Ignores the error for an existing role (42710),
- * and all warnings except those about a GRANT or REVOKE without effect (01007, 01006).
+ * Matches an error of psql in any language, and captures the line number, the SQLSTATE and the message. Ignores the
+ * error for an existing role (42710), and all warnings except those about a GRANT or REVOKE without effect (01007,
+ * 01006).
  */
 const PSQL_ERROR = /^psql:<stdin>:(\d+): [^:\n]+: +(?!42710: role |0[01](?!00[67]))(\w{5}): (.*)$/gm
 
 /**
- * Runs the statements as the administrator, in one psql session on `connection`, and returns the rejected statements, with their errors.
+ * Runs the statements as the administrator, in one psql session on `connection`, and returns the rejected statements,
+ * with their errors.
  *
  * @param encode - Converts a statement to psql's input.
  */
-export async function runStatements(load: LoadJob, statements: readonly AdminStatement[], encode = (statement: string) => statement) {
+export async function runStatements(
+  load: LoadJob,
+  statements: readonly AdminStatement[],
+  encode = (statement: string) => statement,
+) {
   if (statements.length === 0) return []
   const settings = {
     role: 'none',
@@ -190,9 +213,12 @@ export async function runStatements(load: LoadJob, statements: readonly AdminSta
   const session = psqlSession(await prepareConnection(load.connection), settings)
   const args = ['-Xqw', '--set=VERBOSITY=verbose', ...session.args, '--file=-']
   const stdin = Buffer.from(statements.map(({ statement }) => encode(statement)).join('\n'))
-  const { stderr } = await run(await sandboxLoader(load, { program: join(load.binDir, 'psql'), args, env: session.env, stdin }), {
-    signal: load.signal,
-  })
+  const { stderr } = await run(
+    await sandboxLoader(load, { program: join(load.binDir, 'psql'), args, env: session.env, stdin }),
+    {
+      signal: load.signal,
+    },
+  )
   const byLine = statements.flatMap((item) =>
     encode(item.statement)
       .split('\n')

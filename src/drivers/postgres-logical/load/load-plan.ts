@@ -8,7 +8,9 @@ import type { DatabaseTarget, TargetJob } from '../restore-target.ts'
 
 /** What a load creates and leaves out, and what the operator is told about it. */
 export interface LoadPlan {
-  /** The table of contents, whose SQL must not be run: its checksum may be unchecked. Empty for an imported SQL script. */
+  /**
+   * The table of contents, whose SQL must not be run: its checksum may be unchecked. Empty for an imported SQL script.
+   */
   entries: readonly TocEntry[]
   /** False if the server is known to be the source's own, or a physical copy of it. */
   isOtherServer: boolean
@@ -25,7 +27,10 @@ export interface LoadPlan {
   leftOut: Set<TocEntry>
   /** The entries that the server may refuse without failing the restore. */
   optional: Set<TocEntry>
-  /** The warning for each entry that usually needs a superuser, in case the server refuses it, and the entries that the warning names. */
+  /**
+   * The warning for each entry that usually needs a superuser, in case the server refuses it, and the entries that the
+   * warning names.
+   */
   refusals: Map<TocEntry, { warning: string; affected: TocEntry[] }>
   /** Statements that run before the privileges of the dump are granted. */
   firstGrants: string[]

@@ -13,7 +13,11 @@ export interface MissingObject {
   error: ServerError
 }
 
-const STEP_NAMES = { beforeLoad: 'preparing its restore', afterLoad: 'finishing its restore', startJobs: 'starting its background jobs' }
+const STEP_NAMES = {
+  beforeLoad: 'preparing its restore',
+  afterLoad: 'finishing its restore',
+  startJobs: 'starting its background jobs',
+}
 export type ExtensionStep = keyof typeof STEP_NAMES
 
 /** A part of the backup that the restored database lacks. */
@@ -21,7 +25,9 @@ export type Loss =
   | ({ kind: 'missing-object' } & MissingObject)
   /** Objects that were rejected only because they need another missing object. */
   | { kind: 'missing-dependents'; objects: readonly MissingObject[] }
-  /** A column or constraint (`part`) that a reduced table lacks. `replacement` is the SQL of a simpler column, or empty. */
+  /**
+   * A column or constraint (`part`) that a reduced table lacks. `replacement` is the SQL of a simpler column, or empty.
+   */
   | { kind: 'missing-table-part'; entry: TocEntry; part: string; replacement: string; error: ServerError }
   | { kind: 'missing-locale'; locale: string; error: ServerError }
 
@@ -42,10 +48,14 @@ export function hasLostRows(problem: LoadProblem): boolean {
   return problem.kind === 'missing-object' && isRows(problem)
 }
 
-/** Returns one loss for each rejected object. Objects that only lack another rejected object are combined into one loss. */
+/**
+ * Returns one loss for each rejected object. Objects that only lack another rejected object are combined into one loss.
+ */
 export function toLosses(objects: readonly MissingObject[]): Loss[] {
   const hasRootCause = objects.some(({ error }) => !isUndefined(error))
-  const { roots = [], dependents } = Object.groupBy(objects, ({ error }) => (hasRootCause && isUndefined(error) ? 'dependents' : 'roots'))
+  const { roots = [], dependents } = Object.groupBy(objects, ({ error }) =>
+    hasRootCause && isUndefined(error) ? 'dependents' : 'roots',
+  )
   const losses = roots.map((object): Loss => ({ ...object, kind: 'missing-object' }))
   return dependents ? [...losses, { kind: 'missing-dependents', objects: dependents }] : losses
 }
@@ -71,7 +81,9 @@ export function formatProblem(problem: LoadProblem): string {
       return `missing: ${describeObject(problem)}: ${message}; ${suggestFix(problem)}`
     case 'missing-table-part': {
       const { entry, part, replacement } = problem
-      const result = replacement ? `the table has its rows, with the column as: ${replacement}` : 'the table has its rows without it'
+      const result = replacement
+        ? `the table has its rows, with the column as: ${replacement}`
+        : 'the table has its rows without it'
       return `missing: the definition of ${part} in table ${entry.schema}.${entry.name}: ${message}; ${result}`
     }
     case 'missing-locale':

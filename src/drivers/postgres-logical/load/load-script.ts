@@ -1,8 +1,8 @@
 /**
  * Loads a database from an SQL script, and retries rejected statements at the end of each section.
  *
- * psql stops at each error, and a new psql process resumes after the failed statement. If psql continued by itself, it would run the rows
- * of a rejected COPY as SQL.
+ * psql stops at each error, and a new psql process resumes after the failed statement. If psql continued by itself, it
+ * would run the rows of a rejected COPY as SQL.
  */
 import { randomBytes } from 'node:crypto'
 import { createReadStream } from 'node:fs'
@@ -29,14 +29,16 @@ interface ScriptRange {
 
 interface ScriptFailure {
   /**
-   * The line number that psql reported: the last line of the failed statement or of its COPY data. Relative to where psql started reading.
+   * The line number that psql reported: the last line of the failed statement or of its COPY data. Relative to where
+   * psql started reading.
    */
   line: number
   error: ServerError
 }
 
 /**
- * Runs an SQL dump with psql. Returns a problem for each database object that could not be restored or was restored as NOT VALID.
+ * Runs an SQL dump with psql. Returns a problem for each database object that could not be restored or was restored as
+ * NOT VALID.
  *
  * @throws PROCESS_FAILED if the server rejects an INSERT or a large object.
  */
@@ -52,7 +54,11 @@ export async function loadScript(load: LoadJob, file: string): Promise<LoadProbl
     for (const [section, end] of [...(await findSectionOffsets(file)), Infinity].entries()) {
       if (end < cursor.offset) continue
       while (cursor.offset < end) {
-        const failure = await runPsql(load, file, { settings: acceptedSettings(cursor, rejected), start: cursor.offset, end })
+        const failure = await runPsql(load, file, {
+          settings: acceptedSettings(cursor, rejected),
+          start: cursor.offset,
+          end,
+        })
         if (!failure) break
         await recordFailure(cursor, failure, rejected)
       }
@@ -78,7 +84,11 @@ const acceptedSettings = (cursor: ScriptCursor, { settings }: RejectedStatements
   cursor.settings().filter((line) => !settings.has(line))
 
 /** Advances the cursor past the failed statement and records it for a retry. */
-async function recordFailure(cursor: ScriptCursor, { line, error }: ScriptFailure, rejected: RejectedStatements): Promise<void> {
+async function recordFailure(
+  cursor: ScriptCursor,
+  { line, error }: ScriptFailure,
+  rejected: RejectedStatements,
+): Promise<void> {
   const last = cursor.line + line
   await cursor.moveUntil(() => cursor.line >= last)
   const { entry, start, offset: end } = cursor
@@ -95,8 +105,9 @@ async function recordFailure(cursor: ScriptCursor, { line, error }: ScriptFailur
 }
 
 /**
- * Retries the rejected statements until a round makes no progress, because rows and definitions may need each other. Removes those that
- * succeed from `rejected`. Returns the problems for NOT VALID constraints, and for the statements that remain.
+ * Retries the rejected statements until a round makes no progress, because rows and definitions may need each other.
+ * Removes those that succeed from `rejected`. Returns the problems for NOT VALID constraints, and for the statements
+ * that remain.
  */
 async function retryRejected(load: LoadJob, file: string, rejected: RejectedStatements) {
   const { rows } = rejected
@@ -129,9 +140,9 @@ async function retryRejected(load: LoadJob, file: string, rejected: RejectedStat
 }
 
 /**
- * Matches the statements whose failure can be ignored: a SET of a parameter that this server version lacks, and CREATE SCHEMA for the
- * existing `public` schema. Also matches an empty statement, which results from removing the unsupported column option `pg_attver` from the
- * dump.
+ * Matches the statements whose failure can be ignored: a SET of a parameter that this server version lacks, and CREATE
+ * SCHEMA for the existing `public` schema. Also matches an empty statement, which results from removing the unsupported
+ * column option `pg_attver` from the dump.
  */
 const IGNORABLE_STATEMENT = /^(?:SET \w+ = .*|CREATE SCHEMA public;|)$/
 /** psql's exit code for an error in a script. */
@@ -141,10 +152,18 @@ const PSQL_ERROR = /^psql:<stdin>:(?<line>\d+): ERROR: +(?<message>.*)$/gm
 async function runPsql(load: LoadJob, file: string, { settings, start, end }: ScriptRange) {
   const { signal } = load
   const first = join(load.dir, 'settings')
-  // psql runs outside of the sandbox if it loads into a live server, so it must reject the meta-commands of an imported script.
+  // psql runs outside of the sandbox if it loads into a live server, so it must reject the meta-commands of an imported
+  // script.
   const restrict = load.login?.isImported ? `\\restrict ${randomBytes(32).toString('hex')}\n` : ''
   await writeFile(first, `${restrict}${settings.join('\n')}\n`)
-  const args = ['-Xqw', '--set=ON_ERROR_STOP=1', '--set=VERBOSITY=terse', '--output=/dev/null', `--file=${first}`, '--file=-']
+  const args = [
+    '-Xqw',
+    '--set=ON_ERROR_STOP=1',
+    '--set=VERBOSITY=terse',
+    '--output=/dev/null',
+    `--file=${first}`,
+    '--file=-',
+  ]
   const psql = await sandboxLoader(load, {
     program: join(load.binDir, 'psql'),
     args,

@@ -15,9 +15,9 @@ import type { LoadProblem } from './load-problems.ts'
 import { parseServerError } from './server-errors.ts'
 
 /**
- * Edits a downloaded pg_dump archive in place, and returns its parsed table of contents. Blanks SQL that is known to fail in a new
- * database, such as `CREATE SCHEMA public`. Also blanks the REFRESH MATERIALIZED VIEW statements, and returns them in `views` so that the
- * caller can run them after pg_restore.
+ * Edits a downloaded pg_dump archive in place, and returns its parsed table of contents. Blanks SQL that is known to
+ * fail in a new database, such as `CREATE SCHEMA public`. Also blanks the REFRESH MATERIALIZED VIEW statements, and
+ * returns them in `views` so that the caller can run them after pg_restore.
  */
 export async function prepareArchive(path: string): Promise<LocalArchive> {
   const views: string[] = []
@@ -32,13 +32,16 @@ export async function prepareArchive(path: string): Promise<LocalArchive> {
   return { path, entries: entries ?? [], views: [...new Set(views)].filter((statement) => statement !== '') }
 }
 
-/** Removes the rows of a materialized view, given by its SQL name. The server rebuilds the view's indexes, which needs memory. */
+/**
+ * Removes the rows of a materialized view, given by its SQL name. The server rebuilds the view's indexes, which needs
+ * memory.
+ */
 export const emptyView = (client: Client, name: string): Promise<void> =>
   withRequiredMemory(client, () => client.query(`refresh materialized view ${name} with no data`))
 
 /**
- * Refreshes materialized views after a restore, and returns a problem for each view that could not be refreshed. If `load.isIsolated` is
- * set, blocks access to foreign tables on servers that support this restriction.
+ * Refreshes materialized views after a restore, and returns a problem for each view that could not be refreshed. If
+ * `load.isIsolated` is set, blocks access to foreign tables on servers that support this restriction.
  *
  * @param views - The REFRESH statements to run.
  */
@@ -46,23 +49,27 @@ export async function refreshViews(load: LoadJob, views: readonly string[]): Pro
   if (views.length === 0) return []
   return withLoadSession(load, async (client) => {
     if (load.isIsolated)
-      await client.query(`select set_config(name, 'foreign-table', false) from pg_settings where name = 'restrict_nonsystem_relation_kind'`)
+      await client.query(
+        `select set_config(name, 'foreign-table', false) from pg_settings where name = 'restrict_nonsystem_relation_kind'`,
+      )
     let waiting = views
     load.login?.views.push(...waiting)
-    // The login owns all tables, so only FORCE subjects it to policies. The owners of imported views cannot refresh them afterwards, and
-    // would keep rows that a policy hides from them.
+    // The login owns all tables, so only FORCE subjects it to policies. The owners of imported views cannot refresh
+    // them afterwards, and would keep rows that a policy hides from them.
     const forced = load.login?.isImported === false ? await queryColumn(client, FORCED_TABLES_SQL) : []
     for (const table of forced) await client.query(`alter table ${table} no force row level security`)
     // A view may depend on another view, so retry the failed refreshes until a pass makes no progress.
     for (;;) {
       const problems = new Map<string, LoadProblem>()
       for (const statement of waiting)
-        await withRequiredMemory(client, () => client.query(withUserSearchPath(statement))).catch(async (error: unknown) => {
-          const view = statement.replace(/^REFRESH MATERIALIZED VIEW (.*);$/, '$1')
-          // A view that does not exist was skipped, or has been reported as missing.
-          if (await queryValue<boolean>(client, 'select to_regclass($1) is null', view).catch(() => false)) return
-          problems.set(statement, { kind: 'empty-view', view, error: parseServerError(messageOf(error)) })
-        })
+        await withRequiredMemory(client, () => client.query(withUserSearchPath(statement))).catch(
+          async (error: unknown) => {
+            const view = statement.replace(/^REFRESH MATERIALIZED VIEW (.*);$/, '$1')
+            // A view that does not exist was skipped, or has been reported as missing.
+            if (await queryValue<boolean>(client, 'select to_regclass($1) is null', view).catch(() => false)) return
+            problems.set(statement, { kind: 'empty-view', view, error: parseServerError(messageOf(error)) })
+          },
+        )
       if (problems.size === 0 || problems.size === waiting.length) {
         for (const table of forced) await client.query(`alter table ${table} force row level security`)
         return [...problems.values()]
@@ -73,8 +80,8 @@ export async function refreshViews(load: LoadJob, views: readonly string[]): Pro
 }
 
 /**
- * Runs `body` while row security does not apply to the login that owns all tables, so that it reads and changes all rows. Other roles
- * cannot connect meanwhile, and a failed load drops the database.
+ * Runs `body` while row security does not apply to the login that owns all tables, so that it reads and changes all
+ * rows. Other roles cannot connect meanwhile, and a failed load drops the database.
  */
 export async function withoutForcedPolicies<T>(load: LoadJob, body: () => Promise<T>): Promise<T> {
   const tables = await withLoadSession(load, (client) => queryColumn(client, FORCED_TABLES_SQL))
@@ -114,14 +121,17 @@ export async function listIncompleteObjects(
   backup: readonly TocEntry[] = [],
   pending: readonly string[] = [],
 ): Promise<IncompleteObject[]> {
-  const listViews = (kind: string) => new Set(backup.flatMap((entry) => (entry.kind === kind ? `${entry.schema}.${entry.name}` : [])))
+  const listViews = (kind: string) =>
+    new Set(backup.flatMap((entry) => (entry.kind === kind ? `${entry.schema}.${entry.name}` : [])))
   const emptyViews = listViews('MATERIALIZED VIEW').difference(listViews('MATERIALIZED VIEW DATA'))
   const notValid = backup
     .flatMap(({ sql }) => /ADD CONSTRAINT ((?:"[^"]*")+|\S+) .* NOT VALID;$/s.exec(sql.trim())?.[1] ?? [])
     .map(unquoteIdentifier)
   const list = (sql: string) => queryRows<{ name: string; sql: string }>(connection, sql)
   const views = (await list(EMPTY_VIEWS_SQL)).filter(({ name }) => !emptyViews.has(name))
-  const constraints = (await list(NOT_VALID_SQL)).filter(({ name }) => !notValid.includes(name) && !pending.includes(name))
+  const constraints = (await list(NOT_VALID_SQL)).filter(
+    ({ name }) => !notValid.includes(name) && !pending.includes(name),
+  )
   return [
     ...views.map(({ sql }): IncompleteObject => ({ kind: 'empty-view', name: sql })),
     ...constraints.map(({ sql }): IncompleteObject => ({ kind: 'not-valid', name: sql })),

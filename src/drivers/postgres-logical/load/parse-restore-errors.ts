@@ -1,12 +1,18 @@
 /**
  * Parses pg_restore's errors and maps them to the archive entries to retry.
  *
- * Error messages can include row data, and a malicious row could look like an error message with an SQL statement. A statement from a
- * message is therefore only used to look up an archive entry, and is never run.
+ * Error messages can include row data, and a malicious row could look like an error message with an SQL statement. A
+ * statement from a message is therefore only used to look up an archive entry, and is never run.
  */
 import { errors } from '../../../core/errors.ts'
 import type { Client } from '../../../postgres/connection/client.ts'
-import { hasInserts, isLoadedDirectly, loadTargetName, qualifiedEntryName, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
+import {
+  hasInserts,
+  isLoadedDirectly,
+  loadTargetName,
+  qualifiedEntryName,
+  type TocEntry,
+} from '../../../postgres/backup/dump-toc.ts'
 import { quoteIdentifier } from '../../../postgres/sql/quote.ts'
 import type { Command } from '../../../util/process/command.ts'
 import { run } from '../../../util/process/run.ts'
@@ -17,34 +23,42 @@ import type { MissingObject } from './load-problems.ts'
 import { hideRowValues, isTransientFailure, parseServerError, type ServerError } from './server-errors.ts'
 
 const MESSAGE = /^pg_restore: (?!detail: )/m
-const ERROR = /^error: (?:(?:could not execute query|COPY failed for table "(?<table>[\s\S]*?)"): [^:\n]+: +)?(?<reason>.*)/
+const ERROR =
+  /^error: (?:(?:could not execute query|COPY failed for table "(?<table>[\s\S]*?)"): [^:\n]+: +)?(?<reason>.*)/
 /**
- * Captures the failed statement from an error of pg_restore. Uses the last "Command was" line, because row data earlier in the message
- * could contain the same text.
+ * Captures the failed statement from an error of pg_restore. Uses the last "Command was" line, because row data earlier
+ * in the message could contain the same text.
  */
 const COMMAND = /^[\s\S]*\n(?:pg_restore: detail: )?Command was: ([\s\S]*)/
 /** Matches a statement that loads rows, and captures the table name. */
-const LOAD_STATEMENT = /^(?:COPY|TRUNCATE ONLY|INSERT INTO) (?:"(?:[^"]|"")+"|[^".]+)\.(?:"(?<quoted>(?:[^"]|"")+)"|(?<plain>[^\s;]+))/
+const LOAD_STATEMENT =
+  /^(?:COPY|TRUNCATE ONLY|INSERT INTO) (?:"(?:[^"]|"")+"|[^".]+)\.(?:"(?<quoted>(?:[^"]|"")+)"|(?<plain>[^\s;]+))/
 
 /** Matches the errors that a retry would repeat: a rejected statement or an unreadable archive. */
 const PERMANENT_ERROR =
   /^could not execute query|unsupported version|valid archive|input file is too short|input file: end of file|could not find block|unrecognized data block|unexpected block/
 
 /**
- * Runs pg_restore. Returns `isClean`, which is true if there were no errors, and `refused`, the objects that the server rejected, in
- * archive order. `refused` is unreliable if pg_restore runs parallel jobs.
+ * Runs pg_restore. Returns `isClean`, which is true if there were no errors, and `refused`, the objects that the server
+ * rejected, in archive order. `refused` is unreliable if pg_restore runs parallel jobs.
  *
  * @throws PROCESS_FAILED if pg_restore stops early or hits a transient error.
  */
-export async function runPgRestore(command: Command, signal: AbortSignal): Promise<{ isClean: boolean; refused: MissingObject[] }> {
+export async function runPgRestore(
+  command: Command,
+  signal: AbortSignal,
+): Promise<{ isClean: boolean; refused: MissingObject[] }> {
   const { exitCode, stderr, truncated } = await run(command, { signal, accept: [0, 1] })
   if (exitCode === 0) return { isClean: true, refused: [] }
   const refused = stderr.split(MESSAGE).flatMap(parseRejections)
-  if (truncated) refused.push({ error: { kind: 'other', message: 'the error output of pg_restore was too long and was truncated' } })
+  if (truncated)
+    refused.push({ error: { kind: 'other', message: 'the error output of pg_restore was too long and was truncated' } })
   const hasFinished = /pg_restore: warning: errors ignored on restore: \d+\n$/.test(stderr)
   const transient = refused.find(({ error }) => error.kind === 'transient')
   if (hasFinished && !transient) return { isClean: false, refused }
-  const reason = (transient?.error.message ?? stderr.replace(/^[\s\S]*?^pg_restore: error: /m, '')).trim().slice(0, 2000)
+  const reason = (transient?.error.message ?? stderr.replace(/^[\s\S]*?^pg_restore: error: /m, ''))
+    .trim()
+    .slice(0, 2000)
   throw errors.processFailed(`pg_restore could not restore the whole dump: ${reason}`, {
     object: 'pg_restore',
     retryable: transient !== undefined || !PERMANENT_ERROR.test(reason) || isTransientFailure(reason),
@@ -63,12 +77,15 @@ function parseRejections(message: string): MissingObject[] {
   if (/^schema .* already exists$/.test(serverText)) return rowErrors
   const { quoted, plain } = LOAD_STATEMENT.exec(statement)?.groups ?? {}
   const failedTable = quoted?.replaceAll('""', '"') ?? plain
-  return [...rowErrors, failedTable === undefined ? { error, statement } : { error: hideRowValues(error), table: failedTable }]
+  return [
+    ...rowErrors,
+    failedTable === undefined ? { error, statement } : { error: hideRowValues(error), table: failedTable },
+  ]
 }
 
 /**
- * Finds the archive entry of each rejected statement. Returns the definitions to retry as `toRetry`, and the errors that match no entry as
- * `unresolved`.
+ * Finds the archive entry of each rejected statement. Returns the definitions to retry as `toRetry`, and the errors
+ * that match no entry as `unresolved`.
  */
 export function matchRejectedDefinitions(
   entries: readonly TocEntry[],
@@ -98,12 +115,14 @@ const DROP_OWNED_OBJECT =
   /^DROP ((?:AGGREGATE|COLLATION|CONVERSION|DOMAIN|EVENT TRIGGER|FOREIGN|FUNCTION|MATERIALIZED VIEW|OPERATOR|PROCEDURAL LANGUAGE|PROCEDURE|PUBLICATION|SCHEMA|SEQUENCE|SERVER|STATISTICS|SUBSCRIPTION|TABLE|TEXT SEARCH|TYPE|VIEW) .*?)(?: CASCADE)?;\s*$/s
 
 /**
- * Returns the SQL that creates an archive entry's object, followed by ALTER … OWNER TO if the object has an owner. The archive does not
- * store the second statement; pg_restore generates it.
+ * Returns the SQL that creates an archive entry's object, followed by ALTER … OWNER TO if the object has an owner. The
+ * archive does not store the second statement; pg_restore generates it.
  */
 function statementWithOwner({ sql, drop = '', owner }: TocEntry): string {
   const object = DROP_OWNED_OBJECT.exec(drop)?.[1]
-  return object === undefined || owner === '' ? sql.trim() : `${sql.trim()}\nALTER ${object} OWNER TO ${quoteIdentifier(owner)};`
+  return object === undefined || owner === ''
+    ? sql.trim()
+    : `${sql.trim()}\nALTER ${object} OWNER TO ${quoteIdentifier(owner)};`
 }
 
 /**
@@ -119,11 +138,14 @@ export async function prepareReload(
   const { TABLE: tables = [], 'TABLE DATA': data = [] } = Object.groupBy(entries, ({ kind }) => kind)
   // A missing table has already been reported.
   const alreadyReported = new Set(tables.map(({ schema, name }) => `relation "${schema}.${name}" does not exist`))
-  const rowErrors = refused.filter(({ statement, error }) => statement === undefined && !alreadyReported.has(error.message))
+  const rowErrors = refused.filter(
+    ({ statement, error }) => statement === undefined && !alreadyReported.has(error.message),
+  )
   const toRetry = new Set<TocEntry>()
   const unresolved: MissingObject[] = []
   for (const [table, failures] of Map.groupBy(rowErrors, (failure) => failure.table)) {
-    // Error messages omit the schema and can contain misleading row data, so the database is queried to find the failed tables.
+    // Error messages omit the schema and can contain misleading row data, so the database is queried to find the failed
+    // tables.
     const named = data.filter(({ name }) => name === table)
     const found = await withLoadSession(target, (client) => resetFailedTables(client, named, data))
     for (const entry of found) toRetry.add(entry)
@@ -136,17 +158,25 @@ export async function prepareReload(
 }
 
 /**
- * Deletes the partly loaded rows of tables that pg_restore failed to load. Returns the archive entries of the tables that are now empty and
- * can be loaded again.
+ * Deletes the partly loaded rows of tables that pg_restore failed to load. Returns the archive entries of the tables
+ * that are now empty and can be loaded again.
  *
  * @param named - The table data entries that failed.
- * @param data - All table data entries. If a failed partition was loaded through its parent table, the other partitions are reset too.
+ * @param data - All table data entries. If a failed partition was loaded through its parent table, the other partitions
+ *   are reset too.
  */
-async function resetFailedTables(client: Client, named: readonly TocEntry[], data: readonly TocEntry[]): Promise<TocEntry[]> {
+async function resetFailedTables(
+  client: Client,
+  named: readonly TocEntry[],
+  data: readonly TocEntry[],
+): Promise<TocEntry[]> {
   const parents = new Set(named.filter((entry) => !isLoadedDirectly(entry)).map(loadTargetName))
   const empty: TocEntry[] = []
   for (const entry of new Set([...named, ...data.filter((other) => parents.has(loadTargetName(other)))])) {
-    if ((await queryByName(client, 'select where to_regclass($1) is not null', [qualifiedEntryName(entry)])).length === 0) continue
+    if (
+      (await queryByName(client, 'select where to_regclass($1) is not null', [qualifiedEntryName(entry)])).length === 0
+    )
+      continue
     if (hasInserts(entry) || !isLoadedDirectly(entry)) await deleteLoadedRows(client, entry)
     if (await hasNoLoadedRows(client, entry)) empty.push(entry)
   }

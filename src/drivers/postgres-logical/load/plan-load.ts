@@ -1,6 +1,6 @@
 /**
- * Compares a recovery point with a live server and its login before anything is loaded. Decides which role gets which objects, and lists
- * what the server lacks and what the login may not create. Changes nothing.
+ * Compares a recovery point with a live server and its login before anything is loaded. Decides which role gets which
+ * objects, and lists what the server lacks and what the login may not create. Changes nothing.
  */
 import { errors } from '../../../core/errors.ts'
 import { formatShortList } from '../../../core/format.ts'
@@ -62,7 +62,10 @@ export async function planLoad(request: PlanRequest): Promise<LoadPlan> {
 }
 
 /** Reads the table of contents of a recovery point. Returns no entries for an imported SQL script. */
-export async function readEntries({ manifest, artifacts }: Pick<TargetJob, 'manifest' | 'artifacts'>): Promise<TocEntry[]> {
+export async function readEntries({
+  manifest,
+  artifacts,
+}: Pick<TargetJob, 'manifest' | 'artifacts'>): Promise<TocEntry[]> {
   const split = findSplitArchive(manifest)
   if (split) return readTocEntries(split, artifacts)
   const whole = manifest.artifacts.find(({ role }) => role === 'database')
@@ -74,26 +77,32 @@ const PRIVILEGED_KINDS =
   /^(?:ACCESS METHOD|EVENT TRIGGER|FOREIGN DATA WRAPPER|OPERATOR (?:CLASS|FAMILY)|PROCEDURAL LANGUAGE|PUBLICATION TABLES IN SCHEMA|SECURITY LABEL|SERVER|SHELL TYPE|SUBSCRIPTION(?: TABLE)?|TEXT SEARCH (?:PARSER|TEMPLATE)|TRANSFORM)$/
 const PRIVILEGED_SQL =
   /^CREATE (?:PUBLICATION .* FOR ALL TABLES|CAST .* WITHOUT FUNCTION|TYPE [^(]*;|AGGREGATE [^;]*\n {4}M?STYPE = internal|(?:FUNCTION|PROCEDURE) .*\n {4}LANGUAGE (?:c|internal|pl\w+u|\w+ .*LEAKPROOF)\b)/
-/** A subscription shares its slot with the source's, and a user mapping has the source's password for another server. */
+/**
+ * A subscription shares its slot with the source's, and a user mapping has the source's password for another server.
+ */
 export const PRODUCTION_KINDS = /^(?:SUBSCRIPTION|USER MAPPING)$/
 const METADATA_KINDS = /^(?:ACL|COMMENT)$/
 
 const EXTENSIONS_SQL = `select name::text, superuser and not trusted as "isPrivileged" from pg_available_extensions
   join pg_available_extension_versions using (name) where version = default_version`
 
-/** Lists the functions whose bodies seem to call each function of the dump, by its name. The server does not record these dependencies. */
+/**
+ * Lists the functions whose bodies seem to call each function of the dump, by its name. The server does not record
+ * these dependencies.
+ */
 function listCallers(entries: readonly TocEntry[]): (callee: TocEntry) => TocEntry[] {
   const functions = entries.filter(({ kind }) => kind === 'FUNCTION' || kind === 'PROCEDURE')
   const calls = functions.flatMap((entry) =>
     [...new Set(entry.sql.split('\n    AS ')[1]?.match(/\w+(?="?\s*\()/g))].map((name) => ({ name, entry })),
   )
   const byName = Map.groupBy(calls, ({ name }) => name)
-  return ({ kind, name }) => (kind === 'FUNCTION' && byName.get(name.replace(/\(.*/s, ''))?.map(({ entry }) => entry)) || []
+  return ({ kind, name }) =>
+    (kind === 'FUNCTION' && byName.get(name.replace(/\(.*/s, ''))?.map(({ entry }) => entry)) || []
 }
 
 /**
- * Returns a function that lists an entry with all entries that need it, and names both for a sentence: briefly as `subject`, and completely
- * as `fullSubject`.
+ * Returns a function that lists an entry with all entries that need it, and names both for a sentence: briefly as
+ * `subject`, and completely as `fullSubject`.
  *
  * @param listMore - Lists further entries that need an entry.
  */
@@ -105,7 +114,10 @@ function createDependentsLookup(entries: readonly TocEntry[], listMore: (entry: 
   const listDependents = (needed: TocEntry) => {
     const direct = links.get(needed.id)?.map(({ entry }) => entry) ?? []
     // Every function with the type and language of a transform depends on it, but can be created without it.
-    return [...direct.filter(({ sql }) => needed.kind !== 'TRANSFORM' || sql.includes('TRANSFORM FOR')), ...listMore(needed)]
+    return [
+      ...direct.filter(({ sql }) => needed.kind !== 'TRANSFORM' || sql.includes('TRANSFORM FOR')),
+      ...listMore(needed),
+    ]
   }
   return (entry: TocEntry) => {
     const affected = [...collectReachable([entry], listDependents)]
@@ -128,9 +140,12 @@ async function planObjects({ job, target, rights }: PlanRequest, plan: LoadPlan)
   const extensions = new Map(rows.map(({ name, isPrivileged }) => [name, isPrivileged]))
   const { database, providerOnly = [] } = readRecordedSource(job.manifest)
   const providerExtensions = findProvider(database.roles)?.extensions ?? []
-  // Providers let their administrator own an event trigger. Elsewhere, it would run that role's code for every superuser.
+  // Providers let their administrator own an event trigger. Elsewhere, it would run that role's code for every
+  // superuser.
   const hasSuperuserOwner = ({ owner }: TocEntry) =>
-    rights.superusers.includes(job.options.roles?.[owner] ?? (target.isCopy && owner !== database.bootstrapRole ? '' : owner))
+    rights.superusers.includes(
+      job.options.roles?.[owner] ?? (target.isCopy && owner !== database.bootstrapRole ? '' : owner),
+    )
   const findDependents = createDependentsLookup(entries)
   const findUsers = createDependentsLookup(entries, listCallers(entries))
   const obstacles: Obstacle[] = []
@@ -149,13 +164,20 @@ async function planObjects({ job, target, rights }: PlanRequest, plan: LoadPlan)
     if (!job.options.skipUnrestorable && (hasTables || !(target.isCopy || isOfProvider)))
       obstacles.push({ problem, next: `install ${entry.name} on the server, or ${SKIP_HINT}` })
     else if (hasTables) plan.risks.push(`${problem}, so ${describeRejection(job)}`)
-    else leaveOut(entry, target.isCopy && isOfProvider ? 'note' : 'warning', (full) => `the server lacks the ${full}, so it is left out`)
+    else
+      leaveOut(
+        entry,
+        target.isCopy && isOfProvider ? 'note' : 'warning',
+        (full) => `the server lacks the ${full}, so it is left out`,
+      )
   }
   // Only the server knows what it allows an administrator who is not a superuser, so the load tries these objects.
   const planPrivileged = (entry: TocEntry) => {
     const { affected, subject, fullSubject, hasTables } = findUsers(entry)
     const problem = `only a superuser can create the ${subject}`
-    plan.risks.push(`${problem}, unless the server allows it. Otherwise ${hasTables ? describeRejection(job) : 'it is left out'}`)
+    plan.risks.push(
+      `${problem}, unless the server allows it. Otherwise ${hasTables ? describeRejection(job) : 'it is left out'}`,
+    )
     if (hasTables) return
     plan.refusals.set(entry, { warning: `only a superuser can create the ${fullSubject}, so it is left out`, affected })
     for (const other of affected) optional.add(other)
@@ -163,10 +185,12 @@ async function planObjects({ job, target, rights }: PlanRequest, plan: LoadPlan)
 
   for (const entry of entries) {
     const { kind, name, sql } = entry
-    const isPrivileged = kind === 'EXTENSION' ? extensions.get(name) : PRIVILEGED_KINDS.test(kind) || PRIVILEGED_SQL.test(sql)
+    const isPrivileged =
+      kind === 'EXTENSION' ? extensions.get(name) : PRIVILEGED_KINDS.test(kind) || PRIVILEGED_SQL.test(sql)
     if (leftOut.has(entry)) continue
     if (kind === 'EXTENSION' && !extensions.has(name)) planMissingExtension(entry)
-    else if (target.isCopy && PRODUCTION_KINDS.test(kind)) leaveOut(entry, 'note', () => describeProductionObject(entry, job))
+    else if (target.isCopy && PRODUCTION_KINDS.test(kind))
+      leaveOut(entry, 'note', () => describeProductionObject(entry, job))
     else if (kind === 'EVENT TRIGGER' && rights.isSuperuser && !job.manifest.imported && !hasSuperuserOwner(entry))
       leaveOut(entry, 'warning', (subject) => `only a superuser can own the ${subject}, so it is left out`)
     else if (kind === 'FOREIGN DATA WRAPPER' && rights.isSuperuser && !hasSuperuserOwner(entry))
@@ -179,9 +203,14 @@ async function planObjects({ job, target, rights }: PlanRequest, plan: LoadPlan)
   const lostRows = entries.filter((entry) => entry.kind === 'TABLE DATA' && providerOnly.includes(describeEntry(entry)))
   if (
     lostRows.length > 0 &&
-    entries.some((entry) => entry.kind === 'EXTENSION' && leftOut.has(entry) && providerOnly.includes(describeEntry(entry)))
+    entries.some(
+      (entry) => entry.kind === 'EXTENSION' && leftOut.has(entry) && providerOnly.includes(describeEntry(entry)),
+    )
   )
-    plan.warnings.push({ id: 'not-restored', message: `left out with their extension: ${lostRows.map(describeEntry).join(', ')}` })
+    plan.warnings.push({
+      id: 'not-restored',
+      message: `left out with their extension: ${lostRows.map(describeEntry).join(', ')}`,
+    })
   // The dump does not link the members of an extension to it. The comparison shows whether their rows have arrived.
   const lacksExtension = entries.some(({ kind, name }) => kind === 'EXTENSION' && !extensions.has(name))
   if (lacksExtension || !rights.isSuperuser) for (const entry of listForeignEntries(entries)) optional.add(entry)
@@ -192,8 +221,12 @@ async function planObjects({ job, target, rights }: PlanRequest, plan: LoadPlan)
 async function planFunctionSettings({ job, target, rights }: PlanRequest, plan: LoadPlan): Promise<void> {
   if (rights.isSuperuser) return
   const uses = plan.entries.flatMap((entry) => {
-    const header = /^(?:FUNCTION|PROCEDURE)$/.test(entry.kind) && !plan.leftOut.has(entry) ? entry.sql.split('\n    AS ')[0] : ''
-    return Array.from(header?.matchAll(/^ {4}SET (\S+) TO /gm) ?? [], ([, name = '']) => ({ entry, name: unquoteIdentifier(name) }))
+    const header =
+      /^(?:FUNCTION|PROCEDURE)$/.test(entry.kind) && !plan.leftOut.has(entry) ? entry.sql.split('\n    AS ')[0] : ''
+    return Array.from(header?.matchAll(/^ {4}SET (\S+) TO /gm) ?? [], ([, name = '']) => ({
+      entry,
+      name: unquoteIdentifier(name),
+    }))
   })
   const names = [...new Set(uses.map(({ name }) => name))]
   const allowed = await trySettings(
@@ -211,8 +244,8 @@ async function planFunctionSettings({ job, target, rights }: PlanRequest, plan: 
 }
 
 /**
- * Before PostgreSQL 15, every role could create objects in the schema `public` by default. An older pg_dump writes only the differences
- * from that default.
+ * Before PostgreSQL 15, every role could create objects in the schema `public` by default. An older pg_dump writes only
+ * the differences from that default.
  */
 function planPublicSchema({ job, rights }: PlanRequest, plan: LoadPlan): void {
   if (rights.versionNumber < 150_000 || parseMajorVersion(job.manifest.versions['pg_dump'] ?? '15') >= 15) return
@@ -224,11 +257,15 @@ function planPublicSchema({ job, rights }: PlanRequest, plan: LoadPlan): void {
   )
 }
 
-/** Lists the entries that change objects which the dump does not create, such as the members of extensions and the schema `public`. */
+/**
+ * Lists the entries that change objects which the dump does not create, such as the members of extensions and the
+ * schema `public`.
+ */
 function listForeignEntries(entries: readonly TocEntry[]): TocEntry[] {
   const isPublic = ({ kind, name }: TocEntry) => kind === 'SCHEMA' && name === 'public'
   const own = new Set(entries.filter((entry) => entry.kind !== 'EXTENSION' && !isPublic(entry)).map(({ id }) => id))
-  const isForeign = (entry: TocEntry) => /^(?:ACL|COMMENT|SEQUENCE SET)$/.test(entry.kind) && !entry.needs.some((id) => own.has(id))
+  const isForeign = (entry: TocEntry) =>
+    /^(?:ACL|COMMENT|SEQUENCE SET)$/.test(entry.kind) && !entry.needs.some((id) => own.has(id))
   return [...listExtensionData(entries), ...entries.filter((entry) => isPublic(entry) || isForeign(entry))]
 }
 
@@ -239,8 +276,15 @@ const describeProductionObject = ({ kind, name }: TocEntry, { manifest }: Target
 
 /** Checks the tablespaces and the locale. */
 async function planPlacement(job: TargetJob, { server }: DatabaseTarget, plan: LoadPlan): Promise<void> {
-  const usable = await queryColumn(server, `select spcname::text from pg_tablespace where has_tablespace_privilege(oid, 'create')`)
-  const unusable = [...new Set(plan.entries.flatMap(({ tablespace }) => (tablespace && !usable.includes(tablespace) ? tablespace : [])))]
+  const usable = await queryColumn(
+    server,
+    `select spcname::text from pg_tablespace where has_tablespace_privilege(oid, 'create')`,
+  )
+  const unusable = [
+    ...new Set(
+      plan.entries.flatMap(({ tablespace }) => (tablespace && !usable.includes(tablespace) ? tablespace : [])),
+    ),
+  ]
   plan.ignoresTablespaces = unusable.length > 0
   if (plan.ignoresTablespaces)
     plan.warnings.push({

@@ -1,4 +1,6 @@
-/** Decides which role of a live server gets the objects, privileges and policies of each role of the source. Only reads. */
+/**
+ * Decides which role of a live server gets the objects, privileges and policies of each role of the source. Only reads.
+ */
 import { formatShortList } from '../../../core/format.ts'
 import type { Manifest } from '../../../core/records/schemas.ts'
 import { quoteShellArg } from '../../../core/shell.ts'
@@ -36,7 +38,8 @@ function listUsedRoles({ job, properties }: PlanRequest, { entries, leftOut, opt
   const { database } = readRecordedSource(job.manifest)
   const loaded = entries.filter((entry) => !leftOut.has(entry) && !/^DATABASE/.test(entry.kind))
   const listOwners = (all: TocEntry[]) => all.flatMap(({ owner }) => owner || [])
-  const isOwned = (entry: TocEntry) => !optional.has(entry) && !/ACL$|^COMMENT|^POLICY|^ROW SECURITY|^USER MAPPING/.test(entry.kind)
+  const isOwned = (entry: TocEntry) =>
+    !optional.has(entry) && !/ACL$|^COMMENT|^POLICY|^ROW SECURITY|^USER MAPPING/.test(entry.kind)
   // An imported SQL script has no entries.
   const [scriptOwners = [], scriptRoles = []] = entries.length === 0 ? [database.owners, database.roles] : []
   const owners = new Set([properties.owner, ...scriptOwners, ...listOwners(loaded.filter(isOwned))])
@@ -47,36 +50,55 @@ function listUsedRoles({ job, properties }: PlanRequest, { entries, leftOut, opt
   return { owners, grantees, all: new Set([...owners, ...others, ...grantees]) }
 }
 
-/** Fills `plan.mapping` and `plan.newRoles`, and leaves out the entries that no role can get. Returns the reasons why that is not possible. */
+/**
+ * Fills `plan.mapping` and `plan.newRoles`, and leaves out the entries that no role can get. Returns the reasons why
+ * that is not possible.
+ */
 export async function planRoles(request: PlanRequest, plan: LoadPlan): Promise<Obstacle[]> {
   const { job, target, rights, properties } = request
   const { database } = readRecordedSource(job.manifest)
   const { '*': wildcard, ...requested } = job.options.roles ?? {}
   const used = listUsedRoles(request, plan)
   plan.usedRoles = used.all
-  const isRelevant = ([from, to]: [string, string]) => used.all.has(from) || (database.roles.includes(from) && rights.roles.includes(to))
+  const isRelevant = ([from, to]: [string, string]) =>
+    used.all.has(from) || (database.roles.includes(from) && rights.roles.includes(to))
   const explicit = new Map(Object.entries(requested).filter(isRelevant))
-  const obstacles = checkMapping(wildcard === undefined ? explicit : new Map([...explicit, ['*', wildcard]]), used.owners, rights)
+  const obstacles = checkMapping(
+    wildcard === undefined ? explicit : new Map([...explicit, ['*', wildcard]]),
+    used.owners,
+    rights,
+  )
 
   const missing = database.roles.filter((role) => !rights.roles.includes(role) && !Object.hasOwn(requested, role))
-  const memberships = target.isCopy || wildcard !== undefined || missing.length + explicit.size > 0 ? await readMemberships(job) : []
+  const memberships =
+    target.isCopy || wildcard !== undefined || missing.length + explicit.size > 0 ? await readMemberships(job) : []
   obstacles.push(...planNewRoles(request, plan, missing, listRelatedRoles(used.all, memberships ?? [])))
 
   // At a provider, `postgres` is an ordinary role. Its functions must not pass to a superuser with the same name.
-  const isPromoted = (role: string) => target.isCopy && rights.superusers.includes(role) && role !== database.bootstrapRole
+  const isPromoted = (role: string) =>
+    target.isCopy && rights.superusers.includes(role) && role !== database.bootstrapRole
   const canKeep = (role: string) =>
     used.owners.has(role) ? rights.assignable.includes(role) && !isPromoted(role) : rights.roles.includes(role)
-  const unmatched = [...used.all].filter((role) => !explicit.has(role) && !plan.newRoles.includes(role) && !canKeep(role))
-  const { owners = [], others = [] } = Object.groupBy(unmatched, (role) => (used.owners.has(role) ? 'owners' : 'others'))
+  const unmatched = [...used.all].filter(
+    (role) => !explicit.has(role) && !plan.newRoles.includes(role) && !canKeep(role),
+  )
+  const { owners = [], others = [] } = Object.groupBy(unmatched, (role) =>
+    used.owners.has(role) ? 'owners' : 'others',
+  )
 
   // Every object needs an owner, so a fallback stands in for the owners.
-  const databaseOwner = explicit.get(properties.owner) ?? (owners.includes(properties.owner) ? undefined : properties.owner)
+  const databaseOwner =
+    explicit.get(properties.owner) ?? (owners.includes(properties.owner) ? undefined : properties.owner)
   const fallback = wildcard ?? (target.isCopy ? await selectFallbackOwner(request, databaseOwner) : undefined)
-  const roles = new Map([...explicit, ...(fallback === undefined ? [] : owners.map((role) => [role, fallback] as const))])
+  const roles = new Map([
+    ...explicit,
+    ...(fallback === undefined ? [] : owners.map((role) => [role, fallback] as const)),
+  ])
   if (fallback === undefined) obstacles.push(...owners.map((role) => describeUnmatchedOwner(role, rights)))
   else if (wildcard === undefined) {
     const holder = fallback === DATABASE_OWNER ? databaseOwner : fallback
-    const isTaken = holder !== undefined && ([...explicit.values()].includes(holder) || (used.all.has(holder) && !roles.has(holder)))
+    const isTaken =
+      holder !== undefined && ([...explicit.values()].includes(holder) || (used.all.has(holder) && !roles.has(holder)))
     if (isTaken) obstacles.push(...checkRowSecurity(plan.entries, owners, holder))
 
     // The first superuser of the source bypassed row security there too.
@@ -104,9 +126,14 @@ export async function planRoles(request: PlanRequest, plan: LoadPlan): Promise<O
   return obstacles
 }
 
-/** Returns the used roles with their members, and the roles that those are members of. An application often logs in as such a member. */
+/**
+ * Returns the used roles with their members, and the roles that those are members of. An application often logs in as
+ * such a member.
+ */
 export function listRelatedRoles(used: ReadonlySet<string>, memberships: readonly Membership[]): Set<string> {
-  const withMembers = collectReachable(used, (role) => memberships.flatMap(({ group, member }) => (group === role ? member : [])))
+  const withMembers = collectReachable(used, (role) =>
+    memberships.flatMap(({ group, member }) => (group === role ? member : [])),
+  )
   return collectReachable(withMembers, (role) => listGroups(role, memberships))
 }
 
@@ -114,15 +141,25 @@ export function listRelatedRoles(used: ReadonlySet<string>, memberships: readonl
 export const listGroups = (role: string, memberships: readonly Membership[]): string[] =>
   memberships.flatMap(({ group, member }) => (member === role ? group : []))
 
-/** Returns the roles that belong to the source's server rather than to its applications: the first superuser, and the provider's roles. */
+/**
+ * Returns the roles that belong to the source's server rather than to its applications: the first superuser, and the
+ * provider's roles.
+ */
 export function listReservedRoles(manifest: Manifest): string[] {
   const { bootstrapRole, roles } = readRecordedSource(manifest).database
   return [bootstrapRole ?? [], findProvider(roles)?.roles ?? []].flat()
 }
 
 /** Selects the roles to create among those that the server lacks. */
-function planNewRoles({ job, target, rights }: PlanRequest, plan: LoadPlan, missing: string[], related: ReadonlySet<string>): Obstacle[] {
-  const createsRoles = target.isCopy ? job.options.createRoles : rights.canCreateRoles && job.options.roles?.['*'] === undefined
+function planNewRoles(
+  { job, target, rights }: PlanRequest,
+  plan: LoadPlan,
+  missing: string[],
+  related: ReadonlySet<string>,
+): Obstacle[] {
+  const createsRoles = target.isCopy
+    ? job.options.createRoles
+    : rights.canCreateRoles && job.options.roles?.['*'] === undefined
   const reserved = listReservedRoles(job.manifest)
   const used = plan.usedRoles
   const isWanted = (role: string) => {
@@ -132,18 +169,31 @@ function planNewRoles({ job, target, rights }: PlanRequest, plan: LoadPlan, miss
   if (createsRoles) plan.newRoles = missing.filter(isWanted)
 
   const granted = rights.isSuperuser ? '' : `, and granted to ${rights.user}`
-  if (plan.newRoles.length > 0) plan.notes.push(`these roles are created with their attributes${granted}: ${plan.newRoles.join(', ')}`)
+  if (plan.newRoles.length > 0)
+    plan.notes.push(`these roles are created with their attributes${granted}: ${plan.newRoles.join(', ')}`)
   const others = missing.filter((role) => !plan.newRoles.includes(role) && !used.has(role) && !reserved.includes(role))
   if (others.length > 0 && !target.isCopy)
     plan.notes.push(
       `these roles of the source are missing, and are not created: ${others.join(', ')}. For their definitions, read the file "globals" after: ${formatUnpackCommand(job.manifest)}`,
     )
   if (plan.newRoles.length === 0 || rights.canCreateRoles) return []
-  return [{ problem: `${rights.user} may not create the roles ${formatShortList(plan.newRoles)}`, next: 'leave --create-roles out' }]
+  return [
+    {
+      problem: `${rights.user} may not create the roles ${formatShortList(plan.newRoles)}`,
+      next: 'leave --create-roles out',
+    },
+  ]
 }
 
-/** Checks that the roles of a requested mapping exist, and that the login can give objects to those which replace an owner. */
-const checkMapping = (roles: RoleMap, owners: ReadonlySet<string>, { user, roles: existing, assignable }: LoginRights): Obstacle[] =>
+/**
+ * Checks that the roles of a requested mapping exist, and that the login can give objects to those which replace an
+ * owner.
+ */
+const checkMapping = (
+  roles: RoleMap,
+  owners: ReadonlySet<string>,
+  { user, roles: existing, assignable }: LoginRights,
+): Obstacle[] =>
   [...roles].flatMap(([from, to]) => {
     const role = quoteIdentifier(to)
     const login = quoteIdentifier(user)
@@ -153,9 +203,16 @@ const checkMapping = (roles: RoleMap, owners: ReadonlySet<string>, { user, roles
     return { problem: `${user} may not give objects to ${to}`, next: `run: grant ${role} to ${login}` }
   })
 
-/** Selects the role for the objects of a copy whose own role is unavailable. It avoids roles that would give their code more rights. */
-async function selectFallbackOwner({ target, rights }: PlanRequest, databaseOwner: string | undefined): Promise<string> {
-  const isOrdinary = (role: string) => !rights.superusers.includes(role) && !(role === rights.user && rights.canCreateRoles)
+/**
+ * Selects the role for the objects of a copy whose own role is unavailable. It avoids roles that would give their code
+ * more rights.
+ */
+async function selectFallbackOwner(
+  { target, rights }: PlanRequest,
+  databaseOwner: string | undefined,
+): Promise<string> {
+  const isOrdinary = (role: string) =>
+    !rights.superusers.includes(role) && !(role === rights.user && rights.canCreateRoles)
   const candidates = [await findDatabaseOwner(target.server, target.live), databaseOwner, rights.user]
   const found = candidates.find((role) => role !== undefined && isOrdinary(role))
   // The built-in role exists since PostgreSQL 14.
@@ -163,8 +220,8 @@ async function selectFallbackOwner({ target, rights }: PlanRequest, databaseOwne
 }
 
 /**
- * Checks that `holder`, which already stands for a role of the source, gains no rows as the fallback for `owners`. The owner of a table
- * bypasses its policies, and a policy can name an owner.
+ * Checks that `holder`, which already stands for a role of the source, gains no rows as the fallback for `owners`. The
+ * owner of a table bypasses its policies, and a policy can name an owner.
  */
 function checkRowSecurity(entries: readonly TocEntry[], owners: readonly string[], holder: string): Obstacle[] {
   return owners.flatMap((role) => {
@@ -182,13 +239,19 @@ function checkRowSecurity(entries: readonly TocEntry[], owners: readonly string[
  *
  * @param merged - The roles of the source that `holder` stands for.
  */
-function checkDefinerRights(entries: readonly TocEntry[], role: string, merged: readonly string[], holder: string): Obstacle[] {
+function checkDefinerRights(
+  entries: readonly TocEntry[],
+  role: string,
+  merged: readonly string[],
+  holder: string,
+): Obstacle[] {
   const gained = entries.filter((entry) => !admitsRole(entry, role) && merged.some((other) => admitsRole(entry, other)))
   for (const entry of entries.filter(({ owner }) => owner === role)) {
     // A view uses its owner's rights only for the tables that it names. A function can read any table.
     const isView = /^(?:VIEW|RULE)$/.test(entry.kind) && !/security_invoker='?(?:true|on)/.test(entry.sql)
     const isDefiner =
-      entry.kind === 'MATERIALIZED VIEW' || (/^(?:FUNCTION|PROCEDURE)$/.test(entry.kind) && /\bSECURITY DEFINER\b/.test(entry.sql))
+      entry.kind === 'MATERIALIZED VIEW' ||
+      (/^(?:FUNCTION|PROCEDURE)$/.test(entry.kind) && /\bSECURITY DEFINER\b/.test(entry.sql))
     const bypassed = gained.find(({ needs }) => isDefiner || (isView && needs.some((id) => entry.needs.includes(id))))
     if (!bypassed) continue
     const problem = `the ${describeEntry(entry)} of ${role} would run as ${holder}, and so gain rows despite the ${describeEntry(bypassed)}`
@@ -208,7 +271,8 @@ function describeUnmatchedOwner(role: string, { user, roles, superusers }: Login
   const name = quoteIdentifier(role)
   const login = quoteIdentifier(user)
   const map = `choose a role whose rights its functions may have, like --role ${quoteShellArg(`${role}=${user}`)}`
-  if (!roles.includes(role)) return { problem: `the role ${role} is missing`, next: `run "create role ${name} role ${login}", or ${map}` }
+  if (!roles.includes(role))
+    return { problem: `the role ${role} is missing`, next: `run "create role ${name} role ${login}", or ${map}` }
   const isGrantable = !superusers.includes(role) && !findProvider(roles)?.roles.includes(role)
   return {
     problem: `${user} may not give objects to their owner ${role}`,
@@ -234,7 +298,9 @@ function listMappedMembers(
 ) {
   const members = new Map<string, string[]>()
   for (const member of [...roles.keys(), ...kept]) {
-    const groups = memberships ? collectReachable(listGroups(member, memberships), (role) => listGroups(role, memberships)) : dropped
+    const groups = memberships
+      ? collectReachable(listGroups(member, memberships), (role) => listGroups(role, memberships))
+      : dropped
     for (const group of groups)
       if (roles.has(member) || roles.has(group) || dropped.has(group))
         members.set(group, [...(members.get(group) ?? []), roles.get(member) ?? member])
@@ -252,10 +318,15 @@ function reportLostPrivileges({ isCopy }: PlanRequest['target'], plan: LoadPlan,
 function describeMapping({ mapping: { roles, dropped }, entries, notes, warnings }: LoadPlan): void {
   for (const [to, pairs] of Map.groupBy(roles, ([, to]) => to)) {
     const from = pairs.map(([role]) => role).join(', ')
-    const hint = to === DATABASE_OWNER ? ', which stands for the owner of the database. To choose another role: --role OLD=NEW' : ''
+    const hint =
+      to === DATABASE_OWNER
+        ? ', which stands for the owner of the database. To choose another role: --role OLD=NEW'
+        : ''
     notes.push(`the objects and privileges of ${from} go to ${to}${hint}`)
   }
-  const policies = entries.filter(({ kind, sql }) => kind === 'POLICY' && /CURRENT_(?:USER|ROLE)|SESSION_USER|pg_has_role/.test(sql))
+  const policies = entries.filter(
+    ({ kind, sql }) => kind === 'POLICY' && /CURRENT_(?:USER|ROLE)|SESSION_USER|pg_has_role/.test(sql),
+  )
   for (const from of [...roles.keys(), ...dropped]) {
     const to = roles.get(from)
     const problem = to === undefined ? 'although the server has no such role' : `which is not replaced with ${to}`
@@ -268,7 +339,10 @@ function describeMapping({ mapping: { roles, dropped }, entries, notes, warnings
   }
 }
 
-/** Names the memberships that a replaced role had, and that its replacement lacks. A restore does not change existing roles. */
+/**
+ * Names the memberships that a replaced role had, and that its replacement lacks. A restore does not change existing
+ * roles.
+ */
 async function describeLostMemberships(
   { target }: PlanRequest,
   { mapping, newRoles, usedRoles }: LoadPlan,
@@ -293,12 +367,15 @@ async function describeLostMemberships(
 /** Leaves out the policies and user mappings of dropped roles, and the privileges that the login cannot grant. */
 function leaveOutUnassignable({ target, rights }: PlanRequest, plan: LoadPlan): void {
   const { mapping, entries, leftOut } = plan
-  const mapSql = (sql: string) => Buffer.from(mapRoles(Buffer.from(sql).toString('latin1'), mapping), 'latin1').toString()
+  const mapSql = (sql: string) =>
+    Buffer.from(mapRoles(Buffer.from(sql).toString('latin1'), mapping), 'latin1').toString()
   const voided = entries.filter(({ kind, sql }) => /^(?:POLICY|USER MAPPING)$/.test(kind) && mapSql(sql) === '')
   const voidedIds = new Set(voided.map(({ id }) => id))
-  for (const entry of [...voided, ...entries.filter(({ needs }) => needs.some((id) => voidedIds.has(id)))]) leftOut.add(entry)
+  for (const entry of [...voided, ...entries.filter(({ needs }) => needs.some((id) => voidedIds.has(id)))])
+    leftOut.add(entry)
 
-  const isForeign = (role: string) => ![...rights.assignable, ...plan.newRoles].includes(mapping.roles.get(role) ?? role)
+  const isForeign = (role: string) =>
+    ![...rights.assignable, ...plan.newRoles].includes(mapping.roles.get(role) ?? role)
   const defaults = entries.filter(
     ({ kind, owner }) => kind === 'DEFAULT ACL' && (isForeign(owner) || mapping.roles.get(owner) === DATABASE_OWNER),
   )
@@ -314,10 +391,13 @@ function leaveOutUnassignable({ target, rights }: PlanRequest, plan: LoadPlan): 
       message: `the privileges that ${lost} granted get another grantor, because ${rights.user} lacks the rights of that role`,
     })
 
-  // Such grants serve tools, like the backup role's on pg_file_settings. A lost REVOKE would widen access, and stays a warning.
-  const isCatalogGrant = ({ kind, schema, sql }: TocEntry) => kind === 'ACL' && schema === 'pg_catalog' && /^(?:GRANT .*\n)+$/.test(sql)
+  // Such grants serve tools, like the backup role's on pg_file_settings. A lost REVOKE would widen access, and stays a
+  // warning.
+  const isCatalogGrant = ({ kind, schema, sql }: TocEntry) =>
+    kind === 'ACL' && schema === 'pg_catalog' && /^(?:GRANT .*\n)+$/.test(sql)
   const catalogGrants = rights.isSuperuser ? [] : entries.filter(isCatalogGrant)
   for (const entry of catalogGrants) leftOut.add(entry)
   const grants = catalogGrants.flatMap(({ sql }) => sql.trim().split('\n').map(mapSql)).filter(Boolean)
-  if (grants.length > 0) plan.notes.push(`only a superuser can repeat these grants on system objects, in the database: ${grants.join(' ')}`)
+  if (grants.length > 0)
+    plan.notes.push(`only a superuser can repeat these grants on system objects, in the database: ${grants.join(' ')}`)
 }

@@ -1,4 +1,7 @@
-/** Keeps a restored copy from acting as production: runs the SQL file of its server, and pauses the jobs of its extensions. */
+/**
+ * Keeps a restored copy from acting as production: runs the SQL file of its server, and pauses the jobs of its
+ * extensions.
+ */
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, messageOf } from '../../../core/errors.ts'
@@ -15,12 +18,16 @@ import { toProblemWarning } from './load-problems.ts'
 export const readCopyScript = (path: string): Promise<Buffer> =>
   readFile(path).catch((cause: unknown) => {
     const next = 'put the file on the worker, or correct its path'
-    throw errors.configInvalid(`Cannot read the SQL file for the copy: ${messageOf(cause)}`, { object: path, next, cause })
+    throw errors.configInvalid(`Cannot read the SQL file for the copy: ${messageOf(cause)}`, {
+      object: path,
+      next,
+      cause,
+    })
   })
 
 /**
- * Runs an SQL file as the login that loaded the dump and still owns all objects. Then refreshes the materialized views, which have rows from
- * before the file ran. Returns a warning for each view that stays empty.
+ * Runs an SQL file as the login that loaded the dump and still owns all objects. Then refreshes the materialized views,
+ * which have rows from before the file ran. Returns a warning for each view that stays empty.
  *
  * @throws PROCESS_FAILED at the first statement that fails, or if the file leaves a transaction open.
  */
@@ -28,7 +35,8 @@ export async function runCopyScript(load: LoadJob & { login: LoadLogin }, path: 
   const { login, signal } = load
   load.onProgress({ phase: 'run the SQL file' })
   // The file may rely on triggers and on cascading deletes.
-  if (load.isSuperuser) await queryRows(load.connection, `alter role ${quoteIdentifier(login.role)} reset session_replication_role`)
+  if (load.isSuperuser)
+    await queryRows(load.connection, `alter role ${quoteIdentifier(login.role)} reset session_replication_role`)
   // The detail of an error can quote a row that is not masked yet.
   const args = ['-Xqw', '--set=ON_ERROR_STOP=1', '--set=VERBOSITY=terse', '--output=/dev/null', '--file=-']
   // psql silently rolls back a transaction that the file leaves open. This statement fails inside a transaction.
@@ -38,7 +46,9 @@ export async function runCopyScript(load: LoadJob & { login: LoadLogin }, path: 
   const command = { program: join(load.binDir, 'psql'), args, env, stdin: await readCopyScript(path) }
   const { exitCode, stderr } = await run(command, { signal, accept: [0, 1, 3] })
   const error = stderr.trim().split('\n').at(-1) ?? ''
-  const reason = error.includes('DISCARD ALL') ? `${path} ends inside a transaction, without COMMIT` : error.replace('psql:<stdin>', path)
+  const reason = error.includes('DISCARD ALL')
+    ? `${path} ends inside a transaction, without COMMIT`
+    : error.replace('psql:<stdin>', path)
   if (exitCode !== 0)
     throw errors.processFailed(`The SQL file failed, so the copy was removed: ${reason}`, {
       object: path,
@@ -46,7 +56,10 @@ export async function runCopyScript(load: LoadJob & { login: LoadLogin }, path: 
       next: 'correct the file, and restore again',
     })
   const views = await withLoadSession(load, async (client) => {
-    const names = await queryColumn(client, `select oid::regclass::text from pg_class where relkind = 'm' and relispopulated order by oid`)
+    const names = await queryColumn(
+      client,
+      `select oid::regclass::text from pg_class where relkind = 'm' and relispopulated order by oid`,
+    )
     for (const name of names) await emptyView(client, name)
     return names.map((name) => `REFRESH MATERIALIZED VIEW ${name};`)
   })

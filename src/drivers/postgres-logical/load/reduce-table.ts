@@ -1,6 +1,7 @@
 /**
- * Creates a table that the server has rejected in a reduced form, so that its rows can be loaded. A column whose type is missing becomes
- * text. A default, collation, generated column or CHECK constraint that the server rejects is left out.
+ * Creates a table that the server has rejected in a reduced form, so that its rows can be loaded. A column whose type
+ * is missing becomes text. A default, collation, generated column or CHECK constraint that the server rejects is left
+ * out.
  */
 import { type Client, queryValue } from '../../../postgres/connection/client.ts'
 import type { TocEntry } from '../../../postgres/backup/dump-toc.ts'
@@ -10,9 +11,13 @@ import { trySql } from './retry-failed.ts'
 import type { Loss } from './load-problems.ts'
 
 /** Captures the name and type of a column. pg_dump prints both in lower case or in quotes. */
-const COLUMN = /^((?:"[^"]*")+|[a-z_]\S*) ((?:"[^"]*"|[^"])+?)(?: (?:COLLATE|CONSTRAINT|DEFAULT|GENERATED|NOT NULL)\b|$)/
+const COLUMN =
+  /^((?:"[^"]*")+|[a-z_]\S*) ((?:"[^"]*"|[^"])+?)(?: (?:COLLATE|CONSTRAINT|DEFAULT|GENERATED|NOT NULL)\b|$)/
 
-/** Returns a column with only a type that exists, or an empty string for a constraint or a generated column, which the rows do not need. */
+/**
+ * Returns a column with only a type that exists, or an empty string for a constraint or a generated column, which the
+ * rows do not need.
+ */
 async function reduceElement(client: Client, element: string): Promise<string> {
   const [, name, type] = COLUMN.exec(element) ?? []
   if (name === undefined || element.includes(' GENERATED ALWAYS AS (')) return ''
@@ -20,7 +25,10 @@ async function reduceElement(client: Client, element: string): Promise<string> {
   return `${name} ${hasType ? type : 'text'}${element.endsWith(' NOT NULL') ? ' NOT NULL' : ''}`
 }
 
-/** Returns a problem for each part of the table that was left out, or undefined if the server also rejects the reduced table. */
+/**
+ * Returns a problem for each part of the table that was left out, or undefined if the server also rejects the reduced
+ * table.
+ */
 async function reduceTable(client: Client, entry: TocEntry): Promise<Loss[] | undefined> {
   const table = splitTableDefinition(entry.sql)
   if (!table) return undefined
@@ -45,7 +53,10 @@ async function reduceTable(client: Client, entry: TocEntry): Promise<Loss[] | un
   return (await trySql(client, formatSql(accepted))) === undefined ? problems : undefined
 }
 
-/** Creates the rejected tables in a reduced form. Returns the entries of those that now exist, and a problem for each part that they lack. */
+/**
+ * Creates the rejected tables in a reduced form. Returns the entries of those that now exist, and a problem for each
+ * part that they lack.
+ */
 export function reduceTables(load: LoadJob, rejected: readonly TocEntry[]) {
   return withLoadSession(load, async (client) => {
     const created = new Set<TocEntry>()

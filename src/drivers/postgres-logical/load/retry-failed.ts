@@ -1,8 +1,9 @@
 /**
  * Retries the DDL statements and rows that the server rejected while loading a dump.
  *
- * A statement may depend on the role and search path that it had on the source database, so retries also use the object's owner and the
- * database's search path. A constraint that existing rows violate is added as NOT VALID. Remaining failures are returned as problems.
+ * A statement may depend on the role and search path that it had on the source database, so retries also use the
+ * object's owner and the database's search path. A constraint that existing rows violate is added as NOT VALID.
+ * Remaining failures are returned as problems.
  */
 import { errors, messageOf } from '../../../core/errors.ts'
 import { type Client, queryColumn } from '../../../postgres/connection/client.ts'
@@ -22,12 +23,15 @@ export interface RejectedDefinition extends MissingObject {
   statement: string
 }
 
-/** Receives the objects that are still rejected after a retry, and returns their problems. A caller that will retry them again returns none. */
+/**
+ * Receives the objects that are still rejected after a retry, and returns their problems. A caller that will retry them
+ * again returns none.
+ */
 export type ReportMissing<T extends MissingObject> = (objects: readonly T[]) => LoadProblem[]
 
 /**
- * Retries the DDL statements that the server rejected during a load. Returns the objects that still cannot be created, and
- * the constraints that had to be added as NOT VALID.
+ * Retries the DDL statements that the server rejected during a load. Returns the objects that still cannot be created,
+ * and the constraints that had to be added as NOT VALID.
  */
 export async function retryDefinitions(
   target: LoadTarget & Pick<LoadJob, 'isIsolated'>,
@@ -76,9 +80,15 @@ async function retryDefinition(
 
   // Only the owner gets the search path. An object without a recorded owner belongs to the restoring role.
   const owner = entry?.owner || String(client.user)
-  const access = { owner, objects: entry?.schema ? [quoteIdentifier(entry.schema)] : [], privileges: ['usage', 'create'] }
+  const access = {
+    owner,
+    objects: entry?.schema ? [quoteIdentifier(entry.schema)] : [],
+    privileges: ['usage', 'create'],
+  }
   const asOwner = () =>
-    withOwnerTransaction(client, access, () => runAsOwner(client, owner, [NO_ROW_SECURITY, statement], { isDefinition: true }))
+    withOwnerTransaction(client, access, () =>
+      runAsOwner(client, owner, [NO_ROW_SECURITY, statement], { isDefinition: true }),
+    )
 
   // The plain statement may work now that other objects exist. Otherwise it may need the database's search path.
   let error = first
@@ -107,7 +117,10 @@ async function retryDefinition(
   return failure === undefined ? { problem: { kind: 'not-valid', constraint: name, error } } : { error: failure }
 }
 
-/** Lists the statements that give the new functions to `$1` and the new tables to `$2`. `$3` has the dump's statements about privileges. */
+/**
+ * Lists the statements that give the new functions to `$1` and the new tables to `$2`. `$3` has the dump's statements
+ * about privileges.
+ */
 const NEW_OBJECTS_SQL = `select format('alter routine %s owner to %I;', name, $1::text) || coalesce((select min(revoke) from unnest($3::text[]) revoke
       where revoke = format('REVOKE ALL ON FUNCTION %s FROM PUBLIC;', name) and not ${MAY_LOGIN_EXECUTE_SQL}), '')
     from pg_proc p, format('%s.%I(%s)', pronamespace::regnamespace, proname, pg_get_function_identity_arguments(p.oid)) name where xmin = xid(pg_current_xact_id())
@@ -115,8 +128,9 @@ const NEW_OBJECTS_SQL = `select format('alter routine %s owner to %I;', name, $1
     and relowner = (select oid from pg_roles where rolname = current_user) and not exists (select from pg_depend where objid = pg_class.oid and deptype = 'e')`
 
 /**
- * Creates an object that the login may not create, and returns the server's error if that fails. In the same transaction, a
- * function gets its owner and, unless the login may call it, loses its public privilege as on the source.
+ * Creates an object that the login may not create, and returns the server's error if that fails. In the same
+ * transaction, a function gets its owner and, unless the login may call it, loses its public privilege as on the
+ * source.
  */
 function createAsSuperuser(load: LoadTarget, statement: string, owner: string): Promise<ServerError | undefined> {
   const revokes = load.login?.handOver.flatMap((item) =>
@@ -133,8 +147,8 @@ function createAsSuperuser(load: LoadTarget, statement: string, owner: string): 
 }
 
 /**
- * Adds a constraint as NOT VALID, and returns the server's error if that fails. Before PostgreSQL 18 a partitioned table cannot
- * have a NOT VALID foreign key, so the key is added to each partition instead.
+ * Adds a constraint as NOT VALID, and returns the server's error if that fails. Before PostgreSQL 18 a partitioned
+ * table cannot have a NOT VALID foreign key, so the key is added to each partition instead.
  */
 export async function addNotValid(client: Client, statement: string): Promise<ServerError | undefined> {
   const notValid = statement.replace(/(?: NOT VALID)?;$/, ' NOT VALID;')
@@ -166,7 +180,10 @@ export async function trySql(client: Client, sql: string | (() => Promise<unknow
   }
 }
 
-/** Returns an SQL `from` clause for the rows that the restore has loaded into a table. Rows that CREATE EXTENSION inserted are excluded. */
+/**
+ * Returns an SQL `from` clause for the rows that the restore has loaded into a table. Rows that CREATE EXTENSION
+ * inserted are excluded.
+ */
 const loadedRowsClause = (entry: TocEntry): string =>
   `from only ${qualifiedEntryName(entry)} where xmin not in (select xmin from pg_extension)`
 
@@ -177,12 +194,16 @@ export async function deleteLoadedRows(client: Client, entry: TocEntry): Promise
   await client.query(`delete ${loadedRowsClause(entry)}`)
 }
 
-/** Loads an entry's rows as the table owner, with the database's search path and without triggers. Returns the server's error, if any. */
+/**
+ * Loads an entry's rows as the table owner, with the database's search path and without triggers. Returns the server's
+ * error, if any.
+ */
 type RowLoader = (entry: TocEntry) => Promise<ServerError | undefined>
 
 /**
- * Loads the rows of tables whose first load failed. The retry uses the database's search path instead of pg_restore's empty path, because
- * functions in CHECK constraints and generated columns may depend on it. Call this before indexes, triggers and policies are created.
+ * Loads the rows of tables whose first load failed. The retry uses the database's search path instead of pg_restore's
+ * empty path, because functions in CHECK constraints and generated columns may depend on it. Call this before indexes,
+ * triggers and policies are created.
  *
  * @returns A problem for each table that remains empty, and for each constraint that had to be marked NOT VALID.
  */
@@ -201,7 +222,8 @@ export async function reloadRows(
       const reload = async () => {
         const options = { dropped, canDropAll: target.canSimplify }
         const error = await loadWithoutChecks(client, load, entry, options)
-        const problems = error && target.canSimplify && isUndefined(error) ? await convertReferencesToText(client, entry, error) : []
+        const problems =
+          error && target.canSimplify && isUndefined(error) ? await convertReferencesToText(client, entry, error) : []
         converted.push(...problems)
         return problems.length > 0 ? loadWithoutChecks(client, load, entry, options) : error
       }
@@ -212,28 +234,35 @@ export async function reloadRows(
   })
 }
 
-/** Lists the columns of the table `$1` whose values name a role or another object, such as `regrole`, `regclass[]` or `aclitem[]`. */
+/**
+ * Lists the columns of the table `$1` whose values name a role or another object, such as `regrole`, `regclass[]` or
+ * `aclitem[]`.
+ */
 const REFERENCE_COLUMNS_SQL = `select coalesce(pg_partition_root(attrelid), attrelid)::regclass::text as table, quote_ident(attname) as name
   from pg_attribute join pg_type t on t.oid = atttypid
   where attrelid = to_regclass($1) and attnum > 0 and not attisdropped and exists (select from pg_type base
     where base.oid in (t.oid, t.typbasetype) and typnamespace = 'pg_catalog'::regnamespace and typname ~ '^_?(reg|aclitem)')`
 
-/** Changes such columns to text, because the server rejects a value that names a missing object. Returns a problem for each column. */
+/**
+ * Changes such columns to text, because the server rejects a value that names a missing object. Returns a problem for
+ * each column.
+ */
 async function convertReferencesToText(client: Client, entry: TocEntry, error: ServerError): Promise<LoadProblem[]> {
   const problems: LoadProblem[] = []
   for (const { table, name } of await queryByName<{ table: string; name: string }>(client, REFERENCE_COLUMNS_SQL, [
     loadTargetName(entry),
   ])) {
     const failure = await trySql(client, `alter table ${table} alter ${name} type text`)
-    if (failure === undefined) problems.push({ kind: 'missing-table-part', entry, part: name, replacement: `${name} text`, error })
+    if (failure === undefined)
+      problems.push({ kind: 'missing-table-part', entry, part: name, replacement: `${name} text`, error })
   }
   if (problems.length > 0 && hasInserts(entry)) await deleteLoadedRows(client, entry)
   return problems
 }
 
 /**
- * Runs a query whose parameters are object names from the dump. A name that was not UTF-8 in the dump may be impossible to convert to the
- * server's encoding (error 22P05). In that case, returns no rows instead of throwing.
+ * Runs a query whose parameters are object names from the dump. A name that was not UTF-8 in the dump may be impossible
+ * to convert to the server's encoding (error 22P05). In that case, returns no rows instead of throwing.
  */
 export async function queryByName<Row extends object>(client: Client, sql: string, values: unknown[]): Promise<Row[]> {
   try {
@@ -245,8 +274,8 @@ export async function queryByName<Row extends object>(client: Client, sql: strin
 }
 
 /**
- * Runs `load` while the table's owner has INSERT on the table and USAGE on its schema. Missing privileges are granted first and revoked
- * afterwards.
+ * Runs `load` while the table's owner has INSERT on the table and USAGE on its schema. Missing privileges are granted
+ * first and revoked afterwards.
  */
 async function withOwnerPrivileges<T>(client: Client, entry: TocEntry, load: () => Promise<T>): Promise<T> {
   const rows = await queryByName<{ lift: string; undo: string }>(
@@ -265,7 +294,10 @@ async function withOwnerPrivileges<T>(client: Client, entry: TocEntry, load: () 
   return result
 }
 
-/** A CHECK constraint of a table or domain, with the details needed to drop and re-create the constraint. Except for `owner`, all are SQL. */
+/**
+ * A CHECK constraint of a table or domain, with the details needed to drop and re-create the constraint. Except for
+ * `owner`, all are SQL.
+ */
 interface CheckConstraint {
   owner: string
   kind: 'table' | 'domain'
@@ -275,12 +307,13 @@ interface CheckConstraint {
   comment: string
 }
 
-const CHECK_VIOLATION = /^(?:value for domain (?<domain>.+)|new row for relation .+) violates check constraint "(?<name>.+)"$/
+const CHECK_VIOLATION =
+  /^(?:value for domain (?<domain>.+)|new row for relation .+) violates check constraint "(?<name>.+)"$/
 
 /**
- * Loads the rows of a table. If a CHECK constraint rejects a row, drops the constraint, appends it to `dropped` and loads the table again.
- * Returns the server's error if the load fails for another reason. With `canDropAll`, such a failure first drops the table's other
- * CHECK constraints, because a function in one of them may have raised the error.
+ * Loads the rows of a table. If a CHECK constraint rejects a row, drops the constraint, appends it to `dropped` and
+ * loads the table again. Returns the server's error if the load fails for another reason. With `canDropAll`, such a
+ * failure first drops the table's other CHECK constraints, because a function in one of them may have raised the error.
  */
 async function loadWithoutChecks(
   client: Client,
@@ -291,7 +324,8 @@ async function loadWithoutChecks(
   for (;;) {
     const error = await load(entry)
     if (error === undefined) return undefined
-    const checks = canDropAll || CHECK_VIOLATION.test(error.message) ? await findViolatedChecks(client, entry, error.message) : []
+    const checks =
+      canDropAll || CHECK_VIOLATION.test(error.message) ? await findViolatedChecks(client, entry, error.message) : []
     if (checks.length === 0) return error
     for (const { kind, object, name } of checks) await client.query(`alter ${kind} ${object} drop constraint ${name}`)
     dropped.push(...checks)
@@ -300,11 +334,13 @@ async function loadWithoutChecks(
 }
 
 /**
- * Finds the CHECK constraints that a server error reports as violated. An inherited constraint cannot be dropped from the child table, so
- * the ancestor table's constraint is returned instead. For any other error, returns all CHECK constraints of the table.
+ * Finds the CHECK constraints that a server error reports as violated. An inherited constraint cannot be dropped from
+ * the child table, so the ancestor table's constraint is returned instead. For any other error, returns all CHECK
+ * constraints of the table.
  */
 async function findViolatedChecks(client: Client, entry: TocEntry, error: string): Promise<CheckConstraint[]> {
-  // The error qualifies a domain name with its schema only if the schema is outside the search path, so the query matches both forms.
+  // The error qualifies a domain name with its schema only if the schema is outside the search path, so the query
+  // matches both forms.
   const { name = null, domain = null } = CHECK_VIOLATION.exec(error)?.groups ?? {}
   return queryByName<CheckConstraint>(
     client,
@@ -320,14 +356,21 @@ async function findViolatedChecks(client: Client, entry: TocEntry, error: string
 }
 
 /**
- * Re-creates the CHECK constraints that were dropped because they rejected rows, and validates them. Validation can succeed now, because a
- * constraint may read another table that had not been loaded yet. Returns a problem for each constraint that remains NOT VALID.
+ * Re-creates the CHECK constraints that were dropped because they rejected rows, and validates them. Validation can
+ * succeed now, because a constraint may read another table that had not been loaded yet. Returns a problem for each
+ * constraint that remains NOT VALID.
  */
-async function restoreDroppedChecks({ login }: LoadTarget, client: Client, dropped: readonly CheckConstraint[]): Promise<LoadProblem[]> {
+async function restoreDroppedChecks(
+  { login }: LoadTarget,
+  client: Client,
+  dropped: readonly CheckConstraint[],
+): Promise<LoadProblem[]> {
   const problems: LoadProblem[] = []
   // Reverse order adds a child's own constraint before an inherited constraint of the same name.
   for (const { kind, object, name, definition, comment, owner } of dropped.toReversed()) {
-    await client.query(`alter ${kind} ${object} add constraint ${name} ${definition.replace(/ NOT VALID$/, '')} NOT VALID`)
+    await client.query(
+      `alter ${kind} ${object} add constraint ${name} ${definition.replace(/ NOT VALID$/, '')} NOT VALID`,
+    )
     await client.query(`comment on constraint ${name} on ${kind === 'domain' ? 'domain ' : ''}${object} is ${comment}`)
     const sql = `alter ${kind} ${object} validate constraint ${name}`
     const asOwner = () =>

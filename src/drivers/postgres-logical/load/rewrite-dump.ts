@@ -1,4 +1,7 @@
-/** Adapts the statements of a dump to the server that loads it: quotes the names that have become keywords, and maps the roles of policies. */
+/**
+ * Adapts the statements of a dump to the server that loads it: quotes the names that have become keywords, and maps the
+ * roles of policies.
+ */
 import { createReadStream, createWriteStream } from 'node:fs'
 import { rename } from 'node:fs/promises'
 import { pipeline } from 'node:stream/promises'
@@ -11,7 +14,8 @@ import type { LoadJob } from './load-job.ts'
 
 /** Returns a function that adapts SQL of the dump. It receives and returns one character per byte, as in latin1. */
 export async function createRewriter({ connection, manifest, login }: LoadJob): Promise<(sql: string) => string> {
-  const isNewer = parseMajorVersion(await readServerVersion(connection)) > parseMajorVersion(manifest.versions['postgresql'] ?? '0')
+  const isNewer =
+    parseMajorVersion(await readServerVersion(connection)) > parseMajorVersion(manifest.versions['postgresql'] ?? '0')
   // Without quotes, such a name is a syntax error in a table, and can mean a function in a policy or a view.
   const keywords = isNewer ? await listNewKeywords(connection) : new Set<string>()
   return (original) => {
@@ -59,7 +63,8 @@ export async function rewriteScript(load: LoadJob, file: string): Promise<void> 
       if (cursor.offset === from) break
       const { statement, start } = cursor
       const rewritten = start < from ? statement : rewrite(statement)
-      if (rewritten !== statement) edits.push({ start, end: start + statement.length, bytes: Buffer.from(rewritten, 'latin1') })
+      if (rewritten !== statement)
+        edits.push({ start, end: start + statement.length, bytes: Buffer.from(rewritten, 'latin1') })
     }
   } finally {
     await cursor.close()

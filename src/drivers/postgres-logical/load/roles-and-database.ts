@@ -1,4 +1,6 @@
-/** Loads a recovery point into a running server: creates the roles and the database, downloads the dump and restores it. */
+/**
+ * Loads a recovery point into a running server: creates the roles and the database, downloads the dump and restores it.
+ */
 import { createReadStream } from 'node:fs'
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -33,7 +35,10 @@ interface NewRoles {
   names: readonly string[]
   /** If true, no role becomes a superuser. */
   isCopy: boolean
-  /** If set, the roles become members of this role and of no other, get no members, and get none of the {@link PRIVILEGED_ATTRIBUTES}. */
+  /**
+   * If set, the roles become members of this role and of no other, get no members, and get none of the
+   * {@link PRIVILEGED_ATTRIBUTES}.
+   */
   marker?: string
 }
 
@@ -63,33 +68,43 @@ export interface RoleMembership {
 }
 
 /**
- * Creates the backup's roles on the target server, and returns a warning for each failure. On a live server, existing roles keep their
- * passwords and privileges, and an administrator who is not a superuser becomes a member of the new ones. Without `chosen`, the server is a
- * scratch instance, which gets all roles and also the tablespaces that the database may refer to.
+ * Creates the backup's roles on the target server, and returns a warning for each failure. On a live server, existing
+ * roles keep their passwords and privileges, and an administrator who is not a superuser becomes a member of the new
+ * ones. Without `chosen`, the server is a scratch instance, which gets all roles and also the tablespaces that the
+ * database may refer to.
  */
 export async function loadRoles(load: LoadJob, chosen?: NewRoles): Promise<Warning[]> {
   const { manifest, connection } = load
   if (chosen?.names.length === 0) return []
   const existing = await queryColumn(connection, 'select rolname::text from pg_roles')
   const warnings: string[] = []
-  if (findArtifact(manifest, 'globals')) warnings.push(...(await restoreGlobals(load, chosen && { ...chosen, existing })))
+  if (findArtifact(manifest, 'globals'))
+    warnings.push(...(await restoreGlobals(load, chosen && { ...chosen, existing })))
   else {
     // Without a globals artifact, only the role names are known.
-    const missing = (chosen?.names ?? readRecordedSource(manifest).database.roles).filter((role) => !existing.includes(role))
-    for (const role of missing) await queryRows(connection, `create role ${quoteIdentifier(role)} nologin${formatInRole(chosen?.marker)}`)
+    const missing = (chosen?.names ?? readRecordedSource(manifest).database.roles).filter(
+      (role) => !existing.includes(role),
+    )
+    for (const role of missing)
+      await queryRows(connection, `create role ${quoteIdentifier(role)} nologin${formatInRole(chosen?.marker)}`)
   }
   if (!load.isSuperuser)
-    for (const role of chosen?.names ?? []) await queryRows(connection, `grant ${quoteIdentifier(role)} to current_user`)
+    for (const role of chosen?.names ?? [])
+      await queryRows(connection, `grant ${quoteIdentifier(role)} to current_user`)
   return toWarnings('privileges', ...warnings)
 }
 
 /** Returns the statements that create the roles and tablespaces of the source. None if the backup lacks them. */
 async function readGlobals({ manifest, artifacts }: Pick<LoadJob, 'manifest' | 'artifacts'>): Promise<string[]> {
-  return findArtifact(manifest, 'globals') ? ((await readPart(manifest, artifacts, 'globals')).match(STATEMENT) ?? []) : []
+  return findArtifact(manifest, 'globals')
+    ? ((await readPart(manifest, artifacts, 'globals')).match(STATEMENT) ?? [])
+    : []
 }
 
 /** Returns the direct memberships between the roles of the source, or undefined if the backup lacks them. */
-export async function readMemberships(job: Pick<LoadJob, 'manifest' | 'artifacts'>): Promise<RoleMembership[] | undefined> {
+export async function readMemberships(
+  job: Pick<LoadJob, 'manifest' | 'artifacts'>,
+): Promise<RoleMembership[] | undefined> {
   if (!findArtifact(job.manifest, 'globals')) return undefined
   const grants = (await readGlobals(job)).flatMap((statement) => {
     const [start, group = '', member = ''] = MEMBERSHIP_STATEMENT.exec(statement) ?? []
@@ -108,7 +123,9 @@ export async function readMemberships(job: Pick<LoadJob, 'manifest' | 'artifacts
 }
 
 /** Returns the attributes of the source's roles by name. Empty if the backup lacks them. */
-export async function readRoleAttributes(job: Pick<LoadJob, 'manifest' | 'artifacts'>): Promise<Map<string, RoleAttributes>> {
+export async function readRoleAttributes(
+  job: Pick<LoadJob, 'manifest' | 'artifacts'>,
+): Promise<Map<string, RoleAttributes>> {
   const roles = new Map<string, RoleAttributes>()
   for (const statement of await readGlobals(job)) {
     const [start, , role = '', words = ''] = ROLE_ATTRIBUTES.exec(statement) ?? []
@@ -153,7 +170,9 @@ export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>)
 
   // The administrator's statements must be taken from the dump before the login runs the rest.
   const script = findArtifact(load.manifest, 'plain')
-  const dump = script ? await fetchFile(load, script) : await pinArchiveVersions(await fetchArchive(load), load.manifest)
+  const dump = script
+    ? await fetchFile(load, script)
+    : await pinArchiveVersions(await fetchArchive(load), load.manifest)
   if (typeof dump === 'string') await rewriteScript(load, dump)
   problems.push(...(await prepareUnprivilegedLoad(load, dump)))
 
@@ -185,7 +204,8 @@ export async function finishArchive(load: LoadJob, views: readonly string[]): Pr
   const problems: LoadProblem[] = []
 
   // A constraint does not exist if it is outside the backup's selection, or has been reported as missing.
-  const reportExisting = (failed: readonly MissingObject[]) => toLosses(failed.filter(({ error }) => !isUndefined(error)))
+  const reportExisting = (failed: readonly MissingObject[]) =>
+    toLosses(failed.filter(({ error }) => !isUndefined(error)))
   if (!load.tables) problems.push(...(await applyCorrections(load, VALIDATIONS_PART, reportExisting)))
 
   // The query of a materialized view may use an extension.
@@ -217,8 +237,9 @@ export async function openDefinitions(load: LoadJob, contents: Buffer): Promise<
 }
 
 /**
- * Sets the `search_path` of the new database to the value recorded at backup time. SQL scripts and dumps of selected tables do not
- * contain this setting. Statements that fail during the load are retried, and may need the setting to resolve unqualified names.
+ * Sets the `search_path` of the new database to the value recorded at backup time. SQL scripts and dumps of selected
+ * tables do not contain this setting. Statements that fail during the load are retried, and may need the setting to
+ * resolve unqualified names.
  */
 export async function restoreSearchPath({ connection, manifest, database }: LoadJob): Promise<void> {
   const { searchPath } = readRecordedSource(manifest).database
@@ -229,7 +250,10 @@ export async function restoreSearchPath({ connection, manifest, database }: Load
   })
 }
 
-/** Runs a stored script with definitions that pg_dump omitted, as the role that loads the dump. Returns a problem for each failure. */
+/**
+ * Runs a stored script with definitions that pg_dump omitted, as the role that loads the dump. Returns a problem for
+ * each failure.
+ */
 async function applyCorrections(load: LoadJob, part: string, report = toLosses): Promise<LoadProblem[]> {
   if (!findArtifact(load.manifest, part)) return []
   const script = (await createRewriter(load))(await readPart(load.manifest, load.artifacts, part))
@@ -248,8 +272,8 @@ async function applyCorrections(load: LoadJob, part: string, report = toLosses):
 const SIZE_POLL_MS = 3_000
 
 /**
- * Runs `body`, and reports the size of the new database relative to the original. pg_restore reports no progress, and the size also
- * covers the index builds.
+ * Runs `body`, and reports the size of the new database relative to the original. pg_restore reports no progress, and
+ * the size also covers the index builds.
  */
 async function withLoadProgress<T>(load: LoadJob, body: () => Promise<T>): Promise<T> {
   if (load.tables) return body()
@@ -260,7 +284,9 @@ async function withLoadProgress<T>(load: LoadJob, body: () => Promise<T>): Promi
   const poll = async () => {
     for await (const _ of every(SIZE_POLL_MS, undefined, { signal })) {
       // The query fails until pg_restore has created the database.
-      const size = await withClient(load.connection, { signal }, (client) => queryValue(client, sql)).catch(() => undefined)
+      const size = await withClient(load.connection, { signal }, (client) => queryValue(client, sql)).catch(
+        () => undefined,
+      )
       if (size !== undefined && !signal.aborted) load.onProgress({ phase: 'restore', bytes: Number(size), totalBytes })
     }
   }
@@ -288,18 +314,27 @@ async function createDatabase(load: LoadJob): Promise<Loss[]> {
   const source = readRecordedSource(manifest)
   const versionNumber = Number(await queryValue(connection, 'show server_version_num'))
   const losses: Loss[] = []
-  await queryRows(connection, createDatabaseSql(database, source.database, versionNumber)).catch(async (cause: { code?: string }) => {
-    // 42809 is an unknown locale, and 0A000 a locale provider that the server was built without.
-    if (isIsolated || !['42809', '0A000', '22023'].includes(cause.code ?? '')) throw cause
-    const locale = source.database.icuLocale ?? source.database.collate
-    if (!load.canSimplify) {
-      const next = `install the locale ${locale} on the server, or ${SKIP_HINT}`
-      throw errors.sourceUnfit(`Cannot create the database, and nothing was loaded: ${messageOf(cause)}`, { object: database, next, cause })
-    }
-    // The locale C exists everywhere, and fits every encoding.
-    await queryRows(connection, createDatabaseSql(database, { ...source.database, provider: 'c', collate: 'C', ctype: 'C' }, versionNumber))
-    losses.push({ kind: 'missing-locale', locale, error: parseServerError(messageOf(cause)) })
-  })
+  await queryRows(connection, createDatabaseSql(database, source.database, versionNumber)).catch(
+    async (cause: { code?: string }) => {
+      // 42809 is an unknown locale, and 0A000 a locale provider that the server was built without.
+      if (isIsolated || !['42809', '0A000', '22023'].includes(cause.code ?? '')) throw cause
+      const locale = source.database.icuLocale ?? source.database.collate
+      if (!load.canSimplify) {
+        const next = `install the locale ${locale} on the server, or ${SKIP_HINT}`
+        throw errors.sourceUnfit(`Cannot create the database, and nothing was loaded: ${messageOf(cause)}`, {
+          object: database,
+          next,
+          cause,
+        })
+      }
+      // The locale C exists everywhere, and fits every encoding.
+      await queryRows(
+        connection,
+        createDatabaseSql(database, { ...source.database, provider: 'c', collate: 'C', ctype: 'C' }, versionNumber),
+      )
+      losses.push({ kind: 'missing-locale', locale, error: parseServerError(messageOf(cause)) })
+    },
+  )
   // A dump of selected tables does not create their schemas.
   const schemas = source.selection.tables?.length ? (source.selection.schemas ?? []) : []
   for (const schema of schemas)
@@ -307,7 +342,10 @@ async function createDatabase(load: LoadJob): Promise<Loss[]> {
   return losses
 }
 
-/** Downloads the pg_dump archive of a recovery point. The rows of a split archive are downloaded later, when they are needed. */
+/**
+ * Downloads the pg_dump archive of a recovery point. The rows of a split archive are downloaded later, when they are
+ * needed.
+ */
 async function fetchArchive(load: LoadJob): Promise<LocalArchive> {
   const { manifest, artifacts } = load
   const rewrite = await createRewriter(load)
@@ -324,11 +362,16 @@ async function fetchArchive(load: LoadJob): Promise<LocalArchive> {
 
   const whole = findArtifact(manifest, 'database')
   const object = `${manifest.source}/${manifest.id}`
-  if (!whole) throw errors.sourceUnfit(`Cannot restore ${object}: it has no dump`, { object, next: 'restore another recovery point' })
+  if (!whole)
+    throw errors.sourceUnfit(`Cannot restore ${object}: it has no dump`, {
+      object,
+      next: 'restore another recovery point',
+    })
   const file = await fetchFile(load, whole)
   const contents = await readLeadingContents(createReadStream(file))
   const adapted = contents && adapt(contents)
-  if (contents && adapted && !adapted.equals(contents)) await editFile(file, [{ start: 0, end: contents.length, bytes: adapted }])
+  if (contents && adapted && !adapted.equals(contents))
+    await editFile(file, [{ start: 0, end: contents.length, bytes: adapted }])
   return prepareArchive(file)
 }
 
@@ -340,8 +383,8 @@ async function fetchFile(load: LoadJob, artifact: Artifact): Promise<string> {
 }
 
 /**
- * Matches the tablespace statements in a pg_dumpall script. If run unchanged, these statements could make a temporary instance write to the
- * directory of a live tablespace on the same machine.
+ * Matches the tablespace statements in a pg_dumpall script. If run unchanged, these statements could make a temporary
+ * instance write to the directory of a live tablespace on the same machine.
  */
 const TABLESPACE =
   /^(CREATE TABLESPACE|ALTER TABLESPACE|COMMENT ON TABLESPACE|SECURITY LABEL .*ON TABLESPACE|(GRANT|REVOKE) .* ON TABLESPACE) /
@@ -349,8 +392,8 @@ const TABLESPACE =
 const LOCATION = /^(CREATE TABLESPACE .* LOCATION) .*;$/
 
 /**
- * Runs the script that creates the roles and tablespaces of a recovery point. Returns a warning for each failed statement, except for roles
- * that already exist.
+ * Runs the script that creates the roles and tablespaces of a recovery point. Returns a warning for each failed
+ * statement, except for roles that already exist.
  *
  * @param chosen - On a live server, the roles to create and the existing roles.
  */
@@ -363,12 +406,16 @@ async function restoreGlobals(load: LoadJob, chosen?: NewRoles & { existing: str
   const statements = (await readGlobals(load))
     .map(await createRewriter(load))
     .filter((text) => !chosen || (!TABLESPACE.test(text) && isAboutNewRoles(text, chosen)))
-    .map((text) => (chosen && (chosen.isCopy || !load.isSuperuser) ? removeReservedAttributes(text, load.isSuperuser) : text))
+    .map((text) =>
+      chosen && (chosen.isCopy || !load.isSuperuser) ? removeReservedAttributes(text, load.isSuperuser) : text,
+    )
     .flatMap((text) => (chosen?.marker === undefined ? text : restrictRoleStatement(text, chosen.marker)))
     .map((text) => text.replace(LOCATION, "SET allow_in_place_tablespaces = on; $1 '';"))
   const failed = await runAll(statements)
   // Retry without GRANTED BY, because the grantor may be missing on this server or lack the privilege.
-  const { toRetry = [], final = [] } = Object.groupBy(failed, ({ statement }) => (GRANTED_BY.test(statement) ? 'toRetry' : 'final'))
+  const { toRetry = [], final = [] } = Object.groupBy(failed, ({ statement }) =>
+    GRANTED_BY.test(statement) ? 'toRetry' : 'final',
+  )
   const retried = await runAll(toRetry.map(({ statement }) => statement.replace(GRANTED_BY, ';')))
   return [...final, ...retried].map(
     ({ statement, error }) =>
@@ -376,7 +423,10 @@ async function restoreGlobals(load: LoadJob, chosen?: NewRoles & { existing: str
   )
 }
 
-/** Matches a comment or a statement of pg_dumpall. A statement continues on the next line only inside quotes, as in a role's setting. */
+/**
+ * Matches a comment or a statement of pg_dumpall. A statement continues on the next line only inside quotes, as in a
+ * role's setting.
+ */
 const STATEMENT = /--[^\n]*|(?:'[^']*'|"[^"]*"|[^\n'"]+)+/g
 const GRANTED_BY = / GRANTED BY (?:"(?:[^"]|"")+"|[^\s;"']+);$/
 
@@ -388,22 +438,31 @@ const MEMBERSHIP_STATEMENT = new RegExp(`^GRANT ${ROLE} TO ${ROLE}`)
 function isAboutNewRoles(line: string, { names, existing }: NewRoles & { existing: string[] }): boolean {
   const named = (ROLE_STATEMENT.exec(line) ?? MEMBERSHIP_STATEMENT.exec(line))?.slice(1).map(unquoteIdentifier)
   if (!named) return !/^(?:GRANT|REVOKE|SECURITY) /.test(line) || listRoles(line).some((role) => names.includes(role))
-  return named.some((role) => names.includes(role)) && named.every((role) => names.includes(role) || existing.includes(role))
+  return (
+    named.some((role) => names.includes(role)) && named.every((role) => names.includes(role) || existing.includes(role))
+  )
 }
 
 const ROLE_ATTRIBUTES = new RegExp(`^(ALTER ROLE ${ROLE} WITH)((?: [A-Z]+)+)`)
 
-const formatInRole = (group: string | undefined): string => (group === undefined ? '' : ` in role ${quoteIdentifier(group)}`)
+const formatInRole = (group: string | undefined): string =>
+  group === undefined ? '' : ` in role ${quoteIdentifier(group)}`
 
 /** Adapts a statement of pg_dumpall to the option `marker`. Returns no statement for a membership. */
 function restrictRoleStatement(line: string, marker: string): string[] {
   if (MEMBERSHIP_STATEMENT.test(line)) return []
   if (line.startsWith('CREATE ROLE ')) return [`${line.slice(0, -1)}${formatInRole(marker)};`]
-  const removePrivileged = (words: string) => words.replace(/ (\w+)/g, (match, word) => (PRIVILEGED_ATTRIBUTES.includes(word) ? '' : match))
-  return [line.replace(ROLE_ATTRIBUTES, (_, start: string, _role, words: string) => `${start}${removePrivileged(words)}`)]
+  const removePrivileged = (words: string) =>
+    words.replace(/ (\w+)/g, (match, word) => (PRIVILEGED_ATTRIBUTES.includes(word) ? '' : match))
+  return [
+    line.replace(ROLE_ATTRIBUTES, (_, start: string, _role, words: string) => `${start}${removePrivileged(words)}`),
+  ]
 }
 
-/** Removes SUPERUSER from the attributes of a role. For other administrators, even naming some of the negated attributes is an error. */
+/**
+ * Removes SUPERUSER from the attributes of a role. For other administrators, even naming some of the negated attributes
+ * is an error.
+ */
 const removeReservedAttributes = (line: string, isSuperuser: boolean): string =>
   line.replace(ROLE_ATTRIBUTES, (_, start: string, _role, attributes: string) => {
     const reserved = isSuperuser ? / SUPERUSER/ : / (?:(?:NO)?(?:SUPERUSER|REPLICATION)|NOBYPASSRLS|NOCREATEDB)/g

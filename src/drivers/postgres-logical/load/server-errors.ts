@@ -1,7 +1,9 @@
 /**
- * Classifies the error messages of PostgreSQL during a load. pg_restore prints no SQLSTATE, so the text is the only evidence.
+ * Classifies the error messages of PostgreSQL during a load. pg_restore prints no SQLSTATE, so the text is the only
+ * evidence.
  *
- * A message contains object names, which can read like any other message. Each pattern is therefore anchored to the server's own words.
+ * A message contains object names, which can read like any other message. Each pattern is therefore anchored to the
+ * server's own words.
  */
 
 /** The first pattern that matches decides. */
@@ -34,8 +36,8 @@ const QUOTES_VALUE =
   /^(?:invalid input (?:syntax|value) |malformed \w+ literal|syntax error in ts|(?:value )?".*" is out of range|[^"]* out of range: ")/
 
 /**
- * Classifies an error message, which has no details and no `ERROR:` prefix. Removes a rejected value, because messages are stored
- * unencrypted.
+ * Classifies an error message, which has no details and no `ERROR:` prefix. Removes a rejected value, because messages
+ * are stored unencrypted.
  */
 export function parseServerError(message: string): ServerError {
   if (QUOTES_VALUE.test(message))
@@ -51,8 +53,8 @@ const NAME_OR_VALUE =
   /(\b(?:column|relation|table|constraint|index|type|function|schema|parameter|extension|policy|role) "[^"]*")|(?:"|(?<!\w)').*/gs
 
 /**
- * Removes quoted values from an error that occurred while rows were loaded. The input function of an extension's type can quote a value in
- * any wording.
+ * Removes quoted values from an error that occurred while rows were loaded. The input function of an extension's type
+ * can quote a value in any wording.
  */
 export function hideRowValues(error: ServerError): ServerError {
   if (error.kind !== 'other' || QUOTES_VALUE.test(error.message)) return error
@@ -60,15 +62,22 @@ export function hideRowValues(error: ServerError): ServerError {
 }
 
 /** Returns true if the role may not run the statement. */
-export const isDenied = ({ kind }: ServerError): boolean => ['denied', 'owner-denied', 'parameter-denied', 'function-denied'].includes(kind)
+export const isDenied = ({ kind }: ServerError): boolean =>
+  ['denied', 'owner-denied', 'parameter-denied', 'function-denied'].includes(kind)
 
 /** Returns true if the statement refers to an object or role that does not exist. */
 export const isUndefined = ({ kind }: ServerError): boolean => kind === 'undefined-object' || kind === 'undefined-role'
 
-/** The server does not escape the quotes inside a name, so this removes everything from the first quote of a line to its last. */
+/**
+ * The server does not escape the quotes inside a name, so this removes everything from the first quote of a line to its
+ * last.
+ */
 const removeNames = (text: string): string => text.replace(/".*"/g, '""')
 
-/** Parallel workers share their memory through /dev/shm, which has only 64 MB in a Docker container. The error then names a full device. */
+/**
+ * Parallel workers share their memory through /dev/shm, which has only 64 MB in a Docker container. The error then
+ * names a full device.
+ */
 const OUT_OF_MEMORY = /out of memory|could not \w+ shared memory segment/
 
 const TRANSIENT_FAILURE =

@@ -1,6 +1,6 @@
 /**
- * Finds columns with transaction IDs or WAL positions of the source. Another server counts both on its own, so a consumer that reads rows
- * in this order, as with an outbox, would get no new rows.
+ * Finds columns with transaction IDs or WAL positions of the source. Another server counts both on its own, so a
+ * consumer that reads rows in this order, as with an outbox, would get no new rows.
  */
 import { formatShortList } from '../../../core/format.ts'
 import { queryRows, queryValue } from '../../../postgres/connection/client.ts'
@@ -14,7 +14,9 @@ const USES_COUNTER = new RegExp(`\\bxid8\\b|${COUNTER_CALL}`)
 
 /** Returns a sentence for the preview if the definitions of a dump use such values. */
 export function describeCounterRisk(entries: readonly TocEntry[]): string[] {
-  const users = entries.filter(({ kind, sql }) => /^(?:TABLE|DEFAULT|DOMAIN)$/.test(kind) && USES_COUNTER.test(sql)).map(describeEntry)
+  const users = entries
+    .filter(({ kind, sql }) => /^(?:TABLE|DEFAULT|DOMAIN)$/.test(kind) && USES_COUNTER.test(sql))
+    .map(describeEntry)
   if (users.length === 0) return []
   return [
     `${formatShortList(users)} can hold transaction IDs or WAL positions of the source, which this server counts on its own. If any is ahead of this server, the result has the UPDATE that repairs it`,
@@ -38,7 +40,10 @@ interface CounterColumn {
   present: string
 }
 
-/** Returns a warning with the statements that repair the columns whose values are ahead of the server. The login must be able to read all rows. */
+/**
+ * Returns a warning with the statements that repair the columns whose values are ahead of the server. The login must be
+ * able to read all rows.
+ */
 export function describeValuesAhead(load: LoadJob): Promise<string[]> {
   return withLoadSession(load, async (client) => {
     if (Number(await queryValue(client, 'show server_version_num')) < 130_000) return []
@@ -46,7 +51,11 @@ export function describeValuesAhead(load: LoadJob): Promise<string[]> {
     const repairs: string[] = []
     for (const { table, column, isPosition, present } of await queryRows<CounterColumn>(client, COLUMNS_SQL)) {
       const condition = `${column} > '${present}'`
-      if ((await queryRows(client, `select from ${table} as holdfast_row where holdfast_row.${condition} limit 1`)).length === 0) continue
+      if (
+        (await queryRows(client, `select from ${table} as holdfast_row where holdfast_row.${condition} limit 1`))
+          .length === 0
+      )
+        continue
       names.push(`${table}.${column}`)
       repairs.push(`update ${table} set ${column} = '${isPosition ? '0/0' : '0'}' where ${condition};`)
     }

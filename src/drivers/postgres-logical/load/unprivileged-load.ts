@@ -1,8 +1,9 @@
 /**
  * Keeps a source's code away from the administrator while a dump is loaded into a live server.
  *
- * A temporary login without memberships creates and fills all objects, and so owns them. The administrator creates the extensions
- * beforehand, and assigns the real owners and privileges afterwards. An administrator who is not a superuser may be that login itself.
+ * A temporary login without memberships creates and fills all objects, and so owns them. The administrator creates the
+ * extensions beforehand, and assigns the real owners and privileges afterwards. An administrator who is not a superuser
+ * may be that login itself.
  */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -12,16 +13,30 @@ import { queryColumn, queryRows, withDatabase } from '../../../postgres/connecti
 import { FIRST_USER_OID } from '../../../postgres/restore/dependencies.ts'
 import { listRoles, mapRoles } from '../../../postgres/sql/role-mapping.ts'
 import { quoteIdentifier, quoteLiteral } from '../../../postgres/sql/quote.ts'
-import { HAS_ONLY_TRUSTED_CODE_SQL, IS_SAFE_TO_QUERY_SQL, SUPERUSERS_SQL } from '../../../postgres/privileges/user-code.ts'
+import {
+  HAS_ONLY_TRUSTED_CODE_SQL,
+  IS_SAFE_TO_QUERY_SQL,
+  SUPERUSERS_SQL,
+} from '../../../postgres/privileges/user-code.ts'
 import { run } from '../../../util/process/run.ts'
 import { type AdminStatement, extractAdminStatements, MAY_LOGIN_EXECUTE_SQL } from './admin-statements.ts'
-import { type LoadJob, type LoadLogin, type LocalArchive, runStatements, withLoadSession, STANDBY_SCHEMA } from './load-job.ts'
+import {
+  type LoadJob,
+  type LoadLogin,
+  type LocalArchive,
+  runStatements,
+  withLoadSession,
+  STANDBY_SCHEMA,
+} from './load-job.ts'
 import { emptyView, refreshViews } from './materialized-views.ts'
 import { describeRefusedOwner } from './restricted-owners.ts'
 import { type Loss, toLosses } from './load-problems.ts'
 import { isUndefined } from './server-errors.ts'
 
-/** The privileges that the login `$1` needs on tablespaces, schemas, functions and the dumped tables of extensions, if they can be granted. */
+/**
+ * The privileges that the login `$1` needs on tablespaces, schemas, functions and the dumped tables of extensions, if
+ * they can be granted.
+ */
 const GRANTS_SQL = `select format('grant %s to %I', privilege, $1::text) from (
   select format('create on tablespace %I', spcname) from pg_tablespace
     where spcname <> 'pg_global' and has_tablespace_privilege(oid, 'create with grant option')
@@ -32,13 +47,16 @@ const GRANTS_SQL = `select format('grant %s to %I', privilege, $1::text) from (
   union all select format('select, insert, update, delete, references on %s', config::regclass) from pg_extension, unnest(extconfig) config
     where has_table_privilege(config, 'select with grant option')) needed (privilege)`
 
-/** Sets the search path to the database's. `$user` would name the login, so the schemas that are named after a role replace it. */
+/**
+ * Sets the search path to the database's. `$user` would name the login, so the schemas that are named after a role
+ * replace it.
+ */
 const SEARCH_PATH_SQL = `select set_config(name, replace(reset_val, '"$user"', (select concat_ws(',', '"$user"', string_agg(quote_ident(nspname), ','))
   from pg_namespace join pg_roles on rolname = nspname)), true) from pg_settings where name = 'search_path'`
 
 /**
- * Returns SQL that rejects DDL inside the functions that `role` runs. The login owns all objects, so one owner's code could otherwise
- * replace a function that will belong to another owner.
+ * Returns SQL that rejects DDL inside the functions that `role` runs. The login owns all objects, so one owner's code
+ * could otherwise replace a function that will belong to another owner.
  */
 const buildGuardSql = (role: string): string => `create function pg_catalog.holdfast_guard() returns event_trigger
   language plpgsql set search_path = pg_catalog, pg_temp as ${quoteLiteral(`declare stack text; begin get diagnostics stack = pg_context;
@@ -54,7 +72,8 @@ const tryAsAdmin = (load: LoadJob, statements: readonly AdminStatement[]) =>
   runStatements({ ...load, connection: withDatabase(load.connection, load.database) }, statements, hideFromPsql)
 
 /**
- * Creates the schemas and extensions of a dump in the empty database, and lets `load.login` create the rest. Does nothing without a login.
+ * Creates the schemas and extensions of a dump in the empty database, and lets `load.login` create the rest. Does
+ * nothing without a login.
  *
  * @param dump - An archive, or the path of an SQL script, from which the administrator's statements are removed.
  * @returns The extensions that the server rejects.
@@ -71,7 +90,8 @@ export async function prepareUnprivilegedLoad(load: LoadJob, dump: LocalArchive 
     entry,
   }))
 
-  // No other role may connect until the database is complete. A rejected extension can end the restore before any row is loaded.
+  // No other role may connect until the database is complete. A rejected extension can end the restore before any row
+  // is loaded.
   await queryRows(load.connection, `revoke all on database ${database} from public`)
   const losses = toLosses(await tryAsAdmin(load, prepare))
   load.onPrepared?.(losses)
@@ -88,8 +108,14 @@ export async function prepareUnprivilegedLoad(load: LoadJob, dump: LocalArchive 
   return losses
 }
 
-/** Sets aside the statements that the login may not run: those that create schemas and extensions, or assign owners and privileges. */
-export async function readAdminStatements(load: LoadJob & { login: LoadLogin }, dump: LocalArchive | string): Promise<void> {
+/**
+ * Sets aside the statements that the login may not run: those that create schemas and extensions, or assign owners and
+ * privileges.
+ */
+export async function readAdminStatements(
+  load: LoadJob & { login: LoadLogin },
+  dump: LocalArchive | string,
+): Promise<void> {
   const script = typeof dump === 'string' ? dump : await writeDefinitions(load, dump)
   Object.assign(load.login, await extractAdminStatements(script, load.login.isImported))
 }
@@ -105,7 +131,10 @@ export async function admitLogin({ login, ...load }: LoadJob): Promise<void> {
   )
 }
 
-/** Converts an archive to an SQL script without rows, and returns its path. Only pg_restore knows the statements that assign owners. */
+/**
+ * Converts an archive to an SQL script without rows, and returns its path. Only pg_restore knows the statements that
+ * assign owners.
+ */
 async function writeDefinitions(load: LoadJob, { path, entries }: LocalArchive): Promise<string> {
   const list = join(load.dir, 'entries')
   const script = join(load.dir, 'definitions.sql')
@@ -117,8 +146,8 @@ async function writeDefinitions(load: LoadJob, { path, entries }: LocalArchive):
 }
 
 /**
- * Lists the materialized views. A refresh runs as the view's owner, so it is safe for a superuser's view only if no other role has code in
- * the database: in a function, domain, operator, view or index.
+ * Lists the materialized views. A refresh runs as the view's owner, so it is safe for a superuser's view only if no
+ * other role has code in the database: in a function, domain, operator, view or index.
  */
 const VIEWS_SQL = `select m.oid::regclass::text as name, statement, relispopulated as "isFilled", relowner not in ${SUPERUSERS_SQL}
     or ${HAS_ONLY_TRUSTED_CODE_SQL} and not exists (select from pg_operator where oprowner not in ${SUPERUSERS_SQL} union all
@@ -126,12 +155,14 @@ const VIEWS_SQL = `select m.oid::regclass::text as name, statement, relispopulat
   from pg_class m, format('REFRESH MATERIALIZED VIEW %s;', m.oid::regclass) statement where relkind = 'm' order by m.oid`
 
 /**
- * Refreshes the materialized views as their owners, because their rows can depend on the role. Returns `problems`, the failed
- * refreshes, and `warnings`, which names the views that keep the login's rows.
+ * Refreshes the materialized views as their owners, because their rows can depend on the role. Returns `problems`, the
+ * failed refreshes, and `warnings`, which names the views that keep the login's rows.
  */
 async function refreshAsOwners(load: LoadJob, { views, isImported }: LoadLogin) {
   const { safe = [], unsafe = [] } = await withLoadSession(load, async (client) => {
-    const { rows } = await client.query<{ name: string; statement: string; isFilled: boolean; isSafe: boolean }>(VIEWS_SQL)
+    const { rows } = await client.query<{ name: string; statement: string; isFilled: boolean; isSafe: boolean }>(
+      VIEWS_SQL,
+    )
     const dumped = rows.filter(({ isFilled, statement }) => isFilled || views.includes(statement))
     // An imported view could call a SECURITY DEFINER function that now belongs to a superuser.
     const groups = Object.groupBy(dumped, ({ isSafe }) => (isSafe && !isImported ? 'safe' : 'unsafe'))
@@ -141,15 +172,24 @@ async function refreshAsOwners(load: LoadJob, { views, isImported }: LoadLogin) 
   const names = unsafe.flatMap(({ name, isFilled }) => (isFilled ? name : [])).join(', ')
   const warning = `a temporary role filled these materialized views instead of their owners: ${names}. Their rows differ if they depend on the current role. If you trust the code that they call, run: refresh materialized view NAME`
   const statements = safe.map(({ statement }) => statement)
-  return { problems: await refreshViews(load, statements), warnings: toWarnings('restored-differently', names ? warning : undefined) }
+  return {
+    problems: await refreshViews(load, statements),
+    warnings: toWarnings('restored-differently', names ? warning : undefined),
+  }
 }
 
-/** Makes `$1` the owner of the dump's schemas. The login never owns them, because it could then rename the schema of an extension. */
+/**
+ * Makes `$1` the owner of the dump's schemas. The login never owns them, because it could then rename the schema of an
+ * extension.
+ */
 const SCHEMA_OWNERS_SQL = `select format('alter schema %I owner to %I', nspname, $1::text) from pg_namespace n
   where n.oid >= ${FIRST_USER_OID} and nspname !~ '^pg_' and nspname <> '${STANDBY_SCHEMA}' and pg_has_role(nspowner, 'usage')
     and not exists (select from pg_depend where objid = n.oid and deptype = 'e')`
 
-/** Lists the missing CREATE privileges that the roles `$2` need to receive objects in the schemas `$1`. A null schema stands for all. */
+/**
+ * Lists the missing CREATE privileges that the roles `$2` need to receive objects in the schemas `$1`. A null schema
+ * stands for all.
+ */
 const LACKING_CREATE_SQL = `select distinct format('create on schema %I', nspname) as privilege, quote_ident(role) as role
     from unnest($1::text[], $2::text[]) needed (schema, role) join pg_roles r on rolname = role join pg_namespace n on nspname = coalesce(schema, nspname)
     where nspname !~ '^pg_' and has_schema_privilege(n.oid, 'create with grant option') and not has_schema_privilege(r.oid, n.oid, 'create')
@@ -159,15 +199,21 @@ const LACKING_CREATE_SQL = `select distinct format('create on schema %I', nspnam
 const encodeName = (name: string | undefined) => name && Buffer.from(name).toString('latin1')
 const decodeName = (name: string): string => Buffer.from(name, 'latin1').toString()
 
-/** Replaces the roles in a statement. Only a superuser may change the session's user, but any member of a grantor may take its role. */
-function adaptStatement({ login, isSuperuser }: LoadJob & { login: LoadLogin }, { statement, entry }: AdminStatement): AdminStatement {
+/**
+ * Replaces the roles in a statement. Only a superuser may change the session's user, but any member of a grantor may
+ * take its role.
+ */
+function adaptStatement(
+  { login, isSuperuser }: LoadJob & { login: LoadLogin },
+  { statement, entry }: AdminStatement,
+): AdminStatement {
   const mapped = mapRoles(statement, login.mapping)
   return { statement: isSuperuser ? mapped : mapped.replace(/^((?:RE)?SET) SESSION AUTHORIZATION\b/, '$1 ROLE'), entry }
 }
 
 /**
- * Makes each object's owner the grantor of its privileges. For a member of several roles, the server would otherwise choose any of them that
- * has the grant option.
+ * Makes each object's owner the grantor of its privileges. For a member of several roles, the server would otherwise
+ * choose any of them that has the grant option.
  */
 function grantAsOwners(statements: AdminStatement[], { mapping: { roles } }: LoadLogin): AdminStatement[] {
   if (!statements.some(({ statement }) => statement.includes(' WITH GRANT OPTION'))) return statements
@@ -185,8 +231,9 @@ function grantAsOwners(statements: AdminStatement[], { mapping: { roles } }: Loa
 }
 
 /**
- * Disables the login, and gives the loaded objects their owners, privileges, comments and event triggers. Returns `problems`, one for
- * each statement that the server rejects, `warnings` for the result of the restore, and `isChanged` if a grantor differs from the source's.
+ * Disables the login, and gives the loaded objects their owners, privileges, comments and event triggers. Returns
+ * `problems`, one for each statement that the server rejects, `warnings` for the result of the restore, and `isChanged`
+ * if a grantor differs from the source's.
  *
  * @param owner - The role for the objects whose owner the dump does not name.
  * @param options - With `allowsDropped`, statements about objects that no longer exist may fail.
@@ -212,23 +259,35 @@ export async function handOver(job: LoadJob & { login: LoadLogin }, owner: strin
     },
   )
   // With its setting, TimescaleDB lets each of its internal tables and views get its own owner.
-  settings.push({ statement: `${job.isSuperuser ? 'set timescaledb.restoring = on; ' : ''}set synchronous_commit = off;` })
-  const runAll = (statements: AdminStatement[]) => tryAsAdmin(load, statements.length > 0 ? [...settings, ...statements] : [])
+  settings.push({
+    statement: `${job.isSuperuser ? 'set timescaledb.restoring = on; ' : ''}set synchronous_commit = off;`,
+  })
+  const runAll = (statements: AdminStatement[]) =>
+    tryAsAdmin(load, statements.length > 0 ? [...settings, ...statements] : [])
 
   // No session of the login may run code while the objects change hands.
   await login.close()
-  await withLoadSession(load, async (client) => client.query((await queryColumn(client, SCHEMA_OWNERS_SQL, owner)).join(';')))
+  await withLoadSession(load, async (client) =>
+    client.query((await queryColumn(client, SCHEMA_OWNERS_SQL, owner)).join(';')),
+  )
   const rejected = await runAll(schemas)
 
   // Unless a superuser assigns an object, its new owner needs CREATE on the schema.
   const needed = [
     [null, owner],
-    ...owners.map(({ statement, entry }) => [decodeName(entry?.schema ?? ''), decodeName(listRoles(statement).at(-1) ?? '')]),
+    ...owners.map(({ statement, entry }) => [
+      decodeName(entry?.schema ?? ''),
+      decodeName(listRoles(statement).at(-1) ?? ''),
+    ]),
   ]
   const lent = job.isSuperuser
     ? []
     : await withLoadSession(load, (client) =>
-        queryRows<Record<string, string>>(client, LACKING_CREATE_SQL, ...[0, 1].map((column) => needed.map((pair) => pair[column]))),
+        queryRows<Record<string, string>>(
+          client,
+          LACKING_CREATE_SQL,
+          ...[0, 1].map((column) => needed.map((pair) => pair[column])),
+        ),
       )
   await query(lent.map((grant) => `grant ${grant['privilege']} to ${grant['role']};`).join(''))
   rejected.push(...(await runAll(owners)))
@@ -271,8 +330,8 @@ const RESTRICTIVE_POLICY = new RegExp(
 const NEEDS_NO_POLICY = ['42710', '42P01', '3F000']
 
 /**
- * Replaces each restrictive policy that was not restored with one that admits no row, because its roles would otherwise gain rows. Returns
- * a warning for each.
+ * Replaces each restrictive policy that was not restored with one that admits no row, because its roles would otherwise
+ * gain rows. Returns a warning for each.
  *
  * @throws VERIFY_FAILED if the server rejects a replacement.
  */

@@ -1,6 +1,6 @@
 /**
- * Checks the pages that a delta is about to skip. A verification cannot do that, because the delta takes their digest from the page index.
- * The checks do not rely on the scan that found the pages unchanged.
+ * Checks the pages that a delta is about to skip. A verification cannot do that, because the delta takes their digest
+ * from the page index. The checks do not rely on the scan that found the pages unchanged.
  */
 import { RowDigest } from '../../../postgres/verify/row-digest.ts'
 import type { SourceRelation } from '../dump/resolve-selection.ts'
@@ -8,7 +8,10 @@ import { BYTES, countRanges, type IndexedTable, ROWS, sumDigests, sumRanges } fr
 import type { PageSession } from './page-session.ts'
 import { type RangeRun, selectRanges } from './scan-pages.ts'
 
-/** A sample has at most one of this many ranges. Their rows can be large, because most of a long value is outside the page. */
+/**
+ * A sample has at most one of this many ranges. Their rows can be large, because most of a long value is outside the
+ * page.
+ */
 const MIN_SAMPLE_STRIDE = 32
 /** Limits the size of a sample on a server with a large buffer cache. */
 const MAX_SAMPLE_PAGES = 4096
@@ -42,20 +45,31 @@ export async function checkSkipping(session: PageSession, plan: SkipPlan, round:
   const skippedRows = sumRanges(ranges, ROWS, 0, countRanges(indexed)) - sumRuns(changed, ROWS)
   const plannedRows = changed.reduce((sum, { rows }) => sum + rows, skippedRows)
   let count = ''
-  await session.query(relation, { sql: `select count(*) from only ${relation.name} u`, scan: 'sequential' }, async (batches) => {
-    for await (const batch of batches) count += batch
-  })
+  await session.query(
+    relation,
+    { sql: `select count(*) from only ${relation.name} u`, scan: 'sequential' },
+    async (batches) => {
+      for await (const batch of batches) count += batch
+    },
+  )
 
   // A count does not notice a row that has other values.
   const sample = chooseSample(plan, round)
   const read = new RowDigest()
   if (sample.length > 0)
-    await session.query(relation, selectRanges({ relation, columns, pagesPerRange }, sample, 'ranges'), async (batches) => {
-      for await (const batch of batches) read.updateFrom(batch)
-    })
+    await session.query(
+      relation,
+      selectRanges({ relation, columns, pagesPerRange }, sample, 'ranges'),
+      async (batches) => {
+        for await (const batch of batches) read.updateFrom(batch)
+      },
+    )
 
   return {
-    ok: Number(count) === plannedRows && read.rows === sumRuns(sample, ROWS) && read.digest() === sumDigests(ranges, sample),
+    ok:
+      Number(count) === plannedRows &&
+      read.rows === sumRuns(sample, ROWS) &&
+      read.digest() === sumDigests(ranges, sample),
     sampledPages: sample.length * pagesPerRange,
     sampledBytes: sumRuns(sample, BYTES),
   }
@@ -70,6 +84,7 @@ function chooseSample({ indexed, changed, cacheBudget }: SkipPlan, round: number
   for (const { first, end } of changed) isChanged.fill(1, first, end)
 
   const sample: RangeRun[] = []
-  for (let first = round % stride; first < length; first += stride) if (!isChanged[first]) sample.push({ first, end: first + 1 })
+  for (let first = round % stride; first < length; first += stride)
+    if (!isChanged[first]) sample.push({ first, end: first + 1 })
   return sample
 }

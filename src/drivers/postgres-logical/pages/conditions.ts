@@ -1,6 +1,6 @@
 /**
- * Finds the large tables of a backup, and reads the conditions under which an unchanged page has the same COPY text as in an earlier backup.
- * A table that is not known to meet them is read whole.
+ * Finds the large tables of a backup, and reads the conditions under which an unchanged page has the same COPY text as
+ * in an earlier backup. A table that is not known to meet them is read whole.
  */
 import { hash } from 'node:crypto'
 import { join } from 'node:path'
@@ -36,7 +36,10 @@ export interface LargeTables {
 /** The extensions whose types are printed from the stored value alone. */
 const PLAIN_EXTENSIONS = ['citext', 'cube', 'hstore', 'ltree', 'postgis', 'vector']
 
-/** Citus keeps the rows of a distributed table on other servers, and PostgreSQL Anonymizer replaces values as they are read. */
+/**
+ * Citus keeps the rows of a distributed table on other servers, and PostgreSQL Anonymizer replaces values as they are
+ * read.
+ */
 const UNSAFE_EXTENSIONS = ['citus', 'anon']
 
 /** Lists the types of the columns of `pg_class c`, and the types that they consist of. */
@@ -46,10 +49,14 @@ const USED_TYPES_SQL = `with recursive used (oid) as (
       union all select atttypid from pg_attribute where attrelid = t.typrelid and attnum > 0 and not attisdropped
       union all select rngsubtype from pg_range where t.oid in (rngtypid, rngmultitypid)) parts (part) where part <> 0)`
 
-const describeColumns = (relation: string) => `array(select row(attnum, attname, atttypid, atttypmod, attgenerated, attmissingval::text)
+const describeColumns = (
+  relation: string,
+) => `array(select row(attnum, attname, atttypid, atttypmod, attgenerated, attmissingval::text)
   from pg_attribute where attrelid = ${relation} and attnum > 0 order by attnum)`
 
-/** True if another role owns `pg_class c`, or a partitioned table above it, and so can add an index to it at any time. */
+/**
+ * True if another role owns `pg_class c`, or a partitioned table above it, and so can add an index to it at any time.
+ */
 const HAS_OTHER_OWNER_SQL = `exists (select from pg_class o
   where o.oid in (select c.oid union select pg_partition_ancestors(c.oid)) and pg_get_userbyid(o.relowner) <> session_user)`
 
@@ -73,9 +80,9 @@ const TABLES_SQL = `select c.oid::int8::float8 as oid, pg_relation_filenode(c.oi
   where c.oid = any($1)`
 
 /**
- * Transaction IDs are used again if a disk snapshot was rolled back, or a crash has lost asynchronous commits. After the crash of a backend,
- * the postmaster keeps running, but starts a new checkpointer. A role that may not see that process has only the reset of the statistics to
- * go by, which `pg_stat_reset_shared` causes too.
+ * Transaction IDs are used again if a disk snapshot was rolled back, or a crash has lost asynchronous commits. After
+ * the crash of a backend, the postmaster keeps running, but starts a new checkpointer. A role that may not see that
+ * process has only the reset of the statistics to go by, which `pg_stat_reset_shared` causes too.
  */
 const SERVER_SQL = `select row(extract(epoch from pg_postmaster_start_time()), pg_is_in_recovery(), checkpointer)::text as start,
   case when checkpointer is null then (select extract(epoch from stats_reset) from pg_stat_get_archiver())::text end as reset,
@@ -87,7 +94,8 @@ const digest = (value: unknown): string => hash('sha256', JSON.stringify(value))
 
 /** Reads the conditions of each table, by OID, or the reason why it must be read whole. */
 async function readTableConditions(monitor: Client, { config, info }: DumpJob, relations: readonly SourceRelation[]) {
-  // An owner can add an index between the check for user-defined code and the planning of a query. A superuser takes no such risk by default.
+  // An owner can add an index between the check for user-defined code and the planning of a query. A superuser takes no
+  // such risk by default.
   const isOwnOnly = info.superuser && config.skipPages !== true
   const oids = relations.map(({ oid }) => oid)
   type Row = { oid: number; file: string; definition: string; types: string; obstacle: string | null }
@@ -101,7 +109,8 @@ async function readTableConditions(monitor: Client, { config, info }: DumpJob, r
 }
 
 /**
- * Returns the large tables of a backup, or undefined if there are none. Their conditions count only after `lockLargeTables`.
+ * Returns the large tables of a backup, or undefined if there are none. Their conditions count only after
+ * `lockLargeTables`.
  *
  * @param monitor - A session outside the snapshot, because the server prints values with the current catalog.
  */
@@ -114,14 +123,20 @@ export async function findLargeTables(
 
   // Only a table that is stored as a block of its own can be reused from the full backup.
   const minBytes = getSplitSizes(config).own
-  const isPlain = (table: SourceRelation) => table.kind === 'r' && table.extension === null && !(info.replica && table.isUnlogged)
-  const byOid = new Map(relations.filter((table) => isPlain(table) && isSelected(table)).map((table) => [table.oid, table]))
+  const isPlain = (table: SourceRelation) =>
+    table.kind === 'r' && table.extension === null && !(info.replica && table.isUnlogged)
+  const byOid = new Map(
+    relations.filter((table) => isPlain(table) && isSelected(table)).map((table) => [table.oid, table]),
+  )
   const sizes = await listRelations(monitor, {}, [...byOid.keys()])
   const candidates = sizes.flatMap(({ oid, bytes }) => (bytes >= minBytes && byOid.get(oid)) || [])
   if (candidates.length === 0) return undefined
 
   // A change to any of these can change the text of a page without a write.
-  const server = await queryRow<{ start: string; reset: string | null; database: string; software: string }>(monitor, SERVER_SQL)
+  const server = await queryRow<{ start: string; reset: string | null; database: string; software: string }>(
+    monitor,
+    SERVER_SQL,
+  )
   const shared = {
     'the server was restarted or replaced': digest([await readSystemId(monitor), info.timeline, server.start]),
     'the server was restarted after a crash, or its statistics were reset': server.reset ?? '',
@@ -140,7 +155,8 @@ export async function findLargeTables(
   for (const [oid, own] of await readTableConditions(monitor, job, candidates)) {
     const relation = byOid.get(oid) as SourceRelation
     if (typeof own === 'string') large.readWhole.set(relation.name, own)
-    else if (!hasExactPattern(relation)) large.readWhole.set(relation.name, 'its name is not ASCII, and the database is not UTF8')
+    else if (!hasExactPattern(relation))
+      large.readWhole.set(relation.name, 'its name is not ASCII, and the database is not UTF8')
     else if (extension) large.readWhole.set(relation.name, `the database uses the extension ${extension}`)
     else large.tables.push({ relation, pages: 0, conditions: { ...shared, ...own } })
   }
@@ -152,7 +168,12 @@ export async function findLargeTables(
  *
  * @throws SchemaChangedError if a lock is not available at once, or if a table has changed.
  */
-export async function lockLargeTables(monitor: Client, session: PageSession, job: DumpJob, { tables }: LargeTables): Promise<void> {
+export async function lockLargeTables(
+  monitor: Client,
+  session: PageSession,
+  job: DumpJob,
+  { tables }: LargeTables,
+): Promise<void> {
   const relations = tables.map(({ relation }) => relation)
   const sizes = await session.lock(relations)
   for (const [at, table] of tables.entries()) table.pages = sizes[at] as number
@@ -166,7 +187,8 @@ export async function lockLargeTables(monitor: Client, session: PageSession, job
 }
 
 /** Returns the reason of the first condition that differs. */
-const findChange = (now: PagedTable['conditions'], before = now) => Object.keys(now).find((reason) => now[reason] !== before[reason])
+const findChange = (now: PagedTable['conditions'], before = now) =>
+  Object.keys(now).find((reason) => now[reason] !== before[reason])
 
 /** Transaction IDs of 32 bits can be compared only within 2^31 of each other. */
 const MAX_TRANSACTIONS = 1_000_000_000n
@@ -192,12 +214,16 @@ export function matchIndex<Table extends IndexedTable>(
   return distance > MAX_TRANSACTIONS ? 'its page index is a billion transactions old' : indexed
 }
 
-/** Returns true if the table met the conditions of the index, but could not be indexed. Another full backup would fare no better. */
+/**
+ * Returns true if the table met the conditions of the index, but could not be indexed. Another full backup would fare
+ * no better.
+ */
 const wasRefused = ({ version, candidates, tables }: PageIndex, { relation }: PagedTable): boolean =>
   version === PAGE_INDEX_VERSION && candidates.includes(relation.oid) && !tables.some(({ oid }) => oid === relation.oid)
 
 /** Returns true if a new full backup would let later deltas skip most of the pages that `index` does not. */
 export function isIndexOutdated(index: PageIndex, large: LargeTables, horizon: string): boolean {
-  const isOutdated = (table: PagedTable) => typeof matchIndex(index, large, table, horizon) === 'string' && !wasRefused(index, table)
+  const isOutdated = (table: PagedTable) =>
+    typeof matchIndex(index, large, table, horizon) === 'string' && !wasRefused(index, table)
   return large.tables.reduce((sum, table) => sum + (isOutdated(table) ? table.pages : -table.pages), 0) > 0
 }

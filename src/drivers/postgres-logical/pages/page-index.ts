@@ -1,14 +1,17 @@
 /**
- * Defines the page index: for each range of a table's pages, its rows and their place in the COPY text. A full backup has the whole index,
- * and a delta only the ranges that it has read. Both are stored inside the chunk index, so a worker reads them without an age identity, and no
- * restore needs them.
+ * Defines the page index: for each range of a table's pages, its rows and their place in the COPY text. A full backup
+ * has the whole index, and a delta only the ranges that it has read. Both are stored inside the chunk index, so a
+ * worker reads them without an age identity, and no restore needs them.
  */
 import type { PageViolation } from '../../../core/points/page-report.ts'
 import type { Artifact } from '../../../core/records/schemas.ts'
 import type { Attachment } from '../../../repository/delta/chunk-index.ts'
 import { findSplitArchive, type LocatedBlock } from '../dump/split-archive.ts'
 
-/** The numbers that the index has for each range, in this order. The digest is the sum of the rows' hashes, as in `RowDigest`. */
+/**
+ * The numbers that the index has for each range, in this order. The digest is the sum of the rows' hashes, as in
+ * `RowDigest`.
+ */
 export const ROWS = 0
 export const BYTES = 1
 export const DIGEST_ONE = 2
@@ -33,7 +36,10 @@ export interface IndexedTable {
 
 /** A table in the page index of a chain. */
 export interface ChainTable extends IndexedTable {
-  /** The COPY text that `ranges` describes: a block of the stream `data`. Absent if the dump was too small to have blocks. */
+  /**
+   * The COPY text that `ranges` describes: a block of the stream `data`. Absent if the dump was too small to have
+   * blocks.
+   */
   text?: { data: readonly Artifact[]; block: LocatedBlock }
   /** The start of the table's block in the full backup. */
   order: number
@@ -70,7 +76,10 @@ const MAX_RANGES = 2 ** 20
 /** Limits the memory of a scan on the server to about 75 MB, because it keeps one counter for each range. */
 const MAX_TABLE_RANGES = 2 ** 19
 
-/** A delta indexes the pages that were added to a table up to this number of ranges, at which a scan still fits into its memory. */
+/**
+ * A delta indexes the pages that were added to a table up to this number of ranges, at which a scan still fits into its
+ * memory.
+ */
 export const MAX_GROWN_RANGES = 1.5 * MAX_TABLE_RANGES
 
 /** Returns the size of a table's ranges, given its pages and those of all indexed tables. */
@@ -79,7 +88,10 @@ export const choosePagesPerRange = (tablePages: number, allPages: number): numbe
 
 export const countRanges = ({ ranges }: Pick<IndexedTable, 'ranges'>): number => ranges.length / RANGE_FIELDS
 
-/** Returns the sum of one field over the ranges from `from` up to but excluding `to`. Ranges after the table's end count as empty. */
+/**
+ * Returns the sum of one field over the ranges from `from` up to but excluding `to`. Ranges after the table's end count
+ * as empty.
+ */
 export function sumRanges(ranges: Uint32Array, field: number, from: number, to: number): number {
   let sum = 0
   for (let at = from * RANGE_FIELDS + field; at < Math.min(to * RANGE_FIELDS, ranges.length); at += RANGE_FIELDS)
@@ -89,13 +101,17 @@ export function sumRanges(ranges: Uint32Array, field: number, from: number, to: 
 
 /** Returns the digest of all rows in the runs of ranges, in the format of `RowDigest.digest`. */
 export function sumDigests(ranges: Uint32Array, runs: readonly { first: number; end: number }[]): string {
-  const sumHalf = (field: number) => runs.reduce((sum, { first, end }) => (sum + sumRanges(ranges, field, first, end)) >>> 0, 0)
+  const sumHalf = (field: number) =>
+    runs.reduce((sum, { first, end }) => (sum + sumRanges(ranges, field, first, end)) >>> 0, 0)
   return [DIGEST_ONE, DIGEST_TWO].map((field) => sumHalf(field).toString(16).padStart(8, '0')).join('')
 }
 
 /** Encodes the index of a full backup, or the patches of a delta. */
 export function encodePageIndex({ tables, ...index }: PageIndex | { tables: TablePatch[] }): Buffer {
-  const header = JSON.stringify({ ...index, tables: tables.map((table) => ({ ...table, ranges: table.ranges.length })) })
+  const header = JSON.stringify({
+    ...index,
+    tables: tables.map((table) => ({ ...table, ranges: table.ranges.length })),
+  })
   return Buffer.concat([
     Buffer.from(`${header}\n`),
     ...tables.map(({ ranges }) => Buffer.from(ranges.buffer, ranges.byteOffset, ranges.byteLength)),
@@ -114,8 +130,8 @@ function decodePageIndex<Table extends { ranges: Uint32Array }>(bytes: Buffer): 
 }
 
 /**
- * Returns the page index of a chain, or undefined if its full backup has none. A table for which a delta has no patch keeps its earlier
- * entry, which stays valid because the rule for unchanged pages holds against any earlier snapshot.
+ * Returns the page index of a chain, or undefined if its full backup has none. A table for which a delta has no patch
+ * keeps its earlier entry, which stays valid because the rule for unchanged pages holds against any earlier snapshot.
  */
 export function readPageIndex([full, ...deltas]: readonly Attachment[]): PageIndex<ChainTable> | undefined {
   if (!full?.bytes) return undefined
@@ -129,7 +145,9 @@ export function readPageIndex([full, ...deltas]: readonly Attachment[]): PageInd
 
   for (const delta of deltas) {
     const findText = openTexts(delta)
-    for (const { oid, horizon, id, length, ranges: changes } of delta.bytes ? decodePageIndex<TablePatch>(delta.bytes).tables : []) {
+    for (const { oid, horizon, id, length, ranges: changes } of delta.bytes
+      ? decodePageIndex<TablePatch>(delta.bytes).tables
+      : []) {
       const table = tables.get(oid) as ChainTable
       const ranges = new Uint32Array(length * RANGE_FIELDS)
       ranges.set(table.ranges)

@@ -1,9 +1,9 @@
 /**
  * Runs the queries for pages in the backup's snapshot, without harm to the application.
  *
- * Unlike the COPY of pg_dump, a query is planned. The planner locks the table's indexes, and evaluates their expressions. This session
- * therefore never waits for a lock, gives up a query if another session waits for one of those index locks, and checks for user-defined code
- * before each query.
+ * Unlike the COPY of pg_dump, a query is planned. The planner locks the table's indexes, and evaluates their
+ * expressions. This session therefore never waits for a lock, gives up a query if another session waits for one of
+ * those index locks, and checks for user-defined code before each query.
  */
 import pg from 'pg'
 import { to as copyTo } from 'pg-copy-streams'
@@ -21,10 +21,16 @@ import { batchWholeLines } from '../load/large-tables.ts'
 /** The reason for reading a table whole if the planner could run its owner's code. */
 export const USER_CODE_REASON = 'a query could run user-defined code'
 
-/** Signals that a query was refused or has failed. The session remains usable, and the message is the reason for reading the table whole. */
+/**
+ * Signals that a query was refused or has failed. The session remains usable, and the message is the reason for reading
+ * the table whole.
+ */
 export class PageQueryError extends Error {}
 
-/** A SELECT on one table. Only a sequential scan has a buffer ring; a scan of TID ranges evicts one cached page for each page that it reads. */
+/**
+ * A SELECT on one table. Only a sequential scan has a buffer ring; a scan of TID ranges evicts one cached page for each
+ * page that it reads.
+ */
 export interface PageQuery {
   sql: string
   scan: 'sequential' | 'ranges'
@@ -62,7 +68,10 @@ function keepServerError(error: unknown): pg.DatabaseError {
  *
  * @param monitor - A session outside the snapshot, because the planner uses the current catalog.
  */
-export async function openPageSession(monitor: Client, { connection, signal, applicationName, snapshot, config, info }: DumpJob) {
+export async function openPageSession(
+  monitor: Client,
+  { connection, signal, applicationName, snapshot, config, info }: DumpJob,
+) {
   // A lock timeout of zero would mean no limit.
   const client = await openReader(connection, { signal, applicationName, snapshot, lockWaitMs: 1 })
   await client.query(SESSION_SQL)
@@ -77,8 +86,8 @@ export async function openPageSession(monitor: Client, { connection, signal, app
     cachePages: await queryValue<number>(client, `select setting::int from pg_settings where name = 'shared_buffers'`),
 
     /**
-     * Locks the tables, and returns the number of pages of each. Call it after pg_dump has its locks, so that pg_dump never queues behind a
-     * statement that waits for this session.
+     * Locks the tables, and returns the number of pages of each. Call it after pg_dump has its locks, so that pg_dump
+     * never queues behind a statement that waits for this session.
      *
      * @throws SchemaChangedError if another session has or awaits a conflicting lock.
      */
@@ -104,17 +113,23 @@ export async function openPageSession(monitor: Client, { connection, signal, app
         hasYielded ||= (await asPolling(() => queryColumn(monitor, YIELD_INDEXES_SQL, pid, oid))).length > 0
       }
       const isSafe = await isSafeToQuery(monitor, oid)
-      const failure = isSafe && (await watchWhile(consume(copy(`(${sql})`)).catch(keepServerError), YIELD_INTERVAL_MS, yieldIndexes))
+      const failure =
+        isSafe && (await watchWhile(consume(copy(`(${sql})`)).catch(keepServerError), YIELD_INTERVAL_MS, yieldIndexes))
       await client.query('rollback to pages; release pages')
 
       if (!isSafe) throw new PageQueryError(USER_CODE_REASON)
       if (!failure) return
       // 55P03 is lock_not_available.
       const isIndexLocked = hasYielded || failure.code === '55P03'
-      throw new PageQueryError(isIndexLocked ? 'another session needed one of its indexes' : `a query failed: ${failure.message}`)
+      throw new PageQueryError(
+        isIndexLocked ? 'another session needed one of its indexes' : `a query failed: ${failure.message}`,
+      )
     },
 
-    /** Reads all rows of a locked table in the same way as pg_dump, without planning. `columns` is a column list for SQL. */
+    /**
+     * Reads all rows of a locked table in the same way as pg_dump, without planning. `columns` is a column list for
+     * SQL.
+     */
     async copyTable({ name }: SourceRelation, columns: string, consume: LineConsumer): Promise<void> {
       // Long values need the lock of the TOAST index, for which pg_dump would wait too.
       await client.query(`savepoint pages; set local lock_timeout = ${config.lockWaitMs ?? 60_000}`)

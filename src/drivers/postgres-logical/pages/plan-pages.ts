@@ -13,8 +13,8 @@ import { createPageSkipper, type PageSkipper } from './skip-pages.ts'
 
 export interface PagePlan {
   /**
-   * Locks the large tables until `finish`. Call it after pg_dump has its locks, and leave the monitor open: `finish` closes it. Missing if the
-   * plan has no session.
+   * Locks the large tables until `finish`. Call it after pg_dump has its locks, and leave the monitor open: `finish`
+   * closes it. Missing if the plan has no session.
    */
   lock?(): Promise<void>
   recorder?: PageRecorder | undefined
@@ -31,7 +31,12 @@ const readAllBecause = (reason: string): PagePlan => readAll({ readWhole: { [ALL
  *
  * @param obstacle - The reason why this snapshot must do without the session.
  */
-export async function planPages(monitor: Client, job: DumpJob, relations: readonly SourceRelation[], obstacle?: string): Promise<PagePlan> {
+export async function planPages(
+  monitor: Client,
+  job: DumpJob,
+  relations: readonly SourceRelation[],
+  obstacle?: string,
+): Promise<PagePlan> {
   const { attachment } = job.sink
   if (job.config.skipPages === false || !attachment) return readAll()
 
@@ -56,7 +61,8 @@ export async function planPages(monitor: Client, job: DumpJob, relations: readon
 
   // Besides the session for pages, pg_dump and pg_dumpall need one connection each, and an event store needs two more.
   const missing = (job.config.events ? 5 : 3) - (await countFreeSlots(monitor))
-  if (missing > 0) return readAllBecause(`the connection limit of the role, database or server is too low by ${missing}`)
+  if (missing > 0)
+    return readAllBecause(`the connection limit of the role, database or server is too low by ${missing}`)
   return openPlan(monitor, job, { large, index, round: (previous?.sampleRound ?? -1) + 1 })
 }
 

@@ -1,6 +1,7 @@
 /**
- * Builds the page index of a full backup. pg_dump writes a table in physical order, so the number of rows in each range of pages tells where
- * that range is in the COPY text. Also tests the rule for unchanged pages against the previous index.
+ * Builds the page index of a full backup. pg_dump writes a table in physical order, so the number of rows in each range
+ * of pages tells where that range is in the COPY text. Also tests the rule for unchanged pages against the previous
+ * index.
  */
 import { createSemaphore } from '../../../util/concurrency/semaphore.ts'
 import { messageOf } from '../../../core/errors.ts'
@@ -49,7 +50,8 @@ export function createPageRecorder(session: PageSession, large: LargeTables, pre
     // The previous index can be compared only if it is still valid, and its ranges are no larger.
     const matched = matchIndex(previous, large, table, session.horizon)
     const before = typeof matched === 'object' && matched.pagesPerRange <= pagesPerRange ? matched : undefined
-    if (!before) notCompared[relation.name] = typeof matched === 'string' ? matched : 'the table has become much smaller'
+    if (!before)
+      notCompared[relation.name] = typeof matched === 'string' ? matched : 'the table has become much smaller'
     const scan = () => countRangeRows(session, { relation, pagesPerRange, length, horizon: before?.horizon })
 
     // A failed scan leaves this table without an index. It fails neither the backup nor the other tables.
@@ -59,14 +61,22 @@ export function createPageRecorder(session: PageSession, large: LargeTables, pre
         large.readWhole.set(relation.name, messageOf(error))
         candidates.delete(relation.oid)
       })
-    const recorder = recordTable(length, counts, before && { ranges: before.ranges, scale: pagesPerRange / before.pagesPerRange })
+    const recorder = recordTable(
+      length,
+      counts,
+      before && { ranges: before.ranges, scale: pagesPerRange / before.pagesPerRange },
+    )
     return { recorder, counts, pagesPerRange }
   }
 
   return {
     /** @param mapId - Translates the dump IDs of `archive` to the IDs in the stored archive. */
-    forArchive({ entries, contents }: Pick<ArchiveReader, 'entries' | 'contents'>, mapId = (id: number) => id): ArchiveRecorder {
-      const isIndexed = (entry: TocEntry) => entry.kind === 'TABLE DATA' && byOid.has(entry.oid) && isLoadedDirectly(entry)
+    forArchive(
+      { entries, contents }: Pick<ArchiveReader, 'entries' | 'contents'>,
+      mapId = (id: number) => id,
+    ): ArchiveRecorder {
+      const isIndexed = (entry: TocEntry) =>
+        entry.kind === 'TABLE DATA' && byOid.has(entry.oid) && isLoadedDirectly(entry)
       const indexedEntries = entries.filter(isIndexed)
       const ids = indexedEntries.map(({ id }) => id)
       const tocs = isolateEntries(contents, ids)
@@ -78,7 +88,14 @@ export function createPageRecorder(session: PageSession, large: LargeTables, pre
         const table = byOid.get(oid) as PagedTable
         const { recorder, counts, pagesPerRange } = openTable(table, lastScan)
         const toc = tocs.get(id)?.toString('base64') ?? ''
-        const indexed = { oid, conditions: table.conditions, horizon: session.horizon, pagesPerRange, id: mapId(id), contents: toc }
+        const indexed = {
+          oid,
+          conditions: table.conditions,
+          horizon: session.horizon,
+          pagesPerRange,
+          id: mapId(id),
+          contents: toc,
+        }
         recorded.push({ name: table.relation.name, recorder, indexed })
         recorders.set(id, recorder)
         lastScan = counts
@@ -100,8 +117,9 @@ export function createPageRecorder(session: PageSession, large: LargeTables, pre
       }
     },
     /**
-     * Returns the index, and the names of the tables in which a range that counts as unchanged has other rows than in the previous index.
-     * `notCompared` has the reason for each large table of the previous index that could not be compared with it.
+     * Returns the index, and the names of the tables in which a range that counts as unchanged has other rows than in
+     * the previous index. `notCompared` has the reason for each large table of the previous index that could not be
+     * compared with it.
      */
     async finish(id: string): Promise<{ index: PageIndex; violations: string[]; notCompared: Record<string, string> }> {
       const tables: IndexedTable[] = []
@@ -114,8 +132,13 @@ export function createPageRecorder(session: PageSession, large: LargeTables, pre
       }
 
       // No delta has skipped pages of a table without an earlier index.
-      for (const { name, indexed } of recorded) if (!previous.tables.some(({ oid }) => oid === indexed.oid)) delete notCompared[name]
-      return { index: { version: PAGE_INDEX_VERSION, id, tables, candidates: [...candidates] }, violations, notCompared }
+      for (const { name, indexed } of recorded)
+        if (!previous.tables.some(({ oid }) => oid === indexed.oid)) delete notCompared[name]
+      return {
+        index: { version: PAGE_INDEX_VERSION, id, tables, candidates: [...candidates] },
+        violations,
+        notCompared,
+      }
     },
   }
 }
@@ -126,7 +149,11 @@ export function createPageRecorder(session: PageSession, large: LargeTables, pre
  * @param scan - Resolves to undefined if the scan has failed.
  * @param before - The table in the previous index, of whose ranges `scale` form one range.
  */
-function recordTable(length: number, scan: Promise<RangeCounts | undefined>, before?: { ranges: Uint32Array; scale: number }) {
+function recordTable(
+  length: number,
+  scan: Promise<RangeCounts | undefined>,
+  before?: { ranges: Uint32Array; scale: number },
+) {
   const ranges = new Uint32Array(length * RANGE_FIELDS)
   /** The length of each unassigned row, and the table's two sums after it. */
   const pending: number[] = []
@@ -147,9 +174,11 @@ function recordTable(length: number, scan: Promise<RangeCounts | undefined>, bef
     if (bytes >= 2 ** 32) isConsistent = false
 
     // A delta would have skipped a range that looks unchanged, so its text must be the same as in the previous index.
-    const earlier = (field: number) => before && sumRanges(before.ranges, field, range * before.scale, (range + 1) * before.scale) >>> 0
+    const earlier = (field: number) =>
+      before && sumRanges(before.ranges, field, range * before.scale, (range + 1) * before.scale) >>> 0
     const looksUnchanged = !hasNewRows && rows === earlier(ROWS)
-    if (looksUnchanged && [BYTES, DIGEST_ONE, DIGEST_TWO].some((field) => earlier(field) !== fields[field])) isViolated = true
+    if (looksUnchanged && [BYTES, DIGEST_ONE, DIGEST_TWO].some((field) => earlier(field) !== fields[field]))
+      isViolated = true
 
     range++
     rows = 0

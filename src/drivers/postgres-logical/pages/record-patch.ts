@@ -44,6 +44,7 @@ export function recordPatch(changed: readonly RangeRun[], counts: Uint32Array) {
       sumTwo = digest.sumTwo
     },
     /** Returns undefined if a range has too much text for the index. */
-    finish: (): Pick<TablePatch, 'length' | 'ranges'> | undefined => (isTooLarge ? undefined : { length: counts.length - 1, ranges }),
+    finish: (): Pick<TablePatch, 'length' | 'ranges'> | undefined =>
+      isTooLarge ? undefined : { length: counts.length - 1, ranges },
   }
 }

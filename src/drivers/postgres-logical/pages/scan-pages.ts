@@ -1,10 +1,11 @@
 /**
  * Builds and runs the queries that find and read the changed pages of a table.
  *
- * A row version never changes. If a range of pages has no row at or after the horizon of an earlier snapshot, all its rows were visible then.
- * If their number is the same too, none is gone.
+ * A row version never changes. If a range of pages has no row at or after the horizon of an earlier snapshot, all its
+ * rows were visible then. If their number is the same too, none is gone.
  *
- * The user's table always has the alias `u`, and every other name is qualified, so that none of its columns can capture a name of the query.
+ * The user's table always has the alias `u`, and every other name is qualified, so that none of its columns can capture
+ * a name of the query.
  */
 import type { SourceRelation } from '../dump/resolve-selection.ts'
 import type { PageQuery, PageSession } from './page-session.ts'
@@ -32,10 +33,14 @@ export interface RangeCounts {
   hasNewRows: Uint8Array
 }
 
-/** Returns SQL for the first page of the row's range, as four bytes. `tidsend` starts with the page number in big-endian order. */
+/**
+ * Returns SQL for the first page of the row's range, as four bytes. `tidsend` starts with the page number in big-endian
+ * order.
+ */
 function buildRangeSql(pagesPerRange: number): string {
   let sql = 'substring(tidsend(u.ctid) for 4)'
-  for (let bit = 0; 2 ** bit < pagesPerRange; bit++) sql = `set_bit(${sql}, ${24 - 8 * Math.floor(bit / 8) + (bit % 8)}, 0)`
+  for (let bit = 0; 2 ** bit < pagesPerRange; bit++)
+    sql = `set_bit(${sql}, ${24 - 8 * Math.floor(bit / 8) + (bit % 8)}, 0)`
   return sql
 }
 
@@ -44,8 +49,12 @@ function buildRangeSql(pagesPerRange: number): string {
  *
  * @throws PageQueryError if the query is refused or fails.
  */
-export async function countRangeRows(session: PageSession, { relation, pagesPerRange, length, horizon }: PageScan): Promise<RangeCounts> {
-  // After a wraparound, a frozen row can have a negative age, which no other visible row has. The type `oid` compares ages as unsigned.
+export async function countRangeRows(
+  session: PageSession,
+  { relation, pagesPerRange, length, horizon }: PageScan,
+): Promise<RangeCounts> {
+  // After a wraparound, a frozen row can have a negative age, which no other visible row has. The type `oid` compares
+  // ages as unsigned.
   const isNew = horizon === undefined ? 'false' : `min(age(u.xmin)::oid) <= age('${BigInt(horizon)}'::xid8::xid)::oid`
   const range = `case when u.ctid < '(${length * pagesPerRange},0)'::tid then ${buildRangeSql(pagesPerRange)} end`
   const sql = `select encode(r.page, 'hex'), r.rows, r.has_new

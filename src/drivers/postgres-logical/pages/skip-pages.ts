@@ -1,4 +1,7 @@
-/** Stores the rows of large tables in a delta: reads the changed ranges of pages, and refers to its chain for the others. */
+/**
+ * Stores the rows of large tables in a delta: reads the changed ranges of pages, and refers to its chain for the
+ * others.
+ */
 import { errors } from '../../../core/errors.ts'
 import type { Artifact, DumpBlock } from '../../../core/records/schemas.ts'
 import { BLOCK_TABLE_DATA, parseCopyTarget } from '../../../postgres/backup/dump-toc.ts'
@@ -34,11 +37,16 @@ interface SkippedTable {
 }
 
 /** Without `changed`, the table is read whole. Without `patch`, it keeps its entry in the page index. */
-type PlannedTable = SkippedTable & Omit<SkipPlan, 'changed'> & Partial<SkipPlan> & { archive: ArchiveReader; patch?: PatchRecorder }
+type PlannedTable = SkippedTable &
+  Omit<SkipPlan, 'changed'> &
+  Partial<SkipPlan> & { archive: ArchiveReader; patch?: PatchRecorder }
 
 export type PageSkipper = NonNullable<ReturnType<typeof createPageSkipper>>
 
-/** The share of the server's buffer cache that the tables of a delta may use together, for their samples and again for their changes. */
+/**
+ * The share of the server's buffer cache that the tables of a delta may use together, for their samples and again for
+ * their changes.
+ */
 const CACHE_SHARE = 0.01
 /** The size of the buffer ring that pg_dump uses for each table. */
 const RING_PAGES = 32
@@ -81,7 +89,10 @@ export function createPageSkipper({ session, large, index, round }: SkipperInput
     const { columns } = parseCopyTarget(archive.entries[0]?.copy ?? '')
 
     // The tables share the budget by size, so that the backup does not evict the application's pages.
-    const cacheBudget = Math.max(RING_PAGES, (session.cachePages * CACHE_SHARE * countRanges(indexed)) / Math.max(1, allRanges))
+    const cacheBudget = Math.max(
+      RING_PAGES,
+      (session.cachePages * CACHE_SHARE * countRanges(indexed)) / Math.max(1, allRanges),
+    )
     const whole = { ...skipped, relation, archive, columns, cacheBudget }
 
     // A failed query costs only the saving for this table, which is then read whole.
@@ -128,7 +139,8 @@ export function createPageSkipper({ session, large, index, round }: SkipperInput
 
           // If the changed ranges were not read as planned, the earlier entry stays in force.
           const changes = table.changed && !large.readWhole.has(table.relation.name) ? table.patch?.finish() : undefined
-          if (changes) patches.push({ oid: table.relation.oid, horizon: session.horizon, id: ids[at] as number, ...changes })
+          if (changes)
+            patches.push({ oid: table.relation.oid, horizon: session.horizon, id: ids[at] as number, ...changes })
         }
       } catch (error) {
         await writer.abort(error)
@@ -136,7 +148,9 @@ export function createPageSkipper({ session, large, index, round }: SkipperInput
       }
 
       // A restore expects the blocks of the whole stream on its first segment.
-      const artifacts = (await writer.end()).map(({ blocks: _, ...segment }, at) => (at === 0 ? { ...segment, blocks: stored } : segment))
+      const artifacts = (await writer.end()).map(({ blocks: _, ...segment }, at) =>
+        at === 0 ? { ...segment, blocks: stored } : segment,
+      )
       return { artifacts, stats }
     },
   }
@@ -181,7 +195,8 @@ async function storeTable(store: TableStore, table: PlannedTable): Promise<DumpS
   // Reading only the changed pages is the cheap way, but a table may have no plan for it, and its query may fail.
   const isComplete = changed !== undefined && (await storeChangedRuns(store, { ...table, changed }, output))
 
-  // The fallback reads the whole table. COPY returns the rows in the same order, so those that are already written are dropped.
+  // The fallback reads the whole table. COPY returns the rows in the same order, so those that are already written are
+  // dropped.
   if (!isComplete) {
     const writtenRows = output.measure().rows
     let seenRows = 0
@@ -197,12 +212,21 @@ async function storeTable(store: TableStore, table: PlannedTable): Promise<DumpS
   return { ...archive.measure(), tables: { [name]: { ...output.measure(), columns } }, bytes: writer.position - start }
 }
 
-/** Reads the changed runs, and reuses the ranges between them. Returns false if the query has failed, possibly after some rows. */
-async function storeChangedRuns({ session, totals, readWhole }: TableStore, plan: SkipPlan, output: TableOutput): Promise<boolean> {
+/**
+ * Reads the changed runs, and reuses the ranges between them. Returns false if the query has failed, possibly after
+ * some rows.
+ */
+async function storeChangedRuns(
+  { session, totals, readWhole }: TableStore,
+  plan: SkipPlan,
+  output: TableOutput,
+): Promise<boolean> {
   const { relation, columns, changed, indexed } = plan
   const { pagesPerRange } = indexed
   const mismatch = () =>
-    errors.unexpected(`the changed pages of ${relation.name} have other rows than were counted`, { object: relation.name })
+    errors.unexpected(`the changed pages of ${relation.name} have other rows than were counted`, {
+      object: relation.name,
+    })
   const pages = changed.reduce((sum, { first, end }) => sum + (end - first) * pagesPerRange, 0)
   totals.readPages += pages
 
@@ -223,7 +247,11 @@ async function storeChangedRuns({ session, totals, readWhole }: TableStore, plan
   // A sequential scan uses a buffer ring, so it is chosen if the changed pages would take too much of the cache.
   const filled = changed.filter(({ rows }) => rows > 0)
   try {
-    const query = selectRanges({ relation, columns, pagesPerRange }, filled, pages > plan.cacheBudget ? 'sequential' : 'ranges')
+    const query = selectRanges(
+      { relation, columns, pagesPerRange },
+      filled,
+      pages > plan.cacheBudget ? 'sequential' : 'ranges',
+    )
     if (filled.length > 0) await session.query(relation, query, (batches) => output.writeRows(batches, beginRow))
   } catch (error) {
     if (!(error instanceof PageQueryError)) throw error
@@ -244,7 +272,9 @@ async function storeChangedRuns({ session, totals, readWhole }: TableStore, plan
 const NEWLINE = 10
 type TableOutput = ReturnType<typeof openTableOutput>
 
-/** Writes the COPY text of one table from new rows and from ranges of the chain, and computes its row count and digest. */
+/**
+ * Writes the COPY text of one table from new rows and from ranges of the chain, and computes its row count and digest.
+ */
 function openTableOutput({ writer, totals }: TableStore, { indexed, text: { data, block }, patch }: PlannedTable) {
   const { ranges, pagesPerRange } = indexed
   const chunker = createRowChunker(writer)

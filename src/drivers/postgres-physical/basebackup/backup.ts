@@ -1,4 +1,7 @@
-/** Takes a backup: runs pg_basebackup, writes a restore point, and stores the WAL up to that restore point in the recovery point. */
+/**
+ * Takes a backup: runs pg_basebackup, writes a restore point, and stores the WAL up to that restore point in the
+ * recovery point.
+ */
 import { mkdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -74,11 +77,11 @@ async function takeBackup(job: BasebackupJob): Promise<BackupOutput> {
 }
 
 /**
- * Runs `use` with a connection string whose `application_name` identifies this backup attempt. Terminates the WAL senders of earlier or
- * failed attempts.
+ * Runs `use` with a connection string whose `application_name` identifies this backup attempt. Terminates the WAL
+ * senders of earlier or failed attempts.
  *
- * A WAL sender that waits for a checkpoint or for the archiver does not notice that pg_basebackup has exited. It keeps occupying one of
- * `max_wal_senders`, which a standby may need.
+ * A WAL sender that waits for a checkpoint or for the archiver does not notice that pg_basebackup has exited. It keeps
+ * occupying one of `max_wal_senders`, which a standby may need.
  */
 async function withWalSender<T>(job: BasebackupJob, use: (connection: string) => Promise<T>): Promise<T> {
   const { source, config, connection, request } = job
@@ -89,7 +92,9 @@ async function withWalSender<T>(job: BasebackupJob, use: (connection: string) =>
   const ended = new AbortController()
   const stalled = watchArchiver({ ...job, signal: ended.signal }, sender)
   try {
-    return await use(formatConnection({ ...parseConnection(connection), application_name: sender })).finally(() => ended.abort())
+    return await use(formatConnection({ ...parseConnection(connection), application_name: sender })).finally(() =>
+      ended.abort(),
+    )
   } catch (error) {
     // Ignore a failure to terminate the session. If the server is unreachable, the original error is more informative.
     await terminateNamedSessions(connection, [sender]).catch(() => {})
@@ -98,20 +103,25 @@ async function withWalSender<T>(job: BasebackupJob, use: (connection: string) =>
 }
 
 /**
- * Query for the number of files that the server has archived. Returns a row only while the WAL sender named `$1` waits for the archiver.
+ * Query for the number of files that the server has archived. Returns a row only while the WAL sender named `$1` waits
+ * for the archiver.
  */
 const ARCHIVED_COUNT_SQL = `select archived_count::text from pg_stat_archiver, pg_stat_activity
   where application_name = $1 and wait_event = 'BackupWaitWalArchive'`
 
 /**
- * Watches a running backup, and terminates its WAL sender if WAL archiving makes no progress. At the end of a backup, pg_basebackup waits
- * until its WAL is archived, and PostgreSQL has no timeout for that wait.
+ * Watches a running backup, and terminates its WAL sender if WAL archiving makes no progress. At the end of a backup,
+ * pg_basebackup waits until its WAL is archived, and PostgreSQL has no timeout for that wait.
  *
- * A failure of `archive_command` alone does not abort the backup, which may have taken hours, because PostgreSQL retries after a minute.
+ * A failure of `archive_command` alone does not abort the backup, which may have taken hours, because PostgreSQL
+ * retries after a minute.
  *
  * @returns The error to report, or undefined once `signal` aborts.
  */
-async function watchArchiver({ connection, signal, onProgress }: BasebackupJob, sender: string): Promise<HoldfastError | undefined> {
+async function watchArchiver(
+  { connection, signal, onProgress }: BasebackupJob,
+  sender: string,
+): Promise<HoldfastError | undefined> {
   let last: { archived: string; at: number } | undefined
   while (await delay(last ? 1_000 : 5_000, true, { signal }).catch(() => false)) {
     try {

@@ -1,13 +1,18 @@
 /**
  * The engine that uses only pg_basebackup and pg_combinebackup, with `holdfast wal push` as the WAL archiver.
  *
- * The backup files are artifacts of the recovery point, so they are replicated, pruned and encrypted like all other artifacts.
+ * The backup files are artifacts of the recovery point, so they are replicated, pruned and encrypted like all other
+ * artifacts.
  */
 import { rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { parseDurationMs } from '../../../core/format.ts'
 import { type Client, queryRow } from '../../../postgres/connection/client.ts'
-import { giveToPostgres, makePostgresFolder, resolvePostgresUser } from '../../../postgres/instance/isolated-instance.ts'
+import {
+  giveToPostgres,
+  makePostgresFolder,
+  resolvePostgresUser,
+} from '../../../postgres/instance/isolated-instance.ts'
 import { parseMajorVersion } from '../../../postgres/programs.ts'
 import { run } from '../../../util/process/run.ts'
 import type { RestoreJob, SourcePreflightCheck } from '../../../driver-kit/job.ts'
@@ -37,11 +42,19 @@ export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
     command: `holdfast --config /etc/holdfast/holdfast.yaml wal push ${wal.archive} "%p"`,
     program: 'wal push',
   }),
-  preflight: async ({ config }, client, { version }) => ({ versions: {}, checks: await checkSupport(client, config, version) }),
+  preflight: async ({ config }, client, { version }) => ({
+    versions: {},
+    checks: await checkSupport(client, config, version),
+  }),
   backup,
   openArchive: openPushedArchive,
   async openBackup(job, needsArchive) {
-    const { role = 'postgres', database = role, archive = job.config.wal.archive, segmentBytes } = getPhysicalBackup(job.manifest)
+    const {
+      role = 'postgres',
+      database = role,
+      archive = job.config.wal.archive,
+      segmentBytes,
+    } = getPhysicalBackup(job.manifest)
     return {
       archive: needsArchive
         ? openPushedArchive(job, job.manifest.consistency.systemId, archive)
@@ -62,7 +75,9 @@ export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
     async plan(source, target, manifests) {
       rejectSequenceTarget(target)
       const { wal } = source.config
-      const systems = [wal.archive, ...wal.previousArchives].map((name) => listClusterHistories(source, name, manifests))
+      const systems = [wal.archive, ...wal.previousArchives].map((name) =>
+        listClusterHistories(source, name, manifests),
+      )
       const { label, timeline } = selectBaseAcrossSystems((await Promise.all(systems)).flat(), target)
       return { label, timeline, pointId: label }
     },
@@ -78,8 +93,18 @@ export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
 /** First major version of PostgreSQL that supports incremental backups. */
 const FIRST_INCREMENTAL_VERSION = 17
 
-async function checkSupport(client: Client, { schedules }: BasebackupConfig, version: string): Promise<SourcePreflightCheck[]> {
-  type Support = { role: string; canReplicate: boolean; senders: number; tablespaces: string | null; summaries: string | null }
+async function checkSupport(
+  client: Client,
+  { schedules }: BasebackupConfig,
+  version: string,
+): Promise<SourcePreflightCheck[]> {
+  type Support = {
+    role: string
+    canReplicate: boolean
+    senders: number
+    tablespaces: string | null
+    summaries: string | null
+  }
   const { role, canReplicate, senders, tablespaces, summaries } = await queryRow<Support>(
     client,
     `select current_user as role, (select rolsuper or rolreplication from pg_roles where rolname = current_user) as "canReplicate",
@@ -90,13 +115,23 @@ async function checkSupport(client: Client, { schedules }: BasebackupConfig, ver
   const [problem, fix] =
     major < FIRST_INCREMENTAL_VERSION
       ? [`PostgreSQL ${major} has no incremental backups`, 'remove schedules.incremental']
-      : [summaries !== 'on' && 'summarize_wal is off', 'alter system set summarize_wal = on; then select pg_reload_conf()']
+      : [
+          summaries !== 'on' && 'summarize_wal is off',
+          'alter system set summarize_wal = on; then select pg_reload_conf()',
+        ]
   const replication = `the role ${role} may ${canReplicate ? '' : 'not '}open the replication connection for pg_basebackup`
-  const external = tablespaces ? `the cluster has tablespaces: ${tablespaces}` : 'there are no tablespaces outside of the data directory'
+  const external = tablespaces
+    ? `the cluster has tablespaces: ${tablespaces}`
+    : 'there are no tablespaces outside of the data directory'
   const incremental = problem ? `backups are always full, because ${problem}` : 'incremental backups are possible'
   return [
     requiredCheck('replication', canReplicate, replication, `alter role ${role} replication`),
-    requiredCheck('max_wal_senders', senders > 0, `max_wal_senders is ${senders}`, 'set max_wal_senders = 10 and restart'),
+    requiredCheck(
+      'max_wal_senders',
+      senders > 0,
+      `max_wal_senders is ${senders}`,
+      'set max_wal_senders = 10 and restart',
+    ),
     requiredCheck('tablespaces', !tablespaces, external, 'use engine: pgbackrest, which backs up tablespaces'),
     noteCheck('incremental backups', !problem || schedules.incremental === undefined, incremental, fix),
   ]
@@ -114,7 +149,12 @@ async function restoreFiles(job: RestoreJob<BasebackupConfig>, { dataDir, workDi
   for (const [index, archive] of archives.entries()) {
     job.onProgress({ phase: `restore ${archive.part}`, parts: index })
     await makePostgresFolder(extractDir(index), osUser)
-    await job.artifacts.feed(archive, { program: 'tar', args: ['-x', '-p', '-f', '-', '-C', extractDir(index)], user, cwd: '/' })
+    await job.artifacts.feed(archive, {
+      program: 'tar',
+      args: ['-x', '-p', '-f', '-', '-C', extractDir(index)],
+      user,
+      cwd: '/',
+    })
   }
   if (isChain) {
     job.onProgress({ phase: 'combine' })

@@ -1,6 +1,6 @@
 /**
- * Child process that copies the tar stream of pg_basebackup from stdin to stdout and saves its `backup_manifest`, which the next
- * incremental backup needs. It runs outside the worker because every byte of the backup passes through it.
+ * Child process that copies the tar stream of pg_basebackup from stdin to stdout and saves its `backup_manifest`, which
+ * the next incremental backup needs. It runs outside the worker because every byte of the backup passes through it.
  *
  * Usage: `manifest-program.ts FILE` writes the manifest to FILE and its summary to FILE.json.
  */
@@ -25,7 +25,8 @@ interface PgBackupManifest {
 }
 
 function summarize({ Files: files, 'WAL-Ranges': ranges }: PgBackupManifest): BackupManifestSummary {
-  // A backup of a standby has several ranges if the standby switched timelines during the backup. The newest range comes first.
+  // A backup of a standby has several ranges if the standby switched timelines during the backup. The newest range
+  // comes first.
   const last = ranges[0]
   const first = ranges.at(-1)
   if (!last || !first) throw errors.integrity('the backup manifest names no WAL', { object: 'WAL-Ranges' })

@@ -27,24 +27,31 @@ const BACKUP_MANIFEST_ROLE = 'backup-manifest'
 const PROGRAM = fileURLToPath(new URL('./manifest-program.ts', import.meta.url))
 
 /** Returns the tar archives of a backup chain, starting with the full backup. */
-export const listBackupArchives = ({ artifacts }: Manifest): Artifact[] => artifacts.filter(({ role }) => role === FILES_ROLE)
+export const listBackupArchives = ({ artifacts }: Manifest): Artifact[] =>
+  artifacts.filter(({ role }) => role === FILES_ROLE)
 
 /**
- * Matches the errors with which PostgreSQL refuses an incremental backup: missing WAL summaries, a base from another cluster, or a version
- * before 17.
+ * Matches the errors with which PostgreSQL refuses an incremental backup: missing WAL summaries, a base from another
+ * cluster, or a version before 17.
  */
-const INCREMENTAL_REFUSED = /(?:ERROR|error): .*(?:summar|system identifier|manifest|incremental backup)|option '--incremental/
+const INCREMENTAL_REFUSED =
+  /(?:ERROR|error): .*(?:summar|system identifier|manifest|incremental backup)|option '--incremental/
 
 /**
- * Backs up the files of the cluster with pg_basebackup. The backup is incremental if the request has a base backup with the same system
- * identifier. A fallback to a full backup adds a warning.
+ * Backs up the files of the cluster with pg_basebackup. The backup is incremental if the request has a base backup with
+ * the same system identifier. A fallback to a full backup adds a warning.
  */
 export async function backUpClusterFiles(job: BasebackupJob, systemId: string) {
   const { kind, base, baseSource } = job.request
   const baseManifest = base?.artifacts.find(({ role }) => role === BACKUP_MANIFEST_ROLE)
   let fallback = kind === 'incremental' ? ', because there was no backup to build on' : undefined
   const isSameSystem = base?.consistency.systemId === systemId
-  if (isSameSystem && base.consistency.position && job.position && !isInHistory(base.consistency.position, job.position))
+  if (
+    isSameSystem &&
+    base.consistency.position &&
+    job.position &&
+    !isInHistory(base.consistency.position, job.position)
+  )
     fallback = `, because ${base.id} is not in the history of this server`
   else if (isSameSystem && baseManifest && baseSource) {
     const manifestFile = join(job.dir, 'base-manifest')
@@ -69,22 +76,39 @@ async function runPgBasebackup(job: BasebackupJob, base?: { manifestFile: string
   for (const leftover of [file, `${file}.json`]) await rm(leftover, { force: true })
   const warnings: string[] = []
   const part = base ? `incremental-${base.archives.length}.tar` : 'base.tar'
-  const onStderr = (text: string) => warnings.push(...text.split('\n').flatMap((line) => /WARNING: +(.*)/.exec(line)?.[1] ?? []))
+  const onStderr = (text: string) =>
+    warnings.push(...text.split('\n').flatMap((line) => /WARNING: +(.*)/.exec(line)?.[1] ?? []))
   const stages = [await buildCommand(job, base?.manifestFile), nodeCommand(PROGRAM, [file])]
-  const archive = await job.sink.store({ part, role: FILES_ROLE, required: true, stages, onStderr }).catch((error: unknown) => {
-    throw translateError(error)
-  })
+  const archive = await job.sink
+    .store({ part, role: FILES_ROLE, required: true, stages, onStderr })
+    .catch((error: unknown) => {
+      throw translateError(error)
+    })
   const summary = await readJson<BackupManifestSummary>(`${file}.json`)
   if (!summary) throw errors.integrity('pg_basebackup succeeded, but its backup has no manifest', { object: part })
-  const manifest = await job.sink.storeFile({ part: BACKUP_MANIFEST_ROLE, role: BACKUP_MANIFEST_ROLE, required: false, file })
-  return { inherited: base?.archives ?? [], archive, manifest, summary, warnings: toWarnings('engine-output', ...warnings) }
+  const manifest = await job.sink.storeFile({
+    part: BACKUP_MANIFEST_ROLE,
+    role: BACKUP_MANIFEST_ROLE,
+    required: false,
+    file,
+  })
+  return {
+    inherited: base?.archives ?? [],
+    archive,
+    manifest,
+    summary,
+    warnings: toWarnings('engine-output', ...warnings),
+  }
 }
 
 /**
- * Builds the pg_basebackup command. The output includes no WAL, because Holdfast reads the WAL from the archive. The server therefore need
- * not retain WAL for the backup.
+ * Builds the pg_basebackup command. The output includes no WAL, because Holdfast reads the WAL from the archive. The
+ * server therefore need not retain WAL for the backup.
  */
-async function buildCommand({ config, connection, request }: BasebackupJob, baseManifestFile: string | undefined): Promise<Command> {
+async function buildCommand(
+  { config, connection, request }: BasebackupJob,
+  baseManifestFile: string | undefined,
+): Promise<Command> {
   const env = pgEnvironment(await prepareConnection(connection))
   const options = await withClient(connection, {}, (client) => buildNoTimeoutOptions(client, env['PGOPTIONS']))
   return {
@@ -102,7 +126,10 @@ async function buildCommand({ config, connection, request }: BasebackupJob, base
   }
 }
 
-/** Adds an error code and advice to a failure of pg_basebackup with a known cause. Other failures keep their message and are retried. */
+/**
+ * Adds an error code and advice to a failure of pg_basebackup with a known cause. Other failures keep their message and
+ * are retried.
+ */
 function translateError(error: unknown): unknown {
   if (!hasErrorCode(error, 'PROCESS_FAILED')) return error
   const [, code, next] = ERROR_RULES.find(([pattern]) => pattern.test(error.message)) ?? []
@@ -126,7 +153,11 @@ const ERROR_RULES: readonly [RegExp, ErrorCode, string][] = [
     'end an unneeded session in pg_stat_replication, or raise max_wal_senders, which needs a restart',
   ],
   [/can only write single tablespace to stdout/, 'SOURCE_UNFIT', 'use engine: pgbackrest, which backs up tablespaces'],
-  [/incompatible server version/, 'VERSION_UNFIT', "set binDir of the source to the programs of the server's version, or remove it"],
+  [
+    /incompatible server version/,
+    'VERSION_UNFIT',
+    "set binDir of the source to the programs of the server's version, or remove it",
+  ],
   [
     /checksum verification fail|checksum error/,
     'SOURCE_UNFIT',

@@ -1,8 +1,8 @@
 /**
  * Delivers archived WAL to a recovering server on demand.
  *
- * The server has neither the encryption keys nor access to the repository. Its `restore_command` creates a request file in a shared
- * directory, and the worker answers by placing the segment there.
+ * The server has neither the encryption keys nor access to the repository. Its `restore_command` creates a request file
+ * in a shared directory, and the worker answers by placing the segment there.
  */
 import { chmod, readdir, rename, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -18,15 +18,20 @@ const PROGRAM = 'ask-for-wal'
 /** Name of the marker file that exists while a worker is answering WAL requests. */
 const SERVING_MARKER = 'served'
 const REQUEST_SUFFIX = '.asked'
-/** The names of WAL segments and timeline histories. The server is untrusted, so no other name may reach the archive. */
+/**
+ * The names of WAL segments and timeline histories. The server is untrusted, so no other name may reach the archive.
+ */
 const WAL_NAME = /^[0-9A-F]{8}(?:[0-9A-F]{16}|\.history)$/
 /**
- * Number of WAL files to keep after their delivery to the recovering server. The server reads its last segment again at the end of
- * recovery.
+ * Number of WAL files to keep after their delivery to the recovering server. The server reads its last segment again at
+ * the end of recovery.
  */
 const RETAINED_FILES = 2
 
-/** The `restore_command` script. Exits with 1 if the archive does not have the file, and with 2 if no worker is answering. */
+/**
+ * The `restore_command` script. Exits with 1 if the archive does not have the file, and with 2 if no worker is
+ * answering.
+ */
 const SCRIPT = `#!/bin/sh
 # Written by Holdfast. Requests each WAL file from the worker that restores this server, because only that worker has the keys.
 folder="$(dirname "$0")/${FOLDER}"
@@ -55,7 +60,9 @@ export const walRequestDir = (workDir: string): string => join(workDir, FOLDER)
 
 export const walRequestCommand = (workDir: string): string => `${quoteCommandWord(join(workDir, PROGRAM))} %f "%p"`
 
-/** The WAL archive to deliver files from, and the operating system user that must be able to read the delivered files. */
+/**
+ * The WAL archive to deliver files from, and the operating system user that must be able to read the delivered files.
+ */
 interface ServedArchive extends Pick<WalArchive, 'archive' | 'archiveGet'> {
   osUser?: string
 }
@@ -73,7 +80,9 @@ export async function serveWal<T>(
   const failed = new AbortController()
   const ended = new AbortController()
   await writeFile(join(folder, SERVING_MARKER), '')
-  const answering = answerRequests(folder, archive, AbortSignal.any([signal, ended.signal])).catch((error: unknown) => failed.abort(error))
+  const answering = answerRequests(folder, archive, AbortSignal.any([signal, ended.signal])).catch((error: unknown) =>
+    failed.abort(error),
+  )
   try {
     return await use(AbortSignal.any([signal, failed.signal]))
   } catch (error) {

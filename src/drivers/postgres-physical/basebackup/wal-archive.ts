@@ -7,9 +7,19 @@ import type { Manifest } from '../../../core/records/schemas.ts'
 import { DEFAULT_SEGMENT_BYTES, parseSegmentName } from '../../../core/wal/lsns.ts'
 import { planArchivePruning, type WalPrunePlan } from '../../../core/wal/wal-retention.ts'
 import { readWalWithFallback } from '../../../repository/try-repositories.ts'
-import { findClusterWalRecord, listIdentifiedWalFiles, listSystemIds, selectClusterFiles } from '../../../repository/wal/clusters.ts'
+import {
+  findClusterWalRecord,
+  listIdentifiedWalFiles,
+  listSystemIds,
+  selectClusterFiles,
+} from '../../../repository/wal/clusters.ts'
 import { fetchWal } from '../../../repository/wal/fetch.ts'
-import { type FetchableWalArchive, findWalRecord, parseWalName, qualifyWalName } from '../../../repository/wal/layout.ts'
+import {
+  type FetchableWalArchive,
+  findWalRecord,
+  parseWalName,
+  qualifyWalName,
+} from '../../../repository/wal/layout.ts'
 import { type ArchivedWalFile, readPostgresArchive } from '../../../repository/wal/list.ts'
 import type { StoredPointLister, WalPruneRequest } from '../../../driver-kit/capabilities.ts'
 import type { SourceContext } from '../../../driver-kit/job.ts'
@@ -34,28 +44,39 @@ async function openStoredArchive(source: BasebackupSource, name: string): Promis
 }
 
 /**
- * Returns a reader for the WAL of the cluster `systemId` in the named archive. The archive is opened on first use. If opening fails, the
- * next call retries.
+ * Returns a reader for the WAL of the cluster `systemId` in the named archive. The archive is opened on first use. If
+ * opening fails, the next call retries.
  */
-export function openPushedArchive(source: BasebackupSource, systemId: string | undefined, name = source.config.wal.archive): WalArchive {
+export function openPushedArchive(
+  source: BasebackupSource,
+  systemId: string | undefined,
+  name = source.config.wal.archive,
+): WalArchive {
   let opened: FetchableWalArchive | undefined
   const open = async () => (opened ??= await openStoredArchive(source, name))
   return withServing(source, {
     name,
-    archive: async (id = systemId) => readPostgresArchive(await open(), selectClusterFiles(await listIdentifiedWalFiles(await open()), id)),
+    archive: async (id = systemId) =>
+      readPostgresArchive(await open(), selectClusterFiles(await listIdentifiedWalFiles(await open()), id)),
     hasWal: async (wal) => (await findClusterWalRecord(await open(), wal, systemId)) !== undefined,
     async archiveGet(wal, to) {
-      const { found } = await readWalWithFallback(await open(), (replica) => fetchWal(replica, qualifyWalName(wal, systemId), to))
+      const { found } = await readWalWithFallback(await open(), (replica) =>
+        fetchWal(replica, qualifyWalName(wal, systemId), to),
+      )
       return found !== undefined
     },
   })
 }
 
 /**
- * Returns an empty WAL archive, for a restore that needs only the WAL in its recovery point. Such a restore then works even if the real
- * archive is unreachable.
+ * Returns an empty WAL archive, for a restore that needs only the WAL in its recovery point. Such a restore then works
+ * even if the real archive is unreachable.
  */
-export const openEmptyArchive = (source: BasebackupSource, name: string, segmentBytes = DEFAULT_SEGMENT_BYTES): WalArchive =>
+export const openEmptyArchive = (
+  source: BasebackupSource,
+  name: string,
+  segmentBytes = DEFAULT_SEGMENT_BYTES,
+): WalArchive =>
   withServing(source, {
     name,
     archive: async () => ({ segmentBytes, segments: [], histories: {} }),
@@ -69,7 +90,8 @@ const withServing = ({ config }: BasebackupSource, archive: Omit<WalArchive, 'se
 })
 
 /**
- * Returns the WAL and the backups of each cluster in the named archive, beginning with the cluster that was active last.
+ * Returns the WAL and the backups of each cluster in the named archive, beginning with the cluster that was active
+ * last.
  *
  * @param manifests - The recovery points of the source. Recovery points that use another archive are ignored.
  */
@@ -77,7 +99,10 @@ export async function listClusterHistories(source: BasebackupSource, name: strin
   return readClusterHistories(await openStoredArchive(source, name), manifests)
 }
 
-async function readClusterHistories(archive: FetchableWalArchive, manifests: readonly Manifest[]): Promise<ClusterHistory[]> {
+async function readClusterHistories(
+  archive: FetchableWalArchive,
+  manifests: readonly Manifest[],
+): Promise<ClusterHistory[]> {
   const files = await listIdentifiedWalFiles(archive)
   const points = manifests.filter((manifest) => getArchiveName(manifest) === archive.archive)
   const systemIds = [...new Set([...points.map(({ consistency }) => consistency.systemId), ...listSystemIds(files)])]
@@ -86,10 +111,18 @@ async function readClusterHistories(archive: FetchableWalArchive, manifests: rea
     const lastFile = findLastArchived(files.filter((file) => file.systemId === systemId))
     // In a replica repository, the listing has the time of the replication. The record has the time of the archiving.
     const record =
-      lastFile && (await findWalRecord(archive, parseWalName(lastFile.name)).catch(ignoreErrorCodes('SIGNATURE_INVALID', 'INTEGRITY')))
+      lastFile &&
+      (await findWalRecord(archive, parseWalName(lastFile.name)).catch(
+        ignoreErrorCodes('SIGNATURE_INVALID', 'INTEGRITY'),
+      ))
     const lastArchivedAt = new Date(record?.archivedAt ?? lastFile?.archivedAt ?? 0).getTime()
     const activeAt = bases.reduce((last, { stoppedAt }) => Math.max(last, Date.parse(stoppedAt)), lastArchivedAt)
-    return { systemId, bases, activeAt, archive: await readPostgresArchive(archive, selectClusterFiles(files, systemId)) }
+    return {
+      systemId,
+      bases,
+      activeAt,
+      archive: await readPostgresArchive(archive, selectClusterFiles(files, systemId)),
+    }
   })
   return histories.sort((a, b) => b.activeAt - a.activeAt)
 }
@@ -99,11 +132,18 @@ const findLastArchived = <File extends ArchivedWalFile>(files: readonly File[]):
 
 /**
  * Returns the time ranges to which the source can be recovered. Each range starts at a stored recovery point, and needs
- * unbroken WAL after it. The `.backup` files in the archive do not count, because a backup can fail after the server has archived that file.
+ * unbroken WAL after it. The `.backup` files in the archive do not count, because a backup can fail after the server
+ * has archived that file.
  */
-export async function readRecoverableWindows(source: BasebackupSource, listPoints?: StoredPointLister): Promise<RecoveryWindows> {
+export async function readRecoverableWindows(
+  source: BasebackupSource,
+  listPoints?: StoredPointLister,
+): Promise<RecoveryWindows> {
   const archive = await openStoredArchive(source, source.config.wal.archive)
-  const manifests = await mapConcurrently((await listPoints?.()) ?? [], async (point) => (await point.readManifest()) ?? [])
+  const manifests = await mapConcurrently(
+    (await listPoints?.()) ?? [],
+    async (point) => (await point.readManifest()) ?? [],
+  )
   const found = computeWindowsAcrossSystems(await readClusterHistories(archive, manifests.flat()))
   // In a replica repository, the listing has the time of the replication, which would overstate the window.
   for (const { systemId, from, to } of archive.replicaRepository === undefined ? [] : found.windows)
@@ -112,14 +152,15 @@ export async function readRecoverableWindows(source: BasebackupSource, listPoint
 }
 
 /**
- * Returns the name of the archive that holds the WAL written after a backup. Returns undefined if pg_basebackup did not take the backup.
+ * Returns the name of the archive that holds the WAL written after a backup. Returns undefined if pg_basebackup did not
+ * take the backup.
  */
 export const getArchiveName = ({ consistency }: Manifest): string | undefined =>
   (consistency['backup'] as PhysicalBackup | undefined)?.archive
 
 /**
- * Returns the base backups that are needed to recover to any time after `since` (epoch milliseconds), oldest first. These are the last
- * backup that completed before `since`, and all later backups.
+ * Returns the base backups that are needed to recover to any time after `since` (epoch milliseconds), oldest first.
+ * These are the last backup that completed before `since`, and all later backups.
  */
 export function selectBasesSince(points: readonly Manifest[], since: number): Manifest[] {
   const sorted = points.toSorted((a, b) => Date.parse(a.completedAt) - Date.parse(b.completedAt))
@@ -128,8 +169,8 @@ export function selectBasesSince(points: readonly Manifest[], since: number): Ma
 }
 
 /**
- * Selects the archived WAL files to delete, because they are not needed for point-in-time recovery within `pitrWindow`. Older backups
- * remain restorable, because each includes the WAL that it needs to become consistent.
+ * Selects the archived WAL files to delete, because they are not needed for point-in-time recovery within `pitrWindow`.
+ * Older backups remain restorable, because each includes the WAL that it needs to become consistent.
  */
 export function planWalPruning(
   { wal, pitrWindow }: Pick<BasebackupConfig, 'wal' | 'pitrWindow'>,
@@ -161,10 +202,14 @@ export function planWalPruning(
 }
 
 /**
- * Returns the backups that may need WAL that is stored outside the folder of a cluster. That excludes only a backup whose WAL starts in
- * such a folder, and which completed after the last unlabeled file was archived.
+ * Returns the backups that may need WAL that is stored outside the folder of a cluster. That excludes only a backup
+ * whose WAL starts in such a folder, and which completed after the last unlabeled file was archived.
  */
-function selectUnlabeledDependents(bases: readonly Manifest[], unlabeled: readonly ArchivedWalFile[], all: readonly ArchivedWalFile[]) {
+function selectUnlabeledDependents(
+  bases: readonly Manifest[],
+  unlabeled: readonly ArchivedWalFile[],
+  all: readonly ArchivedWalFile[],
+) {
   const names = new Set(all.map(({ name }) => name))
   const lastArchivedAt = findLastArchived(unlabeled)?.archivedAt.getTime() ?? 0
   return bases.filter((manifest) => {
@@ -173,14 +218,21 @@ function selectUnlabeledDependents(bases: readonly Manifest[], unlabeled: readon
   })
 }
 
-function planClusterPruning(files: readonly ArchivedWalFile[], bases: readonly Manifest[], rules: { before: Date; isCurrent: boolean }) {
+function planClusterPruning(
+  files: readonly ArchivedWalFile[],
+  bases: readonly Manifest[],
+  rules: { before: Date; isCurrent: boolean },
+) {
   // The smallest segment size accepts every file name, and keeps the order of the names for any actual size.
-  const segmentNumber = (name: string) => parseSegmentName(parseWalName(name).name.slice(0, 24), MIN_SEGMENT_BYTES)?.number ?? 0
-  // Take the minimum over all bases. After a restore in place to an earlier time, a newer backup may start at a lower WAL position.
+  const segmentNumber = (name: string) =>
+    parseSegmentName(parseWalName(name).name.slice(0, 24), MIN_SEGMENT_BYTES)?.number ?? 0
+  // Take the minimum over all bases. After a restore in place to an earlier time, a newer backup may start at a lower
+  // WAL position.
   const [oldest] = bases
     .map((manifest) => ({ id: manifest.id, position: segmentNumber(getPhysicalBackup(manifest).walStart) }))
     .sort((a, b) => a.position - b.position)
-  // Skip recent files. After a timeline switch, a recent file can have a lower WAL position than expired files, and would block pruning.
+  // Skip recent files. After a timeline switch, a recent file can have a lower WAL position than expired files, and
+  // would block pruning.
   const expired = files
     .filter(({ archivedAt }) => archivedAt < rules.before)
     .map((file) => ({ ...file, position: segmentNumber(file.name) }))

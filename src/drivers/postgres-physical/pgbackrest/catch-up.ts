@@ -1,4 +1,7 @@
-/** Copies WAL to a pgBackRest repository that missed it, because `holdfast pgbackrest archive-push` skips a repository that fails. */
+/**
+ * Copies WAL to a pgBackRest repository that missed it, because `holdfast pgbackrest archive-push` skips a repository
+ * that fails.
+ */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -42,11 +45,17 @@ export async function hasWalInAny(config: PgbackrestConfig, wal: string): Promis
  * @param last - The newest segment that the primary has archived.
  * @returns One entry for each repository, or none if the source has only one.
  */
-export async function catchUpWal(config: PgbackrestConfig, { signal, onProgress }: DriverContext, last: string): Promise<WalCatchUp[]> {
+export async function catchUpWal(
+  config: PgbackrestConfig,
+  { signal, onProgress }: DriverContext,
+  last: string,
+): Promise<WalCatchUp[]> {
   const repositories = openRepositories(config)
   if (repositories.length < 2) return []
   const listings = repositories.map(readContents)
-  const readable = (await Promise.allSettled(listings)).flatMap((result) => (result.status === 'fulfilled' ? result.value : []))
+  const readable = (await Promise.allSettled(listings)).flatMap((result) =>
+    result.status === 'fulfilled' ? result.value : [],
+  )
   const catchUp = async ({ repository, client }: Repository, at: number): Promise<WalCatchUp> => {
     const dir = await mkdtemp(join(tmpdir(), 'holdfast-catch-up-'))
     let copied = 0
@@ -56,15 +65,20 @@ export async function catchUpWal(config: PgbackrestConfig, { signal, onProgress 
       // After pg_upgrade, a repository that has missed stanza-upgrade lists the WAL of the earlier cluster.
       const others = readable.filter((other) => other.client !== client && other.systemId === own.systemId)
       const { timelines, segments } = listMissedWal(own, others, last)
-      // The time at which the last segment of a range was stored counts as the end of its recovery window. Copying the newest segment
-      // first keeps that time true if the copy is interrupted.
+      // The time at which the last segment of a range was stored counts as the end of its recovery window. Copying the
+      // newest segment first keeps that time true if the copy is interrupted.
       const isLastMissing = !own.archive.segments.some(({ wal }) => wal === last)
-      for (const name of new Set([...timelines.map(historyFileName), ...(isLastMissing ? [last] : []), ...segments.toReversed()])) {
+      for (const name of new Set([
+        ...timelines.map(historyFileName),
+        ...(isLastMissing ? [last] : []),
+        ...segments.toReversed(),
+      ])) {
         onProgress({ phase: `copy WAL to ${repository}`, parts: copied })
         const path = join(dir, name)
         const sources = others.map((other) => other.client)
         const { isFound, failures } = await fetchFromAny(sources, name, path, { signal })
-        if (!isFound) throw failures[0] ?? errors.notFound(`no other repository that answers has ${name}`, { object: name })
+        if (!isFound)
+          throw failures[0] ?? errors.notFound(`no other repository that answers has ${name}`, { object: name })
         await pushToAll([client], path, { signal })
         await rm(path)
         copied++
@@ -94,7 +108,9 @@ export async function findReplicaBlocker(config: PgbackrestConfig): Promise<stri
       if (contents.systemId !== undefined && contents.systemId !== own.systemId)
         return `the stanza in ${replica.repository} belongs to another cluster, so it cannot receive WAL: run pgbackrest stanza-upgrade for it`
       const { length } = listMissedWal(contents, [own], last).segments
-      return length > 0 ? `${replica.repository} has missed ${length} WAL segments, which the schedule walSwitch has not copied yet` : []
+      return length > 0
+        ? `${replica.repository} has missed ${length} WAL segments, which the schedule walSwitch has not copied yet`
+        : []
     } catch (error) {
       return `Holdfast cannot tell whether ${replica.repository} has all WAL: ${messageOf(error)}`
     }

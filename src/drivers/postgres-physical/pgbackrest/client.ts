@@ -1,6 +1,6 @@
 /**
- * Runs pgBackRest commands and parses their output. Commands run as the cluster's operating system user and have no secrets in their
- * arguments.
+ * Runs pgBackRest commands and parses their output. Commands run as the cluster's operating system user and have no
+ * secrets in their arguments.
  */
 import type { Readable } from 'node:stream'
 import { errors, hasErrorCode } from '../../../core/errors.ts'
@@ -32,13 +32,15 @@ const NO_CONSOLE_LOG = '--log-level-console=off'
 const MAX_OUTPUT_BYTES = 512 * 1024 * 1024
 
 /**
- * Creates a client that runs pgBackRest commands for one stanza. The methods `call`, `watch` and `stream` take a command name and its
- * arguments. They throw STORE_UNREACHABLE if the repository is silent, which pgBackRest itself would retry for a quarter of an hour.
+ * Creates a client that runs pgBackRest commands for one stanza. The methods `call`, `watch` and `stream` take a
+ * command name and its arguments. They throw STORE_UNREACHABLE if the repository is silent, which pgBackRest itself
+ * would retry for a quarter of an hour.
  */
 export function createPgbackrestClient({ pgbackrestConfig, stanza, osUser, asOf }: StanzaLocation) {
   const user = resolvePostgresUser(osUser)
   const baseOptions = [`--config=${pgbackrestConfig}`, `--stanza=${stanza}`, ...LOG_OPTIONS]
-  if (asOf) baseOptions.push('--repo=1', `--repo-target-time=${new Date(asOf).toISOString().slice(0, 19).replace('T', ' ')}+00`)
+  if (asOf)
+    baseOptions.push('--repo=1', `--repo-target-time=${new Date(asOf).toISOString().slice(0, 19).replace('T', ' ')}+00`)
   const command = (name: string, args: string[], { cwd = '/', sessionOptions }: CommandOptions = {}): Command => {
     const options = args.filter((arg) => arg.startsWith('--'))
     const operands = args.filter((arg) => !arg.startsWith('--'))
@@ -49,10 +51,15 @@ export function createPgbackrestClient({ pgbackrestConfig, stanza, osUser, asOf 
     throw translatePgbackrestError(error, stanza)
   }
   const execute = (name: string, args: string[], options: RunOptions) =>
-    run(command(name, [NO_CONSOLE_LOG, ...args]), { maxOutputBytes: MAX_OUTPUT_BYTES, needsAllOutput: true, ...options }).catch(translate)
+    run(command(name, [NO_CONSOLE_LOG, ...args]), {
+      maxOutputBytes: MAX_OUTPUT_BYTES,
+      needsAllOutput: true,
+      ...options,
+    }).catch(translate)
   const peer: Peer = {
     key: `pgbackrest ${pgbackrestConfig}`,
-    probe: (signal) => execute('repo-ls', [`archive/${stanza}`], { signal }).catch((error: unknown) => !isConnectionFailure(error)),
+    probe: (signal) =>
+      execute('repo-ls', [`archive/${stanza}`], { signal }).catch((error: unknown) => !isConnectionFailure(error)),
     createError: () =>
       errors.storeUnreachable(`The pgBackRest repository of ${pgbackrestConfig} does not answer`, {
         object: pgbackrestConfig,
@@ -74,8 +81,8 @@ export function createPgbackrestClient({ pgbackrestConfig, stanza, osUser, asOf 
     stanza,
     configFile: pgbackrestConfig,
     /**
-     * Runs `use`, whose programs read the repository through a `restore_command`, and aborts it if the repository is silent. Settles only
-     * after `use` has ended.
+     * Runs `use`, whose programs read the repository through a `restore_command`, and aborts it if the repository is
+     * silent. Settles only after `use` has ended.
      */
     async supervise<T>(signal: AbortSignal | undefined, use: (signal: AbortSignal) => Promise<T>): Promise<T> {
       let work: Promise<T> | undefined
@@ -89,7 +96,8 @@ export function createPgbackrestClient({ pgbackrestConfig, stanza, osUser, asOf 
     call,
     info: async () => parseInfo((await call('info', ['--output=json'])).stdout, stanza),
     /** Lists the files below a path of the repository. */
-    list: async (path: string, option: string) => parseListing((await call('repo-ls', ['--output=json', option, path])).stdout),
+    list: async (path: string, option: string) =>
+      parseListing((await call('repo-ls', ['--output=json', option, path])).stdout),
     /** Runs a command to completion and reports progress from its per-file log lines. */
     watch(name: 'backup' | 'restore', args: string[], context: DriverContext, options: CommandOptions) {
       const logging = command(name, ['--log-level-console=detail', ...args], options)
@@ -106,7 +114,10 @@ const isConnectionFailure = (error: unknown) => hasErrorCode(error, 'STORE_UNREA
 
 const UNITS: Record<string, number> = { B: 1, KB: 1024, MB: 1024 ** 2, GB: 1024 ** 3, TB: 1024 ** 4 }
 
-/** Reports progress from lines such as `backup file /data/base/1/2 (8KB, 12.34%) checksum …`. A restore logs the same format. */
+/**
+ * Reports progress from lines such as `backup file /data/base/1/2 (8KB, 12.34%) checksum …`. A restore logs the same
+ * format.
+ */
 async function reportProgress(stdout: Readable, phase: string, { onProgress }: DriverContext): Promise<void> {
   let bytes = 0
   for await (const line of readLines(stdout)) {
@@ -121,8 +132,8 @@ async function reportProgress(stdout: Readable, phase: string, { onProgress }: D
 /** Annotation that stores the recovery point ID, so that a retry can find the backup of an earlier attempt. */
 export const POINT_ID_ANNOTATION = 'holdfast-id'
 /**
- * The pgBackRest annotation that marks a backup for later deletion. Set on a backup that is not in Holdfast's catalog and could not be
- * deleted immediately.
+ * The pgBackRest annotation that marks a backup for later deletion. Set on a backup that is not in Holdfast's catalog
+ * and could not be deleted immediately.
  */
 export const ORPHAN_ANNOTATION = 'holdfast-orphan'
 
@@ -151,7 +162,10 @@ export interface StanzaInfo {
   exists: boolean
   systemId?: string
   postgresVersion?: string
-  /** Maps each PostgreSQL system identifier to the name of its WAL archive directory. A major upgrade creates a new system identifier. */
+  /**
+   * Maps each PostgreSQL system identifier to the name of its WAL archive directory. A major upgrade creates a new
+   * system identifier.
+   */
   archives: Readonly<Record<string, string>>
   /** True while a backup or an expiry is running. */
   busy: boolean
@@ -180,21 +194,25 @@ interface InfoStanza {
 }
 
 const TYPES = { full: 'full', incr: 'incremental', diff: 'differential' } as const satisfies Record<string, BackupType>
-/** Status codes of `pgbackrest info` for a missing stanza path (1) and missing stanza data (3). A stanza without backups has status 2. */
+/**
+ * Status codes of `pgbackrest info` for a missing stanza path (1) and missing stanza data (3). A stanza without backups
+ * has status 2.
+ */
 const NO_STANZA_STATUSES = [1, 3]
 const OTHER_ERROR_STATUS = 99
 
 /**
- * Parses the output of `pgbackrest --output=json info`. Throws if the output reports a repository error, because the command exits with 0
- * even then.
+ * Parses the output of `pgbackrest --output=json info`. Throws if the output reports a repository error, because the
+ * command exits with 0 even then.
  */
 function parseInfo(json: string, stanza: string): StanzaInfo {
-  // Quote system identifiers, which are too large for a JavaScript number. Remove control characters, which appear in messages after a
-  // wrong passphrase.
+  // Quote system identifiers, which are too large for a JavaScript number. Remove control characters, which appear in
+  // messages after a wrong passphrase.
   const text = json.replace(/\p{Cc}/gu, ' ').replace(/("system-id":)(\d+)/g, '$1"$2"')
   const stanzas = JSON.parse(text) as InfoStanza[]
   const found = stanzas.find(({ name }) => name === stanza)
-  if (!found || NO_STANZA_STATUSES.includes(found.status.code)) return { exists: false, archives: {}, busy: false, backups: [] }
+  if (!found || NO_STANZA_STATUSES.includes(found.status.code))
+    return { exists: false, archives: {}, busy: false, backups: [] }
   const failed = found.repo.find(({ status }) => status.code === OTHER_ERROR_STATUS)
   if (failed) throw translateReportedError(failed.status.message, stanza)
   const newest = found.db.at(-1)
@@ -208,7 +226,10 @@ function parseInfo(json: string, stanza: string): StanzaInfo {
   }
 }
 
-/** Converts a backup from the output of `pgbackrest info` to a `StanzaBackup`. Skips offline backups, because they have no WAL position. */
+/**
+ * Converts a backup from the output of `pgbackrest info` to a `StanzaBackup`. Skips offline backups, because they have
+ * no WAL position.
+ */
 function toBackup(backup: InfoBackup, { db }: InfoStanza): StanzaBackup | [] {
   const { archive, lsn, info, timestamp } = backup
   if (!lsn || !archive.start || !archive.stop) return []
@@ -240,7 +261,10 @@ function parseListing(json: string) {
   )
 }
 
-/** Returns the segment name of an archived file `<wal>-<sha1>[.lz4]`, or undefined for partial segments and history files. */
+/**
+ * Returns the segment name of an archived file `<wal>-<sha1>[.lz4]`, or undefined for partial segments and history
+ * files.
+ */
 export function parseArchivedSegmentName(path: string): string | undefined {
   return /(?:^|\/)([0-9A-F]{24})-[0-9a-f]{40}(?:\.[a-z0-9]+)?$/.exec(path)?.[1]
 }

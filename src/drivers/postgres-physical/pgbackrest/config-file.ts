@@ -9,7 +9,8 @@ import type { ArtifactSource } from '../../../repository/stream/artifact-source.
 type Settings = Record<string, string>
 
 /**
- * Reads the settings of a stanza from a pgBackRest configuration file. The stanza's section overrides the global section.
+ * Reads the settings of a stanza from a pgBackRest configuration file. The stanza's section overrides the global
+ * section.
  * @throws CONFIG_INVALID if the file cannot be read. The message contains no configuration values.
  */
 export async function readStanzaSettings(file: string, stanza: string): Promise<Settings> {
@@ -31,7 +32,10 @@ export async function readStanzaSettings(file: string, stanza: string): Promise<
   return { ...sections.global, ...sections[stanza] }
 }
 
-/** The `repo1-*` options that may be stored in a manifest, by kind of storage. Other options may be secret or specific to the host. */
+/**
+ * The `repo1-*` options that may be stored in a manifest, by kind of storage. Other options may be secret or specific
+ * to the host.
+ */
 const PUBLIC_REPO_OPTIONS = Object.values({
   general: ['type', 'path', 'cipher-type'],
   s3: ['s3-bucket', 's3-endpoint', 's3-region', 's3-uri-style', 's3-key-type', 's3-role'],
@@ -42,8 +46,8 @@ const PUBLIC_REPO_OPTIONS = Object.values({
 }).flatMap((names) => names.map((name) => `repo1-${name}`))
 
 /**
- * Returns the non-secret options of the first pgBackRest repository. With these options and the credentials, another host can read the
- * repository.
+ * Returns the non-secret options of the first pgBackRest repository. With these options and the credentials, another
+ * host can read the repository.
  */
 export function getPublicRepoOptions(settings: Settings): Settings {
   const options = Object.entries(settings).filter(([name]) => PUBLIC_REPO_OPTIONS.includes(name))
@@ -60,27 +64,41 @@ export function getBackupReference({ id, reference }: Manifest): EngineBackupRef
 }
 
 /**
- * Writes a pgBackRest configuration that can restore the recovery point on any host. The file has mode 0600 and belongs to the PostgreSQL
- * user. It is the only file that the passphrase is written to.
+ * Writes a pgBackRest configuration that can restore the recovery point on any host. The file has mode 0600 and belongs
+ * to the PostgreSQL user. It is the only file that the passphrase is written to.
  *
  * @param dir - The directory for the configuration file, locks and logs.
- * @param overrides - Options that the manifest lacks or that override it, such as credentials (`repo1-s3-key`) or the CA file.
+ * @param overrides - Options that the manifest lacks or that override it, such as credentials (`repo1-s3-key`) or the
+ *   CA file.
  * @returns The path of the file.
  * @throws KEY_MISSING if the repository is encrypted and the recovery point has no passphrase.
  */
-export async function writeRestoreConfig(manifest: Manifest, artifacts: ArtifactSource, dir: string, overrides: Settings): Promise<string> {
+export async function writeRestoreConfig(
+  manifest: Manifest,
+  artifacts: ArtifactSource,
+  dir: string,
+  overrides: Settings,
+): Promise<string> {
   const { label, stanza, repoPath, repository } = getBackupReference(manifest)
   const settings: Settings = { 'repo1-path': repoPath, ...(repository as Settings | undefined) }
   if ((settings['repo1-cipher-type'] ?? 'none') !== 'none') {
     const passphrase = manifest.artifacts.find(({ role }) => role === 'passphrase')
     if (!passphrase)
-      throw errors.keyMissing(`Cannot read ${label}: its pgBackRest repository is encrypted, and there is no passphrase`, {
-        object: label,
-        next: 'give the age identity that decrypts the artifact "passphrase" of the recovery point',
-      })
+      throw errors.keyMissing(
+        `Cannot read ${label}: its pgBackRest repository is encrypted, and there is no passphrase`,
+        {
+          object: label,
+          next: 'give the age identity that decrypts the artifact "passphrase" of the recovery point',
+        },
+      )
     settings['repo1-cipher-pass'] = await text(await artifacts.read(passphrase))
   }
-  const isolation = { 'lock-path': `${dir}/lock`, 'log-path': `${dir}/log`, 'log-level-file': 'off', 'expire-auto': 'n' }
+  const isolation = {
+    'lock-path': `${dir}/lock`,
+    'log-path': `${dir}/log`,
+    'log-level-file': 'off',
+    'expire-auto': 'n',
+  }
   const lines = Object.entries({ ...settings, ...overrides, ...isolation }).map(([key, value]) => `${key}=${value}\n`)
   const file = `${dir}/pgbackrest.conf`
   await makePostgresFolder(dir)

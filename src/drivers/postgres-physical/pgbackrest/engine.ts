@@ -1,4 +1,6 @@
-/** The pgBackRest engine. Its recovery points reference backups in a pgBackRest repository, which also holds the WAL. */
+/**
+ * The pgBackRest engine. Its recovery points reference backups in a pgBackRest repository, which also holds the WAL.
+ */
 import { hasErrorCode } from '../../../core/errors.ts'
 import type { RecoveryWindows } from '../../../core/wal/pitr-plan.ts'
 import { createSilentContext } from '../../../core/progress.ts'
@@ -27,8 +29,8 @@ import { listDatabaseSystems, openStanza, type Stanza } from './stanza.ts'
 import { describeArchiver } from './wal-commands.ts'
 
 /**
- * Selects the base backup and timeline for a point-in-time recovery. pgBackRest lists the available backups. Holdfast's manifests supply
- * each backup's restore point name and transaction ID, which pgBackRest does not record.
+ * Selects the base backup and timeline for a point-in-time recovery. pgBackRest lists the available backups. Holdfast's
+ * manifests supply each backup's restore point name and transaction ID, which pgBackRest does not record.
  *
  * @throws The errors of `choosePitrBase`.
  */
@@ -39,16 +41,24 @@ export async function planStanzaRecovery(stanza: Stanza, target: ReplayStopTarge
     const bases = backups.flatMap((base) => {
       const manifest = manifests.find(({ reference }) => reference?.label === base.label)
       if (manifest) return { ...base, ...getRestorePointFields(manifest) }
-      // If manifests are given, only backups that have one are candidates. Holdfast makes no guarantees about other backups.
+      // If manifests are given, only backups that have one are candidates. Holdfast makes no guarantees about other
+      // backups.
       return manifests.length === 0 ? base : []
     })
     return { systemId, archive, bases }
   })
   const { label, timeline } = selectBaseAcrossSystems(candidates, target)
-  return { label, timeline, pointId: systems.flatMap(({ backups }) => backups).find((base) => base.label === label)?.pointId }
+  return {
+    label,
+    timeline,
+    pointId: systems.flatMap(({ backups }) => backups).find((base) => base.label === label)?.pointId,
+  }
 }
 
-/** Returns the recovery windows of a stanza. With `listPoints`, a window can start only at a backup that has a recovery point. */
+/**
+ * Returns the recovery windows of a stanza. With `listPoints`, a window can start only at a backup that has a recovery
+ * point.
+ */
 export async function readStanzaWindows(stanza: Stanza, listPoints?: StoredPointLister): Promise<RecoveryWindows> {
   const labels = listPoints && new Set((await listPoints()).map(({ label }) => label))
   const systems = await listDatabaseSystems(stanza)
@@ -61,12 +71,17 @@ const pointInTime: PointInTime<PgbackrestConfig> = {
   plan: ({ config }, target, manifests) => planStanzaRecovery(openStanza(config), target, manifests),
   window: ({ config }, listPoints) => readStanzaWindows(openStanza(config), listPoints),
   switchWal: (source) =>
-    switchWalAndAwaitArchive({ ...source, ...createSilentContext() }, { hasWal: (wal) => hasWalInAny(source.config, wal) }),
+    switchWalAndAwaitArchive(
+      { ...source, ...createSilentContext() },
+      { hasWal: (wal) => hasWalInAny(source.config, wal) },
+    ),
   catchUpWal: ({ config }, context, last) => catchUpWal(config, context, last),
   findBases: ({ config }, retention) => findBases(openStanza(config), retention),
   async pruneWal({ config }, retention) {
     const skipReason = await findReplicaBlocker(config)
-    return skipReason ? { segments: 0, bytes: 0, skipReason, unhealthy: true } : expireArchive(openStanza(config), retention)
+    return skipReason
+      ? { segments: 0, bytes: 0, skipReason, unhealthy: true }
+      : expireArchive(openStanza(config), retention)
   },
 }
 
@@ -77,7 +92,10 @@ export const pgbackrestEngine: PhysicalEngine<PgbackrestConfig> = {
   async preflight({ config }, _, { systemId }) {
     const stanza = openStanza(config)
     const [version, info, settings] = await Promise.all([stanza.version(), stanza.info(), stanza.settings()])
-    return { versions: { pgbackrest: version }, checks: [checkStanza(config, info, systemId), ...checkSingleRepository(config, settings)] }
+    return {
+      versions: { pgbackrest: version },
+      checks: [checkStanza(config, info, systemId), ...checkSingleRepository(config, settings)],
+    }
   },
   backup,
   openArchive: ({ config }) => openStanza(config),
@@ -86,7 +104,8 @@ export const pgbackrestEngine: PhysicalEngine<PgbackrestConfig> = {
     const reference = getBackupReference(manifest)
     await stanza.requireUnchanged(reference)
     const recorded = getPhysicalBackup(manifest)
-    const { user: role = recorded.role ?? 'postgres', dbname: database = recorded.database ?? role } = parseConnection(connection)
+    const { user: role = recorded.role ?? 'postgres', dbname: database = recorded.database ?? role } =
+      parseConnection(connection)
     return {
       archive: stanza,
       role,
@@ -117,8 +136,13 @@ export const pgbackrestEngine: PhysicalEngine<PgbackrestConfig> = {
 }
 
 /** Checks that the stanza exists and belongs to this cluster. The stanza of another cluster would reject its WAL. */
-function checkStanza({ stanza: name, pgbackrestConfig }: PgbackrestConfig, info: StanzaInfo, systemId: string): SourcePreflightCheck {
-  const failed = (problem: string, next: string) => requiredCheck('stanza', false, `the stanza ${name} ${problem}`, next)
+function checkStanza(
+  { stanza: name, pgbackrestConfig }: PgbackrestConfig,
+  info: StanzaInfo,
+  systemId: string,
+): SourcePreflightCheck {
+  const failed = (problem: string, next: string) =>
+    requiredCheck('stanza', false, `the stanza ${name} ${problem}`, next)
   if (!info.exists)
     return failed(
       'does not exist',
@@ -129,24 +153,36 @@ function checkStanza({ stanza: name, pgbackrestConfig }: PgbackrestConfig, info:
       `belongs to the database system ${info.systemId}, but the source is ${systemId}`,
       `use another stanza for this cluster; after an upgrade of PostgreSQL run pgbackrest --stanza=${name} stanza-upgrade`,
     )
-  return requiredCheck('stanza', true, `the stanza ${name} holds ${info.backups.length} backups, ${countFullBackups(info)} of them full`)
+  return requiredCheck(
+    'stanza',
+    true,
+    `the stanza ${name} holds ${info.backups.length} backups, ${countFullBackups(info)} of them full`,
+  )
 }
 
-/** Returns a failed check if the configuration file has a repository other than `repo1`, because no backup ever goes there. */
-function checkSingleRepository({ pgbackrestConfig }: PgbackrestConfig, settings: Record<string, string>): SourcePreflightCheck[] {
+/**
+ * Returns a failed check if the configuration file has a repository other than `repo1`, because no backup ever goes
+ * there.
+ */
+function checkSingleRepository(
+  { pgbackrestConfig }: PgbackrestConfig,
+  settings: Record<string, string>,
+): SourcePreflightCheck[] {
   const other = Object.keys(settings)
     .find((option) => /^repo(?!1-)\d+-/.test(option))
     ?.split('-')[0]
   const detail = `${other} in ${pgbackrestConfig} receives WAL but never a backup, so nothing can be restored from it`
-  const next = 'give that repository its own configuration file, and list it in replicas of the source: docs/two-regions.md'
+  const next =
+    'give that repository its own configuration file, and list it in replicas of the source: docs/two-regions.md'
   return other ? [warningCheck('pgBackRest repositories', false, detail, next)] : []
 }
 
 const countFullBackups = ({ backups }: StanzaInfo): number => backups.filter(({ type }) => type === 'full').length
 
 /**
- * Deletes a pgBackRest backup, and the WAL that is older than the oldest remaining backup. Newer WAL is kept, because restoring a remaining
- * backup may replay WAL that was written after that backup ended. All WAL is kept while another repository may need it.
+ * Deletes a pgBackRest backup, and the WAL that is older than the oldest remaining backup. Newer WAL is kept, because
+ * restoring a remaining backup may replay WAL that was written after that backup ended. All WAL is kept while another
+ * repository may need it.
  */
 async function deleteBackup(config: PgbackrestConfig, label: string): Promise<void> {
   const stanza = openStanza(config)
@@ -156,11 +192,14 @@ async function deleteBackup(config: PgbackrestConfig, label: string): Promise<vo
   if (fulls > 0 && !isWalNeeded) await stanza.expireWal(fulls)
 }
 
-/** Checks that pgBackRest still lists the backup and its dependencies, and that its manifest has the recorded digest. */
+/**
+ * Checks that pgBackRest still lists the backup and its dependencies, and that its manifest has the recorded digest.
+ */
 async function checkBackupListed(stanza: Stanza, manifest: Manifest): Promise<VerificationCheck[]> {
   const { label, dependsOn, manifestDigest } = getBackupReference(manifest)
   const listed = (await stanza.info()).backups.map((entry) => entry.label)
-  // A missing manifest fails the check. Other errors, such as an unreachable repository, are thrown so that the activity is retried.
+  // A missing manifest fails the check. Other errors, such as an unreachable repository, are thrown so that the
+  // activity is retried.
   const readDigest = () =>
     stanza.manifestDigest(label).catch((error) => (hasErrorCode(error, 'NOT_FOUND') ? 'absent' : Promise.reject(error)))
   return [
@@ -169,7 +208,12 @@ async function checkBackupListed(stanza: Stanza, manifest: Manifest): Promise<Ve
       object: name,
     })),
     {
-      ...equalCheck('engine-manifest', `engine manifest ${label}`, manifestDigest, listed.includes(label) ? await readDigest() : 'absent'),
+      ...equalCheck(
+        'engine-manifest',
+        `engine manifest ${label}`,
+        manifestDigest,
+        listed.includes(label) ? await readDigest() : 'absent',
+      ),
       object: label,
     },
   ]

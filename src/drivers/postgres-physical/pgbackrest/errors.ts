@@ -1,4 +1,7 @@
-/** Translates pgBackRest failures to Holdfast errors. The exit code of pgBackRest is the number in brackets in its message. */
+/**
+ * Translates pgBackRest failures to Holdfast errors. The exit code of pgBackRest is the number in brackets in its
+ * message.
+ */
 import { errors, type ErrorCode, HoldfastError, hasErrorCode } from '../../../core/errors.ts'
 
 /** A rule applies if the exit code is in `exits` and stderr matches `pattern`. An omitted condition is always true. */
@@ -6,7 +9,10 @@ interface ErrorRule {
   code: ErrorCode
   exits?: number[]
   pattern?: RegExp
-  /** The advice, in which `$1` stands for the first group of `pattern`. It must hold for every failure that the rule matches. */
+  /**
+   * The advice, in which `$1` stands for the first group of `pattern`. It must hold for every failure that the rule
+   * matches.
+   */
   next: string
   retryable?: boolean
   /** True if a file of the backup itself is damaged or missing. */
@@ -17,8 +23,8 @@ interface ErrorRule {
 const DATABASE_EXITS = [56, 57, 80]
 
 /**
- * Rules that map pgBackRest failures to Holdfast error codes. The first match wins. The cause is often in a warning before the error, so
- * patterns apply to all of stderr.
+ * Rules that map pgBackRest failures to Holdfast error codes. The first match wins. The cause is often in a warning
+ * before the error, so patterns apply to all of stderr.
  *
  * @see https://github.com/pgbackrest/pgbackrest/blob/main/src/build/error/error.yaml
  */
@@ -33,7 +39,8 @@ const ERROR_RULES: ErrorRule[] = [
   {
     code: 'SOURCE_UNREACHABLE',
     exits: DATABASE_EXITS,
-    pattern: /(role|database) ".*" does not exist|not permitted to log in|authentication failed|no password supplied|pg_hba\.conf/,
+    pattern:
+      /(role|database) ".*" does not exist|not permitted to log in|authentication failed|no password supplied|pg_hba\.conf/,
     next: 'correct pg1-user or pg1-database in the pgBackRest configuration, or let that role log in to the server',
     retryable: false,
   },
@@ -43,7 +50,12 @@ const ERROR_RULES: ErrorRule[] = [
     pattern: /permission denied for|must be superuser|unable to select some rows from pg_settings/,
     next: 'grant the missing privilege to the role pg1-user of the pgBackRest configuration',
   },
-  { code: 'SOURCE_UNFIT', exits: DATABASE_EXITS, pattern: /timed out after/, next: 'raise db-timeout in the pgBackRest configuration' },
+  {
+    code: 'SOURCE_UNFIT',
+    exits: DATABASE_EXITS,
+    pattern: /timed out after/,
+    next: 'raise db-timeout in the pgBackRest configuration',
+  },
   {
     code: 'SOURCE_UNREACHABLE',
     exits: DATABASE_EXITS,
@@ -55,13 +67,21 @@ const ERROR_RULES: ErrorRule[] = [
     pattern: /NULL result required|terminating connection|server closed the connection/,
     next: "read in the PostgreSQL log why the server ended pgBackRest's session",
   },
-  { code: 'SOURCE_UNREACHABLE', exits: DATABASE_EXITS, next: 'read the PostgreSQL log, and check that the server is the primary' },
+  {
+    code: 'SOURCE_UNREACHABLE',
+    exits: DATABASE_EXITS,
+    next: 'read the PostgreSQL log, and check that the server is the primary',
+  },
   {
     code: 'VERSION_UNFIT',
     pattern: /unexpected control version|VersionNotSupportedError|\[046\]/,
     next: 'install a release of pgBackRest that supports this version of PostgreSQL',
   },
-  { code: 'SOURCE_UNFIT', exits: [58], next: 'correct pg1-path or pg1-port in the pgBackRest configuration: they name different clusters' },
+  {
+    code: 'SOURCE_UNFIT',
+    exits: [58],
+    next: 'correct pg1-path or pg1-port in the pgBackRest configuration: they name different clusters',
+  },
   {
     code: 'SOURCE_UNFIT',
     pattern: /\[0(44|51)\]|(Archive|Backup)MismatchError|system-id .*do(es)? not match/,
@@ -72,8 +92,16 @@ const ERROR_RULES: ErrorRule[] = [
     pattern: /missing file '([^']*)\/global\/pg_control'/,
     next: 'correct pg1-path in the pgBackRest configuration: $1 has no cluster',
   },
-  { code: 'ARCHIVE_UNHEALTHY', exits: [82], next: 'check pg_stat_archiver and the PostgreSQL log: archive_command fails or is too slow' },
-  { code: 'ARCHIVE_UNHEALTHY', exits: [68, 87], next: 'correct archive_mode and archive_command; holdfast doctor shows the values' },
+  {
+    code: 'ARCHIVE_UNHEALTHY',
+    exits: [82],
+    next: 'check pg_stat_archiver and the PostgreSQL log: archive_command fails or is too slow',
+  },
+  {
+    code: 'ARCHIVE_UNHEALTHY',
+    exits: [68, 87],
+    next: 'correct archive_mode and archive_command; holdfast doctor shows the values',
+  },
 
   // Files and the repository. A write error without a reason is a short write: the disk became full during the call.
   {
@@ -86,10 +114,15 @@ const ERROR_RULES: ErrorRule[] = [
     pattern: /'([^']*\/(?:archive|backup)(?:\/[^']*)?)'[^'\n]*Permission denied/,
     next: 'let the user that pgBackRest runs as read and write $1',
   },
-  { code: 'SOURCE_UNFIT', pattern: /'(\/[^']*)'[^'\n]*Permission denied/, next: 'let the user that pgBackRest runs as access $1' },
+  {
+    code: 'SOURCE_UNFIT',
+    pattern: /'(\/[^']*)'[^'\n]*Permission denied/,
+    next: 'let the user that pgBackRest runs as access $1',
+  },
   {
     code: 'STORE_DENIED',
-    pattern: /\[105\]|AccessDenied|SignatureDoesNotMatch|CanonicalRequest|InvalidAccessKeyId|403 \(Forbidden\)|Permission denied \(/,
+    pattern:
+      /\[105\]|AccessDenied|SignatureDoesNotMatch|CanonicalRequest|InvalidAccessKeyId|403 \(Forbidden\)|Permission denied \(/,
     next: 'check the credentials for the pgBackRest repository, and that they may read and write it',
   },
   {
@@ -103,7 +136,8 @@ const ERROR_RULES: ErrorRule[] = [
     pattern: /\[(049|101)\]|HostConnectError|ServiceError/,
     next: 'check that the pgBackRest repository can be reached from this host',
   },
-  // The `local-N` processes read the files of a backup after the repository has been opened, so the passphrase and the stanza are right.
+  // The `local-N` processes read the files of a backup after the repository has been opened, so the passphrase and the
+  // stanza are right.
   {
     code: 'INTEGRITY',
     pattern: /\[0(26|29|95)\]: raised from local-\d+|\[055\]: raised from local-\d+.*\/backup\//,
@@ -112,13 +146,18 @@ const ERROR_RULES: ErrorRule[] = [
   },
   {
     code: 'KEY_WRONG',
-    // With a wrong passphrase, the info file either fails to decrypt or decrypts to garbage. Both happen about equally often.
+    // With a wrong passphrase, the info file either fails to decrypt or decrypts to garbage. Both happen about equally
+    // often.
     pattern: /\[095\]|CryptoError|unable to load info file[\s\S]*FormatError/,
     next: 'correct repo1-cipher-type and repo1-cipher-pass in the pgBackRest configuration; if the repository is not encrypted, its info file is damaged',
   },
   { code: 'INTEGRITY', exits: [26, 29], next: 'check the pgBackRest repository: pgbackrest verify' },
   { code: 'POINT_PROTECTED', pattern: /cannot be expired until/, next: 'take another full backup first' },
-  { code: 'NOT_FOUND', pattern: /backup set .* is not valid/, next: 'run holdfast point list to see the recovery points' },
+  {
+    code: 'NOT_FOUND',
+    pattern: /backup set .* is not valid/,
+    next: 'run holdfast point list to see the recovery points',
+  },
   {
     code: 'NOT_FOUND',
     pattern: /missing file '[^']*\/(archive|backup)\.info/,
@@ -133,9 +172,18 @@ const ERROR_RULES: ErrorRule[] = [
     next: 'wait until the other pgBackRest command has finished: pgbackrest info shows whether it is still running',
     retryable: true,
   },
-  { code: 'SOURCE_UNFIT', exits: [62], next: 'pgBackRest was stopped on this host; to start it again: pgbackrest start' },
-  { code: 'CONFIG_INVALID', exits: [27, 31, 32, 37, 72, 76, 78], next: 'correct the pgBackRest configuration of the source' },
-  // For example a link that points into the data directory, a missing directory or user, or a feature that pgBackRest lacks.
+  {
+    code: 'SOURCE_UNFIT',
+    exits: [62],
+    next: 'pgBackRest was stopped on this host; to start it again: pgbackrest start',
+  },
+  {
+    code: 'CONFIG_INVALID',
+    exits: [27, 31, 32, 37, 72, 76, 78],
+    next: 'correct the pgBackRest configuration of the source',
+  },
+  // For example a link that points into the data directory, a missing directory or user, or a feature that pgBackRest
+  // lacks.
   {
     code: 'SOURCE_UNFIT',
     exits: [38, 40, 67, 69, 70, 73, 81, 88, 89],
@@ -143,7 +191,10 @@ const ERROR_RULES: ErrorRule[] = [
   },
 ]
 
-/** Translates a PROCESS_FAILED error of pgBackRest to a specific error code and keeps its message. Other errors are returned unchanged. */
+/**
+ * Translates a PROCESS_FAILED error of pgBackRest to a specific error code and keeps its message. Other errors are
+ * returned unchanged.
+ */
 export function translatePgbackrestError(error: unknown, object: string): unknown {
   return hasErrorCode(error, 'PROCESS_FAILED') ? applyErrorRules(error, object) : error
 }
@@ -151,7 +202,9 @@ export function translatePgbackrestError(error: unknown, object: string): unknow
 function applyErrorRules(error: HoldfastError, object: string): HoldfastError {
   const stderr = String(error.details.stderr ?? '')
   const exit = Number(error.details.exitCode ?? Number.NaN)
-  const rule = ERROR_RULES.find(({ exits, pattern }) => (exits?.includes(exit) ?? true) && (pattern?.test(stderr) ?? true))
+  const rule = ERROR_RULES.find(
+    ({ exits, pattern }) => (exits?.includes(exit) ?? true) && (pattern?.test(stderr) ?? true),
+  )
   if (!rule) return error
   const next = rule.next.replace('$1', () => rule.pattern?.exec(stderr)?.[1] ?? '')
   // Keep only pgBackRest's own messages. Drop garbage from a wrong passphrase and XML responses of the object store.
@@ -168,7 +221,10 @@ function applyErrorRules(error: HoldfastError, object: string): HoldfastError {
   })
 }
 
-/** Translates an error message in the output of `pgbackrest info` to a Holdfast error. That command exits with 0 even after a failure. */
+/**
+ * Translates an error message in the output of `pgbackrest info` to a Holdfast error. That command exits with 0 even
+ * after a failure.
+ */
 export function translateReportedError(message: string, object: string): HoldfastError {
   const error = errors.processFailed(`pgBackRest: ${message.split('\n')[0]}`, { object, details: { stderr: message } })
   return applyErrorRules(error, object)

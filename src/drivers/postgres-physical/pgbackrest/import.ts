@@ -1,4 +1,7 @@
-/** Imports existing pgBackRest backups as recovery points. The backups stay in the pgBackRest repository and are not copied. */
+/**
+ * Imports existing pgBackRest backups as recovery points. The backups stay in the pgBackRest repository and are not
+ * copied.
+ */
 import { errors } from '../../../core/errors.ts'
 import { IMPORTED_TAG } from '../../../core/points/ids.ts'
 import type { ImportableBackup, Importer, ImportScanResult } from '../../../driver-kit/capabilities.ts'
@@ -11,10 +14,13 @@ export const importer: Importer<PgbackrestConfig> = {
   async scan({ config }, from, known, own = known) {
     const otherStanza = from.find((name) => name !== config.stanza)
     if (otherStanza !== undefined)
-      throw errors.inputInvalid(`Cannot import the stanza ${otherStanza}: this source has the stanza ${config.stanza}`, {
-        object: otherStanza,
-        next: 'omit the stanza name',
-      })
+      throw errors.inputInvalid(
+        `Cannot import the stanza ${otherStanza}: this source has the stanza ${config.stanza}`,
+        {
+          object: otherStanza,
+          next: 'omit the stanza name',
+        },
+      )
     return classifyBackups(config.stanza, await openStanza(config).info(), known, own)
   },
   async import(job, { origin, warnings }, _id, sink) {
@@ -32,13 +38,18 @@ export const importer: Importer<PgbackrestConfig> = {
 }
 
 /**
- * Splits a stanza's pgBackRest backups into those to import and those to skip. A backup is skipped if it depends on a backup that is
- * neither in `own` nor part of this import.
+ * Splits a stanza's pgBackRest backups into those to import and those to skip. A backup is skipped if it depends on a
+ * backup that is neither in `own` nor part of this import.
  *
  * @param known - Labels of the backups that are already recovery points of any source.
  * @param own - Labels of the backups that are already recovery points of the importing source.
  */
-export function classifyBackups(stanza: string, info: StanzaInfo, known: ReadonlySet<string>, own: ReadonlySet<string>): ImportScanResult {
+export function classifyBackups(
+  stanza: string,
+  info: StanzaInfo,
+  known: ReadonlySet<string>,
+  own: ReadonlySet<string>,
+): ImportScanResult {
   const unknown = info.backups.filter(({ label }) => !known.has(label))
   const result: ImportScanResult = { backups: [], alreadyImported: info.backups.length - unknown.length, skipped: [] }
   const available = new Set(own)
@@ -63,13 +74,18 @@ function findSkipReason(
   known: ReadonlySet<string>,
 ) {
   if (isOrphan) return { reason: 'it belongs to a cancelled backup, and will be deleted', damaged: false }
-  if (pointId !== undefined) return { reason: `it belongs to ${pointId}, which is being created or was deleted`, damaged: false }
-  if (systemId !== info.systemId) return { reason: `it belongs to another database system, ${systemId}`, damaged: false }
+  if (pointId !== undefined)
+    return { reason: `it belongs to ${pointId}, which is being created or was deleted`, damaged: false }
+  if (systemId !== info.systemId)
+    return { reason: `it belongs to another database system, ${systemId}`, damaged: false }
   if (missingBases.length === 0) return undefined
   // A recovery point protects its base from pruning only within the same source.
   const foreign = missingBases.filter((label) => known.has(label))
   if (foreign.length > 0)
-    return { reason: `it needs ${foreign.join(', ')}, which belongs to another source: import it there`, damaged: false }
+    return {
+      reason: `it needs ${foreign.join(', ')}, which belongs to another source: import it there`,
+      damaged: false,
+    }
   return { reason: `it needs ${missingBases.join(', ')}, which cannot be imported`, damaged: true }
 }
 
@@ -83,7 +99,10 @@ const toImportableBackup = (backup: StanzaBackup, from: string): ImportableBacku
   tags: [IMPORTED_TAG],
   sizeBytes: backup.sizeBytes,
   warnings: [
-    { id: 'import-uncertain', message: 'the contents of the source were not recorded at that time, so a verification cannot compare them' },
+    {
+      id: 'import-uncertain',
+      message: 'the contents of the source were not recorded at that time, so a verification cannot compare them',
+    },
     ...listPageWarnings(backup),
   ],
 })

@@ -6,7 +6,12 @@ import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, HoldfastError } from '../../../core/errors.ts'
 import type { DriverContext } from '../../../core/progress.ts'
 import type { EngineBackupReference } from '../../../core/records/schemas.ts'
-import { DEFAULT_SEGMENT_BYTES, inferSegmentBytes, parseHistory, type WalArchiveListing } from '../../../core/wal/lsns.ts'
+import {
+  DEFAULT_SEGMENT_BYTES,
+  inferSegmentBytes,
+  parseHistory,
+  type WalArchiveListing,
+} from '../../../core/wal/lsns.ts'
 import { giveToPostgres } from '../../../postgres/instance/isolated-instance.ts'
 import { readLines } from '../../../util/process/output.ts'
 import { run } from '../../../util/process/run.ts'
@@ -27,22 +32,27 @@ import { readStanzaSettings } from './config-file.ts'
 export type Stanza = ReturnType<typeof openStanza>
 
 /**
- * Returns the operations on a pgBackRest stanza. These operations ignore the retention settings in the pgBackRest configuration, and expire
- * backups only on request.
+ * Returns the operations on a pgBackRest stanza. These operations ignore the retention settings in the pgBackRest
+ * configuration, and expire backups only on request.
  */
 export function openStanza(location: StanzaLocation) {
   const client = createPgbackrestClient(location)
   return {
     name: location.stanza,
     info: client.info,
-    serveWal: <T>(_: string, signal: AbortSignal, use: (signal: AbortSignal) => Promise<T>) => client.supervise(signal, use),
+    serveWal: <T>(_: string, signal: AbortSignal, use: (signal: AbortSignal) => Promise<T>) =>
+      client.supervise(signal, use),
     /** Reads the configuration of the stanza, which includes secrets. */
     settings: () => readStanzaSettings(location.pgbackrestConfig, location.stanza),
     version: async () =>
-      /pgBackRest (\S+)/.exec((await run({ program: 'pgbackrest', args: ['version'], cwd: '/' })).stdout)?.[1] ?? 'unknown',
+      /pgBackRest (\S+)/.exec((await run({ program: 'pgbackrest', args: ['version'], cwd: '/' })).stdout)?.[1] ??
+      'unknown',
     backup: (type: BackupType, pointId: string, context: DriverContext, sessionOptions?: string) =>
       takeBackup(client, type, pointId, context, sessionOptions),
-    /** Reads the whole repository and verifies its checksums. If `labels` is given, damage to other backups is not reported. */
+    /**
+     * Reads the whole repository and verifies its checksums. If `labels` is given, damage to other backups is not
+     * reported.
+     */
     async verify(signal: AbortSignal, labels?: readonly string[]) {
       const { stdout, stderr } = await client.call('verify', ['--output=text', '--verbose'], { signal })
       return parseVerify(stdout, stderr, labels)
@@ -54,7 +64,10 @@ export function openStanza(location: StanzaLocation) {
   }
 }
 
-/** Groups backups and WAL archives by PostgreSQL system identifier, newest first. A major upgrade changes the identifier. */
+/**
+ * Groups backups and WAL archives by PostgreSQL system identifier, newest first. A major upgrade changes the
+ * identifier.
+ */
 export async function listDatabaseSystems(
   stanza: Stanza,
 ): Promise<{ systemId: string | undefined; archive: WalArchiveListing; backups: StanzaBackup[] }[]> {
@@ -72,8 +85,8 @@ export async function listDatabaseSystems(
 const PGBACKREST_TYPES = { full: 'full', incremental: 'incr', differential: 'diff' } as const
 
 /**
- * Takes a pgBackRest backup, which may be a full backup even if another `type` was requested. A failed or killed backup needs no cleanup:
- * its lock is released, the server leaves backup mode, and pgBackRest ignores the partial files.
+ * Takes a pgBackRest backup, which may be a full backup even if another `type` was requested. A failed or killed backup
+ * needs no cleanup: its lock is released, the server leaves backup mode, and pgBackRest ignores the partial files.
  *
  * @throws BUSY if another backup is running.
  */
@@ -86,30 +99,42 @@ async function takeBackup(
 ): Promise<StanzaBackup> {
   const annotation = `${POINT_ID_ANNOTATION}=${pointId}`
   const take = (actual: BackupType) =>
-    client.watch('backup', [`--type=${PGBACKREST_TYPES[actual]}`, '--no-expire-auto', `--annotation=${annotation}`], context, {
-      sessionOptions,
-    })
+    client.watch(
+      'backup',
+      [`--type=${PGBACKREST_TYPES[actual]}`, '--no-expire-auto', `--annotation=${annotation}`],
+      context,
+      {
+        sessionOptions,
+      },
+    )
   await take(type).catch((error: unknown) => {
-    // After the newest full backup has expired, pgBackRest requires each label to sort after the expired label. An incremental label starts
-    // with the label of the older full backup, so all incremental backups fail until the next full backup.
-    const isStaleLabel = error instanceof HoldfastError && /is not later than latest backup label/.test(String(error.details.stderr ?? ''))
+    // After the newest full backup has expired, pgBackRest requires each label to sort after the expired label. An
+    // incremental label starts with the label of the older full backup, so all incremental backups fail until the next
+    // full backup.
+    const isStaleLabel =
+      error instanceof HoldfastError && /is not later than latest backup label/.test(String(error.details.stderr ?? ''))
     if (type !== 'full' && isStaleLabel) return take('full')
     throw error
   })
   const created = (await client.info()).backups.findLast((backup) => backup.pointId === pointId)
   if (created) return created
-  throw errors.integrity(`pgBackRest reported success, but ${client.stanza} has no backup with the annotation ${annotation}`, {
-    object: client.stanza,
-  })
+  throw errors.integrity(
+    `pgBackRest reported success, but ${client.stanza} has no backup with the annotation ${annotation}`,
+    {
+      object: client.stanza,
+    },
+  )
 }
 
 /**
- * pgBackRest options that reset the configured link and tablespace mappings. Those mappings would point a restore at the files of the live
- * cluster.
+ * pgBackRest options that reset the configured link and tablespace mappings. Those mappings would point a restore at
+ * the files of the live cluster.
  */
 const RESET_MAPPING_OPTIONS = ['--no-link-all', '--reset-link-map', '--reset-tablespace-map']
 
-/** A restore uses its own lock and log directories, so that it does not interfere with a live cluster on the same host. */
+/**
+ * A restore uses its own lock and log directories, so that it does not interfere with a live cluster on the same host.
+ */
 const pathOptions = ({ dataDir, workDir }: InstanceDirs) => [
   `--pg1-path=${dataDir}`,
   `--lock-path=${workDir}/lock`,
@@ -120,33 +145,55 @@ function createRestoreMethods({ watch, baseOptions }: PgbackrestClient) {
   return {
     restore(label: string, dirs: InstanceDirs, context: DriverContext): Promise<void> {
       const { workDir } = dirs
-      // A restore clears the stanza's spool directory. The default directory belongs to the live cluster, and other users cannot access it.
-      const paths = [...pathOptions(dirs), `--spool-path=${workDir}/spool`, `--tablespace-map-all=${workDir}/tablespaces`]
+      // A restore clears the stanza's spool directory. The default directory belongs to the live cluster, and other
+      // users cannot access it.
+      const paths = [
+        ...pathOptions(dirs),
+        `--spool-path=${workDir}/spool`,
+        `--tablespace-map-all=${workDir}/tablespaces`,
+      ]
       const args = [`--set=${label}`, '--type=default', '--archive-mode=off', ...paths, ...RESET_MAPPING_OPTIONS]
       return watch('restore', args, context, { cwd: workDir })
     },
     restoreCommand(dirs: InstanceDirs): string {
       // Asynchronous mode is off, because its prefetching process would outlive the restored instance.
-      const words = ['pgbackrest', ...baseOptions, ...pathOptions(dirs), '--no-archive-async', '--log-level-console=off', 'archive-get']
+      const words = [
+        'pgbackrest',
+        ...baseOptions,
+        ...pathOptions(dirs),
+        '--no-archive-async',
+        '--log-level-console=off',
+        'archive-get',
+      ]
       return `${words.map(quoteCommandWord).join(' ')} %f "%p"`
     },
   }
 }
 
-/** pgBackRest options with retention limits so high that `expire` never removes a backup because of the configuration file. */
-const KEEP_ALL_BACKUPS = ['--repo1-retention-full-type=count', '--repo1-retention-full=9999999', '--repo1-retention-diff=9999999']
+/**
+ * pgBackRest options with retention limits so high that `expire` never removes a backup because of the configuration
+ * file.
+ */
+const KEEP_ALL_BACKUPS = [
+  '--repo1-retention-full-type=count',
+  '--repo1-retention-full=9999999',
+  '--repo1-retention-diff=9999999',
+]
 
 function createExpiryMethods({ call, info }: PgbackrestClient) {
   /**
-   * Returns the labels of the backups that depend on the given backup. Reads pgBackRest's own list, which includes backups without a
-   * recovery point.
+   * Returns the labels of the backups that depend on the given backup. Reads pgBackRest's own list, which includes
+   * backups without a recovery point.
    */
   const listDependents = async (label: string) =>
     (await info()).backups.filter(({ needs }) => needs.includes(label)).map((backup) => backup.label)
   return {
     listDependents,
     markOrphan: (label: string) => call('annotate', [`--set=${label}`, `--annotation=${ORPHAN_ANNOTATION}=yes`]),
-    /** Removes a backup if it exists. Throws POINT_PROTECTED for the last full backup, and for a backup that other backups depend on. */
+    /**
+     * Removes a backup if it exists. Throws POINT_PROTECTED for the last full backup, and for a backup that other
+     * backups depend on.
+     */
     async expire(label: string): Promise<void> {
       if (!(await info()).backups.some((backup) => backup.label === label)) return
       // pgBackRest would silently remove the dependent backups as well.
@@ -159,14 +206,21 @@ function createExpiryMethods({ call, info }: PgbackrestClient) {
         })
       await call('expire', [`--set=${label}`, ...KEEP_ALL_BACKUPS, '--repo1-retention-archive=9999999'])
     },
-    /** Removes WAL older than the newest `keepFulls` full backups, except the WAL that older backups need to become consistent. */
+    /**
+     * Removes WAL older than the newest `keepFulls` full backups, except the WAL that older backups need to become
+     * consistent.
+     */
     async expireWal(keepFulls: number): Promise<void> {
       if (!Number.isInteger(keepFulls) || keepFulls < 1)
         throw errors.inputInvalid(`keepFulls cannot be ${keepFulls}`, {
           object: 'keepFulls',
           next: 'keep the WAL of at least one full backup',
         })
-      await call('expire', [...KEEP_ALL_BACKUPS, '--repo1-retention-archive-type=full', `--repo1-retention-archive=${keepFulls}`])
+      await call('expire', [
+        ...KEEP_ALL_BACKUPS,
+        '--repo1-retention-archive-type=full',
+        `--repo1-retention-archive=${keepFulls}`,
+      ])
     },
   }
 }
@@ -181,7 +235,10 @@ function createManifestMethods({ stream, stanza }: PgbackrestClient) {
         else if (section === heading && line.includes('=')) visit(line.slice(0, line.indexOf('=')))
       }
     })
-  /** Returns the BLAKE3 digest of a backup's `backup.manifest` file, computed over the raw bytes in the pgBackRest repository. */
+  /**
+   * Returns the BLAKE3 digest of a backup's `backup.manifest` file, computed over the raw bytes in the pgBackRest
+   * repository.
+   */
   async function manifestDigest(label: string): Promise<string> {
     const hasher = new Blake3Hasher()
     await stream('repo-get', ['--raw', manifestPath(label)], async (stdout) => {
@@ -219,8 +276,8 @@ function createArchiveMethods({ call, list, info, stanza }: PgbackrestClient, os
   const segmentBytesCache = new Map<string | undefined, number>()
 
   /**
-   * Returns the WAL archive directory for a system identifier, by default the newest directory. A stanza has one directory per major
-   * upgrade of PostgreSQL.
+   * Returns the WAL archive directory for a system identifier, by default the newest directory. A stanza has one
+   * directory per major upgrade of PostgreSQL.
    */
   async function findArchiveDir(systemId?: string): Promise<string | undefined> {
     if (systemId !== undefined) {
@@ -239,8 +296,9 @@ function createArchiveMethods({ call, list, info, stanza }: PgbackrestClient, os
   }
 
   /**
-   * Returns the cluster's WAL segment size in bytes, or undefined if it cannot be determined. Infers the size by comparing each backup's
-   * start LSN with the name of its first segment. If several sizes fit, downloads a segment and measures it.
+   * Returns the cluster's WAL segment size in bytes, or undefined if it cannot be determined. Infers the size by
+   * comparing each backup's start LSN with the name of its first segment. If several sizes fit, downloads a segment and
+   * measures it.
    */
   async function findSegmentBytes(systemId?: string): Promise<number | undefined> {
     const current = await info()
@@ -279,7 +337,10 @@ function createArchiveMethods({ call, list, info, stanza }: PgbackrestClient, os
         const wal = parseArchivedSegmentName(path)
         const timeline = /^([0-9A-F]{8})\.history$/.exec(path)?.[1]
         if (wal) listing.segments.push({ wal, storedAt, bytes: size })
-        if (timeline) listing.histories[Number.parseInt(timeline, 16)] = parseHistory((await call('repo-get', [`${dir}/${path}`])).stdout)
+        if (timeline)
+          listing.histories[Number.parseInt(timeline, 16)] = parseHistory(
+            (await call('repo-get', [`${dir}/${path}`])).stdout,
+          )
       }
       return listing
     },
@@ -289,16 +350,21 @@ function createArchiveMethods({ call, list, info, stanza }: PgbackrestClient, os
 const VERIFY_PROBLEM = /status: (error|invalid)|(missing|checksum invalid|size invalid|other): [1-9]|ERROR/
 
 /**
- * Extracts the problems from the output of `pgbackrest verify`, which exits with 0 even after finding damage. If `labels` is given, ignores
- * the problems of other backups, and reports each listed backup that is not confirmed as valid.
+ * Extracts the problems from the output of `pgbackrest verify`, which exits with 0 even after finding damage. If
+ * `labels` is given, ignores the problems of other backups, and reports each listed backup that is not confirmed as
+ * valid.
  */
 function parseVerify(stdout: string, stderr: string, labels?: readonly string[]): { ok: boolean; problems: string[] } {
   const lines = tagLinesByBackup(stdout)
   const bad = lines.filter(({ text }) => VERIFY_PROBLEM.test(text))
   const unrelated = bad.filter(({ backup }) => labels && backup !== undefined && !labels.includes(backup))
-  const valid = lines.flatMap(({ backup, text }) => (backup !== undefined && /, status: valid\b/.test(text) ? [backup] : []))
+  const valid = lines.flatMap(({ backup, text }) =>
+    backup !== undefined && /, status: valid\b/.test(text) ? [backup] : [],
+  )
   // The overall status is also `error` if only an unrelated backup is damaged.
-  const counted = bad.filter((line) => !unrelated.includes(line) && !(unrelated.length > 0 && line.text === 'status: error'))
+  const counted = bad.filter(
+    (line) => !unrelated.includes(line) && !(unrelated.length > 0 && line.text === 'status: error'),
+  )
   const problems = [
     ...counted.map(({ text }) => text),
     ...stderr.split('\n').filter((line) => VERIFY_PROBLEM.test(line)),
@@ -311,8 +377,8 @@ function parseVerify(stdout: string, stderr: string, labels?: readonly string[])
 }
 
 /**
- * Tags each output line of `pgbackrest verify` with the label of the backup that the line describes. Lines about the archive or the whole
- * stanza have no tag.
+ * Tags each output line of `pgbackrest verify` with the label of the backup that the line describes. Lines about the
+ * archive or the whole stanza have no tag.
  */
 function tagLinesByBackup(stdout: string): { text: string; backup?: string }[] {
   let backup: string | undefined

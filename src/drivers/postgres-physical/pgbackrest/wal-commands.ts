@@ -19,18 +19,29 @@ const ARGUMENTS = {
 const formatWalCommand = (setting: keyof typeof ARGUMENTS, { stanza, configFiles }: StanzaRepositories): string =>
   `holdfast pgbackrest ${ARGUMENTS[setting](stanza)} ${configFiles.map(quoteCommandWord).join(' ')}`
 
-/** Checks that a setting runs `holdfast pgbackrest` with every configuration file. If it does not, `next` has the line for postgresql.conf. */
+/**
+ * Checks that a setting runs `holdfast pgbackrest` with every configuration file. If it does not, `next` has the line
+ * for postgresql.conf.
+ */
 export function checkWalCommand(setting: keyof typeof ARGUMENTS, value: string, archive: StanzaRepositories) {
   const missing = archive.configFiles.filter((file) => !value.includes(file))
   const next = `set ${setting} = '${formatWalCommand(setting, archive).replaceAll("'", "''")}' and reload`
   const failed = (problem: string) => ({ ok: false, detail: `${setting} ${problem}`, next })
   if (missing.length > 0) return failed(`does not use the pgBackRest repository of ${missing.join(' and ')}`)
   // pgBackRest itself has neither option.
-  if (!/ --(from|to)\b/.test(value)) return failed('runs pgBackRest directly, which waits for an unreachable repository')
-  return { ok: true, detail: `${setting} uses all ${archive.configFiles.length} pgBackRest repositories`, next: undefined }
+  if (!/ --(from|to)\b/.test(value))
+    return failed('runs pgBackRest directly, which waits for an unreachable repository')
+  return {
+    ok: true,
+    detail: `${setting} uses all ${archive.configFiles.length} pgBackRest repositories`,
+    next: undefined,
+  }
 }
 
-/** Describes the `archive_command` of a source: pgBackRest itself for one repository, and `holdfast pgbackrest` for several. */
+/**
+ * Describes the `archive_command` of a source: pgBackRest itself for one repository, and `holdfast pgbackrest` for
+ * several.
+ */
 export function describeArchiver(config: PgbackrestConfig): ArchiverDescription {
   const { stanza, pgbackrestConfig } = config
   const archive = { stanza, configFiles: listPgbackrestRepositories(config).map((each) => each.pgbackrestConfig) }

@@ -11,36 +11,59 @@ interface WalTransferOptions {
   signal?: AbortSignal
 }
 
-/** pgBackRest's exit codes for WAL of another cluster (44), and for an archived file with the same name but other content (45). */
+/**
+ * pgBackRest's exit codes for WAL of another cluster (44), and for an archived file with the same name but other
+ * content (45).
+ */
 const CONFLICT_EXITS = [44, 45]
 
-const isConflict = (error: unknown) => error instanceof HoldfastError && CONFLICT_EXITS.includes(Number(error.details.exitCode))
+const isConflict = (error: unknown) =>
+  error instanceof HoldfastError && CONFLICT_EXITS.includes(Number(error.details.exitCode))
 
-// Asynchronous mode is off, because the repositories of a stanza would share one spool directory and read each other's acknowledgements.
+// Asynchronous mode is off, because the repositories of a stanza would share one spool directory and read each other's
+// acknowledgements.
 const buildOptions = (pgPath: string | undefined) => ['--no-archive-async', ...(pgPath ? [`--pg1-path=${pgPath}`] : [])]
 
 /**
- * Pushes a file to all repositories in parallel. A failed repository must not make WAL pile up on the primary, so one copy is enough.
+ * Pushes a file to all repositories in parallel. A failed repository must not make WAL pile up on the primary, so one
+ * copy is enough.
  *
  * @param path - An absolute path.
  * @returns One warning for each repository that did not store the file.
- * @throws The first error if no repository stored the file. Also throws on a conflict, because two servers may be writing the same timeline.
+ * @throws The first error if no repository stored the file. Also throws on a conflict, because two servers may be
+ *   writing the same timeline.
  */
-export async function pushToAll(clients: PgbackrestClient[], path: string, { pgPath, signal }: WalTransferOptions = {}): Promise<string[]> {
-  const results = await Promise.allSettled(clients.map(({ call }) => call('archive-push', [...buildOptions(pgPath), path], { signal })))
-  const failures = results.flatMap((result, at) => (result.status === 'rejected' ? { error: result.reason, client: clients[at] } : []))
+export async function pushToAll(
+  clients: PgbackrestClient[],
+  path: string,
+  { pgPath, signal }: WalTransferOptions = {},
+): Promise<string[]> {
+  const results = await Promise.allSettled(
+    clients.map(({ call }) => call('archive-push', [...buildOptions(pgPath), path], { signal })),
+  )
+  const failures = results.flatMap((result, at) =>
+    result.status === 'rejected' ? { error: result.reason, client: clients[at] } : [],
+  )
   const fatal = failures.length === clients.length ? failures[0] : failures.find(({ error }) => isConflict(error))
   if (fatal) throw fatal.error
-  return failures.map(({ error, client }) => `${basename(path)} was not archived with ${client?.configFile}: ${messageOf(error)}`)
+  return failures.map(
+    ({ error, client }) => `${basename(path)} was not archived with ${client?.configFile}: ${messageOf(error)}`,
+  )
 }
 
 /**
  * Fetches a file from the first repository that has it, and skips repositories that fail.
  *
  * @param to - An absolute path.
- * @returns `failures` has the errors of the skipped repositories. If it is not empty, a file that was not found may still exist.
+ * @returns `failures` has the errors of the skipped repositories. If it is not empty, a file that was not found may
+ *   still exist.
  */
-export async function fetchFromAny(clients: PgbackrestClient[], name: string, to: string, { pgPath, signal }: WalTransferOptions = {}) {
+export async function fetchFromAny(
+  clients: PgbackrestClient[],
+  name: string,
+  to: string,
+  { pgPath, signal }: WalTransferOptions = {},
+) {
   const failures: unknown[] = []
   for (const { call } of clients) {
     try {
@@ -55,8 +78,8 @@ export async function fetchFromAny(clients: PgbackrestClient[], name: string, to
 }
 
 /**
- * Calls `use` with a `restore_command` that asks the repositories that answer now, in order. The command runs only pgBackRest, because the
- * PostgreSQL user may be unable to run this installation of Holdfast.
+ * Calls `use` with a `restore_command` that asks the repositories that answer now, in order. The command runs only
+ * pgBackRest, because the PostgreSQL user may be unable to run this installation of Holdfast.
  *
  * @throws STORE_UNREACHABLE if one of those repositories goes silent meanwhile.
  */

@@ -1,4 +1,7 @@
-/** Checks a failover group after a role switch: one site is primary, the other is streaming or fenced, and DNS points to the primary. */
+/**
+ * Checks a failover group after a role switch: one site is primary, the other is streaming or fenced, and DNS points to
+ * the primary.
+ */
 import { readdir } from 'node:fs/promises'
 import type { PairSite } from '../../../../scripts/toolbox/pair.ts'
 import { RECORD } from '../../../../scripts/quickstart/names.ts'
@@ -32,7 +35,9 @@ export async function highestEpoch(stack: Stack): Promise<number> {
 
 /** Lists the entries next to each site's data directory, to detect leftovers of a rebuild. */
 export async function listSiteFolders(stack: Stack): Promise<Record<string, string[]>> {
-  return Object.fromEntries(await Promise.all(listSites(stack).map(async ({ name, dir }) => [name, (await readdir(dir)).sort()] as const)))
+  return Object.fromEntries(
+    await Promise.all(listSites(stack).map(async ({ name, dir }) => [name, (await readdir(dir)).sort()] as const)),
+  )
 }
 
 export interface ExpectedGroupState {
@@ -46,7 +51,10 @@ export interface ExpectedGroupState {
 }
 
 export async function failoverGroupProblems(stack: Stack, expected: ExpectedGroupState): Promise<string[]> {
-  const [primary, other] = listSites(stack).sort(({ name }) => (name === expected.primary ? -1 : 1)) as [PairSite, PairSite]
+  const [primary, other] = listSites(stack).sort(({ name }) => (name === expected.primary ? -1 : 1)) as [
+    PairSite,
+    PairSite,
+  ]
   const primaries = await findPrimaries(stack)
   if (primaries.join() !== expected.primary)
     return [`${primaries.join(' and ') || 'no site'} accepts writes instead of ${expected.primary}`]
@@ -59,23 +67,32 @@ export async function failoverGroupProblems(stack: Stack, expected: ExpectedGrou
     ...(await epochProblems(stack, expected)),
     ...(await intentProblems(stack, expected)),
     ...Object.entries(expected.folders).flatMap(([site, before]) => unexpected(site, before, folders[site] ?? [])),
-    ...(expected.other === 'fenced' ? await fencedProblems(stack, other) : await streamingProblems(stack, primary, other)),
+    ...(expected.other === 'fenced'
+      ? await fencedProblems(stack, other)
+      : await streamingProblems(stack, primary, other)),
     ...(await serverProblems(primary, { slots: [stack.pair.slot] })).map((problem) => `${primary.name}: ${problem}`),
   ]
 }
 
 async function epochProblems(stack: Stack, { primary, other, epoch }: ExpectedGroupState): Promise<string[]> {
-  const epochs = await Promise.all(listSites(stack).map(async ({ name, config }) => ({ name, at: await readEpoch(config) })))
+  const epochs = await Promise.all(
+    listSites(stack).map(async ({ name, config }) => ({ name, at: await readEpoch(config) })),
+  )
   return epochs.flatMap(({ name, at }) => {
     const expected = expectedEpoch(epoch, name)
-    return at === expected ? [] : [`${name} (${name === primary ? 'primary' : other}) is at epoch ${at} instead of ${expected}`]
+    return at === expected
+      ? []
+      : [`${name} (${name === primary ? 'primary' : other}) is at epoch ${at} instead of ${expected}`]
   })
 }
 
 const expectedEpoch = (epoch: ExpectedGroupState['epoch'], site: string): number | undefined =>
   typeof epoch === 'number' ? epoch : epoch[site]
 
-/** Finds leftover intent files, which a site writes before it is promoted. Only the current primary may keep one, for its current epoch. */
+/**
+ * Finds leftover intent files, which a site writes before it is promoted. Only the current primary may keep one, for
+ * its current epoch.
+ */
 async function intentProblems(stack: Stack, { primary, epoch }: ExpectedGroupState): Promise<string[]> {
   const found = listSites(stack).map(async (site) => {
     const own = site.name === primary ? `promote-${expectedEpoch(epoch, primary)}.json` : ''
@@ -113,7 +130,9 @@ async function streamingProblems(stack: Stack, primary: PairSite, standby: PairS
     )
     return rows.length === 1
   }
-  const streaming = await until(streams, { timeoutMs: 60_000, everyMs: 200, label: `${standby.name} to stream` }).catch(() => false)
+  const streaming = await until(streams, { timeoutMs: 60_000, everyMs: 200, label: `${standby.name} to stream` }).catch(
+    () => false,
+  )
   const own = (await serverProblems(standby)).map((problem) => `${standby.name}: ${problem}`)
   return streaming ? own : [`${standby.name} does not stream from ${primary.name} through ${stack.pair.slot}`, ...own]
 }

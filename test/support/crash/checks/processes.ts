@@ -4,8 +4,8 @@ import { until } from '../../../../src/util/concurrency/wait.ts'
 import { CRASH_ENV } from '../plan.ts'
 
 /**
- * Waits up to 30 s for the workers' child processes to exit, and describes the remaining ones. They are recognized by `mark` in their
- * inherited environment. Processes whose working directory is under `except` are ignored.
+ * Waits up to 30 s for the workers' child processes to exit, and describes the remaining ones. They are recognized by
+ * `mark` in their inherited environment. Processes whose working directory is under `except` are ignored.
  */
 export async function markedProcesses(mark: string, except: string): Promise<string[]> {
   let remaining: string[] = []

@@ -15,12 +15,17 @@ import { readAndDiscardArtifact } from '../../../../src/repository/stream/artifa
 import type { Store } from '../../../../src/repository/stores/store.ts'
 import type { Lane } from '../stage.ts'
 
-export async function listPoints(lane: Lane, source: string, repository = sourceRepository(lane, source)): Promise<PointSummary[]> {
+export async function listPoints(
+  lane: Lane,
+  source: string,
+  repository = sourceRepository(lane, source),
+): Promise<PointSummary[]> {
   return (await lane.services.catalog(repository)).listPoints(source)
 }
 
 /**
- * Returns the source's pending uploads, damaged records and orphaned objects. Also reads every artifact of the recovery points in `fresh`.
+ * Returns the source's pending uploads, damaged records and orphaned objects. Also reads every artifact of the recovery
+ * points in `fresh`.
  */
 export async function repositoryProblems(
   lane: Lane,
@@ -37,7 +42,8 @@ export async function repositoryProblems(
   for (const { id } of scan.points) manifests.set(id, (await catalog.readManifest(source, id)).manifest)
   for await (const { key } of store.list(sourcePrefix(source))) {
     const id = parsePointKey(key)?.id
-    if (id !== undefined && !belongs(key, source, id, manifests.get(id))) problems.push(`object ${key} belongs to no recovery point`)
+    if (id !== undefined && !belongs(key, source, id, manifests.get(id)))
+      problems.push(`object ${key} belongs to no recovery point`)
   }
   for (const id of fresh) problems.push(...(await unreadable(lane, store, `${source} ${id}`, manifests.get(id))))
   return problems
@@ -45,17 +51,28 @@ export async function repositoryProblems(
 
 function belongs(key: string, source: string, id: string, manifest: Manifest | undefined): boolean {
   if (!manifest) return false
-  if (key === manifestKey(source, id) || [manifest.chunkIndex, ...manifest.artifacts].some((artifact) => artifact?.key === key)) return true
+  if (
+    key === manifestKey(source, id) ||
+    [manifest.chunkIndex, ...manifest.artifacts].some((artifact) => artifact?.key === key)
+  )
+    return true
   return [verificationsPrefix, holdsPrefix, rotationsPrefix].some((prefix) => key.startsWith(prefix(source, id)))
 }
 
-async function unreadable({ config }: Lane, store: Store, point: string, manifest: Manifest | undefined): Promise<string[]> {
+async function unreadable(
+  { config }: Lane,
+  store: Store,
+  point: string,
+  manifest: Manifest | undefined,
+): Promise<string[]> {
   if (!manifest) return [`${point} is not listed`]
   const problems: string[] = []
   for (const artifact of manifest.artifacts) {
-    await readAndDiscardArtifact(store, artifact, { identityFile: config.encryption.identityFile }).catch((error: unknown) => {
-      problems.push(`${artifact.key} cannot be read: ${messageOf(error)}`)
-    })
+    await readAndDiscardArtifact(store, artifact, { identityFile: config.encryption.identityFile }).catch(
+      (error: unknown) => {
+        problems.push(`${artifact.key} cannot be read: ${messageOf(error)}`)
+      },
+    )
   }
   return problems
 }

@@ -17,8 +17,14 @@ export interface AllowedObjects {
   databases?: readonly string[]
 }
 
-/** Returns the leftovers on a PostgreSQL server. First waits up to 30 s for sessions to end, because a killed client is noticed late. */
-export async function serverProblems(server: Server, { slots = [], databases = [] }: AllowedObjects = {}): Promise<string[]> {
+/**
+ * Returns the leftovers on a PostgreSQL server. First waits up to 30 s for sessions to end, because a killed client is
+ * noticed late.
+ */
+export async function serverProblems(
+  server: Server,
+  { slots = [], databases = [] }: AllowedObjects = {},
+): Promise<string[]> {
   let sessions: string[] = []
   await until(
     async () => {
@@ -27,7 +33,9 @@ export async function serverProblems(server: Server, { slots = [], databases = [
     },
     { timeoutMs: 30_000, everyMs: 200, label: 'the sessions to end' },
   ).catch(() => {})
-  const others = await server.query(OTHERS.replace('$slots', sqlTextArray(slots)).replace('$databases', sqlTextArray(databases)))
+  const others = await server.query(
+    OTHERS.replace('$slots', sqlTextArray(slots)).replace('$databases', sqlTextArray(databases)),
+  )
   return [...sessions, ...others.map(({ found }) => String(found))]
 }
 

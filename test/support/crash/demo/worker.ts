@@ -1,4 +1,6 @@
-/** An ordinary worker, without any knowledge of the harness: `node worker.ts <address> <task queue> <workflow bundle>`. */
+/**
+ * An ordinary worker, without any knowledge of the harness: `node worker.ts <address> <task queue> <workflow bundle>`.
+ */
 import { NativeConnection, Worker } from '@temporalio/worker'
 import * as activities from './activities.ts'
 

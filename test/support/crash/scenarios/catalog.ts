@@ -1,4 +1,7 @@
-/** Crash scenarios for managing recovery points: replication, keys, holds, deletion and import. All use one small RocksDB store. */
+/**
+ * Crash scenarios for managing recovery points: replication, keys, holds, deletion and import. All use one small
+ * RocksDB store.
+ */
 import { randomUUID } from 'node:crypto'
 import { appendFile, copyFile, mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -28,7 +31,11 @@ export async function openCatalogLane(stage: CrashStage): Promise<Scenario[]> {
   const lane = await stage.openLane('catalog', (settings) => {
     const source = { driver: 'rocksdb', host: 'here', repository: 'hot', path, programs: { ldb: findProgram('ldb') } }
     const retention = { keepLast: 1_000 }
-    settings['repositories'][REPLICA_REPOSITORY] = { ...(settings['repositories'] as Settings)['hot'], bucket: BUCKET, id: randomUUID() }
+    settings['repositories'][REPLICA_REPOSITORY] = {
+      ...(settings['repositories'] as Settings)['hot'],
+      bucket: BUCKET,
+      id: randomUUID(),
+    }
     settings['encryption'].identityFile = identityFile
     settings['access'] = { importDirs: [dir] }
     settings['sources'] = {
@@ -40,7 +47,11 @@ export async function openCatalogLane(stage: CrashStage): Promise<Scenario[]> {
     }
     settings['failoverGroups'] = {}
   })
-  const subject = (source: string): SourceUnderTest => ({ lane, source, problems: () => instanceProblems(lane.scratchDir) })
+  const subject = (source: string): SourceUnderTest => ({
+    lane,
+    source,
+    problems: () => instanceProblems(lane.scratchDir),
+  })
   const addIdentity = (identity: string) => appendFile(identityFile, identity)
   return [
     replicas(subject('copied'), REPLICA_REPOSITORY),

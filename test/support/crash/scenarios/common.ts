@@ -9,9 +9,15 @@ import type { SampleSource } from '../../../../scripts/sources/sample.ts'
 export interface SourceUnderTest {
   lane: Lane
   source: string
-  /** A suffix for scenario names, like `physical` in `backup physical`. It distinguishes sources that run the same workflow. */
+  /**
+   * A suffix for scenario names, like `physical` in `backup physical`. It distinguishes sources that run the same
+   * workflow.
+   */
   kind?: string
-  /** Returns the problems found on the source's own systems, such as leftover sessions on its server or orphaned pgBackRest backups. */
+  /**
+   * Returns the problems found on the source's own systems, such as leftover sessions on its server or orphaned
+   * pgBackRest backups.
+   */
   problems(): Promise<string[]>
 }
 
@@ -19,7 +25,8 @@ export interface SetMember extends SourceUnderTest {
   sample: SampleSource
 }
 
-export const scenarioName = (workflow: string, { kind }: Pick<SourceUnderTest, 'kind'>): string => (kind ? `${workflow} ${kind}` : workflow)
+export const scenarioName = (workflow: string, { kind }: Pick<SourceUnderTest, 'kind'>): string =>
+  kind ? `${workflow} ${kind}` : workflow
 
 export const workflowStarter =
   (lane: Lane, type: string, input: object): StartWorkflow =>
@@ -42,7 +49,8 @@ export async function takeBackup({ lane, source }: SourceUnderTest): Promise<str
 }
 
 /**
- * Checks the repository, the source's servers and the audit log after a run. Also reads every artifact of the recovery points in `fresh`.
+ * Checks the repository, the source's servers and the audit log after a run. Also reads every artifact of the recovery
+ * points in `fresh`.
  */
 export async function commonProblems(
   subject: SourceUnderTest,
@@ -68,7 +76,9 @@ export const backup = (subject: SourceUnderTest): Scenario => ({
         const fresh = (await listPointIds(subject)).filter((id) => !before.has(id))
         const reportedId = 'value' in crashed.outcome ? (crashed.outcome.value as { id: string }).id : undefined
         const count =
-          fresh.length === 1 && fresh[0] === reportedId ? [] : [`new points: ${fresh.join(', ') || 'none'}; the run reports ${reportedId}`]
+          fresh.length === 1 && fresh[0] === reportedId
+            ? []
+            : [`new points: ${fresh.join(', ') || 'none'}; the run reports ${reportedId}`]
         return [...count, ...(await commonProblems(subject, crashed, { fresh }))]
       },
     }
@@ -86,9 +96,14 @@ export const verifyRestore = (subject: SourceUnderTest): Scenario => ({
       async compare(crashed) {
         const { runId } = await crashed.handle.describe()
         const catalog = await lane.services.catalog('hot')
-        const verifications = (await catalog.listVerifications(source, id)).filter((verification) => verification.runId === runId)
+        const verifications = (await catalog.listVerifications(source, id)).filter(
+          (verification) => verification.runId === runId,
+        )
         const wrong = verifications.length !== 1 || verifications.some(({ ok }) => !ok)
-        return [...(wrong ? [`the run left ${verifications.length} verifications`] : []), ...(await commonProblems(subject, crashed))]
+        return [
+          ...(wrong ? [`the run left ${verifications.length} verifications`] : []),
+          ...(await commonProblems(subject, crashed)),
+        ]
       },
     }
   },

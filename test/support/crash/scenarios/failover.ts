@@ -1,4 +1,6 @@
-/** Crash scenarios for a failover group: planned and unplanned failover, failback, standby rebuild and restore in place. */
+/**
+ * Crash scenarios for a failover group: planned and unplanned failover, failback, standby rebuild and restore in place.
+ */
 import { rm } from 'node:fs/promises'
 import type { RunCompletion } from '../../../../src/contract/updates-and-signals.ts'
 import type { FailbackReport, FailoverReport, StandbyReport } from '../../../../src/contract/failover.ts'
@@ -41,7 +43,9 @@ const REQUEST = { reason: 'a crash round', requestedBy: 'crash' }
 export async function openFailoverLane(stage: CrashStage): Promise<FailoverLane> {
   const { stack } = stage
   // Created up front, because the failover group's check needs a row in every scenario.
-  await stack.pair.primary.query("create table kept (id bigserial primary key, note text unique); insert into kept (note) values ('first')")
+  await stack.pair.primary.query(
+    "create table kept (id bigserial primary key, note text unique); insert into kept (note) values ('first')",
+  )
   const lane = await stage.openLane('failover', (settings) => {
     const group = settings['failoverGroups'][GROUP] as Config['failoverGroups'][string]
     group.approvals = { count: 0, within: '30m' }
@@ -102,7 +106,10 @@ const failoverPlanned = (context: ScenarioContext): Scenario => ({
   lane: context.lane,
   async prepare() {
     const from = await ensureStreaming(context)
-    return prepareRoleSwitch(context, switchOver(context.lane, 'failover', { mode: 'planned' }), { from, other: 'streaming' })
+    return prepareRoleSwitch(context, switchOver(context.lane, 'failover', { mode: 'planned' }), {
+      from,
+      other: 'streaming',
+    })
   },
 })
 
@@ -124,7 +131,10 @@ const failback = (context: ScenarioContext): Scenario => ({
   async prepare() {
     const from = await primary(context)
     if (from === HOME) await runWithoutCrash(context, 'failover', { mode: 'unplanned', acceptLoss: true })
-    return prepareRoleSwitch(context, switchOver(context.lane, 'failback', {}), { from: other(context, HOME), other: 'streaming' })
+    return prepareRoleSwitch(context, switchOver(context.lane, 'failback', {}), {
+      from: other(context, HOME),
+      other: 'streaming',
+    })
   },
 })
 
@@ -148,7 +158,13 @@ const rebuildStandby = (context: ScenarioContext): Scenario => ({
         const reportProblems = end === 'success' ? [] : [`the outcome is ${end}`]
         return [
           ...reportProblems,
-          ...(await failoverGroupProblems(stage.stack, { primary: currentPrimary, other: 'streaming', epoch, folders, row })),
+          ...(await failoverGroupProblems(stage.stack, {
+            primary: currentPrimary,
+            other: 'streaming',
+            epoch,
+            folders,
+            row,
+          })),
         ]
       },
     }
@@ -162,11 +178,16 @@ const restoreInPlace = (context: ScenarioContext): Scenario => ({
     const { stage, lane, folders } = context
     const currentPrimary = await ensureStreaming(context)
     const id = await ensurePoint({ lane, source: KEEP_ALL_SOURCE, problems: async () => [] })
-    const [before, primaryEpoch] = [await highestEpoch(stage.stack), await readEpoch(site(stage, currentPrimary).config)]
+    const [before, primaryEpoch] = [
+      await highestEpoch(stage.stack),
+      await readEpoch(site(stage, currentPrimary).config),
+    ]
     const row = uniqueId('row')
     await site(stage, currentPrimary).query(`insert into kept (note) values ('${row}')`)
     await runWithoutCrash(context, 'walSwitch', { source: KEEP_ALL_SOURCE })
-    const [control] = await site(stage, currentPrimary).query('select system_identifier::text as id from pg_control_system()')
+    const [control] = await site(stage, currentPrimary).query(
+      'select system_identifier::text as id from pg_control_system()',
+    )
     const { host, dataDir } = site(stage, currentPrimary).config
     const confirm = `${host}:${dataDir}:${control?.['id']}`
     const input = {
@@ -183,7 +204,8 @@ const restoreInPlace = (context: ScenarioContext): Scenario => ({
       async compare({ outcome }) {
         if ('error' in outcome) return []
         const { outcome: end, warnings = [], keptAs } = outcome.value as RestoreReport & RunCompletion
-        const reportProblems = end === 'success' ? [] : [`the outcome is ${end}: ${warnings.map(formatWarning).join('; ')}`]
+        const reportProblems =
+          end === 'success' ? [] : [`the outcome is ${end}: ${warnings.map(formatWarning).join('; ')}`]
         if (keptAs !== undefined) await rm(keptAs, { recursive: true })
         const keptDataProblems = keptAs === undefined ? ['the replaced data directory was not kept'] : []
         // The standby is fenced twice: for the restore and for its rebuild.
@@ -191,7 +213,13 @@ const restoreInPlace = (context: ScenarioContext): Scenario => ({
         return [
           ...reportProblems,
           ...keptDataProblems,
-          ...(await failoverGroupProblems(stage.stack, { primary: currentPrimary, other: 'streaming', epoch, folders, row })),
+          ...(await failoverGroupProblems(stage.stack, {
+            primary: currentPrimary,
+            other: 'streaming',
+            epoch,
+            folders,
+            row,
+          })),
         ]
       },
     }
@@ -199,8 +227,8 @@ const restoreInPlace = (context: ScenarioContext): Scenario => ({
 })
 
 /**
- * Prepares a failover or failback scenario. Inserts a row on the current primary, and returns a check that the roles were switched and the
- * row survived.
+ * Prepares a failover or failback scenario. Inserts a row on the current primary, and returns a check that the roles
+ * were switched and the row survived.
  */
 async function prepareRoleSwitch(
   { stage, folders }: ScenarioContext,
@@ -215,14 +243,20 @@ async function prepareRoleSwitch(
     start,
     async compare({ outcome }) {
       const to = listSites(stack).find(({ name }) => name !== from)?.name ?? ''
-      if ('error' in outcome) return [`after the failure ${(await findPrimaries(stack)).join(' and ') || 'no site'} accepts writes`]
+      if ('error' in outcome)
+        return [`after the failure ${(await findPrimaries(stack)).join(' and ') || 'no site'} accepts writes`]
       const report = outcome.value as (FailoverReport | FailbackReport) & RunCompletion
       const epoch = 'switch' in report ? report.switch.epoch : report.epoch
       const reportProblems = [
-        ...(report.outcome === 'success' ? [] : [`the outcome is ${report.outcome}: ${report.guaranteesLost.join('; ')}`]),
+        ...(report.outcome === 'success'
+          ? []
+          : [`the outcome is ${report.outcome}: ${report.guaranteesLost.join('; ')}`]),
         ...(epoch > before ? [] : [`the epoch ${epoch} is not above ${before}`]),
       ]
-      return [...reportProblems, ...(await failoverGroupProblems(stack, { primary: to, other: state, epoch, folders, row }))]
+      return [
+        ...reportProblems,
+        ...(await failoverGroupProblems(stack, { primary: to, other: state, epoch, folders, row })),
+      ]
     },
   }
 }
@@ -232,7 +266,8 @@ const site = ({ stack }: CrashStage, name: string) => {
   if (!found) throw new Error(`no site ${name}`)
   return found
 }
-const other = ({ stage }: ScenarioContext, name: string) => listSites(stage.stack).find((candidate) => candidate.name !== name)?.name ?? ''
+const other = ({ stage }: ScenarioContext, name: string) =>
+  listSites(stage.stack).find((candidate) => candidate.name !== name)?.name ?? ''
 
 async function primary({ stage }: ScenarioContext): Promise<string> {
   const primaries = await findPrimaries(stage.stack)
@@ -243,14 +278,19 @@ async function primary({ stage }: ScenarioContext): Promise<string> {
 /** Runs a failback unless the standby is streaming. Returns the name of the primary site. */
 async function ensureStreaming(context: ScenarioContext): Promise<string> {
   const currentPrimary = await primary(context)
-  const streaming = await site(context.stage, currentPrimary).query("select 1 from pg_stat_replication where state = 'streaming'")
+  const streaming = await site(context.stage, currentPrimary).query(
+    "select 1 from pg_stat_replication where state = 'streaming'",
+  )
   if (streaming.length > 0) return currentPrimary
   await runWithoutCrash(context, 'failback', {})
   return primary(context)
 }
 
 async function runWithoutCrash({ lane }: ScenarioContext, type: string, input: object): Promise<RoundResult> {
-  const ran = await lane.runWithoutCrash('source' in input ? workflowStarter(lane, type, input) : switchOver(lane, type, input))
-  if ('error' in ran.outcome) throw new Error(`Cannot prepare the failover group: ${type} failed: ${formatErrorChain(ran.outcome.error)}`)
+  const ran = await lane.runWithoutCrash(
+    'source' in input ? workflowStarter(lane, type, input) : switchOver(lane, type, input),
+  )
+  if ('error' in ran.outcome)
+    throw new Error(`Cannot prepare the failover group: ${type} failed: ${formatErrorChain(ran.outcome.error)}`)
   return ran
 }

@@ -1,6 +1,13 @@
 /** Crash scenarios that hold, release and delete a recovery point. Each operation must take effect exactly once. */
 import { uniqueId, type Scenario } from '../scenario.ts'
-import { commonProblems, ensurePoint, listPointIds, workflowStarter, type SourceUnderTest, takeBackup } from './common.ts'
+import {
+  commonProblems,
+  ensurePoint,
+  listPointIds,
+  workflowStarter,
+  type SourceUnderTest,
+  takeBackup,
+} from './common.ts'
 
 export const hold = (subject: SourceUnderTest): Scenario => holding(subject, 'holdRecoveryPoint', true)
 export const release = (subject: SourceUnderTest): Scenario => holding(subject, 'holdRecoveryPoint release', false)
@@ -14,7 +21,13 @@ function holding(subject: SourceUnderTest, name: string, held: boolean): Scenari
       const id = await ensurePoint(subject)
       const reason = uniqueId('reason')
       return {
-        start: workflowStarter(lane, 'holdRecoveryPoint', { source, recoveryPoint: id, held, requestedBy: 'crash', reason }),
+        start: workflowStarter(lane, 'holdRecoveryPoint', {
+          source,
+          recoveryPoint: id,
+          held,
+          requestedBy: 'crash',
+          reason,
+        }),
         async compare(crashed) {
           const holds = await (await lane.services.catalog('hot')).listHolds(source, id)
           const own = holds.filter((entry) => entry.reason === reason)
@@ -37,11 +50,19 @@ export const deletion = (subject: SourceUnderTest): Scenario => ({
     const id = await takeBackup(subject)
     const before = await listPointIds(subject)
     return {
-      start: workflowStarter(lane, 'deleteRecoveryPoint', { source, recoveryPoint: id, confirm: id, requestedBy: 'crash' }),
+      start: workflowStarter(lane, 'deleteRecoveryPoint', {
+        source,
+        recoveryPoint: id,
+        confirm: id,
+        requestedBy: 'crash',
+      }),
       async compare(crashed) {
         const remaining = await listPointIds(subject)
         const isExpected = remaining.join() === before.filter((entry) => entry !== id).join()
-        return [...(isExpected ? [] : [`remaining: ${remaining.join(', ') || 'none'}`]), ...(await commonProblems(subject, crashed))]
+        return [
+          ...(isExpected ? [] : [`remaining: ${remaining.join(', ') || 'none'}`]),
+          ...(await commonProblems(subject, crashed)),
+        ]
       },
     }
   },

@@ -1,4 +1,7 @@
-/** Crash scenario for importing an older backup: exactly one recovery point must result, with the backup's original date. */
+/**
+ * Crash scenario for importing an older backup: exactly one recovery point must result, with the backup's original
+ * date.
+ */
 import { cp, mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { ImportResult } from '../../../../src/contract/results.ts'
@@ -37,7 +40,8 @@ export const importScenario = (subject: SourceUnderTest, manager: LegacyBackupPa
         const mismatches = manifests
           .filter(({ imported, createdAt: at }) => imported?.from !== folder || at !== createdAt)
           .map(
-            ({ id, imported, createdAt: at }) => `${id} was imported from ${imported?.from} at ${at} instead of ${folder} at ${createdAt}`,
+            ({ id, imported, createdAt: at }) =>
+              `${id} was imported from ${imported?.from} at ${at} instead of ${folder} at ${createdAt}`,
           )
         return [...count, ...mismatches, ...(await commonProblems(subject, crashed, { fresh }))]
       },

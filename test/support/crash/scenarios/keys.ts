@@ -1,6 +1,6 @@
 /**
- * Crash scenarios for key rotation and the key check. After a rotation, the new key must decrypt every recovery point, and each recovery
- * point must have exactly one rotation record for that key.
+ * Crash scenarios for key rotation and the key check. After a rotation, the new key must decrypt every recovery point,
+ * and each recovery point must have exactly one rotation record for that key.
  */
 import { readFile } from 'node:fs/promises'
 import { listOwnEncryptedArtifacts } from '../../../../src/repository/catalog/annotations.ts'
@@ -35,7 +35,8 @@ export const rotation = (subject: SourceUnderTest, { dir, addIdentity }: KeyRing
       start: workflowStarter(lane, 'rotateKeys', { source }),
       async compare(crashed) {
         const report = workflowResult<{ sources: RotationReport[] }>(crashed)?.sources[0]
-        const reportProblems = report?.points === ids.length ? [] : [`the run reports ${report?.points} points instead of ${ids.length}`]
+        const reportProblems =
+          report?.points === ids.length ? [] : [`the run reports ${report?.points} points instead of ${ids.length}`]
         const undecryptable = await Promise.all(ids.map((id) => decryptionProblems(subject, id, next)))
         return [...reportProblems, ...undecryptable.flat(), ...(await commonProblems(subject, crashed))]
       },
@@ -49,7 +50,9 @@ async function decryptionProblems(
   { file, recipient }: Identity,
 ): Promise<string[]> {
   const [store, catalog] = [await services.store('hot'), await services.catalog('hot')]
-  const rotations = (await catalog.listKeyRotations(source, id)).filter(({ recipients }) => recipients.includes(recipient))
+  const rotations = (await catalog.listKeyRotations(source, id)).filter(({ recipients }) =>
+    recipients.includes(recipient),
+  )
   const counted = rotations.length === 1 ? [] : [`${id} has ${rotations.length} rotation records for the new recipient`]
   const { manifest } = await catalog.readManifest(source, id)
   const opened = listOwnEncryptedArtifacts(manifest).map((artifact) =>

@@ -33,8 +33,12 @@ export const migration = (member: SetMember): Scenario => ({
         const expected = 'value' in crashed.outcome ? next : old
         const fresh = (await listPointIds(member)).filter((id) => !before.has(id))
         return [
-          ...(now === expected ? [] : [`the store is at ${now} instead of ${expected}; ${describeOutcome(crashed.outcome)}`]),
-          ...(fresh.length === 1 && fresh[0]?.endsWith('_pre_migration') ? [] : [`new points: ${fresh.join(', ') || 'none'}`]),
+          ...(now === expected
+            ? []
+            : [`the store is at ${now} instead of ${expected}; ${describeOutcome(crashed.outcome)}`]),
+          ...(fresh.length === 1 && fresh[0]?.endsWith('_pre_migration')
+            ? []
+            : [`new points: ${fresh.join(', ') || 'none'}`]),
           ...(await commonProblems(member, crashed, { fresh })),
         ]
       },

@@ -1,4 +1,7 @@
-/** Crash scenarios for a `postgres-logical` source: backup, verification, restore and retention of a small standalone database. */
+/**
+ * Crash scenarios for a `postgres-logical` source: backup, verification, restore and retention of a small standalone
+ * database.
+ */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { type Cluster, createCluster } from '../../../../scripts/toolbox/postgres.ts'
@@ -49,7 +52,12 @@ async function openLane(stage: CrashStage, cluster: Cluster): Promise<Lane> {
   await writeFile(connectionFile, cluster.connection('books'), { mode: 0o600 })
   return stage.openLane('postgres-logical', (settings) => {
     const { osUser, repository } = settings['sources'].shop
-    const source = { driver: 'postgres-logical', connection: `\${file:${connectionFile}}`, repository, ...(osUser && { osUser }) }
+    const source = {
+      driver: 'postgres-logical',
+      connection: `\${file:${connectionFile}}`,
+      repository,
+      ...(osUser && { osUser }),
+    }
     settings['sources'] = {
       books: { ...source, retention: { keepLast: 1_000 } },
       shelf: { ...source, retention: { keepLast: 1 } },

@@ -30,7 +30,10 @@ export interface StanzaScenarios {
   retention: Scenario
 }
 
-/** Names of two sources that share a pgBackRest stanza. The first retains all recovery points, and the second only the newest. */
+/**
+ * Names of two sources that share a pgBackRest stanza. The first retains all recovery points, and the second only the
+ * newest.
+ */
 export const KEEP_ALL_SOURCE = 'shop'
 export const KEEP_LAST_SOURCE = 'shop-short'
 
@@ -57,18 +60,25 @@ async function primarySite({ stack }: CrashStage): Promise<PairSite> {
   return site
 }
 
-/** Checks that every pgBackRest backup belongs to exactly one recovery point, and that every recovery point's backup exists. */
+/**
+ * Checks that every pgBackRest backup belongs to exactly one recovery point, and that every recovery point's backup
+ * exists.
+ */
 async function engineProblems(stage: CrashStage, lane: Lane): Promise<string[]> {
   const { config } = await primarySite(stage)
   const configFile = lane.config.failoverGroups['shop']?.sites[config.host]?.pgbackrestConfig ?? ''
   const engine = openStanza({ pgbackrestConfig: configFile, stanza: STANZA, osUser: config.osUser })
   const { busy, backups } = await engine.info()
-  const points = (await Promise.all([KEEP_ALL_SOURCE, KEEP_LAST_SOURCE].map((source) => listPoints(lane, source)))).flat()
+  const points = (
+    await Promise.all([KEEP_ALL_SOURCE, KEEP_LAST_SOURCE].map((source) => listPoints(lane, source)))
+  ).flat()
   return [
     ...(busy ? ['pgBackRest is still running'] : []),
     ...backups
       .filter(({ label }) => points.filter((point) => point.label === label).length !== 1)
-      .map(({ label, pointId }) => `backup ${label}, taken for ${pointId}, does not belong to exactly one recovery point`),
+      .map(
+        ({ label, pointId }) => `backup ${label}, taken for ${pointId}, does not belong to exactly one recovery point`,
+      ),
     ...points
       .filter((point) => !backups.some(({ label }) => label === point.label))
       .map(({ id, label }) => `the backup ${label} of ${id} is missing`),
@@ -76,8 +86,8 @@ async function engineProblems(stage: CrashStage, lane: Lane): Promise<string[]> 
 }
 
 /**
- * Crash scenario for point-in-time recovery. Inserts one row before and one after the target time. The new instance must have only the
- * first row, and the live database must keep both.
+ * Crash scenario for point-in-time recovery. Inserts one row before and one after the target time. The new instance
+ * must have only the first row, and the live database must keep both.
  */
 const pointInTimeRecovery = (subject: SourceUnderTest, stage: CrashStage): Scenario => ({
   name: 'pointInTimeRecovery',
@@ -87,28 +97,43 @@ const pointInTimeRecovery = (subject: SourceUnderTest, stage: CrashStage): Scena
     const live = await primarySite(stage)
     const [wanted, late] = [uniqueId('wanted'), uniqueId('late')]
     await live.query(`insert into kept (note) values ('${wanted}')`)
-    const [row] = await live.query(`select to_char(clock_timestamp() at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as time`)
+    const [row] = await live.query(
+      `select to_char(clock_timestamp() at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as time`,
+    )
     await live.query(`select pg_sleep(0.1); insert into kept (note) values ('${late}')`)
     const target = { time: String(row?.['time']) }
     const count = `select count(*) filter (where note = '${wanted}')::int as wanted, count(*) filter (where note = '${late}')::int as late from kept`
     return {
-      start: workflowStarter(subject.lane, 'pointInTimeRecovery', { source: KEEP_ALL_SOURCE, target, tables: ['public.kept'] }),
+      start: workflowStarter(subject.lane, 'pointInTimeRecovery', {
+        source: KEEP_ALL_SOURCE,
+        target,
+        tables: ['public.kept'],
+      }),
       async compare(crashed) {
         const report = workflowResult<RecoveryReport>(crashed)
         const inspect = async (connection: string) => {
-          const { rows } = await withClient(connection, {}, (client) => client.query<{ wanted: number; late: number }>(count))
-          return rows[0]?.wanted === 1 && rows[0].late === 0 ? [] : [`the new instance holds ${JSON.stringify(rows[0])}`]
+          const { rows } = await withClient(connection, {}, (client) =>
+            client.query<{ wanted: number; late: number }>(count),
+          )
+          return rows[0]?.wanted === 1 && rows[0].late === 0
+            ? []
+            : [`the new instance holds ${JSON.stringify(rows[0])}`]
         }
-        const restoredProblems = report ? await withInstance(subject, report.instance, () => inspect(report.connection)) : []
+        const restoredProblems = report
+          ? await withInstance(subject, report.instance, () => inspect(report.connection))
+          : []
         const [now] = await live.query(count)
-        const untouched = now?.['wanted'] === 1 && now['late'] === 1 ? [] : [`the live database holds ${JSON.stringify(now)}`]
+        const untouched =
+          now?.['wanted'] === 1 && now['late'] === 1 ? [] : [`the live database holds ${JSON.stringify(now)}`]
         return [...restoredProblems, ...untouched, ...(await commonProblems(subject, crashed))]
       },
     }
   },
 })
 
-/** Crash scenario for a WAL switch. All WAL that was written before the workflow started must be archived when it ends. */
+/**
+ * Crash scenario for a WAL switch. All WAL that was written before the workflow started must be archived when it ends.
+ */
 const walSwitch = (subject: SourceUnderTest, stage: CrashStage): Scenario => ({
   name: 'walSwitch',
   lane: subject.lane,
@@ -130,7 +155,9 @@ const walSwitch = (subject: SourceUnderTest, stage: CrashStage): Scenario => ({
   },
 })
 
-/** Crash scenario for retention, which must prune the older of two recovery points together with its pgBackRest backup. */
+/**
+ * Crash scenario for retention, which must prune the older of two recovery points together with its pgBackRest backup.
+ */
 const retention = (subject: SourceUnderTest): Scenario => ({
   name: scenarioName('retention', subject),
   lane: subject.lane,
@@ -138,7 +165,14 @@ const retention = (subject: SourceUnderTest): Scenario => ({
     const { lane, source } = subject
     // A backup applies retention when it ends, so a hold must protect the older recovery point until the round starts.
     const older = await ensurePoint(subject)
-    const held = { format: 'holdfast/v1', type: 'hold', source, id: older, actor: 'crash', reason: 'until the round' } as const
+    const held = {
+      format: 'holdfast/v1',
+      type: 'hold',
+      source,
+      id: older,
+      actor: 'crash',
+      reason: 'until the round',
+    } as const
     const catalog = await lane.services.catalog('hot')
     await catalog.addHold({ ...held, held: true, at: new Date().toISOString() })
     await lane.runWithoutCrash(workflowStarter(lane, 'backup', { source }))

@@ -1,4 +1,7 @@
-/** Crash scenario for a projection rebuild by a fake application: the rebuild must finish, and rebuilds must not overlap. */
+/**
+ * Crash scenario for a projection rebuild by a fake application: the rebuild must finish, and rebuilds must not
+ * overlap.
+ */
 import { createServer } from 'node:http'
 import type { AddressInfo } from 'node:net'
 import { once } from 'node:events'
@@ -52,7 +55,9 @@ export const rebuild = (lane: Lane, application: Application): Scenario => ({
       async compare() {
         const { rebuilds, overlaps } = application
         return [
-          ...(rebuilds > 0 && application.remainingPolls() === 0 ? [] : [`the last of ${rebuilds} rebuilds did not finish`]),
+          ...(rebuilds > 0 && application.remainingPolls() === 0
+            ? []
+            : [`the last of ${rebuilds} rebuilds did not finish`]),
           ...(overlaps === 0 ? [] : [`${overlaps} rebuilds were requested while another was running`]),
         ]
       },

@@ -2,7 +2,14 @@
 import type { ReplicationReport } from '../../../../src/contract/results.ts'
 import type { Scenario } from '../scenario.ts'
 import { listPoints, repositoryProblems } from '../checks/repository.ts'
-import { commonProblems, listPointIds, scenarioName, workflowStarter, type SourceUnderTest, takeBackup } from './common.ts'
+import {
+  commonProblems,
+  listPointIds,
+  scenarioName,
+  workflowStarter,
+  type SourceUnderTest,
+  takeBackup,
+} from './common.ts'
 import { workflowResult } from './restores.ts'
 
 export const replicas = (subject: SourceUnderTest, to: string): Scenario => ({
@@ -14,13 +21,19 @@ export const replicas = (subject: SourceUnderTest, to: string): Scenario => ({
     return {
       start: workflowStarter(lane, 'replicate', { source }),
       async compare(crashed) {
-        const [primaryIds, replicaIds] = [await listPointIds(subject), (await listPoints(lane, source, to)).map((point) => point.id)]
-        const copied = workflowResult<ReplicationReport>(crashed)?.replicas.flatMap((replica) => replica.replicated) ?? []
+        const [primaryIds, replicaIds] = [
+          await listPointIds(subject),
+          (await listPoints(lane, source, to)).map((point) => point.id),
+        ]
+        const copied =
+          workflowResult<ReplicationReport>(crashed)?.replicas.flatMap((replica) => replica.replicated) ?? []
         return [
           ...(replicaIds.join() === primaryIds.join()
             ? []
             : [`${to} has ${replicaIds.join(', ') || 'no recovery points'} instead of ${primaryIds.join(', ')}`]),
-          ...(copied.join() === id ? [] : [`the run reports replicating ${copied.join(', ') || 'nothing'} instead of ${id}`]),
+          ...(copied.join() === id
+            ? []
+            : [`the run reports replicating ${copied.join(', ') || 'nothing'} instead of ${id}`]),
           ...(await replicaProblems(subject, to, id)),
           ...(await repositoryProblems(lane, source, [id], to)).map((problem) => `${to}: ${problem}`),
           ...(await commonProblems(subject, crashed)),
@@ -30,13 +43,24 @@ export const replicas = (subject: SourceUnderTest, to: string): Scenario => ({
   },
 })
 
-/** Checks that the replica has all annotations (holds, key rotations and so on) and exactly one successful `read` verification. */
-async function replicaProblems({ lane: { services }, source }: SourceUnderTest, to: string, id: string): Promise<string[]> {
+/**
+ * Checks that the replica has all annotations (holds, key rotations and so on) and exactly one successful `read`
+ * verification.
+ */
+async function replicaProblems(
+  { lane: { services }, source }: SourceUnderTest,
+  to: string,
+  id: string,
+): Promise<string[]> {
   const states = await (await services.catalog('hot')).compareReplicas(await services.store(to), source)
-  const verifications = (await (await services.catalog(to)).listVerifications(source, id)).filter(({ depth, ok }) => depth === 'read' && ok)
+  const verifications = (await (await services.catalog(to)).listVerifications(source, id)).filter(
+    ({ depth, ok }) => depth === 'read' && ok,
+  )
   return [
     ...states.flatMap((state) => state.missingAnnotations.map((key) => `${key} is not in ${to}`)),
-    ...states.filter(({ hasOwnVerification }) => !hasOwnVerification).map((state) => `the replica of ${state.id} was not verified`),
+    ...states
+      .filter(({ hasOwnVerification }) => !hasOwnVerification)
+      .map((state) => `the replica of ${state.id} was not verified`),
     ...(verifications.length === 1 ? [] : [`the replica of ${id} has ${verifications.length} verifications`]),
   ]
 }

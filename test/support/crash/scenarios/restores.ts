@@ -6,13 +6,29 @@ import type { RestoreReport } from '../../../../src/contract/results.ts'
 import { withClient } from '../../session.ts'
 import type { Scenario } from '../scenario.ts'
 import type { RoundResult, Lane } from '../stage.ts'
-import { commonProblems, ensurePoint, listPointIds, scenarioName, workflowStarter, type SourceUnderTest } from './common.ts'
+import {
+  commonProblems,
+  ensurePoint,
+  listPointIds,
+  scenarioName,
+  workflowStarter,
+  type SourceUnderTest,
+} from './common.ts'
 
 const COUNT = 'select count(*)::int as books, count(*) filter (where id > 2000)::int as extra from book'
 
-/** Runs `inspect` on a restored instance that the workflow left running, then destroys the instance. Returns the problems found. */
-export async function withInstance(subject: SourceUnderTest, name: string, inspect: () => Promise<string[]>): Promise<string[]> {
-  const found = await inspect().catch((error: Error) => [`Cannot inspect the reported instance ${name}: ${error.message}`])
+/**
+ * Runs `inspect` on a restored instance that the workflow left running, then destroys the instance. Returns the
+ * problems found.
+ */
+export async function withInstance(
+  subject: SourceUnderTest,
+  name: string,
+  inspect: () => Promise<string[]>,
+): Promise<string[]> {
+  const found = await inspect().catch((error: Error) => [
+    `Cannot inspect the reported instance ${name}: ${error.message}`,
+  ])
   const driver = await subject.lane.services.driver(subject.source)
   await driver.destroy({ dir: join(subject.lane.scratchDir, basename(name)) })
   return found
@@ -28,7 +44,9 @@ export const restoreToNewInstance = (subject: SourceUnderTest): Scenario => ({
       start: workflowStarter(lane, 'restore', { source, recoveryPoint: id, requestedBy: 'crash' }),
       async compare(crashed) {
         const report = workflowResult<RestoreReport>(crashed)
-        const found = report ? await withInstance(subject, report.instance, () => contentProblems(report.connection ?? '')) : []
+        const found = report
+          ? await withInstance(subject, report.instance, () => contentProblems(report.connection ?? ''))
+          : []
         return [...found, ...(await commonProblems(subject, crashed))]
       },
     }
@@ -54,7 +72,8 @@ export const discard = (subject: SourceUnderTest): Scenario => ({
 })
 
 /**
- * Crash scenario for copying a restored table back under a new name. A retry that is not idempotent would fail because that name exists.
+ * Crash scenario for copying a restored table back under a new name. A retry that is not idempotent would fail because
+ * that name exists.
  */
 export const copyBack = (subject: SourceUnderTest, cluster: Cluster, database: string): Scenario => ({
   name: scenarioName('copyBack', subject),
@@ -63,7 +82,9 @@ export const copyBack = (subject: SourceUnderTest, cluster: Cluster, database: s
     const { lane, source } = subject
     const input = { source, tables: ['book'], requestedBy: 'crash' }
     const restored = workflowResult<RestoreReport>(
-      await lane.runWithoutCrash(workflowStarter(lane, 'restore', { ...input, recoveryPoint: await ensurePoint(subject) })),
+      await lane.runWithoutCrash(
+        workflowStarter(lane, 'restore', { ...input, recoveryPoint: await ensurePoint(subject) }),
+      ),
     )
     if (!restored) throw new Error('the table could not be restored')
     const inspect = async () => {
@@ -81,7 +102,10 @@ export const copyBack = (subject: SourceUnderTest, cluster: Cluster, database: s
   },
 })
 
-/** Crash scenario for a restore in place. It must remove a row that was added after the backup, and take exactly one safety backup. */
+/**
+ * Crash scenario for a restore in place. It must remove a row that was added after the backup, and take exactly one
+ * safety backup.
+ */
 export const restoreInPlace = (subject: SourceUnderTest, cluster: Cluster, database: string): Scenario => ({
   name: scenarioName('restore in-place', subject),
   lane: subject.lane,
@@ -89,10 +113,19 @@ export const restoreInPlace = (subject: SourceUnderTest, cluster: Cluster, datab
     const { lane, source } = subject
     const id = await ensurePoint(subject)
     const before = new Set(await listPointIds(subject))
-    await cluster.query(`insert into book select 1 + max(id), 'extra' from (select id from book union all select 2000) b`, database)
+    await cluster.query(
+      `insert into book select 1 + max(id), 'extra' from (select id from book union all select 2000) b`,
+      database,
+    )
     const confirm = await readTargetFingerprint(lane, source)
     return {
-      start: workflowStarter(lane, 'restore', { source, recoveryPoint: id, inPlace: true, confirm, requestedBy: 'crash' }),
+      start: workflowStarter(lane, 'restore', {
+        source,
+        recoveryPoint: id,
+        inPlace: true,
+        confirm,
+        requestedBy: 'crash',
+      }),
       async compare(crashed) {
         const report = workflowResult<RestoreReport>(crashed)
         const fresh = (await listPointIds(subject)).filter((pointId) => !before.has(pointId))
@@ -115,8 +148,14 @@ export async function readTargetFingerprint({ services }: Lane, source: string):
 }
 
 async function contentProblems(connection: string): Promise<string[]> {
-  const row = await withClient(connection, {}, async (client) => (await client.query<{ books: number; extra: number }>(COUNT)).rows[0])
-  return row?.books === 2000 && row.extra === 0 ? [] : [`found ${row?.books} books, ${row?.extra} added after the backup`]
+  const row = await withClient(
+    connection,
+    {},
+    async (client) => (await client.query<{ books: number; extra: number }>(COUNT)).rows[0],
+  )
+  return row?.books === 2000 && row.extra === 0
+    ? []
+    : [`found ${row?.books} books, ${row?.extra} added after the backup`]
 }
 
 export function workflowResult<T>({ outcome }: RoundResult): T | undefined {

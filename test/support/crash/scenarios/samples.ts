@@ -35,19 +35,30 @@ export async function openSampleLane(stage: CrashStage, name: string): Promise<S
   // The test process also accesses the source.
   Object.assign(process.env, sample.env)
   const configure = (settings: Record<string, unknown>) => {
-    settings['sources'] = { [name]: { driver: sample.driver, repository: 'hot', retention: { keepLast: 1_000 }, ...sample.config } }
+    settings['sources'] = {
+      [name]: { driver: sample.driver, repository: 'hot', retention: { keepLast: 1_000 }, ...sample.config },
+    }
     settings['failoverGroups'] = {}
   }
   const lane = await stage.openLane(name, configure, sample.env)
   const problems = async () => (await sample.leftovers()).map((leftover) => `leftover on ${name}: ${leftover}`)
   const subject: SourceUnderTest = { lane, source: name, kind: name, problems }
-  return { backup: backup(subject), verifyRestore: verifyRestore(subject), restoreInPlace: restoreInPlace(subject, sample) }
+  return {
+    backup: backup(subject),
+    verifyRestore: verifyRestore(subject),
+    restoreInPlace: restoreInPlace(subject, sample),
+  }
 }
 
 /** Restore options that a source needs in order to overwrite existing data, keyed by source name. */
-const OVERWRITE_OPTIONS: Readonly<Record<string, Pick<WorkflowInput<'restore'>, 'mode'>>> = { temporal: { mode: 'replace' } }
+const OVERWRITE_OPTIONS: Readonly<Record<string, Pick<WorkflowInput<'restore'>, 'mode'>>> = {
+  temporal: { mode: 'replace' },
+}
 
-/** Crash scenario for a restore in place. It must undo the changes made after the backup, and take exactly one safety backup. */
+/**
+ * Crash scenario for a restore in place. It must undo the changes made after the backup, and take exactly one safety
+ * backup.
+ */
 function restoreInPlace(subject: SourceUnderTest, sample: SampleSource): Scenario {
   let contentsAtBackup: string | undefined
   return {
@@ -74,8 +85,13 @@ function restoreInPlace(subject: SourceUnderTest, sample: SampleSource): Scenari
           const safety = workflowResult<RestoreReport>(crashed)?.safetyBackup
           const fresh = (await listPointIds(subject)).filter((pointId) => !before.has(pointId))
           const points =
-            fresh.length === 1 && fresh[0] === safety ? [] : [`new points: ${fresh.join(', ') || 'none'}; the safety backup is ${safety}`]
-          const content = (await sample.contents()) === contentsAtBackup ? [] : [`${source} differs from its contents at backup ${id}`]
+            fresh.length === 1 && fresh[0] === safety
+              ? []
+              : [`new points: ${fresh.join(', ') || 'none'}; the safety backup is ${safety}`]
+          const content =
+            (await sample.contents()) === contentsAtBackup
+              ? []
+              : [`${source} differs from its contents at backup ${id}`]
           return [...points, ...content, ...(await commonProblems(subject, crashed, { fresh }))]
         },
       }

@@ -1,5 +1,6 @@
 /**
- * Crash scenarios for a recovery set (a directory and a RocksDB store that are backed up together), a migration and a projection rebuild.
+ * Crash scenarios for a recovery set (a directory and a RocksDB store that are backed up together), a migration and a
+ * projection rebuild.
  */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'

@@ -1,4 +1,6 @@
-/** Crash scenarios for recovery sets, which are groups of sources that are backed up together and recovered together. */
+/**
+ * Crash scenarios for recovery sets, which are groups of sources that are backed up together and recovered together.
+ */
 import { createSetActivities } from '../../../../activities/backup/sets.ts'
 import type { Services } from '../../../../activities/runtime/services.ts'
 import type { BackupSetResult } from '../../../../src/contract/results.ts'
@@ -9,7 +11,8 @@ import type { RoundResult, Lane } from '../stage.ts'
 import { commonProblems, listPointIds, workflowStarter, type SetMember } from './common.ts'
 import { readTargetFingerprint, workflowResult } from './restores.ts'
 
-const listSets = async ({ services }: Lane, set: string): Promise<SetRecord[]> => (await services.catalog('hot')).listSets(set)
+const listSets = async ({ services }: Lane, set: string): Promise<SetRecord[]> =>
+  (await services.catalog('hot')).listSets(set)
 const sharedLane = ([first]: readonly SetMember[]): Lane => {
   if (first) return first.lane
   throw new Error('a recovery set needs at least one member')
@@ -71,7 +74,8 @@ export function siteRecovery(members: readonly SetMember[], set: string): Scenar
           const problems: string[] = []
           for (const member of members) {
             const { source, sample } = member
-            if ((await sample.contents()) !== contents.get(source)) problems.push(`${source} differs from its contents at backup ${id}`)
+            if ((await sample.contents()) !== contents.get(source))
+              problems.push(`${source} differs from its contents at backup ${id}`)
             problems.push(
               ...(await listPointIds(member))
                 .filter((pointId) => !known.has(pointId))
@@ -89,7 +93,8 @@ export function siteRecovery(members: readonly SetMember[], set: string): Scenar
 async function takeBaseline(members: readonly SetMember[], set: string): Promise<SetBaseline> {
   const lane = sharedLane(members)
   const ran: RoundResult = await lane.runWithoutCrash(workflowStarter(lane, 'backupSet', { set }))
-  if ('error' in ran.outcome) throw new Error(`the backup of the recovery set failed: ${formatErrorChain(ran.outcome.error)}`)
+  if ('error' in ran.outcome)
+    throw new Error(`the backup of the recovery set failed: ${formatErrorChain(ran.outcome.error)}`)
   const contents = new Map<string, string>()
   for (const { source, sample } of members) contents.set(source, await sample.contents())
   return { id: (ran.outcome.value as BackupSetResult).id, contents }
@@ -100,6 +105,10 @@ async function computeConfirmation(members: readonly SetMember[], recoverySet: s
   const targets = await Promise.all(
     members.map(async ({ lane, source }) => ({ source, fingerprint: await readTargetFingerprint(lane, source) })),
   )
-  return (await createSetActivities({ ...services, config } as unknown as Services).computeConfirmationDigest({ recoverySet, targets }))
-    .digest
+  return (
+    await createSetActivities({ ...services, config } as unknown as Services).computeConfirmationDigest({
+      recoverySet,
+      targets,
+    })
+  ).digest
 }

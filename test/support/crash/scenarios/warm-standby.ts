@@ -47,7 +47,10 @@ export async function openWarmStandbyLane(stage: CrashStage): Promise<Scenario[]
   const findProblems = async () => {
     const leftovers = await cluster.query(`select datname as name from pg_database where datname like 'holdfast%'
       union select rolname from pg_roles where rolname like 'holdfast%'`)
-    const { differences } = compareSnapshots(await takeSnapshot(cluster, {}, source), await takeSnapshot(cluster, {}, 'promoted'))
+    const { differences } = compareSnapshots(
+      await takeSnapshot(cluster, {}, source),
+      await takeSnapshot(cluster, {}, 'promoted'),
+    )
     return [...differences, ...leftovers.map(({ name }) => `${name} remains`)]
   }
   const promoteAndFindProblems = async () => {

@@ -1,4 +1,7 @@
-/** A stand-in for `nats stream restore <folder>` and `nats stream ls`. It is based on the behaviour of natscli 0.3.0, not on the driver. */
+/**
+ * A stand-in for `nats stream restore <folder>` and `nats stream ls`. It is based on the behaviour of natscli 0.3.0,
+ * not on the driver.
+ */
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { connect } from 'nats'
@@ -9,9 +12,14 @@ const { NATS_URL: servers = '127.0.0.1:4222', NATS_USER: token } = process.env
 const nc = await connect({ servers, ...(token && { token }) })
 
 async function restore(): Promise<void> {
-  const { config, state } = JSON.parse(readFileSync(join(folder, 'backup.json'), 'utf8')) as { config: { name: string }; state: object }
+  const { config, state } = JSON.parse(readFileSync(join(folder, 'backup.json'), 'utf8')) as {
+    config: { name: string }
+    state: object
+  }
   const snapshot = readFileSync(join(folder, 'stream.tar.s2'))
-  const begun = await nc.request(`$JS.API.STREAM.RESTORE.${config.name}`, JSON.stringify({ config, state }), { timeout: 10_000 })
+  const begun = await nc.request(`$JS.API.STREAM.RESTORE.${config.name}`, JSON.stringify({ config, state }), {
+    timeout: 10_000,
+  })
   const { deliver_subject: subject, error } = begun.json<{ deliver_subject: string; error?: { description: string } }>()
   if (error) throw new Error(error.description)
   for (let at = 0; at < snapshot.length; at += 65_536) {

@@ -1,6 +1,6 @@
 /**
- * A stand-in for the neumann-admin command. It contacts the node in --addr or NEUMANN_ADDR. `wal-replay` works on a stopped node's
- * directory.
+ * A stand-in for the neumann-admin command. It contacts the node in --addr or NEUMANN_ADDR. `wal-replay` works on a
+ * stopped node's directory.
  */
 import { parseArgs } from 'node:util'
 import { type Checked, checkFiles } from './check.ts'
@@ -67,20 +67,26 @@ const commands: Record<string, () => Promise<void> | void> = {
   stats: async () => {
     for (const [name, value] of Object.entries(await ask<object>('GET', '/admin/stats'))) print(`${name} ${value}`)
   },
-  query: async () => print(String((await ask<{ count: number }>('GET', `/admin/query?sql=${encodeURIComponent(argument)}`)).count)),
-  'pause-writes': async () => print(`writes paused at index ${(await ask<{ index: number }>('POST', '/admin/pause-writes')).index}`),
-  'resume-writes': async () => print(`writes resumed at index ${(await ask<{ index: number }>('POST', '/admin/resume-writes')).index}`),
+  query: async () =>
+    print(String((await ask<{ count: number }>('GET', `/admin/query?sql=${encodeURIComponent(argument)}`)).count)),
+  'pause-writes': async () =>
+    print(`writes paused at index ${(await ask<{ index: number }>('POST', '/admin/pause-writes')).index}`),
+  'resume-writes': async () =>
+    print(`writes resumed at index ${(await ask<{ index: number }>('POST', '/admin/resume-writes')).index}`),
   'init-cluster': async () => {
     if (!values.bootstrap) throw new Error('init-cluster makes a new cluster of what this node holds: say --bootstrap')
     print(`cluster ${(await ask<{ cluster: string }>('POST', '/admin/init-cluster')).cluster} initialized`)
   },
   'verify-checksums': async () => {
-    const files = values['data-dir'] ? checkFiles(values['data-dir']) : await ask<Checked[]>('GET', '/admin/verify-checksums')
+    const files = values['data-dir']
+      ? checkFiles(values['data-dir'])
+      : await ask<Checked[]>('GET', '/admin/verify-checksums')
     for (const { file, ok, error } of files) print(`${ok ? 'ok' : 'FAILED'} ${file}${error ? `: ${error}` : ''}`)
     if (files.some(({ ok }) => !ok)) process.exitCode = 1
   },
   'wal-replay': () => {
-    if (!values['data-dir'] || !values['wal-dir']) throw new Error('wal-replay needs --data-dir (or NEUMANN_DATA_DIR) and --wal-dir')
+    if (!values['data-dir'] || !values['wal-dir'])
+      throw new Error('wal-replay needs --data-dir (or NEUMANN_DATA_DIR) and --wal-dir')
     const until = values.until === undefined ? undefined : new Date(values.until)
     if (until && !(until.getTime() > 0)) throw new Error(`--until ${values.until} is no time: 2024-01-15T10:30:00Z`)
     show(replay(values['data-dir'], values['wal-dir'], until))

@@ -33,7 +33,8 @@ export class Archiver {
     this.busy = true
     try {
       // Archive only committed entries, because uncommitted entries may still be replaced.
-      for (const segment of this.pending.filter(({ last }) => last <= this.raft.commit)) await this.archive(segment, command)
+      for (const segment of this.pending.filter(({ last }) => last <= this.raft.commit))
+        await this.archive(segment, command)
     } catch (error) {
       this.failures++
       this.notBefore = performance.now() + RETRY_MS

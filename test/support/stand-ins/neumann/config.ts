@@ -40,7 +40,8 @@ export function readConfig(dir: string): Config {
   return { ...given, raft: { ...DEFAULTS.raft, ...given.raft }, wal: { ...DEFAULTS.wal, ...given.wal } }
 }
 
-export const printConfig = (config: Pick<Config, 'node' | 'cluster'> & { raft?: object; wal?: object }): string => stringify(config)
+export const printConfig = (config: Pick<Config, 'node' | 'cluster'> & { raft?: object; wal?: object }): string =>
+  stringify(config)
 
 export function addrOf(members: readonly Member[], id: number | undefined): string | undefined {
   return members.find((member) => member.id === id)?.addr

@@ -25,7 +25,10 @@ export function encode(record: unknown): string {
   return `${sum(json)} ${json}\n`
 }
 
-/** Reads the records of a file. With `torn`, skips an incomplete last line left by a killed process. Throws on any other corruption. */
+/**
+ * Reads the records of a file. With `torn`, skips an incomplete last line left by a killed process. Throws on any other
+ * corruption.
+ */
 export function readRecords<T>(file: string, { torn = false } = {}): T[] {
   const lines = existsSync(file) ? readFileSync(file, 'utf8').split('\n') : ['']
   const rest = lines.pop()

@@ -12,4 +12,6 @@ export class Refused extends Error {
 }
 
 export const notLeader = (leader: number | undefined) =>
-  leader === undefined ? new Refused(503, 'the cluster has no leader') : new Refused(307, `not the leader: node ${leader} is`, leader)
+  leader === undefined
+    ? new Refused(503, 'the cluster has no leader')
+    : new Refused(307, `not the leader: node ${leader} is`, leader)

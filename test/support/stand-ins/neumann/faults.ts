@@ -1,4 +1,7 @@
-/** Faults that a test injects with POST /_stand-in/fault. Each request replaces the previous faults, and `{}` clears them. */
+/**
+ * Faults that a test injects with POST /_stand-in/fault. Each request replaces the previous faults, and `{}` clears
+ * them.
+ */
 import { Refused } from './errors.ts'
 
 export interface Fault {

@@ -33,7 +33,10 @@ export function openFolder(dir: string): Folder {
   return { dir, config, state, log, store, snapshotIndex: index }
 }
 
-/** Returns whether the stored members match the configuration. If the addresses have changed, the node must be initialized again. */
+/**
+ * Returns whether the stored members match the configuration. If the addresses have changed, the node must be
+ * initialized again.
+ */
 export function hasItsMembers({ config, state }: Folder): boolean {
   return JSON.stringify(state.members) === JSON.stringify(config.cluster.members)
 }

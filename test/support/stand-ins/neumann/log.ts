@@ -96,7 +96,8 @@ export class Log {
   }
 
   private closeSegment(): void {
-    if (this.open) renameSync(this.openFile, join(this.dir, segmentName({ first: this.open.first, last: this.last.index })))
+    if (this.open)
+      renameSync(this.openFile, join(this.dir, segmentName({ first: this.open.first, last: this.last.index })))
     this.open = undefined
   }
 

@@ -24,6 +24,8 @@ export function metricsOf({ raft, folder, snapshotter, archiver }: Node): string
     neumann_wal_archive_failures_total: ['Times that archive_command failed', archiver.failures],
   }
   const lines = (type: string, metrics: typeof gauges) =>
-    Object.entries(metrics).map(([name, [help, value]]) => `# HELP ${name} ${help}\n# TYPE ${name} ${type}\n${name} ${value}\n`)
+    Object.entries(metrics).map(
+      ([name, [help, value]]) => `# HELP ${name} ${help}\n# TYPE ${name} ${type}\n${name} ${value}\n`,
+    )
   return [...lines('gauge', gauges), ...lines('counter', counters)].join('')
 }

@@ -52,8 +52,8 @@ export class Node {
   }
 
   /**
-   * Pauses or resumes writes. Followers get the flag with the next heartbeat and keep it if elected. No write is in flight once this
-   * resolves.
+   * Pauses or resumes writes. Followers get the flag with the next heartbeat and keep it if elected. No write is in
+   * flight once this resolves.
    */
   async pause(paused: boolean) {
     this.leadersOnly()
@@ -94,7 +94,12 @@ export class Node {
 
   stats() {
     const { store } = this.folder
-    return { total_entries: store.entries, applied_index: store.applied, keys: store.rows.size, last_entry_time: store.time }
+    return {
+      total_entries: store.entries,
+      applied_index: store.applied,
+      keys: store.rows.size,
+      last_entry_time: store.time,
+    }
   }
 
   query(sql: string) {

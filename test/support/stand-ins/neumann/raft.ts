@@ -1,6 +1,6 @@
 /**
- * A small Raft implementation. Unlike in standard Raft, elections are deterministic: among the live nodes with the most recent log, the
- * node with the lowest id is the candidate.
+ * A small Raft implementation. Unlike in standard Raft, elections are deterministic: among the live nodes with the most
+ * recent log, the node with the lowest id is the candidate.
  */
 import { type Member, addrOf } from './config.ts'
 import type { Entry } from './entry.ts'
@@ -94,7 +94,10 @@ export class Raft {
     return ask<T>(peer, path, body, Math.max(timeoutMs, this.folder.config.raft.grace_ms))
   }
 
-  /** Resolves once a majority has the entry. Rejects on timeout or loss of leadership, in which case the outcome is unknown. */
+  /**
+   * Resolves once a majority has the entry. Rejects on timeout or loss of leadership, in which case the outcome is
+   * unknown.
+   */
   propose(data: Pick<Entry, 'key' | 'value'>): Promise<Entry> {
     const { log, state, store } = this.folder
     if (!this.isLeader) throw notLeader(this.leader)
@@ -102,7 +105,9 @@ export class Raft {
     const time = new Date(Math.max(Date.now(), before + 1)).toISOString()
     const entry: Entry = { index: log.last.index + 1, term: state.term, time, ...data }
     log.append([entry])
-    const acknowledged = new Promise<Entry>((done, fail) => this.waiting.push({ entry, since: performance.now(), done, fail }))
+    const acknowledged = new Promise<Entry>((done, fail) =>
+      this.waiting.push({ entry, since: performance.now(), done, fail }),
+    )
     this.replication?.send()
     this.replication?.advance()
     return acknowledged
@@ -143,7 +148,12 @@ export class Raft {
         (other) => other !== undefined,
       )
       // Another node may have been elected during the status requests.
-      if (this.leader !== undefined || others.length + 1 < this.majority || others.some((other) => this.isBetter(other))) return
+      if (
+        this.leader !== undefined ||
+        others.length + 1 < this.majority ||
+        others.some((other) => this.isBetter(other))
+      )
+        return
       Object.assign(state, { term: state.term + 1, votedFor: this.id })
       writeState(dir, state)
       const vote: Vote = { cluster: state.cluster ?? '', term: state.term, candidate: this.id, last: log.last }
@@ -171,14 +181,16 @@ export class Raft {
 
   private admit(cluster: string): void {
     const { state } = this.folder
-    if (state.cluster !== null && state.cluster !== cluster) throw new Refused(409, `belongs to cluster ${state.cluster}, not ${cluster}`)
+    if (state.cluster !== null && state.cluster !== cluster)
+      throw new Refused(409, `belongs to cluster ${state.cluster}, not ${cluster}`)
   }
 
   onVote({ cluster, term, candidate, last }: Vote): Voted {
     this.admit(cluster)
     const { state, dir, log } = this.folder
     if (term > state.term) this.follow(undefined, term)
-    const granted = term === state.term && [null, candidate].includes(state.votedFor) && compareLogs(last, log.last) >= 0
+    const granted =
+      term === state.term && [null, candidate].includes(state.votedFor) && compareLogs(last, log.last) >= 0
     if (granted) {
       state.votedFor = candidate
       writeState(dir, state)

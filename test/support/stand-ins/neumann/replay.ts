@@ -26,7 +26,13 @@ export function replay(dir: string, walDir: string, until: Date | undefined): Re
   store.load(newestSnapshot(dir))
   if (until && store.time && Date.parse(store.time) > until.getTime())
     throw new Error(`the snapshot is of ${store.time}, later than ${until.toISOString()}: restore an older one`)
-  const result: Replayed = { replayed: 0, index: base.index, term: base.term, time: store.time, total_entries: store.entries }
+  const result: Replayed = {
+    replayed: 0,
+    index: base.index,
+    term: base.term,
+    time: store.time,
+    total_entries: store.entries,
+  }
   for (const entry of archived(walDir, base.index)) {
     if (until && Date.parse(entry.time) > until.getTime()) {
       result.stopped_before = { index: entry.index, time: entry.time }
@@ -40,13 +46,17 @@ export function replay(dir: string, walDir: string, until: Date | undefined): Re
   return { ...result, total_entries: store.entries }
 }
 
-/** Yields the entries after index `after`, each once, because segments from different leaders may overlap. Throws on a gap. */
+/**
+ * Yields the entries after index `after`, each once, because segments from different leaders may overlap. Throws on a
+ * gap.
+ */
 function* archived(walDir: string, after: number): Generator<Entry> {
   let last = after
   for (const { path, name } of segmentsIn(walDir))
     for (const entry of readRecords<Entry>(path)) {
       if (entry.index <= last) continue
-      if (entry.index !== last + 1) throw new Error(`the archive has a gap: entries ${last + 1} to ${entry.index - 1} before ${name}`)
+      if (entry.index !== last + 1)
+        throw new Error(`the archive has a gap: entries ${last + 1} to ${entry.index - 1} before ${name}`)
       last = entry.index
       yield entry
     }

@@ -70,7 +70,9 @@ export class Replication {
     const { log } = this.raft.folder
     const install = follower.next <= log.base.index
     const append = this.appendFrom(install ? log.last.index + 1 : follower.next)
-    const reply = install ? await this.install(follower, append) : await this.raft.ask<Appended>(follower.member, '/raft/append', append)
+    const reply = install
+      ? await this.install(follower, append)
+      : await this.raft.ask<Appended>(follower.member, '/raft/append', append)
     if (!reply || !this.current) return false
     if (reply.term > this.term) {
       this.raft.follow(undefined, reply.term)
@@ -106,7 +108,12 @@ export class Replication {
 
   private install({ member }: Follower, append: Append): Promise<Appended | undefined> {
     const file = snapshotFiles(this.raft.folder.dir).at(-1)
-    return this.raft.ask<Appended>(member, '/raft/install', `${JSON.stringify(append)}\n${file ? readFileSync(file, 'utf8') : ''}`, 10_000)
+    return this.raft.ask<Appended>(
+      member,
+      '/raft/install',
+      `${JSON.stringify(append)}\n${file ? readFileSync(file, 'utf8') : ''}`,
+      10_000,
+    )
   }
 
   /** Commits the entries stored on a majority of nodes, counting the leader. */

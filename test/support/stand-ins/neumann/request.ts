@@ -15,7 +15,9 @@ export function send(url: string, method: string, body?: string, signal?: AbortS
     const outgoing = request(url, { method, signal, agent: false }, (incoming) => {
       const { statusCode: status = 0, headers } = incoming
       const reply = (answer: string) =>
-        headers.location ? send(headers.location, method, body, signal) : { ok: status >= 200 && status < 300, status, text: answer }
+        headers.location
+          ? send(headers.location, method, body, signal)
+          : { ok: status >= 200 && status < 300, status, text: answer }
       text(incoming).then(reply).then(resolve, reject)
     })
     outgoing.on('error', reject).end(body)

@@ -42,7 +42,12 @@ export interface Standing {
 export async function ask<T>(member: Member, path: string, body: unknown, timeoutMs: number): Promise<T | undefined> {
   try {
     const text = body === undefined || typeof body === 'string' ? body : JSON.stringify(body)
-    const reply = await send(`http://${member.addr}${path}`, text === undefined ? 'GET' : 'POST', text, AbortSignal.timeout(timeoutMs))
+    const reply = await send(
+      `http://${member.addr}${path}`,
+      text === undefined ? 'GET' : 'POST',
+      text,
+      AbortSignal.timeout(timeoutMs),
+    )
     return reply.ok ? (JSON.parse(reply.text) as T) : undefined
   } catch {
     return undefined

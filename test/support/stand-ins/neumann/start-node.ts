@@ -28,7 +28,10 @@ export function createNode(id: number, addr: string, dir: string): NeumannNode {
   let daemon: Daemon | undefined
 
   const start = async () => {
-    const started = await startDaemon({ program: process.execPath, args: [join(import.meta.dirname, 'main.ts'), dir] }, { logFile })
+    const started = await startDaemon(
+      { program: process.execPath, args: [join(import.meta.dirname, 'main.ts'), dir] },
+      { logFile },
+    )
     daemon = started
     let ended = false
     void started.exited.then(() => {
@@ -41,7 +44,10 @@ export function createNode(id: number, addr: string, dir: string): NeumannNode {
         () => false,
       )
     try {
-      await until(async () => ended || (await answers()), { timeoutMs: 60_000, label: `node ${id} of Neumann on ${url}` })
+      await until(async () => ended || (await answers()), {
+        timeoutMs: 60_000,
+        label: `node ${id} of Neumann on ${url}`,
+      })
     } catch (error) {
       await started.stop()
       throw error

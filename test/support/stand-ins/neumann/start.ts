@@ -1,6 +1,6 @@
 /**
- * A stand-in for Neumann, the proprietary replicated store of one of Holdfast's target teams. Each node is a process with files, a Raft
- * log, elections and an admin API, modelled on that team's documentation.
+ * A stand-in for Neumann, the proprietary replicated store of one of Holdfast's target teams. Each node is a process
+ * with files, a Raft log, elections and an admin API, modelled on that team's documentation.
  */
 import { mkdir, mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { existsSync } from 'node:fs'
@@ -20,11 +20,15 @@ export interface Neumann {
   /** Ordered by id, starting at 1. */
   nodes: NeumannNode[]
   dir: string
-  /** Runs neumann-admin against the node (by default the first running node). Throws unless it exits with `exitCode`. */
+  /**
+   * Runs neumann-admin against the node (by default the first running node). Throws unless it exits with `exitCode`.
+   */
   admin(args: readonly string[], node?: NeumannNode, exitCode?: number): Promise<RunResult>
   /** Waits until all running nodes agree on a running leader. */
   leader(): Promise<NeumannNode>
-  /** Writes through any node and resolves once committed. A null value deletes the key. Throws if the write is refused. */
+  /**
+   * Writes through any node and resolves once committed. A null value deletes the key. Throws if the write is refused.
+   */
   put(key: string, value: string | null): Promise<{ index: number; term: number; time: string }>
   /** Reads from a node's local store (by default the first running node). */
   get(key: string, node?: NeumannNode): Promise<string | undefined>
@@ -44,8 +48,8 @@ export interface NeumannOptions {
 }
 
 /**
- * Starts a cluster in `<dir>/node-1`, …, each with `etc/config.toml`, `raft/` and `store/`. An existing cluster in `dir` restarts on the
- * same ports. A new cluster is initialized unless `start` is false.
+ * Starts a cluster in `<dir>/node-1`, …, each with `etc/config.toml`, `raft/` and `store/`. An existing cluster in
+ * `dir` restarts on the same ports. A new cluster is initialized unless `start` is false.
  */
 export async function startNeumann(options: NeumannOptions = {}): Promise<Neumann> {
   const dir = options.dir ?? (await mkdtemp(join(tmpdir(), 'holdfast-neumann-')))

@@ -1,4 +1,6 @@
-/** The key-value store. It lives in memory and is persisted in store/kv.db as a base followed by the applied entries. */
+/**
+ * The key-value store. It lives in memory and is persisted in store/kv.db as a base followed by the applied entries.
+ */
 import { appendFileSync, mkdirSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import { replaceFile } from '../files.ts'

@@ -20,12 +20,19 @@ export function clusterRoutes(storage: Storage, peer: number): Routes {
   }
   return {
     'GET /cluster': () =>
-      isDistributed ? { status: 'enabled', peer_id: peer, peers: Object.fromEntries(peers.map((id) => [id, {}])) } : { status: 'disabled' },
-    'GET /collections/{collection}/cluster': ({ params }) => describeShards(storage.collection(params['collection'] ?? ''), peer),
+      isDistributed
+        ? { status: 'enabled', peer_id: peer, peers: Object.fromEntries(peers.map((id) => [id, {}])) }
+        : { status: 'disabled' },
+    'GET /collections/{collection}/cluster': ({ params }) =>
+      describeShards(storage.collection(params['collection'] ?? ''), peer),
     'POST /collections/{collection}/cluster': async ({ params, body }) => {
       const collection = distributed(params)
-      const { move_shard: move } = await body<{ move_shard: { shard_id: number; from_peer_id: number; to_peer_id: number } }>()
-      const shard = collection.state.shards.find(({ id, peers }) => id === move.shard_id && peers.includes(move.from_peer_id))
+      const { move_shard: move } = await body<{
+        move_shard: { shard_id: number; from_peer_id: number; to_peer_id: number }
+      }>()
+      const shard = collection.state.shards.find(
+        ({ id, peers }) => id === move.shard_id && peers.includes(move.from_peer_id),
+      )
       if (!shard) throw badRequest(`Shard ${move.shard_id} is not on peer ${move.from_peer_id}`)
       collection.write(
         { id: shard.id, peers: [move.to_peer_id] },
@@ -47,7 +54,10 @@ export function clusterRoutes(storage: Storage, peer: number): Routes {
     },
     'GET /telemetry': ({ query }) => {
       const hasShards = Number(query.get('details_level')) >= 3
-      const collections = [...storage.collections].map(([id, one]) => ({ id, shards: hasShards ? describeQueues(one, peer) : undefined }))
+      const collections = [...storage.collections].map(([id, one]) => ({
+        id,
+        shards: hasShards ? describeQueues(one, peer) : undefined,
+      }))
       return { collections: { number_of_collections: collections.length, collections } }
     },
   }
@@ -56,8 +66,13 @@ export function clusterRoutes(storage: Storage, peer: number): Routes {
 /** The new shards get the IDs after the highest ID in use, starting at 1. */
 function createShardKey(collection: Collection, given: NewShardKey, allPeers: number[]): boolean {
   const { shards, config } = collection.state
-  const { shard_key: key, shards_number = config.params.shard_number, replication_factor = config.params.replication_factor } = given
-  if (config.params['sharding_method'] !== 'custom') throw badRequest('Shard Key cannot be created with Auto sharding method')
+  const {
+    shard_key: key,
+    shards_number = config.params.shard_number,
+    replication_factor = config.params.replication_factor,
+  } = given
+  if (config.params['sharding_method'] !== 'custom')
+    throw badRequest('Shard Key cannot be created with Auto sharding method')
   if (shards.some((shard) => shard.key === key)) throw badRequest(`Sharding key ${printJson(key)} already exists`)
   const first = Math.max(0, ...shards.map(({ id }) => id)) + 1
   for (let id = first; id < first + shards_number; id += 1)
@@ -74,7 +89,10 @@ function describeShards(collection: Collection, peer: number) {
   return {
     peer_id: peer,
     shard_count: collection.state.shards.length,
-    local_shards: local.map(({ peer_id: _, ...one }) => ({ ...one, points_count: collection.replica(one.shard_id, peer).points.size })),
+    local_shards: local.map(({ peer_id: _, ...one }) => ({
+      ...one,
+      points_count: collection.replica(one.shard_id, peer).points.size,
+    })),
     remote_shards: replicas.filter(({ peer_id }) => peer_id !== peer),
     shard_transfers: [],
   }

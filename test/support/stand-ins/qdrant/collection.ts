@@ -1,6 +1,6 @@
 /**
- * A collection. Its configuration is in a file. Each replica of each shard has its own points, which are in memory and in a journal that is
- * replayed at startup.
+ * A collection. Its configuration is in a file. Each replica of each shard has its own points, which are in memory and
+ * in a journal that is replayed at startup.
  */
 import { hash } from 'node:crypto'
 import { appendFileSync, existsSync, mkdirSync, readFileSync, writeFileSync } from 'node:fs'
@@ -61,7 +61,10 @@ export class Collection {
   private rewritten = 0
   /** Updates that were acknowledged but not applied. Reads do not show them, and snapshots include them. */
   private readonly queue: Operation[] = []
-  /** How many queued updates are applied each time that a client reads the collection's info. If undefined, nothing is queued. */
+  /**
+   * How many queued updates are applied each time that a client reads the collection's info. If undefined, nothing is
+   * queued.
+   */
   queueRate: number | undefined
 
   /** Loads the collection from its directory. Throws if it is incomplete. */
@@ -101,7 +104,9 @@ export class Collection {
     return shards
   }
 
-  /** Returns the shard that a write goes to. As on the real server, the choice depends on the IDs of the key's shards. */
+  /**
+   * Returns the shard that a write goes to. As on the real server, the choice depends on the IDs of the key's shards.
+   */
   route(id: PointId, key?: ShardKey | null): Shard {
     if ((key ?? undefined) === undefined && this.state.config.params['sharding_method'] === 'custom')
       throw badInput('Shard key not specified')
@@ -118,16 +123,17 @@ export class Collection {
   }
 
   /**
-   * Qdrant 1.19.0 defers the points beyond `indexing_threshold` until they are indexed. Indexing takes no time here, so points are deferred
-   * only while the optimizers are off.
+   * Qdrant 1.19.0 defers the points beyond `indexing_threshold` until they are indexed. Indexing takes no time here, so
+   * points are deferred only while the optimizers are off.
    */
   private get visibleLimit(): number | undefined {
-    const { prevent_unoptimized, max_optimization_threads, indexing_threshold } = this.state.config['optimizer_config'] as Record<
-      string,
-      unknown
-    >
+    const { prevent_unoptimized, max_optimization_threads, indexing_threshold } = this.state.config[
+      'optimizer_config'
+    ] as Record<string, unknown>
     if (!prevent_unoptimized || max_optimization_threads !== 0) return undefined
-    return Math.ceil((Number(indexing_threshold) * 1024) / (4 * ((this.state.config.params.vectors as VectorParams).size ?? 1)))
+    return Math.ceil(
+      (Number(indexing_threshold) * 1024) / (4 * ((this.state.config.params.vectors as VectorParams).size ?? 1)),
+    )
   }
 
   /** The number of points, including deferred points. */
@@ -188,6 +194,7 @@ export class Collection {
 }
 
 export function compareIds(a: PointId, b: PointId): number {
-  if (typeof a === 'string' || typeof b === 'string') return typeof a === typeof b ? (a < b ? -1 : 1) : typeof a === 'string' ? 1 : -1
+  if (typeof a === 'string' || typeof b === 'string')
+    return typeof a === typeof b ? (a < b ? -1 : 1) : typeof a === 'string' ? 1 : -1
   return a < b ? -1 : a > b ? 1 : 0
 }

@@ -33,13 +33,18 @@ const DEFAULTS: Sections = {
   wal_config: { wal_capacity_mb: 32, wal_segments_ahead: 0, wal_retain_closed: 1 },
 }
 /** Maps section names in a request to their names in the stored configuration. */
-const SECTIONS = { hnsw_config: 'hnsw_config', optimizers_config: 'optimizer_config', wal_config: 'wal_config' } as const
+const SECTIONS = {
+  hnsw_config: 'hnsw_config',
+  optimizers_config: 'optimizer_config',
+  wal_config: 'wal_config',
+} as const
 const WHOLE = ['quantization_config', 'strict_mode_config', 'metadata'] as const
 const PARAMS = ['sharding_method', 'on_disk_payload', 'replication_factor', 'write_consistency_factor']
 
 export function collectionRoutes(storage: Storage, peer: number): Routes {
   return {
-    'GET /': () => new Text(JSON.stringify({ title: 'qdrant - vector search engine', version: VERSION }), 'application/json'),
+    'GET /': () =>
+      new Text(JSON.stringify({ title: 'qdrant - vector search engine', version: VERSION }), 'application/json'),
     'GET /healthz': () => new Text('healthz check passed'),
     'GET /livez': () => new Text('livez check passed'),
     'GET /readyz': () => new Text('all shards are ready'),
@@ -63,7 +68,10 @@ export function collectionRoutes(storage: Storage, peer: number): Routes {
     'DELETE /collections/{collection}': ({ params }) => storage.delete(params['collection'] ?? ''),
     'PUT /collections/{collection}/index': async ({ params, body, query }) => {
       const { field_name, field_schema } = await body<{ field_name: string; field_schema: string | { type: string } }>()
-      const index = typeof field_schema === 'string' ? { data_type: field_schema } : { data_type: field_schema.type, params: field_schema }
+      const index =
+        typeof field_schema === 'string'
+          ? { data_type: field_schema }
+          : { data_type: field_schema.type, params: field_schema }
       const collection = storage.collection(params['collection'] ?? '')
       checkLimit(
         collection,
@@ -124,7 +132,8 @@ function update(collection: Collection, given: Given): void {
   for (const [section, changes] of Object.entries(pick(given, ['strict_mode_config', 'metadata'])))
     config[section] = { ...(config[section] as object), ...(changes as object) }
   if (given['strict_mode_config']) collection.limiters.clear()
-  for (const section of ['vectors', 'sparse_vectors'] as const) merge(config.params[section] as Sections, given[section] as Sections)
+  for (const section of ['vectors', 'sparse_vectors'] as const)
+    merge(config.params[section] as Sections, given[section] as Sections)
   collection.save()
 }
 
@@ -166,12 +175,14 @@ function describeIndexes({ payloadSchema, state }: Collection, peer: number) {
   return payloadSchema
 }
 
-const aliasesOf = ({ aliases }: Storage) => [...aliases].map(([alias_name, collection_name]) => ({ alias_name, collection_name }))
+const aliasesOf = ({ aliases }: Storage) =>
+  [...aliases].map(([alias_name, collection_name]) => ({ alias_name, collection_name }))
 
 function changeAlias(storage: Storage, aliases: Map<string, string>, action: AliasAction): void {
   const { create_alias: create, delete_alias: remove, rename_alias: rename } = action
   if (create) {
-    if (!storage.collections.has(create.collection_name)) throw notFound(`Collection \`${create.collection_name}\` doesn't exist!`)
+    if (!storage.collections.has(create.collection_name))
+      throw notFound(`Collection \`${create.collection_name}\` doesn't exist!`)
     // Qdrant 1.19.0 responds with 409.
     if (storage.collections.has(create.alias_name)) throw exists(`Collection \`${create.alias_name}\` already exists!`)
     aliases.set(create.alias_name, create.collection_name)

@@ -23,16 +23,23 @@ export function matches(point: Point, filter: Filter | undefined | null): boolea
   if (!filter) return true
   const holds = (condition: Condition) => meets(point, condition)
   const should = listOf(filter.should)
-  return listOf(filter.must).every(holds) && !listOf(filter.must_not).some(holds) && (should.length === 0 || should.some(holds))
+  return (
+    listOf(filter.must).every(holds) &&
+    !listOf(filter.must_not).some(holds) &&
+    (should.length === 0 || should.some(holds))
+  )
 }
 
 function meets(point: Point, condition: Condition): boolean {
   if (condition.has_id) return condition.has_id.includes(point.id)
-  if (!condition.key || condition.match?.value === undefined) throw unknownHere(`the filter ${JSON.stringify(condition)}`)
+  if (!condition.key || condition.match?.value === undefined)
+    throw unknownHere(`the filter ${JSON.stringify(condition)}`)
   const value = valueAt(point.payload, condition.key)
   return Array.isArray(value) ? value.includes(condition.match.value) : value === condition.match.value
 }
 
 export function valueAt(payload: Record<string, unknown>, key: string): unknown {
-  return key.split('.').reduce<unknown>((value, name) => (value as Record<string, unknown> | undefined)?.[name], payload)
+  return key
+    .split('.')
+    .reduce<unknown>((value, name) => (value as Record<string, unknown> | undefined)?.[name], payload)
 }

@@ -5,7 +5,10 @@ const { rawJSON } = JSON as unknown as { rawJSON(text: string): unknown }
 
 export function parseJson(text: string): unknown {
   return JSON.parse(text, (_key, value: unknown, context?: { source?: string }) =>
-    typeof value === 'number' && Number.isInteger(value) && !Number.isSafeInteger(value) && /^-?\d+$/.test(context?.source ?? '')
+    typeof value === 'number' &&
+    Number.isInteger(value) &&
+    !Number.isSafeInteger(value) &&
+    /^-?\d+$/.test(context?.source ?? '')
       ? BigInt(context?.source ?? '')
       : value,
   )
@@ -20,7 +23,9 @@ export function reparse<T>(payload: T): T {
   const drift = (value: unknown): unknown => {
     if (typeof value === 'number') return Math.abs(value) < 1e-22 ? value * (1 + Number.EPSILON) : value
     if (typeof value !== 'object' || value === null) return value
-    return Array.isArray(value) ? value.map(drift) : Object.fromEntries(Object.entries(value).map(([key, item]) => [key, drift(item)]))
+    return Array.isArray(value)
+      ? value.map(drift)
+      : Object.fromEntries(Object.entries(value).map(([key, item]) => [key, drift(item)]))
   }
   return drift(payload) as T
 }

@@ -1,6 +1,7 @@
 /**
- * A stand-in for a Qdrant server. Usage: `node main.ts --dir D --port P [--latency MS]`, with the API key in QDRANT_API_KEY.
- * QDRANT_CLUSTER_PORTS turns on cluster mode, and lists the ports of all nodes, separated by commas. One process serves all of them.
+ * A stand-in for a Qdrant server. Usage: `node main.ts --dir D --port P [--latency MS]`, with the API key in
+ * QDRANT_API_KEY. QDRANT_CLUSTER_PORTS turns on cluster mode, and lists the ports of all nodes, separated by commas.
+ * One process serves all of them.
  */
 import { parseArgs } from 'node:util'
 import { clusterRoutes } from './cluster.ts'
@@ -10,7 +11,9 @@ import { createQdrantServer } from './routing.ts'
 import { snapshotRoutes } from './snapshots.ts'
 import { Storage } from './storage.ts'
 
-const { values } = parseArgs({ options: { dir: { type: 'string' }, port: { type: 'string' }, latency: { type: 'string', default: '0' } } })
+const { values } = parseArgs({
+  options: { dir: { type: 'string' }, port: { type: 'string' }, latency: { type: 'string', default: '0' } },
+})
 if (!values.dir || !values.port) throw new Error('node main.ts --dir D --port P')
 
 const ports = process.env['QDRANT_CLUSTER_PORTS']?.match(/\d+/g) ?? []
@@ -22,7 +25,10 @@ for (const [index, peer] of storage.peers.entries()) {
     ...pointRoutes(storage, peer),
     ...snapshotRoutes(storage, peer),
   }
-  const server = createQdrantServer(routes, { apiKey: process.env['QDRANT_API_KEY'], latencyMs: Number(values.latency) })
+  const server = createQdrantServer(routes, {
+    apiKey: process.env['QDRANT_API_KEY'],
+    latencyMs: Number(values.latency),
+  })
   server.requestTimeout = 0
   server.listen(Number(ports[index] ?? values.port), '127.0.0.1')
   process.once('SIGTERM', () => {

@@ -60,7 +60,12 @@ export function pointRoutes(storage: Storage, peer: number): Routes {
       return updated(query)
     },
     'POST /collections/{collection}/points/scroll': async ({ params, body, query }) => {
-      const { offset, limit = 10, filter, ...selection } = await body<Selection & { offset?: PointId; limit?: number; filter?: Filter }>()
+      const {
+        offset,
+        limit = 10,
+        filter,
+        ...selection
+      } = await body<Selection & { offset?: PointId; limit?: number; filter?: Filter }>()
       checkLimit(of(params), 'max_query_limit', 'limit', limit)
       checkRead(of(params), query, { cost: 1, filter })
       const from = offset === undefined || offset === null ? undefined : checkedId(offset)
@@ -68,7 +73,9 @@ export function pointRoutes(storage: Storage, peer: number): Routes {
         .filter((point) => (from === undefined || compareIds(point.id, from) >= 0) && matches(point, filter))
         .sort((a, b) => compareIds(a.id, b.id))
       return {
-        points: fitting.slice(0, limit).map((point) => printed(point, { ...selection, with_payload: selection.with_payload ?? true })),
+        points: fitting
+          .slice(0, limit)
+          .map((point) => printed(point, { ...selection, with_payload: selection.with_payload ?? true })),
         next_page_offset: fitting[limit]?.id ?? null,
       }
     },
@@ -94,14 +101,15 @@ export function pointRoutes(storage: Storage, peer: number): Routes {
 }
 
 /**
- * Qdrant 1.19.0 parses a named multivector of exactly two rows as a sparse vector, if its first row is whole numbers without a decimal
- * point. It responds with 422 if those numbers are no valid indices, and otherwise with 400.
+ * Qdrant 1.19.0 parses a named multivector of exactly two rows as a sparse vector, if its first row is whole numbers
+ * without a decimal point. It responds with 422 if those numbers are no valid indices, and otherwise with 400.
  */
 function rejectSparseLookalike(json: string, { state }: Collection): void {
   for (const [, name = '', row = ''] of json.matchAll(/"([^"]*)":\s*\[\s*\[([\d,\s]+)\]\s*,\s*\[[^[\]]*\]\s*\]/g)) {
     if (!Object.hasOwn(state.config.params.vectors ?? {}, name)) continue
     const indices = row.split(',').map(Number)
-    if (new Set(indices).size < indices.length) throw new QdrantError(422, 'Validation error in JSON body: [indices: must be unique]')
+    if (new Set(indices).size < indices.length)
+      throw new QdrantError(422, 'Validation error in JSON body: [indices: must be unique]')
     throw badInput('Conversion between sparse and regular vectors failed')
   }
 }
@@ -125,7 +133,9 @@ function checkedId(id: PointId): PointId {
   if (typeof id === 'bigint' || (Number.isInteger(id) && (id as number) >= 0)) return id
   const hex = typeof id === 'string' ? id.toLowerCase().replace(/^urn:uuid:|-/g, '') : ''
   if (!/^[0-9a-f]{32}$/.test(hex))
-    throw badFormat(`value ${String(id)} is not a valid point ID, valid values are either an unsigned integer or a UUID`)
+    throw badFormat(
+      `value ${String(id)} is not a valid point ID, valid values are either an unsigned integer or a UUID`,
+    )
   return hex.replace(/^(.{8})(.{4})(.{4})(.{4})(.{12})$/, '$1-$2-$3-$4-$5')
 }
 
@@ -145,5 +155,7 @@ function selected(payload: Payload, wanted: NonNullable<Selection['with_payload'
     : wanted === true
       ? {}
       : (wanted as { include?: string[]; exclude?: string[] })
-  return Object.fromEntries(Object.entries(payload).filter(([key]) => (!include || include.includes(key)) && !exclude?.includes(key)))
+  return Object.fromEntries(
+    Object.entries(payload).filter(([key]) => (!include || include.includes(key)) && !exclude?.includes(key)),
+  )
 }

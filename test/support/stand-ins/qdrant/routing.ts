@@ -14,7 +14,10 @@ export interface Request {
   body<T>(): Promise<T>
   fault: Fault | undefined
 }
-/** Returns the response's `result`, ACCEPTED if the work continues in the background, or STREAMED if the handler wrote the response. */
+/**
+ * Returns the response's `result`, ACCEPTED if the work continues in the background, or STREAMED if the handler wrote
+ * the response.
+ */
 type Handler = (request: Request) => unknown
 export const ACCEPTED = Symbol('accepted')
 export const STREAMED = Symbol('streamed')
@@ -32,17 +35,25 @@ export type Routes = Record<string, Handler>
 const OPEN = ['/', '/healthz', '/livez', '/readyz']
 const FAULTS = '/_stand-in/fault'
 
-export function createQdrantServer(routes: Routes, options: { apiKey?: string | undefined; latencyMs: number }): Server {
+export function createQdrantServer(
+  routes: Routes,
+  options: { apiKey?: string | undefined; latencyMs: number },
+): Server {
   const table = Object.entries(routes).map(([route, handler]) => ({ ...patternOf(route), handler }))
 
   const answer = async (incoming: IncomingMessage, outgoing: ServerResponse) => {
     const startedAt = performance.now()
     const send = (status: number, body: object) =>
-      sendText(outgoing, status, new Text(printJson({ ...body, time: (performance.now() - startedAt) / 1000 }), 'application/json'))
+      sendText(
+        outgoing,
+        status,
+        new Text(printJson({ ...body, time: (performance.now() - startedAt) / 1000 }), 'application/json'),
+      )
     const { pathname, searchParams } = new URL(incoming.url ?? '/', 'http://stand-in')
     const method = incoming.method ?? 'GET'
     try {
-      if (pathname === FAULTS) return send(200, { result: order((await bodyOf(incoming)) as Fault) ?? true, status: 'ok' })
+      if (pathname === FAULTS)
+        return send(200, { result: order((await bodyOf(incoming)) as Fault) ?? true, status: 'ok' })
       const control = CONTROLS[pathname]
       if (control) return send(200, { result: control(), status: 'ok' })
       const fault = take(method, pathname)
@@ -50,7 +61,12 @@ export function createQdrantServer(routes: Routes, options: { apiKey?: string | 
       // The timer is unreferenced, so that a delayed response does not block shutdown.
       await pause(options.latencyMs + (fault?.delayMs ?? 0), undefined, { ref: false })
       if (fault?.cutAfterBytes !== undefined) cutAfter(outgoing, fault.cutAfterBytes)
-      if (fault?.status) throw new QdrantError(fault.status, fault.error ?? 'Service internal error: ordered by a test', fault.retryAfter)
+      if (fault?.status)
+        throw new QdrantError(
+          fault.status,
+          fault.error ?? 'Service internal error: ordered by a test',
+          fault.retryAfter,
+        )
       const refused = OPEN.includes(pathname) ? undefined : refusal(incoming, options.apiKey)
       if (refused) return sendText(outgoing, 401, new Text(refused))
       const found = table.find((entry) => entry.method === method && entry.pattern.test(pathname))

@@ -1,6 +1,7 @@
 /**
- * Routes for the snapshots of collections and shards. A snapshot is a tar of the configuration and the points of the node's own replicas.
- * It is stored in `snapshots/<collection>/` or its folder `shards/<id>/`, with its SHA-256 in a `.checksum` file.
+ * Routes for the snapshots of collections and shards. A snapshot is a tar of the configuration and the points of the
+ * node's own replicas. It is stored in `snapshots/<collection>/` or its folder `shards/<id>/`, with its SHA-256 in a
+ * `.checksum` file.
  */
 import { createHash } from 'node:crypto'
 import { createReadStream } from 'node:fs'
@@ -62,7 +63,11 @@ export function snapshotRoutes(storage: Storage, peer: number): Routes {
     ...routesAt('/collections/{collection}/snapshots'),
     ...routesAt('/collections/{collection}/shards/{shard}/snapshots'),
     'PUT /collections/{collection}/snapshots/recover': async (request) => {
-      const { location, checksum, priority } = await request.body<{ location: string; checksum?: string; priority?: string }>()
+      const { location, checksum, priority } = await request.body<{
+        location: string
+        checksum?: string
+        priority?: string
+      }>()
       return orAccepted(request, () =>
         withScratchFolder(storage, async (scratch) => {
           const file = location.startsWith('file:')
@@ -89,7 +94,10 @@ async function withScratchFolder<T>(storage: Storage, work: (folder: string) => 
   return work(scratch).finally(() => rm(scratch, { recursive: true, force: true }))
 }
 
-/** Returns the target's shards that have a replica on the node. Throws if the path names a shard that is missing or remote. */
+/**
+ * Returns the target's shards that have a replica on the node. Throws if the path names a shard that is missing or
+ * remote.
+ */
 function listLocalShards({ storage, peer, name, shard }: Target) {
   const shards = storage.collection(name).state.shards.filter(({ id }) => id === (shard ?? id))
   const local = shards.filter(({ peers }) => peers.includes(peer))
@@ -104,9 +112,13 @@ function create(target: Target, fault: Request['fault']) {
     // Copy synchronously, so that no write can interleave and the snapshot is consistent.
     const source = storage.collection(name)
     const local = listLocalShards(target)
-    const shards = (shard === undefined ? source.state.shards : local).map((one) => ({ ...one, peers: local.includes(one) ? [0] : [] }))
+    const shards = (shard === undefined ? source.state.shards : local).map((one) => ({
+      ...one,
+      peers: local.includes(one) ? [0] : [],
+    }))
     const copy = Collection.create(scratch, { ...source.state, shards })
-    for (const { id } of local) copy.write({ id, peers: [0] }, { upsert: [...source.replica(id, peer).points.values()] })
+    for (const { id } of local)
+      copy.write({ id, peers: [0] }, { upsert: [...source.replica(id, peer).points.values()] })
     for (const { id } of local) for (const change of source.listQueued(id)) copy.write({ id, peers: [0] }, change)
     const made = join(scratch, 'made')
     await run({ program: 'tar', args: ['--blocking-factor=1', '-cf', made, '-C', scratch, STATE_FILE, LOG_FILE] })
@@ -126,7 +138,10 @@ async function describe(file: string) {
   return { name: basename(file), creation_time: mtime.toISOString().slice(0, 19), size, checksum }
 }
 
-/** The uploaded snapshot of a collection remains among its snapshots, even if the recovery fails. That of a shard does not. */
+/**
+ * The uploaded snapshot of a collection remains among its snapshots, even if the recovery fails. That of a shard does
+ * not.
+ */
 function upload(target: Target, request: Request): Promise<unknown> {
   target.storage.checkName(target.name)
   const priority = request.query.get('priority') ?? undefined
@@ -157,30 +172,43 @@ function recover(target: Target, file: string, priority = 'replica'): Promise<bo
 /**
  * As observed on Qdrant 1.19.0:
  * - An existing collection gets the points and indexes, and keeps its settings.
- * - A new collection has no `read_fan_out_factor`. It has no shard keys either, so the points of such shards are dropped without an error.
+ * - A new collection has no `read_fan_out_factor`. It has no shard keys either, so the points of such shards are
+ *   dropped without an error.
  * - If the snapshot lacks a shard, a standalone server responds with 500, and a cluster leaves the shard empty.
  */
 function recoverCollection(target: Target, snapshot: Collection, priority: string): void {
   const { storage, name } = target
   const { config, indexes, shards } = snapshot.state
   const missing = shards.find(({ peers }) => peers.length === 0)
-  if (missing && !storage.isDistributed) throw internal(`Can't restore snapshot in local mode with missing data at shard: ${missing.id}`)
+  if (missing && !storage.isDistributed)
+    throw internal(`Can't restore snapshot in local mode with missing data at shard: ${missing.id}`)
   const { read_fan_out_factor: _, read_fan_out_delay_ms: __, ...params } = config.params
   if (!storage.collections.has(name)) storage.create(name, { ...config, params })
   const collection = storage.collection(name)
   const [present, wanted] = [collection.state.config.params, params].map(({ vectors, shard_number }) =>
     printJson({ vectors, shard_number }),
   )
-  if (present !== wanted) throw badInput(`Snapshot is not compatible with existing collection: Collection: ${present} Snapshot: ${wanted}`)
+  if (present !== wanted)
+    throw badInput(`Snapshot is not compatible with existing collection: Collection: ${present} Snapshot: ${wanted}`)
   for (const [field, index] of Object.entries(indexes)) collection.setIndex(field, index)
   for (const { id } of collection.state.shards)
-    if (shards.some((shard) => shard.id === id && shard.peers.length > 0)) recoverShard(target, id, snapshot, id, priority)
+    if (shards.some((shard) => shard.id === id && shard.peers.length > 0))
+      recoverShard(target, id, snapshot, id, priority)
 }
 
 const DEAD_MS = 2000
 
-/** With the priority `snapshot`, Qdrant 1.19.0 reports the other replicas as Dead for some seconds, until it has copied the shard to them. */
-function recoverShard({ storage, name, peer }: Target, id: number, snapshot: Collection, sourceId: number, priority: string): void {
+/**
+ * With the priority `snapshot`, Qdrant 1.19.0 reports the other replicas as Dead for some seconds, until it has copied
+ * the shard to them.
+ */
+function recoverShard(
+  { storage, name, peer }: Target,
+  id: number,
+  snapshot: Collection,
+  sourceId: number,
+  priority: string,
+): void {
   const collection = storage.collection(name)
   const shard = collection.state.shards.find((one) => one.id === id)
   if (!shard) throw notFound(`shard ${id} not found`)
@@ -190,12 +218,15 @@ function recoverShard({ storage, name, peer }: Target, id: number, snapshot: Col
   const source = priority === 'replica' && others[0] ? collection.replica(id, others[0]) : snapshot.replica(sourceId, 0)
   const upsert = [...source.points.values()].map((point) => ({ ...point, payload: reparse(point.payload) }))
   collection.write({ id, peers: priority === 'snapshot' ? shard.peers : [peer] }, { clear: true, upsert })
-  if (priority === 'snapshot') for (const other of others) collection.replica(id, other).deadUntil = Date.now() + DEAD_MS
+  if (priority === 'snapshot')
+    for (const other of others) collection.replica(id, other).deadUntil = Date.now() + DEAD_MS
 }
 
 /** Qdrant 1.19.0 allows recovery from an HTTP address by default. */
 async function download(location: string, folder: string): Promise<string> {
-  const response = await fetch(location).catch((error: unknown) => Promise.reject(internal(`Http request error: ${messageOf(error)}`)))
+  const response = await fetch(location).catch((error: unknown) =>
+    Promise.reject(internal(`Http request error: ${messageOf(error)}`)),
+  )
   if (!response.ok) throw badInput(`Failed to download snapshot from ${location}: status - ${response.status}`)
   await writeFile(join(folder, 'download'), Buffer.from(await response.arrayBuffer()))
   return join(folder, 'download')

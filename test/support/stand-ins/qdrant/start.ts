@@ -1,6 +1,7 @@
 /**
- * A stand-in for Qdrant 1.19, whose server is not in any package registry. It is a separate process with files, errors and latency,
- * modelled on a real server's responses. test/stand-ins/qdrant.slow.test.ts also runs against a real server if one is available.
+ * A stand-in for Qdrant 1.19, whose server is not in any package registry. It is a separate process with files, errors
+ * and latency, modelled on a real server's responses. test/stand-ins/qdrant.slow.test.ts also runs against a real
+ * server if one is available.
  */
 import { join } from 'node:path'
 import { freePort } from '../../../../scripts/toolbox/ports.ts'
@@ -18,10 +19,17 @@ interface QdrantOptions extends StandInOptions {
   nodes?: number
 }
 
-export async function startQdrantStandIn({ apiKey = '', nodes = 0, ...options }: QdrantOptions = {}): Promise<QdrantStandIn> {
+export async function startQdrantStandIn({
+  apiKey = '',
+  nodes = 0,
+  ...options
+}: QdrantOptions = {}): Promise<QdrantStandIn> {
   const ports = [options.port ?? (await freePort())]
   while (ports.length < nodes) ports.push(await freePort())
   const env = { QDRANT_API_KEY: apiKey, QDRANT_CLUSTER_PORTS: nodes > 0 ? ports.join() : '' }
   const program = { name: 'Qdrant', main: join(import.meta.dirname, 'main.ts'), ready: '/readyz', env }
-  return { ...(await startStandIn(program, { ...options, port: ports[0] })), urls: ports.map((port) => `http://127.0.0.1:${port}`) }
+  return {
+    ...(await startStandIn(program, { ...options, port: ports[0] })),
+    urls: ports.map((port) => `http://127.0.0.1:${port}`),
+  }
 }

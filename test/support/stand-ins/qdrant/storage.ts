@@ -29,7 +29,9 @@ export class Storage {
     if (!existsSync(peer)) writeFileSync(peer, JSON.stringify({ peer_id: Math.floor(Math.random() * 2 ** 50) }))
     const { peer_id } = JSON.parse(readFileSync(peer, 'utf8')) as { peer_id: number }
     this.peers = Array.from({ length: nodes || 1 }, (_, index) => peer_id + index)
-    this.aliases = new Map(Object.entries(existsSync(this.aliasFile) ? JSON.parse(readFileSync(this.aliasFile, 'utf8')) : {}))
+    this.aliases = new Map(
+      Object.entries(existsSync(this.aliasFile) ? JSON.parse(readFileSync(this.aliasFile, 'utf8')) : {}),
+    )
     // Skip collections that a killed server left incomplete. Their creation was never acknowledged.
     const names = readdirSync(join(dir, 'collections')).filter((name) => Collection.isIn(this.folderOf(name)))
     for (const name of names) this.collections.set(name, new Collection(this.folderOf(name)))
@@ -64,12 +66,16 @@ export class Storage {
     const { sharding_method, shard_number, replication_factor } = config.params
     const length = sharding_method === 'custom' ? 0 : shard_number
     // The first shard is not on the first node, so that a client cannot rely on that.
-    const shards = Array.from({ length }, (_, id) => ({ id, peers: placeReplicas(this.peers, id + 1, replication_factor) }))
+    const shards = Array.from({ length }, (_, id) => ({
+      id,
+      peers: placeReplicas(this.peers, id + 1, replication_factor),
+    }))
     this.collections.set(name, Collection.create(this.folderOf(name), { config, indexes: {}, shards }))
   }
 
   checkName(name: string): void {
-    if (this.aliases.has(name)) throw badInput(`Can't create collection with name ${name}. Alias with the same name already exists`)
+    if (this.aliases.has(name))
+      throw badInput(`Can't create collection with name ${name}. Alias with the same name already exists`)
     if (!/^(?!\.)[^<>:"/\\|?*\0]{1,255}$/.test(name)) throw badInput(`collection name cannot be "${name}"`)
   }
 

@@ -14,16 +14,24 @@ function getLimits({ state }: Collection): Limits {
 export function checkLimit(collection: Collection, setting: string, parameter: string, value: number): void {
   const limit = getLimits(collection)[setting]
   if (typeof limit !== 'number' || value <= limit) return
-  throw badRequest(`Limit exceeded ${value} > ${limit} for "${parameter}". Help: Reduce the "${parameter}" parameter to or below ${limit}.`)
+  throw badRequest(
+    `Limit exceeded ${value} > ${limit} for "${parameter}". Help: Reduce the "${parameter}" parameter to or below ${limit}.`,
+  )
 }
 
 /** Checks a read, and charges its cost: one operation for a scroll or a count, and one per ID for a retrieval. */
-export function checkRead(collection: Collection, query: URLSearchParams, read: { cost: number; filter?: Filter; exact?: boolean }): void {
+export function checkRead(
+  collection: Collection,
+  query: URLSearchParams,
+  read: { cost: number; filter?: Filter; exact?: boolean },
+): void {
   const limits = getLimits(collection)
   checkLimit(collection, 'max_timeout', 'timeout', Number(query.get('timeout')))
-  if (read.exact && limits['search_allow_exact'] === false) throw badRequest('Exact search disabled!. Help: Set exact=false.')
+  if (read.exact && limits['search_allow_exact'] === false)
+    throw badRequest('Exact search disabled!. Help: Set exact=false.')
   const unindexed = listFilterKeys(read.filter).find((key) => !collection.state.indexes[key])
-  if (unindexed && limits['unindexed_filtering_retrieve'] === false) throw badRequest(`Index required but not found for "${unindexed}"`)
+  if (unindexed && limits['unindexed_filtering_retrieve'] === false)
+    throw badRequest(`Index required but not found for "${unindexed}"`)
   charge(collection, 'Read', read.cost)
 }
 
@@ -40,10 +48,14 @@ function charge(collection: Collection, kind: 'Read' | 'Write', cost: number): v
   if (typeof perMinute !== 'number') return
   const exceeded = `Rate limiting exceeded: ${kind} rate limit exceeded`
   if (cost > perMinute)
-    throw new QdrantError(429, `${exceeded}, request larger than rate limiter capacity, please try to split your request`)
+    throw new QdrantError(
+      429,
+      `${exceeded}, request larger than rate limiter capacity, please try to split your request`,
+    )
   const now = Date.now()
   const fullAt = Math.max(collection.limiters.get(kind) ?? 0, now) + (cost * 60_000) / perMinute
   const seconds = Math.ceil((fullAt - now - 60_000) / 1000)
-  if (seconds > 0) throw new QdrantError(429, `${exceeded}: Operation requires ${cost} tokens. Retry after ${seconds}s`, seconds)
+  if (seconds > 0)
+    throw new QdrantError(429, `${exceeded}: Operation requires ${cost} tokens. Retry after ${seconds}s`, seconds)
   collection.limiters.set(kind, fullAt)
 }

@@ -19,7 +19,10 @@ export interface Received {
 export async function receive(incoming: IncomingMessage, folder: string): Promise<Received> {
   let file: Promise<Received> | undefined
   const cut = new AbortController()
-  const form = new Busboy({ headers: incoming.headers as BusboyHeaders, limits: { fileSize: Number.POSITIVE_INFINITY } })
+  const form = new Busboy({
+    headers: incoming.headers as BusboyHeaders,
+    limits: { fileSize: Number.POSITIVE_INFINITY },
+  })
   form.on('file', (field, stream, name) => {
     if (field === 'snapshot') file = store(stream, join(folder, 'received'), basename(name || randomUUID()), cut.signal)
     else stream.resume()
@@ -36,7 +39,12 @@ export async function receive(incoming: IncomingMessage, folder: string): Promis
   return file
 }
 
-async function store(stream: NodeJS.ReadableStream, path: string, name: string, signal: AbortSignal): Promise<Received> {
+async function store(
+  stream: NodeJS.ReadableStream,
+  path: string,
+  name: string,
+  signal: AbortSignal,
+): Promise<Received> {
   const hash = createHash('sha256')
   const digesting = new Transform({
     transform(chunk: Buffer, _encoding, done) {

@@ -61,7 +61,8 @@ function storedRow(row: number[], { size, distance, datatype }: VectorParams): n
   // Do not normalize a unit vector again, so that reading and rewriting a vector does not change it.
   const asIs = distance !== 'Cosine' || square < Number.EPSILON || Math.abs(square - 1) <= 1e-6
   const values = asIs ? floats : floats.map((value) => value / Math.sqrt(square))
-  // Qdrant 1.19.0 rounds float16, and changes a turbo4 vector with Dot or Euclid at every write. The size of that change is made up.
+  // Qdrant 1.19.0 rounds float16, and changes a turbo4 vector with Dot or Euclid at every write. The size of that
+  // change is made up.
   if (datatype === 'float16') return values.map(f16round).map(shortest)
   return values.map((value) => shortest(datatype === 'turbo4' && distance !== 'Cosine' ? value * 0.97 : value))
 }
@@ -70,9 +71,13 @@ function storedRow(row: number[], { size, distance, datatype }: VectorParams): n
 const { f16round } = Math as unknown as { f16round(value: number): number }
 
 function storedSparse({ indices, values }: Sparse): Sparse {
-  if (indices?.length !== values?.length) throw badInput('Sparse vector must have the same number of indices and values')
+  if (indices?.length !== values?.length)
+    throw badInput('Sparse vector must have the same number of indices and values')
   const order = indices.map((_, place) => place).sort((a, b) => (indices[a] ?? 0) - (indices[b] ?? 0))
-  return { indices: order.map((place) => indices[place] ?? 0), values: order.map((place) => shortest(values[place] ?? 0)) }
+  return {
+    indices: order.map((place) => indices[place] ?? 0),
+    values: order.map((place) => shortest(values[place] ?? 0)),
+  }
 }
 
 /** Returns the shortest decimal that represents the same 32-bit float, as Qdrant prints it. */

@@ -1,4 +1,6 @@
-/** The Vault stand-in's storage: one file, encrypted with a root key that is in memory only while the node is unsealed. */
+/**
+ * The Vault stand-in's storage: one file, encrypted with a root key that is in memory only while the node is unsealed.
+ */
 import { createCipheriv, createDecipheriv, randomBytes, randomUUID } from 'node:crypto'
 import { existsSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'

@@ -10,7 +10,9 @@ import { type Asked, openRoutes, sealStatus, tokenRoutes } from './routes.ts'
 import { askSecrets } from './secrets.ts'
 import { sendSnapshot, restoreSnapshot } from './snapshots.ts'
 
-const { values } = parseArgs({ options: { dir: { type: 'string' }, port: { type: 'string' }, latency: { type: 'string', default: '0' } } })
+const { values } = parseArgs({
+  options: { dir: { type: 'string' }, port: { type: 'string' }, latency: { type: 'string', default: '0' } },
+})
 if (!values.dir || !values.port) throw new Error('node main.ts --dir D --port P')
 const address = `127.0.0.1:${values.port}`
 const barrier = new Barrier(values.dir)
@@ -20,7 +22,8 @@ const SNAPSHOT = 'sys/storage/raft/snapshot'
 
 const server = createServer((request, response) => {
   answer(request, response).catch((error: unknown) => {
-    const [status, errors] = error instanceof VaultError ? [error.status, error.message ? [error.message] : []] : [500, [String(error)]]
+    const [status, errors] =
+      error instanceof VaultError ? [error.status, error.message ? [error.message] : []] : [500, [String(error)]]
     reply(response, status, { errors })
   })
 })
@@ -46,7 +49,8 @@ async function answer(request: IncomingMessage, response: ServerResponse): Promi
   const path = decodeURIComponent(url.pathname.replace(/^\/v1\//, ''))
   const token = String(request.headers['x-vault-token'] ?? '')
   const asked: Asked = { method, path, token, json: <T>() => JSON.parse(body.toString('utf8') || '{}') as T }
-  if (path === 'sys/health') return reply(response, !barrier.initialized ? 501 : barrier.contents ? 200 : 503, sealStatus(barrier))
+  if (path === 'sys/health')
+    return reply(response, !barrier.initialized ? 501 : barrier.contents ? 200 : 503, sealStatus(barrier))
   const unguarded = routed(open, asked)
   if (unguarded) return reply(response, 200, unguarded.body)
   requireAllowed(asked)
@@ -73,7 +77,8 @@ function requireAllowed({ method, path, token }: Asked): void {
   const { contents } = barrier
   if (!contents) throw new VaultError(503, 'Vault is sealed')
   const names = contents.tokens[token]
-  if (!names || !allows(capabilitiesOf(contents.policies, names, path), method, path)) throw new VaultError(403, 'permission denied')
+  if (!names || !allows(capabilitiesOf(contents.policies, names, path), method, path))
+    throw new VaultError(403, 'permission denied')
 }
 
 function reply(response: ServerResponse, status: number, body?: object): void {

@@ -45,11 +45,19 @@ export function sealStatus(barrier: Barrier) {
   }
 }
 
-function initialize(barrier: Barrier, { secret_shares = 0, secret_threshold = 0 }: { secret_shares?: number; secret_threshold?: number }) {
+function initialize(
+  barrier: Barrier,
+  { secret_shares = 0, secret_threshold = 0 }: { secret_shares?: number; secret_threshold?: number },
+) {
   if (barrier.initialized) throw new VaultError(400, 'Vault is already initialized')
-  if (secret_shares < 1 || secret_threshold < 1 || secret_threshold > secret_shares) throw new VaultError(400, 'invalid seal configuration')
+  if (secret_shares < 1 || secret_threshold < 1 || secret_threshold > secret_shares)
+    throw new VaultError(400, 'invalid seal configuration')
   const { keys, rootToken } = barrier.initialize(secret_shares, secret_threshold)
-  return { keys: keys.map((key) => Buffer.from(key, 'base64').toString('hex')), keys_base64: keys, root_token: rootToken }
+  return {
+    keys: keys.map((key) => Buffer.from(key, 'base64').toString('hex')),
+    keys_base64: keys,
+    root_token: rootToken,
+  }
 }
 
 function unseal(barrier: Barrier, { key = '', reset = false }: { key?: string; reset?: boolean }) {
@@ -125,13 +133,21 @@ export function tokenRoutes(barrier: Barrier): [RegExp, Handler][] {
         return changed()
       },
     ],
-    [/^(?:PUT|POST) auth\/token\/create$/, ({ json }) => createToken(barrier, json<{ policies?: string[] }>().policies ?? ['root'])],
-    [/^GET auth\/token\/lookup-self$/, ({ token }) => ({ data: { id: token, policies: all().tokens[token], ttl: 0, type: 'service' } })],
+    [
+      /^(?:PUT|POST) auth\/token\/create$/,
+      ({ json }) => createToken(barrier, json<{ policies?: string[] }>().policies ?? ['root']),
+    ],
+    [
+      /^GET auth\/token\/lookup-self$/,
+      ({ token }) => ({ data: { id: token, policies: all().tokens[token], ttl: 0, type: 'service' } }),
+    ],
     [
       /^(?:PUT|POST) sys\/capabilities-self$/,
       ({ token, json }) => {
         const names = all().tokens[token] ?? []
-        const found = json<{ paths: string[] }>().paths.map((path) => [path, capabilitiesOf(all().policies, names, path)] as const)
+        const found = json<{ paths: string[] }>().paths.map(
+          (path) => [path, capabilitiesOf(all().policies, names, path)] as const,
+        )
         return { ...Object.fromEntries(found), data: Object.fromEntries(found) }
       },
     ],

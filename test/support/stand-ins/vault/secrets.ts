@@ -28,7 +28,9 @@ export function askSecrets(barrier: Barrier, { method, path, json }: Asked): obj
 /** Lists one level, sorted, with a trailing slash on folders. Throws 404 if it is empty. */
 function listed(names: readonly string[], folder: string): string[] {
   const prefix = folder === '' || folder.endsWith('/') ? folder : `${folder}/`
-  const below = names.filter((name) => name.startsWith(prefix)).map((name) => name.slice(prefix.length).replace(/\/.*$/, '/'))
+  const below = names
+    .filter((name) => name.startsWith(prefix))
+    .map((name) => name.slice(prefix.length).replace(/\/.*$/, '/'))
   if (below.length === 0) throw new VaultError(404)
   return [...new Set(below)].sort()
 }

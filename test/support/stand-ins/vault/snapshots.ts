@@ -21,7 +21,11 @@ export function sendSnapshot(barrier: Barrier, address: string, response: Server
   }
   const checked = { 'meta.json': Buffer.from(`${JSON.stringify(meta)}\n`), 'state.bin': state }
   const sums = sumsOf(checked)
-  const archive = pack({ ...checked, SHA256SUMS: Buffer.from(sums), 'SHA256SUMS.sealed': Buffer.from(barrier.sealText(sums)) })
+  const archive = pack({
+    ...checked,
+    SHA256SUMS: Buffer.from(sums),
+    'SHA256SUMS.sealed': Buffer.from(barrier.sealText(sums)),
+  })
   response.writeHead(200, { 'content-type': 'application/gzip' })
   for (let at = 0; at < archive.length; at += CHUNK) response.write(archive.subarray(at, at + CHUNK))
   response.end()

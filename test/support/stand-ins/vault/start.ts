@@ -1,6 +1,7 @@
 /**
- * A stand-in for OpenBao 2.6 and Vault with raft storage, for machines that can install neither and for fault injection.
- * It runs as a separate process and stores real files. Its responses and errors are modelled on a real server.
+ * A stand-in for OpenBao 2.6 and Vault with raft storage, for machines that can install neither and for fault
+ * injection. It runs as a separate process and stores real files. Its responses and errors are modelled on a real
+ * server.
  */
 import { join } from 'node:path'
 import { type StandIn, type StandInOptions, startStandIn } from '../start.ts'
