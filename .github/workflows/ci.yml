@@ -95,7 +95,7 @@ jobs:
       - if: failure()
         run: docker compose logs
 
-  # npm audit --omit=dev would miss the libraries that are compiled into dist.
+  # Scans the SBOM, which lists exactly the libraries that a release contains.
   audit:
     runs-on: ubuntu-24.04
     timeout-minutes: 15

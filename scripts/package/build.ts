@@ -1,7 +1,7 @@
 /**
  * Builds `dist`, the compiled code of a release. archive.ts runs this script. A clone does not use `dist`.
  *
- * All code is bundled, except for the packages in `dependencies`. CONTRIBUTING.md has the rules that code must follow
+ * All code is bundled, except for `EXTERNAL_LIBRARIES`. CONTRIBUTING.md has the rules that code must follow
  * to work in the package.
  */
 import { hash } from 'node:crypto'
@@ -13,6 +13,7 @@ import { bundleWorkflows, prebuiltBundlePath } from '../../workers/workflow-bund
 import {
   ARCHITECTURES,
   type Architecture,
+  EXTERNAL_LIBRARIES,
   getCompiledLibraryPath,
   LOCKED,
   listCopiedPackages,
@@ -22,7 +23,6 @@ import {
 import { createSbom } from './sbom.ts'
 
 const DIST = join(ROOT, 'dist')
-const DEPENDENCIES = Object.keys(JSON.parse(readFileSync(join(ROOT, 'package.json'), 'utf8')).dependencies)
 
 /** Not part of the package, which has prebuilt workflow bundles. */
 const BUNDLE_PROGRAM = 'workers/bundle-program.ts'
@@ -35,7 +35,7 @@ const COMMON_OPTIONS = {
   bundle: true,
   platform: 'node',
   target: 'node24',
-  external: DEPENDENCIES,
+  external: EXTERNAL_LIBRARIES,
   // Names are not minified, so that stack traces stay readable.
   minifyWhitespace: true,
   lineLimit: 200,

@@ -45,6 +45,25 @@ export const SINGLE_FILE_LIBRARIES = [
   'undici',
 ]
 
+/** The libraries that have native code or read their own files, and are therefore copied as they are. */
+const COPIED_LIBRARIES = [
+  '@fastify/swagger-ui',
+  '@napi-rs/blake-hash',
+  '@swc/core',
+  '@temporalio/activity',
+  '@temporalio/client',
+  '@temporalio/common',
+  '@temporalio/envconfig',
+  '@temporalio/proto',
+  '@temporalio/worker',
+  '@temporalio/workflow',
+  'protobufjs',
+  'uplot',
+]
+
+/** The libraries that a release loads from `node_modules`. All other dependencies are bundled into `dist`. */
+export const EXTERNAL_LIBRARIES = [...SINGLE_FILE_LIBRARIES, ...COPIED_LIBRARIES]
+
 /** Returns the file that the build writes for one of {@link SINGLE_FILE_LIBRARIES}. */
 export const getCompiledLibraryPath = (name: string): string => join(ROOT, 'dist/libraries', name, 'index.js')
 
@@ -54,8 +73,9 @@ export const getCompiledLibraryPath = (name: string): string => join(ROOT, 'dist
 export function listCopiedPackages(architecture: Architecture): string[] {
   const found = new Set([''])
   for (const parent of found) {
-    const { dependencies, optionalDependencies } = LOCKED[parent] as LockedPackage
-    for (const name of Object.keys({ ...dependencies, ...optionalDependencies })) {
+    const { dependencies = {}, optionalDependencies = {} } = LOCKED[parent] as LockedPackage
+    const required = parent === '' ? COPIED_LIBRARIES : Object.keys(dependencies)
+    for (const name of [...required, ...Object.keys(optionalDependencies)]) {
       const folder = resolveFolder(parent, name)
       const { os = 'linux', cpu = architecture } = LOCKED[folder] as LockedPackage
       const fits = [os].flat().includes('linux') && [cpu].flat().includes(architecture) && !name.endsWith('-musl')

@@ -6,7 +6,7 @@ import { text } from 'node:stream/consumers'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { parseDocument } from 'yaml'
 import { installHoldfast } from '../../scripts/package/install.ts'
-import { LOCKED, ROOT, SINGLE_FILE_LIBRARIES } from '../../scripts/package/libraries.ts'
+import { EXTERNAL_LIBRARIES, LOCKED, ROOT } from '../../scripts/package/libraries.ts'
 import type { Sbom } from '../../scripts/package/sbom.ts'
 import { createCleanup } from '../../scripts/quickstart/stack.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
@@ -76,7 +76,7 @@ it('has the locked version of every package that it loads from node_modules', as
 })
 
 it('loads every library, with the same exports as in a clone', async () => {
-  const names = [...new Set([...Object.keys(LOCKED['']?.dependencies ?? {}), ...SINGLE_FILE_LIBRARIES])].filter(
+  const names = EXTERNAL_LIBRARIES.filter(
     (name) => name !== '@swc/core',
   )
   const script = 'for (const name of process.argv.slice(1)) console.log(name, Object.keys(require(name)).sort().join())'

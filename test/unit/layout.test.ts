@@ -5,6 +5,7 @@ import { join } from 'node:path'
 import { describe, expect, it } from 'vitest'
 import { LOCK_FILES, type PackageLock, findMissingPackages } from '../../scripts/complete-lock.ts'
 import { renderErrorsReference } from '../../scripts/errors-reference.ts'
+import { parseImports } from '../../scripts/lint/imports.ts'
 import { ERRORS, type ErrorEntry, EXIT } from '../../src/core/errors.ts'
 
 const ROOT = join(import.meta.dirname, '..', '..')
@@ -52,6 +53,17 @@ describe('the source tree', () => {
 
   it.each(LOCK_FILES)('has a %s that npm ci accepts on every platform: node scripts/complete-lock.ts', (file) => {
     expect(Object.keys(findMissingPackages(JSON.parse(read(file)) as PackageLock))).toEqual([])
+  })
+
+  it('lists every library that production code loads in dependencies', () => {
+    const { dependencies } = JSON.parse(read('package.json')) as { dependencies: object }
+    const loaded = sources()
+      .filter((file) => /^(src|workflows|activities|workers)\//.test(file))
+      .flatMap((file) => parseImports(read(file)))
+      .filter(({ specifier, typeOnly }) => !typeOnly && !/^(\.|node:)/.test(specifier))
+      .map(({ specifier }) => specifier.split('/', specifier.startsWith('@') ? 2 : 1).join('/'))
+    expect(loaded).toContain('zod')
+    expect([...new Set(loaded)].filter((name) => !(name in dependencies))).toEqual([])
   })
 
   it.each(LOCK_FILES)('has no registry URLs in %s', (file) => {
