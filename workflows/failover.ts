@@ -9,23 +9,30 @@ import { withSwitchLocks } from './failover-steps/switch-locks.ts'
 import { switchOver } from './failover-steps/switch-over.ts'
 import { control } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
+import { workflowFailure } from './lib/failure.ts'
 
 /**
  * Fences the primary, promotes the standby and redirects clients. A new primary without a standby is then backed up.
  * The outcome is degraded if a step was skipped, or if operators accepted missing WAL or had to confirm the fence
  * manually.
  *
- * @throws NOT_READY or LAG_TOO_LARGE if the plan is refused, or if the primary has moved since the run started.
+ * @throws NOT_READY or LAG_TOO_LARGE if the plan is refused, if the primary has moved since the run started, or if `to`
+ *   is not the standby.
  * @throws BUSY if the lock of the group cannot be taken.
  */
 export const failover = defineWorkflow('failover', {
   kind: ({ mode }) => mode,
-  async execute({ group, mode, acceptLoss, skipSteps, failedAt, requestedBy, reason, scenario }, run) {
+  async execute({ group, mode, to, acceptLoss, skipSteps, failedAt, requestedBy, reason, scenario }, run) {
     const operator = createOperatorControl(run)
     const steps = createStepRunner(run, operator)
     const clock = createPhaseTimer(run, failedAt)
     const { sources, sites, objectives, from } = await control.describeGroup({ group, scenario, locatesPrimary: true })
-    const request = { group, sites, from, mode, acceptLoss, skipSteps, requestedBy, reason }
+    if (to !== undefined && !Object.hasOwn(sites, to))
+      throw workflowFailure('INPUT_INVALID', `Cannot fail over ${group}: it has no site "${to}"`, {
+        object: to,
+        next: `use one of ${Object.keys(sites).join(', ')}`,
+      })
+    const request = { group, sites, from, to, mode, acceptLoss, skipSteps, requestedBy, reason }
 
     const buildPlan = () => {
       run.phase('readiness')

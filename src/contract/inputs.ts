@@ -273,6 +273,7 @@ export const WORKFLOWS = {
       return publicInput({
         group,
         mode: z.enum(['planned', 'unplanned']),
+        to: z.string().optional().describe('the site to promote; if set, a repeated request cannot switch back'),
         reason,
         requestedBy: person,
         failedAt: time.optional().describe('when the outage began; the report measures the downtime from this time'),
@@ -284,7 +285,7 @@ export const WORKFLOWS = {
         scenario,
       })
     },
-    example: { group: 'orders', mode: 'unplanned', reason: 'east is down', requestedBy: 'ana' },
+    example: { group: 'orders', mode: 'unplanned', to: 'west', reason: 'east is down', requestedBy: 'ana' },
   },
   failback: {
     description: 'Move a failover group back to the site that failed',

@@ -116,6 +116,20 @@ describe('switches', () => {
     })
   })
 
+  test('does not switch back if a request with a destination is repeated', async () => {
+    const moveTo = async (to: string) =>
+      (await start('failover', { group: 'twice', mode: 'planned', to, reason: 'move', requestedBy: 'ana' })).result()
+    await stage.play({ ...sourceFakes(), ...createGroupFakes() }, async () => {
+      expect(await failureOf(moveTo('north'))).toMatchObject({ code: 'INPUT_INVALID' })
+      expect(await moveTo('west')).toMatchObject({ to: 'west' })
+      expect(await failureOf(moveTo('west'))).toEqual({
+        code: 'NOT_READY',
+        message: expect.stringContaining('its standby site is east'),
+      })
+      expect(stage.ran.filter((name) => name === 'fenceOldPrimary')).toHaveLength(1)
+    })
+  })
+
   test('the backup after a failback waits for a backup that was queued', async () => {
     const [fencing, dumping] = [createGate(), createGate()]
     const fakes = { ...sourceFakes(), ...createGroupFakes() }

@@ -160,11 +160,17 @@ export async function buildReadyPlan({
   group,
   sites,
   from,
+  to,
   mode,
   acceptLoss,
   skipSteps,
 }: SwitchRequest): Promise<FailoverPlan> {
   const plan = await probeAndPlan(group, sites, mode, { skipSteps, from })
+  if (to !== undefined && plan.to !== to)
+    throw workflowFailure('NOT_READY', `Cannot fail over ${group} to ${to}: its standby site is ${plan.to}`, {
+      object: group,
+      next: `check whether ${to} is already the primary: holdfast standby check ${group}`,
+    })
   const blocking = plan.checks
     .filter(({ blocking, ok }) => blocking && !ok)
     .map(({ name, detail }) => `${name}: ${detail}`)

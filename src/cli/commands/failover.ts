@@ -20,6 +20,7 @@ export function addFailoverCommands(program: CliCommand): void {
     .command('failover <group>')
     .description('make the standby site the primary; another person must approve it')
     .requiredOption(...REASON_OPTION)
+    .option('--to <site>', 'refuse unless this site is the standby, so that a repeat cannot switch back')
     .option('--planned', 'switch without losing writes; both sites must be up', false)
     .option('--failed-at <time>', 'start of the outage; by default the last successful probe of the primary')
     .option('--accept-loss', 'continue even if the standby lacks more writes than allowed', false)

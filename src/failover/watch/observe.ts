@@ -161,7 +161,9 @@ function describeOutage({ group, probes, openSwitch }: ProbeRound, since: string
     }
   }
   // The loss cannot be measured without the primary. The plan shows the approver what is known about it.
-  const failover = standby ? `holdfast failover ${group} --accept-loss --reason '${lost} is ${state}'` : check
+  const failover = standby
+    ? `holdfast failover ${group} --accept-loss --reason '${lost} is ${state}' --to ${standby}`
+    : check
   const command = openSwitch === undefined ? failover : `holdfast run show ${quoteShellArg(openSwitch)}`
   return { code: 'noPrimary', text: `${group} has no primary`, detail, command }
 }

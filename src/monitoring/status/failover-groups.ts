@@ -91,7 +91,7 @@ export function buildGroupOverview(
     fence: (fence?.fencedAt ?? '') > (rebuilt?.endedAt ?? '') ? fence : undefined,
     command:
       plan?.ready && !failedCheck
-        ? `holdfast failover ${group} --planned --reason <text>`
+        ? `holdfast failover ${group} --planned --to ${plan.to} --reason <text>`
         : `holdfast standby check ${group}`,
   }
 }

@@ -116,7 +116,9 @@ export function groupPage(overview: Overview, group: GroupOverview, context: For
   const reason = inputField('reason', 'Reason', { required: true, hint: 'For the audit log.' })
   const acceptLoss = checkbox('acceptLoss', 'Continue even if the standby is too far behind, or its lag is unknown')
   const fields = radioGroup('mode', 'Kind', MODES) + reason + acceptLoss
-  const failover = startForm(context, 'failover', 'Fail over', { group: name }, fields, 'danger')
+  // A form that was opened before another person's failover must not switch back.
+  const to = Object.keys(group.observed?.sites ?? {}).find((site) => site === getCurrentSites(group).standby)
+  const failover = startForm(context, 'failover', 'Fail over', { group: name, ...(to && { to }) }, fields, 'danger')
   const failback = startForm(context, 'failback', 'Fail back', { group: name }, reason, 'second')
   const switchForms = [
     panel('Make the other site the primary', [

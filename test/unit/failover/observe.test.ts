@@ -42,7 +42,7 @@ test.each(['stopped', 'hung', 'unreachable', 'read-only'] as const)(
   (state) => {
     expect(listCodes([6, { state }, STANDBY])).toEqual([])
     expect(observe([7, { state }, STANDBY]).alarms).toMatchObject([
-      { code: 'noPrimary', command: `holdfast failover shop --accept-loss --reason 'east is ${state}'` },
+      { code: 'noPrimary', command: `holdfast failover shop --accept-loss --reason 'east is ${state}' --to west` },
     ])
   },
 )
@@ -239,7 +239,7 @@ test('gives Patroni a minute to elect a leader, and shows the site as before in 
     sites: { west: { state: 'standby' } },
   })
   expect(observe([1, PRIMARY, STANDBY], [13, leaderless, STANDBY]).alarms).toMatchObject([
-    { code: 'noPrimary', command: "holdfast failover shop --accept-loss --reason 'east is leaderless'" },
+    { code: 'noPrimary', command: "holdfast failover shop --accept-loss --reason 'east is leaderless' --to west" },
   ])
   // A region that is lost during an election gets no more time.
   expect(listCodes([1, PRIMARY, STANDBY], [3, leaderless, STANDBY], [4, { state: 'stopped' }, STANDBY])).toEqual([

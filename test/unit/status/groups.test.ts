@@ -34,7 +34,7 @@ describe('a failover group', () => {
       plan: plan(true),
     })
     expect(checked).toMatchObject({ ready: true, primary: 'east', standby: 'west', lag: '0 B behind', failing: [] })
-    expect(command).toBe('holdfast failover shop --planned --reason <text>')
+    expect(command).toBe('holdfast failover shop --planned --to west --reason <text>')
     expect(lastSwitch?.type).toBe('failback')
   })
 
