@@ -34,6 +34,7 @@ import { listOwnerIds } from '../../repository/catalog/layout.ts'
 import { hasSeparateArchives, listPointsWithForks } from '../../monitoring/status/archived-timelines.ts'
 import { listRetiredSources } from '../../config/discovery/retired-sources.ts'
 import { suggestUndelete } from '../../repository/undelete.ts'
+import type { CollectorOptions } from '../../monitoring/status/recovery-windows.ts'
 import { listRecoveryPoints, openPoint, type PointListing } from '../../monitoring/status/list-points.ts'
 import { computeSourceStats } from '../../monitoring/status/growth-stats.ts'
 import { addFreedBytes, formatFreedBytes, type PointWithCost } from '../../monitoring/status/storage-costs.ts'
@@ -154,8 +155,11 @@ function showPoint(
   { source, recoveryPoint, repository: requested }: OptionValues,
 ): Promise<void> {
   return withServices(context, async (services, config) => {
+    const marked = hasSeparateArchives(config.sources[source])
+      ? await listMarkedPoints({ config, services }, source)
+      : undefined
     const findLatest = async () => {
-      const { points, byRepository } = await listRecoveryPoints(services, config, source)
+      const { points, byRepository } = marked ?? (await listRecoveryPoints(services, config, source))
       return choosePoint([...(byRepository.get(requested) ?? points)], source, 'latest').id
     }
     const id: string = recoveryPoint === 'latest' ? await findLatest() : recoveryPoint
@@ -170,7 +174,7 @@ function showPoint(
       catalog.listHolds(source, id),
       catalog.findCommonRecipients(manifest),
     ])
-    const summary = points.find((point) => point.id === id)
+    const summary = (marked?.points ?? points).find((point) => point.id === id)
     const { storageClasses, fork } = summary ?? {}
     const shrink = findUnacceptedShrink(points)
     const dependents = points.filter(({ parents }) => parents.includes(id)).map((point) => point.id)
@@ -229,14 +233,7 @@ async function loadPointListing(
   source?: string,
 ): Promise<PointListing & { retired: string[]; config: Config }> {
   return withServices(context, async (services, config) => {
-    // Only the archives of some sources need Temporal, whose client takes long to load.
-    const needsTemporal = Object.values(config.sources).some(hasSeparateArchives)
-    const connection = needsTemporal
-      ? (await import('../../util/network/temporal-connection.ts')).createConnection(config.temporal)
-      : undefined
-    const found = await listPointsWithForks({ config, services, client: connection?.connected }, source).finally(() =>
-      connection?.close(),
-    )
+    const found = await listMarkedPoints({ config, services }, source)
     if (source !== undefined && !config.sources[source] && found.points.length === 0) {
       const next = `use one of ${Object.keys(config.sources).join(', ') || 'none'}`
       throw errors.notFound(`There is no source "${source}", neither in the configuration nor in a repository`, {
@@ -411,4 +408,14 @@ function formatReplicationReport({ replicas, warnings }: ReplicationReport): str
     ),
     ...formatWarnings(warnings),
   ]
+}
+
+/** Connects to Temporal only if the archives of a source need it, because its client takes long to load. */
+async function listMarkedPoints({ config, services }: CollectorOptions, source?: string): Promise<PointListing> {
+  const connection = Object.values(config.sources).some(hasSeparateArchives)
+    ? (await import('../../util/network/temporal-connection.ts')).createConnection(config.temporal)
+    : undefined
+  return listPointsWithForks({ config, services, client: connection?.connected }, source).finally(() =>
+    connection?.close(),
+  )
 }

@@ -8,6 +8,8 @@ import type { WorkflowInput } from '../../contract/inputs.ts'
 import { omissionSchema } from '../../core/records/schemas.ts'
 import { newestFirst } from '../../core/points/select-point.ts'
 import { formatWarning } from '../../core/warnings.ts'
+import { describeFork } from '../../core/points/forked-history.ts'
+import { listPointsWithForks } from '../../monitoring/status/archived-timelines.ts'
 import { listRecoveryPoints, readOmissions } from '../../monitoring/status/list-points.ts'
 import { computeSourceStats } from '../../monitoring/status/growth-stats.ts'
 import {
@@ -135,11 +137,13 @@ const listedBackupSchema = z.object({
   file_count: z.number(),
   verified: z.boolean(),
   description: z.string().optional(),
+  warning: z.string().optional().describe('why the backup is outside the current history of its source'),
   omissions: z.array(omissionSchema).optional().describe('data of the source that the backup does not contain'),
 })
 
 /** Registers the tools that list and count backups. */
-export function addListTools(addTool: AddTool, { config, services }: McpContext): void {
+export function addListTools(addTool: AddTool, context: McpContext): void {
+  const { config, services } = context
   addTool('backup.list', {
     description: 'List backups, newest first',
     input: {
@@ -151,9 +155,8 @@ export function addListTools(addTool: AddTool, { config, services }: McpContext)
     output: z.object({ backups: z.array(listedBackupSchema), total_count: z.number() }),
     annotations: READ_ONLY,
     async handle({ source, backup_type, verified_only, limit }) {
-      const { points } = await listRecoveryPoints(
-        services,
-        config,
+      const { points } = await listPointsWithForks(
+        context,
         source === undefined ? undefined : resolveSourceName(config, source),
       )
       const matching = points.filter(
@@ -180,6 +183,7 @@ export function addListTools(addTool: AddTool, { config, services }: McpContext)
           file_count,
           verified,
           description: point.description,
+          warning: describeFork(point),
           omissions,
         }
       })

@@ -2,7 +2,8 @@
 import { z } from 'zod'
 import { errors } from '../../core/errors.ts'
 import { describeRun } from '../../temporal/runs/describe.ts'
-import { diffRecoveryPoints, listRecoveryPoints } from '../../monitoring/status/list-points.ts'
+import { listPointsWithForks } from '../../monitoring/status/archived-timelines.ts'
+import { diffRecoveryPoints } from '../../monitoring/status/list-points.ts'
 import { planRecoveryToTime } from '../../monitoring/status/estimate-recovery.ts'
 import {
   type AddTool,
@@ -48,10 +49,7 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
     annotations: READ_ONLY,
     async handle({ source: name, moment }) {
       const source = resolveSourceName(config, name)
-      const [{ points }, { sources }] = await Promise.all([
-        listRecoveryPoints(services, config, source),
-        context.overview(),
-      ])
+      const [{ points }, { sources }] = await Promise.all([listPointsWithForks(context, source), context.overview()])
       const { wal: windows, problem } = await readSourceWindows(context, source)
       if (problem && !windows)
         throw errors.storeUnreachable(`Cannot read the archived WAL of ${source}: ${problem}`, { object: source })

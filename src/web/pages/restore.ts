@@ -12,7 +12,7 @@ import { listTableShrinks } from '../../core/retention/table-shrinks.ts'
 import { formatWarning } from '../../core/warnings.ts'
 import { type ResolvedPoint, chooseRecoveryPoint, listChoiceWarnings } from '../../restore/choose-point.ts'
 import { openSourceRepositories } from '../../restore/source-repositories.ts'
-import { listRecoveryPoints } from '../../monitoring/status/list-points.ts'
+import { listPointsWithForks } from '../../monitoring/status/archived-timelines.ts'
 import { addRetiredSource, findRetiredSource, retiredSourceError } from '../../config/discovery/retired-sources.ts'
 import type { WebContext } from '../api.ts'
 import { hasRole, roleToStart } from '../roles.ts'
@@ -77,7 +77,7 @@ export function addRestorePage(server: FastifyInstance, context: WebContext): vo
     const config = retired ? addRetiredSource(context.config, retired) : context.config
     const settings = getConfigEntry('source', config.sources, source)
     const [listing, choices] = await Promise.all([
-      listRecoveryPoints(services, config, source),
+      listPointsWithForks({ ...context, config }, source),
       retired ? { isRetired: true } : readDriverChoices(context, source),
     ])
     const points = listing.points.toSorted(newestFirst)
