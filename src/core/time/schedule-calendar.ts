@@ -45,12 +45,14 @@ interface StepRange {
   step: number
 }
 
+type TimeField = number | number[] | StepRange
+
 /** A parsed calendar, in the format of a Temporal schedule's calendar spec. */
 export interface Calendar {
-  minute: number | StepRange
-  hour: number | StepRange
+  minute: TimeField
+  hour: TimeField
   dayOfWeek?: { start: Day; end: Day }[]
-  dayOfMonth?: number
+  dayOfMonth?: number | number[]
   /** The months in calendar order. Set only together with `dayOfMonth`. */
   month?: Month[]
   /** The calendar as written in the configuration, such as `daily 03:30`. */
@@ -64,16 +66,25 @@ const MONTH_ALIASES = new Map([
   ['half-yearly', 'jan,jul'],
   ['yearly', 'jan'],
 ])
+const CRON_ALIASES = new Map([
+  ['@hourly', '0 * * * *'],
+  ['@daily', '0 0 * * *'],
+  ['@weekly', '0 0 * * 0'],
+  ['@monthly', '0 0 1 * *'],
+  ['@yearly', '0 0 1 1 *'],
+])
 const EVERY_HOUR: StepRange = { start: 0, end: 23, step: 1 }
 
 /**
  * Parses a calendar such as `Mon-Sat 02:00`, `daily 03:30`, `hourly :15`, `monthly 1 04:00`, `Mar,Sep 15 10:00` or
- * `every 30m`, or an equivalent cron line such as `0 2 * * 1-6`.
+ * `every 30m`, or a cron line such as `0 2 * * 1-6`.
  *
  * @throws CONFIG_INVALID with examples if the text is not a valid calendar.
  */
 export function parseCalendar(text: string): Calendar {
-  const [first = '', ...rest] = translateCron(text).toLowerCase().split(/\s+/)
+  const line = text.trim().toLowerCase()
+  const [first = '', ...rest] = (CRON_ALIASES.get(line) ?? line).split(/\s+/)
+  if (/^[\d*]/.test(first) && rest.length === 4) return parseCron([first, ...rest], text)
   if (first === 'hourly') return { ...parseHourly(rest, text), comment: text }
   if (first === 'every') return { ...parseEvery(rest, text), comment: text }
   if (first === 'monthly') return { ...parseMonthly(rest, text), comment: text }
@@ -88,29 +99,46 @@ export function parseCalendar(text: string): Calendar {
     }
   const time = atMostOne(rest, text)
   if (time === undefined) throw invalidCalendarError(text, first.includes(':') ? 'it has no day' : 'it has no time')
-  return { ...parseTimeOfDay(time, text), dayOfWeek: parseDayRanges(first, text), comment: text }
+  const days = parseDays(first, (reason) => invalidCalendarError(text, reason))
+  return { ...parseTimeOfDay(time, text), dayOfWeek: toDayRanges(days), comment: text }
 }
 
 /**
- * Rewrites a cron line with five fields as a calendar, and only trims other text. The caller validates the values.
+ * Parses the five fields of a cron line.
  *
- * @throws CONFIG_INVALID if no calendar has the same meaning.
  * @see https://man7.org/linux/man-pages/man5/crontab.5.html
  */
-function translateCron(text: string): string {
-  const [, minute = '', hour = '', day, month = '', weekday] =
-    /^([\d*]\S*)\s+(\S+)\s+(\S+)\s+(\S+)\s+(\S+)$/.exec(text.trim()) ?? []
-  if (weekday === undefined) return text.trim()
-  const time = `${hour}:${minute.padStart(2, '0')}`
-  if (day !== '*' && weekday === '*')
-    return `${month === '*' ? 'monthly' : month.replace(/\d+/g, (number) => MONTHS[Number(number) - 1] ?? number)} ${day} ${time}`
-  if (day !== '*' || month !== '*')
-    throw invalidCalendarError(text, 'a cron line needs either a day of the month, or weekdays of every month')
-  // Both 0 and 7 are Sunday, so the range 0-7 is the whole week.
-  if (weekday !== '*')
-    return `${weekday.replace(/(0|sun)-7/i, '0-6').replace(/[0-7]/g, (number) => DAYS[Number(number) % 7] ?? number)} ${time}`
-  if (hour === '*') return /^\*(\/.|$)/.test(minute) ? `every ${minute.slice(2) || 1}m` : `hourly ${time.slice(1)}`
-  return hour.startsWith('*/') && Number(minute) === 0 ? `every ${hour.slice(2)}h` : `daily ${time}`
+function parseCron([minute = '', hour = '', day = '', month = '', weekday = '']: string[], text: string): Calendar {
+  const parseField = (field: string, min: number, max: number, names: readonly string[] = []): number[] => {
+    const toNumber = (word: string) =>
+      /^\d+$/.test(word) ? Number(word) : min + names.findIndex((name) => name.slice(0, 3) === word.toUpperCase())
+    const values = field.split(',').flatMap((part) => {
+      const [, first = '', last = first, step = 1] =
+        /^(\w+)(?:-(\w+)(?:\/([1-9]\d*))?)?$/.exec(part.replace(/^\*(?=\/|$)/, `${min}-${max}`)) ?? []
+      const [start, end] = [toNumber(first), toNumber(last)]
+      if (start < min || start > end || end > max)
+        throw invalidCalendarError(text, `"${part}" is not a value or an ascending range from ${min} to ${max}`)
+      return expandField({ start, end, step: Number(step) })
+    })
+    return [...new Set(values)].sort((a, b) => a - b)
+  }
+  const unwrap = (values: number[]) => (values.length === 1 ? Number(values[0]) : values)
+  const time = { minute: unwrap(parseField(minute, 0, 59)), hour: unwrap(parseField(hour, 0, 23)), comment: text }
+
+  // With both kinds of day, cron runs if either matches, and Temporal only if both do.
+  if (day === '*' ? month !== '*' : weekday !== '*')
+    throw invalidCalendarError(text, 'a cron line needs either days of the month, or weekdays of every month')
+  if (weekday !== '*') {
+    // Both 0 and 7 are Sunday.
+    const days = parseField(weekday.replaceAll('-sun', '-7'), 0, 7, DAYS)
+    return { ...time, dayOfWeek: toDayRanges(new Set(days.map((number) => number % 7))) }
+  }
+  if (day === '*') return time
+
+  const days = parseField(day, 1, 31)
+  if (Math.min(...days) > 28) throw invalidCalendarError(text, `"${day}" has no day from 1 to 28, so it skips months`)
+  const months = parseField(month, 1, 12, MONTHS).flatMap((number) => MONTHS[number - 1] ?? [])
+  return { ...time, dayOfMonth: unwrap(days), ...(month !== '*' && { month: months }) }
 }
 
 /** Returns the longest time between two runs of a calendar, in seconds. Clock changes and leap days are ignored. */
@@ -120,11 +148,11 @@ export const longestInterval = (calendar: Calendar): number => Math.max(...listI
 export const shortestInterval = (calendar: Calendar): number => Math.min(...listIntervals(calendar))
 
 function listIntervals(calendar: Calendar): number[] {
-  const { minute, hour } = calendar
-  if (typeof minute !== 'number') return [minute.step * 60]
-  if (typeof hour !== 'number') return [hour.step * 3600]
-  const days = listRunDays(calendar)
-  return days.slice(1).map((day, index) => (day - (days[index] ?? day)) * 86_400)
+  const listGaps = (values: number[]) => values.slice(1).map((value, index) => value - (values[index] ?? value))
+  const times = listTimesOfDay(calendar)
+  const span = Math.max(...times) - Math.min(...times)
+  const betweenDays = listGaps(listRunDays(calendar)).map((days) => days * DAY_MS - span)
+  return [...listGaps(times), ...betweenDays].map((ms) => ms / 1000)
 }
 
 /**
@@ -143,13 +171,18 @@ export function listRunDays(calendar: Calendar): number[] {
  * epoch milliseconds.
  */
 export function listRunTimes(calendar: Calendar, day: number): number[] {
-  if (!matchesDay(calendar, new Date(day))) return []
-  const minutes = expandField(calendar.minute)
-  return expandField(calendar.hour).flatMap((hour) => minutes.map((minute) => day + (hour * 60 + minute) * MINUTE_MS))
+  return matchesDay(calendar, new Date(day)) ? listTimesOfDay(calendar).map((time) => day + time) : []
 }
 
-function expandField(steps: number | StepRange): number[] {
-  if (typeof steps === 'number') return [steps]
+/** Returns the due times of a day in ascending order, in milliseconds since midnight. */
+function listTimesOfDay(calendar: Calendar): number[] {
+  const minutes = expandField(calendar.minute)
+  return expandField(calendar.hour).flatMap((hour) => minutes.map((minute) => (hour * 60 + minute) * MINUTE_MS))
+}
+
+/** Lists the values of a calendar's field in ascending order. */
+function expandField(steps: TimeField): number[] {
+  if (typeof steps === 'number' || Array.isArray(steps)) return [steps].flat()
   return Array.from(
     { length: Math.floor((steps.end - steps.start) / steps.step) + 1 },
     (_, index) => steps.start + index * steps.step,
@@ -203,11 +236,10 @@ function parseTimeOfDay(word: string, text: string): { hour: number; minute: num
 }
 
 /**
- * Parses a list of days into ranges that do not wrap, as Temporal requires: `fri-mon` becomes Sunday to Monday and
+ * Groups day numbers into ranges that do not wrap, as Temporal requires: `fri-mon` becomes Sunday to Monday and
  * Friday to Saturday.
  */
-function parseDayRanges(words: string, text: string): { start: Day; end: Day }[] {
-  const chosen = parseDays(words, (reason) => invalidCalendarError(text, reason))
+function toDayRanges(chosen: ReadonlySet<number>): { start: Day; end: Day }[] {
   const ranges: { start: Day; end: Day }[] = []
   for (const [index, day] of DAYS.entries()) {
     if (!chosen.has(index)) continue
@@ -322,13 +354,10 @@ function matchesDay({ dayOfWeek, dayOfMonth, month }: Calendar, local: Date): bo
   if (month && !month.some((name) => name === MONTHS[local.getUTCMonth()])) return false
   const day = local.getUTCDay()
   const isWeekday = dayOfWeek?.some(({ start, end }) => DAYS.indexOf(start) <= day && day <= DAYS.indexOf(end)) ?? true
-  return isWeekday && (dayOfMonth === undefined || dayOfMonth === local.getUTCDate())
+  return isWeekday && (dayOfMonth === undefined || matchesField(dayOfMonth, local.getUTCDate()))
 }
 
-const matchesField = (steps: number | StepRange, value: number): boolean =>
-  typeof steps === 'number'
-    ? steps === value
-    : steps.start <= value && value <= steps.end && (value - steps.start) % steps.step === 0
+const matchesField = (field: TimeField, value: number): boolean => expandField(field).includes(value)
 
 /** How far back to search for the last due time of a calendar. Every calendar matches at least once in this period. */
 const MAX_SEARCH_MS = 367 * DAY_MS
@@ -338,11 +367,11 @@ const MAX_SEARCH_MS = 367 * DAY_MS
  * that a clock change moves.
  */
 export function findLastDueTime(calendar: Calendar, timezone: string, now: number): number | undefined {
-  const matched = findLastMatch(calendar, timezone, now)
-  const moved = findMovedRuns(calendar, findClockChanges(timezone, now - 2 * DAY_MS, now + DAY_MS)).at(-1)
-  if (!moved || matched === undefined) return matched
-  if (moved.at <= now) return Math.max(matched, moved.at)
-  return moved.skipped.includes(matched) ? findLastMatch(calendar, timezone, Math.min(...moved.skipped) - 1) : matched
+  const moved = findMovedRuns(calendar, findClockChanges(timezone, now - 2 * DAY_MS, now + DAY_MS))
+  const skipped = new Set(moved.flatMap((run) => run.skipped))
+  let matched = findLastMatch(calendar, timezone, now)
+  while (matched !== undefined && skipped.has(matched)) matched = findLastMatch(calendar, timezone, matched - 1)
+  return matched && Math.max(matched, ...moved.map(({ at }) => at).filter((at) => at <= now))
 }
 
 /**
@@ -370,7 +399,7 @@ function findLastMatch(calendar: Calendar, timezone: string, now: number): numbe
     const minute = local.getUTCMinutes()
     const isDay = matchesDay(calendar, local)
     const isHour = isDay && matchesField(calendar.hour, local.getUTCHours())
-    const dueMinute = isHour ? floorToStep(calendar.minute, minute) : undefined
+    const dueMinute = isHour ? expandField(calendar.minute).findLast((due) => due <= minute) : undefined
     if (dueMinute !== undefined) return at - (minute - dueMinute) * MINUTE_MS
     // Go to the last minute of the previous local hour. Some zones are offset from UTC by half an hour.
     // On other days, skip to 02:59 at once. A jump over midnight could pass a run if the clocks have changed.
@@ -378,13 +407,4 @@ function findLastMatch(calendar: Calendar, timezone: string, now: number): numbe
     at -= (skippedHours * 60 + minute + 1) * MINUTE_MS
   }
   return undefined
-}
-
-/**
- * Returns the greatest minute or hour in a calendar's range that does not exceed `limit`, or undefined if all are
- * greater.
- */
-function floorToStep(steps: number | StepRange, limit: number): number | undefined {
-  const { start, end, step } = typeof steps === 'number' ? { start: steps, end: steps, step: 1 } : steps
-  return limit < start ? undefined : start + Math.floor((Math.min(limit, end) - start) / step) * step
 }

@@ -123,9 +123,13 @@ function describeTask({ workflowType: type, input: { kind, depth, to, set } }: D
 }
 
 /** Describes a calendar, such as `Monday to Saturday at 02:00 UTC`. */
-export function describeCalendar({ minute, hour, dayOfWeek, dayOfMonth, month }: Calendar, timezone: string): string {
+export function describeCalendar(
+  { minute, hour, dayOfWeek, dayOfMonth, month, comment }: Calendar,
+  timezone: string,
+): string {
   const every = (step: number, unit: string) => `Every ${step === 1 ? unit : plural(step, unit)}`
   const pad = (value: number) => String(value).padStart(2, '0')
+  if (Array.isArray(minute) || Array.isArray(hour) || Array.isArray(dayOfMonth)) return `Cron: ${comment} (${timezone})`
   if (typeof minute !== 'number') return every(minute.step, 'minute')
   if (typeof hour !== 'number') return `${every(hour.step, 'hour')}${minute === 0 ? '' : ` at :${pad(minute)}`}`
   const time = `at ${pad(hour)}:${pad(minute)} ${timezone}`

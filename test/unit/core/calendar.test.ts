@@ -1,5 +1,12 @@
 import { describe, expect, it } from 'vitest'
-import { longestInterval, parseCalendar } from '../../../src/core/time/schedule-calendar.ts'
+import {
+  findNextDueTime,
+  listRunDays,
+  listRunTimes,
+  longestInterval,
+  parseCalendar,
+  shortestInterval,
+} from '../../../src/core/time/schedule-calendar.ts'
 
 const hours = { start: 0, end: 23, step: 1 }
 
@@ -100,12 +107,23 @@ it.each([
 })
 
 describe('a cron line', () => {
+  const listRuns = (text: string) => {
+    const calendar = parseCalendar(text)
+    return listRunDays(calendar)
+      .flatMap((day) => listRunTimes(calendar, day * 86_400_000))
+      .join()
+  }
+
   it.each([
     ['0 2 * * 0', 'Sun 02:00', 168],
     ['0 2 * * 7', 'Sun 02:00', 168],
     ['0 2 * * 1-6', 'Mon-Sat 02:00', 48],
     ['0 2 * * 0-7', 'Sun-Sat 02:00', 24],
     ['30 22 * * MON,4', 'Mon,Thu 22:30', 96],
+    ['@daily', 'daily 00:00', 24],
+    ['0 2 * * fri-sun', 'Fri-Sun 02:00', 120],
+    ['0 2 * * */2', 'Sun,Tue,Thu,Sat 02:00', 48],
+    ['0 5 1 */3 *', 'quarterly', 92 * 24],
     ['0 3 * * *', 'daily 03:00', 24],
     ['0 * * * *', 'hourly', 1],
     ['5 * * * *', 'hourly :05', 1],
@@ -114,22 +132,33 @@ describe('a cron line', () => {
     ['0 4 1 * *', 'monthly 1 04:00', 31 * 24],
     ['0 10 15 3,sep *', 'Mar,Sep 15 10:00', 184 * 24],
   ])('%s means %s', (line, calendar, longestHours) => {
-    expect(parseCalendar(line)).toEqual({ ...parseCalendar(calendar), comment: line })
+    expect(listRuns(line)).toBe(listRuns(calendar))
     expect(longestInterval(parseCalendar(line))).toBe(longestHours * 3600)
   })
 
   it.each([
+    ['0 2,14 * * *', 12 * 60, 12 * 60],
+    ['30 */6 * * *', 6 * 60, 6 * 60],
+    ['*/7 * * * *', 4, 7],
+    ['*/15 9-17 * * 1-5', 15, 63 * 60 + 15],
+    ['0 2 1,15 * *', 14 * 1440, 17 * 1440],
+  ])('%s runs at intervals from %i to %i minutes', (line, shortest, longest) => {
+    const calendar = parseCalendar(line)
+    expect([shortestInterval(calendar) / 60, longestInterval(calendar) / 60]).toEqual([shortest, longest])
+  })
+
+  it('has each of its runs once if a clock change repeats their hour', () => {
+    let at = Date.parse('2026-10-24T12:00Z')
+    const runs = Array.from({ length: 3 }, () => {
+      at = findNextDueTime(parseCalendar('0,30 2 * * *'), 'Europe/Berlin', at)
+      return new Date(at).toISOString().slice(8, 16)
+    })
+    expect(runs).toEqual(['25T02:00', '25T02:30', '26T01:00'])
+  })
+
+  it.each([
     ...['60 2 * * *', '0 24 * * *', '0 2 * * 8', '0 2 31 * *', '0 2 1 13 *', '0 2 * *', '0 0 2 * * *'],
-    ...[
-      '0 2 1 * 1',
-      '0 2 * 3 *',
-      '0 * * * 1-5',
-      '*/15 9 * * *',
-      '*/7 * * * *',
-      '0 2,14 * * *',
-      '0 2 * * */2',
-      '0 2 1 1-3 *',
-    ],
+    ...['0 2 1 * 1', '0 2 * 3 *', '0 18-8 * * *', '*/0 * * * *', '5/10 * * * *', '0 2, * * *', '0 2 * * mo'],
   ])('%s is refused instead of being approximated', (line) => {
     expect(() => parseCalendar(line)).toThrow(`"${line}" is not a calendar`)
   })

@@ -128,6 +128,7 @@ describe('the page of a source', () => {
     ['hourly :15', 'Every hour at :15'],
     ['every 6h', 'Every 6 hours'],
     ['every 1m', 'Every minute'],
+    ['0 8-18 * * 1-5', 'Cron: 0 8-18 * * 1-5 (UTC)'],
   ])('describes the calendar %s', (calendar, text) => {
     expect(describeCalendar(parseCalendar(calendar), 'UTC')).toBe(text)
   })
