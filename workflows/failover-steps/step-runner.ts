@@ -25,6 +25,8 @@ export interface SwitchRequest {
   sites: Record<string, string | string[]>
   /** The site that was the primary when the run started. If it is unknown, the first plan decides. */
   from?: string
+  /** The site that the requester wants to promote. */
+  to?: string
   mode: 'planned' | 'unplanned'
   acceptLoss: boolean
   skipSteps?: string[]
