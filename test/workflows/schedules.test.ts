@@ -204,6 +204,13 @@ describe('reconcileSchedules', { timeout: 300_000 }, () => {
     for (const at of await times('pair/readiness')) expect(at.getUTCMinutes() % 30).toBeLessThanOrEqual(1)
   })
 
+  it('runs a cron line with lists at exactly its times', async () => {
+    await reconcileSchedules(client, config('schedules: { full: { calendar: "0 2,14 1,15 * *" } }'), { dryRun: false })
+    const { nextActionTimes } = (await client.schedule.getHandle('holdfast/orders/full').describe()).info
+    const times = nextActionTimes.map((at) => at.toISOString().slice(8, 13))
+    expect(new Set(times)).toEqual(new Set(['01T02', '01T14', '15T02', '15T14']))
+  })
+
   it('runs exactly once per day or week across daylight saving time changes', async () => {
     // Gaza's changes in 2037 follow no yearly rule. Use only zones on which the time zone data of Node and of Temporal
     // agree.
