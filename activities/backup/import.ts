@@ -6,9 +6,10 @@ import { mapConcurrently } from '../../src/util/concurrency/parallel.ts'
 import type { ImportResult } from '../../src/contract/results.ts'
 import { errors } from '../../src/core/errors.ts'
 import type { ImportableBackup } from '../../src/driver-kit/capabilities.ts'
-import { checkQuota, listStanzaLabels, stageBackup } from './backup.ts'
+import { listStanzaLabels, stageBackup } from './backup.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { openSourceRepository, type RecoveryPointRef, type Services, getSourceConfig } from '../runtime/services.ts'
+import { checkQuota } from './preflight.ts'
 
 /** Maximum number of backups to import in one run. This bounds the size of the workflow history. */
 const MAX_BACKUPS_PER_RUN = 200

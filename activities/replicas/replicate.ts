@@ -61,19 +61,46 @@ const MAX_POINTS_PER_RUN = 500
  */
 type ReplicaTargetInfo = Pick<ReplicaSettings, 'to' | 'verify'> & { wal?: true }
 
+type PointReplication = ReplicationRoute & { id: string; isRepair?: boolean; isReturn?: boolean }
+
+function getReplicaTarget({ config }: Services, { source, to }: ReplicationRoute): ReplicaSettings {
+  const targets = listReplicaTargets(getSourceConfig(config, source))
+  const replica = targets.find((target) => target.to === to)
+  if (replica) return replica
+  const names = targets.map((target) => target.to).join(', ')
+  throw errors.inputInvalid(
+    `Cannot replicate ${source} to "${to}": ${names ? `its replica repositories are ${names}` : 'it has no replica repositories'}`,
+    { object: to, next: names ? `choose one of ${names}` : `add replicas to sources.${source} in holdfast.yaml` },
+  )
+}
+
+async function replicatePoint(
+  services: Services,
+  { source, to, id, isRepair, isReturn }: PointReplication,
+): Promise<ReplicatedPoint> {
+  return withProgress(async ({ signal, onProgress, requireCurrent, workflowId, runId }) => {
+    const own = getSourceConfig(services.config, source).repository
+    const [origin, destination] = isReturn ? [to, own] : [own, to]
+    const options = {
+      signal,
+      onProgress,
+      requireCurrent,
+      isRepair,
+      bandwidth: services.limits(destination).bandwidth,
+    }
+    const catalog = await services.catalog(origin)
+    try {
+      return await catalog.replicatePoint(tolerateDeniedCleanup(await services.store(destination)), source, id, options)
+    } catch (error) {
+      await recordDamage(catalog, getObjectDamage(error), { source, depth: 'read', workflowId, runId })
+      throw error
+    }
+  })
+}
+
 /** Creates the activities of the replication workflow. */
 export function createReplicationActivities(services: Services) {
   const { config } = services
-  const getReplicaTarget = ({ source, to }: ReplicationRoute): ReplicaSettings => {
-    const targets = listReplicaTargets(getSourceConfig(config, source))
-    const replica = targets.find((target) => target.to === to)
-    if (replica) return replica
-    const names = targets.map((target) => target.to).join(', ')
-    throw errors.inputInvalid(
-      `Cannot replicate ${source} to "${to}": ${names ? `its replica repositories are ${names}` : 'it has no replica repositories'}`,
-      { object: to, next: names ? `choose one of ${names}` : `add replicas to sources.${source} in holdfast.yaml` },
-    )
-  }
   const openSourceCatalog = (source: string) => services.catalog(getSourceConfig(config, source).repository)
   return {
     /**
@@ -94,8 +121,10 @@ export function createReplicationActivities(services: Services) {
           next: `take a backup in each of its repositories: holdfast backup ${source}`,
         })
       const targets =
-        to === undefined ? listReplicaTargets(getSourceConfig(config, source)) : [getReplicaTarget({ source, to })]
-      if (targets.length === 0) getReplicaTarget({ source, to: '' })
+        to === undefined
+          ? listReplicaTargets(getSourceConfig(config, source))
+          : [getReplicaTarget(services, { source, to })]
+      if (targets.length === 0) getReplicaTarget(services, { source, to: '' })
       const hasWal = (to: string) => listReplicatedArchives(config, getSourceConfig(config, source), to).length > 0
       return {
         targets: targets.map((target) => ({
@@ -116,7 +145,7 @@ export function createReplicationActivities(services: Services) {
       retrieve = false,
     }: ReplicationRoute & { retrieve?: boolean }): Promise<PlanReplicationResult> {
       return withProgress(async ({ signal }) => {
-        const { kinds, newest } = getReplicaTarget({ source, to })
+        const { kinds, newest } = getReplicaTarget(services, { source, to })
         const rules = resolveRetentionRules(getSourceConfig(config, source), to)
         const { store, catalog } = await openSourceRepository(services, source)
         await (await services.catalog(to)).checkRepositoryId()
@@ -163,37 +192,7 @@ export function createReplicationActivities(services: Services) {
      * Copies a recovery point to the replica repository `to`. With `isReturn`, copies it from there to the source's own
      * repository.
      */
-    async replicatePoint({
-      source,
-      to,
-      id,
-      isRepair,
-      isReturn,
-    }: ReplicationRoute & { id: string; isRepair?: boolean; isReturn?: boolean }): Promise<ReplicatedPoint> {
-      return withProgress(async ({ signal, onProgress, requireCurrent, workflowId, runId }) => {
-        const own = getSourceConfig(config, source).repository
-        const [origin, destination] = isReturn ? [to, own] : [own, to]
-        const options = {
-          signal,
-          onProgress,
-          requireCurrent,
-          isRepair,
-          bandwidth: services.limits(destination).bandwidth,
-        }
-        const catalog = await services.catalog(origin)
-        try {
-          return await catalog.replicatePoint(
-            tolerateDeniedCleanup(await services.store(destination)),
-            source,
-            id,
-            options,
-          )
-        } catch (error) {
-          await recordDamage(catalog, getObjectDamage(error), { source, depth: 'read', workflowId, runId })
-          throw error
-        }
-      })
-    },
+    replicatePoint: (request: PointReplication) => replicatePoint(services, request),
 
     /** Copies the WAL segments that the replica repository `to` lacks and needs for its recovery points. */
     async replicateWalArchives({ source, to }: ReplicationRoute): Promise<WalArchiveReplicationReport[]> {

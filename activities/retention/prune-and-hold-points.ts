@@ -118,6 +118,28 @@ function createPlanFollowingActivities(services: Services) {
   }
 }
 
+async function previewDeletion(services: Services, request: DeletionRequest): Promise<Preview & OwnRepository> {
+  const { config } = services
+  const { source, id } = request
+  const repository = await locatePoint(services, request)
+  const points = await (await services.catalog(resolveRepositoryName(config, source, repository))).listPoints(source)
+  const { createdAt, storedBytes, verified, description } = requireDeletable(source, id, points)
+  const age = formatTimeSpan(createdAt)
+  const others = points.filter((point) => point.id !== id)
+  return {
+    action: `Delete the recovery point ${id} of ${source} from the repository ${resolveRepositoryName(config, source, repository)}`,
+    loss: [
+      `This ${verified ? 'verified' : 'unverified'} backup of ${formatBytes(storedBytes)}, taken ${age} ago. This cannot be undone.`,
+    ],
+    notes: [
+      ...(description ? [`Its description: ${printable(description)}`] : []),
+      `The repository keeps ${plural(others.length, 'other recovery point')} of ${source} (${others.filter((point) => point.verified).length} verified).`,
+    ],
+    fingerprint: id,
+    ownRepository: resolveRepositoryName(config, source),
+  }
+}
+
 function createUncheckedActivities(services: Services) {
   const { config } = services
   const openCatalog = (source: string, replica?: string) =>
@@ -157,26 +179,7 @@ function createUncheckedActivities(services: Services) {
     },
 
     /** Describes the deletion of a recovery point. Throws the same errors as `checkDeletable`. */
-    async previewDeletion(request: DeletionRequest): Promise<Preview & OwnRepository> {
-      const { source, id } = request
-      const repository = await locatePoint(services, request)
-      const points = await (await openCatalog(source, repository)).listPoints(source)
-      const { createdAt, storedBytes, verified, description } = requireDeletable(source, id, points)
-      const age = formatTimeSpan(createdAt)
-      const others = points.filter((point) => point.id !== id)
-      return {
-        action: `Delete the recovery point ${id} of ${source} from the repository ${resolveRepositoryName(config, source, repository)}`,
-        loss: [
-          `This ${verified ? 'verified' : 'unverified'} backup of ${formatBytes(storedBytes)}, taken ${age} ago. This cannot be undone.`,
-        ],
-        notes: [
-          ...(description ? [`Its description: ${printable(description)}`] : []),
-          `The repository keeps ${plural(others.length, 'other recovery point')} of ${source} (${others.filter((point) => point.verified).length} verified).`,
-        ],
-        fingerprint: id,
-        ownRepository: resolveRepositoryName(config, source),
-      }
-    },
+    previewDeletion: (request: DeletionRequest) => previewDeletion(services, request),
 
     /**
      * Deletes the recovery points in a retention plan, except base backups that point-in-time recovery needs.

@@ -5,9 +5,10 @@ import { writeIfPossible } from '../../src/repository/catalog/signed-records.ts'
 import { listOwnerIds } from '../../src/repository/catalog/layout.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
 import { describeHiddenChanges, type PageViolation, SKIPPED_PAGES_CHECK } from '../../src/core/points/page-report.ts'
-import { listStoredObjects, type PointSummary, type VerificationRecord } from '../../src/core/records/schemas.ts'
+import { listStoredObjects, type PointSummary } from '../../src/core/records/schemas.ts'
 import { getDepthRank } from '../../src/core/points/verification-failures.ts'
 import { mapConcurrently } from '../../src/util/concurrency/parallel.ts'
+import type { VerificationRecord } from '../../src/core/records/verification-record.ts'
 
 type FinishedVerification = Pick<
   VerificationRecord,

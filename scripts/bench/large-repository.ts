@@ -13,8 +13,9 @@ import {
 } from '../../src/repository/catalog/signing.ts'
 import { dataPrefix, manifestKey, verificationsPrefix, timestampedKey } from '../../src/repository/catalog/layout.ts'
 import { formatPointId } from '../../src/core/points/ids.ts'
-import type { Artifact, Manifest, VerificationRecord } from '../../src/core/records/schemas.ts'
+import type { Artifact, Manifest } from '../../src/core/records/schemas.ts'
 import { initFolderRepository } from '../toolbox/repositories.ts'
+import type { VerificationRecord } from '../../src/core/records/verification-record.ts'
 
 const SOURCES = 100
 const POINTS = 200

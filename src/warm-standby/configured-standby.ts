@@ -12,13 +12,7 @@ import { type HoldfastError, errors, messageOf } from '../core/errors.ts'
 import { markForks } from '../core/points/forked-history.ts'
 import { plural, secondsSince } from '../core/format.ts'
 import type { DriverContext } from '../core/progress.ts'
-import {
-  type Manifest,
-  type PointSummary,
-  type Shrink,
-  type VerificationRecord,
-  listStoredObjects,
-} from '../core/records/schemas.ts'
+import { listStoredObjects, type Manifest, type PointSummary, type Shrink } from '../core/records/schemas.ts'
 import { addRepairs } from '../core/points/repairs.ts'
 import { newestFirst } from '../core/points/select-point.ts'
 import { acceptShrinkCommand } from '../core/retention/shrink.ts'
@@ -47,6 +41,7 @@ import { createArtifactSource } from '../repository/stream/artifact-source.ts'
 import { createCachingReader, pruneCache } from '../repository/stream/object-cache.ts'
 import { withRepositoryTimeout } from '../config/select-readable-replica.ts'
 import { checkNewerPoints } from '../repository/catalog/newer-records.ts'
+import type { VerificationRecord } from '../core/records/verification-record.ts'
 
 /** What the work on a warm standby needs. It runs with or without Temporal. */
 export interface StandbyServices {

@@ -4,15 +4,10 @@
  */
 import { z } from 'zod'
 import { POINT_KINDS } from '../core/points/ids.ts'
-import {
-  holdSchema,
-  isoTime,
-  manifestSchema,
-  VERIFICATION_DEPTHS,
-  verificationRecordSchema,
-} from '../core/records/schemas.ts'
-import { HEALTHS } from '../monitoring/status/health.ts'
+import { holdSchema, isoTime, manifestSchema, VERIFICATION_DEPTHS } from '../core/records/schemas.ts'
 import { SITE_LOSS_STATES } from '../monitoring/status/site-loss.ts'
+import { verificationRecordSchema } from '../core/records/verification-record.ts'
+import { HEALTHS } from '../monitoring/status/reason-codes.ts'
 
 const text = z.string()
 const names = z.array(text)

@@ -2,8 +2,9 @@
 import { Gauge, Registry } from 'prom-client'
 import { listSitesInState } from '../failover/watch/observe.ts'
 import { type GroupOverview, isAwaitingConfirmation, isGroupReady } from '../monitoring/status/failover-groups.ts'
-import type { Health, Overview, SourceOverview } from '../monitoring/status/health.ts'
+import type { Overview, SourceOverview } from '../monitoring/status/health.ts'
 import type { SiteLoss } from '../monitoring/status/site-loss.ts'
+import type { Health } from '../monitoring/status/reason-codes.ts'
 
 /**
  * Maps each health state to its value in the metrics `holdfast_health` and `holdfast_source_health`. Only 5 is healthy.

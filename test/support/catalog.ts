@@ -10,8 +10,9 @@ import {
 import { dataPrefix } from '../../src/repository/catalog/layout.ts'
 import { createCatalogCache } from '../../src/repository/catalog/memory-cache.ts'
 import { parsePointId } from '../../src/core/points/ids.ts'
-import type { Artifact, Manifest, VerificationRecord } from '../../src/core/records/schemas.ts'
+import type { Artifact, Manifest } from '../../src/core/records/schemas.ts'
 import { computeCrc32, type Store, readObject } from '../../src/repository/stores/store.ts'
+import type { VerificationRecord } from '../../src/core/records/verification-record.ts'
 
 export const SIGNING = { keyId: 'test-key', ...generateSigningKey() }
 const STRANGER = { keyId: 'test-key', ...generateSigningKey() }

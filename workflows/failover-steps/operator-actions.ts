@@ -62,12 +62,9 @@ interface ApprovalRequest {
 /** The methods with which a workflow waits for operators, for example for an approval or for the end of a pause. */
 export type OperatorControl = ReturnType<typeof createOperatorControl>
 
-/** Registers the update handlers for operator actions. Call it once per run. */
-export function createOperatorControl(run: Run) {
+/** Creates the functions that suspend a run until an operator acts. */
+function createWaits(run: Run, state: OperatorState) {
   const { view } = run
-  const state: OperatorState = {}
-  registerUpdates(run, state)
-
   const throwIfAborted = () => {
     if (state.abortedBy) throw workflowFailure('ABORTED', `Aborted by ${state.abortedBy}`, { object: state.abortedBy })
   }
@@ -104,6 +101,16 @@ export function createOperatorControl(run: Run) {
     state.waitingStep = undefined
     return step
   }
+
+  return { throwIfAborted, waitForOperator, waitAtStep }
+}
+
+/** Registers the update handlers for operator actions. Call it once per run. */
+export function createOperatorControl(run: Run) {
+  const { view } = run
+  const state: OperatorState = {}
+  registerUpdates(run, state)
+  const { throwIfAborted, waitForOperator, waitAtStep } = createWaits(run, state)
 
   return {
     /** Waits while the run is paused, and throws ABORTED if it was aborted. Call it before each step. */

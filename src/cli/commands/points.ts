@@ -20,7 +20,6 @@ import {
   listStoredObjects,
   type Manifest,
   type PointSummary,
-  type VerificationRecord,
 } from '../../core/records/schemas.ts'
 import { choosePoint } from '../../core/points/select-point.ts'
 import {
@@ -59,6 +58,7 @@ import { addHistoryCommand } from './history.ts'
 import { describeFork, FORK_LABELS } from '../../core/points/forked-history.ts'
 import { formatWarning } from '../../core/warnings.ts'
 import { describeNewerRecords } from '../../core/points/verification-failures.ts'
+import type { VerificationRecord } from '../../core/records/verification-record.ts'
 
 /** Registers `point` and its subcommands. */
 export function addPointCommands(program: CliCommand): void {

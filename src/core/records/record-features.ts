@@ -4,7 +4,8 @@
  * Add a feature whenever an earlier version would misunderstand a record, or could not restore its data. A field that
  * earlier versions can ignore needs none.
  */
-import type { Hold, Manifest, VerificationRecord } from './schemas.ts'
+import type { Hold, Manifest } from './schemas.ts'
+import type { VerificationRecord } from './verification-record.ts'
 
 type Tests<T> = Record<string, (record: T) => unknown>
 

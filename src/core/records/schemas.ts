@@ -1,6 +1,5 @@
 /**
- * Schemas of the records in a repository: manifests, verifications, holds and key rotations. docs/format.md specifies
- * them.
+ * Schemas of the records in a repository: manifests, holds and key rotations. docs/format.md specifies them.
  *
  * Records keep unknown top-level fields when they are parsed, so that an older Holdfast can read a newer record. A
  * change that an older version must not ignore needs a feature: see record-features.ts.
@@ -8,7 +7,7 @@
 import { z } from 'zod'
 import { type PageReport, pageReportSchema } from '../points/page-report.ts'
 import { POINT_KINDS } from '../points/ids.ts'
-import { VERIFICATION_DEPTHS, type VerificationDepth } from '../points/verification-depths.ts'
+import type { VerificationDepth } from '../points/verification-depths.ts'
 import type { WarningId } from '../warnings.ts'
 
 const bytes = z.number().int().nonnegative()
@@ -407,35 +406,6 @@ export const checkResultSchema = z.object({
 })
 /** The result of one check in a verification. */
 export type VerificationCheck = z.infer<typeof checkResultSchema>
-
-/** The record of one verification of a recovery point. */
-export const verificationRecordSchema = defineRecord('verification', {
-  source: z.string(),
-  id: z.string(),
-  depth: z.enum(VERIFICATION_DEPTHS),
-  /**
-   * Set if the recovery point was applied to a warm standby. The depth is then `list`, because most objects were not
-   * read.
-   */
-  method: z.literal('warm-standby').optional(),
-  /**
-   * With `method`: a recovery point that has the same schema, and was verified from scratch. Only then does the record
-   * count.
-   */
-  schemaVerifiedIn: z.string().optional(),
-  ok: z.boolean(),
-  startedAt: isoTime,
-  completedAt: isoTime,
-  seconds: z.number(),
-  location: z.string(),
-  /** BLAKE3 of the verified manifest. */
-  manifestDigest: hex,
-  checks: z.array(checkResultSchema),
-  workflowId: z.string(),
-  runId: z.string(),
-})
-/** The record of one verification of a recovery point. */
-export type VerificationRecord = z.infer<typeof verificationRecordSchema>
 
 /** A record that protects a recovery point from deletion, or releases it. */
 export const holdSchema = defineRecord('hold', {

@@ -189,10 +189,7 @@ async function backUpSnapshot(
     await requireOneServer([monitor, reader], connection)
     const warnings = toWarnings('source-behind', ...(standby?.warnings ?? []))
     const onWarning = (warning: Warning) => {
-      // The omissions name the skipped subscriptions.
-      if (/subscriptions not dumped/.test(warning.message)) return
-      if (!Object.keys(info.extensions).some((name) => EXTENSIONS[name]?.harmlessDumpWarning?.test(warning.message)))
-        warnings.push(warning)
+      if (!isHarmlessWarning(warning, info)) warnings.push(warning)
     }
     const selection = await resolveSelection(reader, config)
     if (config.tables?.length && selectsOnlyViews(selection.relations))
@@ -219,15 +216,7 @@ async function backUpSnapshot(
       const stored = await storeExtraParts(job, { reader, schema: await schema, omissions, settings }, extend).catch(
         failAttempt,
       )
-      const scripts = {
-        [CORRECTIONS_PART]: buildCorrections(columns),
-        [VALIDATIONS_PART]: await buildValidations(reader),
-      }
-      for (const [part, script] of Object.entries(scripts))
-        if (script)
-          stored.artifacts.push(
-            await job.sink.storeBytes({ part, role: part, required: true, bytes: Buffer.from(script) }),
-          )
+      stored.artifacts.push(...(await storeScripts(job, reader, columns)))
       return {
         ...stored,
         tables,
@@ -426,4 +415,26 @@ async function storeExtraParts(
     return extend({ read, store, omissions, signal, onWarning })
   })
   return { artifacts: [...globals, ...added.artifacts], inventory: added.inventory }
+}
+
+function isHarmlessWarning({ message }: Warning, { extensions }: DumpJob['info']): boolean {
+  // The omissions name the skipped subscriptions.
+  if (/subscriptions not dumped/.test(message)) return true
+  return Object.keys(extensions).some((name) => EXTENSIONS[name]?.harmlessDumpWarning?.test(message))
+}
+
+/** Stores the SQL scripts that a restore runs in addition to the dump. Empty scripts are left out. */
+async function storeScripts(
+  { sink }: DumpJob,
+  reader: Client,
+  columns: Parameters<typeof buildCorrections>[0],
+): Promise<Artifact[]> {
+  const artifacts: Artifact[] = []
+  const scripts = {
+    [CORRECTIONS_PART]: buildCorrections(columns),
+    [VALIDATIONS_PART]: await buildValidations(reader),
+  }
+  for (const [part, script] of Object.entries(scripts))
+    if (script) artifacts.push(await sink.storeBytes({ part, role: part, required: true, bytes: Buffer.from(script) }))
+  return artifacts
 }

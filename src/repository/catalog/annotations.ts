@@ -10,7 +10,6 @@ import {
   keyRotationRecordSchema,
   listStoredObjects,
   type Manifest,
-  verificationRecordSchema,
 } from '../../core/records/schemas.ts'
 import type { RotatedHeaderLookup } from '../stream/key-rotation.ts'
 import { putOnce, type Store } from '../stores/store.ts'
@@ -36,6 +35,7 @@ import {
 } from './signed-records.ts'
 import { isHoldOrRelease } from '../../core/records/record-features.ts'
 import { ignoreErrorCodes } from '../../core/errors.ts'
+import { verificationRecordSchema } from '../../core/records/verification-record.ts'
 
 type PointRef = Pick<Manifest, 'source' | 'id'>
 

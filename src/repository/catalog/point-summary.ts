@@ -9,12 +9,12 @@ import {
   type Manifest,
   type Omission,
   type PointSummary,
-  type VerificationRecord,
 } from '../../core/records/schemas.ts'
 import { SKIPPED_PAGES_CHECK } from '../../core/points/page-report.ts'
 import { selectHoldingShrinks } from '../../core/retention/table-shrinks.ts'
 import { hasManualHold } from './annotations.ts'
 import { listRestoreNeeds } from '../../core/points/restore-needs.ts'
+import type { VerificationRecord } from '../../core/records/verification-record.ts'
 
 /**
  * Matches the ID of a run that a schedule started, and of its children. Temporal appends the due time. The API cannot

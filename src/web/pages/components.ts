@@ -2,9 +2,9 @@
 import { isHoldfastCommand } from '../../core/shell.ts'
 import { html } from 'ghtml'
 import { formatLocalTime } from '../../core/format.ts'
-import type { Health } from '../../monitoring/status/health.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
 import { sourcePagePath } from '../../contract/urls.ts'
+import type { Health } from '../../monitoring/status/reason-codes.ts'
 
 export const HEALTH_LABELS: Record<Health, string> = {
   failing: 'Failing',

@@ -11,7 +11,7 @@ import {
   isGroupReady,
   getCurrentSites,
 } from '../../monitoring/status/failover-groups.ts'
-import type { Health, Overview } from '../../monitoring/status/health.ts'
+import type { Overview } from '../../monitoring/status/health.ts'
 import type { WebContext } from '../api.ts'
 import { getEventsUrl } from '../live-updates.ts'
 import { runPagePath } from '../../contract/urls.ts'
@@ -19,6 +19,7 @@ import { type FormContext, radioGroup, inputField, startForm, checkbox } from '.
 import { badge, card, emptyState, figureList, getHealthTone, notice, pageHeading, panel } from './components.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { latestRunsPanel } from './runs.ts'
+import type { Health } from '../../monitoring/status/reason-codes.ts'
 
 const MODES = [
   ['planned', 'Planned: both sites are up, and nothing is lost'],

@@ -8,7 +8,6 @@ import type { WaitingRun } from '../../monitoring/status/failover-groups.ts'
 import { createCauseLookup } from '../../monitoring/status/failure-causes.ts'
 import {
   formatHealthHeadline,
-  HEALTHS,
   type Overview,
   sortByHealth,
   type SourceOverview,
@@ -47,6 +46,7 @@ import { filterForm, parseQuery } from './lists.ts'
 import { retiredSourcesLine } from './retired-source.ts'
 import { runsPanel } from './runs.ts'
 import { siteLossPanel } from './site-loss.ts'
+import { HEALTHS } from '../../monitoring/status/reason-codes.ts'
 
 /**
  * Up to this number of sources, each has a card. Above it, only the worst problems have cards, and the other sources

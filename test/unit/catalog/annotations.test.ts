@@ -3,7 +3,7 @@ import { blake3Hex } from '../../../src/repository/catalog/signing.ts'
 import type { Catalog } from '../../../src/repository/catalog/catalog.ts'
 import { readGeneration, writeGeneration } from '../../../src/repository/catalog/index-cache.ts'
 import { holdsPrefix, manifestKey, verificationsPrefix } from '../../../src/repository/catalog/layout.ts'
-import type { Hold, Manifest, VerificationRecord } from '../../../src/core/records/schemas.ts'
+import type { Hold, Manifest } from '../../../src/core/records/schemas.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
 import {
@@ -15,6 +15,7 @@ import {
   stranger,
   verifier,
 } from '../../support/catalog.ts'
+import type { VerificationRecord } from '../../../src/core/records/verification-record.ts'
 
 const ID = '20251018_214530_manual'
 const OTHER = '20251019_214530_manual'

@@ -12,12 +12,11 @@ import { canonicalBytes } from '../../../src/repository/catalog/signing.ts'
 import { dataPrefix, manifestKey, parsePointKey } from '../../../src/repository/catalog/layout.ts'
 import { auditRecordSchema } from '../../../src/core/records/audit-record.ts'
 import {
-  type Manifest,
-  manifestSchema,
-  verificationRecordSchema,
+  artifactSchema,
   holdSchema,
   keyRotationRecordSchema,
-  artifactSchema,
+  type Manifest,
+  manifestSchema,
   referenceSchema,
 } from '../../../src/core/records/schemas.ts'
 import { setMemberSchema, setRecordSchema } from '../../../src/core/points/sets.ts'
@@ -38,6 +37,7 @@ import { createArchive, segmentBytes } from '../../support/archive.ts'
 import { addPoint, manifestOf, signer, SIGNING } from '../../support/catalog.ts'
 import { addChunkIndex, openDeltas } from '../../support/deltas.ts'
 import { commandOf } from '../../support/format.ts'
+import { verificationRecordSchema } from '../../../src/core/records/verification-record.ts'
 
 const FORMAT = join(import.meta.dirname, '../../../docs/format.md')
 const ID = '20251018_214530_manual'

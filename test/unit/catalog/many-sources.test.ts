@@ -1,12 +1,12 @@
 /** Tests that the requests of one backup do not grow with the number of backups that run at the same time. */
 import { beforeEach, expect, it } from 'vitest'
-import { checkQuota } from '../../../activities/backup/backup.ts'
 import type { Services } from '../../../activities/runtime/services.ts'
 import type { NewAuditRecord } from '../../../src/repository/catalog/audit-log.ts'
 import { CATALOG_ROOT, manifestKey } from '../../../src/repository/catalog/layout.ts'
 import { addPoint, cachingCatalogOn } from '../../support/catalog.ts'
 import { createFaultyStore } from '../../support/faulty.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
+import { checkQuota } from '../../../activities/backup/preflight.ts'
 
 const RUNS = 60
 const POINT = '20260101_120000_manual'

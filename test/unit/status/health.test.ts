@@ -6,11 +6,9 @@ import type { CommandOutput } from '../../../src/cli/output.ts'
 import { planNotifications } from '../../../src/monitoring/notify/due-messages.ts'
 import {
   assessHealth,
-  type Health,
   formatHealthHeadline,
-  REASONS,
-  type HealthReason,
   formatReasonTitle,
+  type HealthReason,
   type Overview,
 } from '../../../src/monitoring/status/health.ts'
 import type { DrillState } from '../../../src/monitoring/status/drills.ts'
@@ -19,6 +17,7 @@ import { HEALTH_VALUES } from '../../../src/web/metrics.ts'
 import { getHealthTone, HEALTH_LABELS } from '../../../src/web/pages/components.ts'
 import { createOverviewCache } from '../../../src/web/listen.ts'
 import { AT, CHANNELS, configOf, minutesLater, runOf, well } from '../notify/support.ts'
+import { type Health, REASONS } from '../../../src/monitoring/status/reason-codes.ts'
 
 type State = Partial<Observations>
 const source = (facts: Partial<SourceFacts>): State => ({ sources: [{ ...well, ...facts }] })
