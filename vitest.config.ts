@@ -4,6 +4,7 @@ import { S3_PROGRAM_VARIABLE } from './scripts/toolbox/s3.ts'
 
 const SLOW = 'test/**/*.slow.test.ts'
 const UNIT = 'test/unit/**/*.test.ts'
+const INTEGRATION = 'test/integration/**/*.test.ts'
 const WORKFLOWS = 'test/workflows/**/*.test.ts'
 const UNDER_LOAD = 'test/e2e/{quickstart,recovery-kit,rounds}.slow.test.ts'
 const PROPERTY_SEED = 'scripts/testing/property-seed.ts'
@@ -26,11 +27,24 @@ export default defineConfig({
     maxConcurrency: 2,
     sequence: { sequencer: LongestFirst },
     projects: [
-      { extends: true, test: { name: 'servers', include: ['test/**/*.test.ts'], exclude: [UNIT, WORKFLOWS, SLOW] } },
-      // These two leave no state in their process, so several files share one process and its loaded modules.
+      {
+        extends: true,
+        test: { name: 'servers', include: ['test/**/*.test.ts'], exclude: [UNIT, INTEGRATION, WORKFLOWS, SLOW] },
+      },
+      // These three leave no state in their process, so several files share one process and its loaded modules.
       {
         extends: true,
         test: { name: 'workflows', include: [WORKFLOWS], exclude: [SLOW], isolate: false, globalSetup },
+      },
+      {
+        extends: true,
+        test: {
+          name: 'integration',
+          include: [INTEGRATION],
+          exclude: [SLOW],
+          isolate: false,
+          setupFiles: [PROPERTY_SEED],
+        },
       },
       {
         extends: true,

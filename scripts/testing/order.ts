@@ -20,6 +20,7 @@ export const FOLDERS = [
   'stand-ins',
   'replay',
   'conformance',
+  'integration',
   'unit',
 ]
 

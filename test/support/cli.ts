@@ -10,7 +10,7 @@ import { findCommandWords } from '../../src/cli/argv.ts'
 import { run } from '../../src/util/process/run.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
 import { openServices } from '../../workers/services.ts'
-import { catchStreams } from '../unit/cli/support.ts'
+import { catchStreams } from './cli-streams.ts'
 
 const ENTRY = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url))
 const ANY_EXIT = Array.from({ length: 256 }, (_, code) => code)

@@ -9,7 +9,7 @@ import { afterAll, beforeAll, expect, it } from 'vitest'
 import { startTemporal, type TemporalServer } from '../../scripts/toolbox/temporal.ts'
 import { listMissingSearchAttributes } from '../../src/temporal/runs/control.ts'
 import { EXIT } from '../../src/core/errors.ts'
-import { holdfast as program } from '../unit/cli/support.ts'
+import { holdfast as program } from '../support/cli-streams.ts'
 
 let server: TemporalServer
 let client: Client

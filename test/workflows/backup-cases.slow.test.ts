@@ -21,7 +21,7 @@ import {
 } from '../support/workflows/source.ts'
 import { startAsChild } from '../support/workflows/child-run.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
-import { catchStreams } from '../unit/cli/support.ts'
+import { catchStreams } from '../support/cli-streams.ts'
 
 let stage: Stage
 beforeAll(async () => {

@@ -19,7 +19,7 @@ import { withFailureConversion } from '../support/workflows/failing.ts'
 import { PLAN } from '../support/workflows/pair.ts'
 import { createGate } from '../support/workflows/source.ts'
 import { failureOf, type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
-import { createAuditFixture } from '../unit/reports/audit-fixture.ts'
+import { createAuditFixture } from '../support/audit-fixture.ts'
 
 const WAIT = { timeoutMs: 120_000, everyMs: 200 }
 const HOUR_MS = 3_600_000

@@ -17,7 +17,7 @@ import { getPostponedCalendar } from '../support/postpone-schedules.ts'
 import { createGate, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { startAsChild } from '../support/workflows/child-run.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
-import { catchStreams } from '../unit/cli/support.ts'
+import { catchStreams } from '../support/cli-streams.ts'
 
 let stage: Stage
 let dir: string

@@ -16,7 +16,7 @@ import { createMemoryStore } from '../support/memory-store.ts'
 import { failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
 import { FINGERPRINT, nonRetryableFailure, POINT, sourceFakes } from '../support/workflows/source.ts'
 import { failureOf, openStage, type Stage } from '../support/workflows/stage.ts'
-import { catchStreams } from '../unit/cli/support.ts'
+import { catchStreams } from '../support/cli-streams.ts'
 
 const catalog = catalogOn(createMemoryStore())
 let stage: Stage

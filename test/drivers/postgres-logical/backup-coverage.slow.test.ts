@@ -2,7 +2,7 @@
 import { expect, it, onTestFinished } from 'vitest'
 import { createCluster } from '../../../scripts/toolbox/postgres.ts'
 import { findDatabasesWithoutSource } from '../../../src/monitoring/reports/backup-coverage.ts'
-import { createAuditFixture } from '../../unit/reports/audit-fixture.ts'
+import { createAuditFixture } from '../../support/audit-fixture.ts'
 
 it('names the databases without a source once per server, unless a physical backup covers the server', async () => {
   const cluster = await createCluster({ dbname: 'orders' })

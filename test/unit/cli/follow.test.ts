@@ -4,7 +4,7 @@ import { expect, test } from 'vitest'
 import type { CommandContext } from '../../../src/cli/context.ts'
 import { followRun } from '../../../src/cli/follow.ts'
 import { createOutput } from '../../../src/cli/output.ts'
-import { catchStreams } from './support.ts'
+import { catchStreams } from '../../support/cli-streams.ts'
 
 const view = (status: string) => ({ phase: 'capture', steps: [{ id: 'backup', name: 'backup', status, seconds: 0.2 }] })
 

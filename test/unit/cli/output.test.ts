@@ -5,7 +5,7 @@ import { Detached } from '../../../src/cli/context.ts'
 import { formatRunPhase, formatStep } from '../../../src/cli/follow.ts'
 import { formatProgress } from '../../../src/temporal/runs/describe.ts'
 import type { RunView } from '../../../src/contract/updates-and-signals.ts'
-import { catchStreams } from './support.ts'
+import { catchStreams } from '../../support/cli-streams.ts'
 
 describe('in a pipe', () => {
   it('prints each progress line once, as plain text on stderr', () => {

@@ -1,0 +1,35 @@
+import { describe, expect, it } from 'vitest'
+import { planPings } from '../../../../src/monitoring/notify/pings.ts'
+import type { RunListing } from '../../../../src/temporal/runs/describe.ts'
+import { configOf, minutesLater, overviewOf, runOf, well } from '../../../support/notifications.ts'
+
+const config = configOf(
+  '{}',
+  '{ orders: { driver: files, root: /etc, repository: hot, ping: "https://hc.example/uuid" } }',
+)
+const running = (id: string) => runOf('backup', { workflowId: id, endedAt: undefined, outcome: 'running' } as object)
+const ended = (id: string, more: Partial<RunListing> = {}) =>
+  runOf('backup', { workflowId: id, outcome: 'success', ...more })
+
+describe('monitoring pings', () => {
+  it('are sent once when a backup starts and once with its outcome', () => {
+    let pinged: Record<string, string> = {}
+    const look = (runs: RunListing[], sources = [well]) => {
+      const due = planPings(overviewOf({ runs, sources }), config, { pinged, since: minutesLater(-60) })
+      pinged = { ...pinged, ...Object.fromEntries(due.map(({ source, state }) => [source, state])) }
+      return due.map(({ signal }) => signal)
+    }
+    expect([look([running('a')]), look([running('a')])]).toEqual([['start'], []])
+    expect([look([ended('a')]), look([ended('a')])]).toEqual([['success'], []])
+    expect([look([running('b'), ended('a')]), look([running('b'), ended('a')])]).toEqual([['start'], []])
+    expect([look([ended('b', { outcome: 'failed' }), ended('a')])]).toEqual([['fail']])
+    expect(look([ended('c'), ended('b')], [{ ...well, failed: ['p2'] }])).toEqual(['fail'])
+  })
+
+  it('are not sent for backups that were cancelled or ended before monitoring began', () => {
+    const before = { pinged: {}, since: minutesLater(0) }
+    expect(planPings(overviewOf({ runs: [ended('a')] }), config, before)).toEqual([])
+    const cancelled = [ended('a', { outcome: 'cancelled' })]
+    expect(planPings(overviewOf({ runs: cancelled }), config, { ...before, since: minutesLater(-60) })).toEqual([])
+  })
+})

@@ -1,0 +1,58 @@
+/**
+ * Tests how MCP tools find the source of a backup ID. A fake client replaces Temporal, and reports the source of the
+ * run.
+ */
+import { beforeAll, expect, it } from 'vitest'
+import { parseConfig } from '../../../../src/config/load.ts'
+import { addBackupTools } from '../../../../src/web/mcp/backup-tools.ts'
+import { addDestructiveTools } from '../../../../src/web/mcp/destructive-tools.ts'
+import { addRecoveryTools } from '../../../../src/web/mcp/recovery-tools.ts'
+import type { AddTool, McpContext } from '../../../../src/web/mcp/tool-helpers.ts'
+import { addPoint, catalogOn } from '../../../support/catalog.ts'
+import { createMemoryStore } from '../../../support/memory-store.ts'
+
+const [UNIQUE, SHARED] = ['20260115_120000_manual', '20260116_120000_manual']
+const CONFIG = `repositories: { hot: { type: folder, path: /repository } }
+encryption: { recipients: [age1abc] }
+signing: { keyId: k, publicKeys: { k: QQ== } }
+sources: { orders: { driver: files, root: /a, repository: hot }, users: { driver: files, root: /b, repository: hot } }`
+
+const tools = new Map<string, (input: never) => Promise<object>>()
+const call = (tool: string, input: object) => tools.get(tool)?.(input as never)
+
+beforeAll(async () => {
+  const store = createMemoryStore()
+  await addPoint(store, UNIQUE, { source: 'users' })
+  for (const source of ['orders', 'users']) await addPoint(store, SHARED, { source })
+  const start = async (_: string, { args }: { args: [{ source: string }] }) =>
+    Promise.reject(new Error(`started for ${args[0].source}`))
+  const context = {
+    config: parseConfig(CONFIG, 'test'),
+    services: { catalog: async () => catalogOn(store) },
+    client: async () => ({ workflow: { start } }),
+    person: { name: 'bot' },
+  } as unknown as McpContext
+  const addTool: AddTool = (name, { handle }) => tools.set(name, handle)
+  for (const addTools of [addBackupTools, addDestructiveTools, addRecoveryTools]) addTools(addTool, context)
+})
+
+it.each(['backup.verify', 'backup.restore', 'backup.delete'])(
+  '%s needs the source only if the ID is ambiguous',
+  async (tool) => {
+    await expect(call(tool, { backup_id: UNIQUE })).rejects.toThrow('started for users')
+    await expect(call(tool, { backup_id: SHARED })).rejects.toMatchObject({
+      code: 'INPUT_INVALID',
+      next: 'set "source" to one of orders, users',
+    })
+    await expect(call(tool, { backup_id: SHARED, source: 'orders' })).rejects.toThrow('started for orders')
+    await expect(call(tool, { backup_id: 'unknown' })).rejects.toMatchObject({ code: 'NOT_FOUND' })
+  },
+)
+
+it('backup.diff uses the source that has both backups', async () => {
+  expect(await call('backup.diff', { backup_id_a: SHARED, backup_id_b: UNIQUE })).toMatchObject({ source: 'users' })
+})
+
+it('failover.readiness starts no run for an unknown group', async () => {
+  await expect(call('failover.readiness', { group: 'unknown' })).rejects.toMatchObject({ code: 'NOT_FOUND' })
+})
