@@ -1,7 +1,7 @@
 /**
  * Builds `dist`, the compiled code of a release. archive.ts runs this script. A clone does not use `dist`.
  *
- * All code is bundled, except for `EXTERNAL_LIBRARIES`. CONTRIBUTING.md has the rules that code must follow
+ * All code is bundled, except for `EXTERNAL_LIBRARIES`. docs/releasing.md has the rules that code must follow
  * to work in the package.
  */
 import { hash } from 'node:crypto'

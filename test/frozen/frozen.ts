@@ -1,5 +1,5 @@
 /**
- * Locates the frozen files of the released versions, and defines the sources that only they have. CONTRIBUTING.md
+ * Locates the frozen files of the released versions, and defines the sources that only they have. docs/releasing.md
  * explains their purpose.
  */
 import { hash } from 'node:crypto'

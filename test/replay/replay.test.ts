@@ -50,7 +50,7 @@ describe('recorded histories replay on the current workflows (to record again: n
 })
 
 describe.each(FROZEN_VERSIONS)('the frozen histories of %s', (version) => {
-  test('replay on the current workflows (do not record them again: use patched(), as CONTRIBUTING.md explains)', async () => {
+  test('replay on the current workflows (do not record them again: use patched(), as docs/releasing.md explains)', async () => {
     const dir = join(getFrozenDir(version), 'histories')
     const histories = readdirSync(dir).map((file) => ({
       workflowId: file.replace('.json', ''),

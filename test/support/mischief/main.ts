@@ -1,5 +1,5 @@
 /**
- * `npm run mischief`: a model-based test that searches for a backup that is green and wrong. CONTRIBUTING.md describes
+ * `npm run mischief`: a model-based test that searches for a backup that is green and wrong. docs/testing.md describes
  * it.
  */
 import { readFile } from 'node:fs/promises'
