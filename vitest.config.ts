@@ -8,6 +8,8 @@ const INTEGRATION = 'test/integration/**/*.test.ts'
 const WORKFLOWS = 'test/workflows/**/*.test.ts'
 const UNDER_LOAD = 'test/e2e/{quickstart,recovery-kit,rounds}.slow.test.ts'
 const PROPERTY_SEED = 'scripts/testing/property-seed.ts'
+/** Hides all programs, so that a unit test that needs one fails on every machine. */
+const NO_PROGRAMS = { PATH: '/nonexistent', HOLDFAST_CACHE: '/nonexistent' }
 const globalSetup = ['scripts/testing/shared-temporal.ts']
 
 export default defineConfig({
@@ -26,6 +28,7 @@ export default defineConfig({
     // Of the tests of one file that run at once: other files run beside it.
     maxConcurrency: 2,
     sequence: { sequencer: LongestFirst },
+    coverage: { include: ['{src,activities,workers,workflows}/**/*.ts'], reporter: ['text-summary', 'html'] },
     projects: [
       {
         extends: true,
@@ -48,7 +51,7 @@ export default defineConfig({
       },
       {
         extends: true,
-        test: { name: 'unit', include: [UNIT], exclude: [SLOW], isolate: false, setupFiles: [PROPERTY_SEED] },
+        test: { name: 'unit', include: [UNIT], env: NO_PROGRAMS, isolate: false, setupFiles: [PROPERTY_SEED] },
       },
       {
         extends: true,

@@ -8,10 +8,13 @@
  * | `--all` | everything, or with `--shard N/M` the Nth of M parts |
  * | `--ci` | the static checks, the fast suite and a fixed list of slow files; then reruns the files that failed |
  *
- * Without `--all` and `--ci`, other arguments go to vitest: `npm run test:slow -- redis`. The last line is
- * `N passed, N failed`. The exit code is 0 if nothing failed.
+ * Without `--all` and `--ci`, other arguments go to vitest: `npm run test:slow -- redis`. If they select files, only
+ * the programs of those files are installed, and the static checks do not run. The last line is `N passed, N failed`.
+ * The exit code is 0 if nothing failed.
  */
+import { globSync } from 'node:fs'
 import { join } from 'node:path'
+import { parseCLI } from 'vitest/node'
 import { HoldfastError, messageOf } from '../src/core/errors.ts'
 import { bundleWorkflows } from '../workers/workflow-bundle.ts'
 import { checkSources } from './testing/checks.ts'
@@ -19,6 +22,7 @@ import { CI_FILES, CI_PROGRAMS } from './testing/ci-files.ts'
 import { firstLine } from './testing/results.ts'
 import { type FinalResult, runSuites, type TestSuite } from './testing/run-suites.ts'
 import { summarizeRun } from './testing/summary.ts'
+import { listUsedPrograms } from './testing/used-programs.ts'
 import { ensureForFastTests, ensureForSlowTests, ensureToolbox } from './toolbox/ensure.ts'
 import { ensureAzurite } from './toolbox/azurite.ts'
 import { ensureMoto } from './toolbox/moto.ts'
@@ -41,9 +45,11 @@ const results: FinalResult[] = []
 
 try {
   const suites = selectSuites()
-  await installPrograms()
-  if (mode !== 'slow') results.push(...(await checkSources(ROOT, { say, signal })))
-  const options = { root: ROOT, workflowBundle: await bundleWorkflows(signal), output: 'inherit', signal, say } as const
+  const used = findUsedPrograms()
+  await installPrograms(used)
+  if (mode !== 'slow' && !used) results.push(...(await checkSources(ROOT, { say, signal })))
+  const workflowBundle = used?.size === 0 ? '' : await bundleWorkflows(signal)
+  const options = { root: ROOT, workflowBundle, output: 'inherit', signal, say } as const
   results.push(...(await runSuites(suites, { ...options, rerunsFailures: mode === 'ci' })))
 } catch (error) {
   if (!signal.aborted) say(`${messageOf(error)}${error instanceof HoldfastError ? `\nnext: ${error.next}` : ''}`)
@@ -66,11 +72,26 @@ function selectSuites(): TestSuite[] {
   return [vitestArgs.length === 0 ? suite : { ...suite, options: [...suite.options, ...vitestArgs], allowsSkips: true }]
 }
 
+/** Returns the programs of the files that the arguments select, or undefined if they do not select by name. */
+function findUsedPrograms(): Set<string> | undefined {
+  // Like vitest, accept any part of a path in any case, with an optional line number.
+  const parts = parseCLI(['vitest', 'run', ...vitestArgs]).filter.map((part) =>
+    part.replace(/^\.\/|:\d+$/g, '').replace(`${ROOT}/`, ''),
+  )
+  if (parts.length === 0) return undefined
+  const files = globSync('test/**/*.test.ts', { cwd: ROOT })
+    .filter((file) => file.endsWith('.slow.test.ts') === (mode === 'slow'))
+    .filter((file) => parts.some((part) => file.includes(part.toLowerCase())))
+  return listUsedPrograms(ROOT, files)
+}
+
 /** Installs everything first, so that no download counts against the timeout of a test. */
-async function installPrograms(): Promise<void> {
-  const options = { progress: say, signal }
+async function installPrograms(used: Set<string> | undefined): Promise<void> {
+  const options = { progress: say, signal, used }
   if (mode !== 'slow') await ensureForFastTests(options)
   if (mode === 'fast') return
+  // Patroni, moto and Azurite install themselves when a selected file starts them.
+  if (used) return void (await ensureForSlowTests(options))
   await ensurePatroni()
   if (mode === 'ci')
     return ensureToolbox({ ...options, only: PROGRAMS.filter(({ name }) => CI_PROGRAMS.includes(name)) })

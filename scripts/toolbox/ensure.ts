@@ -50,15 +50,25 @@ export async function ensureToolbox(options: EnsureOptions = {}): Promise<void> 
   await attempt()
 }
 
+interface SuiteOptions extends Omit<EnsureOptions, 'only'> {
+  /**
+   * The names of the programs that the selected test files use. By default, all programs of the suite are installed.
+   */
+  used?: ReadonlySet<string>
+}
+
+const selectUsed = (programs: readonly ToolboxProgram[], { used }: SuiteOptions) =>
+  programs.filter(({ name }) => used?.has(name) ?? true)
+
 /**
  * Installs the programs for `npm test`.
  *
  * @throws TOOL_MISSING if any program cannot be installed, because that suite must not skip tests.
  */
-export async function ensureForFastTests(options: Omit<EnsureOptions, 'only'> = {}): Promise<void> {
-  await ensureToolbox({ ...options, only: FAST_SUITE })
+export async function ensureForFastTests(options: SuiteOptions = {}): Promise<void> {
+  await ensureToolbox({ ...options, only: selectUsed(FAST_SUITE, options) })
   // The tests accept Vault or OpenBao. Vault is available only from conda-forge, which needs a conda client.
-  if (lookUpProgram('vault') || lookUpProgram('bao')) return
+  if (options.used?.has('bao') === false || lookUpProgram('vault') || lookUpProgram('bao')) return
   const install = (program: string) =>
     ensureToolbox({ ...options, only: OPTIONAL.filter(({ name }) => name === program) })
   await install('vault').catch(() => install('bao'))
@@ -70,22 +80,22 @@ export async function ensureForFastTests(options: Omit<EnsureOptions, 'only'> = 
  *
  * @returns One message for each group of programs that could not be installed.
  */
-export async function ensureForSlowTests(options: Omit<EnsureOptions, 'only'> = {}): Promise<string[]> {
+export async function ensureForSlowTests(options: SuiteOptions = {}): Promise<string[]> {
   const progress = options.progress ?? printProgress
   const problems: string[] = []
   const report = (problem: string) => {
     problems.push(problem)
     progress(problem)
   }
-  const uninstallable = findUninstallable(findMissingPrograms(ENGINES))
+  const uninstallable = findUninstallable(findMissingPrograms(selectUsed(ENGINES, options)))
   for (const { message, next } of uninstallable.map(toToolMissingError))
     report(`${message}; tests that need it are skipped. To install it: ${next}`)
   const programs = uninstallable.flatMap((group) => group.programs)
   await ensureToolbox({
     ...options,
-    only: [...QUICKSTART_PROGRAMS, ...ENGINES].filter((program) => !programs.includes(program)),
+    only: selectUsed([...QUICKSTART_PROGRAMS, ...ENGINES], options).filter((program) => !programs.includes(program)),
   })
-  const optional = Map.groupBy(OPTIONAL, ({ name, from }) =>
+  const optional = Map.groupBy(selectUsed(OPTIONAL, options), ({ name, from }) =>
     'release' in from ? from.release : 'debian' in from ? 'debian' : name,
   )
   for (const only of optional.values())

@@ -1,7 +1,7 @@
 /** Tests conventions that apply to the whole source tree. */
 import { execFileSync } from 'node:child_process'
-import { readFileSync } from 'node:fs'
-import { join } from 'node:path'
+import { existsSync, readFileSync } from 'node:fs'
+import { dirname, join } from 'node:path'
 import { describe, expect, it } from 'vitest'
 import { LOCK_FILES, type PackageLock, findMissingPackages } from '../../scripts/complete-lock.ts'
 import { renderErrorsReference } from '../../scripts/errors-reference.ts'
@@ -53,6 +53,14 @@ describe('the source tree', () => {
 
   it.each(LOCK_FILES)('has a %s that npm ci accepts on every platform: node scripts/complete-lock.ts', (file) => {
     expect(Object.keys(findMissingPackages(JSON.parse(read(file)) as PackageLock))).toEqual([])
+  })
+
+  it('has unit and integration tests only in folders that mirror a folder of the project', () => {
+    const folders = sources().flatMap((file) => /^test\/(?:unit|integration)\/(.+)/.exec(dirname(file))?.[1] ?? [])
+    expect(folders).toContain('core')
+    expect(folders.filter((folder) => !['', 'src'].some((parent) => existsSync(join(ROOT, parent, folder))))).toEqual(
+      [],
+    )
   })
 
   it('lists every library that production code loads in dependencies', () => {
