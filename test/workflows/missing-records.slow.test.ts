@@ -57,6 +57,12 @@ async function install(source: object = {}) {
   }
 }
 
+/** Accepts the missing records, by default with the fingerprint that `audit verify` prints. */
+async function acceptLoss(fingerprint?: string) {
+  const confirm = fingerprint ?? /hot --confirm (\w+)/.exec((await cli('audit', 'verify')).stdout)?.[1]
+  return cli('accept', 'missing-records', 'hot', '--confirm', String(confirm), '--reason', 'lost')
+}
+
 test('a hidden recovery point is a P1, fails audit verify and makes a restore warn, until the loss is accepted', async () => {
   const { backUp, hide, hot, restart, status, listMissing, cli } = await install()
   const [older, newest] = [await backUp(), await backUp()]
@@ -86,9 +92,8 @@ test('a hidden recovery point is a P1, fails audit verify and makes a restore wa
   expect(unreachable.state.threads.find(({ id }) => id === 'loss/hot')).not.toHaveProperty('endedAt')
   await rename(`${hot}-away`, hot)
 
-  const accept = (count: string) => cli('accept', 'missing-records', 'hot', '--confirm', count, '--reason', 'lost')
-  expect((await accept('1')).stderr).toContain('lacks 2 records')
-  expect(await accept('2')).toMatchObject({ code: 0 })
+  expect((await acceptLoss('2')).stderr).toContain('lacks 2 records, and 2 is not their fingerprint')
+  expect(await acceptLoss()).toMatchObject({ code: 0 })
   expect(await listMissing()).toEqual([])
   expect(await cli('audit', 'verify')).toMatchObject({ code: 0 })
 })
@@ -174,7 +179,7 @@ test('finds a hidden recovery set, and a restore of the newest set warns, until 
     id: older,
     warnings: [{ message: expect.stringContaining(`${newest}.json is missing`) }],
   })
-  expect(await cli('accept', 'missing-records', 'hot', '--confirm', '1', '--reason', 'lost')).toMatchObject({ code: 0 })
+  expect(await acceptLoss()).toMatchObject({ code: 0 })
   expect(await listMissing()).toEqual([])
   expect(await findSet()).not.toHaveProperty('warnings')
 })

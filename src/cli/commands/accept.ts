@@ -23,7 +23,7 @@ export function addAcceptCommand(program: CliCommand): void {
     .argument('<name>', 'the source or, for missing-records, the repository')
     .option('--point <id>', 'shrink: the held recovery point to release')
     .option('--repository <name>', 'shrink, gap: accept it only for the replicas in this repository')
-    .option('--confirm <value>', 'missing-records: the value that the preview, audit verify, prints')
+    .option('--confirm <fingerprint>', 'missing-records: the fingerprint that audit verify prints')
     .option(...REASON_OPTION)
     .addOption(byOption())
     .handle(async (context, values) => {

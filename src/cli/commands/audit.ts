@@ -1,7 +1,7 @@
 /**
  * Implements `audit verify`, which checks the audit log and the set of records, and the acceptance of missing records.
  */
-import { randomUUID } from 'node:crypto'
+import { hash, randomUUID } from 'node:crypto'
 import type { OptionValues } from 'commander'
 import {
   AUDIT_SCOPE,
@@ -53,6 +53,9 @@ async function verifyAuditLog(context: CommandContext): Promise<number> {
   return ok ? EXIT.ok : EXIT.unreachable
 }
 
+const computeFingerprint = (missing: MissingRecords[]): string =>
+  hash('sha256', JSON.stringify(listMissingKeys(missing).toSorted())).slice(0, 12)
+
 function describeLoss([repository, missing]: [string, MissingRecords[]]): string[] {
   const keys = listMissingObjectKeys(missing)
   return [
@@ -60,14 +63,14 @@ function describeLoss([repository, missing]: [string, MissingRecords[]]): string
     missing[0]?.canUndelete
       ? `To recover hidden objects: ${formatUndeleteCommand(repository)}`
       : 'To recover them, copy the files back from a replica or a snapshot of the storage.',
-    `If the loss is permanent: holdfast accept missing-records ${repository} --confirm ${keys.length} --reason "…"`,
+    `If the loss is permanent: holdfast accept missing-records ${repository} --confirm ${computeFingerprint(missing)} --reason "…"`,
   ]
 }
 
 /**
  * Signs the deletion of the records that the repository `name` has permanently lost, which ends the alarm.
  *
- * @throws CONFIRM_MISMATCH unless `confirm` is the number of missing records, which `audit verify` prints.
+ * @throws CONFIRM_MISMATCH unless `confirm` is the fingerprint of the missing records, which `audit verify` prints.
  */
 export function acceptMissingRecords(
   context: CommandContext,
@@ -82,9 +85,9 @@ export function acceptMissingRecords(
     )
     const missing = missingRecords.filter((found) => found.repository === repository)
     const keys = listMissingKeys(missing)
-    if (String(keys.length) !== confirm)
+    if (computeFingerprint(missing) !== confirm)
       throw errors.confirmMismatch(
-        `Cannot accept the loss: ${repository} lacks ${plural(keys.length, 'record')}, not ${confirm}`,
+        `Cannot accept the loss: ${repository} lacks ${plural(keys.length, 'record')}, and ${confirm} is not their fingerprint`,
         {
           object: repository,
           next: 'holdfast audit verify',
