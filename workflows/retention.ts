@@ -2,6 +2,7 @@
  * The workflow that prunes recovery points, host snapshots and WAL, and moves recovery points to other storage classes.
  */
 import { isCancellation, workflowInfo } from '@temporalio/workflow'
+import { plural } from '../src/core/format.ts'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { PruneSummary, RetentionReport } from '../src/contract/results.ts'
 import {
@@ -204,7 +205,7 @@ function describeReport(report: RetentionReport, dryRun: boolean): string {
   if (archive)
     parts.push(
       archive.skipReason === undefined
-        ? `${archive.segments} WAL segments ${deleted}`
+        ? `${plural(archive.segments, 'WAL segment')} ${deleted}`
         : `no WAL pruned: ${archive.skipReason}`,
     )
   for (const log of walArchives) {

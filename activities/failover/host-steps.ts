@@ -3,6 +3,7 @@
  * change a site's role take the fencing epoch, which locks out stale runs.
  */
 import { join } from 'node:path'
+import { plural } from '../../src/core/format.ts'
 import type { FenceSummary, PromoteSummary, SiteFacts } from '../../src/contract/failover.ts'
 import type { PendingFence } from '../../src/contract/group-watch.ts'
 import { errors } from '../../src/core/errors.ts'
@@ -165,7 +166,7 @@ const HOST_STEPS = {
     if (!push) return { reachable: false, segments: 0, detail: 'the failover group has no archive' }
     if (options.rejoined) {
       const { length } = await archiveAfterRejoin(site, push, options.rejoined.oldestUnarchived)
-      return { reachable: true, segments: length, detail: `${length} WAL segments archived` }
+      return { reachable: true, segments: length, detail: `${plural(length, 'WAL segment')} archived` }
     }
     const {
       reachable,
@@ -177,7 +178,7 @@ const HOST_STEPS = {
       reachable,
       segments: segments.length,
       lastRecord,
-      detail: reachable ? `${segments.length} WAL segments archived` : reason,
+      detail: reachable ? `${plural(segments.length, 'WAL segment')} archived` : reason,
     }
   },
 

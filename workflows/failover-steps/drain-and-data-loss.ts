@@ -1,5 +1,6 @@
 /** Transfers the last WAL of the fenced primary to the standby and the archive, and reports any data loss. */
 import { isCancellation } from '@temporalio/workflow'
+import { plural } from '../../src/core/format.ts'
 import type {
   DrainSummary,
   FailoverPlan,
@@ -128,7 +129,7 @@ export async function archiveInheritedWal(
     'archiveInherited',
     'the archive may have a gap right before the failover, which point-in-time recovery cannot cross',
     () => siteWorker(toHost).archiveInherited({ group, site: to }, to),
-    ({ segments }) => `${segments} WAL segments archived`,
+    ({ segments }) => `${plural(segments, 'WAL segment')} archived`,
   )
   return { ...drain, segments: drain.segments + (archived?.segments ?? 0) }
 }
@@ -159,7 +160,7 @@ export function describeDataLoss(
     }
   if (lag.isConfirmed) return { isZero: true, lastCanary, text: `no acknowledged commit was lost: ${lag.text}` }
   if (drain.reachable) {
-    const text = `only writes that were not in the WAL of the old primary when it failed: ${drain.segments} WAL segments were archived, and replayed up to ${drain.replayedLsn}`
+    const text = `only writes that were not in the WAL of the old primary when it failed: ${plural(drain.segments, 'WAL segment')} archived, and replayed up to ${drain.replayedLsn}`
     return { isZero: false, lastCanary, text }
   }
   return { isZero: false, lastCanary, text: `the writes of the old primary until its fence, ${lacking}` }

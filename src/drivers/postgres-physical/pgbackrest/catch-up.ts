@@ -5,6 +5,7 @@
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { plural } from '../../../core/format.ts'
 import { errors, messageOf } from '../../../core/errors.ts'
 import { listMissedWal } from '../../../core/wal/missed-wal.ts'
 import type { DriverContext } from '../../../core/progress.ts'
@@ -109,7 +110,7 @@ export async function findReplicaBlocker(config: PgbackrestConfig): Promise<stri
         return `the stanza in ${replica.repository} belongs to another cluster, so it cannot receive WAL: run pgbackrest stanza-upgrade for it`
       const { length } = listMissedWal(contents, [own], last).segments
       return length > 0
-        ? `${replica.repository} has missed ${length} WAL segments, which the schedule walSwitch has not copied yet`
+        ? `${replica.repository} has missed ${plural(length, 'WAL segment')}, which the schedule walSwitch has not copied yet`
         : []
     } catch (error) {
       return `Holdfast cannot tell whether ${replica.repository} has all WAL: ${messageOf(error)}`
