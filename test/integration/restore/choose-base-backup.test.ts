@@ -14,7 +14,7 @@ import { pushWal } from '../../../src/repository/wal/push.ts'
 import { deleteWalFiles } from '../../../src/repository/wal/prune.ts'
 import { inActivity } from '../../support/activity.ts'
 import { type ArchiveUnderTest, createArchive } from '../../support/archive.ts'
-import { addPoint, catalogOn } from '../../support/catalog.ts'
+import { addPoint, buildTestVerificationRecord, catalogOn } from '../../support/catalog.ts'
 import { type PagesLog, pagesServices, REPOSITORIES } from '../../support/pages.ts'
 
 const OLD = '20250101_120000_full'
@@ -51,6 +51,18 @@ const find = (replicas: unknown[] = ['dr'], target: object = BETWEEN) =>
 describe('base backup selection for a Raft cluster', () => {
   it('uses the primary repository if possible', async () => {
     expect(await find()).toEqual({ id: OLD, timeline: 1, walSwitched: false, warnings: [] })
+  })
+
+  it('passes over a base backup that failed its verification, except for the end of the log', async () => {
+    const later = { time: '2025-01-04T12:00:00Z' }
+    expect(await find([], later)).toMatchObject({ id: YOUNG, warnings: [] })
+
+    const catalog = catalogOn(await store('hot'))
+    const { manifest, digest } = await catalog.readManifest('pages', YOUNG)
+    await catalog.appendVerification(buildTestVerificationRecord(manifest, digest, { ok: false }))
+    const warnings = [{ message: expect.stringMatching(`${YOUNG}.*verification`) }]
+    expect(await find([], later)).toMatchObject({ id: OLD, warnings })
+    expect(await find([], { endOfLog: true })).toMatchObject({ id: YOUNG, warnings })
   })
 
   it('uses the replica if the primary and WAL repositories are both lost', async () => {
