@@ -13,6 +13,7 @@ import {
   UNSET_LIBPQ_VARIABLES,
   validateParameters,
 } from './connection-parameters.ts'
+import { KEYWORD_VALUE, SPACE, unescapeKeywordValue } from '../../core/connection-syntax.ts'
 
 export type { ConnectionParams }
 
@@ -112,48 +113,62 @@ export function pgEnvironment(connection: string): Environment {
   }
 }
 
-/** libpq's URL syntax. Unlike a web URL, it allows an empty host after the user, and has no fragment. */
+/** libpq's URL syntax. Unlike a web URL, it has no fragment, and the login ends at the first `@` before any `/`. */
 const URL_PATTERN =
-  /^\w+:\/\/(?:(?<user>[^:/?]*)(?::(?<password>[^/]*))?@)?(?<servers>(?:\[[^\]]*\]|[^/?[])*)(?:\/(?<dbname>[^?]*))?(?:\?(?<query>.*))?$/
+  /^\w+:\/\/(?:(?<user>[^:/@]*)(?::(?<password>[^/@]*))?@)?(?<servers>[^/?]*)(?:\/(?<dbname>[^?]*))?(?:\?(?<query>.*))?$/s
 
-const URL_SERVER = /^(?:\[(?<ipv6>[^\]]*)\]|(?<host>[^:]*))(?::(?<port>\d*))?$/
+const URL_SERVER = /^(?:\[(?<ipv6>[^\]]+)\]|(?!\[)(?<host>[^:]*))(?::(?<port>.*))?$/s
+
+function refuseUrl(): never {
+  throw invalidConnectionError(
+    'the connection URL is not valid',
+    'write it as postgresql://user:password@host:port/database. In a password or another value, write / as %2F and % as %25, @ as %40, ? as %3F and = as %3D',
+  )
+}
+
+function decodeUrlPart(text: string): string {
+  if (text.includes('%00')) refuseUrl()
+  try {
+    return decodeURIComponent(text)
+  } catch {
+    refuseUrl()
+  }
+}
 
 function parseUrl(connection: string): Record<string, string> {
-  const refuse = (): never => {
-    const next = 'write it as postgresql://user:password@host:port/database. In a password, write / as %2F and % as %25'
-    throw invalidConnectionError('the connection URL is not valid', next)
-  }
-  const { servers = '', query = '', ...parts } = URL_PATTERN.exec(connection)?.groups ?? refuse()
-  const addresses = servers.split(',').map((server) => URL_SERVER.exec(server)?.groups ?? refuse())
+  const { servers = '', query, ...parts } = URL_PATTERN.exec(connection)?.groups ?? refuseUrl()
+  const addresses = servers.split(',').map((server) => URL_SERVER.exec(server)?.groups ?? refuseUrl())
   const host = addresses.map(({ ipv6, host = ipv6 }) => host).join()
-  const port = addresses.some(({ port }) => port) ? addresses.map(({ port }) => port).join() : ''
-  const pairs = query.split('&').flatMap((pair) => (pair ? [/^(\w+)=(.*)$/.exec(pair)?.slice(1) ?? refuse()] : []))
-  const params: Record<string, string> = {}
-  for (const [keyword = '', value] of [...Object.entries({ host, port, ...parts }), ...pairs]) {
-    try {
-      // libpq accepts `ssl=true` for compatibility with JDBC.
-      if (keyword === 'ssl' && value === 'true') params['sslmode'] = 'require'
-      else if (value) params[keyword] = decodeURIComponent(value)
-    } catch {
-      refuse()
-    }
+  const port = addresses.map(({ port }) => port).join()
+  // libpq accepts these, but they come from an unescaped @ or /, and would put a part of the password into messages.
+  if (host.includes('@') || /[^\d,]/.test(decodeUrlPart(port)) || parts['user']?.includes('?')) refuseUrl()
+
+  const pairs = Object.entries({ host, port, ...parts }).flatMap(([keyword, value]) =>
+    value ? [[keyword, decodeUrlPart(value)]] : [],
+  )
+  for (const pair of query ? query.replace(/&$/, '').split('&') : []) {
+    const [keyword = '', value, extra] = pair.split('=').map(decodeUrlPart)
+    if (!/^\w+$/.test(keyword) || value === undefined || extra !== undefined) refuseUrl()
+    // libpq accepts `ssl=true` for compatibility with JDBC.
+    pairs.push(keyword === 'ssl' && value === 'true' ? ['sslmode', 'require'] : [keyword, value])
   }
-  return params
+  return Object.fromEntries(pairs)
 }
+
+const KEYWORD_PAIR = new RegExp(`\\b([A-Za-z_]+)${SPACE}*=${SPACE}*(${KEYWORD_VALUE})${SPACE}*`, 'g')
 
 /**
  * Parses `keyword=value` pairs in libpq's syntax, without checking the keywords. Throws CONFIG_INVALID if the text is
  * malformed.
  */
 export function parseKeywordValues(connection: string): Record<string, string> {
-  const params: Record<string, string> = {}
-  const pair = /\s*([A-Za-z_]+)\s*=\s*(?:'((?:[^'\\]|\\.)*)'|((?:[^\s'\\]|\\.)*))(?=\s|$)/gy
-  let end = 0
-  for (let found = pair.exec(connection); found; found = pair.exec(connection)) {
-    params[found[1] as string] = (found[2] ?? found[3] ?? '').replace(/\\(.)/g, '$1')
-    end = pair.lastIndex
-  }
-  if (connection.slice(end).trim() === '') return params
+  if (new RegExp(`^${SPACE}*$`).test(connection.replace(KEYWORD_PAIR, '')))
+    return Object.fromEntries(
+      Array.from(connection.matchAll(KEYWORD_PAIR), ([, keyword, value = '']) => [
+        keyword,
+        unescapeKeywordValue(value),
+      ]),
+    )
   throw invalidConnectionError(
     'the connection string is not valid',
     'write it as host=… port=… dbname=… user=…, and quote values with spaces',

@@ -13,7 +13,7 @@ it.each([
   ['postgresql://ana@/shop?host=/run/postgresql', { user: 'ana', host: '/run/postgresql', dbname: 'shop' }],
   ['postgres://[::1]:5433/?password=a+b&ssl=true', { host: '::1', port: '5433', password: 'a+b', sslmode: 'require' }],
   ['postgres://a:1,[::1],c:3/shop', { host: 'a,::1,c', port: '1,,3', dbname: 'shop' }],
-  ['postgres://a,b?target_session_attrs=primary', { host: 'a,b', target_session_attrs: 'primary' }],
+  ['postgres://a,b?target_session_attrs=primary', { host: 'a,b', port: ',', target_session_attrs: 'primary' }],
 ])('parses %s as libpq does', (url, params) => {
   expect(parseConnection(url)).toEqual(params)
 })
