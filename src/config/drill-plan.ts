@@ -7,6 +7,7 @@ import { listGroupSources } from './sites.ts'
 import { removeSite } from './without-site.ts'
 import { isCredential, mapSettings } from '../util/settings/setting-kinds.ts'
 import { findWarmStandby, getHostSite, listSourceArchives } from './lookup.ts'
+import { KEYWORD_VALUE } from '../core/connection-syntax.ts'
 
 /** Returns the name of the source, set, failover group or scenario that a drill tests. */
 export function getDrillSubject(drill: DrillConfig): string {
@@ -45,7 +46,7 @@ const UNRELATED_SETTINGS = [
   ...['id', 'limit', 'bandwidth', 'concurrentBackups', 'notice', 'channels'],
 ]
 /** The password in a connection string or URL. */
-const INLINE_PASSWORD = /(?<=password=)('(\\.|[^'])*'|\S+)|(?<=:\/\/)[^/@\s]+(?=@)/gi
+const INLINE_PASSWORD = new RegExp(`(?<=password *= *)(?:${KEYWORD_VALUE}|\\S+)|(?<=://)[^/@\\s]+(?=@)`, 'gi')
 
 /**
  * Returns a hash (12 hexadecimal digits) of the settings that a drill's verdict depends on: the drill's own settings,

@@ -7,7 +7,7 @@ import { hasCommandReference } from '../../util/settings/secrets.ts'
 
 const REFERENCE = /\$\{(env|file):([^}]+)\}/g
 /** Matches a password or a query parameter in a URL or connection string, from which references were removed. */
-const LITERAL_CREDENTIAL = /:\/\/[^/@]*[^/@:]@|[?&][^=&]*=[^&]|password\s*=/
+const LITERAL_CREDENTIAL = /:\/\/[^/@]*(?:[^/@:]|:[^/@]+)@|[?&][^=&]*=[^&]|password\s*=/
 
 /** Formats a program and its arguments. */
 export const formatCommand = (words: string[]): string => words.map(quoteShellArg).join(' ')
@@ -43,7 +43,7 @@ export const formatSecret = (secret: string, variable: string): string =>
  */
 export function formatPsql(connection: string, name: string, sql: string): string {
   const [setting = '', quoted, plain] =
-    /(?:^|\s+)password\s*=\s*(?:'((?:[^'\\]|\\.)*)'|((?:\$\{[^}]*\}|\S)+))/.exec(connection) ?? []
+    /(?:^|\s+)password\s*=\s*(?:'((?:[^'\\]|\\.)*)'|((?:\$\{[^}]*\}|\\.|[^ \t-\r])+))/s.exec(connection) ?? []
   const password = quoted ?? plain
   const environment = password ? `PGPASSWORD=${formatSecret(password, `${name}_password`)} ` : ''
   return `${environment}psql -XAtq ${formatTemplate(connection.replace(setting, ''), `${name}_connection`)} -c ${sql}`

@@ -174,3 +174,25 @@ export function parseKeywordValues(connection: string): Record<string, string> {
     'write it as host=… port=… dbname=… user=…, and quote values with spaces',
   )
 }
+
+/** Captures the parts of a URL before and after its servers. A secret reference may contain delimiters. */
+const CONFIGURED_URL = /^(postgres(?:ql)?:\/\/(?:(?:\$\{[^}]*\}|[^@/])*@)?)(?:\$\{[^}]*\}|[^/?])*([^?]*)\??(.*)$/s
+
+/**
+ * Replaces the servers in a configured connection string, and keeps its other text, including secret references. A
+ * string that is a single reference is returned unchanged.
+ */
+export function replaceServers(connection: string, servers: readonly ServerAddress[]): string {
+  const hosts = servers.map(({ hostaddr = '', host = hostaddr }) => host)
+  const ports = servers.map(({ port = '5432' }) => port)
+  const isAddress = (pair: string) => /^(?:host|hostaddr|port)\s*=/.test(pair)
+  if (/^\s*\w+\s*=/.test(connection)) {
+    const others = connection.replace(KEYWORD_PAIR, (pair) => (isAddress(pair) ? '' : pair))
+    return `${formatConnection({ host: hosts.join(), port: ports.join() })} ${others}`.trim()
+  }
+  return connection.replace(CONFIGURED_URL, (_, start: string, path: string, query: string) => {
+    const address = hosts.map((host, index) => `${encodeURIComponent(host)}:${ports[index]}`).join()
+    const others = query.split('&').filter((pair) => pair && !isAddress(pair))
+    return `${start}${address}${path}${others.length > 0 ? '?' : ''}${others.join('&')}`
+  })
+}

@@ -24,7 +24,7 @@ import { resolveArgumentSecret, resolveSecret } from '../../util/settings/secret
 import { getSettingsPath, loadWithDatabases } from './recover-databases.ts'
 import type { RecoveredConfig } from './unpack.ts'
 import { resolveConnection } from '../../postgres/connection/configured-connection.ts'
-import { listConfiguredServers } from '../../postgres/connection/conninfo.ts'
+import { listConfiguredServers, replaceServers } from '../../postgres/connection/conninfo.ts'
 
 /** A database that was just restored. */
 interface LoginRecovery extends DriverContext {
@@ -223,20 +223,8 @@ async function listRecordedRights({ manifest, artifacts, server }: LoginRecovery
   return statements
 }
 
-const KEYWORD_PAIR = /(\w+)\s*=\s*(?:'(?:\\.|[^'\\])*'|\S*)\s*/g
-
 /** Writes the address of the new server into the logins of the source, and returns the changed source. */
 async function reconnectSource({ name, config, targets, recovered, server }: LoginRecovery) {
-  const servers = listConfiguredServers(server).map(({ hostaddr = '', host = hostaddr, port = '5432' }) => ({
-    host,
-    port,
-  }))
-  const address = formatConnection({
-    host: servers.map(({ host }) => host).join(),
-    port: servers.map(({ port }) => port).join(),
-  })
-  const urlAddress = servers.map(({ host, port }) => `${encodeURIComponent(host)}:${port}`).join()
-
   // The first recovered database takes its server source along. A later one gets its own connection if it goes to
   // another server.
   const { sources, discovered } = await loadWithDatabases(recovered, config)
@@ -254,12 +242,7 @@ async function reconnectSource({ name, config, targets, recovered, server }: Log
     const path = isFirst && recovered.get(own) === undefined ? shared : own
     const written = recovered.get(own) ?? recovered.get(shared)
     if (typeof written !== 'string') continue
-    // The text is edited instead of parsed, because it may contain secret references. A single reference cannot be
-    // edited.
-    let edited = written.replace(/^(postgres(?:ql)?:\/\/(?:[^@]*@)?)[^/?]*/, (_, start) => `${start}${urlAddress}`)
-    if (/^\s*\w+\s*=/.test(written))
-      edited =
-        `${address} ${written.replace(KEYWORD_PAIR, (pair, key) => (['host', 'hostaddr', 'port'].includes(key) ? '' : pair))}`.trim()
+    const edited = replaceServers(written, listConfiguredServers(server))
     if (edited === written) continue
     await recovered.set(path, edited)
     // The new server was reached directly, and the old bastion may be lost.

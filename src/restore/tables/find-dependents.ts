@@ -178,14 +178,14 @@ const MAX_SCRIPT_LENGTH = 100_000
  * Matches the credentials that definitions commonly contain: in a dblink connection string, a URL or the header of a
  * webhook.
  */
-const CREDENTIALS = /(\bpassword=|\bBearer |:\/\/[^\s:/@]+:(?=[^\s@/]+@))(?:''[^']+''|[^\s'"@]+)/g
+const CREDENTIALS = /(\bpassword=|\bBearer )(?:''[^']+''|(?:\\ |[^\s'"])+)|(:\/\/[^\s:/@]+:)[^\s/]+(?=@)/g
 
 /**
  * Lists lost objects for the result of a run, with their SQL. Hides credentials, because Temporal stores the result.
  */
 export function describeDependents(dependents: readonly Dependent[], { restored }: SchemaDumpOptions): LostDependents {
   if (dependents.length === 0) return {}
-  const script = dependents.map(formatScript).join('\n\n').replace(CREDENTIALS, '$1[hidden]')
+  const script = dependents.map(formatScript).join('\n\n').replace(CREDENTIALS, '$1$2[hidden]')
   const rest = `\n-- Truncated. For all definitions, run: pg_dump --schema-only ${doubleQuote(restored)}`
   const dependentsSql = script.length > MAX_SCRIPT_LENGTH ? script.slice(0, MAX_SCRIPT_LENGTH) + rest : script
   return { dependents: dependents.map(({ name }) => name), dependentsSql }

@@ -1,4 +1,5 @@
 /** Tracks the secrets that this process has resolved, and removes them from log output. */
+import { KEYWORD_VALUE, SPACE, unescapeKeywordValue } from '../../core/connection-syntax.ts'
 
 const secrets = new Set<string>()
 /** The spellings of each value, by origin. The newest value comes last. */
@@ -61,15 +62,16 @@ export function maskSecrets(text: string, values: Iterable<string>, mask = '***'
   )
 }
 
+const KEYWORD_PASSWORD = new RegExp(`\\bpassword${SPACE}*=${SPACE}*(${KEYWORD_VALUE}|\\S+)`, 'g')
+/** The login ends at the first `@` for libpq, and at the last one in a web URL. */
+const URL_PASSWORDS = [/^\w+:\/\/[^:/@]*:([^@]*)@/g, /^\w+:\/\/[^:/]*:([^/?#]*)@/g, /[?&]password=([^&\s]*)/g]
+
 function extractPasswords(connection: string): string[] {
-  const words = /\bpassword\s*=\s*(?:'((?:[^'\\]|\\.)*)'|(\S+))/.exec(connection)
-  const url = /^\w+:\/\/[^:/@\s]*:([^@\s]*)@/.exec(connection)
+  const findAll = (pattern: RegExp) => Array.from(connection.matchAll(pattern), ([, password = '']) => password)
   return [
-    words?.[1]?.replace(/\\(.)/g, '$1'),
-    words?.[2],
-    url?.[1],
-    url?.[1] === undefined ? undefined : tryDecodeUri(url[1]),
-  ].filter((word) => word !== undefined)
+    ...findAll(KEYWORD_PASSWORD).flatMap((text) => [text.replace(/^'(.*)'$/s, '$1'), unescapeKeywordValue(text)]),
+    ...URL_PASSWORDS.flatMap(findAll).flatMap((text) => [text, tryDecodeUri(text) ?? text]),
+  ]
 }
 
 function tryDecodeUri(text: string): string | undefined {

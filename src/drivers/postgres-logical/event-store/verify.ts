@@ -134,5 +134,6 @@ function formatDatabaseUrl(connection: string): string {
   const params = new URLSearchParams(
     tunnel ? { host: '127.0.0.1', port: tunnel, user } : { host: hostaddr ?? host, port, user },
   )
-  return `postgresql:///${encodeURIComponent(dbname)}?${params}`
+  // libpq does not read + as a space.
+  return `postgresql:///${encodeURIComponent(dbname)}?${String(params).replaceAll('+', '%20')}`
 }
