@@ -13,7 +13,6 @@ import { listReferencingTables } from '../../src/restore/tables/related-tables.t
 import { hasRestoredRows, withLiveSession } from '../../src/postgres/restore/restore-sessions.ts'
 import { formatCopyBackCommand } from '../../src/core/shell.ts'
 import { errors } from '../../src/core/errors.ts'
-import { normalizeQuoting } from '../../src/core/points/table-history.ts'
 import { recordRepair } from '../../src/restore/record-repair.ts'
 import { toWarnings, type Warning } from '../../src/core/warnings.ts'
 import { withContext, withProgress } from '../runtime/heartbeat-context.ts'
@@ -21,6 +20,7 @@ import { describeCopyBackPreview } from './describe-preview.ts'
 import { instanceDir } from './instance-dirs.ts'
 import { requireNotStopped } from './instances.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
+import { unquoteKeywords } from '../../src/core/sql-lexer.ts'
 
 /**
  * The JSON file that is stored with a restored database, for copying its tables to the live database later. `source`
@@ -149,13 +149,13 @@ export async function listRelatedTables(
 ) {
   if (!content || !(await isPartial(getSourceConfig(services.config, source)))) return []
   const backedUp = new Set(
-    [...Object.keys(content.tables), ...Object.values(content.partitionParents ?? {})].map(normalizeQuoting),
+    [...Object.keys(content.tables), ...Object.values(content.partitionParents ?? {})].map(unquoteKeywords),
   )
   const referencing = await services
     .liveConnection(source)
     .then((connection) => withLiveSession(connection, signal, (live) => listReferencingTables(live, tables)))
     .catch(() => [])
-  return referencing.filter((name) => backedUp.has(normalizeQuoting(name)))
+  return referencing.filter((name) => backedUp.has(unquoteKeywords(name)))
 }
 
 /**

@@ -12,12 +12,11 @@ import type { TocEntry } from '../postgres/backup/dump-toc.ts'
 import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from '../postgres/privileges/run-as-owner.ts'
 import { type LoadTarget, withLoadSession } from '../drivers/postgres-logical/load/load-job.ts'
 import { queryByName } from '../drivers/postgres-logical/load/retry-failed.ts'
+import { sqlPattern } from '../core/sql-lexer.ts'
 
-const NAME = '(?:"[^"]*")+|[^\\s".(]+'
 /** Captures the table, the name and the referenced table. */
-const FOREIGN_KEY = new RegExp(
-  `^ALTER TABLE (?:ONLY )?((?:${NAME})\\.(?:${NAME}))\\n +ADD CONSTRAINT (${NAME}) FOREIGN KEY .* REFERENCES ((?:${NAME})\\.(?:${NAME}))\\(`,
-  's',
+const FOREIGN_KEY = sqlPattern(
+  /^ALTER TABLE (?:ONLY )?(<qualified>)\n +ADD CONSTRAINT (<name>) FOREIGN KEY (?:<quoted>|[^"])*? REFERENCES (<qualified>)\(/,
 )
 
 /** Smaller tables are validated at once, which takes milliseconds. */

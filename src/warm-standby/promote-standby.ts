@@ -11,7 +11,7 @@ import { type Warning, dedupeWarnings, toWarnings } from '../core/warnings.ts'
 import { queryValue, withDatabase, withClient } from '../postgres/connection/client.ts'
 import { type TocEntry, describeEntry } from '../postgres/backup/dump-toc.ts'
 import type { DatabaseSetting } from '../postgres/server/server-settings.ts'
-import { quoteIdentifier, unquoteIdentifier } from '../postgres/sql/quote.ts'
+import { quoteIdentifier } from '../postgres/sql/quote.ts'
 import { dropLogin, formatLoginName } from '../postgres/privileges/temporary-login.ts'
 import {
   applyDatabaseProperties,
@@ -65,6 +65,7 @@ import {
   formatStandbyName,
   withStandbyLock,
 } from './standby-server.ts'
+import { unquoteIdentifier } from '../core/sql-lexer.ts'
 
 /** A standby that has all its objects and owners, and is still closed. Small enough for a workflow's history. */
 export interface CompletedStandby {

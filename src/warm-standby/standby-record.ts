@@ -28,6 +28,7 @@ import {
 import type { LoadProblem } from '../drivers/postgres-logical/load/load-problems.ts'
 import { findDatabaseOid } from '../drivers/postgres-logical/restore-target.ts'
 import type { ReadablePoint } from '../drivers/postgres-logical/dump/stored-rows.ts'
+import { sqlPattern } from '../core/sql-lexer.ts'
 
 export interface StandbyDetails {
   /**
@@ -103,6 +104,8 @@ export async function createRecord(
   await savePoint(load, point)
 }
 
+const PASSWORD_CLAUSE = sqlPattern(/ PASSWORD <string>/g)
+
 /** Stores the files of a recovery point in the record. Call it before the rows change to that recovery point. */
 export async function savePoint(target: LoadTarget, { manifest, artifacts }: ReadablePoint): Promise<void> {
   const read = async (artifact: Artifact): Promise<Buffer> => {
@@ -110,7 +113,7 @@ export async function savePoint(target: LoadTarget, { manifest, artifacts }: Rea
     if (artifact.role === 'database') return (await readLeadingContents(stream)) ?? Buffer.alloc(0)
     const content = await buffer(stream)
     // The roles exist by now, and a table is no place for their password hashes.
-    return artifact.role === 'globals' ? Buffer.from(content.toString().replace(/ PASSWORD '[^']*'/g, '')) : content
+    return artifact.role === 'globals' ? Buffer.from(content.toString().replace(PASSWORD_CLAUSE, '')) : content
   }
   const files: [string, Buffer][] = [[MANIFEST_FILE, Buffer.from(JSON.stringify(manifest))]]
   for (const artifact of manifest.artifacts)

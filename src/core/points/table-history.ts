@@ -2,19 +2,13 @@
 import { errors } from '../errors.ts'
 import { formatShortList, printable } from '../format.ts'
 import type { DatabaseContent, PointSummary } from '../records/schemas.ts'
+import { parseQualifiedName, unquoteKeywords } from '../sql-lexer.ts'
 
 /** The number of rows by table. The keys are qualified SQL names. */
 export type RowCounts = ReadonlyMap<string, number>
 type Tables = Pick<DatabaseContent, 'tables' | 'partitionParents'>
 /** The type of each column, by its SQL name. */
 export type Columns = Record<string, string>
-
-/**
- * Removes the quotes around lowercase names, because sessions and versions differ in those. The result is only for
- * comparisons.
- */
-export const normalizeQuoting = (sql: string): string =>
-  sql.replace(/"(?:[^"]|"")*"/g, (quoted) => (/^"[a-z_][a-z0-9_]*"$/.test(quoted) ? quoted.slice(1, -1) : quoted))
 
 /** Returns the rows of each table. A partitioned table has the rows of all its partitions. */
 export function countTableRows({ tables, partitionParents = {} }: Tables): Map<string, number> {
@@ -29,14 +23,14 @@ export function countTableRows({ tables, partitionParents = {} }: Tables): Map<s
 export const countRootRows = (content: Tables): RowCounts =>
   new Map(
     [...countTableRows(content)].flatMap(([name, rows]) =>
-      content.partitionParents?.[name] ? [] : [[normalizeQuoting(name), rows]],
+      content.partitionParents?.[name] ? [] : [[unquoteKeywords(name), rows]],
     ),
   )
 
 /** Returns a function that looks up a table in a record, however its name is quoted. */
 function lookUpTables<T>(entries: Iterable<[string, T]>): (table: string) => T | undefined {
-  const byName = new Map([...entries].map(([name, value]) => [normalizeQuoting(name), value]))
-  return (table) => byName.get(normalizeQuoting(table))
+  const byName = new Map([...entries].map(([name, value]) => [unquoteKeywords(name), value]))
+  return (table) => byName.get(unquoteKeywords(table))
 }
 
 /**
@@ -46,7 +40,7 @@ function lookUpTables<T>(entries: Iterable<[string, T]>): (table: string) => T |
 function listColumnChanges(from: Columns | undefined, to: Columns | undefined): string[] {
   if (!from || !to) return []
   const normalize = (columns: Columns) =>
-    new Map(Object.entries(columns).map(([name, type]) => [normalizeQuoting(name), normalizeQuoting(type)]))
+    new Map(Object.entries(columns).map(([name, type]) => [unquoteKeywords(name), unquoteKeywords(type)]))
   const before = normalize(from)
   const after = normalize(to)
   const changes = [...new Set([...before.keys(), ...after.keys()])].flatMap((name) => {
@@ -72,24 +66,16 @@ export function diffColumns(
   return tables.filter(({ changes }) => changes.length > 0)
 }
 
-/** Splits an SQL name into its identifiers. Unquoted ones are folded to lowercase, as PostgreSQL does. */
-const parseName = (name: string): string[] =>
-  (name.match(/"(?:[^"]|"")*"|[^."\s]+/g) ?? []).map((part) =>
-    part.startsWith('"')
-      ? part.slice(1, -1).replaceAll('""', '"')
-      : part.replace(/[A-Z]+/g, (letters) => letters.toLowerCase()),
-  )
-
 /**
  * Returns the tables among `known` that a typed name can mean. A name without a schema means the table in `public`, if
  * there is one.
  */
 export function matchTables(typed: string, known: Iterable<string>): string[] {
-  const parts = parseName(typed)
+  const parts = parseQualifiedName(typed)
   const matches = [...known].filter(
-    (name) => parts.length > 0 && parseName(name).slice(-parts.length).join('\0') === parts.join('\0'),
+    (name) => parts.length > 0 && parseQualifiedName(name).slice(-parts.length).join('\0') === parts.join('\0'),
   )
-  const inPublic = matches.filter((name) => parseName(name)[0] === 'public')
+  const inPublic = matches.filter((name) => parseQualifiedName(name)[0] === 'public')
   return inPublic.length > 0 ? inPublic : matches
 }
 
@@ -116,7 +102,7 @@ export function extractTableFacts(content: DatabaseContent, typed: string): Tabl
   const getColumns = lookUpTables(Object.entries(content.columns ?? {}))
   const names = matchTables(typed, counts.keys())
   return new Map(
-    names.map((name) => [normalizeQuoting(name), { rows: counts.get(name) ?? 0, columns: getColumns(name) }]),
+    names.map((name) => [unquoteKeywords(name), { rows: counts.get(name) ?? 0, columns: getColumns(name) }]),
   )
 }
 

@@ -6,8 +6,9 @@ import { digestSettingsSql } from '../../postgres/verify/content-digests.ts'
 import { collectReachable, FIRST_USER_OID } from '../../postgres/restore/dependencies.ts'
 import { groupColumnTypes } from '../../postgres/restore/live-tables.ts'
 import { CATALOG_SETTINGS } from '../../postgres/connection/session-settings.ts'
-import { matchQuoting, unquoteKeywords } from '../../postgres/sql/sql-text.ts'
+import { matchQuoting } from '../../postgres/sql/sql-text.ts'
 import { equalCheck } from '../../driver-kit/checks.ts'
+import { unquoteKeywords } from '../../core/sql-lexer.ts'
 
 /** All names are quoted for SQL. */
 interface Column {

@@ -3,12 +3,12 @@ import { json } from 'node:stream/consumers'
 import { fileURLToPath } from 'node:url'
 import type { DatabaseContent } from '../../core/records/schemas.ts'
 import { describeEntry } from '../../postgres/backup/dump-toc.ts'
-import { unquoteIdentifier } from '../../postgres/sql/quote.ts'
 import { startChain } from '../../util/process/pipeline.ts'
 import type { Command } from '../../util/process/command.ts'
 import { nodeCommand } from '../../util/process/compile-cache.ts'
 import { hashDefinitions, listDefinitions } from './definitions/list-definitions.ts'
 import type { DumpStats } from './dump/measure-archive.ts'
+import { unquoteIdentifier } from '../../core/sql-lexer.ts'
 
 /** Identifies the digest method in the manifest. Digests from different methods cannot be compared. */
 const DIGEST_METHOD = 'copy-1'
@@ -30,8 +30,6 @@ async function runForJson<T>(programs: Command[], signal: AbortSignal): Promise<
   return (await json(chain.stdout).finally(() => chain.stop())) as T
 }
 
-const unquoteName = (qualified: string): string => qualified.replace(/"(?:[^"]|"")*"/g, unquoteIdentifier)
-
 /**
  * Converts the statistics of a dump to the manifest's format.
  *
@@ -43,7 +41,7 @@ export function toDatabaseContent(stats: DumpStats, unrestorable: readonly strin
   const omitSkipped = <T>(kind: string, byName: Record<string, T>) =>
     Object.fromEntries(
       Object.entries(byName).filter(
-        ([name]) => !skipped.has(describeEntry({ kind, schema: '', name: unquoteName(name) })),
+        ([name]) => !skipped.has(describeEntry({ kind, schema: '', name: unquoteIdentifier(name) })),
       ),
     )
   const tables = omitSkipped('TABLE DATA', stats.tables)

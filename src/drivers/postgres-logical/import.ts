@@ -23,6 +23,7 @@ import { inferBackupTime, isSystemCallError, listImportFiles } from '../../drive
 import type { LogicalSourceConfig } from './config.ts'
 import { readDatabaseInfo, type RecordedDatabase, type RecordedSource, toRecordedDatabase } from './database-info.ts'
 import { type ScriptSummary, summarizeScript } from './dump/parse-sql-script.ts'
+import { sqlPattern, unquoteLiteral } from '../../core/sql-lexer.ts'
 
 /** Additional requirements and warnings for importing the dumps of an event store. */
 interface DumpImportRules {
@@ -161,8 +162,8 @@ async function resolveDatabaseProperties(
 }
 
 function parseCreateDatabase(database: string, statement: string): RecordedDatabase {
-  const option = (name: string) =>
-    new RegExp(` ${name} = (?:'((?:[^']|'')*)'|(\\w+))`).exec(statement)?.slice(1).find(Boolean)?.replaceAll("''", "'")
+  const options = [...statement.matchAll(sqlPattern(/<quoted>| (\w+) = (<string>|\w+)/g))]
+  const option = (name: string) => unquoteLiteral(options.find(([, key]) => key === name)?.[2] ?? '') || undefined
   const locale = option('LOCALE') ?? 'C'
   return {
     name: database,

@@ -6,14 +6,13 @@ import type { Manifest, VerificationCheck } from '../../core/records/schemas.ts'
 import { formatAcceptHint } from '../../core/shell.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { describeEntry, type TocEntry } from '../../postgres/backup/dump-toc.ts'
-import { unquoteIdentifier } from '../../postgres/sql/quote.ts'
-import { unquoteKeywords } from '../../postgres/sql/sql-text.ts'
 import { listOmittedExtensions } from './load/extension-steps.ts'
 import { SKIP_HINT } from './load/load-job.ts'
 import type { LoadPlan } from './load/load-plan.ts'
 import { formatProblem, isLoss, type LoadProblem, type Loss, toProblemWarning } from './load/load-problems.ts'
 import { isDenied, isUndefined } from './load/server-errors.ts'
 import type { TargetJob } from './restore-target.ts'
+import { unquoteIdentifier, unquoteKeywords } from '../../core/sql-lexer.ts'
 
 export const formatNewInstanceHint = ({ source, id }: Manifest): string =>
   `restore to a new instance, and copy back what you need: holdfast restore ${source} ${id}`
@@ -53,8 +52,7 @@ export function assessCompleteness(
   const optionalNames = new Set([...plan.optional].map(({ schema, name }) => `${schema}.${name}`))
   const { excused = [], failed = [] } = Object.groupBy(
     checks.filter(({ ok }) => !ok),
-    ({ isMissing, object = '' }) =>
-      isMissing && optionalNames.has(object.replace(/(?:"[^"]*")+/g, unquoteIdentifier)) ? 'excused' : 'failed',
+    ({ isMissing, object = '' }) => (isMissing && optionalNames.has(unquoteIdentifier(object)) ? 'excused' : 'failed'),
   )
   if (failed.length === 0 && allowed.length === losses.length) return { verdict: 'complete', allowed, excused, failed }
 

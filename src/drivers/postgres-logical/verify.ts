@@ -13,7 +13,6 @@ import { listRecordedExtensions } from '../../postgres/extensions.ts'
 import { findRunningInstance } from '../../postgres/instance/isolated-instance.ts'
 import { parseMajorVersion } from '../../postgres/programs.ts'
 import { withReaders } from '../../postgres/backup/snapshot-readers.ts'
-import { unquoteKeywords } from '../../postgres/sql/sql-text.ts'
 import { listUsedSettings } from '../../postgres/backup/table-selection.ts'
 import { runAllOrStop } from '../../util/concurrency/parallel.ts'
 import type { VerifyJob } from '../../driver-kit/job.ts'
@@ -33,6 +32,7 @@ import { matchNames, measureRestored } from './dump/measure-restored.ts'
 import type { LoadJob } from './load/load-job.ts'
 import { CONTENTS_FILE, startScratchInstance } from './restore.ts'
 import { selectDigestMethod } from '../../core/points/digest-methods.ts'
+import { unquoteKeywords } from '../../core/sql-lexer.ts'
 
 /** A restored database to compare with its manifest. */
 interface ContentCheck

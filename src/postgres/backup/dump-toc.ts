@@ -6,6 +6,7 @@
 import { isUtf8 } from 'node:buffer'
 import { open } from 'node:fs/promises'
 import { quoteIdentifier } from '../sql/quote.ts'
+import { sqlPattern } from '../../core/sql-lexer.ts'
 
 export type ArchiveSection = 'pre-data' | 'data' | 'post-data'
 /** Maps the numeric section codes in a pg_dump archive to section names. */
@@ -58,7 +59,7 @@ export function parseCopyTarget(copy: string): { name: string; columns: string }
   return { name, columns }
 }
 
-const COPY_TARGET = /^COPY ((?:"(?:[^"]|"")+"|[^\s".]+)\.(?:"(?:[^"]|"")+"|[^\s".]+)) (?:\(([\s\S]*)\) )?/
+const COPY_TARGET = sqlPattern(/^COPY (<qualified>) (?:\((.*)\) )?/s)
 
 /** True for table data dumped with `--inserts`. Unlike COPY, such a load can partly succeed. */
 export const hasInserts = ({ copy }: TocEntry): boolean => copy === ''

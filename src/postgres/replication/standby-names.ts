@@ -4,6 +4,7 @@
  * @see https://www.postgresql.org/docs/current/runtime-config-replication.html#GUC-SYNCHRONOUS-STANDBY-NAMES
  */
 import { formatSettings } from '../server/server-settings.ts'
+import { splitNames, unquoteIdentifier } from '../../core/sql-lexer.ts'
 
 /**
  * A parsed setting: each commit waits for `count` standbys. The `names` are in lower case, and `*` matches any standby.
@@ -19,9 +20,7 @@ interface StandbyNames {
 export function parseStandbyNames(setting: string): StandbyNames {
   const [, count = '1', list = setting] = /^\s*(?:(?:any|first)\s+)?(\d+)\s*\((.*)\)\s*$/is.exec(setting) ?? []
   // PostgreSQL ignores case even in quoted names.
-  const names = [...list.toLowerCase().matchAll(/"((?:[^"]|"")*)"|[^\s,"]+/g)].map(
-    ([word, quoted]) => quoted?.replaceAll('""', '"') ?? word,
-  )
+  const names = splitNames(list.toLowerCase()).map(unquoteIdentifier)
   return { count: names.length === 0 ? 0 : Number(count), names }
 }
 

@@ -2,9 +2,10 @@
 import { Writable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import { to as copyTo } from 'pg-copy-streams'
-import { type Columns, normalizeQuoting } from '../../core/points/table-history.ts'
+import type { Columns } from '../../core/points/table-history.ts'
 import { type Client, queryRows, withClient } from '../connection/client.ts'
 import { FIRST_USER_OID } from './dependencies.ts'
+import { unquoteKeywords } from '../../core/sql-lexer.ts'
 
 /** `format_type` qualifies every type that is not in the search path, so the path must be the same in all sessions. */
 const COLUMNS_SQL = `select format('%I.%I', nspname, relname) as table, quote_ident(attname) as name, format_type(atttypid, atttypmod) as type
@@ -91,7 +92,7 @@ export function readLiveTable(
       TABLE_TREE_SQL,
       table,
     )
-    if (!tree.some(({ name }) => normalizeQuoting(name) === normalizeQuoting(table))) return {}
+    if (!tree.some(({ name }) => unquoteKeywords(name) === unquoteKeywords(table))) return {}
 
     const stored = tree.filter(({ kind }) => kind !== 'p')
     const counts = await countLiveRows(

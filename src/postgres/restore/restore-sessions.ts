@@ -1,5 +1,4 @@
 /** Opens the sessions on the restored instance and the live database, and transfers rows between them as text. */
-import { normalizeQuoting } from '../../core/points/table-history.ts'
 import { randomBytes } from 'node:crypto'
 import { pipeline } from 'node:stream/promises'
 import { from as copyFrom, to as copyTo } from 'pg-copy-streams'
@@ -14,6 +13,7 @@ import {
 import { FIRST_USER_OID } from './dependencies.ts'
 import { NO_EVENT_TRIGGERS } from '../connection/session-settings.ts'
 import { HIDE_USER_CODE_SQL } from '../privileges/user-code.ts'
+import { unquoteKeywords } from '../../core/sql-lexer.ts'
 
 export interface TableRestoreSessions {
   restored: Client
@@ -130,7 +130,7 @@ async function alignQuoting({ restored, live }: TableRestoreSessions): Promise<v
 export const hasRestoredRows = (
   { restoredTables }: Pick<TableRestoreDatabases, 'restoredTables'>,
   table: string,
-): boolean => restoredTables?.map(normalizeQuoting).includes(normalizeQuoting(table)) ?? true
+): boolean => restoredTables?.map(unquoteKeywords).includes(unquoteKeywords(table)) ?? true
 
 /**
  * Streams rows from one session into a table of another session, and returns their number. After a failure, both

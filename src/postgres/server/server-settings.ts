@@ -11,6 +11,7 @@ import { type Client, queryColumn, queryRow, queryRows } from '../connection/cli
 import { FIRST_USER_OID } from '../restore/dependencies.ts'
 import { EXTENSIONS, listRecordedExtensions } from '../extensions.ts'
 import { detectProvider } from './providers.ts'
+import { splitNames, unquoteIdentifier } from '../../core/sql-lexer.ts'
 
 /** Values by setting name, in the syntax of postgresql.conf and without quotes. */
 export type ServerSettings = Record<string, string>
@@ -265,10 +266,8 @@ export async function readRecordedSettings(
 
 /** Splits a setting such as `shared_preload_libraries` into its entries, without quotes. */
 export const splitLibraryList = (list = ''): string[] =>
-  Array.from(
-    list.matchAll(/"((?:[^"]|"")*)"|([^\s,][^,]*)/g),
-    ([, quoted, plain = '']) => quoted?.replaceAll('""', '"') ?? plain.trim(),
-  )
+  splitNames(list)
+    .map(unquoteIdentifier)
     // ALTER SYSTEM stores an empty list as one empty entry.
     .filter((entry) => entry !== '')
 

@@ -22,10 +22,6 @@ export function quoteLiteral(value: string): string {
     : `'${value.replaceAll("'", "''")}'`
 }
 
-/** Removes the double quotes and escaping from an SQL identifier. Returns an unquoted name unchanged. */
-export const unquoteIdentifier = (name: string): string =>
-  name.startsWith('"') ? name.slice(1, -1).replaceAll('""', '"') : name
-
 const ATTVER_PREFIX = Buffer.from('pg_attver=')
 const SET_COLUMN_OPTIONS = /^ALTER (?:FOREIGN )?TABLE ONLY .* ALTER COLUMN .* SET \((.*)\);$/gm
 

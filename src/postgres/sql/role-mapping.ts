@@ -1,5 +1,6 @@
 /** Finds and replaces the names of roles in the statements that pg_dump writes. */
-import { quoteIdentifier, unquoteIdentifier } from './quote.ts'
+import { quoteIdentifier } from './quote.ts'
+import { splitNames, sqlPattern, unquoteIdentifier } from '../../core/sql-lexer.ts'
 
 /** The role that replaces a role of the source. Roles without an entry keep their names. */
 export type RoleMap = ReadonlyMap<string, string>
@@ -13,17 +14,13 @@ export interface RoleMapping {
   members: ReadonlyMap<string, readonly string[]>
 }
 
-const QUOTED = `(?:"[^"]*")+|(?:'[^']*')+`
 /** pg_dump quotes every name that has an upper case letter, so an unquoted word in upper case is a keyword. */
-const ROLE = '(?:"[^"]*")+|[a-z_][a-z0-9_]*'
-const ROLE_LIST = new RegExp(
-  `${QUOTED}|\\b(TO|FROM|FOR ROLE|AUTHORIZATION|MAPPING FOR) ((?:${ROLE})(?:, (?:${ROLE}))*)`,
-  'g',
+const ROLE_LIST = sqlPattern(
+  /<quoted>|<string>|\b(TO|FROM|FOR ROLE|AUTHORIZATION|MAPPING FOR) ((?![A-Z\d])<name>(?:, (?![A-Z\d])<name>)*)/g,
 )
 /** Matches the part of a statement that can name roles. The expressions of a policy are excluded. */
-const PART_WITH_ROLES = new RegExp(
-  `^(?:(?:GRANT|REVOKE|ALTER DEFAULT|SET SESSION) .*|ALTER .* OWNER TO (?:${ROLE});$|CREATE (?:POLICY|USER MAPPING) (?:${QUOTED}|[^("'])*)`,
-  's',
+const PART_WITH_ROLES = sqlPattern(
+  /^(?:(?:GRANT|REVOKE|ALTER DEFAULT|SET SESSION) .*|ALTER .* OWNER TO (?![A-Z\d])<name>;$|CREATE (?:POLICY|USER MAPPING) (?:<quoted>|<string>|[^("'])*)/s,
 )
 
 /**
@@ -36,8 +33,7 @@ export function replaceRoles(sql: string, replace: (role: string) => string | re
   let isVoid = false
   const replaceList = (text: string, keyword?: string, list = '') => {
     if (!keyword) return text
-    const names = list.match(new RegExp(ROLE, 'g')) ?? []
-    const roles = names.flatMap((name) => {
+    const roles = splitNames(list).flatMap((name) => {
       const replacement = replace(unquoteIdentifier(name))
       return replacement === undefined ? name : [replacement].flat().map(quoteIdentifier)
     })
@@ -48,7 +44,7 @@ export function replaceRoles(sql: string, replace: (role: string) => string | re
   return isVoid ? '' : replaced
 }
 
-const IS_RESTRICTIVE = new RegExp(`^CREATE POLICY (?:${QUOTED}|[^("'])* AS RESTRICTIVE `)
+const IS_RESTRICTIVE = sqlPattern(/^CREATE POLICY (?:<quoted>|<string>|[^("'])* AS RESTRICTIVE /)
 
 /**
  * Applies a mapping to one statement, and returns an empty string if the statement is only about dropped roles. A

@@ -3,29 +3,16 @@
  * that has such a letter.
  */
 import { quoteIdentifier } from './quote.ts'
-
-/**
- * Matches a string, a quoted name, a dollar-quoted string, a comment, a word, or one character that structures a list.
- */
-const TOKEN = /(?:'[^']*')+|(?:"[^"]*")+|(\$\w*\$).*?\1|--[^\n]*|[\w$\u0080-\uffff]+|[()[\],]/gs
-const SIMPLE_NAME = /^"[a-z_][a-z0-9_]*"$/
+import { replaceTokens, sqlPattern, tokenize, unquoteKeywords } from '../../core/sql-lexer.ts'
 
 /**
  * Puts the unquoted words for which `shouldQuote` returns true in double quotes. Strings and comments stay as they are.
  */
 export const quoteWords = (sql: string, shouldQuote: (word: string) => boolean): string =>
-  sql.replace(TOKEN, (token) => (/^[a-z_]/.test(token) && shouldQuote(token) ? quoteIdentifier(token) : token))
-
-/**
- * Removes the quotes that a name needs only if it is a keyword. The result is the same in all versions, but may not be
- * valid SQL.
- */
-export const unquoteKeywords = (sql: string): string =>
-  sql.includes('"') ? sql.replace(TOKEN, (token) => (SIMPLE_NAME.test(token) ? token.slice(1, -1) : token)) : sql
+  replaceTokens(sql, 'word', (word) => (/^[a-z_]/.test(word) && shouldQuote(word) ? quoteIdentifier(word) : word))
 
 /** Replaces each string, including the body of a function, with `'…'`. */
-export const maskStrings = (sql: string): string =>
-  sql.replace(TOKEN, (token) => (/^['$]./s.test(token) && !/^\$\d/.test(token) ? "'…'" : token))
+export const maskStrings = (sql: string): string => replaceTokens(sql, 'string', () => "'…'")
 
 /** Returns `items` with the keys spelled as in `reference`, if they differ only by the quotes around keywords. */
 export function matchQuoting<T>(items: Record<string, T>, reference: Record<string, unknown>): Record<string, T> {
@@ -45,15 +32,17 @@ interface TableDefinition {
   tail: string
 }
 
+const TABLE_HEAD = sqlPattern(/^CREATE (?:UNLOGGED |FOREIGN )?TABLE (?:<quoted>|[^"(;])+\((?=\n)/)
+
 /** Splits a CREATE TABLE statement at the commas of its column list. Returns undefined if it has no such list. */
 export function splitTableDefinition(sql: string): TableDefinition | undefined {
-  const head = /^CREATE (?:UNLOGGED |FOREIGN )?TABLE (?:"[^"]*"|[^"(;])+\((?=\n)/.exec(sql)?.[0]
+  const head = TABLE_HEAD.exec(sql)?.[0]
   if (head === undefined) return undefined
   const list = sql.slice(head.length)
   const elements: string[] = []
   let depth = 0
   let start = 0
-  for (const { 0: token, index } of list.matchAll(TOKEN)) {
+  for (const { text: token, index } of tokenize(list)) {
     if (depth === 0 && (token === ',' || token === ')')) {
       elements.push(list.slice(start, index).trim())
       start = index + 1

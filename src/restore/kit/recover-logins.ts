@@ -6,7 +6,6 @@ import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
 import type { Warning } from '../../core/warnings.ts'
-import { readPart } from '../../driver-kit/manifest.ts'
 import { readRecordedSource } from '../../drivers/postgres-logical/database-info.ts'
 import { getTraits, loadDriver } from '../../drivers/registry.ts'
 import { openSource } from '../../drivers/source.ts'
@@ -18,13 +17,15 @@ import {
   withClient,
 } from '../../postgres/connection/client.ts'
 import { formatAddress, readLoginRights } from '../../postgres/privileges/login-rights.ts'
-import { quoteIdentifier, unquoteIdentifier } from '../../postgres/sql/quote.ts'
+import { quoteIdentifier } from '../../postgres/sql/quote.ts'
 import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
 import { resolveArgumentSecret, resolveSecret } from '../../util/settings/secrets.ts'
 import { getSettingsPath, loadWithDatabases } from './recover-databases.ts'
 import type { RecoveredConfig } from './unpack.ts'
 import { resolveConnection } from '../../postgres/connection/configured-connection.ts'
 import { listConfiguredServers, replaceServers } from '../../postgres/connection/conninfo.ts'
+import { sqlPattern, unquoteIdentifier } from '../../core/sql-lexer.ts'
+import { readGlobals } from '../../drivers/postgres-logical/load/roles-and-database.ts'
 
 /** A database that was just restored. */
 interface LoginRecovery extends DriverContext {
@@ -193,11 +194,8 @@ async function setUpRole(
   result.rolesWithPassword.push(role)
 }
 
-/** Matches a comment or a statement of pg_dumpall. A line inside quotes, as in a role's setting, is not a statement. */
-const STATEMENT = /--[^\n]*|(?:'[^']*'|"[^"]*"|[^\n'"]+)+/g
-const ROLE = '((?:"[^"]*")+|[^\\s;"]+)'
-const ROLE_ATTRIBUTES = new RegExp(`^ALTER ROLE ${ROLE} WITH ([A-Z ]+)`)
-const MEMBERSHIP = new RegExp(`^GRANT ${ROLE} TO ${ROLE}[ ;](?!.*INHERIT FALSE)`)
+const ROLE_ATTRIBUTES = sqlPattern(/^ALTER ROLE (<name>) WITH ([A-Z ]+)/)
+const MEMBERSHIP = sqlPattern(/^GRANT (<name>) TO (<name>)[ ;](?!.*INHERIT FALSE)/)
 const PRIVILEGED_ATTRIBUTE = /\b(?:LOGIN|SUPERUSER|CREATEDB|CREATEROLE|REPLICATION|BYPASSRLS)\b/g
 
 /**
@@ -206,7 +204,7 @@ const PRIVILEGED_ATTRIBUTE = /\b(?:LOGIN|SUPERUSER|CREATEDB|CREATEROLE|REPLICATI
 async function listRecordedRights({ manifest, artifacts, server }: LoginRecovery, role: string): Promise<string[]> {
   const name = quoteIdentifier(role)
   if (!manifest.artifacts.some((artifact) => artifact.role === 'globals')) return [`alter role ${name} login`]
-  const script = (await readPart(manifest, artifacts, 'globals')).match(STATEMENT) ?? []
+  const script = await readGlobals({ manifest, artifacts })
   const findAll = (pattern: RegExp) =>
     script.map((statement) => pattern.exec(statement)).filter((match) => match !== null)
   const [, , attributes = ''] =

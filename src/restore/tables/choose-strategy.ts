@@ -2,7 +2,6 @@
  * Decides whether a restored table is recreated, merged or written to a new table. No strategy changes or deletes a
  * live row.
  */
-import { normalizeQuoting } from '../../core/points/table-history.ts'
 import { errors } from '../../core/errors.ts'
 import { formatRestoreLoginHint } from '../../core/shell.ts'
 import { type Client, queryColumn, queryRow } from '../../postgres/connection/client.ts'
@@ -16,6 +15,7 @@ import {
   transferRows,
 } from '../../postgres/restore/restore-sessions.ts'
 import { findTable, type TableInfo } from './table-info.ts'
+import { unquoteKeywords } from '../../core/sql-lexer.ts'
 
 /**
  * The strategy for restoring one table: recreate the table, merge the missing rows, or write a new table. `table`
@@ -77,7 +77,7 @@ function findMergeProblem({ columns }: TableInfo, existing: TableInfo): string |
  * value or fails. Other conversions may round the value or shift its time zone.
  */
 const getTypeFamily = (type: string): string =>
-  normalizeQuoting(type)
+  unquoteKeywords(type)
     .replace(/^(?:smallint|bigint)$/, 'integer')
     .replace(/^character varying(?:\(\d+\))?/, 'text')
 

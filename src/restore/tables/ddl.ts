@@ -2,7 +2,6 @@
  * Builds the statements that create a table in the live database and grant its privileges. The statements are ordered
  * to minimize the time for which their locks block applications.
  */
-import { normalizeQuoting } from '../../core/points/table-history.ts'
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
@@ -19,6 +18,7 @@ import type { TableRestoreDatabases, TableRestoreSessions } from '../../postgres
 import { buildPolicySql, hasSameAccess } from './policies.ts'
 import { planPublications, type PublicationExclusion } from './publications.ts'
 import { findTable, type TableColumn, type TableInfo } from './table-info.ts'
+import { unquoteKeywords } from '../../core/sql-lexer.ts'
 
 export interface TableDdl {
   /** Names of the tables and sequences that are created before the rows are inserted. */
@@ -142,7 +142,7 @@ async function buildRecreateDdl(
     // ATTACH PARTITION itself attaches the partition's indexes to the parent's current indexes.
     if (
       kind === 'INDEX ATTACH' &&
-      !indexes.some((index) => normalizeQuoting(sql).startsWith(`ALTER INDEX ${normalizeQuoting(index)} `))
+      !indexes.some((index) => unquoteKeywords(sql).startsWith(`ALTER INDEX ${unquoteKeywords(index)} `))
     )
       return 'never'
     return KINDS_BEFORE_ROWS.has(kind) ? 'before' : 'after'

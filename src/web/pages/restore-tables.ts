@@ -3,12 +3,13 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { html } from 'ghtml'
 import { formatRowCount } from '../../core/format.ts'
 import type { DatabaseContent, TableShrink } from '../../core/records/schemas.ts'
-import { countTableRows, normalizeQuoting } from '../../core/points/table-history.ts'
+import { countTableRows } from '../../core/points/table-history.ts'
 import { queryColumn, withClient } from '../../postgres/connection/client.ts'
 import { openPoint } from '../../monitoring/status/list-points.ts'
 import type { WebContext } from '../api.ts'
 import { badge } from './components.ts'
 import { checkbox, inputField } from './forms.ts'
+import { unquoteKeywords } from '../../core/sql-lexer.ts'
 
 /** The tables that the restore form offers. */
 export interface TableChoices {
@@ -60,12 +61,12 @@ export function buildTableChoices(
   shrinks: readonly TableLoss[] = [],
 ): TableChoices {
   const rowCounts = countTableRows(content)
-  const known = new Set([...rowCounts.keys()].map(normalizeQuoting))
+  const known = new Set([...rowCounts.keys()].map(unquoteKeywords))
   for (const { table } of shrinks) if (!known.has(table)) rowCounts.set(table, 0)
 
   const live = liveTables && new Set(liveTables)
   const all = [...rowCounts].map(([name, rows]) => {
-    const shrankFrom = shrinks.find(({ table }) => table === normalizeQuoting(name))?.before
+    const shrankFrom = shrinks.find(({ table }) => table === unquoteKeywords(name))?.before
     return { name, rows, isMissing: live?.has(name) === false, shrankFrom }
   })
   const getRank = ({ isMissing, shrankFrom }: (typeof all)[number]) =>
@@ -92,7 +93,7 @@ export function renderTablePicker(
   if (tables.length === 0) return html`<p class="quiet">The tables of this recovery point are not known.</p>!${typed}`
   const rows = tables.map(
     ({ name, rows, isMissing, shrankFrom }) =>
-      html`<label class="choice"><input type="checkbox" name="tables[]" value="${name}"!${normalizeQuoting(name) === selected ? ' checked' : ''}><span>${name} !${isMissing ? badge('bad', 'Missing') : ''} !${renderShrinkBadge(shrankFrom)}</span><span class="quiet">${formatRowCount(rows)}</span></label>`,
+      html`<label class="choice"><input type="checkbox" name="tables[]" value="${name}"!${unquoteKeywords(name) === selected ? ' checked' : ''}><span>${name} !${isMissing ? badge('bad', 'Missing') : ''} !${renderShrinkBadge(shrankFrom)}</span><span class="quiet">${formatRowCount(rows)}</span></label>`,
   )
   const hints = [
     isCompared

@@ -25,6 +25,7 @@ import { addRunsPage } from './runs.ts'
 import { addSourcePage } from './source.ts'
 import { addTableHistoryPage } from './table-history.ts'
 import { toKebabCase, runPagePath } from '../../contract/urls.ts'
+import { splitNames } from '../../core/sql-lexer.ts'
 
 /** Registers the routes that render pages. */
 export function addPageRoutes(server: FastifyInstance, context: WebContext): void {
@@ -109,8 +110,7 @@ export function parseFormInput(type: WorkflowType, fields: FormFields): Record<s
     const text = [value].flat().filter(Boolean).join()
     if (text === '') continue
     const [outer = name, inner] = name.split('.')
-    if (name.endsWith('[]'))
-      input[name.slice(0, -2)] = (text.match(LIST_ITEM) ?? []).map((item) => item.trim()).filter(Boolean)
+    if (name.endsWith('[]')) input[name.slice(0, -2)] = splitNames(text)
     else if (Object.hasOwn(schemas, name) && schemas[name]?.safeParse(text).success) input[name] = text
     else if (inner === undefined) input[outer] = parseFieldValue(name, text)
     else input[outer] = { ...(input[outer] as object | undefined), [inner]: parseFieldValue(name, text) }
@@ -127,7 +127,6 @@ const FORM_CONVERSIONS: Partial<Record<WorkflowType, typeof applyRestoreScope>> 
   pointInTimeRecovery: applyRestoreScope,
 }
 
-const LIST_ITEM = /(?:"[^"]*"|[^,])+/g
 const LOCAL_TIME = /^\d{4}-\d\d-\d\dT\d\d:\d\d(:\d\d)?$/
 
 /**

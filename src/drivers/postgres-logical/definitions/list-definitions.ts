@@ -5,13 +5,8 @@
 import { hash } from 'node:crypto'
 import type { VerificationCheck } from '../../../core/records/schemas.ts'
 import { describeEntry, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
-import {
-  joinTableDefinition,
-  maskStrings,
-  splitTableDefinition,
-  unquoteKeywords,
-} from '../../../postgres/sql/sql-text.ts'
-import { unquoteIdentifier } from '../../../postgres/sql/quote.ts'
+import { joinTableDefinition, maskStrings, splitTableDefinition } from '../../../postgres/sql/sql-text.ts'
+import { sqlPattern, unquoteIdentifier, unquoteKeywords } from '../../../core/sql-lexer.ts'
 
 /**
  * One object of a database. An entry of a table also yields its CHECK constraints, and its FORCE ROW LEVEL SECURITY.
@@ -54,7 +49,7 @@ const KINDS_WITHOUT_OWNER = /^(?:ACL|POLICY|ROW SECURITY|SECURITY LABEL)$/
 /** The kind of the definition that says that a table's owner is subject to its policies. */
 export const FORCED_ROW_SECURITY = 'FORCED ROW SECURITY'
 
-const CHECK_CONSTRAINT = /^CONSTRAINT ((?:"[^"]*")+|\S+) CHECK /
+const CHECK_CONSTRAINT = sqlPattern(/^CONSTRAINT (<name>) CHECK /)
 const ADDED_CHECK = /^ALTER (?:FOREIGN )?TABLE .+\n {4}ADD (CONSTRAINT [\s\S]*?)(?: NOT VALID)?;$/
 const FORCE_STATEMENT = /^ALTER TABLE ONLY .* FORCE ROW LEVEL SECURITY;$/m
 

@@ -8,10 +8,10 @@ import { isUtf8 } from 'node:buffer'
 import { queryRows } from '../../../postgres/connection/client.ts'
 import { describeEntry, qualifiedEntryName, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
 import { maskStrings } from '../../../postgres/sql/sql-text.ts'
-import { unquoteIdentifier } from '../../../postgres/sql/quote.ts'
 import { type LoadJob, skipOutsideSelection, withLoadSession } from '../load/load-job.ts'
 import type { LoadPlan } from '../load/load-plan.ts'
 import { FORCED_ROW_SECURITY, KINDS_WITH_VISIBLE_STRINGS, splitEntry } from './list-definitions.ts'
+import { sqlPattern, unquoteIdentifier } from '../../../core/sql-lexer.ts'
 
 /** An object of the backup that the database lacks. */
 export interface MissingDefinition {
@@ -25,7 +25,7 @@ export interface MissingDefinition {
 }
 
 const CHECKED_KINDS = /CONSTRAINT$|^INDEX$|TRIGGER$|^RULE$|^POLICY$|ROW SECURITY$/
-const DOMAIN_CHECK = /^\tCONSTRAINT ((?:"[^"]*")+|\S+) CHECK .*?(?=;?$)/gm
+const DOMAIN_CHECK = sqlPattern(/^\tCONSTRAINT (<name>) CHECK .*?(?=;?$)/gm)
 
 /**
  * Lists the objects with the names that pg_dump gives to their entries, in the encoding `$1`. An index on a partitioned

@@ -12,6 +12,7 @@ import {
 } from '../../../postgres/backup/dump-toc.ts'
 import { RowDigest } from '../../../postgres/verify/row-digest.ts'
 import { blankAttverOptions } from '../../../postgres/sql/quote.ts'
+import { sqlPattern, unquoteLiteral } from '../../../core/sql-lexer.ts'
 
 export interface DumpStats {
   entries: readonly TocEntry[]
@@ -316,19 +317,19 @@ function measureSchema(entries: readonly TocEntry[]) {
 }
 
 const INHERITING_TABLE = /^CREATE (?:UNLOGGED )?TABLE (.+) \($[\s\S]*^INHERITS \(/m
-const ATTACH_PARTITION = /^ALTER TABLE ONLY ((?:"[^"]*"|[^\s"])+) ATTACH PARTITION ((?:"[^"]*"|[^\s"])+) /
+const ATTACH_PARTITION = sqlPattern(/^ALTER TABLE ONLY (<qualified>) ATTACH PARTITION (<qualified>) /)
 
 function parseSequenceValues(entries: readonly TocEntry[]): DumpStats['sequences'] {
   const found = entries.flatMap(({ kind, sql }): [string, DumpStats['sequences'][string]][] => {
     if (kind !== 'SEQUENCE SET') return []
     const [, name, last = '', called] = SETVAL.exec(sql) ?? []
     if (name === undefined) throw new Error(`the archive has an unrecognized setval statement: ${sql}`)
-    return [[name.replaceAll("''", "'"), { last, called: called === 'true' }]]
+    return [[unquoteLiteral(name), { last, called: called === 'true' }]]
   })
   return Object.fromEntries(found.sort(([a], [b]) => (a < b ? -1 : 1)))
 }
 
-const SETVAL = /setval\('((?:[^']|'')+)', (-?\d+), (true|false)\)/
+const SETVAL = sqlPattern(/setval\((<string>), (-?\d+), (true|false)\)/)
 
 function parseSequenceIncrements(entries: readonly TocEntry[]): DumpStats['increments'] {
   const matches = entries.filter(({ kind }) => kind === 'SEQUENCE').map(({ sql }) => SEQUENCE_DEFINITION.exec(sql))

@@ -1,7 +1,7 @@
 /** Parses SQL scripts from pg_dump or pg_restore, to summarize their contents and to find statement boundaries. */
 import { createReadStream } from 'node:fs'
 import type { TocEntry } from '../../../postgres/backup/dump-toc.ts'
-import { unquoteIdentifier } from '../../../postgres/sql/quote.ts'
+import { findOpenDelimiter, splitNames, sqlPattern, unquoteIdentifier } from '../../../core/sql-lexer.ts'
 
 export interface ScriptSummary {
   bytes: number
@@ -120,7 +120,7 @@ function recordLine(script: ScriptFacts, line: string): void {
   script.pgDumpVersion ??= found(/^-- Dumped by pg_dump version (\S+)/)
   script.encoding ??= found(/^SET client_encoding = '(.*)';$/)
   script.createDatabase ??= found(/^(CREATE DATABASE .*)$/)
-  const owner = found(new RegExp(`^ALTER DATABASE .* OWNER TO (${NAME});$`))
+  const owner = line.startsWith('ALTER DATABASE ') && found(OWNER)
   if (owner) script.owner ??= unquoteIdentifier(owner)
   const extension = found(EXTENSION)
   if (extension) script.extensions.push(unquoteIdentifier(extension))
@@ -132,18 +132,17 @@ function recordLine(script: ScriptFacts, line: string): void {
   if (/^\\(?!(un)?restrict )/.test(line) && line !== '\\.') script.command ??= line
 }
 
-const NAME = '"(?:[^"]|"")+"|[^\\s";,.()]+'
-const TABLE = new RegExp(`^CREATE (?:UNLOGGED )?TABLE (?:IF NOT EXISTS )?(?:(${NAME})\\.)?(${NAME}) `)
-const EXTENSION = new RegExp(`^CREATE EXTENSION IF NOT EXISTS (${NAME}) `)
-const SCHEMA = new RegExp(`^CREATE SCHEMA (?:IF NOT EXISTS )?(${NAME});$`)
-const OWNER = new RegExp(`^ALTER .* OWNER TO (${NAME});$`)
+const TABLE = sqlPattern(/^CREATE (?:UNLOGGED )?TABLE (?:IF NOT EXISTS )?(?:(<name>)\.)?(<name>) /)
+const EXTENSION = sqlPattern(/^CREATE EXTENSION IF NOT EXISTS (<name>) /)
+const SCHEMA = sqlPattern(/^CREATE SCHEMA (?:IF NOT EXISTS )?(<name>);$/)
+const OWNER = sqlPattern(/^ALTER .* OWNER TO (<name>);$/)
 const ROLES = [
   OWNER,
-  new RegExp(`^(?:ALTER DEFAULT PRIVILEGES .* )?GRANT .* TO (${NAME})(?: WITH GRANT OPTION)?;$`),
-  new RegExp(`^REVOKE .* FROM (${NAME});$`),
-  new RegExp(`^ALTER DEFAULT PRIVILEGES FOR ROLE (${NAME}) `),
-  new RegExp(`^CREATE POLICY .* TO ((?:${NAME})(?:, (?:${NAME}))*)(?: |;)`),
-  new RegExp(`^CREATE USER MAPPING FOR (${NAME}) `),
+  sqlPattern(/^(?:ALTER DEFAULT PRIVILEGES .* )?GRANT .* TO (<name>)(?: WITH GRANT OPTION)?;$/),
+  sqlPattern(/^REVOKE .* FROM (<name>);$/),
+  sqlPattern(/^ALTER DEFAULT PRIVILEGES FOR ROLE (<name>) /),
+  sqlPattern(/^CREATE POLICY .* TO (<name>(?:, <name>)*)(?: |;)/),
+  sqlPattern(/^CREATE USER MAPPING FOR (<name>) /),
 ]
 const NO_ROLES = ['PUBLIC', 'public', 'CURRENT_USER', 'SESSION_USER']
 
@@ -159,7 +158,7 @@ function recordNames(seen: ScriptNames, line: string): void {
   const owner = OWNER.exec(line)?.[1]
   if (owner) seen.owners.add(unquoteIdentifier(owner))
   for (const pattern of ROLES)
-    for (const [name] of (pattern.exec(line)?.[1] ?? '').matchAll(new RegExp(NAME, 'g')))
+    for (const name of splitNames(pattern.exec(line)?.[1] ?? ''))
       if (!NO_ROLES.includes(name) && !name.startsWith('pg_')) seen.roles.add(unquoteIdentifier(name))
 }
 
@@ -237,7 +236,7 @@ export class ScriptCursor {
   #readSql(text: string): void {
     if (this.#within === 'nothing' && BEGINS_STATEMENT.test(text)) [this.statement, this.start] = [text, this.offset]
     else this.statement += `\n${text}`
-    this.#quote = findOpenQuote(text, this.#quote)
+    this.#quote = findOpenDelimiter(text, this.#quote)
     this.#within = 'statement'
     if (this.#quote !== '' || !text.endsWith(';')) return
     this.#within = /^COPY .* FROM stdin;$/s.test(this.statement) ? 'rows' : 'nothing'
@@ -248,21 +247,6 @@ export class ScriptCursor {
   /** True if the cursor is between two statements, and not inside a statement or its COPY rows. */
   get isBetweenStatements(): boolean {
     return this.#within === 'nothing'
-  }
-}
-
-/**
- * Returns the SQL quote delimiter (`'`, `"` or a dollar quote) that is still open at the end of the line `text`, or an
- * empty string if none is open. `before` is the delimiter that was open at the start of the line.
- */
-function findOpenQuote(text: string, before: string): string {
-  const opening = /--|['"]|(?<![\w$])\$(?:[a-z_]\w*)?\$/gi
-  for (let quote = before; ; ) {
-    const end = text.indexOf(quote, opening.lastIndex)
-    if (end < 0) return quote
-    opening.lastIndex = end + quote.length
-    quote = opening.exec(text)?.[0] ?? '--'
-    if (quote === '--') return ''
   }
 }
 

@@ -2,6 +2,7 @@
 import { errors, hasErrorCode, type HoldfastError, messageOf } from '../../../core/errors.ts'
 import { describeConnection, parseConnection } from '../../../postgres/connection/conninfo.ts'
 import { quoteIdentifier } from '../../../postgres/sql/quote.ts'
+import { sqlPattern } from '../../../core/sql-lexer.ts'
 
 /** The permanent causes, each with a pattern for the message of the server or of pg_dump. */
 const PERMANENT_CAUSES: readonly { pattern: RegExp; cause: string; next: string }[] = [
@@ -76,7 +77,7 @@ export function translateDumpError(error: unknown, connection: string): unknown 
   if (!known) return error
   const server = describeConnection(connection)
   const role = quoteIdentifier(parseConnection(connection)['user'] ?? 'ROLE')
-  const table = /ommand was: COPY ((?:"[^"]*"|[^\s"(])+) /.exec(stderr)?.[1]
+  const table = sqlPattern(/ommand was: COPY (<qualified>) /).exec(stderr)?.[1]
   // The failed statement is left out, because it may list every table.
   const quoted = stderr
     .replace(/\s*pg_dump\w*: (?:detail|error): (?:The command|Command|Query|query) was: .*/s, '')

@@ -15,6 +15,7 @@ import {
 import { detectProvider, type Provider } from '../../../postgres/server/providers.ts'
 import type { LogicalSourceConfig } from '../config.ts'
 import type { TocEntry } from '../../../postgres/backup/dump-toc.ts'
+import { sqlPattern } from '../../../core/sql-lexer.ts'
 
 /** The extensions of a database that a restore on the worker skips. */
 interface ProviderExtensions {
@@ -101,7 +102,7 @@ export function findProviderEntries(
     // they could refer to.
     if (needs.some((id) => ids.has(id))) return false
     const object = kind === 'SEQUENCE SET' ? name : name.replace(/^(?:[A-Z]+ )+/, '')
-    const member = name.startsWith('COLUMN ') ? object.replace(/\.(?:"[^"]*"|[^."]+)$/, '') : object
+    const member = name.startsWith('COLUMN ') ? object.replace(sqlPattern(/\.<name>$/), '') : object
     return members.has(toPlainName(schema === '' ? member : `${schema}.${member}`))
   }
   return listWithDependents(entries, needsExtension)

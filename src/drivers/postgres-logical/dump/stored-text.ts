@@ -8,6 +8,7 @@
  */
 import { type Client, queryRow, queryRows } from '../../../postgres/connection/client.ts'
 import { quoteIdentifier } from '../../../postgres/sql/quote.ts'
+import { splitNames } from '../../../core/sql-lexer.ts'
 
 /** A column of a table, or a field of a composite type. `name` is quoted for SQL, and `type` is an OID. */
 interface Attribute {
@@ -67,8 +68,7 @@ const outputFunction = async (client: Client, type: string) =>
 const unlessNull = (value: string, expression: string): string =>
   `case when num_nonnulls(${value}) = 1 then ${expression} end`
 
-/** Splits a column list of pg_dump, and quotes every name, because this server may have other keywords. */
-const splitColumnList = (list: string): string[] => list.match(/(?:"[^"]*")+|[^\s,]+/g) ?? []
+/** Quotes every name of pg_dump, because this server may have other keywords. */
 const quoteAlways = (name: string): string => (name.startsWith('"') ? name : quoteIdentifier(name))
 
 /**
@@ -82,7 +82,7 @@ export async function buildStoredTextQuery(client: Client, table: string, column
   const attributes = (await queryRows<Attribute>(client, ATTRIBUTES_SQL, table)).filter(
     ({ isGenerated }) => !isGenerated,
   )
-  const order = splitColumnList(columnList ?? '').map(quoteAlways)
+  const order = splitNames(columnList ?? '').map(quoteAlways)
   attributes.sort((a, b) => order.indexOf(quoteAlways(a.name)) - order.indexOf(quoteAlways(b.name)))
 
   const values: string[] = []

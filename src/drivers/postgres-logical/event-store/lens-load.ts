@@ -40,6 +40,7 @@ import {
 import { type CopyHooks, generateCopyStatements, runPsqlScript } from './lens-script.ts'
 import { buildTriggerToggles, columnAsText, quoteEventNames, quoteQualifiedName } from './sql.ts'
 import { selectDigestMethod } from '../../../core/points/digest-methods.ts'
+import { splitNames, unquoteLiteral } from '../../../core/sql-lexer.ts'
 
 type LensJob = Omit<RestoreJob<EventStoreConfig>, 'dir'>
 
@@ -319,7 +320,7 @@ const directCopyHooks = (columns: Map<string, string>): CopyHooks => ({
     columns.set(table, list)
     return ''
   },
-  sequence: (name, value, called) => `select pg_catalog.setval('${name}', ${value}, ${called});`,
+  sequence: (name, value, called) => `select pg_catalog.setval(${name}, ${value}, ${called});`,
 })
 
 /** Returns load hooks that copy rows into a temporary table and then upsert the rows by primary key. */
@@ -331,8 +332,7 @@ function upsertHooks({ tables }: SelectedLens): CopyHooks {
     after(name, columns) {
       const key = tables.find((table) => table.name === name)?.key
       const list = columns.slice(1, -1)
-      // A quoted column name may contain the separator.
-      const set = (list.match(/"(?:[^"]|"")+"|[^\s,]+/g) ?? [])
+      const set = splitNames(list)
         .filter((column) => !key?.columns.includes(column))
         .map((column) => `${column} = excluded.${column}`)
       const action = set.length > 0 ? `update set ${set.join(', ')}` : 'nothing'
@@ -343,7 +343,7 @@ drop table pg_temp.${tempTable(name)};`
     // Never lower a sequence, because live rows may already use higher values. The first call fails unless the name is
     // a sequence's.
     sequence: (name, value) =>
-      `select pg_sequence_last_value('${name}'); select pg_catalog.setval('${name}', greatest(${value}, (select last_value from ${name.replaceAll("''", "'")})), true);`,
+      `select pg_sequence_last_value(${name}); select pg_catalog.setval(${name}, greatest(${value}, (select last_value from ${unquoteLiteral(name)})), true);`,
   }
 }
 

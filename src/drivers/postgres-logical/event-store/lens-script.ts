@@ -11,6 +11,7 @@ import { prepareConnection, withClient } from '../../../postgres/connection/clie
 import { RowDigest } from '../../../postgres/verify/row-digest.ts'
 import { longRunningEnvironment } from '../../../postgres/connection/session-settings.ts'
 import { startChain } from '../../../util/process/pipeline.ts'
+import { sqlPattern } from '../../../core/sql-lexer.ts'
 
 /** Controls how the rows and sequences of a dump are loaded. Each method returns SQL. */
 export interface CopyHooks {
@@ -23,12 +24,12 @@ export interface CopyHooks {
   before(table: string): string
   /** Statements to run after the COPY. `columns` is its column list in parentheses. */
   after(table: string, columns: string): string
-  /** Returns the statement that sets the value of a sequence at the end of the load. */
+  /** Returns the statement that sets the value of a sequence at the end of the load. `name` is a string literal. */
   sequence(name: string, value: string, called: string): string
 }
 
-const COPY = /^COPY (\S+|".*") (?:(\((?:"[^"]*"|[\w, ])*\)) )?FROM stdin;$/
-const SEQUENCE = /^SELECT pg_catalog\.setval\('((?:[^']|'')+)', (-?\d+), (true|false)\);$/
+const COPY = sqlPattern(/^COPY (<qualified>|\S+) (?:(\((?:<quoted>|[\w, ])*\)) )?FROM stdin;$/)
+const SEQUENCE = sqlPattern(/^SELECT pg_catalog\.setval\((<string>), (-?\d+), (true|false)\);$/)
 const ENCODING = /^SET client_encoding = '[A-Za-z0-9_]+';$/
 const NEWLINE = 10
 

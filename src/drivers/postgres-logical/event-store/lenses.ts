@@ -5,8 +5,9 @@
 import { globToRegExp } from '../../../core/format.ts'
 import type { Warning, WarningId } from '../../../core/warnings.ts'
 import { type Client, queryColumn, queryRows } from '../../../postgres/connection/client.ts'
-import { quoteIdentifier, unquoteIdentifier } from '../../../postgres/sql/quote.ts'
+import { quoteIdentifier } from '../../../postgres/sql/quote.ts'
 import type { EventsConfig } from '../config.ts'
+import { parseQualifiedName } from '../../../core/sql-lexer.ts'
 
 /** An entry of `events.lenses`, with defaults applied. */
 export interface Lens {
@@ -33,8 +34,8 @@ export function listLenses({ lenses }: EventsConfig): Lens[] {
 
 /** Splits a qualified name such as `g_main."Note"` into its unquoted schema and table. */
 export function splitTableName(name: string): [schema: string, table: string] {
-  const [, schema = '', table = ''] = /^("(?:[^"]|"")+"|[^.]+)\.(.*)$/s.exec(name) ?? []
-  return [unquoteIdentifier(schema), unquoteIdentifier(table)]
+  const [schema = '', table = ''] = parseQualifiedName(name)
+  return [schema, table]
 }
 
 /** Returns true if one of the `schema.table` patterns matches the qualified, SQL-quoted table name. */

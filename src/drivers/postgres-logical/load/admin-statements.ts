@@ -7,6 +7,7 @@
 import { open } from 'node:fs/promises'
 import type { TocEntry } from '../../../postgres/backup/dump-toc.ts'
 import { ScriptCursor } from '../dump/parse-sql-script.ts'
+import { sqlPattern } from '../../../core/sql-lexer.ts'
 
 export interface AdminStatement {
   /** One character per byte of the dump, as in latin1. */
@@ -36,15 +37,15 @@ const PLAIN_STATEMENT =
 /** Only encodings in which no character contains an ASCII byte. */
 const ENCODING = /^SET client_encoding = '(?:UTF8|SQL_ASCII|WIN(?:8\d\d|125\d)|(?:LATIN|EUC_|ISO_|KOI)\w+)';$/
 
+const NAME_OR_STRING = sqlPattern(/(?<!\w)<quoted>(?!\w)|<string>/g)
+
 /**
  * Returns the step in which a superuser runs the statement, or undefined if the statement is left to the temporary
  * login.
  */
 function classifyStatement({ statement, entry }: AdminStatement) {
   // A quoted name that touches a word keeps its quotes, and so is rejected.
-  const masked = statement.replace(/(?<!\w)(?:"[^"]*")+(?!\w)|(?:'[^']*')+/g, (quoted) =>
-    quoted.startsWith('"') ? 'x' : '?',
-  )
+  const masked = statement.replace(NAME_OR_STRING, (quoted) => (quoted.startsWith('"') ? 'x' : '?'))
   if (!PLAIN_STATEMENT.test(masked)) return undefined
   // pg_dump switches the role to record the grantor of a privilege.
   if (entry?.kind === 'ACL' && /^(?:RE)?SET SESSION AUTHORIZATION\b/.test(masked)) return 'handOver'
@@ -89,8 +90,9 @@ const PRIVILEGED_DEFINITION =
  * The server evaluates generated columns, partition keys and the initial value of an aggregate. It also checks the
  * domains in a literal of an array, composite or range type.
  */
-const EVALUATED_EXPRESSION =
-  /^(?!CREATE (?:FUNCTION|PROCEDURE) ).*(?:GENERATED ALWAYS AS \(|PARTITION (?:BY|OF) |INITCOND = )|'[{([][^']*(?:''[^']*)*'::(?:"|\w+\.)/s
+const EVALUATED_EXPRESSION = sqlPattern(
+  /^(?!CREATE (?:FUNCTION|PROCEDURE) ).*(?:GENERATED ALWAYS AS \(|PARTITION (?:BY|OF) |INITCOND = )|(?='[{([])<string>::(?:"|\w+\.)/s,
+)
 
 /**
  * Returns true if a superuser can run a definition that pg_dump wrote, such as a C function or a foreign table, without

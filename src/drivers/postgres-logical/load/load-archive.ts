@@ -15,7 +15,6 @@ import {
   qualifiedEntryName,
   type TocEntry,
 } from '../../../postgres/backup/dump-toc.ts'
-import { unquoteIdentifier } from '../../../postgres/sql/quote.ts'
 import type { RestoreJob } from '../../../driver-kit/job.ts'
 import { findSplitArchive, readTocEntries } from '../dump/split-archive.ts'
 import { rethrowOutOfMemory } from './index-memory.ts'
@@ -38,6 +37,7 @@ import {
   retryDefinitions,
 } from './retry-failed.ts'
 import { formatProblem, hasLostRows, type LoadProblem, type MissingObject, toLosses } from './load-problems.ts'
+import { parseQualifiedName, sqlPattern } from '../../../core/sql-lexer.ts'
 
 interface RestorePass {
   /**
@@ -192,7 +192,7 @@ export async function restoreContents(load: LoadJob, archive: LocalArchive): Pro
  * Matches a NOT VALID not-null constraint of PostgreSQL 18, and captures its table. pg_dump writes valid ones inside
  * CREATE TABLE.
  */
-const ADD_NOT_NULL = /^ALTER TABLE (?:ONLY )?(.+)\n +ADD CONSTRAINT (?:"(?:[^"]|"")+"|\S+) NOT NULL /
+const ADD_NOT_NULL = sqlPattern(/^ALTER TABLE (?:ONLY )?(<qualified>)\n +ADD CONSTRAINT <name> NOT NULL /)
 
 /**
  * Moves the not-null constraints to the front, ordered from child tables to their parents. pg_dump sorts them by name,
@@ -366,7 +366,8 @@ function resolveTableNames(
   const known = [...tables, ...entries.filter(({ kind }) => kind === 'TABLE DATA')]
   const found = new Set<string>()
   for (const name of names) {
-    const [, schema, table] = (QUALIFIED_NAME.exec(name) ?? []).map((part) => part && parseIdentifier(part))
+    const parts = parseQualifiedName(name)
+    const [table, schema] = parts.length > 2 ? [] : parts.reverse()
     const matching = known.filter((entry) => entry.name === table && entry.schema === (schema ?? entry.schema))
     const [match, other] = new Set(matching.map(qualifiedEntryName))
     if (!match || other)
@@ -417,7 +418,3 @@ export async function estimateDumpFraction(
   const ids = findDataEntryIds(await readTocEntries(archive, artifacts), names, manifest)
   return archive.blocks.reduce((sum, { id, length }) => sum + (ids.has(id) ? length : 0), 0) / manifest.sizeBytes
 }
-
-const QUALIFIED_NAME = /^(?:("(?:[^"]|"")+"|[^".]+)\.)?("(?:[^"]|"")+"|[^".]+)$/
-const parseIdentifier = (part: string): string =>
-  part.startsWith('"') ? unquoteIdentifier(part) : part.replace(/[A-Z]/g, (letter) => letter.toLowerCase())

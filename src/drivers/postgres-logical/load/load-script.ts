@@ -19,6 +19,7 @@ import { loadEnvironment, type LoadJob, sandboxLoader } from './load-job.ts'
 import { type LoadProblem, type MissingObject, toLosses } from './load-problems.ts'
 import { hideRowValues, parseServerError, type ServerError } from './server-errors.ts'
 import { type RejectedDefinition, reloadRows, retryDefinitions } from './retry-failed.ts'
+import { replaceTokens } from '../../../core/sql-lexer.ts'
 
 /** A byte range of the script, and the session settings to apply first. */
 interface ScriptRange {
@@ -97,7 +98,7 @@ async function recordFailure(
   const statement = sql.toString('utf8').trim()
   const fatalError = () => scriptLoadError(`line ${last}: ${error.message}`, error.kind === 'out-of-memory')
   if (!cursor.isBetweenStatements) throw fatalError()
-  if (entry && /^COPY [^(]*\..* FROM stdin;$/s.test(statement.replace(/"[^"]*"/g, 'name')))
+  if (entry && /^COPY [^(]*\..* FROM stdin;$/s.test(replaceTokens(statement, 'quoted', () => 'name')))
     rejected.rows.set({ ...entry, copy: statement }, { start, end, settings: acceptedSettings(cursor, rejected) })
   else if (IGNORABLE_STATEMENT.test(statement)) rejected.settings.add(statement)
   else if (/^(?:COPY|INSERT) /i.test(statement) || entry?.kind === 'BLOBS') throw fatalError()

@@ -8,11 +8,12 @@ import type { Warning } from '../../../core/warnings.ts'
 import { type Client, queryColumn, queryRows, queryValue } from '../../../postgres/connection/client.ts'
 import { patchArchiveFile, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
 import { withUserSearchPath } from '../../../postgres/connection/session-settings.ts'
-import { blankAttverOptions, unquoteIdentifier } from '../../../postgres/sql/quote.ts'
+import { blankAttverOptions } from '../../../postgres/sql/quote.ts'
 import { withRequiredMemory } from './index-memory.ts'
 import { type LoadJob, type LocalArchive, withLoadSession } from './load-job.ts'
 import type { LoadProblem } from './load-problems.ts'
 import { parseServerError } from './server-errors.ts'
+import { sqlPattern, unquoteIdentifier } from '../../../core/sql-lexer.ts'
 
 /**
  * Edits a downloaded pg_dump archive in place, and returns its parsed table of contents. Blanks SQL that is known to
@@ -110,6 +111,8 @@ export interface IncompleteObject {
   name: string
 }
 
+const ADD_NOT_VALID = sqlPattern(/ADD CONSTRAINT (<name>) .* NOT VALID;$/s)
+
 /**
  * Lists the unpopulated materialized views and NOT VALID constraints of a database.
  *
@@ -124,9 +127,7 @@ export async function listIncompleteObjects(
   const listViews = (kind: string) =>
     new Set(backup.flatMap((entry) => (entry.kind === kind ? `${entry.schema}.${entry.name}` : [])))
   const emptyViews = listViews('MATERIALIZED VIEW').difference(listViews('MATERIALIZED VIEW DATA'))
-  const notValid = backup
-    .flatMap(({ sql }) => /ADD CONSTRAINT ((?:"[^"]*")+|\S+) .* NOT VALID;$/s.exec(sql.trim())?.[1] ?? [])
-    .map(unquoteIdentifier)
+  const notValid = backup.flatMap(({ sql }) => ADD_NOT_VALID.exec(sql.trim())?.[1] ?? []).map(unquoteIdentifier)
   const list = (sql: string) => queryRows<{ name: string; sql: string }>(connection, sql)
   const views = (await list(EMPTY_VIEWS_SQL)).filter(({ name }) => !emptyViews.has(name))
   const constraints = (await list(NOT_VALID_SQL)).filter(

@@ -21,6 +21,7 @@ import { rebuildOwnerStatement } from './restricted-owners.ts'
 import { deleteLoadedRows, hasNoLoadedRows, queryByName, type RejectedDefinition } from './retry-failed.ts'
 import type { MissingObject } from './load-problems.ts'
 import { hideRowValues, isTransientFailure, parseServerError, type ServerError } from './server-errors.ts'
+import { sqlPattern, unquoteIdentifier } from '../../../core/sql-lexer.ts'
 
 const MESSAGE = /^pg_restore: (?!detail: )/m
 const ERROR =
@@ -31,8 +32,7 @@ const ERROR =
  */
 const COMMAND = /^[\s\S]*\n(?:pg_restore: detail: )?Command was: ([\s\S]*)/
 /** Matches a statement that loads rows, and captures the table name. */
-const LOAD_STATEMENT =
-  /^(?:COPY|TRUNCATE ONLY|INSERT INTO) (?:"(?:[^"]|"")+"|[^".]+)\.(?:"(?<quoted>(?:[^"]|"")+)"|(?<plain>[^\s;]+))/
+const LOAD_STATEMENT = sqlPattern(/^(?:COPY|TRUNCATE ONLY|INSERT INTO) <name>\.(<name>)/)
 
 /** Matches the errors that a retry would repeat: a rejected statement or an unreadable archive. */
 const PERMANENT_ERROR =
@@ -75,11 +75,12 @@ function parseRejections(message: string): MissingObject[] {
   if (/^SET \w+ = /.test(statement)) return rowErrors
   // The superuser has created the schemas, and the entries of an archive in an unsupported format cannot be skipped.
   if (/^schema .* already exists$/.test(serverText)) return rowErrors
-  const { quoted, plain } = LOAD_STATEMENT.exec(statement)?.groups ?? {}
-  const failedTable = quoted?.replaceAll('""', '"') ?? plain
+  const failedTable = LOAD_STATEMENT.exec(statement)?.[1]
   return [
     ...rowErrors,
-    failedTable === undefined ? { error, statement } : { error: hideRowValues(error), table: failedTable },
+    failedTable === undefined
+      ? { error, statement }
+      : { error: hideRowValues(error), table: unquoteIdentifier(failedTable) },
   ]
 }
 

@@ -11,7 +11,7 @@ import { describeEntry, readLeadingToc, type TocEntry } from '../../../postgres/
 import { readSystemId } from '../../../postgres/privileges/login-rights.ts'
 import { parseMajorVersion } from '../../../postgres/programs.ts'
 import { findProvider } from '../../../postgres/server/providers.ts'
-import { quoteIdentifier, unquoteIdentifier } from '../../../postgres/sql/quote.ts'
+import { quoteIdentifier } from '../../../postgres/sql/quote.ts'
 import { readRecordedSource } from '../database-info.ts'
 import { findSplitArchive, readTocEntries } from '../dump/split-archive.ts'
 import type { DatabaseTarget, TargetJob } from '../restore-target.ts'
@@ -22,6 +22,7 @@ import type { LoadPlan, Obstacle, PlanRequest } from './load-plan.ts'
 import { planRoles } from './plan-roles.ts'
 import { planProperties, trySettings } from './plan-settings.ts'
 import { describeCounterRisk } from './transaction-ids.ts'
+import { unquoteIdentifier } from '../../../core/sql-lexer.ts'
 
 /** @throws SOURCE_UNFIT with every reason why a table could not be restored, or could not get its owner. */
 export async function planLoad(request: PlanRequest): Promise<LoadPlan> {

@@ -9,10 +9,12 @@ import { joinTableDefinition, splitTableDefinition } from '../../../postgres/sql
 import { type LoadJob, withLoadSession } from './load-job.ts'
 import { trySql } from './retry-failed.ts'
 import type { Loss } from './load-problems.ts'
+import { sqlPattern } from '../../../core/sql-lexer.ts'
 
 /** Captures the name and type of a column. pg_dump prints both in lower case or in quotes. */
-const COLUMN =
-  /^((?:"[^"]*")+|[a-z_]\S*) ((?:"[^"]*"|[^"])+?)(?: (?:COLLATE|CONSTRAINT|DEFAULT|GENERATED|NOT NULL)\b|$)/
+const COLUMN = sqlPattern(
+  /^(?![A-Z])(<name>) ((?:<quoted>|[^"])+?)(?: (?:COLLATE|CONSTRAINT|DEFAULT|GENERATED|NOT NULL)\b|$)/,
+)
 
 /**
  * Returns a column with only a type that exists, or an empty string for a constraint or a generated column, which the
@@ -46,7 +48,7 @@ async function reduceTable(client: Client, entry: TocEntry): Promise<Loss[] | un
   const problems: Loss[] = []
   for (const [index, element] of table.elements.entries()) {
     const error = element === accepted[index] ? undefined : await tryElements(accepted.with(index, element))
-    const [, part = ''] = /^(?:CONSTRAINT )?((?:"[^"]*")+|\S+)/.exec(element) ?? []
+    const [, part = ''] = sqlPattern(/^(?:CONSTRAINT )?(<name>)/).exec(element) ?? []
     if (error === undefined) accepted = accepted.with(index, element)
     else problems.push({ kind: 'missing-table-part', entry, part, replacement: accepted[index] ?? '', error })
   }

@@ -5,6 +5,7 @@
 import type { TocEntry } from '../../../postgres/backup/dump-toc.ts'
 import type { RoleMap } from '../../../postgres/sql/role-mapping.ts'
 import { quoteIdentifier } from '../../../postgres/sql/quote.ts'
+import { sqlPattern } from '../../../core/sql-lexer.ts'
 
 /**
  * Returns the warning for an object on a live server that stays with the login, with the statements that give it to its
@@ -35,6 +36,6 @@ export function rebuildOwnerStatement({ kind, name, owner }: TocEntry, rejected:
  * scratch instance. Returns undefined for other SQL.
  */
 export function withSuperuserOwner(sql: string): string | undefined {
-  const owner = / OWNER TO ("(?:[^"]|"")+"|\w+);$/.exec(sql)?.[1]
+  const owner = sqlPattern(/ OWNER TO (<name>);$/).exec(sql)?.[1]
   return owner && `alter role ${owner} superuser; ${sql} alter role ${owner} nosuperuser`
 }

@@ -17,6 +17,7 @@ import { type LoadJob, type LoadTarget, withLoadSession } from './load-job.ts'
 import { type LoadProblem, type MissingObject, toLosses } from './load-problems.ts'
 import { withSuperuserOwner } from './restricted-owners.ts'
 import { isDenied, isUndefined, parseServerError, type ServerError } from './server-errors.ts'
+import { sqlPattern } from '../../../core/sql-lexer.ts'
 
 export interface RejectedDefinition extends MissingObject {
   /** The SQL statement to retry. Always taken from the dump, never from an error message. */
@@ -56,7 +57,7 @@ export async function retryDefinitions(
 }
 
 /** Captures the action and the name of a constraint, outside of quoted names. */
-const CONSTRAINT_ACTION = /^(?:"[^"]*"|[^"])*?(ADD|VALIDATE) CONSTRAINT ("(?:[^"]|"")+"|[^\s;]+)/
+const CONSTRAINT_ACTION = sqlPattern(/^(?:<quoted>|[^"])*?(ADD|VALIDATE) CONSTRAINT (<name>)/)
 
 async function retryDefinition(
   load: LoadTarget & Pick<LoadJob, 'isIsolated'>,

@@ -13,7 +13,7 @@ import { withDatabase } from '../../../postgres/connection/conninfo.ts'
 import { readLeadingContents, rewriteContents } from '../../../postgres/backup/dump-toc.ts'
 import { listRoles } from '../../../postgres/sql/role-mapping.ts'
 import { quoteWords } from '../../../postgres/sql/sql-text.ts'
-import { quoteIdentifier, quoteLiteral, unquoteIdentifier } from '../../../postgres/sql/quote.ts'
+import { quoteIdentifier, quoteLiteral } from '../../../postgres/sql/quote.ts'
 import { readPart } from '../../../driver-kit/manifest.ts'
 import { CORRECTIONS_PART, VALIDATIONS_PART } from '../columns.ts'
 import { createDatabaseSql, readRecordedSource } from '../database-info.ts'
@@ -29,6 +29,7 @@ import { createRewriter, editFile, rewriteScript } from './rewrite-dump.ts'
 import { prepareUnprivilegedLoad } from './unprivileged-load.ts'
 import { type LoadProblem, type Loss, type MissingObject, toLosses } from './load-problems.ts'
 import { isUndefined, parseServerError } from './server-errors.ts'
+import { sqlPattern, unquoteIdentifier, unquoteLiteral } from '../../../core/sql-lexer.ts'
 
 /** The roles that a restore creates on a live server. */
 interface NewRoles {
@@ -95,7 +96,7 @@ export async function loadRoles(load: LoadJob, chosen?: NewRoles): Promise<Warni
 }
 
 /** Returns the statements that create the roles and tablespaces of the source. None if the backup lacks them. */
-async function readGlobals({ manifest, artifacts }: Pick<LoadJob, 'manifest' | 'artifacts'>): Promise<string[]> {
+export async function readGlobals({ manifest, artifacts }: Pick<LoadJob, 'manifest' | 'artifacts'>): Promise<string[]> {
   return findArtifact(manifest, 'globals')
     ? ((await readPart(manifest, artifacts, 'globals')).match(STATEMENT) ?? [])
     : []
@@ -122,6 +123,8 @@ export async function readMemberships(
   })
 }
 
+const VALID_UNTIL = sqlPattern(/ VALID UNTIL (<string>);$/)
+
 /** Returns the attributes of the source's roles by name. Empty if the backup lacks them. */
 export async function readRoleAttributes(
   job: Pick<LoadJob, 'manifest' | 'artifacts'>,
@@ -133,7 +136,7 @@ export async function readRoleAttributes(
     roles.set(unquoteIdentifier(role), {
       flags: words.split(' ').filter((word) => ROLE_FLAGS.includes(word)),
       connectionLimit: words.endsWith(' CONNECTION LIMIT') ? Number.parseInt(statement.slice(start.length), 10) : -1,
-      validUntil: / VALID UNTIL '([^']*)';$/.exec(statement)?.[1] ?? 'infinity',
+      validUntil: unquoteLiteral(VALID_UNTIL.exec(statement)?.[1] ?? 'infinity'),
     })
   }
   return roles
@@ -259,7 +262,7 @@ async function applyCorrections(load: LoadJob, part: string, report = toLosses):
   const script = (await createRewriter(load))(await readPart(load.manifest, load.artifacts, part))
   // Since PostgreSQL 18, a child table cannot drop an inherited NOT NULL.
   const canDropNotNull = Number(await queryValue(load.connection, 'show server_version_num')) < 180_000
-  const statements = (script.match(/ALTER (?:'[^']*'|"[^"]*"|[^;'"])+;/g) ?? []).filter(
+  const statements = (script.match(sqlPattern(/ALTER (?:<string>|<quoted>|[^;'"])+;/g)) ?? []).filter(
     (sql) => canDropNotNull || !sql.endsWith(' DROP NOT NULL;'),
   )
   return retryDefinitions(
@@ -419,7 +422,7 @@ async function restoreGlobals(load: LoadJob, chosen?: NewRoles & { existing: str
   const retried = await runAll(toRetry.map(({ statement }) => statement.replace(GRANTED_BY, ';')))
   return [...final, ...retried].map(
     ({ statement, error }) =>
-      `${(MEMBERSHIP_STATEMENT.exec(statement) ?? /^(?:\S+ ){2}(?:"(?:[^"]|"")+"|[^\s;]+)/.exec(statement))?.[0] ?? 'a statement about roles'} failed: ${error.message}`,
+      `${(MEMBERSHIP_STATEMENT.exec(statement) ?? sqlPattern(/^(?:\S+ ){2}<name>/).exec(statement))?.[0] ?? 'a statement about roles'} failed: ${error.message}`,
   )
 }
 
@@ -427,12 +430,11 @@ async function restoreGlobals(load: LoadJob, chosen?: NewRoles & { existing: str
  * Matches a comment or a statement of pg_dumpall. A statement continues on the next line only inside quotes, as in a
  * role's setting.
  */
-const STATEMENT = /--[^\n]*|(?:'[^']*'|"[^"]*"|[^\n'"]+)+/g
-const GRANTED_BY = / GRANTED BY (?:"(?:[^"]|"")+"|[^\s;"']+);$/
+const STATEMENT = sqlPattern(/--[^\n]*|(?:<string>|<quoted>|[^\n'"]+)+/g)
+const GRANTED_BY = sqlPattern(/ GRANTED BY <name>;$/)
 
-const ROLE = '("(?:[^"]|"")+"|[^\\s;"]+)'
-const ROLE_STATEMENT = new RegExp(`^(?:CREATE ROLE|ALTER ROLE|COMMENT ON ROLE) ${ROLE}`)
-const MEMBERSHIP_STATEMENT = new RegExp(`^GRANT ${ROLE} TO ${ROLE}`)
+const ROLE_STATEMENT = sqlPattern(/^(?:CREATE ROLE|ALTER ROLE|COMMENT ON ROLE) (<name>)/)
+const MEMBERSHIP_STATEMENT = sqlPattern(/^GRANT (<name>) TO (<name>)/)
 
 /** Returns true if the statement names no role, or a new role and otherwise only existing ones. */
 function isAboutNewRoles(line: string, { names, existing }: NewRoles & { existing: string[] }): boolean {
@@ -443,7 +445,7 @@ function isAboutNewRoles(line: string, { names, existing }: NewRoles & { existin
   )
 }
 
-const ROLE_ATTRIBUTES = new RegExp(`^(ALTER ROLE ${ROLE} WITH)((?: [A-Z]+)+)`)
+const ROLE_ATTRIBUTES = sqlPattern(/^(ALTER ROLE (<name>) WITH)((?: [A-Z]+)+)/)
 
 const formatInRole = (group: string | undefined): string =>
   group === undefined ? '' : ` in role ${quoteIdentifier(group)}`

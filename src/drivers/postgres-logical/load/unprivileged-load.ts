@@ -32,6 +32,7 @@ import { emptyView, refreshViews } from './materialized-views.ts'
 import { describeRefusedOwner } from './restricted-owners.ts'
 import { type Loss, toLosses } from './load-problems.ts'
 import { isUndefined } from './server-errors.ts'
+import { sqlPattern } from '../../../core/sql-lexer.ts'
 
 /**
  * The privileges that the login `$1` needs on tablespaces, schemas, functions and the dumped tables of extensions, if
@@ -321,10 +322,9 @@ export async function handOver(job: LoadJob & { login: LoadLogin }, owner: strin
   return { problems: [...toLosses(failed), ...problems], warnings, isChanged: grantors.length + ownersOf.length > 0 }
 }
 
-const NAME = '(?:"[^"]*")+|[^\\s".,;()]+'
 /** Captures a restrictive policy up to its expressions, its name, its table, and whether it is about inserts. */
-const RESTRICTIVE_POLICY = new RegExp(
-  `^CREATE POLICY (${NAME}) ON ((?:${NAME})\\.(?:${NAME})) AS RESTRICTIVE(?:( FOR INSERT)| FOR [A-Z]+)?(?: TO (?:${NAME})(?:, (?:${NAME}))*)?`,
+const RESTRICTIVE_POLICY = sqlPattern(
+  /^CREATE POLICY (<name>) ON (<qualified>) AS RESTRICTIVE(?:( FOR INSERT)| FOR [A-Z]+)?(?: TO <name>(?:, <name>)*)?/,
 )
 /** The SQLSTATEs for a policy that exists, and for a missing table or schema. */
 const NEEDS_NO_POLICY = ['42710', '42P01', '3F000']
