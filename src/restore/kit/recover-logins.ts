@@ -24,8 +24,7 @@ import { getSettingsPath, loadWithDatabases } from './recover-databases.ts'
 import type { RecoveredConfig } from './unpack.ts'
 import { resolveConnection } from '../../postgres/connection/configured-connection.ts'
 import { listConfiguredServers, replaceServers } from '../../postgres/connection/conninfo.ts'
-import { sqlPattern, unquoteIdentifier } from '../../core/sql-lexer.ts'
-import { readGlobals } from '../../drivers/postgres-logical/load/roles-and-database.ts'
+import { readMemberships, readRoleAttributes } from '../../drivers/postgres-logical/load/roles-and-database.ts'
 
 /** A database that was just restored. */
 interface LoginRecovery extends DriverContext {
@@ -194,30 +193,23 @@ async function setUpRole(
   result.rolesWithPassword.push(role)
 }
 
-const ROLE_ATTRIBUTES = sqlPattern(/^ALTER ROLE (<name>) WITH ([A-Z ]+)/)
-const MEMBERSHIP = sqlPattern(/^GRANT (<name>) TO (<name>)[ ;](?!.*INHERIT FALSE)/)
-const PRIVILEGED_ATTRIBUTE = /\b(?:LOGIN|SUPERUSER|CREATEDB|CREATEROLE|REPLICATION|BYPASSRLS)\b/g
-
 /**
  * Returns one statement for each attribute and each inherited membership that the role had at the time of the backup.
  */
-async function listRecordedRights({ manifest, artifacts, server }: LoginRecovery, role: string): Promise<string[]> {
+async function listRecordedRights(job: LoginRecovery, role: string): Promise<string[]> {
   const name = quoteIdentifier(role)
-  if (!manifest.artifacts.some((artifact) => artifact.role === 'globals')) return [`alter role ${name} login`]
-  const script = await readGlobals({ manifest, artifacts })
-  const findAll = (pattern: RegExp) =>
-    script.map((statement) => pattern.exec(statement)).filter((match) => match !== null)
-  const [, , attributes = ''] =
-    findAll(ROLE_ATTRIBUTES).find(([, found = '']) => unquoteIdentifier(found) === role) ?? []
-  const statements = (attributes.match(PRIVILEGED_ATTRIBUTE) ?? []).map(
-    (attribute) => `alter role ${name} ${attribute.toLowerCase()}`,
-  )
+  const memberships = await readMemberships(job)
+  if (!memberships) return [`alter role ${name} login`]
+  const { flags = [] } = (await readRoleAttributes(job)).get(role) ?? {}
+  const statements = flags
+    .filter((flag) => flag !== 'INHERIT')
+    .map((flag) => `alter role ${name} ${flag.toLowerCase()}`)
   // Skips the memberships that exist, and the roles that the server lacks.
   const sql =
     "select exists (select from pg_roles where rolname = $1 and pg_has_role(to_regrole($2)::oid, oid, 'member') is not true)"
-  for (const [, group = '', member = ''] of findAll(MEMBERSHIP))
-    if (unquoteIdentifier(member) === role && (await queryValue<boolean>(server, sql, unquoteIdentifier(group), name)))
-      statements.push(`grant ${quoteIdentifier(unquoteIdentifier(group))} to ${name}`)
+  for (const { group, member, inherits = true } of memberships)
+    if (member === role && inherits && (await queryValue<boolean>(job.server, sql, group, name)))
+      statements.push(`grant ${quoteIdentifier(group)} to ${name}`)
   return statements
 }
 

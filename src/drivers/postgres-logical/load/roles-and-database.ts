@@ -96,7 +96,7 @@ export async function loadRoles(load: LoadJob, chosen?: NewRoles): Promise<Warni
 }
 
 /** Returns the statements that create the roles and tablespaces of the source. None if the backup lacks them. */
-export async function readGlobals({ manifest, artifacts }: Pick<LoadJob, 'manifest' | 'artifacts'>): Promise<string[]> {
+async function readGlobals({ manifest, artifacts }: Pick<LoadJob, 'manifest' | 'artifacts'>): Promise<string[]> {
   return findArtifact(manifest, 'globals')
     ? ((await readPart(manifest, artifacts, 'globals')).match(STATEMENT) ?? [])
     : []
