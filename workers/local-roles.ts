@@ -7,8 +7,8 @@ import { locateSite } from '../src/failover/site-location.ts'
 import { listRequiredQueues } from '../src/temporal/task-queues.ts'
 import { parseRoles, type WorkerRoles } from './worker.ts'
 import { listGroupServers } from '../src/config/nodes.ts'
-import { isCluster } from '../src/config/sections/sources.ts'
 import { resolvesToThisMachine } from '../src/util/network/local-address.ts'
+import { getTraits } from '../src/drivers/registry.ts'
 
 /**
  * Returns all roles that the configuration needs, except for the hosts of failover sites and nodes that are not shown
@@ -24,9 +24,7 @@ export async function listLocalRoles(config: Config, report: (message: string) =
       })),
     ),
   )
-  for (const { host, address } of Object.values(config.sources)
-    .filter(isCluster)
-    .flatMap(({ nodes }) => nodes ?? []))
+  for (const { host, address } of Object.values(config.sources).flatMap((source) => getTraits(source).nodes ?? []))
     sites.push({
       host,
       reason: (await resolvesToThisMachine(address)) ? undefined : `this machine does not have its address, ${address}`,

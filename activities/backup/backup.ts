@@ -29,7 +29,7 @@ import { newestFirst } from '../../src/core/points/select-point.ts'
 import { getWindowState, parseWindows } from '../../src/core/time/time-windows.ts'
 import type { BackupDueResult } from '../../src/driver-kit/capabilities.ts'
 import type { SnapshotHandle } from '../../src/driver-kit/job.ts'
-import { loadDriver, getFormat } from '../../src/drivers/registry.ts'
+import { loadDriver, getFormat, getTraits } from '../../src/drivers/registry.ts'
 import { writeCanary } from '../../src/failover/checks/canary.ts'
 import { readWithReplicaFallback } from '../../src/config/select-readable-replica.ts'
 import { type ArtifactSink, createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
@@ -502,7 +502,7 @@ async function switchWal(
   const { config } = services
   const { pointInTime, kind } = await services.driver(source)
   if (!pointInTime?.switchWal) {
-    const archived = Object.keys(config.sources).filter((name) => isCluster(getSourceConfig(config, name)))
+    const archived = Object.keys(config.sources).filter((name) => getTraits(getSourceConfig(config, name)).archivesWal)
     throw errors.inputInvalid(`Cannot switch the WAL of ${source}: its driver ${kind} has no WAL archive`, {
       object: source,
       next:

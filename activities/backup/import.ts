@@ -1,6 +1,5 @@
 /** Activities that find backups taken without Holdfast and stage them as recovery points. */
 import { resolveImportPath } from '../../src/config/allowed-paths.ts'
-import { usesPgbackrest } from '../../src/config/schema.ts'
 import { IMPORTED_TAG } from '../../src/core/points/ids.ts'
 import { mapConcurrently } from '../../src/util/concurrency/parallel.ts'
 import type { ImportResult } from '../../src/contract/results.ts'
@@ -10,6 +9,7 @@ import { listStanzaLabels, stageBackup } from './backup.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { openSourceRepository, type RecoveryPointRef, type Services, getSourceConfig } from '../runtime/services.ts'
 import { checkQuota } from './preflight.ts'
+import { getTraits } from '../../src/drivers/registry.ts'
 
 /** Maximum number of backups to import in one run. This bounds the size of the workflow history. */
 const MAX_BACKUPS_PER_RUN = 200
@@ -38,7 +38,9 @@ export function createImportActivities(services: Services) {
 
   /** An import from a pgBackRest stanza reads no path of the request. */
   const resolvePath = async (source: string, path: string) =>
-    usesPgbackrest(getSourceConfig(services.config, source)) ? path : resolveImportPath(services.config, path)
+    getTraits(getSourceConfig(services.config, source)).engineRepositories
+      ? path
+      : resolveImportPath(services.config, path)
 
   /**
    * Lists the backups that Holdfast has already recorded, so that an import can skip them.
@@ -91,7 +93,7 @@ export function createImportActivities(services: Services) {
         const importer = await getImporter(source, context.host)
         const allowed = { ...backup, from: await resolvePath(source, from) }
         // pgBackRest's backups use no space in the repository.
-        if (!usesPgbackrest(getSourceConfig(services.config, source)))
+        if (!getTraits(getSourceConfig(services.config, source)).engineRepositories)
           await checkQuota(services, { source, kind, estimateBytes })
         return stageBackup(services, context, { source, id }, async (createSink) => {
           const sink = createSink()

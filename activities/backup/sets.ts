@@ -2,7 +2,7 @@
 import { createHash } from 'node:crypto'
 import { formatSetId } from '../../src/repository/catalog/set-records.ts'
 import { getConfigEntry } from '../../src/config/lookup.ts'
-import { type Config, isCluster } from '../../src/config/schema.ts'
+import type { Config } from '../../src/config/schema.ts'
 import type { Manifest } from '../../src/core/records/schemas.ts'
 import { NEW_INSTANCE_FINGERPRINT } from '../../src/core/points/ids.ts'
 import { evaluateSetCheck, type SetMember, type SetRecord } from '../../src/core/points/sets.ts'
@@ -15,6 +15,7 @@ import { resolveObjectives } from '../../src/config/objectives.ts'
 import type { RecoveryObjectives } from '../../src/core/measurement.ts'
 import type { Warning } from '../../src/core/warnings.ts'
 import { listSourceDependents, type SourceDependents } from '../restore/applications.ts'
+import { getTraits } from '../../src/drivers/registry.ts'
 
 /** A source in a recovery set. `after` names the members that must be restored before it. */
 export interface PlannedSetMember {
@@ -87,7 +88,7 @@ export function createSetActivities(services: Services) {
         const host = await (restored ? resolveRestoreHost : resolveLiveHost)(config, name)
         // Replays all archived WAL, because after a total loss the archive is the only source of writes newer than the
         // set.
-        const archived = isCluster(getSourceConfig(config, name))
+        const archived = getTraits(getSourceConfig(config, name)).archivesWal
         const applications = listSourceDependents(config, name)?.applications
         return { name, required, after, host, applications, endOfLog: archived ? (true as const) : undefined }
       })

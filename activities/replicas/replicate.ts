@@ -9,7 +9,6 @@ import {
   listReplicatedArchives,
   type ReplicaSettings,
 } from '../../src/config/lookup.ts'
-import { usesPgbackrest } from '../../src/config/schema.ts'
 import { resolveRetentionRules } from '../../src/config/merge-retention-settings.ts'
 import type { PointSummary } from '../../src/core/records/schemas.ts'
 import {
@@ -32,6 +31,7 @@ import { type AttemptContext, withProgress } from '../runtime/heartbeat-context.
 import { getSourceConfig, openSourceRepository, type Services } from '../runtime/services.ts'
 import { partitionByReadability, type PendingRetrieval } from '../restore/retrieve-archived.ts'
 import { needsUpgrade } from '../../src/repository/catalog/signed-records.ts'
+import { getTraits } from '../../src/drivers/registry.ts'
 
 interface ReplicationRoute {
   source: string
@@ -115,7 +115,7 @@ export function createReplicationActivities(services: Services) {
       source: string
       to?: string
     }): Promise<{ targets: ReplicaTargetInfo[] }> {
-      if (usesPgbackrest(getSourceConfig(config, source)))
+      if (getTraits(getSourceConfig(config, source)).engineRepositories)
         throw errors.inputInvalid(`Cannot replicate ${source}: pgBackRest cannot copy a backup to another repository`, {
           object: source,
           next: `take a backup in each of its repositories: holdfast backup ${source}`,

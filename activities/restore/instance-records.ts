@@ -5,7 +5,7 @@
 import { constants } from 'node:fs'
 import { type FileHandle, open, readdir } from 'node:fs/promises'
 import { basename, join } from 'node:path'
-import { type FailoverGroupConfig, isPostgres } from '../../src/config/schema.ts'
+import type { FailoverGroupConfig } from '../../src/config/schema.ts'
 import { DEFAULT_INSTANCE_EXPIRY } from '../../src/driver-kit/source-config.ts'
 import type { ListedInstance } from '../../src/contract/instances.ts'
 import { parseDurationMs } from '../../src/core/format.ts'
@@ -21,6 +21,7 @@ import { buildRetiredSettings } from '../../src/config/discovery/retired-sources
 import type { AttemptContext } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, type Services } from '../runtime/services.ts'
 import { INSTANCE_NAME } from './instance-dirs.ts'
+import { getTraits } from '../../src/drivers/registry.ts'
 
 /** The stored description of a restored instance. */
 export interface InstanceRecord extends Omit<ListedInstance, 'state'> {
@@ -61,7 +62,7 @@ export async function recordInstance(
   const connect = formatConnectCommand(target)
   const config = getSourceConfig(services.config, origin.source)
   const serverNames = [...new Set((await processesIn(dir)).map(({ name }) => name))]
-  const connection = isPostgres(config) ? await toSuperuserConnection(target.connection) : undefined
+  const connection = getTraits(config).connection ? await toSuperuserConnection(target.connection) : undefined
   const postgres =
     connection === undefined ? undefined : { connection, nextTransaction: await checkUnchanged(connection) }
   const isObservable = postgres !== undefined || (serverNames.length === 0 && !target.hasExternalData)

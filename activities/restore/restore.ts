@@ -1,6 +1,6 @@
 /** Activities that restore a recovery point to a new instance, or in place by staging and committing it. */
 import type { RestoreAccess } from '../../src/config/restore-credentials.ts'
-import { type Config, isCluster, isDump, isPostgres } from '../../src/config/schema.ts'
+import { type Config, isDump } from '../../src/config/schema.ts'
 import type { ItemsAtRisk, Preview } from '../../src/contract/decisions.ts'
 import { isLiveDestination, type RestoreDestination } from '../../src/contract/restore-sequence.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
@@ -140,7 +140,7 @@ export function createRestoreActivities(services: Services) {
         if (step.destination.kind !== 'in-place' || request.options.into !== undefined) return result
 
         // The later backups must stop being the default, even if no new backup succeeds.
-        const warnings = isCluster(getSourceConfig(services.config, step.source))
+        const warnings = getTraits(getSourceConfig(services.config, step.source)).archivesWal
           ? toWarnings('not-recorded', ...(await recordTimeline(services, step.source, context.signal)))
           : await recordRepair(services, step.source, toRepair(request.manifest, request.options))
         return warnings.length > 0 ? { ...result, warnings: [...(result.warnings ?? []), ...warnings] } : result
@@ -216,7 +216,7 @@ async function requireInPlaceSupport(
 }
 
 function requireTableRestoreSupport(config: Config, { source, destination }: RestorePointRef): void {
-  if (!isPostgres(getSourceConfig(config, source)))
+  if (!getTraits(getSourceConfig(config, source)).canRestoreTables)
     throw errors.inputInvalid(`Cannot restore a table of ${source}: it is not a PostgreSQL source`, {
       object: source,
       next: 'choose what to restore with --part',

@@ -8,7 +8,7 @@ import {
   listReplicatedArchives,
 } from '../../src/config/lookup.ts'
 import { resolvePruningRules } from '../../src/config/merge-retention-settings.ts'
-import { type Config, usesPgbackrest } from '../../src/config/schema.ts'
+import type { Config } from '../../src/config/schema.ts'
 import type { RetentionReport, SnapshotExpiry } from '../../src/contract/results.ts'
 import { DELETION_BATCH_SIZE, RETENTION_SAMPLE_SIZE, sampleReport } from '../../src/contract/retention-report.ts'
 import { indexPoints } from '../../src/core/points/point-index.ts'
@@ -312,7 +312,7 @@ async function listSkipped(catalog: Catalog, source: string, outcomes: ReadonlyM
 
 /** Only the database host can delete the backups of pgBackRest. */
 const getPruneHost = (config: Config, source: string) =>
-  usesPgbackrest(getSourceConfig(config, source)) ? undefined : config.pruneHost
+  getTraits(getSourceConfig(config, source)).engineRepositories ? undefined : config.pruneHost
 
 function requireDeletable(source: string, id: string, points: readonly PointSummary[]): PointSummary {
   const point = points.find((candidate) => candidate.id === id)

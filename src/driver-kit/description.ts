@@ -40,6 +40,12 @@ export interface SourceTraits {
   engineRepositories?: EngineRepository[]
   /** The archives of `holdfast wal push`: the current one first, then the source's earlier archives. */
   archives?: string[]
+  /** True if the server archives its PostgreSQL WAL for this source, so that a restore starts a new timeline. */
+  archivesWal?: boolean
+  /** The servers among which the primary moves, each with the host of its worker. */
+  nodes?: readonly { host: string; address: string }[]
+  /** True if single tables can be copied back into the live database. */
+  canRestoreTables?: boolean
   /** How far back point-in-time recovery must reach, such as `7d`. */
   pitrWindow?: string
   /** True if the driver says when the next backup is due. */

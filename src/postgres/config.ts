@@ -42,5 +42,6 @@ export const getPostgresTraits = (
   binDir: source.binDir,
   restoreLogin: source.restore?.connection,
   group: source.group,
+  canRestoreTables: true,
   isTemporalDatabase: source.temporalPersistence,
 })

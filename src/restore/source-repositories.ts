@@ -4,13 +4,13 @@ import { markArchivedForks } from '../core/points/forked-history.ts'
 import type { RecoveryWindows } from '../core/wal/pitr-plan.ts'
 import type { PointSummary } from '../core/records/schemas.ts'
 import { addRepairs } from '../core/points/repairs.ts'
-import { usesPgbackrest } from '../drivers/postgres-physical/config.ts'
 import type { Source } from '../drivers/source.ts'
 import type { Catalog } from '../repository/catalog/catalog.ts'
 import type { Store } from '../repository/stores/store.ts'
 import type { OpenedServices } from '../monitoring/status/opened-services.ts'
 import { type CollectorOptions, createWalInspector } from '../monitoring/status/recovery-windows.ts'
 import { withRepositoryTimeout } from '../config/select-readable-replica.ts'
+import { getTraits } from '../drivers/registry.ts'
 
 /** The operations on the archived WAL of one repository that the choice of a recovery point needs. */
 export type WalReader = Pick<NonNullable<Source['pointInTime']>, 'plan' | 'window'>
@@ -74,7 +74,7 @@ export function openSourceRepositories(
       const { plan, window } = (await services.repositoryDriver(source, host, name)).pointInTime ?? {}
       return plan && { plan, window }
     },
-    inspectWal: host !== undefined && usesPgbackrest(settings) ? undefined : inspectWal,
+    inspectWal: host !== undefined && getTraits(settings).engineRepositories ? undefined : inspectWal,
     liveConnection: () => services.liveConnection(source),
   }
 }

@@ -4,7 +4,7 @@ import type { Config } from '../config/schema.ts'
 import { CONTROL_QUEUE, DATA_QUEUE, hostQueue, isDataWorker } from '../contract/queues-and-roles.ts'
 import { formatList } from '../core/format.ts'
 import { listGroupServers } from '../config/nodes.ts'
-import { isCluster } from '../config/sections/sources.ts'
+import { getTraits } from '../drivers/registry.ts'
 
 /** A task queue that the configuration requires. */
 interface RequiredQueue {
@@ -44,7 +44,7 @@ export function listRequiredQueues({ sources, failoverGroups }: Config): Require
   const hosts = [
     ...all.flatMap(({ host }) => host ?? []),
     ...[
-      ...all.filter(isCluster).flatMap(({ nodes }) => nodes ?? []),
+      ...all.flatMap((source) => getTraits(source).nodes ?? []),
       ...Object.values(failoverGroups).flatMap(listGroupServers),
     ].map(({ host }) => host),
   ]

@@ -113,6 +113,8 @@ export const usesPgbackrest = (
 export const physical = describeDriver(physicalSource, 'cluster', (source) => ({
   ...getPostgresTraits(source),
   pitrWindow: source.pitrWindow,
+  archivesWal: true,
+  nodes: source.nodes,
   ...(source.engine === 'basebackup'
     ? { archives: listArchives(source.wal) }
     : { engineRepositories: listPgbackrestRepositories(source) }),

@@ -12,7 +12,7 @@ import {
   listSourceArchives,
   listSourceRepositories,
 } from '../../config/lookup.ts'
-import { type Config, isCluster, type SourceConfig, usesPgbackrest } from '../../config/schema.ts'
+import type { Config, SourceConfig } from '../../config/schema.ts'
 import { findSourceGroup, listSiteNames, listSourceHosts, listSourceNodes } from '../../config/sites.ts'
 import { CONTROL_QUEUE, hostQueue } from '../../contract/queues-and-roles.ts'
 import type { WalInspection, WalInspections, WindowQuery } from '../../contract/recovery-windows.ts'
@@ -30,6 +30,7 @@ import { withRepositoryTimeout } from '../../config/select-readable-replica.ts'
 import { createArchiverProbe, type LiveDrivers } from './archiver-failures.ts'
 import type { CatalogProvider } from './list-points.ts'
 import { countWorkers } from '../../temporal/task-queues.ts'
+import { getTraits } from '../../drivers/registry.ts'
 
 /** Opens the operations of a source's driver that only read from a repository. See `Services.repositoryDriver`. */
 export interface WalDrivers {
@@ -171,7 +172,7 @@ async function askHosts(
  */
 export function probeSourceHosts(options: CollectorOptions): void {
   for (const [source, settings] of Object.entries(options.config.sources))
-    if (usesPgbackrest(settings) && !findSourceGroup(options.config, source))
+    if (getTraits(settings).engineRepositories && !findSourceGroup(options.config, source))
       void askHosts(options, { source, repositories: [] }, listSourceHosts(options.config, source))
 }
 
@@ -354,7 +355,8 @@ function createArchiverInspector(options: CollectorOptions, cacheMs: number) {
 
   const ask = async (source: string, { isOffline }: InspectionRequest): Promise<string | undefined> => {
     const settings = getSourceConfig(config, source)
-    if (!client || !isCluster(settings) || usesPgbackrest(settings) || findSourceGroup(config, source)) return undefined
+    const { archivesWal, engineRepositories } = getTraits(settings)
+    if (!client || !archivesWal || engineRepositories || findSourceGroup(config, source)) return undefined
     // The address of a source with its own worker may be valid only on that worker's machine.
     const hosts = listSourceHosts(config, source)
     if (hosts.length === 0) return probe(source)

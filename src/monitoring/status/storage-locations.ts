@@ -1,9 +1,8 @@
 /** Describes where repositories are, and finds sources whose backups would be lost together with their data. */
 import { listSourceRepositories } from '../../config/lookup.ts'
-import { type Config, isCluster, type RepositoryConfig, type SourceConfig } from '../../config/schema.ts'
+import type { Config, RepositoryConfig, SourceConfig } from '../../config/schema.ts'
 import { isObjectStorage } from '../../repository/config.ts'
 import { resolveSecret } from '../../util/settings/secrets.ts'
-import { usesPgbackrest } from '../../drivers/postgres-physical/config.ts'
 import { pathExists } from '../../util/filesystem/missing-files.ts'
 import { inspectFileSystem } from '../../util/filesystem/mounts.ts'
 import { isThisMachine } from '../../util/network/local-address.ts'
@@ -19,7 +18,7 @@ export async function findSourcesWithoutRemoteCopy({ sources, repositories }: Co
   const found = await Promise.all(
     Object.entries(sources).map(async ([name, source]) => {
       // pgBackRest stores the data in a repository of its own, which this configuration does not locate.
-      if (usesPgbackrest(source)) return []
+      if (getTraits(source).engineRepositories) return []
       const checks = [isLocalSource(source), ...listSourceRepositories(source).map(isLocal)]
       return (await Promise.all(checks.map((check) => check.catch(() => false)))).every(Boolean) ? [name] : []
     }),
@@ -39,10 +38,10 @@ async function isLocalRepository(repository: RepositoryConfig): Promise<boolean>
  * resolved.
  */
 export async function isLocalSource(source: SourceConfig): Promise<boolean> {
-  const { path, connection, ssh, urls = [] } = getTraits(source)
+  const { nodes, path, connection, ssh, urls = [] } = getTraits(source)
   // A driver that reads files runs on the machine that has the data.
   if (path) return true
-  if (isCluster(source) && source.nodes) return source.nodes.every(({ address }) => isThisMachine(address))
+  if (nodes) return nodes.every(({ address }) => isThisMachine(address))
   if (connection) {
     const servers = listConfiguredServers(await resolveSecret(connection))
     const isLocal = servers.every(

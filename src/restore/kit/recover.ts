@@ -8,7 +8,6 @@ import type { Progress } from '../../core/progress.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
 import { sortByDependencies } from '../../core/points/sets.ts'
 import type { Warning } from '../../core/warnings.ts'
-import { usesPgbackrest } from '../../drivers/postgres-physical/config.ts'
 import { chooseRecoverySet } from '../choose-set.ts'
 import { type OfflineRepositories, openOfflineRepositories } from '../offline/repositories.ts'
 import { chooseOfflinePoint } from '../offline/restore.ts'
@@ -20,6 +19,7 @@ import {
   type SourceOutcome,
   recoverSource,
 } from './recover-source.ts'
+import { getTraits } from '../../drivers/registry.ts'
 
 /** Returns the operations of one run of `recover`. Call `close` afterwards. */
 export function openRecovery(installation: RecoveredInstallation) {
@@ -63,7 +63,7 @@ export function openRecovery(installation: RecoveredInstallation) {
         if (!repositories.names.some((repository) => findCopy(repository))) return planned
         try {
           const target =
-            id === undefined && usesPgbackrest(getSourceConfig(config, name))
+            id === undefined && getTraits(getSourceConfig(config, name)).engineRepositories
               ? ({ endOfLog: true } as const)
               : undefined
           const choice = await chooseOfflinePoint(repositories, { recoveryPoint: id, target })

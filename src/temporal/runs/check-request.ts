@@ -12,7 +12,7 @@ import {
   selectRepositories,
   getWarmStandby,
 } from '../../config/lookup.ts'
-import { type Config, isDump, isPostgres, type SourceConfig } from '../../config/schema.ts'
+import { type Config, isDump, type SourceConfig } from '../../config/schema.ts'
 import type { ParsedInput, WorkflowType } from '../../contract/inputs.ts'
 import { type RestoreInput, selectsBaseBackup, toDriverOptions } from '../../contract/restore-request.ts'
 import { errors } from '../../core/errors.ts'
@@ -21,7 +21,7 @@ import { choosePoint, newestFirst, isPointAlias } from '../../core/points/select
 import { quoteShellArg } from '../../core/shell.ts'
 import { suggestName } from '../../core/spelling.ts'
 import { countTableRows, matchTables } from '../../core/points/table-history.ts'
-import { loadDriver } from '../../drivers/registry.ts'
+import { loadDriver, getTraits } from '../../drivers/registry.ts'
 import { refuseUnsupportedOptions } from '../../drivers/source.ts'
 import type { Catalog } from '../../repository/catalog/catalog.ts'
 import {
@@ -150,7 +150,7 @@ async function requireFittingOptions(
       `Cannot restore ${source} in place: the driver ${config.driver} does not support it`,
       driver.inPlaceHint,
     )
-  if (tables && !isPostgres(config))
+  if (tables && !getTraits(config).canRestoreTables)
     throw refuse(
       `Cannot restore a table of ${source}: it is not a PostgreSQL source`,
       'choose what to restore with --part',

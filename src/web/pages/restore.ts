@@ -1,8 +1,7 @@
 /** The restore page of a source: selects a recovery point or a time, and what to restore where. */
 import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
-import { getConfigEntry, getSourceConfig } from '../../config/lookup.ts'
-import { isPostgres, isDump } from '../../config/schema.ts'
+import { getConfigEntry } from '../../config/lookup.ts'
 import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import { formatBytes, formatLocalTime, formatTimeSpan, getLocalTimeZone, plural } from '../../core/format.ts'
 import { getWindowStart, type RecoveryWindows } from '../../core/wal/pitr-plan.ts'
@@ -33,6 +32,7 @@ import { renderPage, sendHtml } from './layout.ts'
 import { renderKind, verificationBadge } from './recovery-points.ts'
 import { readTableChoices, renderTablePicker, type TableChoices } from './restore-tables.ts'
 import { readSourceWindows } from '../../monitoring/status/recovery-windows.ts'
+import { getTraits, loadDriver } from '../../drivers/registry.ts'
 
 /** The data that the restore page shows. */
 interface RestorePageData {
@@ -87,10 +87,11 @@ export function addRestorePage(server: FastifyInstance, context: WebContext): vo
     })
     const selected = await (point === 'latest' ? choosing.catch(ignoreErrorCodes('NOT_FOUND')) : choosing)
     const shrinks = point === 'latest' ? listTableShrinks(points) : []
-    const hasTables = selected && !retired && isPostgres(settings) && canRestore(form)
+    const hasTables = selected && !retired && getTraits(settings).canRestoreTables && canRestore(form)
     const listed = hasTables ? await readTableChoices(context, { source, id: selected.id }, shrinks) : undefined
     const tables = listed && { ...listed, selected: query.table, canPropose: point === 'latest' }
-    const servers = isDump(settings) ? Object.keys(config.servers) : []
+    const { inPlace } = await loadDriver(settings)
+    const servers = inPlace?.restoreOptions?.includes('server') ? Object.keys(config.servers) : []
     return sendHtml(
       reply,
       restorePage(
@@ -105,7 +106,7 @@ async function readDriverChoices(context: WebContext, source: string): Promise<P
   const driver = await context.services.repositoryDriver(source, context.config.sources[source]?.host)
   const partsHint = driver.restoreOptions?.includes('parts') ? (driver.partsHint ?? 'names of its parts') : undefined
   const { wal, problem } = await readSourceWindows(context, source)
-  const canSkip = driver.restoreOptions?.includes('skipUnrestorable') || isDump(getSourceConfig(context.config, source))
+  const canSkip = driver.restoreOptions?.includes('skipUnrestorable')
   return { partsHint, canSkip, windows: wal, windowProblem: problem }
 }
 
