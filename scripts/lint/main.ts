@@ -1,11 +1,12 @@
 /**
- * Checks all sources for forbidden imports and import cycles, and the production code for decisions by wording. Exits
- * with 1 if it finds any.
+ * Checks all sources for forbidden imports and import cycles, and the production code for decisions by wording or by a
+ * driver's name. Exits with 1 if it finds any.
  */
 import { globSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { resolveImport, checkImport } from './import-rules.ts'
 import { findCycles } from './cycles.ts'
+import { limitDriverChecks } from './driver-checks.ts'
 import { parseImports } from './imports.ts'
 import { findWordingDecisions } from './wording.ts'
 
@@ -30,15 +31,16 @@ export function lintImports(root: string): string[] {
   return [...findings, ...findCycles(graph).map((cycle) => `${cycle[0]}: import cycle: ${cycle.join(' → ')}`)]
 }
 
-/** Returns one message per decision by the wording of a message in the project at `root`. */
-export function lintWording(root: string): string[] {
+/** Returns the messages about decisions by wording or by a driver's name in the project at `root`. */
+export function lintDecisions(root: string): string[] {
   const files = globSync(`{${PRODUCTION_FOLDERS.join(',')}}/**/*.ts`, { cwd: root }).sort()
-  return findWordingDecisions(new Map(files.map((file) => [file, readFileSync(join(root, file), 'utf8')])))
+  const texts = new Map(files.map((file) => [file, readFileSync(join(root, file), 'utf8')]))
+  return [...findWordingDecisions(texts), ...limitDriverChecks(texts)]
 }
 
 if (import.meta.main) {
   const root = join(import.meta.dirname, '..', '..')
-  const findings = [...lintImports(root), ...lintWording(root)]
+  const findings = [...lintImports(root), ...lintDecisions(root)]
   for (const line of findings) process.stdout.write(`${line}\n`)
   process.exitCode = findings.length ? 1 : 0
 }

@@ -9,7 +9,7 @@
 import { parseSync } from '@swc/core'
 
 /** A node of the syntax tree. */
-type Node = { type?: string; span?: { start: number }; [field: string]: unknown }
+export type Node = { type?: string; span?: { start: number }; [field: string]: unknown }
 
 /** Matches the names of variables and fields that hold text for people. */
 const MESSAGE_NAME =
@@ -30,13 +30,15 @@ const PATTERN_METHODS = ['test', 'exec']
 /** Matches a word with a space before or after it, or several words. A single word is more likely an identifier. */
 const PHRASE = /[A-Za-z]{2,}:? [A-Za-z :']*| [A-Za-z]{2,}[A-Za-z :']*/g
 
-function* walk(value: unknown): Generator<Node> {
+/** Yields every node of a syntax tree. */
+export function* walk(value: unknown): Generator<Node> {
   if (typeof value !== 'object' || value === null) return
   if ('type' in value) yield value as Node
   for (const child of Object.values(value)) yield* walk(child)
 }
 
-const getName = (node: Node): string => {
+/** Returns the name of a variable or of an accessed field, or an empty string. */
+export const getName = (node: Node): string => {
   if (node.type === 'OptionalChainingExpression') return getName(node['base'] as Node)
   if (node.type === 'MemberExpression') return getName(node['property'] as Node)
   return node.type === 'Identifier' ? String(node['value']) : ''
