@@ -16,7 +16,7 @@ import { getFailoverGroup } from './resolve-site.ts'
 export interface PlanStepRef extends Pick<StepJob, 'from' | 'to' | 'mode'> {
   /** The failover group, or with `isWarmStandby` the source. */
   group: string
-  isWarmStandby?: true | undefined
+  isWarmStandby?: true
   name: string
 }
 

@@ -98,7 +98,7 @@ interface BaseBackupQuery {
   source: string
   target: PitrTarget
   /** The only repository to search. If set, replicas are not used as a fallback. */
-  repository?: string | undefined
+  repository?: string
   /** If false, the live server is not contacted. */
   switchWal?: boolean
 }

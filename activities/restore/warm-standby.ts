@@ -25,7 +25,7 @@ export function createWarmStandbyActivities(services: Services) {
   const { config } = services
   return {
     /** Looks up the standby of a source in the configuration. Throws NOT_FOUND if the source has none. */
-    async resolveWarmStandby({ source, scenario }: SourceInput & { scenario?: string | undefined }) {
+    async resolveWarmStandby({ source, scenario }: SourceInput & { scenario?: string }) {
       const { standby, server, source: settings } = getWarmStandby(config, source)
       const objectives = resolveObjectives(config, settings.objectives, scenario)
       // The source's own host may be lost with the source, so it is no default.
@@ -37,13 +37,12 @@ export function createWarmStandbyActivities(services: Services) {
       }
     },
 
-    updateWarmStandby: withContext((input: SourceInput & { compare?: boolean | undefined }, context) =>
+    updateWarmStandby: withContext((input: SourceInput & { compare?: boolean }, context) =>
       updateWarmStandby(services, { ...input, workflowId: context.workflowId, runId: context.runId }, context),
     ),
 
-    previewPromotion: withContext(
-      ({ source, recoveryPoint }: SourceInput & { recoveryPoint?: string | undefined }, context) =>
-        previewPromotion(services, source, recoveryPoint, context),
+    previewPromotion: withContext(({ source, recoveryPoint }: SourceInput & { recoveryPoint?: string }, context) =>
+      previewPromotion(services, source, recoveryPoint, context),
     ),
 
     preparePromotion: withContext((target: PromotionTarget, context) => preparePromotion(services, target, context)),

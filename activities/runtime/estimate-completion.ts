@@ -8,7 +8,7 @@ import type { Progress } from '../../src/core/progress.ts'
 /** The bytes that an activity has moved to or from a repository. Times are in epoch milliseconds. */
 interface Transfer {
   bytes: number
-  totalBytes?: number | undefined
+  totalBytes?: number
   startedAt: number
   updatedAt: number
 }

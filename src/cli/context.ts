@@ -23,7 +23,7 @@ export interface ListenOptions {
   host?: string
   port: number
   /** Paths of the PEM files with the certificate chain and the private key. */
-  tls?: { cert: string; key: string } | undefined
+  tls?: { cert: string; key: string }
 }
 
 /** Options of `holdfast up`. */

@@ -329,8 +329,8 @@ export function messageOf(error: unknown): string {
 export interface FailureParts {
   /** The error message, without the advice for the operator. */
   reason?: string
-  object?: string | undefined
-  next?: string | undefined
+  object?: string
+  next?: string
   /** True if a parked step must not be retried automatically after this failure. */
   needsOperator?: boolean
   /** True if a more privileged login would avoid this failure. */

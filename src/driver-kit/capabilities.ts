@@ -36,9 +36,7 @@ export interface Snapshots<C> {
  * Lists the recovery points of a source. `label` is the label in the engine's own repository, if any. `readManifest`
  * returns undefined if the recovery point was deleted in the meantime.
  */
-export type StoredPointLister = () => Promise<
-  { label?: string | undefined; readManifest(): Promise<Manifest | undefined> }[]
->
+export type StoredPointLister = () => Promise<{ label?: string; readManifest(): Promise<Manifest | undefined> }[]>
 
 /** The point-in-time recovery capability, for engines that can replay a log up to a target position. */
 export interface PointInTime<C> {

@@ -68,7 +68,7 @@ export interface BackupTimeHints {
   /** The name of the file or directory. */
   name: string
   /** The time that the backup itself records, such as `2026-01-15 12:00:00`. */
-  recorded?: string | undefined
+  recorded?: string
   /** The modification time of the file. */
   modified: Date
 }

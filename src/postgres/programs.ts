@@ -21,7 +21,7 @@ export interface PostgresInstallation {
 
 interface ProgramRequirements {
   /** A server version such as `15.18 (Debian …)` or `15`. If omitted, the newest installation is used. */
-  version?: string | undefined
+  version?: string
   /**
    * If true, newer major versions match too. pg_dump can dump an older server, but a data directory works only with the
    * major version that created it.

@@ -170,7 +170,7 @@ export const describeHeldBack = (source: string, shrink: Shrink): string =>
 
 interface UpdateRequest extends Pick<VerificationRecord, 'source' | 'workflowId' | 'runId'> {
   /** If true, compares all rows even if that was done within the last day. */
-  compare?: boolean | undefined
+  compare?: boolean
 }
 
 /**

@@ -59,7 +59,7 @@ export interface PromotionTarget {
   source: string
   id: string
   /** The repository to apply it from. Absent if the standby has it. */
-  repository?: string | undefined
+  repository?: string
   /** True if the user chose it. Otherwise a standby that has become newer in the meantime keeps its recovery point. */
   isNamed: boolean
 }

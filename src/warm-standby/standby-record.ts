@@ -37,7 +37,7 @@ export interface StandbyDetails {
    */
   phase: 'standby' | 'creating' | 'handing-over'
   /** Set if the administrator loads the rows itself, instead of a temporary login. */
-  ownLoginReason?: string | undefined
+  ownLoginReason?: string
   /** When all rows were last compared with a manifest (ISO 8601). */
   comparedAt: string
   loadSeconds: number
@@ -51,7 +51,7 @@ export interface StandbyDetails {
    */
   missingDefinitions?: string[]
   /** The roles that the last update has compared with the backup. */
-  comparedRoles?: string[] | undefined
+  comparedRoles?: string[]
   /** The differences that the last update has listed, for the preview of a promotion. */
   differences?: StandbyDifference[]
   /** The problems of the load, which explain differences from the backup. */

@@ -30,7 +30,7 @@ interface WebServerOptions extends WebSettings {
   host?: string
   port: number
   /** Paths of the PEM files with the certificate chain and the private key. */
-  tls?: { cert: string; key: string } | undefined
+  tls?: { cert: string; key: string }
 }
 
 /** A listening web server. */

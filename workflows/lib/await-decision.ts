@@ -82,7 +82,7 @@ export function openDecision(
 /** The input fields of a workflow that may wait for a confirmation. */
 interface ConfirmableRequest {
   requestedBy: string
-  reason?: string | undefined
+  reason?: string
   confirmWithinSeconds: number
 }
 

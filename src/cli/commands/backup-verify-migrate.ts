@@ -216,7 +216,7 @@ interface BulkVerifyOptions {
   source: string
   depth: string
   /** The repository that holds the backups to verify. Defaults to the repository that the source is backed up to. */
-  repository?: string | undefined
+  repository?: string
   /** If true, also retrieves and verifies recovery points in an archive storage class, waiting for each retrieval. */
   retrieve: boolean
 }

@@ -90,14 +90,14 @@ export interface RecordedSource {
    * The entries that a restore skips, because they depend on an object outside the selection. `describeEntry` returns
    * their names.
    */
-  unrestorable?: string[] | undefined
+  unrestorable?: string[]
   /**
    * The entries that need an extension which only the source's provider can install, named like `unrestorable`. A
    * restore on the worker skips them, and no verification compares them.
    */
-  providerOnly?: string[] | undefined
+  providerOnly?: string[]
   /** The result of `digestColumns` for the dumped tables. Missing for an imported dump. */
-  columns?: Record<string, string[]> | undefined
+  columns?: Record<string, string[]>
 }
 
 export function toRecordedDatabase(info: DatabaseInfo): RecordedDatabase {

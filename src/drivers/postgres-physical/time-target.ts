@@ -37,7 +37,7 @@ export interface ArchivedWal extends DriverContext {
    */
   walDir: string
   binDir: string
-  osUser?: string | undefined
+  osUser?: string
 }
 
 /**

@@ -23,7 +23,7 @@ import { quoteIdentifier } from '../../postgres/sql/quote.ts'
 
 interface FindServerOptions {
   /** A libpq connection string: `postgres://…` or `host=… user=…`. */
-  connection?: string | undefined
+  connection?: string
   env?: NodeJS.ProcessEnv
   /** Directories to search for PostgreSQL sockets. */
   socketFolders?: readonly string[]

@@ -27,9 +27,9 @@ export interface Relation {
 
 /** Patterns for pg_dump's `-n`, `-t` and `-T` options. */
 export interface TableSelection {
-  schemas?: readonly string[] | undefined
-  tables?: readonly string[] | undefined
-  excludeTables?: readonly string[] | undefined
+  schemas?: readonly string[]
+  tables?: readonly string[]
+  excludeTables?: readonly string[]
 }
 
 /**
@@ -38,8 +38,8 @@ export interface TableSelection {
  */
 export interface DumpSelection extends TableSelection {
   /** Patterns for pg_dump's `--extension` and `--exclude-table-data` options. */
-  extensions?: readonly string[] | undefined
-  excludeRows?: readonly string[] | undefined
+  extensions?: readonly string[]
+  excludeRows?: readonly string[]
 }
 
 /** Returns the names of the settings that restrict a selection. Empty for the whole database. */

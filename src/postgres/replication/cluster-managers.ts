@@ -80,11 +80,11 @@ const SESSIONS_SQL = `select distinct application_name as name from pg_stat_acti
 interface ManagedServer {
   dataDir: string
   /** The folder of postgresql.conf, if that is outside the data directory. */
-  configDir?: string | undefined
+  configDir?: string
   /** The configured commands that stop and start the server. */
   commands?: readonly (readonly string[])[]
   /** Runs a query on the server. Omit it if the server is down. */
-  query?: ((sql: string) => Promise<{ name: string }[]>) | undefined
+  query?: (sql: string) => Promise<{ name: string }[]>
 }
 
 /** A cluster manager, and the evidence for it. */

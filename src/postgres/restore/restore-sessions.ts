@@ -29,13 +29,13 @@ export interface TableRestoreDatabases {
    * The tables whose rows were restored, if the restore was limited to some tables. All others are empty in the
    * restored instance.
    */
-  restoredTables?: readonly string[] | undefined
+  restoredTables?: readonly string[]
   /** Used in the name `<table>_recovered_<suffix>` if the restored rows are copied into a new table. */
   suffix: string
   /** True if the copy will use another login than `live()`, so that a preview cannot check its privileges. */
   hasRestoreLogin?: boolean
   /** The directory of pg_dump. By default, it is selected by the version of the restored instance. */
-  binDir?: string | undefined
+  binDir?: string
   signal: AbortSignal
 }
 

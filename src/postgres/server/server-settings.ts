@@ -39,7 +39,7 @@ export interface RecordedSettings {
    * unreadable. The manifest repeats them as `consistency.preloads`, so that a restore can check them without
    * decrypting anything.
    */
-  preloads?: string[] | undefined
+  preloads?: string[]
   /** Recorded only by logical backups. */
   database?: DatabaseProperties
 }

@@ -11,7 +11,7 @@ export interface SchemaHashOptions {
   connection: string
   binDir: string
   /** An exported snapshot, so that the definitions are consistent with the rows. */
-  snapshot?: string | undefined
+  snapshot?: string
   lockWaitMs?: number
   signal?: AbortSignal
 }

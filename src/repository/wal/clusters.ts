@@ -12,10 +12,10 @@ import { findWalRecord, parseWalName, qualifyWalName, type ReadableWalArchive, t
 import { parseSegmentSystemId, SEGMENT_HEADER_BYTES } from './system-id.ts'
 
 /** A WAL archive, with the decryption key if this machine has it. */
-export type IdentifiableWalArchive = ReadableWalArchive & { identityFile?: string | undefined }
+export type IdentifiableWalArchive = ReadableWalArchive & { identityFile?: string }
 
 /** An archived file with the system identifier of its cluster. `systemId` is absent if the cluster is unknown. */
-export type IdentifiedWalFile = ArchivedWalFile & { systemId?: string | undefined }
+export type IdentifiedWalFile = ArchivedWalFile & { systemId?: string }
 
 /**
  * Returns the files in the same order, each with the system identifier of its cluster. Throws if the store cannot be

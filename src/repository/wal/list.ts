@@ -53,7 +53,7 @@ export interface WalArchiveSummary {
 
 interface WalSummaryOptions {
   /** The configured regular expression that matches the segment names of a database other than PostgreSQL. */
-  names?: string | undefined
+  names?: string
   /** If true, validates the signed record of every file. Otherwise, listed files are assumed to be intact. */
   records?: boolean
   signal?: AbortSignal

@@ -32,7 +32,7 @@ export interface WritableWalArchive extends ReadableWalArchive {
    * The decryption key, if this machine has it. Used only to find the cluster of a file that an earlier version
    * archived.
    */
-  identityFile?: string | undefined
+  identityFile?: string
 }
 
 interface WalPushResult {

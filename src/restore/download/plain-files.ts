@@ -18,7 +18,7 @@ export interface OfflineTarget {
   /** The target directory, which the restore creates. */
   into: string
   /** Writes a PostgreSQL dump as this SQL script instead of an archive. */
-  format?: SqlFormat | undefined
+  format?: SqlFormat
   onProgress(progress: Progress): void
 }
 

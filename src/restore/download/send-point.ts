@@ -29,7 +29,7 @@ interface DownloadRequest {
   source: string
   id: string
   /** Sends a PostgreSQL dump as this SQL script instead of an archive. */
-  format?: SqlFormat | undefined
+  format?: SqlFormat
   requestedBy: string
   authentication: Authentication
   /** The IP address of the client, for the audit log. */

@@ -34,7 +34,7 @@ type MergePlan = Extract<TableRestorePlan, { way: 'merge' }>
 
 export interface NewTableNaming {
   /** The name of the new table, as the user typed it. */
-  into?: string | undefined
+  into?: string
   /** If `into` is not given, the new table is named `<table>_recovered_<suffix>`. */
   suffix: string
 }

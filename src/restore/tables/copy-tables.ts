@@ -42,7 +42,7 @@ export interface CopyTablesOptions extends TableRestoreDatabases, NewTableNaming
    * Whether to recreate the objects that were dropped with the tables. With `only`, the tables themselves are not
    * copied.
    */
-  dependents?: 'with' | 'only' | undefined
+  dependents?: 'with' | 'only'
 }
 
 /**

@@ -28,7 +28,7 @@ export interface StagedRows {
    * the same values.
    */
   findDifferences: string
-  partitionChanges?: PartitionChanges | undefined
+  partitionChanges?: PartitionChanges
 }
 
 export interface RowsToCopy {
@@ -36,7 +36,7 @@ export interface RowsToCopy {
   from: string
   to: TableInfo
   isMerged?: boolean
-  partitionChanges?: PartitionChanges | undefined
+  partitionChanges?: PartitionChanges
 }
 
 /** Determines which restored rows to copy. Returns one entry for each live table that receives rows. */

@@ -20,7 +20,7 @@ export interface Command {
   env?: Environment
   cwd?: string
   /** The operating system user to run as. Ignored unless the worker is root. */
-  user?: string | undefined
+  user?: string
   /** The program's input. Stdin is closed after this data is written. */
   stdin?: string | Buffer
   /**

@@ -24,7 +24,7 @@ export interface McpContext extends Omit<WebContext, 'state'> {
   /** The user on whose behalf the agent acts. */
   person: Principal
   /** The base URL of the web UI, if known. Used for confirmation links. */
-  pageUrl?: string | undefined
+  pageUrl?: string
 }
 
 interface Tool<Input extends z.ZodRawShape> {

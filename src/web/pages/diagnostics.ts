@@ -35,7 +35,7 @@ export function addDiagnosticsPage(server: FastifyInstance, { config, services }
 interface Diagnostics {
   channels: Record<string, Pick<Config['notifications']['channels'][string], 'type'> & { audience?: string }>
   checks?: readonly DoctorCheck[]
-  delivery?: { channel: string; problem?: string | undefined } | undefined
+  delivery?: { channel: string; problem?: string | undefined }
 }
 
 /** Renders the complete page, with the result of the form that was submitted. */

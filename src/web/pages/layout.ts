@@ -28,7 +28,7 @@ interface PageOptions {
   /** The time when the displayed data was read (ISO 8601). Defaults to now. */
   at?: string
   /** The current user. Before sign-in there is none, and the page is a narrow column without navigation. */
-  person?: Principal | undefined
+  person?: Principal
   /**
    * The URL of the event stream that tells the page to reload. Without JavaScript, the page reloads periodically
    * instead.

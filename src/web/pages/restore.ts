@@ -40,7 +40,7 @@ interface RestorePageData {
   /** The recovery points of the source, newest first. */
   points: readonly PointSummary[]
   /** The recovery point to restore. Absent if the source has none, or only safety backups. */
-  selected?: ResolvedPoint | undefined
+  selected?: ResolvedPoint
   /** True if the source is no longer configured, so that there is no live system to restore into. */
   isRetired?: boolean
   /** True to offer a point-in-time recovery instead of the selected recovery point. */
@@ -49,17 +49,17 @@ interface RestorePageData {
    * A description of the parts of a recovery point that can be restored individually. Absent if the driver cannot
    * restore parts.
    */
-  partsHint?: string | undefined
+  partsHint?: string
   /** True if the driver can leave out damaged files or rejected objects. */
   canSkip?: boolean
   /** Set if individual tables can be restored and then copied into the live database. */
-  tables?: TableChoices | undefined
+  tables?: TableChoices
   /** The names of the servers that the source can be restored to. */
   servers?: readonly string[]
   /** The point-in-time recovery windows, if the source archives WAL. */
-  windows?: RecoveryWindows | undefined
+  windows?: RecoveryWindows
   /** The error message if the point-in-time recovery windows could not be read. */
-  windowProblem?: string | undefined
+  windowProblem?: string
 }
 
 type RestoreRequest = { Params: { name: string }; Querystring: { point?: string; time?: string; table?: string } }

@@ -121,7 +121,7 @@ const SUMMARIES: { [T in WorkflowType]: (result: WorkflowResults[T]) => ResultSu
   walSwitch: ({ segment }) => [`The WAL segment ${segment} was ended`],
 }
 
-type Members = readonly { source: string; problem?: string | undefined }[]
+type Members = readonly { source: string; problem?: string }[]
 const listMemberProblems = (members: Members): Lines =>
   members.map(({ source, problem }) => problem && `${source}: ${problem}`)
 const countMembers = (members: Members): string =>

@@ -49,7 +49,7 @@ export function addRunPage(server: FastifyInstance, { state, config, client }: W
 export function runPage(
   run: RunDescription,
   context: FormContext,
-  temporal?: { ui?: string | undefined; namespace: string },
+  temporal?: { ui?: string; namespace: string },
 ): string {
   const { workflowId, type, input, endedAt, view, viewProblem } = run
   const now = Date.now()

@@ -23,7 +23,7 @@ interface StagedLoad {
   plan: LoadPlan
   contents: Buffer
   /** If set, only the entries of these kinds are compared. */
-  kinds?: ReadonlySet<string> | undefined
+  kinds?: ReadonlySet<string>
 }
 
 /** The kinds of object that are complete only when the administrator has assigned the owners. */

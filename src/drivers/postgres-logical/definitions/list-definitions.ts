@@ -30,7 +30,7 @@ export interface DefinitionDifference {
   key: string
   type: 'missing' | 'unexpected' | 'text' | 'owner'
   definition: Definition
-  actual?: Definition | undefined
+  actual?: Definition
 }
 
 const NON_DEFINITION_KINDS =

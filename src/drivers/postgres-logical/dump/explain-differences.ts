@@ -28,7 +28,7 @@ interface LoadedDump extends DriverContext {
   info: DatabaseInfo
   manifest: Manifest
   /** Without the artifacts, no columns are named. */
-  artifacts?: ArtifactSource | undefined
+  artifacts?: ArtifactSource
 }
 
 /** The number of tables whose columns are compared. Each is read once more from the server and from the repository. */

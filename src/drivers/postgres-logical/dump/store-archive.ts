@@ -27,7 +27,7 @@ export interface ArchiveRecorder {
 export interface StoreArchiveOptions {
   sink: ArtifactSink
   sizes: SplitSizes
-  recorder?: ArchiveRecorder | undefined
+  recorder?: ArchiveRecorder
   /**
    * Set if several pg_dump processes share one backup. Each has a different `number`. The archive with number 0
    * provides the table of contents, and `mapId` translates the dump IDs of another archive to the IDs in that table of

@@ -17,7 +17,7 @@ import { type LocatedBlock, findSplitArchive, locateBlocks } from './split-archi
 /** A recovery point, and a reader for its artifacts. */
 export interface ReadablePoint extends Pick<RestoreJob<unknown>, 'manifest' | 'artifacts'> {
   /** A reader for the objects that are read again after each backup. */
-  cachedArtifacts?: ArtifactSource | undefined
+  cachedArtifacts?: ArtifactSource
 }
 
 /** A range of the data stream of a dump that has only rows of `table`, which is named as in the manifest. */

@@ -12,7 +12,7 @@ import { sqlPattern } from '../../../core/sql-lexer.ts'
 export interface AdminStatement {
   /** One character per byte of the dump, as in latin1. */
   statement: string
-  entry?: TocEntry | undefined
+  entry?: TocEntry
 }
 
 /** The statements for each step of a load. Each list starts with the statement that sets the dump's encoding. */

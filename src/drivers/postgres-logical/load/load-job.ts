@@ -51,7 +51,7 @@ export interface LoadJob
   /** If true, all objects go to the default tablespace, as they do in a scratch instance. */
   ignoresTablespaces?: boolean
   /** If set, this login runs the dump's statements instead of the administrator. Required on a live server. */
-  login?: LoadLogin | undefined
+  login?: LoadLogin
   /** Name of the database to create. */
   database: string
   /** An existing folder for the dump's files, removed by the caller. */
@@ -65,20 +65,20 @@ export interface LoadJob
   /** True for a warm standby, whose load ends with the indexes. Its promotion calls `finishArchive`. */
   isStandby?: boolean
   /** The `maintenance_work_mem` of each job. Defaults to 128 MB. */
-  indexMemory?: string | undefined
+  indexMemory?: string
   /** If set, only the rows of these tables (`schema.table`) are loaded. All definitions are still restored. */
   tables?: readonly string[]
   /**
    * Receives the rejected extensions and forbidden definitions before any row is loaded, and can throw to end the load.
    */
-  onPrepared?: ((losses: readonly Loss[]) => void) | undefined
+  onPrepared?: (losses: readonly Loss[]) => void
   /** Receives the header and table of contents of the archive, as stored. Not called for an SQL script. */
   onContents?(contents: Buffer): void
   /**
    * If true, a table or a locale that the server rejects is replaced with a simpler one, so that the rows can be
    * loaded.
    */
-  canSimplify?: boolean | undefined
+  canSimplify?: boolean
   /** Filter that returns true for each archive entry that must not be restored. */
   shouldSkip?: (entry: TocEntry) => boolean
 }

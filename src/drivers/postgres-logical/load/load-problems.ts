@@ -5,7 +5,7 @@ import { isDenied, isUndefined, type ServerError } from './server-errors.ts'
 
 /** A definition or table data that the server rejected. */
 export interface MissingObject {
-  entry?: TocEntry | undefined
+  entry?: TocEntry
   /** The rejected statement. Undefined if table data was rejected. */
   statement?: string
   /** Unqualified name of the table whose data was rejected. */

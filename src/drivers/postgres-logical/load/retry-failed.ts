@@ -63,7 +63,7 @@ async function retryDefinition(
   load: LoadTarget & Pick<LoadJob, 'isIsolated'>,
   client: Client,
   { statement: withOwner, error: first, entry }: RejectedDefinition,
-): Promise<{ error?: ServerError | undefined; problem?: LoadProblem }> {
+): Promise<{ error?: ServerError; problem?: LoadProblem }> {
   // A login cannot assign owners.
   const statement = (load.login && entry?.sql.trim()) || withOwner
 

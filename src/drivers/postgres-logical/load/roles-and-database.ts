@@ -64,7 +64,7 @@ export interface RoleMembership {
   member: string
   isAdmin: boolean
   /** Undefined before PostgreSQL 16, where the attribute INHERIT of the member decides. */
-  inherits?: boolean | undefined
+  inherits?: boolean
   canSet: boolean
 }
 

@@ -17,8 +17,8 @@ export interface PagePlan {
    * closes it. Missing if the plan has no session.
    */
   lock?(): Promise<void>
-  recorder?: PageRecorder | undefined
-  skipper?: PageSkipper | undefined
+  recorder?: PageRecorder
+  skipper?: PageSkipper
   /** Closes the session, and attaches the page index or its patches. Call it as soon as the dump has ended. */
   finish(): Promise<PageReport | undefined>
 }

@@ -23,7 +23,7 @@ interface PageScan {
   /** The number of ranges to count separately. */
   length: number
   /** An `xid8`. Without it, no row counts as new. */
-  horizon?: string | undefined
+  horizon?: string
 }
 
 /** Both arrays have one element per range, and a last one for all pages after these ranges. */
