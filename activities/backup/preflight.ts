@@ -1,5 +1,4 @@
 /** Checks the source and the repository quota before a backup. */
-import { Context } from '@temporalio/activity'
 import type { NewBackup } from '../../src/repository/catalog/select-backup-base.ts'
 import { createSemaphore, type Semaphore } from '../../src/util/concurrency/semaphore.ts'
 import {
@@ -13,8 +12,8 @@ import { errors } from '../../src/core/errors.ts'
 import type { PointKind } from '../../src/core/points/ids.ts'
 import type { PointSummary } from '../../src/core/records/schemas.ts'
 import { checkRepositoryQuota, computeRepositoryUsage, type PlannedBackup } from '../../src/core/retention/quota.ts'
-import { type AttemptContext, reportProgress } from '../runtime/heartbeat-context.ts'
-import { getSlotRequest } from '../runtime/concurrency-limit.ts'
+import type { AttemptContext } from '../runtime/heartbeat-context.ts'
+import { runInSlot } from '../runtime/concurrency-limit.ts'
 import { getSourceConfig, resolveRepositoryName, type Services } from '../runtime/services.ts'
 import { toWarnings } from '../../src/core/warnings.ts'
 
@@ -37,11 +36,7 @@ export function limitPreflights<T>(
   if (server === undefined) return preflight()
   const slots = preflightSlots.get(server) ?? createSemaphore(PREFLIGHTS_PER_SERVER)
   preflightSlots.set(server, slots)
-  const activity = Context.current()
-  return slots.run(preflight, {
-    ...getSlotRequest(activity),
-    onWait: (behind) => reportProgress(activity, { phase: 'waiting for a free slot', behind }),
-  })
+  return runInSlot(slots, preflight)
 }
 
 /**

@@ -1,6 +1,11 @@
 /** Failover activities that need only network access: DNS updates, test writes, fence commands and liveness probes. */
 import { resolveSecret } from '../../src/util/settings/secrets.ts'
-import type { FenceSummary, FirstWriteSummary, TrafficSummary } from '../../src/contract/failover.ts'
+import {
+  type FenceSummary,
+  type FirstWriteSummary,
+  listFindings,
+  type TrafficSummary,
+} from '../../src/contract/failover.ts'
 import { errors } from '../../src/core/errors.ts'
 import { runServiceChecks } from '../../src/failover/checks/service-checks.ts'
 import { FIRST_WRITE_NOTE, writeCanaryAsClient, writeCanaryThrough } from '../../src/failover/checks/canary.ts'
@@ -19,7 +24,6 @@ import { createSiteActivities, getFailoverGroup, type SiteJob, type SiteRef } fr
 import { probePorts } from './signs-of-life.ts'
 import { resolveObjectives } from '../../src/config/objectives.ts'
 import { listGroupSources } from '../../src/config/sites.ts'
-import { listFindings } from '../../src/contract/failover.ts'
 import { readGroupObservations } from '../../src/temporal/group-watch.ts'
 import { checkSiteLoss } from '../../src/monitoring/status/site-loss.ts'
 

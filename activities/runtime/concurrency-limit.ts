@@ -34,10 +34,7 @@ export class ConcurrencyLimitInterceptor implements ActivityInboundCallsIntercep
       reportProgress(activity, { phase: 'starting' })
       return next(input)
     }
-    return (isStandby ? this.#standbySlots : this.#slots).run(begin, {
-      ...getSlotRequest(activity),
-      onWait: (behind) => reportProgress(activity, { phase: 'waiting for a free slot', behind }),
-    })
+    return runInSlot(isStandby ? this.#standbySlots : this.#slots, begin)
   }
 }
 
@@ -57,4 +54,13 @@ export function getSlotRequest({
     // A snapshot uses space on the source until it is uploaded, so uploads go before backups that have not started.
     priority: activityType === 'upload' ? priority - 0.5 : priority,
   }
+}
+
+/** Runs `body` once a slot is free. Until then, the current activity reports what it waits for. */
+export function runInSlot<T>(slots: Semaphore, body: () => Promise<T>): Promise<T> {
+  const activity = Context.current()
+  return slots.run(body, {
+    ...getSlotRequest(activity),
+    onWait: (behind) => reportProgress(activity, { phase: 'waiting for a free slot', behind }),
+  })
 }

@@ -6,8 +6,8 @@ import { type Config, configSchema, type DrillConfig } from './schema.ts'
 import { listGroupSources } from './sites.ts'
 import { removeSite } from './without-site.ts'
 import { isCredential, mapSettings } from '../util/settings/setting-kinds.ts'
-import { findWarmStandby, getHostSite, listSourceArchives } from './lookup.ts'
 import { KEYWORD_VALUE } from '../core/connection-syntax.ts'
+import { findWarmStandby, getHostSite, getMemberName, listSourceArchives } from './lookup.ts'
 
 /** Returns the name of the source, set, failover group or scenario that a drill tests. */
 export function getDrillSubject(drill: DrillConfig): string {
@@ -81,7 +81,7 @@ function collectTested(config: Config, drill: DrillConfig): object {
   const subject = getDrillSubject(drill)
   if (!('group' in drill)) {
     const set = drill.source === undefined ? config.sets[subject] : undefined
-    const members = set?.sources.map((member) => (typeof member === 'string' ? member : member.name)) ?? [subject]
+    const members = set?.sources.map(getMemberName) ?? [subject]
     return { set: omitUnrelated(set), sources: collectSources(config, members) }
   }
   const group = config.failoverGroups[subject]

@@ -212,8 +212,7 @@ export function isUnscheduled(config: Pick<Config, 'sources' | 'sets'>, name: st
   if (source.freshness !== undefined || source.objectives?.rpo !== undefined || getTraits(source).isBackedUpWhenDue)
     return false
   const isInScheduledSet = Object.values(config.sets).some(
-    ({ schedule, sources }) =>
-      schedule && sources.some((member) => (typeof member === 'string' ? member : member.name) === name),
+    ({ schedule, sources }) => schedule && sources.some((member) => getMemberName(member) === name),
   )
   return !isInScheduledSet && !Object.keys(source.schedules).some(kindOfSchedule)
 }
@@ -256,3 +255,7 @@ export function classifyDrillSubject(
   getConfigEntry('source or set', { ...config.sources, ...config.sets }, subject)
   return Object.hasOwn(config.sources, subject) ? 'source' : 'set'
 }
+
+/** Returns the name of the source that a member of a recovery set refers to. */
+export const getMemberName = (member: string | { name: string }): string =>
+  typeof member === 'string' ? member : member.name

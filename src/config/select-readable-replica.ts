@@ -9,7 +9,7 @@ import { getConfigEntry, getSourceConfig, listArchiveRepositories, selectReposit
 import type { Config } from './schema.ts'
 import { errors, FALLBACK_ERROR_CODES } from '../core/errors.ts'
 import { toWarnings, type Warning } from '../core/warnings.ts'
-import type { Catalog } from '../repository/catalog/catalog.ts'
+import type { Catalog, CatalogProvider } from '../repository/catalog/catalog.ts'
 import { createVerifier } from '../repository/catalog/signing.ts'
 import { createUnionReader, tryRepositories } from '../repository/try-repositories.ts'
 import { openStore } from '../repository/stores/open.ts'
@@ -41,9 +41,6 @@ export function withRepositoryTimeout<T>(
   return Promise.race([request, timeout.promise]).finally(() => clearTimeout(timer))
 }
 
-/** Opens the catalog of a repository by name. */
-type CatalogOpener = { catalog(repository: string): Promise<Catalog> }
-
 /**
  * Runs `read` on the repositories of a source until one succeeds, or only on `repository` if it is given.
  *
@@ -51,7 +48,7 @@ type CatalogOpener = { catalog(repository: string): Promise<Catalog> }
  * @throws The error of the first repository if all fail.
  */
 export async function readWithReplicaFallback<T>(
-  services: CatalogOpener,
+  services: CatalogProvider,
   config: Config,
   query: { source: string; repository?: string },
   read: (from: { catalog: Catalog; repository: string }) => Promise<T>,

@@ -174,3 +174,11 @@ export const formatStopPosition = ({
   lsn?: string
   sequence?: string
 }): string => (sequence === undefined ? `${time} ${lsn}`.trim() : `event ${sequence}`)
+
+/** Joins the first `limit` names with commas and counts the others, like `a, b and 4 more`. */
+export const formatFirstNames = (names: readonly string[], limit: number): string =>
+  names.slice(0, limit).join(', ') + (names.length > limit ? ` and ${names.length - limit} more` : '')
+
+/** Joins the first `limit` items and the number of the others with `separator`, like `a; b; and 4 more`. */
+export const formatTruncatedList = (items: readonly string[], separator: string, limit = 3): string =>
+  items.slice(0, limit).join(separator) + (items.length > limit ? `${separator}and ${items.length - limit} more` : '')

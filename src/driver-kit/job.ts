@@ -9,6 +9,7 @@ import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import type { FetchableWalArchive } from '../repository/wal/layout.ts'
 import type { OwnStorage } from './own-storage.ts'
 import type { Warning } from '../core/warnings.ts'
+import type { ReplayEnd } from '../contract/results.ts'
 
 /** The configuration of one source, and the services that its driver may use. */
 export interface SourceContext<C> {
@@ -264,7 +265,7 @@ export interface RestoredInstance {
 export interface RestoreOutput {
   target: RestoredInstance
   /** The position at which WAL replay stopped. Set only by engines that replay WAL. */
-  stoppedAt?: { lsn?: string; time?: string; xid?: string; sequence?: string; timeline?: number; paused: boolean }
+  stoppedAt?: ReplayEnd
   bytes: number
   /** Information for the operator. */
   notes?: string[]

@@ -6,7 +6,7 @@
 import { createHash } from 'node:crypto'
 import { chmod, chown, lstat, mkdir, readdir, readlink, rm, symlink, utimes, writeFile } from 'node:fs/promises'
 import { join, resolve } from 'node:path'
-import { errors, messageOf } from '../core/errors.ts'
+import { amendError, errors, HoldfastError, messageOf } from '../core/errors.ts'
 import { resolveRunAsUser } from '../util/process/launch.ts'
 import { run } from '../util/process/run.ts'
 import { ifMissing, pathExists } from '../util/filesystem/missing-files.ts'
@@ -183,3 +183,11 @@ async function isOwnLink(link: string, dir: string): Promise<boolean> {
 export async function syncFileSystem(path: string): Promise<void> {
   await run({ program: 'sync', args: ['--file-system', '--', path] })
 }
+
+/** Returns a rejection handler for the removal of `dir` after `error`. It adds its own failure to a `HoldfastError`. */
+export const reportFailedRemoval =
+  (error: unknown, dir: string) =>
+  (cleanupError: unknown): never => {
+    if (!(error instanceof HoldfastError)) throw cleanupError
+    throw amendError(error, { message: `${error.message}; removing ${dir} also failed: ${messageOf(cleanupError)}` })
+  }

@@ -24,6 +24,7 @@ import { join } from 'node:path'
 import { hasErrnoCode, errors, ignoreErrno, messageOf } from '../core/errors.ts'
 import { noteProgress } from '../util/concurrency/watchdog.ts'
 import { ifMissing } from '../util/filesystem/missing-files.ts'
+import { formatFirstNames } from '../core/format.ts'
 
 /** Larger files, usually logs, are hard-linked instead of copied, so that they cost neither downtime nor disk space. */
 const MAX_COPY_BYTES = 4 * 1024 * 1024
@@ -134,6 +135,5 @@ const MAX_LISTED_NAMES = 30
 
 /** Returns the note `<label>: <names>`, or no note if `names` is empty. Long lists are cut. */
 export function describeFiles(label: string, names: readonly string[]): string[] {
-  const more = names.length > MAX_LISTED_NAMES ? ` and ${names.length - MAX_LISTED_NAMES} more` : ''
-  return names.length === 0 ? [] : [`${label}: ${names.slice(0, MAX_LISTED_NAMES).join(', ')}${more}`]
+  return names.length === 0 ? [] : [`${label}: ${formatFirstNames(names, MAX_LISTED_NAMES)}`]
 }

@@ -4,7 +4,7 @@
  * disk space, and checks the operator's confirmation before live data is overwritten.
  */
 import { dirname } from 'node:path'
-import { amendError, errors, hasErrorCode, HoldfastError, messageOf } from '../core/errors.ts'
+import { errors, hasErrorCode, HoldfastError, messageOf } from '../core/errors.ts'
 import { createSilentContext, type DriverContext } from '../core/progress.ts'
 import type { Manifest } from '../core/records/schemas.ts'
 import { requireResponsive } from '../util/filesystem/mounts.ts'
@@ -23,7 +23,13 @@ import type {
 } from '../driver-kit/job.ts'
 import { requireConfirmed } from '../driver-kit/confirm-in-place.ts'
 import { requireFreeSpace } from '../util/filesystem/free-space.ts'
-import { createMarkedDir, ensureMarkedDir, removeMarkedDir, requireMarkedDir } from '../driver-kit/scratch-dir.ts'
+import {
+  createMarkedDir,
+  ensureMarkedDir,
+  removeMarkedDir,
+  reportFailedRemoval,
+  requireMarkedDir,
+} from '../driver-kit/scratch-dir.ts'
 import { removeServerDir } from '../driver-kit/scratch-server.ts'
 
 /**
@@ -91,12 +97,7 @@ export function openSource<C extends { driver: string }>(driver: Driver<C>, sour
       await onCreated?.()
       const restore = { manifest, artifacts: withSpaceCheck(artifacts), dir, options, stopAt: to, ...flags }
       return runJob(context, (job) => driver.restore({ ...job, ...restore })).catch(async (error: unknown) => {
-        await destroy({ dir }).catch((cleanupError: unknown) => {
-          if (!(error instanceof HoldfastError)) throw cleanupError
-          throw amendError(error, {
-            message: `${error.message}; removing ${dir} also failed: ${messageOf(cleanupError)}`,
-          })
-        })
+        await destroy({ dir }).catch(reportFailedRemoval(error, dir))
         throw error
       })
     },

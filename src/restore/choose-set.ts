@@ -10,9 +10,9 @@ import { warnIfAfterShrink } from '../core/retention/shrink.ts'
 import { describeVerificationFailure } from '../core/points/verification-failures.ts'
 import { mergeListings } from '../core/warm-standby.ts'
 import type { Warning } from '../core/warnings.ts'
-import type { CatalogProvider } from '../monitoring/status/list-points.ts'
 import { withRepositoryTimeout } from '../config/select-readable-replica.ts'
 import { type SourceRepositories, createPointLister } from './source-repositories.ts'
+import type { CatalogProvider } from '../repository/catalog/catalog.ts'
 
 /**
  * Returns the set with the ID `recoverySet`. By default, returns the newest complete set whose recovery points a

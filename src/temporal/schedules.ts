@@ -10,7 +10,7 @@ import type {
 } from '@temporalio/client'
 import canonicalize from 'canonicalize'
 import { mapConcurrently } from '../util/concurrency/parallel.ts'
-import { listReplicaTargets, findWarmStandby } from '../config/lookup.ts'
+import { findWarmStandby, getMemberName, listReplicaTargets } from '../config/lookup.ts'
 import type { Config, SourceConfig } from '../config/schema.ts'
 import { isDropped } from '../config/discovery/server-sources.ts'
 import {
@@ -136,8 +136,7 @@ function addServer({ discovered, serverSources }: Config, schedule: DesiredSched
 
 function* draftSchedules(config: Config): Generator<ScheduleDraft> {
   const { sources, serverSources, sets, failoverGroups, drills, encryption, notifications } = config
-  const isWaiting = (member: string | { name: string }) =>
-    sources[typeof member === 'string' ? member : member.name]?.awaitingRecovery
+  const isWaiting = (member: string | { name: string }) => sources[getMemberName(member)]?.awaitingRecovery
   for (const [name, source] of Object.entries(sources))
     if (!isWaiting(name) && !isDropped(config, name)) yield* draftSourceSchedules(name, source)
   for (const [set, { schedule, sources: members }] of Object.entries(sets))

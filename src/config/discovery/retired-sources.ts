@@ -7,11 +7,9 @@ import { errors, type HoldfastError } from '../../core/errors.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
 import { newestFirst } from '../../core/points/select-point.ts'
 import { getFormat } from '../../drivers/registry.ts'
-import type { Catalog } from '../../repository/catalog/catalog.ts'
+import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
 import { name as nameSchema } from '../../util/settings/values.ts'
 import { withRepositoryTimeout } from '../select-readable-replica.ts'
-
-type CatalogOpener = { catalog(repository: string): Promise<Catalog> }
 
 /** A source that exists only in the repositories. */
 export interface RetiredSource {
@@ -42,7 +40,7 @@ export const RETIRED_SOURCE_WORKFLOWS: readonly string[] = [
  *   answer.
  */
 export async function findRetiredSource(
-  { catalog }: CatalogOpener,
+  { catalog }: CatalogProvider,
   config: Config,
   source: string,
 ): Promise<{ retired?: RetiredSource; isComplete: boolean }> {
@@ -97,7 +95,7 @@ export const addRetiredSource = (config: Config, { source, repositories }: Retir
 })
 
 /** Returns the result of {@link addRetiredSource} if the source is retired, and otherwise `config`. */
-export async function includeIfRetired(services: CatalogOpener, config: Config, source: string): Promise<Config> {
+export async function includeIfRetired(services: CatalogProvider, config: Config, source: string): Promise<Config> {
   const { retired } = await findRetiredSource(services, config, source)
   return retired ? addRetiredSource(config, retired) : config
 }

@@ -6,8 +6,9 @@ import { errors } from '../../core/errors.ts'
 import { appendDatabase } from '../../postgres/connection/conninfo.ts'
 import type { InventoryEntry } from '../../repository/catalog/database-inventory.ts'
 import { RESERVED_NAMES } from '../../repository/catalog/layout.ts'
-import { listSourceRepositories } from '../lookup.ts'
+import { getMemberName, listSourceRepositories } from '../lookup.ts'
 import { type Config, isDump, type LogicalSourceConfig, type ServerSource, type SourceConfig } from '../schema.ts'
+import { globToRegExp } from '../../core/format.ts'
 
 /** Moves the server sources of a parsed configuration from `sources` to `serverSources`. */
 export function separateServerSources(config: Config): Config {
@@ -41,10 +42,7 @@ export const getDatabaseOverrides = (
 
 /** Returns true if the user has excluded a database from a server source. */
 export const isExcluded = ({ allDatabases }: LogicalSourceConfig, database: string): boolean =>
-  (allDatabases?.exclude ?? []).some((pattern) => toWildcardPattern(pattern).test(database))
-
-const toWildcardPattern = (pattern: string): RegExp =>
-  new RegExp(`^${pattern.replace(/[\\^$.+?()[\]{}|]/g, '\\$&').replaceAll('*', '.*')}$`, 's')
+  (allDatabases?.exclude ?? []).some((pattern) => globToRegExp(pattern).test(database))
 
 /** Returns the settings of the source of one database. */
 export function buildDatabaseSource(server: LogicalSourceConfig, database: string): LogicalSourceConfig {
@@ -140,9 +138,7 @@ export function listUnknownSourceReferences(config: Config): string[] {
       ),
     )
   return [
-    ...list('sets', config.sets, ({ sources }) =>
-      sources.map((member) => (typeof member === 'string' ? member : member.name)),
-    ),
+    ...list('sets', config.sets, ({ sources }) => sources.map(getMemberName)),
     ...list('drills', config.drills, (drill) => ('source' in drill ? [drill.source] : [])),
     ...list('servers', config.servers, ({ sqlFiles }) => Object.keys(sqlFiles)),
   ]

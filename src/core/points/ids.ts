@@ -41,7 +41,7 @@ const POINT_ID_PATTERN = /^(\d{4})(\d{2})(\d{2})_(\d{2})(\d{2})(\d{2})_([a-z_]+?
  * collision within one second.
  */
 export function formatPointId(at: Date, kind: PointKind, attempt = 1): string {
-  const stamp = at.toISOString().replace(/[-:]/g, '').replace('T', '_').slice(0, 15)
+  const stamp = formatNameTimestamp(at)
   return attempt > 1 ? `${stamp}_${kind}_${attempt}` : `${stamp}_${kind}`
 }
 
@@ -67,3 +67,6 @@ export function formatKeyTimestamp(at: Date): string {
  * the live system that a restore will overwrite, but such a restore overwrites nothing.
  */
 export const NEW_INSTANCE_FINGERPRINT = 'new-instance'
+
+/** Formats a time in UTC for use in an ID or a name, like `20260131_235959`. */
+export const formatNameTimestamp = (at: Date): string => formatKeyTimestamp(at).slice(0, 15).replace('T', '_')

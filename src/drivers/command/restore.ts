@@ -1,7 +1,7 @@
 /** Passes a recovery point to the source's `restore` command, for a scratch directory or for a restore in place. */
 import { chmod } from 'node:fs/promises'
 import { join } from 'node:path'
-import { amendError, errors, HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import { createSilentContext } from '../../core/progress.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { startChain } from '../../util/process/pipeline.ts'
@@ -10,7 +10,7 @@ import { pathExists } from '../../util/filesystem/missing-files.ts'
 import type { RestoreJob, RestoreOutput, ScratchJob } from '../../driver-kit/job.ts'
 import { commitOnce } from '../../driver-kit/commit-once.ts'
 import { requireArtifactByRole } from '../../driver-kit/manifest.ts'
-import { createMarkedDir, removeMarkedDir } from '../../driver-kit/scratch-dir.ts'
+import { createMarkedDir, removeMarkedDir, reportFailedRemoval } from '../../driver-kit/scratch-dir.ts'
 import type { CommandSourceConfig } from './config.ts'
 import { type CommandVariables, runCommand, withStreamingCommand } from './runner.ts'
 import { verifyStore } from './verify.ts'
@@ -93,12 +93,7 @@ export const inPlace = commitOnce<CommandSourceConfig, undefined>({
       await restore({ ...job, dir })
       await requireVerified(job, { target: 'scratch', dir, depth: 'full' }, 'restored to a test folder')
     } catch (error) {
-      await removeTestRestore(job).catch((cleanupError: unknown) => {
-        if (!(error instanceof HoldfastError)) throw cleanupError
-        throw amendError(error, {
-          message: `${error.message}; removing ${dir} also failed: ${messageOf(cleanupError)}`,
-        })
-      })
+      await removeTestRestore(job).catch(reportFailedRemoval(error, dir))
       throw error
     }
     await removeTestRestore(job)

@@ -8,7 +8,7 @@ import { mkdir, readdir, readFile, readlink, realpath, rm, stat, writeFile } fro
 import { hostname } from 'node:os'
 import { basename, dirname, join, resolve } from 'node:path'
 import { errors } from '../../core/errors.ts'
-import { formatKeyTimestamp } from '../../core/points/ids.ts'
+import { formatNameTimestamp } from '../../core/points/ids.ts'
 import { openJournal, renameDurably, syncFolder, writeSynced } from '../../util/filesystem/durable-files.ts'
 import { ifMissing, isAccessiblePath, pathExists } from '../../util/filesystem/missing-files.ts'
 import type { LiveTarget } from '../../driver-kit/driver.ts'
@@ -94,7 +94,7 @@ export const getStagingDir = (destination: TreeDestination, id: string): string 
 
 /** Returns an unused, timestamped path for keeping the replaced files. */
 export async function chooseKeptDir(destination: TreeDestination): Promise<string> {
-  const name = getWorkPath(destination, `pre_restore_${formatKeyTimestamp(new Date()).slice(0, 15).replace('T', '_')}`)
+  const name = getWorkPath(destination, `pre_restore_${formatNameTimestamp(new Date())}`)
   for (let number = 1; ; number += 1) {
     const candidate = number === 1 ? name : `${name}_${number}`
     if (!(await pathExists(candidate))) return candidate

@@ -5,7 +5,7 @@
 import { tmpdir } from 'node:os'
 import { errors } from '../../core/errors.ts'
 import { formatBytes } from '../../core/format.ts'
-import { formatKeyTimestamp } from '../../core/points/ids.ts'
+import { formatNameTimestamp } from '../../core/points/ids.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
 import { formatWarning } from '../../core/warnings.ts'
 import { queryValue, withClient } from '../../postgres/connection/client.ts'
@@ -193,10 +193,7 @@ async function commitStagingDatabase(
     if (currentOid !== oid) throw stagingReplacedError(staging)
     if (liveOid !== undefined) {
       incompleteBefore = await listIncompleteObjects(connection)
-      keptAs = appendIdentifierSuffix(
-        live,
-        `_pre_restore_${formatKeyTimestamp(new Date()).slice(0, 15).replace('T', '_')}`,
-      )
+      keptAs = appendIdentifierSuffix(live, `_pre_restore_${formatNameTimestamp(new Date())}`)
     }
     await swapDatabaseNames({ server, live, staging, oid, oldName: keptAs, onProgress: job.onProgress }).catch(
       async (error: unknown) => {

@@ -43,19 +43,18 @@ export async function describeReplicaSessions(server: string): Promise<string[]>
 }
 
 /**
- * Ends the sessions of the renamed database `oldName` on each replica among `hosts`. Idempotent. Never throws, because
- * the restore is already committed. The password is sent only to `hosts`, never to an address that a server has
- * reported.
+ * Ends the sessions of the renamed database `oldName` on each replica that `server` lists. Idempotent. Never throws,
+ * because the restore is already committed. The password is sent only to those hosts, never to an address that a server
+ * has reported.
  *
  * @param server - A connection string to another database of the primary.
- * @param hosts - Servers that may be replicas, from the configuration. They may include the primary.
  * @returns A note for each replica that is done, and a warning with the SQL to run for each other one.
  */
 export async function endReplicaSessions(
   server: string,
   oldName: string,
-  hosts: readonly ServerAddress[] = listConfiguredServers(server),
 ): Promise<{ notes: string[]; warnings: Warning[] }> {
+  const hosts = listConfiguredServers(server)
   const notes: string[] = []
   const problems: string[] = []
   let sessions = "datname ~ '_pre_restore_'"

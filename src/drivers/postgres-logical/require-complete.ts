@@ -13,6 +13,7 @@ import { formatProblem, isLoss, type LoadProblem, type Loss, toProblemWarning } 
 import { isDenied, isUndefined } from './load/server-errors.ts'
 import type { TargetJob } from './restore-target.ts'
 import { unquoteIdentifier, unquoteKeywords } from '../../core/sql-lexer.ts'
+import { formatFailedCheck } from '../../driver-kit/checks.ts'
 
 export const formatNewInstanceHint = ({ source, id }: Manifest): string =>
   `restore to a new instance, and copy back what you need: holdfast restore ${source} ${id}`
@@ -92,9 +93,6 @@ function describeLosses(plan: ExpectedLosses, losses: readonly Loss[]): string[]
   })
   return [...new Set(warnings)]
 }
-
-const formatDifference = ({ name, expected, actual }: VerificationCheck): string =>
-  `${name}: expected ${expected}, found ${actual}`
 
 /**
  * Returns true if `name`, an SQL name such as `public.orders`, is that of `table` or of a partitioned table that
@@ -184,14 +182,14 @@ export function requireComplete(
   warnings.push(
     ...toWarnings(
       'restored-differently',
-      ...accepted.map((check) => `accepted a difference in ${formatDifference(check)}`),
+      ...accepted.map((check) => `accepted a difference in ${formatFailedCheck(check)}`),
     ),
   )
   if (verdict === 'complete') return warnings
 
   if (verdict === 'skippable' && options.skipUnrestorable) {
     const dependents = problems.filter(({ kind }) => kind === 'missing-dependents').map(toProblemWarning)
-    const differences = failed.filter(({ id }) => id !== 'columns').map(formatDifference)
+    const differences = failed.filter(({ id }) => id !== 'columns').map(formatFailedCheck)
     return [...warnings, ...dependents, ...toWarnings('restored-differently', ...differences)]
   }
 
@@ -199,7 +197,7 @@ export function requireComplete(
   const harmless = new Set<LoadProblem>(failed.length > 0 ? [] : allowed)
   const reasons = [
     ...problems.filter((problem) => !harmless.has(problem)).map(formatProblem),
-    ...failed.map(formatDifference),
+    ...failed.map(formatFailedCheck),
   ]
   const object = `${manifest.source}/${manifest.id}`
   const hint = suggestOptions(plan, problems, failed, options)

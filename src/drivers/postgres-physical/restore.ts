@@ -5,14 +5,7 @@ import { errors, hasErrorCode } from '../../core/errors.ts'
 import { omittedNames } from '../../core/points/omissions.ts'
 import { choosePitrBase, describeTarget, parseRecoveryTarget, toWalTarget } from '../../core/wal/pitr-plan.ts'
 import type { Manifest, Omission } from '../../core/records/schemas.ts'
-import {
-  newestSegment,
-  parseLsn,
-  segmentName,
-  segmentNumberBefore,
-  timelineAt,
-  type WalArchiveListing,
-} from '../../core/wal/lsns.ts'
+import { newestSegment, parseLsn, timelineAt, type WalArchiveListing } from '../../core/wal/lsns.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { formatConnection, withClient } from '../../postgres/connection/client.ts'
 import {
@@ -33,7 +26,7 @@ import { SCRATCH_USER } from '../../util/process/launch.ts'
 import type { ReplayStopTarget, RestoredInstance, RestoreJob, RestoreOutput } from '../../driver-kit/job.ts'
 import { requireFreeSpace } from '../../util/filesystem/free-space.ts'
 import { installWalRequestScript, serveWal, walRequestCommand, walRequestDir } from './basebackup/serve-wal.ts'
-import { describeBranch, isBranchAt, readBranchPoint } from './branch-point.ts'
+import { describeBranch, getLastReplayedSegment, isBranchAt, readBranchPoint } from './branch-point.ts'
 import { downloadBundledWal, hasBundledWal, preferBundledWal } from './bundled-wal.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import type { InstanceDirs, PhysicalEngine, RestorableBackup, WalArchive } from './engine.ts'
@@ -290,10 +283,7 @@ export function planReplay(
   const isSelfContained = !manifest.reference
   if (restorePoint && lsn) {
     const { segments, segmentBytes } = listing
-    const lastSegment = segmentName(
-      { timeline, number: segmentNumberBefore(parseLsn(lsn), segmentBytes) },
-      segmentBytes,
-    )
+    const lastSegment = getLastReplayedSegment({ timeline, lsn }, segmentBytes)
     const needsBundledWal = isSelfContained || !segments.some(({ wal }) => wal === lastSegment)
     if (!needsBundledWal || hasBundledWal(manifest)) return { stop: { name: restorePoint }, timeline, needsBundledWal }
   }

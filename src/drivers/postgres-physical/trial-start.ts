@@ -7,7 +7,7 @@
  */
 import { readFile, rename, rm } from 'node:fs/promises'
 import { isAbsolute, join } from 'node:path'
-import { errors, hasErrorCode } from '../../core/errors.ts'
+import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import {
   ISOLATION_SETTINGS,
   resolvePostgresUser,
@@ -105,10 +105,9 @@ const DIAGNOSIS_TIMEOUT_MS = 10_000
  */
 export async function diagnoseStart(trial: Trial, keptDir: string | undefined): Promise<StartFailure | undefined> {
   const { dataDir } = trial.cluster
-  const failure = await runServer(trial, dataDir, keptDir, {}, DIAGNOSIS_TIMEOUT_MS).catch((error: unknown) => {
-    if (hasErrorCode(error, 'PROCESS_TIMEOUT')) return undefined
-    throw error
-  })
+  const failure = await runServer(trial, dataDir, keptDir, {}, DIAGNOSIS_TIMEOUT_MS).catch(
+    ignoreErrorCodes('PROCESS_TIMEOUT'),
+  )
   return failure === 'unconfigured' ? undefined : failure
 }
 

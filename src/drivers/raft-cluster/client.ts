@@ -1,7 +1,7 @@
 /** Provides access to the cluster's nodes through their admin API, the admin program and a shell. */
 import { dirname } from 'node:path'
 import { z } from 'zod'
-import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
+import { errors, hasErrorCode, ignoreErrorCodes, messageOf } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import type { Command } from '../../util/process/command.ts'
 import { requestText } from '../../util/network/http.ts'
@@ -58,10 +58,9 @@ export async function listReachableNodes(cluster: Cluster): Promise<RaftNode[]> 
 
 /** Sends an HTTP request without following redirects. Returns undefined if the connection fails or times out. */
 export const callAdminApi = ({ url, signal }: RaftNode, method: string, path: string) =>
-  requestText(`${url}${path}`, { method, signal, timeoutMs: REQUEST_MS, action: path }).catch((error: unknown) => {
-    if (hasErrorCode(error, 'SOURCE_UNREACHABLE')) return undefined
-    throw error
-  })
+  requestText(`${url}${path}`, { method, signal, timeoutMs: REQUEST_MS, action: path }).catch(
+    ignoreErrorCodes('SOURCE_UNREACHABLE'),
+  )
 
 export type RaftMetrics = Record<keyof RaftClusterConfig['metrics'], number>
 

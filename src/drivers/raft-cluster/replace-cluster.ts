@@ -7,7 +7,7 @@
  */
 import { dirname, join } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
-import { formatKeyTimestamp } from '../../core/points/ids.ts'
+import { formatNameTimestamp } from '../../core/points/ids.ts'
 import type { ConfirmedJob, InPlaceCommitResult } from '../../driver-kit/driver.ts'
 import { type RaftRestoreJob, STATE_DIRS } from './artifacts.ts'
 import {
@@ -109,7 +109,7 @@ async function commit(job: ConfirmedJob<RaftClusterConfig>, first: RaftNode, { d
         next: 'start the restore again',
       },
     )
-  const journal = existing ?? { stagedDir: dir, stamp: formatKeyTimestamp(new Date()).slice(0, 15).replace('T', '_') }
+  const journal = existing ?? { stagedDir: dir, stamp: formatNameTimestamp(new Date()) }
   await writeNodeFile(first, journalPath(first), JSON.stringify(journal))
   try {
     await replaceDataAndRestart(job, { ...first, signal: job.signal }, journal)

@@ -5,7 +5,7 @@
 import { lstat, readdir, rm } from 'node:fs/promises'
 import { dirname } from 'node:path'
 import { errors } from '../../core/errors.ts'
-import { formatKeyTimestamp } from '../../core/points/ids.ts'
+import { formatNameTimestamp } from '../../core/points/ids.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import { run } from '../../util/process/run.ts'
@@ -140,7 +140,7 @@ async function toSwapTarget(job: InPlaceJob): Promise<SwapTarget> {
     stagingPrefix: `${path}.restore-${job.manifest.id}-`,
     removeStagingDir: (dir) => rm(dir, { recursive: true, force: true }),
     keptPrefix: `${path}_pre_restore_`,
-    keptSuffix: formatKeyTimestamp(new Date()).slice(0, 15).replace('T', '_'),
+    keptSuffix: formatNameTimestamp(new Date()),
     findUsers: findLockHolders,
     stopHint: 'stop that program and start the restore again, or set service.stop and service.start of the source',
     stopTimeoutMs: 10_000,

@@ -21,6 +21,7 @@ import {
 import { describeOpenRuns, type NamespaceContents, readSelectedContents, restore } from './restore.ts'
 import { findSchedules, isPaused, isRestoredFrom, restoreSchedules } from './schedules.ts'
 import { verify } from './verify.ts'
+import { formatTruncatedList } from '../../core/format.ts'
 
 type CommitJob = ConfirmedJob<TemporalSourceConfig>
 
@@ -137,7 +138,7 @@ async function requireNoConflicts(
   const conflicts = (await findSchedules(session, schedules)).filter((record) => !isRestoredFrom(record, manifest))
   if (conflicts.length === 0) return
   const ids = conflicts.map(({ id }) => id).sort()
-  const shown = `${ids.slice(0, 5).join(', ')}${ids.length > 5 ? `, and ${ids.length - 5} more` : ''}`
+  const shown = formatTruncatedList(ids, ', ', 5)
   throw errors.sourceUnfit(`Cannot restore into ${session.namespace}: it already has these schedules: ${shown}`, {
     object: ids[0],
     next: 'use --mode upsert to add only missing schedules, or --mode replace to overwrite existing schedules',

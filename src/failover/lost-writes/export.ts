@@ -29,11 +29,10 @@ import {
 } from '../rebuild/old-data-dir.ts'
 import { getRebuildPaths, makeStartableAsPrimary } from '../rebuild/progress-file.ts'
 import type { Site } from '../site.ts'
-import type { ArchiveGet } from '../../postgres/replication/wal-files.ts'
+import { type ArchiveGet, findLastSharedTimeline } from '../../postgres/replication/wal-files.ts'
 import { checkSharedCatalogs, exportDatabase, type LostRows, type RowSink, selectDatabaseChanges } from './rows.ts'
 import { scanCommitsAfter, type WalScanResult } from './wal-scan.ts'
 import { createProcessTempDir } from '../../util/filesystem/process-temp-dir.ts'
-import { findLastSharedTimeline } from '../../postgres/replication/wal-files.ts'
 
 export interface LostWrites extends LostRows {
   unknown: false

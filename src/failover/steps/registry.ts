@@ -1,5 +1,5 @@
 /** Lists the step types, and selects the steps of a switch from the configuration. */
-import type { StepConfig } from '../../config/schema.ts'
+import type { Config, StepConfig } from '../../config/schema.ts'
 import type { PlanStep } from '../../contract/failover.ts'
 import { errors } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
@@ -10,7 +10,6 @@ import { manualStep } from './manual.ts'
 import { pgbouncerStep } from './pgbouncer.ts'
 import { redisStep } from './redis.ts'
 import type { StepType, SwitchContext } from './step-type.ts'
-import type { Config } from '../../config/schema.ts'
 import { getWarmStandby } from '../../config/lookup.ts'
 
 const STEP_TYPES: { [Type in StepConfig['type']]: StepType<Extract<StepConfig, { type: Type }>> } = {

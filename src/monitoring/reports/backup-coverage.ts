@@ -8,10 +8,11 @@ import { newestFirst } from '../../core/points/select-point.ts'
 import { withClient } from '../../postgres/connection/client.ts'
 import { parseConnection } from '../../postgres/connection/conninfo.ts'
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
-import { type CatalogProvider, listRecoveryPoints, openPoint } from '../status/list-points.ts'
+import { listRecoveryPoints, openPoint } from '../status/list-points.ts'
 import { isLocalSource } from '../status/storage-locations.ts'
 import { resolveConnection } from '../../postgres/connection/configured-connection.ts'
 import { formatAddress } from '../../postgres/privileges/login-rights.ts'
+import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
 
 /** The current protection of one source. */
 export interface SourceCoverage {

@@ -7,8 +7,8 @@ import { errors } from '../../core/errors.ts'
 import type { AuditRecord } from '../../core/records/audit-record.ts'
 import type { Warning } from '../../core/warnings.ts'
 import type { IndexedAuditKey, Located } from '../../repository/catalog/audit-log.ts'
-import type { CatalogProvider } from '../status/list-points.ts'
 import { listRecoveryRecords, readAuditRecords, readChainedRecord } from '../status/audit-records.ts'
+import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
 
 /**
  * The fields that the `report` of any reported run can have. The workflow's result adds others, unless the run failed.

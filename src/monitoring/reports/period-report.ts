@@ -3,7 +3,7 @@
  * with any standard.
  */
 import type { Config } from '../../config/schema.ts'
-import { capitalize, formatDuration, plural } from '../../core/format.ts'
+import { capitalize, formatDuration, formatTruncatedList, plural } from '../../core/format.ts'
 import { runName } from '../../temporal/runs/format.ts'
 import type { RepositoryOpener } from '../../repository/catalog/audit-replication.ts'
 import { describeChain, listIntegrityProblems, verifyAuditLogs, isChainDamaged } from './audit-integrity.ts'
@@ -169,9 +169,7 @@ function describeTests({ tests }: Evidence): ReportSection {
     ...[test, schedule, String(due), String(passed)],
     ...[failedAt.length, missedAt.length].map(flagCount),
   ])
-  const formatTimes = (times: readonly string[]) =>
-    times.slice(0, MAX_LISTED_TIMES).map(formatMinute).join(', ') +
-    (times.length > MAX_LISTED_TIMES ? `, and ${times.length - MAX_LISTED_TIMES} more` : '')
+  const formatTimes = (times: readonly string[]) => formatTruncatedList(times.map(formatMinute), ', ', MAX_LISTED_TIMES)
   const listExceptions = ({ test, failedAt, missedAt, pendingAt }: TestAttendance) => [
     ...(failedAt.length > 0 ? [`${test} failed when it was due at ${formatTimes(failedAt)}.`] : []),
     ...(missedAt.length > 0 ? [`${test} did not run when it was due at ${formatTimes(missedAt)}.`] : []),

@@ -5,11 +5,11 @@ import type { Config } from '../../config/schema.ts'
 import { isPartOfDrill } from '../../contract/drills.ts'
 import { REPORTED_WORKFLOWS } from '../../contract/run-trace.ts'
 import type { AuditRecord } from '../../core/records/audit-record.ts'
-import type { CatalogProvider } from '../status/list-points.ts'
 import { listAuditRecords, readAuditRecords } from '../status/audit-records.ts'
 import type { Period } from './period.ts'
 import { VERIFICATION_DEPTHS } from '../../core/points/verification-depths.ts'
 import { getDepthRank } from '../../core/points/verification-failures.ts'
+import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
 
 const optional = <T extends z.ZodType>(schema: T) => schema.optional().catch(undefined)
 const text = optional(z.string())

@@ -1,11 +1,9 @@
 /** Arranges the report of a run for people: first the verdict and what to fix, then the evidence. */
 import type { Config } from '../../config/schema.ts'
-import type { ObjectiveResult, RecoveryMeasurement } from '../../contract/drills.ts'
-import type { MeasuredRecovery } from '../../contract/drills.ts'
+import type { MeasuredRecovery, ObjectiveResult, RecoveryMeasurement } from '../../contract/drills.ts'
 import { isHoldfastCommand } from '../../core/shell.ts'
 import { capitalize, plural } from '../../core/format.ts'
 import { formatSeconds } from '../../core/measurement.ts'
-import type { CatalogProvider } from '../status/list-points.ts'
 import {
   formatUtcTime,
   type Report,
@@ -19,6 +17,7 @@ import { findRecordedRun } from './find-run.ts'
 import type { Fix, ReportedCheck } from './run-findings.ts'
 import { buildRunReport, formatLoss, type RunReport, type RunVerdict } from './run-report.ts'
 import type { TimelineEvent } from './run-timeline.ts'
+import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
 
 /** Reads the report of a run. See {@link findRecordedRun} for `name` and the errors. */
 export async function readRunReport(

@@ -9,9 +9,8 @@ import {
   type Located,
   mergeAuditKeys,
 } from '../../repository/catalog/audit-log.ts'
-import type { Catalog } from '../../repository/catalog/catalog.ts'
+import type { Catalog, CatalogProvider } from '../../repository/catalog/catalog.ts'
 import { tryRepositories } from '../../repository/try-repositories.ts'
-import type { CatalogProvider } from './list-points.ts'
 
 /** Audit keys, newest first, and the error message of each repository that could not be listed. */
 interface AuditListing<Key extends AuditKey> {

@@ -19,7 +19,7 @@ import { createDrillInspector } from './drills.ts'
 import { SWITCH_WORKFLOWS } from './failover-groups.ts'
 import { assessHealth, type Overview } from './health.ts'
 import { buildSourceFacts, type SourceFacts } from './overview.ts'
-import { type CatalogProvider, listRecoveryPoints, omitSecondBackups, readRestoreSeconds } from './list-points.ts'
+import { listRecoveryPoints, omitSecondBackups, readRestoreSeconds } from './list-points.ts'
 import { combineInspections, createWalInspector, probeSourceHosts, type CollectorOptions } from './recovery-windows.ts'
 import { addSiteLoss, assessSiteLoss } from './site-loss.ts'
 import { addProjections } from './storage-costs.ts'
@@ -29,6 +29,7 @@ import { createUnlistedDatabaseFinder } from './unlisted-databases.ts'
 import { createKeyedCache } from '../../util/concurrency/cache.ts'
 import { describeWarmStandby } from './warm-standbys.ts'
 import { findMissingPrograms } from './missing-programs.ts'
+import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
 
 export type { CollectorOptions }
 

@@ -10,7 +10,7 @@ import { longestInterval, parseCalendar } from '../../core/time/schedule-calenda
 import { listRecoveryRecords, readAuditRecords } from './audit-records.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
 import { createKeyedCache } from '../../util/concurrency/cache.ts'
-import type { CatalogProvider } from './list-points.ts'
+import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
 
 /** A finished run of a drill. `at` is the time of its end, and `runId` identifies its report. */
 interface DrillRun {

@@ -6,7 +6,7 @@
  */
 import { formatUndeleteCommand } from '../../contract/expected-records.ts'
 import { CONTROL_QUEUE } from '../../contract/queues-and-roles.ts'
-import { formatDuration, formatTimeSpan, parseDurationSeconds, plural } from '../../core/format.ts'
+import { formatDuration, formatTimeSpan, formatTruncatedList, parseDurationSeconds, plural } from '../../core/format.ts'
 import { describeViolation } from '../../core/points/page-report.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { acceptShrinkCommand, describeShrink, formatUndoCommand } from '../../core/retention/shrink.ts'
@@ -133,12 +133,8 @@ type ScopedReason = SourceReason & { affects: readonly string[] }
  * web UI's cache.
  */
 const MAX_AGE_MS = 600_000
-const MAX_LISTED_ITEMS = 3
 
 const showRun = (workflowId: string) => `holdfast run show ${quoteShellArg(workflowId)}`
-const formatTruncatedList = (items: readonly string[], separator: string) =>
-  items.slice(0, MAX_LISTED_ITEMS).join(separator) +
-  (items.length > MAX_LISTED_ITEMS ? `${separator}and ${items.length - MAX_LISTED_ITEMS} more` : '')
 
 /** Yields every health problem of the installation. `now` is in epoch milliseconds. */
 function* findReasons(observed: Observations, now: number): Generator<ScopedReason> {

@@ -4,7 +4,7 @@ import { type Config, isDump } from '../../config/schema.ts'
 import { errors } from '../../core/errors.ts'
 import { queryRows, withClient } from '../../postgres/connection/client.ts'
 import { listRecoveryRecords, readAuditRecords } from './audit-records.ts'
-import type { CatalogProvider } from './list-points.ts'
+import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
 
 export interface KeptDatabase {
   name: string

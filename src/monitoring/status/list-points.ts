@@ -1,5 +1,5 @@
 /** Lists and reads recovery points across the repository of a source and its replicas, without Temporal. */
-import type { Catalog } from '../../repository/catalog/catalog.ts'
+import type { Catalog, CatalogProvider } from '../../repository/catalog/catalog.ts'
 import type { CatalogProblem } from '../../repository/catalog/signed-records.ts'
 import type { PublishedManifest } from '../../repository/catalog/manifests.ts'
 import { listReplicaTargets, listSourceRepositories, selectRepositories } from '../../config/lookup.ts'
@@ -16,11 +16,6 @@ import { tryRepositories } from '../../repository/try-repositories.ts'
 import { type ReplicaStatus, computeReplicaStatus } from './replica-health.ts'
 import { markForks } from '../../core/points/forked-history.ts'
 import { dedupeWarnings, type Warning } from '../../core/warnings.ts'
-
-/** Opens the catalog of a repository by name. */
-export interface CatalogProvider {
-  catalog(repository: string): Promise<Catalog>
-}
 
 /** A recovery point with the repositories that hold it. */
 export type LocatedPoint = PointSummary & {

@@ -1,7 +1,8 @@
 /** Builds the notice for a Temporal server that started without its state file. */
 import type { Config } from '../../config/schema.ts'
 import { plural } from '../../core/format.ts'
-import { type CatalogProvider, listRecoveryPoints } from './list-points.ts'
+import { listRecoveryPoints } from './list-points.ts'
+import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
 
 /**
  * Returns the notice, or undefined if the repositories are known to be empty, as in a new installation.

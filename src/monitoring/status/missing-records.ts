@@ -8,11 +8,10 @@ import type { Config } from '../../config/schema.ts'
 import { isObjectStorage } from '../../repository/config.ts'
 import { AUDIT_SCOPE, MAX_EXPECTED_RECORDS, type MissingRecords, SETS_SCOPE } from '../../contract/expected-records.ts'
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
-import type { Catalog } from '../../repository/catalog/catalog.ts'
+import type { Catalog, CatalogProvider } from '../../repository/catalog/catalog.ts'
 import type { RecordWitness } from '../../repository/catalog/signed-records.ts'
 import { createRecordWitness } from '../../temporal/record-witness.ts'
 import { createKeyedCache } from '../../util/concurrency/cache.ts'
-import type { CatalogProvider } from './list-points.ts'
 
 const MINUTE_MS = 60_000
 /** The time between two checks of the audit log in a bucket, per chain. It limits the requests at rest. */

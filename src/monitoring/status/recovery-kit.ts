@@ -10,8 +10,8 @@ import { formatRepositoryLocation } from '../../repository/repository-url.ts'
 import { hasCommandReference, listCommandReferences, resolveSecret } from '../../util/settings/secrets.ts'
 import { formatList } from '../../core/format.ts'
 import type { KitFingerprint } from '../../repository/catalog/kit-records.ts'
-import type { CatalogProvider } from './list-points.ts'
 import { isCredential, listSettings } from '../../util/settings/setting-kinds.ts'
+import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
 
 /** The command that ends the reminder. */
 export const EXPORT_KIT_COMMAND = 'holdfast keys export'

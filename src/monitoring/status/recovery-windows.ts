@@ -28,9 +28,9 @@ import type { StoredPointLister } from '../../driver-kit/capabilities.ts'
 import { tryRepositories } from '../../repository/try-repositories.ts'
 import { withRepositoryTimeout } from '../../config/select-readable-replica.ts'
 import { createArchiverProbe, type LiveDrivers } from './archiver-failures.ts'
-import type { CatalogProvider } from './list-points.ts'
 import { countWorkers } from '../../temporal/task-queues.ts'
 import { getTraits } from '../../drivers/registry.ts'
+import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
 
 /** Opens the operations of a source's driver that only read from a repository. See `Services.repositoryDriver`. */
 export interface WalDrivers {

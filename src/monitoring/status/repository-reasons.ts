@@ -1,8 +1,7 @@
 /** The health problems of repositories and their records. Performs no I/O. */
-import { plural } from '../../core/format.ts'
+import { formatTruncatedList, plural } from '../../core/format.ts'
 import type { Observations } from './overview.ts'
 
-const MAX_LISTED_RECORDS = 3
 const DOCTOR = 'holdfast doctor --only repositories'
 
 /** Yields the problems of all repositories, each with the sources that it `affects`. */
@@ -57,6 +56,4 @@ export function* repositoryReasons({ sources, unreachable, mismatched = [], repo
   }
 }
 
-const formatRecords = (records: readonly string[]): string =>
-  records.slice(0, MAX_LISTED_RECORDS).join('; ') +
-  (records.length > MAX_LISTED_RECORDS ? `; and ${records.length - MAX_LISTED_RECORDS} more` : '')
+const formatRecords = (records: readonly string[]): string => formatTruncatedList(records, '; ')

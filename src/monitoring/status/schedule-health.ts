@@ -14,6 +14,7 @@ import {
   SCHEDULE_PREFIX,
   SPREAD_JITTER_MS,
 } from '../../temporal/schedules.ts'
+import { getMemberName } from '../../config/lookup.ts'
 
 export interface ScheduleStatus {
   /**
@@ -93,8 +94,7 @@ const missedAt = (due: number | undefined) => (due === undefined ? {} : { missed
 
 /** Returns the names of the sources that a schedule works on. */
 export function listScheduledSources(config: Config, { input: { source, set } }: DesiredSchedule): string[] {
-  if (set !== undefined)
-    return (config.sets[set]?.sources ?? []).map((member) => (typeof member === 'string' ? member : member.name))
+  if (set !== undefined) return (config.sets[set]?.sources ?? []).map(getMemberName)
   return source === undefined ? [] : [source]
 }
 

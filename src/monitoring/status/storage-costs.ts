@@ -1,5 +1,5 @@
 /** Calculates what the deletion of a recovery point frees, and how large a repository will become. Performs no I/O. */
-import { listReplicaTargets, listSourceRepositories } from '../../config/lookup.ts'
+import { getMemberName, listReplicaTargets, listSourceRepositories } from '../../config/lookup.ts'
 import { resolvePruningRules, resolveRetentionRules } from '../../config/merge-retention-settings.ts'
 import type { Config, SourceConfig } from '../../config/schema.ts'
 import { isDropped } from '../../config/discovery/server-sources.ts'
@@ -167,7 +167,7 @@ export function addProjections(
 function listJobs(config: Config, source: string, settings: SourceConfig, repository: string): ScheduledJob[] {
   if (isDropped(config, source)) return []
   const sets = Object.values(config.sets).filter(({ sources }) =>
-    sources.some((member) => (typeof member === 'string' ? member : member.name) === source),
+    sources.some((member) => getMemberName(member) === source),
   )
   const jobs: (readonly [ScheduledJob['job'] | undefined, string | undefined])[] = [
     ...Object.entries(settings.schedules).map(([name, { calendar }]) => [kindOfSchedule(name), calendar] as const),

@@ -6,7 +6,8 @@ import { formatRowCount, formatShortList } from '../../core/format.ts'
 import { findNewestPoint } from '../../core/points/select-point.ts'
 import { findLikelyMistake, type TableState } from '../../core/points/table-history.ts'
 import { isProposable, readTableHistories } from '../../repository/catalog/table-history.ts'
-import { type CatalogProvider, type LocatedPoint, listRecoveryPoints } from './list-points.ts'
+import { listRecoveryPoints, type LocatedPoint } from './list-points.ts'
+import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
 
 /**
  * Returns the history of a table over all repositories of its source, and in `drop` the loss that a table restore would

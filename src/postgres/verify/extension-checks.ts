@@ -13,6 +13,7 @@ import {
   withExtensionSchema,
 } from '../extensions.ts'
 import { describeCheckError } from './verification-checks.ts'
+import { formatFirstNames } from '../../core/format.ts'
 
 interface ProbeOptions extends Pick<ConnectOptions, 'database' | 'signal'> {
   /**
@@ -95,8 +96,7 @@ export async function probeClusterExtensions(connection: string, signal: AbortSi
 }
 
 function listNames(names: readonly string[]): string {
-  const more = names.length > MAX_NAMES_LISTED ? ` and ${names.length - MAX_NAMES_LISTED} more` : ''
-  return `${names.slice(0, MAX_NAMES_LISTED).join(', ')}${more}`
+  return formatFirstNames(names, MAX_NAMES_LISTED)
 }
 
 /** Returns the descriptions of the probe's objects, by outcome. Those in `failed` and `excluded` include the reason. */

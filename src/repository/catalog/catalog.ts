@@ -158,3 +158,8 @@ export function createCatalog(context: CachingContext) {
     copyAuditRecord: bind(copyAuditRecord),
   }
 }
+
+/** Opens the catalog of a configured repository by its name. */
+export interface CatalogProvider {
+  catalog(repository: string): Promise<Catalog>
+}

@@ -12,12 +12,12 @@ import {
   type CatalogReadContext,
 } from './signed-records.ts'
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
+import { formatNameTimestamp } from '../../core/points/ids.ts'
 
 const SET_ID_PATTERN = /^\d{8}_\d{6}_[a-z0-9][a-z0-9_-]*$/
 
 /** Returns a recovery set ID such as `20251018_214530_everything`. The time is UTC, so IDs sort chronologically. */
-export const formatSetId = (set: string, at: Date): string =>
-  `${at.toISOString().replace(/[-:]/g, '').replace('T', '_').slice(0, 15)}_${set}`
+export const formatSetId = (set: string, at: Date): string => `${formatNameTimestamp(at)}_${set}`
 
 function setRecordKey(id: string): string {
   if (SET_ID_PATTERN.test(id)) return `${SETS_PREFIX}${id}.json`

@@ -5,7 +5,7 @@
  */
 import { open } from 'node:fs/promises'
 import { join, resolve } from 'node:path'
-import { hasErrnoCode } from '../../core/errors.ts'
+import { ignoreErrno } from '../../core/errors.ts'
 import { ifMissing } from '../../util/filesystem/missing-files.ts'
 import type { WalName } from './layout.ts'
 
@@ -31,9 +31,7 @@ export function parseSegmentSystemId(header: Buffer, segmentBytes: number): stri
  */
 export async function readDataDirSystemId(dataDir: string): Promise<string | undefined> {
   // A command that is run by hand may have a working directory that its user cannot read.
-  const start = await readFileStart(join(dataDir, 'global', 'pg_control')).catch((error: unknown) => {
-    if (!hasErrnoCode(error, 'EACCES')) throw error
-  })
+  const start = await readFileStart(join(dataDir, 'global', 'pg_control')).catch(ignoreErrno('EACCES'))
   return start && start.bytes.length >= 8 ? start.bytes.readBigUInt64LE(0).toString() : undefined
 }
 

@@ -23,7 +23,7 @@ import { suggestName } from '../../core/spelling.ts'
 import { countTableRows, matchTables } from '../../core/points/table-history.ts'
 import { loadDriver, getTraits } from '../../drivers/registry.ts'
 import { refuseUnsupportedOptions } from '../../drivers/source.ts'
-import type { Catalog } from '../../repository/catalog/catalog.ts'
+import type { Catalog, CatalogProvider } from '../../repository/catalog/catalog.ts'
 import {
   addRetiredSource,
   findRetiredSource,
@@ -32,8 +32,6 @@ import {
 } from '../../config/discovery/retired-sources.ts'
 import { listSourceNodes } from '../../config/sites.ts'
 import { WARM_STANDBY_TYPES } from '../../contract/warm-standby.ts'
-
-type CatalogOpener = { catalog(repository: string): Promise<Catalog> }
 
 /** The fields of all workflow inputs that are checked. */
 type RunRequest = Partial<Omit<ParsedInput<'restore'>, 'target'>> &
@@ -55,7 +53,7 @@ const TIME_LIMIT_MS = 3_000
  *   settings.
  */
 export async function checkRunRequest(
-  services: CatalogOpener,
+  services: CatalogProvider,
   config: Config,
   type: WorkflowType,
   input: object,
@@ -166,7 +164,7 @@ type StoredPoint = PointSummary & { catalog: Catalog }
  * Lists the recovery points, newest first. Returns undefined if a record is untrusted, because the run explains that
  * better.
  */
-async function listPoints({ catalog: open }: CatalogOpener, repositories: readonly string[], source: string) {
+async function listPoints({ catalog: open }: CatalogProvider, repositories: readonly string[], source: string) {
   const listings = await mapConcurrently(repositories, async (repository) => {
     const catalog = await open(repository)
     const { points, problems } = await catalog.scan(source)

@@ -37,20 +37,18 @@ export const BACKUP_PACKAGES = { age: ['age', 'age-keygen'], zstd: ['zstd'] }
  * Installs `age` and `zstd` if they are missing. Root installs the Debian packages. Other users unpack them into their
  * cache directory.
  *
- * @param options - By default, progress is printed to stderr.
+ * Progress is printed to stderr.
+ *
  * @throws TOOL_MISSING if the installation fails. The error names the command that installs the packages.
  */
-export async function ensureBackupPrograms({
-  progress = printProgress,
-  signal,
-}: Partial<InstallOptions> = {}): Promise<void> {
+export async function ensureBackupPrograms({ signal }: { signal?: AbortSignal } = {}): Promise<void> {
   const missing = Object.entries(BACKUP_PACKAGES).filter(([, programs]) =>
     programs.some((program) => !findProgram({ program })),
   )
   if (missing.length === 0) return
   const packages = missing.map(([name]) => name)
   const programs = missing.flatMap(([, names]) => names)
-  const options = { progress, signal }
+  const options = { progress: printProgress, signal }
   const install = () =>
     process.getuid?.() === 0 ? aptInstall(packages, options) : unpackDebian(packages, programs, options)
   await withInstallLock(options, install).catch((error: unknown) => {
@@ -70,15 +68,12 @@ export async function ensureBackupPrograms({
  * @param options - By default, progress is printed to stderr.
  * @throws TOOL_MISSING if the installation fails.
  */
-export async function ensureTemporal({
-  progress = printProgress,
-  signal,
-}: Partial<InstallOptions> = {}): Promise<string> {
+export async function ensureTemporal({ signal }: { signal?: AbortSignal } = {}): Promise<string> {
   const found = findProgram({ program: 'temporal' })
   // The link in the cache may point to the version that an earlier release of Holdfast installed.
   if (found && found !== join(cacheBin(), 'temporal')) return found
   const pinned = join(pinnedBin(TEMPORAL_ORIGINS), 'temporal')
-  const options = { progress, signal }
+  const options = { progress: printProgress, signal }
   await withInstallLock(options, async () => {
     if (!existsSync(pinned)) await installPinned('temporal', TEMPORAL_ORIGINS, options)
   })

@@ -2,6 +2,7 @@
 import type { Warning } from '../../../core/warnings.ts'
 import { describeEntry, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
 import { isDenied, isUndefined, type ServerError } from './server-errors.ts'
+import { formatFirstNames } from '../../../core/format.ts'
 
 /** A definition or table data that the server rejected. */
 export interface MissingObject {
@@ -71,8 +72,7 @@ export function formatProblem(problem: LoadProblem): string {
   if (problem.kind === 'missing-dependents') {
     // The server's error shows whether the dependency is another missing object, or something that this version lacks.
     const names = [...new Set(problem.objects.map((object) => `${describeObject(object)} (${object.error.message})`))]
-    const more = names.length > 10 ? ` and ${names.length - 10} more` : ''
-    return `also missing, because of a missing dependency: ${names.slice(0, 10).join(', ')}${more}`
+    return `also missing, because of a missing dependency: ${formatFirstNames(names, 10)}`
   }
 
   const { message } = problem.error
