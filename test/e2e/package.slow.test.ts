@@ -76,9 +76,7 @@ it('has the locked version of every package that it loads from node_modules', as
 })
 
 it('loads every library, with the same exports as in a clone', async () => {
-  const names = EXTERNAL_LIBRARIES.filter(
-    (name) => name !== '@swc/core',
-  )
+  const names = EXTERNAL_LIBRARIES.filter((name) => name !== '@swc/core')
   const script = 'for (const name of process.argv.slice(1)) console.log(name, Object.keys(require(name)).sort().join())'
   const listExports = async (cwd: string) =>
     (await run({ program: process.execPath, args: ['-e', script, ...names], cwd })).stdout

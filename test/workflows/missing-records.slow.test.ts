@@ -58,7 +58,7 @@ async function install(source: object = {}) {
 }
 
 /** Accepts the missing records, by default with the fingerprint that `audit verify` prints. */
-async function acceptLoss(fingerprint?: string) {
+async function acceptLoss(cli: (...args: string[]) => ReturnType<typeof holdfast>, fingerprint?: string) {
   const confirm = fingerprint ?? /hot --confirm (\w+)/.exec((await cli('audit', 'verify')).stdout)?.[1]
   return cli('accept', 'missing-records', 'hot', '--confirm', String(confirm), '--reason', 'lost')
 }
@@ -92,8 +92,8 @@ test('a hidden recovery point is a P1, fails audit verify and makes a restore wa
   expect(unreachable.state.threads.find(({ id }) => id === 'loss/hot')).not.toHaveProperty('endedAt')
   await rename(`${hot}-away`, hot)
 
-  expect((await acceptLoss('2')).stderr).toContain('lacks 2 records, and 2 is not their fingerprint')
-  expect(await acceptLoss()).toMatchObject({ code: 0 })
+  expect((await acceptLoss(cli, '2')).stderr).toContain('lacks 2 records, and 2 is not their fingerprint')
+  expect(await acceptLoss(cli)).toMatchObject({ code: 0 })
   expect(await listMissing()).toEqual([])
   expect(await cli('audit', 'verify')).toMatchObject({ code: 0 })
 })
@@ -179,7 +179,7 @@ test('finds a hidden recovery set, and a restore of the newest set warns, until 
     id: older,
     warnings: [{ message: expect.stringContaining(`${newest}.json is missing`) }],
   })
-  expect(await acceptLoss()).toMatchObject({ code: 0 })
+  expect(await acceptLoss(cli)).toMatchObject({ code: 0 })
   expect(await listMissing()).toEqual([])
   expect(await findSet()).not.toHaveProperty('warnings')
 })

@@ -2,7 +2,6 @@
 import { execFileSync } from 'node:child_process'
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
-import '../../../../scripts/testing/property-seed.ts'
 import { formatConnection, parseAnyConnection } from '../../../../src/postgres/connection/conninfo.ts'
 
 const LIBPQ_SCRIPT = `
