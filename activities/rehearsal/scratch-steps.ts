@@ -22,7 +22,7 @@ import { listSitePids, type Site, toSiteCommand, withSite } from '../../src/fail
 import { processesIn, signalAll } from '../../src/util/process/find-processes.ts'
 import { run } from '../../src/util/process/run.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
-import { createFolderStore } from '../../src/repository/stores/folder.ts'
+import { createFolderStore } from '../../src/repository/stores/folder/store.ts'
 import { createFailoverActivities } from '../failover/dns-and-probes.ts'
 import { createHostActivities } from '../failover/host-steps.ts'
 import { createSiteActivities, getOtherSiteName, type SiteJob } from '../failover/resolve-site.ts'

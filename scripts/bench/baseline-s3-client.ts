@@ -14,7 +14,7 @@ import {
   GetObjectCommand,
   UploadPartCommand,
 } from '@aws-sdk/client-s3'
-import { createS3Client } from '../../src/repository/stores/s3-client.ts'
+import { createS3Client } from '../../src/repository/stores/s3/client.ts'
 
 const PART_BYTES = 8 * 1024 * 1024
 const UPLOAD_CONCURRENCY = 4

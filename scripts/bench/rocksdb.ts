@@ -12,7 +12,7 @@ import {
 } from '../../src/repository/stream/artifact-source.ts'
 import { mapConcurrently } from '../../src/util/concurrency/parallel.ts'
 import { run } from '../../src/util/process/run.ts'
-import { createFolderStore } from '../../src/repository/stores/folder.ts'
+import { createFolderStore } from '../../src/repository/stores/folder/store.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
 import { ensureToolbox } from '../toolbox/ensure.ts'
 import { findProgram } from '../toolbox/find.ts'

@@ -15,7 +15,7 @@ import {
   type S3Client,
 } from '@aws-sdk/client-s3'
 import { blake3 } from '@napi-rs/blake-hash'
-import { createS3Client } from '../../src/repository/stores/s3-client.ts'
+import { createS3Client } from '../../src/repository/stores/s3/client.ts'
 import { type S3Server, startS3 } from '../toolbox/s3.ts'
 import type { OpenSample } from './sample.ts'
 

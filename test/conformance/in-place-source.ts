@@ -6,7 +6,7 @@ import type { SourceConfig } from '../../src/config/schema.ts'
 import { resolveSecret } from '../../src/util/settings/secrets.ts'
 import { loadDriver } from '../../src/drivers/registry.ts'
 import { openSource } from '../../src/drivers/source.ts'
-import { createFolderStore } from '../../src/repository/stores/folder.ts'
+import { createFolderStore } from '../../src/repository/stores/folder/store.ts'
 import { createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
 
 export interface SerializedSource {

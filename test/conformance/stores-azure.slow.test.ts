@@ -1,6 +1,6 @@
 /** Runs the store conformance suite against Azurite. */
 import { startAzurite } from '../../scripts/toolbox/azurite.ts'
-import { createAzureStore } from '../../src/repository/stores/azure.ts'
+import { createAzureStore } from '../../src/repository/stores/azure/store.ts'
 import { storeConformance } from './store.ts'
 
 storeConformance(

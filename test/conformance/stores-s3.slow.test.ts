@@ -1,7 +1,7 @@
 /** Runs the store conformance suite against each installed S3 server. */
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { startS3 } from '../../scripts/toolbox/s3.ts'
-import { createS3Store } from '../../src/repository/stores/s3.ts'
+import { createS3Store } from '../../src/repository/stores/s3/store.ts'
 import { storeConformance, type StoreUnderTest } from './store.ts'
 
 async function s3(program: 'versitygw' | 'weed'): Promise<StoreUnderTest> {

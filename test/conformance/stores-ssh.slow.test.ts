@@ -3,7 +3,7 @@ import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { startSsh } from '../../scripts/toolbox/ssh.ts'
-import { createSshStore } from '../../src/repository/stores/ssh.ts'
+import { createSshStore } from '../../src/repository/stores/ssh/store.ts'
 import { storeConformance, type StoreUnderTest } from './store.ts'
 
 async function ssh(): Promise<StoreUnderTest> {

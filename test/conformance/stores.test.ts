@@ -1,7 +1,7 @@
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { createFolderStore } from '../../src/repository/stores/folder.ts'
+import { createFolderStore } from '../../src/repository/stores/folder/store.ts'
 import { createMemoryStore } from '../support/memory-store.ts'
 import { createRetryingStore } from '../../src/repository/stores/retrying.ts'
 import { storeConformance, type StoreUnderTest } from './store.ts'

@@ -11,7 +11,7 @@ import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type MonitoringServer, startAlertmanager, startPrometheus } from '../../scripts/toolbox/prometheus.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
-import { createFolderStore } from '../../src/repository/stores/folder.ts'
+import { createFolderStore } from '../../src/repository/stores/folder/store.ts'
 import { addPoint, SIGNING } from '../support/catalog.ts'
 import { interrupt } from '../support/cli.ts'
 

@@ -9,7 +9,7 @@ import { createCluster, OS_USER, type Cluster, createAccessibleTempDir } from '.
 import type { OpenSample } from '../../scripts/sources/sample.ts'
 import { manifestKey, verificationsPrefix } from '../../src/repository/catalog/layout.ts'
 import { createSigner, type Signer } from '../../src/repository/catalog/signing.ts'
-import { createFolderStore } from '../../src/repository/stores/folder.ts'
+import { createFolderStore } from '../../src/repository/stores/folder/store.ts'
 import { REPOSITORY_ID_KEY } from '../../src/repository/stores/repository-id.ts'
 import { readObject, type Store } from '../../src/repository/stores/store.ts'
 import { rewriteRecord } from '../support/catalog.ts'

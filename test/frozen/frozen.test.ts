@@ -8,7 +8,7 @@ import { DRIVERS } from '../../src/drivers/registry.ts'
 import { run } from '../../src/util/process/run.ts'
 import { createCatalog } from '../../src/repository/catalog/catalog.ts'
 import { createVerifier } from '../../src/repository/catalog/signing.ts'
-import { createFolderStore } from '../../src/repository/stores/folder.ts'
+import { createFolderStore } from '../../src/repository/stores/folder/store.ts'
 import { CHECKSUM_FILE, FROZEN_VERSIONS, getFrozenDir, isTagged, listChecksums, readFrozenContents } from './frozen.ts'
 
 /** No registry has the servers of these drivers. */

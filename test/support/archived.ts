@@ -5,8 +5,8 @@
 import { CreateBucketCommand, PutBucketVersioningCommand, S3Client } from '@aws-sdk/client-s3'
 import { type MotoServer, startMoto } from '../../scripts/toolbox/moto.ts'
 import { createRetryingStore } from '../../src/repository/stores/retrying.ts'
-import { createS3Store } from '../../src/repository/stores/s3.ts'
-import type { S3Options } from '../../src/repository/stores/s3-client.ts'
+import { createS3Store } from '../../src/repository/stores/s3/store.ts'
+import type { S3Options } from '../../src/repository/stores/s3/client.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
 
 export const ACCESS = { accessKeyId: 'test', secretAccessKey: 'test' }

@@ -4,7 +4,7 @@
  */
 import { replicatePoint } from '../../src/repository/catalog/replicate.ts'
 import { createVerifier } from '../../src/repository/catalog/signing.ts'
-import { createFolderStore } from '../../src/repository/stores/folder.ts'
+import { createFolderStore } from '../../src/repository/stores/folder/store.ts'
 
 const { from, to, source, id, publicKeys, standsAt } = JSON.parse(process.argv[2] ?? '{}') as {
   from: string

@@ -5,7 +5,7 @@
 import { join } from 'node:path'
 import type { Services } from '../../activities/runtime/services.ts'
 import { configSchema } from '../../src/config/schema.ts'
-import { createFolderStore } from '../../src/repository/stores/folder.ts'
+import { createFolderStore } from '../../src/repository/stores/folder/store.ts'
 import { createRepositoryDriver } from '../../workers/services.ts'
 import { catalogOn, SIGNING } from './catalog.ts'
 

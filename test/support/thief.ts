@@ -9,7 +9,7 @@ import {
 } from '@aws-sdk/client-s3'
 import type { S3Server } from '../../scripts/toolbox/s3.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
-import { createS3Client } from '../../src/repository/stores/s3-client.ts'
+import { createS3Client } from '../../src/repository/stores/s3/client.ts'
 
 /** Creates a bucket with versioning. With `isLocked`, every version is locked for a day. */
 export async function createVersionedBucket(server: S3Server, Bucket: string, isLocked = true) {

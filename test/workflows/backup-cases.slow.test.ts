@@ -9,7 +9,7 @@ import { createProgram } from '../../src/cli/program.ts'
 import { type RunView, viewQuery } from '../../src/contract/updates-and-signals.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { EXIT } from '../../src/core/errors.ts'
-import { createFolderStore } from '../../src/repository/stores/folder.ts'
+import { createFolderStore } from '../../src/repository/stores/folder/store.ts'
 import { openServices } from '../../workers/services.ts'
 import { addPoint, catalogOn, buildTestVerificationRecord, SIGNING } from '../support/catalog.ts'
 import {

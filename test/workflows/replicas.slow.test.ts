@@ -6,7 +6,7 @@ import { replicatePoint } from '../../src/repository/catalog/replicate.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { formatPointId } from '../../src/core/points/ids.ts'
 import { warningsOf } from '../support/warnings.ts'
-import { createFolderStore } from '../../src/repository/stores/folder.ts'
+import { createFolderStore } from '../../src/repository/stores/folder/store.ts'
 import { verifier } from '../support/catalog.ts'
 import { type CopiedSource, copiedSource } from '../support/workflows/replicas.ts'
 import {

@@ -16,7 +16,7 @@ import { amendError, ERRORS, hasErrorCode, HoldfastError } from '../../core/erro
 import type { DriverContext } from '../../core/progress.ts'
 import { watchRequest } from '../../util/concurrency/watchdog.ts'
 import { createBackoffFactory } from '../../repository/stores/backoff.ts'
-import { createS3Client, toS3StoreError } from '../../repository/stores/s3-client.ts'
+import { createS3Client, toS3StoreError } from '../../repository/stores/s3/client.ts'
 import type { Job } from '../../driver-kit/job.ts'
 import type { BucketSourceConfig } from './config.ts'
 import { sendHeadersVerbatim } from './verbatim-headers.ts'

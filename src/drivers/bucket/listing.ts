@@ -15,7 +15,7 @@ import {
   INCOMPLETE_LISTING_ADVICE,
   readObjectPages,
   readVersionPages,
-} from '../../repository/stores/s3-pages.ts'
+} from '../../repository/stores/s3/pages.ts'
 import { type BucketClient, ignoreMissingObject, isSeaweedFs, unquoteEtag } from './client.ts'
 import { compareKeys, type ListedObject } from './object-index.ts'
 

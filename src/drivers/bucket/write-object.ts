@@ -16,7 +16,7 @@ import {
   MAX_S3_PARTS,
   type MultipartOptions,
   runMultipartUpload,
-} from '../../repository/stores/s3-copy.ts'
+} from '../../repository/stores/s3/copy.ts'
 import { computeCrc32 } from '../../repository/stores/store.ts'
 import { type BucketClient, getS3ErrorName, isSeaweedFs, unquoteEtag } from './client.ts'
 import type { BucketObjectInfo, StorageSettings } from './object-index.ts'

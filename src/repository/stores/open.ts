@@ -7,7 +7,7 @@ import { isObjectStorage } from '../config.ts'
 import { hasCommandReference, resolveSecret } from '../../util/settings/secrets.ts'
 import { errors, hasErrnoCode, ignoreErrorCodes } from '../../core/errors.ts'
 import { renameDurably, syncFolder, writeSynced } from '../../util/filesystem/durable-files.ts'
-import { createFolderStore, toFolderStoreError } from './folder.ts'
+import { createFolderStore, toFolderStoreError } from './folder/store.ts'
 import {
   encodeRepositoryId,
   guardWrites,
@@ -45,9 +45,9 @@ async function openBackend(config: RepositoryConfig): Promise<Store> {
   if (config.type === 'azure') return openAzureStore(config)
   if (config.asOf && config.type !== 's3') throw noVersionsError(`The ${config.type} repository ${config.path}`)
   if (config.type === 'folder') return createFolderStore(config.path)
-  if (config.type === 'ssh') return (await import('./ssh.ts')).createSshStore(config)
+  if (config.type === 'ssh') return (await import('./ssh/store.ts')).createSshStore(config)
   // Loaded lazily, because loading the AWS SDK takes longer than storing a small object.
-  const { createS3Store } = await import('./s3.ts')
+  const { createS3Store } = await import('./s3/store.ts')
   return createS3Store({ ...config, credentials: await resolveS3Credentials(config) })
 }
 
@@ -56,7 +56,7 @@ async function openAzureStore(config: Extract<RepositoryConfig, { type: 'azure' 
   const [accountKey, sasToken] = await Promise.all(
     [config.accountKey, config.sasToken].map((value) => value && resolveSecret(value)),
   )
-  return (await import('./azure.ts')).createAzureStore({ ...config, accountKey, sasToken })
+  return (await import('./azure/store.ts')).createAzureStore({ ...config, accountKey, sasToken })
 }
 
 async function resolveS3Credentials({

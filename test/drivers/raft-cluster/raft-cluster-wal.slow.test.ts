@@ -14,7 +14,7 @@ import { driver as raftDriver } from '../../../src/drivers/raft-cluster/driver.t
 import { buildSegmentChain } from '../../../src/drivers/raft-cluster/wal.ts'
 import { createArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
 import { until } from '../../../src/util/concurrency/wait.ts'
-import { createFolderStore } from '../../../src/repository/stores/folder.ts'
+import { createFolderStore } from '../../../src/repository/stores/folder/store.ts'
 import { createMemoryStore, type MemoryStore } from '../../support/memory-store.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
 import { type ArchivedWalFile, listWalFiles } from '../../../src/repository/wal/list.ts'

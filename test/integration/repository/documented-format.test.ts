@@ -27,7 +27,7 @@ import {
   unwrapFileKey,
 } from '../../../src/repository/stream/key-rotation.ts'
 import { createArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
-import { createFolderStore } from '../../../src/repository/stores/folder.ts'
+import { createFolderStore } from '../../../src/repository/stores/folder/store.ts'
 import { createMemoryStore } from '../../support/memory-store.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
 import { pushWal } from '../../../src/repository/wal/push.ts'

@@ -9,7 +9,7 @@ import { checkRepositories } from '../../../src/monitoring/doctor/repositories-a
 import { createCatalog } from '../../../src/repository/catalog/catalog.ts'
 import { manifestKey, pointPrefix } from '../../../src/repository/catalog/layout.ts'
 import { findForeignFiles, isForeignKey } from '../../../src/repository/foreign-files.ts'
-import { createFolderStore } from '../../../src/repository/stores/folder.ts'
+import { createFolderStore } from '../../../src/repository/stores/folder/store.ts'
 import type { Store } from '../../../src/repository/stores/store.ts'
 import { listWalFiles } from '../../../src/repository/wal/list.ts'
 import { isEmptyStore } from '../../../src/repository/move.ts'

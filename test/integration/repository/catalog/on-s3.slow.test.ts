@@ -8,9 +8,9 @@ import { replicatePoint } from '../../../../src/repository/catalog/replicate.ts'
 import { manifestKey } from '../../../../src/repository/catalog/layout.ts'
 import { repositorySchema } from '../../../../src/repository/config.ts'
 import { formatPointId } from '../../../../src/core/points/ids.ts'
-import { createFolderStore } from '../../../../src/repository/stores/folder.ts'
+import { createFolderStore } from '../../../../src/repository/stores/folder/store.ts'
 import { initRepository, openStore } from '../../../../src/repository/stores/open.ts'
-import { createS3Store } from '../../../../src/repository/stores/s3.ts'
+import { createS3Store } from '../../../../src/repository/stores/s3/store.ts'
 import { readObject, type Store } from '../../../../src/repository/stores/store.ts'
 import {
   addPoint,

@@ -8,7 +8,7 @@ import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { replicatePoint, replicateAnnotations } from '../../../../src/repository/catalog/replicate.ts'
 import { manifestKey, verificationsPrefix } from '../../../../src/repository/catalog/layout.ts'
 import type { Manifest } from '../../../../src/core/records/schemas.ts'
-import { createFolderStore } from '../../../../src/repository/stores/folder.ts'
+import { createFolderStore } from '../../../../src/repository/stores/folder/store.ts'
 import { readObject, type Store } from '../../../../src/repository/stores/store.ts'
 import {
   addPoint,

@@ -7,7 +7,7 @@ import { createArtifactSink } from '../../../../src/repository/stream/artifact-s
 import { createArtifactSource, readAndDiscardArtifact } from '../../../../src/repository/stream/artifact-source.ts'
 import { run } from '../../../../src/util/process/run.ts'
 import { createRetryingStore } from '../../../../src/repository/stores/retrying.ts'
-import { createS3Store } from '../../../../src/repository/stores/s3.ts'
+import { createS3Store } from '../../../../src/repository/stores/s3/store.ts'
 import type { Store } from '../../../../src/repository/stores/store.ts'
 import { type Identity, makeIdentity } from '../../../support/age.ts'
 

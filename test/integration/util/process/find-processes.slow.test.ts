@@ -10,7 +10,7 @@ import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
 import { markerEnv, processesIn } from '../../../../src/util/process/find-processes.ts'
 import { run } from '../../../../src/util/process/run.ts'
-import { HEAD, LIST } from '../../../../src/repository/stores/ssh-scripts.ts'
+import { HEAD, LIST } from '../../../../src/repository/stores/ssh/scripts.ts'
 
 const OWNER = 54_321
 const STRANGER = 54_322

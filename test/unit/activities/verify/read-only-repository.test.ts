@@ -9,7 +9,7 @@ import { generateSigningKey } from '../../../../src/repository/catalog/signing.t
 import { parseConfig } from '../../../../src/config/load.ts'
 import { HoldfastError } from '../../../../src/core/errors.ts'
 import { formatPointId } from '../../../../src/core/points/ids.ts'
-import { createFolderStore } from '../../../../src/repository/stores/folder.ts'
+import { createFolderStore } from '../../../../src/repository/stores/folder/store.ts'
 import { encodeRepositoryId, REPOSITORY_ID_KEY } from '../../../../src/repository/stores/repository-id.ts'
 import type { Store } from '../../../../src/repository/stores/store.ts'
 import { openServices } from '../../../../workers/services.ts'

@@ -8,7 +8,7 @@ import type { AddressInfo } from 'node:net'
 import { PutObjectCommand } from '@aws-sdk/client-s3'
 import { expect, it, onTestFinished } from 'vitest'
 import { sendHeadersVerbatim, verbatimExpires } from '../../../../src/drivers/bucket/verbatim-headers.ts'
-import { createS3Client } from '../../../../src/repository/stores/s3-client.ts'
+import { createS3Client } from '../../../../src/repository/stores/s3/client.ts'
 
 it.each(['never', '0'])('sends Expires: %s and a file name in Latin-1 unchanged', async (expires) => {
   let received: IncomingHttpHeaders = {}

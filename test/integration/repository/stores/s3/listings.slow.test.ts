@@ -1,15 +1,15 @@
 /** Lists a real S3 server through a proxy that damages the paging fields of its answers. */
 import { PutBucketVersioningCommand } from '@aws-sdk/client-s3'
 import { afterAll, afterEach, beforeAll, beforeEach, expect, it } from 'vitest'
-import { createShopClient, SHOP_BUCKET } from '../../../../scripts/sources/bucket.ts'
-import { type S3Server, startS3 } from '../../../../scripts/toolbox/s3.ts'
-import { mapConcurrently } from '../../../../src/util/concurrency/parallel.ts'
-import { createS3Store } from '../../../../src/repository/stores/s3.ts'
-import { listObjects, type Store } from '../../../../src/repository/stores/store.ts'
-import { nextRequest, takePoint } from '../../../conformance/driver.ts'
-import { driverOn } from '../../../support/bucket.ts'
-import { type FlakyProxy, startFlakyProxy } from '../../../support/flaky-proxy.ts'
-import { createMemoryStore } from '../../../support/memory-store.ts'
+import { createShopClient, SHOP_BUCKET } from '../../../../../scripts/sources/bucket.ts'
+import { type S3Server, startS3 } from '../../../../../scripts/toolbox/s3.ts'
+import { mapConcurrently } from '../../../../../src/util/concurrency/parallel.ts'
+import { createS3Store } from '../../../../../src/repository/stores/s3/store.ts'
+import { listObjects, type Store } from '../../../../../src/repository/stores/store.ts'
+import { nextRequest, takePoint } from '../../../../conformance/driver.ts'
+import { driverOn } from '../../../../support/bucket.ts'
+import { type FlakyProxy, startFlakyProxy } from '../../../../support/flaky-proxy.ts'
+import { createMemoryStore } from '../../../../support/memory-store.ts'
 
 const KEYS = Array.from({ length: 1100 }, (_, number) => `objects/${String(number).padStart(4, '0')}`)
 const IDENTITY = { file: '', recipient: 'age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p' }

@@ -2,12 +2,12 @@
 import { randomBytes } from 'node:crypto'
 import { ListObjectVersionsCommand, PutObjectRetentionCommand, S3Client } from '@aws-sdk/client-s3'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { type S3Server, startS3 } from '../../../../scripts/toolbox/s3.ts'
-import { computeCrc32, readObject, type Store } from '../../../../src/repository/stores/store.ts'
-import { createRetryingStore } from '../../../../src/repository/stores/retrying.ts'
-import { createS3Store } from '../../../../src/repository/stores/s3.ts'
-import type { S3Options } from '../../../../src/repository/stores/s3-client.ts'
-import { type FlakyProxy, startFlakyProxy } from '../../../support/flaky-proxy.ts'
+import { type S3Server, startS3 } from '../../../../../scripts/toolbox/s3.ts'
+import { computeCrc32, readObject, type Store } from '../../../../../src/repository/stores/store.ts'
+import { createRetryingStore } from '../../../../../src/repository/stores/retrying.ts'
+import { createS3Store } from '../../../../../src/repository/stores/s3/store.ts'
+import type { S3Options } from '../../../../../src/repository/stores/s3/client.ts'
+import { type FlakyProxy, startFlakyProxy } from '../../../../support/flaky-proxy.ts'
 
 const MiB = 1024 * 1024
 const whole = (body: Buffer) => ({ size: body.length, crc32: computeCrc32(body) })

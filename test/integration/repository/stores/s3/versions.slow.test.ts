@@ -4,15 +4,15 @@
  */
 import { randomBytes } from 'node:crypto'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
-import { lookUpProgram } from '../../../../scripts/toolbox/find.ts'
-import { type S3Server, startS3 } from '../../../../scripts/toolbox/s3.ts'
-import { mapConcurrently } from '../../../../src/util/concurrency/parallel.ts'
-import { createS3Store } from '../../../../src/repository/stores/s3.ts'
-import { computeCrc32, listObjects, readObject, type Store } from '../../../../src/repository/stores/store.ts'
-import { requireVersions } from '../../../../src/repository/stores/versions.ts'
-import { findHiddenObjects, planUndelete } from '../../../../src/repository/undelete.ts'
-import { startFlakyProxy } from '../../../support/flaky-proxy.ts'
-import { createVersionedBucket, markTime } from '../../../support/thief.ts'
+import { lookUpProgram } from '../../../../../scripts/toolbox/find.ts'
+import { type S3Server, startS3 } from '../../../../../scripts/toolbox/s3.ts'
+import { mapConcurrently } from '../../../../../src/util/concurrency/parallel.ts'
+import { createS3Store } from '../../../../../src/repository/stores/s3/store.ts'
+import { computeCrc32, listObjects, readObject, type Store } from '../../../../../src/repository/stores/store.ts'
+import { requireVersions } from '../../../../../src/repository/stores/versions.ts'
+import { findHiddenObjects, planUndelete } from '../../../../../src/repository/undelete.ts'
+import { startFlakyProxy } from '../../../../support/flaky-proxy.ts'
+import { createVersionedBucket, markTime } from '../../../../support/thief.ts'
 
 const PART_BYTES = 5 * 1024 * 1024
 

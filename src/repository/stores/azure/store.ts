@@ -3,16 +3,10 @@ import { hash, randomBytes, randomUUID } from 'node:crypto'
 import { addAbortSignal, PassThrough, type Readable } from 'node:stream'
 import { crc32 } from 'node:zlib'
 import type { BlockBlobClient, ContainerClient } from '@azure/storage-blob'
-import { errors, ignoreErrorCodes } from '../../core/errors.ts'
-import { AZURE_ARCHIVE_TIER } from '../../core/retention/storage-classes.ts'
-import {
-  type AzureOptions,
-  createAzureClient,
-  parseAzureError,
-  REHYDRATE_HINT,
-  toAzureStoreError,
-} from './azure-client.ts'
-import { streamSlices } from './http.ts'
+import { errors, ignoreErrorCodes } from '../../../core/errors.ts'
+import { AZURE_ARCHIVE_TIER } from '../../../core/retention/storage-classes.ts'
+import { type AzureOptions, createAzureClient, parseAzureError, REHYDRATE_HINT, toAzureStoreError } from './client.ts'
+import { streamSlices } from '../http.ts'
 import {
   computeCrc32,
   encodeCrc32,
@@ -26,7 +20,7 @@ import {
   uploadNotFoundError,
   validateObjectKey,
   findFirstPage,
-} from './store.ts'
+} from '../store.ts'
 
 interface AzureContext {
   name: string

@@ -13,7 +13,7 @@ import {
 } from '@aws-sdk/client-s3'
 import type { Readable } from 'node:stream'
 import { setTimeout as delay } from 'node:timers/promises'
-import { errors, messageOf } from '../../core/errors.ts'
+import { errors, messageOf } from '../../../core/errors.ts'
 import {
   computeCrc32,
   type MultipartUpload,
@@ -21,9 +21,9 @@ import {
   uploadMismatchError,
   uploadNotFoundError,
   validateObjectKey,
-} from './store.ts'
-import { SLICE_BYTES, streamSlices } from './http.ts'
-import { parseS3Error, type S3Context } from './s3-client.ts'
+} from '../store.ts'
+import { SLICE_BYTES, streamSlices } from '../http.ts'
+import { parseS3Error, type S3Context } from './client.ts'
 
 const MAX_ABORT_ATTEMPTS = 5
 const ABORT_RECHECK_MS = 100

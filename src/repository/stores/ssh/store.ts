@@ -6,11 +6,11 @@
  */
 import { createHash, randomBytes } from 'node:crypto'
 import { Readable } from 'node:stream'
-import type { SshRepositoryConfig } from '../config.ts'
-import { errors, type HoldfastError } from '../../core/errors.ts'
-import * as scripts from './ssh-scripts.ts'
-import { readLines } from '../../util/process/output.ts'
-import { createSshConnection, type SshConnection } from './ssh-connection.ts'
+import type { SshRepositoryConfig } from '../../config.ts'
+import { errors, type HoldfastError } from '../../../core/errors.ts'
+import * as scripts from './scripts.ts'
+import { readLines } from '../../../util/process/output.ts'
+import { createSshConnection, type SshConnection } from './connection.ts'
 import {
   compareKeys,
   type MultipartUpload,
@@ -23,7 +23,7 @@ import {
   uploadNotFoundError,
   validateObjectKey,
   type ReadOptions,
-} from './store.ts'
+} from '../store.ts'
 
 export function createSshStore(config: SshRepositoryConfig): Store {
   const { user, host, port, path } = config

@@ -3,10 +3,10 @@
  * metadata.
  */
 import { S3Client, type S3ClientConfig, HeadObjectCommand, type HeadObjectCommandOutput } from '@aws-sdk/client-s3'
-import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import { readCaFile, TLS_ERROR_CODE, TRANSIENT_STATUSES } from './http.ts'
-import { objectNotFoundError, type ObjectInfo } from './store.ts'
-import { isArchiveClass } from '../../core/retention/storage-classes.ts'
+import { errors, HoldfastError, messageOf } from '../../../core/errors.ts'
+import { readCaFile, TLS_ERROR_CODE, TRANSIENT_STATUSES } from '../http.ts'
+import { objectNotFoundError, type ObjectInfo } from '../store.ts'
+import { isArchiveClass } from '../../../core/retention/storage-classes.ts'
 
 /** The client and settings shared by all requests to one bucket. */
 export interface S3Context {

@@ -12,10 +12,10 @@ import {
   ListObjectVersionsCommand,
   RestoreObjectCommand,
 } from '@aws-sdk/client-s3'
-import { errors } from '../../core/errors.ts'
-import { COPY_PART_BYTES, copyInParts, formatCopySource } from './s3-copy.ts'
-import { parseS3Error, headS3Object, toObjectInfo, isLocked, type S3Context } from './s3-client.ts'
-import type { ObjectInfo, StorageClassOperations } from './store.ts'
+import { errors } from '../../../core/errors.ts'
+import { COPY_PART_BYTES, copyInParts, formatCopySource } from './copy.ts'
+import { parseS3Error, headS3Object, toObjectInfo, isLocked, type S3Context } from './client.ts'
+import type { ObjectInfo, StorageClassOperations } from '../store.ts'
 
 interface ClassChange {
   key: string

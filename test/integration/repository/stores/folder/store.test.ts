@@ -2,11 +2,11 @@ import { mkdir, mkdtemp, readdir, rm, stat, utimes, writeFile } from 'node:fs/pr
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { computeCrc32, type ObjectInfo, readObject, type Store } from '../../../../src/repository/stores/store.ts'
-import { createFolderStore } from '../../../../src/repository/stores/folder.ts'
-import { openStore } from '../../../../src/repository/stores/open.ts'
-import { keysIn } from '../../../support/catalog.ts'
-import { initFolderRepository } from '../../../../scripts/toolbox/repositories.ts'
+import { computeCrc32, type ObjectInfo, readObject, type Store } from '../../../../../src/repository/stores/store.ts'
+import { createFolderStore } from '../../../../../src/repository/stores/folder/store.ts'
+import { openStore } from '../../../../../src/repository/stores/open.ts'
+import { keysIn } from '../../../../support/catalog.ts'
+import { initFolderRepository } from '../../../../../scripts/toolbox/repositories.ts'
 
 let dir: string
 let store: Store

@@ -11,10 +11,10 @@ import {
   readObject,
   type StorageClassOperations,
   type Store,
-} from '../../../../src/repository/stores/store.ts'
-import { createS3StorageClasses } from '../../../../src/repository/stores/s3-storage-class.ts'
-import type { S3Context } from '../../../../src/repository/stores/s3-client.ts'
-import { type ArchivingS3, startArchivingS3 } from '../../../support/archived.ts'
+} from '../../../../../src/repository/stores/store.ts'
+import { createS3StorageClasses } from '../../../../../src/repository/stores/s3/storage-class.ts'
+import type { S3Context } from '../../../../../src/repository/stores/s3/client.ts'
+import { type ArchivingS3, startArchivingS3 } from '../../../../support/archived.ts'
 
 let s3: ArchivingS3
 beforeAll(async () => {

@@ -8,10 +8,10 @@ import {
   ListObjectVersionsCommand,
   type ObjectVersion as ListedVersion,
 } from '@aws-sdk/client-s3'
-import { errors } from '../../core/errors.ts'
-import { parseS3Error, type S3Context, type S3Options, toStorageClassField } from './s3-client.ts'
-import { incompleteListingError, readVersionPages } from './s3-pages.ts'
-import { COPY_PART_BYTES, copyInParts, formatCopySource } from './s3-copy.ts'
+import { errors } from '../../../core/errors.ts'
+import { parseS3Error, type S3Context, type S3Options, toStorageClassField } from './client.ts'
+import { incompleteListingError, readVersionPages } from './pages.ts'
+import { COPY_PART_BYTES, copyInParts, formatCopySource } from './copy.ts'
 import {
   compareKeys,
   type ObjectHistory,
@@ -20,8 +20,8 @@ import {
   type ObjectVersion,
   type Store,
   type VersionOperations,
-} from './store.ts'
-import { noVersionsError, selectVersion } from './versions.ts'
+} from '../store.ts'
+import { noVersionsError, selectVersion } from '../versions.ts'
 
 /**
  * The metadata field of a copy that `restore` made. Deleting only such a copy would uncover the versions that it

@@ -3,10 +3,10 @@ import { Agent as HttpAgent } from 'node:http'
 import { Agent as HttpsAgent } from 'node:https'
 import type { Socket } from 'node:net'
 import { ContainerClient, StorageSharedKeyCredential } from '@azure/storage-blob'
-import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import { isSilenceCode } from '../../util/network/circuit-breaker.ts'
-import { readCaFile, TLS_ERROR_CODE, TRANSIENT_STATUSES } from './http.ts'
-import { objectNotFoundError } from './store.ts'
+import { errors, HoldfastError, messageOf } from '../../../core/errors.ts'
+import { isSilenceCode } from '../../../util/network/circuit-breaker.ts'
+import { readCaFile, TLS_ERROR_CODE, TRANSIENT_STATUSES } from '../http.ts'
+import { objectNotFoundError } from '../store.ts'
 
 /**
  * The settings of an `azure` repository, with resolved secrets. Without `accountKey` and `sasToken`,

@@ -1,7 +1,7 @@
 /** Reads all pages of the listings of S3, for repositories and for buckets that are backed up. */
 import type { ListObjectsV2CommandOutput, ListObjectVersionsCommandOutput } from '@aws-sdk/client-s3'
-import { errors, type HoldfastError } from '../../core/errors.ts'
-import { type PagedListing, readAllPages } from '../../util/network/pages.ts'
+import { errors, type HoldfastError } from '../../../core/errors.ts'
+import { type PagedListing, readAllPages } from '../../../util/network/pages.ts'
 
 type ObjectPosition = { ContinuationToken?: string; StartAfter?: string }
 type VersionPosition = { KeyMarker?: string; VersionIdMarker?: string }

@@ -8,10 +8,10 @@ import { createServer } from 'node:http'
 import type { AddressInfo } from 'node:net'
 import { buffer } from 'node:stream/consumers'
 import { expect, it, onTestFinished } from 'vitest'
-import { computeCrc32, readObject, type Store } from '../../../../src/repository/stores/store.ts'
-import { probeStore } from '../../../../src/repository/stores/probe.ts'
-import { createS3Store } from '../../../../src/repository/stores/s3.ts'
-import type { S3Options } from '../../../../src/repository/stores/s3-client.ts'
+import { computeCrc32, readObject, type Store } from '../../../../../src/repository/stores/store.ts'
+import { probeStore } from '../../../../../src/repository/stores/probe.ts'
+import { createS3Store } from '../../../../../src/repository/stores/s3/store.ts'
+import type { S3Options } from '../../../../../src/repository/stores/s3/client.ts'
 
 const BODY = Buffer.from('body')
 const CHECKSUM = /checksum|mp-object-size/

@@ -8,10 +8,10 @@ import { randomBytes } from 'node:crypto'
 import { createReadStream } from 'node:fs'
 import { link, mkdir, open, readdir, readFile, rename, rm, rmdir, stat, writeFile } from 'node:fs/promises'
 import { dirname, join, resolve } from 'node:path'
-import { type ErrorCode, hasErrnoCode, HoldfastError, ignoreErrno, messageOf } from '../../core/errors.ts'
-import { inspectFileSystem, silentMountError } from '../../util/filesystem/mounts.ts'
-import { run } from '../../util/process/run.ts'
-import { syncFolder, writeSynced } from '../../util/filesystem/durable-files.ts'
+import { type ErrorCode, hasErrnoCode, HoldfastError, ignoreErrno, messageOf } from '../../../core/errors.ts'
+import { inspectFileSystem, silentMountError } from '../../../util/filesystem/mounts.ts'
+import { run } from '../../../util/process/run.ts'
+import { syncFolder, writeSynced } from '../../../util/filesystem/durable-files.ts'
 import {
   compareKeys,
   measureStream,
@@ -24,8 +24,8 @@ import {
   uploadMismatchError,
   uploadNotFoundError,
   validateObjectKey,
-} from './store.ts'
-import { ifMissing } from '../../util/filesystem/missing-files.ts'
+} from '../store.ts'
+import { ifMissing } from '../../../util/filesystem/missing-files.ts'
 
 /**
  * Opens a store in a local directory. The directory must exist, so that an unmounted disk is not silently replaced by

@@ -14,11 +14,11 @@ import {
   PutObjectCommand,
   PutObjectRetentionCommand,
 } from '@aws-sdk/client-s3'
-import { isSilenceCode } from '../../util/network/circuit-breaker.ts'
-import { readAllPages } from '../../util/network/pages.ts'
-import { hasMoreObjects, incompleteListingError, readObjectPages } from './s3-pages.ts'
-import { REPOSITORY_ID_KEY } from './repository-id.ts'
-import { createS3StorageClasses } from './s3-storage-class.ts'
+import { isSilenceCode } from '../../../util/network/circuit-breaker.ts'
+import { readAllPages } from '../../../util/network/pages.ts'
+import { hasMoreObjects, incompleteListingError, readObjectPages } from './pages.ts'
+import { REPOSITORY_ID_KEY } from '../repository-id.ts'
+import { createS3StorageClasses } from './storage-class.ts'
 import {
   applyFeatureSettings,
   createS3Client,
@@ -31,9 +31,9 @@ import {
   toObjectInfo,
   isLocked,
   type S3Context,
-} from './s3-client.ts'
-import { abortS3Upload, startS3Upload, toRequestBody } from './s3-upload.ts'
-import { createS3Versions, findHistory, RESTORED_FIELD, viewS3AsOf } from './s3-versions.ts'
+} from './client.ts'
+import { abortS3Upload, startS3Upload, toRequestBody } from './upload.ts'
+import { createS3Versions, findHistory, RESTORED_FIELD, viewS3AsOf } from './versions.ts'
 import {
   computeCrc32,
   findFirstPage,
@@ -43,7 +43,7 @@ import {
   type PutOptions,
   type Store,
   validateObjectKey,
-} from './store.ts'
+} from '../store.ts'
 
 /** The minimum size that S3 requires of every part except the last. */
 const MIN_PART_BYTES = 5 * 1024 * 1024
