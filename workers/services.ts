@@ -48,6 +48,7 @@ import { openWalArchive } from '../src/config/select-readable-replica.ts'
 import { mayHaveLostPauses, readNotices } from '../src/temporal/notices.ts'
 import { listGroupServers, pointToServer } from '../src/config/nodes.ts'
 import { findSourceGroup } from '../src/config/sites.ts'
+import { locateRepository } from '../src/repository/stores/registry.ts'
 
 export interface WiredServices extends Services {
   close(): Promise<void>
@@ -247,17 +248,13 @@ async function openConfiguredSource(
 
 /** Lists the storage that a source on `host` may contain. A worker without a host role can run on any machine. */
 function listOwnStorage(config: Config, host: string | undefined): OwnStorage {
-  const repositories = Object.values(config.repositories)
+  const locations = Object.values(config.repositories).map(locateRepository)
   const sources = Object.values(config.sources)
   const nearby = sources.filter((source) => host === undefined || (source.host ?? host) === host)
   return {
-    repositories: repositories.flatMap((repository) =>
-      repository.type === 'folder' ? [resolve(repository.path)] : [],
-    ),
+    repositories: locations.flatMap(({ localPath }) => (localPath ? [resolve(localPath)] : [])),
     scratchDirs: [...new Set(nearby.flatMap(({ scratchDir }) => (scratchDir ? [resolve(scratchDir)] : [])))],
-    buckets: repositories.flatMap((repository) =>
-      repository.type === 's3' ? [{ bucket: repository.bucket, prefix: repository.prefix }] : [],
-    ),
+    buckets: locations.flatMap(({ bucket, prefix = '' }) => (bucket ? [{ bucket, prefix }] : [])),
     stanzas: sources.flatMap(listEngineRepositories).map(({ stanza }) => stanza),
   }
 }

@@ -28,6 +28,7 @@ import { deleteActiveSchedules, NOTIFY_SCHEDULE_ID } from '../src/temporal/sched
 import { listAnnouncements } from './announce.ts'
 import { repeat } from './background-tasks.ts'
 import { openServices } from './services.ts'
+import { getLocalPath } from '../src/repository/stores/registry.ts'
 
 const log = logger('takeover')
 
@@ -97,7 +98,7 @@ export async function watchTakeovers(options: WatchOptions): Promise<void> {
   }
 
   // Each server has its own loop, so that a silent one does not delay the answers of the other.
-  const isRemote = Object.values(repositories).some(({ type }) => type !== 'folder')
+  const isRemote = !Object.values(repositories).every(getLocalPath)
   await Promise.all([
     repeat('compare the takeover records', REPOSITORY_INTERVALS_MS[isRemote ? 'remote' : 'folders'], signal, () => {
       const services = openServices(getConfig())

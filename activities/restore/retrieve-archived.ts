@@ -3,7 +3,7 @@
  */
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { mapConcurrently } from '../../src/util/concurrency/parallel.ts'
-import { retrievalSchema } from '../../src/repository/config.ts'
+import { retrievalSchema } from '../../src/repository/stores/s3/config.ts'
 import type { ReplicationSelection } from '../../src/core/retention/replication-policy.ts'
 import { parseDurationSeconds } from '../../src/core/format.ts'
 import { errors } from '../../src/core/errors.ts'
@@ -45,7 +45,7 @@ export function createRetrievalActivities(services: Services) {
         const configured = config.repositories[resolveRepositoryName(config, source, repository)]
         const { tier, days, pollInterval } = retrievalSchema
           .unwrap()
-          .parse((configured?.type === 's3' && configured.retrieval) || {})
+          .parse((configured && 'retrieval' in configured && configured.retrieval) || {})
         const { store, catalog } = await openSourceRepository(services, source, repository)
         const { manifest } = await catalog.readManifest(source, id)
         const states = await mapConcurrently(listStoredObjects(manifest), async ({ key }) => {

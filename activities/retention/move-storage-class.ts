@@ -24,7 +24,7 @@ type MovePointsInput = {
 /** Returns the storage class transitions of a repository. Only S3 repositories have any. */
 export function getTransitions({ repositories }: Config, repository: string): readonly Transition[] {
   const configured = repositories[repository]
-  return configured?.type === 's3' ? (configured.transitions ?? []) : []
+  return configured && 'transitions' in configured ? (configured.transitions ?? []) : []
 }
 
 /** Creates the activity that moves recovery points between storage classes. */

@@ -3,7 +3,7 @@
  * source.
  */
 import type { HoldfastError } from '../core/errors.ts'
-import { parseRepository } from '../repository/repository-url.ts'
+import { tryParseRepository } from '../repository/stores/registry.ts'
 import { findRetiredSource, retiredSourceError } from '../config/discovery/retired-sources.ts'
 import { explainHiddenObjects, suggestUndelete } from '../repository/undelete.ts'
 import { type CommandContext, loadCommandConfig, withServices } from './context.ts'
@@ -14,17 +14,18 @@ export async function explainError(
   context: CommandContext,
   values: { source?: string; repository?: string },
 ) {
-  const { source, repository } = values
+  const { source, repository = '' } = values
   if (source !== undefined && error.details['isUnknownName'] && error.object === source) {
     const found = await withServices(context, (services, config) => findRetiredSource(services, config, source)).catch(
       () => undefined,
     )
     if (found?.retired) return retiredSourceError(found.retired)
   }
+  const parsed = tryParseRepository(repository)
   return explainHiddenObjects(error, async () =>
     suggestUndelete(
-      repository?.startsWith('s3:')
-        ? { [repository]: { ...parseRepository(repository), asOf: context.options.asOf } }
+      parsed
+        ? { [repository]: { ...parsed, asOf: context.options.asOf } }
         : (await loadCommandConfig(context)).repositories,
     ),
   )

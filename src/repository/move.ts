@@ -27,6 +27,7 @@ import {
   findKeyProblem,
 } from './stores/store.ts'
 import { type UploadOptions, uploadStream } from './stream/multipart-upload.ts'
+import { getLocalPath } from './stores/registry.ts'
 
 const CLAIM_KEY = 'holdfast-move.json'
 /** Larger objects are copied one at a time, because each saturates the network and needs buffers for several parts. */
@@ -34,9 +35,10 @@ const SMALL_OBJECT_BYTES = 1024 * 1024
 
 /** Opens a store that has no repository ID yet. Creates the folder of a `folder` repository if it is missing. */
 export async function openDestination(config: RepositoryConfig): Promise<Store> {
-  if (config.type === 'folder')
-    await mkdir(config.path, { recursive: true, mode: 0o700 }).catch((error: unknown) => {
-      throw toFolderStoreError(error, 'create', config.path)
+  const path = getLocalPath(config)
+  if (path)
+    await mkdir(path, { recursive: true, mode: 0o700 }).catch((error: unknown) => {
+      throw toFolderStoreError(error, 'create', path)
     })
   return openUnguardedStore(config)
 }

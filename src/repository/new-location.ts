@@ -8,7 +8,7 @@ import { join } from 'node:path'
 import { parse } from 'yaml'
 import { parseNameValuePairs } from '../core/shell.ts'
 import { type RepositoryConfig, repositorySchema } from './config.ts'
-import { formatRepositoryLocation, parseRepository } from './repository-url.ts'
+import { formatRepositoryLocation, parseRepository, STORES } from './stores/registry.ts'
 import { resolveSecret } from '../util/settings/secrets.ts'
 import { errors } from '../core/errors.ts'
 import { isEmptyStore, openDestination } from './move.ts'
@@ -26,12 +26,6 @@ export interface NewLocation {
   secretKeys: string[]
 }
 
-/** The environment variable of each secret setting, by type of store. */
-const SECRET_VARIABLES: Record<string, Record<string, string>> = {
-  s3: { accessKeyId: 'AWS_ACCESS_KEY_ID', secretAccessKey: 'AWS_SECRET_ACCESS_KEY' },
-  azure: { sasToken: 'AZURE_STORAGE_SAS_TOKEN', accountKey: 'AZURE_STORAGE_KEY' },
-}
-
 /**
  * Parses a repository URL, and adds the credentials of the environment. Sends no request.
  *
@@ -44,15 +38,13 @@ export function parseNewLocation(url: string, pairs: string[] = []): NewLocation
     key,
     parse(value),
   ])
-  const variables = Object.entries(SECRET_VARIABLES[parsed.type] ?? {})
-  const hasOwnSecrets = variables.some(([key]) => extra.some(([given]) => given === key))
-  // Azure takes only one of its two secrets.
-  const isUsed = (key: string) => parsed.type !== 'azure' || key in parsed
-  const secrets = hasOwnSecrets ? [] : variables.filter(([key, variable]) => process.env[variable] && isUsed(key))
-  if (parsed.type === 's3' && !hasOwnSecrets) requireLastingAwsCredentials(secrets.length > 0)
+  const { secretVariables = {}, selectSecrets } = STORES[parsed.type]
+  const hasOwnSecrets = extra.some(([key]) => key in secretVariables)
+  const available = Object.entries(secretVariables).flatMap(([key, variable]) => (process.env[variable] ? key : []))
+  const secretKeys = hasOwnSecrets ? [] : (selectSecrets?.(available) ?? available)
   const given = {
     ...parsed,
-    ...Object.fromEntries([...secrets.map(([key, variable]) => [key, `\${env:${variable}}`]), ...extra]),
+    ...Object.fromEntries([...secretKeys.map((key) => [key, `\${env:${secretVariables[key]}}`]), ...extra]),
   }
   const { data: config, error } = repositorySchema.safeParse(given)
   if (!config || config.id) {
@@ -68,17 +60,7 @@ export function parseNewLocation(url: string, pairs: string[] = []): NewLocation
     return without !== undefined && without[key] === given[key]
   }
   const settings = Object.fromEntries(Object.entries(given).filter(([key]) => !isDefault(key)))
-  return { config, settings, secretKeys: secrets.map(([key]) => key) }
-}
-
-function requireLastingAwsCredentials(hasKeys: boolean): void {
-  const variable = hasKeys ? 'AWS_SESSION_TOKEN' : 'AWS_PROFILE'
-  if (!process.env[variable]) return
-  const reason = hasKeys ? 'temporary credentials expire' : 'a service would not use that profile'
-  throw errors.inputInvalid(`Cannot use the credentials of this shell: ${variable} is set, and ${reason}`, {
-    object: variable,
-    next: `unset ${variable}. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY to a permanent key, or unset them to use this machine's role`,
-  })
+  return { config, settings, secretKeys }
 }
 
 /**

@@ -20,6 +20,7 @@ import { openStore } from './stores/open.ts'
 import { REPOSITORY_ID_KEY } from './stores/repository-id.ts'
 import type { ObjectHistory, ObjectVersion, Store } from './stores/store.ts'
 import { requireVersions, selectVersion } from './stores/versions.ts'
+import { getCapabilities } from './stores/registry.ts'
 
 /** A change to one key: `version` becomes current. Without `version`, the object is hidden. */
 interface UndeleteStep {
@@ -100,7 +101,7 @@ const SEARCH_TIMEOUT_MS = 20_000
  */
 export async function suggestUndelete(repositories: Record<string, RepositoryConfig>): Promise<string | undefined> {
   const search = async ([name, config]: [string, RepositoryConfig]) => {
-    if (config.type !== 's3' || config.asOf) return
+    if (!getCapabilities(config).hasVersions || config.asOf) return
     const store = await openStore(name, config, { attempts: 1 })
     const timer = setTimeout(store.close, SEARCH_TIMEOUT_MS)
     const hidden = await findHiddenObjects(listOwnHistories(store)).finally(() => {

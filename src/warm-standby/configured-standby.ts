@@ -42,6 +42,7 @@ import { createCachingReader, pruneCache } from '../repository/stream/object-cac
 import { withRepositoryTimeout } from '../config/select-readable-replica.ts'
 import { checkNewerPoints } from '../repository/catalog/newer-records.ts'
 import type { VerificationRecord } from '../core/records/verification-record.ts'
+import { getLocalPath } from '../repository/stores/registry.ts'
 
 /** What the work on a warm standby needs. It runs with or without Temporal. */
 export interface StandbyServices {
@@ -140,7 +141,7 @@ export async function applyPoint(
   { id, repository, check }: Pick<ReachablePoint, 'id' | 'repository'> & { check: 'never' | 'due' | 'now' },
 ): Promise<StandbyMove & { manifestDigest: string }> {
   const cacheDir = getCacheDir(locked)
-  const hasCache = services.config.repositories[repository]?.type !== 'folder' && (await ensureOwnDir(cacheDir))
+  const hasCache = !getLocalPath(services.config.repositories[repository]) && (await ensureOwnDir(cacheDir))
   const { point, manifestDigest } = await openPoint(
     services,
     locked,

@@ -69,6 +69,7 @@ export function createFaultyStore(store: Store): FaultyStore {
 
   return {
     name: store.name,
+    capabilities: store.capabilities,
     minPartBytes: store.minPartBytes,
     calls,
     failNext: (operation, fault, times = 1) => {

@@ -54,6 +54,7 @@ export function createMemoryStore(options: { minPartBytes?: number; now?: () => 
 
   return {
     name: 'memory',
+    capabilities: { isObjectStorage: true, hasChecksums: true, canExtendLocks: true },
     minPartBytes: options.minPartBytes ?? 1,
     locked,
     overwrite: keep,

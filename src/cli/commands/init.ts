@@ -5,7 +5,7 @@ import { loadConfig } from '../../config/load.ts'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { saveRepositoryId } from '../../config/edit-repository.ts'
 import { repositoryId } from '../../repository/config.ts'
-import { formatRepositoryLocation } from '../../repository/repository-url.ts'
+import { formatRepositoryLocation, URL_FORMATS } from '../../repository/stores/registry.ts'
 import { resolveArgumentSecret } from '../../util/settings/secrets.ts'
 import { formatBytes, printable } from '../../core/format.ts'
 import { errors, EXIT, messageOf } from '../../core/errors.ts'
@@ -69,7 +69,8 @@ export function addInitCommands(program: CliCommand): void {
     .handle(runRepositoryAttach)
   repository
     .command('move <name> <url>')
-    .description('move all history to an s3://, azure://, ssh:// or folder: URL')
+    .summary('move all history to another store')
+    .description(`move all history to another store: ${URL_FORMATS}`)
     .option(...SETTING_OPTION)
     .option('--no-wait', 'switch without waiting for running backups, which then fail')
     .handle(runMove)

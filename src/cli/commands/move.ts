@@ -16,7 +16,7 @@ import { quoteShellArg } from '../../core/shell.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import { findLockHolder, resolveStateDir } from '../../util/process/state-lock.ts'
 import { becomesTrue } from '../../util/concurrency/wait.ts'
-import { formatRepositoryLocation } from '../../repository/repository-url.ts'
+import { formatRepositoryLocation, getCapabilities, getLocalPath } from '../../repository/stores/registry.ts'
 import { moveRepository, type MoveSteps, openDestination } from '../../repository/move.ts'
 import { initRepository, openStore, replaceRepositoryMarker } from '../../repository/stores/open.ts'
 import { CHECK_MAX_AGE_MS, readRepositoryMarker, REPOSITORY_ID_KEY } from '../../repository/stores/repository-id.ts'
@@ -145,7 +145,7 @@ async function copyRepository(
         output.progress(`Closing ${from.name} for writes`)
         await replaceRepositoryMarker(old, { id, movedTo })
         // Writers to a bucket reuse their last check of the ID.
-        if (!['folder', 'ssh'].includes(old.type)) await delay(CHECK_MAX_AGE_MS + 5_000, undefined, { signal })
+        if (getCapabilities(old).isObjectStorage) await delay(CHECK_MAX_AGE_MS + 5_000, undefined, { signal })
       },
       async reopenSource() {
         if ((await readRepositoryMarker(from))?.movedTo === movedTo) await replaceRepositoryMarker(old, { id })
@@ -205,6 +205,7 @@ function listUnmoved({ sources, archives }: Config, name: string, { site }: Repo
 
 /** Names only Holdfast's own objects, because the location may also hold the data of other programs. */
 function describeRemoval(old: RepositoryConfig): string {
-  if (old.type === 'folder') return `delete it with: rm -r ${quoteShellArg(join(old.path, 'holdfast'))}`
+  const path = getLocalPath(old)
+  if (path) return `delete it with: rm -r ${quoteShellArg(join(path, 'holdfast'))}`
   return `delete holdfast/ in ${formatRepositoryLocation(old)}. Keep ${REPOSITORY_ID_KEY}, which tells other hosts of the move`
 }

@@ -8,7 +8,7 @@ import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { createVerifier } from '../../repository/catalog/signing.ts'
 import { openStore } from '../../repository/stores/open.ts'
 import { requireVersions } from '../../repository/stores/versions.ts'
-import { parseRepository } from '../../repository/repository-url.ts'
+import { parseRepository } from '../../repository/stores/registry.ts'
 import { findHiddenObjects, listOwnHistories, planUndelete } from '../../repository/undelete.ts'
 import type { CommandContext } from '../context.ts'
 

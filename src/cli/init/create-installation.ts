@@ -17,7 +17,7 @@ import { type ConnectionParams, formatConnection } from '../../postgres/connecti
 import { checkAgeKeys } from '../../repository/stream/artifact-sink.ts'
 import { run } from '../../util/process/run.ts'
 import { isAccessiblePath } from '../../util/filesystem/missing-files.ts'
-import { formatRepositoryLocation } from '../../repository/repository-url.ts'
+import { formatRepositoryLocation } from '../../repository/stores/registry.ts'
 import { formatColumns } from '../output.ts'
 import type { DiscoveredDatabase, DiscoveredServer } from '../../monitoring/doctor/find-server-and-databases.ts'
 import { initNewLocation, type NewLocation, parseNewLocation, storeCredentials } from '../../repository/new-location.ts'

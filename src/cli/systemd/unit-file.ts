@@ -2,6 +2,7 @@
 import { dirname } from 'node:path'
 import type { Config } from '../../config/schema.ts'
 import { errors } from '../../core/errors.ts'
+import { getLocalPath } from '../../repository/stores/registry.ts'
 
 /** The systemd unit of each command that can run as a service. */
 export const UNIT_NAMES = { up: 'holdfast', worker: 'holdfast-worker', serve: 'holdfast-serve' } as const
@@ -145,8 +146,7 @@ function listWritableSystemDirs({ configFile, config, stateDir }: ServiceDefinit
     stateDir && dirname(stateDir),
   ]
   dirs.push(...config.access.restoreDirs)
-  for (const repository of Object.values(config.repositories))
-    if (repository.type === 'folder') dirs.push(repository.path)
+  dirs.push(...Object.values(config.repositories).map(getLocalPath))
   for (const source of Object.values(config.sources)) {
     const { scratchDir, root, path, dataDir } = source as Partial<
       Record<'scratchDir' | 'root' | 'path' | 'dataDir', string>

@@ -2,7 +2,7 @@
  * Implements `doctor --bare`, which lists the keys, secrets, programs and services that a recovery from a total loss
  * requires.
  */
-import { type Config, configSchema, type RepositoryConfig } from '../../config/schema.ts'
+import { type Config, configSchema } from '../../config/schema.ts'
 import { listWrittenSources } from '../../config/discovery/server-sources.ts'
 import { abbreviateRecipient } from '../../core/format.ts'
 import type { RequiredProgram } from '../../driver-kit/driver.ts'
@@ -12,6 +12,7 @@ import { isAccessiblePath } from '../../util/filesystem/missing-files.ts'
 import { listRequiredQueues } from '../../temporal/task-queues.ts'
 import { listRequiredTools } from './tools.ts'
 import { isFile, isVerbatim, listSettings, type SettingKind } from '../../util/settings/setting-kinds.ts'
+import { formatRepositoryLocation } from '../../repository/stores/registry.ts'
 
 export interface RecoveryPrerequisite {
   kind: 'configuration' | 'key' | 'secret' | 'file' | 'repository' | 'program' | 'host' | 'service'
@@ -71,7 +72,7 @@ export async function listRecoveryPrerequisites(config: Config, configFile: stri
   const hasIdentity = identityFile === undefined ? undefined : await isAccessiblePath(identityFile)
   add('key', `the age identity of one of ${keys.join(', ')}`, 'encryption', hasIdentity)
   for (const [name, repository] of Object.entries(config.repositories))
-    add('repository', describeLocation(repository), `repositories.${name}`)
+    add('repository', formatRepositoryLocation(repository), `repositories.${name}`)
 
   for (const { kind, name, setting } of listSecretsAndFiles(config)) {
     if (kind === 'env') add('secret', `environment variable ${name}`, setting, process.env[name] !== undefined)
@@ -90,12 +91,6 @@ export async function listRecoveryPrerequisites(config: Config, configFile: stri
   for (const name of Object.keys(listWrittenSources(config)))
     add('service', `an empty system for ${name}`, `sources.${name}`)
   return prerequisites
-}
-
-function describeLocation(repository: RepositoryConfig): string {
-  if (repository.type === 's3') return `bucket ${repository.bucket}`
-  if (repository.type === 'azure') return `container ${repository.container} of the Azure account ${repository.account}`
-  return repository.type === 'ssh' ? `${repository.host}:${repository.path}` : repository.path
 }
 
 /** Formats one line per prerequisite, and marks the missing ones. */

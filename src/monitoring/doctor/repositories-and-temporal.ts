@@ -1,6 +1,5 @@
 /** Checks the services that Holdfast depends on: the repositories and Temporal. */
 import type { Config } from '../../config/schema.ts'
-import { isObjectStorage } from '../../repository/config.ts'
 import { hasErrorCode } from '../../core/errors.ts'
 import { plural, printable } from '../../core/format.ts'
 import { findForeignFiles } from '../../repository/foreign-files.ts'
@@ -17,6 +16,7 @@ import { askOwnership, swapServers } from '../../temporal/control-plane.ts'
 import { findStall } from '../../temporal/liveness.ts'
 import { reconcileSchedules } from '../../temporal/schedules.ts'
 import { listMissingSearchAttributes } from '../../temporal/runs/control.ts'
+import { locateRepository } from '../../repository/stores/registry.ts'
 
 /**
  * The retry policy for repository checks. The user is waiting, and two attempts are enough to tell an outage from a
@@ -38,11 +38,11 @@ export async function checkDisks(config: Config, recorder: DoctorRecorder, state
 /** Checks that each repository is reachable, uses TLS, and provides the storage guarantees that Holdfast relies on. */
 export async function checkRepositories({ repositories, pruneHost }: Config, recorder: DoctorRecorder): Promise<void> {
   for (const [name, repository] of Object.entries(repositories)) {
-    if (isObjectStorage(repository) && repository.endpoint)
-      recorder.record(name, 'TLS', checkUrlTls(repository.endpoint))
+    const { endpoint } = locateRepository(repository)
+    if (endpoint) recorder.record(name, 'TLS', checkUrlTls(endpoint))
     await recorder.guard(name, 'reachable', async () => {
       // Disable the emulation of conditional writes, so that the probes detect a store that ignores them.
-      const mayEmulate = repository.type === 's3' && repository.conditionalWrites === 'auto'
+      const mayEmulate = 'conditionalWrites' in repository && repository.conditionalWrites === 'auto'
       const store = await openStore(
         name,
         mayEmulate ? { ...repository, conditionalWrites: 'native' } : repository,

@@ -8,6 +8,7 @@ import { run } from '../../util/process/run.ts'
 import { findSandboxProblem } from '../../util/process/sandbox.ts'
 import { NO_SANDBOX_RISK } from '../../temporal/task-queues.ts'
 import type { DoctorRecorder } from './report.ts'
+import { locateRepository } from '../../repository/stores/registry.ts'
 
 const TIMEOUT_MS = 30_000
 const SITE_PROGRAMS = ['psql', 'initdb', 'pg_rewind', 'pg_basebackup', 'pg_controldata', 'pg_waldump']
@@ -46,7 +47,8 @@ export async function listRequiredTools(config: Config, postgresBinDir?: string)
     { program: 'zstd', purpose: 'compresses backups' },
     { program: 'setpriv', purpose: 'stops child processes when their worker exits' },
   ]
-  if (hasType(config.repositories, 'ssh')) tools.push({ program: 'ssh', purpose: 'reaches a repository', args: ['-V'] })
+  if (Object.values(config.repositories).some((repository) => locateRepository(repository).sshHost))
+    tools.push({ program: 'ssh', purpose: 'reaches a repository', args: ['-V'] })
   else if (
     [...Object.values(listWrittenSources(config)), ...Object.values(config.servers)].some((entry) => 'ssh' in entry)
   )

@@ -5,6 +5,7 @@ import { hasErrnoCode, messageOf } from '../../core/errors.ts'
 import { formatBytes } from '../../core/format.ts'
 import { readDiskSpace } from '../../util/filesystem/free-space.ts'
 import { requireResponsive } from '../../util/filesystem/mounts.ts'
+import { getLocalPath } from '../../repository/stores/registry.ts'
 
 /** The state of the disk of one folder. */
 export interface DiskStatus {
@@ -49,9 +50,10 @@ export function inspectDisks({ repositories, sources }: Config): Promise<DiskSta
     Object.values(sources).flatMap(({ host, scratchDir = tmpdir() }) => (host ? [] : scratchDir)),
   )
   return Promise.all([
-    ...Object.entries(repositories).flatMap(([name, at]) =>
-      at.type === 'folder' ? inspectDisk(`the repository ${name}`, at.path) : [],
-    ),
+    ...Object.entries(repositories).flatMap(([name, at]) => {
+      const path = getLocalPath(at)
+      return path ? inspectDisk(`the repository ${name}`, path) : []
+    }),
     ...[...scratchDirs].map((path) => inspectDisk('the scratch folder', path)),
   ])
 }

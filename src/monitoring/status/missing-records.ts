@@ -5,13 +5,13 @@
 import type { Client } from '@temporalio/client'
 import { listSourceRepositories } from '../../config/lookup.ts'
 import type { Config } from '../../config/schema.ts'
-import { isObjectStorage } from '../../repository/config.ts'
 import { AUDIT_SCOPE, MAX_EXPECTED_RECORDS, type MissingRecords, SETS_SCOPE } from '../../contract/expected-records.ts'
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import type { Catalog, CatalogProvider } from '../../repository/catalog/catalog.ts'
 import type { RecordWitness } from '../../repository/catalog/signed-records.ts'
 import { createRecordWitness } from '../../temporal/record-witness.ts'
 import { createKeyedCache } from '../../util/concurrency/cache.ts'
+import { getCapabilities } from '../../repository/stores/registry.ts'
 
 const MINUTE_MS = 60_000
 /** The time between two checks of the audit log in a bucket, per chain. It limits the requests at rest. */
@@ -30,7 +30,7 @@ export function createMissingRecordFinder({ catalog: open }: CatalogProvider, co
   const cached = createKeyedCache<string[]>()
   return async (connect: () => Promise<Client>, repository: string): Promise<MissingRecords[]> => {
     const { id } = config.repositories[repository] ?? {}
-    const isMetered = isObjectStorage(config.repositories[repository])
+    const isMetered = getCapabilities(config.repositories[repository]).isObjectStorage
     if (!id) return []
     const catalog = await open(repository)
     const witness = createRecordWitness(await connect(), id)
@@ -61,7 +61,7 @@ export function createMissingRecordFinder({ catalog: open }: CatalogProvider, co
           : []
       return { repository, scope, keys }
     })
-    const canUndelete = config.repositories[repository]?.type === 's3' || undefined
+    const canUndelete = getCapabilities(config.repositories[repository]).hasVersions
     return found.filter(({ keys }) => keys.length > 0).map((missing) => ({ ...missing, canUndelete }))
   }
 }

@@ -1,13 +1,13 @@
 /** Describes where repositories are, and finds sources whose backups would be lost together with their data. */
 import { listSourceRepositories } from '../../config/lookup.ts'
 import type { Config, RepositoryConfig, SourceConfig } from '../../config/schema.ts'
-import { isObjectStorage } from '../../repository/config.ts'
 import { resolveSecret } from '../../util/settings/secrets.ts'
 import { pathExists } from '../../util/filesystem/missing-files.ts'
 import { inspectFileSystem } from '../../util/filesystem/mounts.ts'
 import { isThisMachine } from '../../util/network/local-address.ts'
 import { listConfiguredServers } from '../../postgres/connection/conninfo.ts'
 import { getTraits } from '../../drivers/registry.ts'
+import { locateRepository } from '../../repository/stores/registry.ts'
 
 /**
  * Returns the names of the sources whose data and repositories, including all replicas, are on this machine. Never
@@ -27,10 +27,10 @@ export async function findSourcesWithoutRemoteCopy({ sources, repositories }: Co
 }
 
 async function isLocalRepository(repository: RepositoryConfig): Promise<boolean> {
-  if (repository.type === 'ssh') return isThisMachine(repository.host)
-  if (isObjectStorage(repository))
-    return repository.endpoint !== undefined && isThisMachine(new URL(repository.endpoint).hostname)
-  return (await inspectFileSystem(repository.path)) === 'local' && pathExists(repository.path)
+  const { localPath, endpoint, sshHost } = locateRepository(repository)
+  if (localPath) return (await inspectFileSystem(localPath)) === 'local' && pathExists(localPath)
+  const host = endpoint ? new URL(endpoint).hostname : sshHost
+  return host !== undefined && isThisMachine(host)
 }
 
 /**

@@ -54,7 +54,9 @@ export async function extendLocks(store: Store, { source, keys }: SharedObjects)
     return undefined
   } catch (error) {
     if (!(error instanceof HoldfastError) || error.retryable) throw error
-    const advice = store.name.startsWith('azure:') ? 'Take only full backups in this repository' : LOCK_PERMISSIONS_HINT
+    const advice = store.capabilities.canExtendLocks
+      ? LOCK_PERMISSIONS_HINT
+      : 'Take only full backups in this repository'
     isLocked ||= error.details?.['isLocked'] === true
     // Many stores and policies without object lock also refuse the request for its configuration.
     return isLocked || isActive((await store.head(keys[0]))?.lock) ? `${error.message}. ${advice}` : undefined

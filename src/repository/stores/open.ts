@@ -2,12 +2,9 @@
 import { randomUUID } from 'node:crypto'
 import { chmod, mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
-import type { RepositoryConfig } from '../config.ts'
-import { isObjectStorage } from '../config.ts'
-import { hasCommandReference, resolveSecret } from '../../util/settings/secrets.ts'
 import { errors, hasErrnoCode, ignoreErrorCodes } from '../../core/errors.ts'
 import { renameDurably, syncFolder, writeSynced } from '../../util/filesystem/durable-files.ts'
-import { createFolderStore, toFolderStoreError } from './folder/store.ts'
+import { toFolderStoreError } from './folder/store.ts'
 import {
   encodeRepositoryId,
   guardWrites,
@@ -21,6 +18,7 @@ import { createRetryingStore } from './retrying.ts'
 import type { Store } from './store.ts'
 import { noVersionsError } from './versions.ts'
 import type { BackoffOptions } from './backoff.ts'
+import { getCapabilities, getLocalPath, locateRepository, type RepositoryConfig, STORES } from './registry.ts'
 
 /**
  * Opens a repository. Writes throw REPOSITORY_MISMATCH if the ID stored in the repository is not `config.id`. Reads
@@ -32,56 +30,17 @@ export async function openStore(name: string, config: RepositoryConfig, retryOpt
   return guardWrites(await openUnguardedStore(config, retryOptions), {
     name,
     id: config.id,
-    canBeUnmounted: !isObjectStorage(config),
+    canBeUnmounted: !getCapabilities(config).isObjectStorage,
   })
 }
 
 /** Opens a repository without checking its ID. Use it only to create, read or move that ID. */
 export async function openUnguardedStore(config: RepositoryConfig, retryOptions?: BackoffOptions): Promise<Store> {
-  return createRetryingStore(await openBackend(config), retryOptions)
-}
-
-async function openBackend(config: RepositoryConfig): Promise<Store> {
-  if (config.type === 'azure') return openAzureStore(config)
-  if (config.asOf && config.type !== 's3') throw noVersionsError(`The ${config.type} repository ${config.path}`)
-  if (config.type === 'folder') return createFolderStore(config.path)
-  if (config.type === 'ssh') return (await import('./ssh/store.ts')).createSshStore(config)
-  // Loaded lazily, because loading the AWS SDK takes longer than storing a small object.
-  const { createS3Store } = await import('./s3/store.ts')
-  return createS3Store({ ...config, credentials: await resolveS3Credentials(config) })
-}
-
-async function openAzureStore(config: Extract<RepositoryConfig, { type: 'azure' }>): Promise<Store> {
-  if (config.asOf) throw noVersionsError(`azure://${config.account}/${config.container}`)
-  const [accountKey, sasToken] = await Promise.all(
-    [config.accountKey, config.sasToken].map((value) => value && resolveSecret(value)),
-  )
-  return (await import('./azure/store.ts')).createAzureStore({ ...config, accountKey, sasToken })
-}
-
-async function resolveS3Credentials({
-  bucket,
-  accessKeyId,
-  secretAccessKey,
-}: Extract<RepositoryConfig, { type: 's3' }>) {
-  if (!accessKeyId && !secretAccessKey) return undefined
-  if (!accessKeyId || !secretAccessKey) {
-    throw errors.configInvalid(
-      `the repository with the bucket ${bucket} has only one of accessKeyId and secretAccessKey`,
-      {
-        object: bucket,
-        next: 'set both; or set neither, to use the AWS environment variables',
-      },
-    )
-  }
-  const resolve = async () => ({
-    accessKeyId: await resolveSecret(accessKeyId),
-    secretAccessKey: await resolveSecret(secretAccessKey),
-  })
-  const credentials = await resolve()
-  if (![accessKeyId, secretAccessKey].some(hasCommandReference)) return credentials
-  // The SDK asks for expired credentials again before each request, and `resolveSecret` decides when a command runs.
-  return async () => ({ ...(await resolve()), expiration: new Date() })
+  const { capabilities, load } = STORES[config.type]
+  if (config.asOf && !capabilities.hasVersions) throw noVersionsError(locateRepository(config).name, capabilities)
+  const { openBackend } = await load()
+  // The cast is safe, because each entry pairs a store with its own schema.
+  return createRetryingStore(await openBackend(config as never), retryOptions)
 }
 
 /**
@@ -92,7 +51,8 @@ async function resolveS3Credentials({
  * @returns The ID that was read back. It differs from `id` if the repository already had one.
  */
 export async function initRepository(config: RepositoryConfig, id: string = randomUUID()): Promise<string> {
-  if (config.type === 'folder') await initFolder(config.path, id)
+  const path = getLocalPath(config)
+  if (path) await initFolder(path, id)
   const store = await openUnguardedStore(config)
   try {
     if ((await readRepositoryId(store)) === undefined)
@@ -127,13 +87,14 @@ export async function replaceRepositoryMarker(
 ): Promise<void> {
   requireWriterVersion(`the repository ${id}`, await findRepositoryMarker(config))
   const bytes = encodeRepositoryId(id, movedTo)
-  if (config.type !== 'folder') {
+  const path = getLocalPath(config)
+  if (!path) {
     const store = await openUnguardedStore(config)
     await store.put(REPOSITORY_ID_KEY, bytes, { ifAbsent: false }).finally(() => store.close())
     return
   }
   // As in `initFolder`, the file must be readable by all users.
-  const file = join(config.path, REPOSITORY_ID_KEY)
+  const file = join(path, REPOSITORY_ID_KEY)
   try {
     await writeSynced(`${file}.new`, bytes, 0o644)
     await chmod(`${file}.new`, 0o644)

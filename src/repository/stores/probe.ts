@@ -93,7 +93,7 @@ const PROBES: Probe[] = [
       const sent = await uploadTwoParts(store, key)
       const crc32 = (await store.head(key))?.crc32
       if (crc32 === undefined)
-        return /^(folder|ssh|azure):/.test(store.name)
+        return !store.capabilities.hasChecksums
           ? pass('this type of store has no checksums, so --depth list compares only sizes')
           : fail('the store keeps no CRC32 of whole objects')
       return crc32 === computeCrc32(sent)
@@ -122,10 +122,9 @@ const PROBES: Probe[] = [
 export async function probeStore(store: Store): Promise<HealthCheckResult[]> {
   const folder = `${PROBE_ROOT}${Date.now()}-${randomBytes(4).toString('hex')}`
   const checks: HealthCheckResult[] = []
-  const isFileSystem = /^(folder|ssh):/.test(store.name)
   for (const [number, { name, next: advice, run }] of PROBES.entries()) {
     const next =
-      isFileSystem && advice.startsWith('use a store')
+      !store.capabilities.isObjectStorage && advice.startsWith('use a store')
         ? 'move the repository to a local file system with hard links'
         : advice
     const outcome = await run(store, `${folder}/${number}`).catch((error: unknown) => ({

@@ -119,7 +119,7 @@ export function guardWrites(store: Store, expected: ExpectedRepository): Store {
   const compareIds = async () => {
     const marker = await readRepositoryMarker(store)
     const { id: found, movedTo } = marker ?? {}
-    if (found === undefined || found !== expected.id) throw repositoryMismatchError(store.name, expected, found)
+    if (found === undefined || found !== expected.id) throw repositoryMismatchError(store, expected, found)
     if (movedTo) throw repositoryMovedError(expected.name, store.name, movedTo)
     requireWriterVersion(store.name, marker)
   }
@@ -171,15 +171,14 @@ export function guardWrites(store: Store, expected: ExpectedRepository): Store {
 }
 
 function repositoryMismatchError(
-  location: string,
+  { name: location, capabilities }: Store,
   { name, id }: ExpectedRepository,
   found: string | undefined,
 ): HoldfastError {
   const refuse = (reason: string, next: string) =>
     errors.repositoryMismatch(`Cannot write to the repository ${name}: ${reason}`, { object: name, next })
-  const isBucket = location.startsWith('s3:')
-  const otherAdvice = location.startsWith('azure:') ? 'look for deleted blobs' : 'mount its disk'
-  const checkLocation = `${isBucket ? `look for hidden objects with "${formatUndeleteCommand(name)}"` : otherAdvice}, or correct repositories.${name}`
+  const otherAdvice = capabilities.isObjectStorage ? 'look for deleted objects' : 'mount its disk'
+  const checkLocation = `${capabilities.hasVersions ? `look for hidden objects with "${formatUndeleteCommand(name)}"` : otherAdvice}, or correct repositories.${name}`
   const attach = `holdfast repository attach ${name}`
   if (id === undefined && found === undefined)
     return refuse(

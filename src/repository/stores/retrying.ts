@@ -36,6 +36,7 @@ export function createRetryingStore(store: Store, retryOptions: BackoffOptions =
 
   return {
     name: store.name,
+    capabilities: store.capabilities,
     minPartBytes: store.minPartBytes,
     list: (prefix) => list(`list ${prefix}`, () => store.list(prefix), 'key'),
     pendingUploads: (prefix) => list(`list the uploads of ${prefix}`, () => store.pendingUploads(prefix), 'id'),

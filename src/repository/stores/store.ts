@@ -145,8 +145,21 @@ export interface VersionOperations {
   hide(key: string): Promise<void>
 }
 
+/** The properties that all stores of one type share. An absent field is false. */
+export interface StoreCapabilities {
+  /** True for a service that charges for requests and cannot be unmounted, and false for a file system. */
+  isObjectStorage?: boolean
+  /** True if the server is expected to keep the CRC32 of each object. */
+  hasChecksums?: boolean
+  /** True if the store implements `versions` and the setting `asOf`. */
+  hasVersions?: boolean
+  /** True if the store implements `locks.set`. */
+  canExtendLocks?: boolean
+}
+
 /** Read and write access to the objects of one repository. Call `close` to release its connections. */
 export interface Store extends StoreReader {
+  readonly capabilities: StoreCapabilities
   /**
    * Writes a small object atomically. With `ifAbsent`, keeps an existing object and returns `exists`. If a response is
    * lost and the retry finds the same bytes already stored, the result is `created`. With `isTemporary`, the store may

@@ -1,6 +1,6 @@
 /** Selects the version of an object at a given time, and refuses stores without versions. */
 import { errors } from '../../core/errors.ts'
-import type { ObjectHistory, ObjectVersion, Store, VersionOperations } from './store.ts'
+import type { ObjectHistory, ObjectVersion, Store, StoreCapabilities, VersionOperations } from './store.ts'
 
 /**
  * Returns the version that was current at `time` (epoch milliseconds), or undefined if the object was missing or
@@ -15,14 +15,14 @@ export function selectVersion({ versions, markers }: ObjectHistory, time: number
   return isDeleted ? undefined : version
 }
 
-/** Creates the error for a repository that cannot be read as it was. */
-export function noVersionsError(name: string) {
-  if (name.startsWith('azure:'))
+/** Creates the error for a repository that cannot be read as it was. Pass the capabilities if its type is the reason. */
+export function noVersionsError(name: string, { isObjectStorage }: StoreCapabilities = {}) {
+  if (isObjectStorage)
     return errors.storeUnsupported(
       `--as-of and undelete are not supported for ${name}: Holdfast reads older versions only from S3`,
       {
         object: name,
-        next: "restore the blobs with Azure's soft delete, versioning or point-in-time restore, or use a replica",
+        next: "restore the objects with the provider's soft delete or versioning, or use a replica",
       },
     )
   return errors.storeUnsupported(`${name} keeps no older versions: only an S3 bucket with versioning does`, {
@@ -32,7 +32,7 @@ export function noVersionsError(name: string) {
 }
 
 /** Returns the version operations of a store. Throws STORE_UNSUPPORTED if its type has none. */
-export function requireVersions({ name, versions }: Store): VersionOperations {
+export function requireVersions({ name, capabilities, versions }: Store): VersionOperations {
   if (versions) return versions
-  throw noVersionsError(name)
+  throw noVersionsError(name, capabilities)
 }

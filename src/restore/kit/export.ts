@@ -16,6 +16,7 @@ import { listSecretsAndFiles } from '../../monitoring/doctor/recovery-prerequisi
 import { encryptKit, openKit, type RecoveryKit } from './kit-file.ts'
 import { isInFolder } from './unpack.ts'
 import { isCredential, listSettings } from '../../util/settings/setting-kinds.ts'
+import { locateRepository } from '../../repository/stores/registry.ts'
 
 /** Matches the settings without which the backups cannot be read or continued. */
 const ESSENTIAL_SETTING = /^(encryption|signing|repositories)\./
@@ -107,10 +108,10 @@ async function collectKit(config: Config, configFile: string): Promise<{ kit: Re
       warnings.push({ id: 'left-out', message: `cannot read ${description}. Make it available, and export again` })
   }
   for (const [name, repository] of Object.entries(config.repositories)) {
-    const hasLogin =
-      repository.type === 'folder' || listSettings(repositorySchema, repository).some(({ kind }) => isCredential(kind))
+    const { localPath, sshHost } = locateRepository(repository)
+    const hasLogin = localPath || listSettings(repositorySchema, repository).some(({ kind }) => isCredential(kind))
     if (!hasLogin) notHeld.push(`the login for the repository ${name}, which comes from this machine's environment`)
-    if (repository.type === 'ssh' && !repository.knownHostsFile)
+    if (sshHost && !('knownHostsFile' in repository && repository.knownHostsFile))
       notHeld.push(`the SSH host key of the repository ${name}`)
   }
   for (const [name, [program]] of Object.entries(config.secretCommands ?? {}))

@@ -9,8 +9,8 @@ import { errors } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { isAccessiblePath } from '../../util/filesystem/missing-files.ts'
 import { readRepositoryMarker, REPOSITORY_ID_KEY } from '../../repository/stores/repository-id.ts'
-import { isObjectStorage, STORE_INDEPENDENT_SETTINGS } from '../../repository/config.ts'
-import { formatRepositoryLocation } from '../../repository/repository-url.ts'
+import { STORE_INDEPENDENT_SETTINGS } from '../../repository/config.ts'
+import { formatRepositoryLocation, getLocalPath, locateRepository } from '../../repository/stores/registry.ts'
 import type { OpenedServices } from '../../monitoring/status/opened-services.ts'
 import { parseNewLocation, storeCredentials } from '../../repository/new-location.ts'
 import type { RecoveryKit } from './kit-file.ts'
@@ -35,12 +35,13 @@ export async function locateRepositories(
   const { repositories: former } = parseConfig(kit.config, kit.configFile)
   for (const [name, repository] of Object.entries((await recovered.load()).repositories)) {
     const old = former[name]
+    const [newPath, oldPath] = [repository, old].map(getLocalPath)
     let location = Object.hasOwn(given, name) ? given[name] : undefined
-    if (repository.type === 'folder' && old?.type === 'folder') {
-      for (const candidate of [repository.path, resolve(dirname(kit.configFile), old.path)])
+    if (newPath && oldPath) {
+      for (const candidate of [newPath, resolve(dirname(kit.configFile), oldPath)])
         if (location === undefined && (await hasRepository(candidate))) location = candidate
       location ??= await ask(
-        `The repository ${name} was in ${old.path}. Where is it now? Leave this empty if it is lost`,
+        `The repository ${name} was in ${oldPath}. Where is it now? Leave this empty if it is lost`,
       )
     }
     if (location === undefined) continue
@@ -54,7 +55,7 @@ export async function locateRepositories(
       await replaceStore(
         await storeCredentials(parseNewLocation(location), join(dirname(recovered.file), 'keys'), name),
       )
-    else if (repository.type === 'folder' && old?.type === 'folder') await recovered.set([...at, 'path'], path)
+    else if (newPath && oldPath) await recovered.set([...at, 'path'], path)
     else await replaceStore({ type: 'folder', path: await findCopy(name, path, old) })
   }
 }
@@ -64,7 +65,7 @@ export async function locateRepositories(
  * prefix.
  */
 async function findCopy(name: string, folder: string, original: RepositoryConfig | undefined): Promise<string> {
-  for (const path of [join(folder, isObjectStorage(original) ? original.prefix : ''), folder])
+  for (const path of [join(folder, (original && locateRepository(original).prefix) ?? ''), folder])
     if (await hasRepository(path)) return path
   throw errors.notFound(
     `Cannot use ${folder} as the repository ${name}: it has neither ${REPOSITORY_ID_KEY} nor holdfast/v1`,

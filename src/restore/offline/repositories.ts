@@ -9,7 +9,7 @@ import { createVerifier } from '../../repository/catalog/signing.ts'
 import { openStore } from '../../repository/stores/open.ts'
 import type { Store } from '../../repository/stores/store.ts'
 import { createArtifactSource } from '../../repository/stream/artifact-source.ts'
-import { parseRepository } from '../../repository/repository-url.ts'
+import { parseRepository } from '../../repository/stores/registry.ts'
 import { type SourceRepositories, cachePerRepository } from '../source-repositories.ts'
 import { type OfflinePoint, openRecordedWal } from './pgbackrest-cluster.ts'
 

@@ -3,7 +3,7 @@ import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { z } from 'zod'
 import { formatList, plural } from '../../core/format.ts'
-import { formatRepositoryLocation } from '../../repository/repository-url.ts'
+import { formatRepositoryLocation, getLocalPath } from '../../repository/stores/registry.ts'
 import type { WaitingRun } from '../../monitoring/status/failover-groups.ts'
 import { createCauseLookup } from '../../monitoring/status/failure-causes.ts'
 import {
@@ -79,9 +79,7 @@ export function addOverviewPage(server: FastifyInstance, context: WebContext): v
     ([name, settings]) => [name, formatRepositoryLocation(settings)] as const,
   )
   const reminders = createKeyedCache<string | undefined>()
-  const kitIntervalMs = Object.values(config.repositories).every(({ type }) => type === 'folder')
-    ? 1
-    : KIT_CHECK_INTERVAL_MS
+  const kitIntervalMs = Object.values(config.repositories).every(getLocalPath) ? 1 : KIT_CHECK_INTERVAL_MS
   server.get('/', async ({ query, person }, reply) => {
     const filter = parseQuery(filterSchema, query)
     const overview = await state.read()

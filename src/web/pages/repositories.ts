@@ -8,7 +8,7 @@ import { listReplicaTargets } from '../../config/lookup.ts'
 import type { Config, RepositoryConfig } from '../../config/schema.ts'
 import { formatConfigSize, formatShortList, formatDuration, formatTimeSpan, plural } from '../../core/format.ts'
 import type { RepositoryUsage } from '../../core/retention/quota.ts'
-import { formatRepositoryLocation } from '../../repository/repository-url.ts'
+import { formatRepositoryLocation, STORES } from '../../repository/stores/registry.ts'
 import type { Overview } from '../../monitoring/status/health.ts'
 import type { ReplicaStatus } from '../../monitoring/status/replica-health.ts'
 import { findSourcesWithoutRemoteCopy } from '../../monitoring/status/storage-locations.ts'
@@ -35,12 +35,6 @@ import { renderPage, sendHtml } from './layout.ts'
 import { withQuery } from './lists.ts'
 
 const MAX_REPLICAS_SHOWN = 10
-const TYPE_LABELS: Record<RepositoryConfig['type'], string> = {
-  s3: 'S3 bucket',
-  azure: 'Azure container',
-  folder: 'Folder',
-  ssh: 'Folder over SSH',
-}
 const PROBLEM_LABELS: Record<string, string> = {
   repositoryUnreachable: 'Unreachable',
   repositoryMismatch: 'Wrong repository',
@@ -98,7 +92,7 @@ function repositoryCard(
   const status = badge(tone, PROBLEM_LABELS[worst?.code ?? ''] ?? 'Reachable')
   const body = html`<p><code class="command">${formatRepositoryLocation(settings)}</code></p>
 !${renderReasons(problems, context)}!${figures}!${usage && usageBar(usage)}!${replicaTable(name, overview)}`
-  return card(tone, { title: html`${name}`, subtitle: TYPE_LABELS[settings.type], status }, body)
+  return card(tone, { title: html`${name}`, subtitle: STORES[settings.type].label, status }, body)
 }
 
 function renderProjection({
@@ -151,7 +145,7 @@ function replicaTable(repository: string, { sources, at }: Overview): string {
 
 function replicaInstructions(source: string): string {
   const yaml = `repositories:\n  offsite: { type: s3, bucket: my-backups }\nsources:\n  ${source}:\n    replicas: [offsite]`
-  const body = html`<p>Add an S3 bucket or a folder on an SSH host to holdfast.yaml, and list it as a replica of each source:</p><pre>${yaml}</pre>
+  const body = html`<p>Add a remote repository to holdfast.yaml, and list it as a replica of each source:</p><pre>${yaml}</pre>
 <p>Run !${commandSnippet('holdfast repository init offsite')}. Each new backup is then replicated.</p>`
   return html`<div id="replica">!${panel('Add a replica on another machine', body)}</div>`
 }

@@ -21,6 +21,8 @@ import {
   validateObjectKey,
   findFirstPage,
 } from '../store.ts'
+import { azure, type AzureRepositoryConfig } from './config.ts'
+import { resolveSecret } from '../../../util/settings/secrets.ts'
 
 interface AzureContext {
   name: string
@@ -39,6 +41,14 @@ const isExistsError = (error: unknown) =>
   isImmutableError(error) ||
   /^(BlobAlreadyExists|ConditionNotMet|BlobArchived|UnauthorizedBlobOverwrite)$/.test(parseAzureError(error).code)
 
+/** Opens the store of a configured repository. */
+export async function openBackend(config: AzureRepositoryConfig): Promise<Store> {
+  const [accountKey, sasToken] = await Promise.all(
+    [config.accountKey, config.sasToken].map((value) => value && resolveSecret(value)),
+  )
+  return createAzureStore({ ...config, accountKey, sasToken })
+}
+
 /** Opens the store, without sending a request. Throws CONFIG_INVALID if `caFile` cannot be read. */
 export async function createAzureStore(options: AzureOptions): Promise<Store> {
   const { container, close, peer } = await createAzureClient(options)
@@ -54,6 +64,7 @@ export async function createAzureStore(options: AzureOptions): Promise<Store> {
     name,
     peer,
     close,
+    capabilities: azure.capabilities,
     minPartBytes: 1,
     head: async (key) => (await headBlob(context, key))?.info,
     get: (key, readOptions) => downloadBlob(context, key, readOptions),

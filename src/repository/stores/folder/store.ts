@@ -26,6 +26,10 @@ import {
   validateObjectKey,
 } from '../store.ts'
 import { ifMissing } from '../../../util/filesystem/missing-files.ts'
+import { folder as description } from './config.ts'
+
+/** Opens the store of a configured repository. */
+export const openBackend = ({ path }: { path: string }) => createFolderStore(path)
 
 /**
  * Opens a store in a local directory. The directory must exist, so that an unmounted disk is not silently replaced by
@@ -46,6 +50,7 @@ export async function createFolderStore(path: string): Promise<Store> {
 
   return {
     name,
+    capabilities: description.capabilities,
     minPartBytes: 1,
     async *list(prefix) {
       await requireResponsive()

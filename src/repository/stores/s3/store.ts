@@ -44,9 +44,37 @@ import {
   type Store,
   validateObjectKey,
 } from '../store.ts'
+import { s3, type S3RepositoryConfig } from './config.ts'
+import { hasCommandReference, resolveSecret } from '../../../util/settings/secrets.ts'
+import { errors } from '../../../core/errors.ts'
 
 /** The minimum size that S3 requires of every part except the last. */
 const MIN_PART_BYTES = 5 * 1024 * 1024
+
+/** Opens the store of a configured repository. */
+export const openBackend = async (config: S3RepositoryConfig) =>
+  createS3Store({ ...config, credentials: await resolveCredentials(config) })
+
+async function resolveCredentials({ bucket, accessKeyId, secretAccessKey }: S3RepositoryConfig) {
+  if (!accessKeyId && !secretAccessKey) return undefined
+  if (!accessKeyId || !secretAccessKey) {
+    throw errors.configInvalid(
+      `the repository with the bucket ${bucket} has only one of accessKeyId and secretAccessKey`,
+      {
+        object: bucket,
+        next: 'set both; or set neither, to use the AWS environment variables',
+      },
+    )
+  }
+  const resolve = async () => ({
+    accessKeyId: await resolveSecret(accessKeyId),
+    secretAccessKey: await resolveSecret(secretAccessKey),
+  })
+  const credentials = await resolve()
+  if (![accessKeyId, secretAccessKey].some(hasCommandReference)) return credentials
+  // The SDK asks for expired credentials again before each request, and `resolveSecret` decides when a command runs.
+  return async () => ({ ...(await resolve()), expiration: new Date() })
+}
 
 export function createS3Store(options: S3Options): Store {
   const context = createS3Context(options)
@@ -76,6 +104,7 @@ export function createS3Store(options: S3Options): Store {
   const versions = createS3Versions(context, options, locks)
   const store: Store = {
     name,
+    capabilities: s3.capabilities,
     minPartBytes: MIN_PART_BYTES,
     head: context.head,
 

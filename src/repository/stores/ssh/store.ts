@@ -6,7 +6,6 @@
  */
 import { createHash, randomBytes } from 'node:crypto'
 import { Readable } from 'node:stream'
-import type { SshRepositoryConfig } from '../../config.ts'
 import { errors, type HoldfastError } from '../../../core/errors.ts'
 import * as scripts from './scripts.ts'
 import { readLines } from '../../../util/process/output.ts'
@@ -24,6 +23,10 @@ import {
   validateObjectKey,
   type ReadOptions,
 } from '../store.ts'
+import { ssh as description, type SshRepositoryConfig } from './config.ts'
+
+/** Opens the store of a configured repository. */
+export const openBackend = createSshStore
 
 export function createSshStore(config: SshRepositoryConfig): Store {
   const { user, host, port, path } = config
@@ -32,6 +35,7 @@ export function createSshStore(config: SshRepositoryConfig): Store {
 
   return {
     name,
+    capabilities: description.capabilities,
     minPartBytes: 1,
 
     async head(key) {

@@ -8,7 +8,7 @@ import type { Artifact } from '../../../../src/core/records/schemas.ts'
 import { run } from '../../../../src/util/process/run.ts'
 import { computeCrc32 } from '../../../../src/repository/stores/store.ts'
 import { createFolderStore } from '../../../../src/repository/stores/folder/store.ts'
-import { parseRepository } from '../../../../src/repository/repository-url.ts'
+import { parseRepository } from '../../../../src/repository/stores/registry.ts'
 import { type Identity, makeIdentity } from '../../../support/age.ts'
 import {
   addPoint,

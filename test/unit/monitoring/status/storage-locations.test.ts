@@ -1,7 +1,7 @@
 import { tmpdir } from 'node:os'
 import { expect, it } from 'vitest'
 import { parseConfig } from '../../../../src/config/load.ts'
-import { formatRepositoryLocation } from '../../../../src/repository/repository-url.ts'
+import { formatRepositoryLocation } from '../../../../src/repository/stores/registry.ts'
 import { findSourcesWithoutRemoteCopy } from '../../../../src/monitoring/status/storage-locations.ts'
 
 const configWith = (source: string) =>

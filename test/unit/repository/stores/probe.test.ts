@@ -92,7 +92,7 @@ describe('the store probes of holdfast doctor', () => {
     const store = createMemoryStore()
     const [, conditional] = await probeStore({
       ...store,
-      name: 'ssh://host/path',
+      capabilities: {},
       put: (key, body) => store.put(key, body, { ifAbsent: false }),
     })
     expect(conditional).toMatchObject({ ok: false, next: expect.stringContaining('file system') })
