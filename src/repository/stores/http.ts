@@ -1,5 +1,8 @@
-/** Helpers for the stores that use HTTP: S3 and Azure. */
+/** Helpers for the stores that use HTTP. */
 import { readFileSync } from 'node:fs'
+import { Agent as HttpAgent } from 'node:http'
+import { Agent as HttpsAgent } from 'node:https'
+import type { Socket } from 'node:net'
 import { Readable } from 'node:stream'
 import { errors, messageOf } from '../../core/errors.ts'
 
@@ -15,6 +18,26 @@ export function readCaFile(file: string): Buffer {
   } catch (error) {
     throw errors.configInvalid(`Cannot read caFile ${file}: ${messageOf(error)}`, { object: file, cause: error })
   }
+}
+
+/** Returns a connection pool that closes idle sockets. An SDK by itself waits for ever on a dead connection. */
+export function createAgent(
+  url: string,
+  { caFile, idleMs: timeout = 60_000 }: { caFile?: string; idleMs?: number },
+): HttpAgent {
+  const Agent: typeof HttpAgent = url.startsWith('https:') ? HttpsAgent : HttpAgent
+  class IdleTimeoutAgent extends Agent {
+    override createConnection(...args: Parameters<HttpAgent['createConnection']>) {
+      const socket = super.createConnection(...args) as Socket
+      return socket.on('timeout', () => socket.destroy(new Error(`the connection was idle for ${timeout / 1000} s`)))
+    }
+    override reuseSocket(...args: Parameters<HttpAgent['reuseSocket']>) {
+      super.reuseSocket(...args)
+      // A Keep-Alive header may have shortened the timeout.
+      ;(args[0] as Socket).setTimeout(timeout)
+    }
+  }
+  return new IdleTimeoutAgent({ keepAlive: true, timeout, ...(caFile && { ca: readCaFile(caFile) }) })
 }
 
 export const SLICE_BYTES = 256 * 1024

@@ -1,11 +1,8 @@
 /** Configures the Azure Blob Storage client, and translates its errors. */
-import { Agent as HttpAgent } from 'node:http'
-import { Agent as HttpsAgent } from 'node:https'
-import type { Socket } from 'node:net'
 import { ContainerClient, StorageSharedKeyCredential } from '@azure/storage-blob'
 import { errors, HoldfastError, messageOf } from '../../../core/errors.ts'
 import { isSilenceCode } from '../../../util/network/circuit-breaker.ts'
-import { readCaFile, TLS_ERROR_CODE, TRANSIENT_STATUSES } from '../http.ts'
+import { createAgent, TLS_ERROR_CODE, TRANSIENT_STATUSES } from '../http.ts'
 import { objectNotFoundError } from '../store.ts'
 
 /**
@@ -55,23 +52,6 @@ export async function createAzureClient(options: AzureOptions) {
 async function createCredential({ account, accountKey, sasToken }: AzureOptions) {
   if (accountKey !== undefined) return new StorageSharedKeyCredential(account, accountKey)
   return sasToken === undefined ? new (await import('@azure/identity')).DefaultAzureCredential() : undefined
-}
-
-/** Returns a connection pool that closes idle sockets. The SDK by itself waits for ever on a dead connection. */
-function createAgent(url: string, { caFile, idleMs: timeout = 60_000 }: AzureOptions): HttpAgent {
-  const Agent: typeof HttpAgent = url.startsWith('https:') ? HttpsAgent : HttpAgent
-  class IdleTimeoutAgent extends Agent {
-    override createConnection(...args: Parameters<HttpAgent['createConnection']>) {
-      const socket = super.createConnection(...args) as Socket
-      return socket.on('timeout', () => socket.destroy(new Error(`the connection was idle for ${timeout / 1000} s`)))
-    }
-    override reuseSocket(...args: Parameters<HttpAgent['reuseSocket']>) {
-      super.reuseSocket(...args)
-      // A Keep-Alive header may have shortened the timeout.
-      ;(args[0] as Socket).setTimeout(timeout)
-    }
-  }
-  return new IdleTimeoutAgent({ keepAlive: true, timeout, ...(caFile && { ca: readCaFile(caFile) }) })
 }
 
 /** Returns the HTTP status of an SDK error, and the error code of the service or the socket. */
