@@ -37,6 +37,7 @@ export const SINGLE_FILE_LIBRARIES = [
   '@aws-sdk/client-s3',
   '@azure/identity',
   '@azure/storage-blob',
+  '@google-cloud/storage',
   '@qdrant/js-client-rest',
   'ioredis',
   'memfs',

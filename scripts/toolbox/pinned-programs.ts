@@ -47,6 +47,8 @@ export const OPTIONAL_PINNED = {
   garage: {
     conda: { name: 'garage==2.2.0', sha256: '57da8bd12c48db813a0874949e30238f90bcf53194957f5cee1d37f8624e84c9' },
   },
+  // An emulator of Google Cloud Storage.
+  'fake-gcs-server': { go: 'github.com/fsouza/fake-gcs-server@v1.56.1' },
   // The next five check the files for deployment.
   'kube-apiserver': {
     conda: {

@@ -35,7 +35,7 @@ interface Expectations {
   strict?: boolean
   /** Number of keys in the listing test. If the store paginates listings, it must exceed one page. */
   many?: number
-  /** True for Azure, which cannot list or abort the uploads of other processes, and discards them by itself. */
+  /** True for a store that cannot list or abort the uploads of other processes, and discards them by itself. */
   expiresUploads?: boolean
 }
 

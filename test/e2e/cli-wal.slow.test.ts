@@ -295,7 +295,7 @@ describe('the WAL commands', () => {
     expect(code).toBe(0)
     const loaded = stderr.split('\n').filter((name) => /^(@|commander|pg|zod)/.test(name))
     expect(loaded).toContain('commander')
-    expect(loaded.filter((name) => /^(@temporalio|@aws-sdk|pg$)/.test(name))).toEqual([])
+    expect(loaded.filter((name) => /^(@temporalio|@aws-sdk|@azure|@google-cloud|pg$)/.test(name))).toEqual([])
   })
 
   it('wal fetch exits above 125 if the Holdfast installation is incomplete', async () => {

@@ -1,5 +1,5 @@
 /** Unpacks the release archive, and uses its command as a user without root. */
-import { glob, mkdir, readFile, rm, symlink, writeFile } from 'node:fs/promises'
+import { chmod, glob, mkdir, readFile, rm, symlink, writeFile } from 'node:fs/promises'
 import { createServer } from 'node:http'
 import { delimiter, dirname, join } from 'node:path'
 import { text } from 'node:stream/consumers'
@@ -20,6 +20,8 @@ import { openBrowser } from '../support/browser.ts'
 import { CLIENT_SECRET, startOidcProvider } from '../support/oidc-provider.ts'
 import { type MailServer, startMailServer } from '../support/receivers.ts'
 import { fillShop } from '../support/shop.ts'
+import { startFakeGcs } from '../../scripts/toolbox/fake-gcs.ts'
+import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 
 const USER = 'nobody'
 
@@ -121,6 +123,24 @@ it('loads the Azure libraries', async () => {
     accept: [1, 2, 3, 4, 5, 6, 7, 8],
   })
   expect(stderr).toContain('EnvironmentCredential is unavailable')
+})
+
+it.skipIf(!lookUpProgram('fake-gcs-server'))('creates a repository in Google Cloud Storage', async () => {
+  const { settings, stop } = await startFakeGcs()
+  onTestFinished(() => stop())
+  // The command runs as another user, who must read the key file.
+  await chmod(dirname(settings.keyFile), 0o755)
+  const [file, id] = [join(dir, 'gcs.yaml'), crypto.randomUUID()]
+  const config = {
+    repositories: { cloud: { type: 'gcs', id, ...settings } },
+    encryption: { recipients: ['age1abc'] },
+    signing: { keyId: 'a', publicKeys: { a: 'QQ==' } },
+    sources: {},
+  }
+  await writeFile(file, JSON.stringify(config))
+  await run(asUser(holdfast, ['--config', file, 'repository', 'init', 'cloud', '--id', id]))
+  const marker = await fetch(`${settings.endpoint}/storage/v1/b/backups/o/holdfast-repository.json?alt=media`)
+  expect(await marker.text()).toContain(id)
 })
 
 it('compiles the workflows of a Temporal source for the replay check', async () => {

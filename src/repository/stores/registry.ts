@@ -3,6 +3,7 @@ import { z } from 'zod'
 import { errors } from '../../core/errors.ts'
 import { azure } from './azure/config.ts'
 import { folder } from './folder/config.ts'
+import { gcs } from './gcs/config.ts'
 import { s3 } from './s3/config.ts'
 import { ssh } from './ssh/config.ts'
 
@@ -12,6 +13,7 @@ export const STORES = {
   folder: { ...folder, load: () => import('./folder/store.ts') },
   ssh: { ...ssh, load: () => import('./ssh/store.ts') },
   azure: { ...azure, load: () => import('./azure/store.ts') },
+  gcs: { ...gcs, load: () => import('./gcs/store.ts') },
 }
 
 const stores = Object.values(STORES)

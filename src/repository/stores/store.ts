@@ -59,7 +59,7 @@ export interface MultipartUpload {
   readonly id: string
   /**
    * Stores a part, numbered from 1. Parts may be sent in any order and repeatedly. The buffer may be reused once the
-   * promise resolves.
+   * promise resolves. A store that writes sequentially may delay that until it has the earlier parts.
    */
   part(number: number, body: Buffer, signal?: AbortSignal): Promise<void>
   /**
