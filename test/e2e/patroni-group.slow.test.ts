@@ -1,6 +1,6 @@
 /** Tests a failover group whose two sites are real Patroni clusters. */
 import type { WorkflowHandle } from '@temporalio/client'
-import { afterAll, beforeAll, expect, test } from 'vitest'
+import { afterAll, afterEach, beforeAll, expect, test } from 'vitest'
 import { awaitUnattendedResult } from '../../scripts/quickstart/session.ts'
 import { createCleanup } from '../../scripts/quickstart/stack.ts'
 import { OS_USER } from '../../scripts/toolbox/postgres.ts'
@@ -68,6 +68,10 @@ beforeAll(async () => {
   app = await startHoldfast(bed, { sources, failoverGroups: { shop } }, [...east, ...west])
 }, LONG.timeout)
 afterAll(() => cleanup.end())
+afterEach(async ({ task }) => {
+  if (task.result?.state !== 'fail') return
+  for (const node of [...east, ...west]) process.stderr.write(`Patroni on ${node.host}:\n${await node.readLogTail()}\n`)
+})
 
 const cli = (...args: string[]) => ['--config', app.configFile, ...args]
 const runUnattended = async <T>(type: string, input: object = {}) =>

@@ -153,6 +153,7 @@ async function createNode(
     cutFromArchive: (isCut: boolean) => (isCut ? writeFile(join(dir, 'cut'), '') : rm(join(dir, 'cut'))),
     /** Makes the supervisor's `mask` command fail. */
     breakMask: (isBroken: boolean) => (isBroken ? writeFile(join(dir, 'no-mask'), '') : rm(join(dir, 'no-mask'))),
+    readLogTail: async () => (await readFile(join(dir, 'patroni.log'), 'utf8')).slice(-4_000),
     readAutoConf: () => readFile(join(dataDir, 'postgresql.auto.conf'), 'utf8'),
     pgbackrest: (...args: string[]) =>
       run({
@@ -228,7 +229,11 @@ is_running() { [ -s pid ] && grep -qs patroni /proc/$(cat pid)/cmdline; }
 case $1 in
   mask) [ ! -e no-mask ] && touch masked ;;
   unmask) rm -f masked ;;
-  stop | kill) ! is_running || kill -$([ $1 = stop ] && echo TERM || echo KILL) $(cat pid); while is_running; do sleep 0.05; done ;;
+  stop | kill)
+    ! is_running || kill -$([ $1 = stop ] && echo TERM || echo KILL) $(cat pid)
+    while is_running; do sleep 0.05; done
+    # A thread of another Patroni may get this ID, and would make this one look started.
+    rm -f pid ;;
   start)
     [ ! -e masked ] || exit 1
     is_running && exit 0
