@@ -69,8 +69,8 @@ export function addInitCommands(program: CliCommand): void {
     .handle(runRepositoryAttach)
   repository
     .command('move <name> <url>')
-    .summary('move all history to another store')
-    .description(`move all history to another store: ${URL_FORMATS}`)
+    .description('move all history to another store')
+    .addHelpText('after', `\nThe URL is one of: ${URL_FORMATS}`)
     .option(...SETTING_OPTION)
     .option('--no-wait', 'switch without waiting for running backups, which then fail')
     .handle(runMove)

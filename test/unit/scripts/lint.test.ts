@@ -81,7 +81,7 @@ describe('import rules', () => {
     ['src/drivers/x/capture.ts', '@temporalio/client'],
     ['src/repository/stores/s3/store.ts', '@temporalio/common'],
     ['src/cli/main.ts', '../../workers/worker.ts'],
-    ['src/repository/stores/s3/store.ts', '../../config/schema.ts'],
+    ['src/repository/stores/s3/store.ts', '../../../config/schema.ts'],
     ['src/drivers/temporal/backup.ts', '../../temporal/schedules.ts'],
     ['src/unlisted/file.ts', '../core/errors.ts'],
     ['activities/dump.ts', '../workflows/backup.ts'],
