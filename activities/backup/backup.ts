@@ -25,7 +25,7 @@ import { estimateNextBackup, listChainIds } from '../../src/core/points/delta-po
 import { errors } from '../../src/core/errors.ts'
 import type { PointKind } from '../../src/core/points/ids.ts'
 import { listStoredObjects, type Manifest, type PointSummary } from '../../src/core/records/schemas.ts'
-import { newestFirst } from '../../src/core/points/select-point.ts'
+import { newestFirst } from '../../src/core/points/selection-rules.ts'
 import { getWindowState, parseWindows } from '../../src/core/time/time-windows.ts'
 import type { BackupDueResult } from '../../src/driver-kit/capabilities.ts'
 import type { SnapshotHandle } from '../../src/driver-kit/job.ts'

@@ -20,7 +20,7 @@ import {
   mayHaveReceived,
   prepareSwitchover,
 } from '../../src/failover/promote/drain.ts'
-import { fenceSite } from '../../src/failover/fence/block-restart.ts'
+import { fenceSite } from '../../src/failover/fence/fence-site.ts'
 import { probePrimary } from '../../src/failover/fence/connection-probes.ts'
 import { readLastPrimaryProbe } from '../../src/failover/outage-start.ts'
 import { awaitReplayPast, promoteStandby, recordPromotion } from '../../src/failover/promote/promote.ts'

@@ -10,7 +10,7 @@ import { formatKeyTimestamp } from '../../src/core/points/ids.ts'
 import { toWarnings } from '../../src/core/warnings.ts'
 import { listUnarchivedWal, readArchiveCommand } from '../../src/failover/archive-status.ts'
 import { archiveReadyFiles } from '../../src/failover/promote/drain.ts'
-import { fenceSite } from '../../src/failover/fence/block-restart.ts'
+import { fenceSite } from '../../src/failover/fence/fence-site.ts'
 import { diagnoseStreaming } from '../../src/failover/rebuild/diagnose-streaming.ts'
 import { findDivergence, tryFindDivergence, hasDiverged } from '../../src/failover/rebuild/divergence.ts'
 import {

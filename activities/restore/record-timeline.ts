@@ -6,7 +6,7 @@ import { listPostgresSources, listSourceRepositories } from '../../src/config/lo
 import { messageOf } from '../../src/core/errors.ts'
 import { getBranchKey, markForks } from '../../src/core/points/forked-history.ts'
 import type { PointSummary, TimelineSighting } from '../../src/core/records/schemas.ts'
-import { findNewestPoint } from '../../src/core/points/select-point.ts'
+import { findNewestPoint } from '../../src/core/points/selection-rules.ts'
 import { queryValue, withClient } from '../../src/postgres/connection/client.ts'
 import { readTimelinePosition } from '../../src/postgres/replication/timeline-position.ts'
 import { createPointLister } from '../../src/restore/source-repositories.ts'

@@ -13,7 +13,7 @@ import {
   previewPromotion,
   endPromotion,
   recordStandbyPromotion,
-} from '../../src/warm-standby/promotion-steps.ts'
+} from '../../src/warm-standby/run-promotion.ts'
 import { updateWarmStandby } from '../../src/warm-standby/configured-standby.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import type { Services } from '../runtime/services.ts'

@@ -6,7 +6,7 @@ import { type Config, configSchema, type DrillConfig } from './schema.ts'
 import { listGroupSources } from './sites.ts'
 import { removeSite } from './without-site.ts'
 import { isCredential, mapSettings } from '../util/settings/setting-kinds.ts'
-import { KEYWORD_VALUE } from '../core/connection-syntax.ts'
+import { KEYWORD_VALUE } from '../core/conninfo-patterns.ts'
 import { findWarmStandby, getHostSite, getMemberName, listSourceArchives } from './lookup.ts'
 
 /** Returns the name of the source, set, failover group or scenario that a drill tests. */

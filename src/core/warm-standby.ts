@@ -1,7 +1,7 @@
 /** Decides which recovery point a warm standby should have, and which ones retention keeps for it. */
 import { isAbandonedPoint } from './points/forked-history.ts'
 import type { PointSummary, Shrink } from './records/schemas.ts'
-import { isFutureDated, newestFirst } from './points/select-point.ts'
+import { isFutureDated, newestFirst } from './points/selection-rules.ts'
 import { findUnacceptedShrink } from './retention/shrink.ts'
 import { describeVerificationFailure, isDamaged } from './points/verification-failures.ts'
 

@@ -17,7 +17,7 @@ import {
   describeUnverifiedChoice,
   isPointAlias,
   requireDefaultPoint,
-} from '../core/points/select-point.ts'
+} from '../core/points/selection-rules.ts'
 import { chooseForRestore } from '../core/retention/shrink.ts'
 import { findArchiveClass } from '../core/retention/storage-classes.ts'
 import { createDamageTest } from '../core/warm-standby.ts'

@@ -14,7 +14,7 @@ import {
   openPromotion,
   preparePromotion,
   recordStandbyPromotion,
-} from './promotion-steps.ts'
+} from './run-promotion.ts'
 
 /**
  * Promotes a standby to the recovery point that `previewPromotion` has chosen. Writes no audit record.

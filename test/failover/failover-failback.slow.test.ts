@@ -11,7 +11,7 @@ import { OS_USER, POSTGRES_BIN, createAccessibleTempDir } from '../../scripts/to
 import { connect } from '../support/session.ts'
 import { readCanary, writeCanary } from '../../src/failover/checks/canary.ts'
 import { readSiteControlData } from '../../src/failover/control-data.ts'
-import { fenceSite } from '../../src/failover/fence/block-restart.ts'
+import { fenceSite } from '../../src/failover/fence/fence-site.ts'
 import { findDivergence } from '../../src/failover/rebuild/divergence.ts'
 import { checkpointPrimary } from '../../src/failover/rebuild/shared-steps.ts'
 import { listMissingRewindGrants, rewind } from '../../src/failover/rebuild/rewind.ts'

@@ -9,7 +9,7 @@ import { listUnarchivedWal, type WalFileToArchive } from '../../src/failover/arc
 import { checkSiteArchiver } from '../../src/failover/checks/archiver-and-slots.ts'
 import { archiveInheritedWal, drainArchive } from '../../src/failover/promote/drain.ts'
 import { raiseEpoch } from '../../src/failover/epoch.ts'
-import { fenceSite } from '../../src/failover/fence/block-restart.ts'
+import { fenceSite } from '../../src/failover/fence/fence-site.ts'
 import { findDivergence } from '../../src/failover/rebuild/divergence.ts'
 import { removeOldDataCopy } from '../../src/failover/rebuild/old-data-dir.ts'
 import { promoteStandby } from '../../src/failover/promote/promote.ts'

@@ -24,7 +24,7 @@ import {
   viewQuery,
 } from '../../src/contract/updates-and-signals.ts'
 import { readEpoch } from '../../src/failover/epoch.ts'
-import { unblockStart } from '../../src/failover/fence/block-restart.ts'
+import { unblockStart } from '../../src/failover/fence/fence-site.ts'
 import { getRebuildPaths } from '../../src/failover/rebuild/progress-file.ts'
 import { listSlots } from '../../src/failover/lag-and-slots.ts'
 import { inspectSite } from '../../src/failover/site.ts'

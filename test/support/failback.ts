@@ -11,7 +11,7 @@ import { createPair, type Pair, type PairSite } from '../../scripts/toolbox/pair
 import { POSTGRES_BIN, formatPostgresSettings } from '../../scripts/toolbox/postgres.ts'
 import type { RowSink } from '../../src/failover/lost-writes/rows.ts'
 import { startChain } from '../../src/util/process/pipeline.ts'
-import { fenceSite } from '../../src/failover/fence/block-restart.ts'
+import { fenceSite } from '../../src/failover/fence/fence-site.ts'
 import { promoteStandby } from '../../src/failover/promote/promote.ts'
 import { readPidFile } from '../../src/failover/fence/stop-server.ts'
 import type { RewindRequest } from '../../src/failover/rebuild/rewind.ts'

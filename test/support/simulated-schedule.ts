@@ -12,7 +12,7 @@ import type { PointSummary } from '../../src/core/records/schemas.ts'
 import { selectPointsToReplicate } from '../../src/core/retention/replication-policy.ts'
 import { planRetention } from '../../src/core/retention/retention-policy.ts'
 import { listRunTimes, parseCalendar } from '../../src/core/time/schedule-calendar.ts'
-import { newestFirst } from '../../src/core/points/select-point.ts'
+import { newestFirst } from '../../src/core/points/selection-rules.ts'
 import { addProjections } from '../../src/monitoring/status/storage-costs.ts'
 import { point } from './retention.ts'
 

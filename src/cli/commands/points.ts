@@ -21,7 +21,7 @@ import {
   type Manifest,
   type PointSummary,
 } from '../../core/records/schemas.ts'
-import { choosePoint } from '../../core/points/select-point.ts'
+import { choosePoint } from '../../core/points/selection-rules.ts'
 import {
   describeTableShrinks,
   findShrinkHold,

@@ -13,7 +13,7 @@ import {
   listOrdinarySources,
 } from './server-sources.ts'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
-import { newestFirst } from '../../core/points/select-point.ts'
+import { newestFirst } from '../../core/points/selection-rules.ts'
 import { readRecordedSource } from '../../drivers/postgres-logical/database-info.ts'
 import { parseConnection } from '../../postgres/connection/conninfo.ts'
 import { type DatabaseListing, isResting, listDatabases } from '../../postgres/server/list-databases.ts'

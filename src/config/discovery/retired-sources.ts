@@ -5,7 +5,7 @@
 import { type Config, logicalSource, type LogicalSourceConfig } from '../schema.ts'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
-import { newestFirst } from '../../core/points/select-point.ts'
+import { newestFirst } from '../../core/points/selection-rules.ts'
 import { getFormat } from '../../drivers/registry.ts'
 import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
 import { name as nameSchema } from '../../util/settings/values.ts'

@@ -4,7 +4,7 @@
 import { parseDurationMs, plural } from '../format.ts'
 import { type PointKind, getRequestedMethod } from './ids.ts'
 import type { PointSummary } from '../records/schemas.ts'
-import { isFutureDated, newestFirst } from './select-point.ts'
+import { isFutureDated, newestFirst } from './selection-rules.ts'
 import { isAbandonedPoint } from './forked-history.ts'
 
 /** The `deltas` setting of a source. */

@@ -4,7 +4,7 @@
  */
 import { IMPORTED_TAG } from '../points/ids.ts'
 import type { BackupGap, PointSummary } from '../records/schemas.ts'
-import { isFutureDated, newestFirst } from '../points/select-point.ts'
+import { isFutureDated, newestFirst } from '../points/selection-rules.ts'
 
 const DAY_MS = 86_400_000
 /** The days with a backup that close a gap. Many backups at once must not shorten the wait. */

@@ -4,7 +4,7 @@ import { parseDurationMs } from '../format.ts'
 import { getRequestedMethod, type PointKind } from '../points/ids.ts'
 import type { PointSummary } from '../records/schemas.ts'
 import { type Calendar, listRunTimes, longestInterval } from '../time/schedule-calendar.ts'
-import { newestFirst } from '../points/select-point.ts'
+import { newestFirst } from '../points/selection-rules.ts'
 
 const DAY_MS = 86_400_000
 

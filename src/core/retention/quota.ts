@@ -5,7 +5,7 @@
 import { parseSizeBytes, formatConfigSize } from '../format.ts'
 import { errors } from '../errors.ts'
 import type { PointKind } from '../points/ids.ts'
-import { newestFirst } from '../points/select-point.ts'
+import { newestFirst } from '../points/selection-rules.ts'
 import { findUnclearedFailures } from '../points/verification-failures.ts'
 import type { PointSummary } from '../records/schemas.ts'
 

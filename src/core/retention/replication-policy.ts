@@ -1,7 +1,7 @@
 /** Decides which recovery points to replicate, and since when a replica lags behind. */
 import { FALLBACK_TAG, type PointKind } from '../points/ids.ts'
 import { indexPoints } from '../points/point-index.ts'
-import { newestFirst, findNewestPoint } from '../points/select-point.ts'
+import { newestFirst, findNewestPoint } from '../points/selection-rules.ts'
 import { describeVerificationFailure, isDamaged } from '../points/verification-failures.ts'
 import type { PointSummary } from '../records/schemas.ts'
 import { planRetention, type RetentionRules } from './retention-policy.ts'

@@ -5,7 +5,7 @@
 import { parseDurationSeconds } from '../format.ts'
 import { IMPORTED_TAG, type PointKind } from '../points/ids.ts'
 import { indexPoints, listDependents } from '../points/point-index.ts'
-import { isFutureDated, newestFirst } from '../points/select-point.ts'
+import { isFutureDated, newestFirst } from '../points/selection-rules.ts'
 import { describeVerificationFailure, getDepthRank } from '../points/verification-failures.ts'
 import type { PointSummary } from '../records/schemas.ts'
 import { findDeclineReference, findShrinkHold, listShrinkHolds } from './shrink.ts'

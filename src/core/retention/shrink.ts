@@ -5,7 +5,7 @@
  * This state is stored in each backup's manifest (metadata file), so it is saved and replicated together with the
  * backup. Every new manifest copies the state from earlier ones, so deleting old backups does not lose it.
  */
-import { type PointSelection, isFutureDated, newestFirst, selectDefaultPoint } from '../points/select-point.ts'
+import { type PointSelection, isFutureDated, newestFirst, selectDefaultPoint } from '../points/selection-rules.ts'
 import { describeVerificationFailure } from '../points/verification-failures.ts'
 import { formatBytes, formatList } from '../format.ts'
 import { isAbandonedPoint } from '../points/forked-history.ts'

@@ -5,7 +5,7 @@
 import { indexPoints, listDependents } from '../points/point-index.ts'
 import { parseDurationSeconds } from '../format.ts'
 import type { PointKind } from '../points/ids.ts'
-import { newestFirst } from '../points/select-point.ts'
+import { newestFirst } from '../points/selection-rules.ts'
 import type { PointSummary } from '../records/schemas.ts'
 import { isAbandonedPoint } from '../points/forked-history.ts'
 

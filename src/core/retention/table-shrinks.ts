@@ -5,7 +5,7 @@
 import { isAbandonedPoint } from '../points/forked-history.ts'
 import { formatRowCount, printable } from '../format.ts'
 import type { PointSummary, TableShrink, TableWatch } from '../records/schemas.ts'
-import { isFutureDated, newestFirst } from '../points/select-point.ts'
+import { isFutureDated, newestFirst } from '../points/selection-rules.ts'
 import type { RowCounts } from '../points/table-history.ts'
 
 const DAY_MS = 86_400_000

@@ -5,7 +5,7 @@ import { callPatroni, readClusterConfig, readMember } from '../../postgres/patro
 import { awaitReplica } from '../../postgres/patroni/replicas.ts'
 import { hasCanary, writeCanary } from '../checks/canary.ts'
 import { raiseEpoch } from '../epoch.ts'
-import { runSupervisorCommand, unblockStart } from '../fence/block-restart.ts'
+import { runSupervisorCommand, unblockStart } from '../fence/fence-site.ts'
 import { createDataDirectory, hasCluster } from '../rebuild/standby.ts'
 import { removePromotionIntents } from '../promotion-records.ts'
 import { findLeader, type Site } from '../site.ts'

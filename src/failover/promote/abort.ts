@@ -7,7 +7,7 @@ import { join } from 'node:path'
 import { until } from '../../util/concurrency/wait.ts'
 import { pathExists } from '../../util/filesystem/missing-files.ts'
 import { raiseEpoch } from '../epoch.ts'
-import { runSupervisorCommand, unblockStart } from '../fence/block-restart.ts'
+import { runSupervisorCommand, unblockStart } from '../fence/fence-site.ts'
 import { awaitNoProcesses, killSiteProcesses } from '../fence/stop-server.ts'
 import {
   findLeader,

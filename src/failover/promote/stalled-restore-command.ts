@@ -19,7 +19,7 @@ import { ifMissing } from '../../util/filesystem/missing-files.ts'
 import { sendSignal } from '../../util/process/procfs.ts'
 import { readSiteControlData } from '../control-data.ts'
 import { listDescendants } from '../epoch.ts'
-import { runSupervisorCommand } from '../fence/block-restart.ts'
+import { runSupervisorCommand } from '../fence/fence-site.ts'
 import { killSiteProcesses, listServerProcesses } from '../fence/stop-server.ts'
 import { readPosition, type Site, withSite } from '../site.ts'
 

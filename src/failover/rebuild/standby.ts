@@ -22,7 +22,7 @@ import {
   withControlFileDir,
 } from '../control-data.ts'
 import { raiseEpoch } from '../epoch.ts'
-import { runSupervisorCommand, unblockStart } from '../fence/block-restart.ts'
+import { runSupervisorCommand, unblockStart } from '../fence/fence-site.ts'
 import { removePromotionIntents } from '../promotion-records.ts'
 import { ensureSlot, removeObsoleteSlots } from '../lag-and-slots.ts'
 import {

@@ -4,7 +4,7 @@ import { listPostgresSources, listSourceRepositories } from '../../config/lookup
 import { type Config, isCluster, type PostgresSourceConfig } from '../../config/schema.ts'
 import { messageOf } from '../../core/errors.ts'
 import { omittedNames } from '../../core/points/omissions.ts'
-import { newestFirst } from '../../core/points/select-point.ts'
+import { newestFirst } from '../../core/points/selection-rules.ts'
 import { withClient } from '../../postgres/connection/client.ts'
 import { parseConnection } from '../../postgres/connection/conninfo.ts'
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'

@@ -9,7 +9,7 @@ import { listUnknownSourceReferences } from '../../config/discovery/server-sourc
 import { getMaxBackupAge } from '../../driver-kit/source-config.ts'
 import { listGroupSources } from '../../config/sites.ts'
 import { hasErrorCode, messageOf, HoldfastError } from '../../core/errors.ts'
-import { findNewestVerified, newestFirst } from '../../core/points/select-point.ts'
+import { findNewestVerified, newestFirst } from '../../core/points/selection-rules.ts'
 import { listRetiredSources } from '../../config/discovery/retired-sources.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
 import { markListedPoints } from './archived-timelines.ts'

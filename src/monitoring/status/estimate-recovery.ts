@@ -1,6 +1,6 @@
 /** Estimates the data loss and duration of a restore to a given time. Performs no I/O. */
 import type { RecoveryWindows } from '../../core/wal/pitr-plan.ts'
-import { newestFirst, choosePointAt } from '../../core/points/select-point.ts'
+import { newestFirst, choosePointAt } from '../../core/points/selection-rules.ts'
 import { getDataTime, type PointSummary } from '../../core/records/schemas.ts'
 import { isAbandonedPoint } from '../../core/points/forked-history.ts'
 

@@ -10,7 +10,7 @@ import {
   findNewestVerified,
   isFutureDated,
   findNewestVerifiedOrApplied,
-} from '../../core/points/select-point.ts'
+} from '../../core/points/selection-rules.ts'
 import { chooseForRestore } from '../../core/retention/shrink.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
 import type { RepositoryUsage } from '../../core/retention/quota.ts'

@@ -5,7 +5,7 @@ import { getMaxBackupAge } from '../../driver-kit/source-config.ts'
 import { longestInterval, parseCalendar } from '../../core/time/schedule-calendar.ts'
 import { findReplicaLagStart } from '../../core/retention/replication-policy.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
-import { newestFirst } from '../../core/points/select-point.ts'
+import { newestFirst } from '../../core/points/selection-rules.ts'
 import { findUnclearedFailures } from '../../core/points/verification-failures.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
 

@@ -13,7 +13,7 @@ import {
   UNSET_LIBPQ_VARIABLES,
   validateParameters,
 } from './connection-parameters.ts'
-import { KEYWORD_VALUE, SPACE, unescapeKeywordValue } from '../../core/connection-syntax.ts'
+import { KEYWORD_VALUE, SPACE, unescapeKeywordValue } from '../../core/conninfo-patterns.ts'
 
 export type { ConnectionParams }
 

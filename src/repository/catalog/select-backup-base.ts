@@ -16,7 +16,7 @@ import {
 import { hasErrorCode, ignoreErrorCodes } from '../../core/errors.ts'
 import type { PointKind } from '../../core/points/ids.ts'
 import { listStoredObjects, type Manifest, type PointSummary } from '../../core/records/schemas.ts'
-import { newestFirst } from '../../core/points/select-point.ts'
+import { newestFirst } from '../../core/points/selection-rules.ts'
 import { isArchiveClass } from '../../core/retention/storage-classes.ts'
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { noteProgress } from '../../util/concurrency/watchdog.ts'

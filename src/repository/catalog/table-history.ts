@@ -3,7 +3,7 @@ import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { isAbandonedPoint } from '../../core/points/forked-history.ts'
 import { printable } from '../../core/format.ts'
 import type { Manifest, PointSummary } from '../../core/records/schemas.ts'
-import { isFutureDated, newestFirst } from '../../core/points/select-point.ts'
+import { isFutureDated, newestFirst } from '../../core/points/selection-rules.ts'
 import { formatTableHistoryCommand, formatTableRestoreCommand } from '../../core/shell.ts'
 import {
   buildTableHistory,

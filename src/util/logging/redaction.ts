@@ -1,5 +1,5 @@
 /** Tracks the secrets that this process has resolved, and removes them from log output. */
-import { KEYWORD_VALUE, SPACE, unescapeKeywordValue } from '../../core/connection-syntax.ts'
+import { KEYWORD_VALUE, SPACE, unescapeKeywordValue } from '../../core/conninfo-patterns.ts'
 
 const secrets = new Set<string>()
 /** The spellings of each value, by origin. The newest value comes last. */

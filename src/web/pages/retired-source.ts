@@ -2,7 +2,7 @@
 import { html } from 'ghtml'
 import { sourcePagePath } from '../../contract/urls.ts'
 import { formatBytes, formatList, plural } from '../../core/format.ts'
-import { newestFirst } from '../../core/points/select-point.ts'
+import { newestFirst } from '../../core/points/selection-rules.ts'
 import type { LocatedPoint } from '../../monitoring/status/list-points.ts'
 import { formatRetiredRestoreCommand, type RetiredSource } from '../../config/discovery/retired-sources.ts'
 import { canDownload } from '../download.ts'

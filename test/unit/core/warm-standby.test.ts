@@ -1,7 +1,7 @@
 /** Tests which recovery point a warm standby gets, and what an applied recovery point counts for. */
 import { describe, expect, it } from 'vitest'
 import { planRetention } from '../../../src/core/retention/retention-policy.ts'
-import { findNewestVerified, findNewestVerifiedOrApplied } from '../../../src/core/points/select-point.ts'
+import { findNewestVerified, findNewestVerifiedOrApplied } from '../../../src/core/points/selection-rules.ts'
 import { mergeListings, selectStandbyPoint } from '../../../src/core/warm-standby.ts'
 import { NONE, NOW, failed, point, verified } from '../../support/retention.ts'
 

@@ -15,7 +15,7 @@ import { planDelta, willBeBase } from '../../../../src/core/points/delta-policy.
 import { formatPointId } from '../../../../src/core/points/ids.ts'
 import type { PointSummary } from '../../../../src/core/records/schemas.ts'
 import { planRetention } from '../../../../src/core/retention/retention-policy.ts'
-import { describeUnverifiedChoice, selectDefaultPoint } from '../../../../src/core/points/select-point.ts'
+import { describeUnverifiedChoice, selectDefaultPoint } from '../../../../src/core/points/selection-rules.ts'
 import { listSourceFigures } from '../../../../src/web/pages/health.ts'
 import { assessHealth } from '../../../../src/monitoring/status/health.ts'
 import { buildSourceFacts } from '../../../../src/monitoring/status/overview.ts'

@@ -7,7 +7,7 @@ import { markPointIfDamaged } from '../../../../activities/restore/mark-damaged-
 import type { AttemptContext } from '../../../../activities/runtime/heartbeat-context.ts'
 import { createProgram } from '../../../../src/cli/program.ts'
 import type { PointKind } from '../../../../src/core/points/ids.ts'
-import { selectDefaultPoint } from '../../../../src/core/points/select-point.ts'
+import { selectDefaultPoint } from '../../../../src/core/points/selection-rules.ts'
 import { prepareDownload } from '../../../../src/restore/download/send-point.ts'
 import { dataPrefix, manifestKey } from '../../../../src/repository/catalog/layout.ts'
 import { createFolderStore } from '../../../../src/repository/stores/folder/store.ts'

@@ -4,7 +4,7 @@ import {
   findNewestPoint,
   requireDefaultPoint,
   selectDefaultPoint,
-} from '../../../../src/core/points/select-point.ts'
+} from '../../../../src/core/points/selection-rules.ts'
 import { selectIncrementalBase } from '../../../../src/repository/catalog/select-backup-base.ts'
 import type { PointSummary } from '../../../../src/core/records/schemas.ts'
 
