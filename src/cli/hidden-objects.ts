@@ -8,19 +8,23 @@ import { findRetiredSource, retiredSourceError } from '../config/discovery/retir
 import { explainHiddenObjects, suggestUndelete } from '../repository/undelete.ts'
 import { type CommandContext, loadCommandConfig, withServices } from './context.ts'
 
-/** Returns the error to report. `repository` is the value of `--repository`, which is a URL in an offline restore. */
+/**
+ * Returns the error to report. `repository` is the value of `--repository`, which is a URL in an offline restore, and a
+ * list in `recover`.
+ */
 export async function explainError(
   error: HoldfastError,
   context: CommandContext,
-  values: { source?: string; repository?: string },
+  values: { source?: string; repository?: string | string[] },
 ) {
-  const { source, repository = '' } = values
+  const { source } = values
   if (source !== undefined && error.details['isUnknownName'] && error.object === source) {
     const found = await withServices(context, (services, config) => findRetiredSource(services, config, source)).catch(
       () => undefined,
     )
     if (found?.retired) return retiredSourceError(found.retired)
   }
+  const repository = typeof values.repository === 'string' ? values.repository : ''
   const parsed = tryParseRepository(repository)
   return explainHiddenObjects(error, async () =>
     suggestUndelete(
