@@ -8,6 +8,7 @@ import { run } from '../../src/util/process/run.ts'
 interface Component {
   'bom-ref': string
   scope?: string
+  properties?: { name: string }[]
 }
 
 /** The fields of a CycloneDX document that this module changes. */
@@ -51,7 +52,7 @@ export async function createSbom(root: string, folders: readonly string[]): Prom
     ...header,
     // npm names the package after the folder of the checkout.
     metadata: { component: { ...metadata.component, ...{ name: lock.packages['']?.name } } },
-    components: selectShipped(components, (component) => component['bom-ref']),
+    components: selectShipped(components, (component) => component['bom-ref']).map(markAsProduction),
     dependencies: selectShipped(dependencies, ({ ref }) => ref).map(({ ref, dependsOn }) => ({
       ref,
       dependsOn: selectShipped(dependsOn, String),
@@ -87,4 +88,15 @@ export async function validateSbom(json: string): Promise<void> {
     throw new Error(
       `The SBOM does not match the schema of CycloneDX ${specVersion}: ${JSON.stringify(violations)}\nUpdate npm, or correct scripts/package/sbom.ts.`,
     )
+}
+
+/**
+ * Removes npm's mark of a development package, because scanners skip such packages by default. A shipped package can
+ * have the mark if a development tool has its own copy of the same version.
+ */
+function markAsProduction(component: Component): Component {
+  const properties = component.properties?.filter(({ name }) => name !== 'cdx:npm:package:development')
+  return properties?.length === component.properties?.length
+    ? component
+    : { ...component, scope: 'required', properties }
 }
