@@ -331,7 +331,9 @@ it('does not restore the old primary by default if it was cut off from a new pri
   const { points } = await answer<{ points: { id: string }[] }>(cli('point', 'list', 'shop'))
   expect(points.find(({ id }) => id === abandoned.id)).toMatchObject({ fork: { state: 'abandoned' } })
   expect(await answer(cli('point', 'show', 'shop', abandoned.id))).toMatchObject({ fork: { state: 'abandoned' } })
-  expect(await answer(cli('point', 'show', 'shop', 'latest'))).toMatchObject({ manifest: { id: restored.id } })
+  expect(await answer(cli('point', 'show', 'shop', 'latest'))).toMatchObject({ manifest: { id: offline.id } })
+  const inEast = await answer(cli('point', 'show', 'shop', 'latest', '--repository', 'hot'))
+  expect(inEast).toMatchObject({ manifest: { id: restored.id } })
   expect(JSON.parse((await holdfast(cli('--json', 'status'))).stdout).sources[0]).toMatchObject({ newest: restored.id })
 
   // The abandoned backup must not displace the last one of the current history.

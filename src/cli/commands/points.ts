@@ -160,7 +160,9 @@ function showPoint(
       : undefined
     const findLatest = async () => {
       const { points, byRepository } = marked ?? (await listRecoveryPoints(services, config, source))
-      return choosePoint([...(byRepository.get(requested) ?? points)], source, 'latest').id
+      const ids = new Set((byRepository.get(requested) ?? points).map(({ id }) => id))
+      const candidates = points.filter(({ id }) => ids.has(id))
+      return choosePoint(candidates, source, 'latest').id
     }
     const id: string = recoveryPoint === 'latest' ? await findLatest() : recoveryPoint
     const { catalog, manifest, digest, repository, others } = await openPoint(services, config, {
