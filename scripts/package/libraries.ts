@@ -39,6 +39,7 @@ export const SINGLE_FILE_LIBRARIES = [
   '@azure/storage-blob',
   '@google-cloud/storage',
   '@qdrant/js-client-rest',
+  'google-auth-library',
   'ioredis',
   'memfs',
   'nats',

@@ -8,6 +8,7 @@ import { addAbortListener } from 'node:events'
 import { readFile } from 'node:fs/promises'
 import { get } from 'node:http'
 import { Storage } from '@google-cloud/storage'
+import { IdentityPoolClient, type IdentityPoolClientOptions, JWT, type JWTInput } from 'google-auth-library'
 import { errors, HoldfastError, messageOf } from '../../../core/errors.ts'
 import { isSilenceCode } from '../../../util/network/circuit-breaker.ts'
 import { createAgent, TLS_ERROR_CODE, TRANSIENT_STATUSES } from '../http.ts'
@@ -72,15 +73,16 @@ function probeServer(url: string, options: GcsOptions, signal: AbortSignal): Pro
  */
 function createAuthenticator(name: string, { endpoint, keyFile, idleMs }: GcsOptions & { idleMs: number }) {
   let current: Promise<Transport> | undefined
+  const clientOptions = { transporterOptions: { timeout: idleMs } }
   const createTransport = async () =>
     new Storage({
       apiEndpoint: endpoint,
       useAuthWithCustomEndpoint: true,
-      credentials: keyFile === undefined ? undefined : await readKeyFile(keyFile),
+      ...(keyFile !== undefined && (await readKeyFile(keyFile, clientOptions))),
       // No request needs a project. Without one, the SDK would ask gcloud and the metadata service for it.
       projectId: 'unused',
       retryOptions: { autoRetry: false },
-      clientOptions: { transporterOptions: { timeout: idleMs } },
+      clientOptions,
     }).storageTransport
 
   return async (signal?: AbortSignal | null): Promise<Transport> => {
@@ -112,10 +114,23 @@ function createAuthenticator(name: string, { endpoint, keyFile, idleMs }: GcsOpt
 
 const NETWORK_ERROR_CODE = /^(ECONN|EPIPE|ETIMEDOUT|ENOTFOUND|EAI_AGAIN|E(HOST|NET)UNREACH|TimeoutError)/
 
-async function readKeyFile(file: string): Promise<object> {
+const SCOPES = ['https://www.googleapis.com/auth/devstorage.read_write']
+
+/**
+ * Returns the SDK's options for a key file. The usual kinds of key get their own client, because google-auth-library
+ * 11.4 prints a deprecation warning for each use of `credentials`.
+ */
+async function readKeyFile(file: string, clientOptions: object) {
   try {
     // Always an object, because the SDK would search for default credentials otherwise.
-    return { ...JSON.parse(await readFile(file, 'utf8')) }
+    const key: JWTInput & IdentityPoolClientOptions = { ...JSON.parse(await readFile(file, 'utf8')) }
+    const options = { ...clientOptions, scopes: SCOPES }
+    if (key.type === 'external_account' && key.credential_source?.file)
+      return { authClient: new IdentityPoolClient({ ...key, ...options }) }
+    if (key.type !== 'service_account') return { credentials: key }
+    const authClient = new JWT(options)
+    authClient.fromJSON(key)
+    return { authClient }
   } catch (error) {
     // The message of a syntax error quotes the file.
     const reason = error instanceof SyntaxError ? 'it is not JSON' : messageOf(error)

@@ -114,6 +114,15 @@ describe('credentials', () => {
     await expect(store.head('a')).rejects.toMatchObject({ code: 'STORE_DENIED' })
   })
 
+  it('names the missing field of the key of a service account', async () => {
+    const { store, keyFile } = await serve([])
+    await writeFile(keyFile, JSON.stringify({ type: 'service_account', client_email: 'backup@example.test' }))
+    await expect(store.head('a')).rejects.toMatchObject({
+      code: 'CONFIG_INVALID',
+      message: expect.stringContaining('private_key'),
+    })
+  })
+
   it('does not quote an invalid key file', async () => {
     const { store, keyFile } = await serve([])
     await writeFile(keyFile, 'SECRET')
