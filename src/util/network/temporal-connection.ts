@@ -26,6 +26,7 @@ const NOT_FOUND = 5
 const CHANNEL_OPTIONS = { 'grpc.use_local_subchannel_pool': 1, 'grpc.max_reconnect_backoff_ms': 5_000 }
 
 const CONNECT_TIMEOUT_MS = 10_000
+const TIMED_OUT = 'the connection timed out'
 
 export interface TemporalEndpoint {
   address: string
@@ -144,7 +145,7 @@ export function callTemporal<T>(address: string, request: (signal: AbortSignal) 
   const peer = {
     key: `temporal://${address}`,
     probe: (signal: AbortSignal) => probePort(parseAddress(address), HTTP2_PREFACE, signal),
-    createError: () => temporalUnreachableError(address, 'the connection timed out'),
+    createError: () => temporalUnreachableError(address, TIMED_OUT),
   }
   return callPeer(peer, request)
 }
@@ -188,8 +189,11 @@ export function temporalUnreachableError(
   cause: unknown,
   standby?: TemporalEndpoint['standby'],
 ): HoldfastError {
+  // On a busy machine, gRPC's deadline can pass before the circuit breaker opens. Both have observed the same.
+  const reason = messageOf(cause).replace('Failed to connect before the deadline', TIMED_OUT)
+  const message = `Temporal at ${address} does not answer: ${reason}`
   if (standby)
-    return errors.temporalUnreachable(`Temporal at ${address} does not answer: ${messageOf(cause)}`, {
+    return errors.temporalUnreachable(message, {
       object: address,
       next: `check that it runs and can be reached. If it is lost, move to ${standby.address}: holdfast take-over, with --back if that is temporal.address (docs/two-regions.md)`,
       cause,
@@ -200,13 +204,13 @@ export function temporalUnreachableError(
   if (owner !== uid) {
     const hint = `It runs as another user (ID ${owner}), and holdfast up accepts only its own user and root`
     const next = 'run this command as that user, or with sudo'
-    return errors.temporalUnreachable(`Temporal at ${address} does not answer: ${messageOf(cause)}. ${hint}`, {
+    return errors.temporalUnreachable(`${message}. ${hint}`, {
       object: address,
       next,
       cause,
     })
   }
-  return errors.temporalUnreachable(`Temporal at ${address} does not answer: ${messageOf(cause)}`, {
+  return errors.temporalUnreachable(message, {
     object: address,
     next: port
       ? `start it: holdfast up; with a Temporal server of your own, check temporal.address in holdfast.yaml and that ${address} can be reached`
