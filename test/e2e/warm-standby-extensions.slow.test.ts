@@ -34,6 +34,8 @@ it.each(samples)('%s answers like the source after a promotion', async (name, { 
   const { warnings } = await lab.promote(name)
   if (name === 'pg_cron')
     return expect(warnings).toMatchObject([{ message: expect.stringContaining('create extension pg_cron') }])
-  expect(warnings).toEqual([])
+  // The sample of TimescaleDB drops its first chunk, about which a restore warns too.
+  const droppedChunk = { id: 'source-shrank', message: expect.stringContaining('_chunk vanished') }
+  expect(warnings).toEqual(name === 'timescaledb' ? [droppedChunk] : [])
   expect(await answerOf(lab.dr.connection(name), use)).toEqual(await answerOf(lab.primary.connection(name), use))
 })
