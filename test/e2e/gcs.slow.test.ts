@@ -1,12 +1,13 @@
 /** Backs up a folder to fake-gcs-server through a real worker, and restores it without a configuration. */
 import { randomBytes } from 'node:crypto'
-import { mkdir, readFile, writeFile } from 'node:fs/promises'
+import { mkdir, readdir, readFile, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { expect, it, onTestFinished } from 'vitest'
 import type { SampleSource } from '../../scripts/sources/sample.ts'
 import { startFakeGcs } from '../../scripts/toolbox/fake-gcs.ts'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { loadConfig } from '../../src/config/load.ts'
+import { run } from '../../src/util/process/run.ts'
 import { answer } from '../support/cli.ts'
 import { openSourceStack } from '../support/source-stack.ts'
 
@@ -41,5 +42,9 @@ it.skipIf(!lookUpProgram('fake-gcs-server'))('takes a backup, and restores it of
     GOOGLE_APPLICATION_CREDENTIALS: settings.keyFile,
     CLOUDSDK_API_ENDPOINT_OVERRIDES_STORAGE: `${settings.endpoint}/storage/v1/`,
   })
+  const names = await readdir(into, { recursive: true })
+  const archive = names.find((name) => name.endsWith('.tar'))
+  expect(archive, names.join()).toBeDefined()
+  await run({ program: 'tar', args: ['-xf', String(archive)], cwd: into })
   expect((await readFile(join(into, 'video.bin'))).equals(CONTENT)).toBe(true)
 })
