@@ -5,6 +5,7 @@
 import { join } from 'node:path'
 import { messageOf } from '../src/core/errors.ts'
 import { launch } from '../src/util/process/launch.ts'
+import { shareCompileCache } from './compile-cache.ts'
 import { ensureToolbox } from './toolbox/ensure.ts'
 
 const ROOT = join(import.meta.dirname, '..')
@@ -12,6 +13,7 @@ const [name = '', ...args] = process.argv.slice(2)
 /** The harness runs as a child process, because scripts must not import test code. */
 const HARNESS = join(ROOT, 'test', 'support', name, 'main.ts')
 
+shareCompileCache()
 const stop = new AbortController()
 for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const) process.on(signal, () => stop.abort())
 

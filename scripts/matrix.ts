@@ -62,15 +62,7 @@ async function testVersion(major: string): Promise<{ ok: boolean; row: string }>
     const binDir = major === systemMajor ? POSTGRES_BIN : await prepareBinDir(major, folder)
     const env = { PATH: [folder, binDir, process.env['PATH']].join(delimiter) }
     const file = join(folder, 'report.json')
-    const args = [
-      '--in-place',
-      '--pages',
-      '--scale',
-      '5',
-      '--json',
-      file,
-      ...(major === systemMajor ? [] : ['--postgres', major]),
-    ]
+    const args = ['--in-place', '--pages', '--json', file, ...(major === systemMajor ? [] : ['--postgres', major])]
     const quickstart = launch({ program: process.execPath, args: [QUICKSTART, ...args], env }, [
       'ignore',
       'inherit',

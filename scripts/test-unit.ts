@@ -1,10 +1,8 @@
 /** `npm run test:unit`: runs test/unit, which needs only Node. Arguments go to vitest, such as a name or `--watch`. */
 import { parseCLI, startVitest } from 'vitest/node'
-import { findCompileCacheFolder } from '../src/util/process/compile-cache-folder.mjs'
+import { shareCompileCache } from './compile-cache.ts'
 
-// Without the cache, each test process would strip the types of the same modules again.
-const cache = findCompileCacheFolder(process.env)
-if (cache) process.env['NODE_COMPILE_CACHE'] = cache
+shareCompileCache()
 
 // These tests wait for no server, so one process per core is fastest.
 const { filter, options } = parseCLI(['vitest', ...process.argv.slice(2)])

@@ -2,6 +2,7 @@
 import { writeFile } from 'node:fs/promises'
 import { parseArgs } from 'node:util'
 import { messageOf } from '../../src/core/errors.ts'
+import { shareCompileCache } from '../compile-cache.ts'
 import { formatErrorChain } from '../error-chain.ts'
 import { ensureToolbox } from '../toolbox/ensure.ts'
 import { QUICKSTART_PROGRAMS } from '../toolbox/programs.ts'
@@ -36,6 +37,8 @@ const STEPS: { name: string; act: (session: QuickstartSession) => Promise<string
   { name: 'failback', act: failBack },
 ]
 
+shareCompileCache()
+
 // Exit explicitly. A client that is disconnected during a retry would delay the exit or throw an uncaught error.
 process.exit(await main())
 
@@ -47,7 +50,7 @@ async function main(): Promise<number> {
       // Interactive users want to open the page at the end, whereas scripts need the process to exit.
       keep: { type: 'boolean', default: process.stdin.isTTY === true && process.stdout.isTTY === true },
       until: { type: 'string', default: '99' },
-      scale: { type: 'string', default: '20' },
+      scale: { type: 'string', default: '5' },
       json: { type: 'string' },
       // A PostgreSQL version other than the system's. The toolbox must have installed it already.
       postgres: { type: 'string' },
@@ -195,6 +198,8 @@ async function runSteps({
       dir,
       version,
       samples: all ? Object.entries(SAMPLES) : [],
+      // Without bundles, each backup and restore sends a request for each of more than a thousand small files.
+      pgbackrestSettings: { 'repo1-bundle': 'y' },
       adjust: postponeNightlySchedules,
     })
     session = {

@@ -72,7 +72,7 @@ export async function runWorkflow<T extends WorkflowType>(
   session: QuickstartSession,
   type: T,
   input: WorkflowInput<T>,
-  id = `${type}-${Date.now()}`,
+  id = `${type}-${crypto.randomUUID().slice(0, 8)}`,
 ): Promise<WorkflowResult<T>> {
   return (await session.stack.client.workflow.execute(type, {
     taskQueue: 'holdfast',

@@ -11,6 +11,7 @@ import { type Daemon, run, startDaemon } from '../../src/util/process/run.ts'
 import { connectClient } from '../../src/util/network/temporal-connection.ts'
 import { generateSigningKey } from '../../src/repository/catalog/signing.ts'
 import { ifMissing } from '../../src/util/filesystem/missing-files.ts'
+import { bundleWorkflows } from '../../workers/workflow-bundle.ts'
 import type { OpenSample, SampleSource } from '../sources/sample.ts'
 import { type DnsServer, startDns } from '../toolbox/dns.ts'
 import { findProgram } from '../toolbox/find.ts'
@@ -158,8 +159,6 @@ export async function startStack(
       settings: { 'process-max': '2', 'compress-type': 'zst', ...options.pgbackrestSettings },
     })
   }
-  say('creating the pgBackRest stanza')
-  await createStanza(join(pair.primary.dir, 'backrest', 'pgbackrest.conf'), STANZA)
   const samples: Record<string, SampleSource> = {}
   for (const [name, open] of options.samples ?? []) {
     const sampleDir = join(dir, 'sources', name)
@@ -173,14 +172,28 @@ export async function startStack(
   const temporal = await begin('Temporal and its UI', () =>
     startTemporal({ ui: true, dbFile: join(dir, 'temporal.db') }),
   )
+  // A new SeaweedFS delays its first write by about ten seconds, so everything that needs no bucket comes first.
+  const hasWorker = options.hasWorker ?? true
+  const env = Object.assign({}, ...Object.values(samples).map((sample) => sample.env)) as Record<string, string>
+  if (hasWorker) env['HOLDFAST_WORKFLOW_BUNDLE'] = await prepareWorkflowBundle(dir, signal)
+  say('creating the pgBackRest stanza')
+  await createStanza(join(pair.primary.dir, 'backrest', 'pgbackrest.conf'), STANZA)
   const configFile = await writeConfig(dir, { s3, dns, pair, temporal, samples }, options.adjust)
   const config = await loadConfig(configFile)
   const client = await connectClient({ address: temporal.address, namespace: temporal.namespace })
-  const env = Object.assign({}, ...Object.values(samples).map((sample) => sample.env)) as Record<string, string>
   const startWorker = () => startWorkerProcess(dir, configFile, { env, roles: `${PAIR_ROLES},host:here` })
-  const worker = (options.hasWorker ?? true) ? await begin('a worker', startWorker) : undefined
+  const worker = hasWorker ? await begin('a worker', startWorker) : undefined
   const parts = { dir, configFile, config, client, temporal, s3, dns, pair, samples }
   return { ...parts, stop: cleanup.end, onStop: cleanup.add, workerEnded: worker?.exited ?? new Promise(() => {}) }
+}
+
+/** Returns the path of a workflow bundle. Builds it in `dir`, unless a test run has one already. */
+export async function prepareWorkflowBundle(dir: string, signal: AbortSignal): Promise<string> {
+  const shared = process.env['HOLDFAST_WORKFLOW_BUNDLE']
+  if (shared) return shared
+  const file = join(dir, 'workflows.js')
+  await writeFile(file, await bundleWorkflows(signal))
+  return file
 }
 
 /** Removes the servers of an interrupted rehearsal, which outlive the worker. */

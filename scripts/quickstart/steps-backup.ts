@@ -15,8 +15,9 @@ import { awaitWrites } from './writer-log.ts'
 export async function loadData(session: QuickstartSession): Promise<string> {
   const { primary } = session
   await fillDatabase(session)
-  await startWriter(session)
-  const count = await awaitWrites(session.writerLog, 0, 200)
+  // A light load until the crash. At its full rate, the application would take CPU time from every step.
+  await startWriter(session, { pauseMs: 40 })
+  const count = await awaitWrites(session.writerLog, 0, 20)
   const rows = await primary.query(`select pg_size_pretty(pg_database_size('${DATABASE}')) as size`)
   return `${String(rows[0]?.['size'])}, the sample application has committed ${count} writes`
 }
@@ -67,8 +68,7 @@ export async function applySchedules(session: QuickstartSession): Promise<string
 }
 
 export async function backupSources(session: QuickstartSession): Promise<string> {
-  const summaryLines: string[] = []
-  for (const source of ['shop', 'shop-logical']) {
+  const summaries = ['shop', 'shop-logical'].map(async (source) => {
     session.say(`backing up ${source}`)
     const result = await runWorkflow(session, 'backup', { source, description: 'quickstart' })
     session.report.backups.push({
@@ -79,14 +79,13 @@ export async function backupSources(session: QuickstartSession): Promise<string>
       seconds: result.seconds,
     })
     if (result.warnings.length > 0) session.say(`warnings: ${result.warnings.map(formatWarning).join('; ')}`)
-    summaryLines.push(`${result.driver} ${(result.storedBytes / 1e6).toFixed(0)} MB in ${result.seconds.toFixed(1)} s`)
-  }
-  return summaryLines.join(', ')
+    return `${result.driver} ${(result.storedBytes / 1e6).toFixed(0)} MB in ${result.seconds.toFixed(1)} s`
+  })
+  return (await Promise.all(summaries)).join(', ')
 }
 
 export async function verifyBackups(session: QuickstartSession): Promise<string> {
-  const summaries: string[] = []
-  for (const { source, id } of session.report.backups) {
+  const summaries = session.report.backups.map(async ({ source, id }) => {
     session.say(`verifying ${source} ${id}`)
     const verification = await runWorkflow(session, 'verifyRestore', { source, recoveryPoint: id, depth: 'full' })
     session.report.verifications.push({
@@ -97,11 +96,10 @@ export async function verifyBackups(session: QuickstartSession): Promise<string>
       checks: verification.checks,
       seconds: verification.seconds,
     })
-    summaries.push(
-      `${source}: ${verification.passed} of ${verification.checks} checks passed in ${verification.seconds.toFixed(1)} s`,
-    )
-  }
-  return summaries.join('; ')
+    const { passed, checks, seconds } = verification
+    return `${source}: ${passed} of ${checks} checks passed in ${seconds.toFixed(1)} s`
+  })
+  return (await Promise.all(summaries)).join('; ')
 }
 
 /**

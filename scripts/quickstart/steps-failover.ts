@@ -7,7 +7,7 @@ import { approve, type RunView, viewQuery } from '../../src/contract/updates-and
 import { until } from '../../src/util/concurrency/wait.ts'
 import type { PairSite } from '../toolbox/pair.ts'
 import { prepareLoad, startLoad } from './load.ts'
-import { readWrittenIds, awaitUnattendedResult, type QuickstartSession } from './session.ts'
+import { readWrittenIds, awaitUnattendedResult, type QuickstartSession, startWriter } from './session.ts'
 import { awaitWrites, findMissingIds, readWriterLog } from './writer-log.ts'
 
 /** Returns the site's WAL directory, and the path to which it is moved to simulate a lost disk. */
@@ -19,6 +19,8 @@ export const lostWalPaths = (site: { dir: string }) => ({
 export async function crashAndFailOver(session: QuickstartSession): Promise<string> {
   const { primary, standby, stack } = session
   const { temporal } = stack
+  await session.writer?.stop()
+  await startWriter(session, { first: 1_000_000 })
   await prepareLoad(session)
   session.say('disconnecting the standby and starting load on the primary')
   await standby.query("alter system set primary_conninfo = 'host=127.0.0.1 port=1'")

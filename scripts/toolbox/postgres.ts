@@ -276,7 +276,7 @@ export function openCluster({ dir, address, port, binDir = POSTGRES_BIN }: Clust
     stop,
     async basebackupTo(target, args = []) {
       await createPostgresDir(target)
-      const from = ['-h', address, '-p', String(port), '-U', user, '-c', 'fast', '-X', 'stream']
+      const from = ['-h', address, '-p', String(port), '-U', user, '-c', 'fast', '-X', 'stream', '--no-sync']
       await run(postgresCommand('pg_basebackup', ['-D', target, ...from, ...args], {}, binDir))
     },
     async destroy() {

@@ -7,7 +7,7 @@ import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import type { Client, WorkflowHandle } from '@temporalio/client'
 import { parse, stringify } from 'yaml'
-import { createCleanup, type Stack, startStack } from '../../../scripts/quickstart/stack.ts'
+import { createCleanup, prepareWorkflowBundle, type Stack, startStack } from '../../../scripts/quickstart/stack.ts'
 import { createAccessibleTempDir } from '../../../scripts/toolbox/postgres.ts'
 import { loadConfig } from '../../../src/config/load.ts'
 import type { Config } from '../../../src/config/schema.ts'
@@ -15,7 +15,6 @@ import { until } from '../../../src/util/concurrency/wait.ts'
 import { connectClient } from '../../../src/util/network/temporal-connection.ts'
 import { registerSearchAttributes } from '../../../src/temporal/search-attributes.ts'
 import { openServices } from '../../../workers/services.ts'
-import { workflowCode } from '../workflows/bundle.ts'
 import { type CrashResult, runWithCrash, type SecondKill } from './harness.ts'
 import { simulateOperator } from './operator.ts'
 import type { CrashTime } from './plan.ts'
@@ -85,9 +84,7 @@ export async function openCrashStage(
     cleanup.add(() => rm(scratch, { recursive: true, force: true }))
     // Each lane starts its own workers.
     const stack = await startStack(say, cleanup, signal, { hasWorker: false })
-    const bundle = join(stack.dir, 'workflows.js')
-    say('bundling the workflows')
-    await writeFile(bundle, await workflowCode())
+    const bundle = await prepareWorkflowBundle(stack.dir, signal)
     return {
       stack,
       openLane: (name, change, env = {}) => openLane({ stack, scratch, bundle, cleanup, signal, name, change, env }),
