@@ -5,6 +5,7 @@ import { uniqueId, type Scenario } from '../scenario.ts'
 import type { RoundResult, Lane, StartWorkflow } from '../stage.ts'
 import { auditProblems, listPoints, repositoryProblems } from '../checks/repository.ts'
 import type { SampleSource } from '../../../../scripts/sources/sample.ts'
+import type { RestoreReport } from '../../../../src/contract/results.ts'
 
 export interface SourceUnderTest {
   lane: Lane
@@ -63,6 +64,13 @@ export async function commonProblems(
     ...(await subject.problems()),
     ...(audit ? await auditProblems(subject.lane, subject.source, runId) : []),
   ]
+}
+
+/** Checks that a restore in place has added only its safety backup and one backup of the restored data. */
+export function checkRestoreBackups(fresh: string[], report: RestoreReport | undefined): string[] {
+  const others = fresh.filter((id) => id !== report?.safetyBackup)
+  if (fresh.length === 2 && others.length === 1 && others[0]?.includes('_post_restore')) return []
+  return [`new points: ${fresh.join(', ') || 'none'}; the safety backup is ${report?.safetyBackup}`]
 }
 
 export const backup = (subject: SourceUnderTest): Scenario => ({

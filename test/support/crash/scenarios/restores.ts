@@ -7,6 +7,7 @@ import { withClient } from '../../session.ts'
 import type { Scenario } from '../scenario.ts'
 import type { RoundResult, Lane } from '../stage.ts'
 import {
+  checkRestoreBackups,
   commonProblems,
   ensurePoint,
   listPointIds,
@@ -129,10 +130,7 @@ export const restoreInPlace = (subject: SourceUnderTest, cluster: Cluster, datab
       async compare(crashed) {
         const report = workflowResult<RestoreReport>(crashed)
         const fresh = (await listPointIds(subject)).filter((pointId) => !before.has(pointId))
-        const safety =
-          fresh.length === 1 && fresh[0] === report?.safetyBackup
-            ? []
-            : [`new points: ${fresh.join(', ') || 'none'}; the safety backup is ${report?.safetyBackup}`]
+        const safety = checkRestoreBackups(fresh, report)
         const content = await contentProblems(cluster.connection(database))
         if (report?.keptAs) await cluster.query(`drop database "${report.keptAs}"`)
         return [...safety, ...content, ...(await commonProblems(subject, crashed, { fresh }))]

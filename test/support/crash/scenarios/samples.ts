@@ -9,6 +9,7 @@ import type { CrashStage } from '../stage.ts'
 import { ALL_SAMPLES } from '../../sources/index.ts'
 import {
   backup,
+  checkRestoreBackups,
   commonProblems,
   ensurePoint,
   listPointIds,
@@ -82,12 +83,8 @@ function restoreInPlace(subject: SourceUnderTest, sample: SampleSource): Scenari
           requestedBy: 'crash',
         }),
         async compare(crashed) {
-          const safety = workflowResult<RestoreReport>(crashed)?.safetyBackup
           const fresh = (await listPointIds(subject)).filter((pointId) => !before.has(pointId))
-          const points =
-            fresh.length === 1 && fresh[0] === safety
-              ? []
-              : [`new points: ${fresh.join(', ') || 'none'}; the safety backup is ${safety}`]
+          const points = checkRestoreBackups(fresh, workflowResult<RestoreReport>(crashed))
           const content =
             (await sample.contents()) === contentsAtBackup
               ? []
