@@ -34,6 +34,7 @@ interface RecoverOptions {
   repository?: string[]
   skipUnrestorable?: boolean
   acceptDifference?: string[]
+  role?: string[]
   passphraseFile?: string
 }
 
@@ -84,9 +85,10 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
     await askForTargets({ config, folder: dirname(recovered.file), plan, targets, server: options.server }, ask)
 
     const { skipUnrestorable, acceptDifference: acceptDifferences } = options
+    const roles = options.role && parseNameValuePairs(options.role, '--role', 'postgres=admin')
     const onProgress = ({ phase }: Progress) => output.progress(phase)
     const { sources, waiting } = await withInterruptSignal((signal) =>
-      recovery.restore(plan, { targets, skipUnrestorable, acceptDifferences, signal, onProgress }),
+      recovery.restore(plan, { targets, roles, skipUnrestorable, acceptDifferences, signal, onProgress }),
     )
     output.result({ config: recovered.file, sources, waiting, warnings, notHeld: kit.notHeld }, [
       ...sources.flatMap(({ source, summary, warnings, notes }) => [

@@ -36,6 +36,7 @@ import {
   type PointOrigin,
 } from './search-repositories.ts'
 import { type PointLister, type SourceRepositories, createPointLister } from './source-repositories.ts'
+import { isDamaged } from '../core/points/verification-failures.ts'
 
 /** What a restore asks for. */
 export interface PointCriteria {
@@ -108,6 +109,9 @@ export async function chooseRecoveryPoint(
       )
       const choice = await selectAmong(lister, repository, points, { ...criteria, recoveryPoint: requested })
 
+      if (!choice.warnings.some(({ id }) => id === 'verification-failed'))
+        choice.warnings.push(...(await checkOtherCopies(lister, repository, choice.id)))
+
       // The WAL after a backup contains a copy-back.
       if (replaysWal) choice.warnings = choice.warnings.filter(({ id }) => id !== 'lacks-repair')
       if (requested === 'latest') choice.warnings.unshift(...checkNewerPoints(problems, choice.id))
@@ -143,6 +147,24 @@ export function locateRecoveryPoint(repositories: SourceRepositories, criteria: 
       return choosePoint(selectCandidates(marked, problems, requested, criteria), lister.source, requested)
     },
   })
+}
+
+/**
+ * Returns a warning if a restore of another copy has failed its verification, and the chosen copy has not passed one.
+ * The recovery point is not skipped, because the fault may lie in that copy alone.
+ */
+async function checkOtherCopies(lister: PointLister, chosen: string, id: string): Promise<Warning[]> {
+  const copies = (await lister.listAll()).map((points) => indexPoints(points).get(id))
+  if (copies[lister.names.indexOf(chosen)]?.verified) return []
+  const failed = lister.names.find((name, index) => {
+    const copy = copies[index]
+    return name !== chosen && copy?.verification?.ok === false && !isDamaged(copy)
+  })
+  return toWarnings(
+    'verification-failed',
+    failed &&
+      `the verification of ${id} FAILED in ${failed}, and its copy in ${chosen} is not verified. To see the checks: holdfast point show ${lister.source} ${id} --repository ${failed}`,
+  )
 }
 
 /** Ranks a repository last if its copy of the recovery point is damaged. */

@@ -43,6 +43,13 @@ const STATES: Record<string, PointState> = {
     warnings: ['point-choice'],
     named: ['verification-failed'],
   },
+  failed_in_replica: {
+    arrange: (backups) => failNewer(backups, 'full', ['spare']),
+    choice: 'newer',
+    warnings: ['verification-failed'],
+    named: ['verification-failed'],
+    promotion: { choice: 'newer', warnings: [], because: 'the standby has compared the rows of the original' },
+  },
   damaged: {
     arrange: (backups) => failNewer(backups, 'read', ['hot', 'spare']),
     choice: 'older',

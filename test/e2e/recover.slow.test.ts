@@ -265,3 +265,25 @@ it('prints the option that goes on without an object that the server rejects, an
   expect(await queryValue(`host=127.0.0.1 port=${fresh.port} dbname=shop user=backup`, 'table public.item')).toBe(7)
   expect(output).toContain('alter role "backup" bypassrls;')
 })
+
+it('accepts the option --role that it advises, and a superuser completes the login of a failed attempt', async () => {
+  const [old, fresh] = [await createCluster({ dbname: 'shop' }), await createCluster()]
+  onTestFinished(async () => void (await Promise.all([old.destroy(), fresh.destroy()])))
+  await old.query(
+    `create role app; alter database shop owner to app; create table item as select 7 as id; alter table item owner to app;
+     create function magnitude(int) returns int language internal as 'int4abs'; alter function magnitude owner to app;
+     alter table item alter id set default magnitude(1); create table of_postgres (); create function one() returns int language sql security definer as 'select 1';
+     create role backup login in role pg_read_all_data; grant select on item to backup`,
+    'shop',
+  )
+  const connect = ({ port }: { port: number }, user: string) => `host=127.0.0.1 port=${port} user=${user}`
+  const connection = `${connect(old, 'backup')} dbname=shop`
+  await install({ shop: { driver: 'postgres-logical', repository: 'hot', rolePasswords: false, connection } })
+  await fresh.query('create role admin login createdb createrole')
+
+  const asAdmin = ['--server', connect(fresh, 'admin')]
+  expect((await recover(asAdmin)).output).toContain('--role postgres=admin')
+  expect((await recover([...asAdmin, '--role', 'postgres=admin'])).output).toContain('permission denied for language')
+  await recover(['--server', connect(fresh, 'postgres')])
+  expect(await queryValue(`${connect(fresh, 'backup')} dbname=shop`, 'table public.item')).toBe(7)
+})

@@ -56,6 +56,7 @@ export function addFailoverCommands(program: CliCommand): void {
   standby
     .command('rebuild <group>')
     .description('rebuild the standby site from any state, while the primary keeps serving')
+    .option(...REASON_OPTION)
     .addOption(byOption())
     .option(...DETACH_OPTION)
     .startsWorkflow('rebuildStandby')

@@ -20,6 +20,7 @@ export function addRecoverCommand(program: CliCommand): void {
     .option('--set <name>', 'use the newest complete backup of this set for its sources')
     .option('--point <source=id>', 'use this recovery point instead of the newest; repeatable', collectRepeated)
     .option('--skip-unrestorable', 'go on without the objects that the server rejects; list them')
+    .option('--role <old=new>', "give a role's objects to another role; repeatable", collectRepeated)
     .option(
       '--accept-difference <table>',
       'keep this table even if its loaded rows differ; repeatable',

@@ -318,6 +318,7 @@ function addProjectionCommands(program: CliCommand): void {
       'override a value of the configured body, such as from_sequence=0; repeatable',
       collectRepeated,
     )
+    .option(...REASON_OPTION)
     .addOption(byOption())
     .option(...DETACH_OPTION)
     .startsWorkflow(

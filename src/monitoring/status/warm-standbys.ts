@@ -63,7 +63,7 @@ export function* warmStandbyReasons(
   const isLate = behindSince !== undefined && now - Date.parse(behindSince) > rpoSeconds * 1000
 
   if (state?.isPromoted) {
-    const detail = `point the connection of ${source} to ${state.database} on ${server}, and remove or change its warmStandby`
+    const detail = `point the connection of ${source} to ${state.database} on ${server}, and remove or change its warmStandby. If the promotion was interrupted, first repeat it: holdfast warm-standby promote ${source}`
     yield {
       code: 'warmStandbyPromoted',
       text: 'The warm standby was promoted',

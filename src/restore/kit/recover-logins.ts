@@ -165,9 +165,14 @@ async function setUpRole(
   const isMissing = !rights.roles.includes(role)
   if (isMissing && !(logins.some(({ isOwn }) => isOwn) && readRecordedSource(manifest).database.roles.includes(role)))
     return
+  // An earlier attempt without a superuser may have created the role without its attributes.
+  const isComplete =
+    !isMissing &&
+    rights.isSuperuser &&
+    (await queryValue<boolean>(server, 'select rolcanlogin from pg_roles where rolname = $1', role))
   const statements = [
     ...(isMissing ? [`create role ${quoteIdentifier(role)} login`] : []),
-    ...(isMissing || !rights.isSuperuser ? await listRecordedRights(job, role) : []),
+    ...(isComplete ? [] : await listRecordedRights(job, role)),
   ]
   const refused: string[] = []
   for (const statement of statements) await queryRows(server, statement).catch(() => refused.push(`${statement};`))

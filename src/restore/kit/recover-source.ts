@@ -63,6 +63,8 @@ export interface RecoveryOptions extends DriverContext {
   /** A connection string, a folder, `keep` or `skip`, by source. */
   targets: ReadonlyMap<string, string>
   skipUnrestorable?: boolean
+  /** Maps roles of the backups to the roles of the server that get their objects. */
+  roles?: Record<string, string>
   /** The tables whose rows may differ from the backup. They may belong to any source. */
   acceptDifferences?: readonly string[]
 }
@@ -192,7 +194,7 @@ async function restoreDatabase(job: SourceRecovery, point: OpenedPoint): Promise
   const { restored, logins } = await withCreatedRoles(
     { folder: dirname(job.recovered.file), connection, wanted: roles },
     async (existingRoles) => ({
-      restored: await restoreDirectly(point, createServerSteps(request)),
+      restored: await restoreDirectly(point, createServerSteps({ ...request, roles: job.roles })),
       logins: await recoverLogins({ ...job, server: connection, existingRoles, manifest, artifacts }),
     }),
   )
