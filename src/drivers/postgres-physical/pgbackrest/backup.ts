@@ -4,6 +4,7 @@
  *
  * An orphan would otherwise never expire, its WAL would be retained, and later incremental backups would depend on it.
  */
+import { hash } from 'node:crypto'
 import { readdir } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -183,7 +184,9 @@ export async function describeBackup(
   }
 }
 
-const walDirPrefix = ({ stanza }: PgbackrestConfig, id: string) => `holdfast-wal-${stanza}-${id}-`
+const walDirPrefix = ({ stanza, pgbackrestConfig }: PgbackrestConfig, id: string) =>
+  // Two sources on one host can have the same stanza name, and start in the same second.
+  `holdfast-wal-${stanza}-${id}-${hash('sha256', pgbackrestConfig).slice(0, 8)}-`
 
 async function storeWal(job: PgbackrestJob, stanza: Stanza, segments: string[]): Promise<Artifact[]> {
   const { config, request } = job
