@@ -15,7 +15,7 @@ import { scanForDamage } from '../../repository/delta/damaged-ranges.ts'
 import type { ByteRange } from '../../repository/delta/instructions.ts'
 import { readRanges, readSegments } from '../../repository/delta/segments.ts'
 import type { RestoreJob } from '../../driver-kit/job.ts'
-import { requireFreeSpace } from '../../util/filesystem/free-space.ts'
+import { readFreeBytes, requireFreeSpace } from '../../util/filesystem/free-space.ts'
 import { requireArtifactByRole } from '../../driver-kit/manifest.ts'
 import { filterItems } from '../../driver-kit/sorted-index.ts'
 import { hashZeros, readTar } from '../../driver-kit/tar-reader.ts'
@@ -70,10 +70,20 @@ export const streamIndex = (job: TreeReadJob) =>
 export const getRecordedIndexDigest = (manifest: Manifest): string | undefined =>
   manifest.inventory?.['index']?.['digest']?.toString()
 
-/** Throws SPACE_SHORT unless the file system has room for the recovery point, plus 4 KiB per file and directory. */
-export function requireSpace(folder: string, { sizeBytes, inventory }: Manifest): Promise<void> {
-  const { files = 0, folders = 0 } = inventory?.['tree'] ?? {}
-  return requireFreeSpace(folder, sizeBytes + 4096 * (Number(files) + Number(folders)), 'restore the files')
+const BLOCK_BYTES = 4096
+
+/** Throws SPACE_SHORT unless the file system has room for the requested paths. The holes of sparse files need none. */
+export async function requireSpace(folder: string, job: TreeReadJob): Promise<void> {
+  const { files = 0, folders = 0 } = job.manifest.inventory?.['tree'] ?? {}
+  if ((await readFreeBytes(folder)) >= job.manifest.sizeBytes + BLOCK_BYTES * (Number(files) + Number(folders))) return
+
+  // The manifest gives only an upper bound. The exact figure needs the index.
+  const { isExtracted } = await resolveRequestedPaths(job, () => streamIndex(job))
+  let blocks = 0
+  for await (const { path, type, size, tarBytes = size } of streamIndex(job))
+    if (isExtracted(path))
+      blocks += type === 'file' ? Math.ceil(Math.min(size, tarBytes) / BLOCK_BYTES) : Number(type === 'folder')
+  await requireFreeSpace(folder, blocks * BLOCK_BYTES, 'restore the files')
 }
 
 /**

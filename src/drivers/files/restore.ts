@@ -48,7 +48,7 @@ export async function restore(request: RestoreJob<FilesSourceConfig>): Promise<R
     const root = await restoreInto({ ...job, options: { ...job.options, mode: 'empty' } }, into, owners)
     return describe('new-instance', root, root)
   }
-  await requireSpace(dir, manifest)
+  await requireSpace(dir, job)
   await extractTree(job, dir, owners)
   job.signal.throwIfAborted()
   return describe('scratch', getTreePath(dir), config.root)
@@ -75,7 +75,7 @@ async function restoreInto(job: RestoreJob<FilesSourceConfig>, into: string, own
     if (isWithin(root, live) || isWithin(live, root)) throw invalid(`overlaps with the live folder ${live}`)
   }
 
-  await requireSpace(destination.workDir, job.manifest)
+  await requireSpace(destination.workDir, job)
   const comparison = await createComparison(job, root, SELECT_ALL, () => streamIndex(job))
   await requireEmpty(destination, comparison)
   const token = await stageTree(job, destination, owners)
@@ -101,7 +101,7 @@ export const inPlace: InPlace<FilesSourceConfig, string> = {
   async check(job) {
     await openLiveSelection(job)
     const { root, workDir } = await inspectDestination(job.config.root)
-    await requireSpace(workDir, job.manifest)
+    await requireSpace(workDir, job)
     return [
       ...(await resolveOwners(job)).listWarnings(root).map(formatWarning),
       ...(await describeUnrestoredOwners(job)),

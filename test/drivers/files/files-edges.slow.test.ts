@@ -117,6 +117,20 @@ describe.runIf(process.getuid?.() === 0)('a restore in place of a folder with mo
     expect(notes).toContainEqual(expect.stringContaining('x/volume was mounted after the backup'))
   })
 
+  it('needs no space for the holes of a sparse file, or for files that are not requested', async () => {
+    execFileSync('mount', ['-t', 'tmpfs', '-o', 'size=10m', 'none', root])
+    await put('small')
+    await put('data', 'x'.repeat(7 << 20))
+    execFileSync('truncate', ['--size=30M', at('sparse')])
+    const manifest = await take()
+    await expect(restoreOver(manifest)).rejects.toMatchObject({ code: 'SPACE_SHORT' })
+    await live().preview(requestFor(manifest, { parts: ['small'] }))
+
+    for (const name of ['data', 'sparse']) await rm(at(name))
+    await (await restoreOver(manifest)).swap()
+    expect([(await text('data'))?.length, (await text('sparse'))?.length]).toEqual([7 << 20, 30 << 20])
+  })
+
   it('restores a root and a file that are bind mounts', async () => {
     await put('config')
     await writeFile(join(dir, 'outside'), 'old')
