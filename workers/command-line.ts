@@ -3,6 +3,7 @@ import { findCommandWords } from '../src/cli/argv.ts'
 import type { CliWiring } from '../src/cli/context.ts'
 import { buildProgram, type Program } from '../src/cli/global-options-and-errors.ts'
 import { stopProbes } from '../src/util/network/circuit-breaker.ts'
+import { normalizeProxyVariables } from '../src/util/network/proxy.ts'
 
 // Loaded lazily, because the worker's libraries and the Temporal client take longer to load than most commands take to
 // run.
@@ -22,8 +23,10 @@ function exitSoon(): void {
 }
 
 /** Runs a command and returns its exit code. */
-export const runCommand = async (args: string[]): Promise<number> =>
-  (await loadProgram(findCommandWords(args)[0])).run(args).finally(stopProbes).finally(exitSoon)
+export async function runCommand(args: string[]): Promise<number> {
+  normalizeProxyVariables()
+  return (await loadProgram(findCommandWords(args)[0])).run(args).finally(stopProbes).finally(exitSoon)
+}
 
 /**
  * Databases and deployment scripts wait for `wal`, `pgbackrest` and `backup`, so these start without the other

@@ -2,6 +2,7 @@
  * Builds the services of a worker from the configuration: stores, catalogs, drivers, WAL archives and repository
  * limits.
  */
+import { stat } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { resolve } from 'node:path'
 import type { Client } from '@temporalio/client'
@@ -28,7 +29,8 @@ import { applyRestoreLogin, type RestoreAccess, type SourceLogin } from '../src/
 import { type Config, isCluster, type RepositoryConfig, type SourceConfig } from '../src/config/schema.ts'
 import { resolveServerConnection } from '../src/config/server-destination.ts'
 import type { BandwidthConfig } from '../src/util/settings/windows-and-bandwidth.ts'
-import { resolveSecret } from '../src/util/settings/secrets.ts'
+import { isFile, listSettings } from '../src/util/settings/setting-kinds.ts'
+import { listFileReferences, resolveSecret } from '../src/util/settings/secrets.ts'
 import { removeSite } from '../src/config/without-site.ts'
 import type { SiteOutage } from '../src/contract/drills.ts'
 import { parseSizeBytes } from '../src/core/format.ts'
@@ -49,6 +51,7 @@ import { mayHaveLostPauses, readNotices } from '../src/temporal/notices.ts'
 import { listGroupServers, pointToServer } from '../src/config/nodes.ts'
 import { findSourceGroup } from '../src/config/sites.ts'
 import { locateRepository } from '../src/repository/stores/registry.ts'
+import { repositorySchema } from '../src/repository/config.ts'
 
 export interface WiredServices extends Services {
   close(): Promise<void>
@@ -98,6 +101,15 @@ export function createRetiredServices({ config, client, limits }: Services, reti
  */
 const cachesByConfig = new WeakMap<Config, Map<string, CatalogCache>>()
 
+/** Returns a text that changes whenever a file that a repository's settings name is edited or replaced. */
+async function readFileVersions(settings: RepositoryConfig): Promise<string> {
+  const files = listSettings(repositorySchema, settings).flatMap(({ kind, value }) =>
+    isFile(kind) ? value : listFileReferences(value),
+  )
+  const found = await Promise.all(files.map((file) => stat(file).catch(() => undefined)))
+  return found.map((stats) => `${stats?.ino}:${stats?.size}:${stats?.ctimeMs}`).join()
+}
+
 /**
  * Creates the services for direct access to repositories. With `client`, Temporal learns of each record that they write
  * or delete.
@@ -120,11 +132,13 @@ export function openServices(config: Config, client?: Client): Omit<WiredService
     const repositoryId = config.repositories[repository]?.id
     return { repositoryId, witness: client && repositoryId ? createRecordWitness(client, repositoryId) : undefined }
   }
-  const store = (repository: string) =>
-    memoize(stores, repository, async () => {
-      const opened = await openStore(repository, getConfigEntry('repository', config.repositories, repository))
-      return witnessWrites({ store: opened, ...identify(repository) })
-    })
+  // A replaced key or certificate gets a new store. The old one stays open for the transfers that use it.
+  const store = async (repository: string) => {
+    const settings = getConfigEntry('repository', config.repositories, repository)
+    return memoize(stores, `${repository} ${await readFileVersions(settings)}`, async () =>
+      witnessWrites({ store: await openStore(repository, settings), ...identify(repository) }),
+    )
+  }
   // Reading needs no private key, so an unusable key fails only the writes. A failure is not cached: the next call
   // loads the key again.
   const signingKey = () =>

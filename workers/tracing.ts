@@ -7,6 +7,7 @@ import type { InjectedSinks, WorkerOptions } from '@temporalio/worker'
 import { messageOf } from '../src/core/errors.ts'
 import { VERSION } from '../src/core/version.ts'
 import { logger } from '../src/util/logging/logger.ts'
+import { getAgentProxyOptions } from '../src/util/network/proxy.ts'
 
 export interface Tracing {
   /** The sinks that export workflow spans. Pass them to the worker that runs workflows. */
@@ -50,7 +51,10 @@ export async function openTracing(): Promise<Tracing | undefined> {
   const resource = new Resource({ 'service.name': 'holdfast', 'service.version': VERSION }).merge(
     envDetectorSync.detect(),
   )
-  const spans = new sdk.BatchSpanProcessor(new OTLPTraceExporter())
+  const collector =
+    process.env['OTEL_EXPORTER_OTLP_TRACES_ENDPOINT'] || process.env['OTEL_EXPORTER_OTLP_ENDPOINT'] || ''
+  const httpAgentOptions = { keepAlive: true, ...(URL.canParse(collector) && getAgentProxyOptions(collector)) }
+  const spans = new sdk.BatchSpanProcessor(new OTLPTraceExporter({ httpAgentOptions }))
   const provider = new sdk.BasicTracerProvider({ resource, spanProcessors: [spans] })
   // The context manager links the spans of an activity to its run.
   provider.register({ contextManager: new AsyncLocalStorageContextManager().enable() })

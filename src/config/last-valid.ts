@@ -4,7 +4,7 @@
  */
 import { readFile, rm } from 'node:fs/promises'
 import { join, resolve } from 'node:path'
-import { writeDurably } from '../util/filesystem/durable-files.ts'
+import { writePrivateFile } from '../util/filesystem/durable-files.ts'
 import { loadConfigText } from './load.ts'
 import { readConfigFile } from './read-file.ts'
 import type { Config } from './schema.ts'
@@ -51,7 +51,7 @@ export async function loadConfigOrLastValid(
  * Saves the text of the configuration in use. Only the owner can read the copy, because the text may contain secrets.
  */
 export async function saveLastValid(file: string, stateDir: string, text: string): Promise<void> {
-  await writeDurably(copyPath(stateDir), formatHeader(file) + text, 0o600).catch(async (error: unknown) => {
+  await writePrivateFile(copyPath(stateDir), formatHeader(file) + text).catch(async (error: unknown) => {
     // An outdated copy could bring back old retention rules.
     await rm(copyPath(stateDir), { force: true })
     throw error

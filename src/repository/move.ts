@@ -1,11 +1,3 @@
-/**
- * Moves a repository to another store while workers use it.
- *
- * At most one of the two stores accepts writes at any time, so the audit log cannot fork: the old store is closed
- * before the last changes are copied, and the new store gets the repository ID afterwards. Until then, the new store
- * has only a claim that names the ID.
- */
-import { mkdir } from 'node:fs/promises'
 import type { RepositoryConfig } from './config.ts'
 import { errors, ignoreErrorCodes } from '../core/errors.ts'
 import { formatShortList } from '../core/format.ts'
@@ -28,6 +20,7 @@ import {
 } from './stores/store.ts'
 import { type UploadOptions, uploadStream } from './stream/multipart-upload.ts'
 import { getLocalPath } from './stores/registry.ts'
+import { createFolders } from '../util/filesystem/ownership.ts'
 
 const CLAIM_KEY = 'holdfast-move.json'
 /** Larger objects are copied one at a time, because each saturates the network and needs buffers for several parts. */
@@ -37,7 +30,7 @@ const SMALL_OBJECT_BYTES = 1024 * 1024
 export async function openDestination(config: RepositoryConfig): Promise<Store> {
   const path = getLocalPath(config)
   if (path)
-    await mkdir(path, { recursive: true, mode: 0o700 }).catch((error: unknown) => {
+    await createFolders(path, 0o700).catch((error: unknown) => {
       throw toFolderStoreError(error, 'create', path)
     })
   return openUnguardedStore(config)

@@ -3,7 +3,6 @@
  * environment.
  */
 import { createHash } from 'node:crypto'
-import { chown, mkdir, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { parse } from 'yaml'
 import { parseNameValuePairs } from '../core/shell.ts'
@@ -12,7 +11,7 @@ import { formatRepositoryLocation, parseRepository, STORES } from './stores/regi
 import { resolveSecret } from '../util/settings/secrets.ts'
 import { errors } from '../core/errors.ts'
 import { isEmptyStore, openDestination } from './move.ts'
-import { writeDurably } from '../util/filesystem/durable-files.ts'
+import { writePrivateFile } from '../util/filesystem/durable-files.ts'
 import { initRepository } from './stores/open.ts'
 import { readRepositoryMarker } from './stores/repository-id.ts'
 
@@ -74,10 +73,7 @@ export async function storeCredentials({ config, settings, secretKeys }: NewLoca
   const suffix = createHash('sha256').update(formatRepositoryLocation(config)).digest('hex').slice(0, 8)
   for (const key of secretKeys) {
     const file = join(folder, `${name}-${suffix}-${key}`)
-    await mkdir(folder, { recursive: true, mode: 0o700 })
-    await writeDurably(file, await resolveSecret(String(settings[key])), 0o600)
-    // Under sudo, the service must still be able to read the file.
-    if (process.getuid?.() === 0) await stat(folder).then(({ uid, gid }) => chown(file, uid, gid))
+    await writePrivateFile(file, await resolveSecret(String(settings[key])))
     stored[key] = `\${file:${file}}`
   }
   return stored

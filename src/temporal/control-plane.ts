@@ -1,8 +1,6 @@
-/** Finds the control plane that a process must use: the Temporal server of the newest takeover that it can learn of. */
-import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { isNewerTakeover, selectNewestTakeover, type Takeover } from '../core/records/takeovers.ts'
-import { readJson, writeDurably } from '../util/filesystem/durable-files.ts'
+import { readJson, writePrivateFile } from '../util/filesystem/durable-files.ts'
 import { type TemporalEndpoint, withShortConnection } from '../util/network/temporal-connection.ts'
 import { readOwnership, type Ownership } from './notices.ts'
 
@@ -37,8 +35,7 @@ export const readSeenTakeover = (stateDir: string): Promise<Takeover | undefined
 export async function saveSeenTakeover(stateDir: string, takeover: Takeover): Promise<void> {
   const saved = await readSeenTakeover(stateDir)
   if (isNewerTakeover(saved, takeover) || JSON.stringify(saved) === JSON.stringify(takeover)) return
-  await mkdir(stateDir, { recursive: true, mode: 0o700 })
-  await writeDurably(join(stateDir, STATE_FILE), JSON.stringify(takeover))
+  await writePrivateFile(join(stateDir, STATE_FILE), JSON.stringify(takeover))
 }
 
 /**

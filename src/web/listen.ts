@@ -3,7 +3,7 @@ import { once } from 'node:events'
 import { readFile } from 'node:fs/promises'
 import { createServer, type IncomingMessage, type Server, type ServerResponse } from 'node:http'
 import { createServer as createTlsServer } from 'node:https'
-import { type AddressInfo, isIP } from 'node:net'
+import type { AddressInfo } from 'node:net'
 import { hostname } from 'node:os'
 import { recordPageUrl } from './sessions.ts'
 import { readTokens } from './tokens.ts'
@@ -11,6 +11,7 @@ import { errors } from '../core/errors.ts'
 import { createOverviewCollector } from '../monitoring/status/collect.ts'
 import { assessHealth, type Overview } from '../monitoring/status/health.ts'
 import { createRefreshingCache, type RefreshingCache } from '../util/concurrency/cache.ts'
+import { isLoopback } from '../util/network/local-address.ts'
 import { createConnection } from '../util/network/temporal-connection.ts'
 import type { WebContext } from './api.ts'
 import { createWebServer } from './server.ts'
@@ -63,7 +64,7 @@ export async function startWebServer({
   tls,
   ...settings
 }: WebServerOptions): Promise<RunningWebServer> {
-  const server = tls ? createTlsServer(await readTls(tls)) : createServer()
+  const server = tls ? await createRenewingTlsServer(tls) : createServer()
   server.keepAliveTimeout = KEEP_ALIVE_MS
   let handler = await createRequestHandler(settings, host, tls !== undefined)
   server.on('request', (request, response) => handler.handle(request, response))
@@ -194,9 +195,6 @@ export async function servePage(
 const isCompleteOverview = ({ temporal, unreachable }: Overview): boolean =>
   temporal === undefined && Object.keys(unreachable).length === 0
 
-const isLoopback = (host: string): boolean =>
-  host === 'localhost' || host === '::1' || (isIP(host) === 4 && host.startsWith('127.'))
-
 function requireSecureListener(host: string, { canAct, isEncrypted }: { canAct: boolean; isEncrypted: boolean }): void {
   const refuse = (reason: string, next: string) =>
     errors.inputInvalid(`Cannot listen on ${host}: ${reason}`, { object: host, next })
@@ -210,6 +208,20 @@ function requireSecureListener(host: string, { canAct, isEncrypted }: { canAct: 
       'tokens would be sent unencrypted',
       'pass --tls-cert and --tls-key, or use a reverse proxy and set access.proxy or access.oidc',
     )
+}
+
+/** Creates a server that reads its certificate again whenever a client connects, for use by the later connections. */
+async function createRenewingTlsServer(files: { cert: string; key: string }): Promise<Server> {
+  let current = await readTls(files)
+  const server = createTlsServer(current)
+  const renew = async () => {
+    const latest = await readTls(files)
+    if (latest.cert.equals(current.cert)) return
+    server.setSecureContext(latest)
+    current = latest
+  }
+  // While only one of the files is replaced, they do not match, and the old certificate stays in use.
+  return server.on('connection', () => void renew().catch(() => {}))
 }
 
 async function readTls({ cert, key }: { cert: string; key: string }): Promise<{ cert: Buffer; key: Buffer }> {

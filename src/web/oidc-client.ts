@@ -9,6 +9,7 @@ import * as client from 'openid-client'
 import type { OidcConfig } from '../config/sections/access.ts'
 import { resolveSecret } from '../util/settings/secrets.ts'
 import { errors, type HoldfastError, messageOf } from '../core/errors.ts'
+import { fetchWithProxy } from '../util/network/http.ts'
 import { explainNetworkError } from '../util/network/network-errors.ts'
 import { type Claims, readClaim } from './oidc-users.ts'
 
@@ -92,6 +93,7 @@ async function discoverProvider(settings: OidcConfig): Promise<client.Configurat
   try {
     return await client.discovery(new URL(issuer), clientId, undefined, authentication, {
       execute,
+      [client.customFetch]: fetchWithProxy,
       timeout: TIMEOUT_SECONDS,
     })
   } catch (error) {

@@ -8,8 +8,8 @@ import { join } from 'node:path'
 import type { Config } from '../config/schema.ts'
 import { errors, ignoreErrno, messageOf } from '../core/errors.ts'
 import { parseDurationSeconds } from '../core/format.ts'
-import { readJson, removeDurably, syncFolder } from '../util/filesystem/durable-files.ts'
-import { generateCredential, hashCredential, writeCredentialFile } from './credentials.ts'
+import { readJson, removeDurably, syncFolder, writePrivateFile } from '../util/filesystem/durable-files.ts'
+import { generateCredential, hashCredential } from './credentials.ts'
 import type { OidcAccount } from './oidc-users.ts'
 import { DEFAULT_WEB_PORT } from '../contract/urls.ts'
 
@@ -101,7 +101,7 @@ async function storeRecord(access: Access, kind: RecordKind, user: SessionUser, 
   const credential = generateCredential(kind)
   const expiresAt = new Date(Date.now() + 1000 * lifetimeSeconds).toISOString()
   try {
-    await writeCredentialFile(
+    await writePrivateFile(
       recordPath(access, kind, credential),
       JSON.stringify({ user, expiresAt } satisfies SessionRecord),
     )
@@ -130,7 +130,7 @@ const pageUrlPath = ({ sessionsDir }: Access): string => join(sessionsDir, 'page
  * nothing.
  */
 export const recordPageUrl = (access: Access, url: string): Promise<void> =>
-  writeCredentialFile(pageUrlPath(access), url).catch(ignoreErrno('EROFS', 'EACCES', 'EEXIST', 'ENOENT'))
+  writePrivateFile(pageUrlPath(access), url).catch(ignoreErrno('EROFS', 'EACCES', 'EEXIST', 'ENOENT'))
 
 /**
  * Returns the base URL of the web UI: the configured one, or the address of the server that started last, or the

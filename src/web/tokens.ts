@@ -4,8 +4,9 @@ import { z } from 'zod'
 import { ROLES } from '../contract/queues-and-roles.ts'
 import { hasErrnoCode, errors } from '../core/errors.ts'
 import { isSamePerson } from '../core/person-names.ts'
-import { generateCredential, hashCredential, writeCredentialFile } from './credentials.ts'
+import { generateCredential, hashCredential } from './credentials.ts'
 import type { Principal } from './roles.ts'
+import { writePrivateFile } from '../util/filesystem/durable-files.ts'
 
 /** Matches an access token. The fixed prefix makes leaked tokens detectable in URLs, logs and source code. */
 export const TOKEN_PATTERN = /hft_[\w-]{43}/
@@ -77,7 +78,7 @@ export async function revokeToken(file: string, name: string): Promise<void> {
 }
 
 const writeTokens = (file: string, tokens: TokenRecord[]) =>
-  writeCredentialFile(file, `${JSON.stringify({ tokens }, null, 2)}\n`)
+  writePrivateFile(file, `${JSON.stringify({ tokens }, null, 2)}\n`)
 
 /** Returns the owner of a token, or undefined if the token is unknown, revoked or expired. */
 export function authenticateToken(tokens: readonly TokenRecord[], token: string): Principal | undefined {

@@ -9,6 +9,7 @@ import { generateSigningKey } from '../../repository/catalog/signing.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { type CommandContext, DETACH_OPTION, RETRIEVE_OPTION } from '../context.ts'
 import { PASSPHRASE_OPTION, runKitExport } from '../recovery-kit.ts'
+import { inheritOwner } from '../../util/filesystem/ownership.ts'
 
 /** Registers `keys export`, `keys check`, `keys rotate` and `keys generate`. */
 export function addKeyCommands(program: CliCommand): void {
@@ -62,6 +63,7 @@ async function writeSigningKey(
   const file = resolve(path)
   const { privateKeyPem, publicKey } = generateSigningKey()
   await writeNewFile(file, privateKeyPem, 0o600)
+  await inheritOwner(file)
   context.output.result({ file, keyId: id, publicKey }, [
     `wrote ${file}, readable by you only`,
     `First add the public key on every machine, and keep the old ones: signing.publicKeys.${id}: ${JSON.stringify(publicKey)}`,

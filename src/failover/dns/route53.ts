@@ -40,6 +40,7 @@ import {
   runPrecheck,
   toAbsoluteName,
 } from './records.ts'
+import { getAwsProxyOptions } from '../../util/network/proxy.ts'
 
 const CONFIRM_TIMEOUT_MS = 180_000
 
@@ -239,10 +240,11 @@ async function withRoute53Client<T>(config: Route53Config, send: (client: Route5
     accessKeyId && secretAccessKey
       ? { accessKeyId: await resolveSecret(accessKeyId), secretAccessKey: await resolveSecret(secretAccessKey) }
       : undefined
+  const agent = getAwsProxyOptions(region, endpoint ?? 'https://route53.amazonaws.com')
   const client = new Route53Client({
     region,
     maxAttempts: 4,
-    requestHandler: { connectionTimeout: 5_000, requestTimeout: 20_000 },
+    requestHandler: { connectionTimeout: 5_000, requestTimeout: 20_000, httpAgent: agent, httpsAgent: agent },
     endpoint,
     credentials,
   })

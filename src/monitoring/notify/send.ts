@@ -3,7 +3,8 @@
  * forgery.
  */
 import { lookup, type LookupOptions } from 'node:dns'
-import { BlockList, isIP, type LookupFunction } from 'node:net'
+import { lookup as resolveHost } from 'node:dns/promises'
+import type { LookupFunction } from 'node:net'
 import { getConfigEntry } from '../../config/lookup.ts'
 import type { ChannelConfig, Config } from '../../config/schema.ts'
 import { resolveSecret } from '../../util/settings/secrets.ts'
@@ -11,6 +12,8 @@ import type { NotificationMessage, BackupPing } from '../../contract/notify.ts'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { withResponse } from '../../util/network/http.ts'
 import { ntfyBody, pagerdutyBody, slackBody, toSingleLine, webhookBody } from './format.ts'
+import { isMetadataAddress, matchAddressRanges } from '../../util/network/local-address.ts'
+import { findProxy } from '../../util/network/proxy.ts'
 
 type NotifyConfig = Pick<Config, 'notifications' | 'sources'>
 
@@ -73,28 +76,11 @@ export async function sendPing(
   await post({ url: url.href, allowPrivateAddresses: notifications.allowPrivateAddresses })
 }
 
-/** Link-local addresses and cloud metadata services, which expose credentials. They are always blocked. */
-const BLOCKED_ADDRESSES = createBlockList([
-  '169.254.0.0/16',
-  '100.100.100.200/32',
-  '168.63.129.16/32',
-  'fe80::/10',
-  'fd00:ec2::254/128',
-])
 /** Loopback and private networks. They are blocked unless `notifications.allowPrivateAddresses` is set. */
-const PRIVATE_ADDRESSES = createBlockList([
+const isPrivateAddress = matchAddressRanges([
   ...['0.0.0.0/8', '10.0.0.0/8', '100.64.0.0/10', '127.0.0.0/8', '172.16.0.0/12', '192.168.0.0/16'],
   ...['::/128', '::1/128', 'fc00::/7'],
 ])
-
-function createBlockList(ranges: readonly string[]): BlockList {
-  const list = new BlockList()
-  for (const range of ranges) {
-    const [address = '', bits] = range.split('/')
-    list.addSubnet(address, Number(bits), isIP(address) === 4 ? 'ipv4' : 'ipv6')
-  }
-  return list
-}
 
 /**
  * Checks that notifications may be sent to an IP address. Host names are accepted here, and are checked later during
@@ -104,14 +90,12 @@ function createBlockList(ranges: readonly string[]): BlockList {
  */
 function requireAllowedAddress(host: string, allowPrivateAddresses: boolean): void {
   const address = host.replace(/^\[|\]$/g, '')
-  if (isIP(address) === 0) return
-  const family = isIP(address) === 4 ? 'ipv4' : 'ipv6'
   const refuse = (reason: string, next: string) => {
     throw errors.messageRefused(`Cannot send to ${address}: ${reason}`, { object: address, next })
   }
-  if (BLOCKED_ADDRESSES.check(address, family))
+  if (isMetadataAddress(address))
     refuse('it is a link-local or metadata address', 'configure a different receiver address')
-  if (!allowPrivateAddresses && PRIVATE_ADDRESSES.check(address, family))
+  if (!allowPrivateAddresses && isPrivateAddress(address))
     refuse(
       'it is on this machine or in a private network, and notifications.allowPrivateAddresses is not set',
       'set notifications.allowPrivateAddresses: true if the receiver is yours',
@@ -160,6 +144,11 @@ const MAX_RESPONSE_CHARS = 200
 async function post({ url, body, token, allowPrivateAddresses, signal }: PostRequest): Promise<void> {
   const { host, hostname } = parseReceiverUrl(url)
   requireAllowedAddress(hostname, allowPrivateAddresses)
+
+  // A proxy resolves the name itself. Behind one, this machine may be unable to, and then only the proxy can check.
+  const addresses = findProxy(url) ? await resolveHost(hostname, { all: true }).catch(() => []) : []
+  for (const { address } of addresses) requireAllowedAddress(address, allowPrivateAddresses)
+
   const request = {
     method: 'POST',
     headers: { 'user-agent': 'holdfast', ...(token !== undefined && { authorization: `Bearer ${token}` }) },

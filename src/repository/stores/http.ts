@@ -2,9 +2,10 @@
 import { readFileSync } from 'node:fs'
 import { Agent as HttpAgent } from 'node:http'
 import { Agent as HttpsAgent } from 'node:https'
-import type { Socket } from 'node:net'
+import { Socket } from 'node:net'
 import { Readable } from 'node:stream'
 import { errors, messageOf } from '../../core/errors.ts'
+import { getAgentProxyOptions } from '../../util/network/proxy.ts'
 
 /** The HTTP statuses after which a request is retried. */
 export const TRANSIENT_STATUSES = new Set([408, 429, 500, 502, 503, 504])
@@ -26,10 +27,17 @@ export function createAgent(
   { caFile, idleMs: timeout = 60_000 }: { caFile?: string; idleMs?: number },
 ): HttpAgent {
   const Agent: typeof HttpAgent = url.startsWith('https:') ? HttpsAgent : HttpAgent
+  const closeWhenIdle = <S>(socket: S): S => {
+    if (socket instanceof Socket)
+      socket
+        .setTimeout(timeout)
+        .on('timeout', () => socket.destroy(new Error(`the connection was idle for ${timeout / 1000} s`)))
+    return socket
+  }
   class IdleTimeoutAgent extends Agent {
-    override createConnection(...args: Parameters<HttpAgent['createConnection']>) {
-      const socket = super.createConnection(...args) as Socket
-      return socket.on('timeout', () => socket.destroy(new Error(`the connection was idle for ${timeout / 1000} s`)))
+    override createConnection(...[options, callback]: Parameters<HttpAgent['createConnection']>) {
+      // The socket of a tunnel through a proxy is not returned, but passed to the callback later.
+      return closeWhenIdle(super.createConnection(options, (error, socket) => callback?.(error, closeWhenIdle(socket))))
     }
     override reuseSocket(...args: Parameters<HttpAgent['reuseSocket']>) {
       super.reuseSocket(...args)
@@ -37,7 +45,12 @@ export function createAgent(
       ;(args[0] as Socket).setTimeout(timeout)
     }
   }
-  return new IdleTimeoutAgent({ keepAlive: true, timeout, ...(caFile && { ca: readCaFile(caFile) }) })
+  return new IdleTimeoutAgent({
+    keepAlive: true,
+    timeout,
+    ...getAgentProxyOptions(url),
+    ...(caFile && { ca: readCaFile(caFile) }),
+  })
 }
 
 export const SLICE_BYTES = 256 * 1024

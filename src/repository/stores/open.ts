@@ -1,6 +1,6 @@
 /** Opens and initializes the store of a configured repository, with secrets resolved and retries enabled. */
 import { randomUUID } from 'node:crypto'
-import { chmod, mkdir } from 'node:fs/promises'
+import { chmod, link, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, hasErrnoCode, ignoreErrorCodes } from '../../core/errors.ts'
 import { renameDurably, syncFolder, writeSynced } from '../../util/filesystem/durable-files.ts'
@@ -19,6 +19,8 @@ import type { Store } from './store.ts'
 import { noVersionsError } from './versions.ts'
 import type { BackoffOptions } from './backoff.ts'
 import { getCapabilities, getLocalPath, locateRepository, type RepositoryConfig, STORES } from './registry.ts'
+import { createFolders } from '../../util/filesystem/ownership.ts'
+import { pathExists } from '../../util/filesystem/missing-files.ts'
 
 /**
  * Opens a repository. Writes throw REPOSITORY_MISMATCH if the ID stored in the repository is not `config.id`. Reads
@@ -111,11 +113,20 @@ export async function replaceRepositoryMarker(
 async function initFolder(path: string, id: string): Promise<void> {
   const file = join(path, REPOSITORY_ID_KEY)
   try {
-    await mkdir(path, { recursive: true })
+    await createFolders(path)
+    if (!(await pathExists(file))) await requireHardLinks(path)
     await writeSynced(file, encodeRepositoryId(id), 0o644, 'wx')
     await chmod(file, 0o644)
     await syncFolder(path)
   } catch (error) {
     if (!hasErrnoCode(error, 'EEXIST')) throw toFolderStoreError(error, 'initialize', path)
   }
+}
+
+/** Creates and removes a hard link, as every later write to a folder does. */
+async function requireHardLinks(path: string): Promise<void> {
+  const file = join(path, `.probe-${randomUUID()}`)
+  await writeFile(file, '', { flag: 'wx' })
+  await link(file, `${file}-link`).finally(() => rm(file))
+  await rm(`${file}-link`)
 }

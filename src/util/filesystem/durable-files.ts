@@ -2,6 +2,7 @@
 import { open, readFile, rename, rm, writeFile } from 'node:fs/promises'
 import { dirname } from 'node:path'
 import { ignoreErrno } from '../../core/errors.ts'
+import { createFolders, inheritOwner } from './ownership.ts'
 
 /** Calls fsync on a directory, which makes its created, renamed and removed entries durable. */
 export async function syncFolder(path: string): Promise<void> {
@@ -30,6 +31,16 @@ export async function writeDurably(path: string, text: string, mode = 0o600): Pr
   await renameDurably(tempPath, path)
 }
 
+/**
+ * Like `writeDurably`, for a file that only the user of the installation may read, even if root writes it. Creates its
+ * folder if that is missing.
+ */
+export async function writePrivateFile(path: string, text: string): Promise<void> {
+  await createFolders(dirname(path), 0o700)
+  await writeDurably(path, text)
+  await inheritOwner(path)
+}
+
 /** Renames a file or directory and calls fsync on both parent directories. */
 export async function renameDurably(from: string, to: string): Promise<void> {
   await rename(from, to)
@@ -40,7 +51,7 @@ export async function renameDurably(from: string, to: string): Promise<void> {
 /** Removes a file if it exists, and calls fsync on its directory. */
 export async function removeDurably(path: string): Promise<void> {
   await rm(path, { force: true })
-  await syncFolder(dirname(path))
+  await syncFolder(dirname(path)).catch(ignoreErrno('ENOENT'))
 }
 
 /** Parses a JSON file without validating it. Returns undefined if the file is missing. */

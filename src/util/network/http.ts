@@ -8,6 +8,8 @@ import type { Readable } from 'node:stream'
 import { text } from 'node:stream/consumers'
 import type { Agent, Dispatcher } from 'undici'
 import { type ErrorCode, errors, HoldfastError, messageOf } from '../../core/errors.ts'
+import { isLoopback } from './local-address.ts'
+import { findProxy } from './proxy.ts'
 import { explainNetworkError } from './network-errors.ts'
 
 /** The options of one request. Without `timeoutMs` and `idleMs`, only `signal` limits its duration. */
@@ -31,7 +33,8 @@ export interface HttpRequest {
   ca?: string
   /**
    * If set, the request uses its own connection instead of the pool, so the host name is resolved again. `lookup`
-   * replaces the DNS resolver. `cert` and `key` are a client certificate and its private key, in PEM format.
+   * replaces the DNS resolver, unless a proxy is used. `cert` and `key` are a client certificate and its private key, in
+   * PEM format.
    */
   newConnection?: { lookup?: LookupFunction; cert?: string; key?: string }
   followRedirects?: boolean
@@ -77,10 +80,12 @@ export async function withResponse<T>(
   read: (response: HttpResponse) => Promise<T> | T,
 ): Promise<T> {
   const { method, json, idleMs = 0, headersMs = idleMs, ca, newConnection } = options
-  const { Agent, interceptors, request } = await loadUndici()
+  const { interceptors, request } = await loadUndici()
   const address = new URL(url)
-  const { signal, toError } = startRequest({ ...options, peer: options.peer ?? address.origin })
-  const agent = newConnection ? new Agent({ connect: { ca, ...newConnection } }) : await getConnectionPool(ca)
+  const proxy = findProxy(address)
+  const route = proxy ? ` through the proxy ${new URL(proxy).host}` : ''
+  const { signal, toError } = startRequest({ ...options, peer: `${options.peer ?? address.origin}${route}` })
+  const agent = newConnection ? await createAgent({ ca, ...newConnection }) : await getConnectionPool(ca)
   const dispatcher = options.followRedirects
     ? agent.compose(interceptors.redirect({ maxRedirections: MAX_REDIRECTS }))
     : agent
@@ -136,7 +141,28 @@ function basicAuthHeader({ username, password }: URL): { authorization?: string 
   return { authorization: `Basic ${Buffer.from(decodeURIComponent(`${username}:${password}`)).toString('base64')}` }
 }
 
-const pools = new Map<string, Agent>()
+/** Creates a connection pool that chooses the proxy for each origin, and so also after a redirect. */
+async function createAgent(connect: { ca?: string } & HttpRequest['newConnection'], bodyTimeout = 0): Promise<Agent> {
+  const { Agent, Pool, ProxyAgent } = await loadUndici()
+  const timeouts = { headersTimeout: 0, bodyTimeout }
+  const factory = (origin: string | URL) => {
+    const uri = findProxy(origin)
+    // Most proxies allow a tunnel only to port 443, so plain HTTP is sent without one.
+    return uri
+      ? new ProxyAgent({ ...timeouts, uri, requestTls: connect, proxyTunnel: false })
+      : new Pool(origin, { ...timeouts, connect })
+  }
+  return new Agent({ factory })
+}
+
+/** Like `fetch`, but with the proxy of the environment. */
+export const fetchWithProxy = async (url: string, init: object): Promise<Response> =>
+  fetch(url, { ...init, dispatcher: await getConnectionPool(undefined, FETCH_IDLE_MS) } as RequestInit)
+
+/** The default of `fetch`. */
+const FETCH_IDLE_MS = 300_000
+
+const pools = new Map<string, Promise<Agent>>()
 
 /**
  * Returns a shared HTTP connection pool. Idle connections close after a few seconds, and do not keep the process alive.
@@ -144,10 +170,9 @@ const pools = new Map<string, Agent>()
  * @param ca - The CA certificate to trust, or undefined for the default certificates.
  * @param bodyTimeout - The longest pause in a response body, in milliseconds. 0 means no limit.
  */
-export async function getConnectionPool(ca: string | undefined, bodyTimeout = 0): Promise<Agent> {
-  const { Agent } = await loadUndici()
+export function getConnectionPool(ca: string | undefined, bodyTimeout = 0): Promise<Agent> {
   const key = `${bodyTimeout} ${ca}`
-  const pool = pools.get(key) ?? new Agent({ connect: { ca }, headersTimeout: 0, bodyTimeout })
+  const pool = pools.get(key) ?? createAgent({ ca }, bodyTimeout)
   pools.set(key, pool)
   return pool
 }
@@ -195,7 +220,7 @@ export function startRequest(options: HttpRequest & { peer: string }) {
 
 /** True if requests to the URL leave this machine without TLS. */
 export const isUnencryptedRemoteUrl = (url: string | undefined): boolean =>
-  url?.startsWith('http:') === true && !/^(127\.|localhost$|\[::1\])/.test(new URL(url).hostname)
+  url?.startsWith('http:') === true && !isLoopback(new URL(url).hostname)
 
 /**
  * Reads the certificate authority that `tls.caFile` names, if it is set.

@@ -21,9 +21,14 @@ const NOT_FOUND = 5
 
 /**
  * By default, gRPC shares sockets within a process, so a new connection would wait for the backoff of an attempt from
- * during a partition. That backoff would grow to two minutes.
+ * during a partition. That backoff would grow to two minutes. It would also use `https_proxy`, even for a loopback
+ * address, while a worker's native connection never does.
  */
-const CHANNEL_OPTIONS = { 'grpc.use_local_subchannel_pool': 1, 'grpc.max_reconnect_backoff_ms': 5_000 }
+const CHANNEL_OPTIONS = {
+  'grpc.use_local_subchannel_pool': 1,
+  'grpc.max_reconnect_backoff_ms': 5_000,
+  'grpc.enable_http_proxy': 0,
+}
 
 const CONNECT_TIMEOUT_MS = 10_000
 const TIMED_OUT = 'the connection timed out'

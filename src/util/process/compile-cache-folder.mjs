@@ -10,7 +10,9 @@ import { join } from 'node:path'
  *
  * @param {NodeJS.ProcessEnv} env
  */
-export function findCompileCacheFolder({ HOLDFAST_CACHE, HOME, NODE_COMPILE_CACHE }) {
+export function findCompileCacheFolder({ HOLDFAST_CACHE, HOME, NODE_COMPILE_CACHE, SUDO_UID }) {
+  // `sudo -E` keeps HOME. A cache directory of root would keep that user from installing programs.
+  if (SUDO_UID && process.getuid?.() === 0) return undefined
   const cache = HOLDFAST_CACHE || (HOME && join(HOME, '.cache/holdfast'))
   return cache && !NODE_COMPILE_CACHE ? join(cache, 'compiled') : undefined
 }

@@ -2,11 +2,12 @@
  * Locks folders, such as the state directory of `holdfast up`. The kernel releases a lock when its holder exits, even
  * after SIGKILL.
  */
-import { type FileHandle, mkdir, open, readFile } from 'node:fs/promises'
+import { type FileHandle, open, readFile, stat } from 'node:fs/promises'
 import { dirname, join, resolve } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
 import { ifMissing } from '../filesystem/missing-files.ts'
 import { launch } from './launch.ts'
+import { createFolders } from '../filesystem/ownership.ts'
 
 /** The file in the state directory that `holdfast up` locks. */
 export const STATE_LOCK_FILE = 'up.lock'
@@ -35,7 +36,7 @@ export const resolveStateDir = (configFile: string, stateDir?: string): string =
  * @throws PERMISSION_DENIED if the directory is not writable.
  */
 export async function lockStateDir(dir: string): Promise<StateLock> {
-  const file = await mkdir(dir, { recursive: true, mode: 0o700 })
+  const file = await createFolders(dir, 0o700)
     .then(() => open(join(dir, STATE_LOCK_FILE), 'a', 0o600))
     .catch((cause: unknown) => {
       const next = 'run holdfast up as the owner of this folder, or choose another folder with --state-dir'
@@ -57,9 +58,25 @@ export async function lockStateDir(dir: string): Promise<StateLock> {
   const announce = async (pageUrl?: string) => {
     await file.truncate()
     await file.write(`${process.pid} ${pageUrl ?? ''}`)
+    await giveContentsToOwner(dir)
   }
   await announce()
-  return { announce, release: () => file.close() }
+  return { announce, release: () => giveContentsToOwner(dir).finally(() => file.close()) }
+}
+
+/** Under sudo, gives Temporal's files to the owner of the state directory, whose next start would fail otherwise. */
+async function giveContentsToOwner(dir: string): Promise<void> {
+  if (process.getuid?.() !== 0 || !(await stat(dir).catch(ifMissing(undefined)))?.uid) return
+  const args = [
+    '--recursive',
+    '--no-dereference',
+    '--from=0',
+    '--reference=.',
+    STATE_LOCK_FILE,
+    'temporal',
+    'temporal.log',
+  ]
+  await launch({ program: 'chown', args, cwd: dir }, ['ignore', 'ignore', 'ignore']).exited
 }
 
 /** Returns the process that holds the lock of a state directory, or undefined if the lock is free. */

@@ -5,6 +5,7 @@ import { createHash } from 'node:crypto'
 import { chmod, glob, mkdir, rename, rm, stat, symlink, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
+import { fetchWithProxy } from '../network/http.ts'
 import { cacheBin, cacheDir, findProgram } from '../process/command.ts'
 import { run } from '../process/run.ts'
 import { type InstallProgress, withProgressMessages } from './progress.ts'
@@ -135,7 +136,9 @@ async function fetchBytes(url: string, signal: AbortSignal | undefined): Promise
   const timeout = new AbortController()
   const timer = setTimeout(() => timeout.abort(new Error(`no answer within ${CONNECT_MS / 1000} s`)), CONNECT_MS)
   try {
-    const response = await fetch(url, { signal: AbortSignal.any([timeout.signal, ...(signal ? [signal] : [])]) })
+    const response = await fetchWithProxy(url, {
+      signal: AbortSignal.any([timeout.signal, ...(signal ? [signal] : [])]),
+    })
     clearTimeout(timer)
     if (!response.ok) throw new Error(`HTTP status ${response.status}`)
     return Buffer.from(await response.arrayBuffer())

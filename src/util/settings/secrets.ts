@@ -55,6 +55,10 @@ export async function resolveArgumentSecret(text: string): Promise<string> {
 export const listCommandReferences = (ref: string): string[] =>
   Array.from(ref.matchAll(REFERENCE)).flatMap(([, inner = '']) => /^command:(.+)$/.exec(inner)?.[1] ?? [])
 
+/** Returns the path of each `${file:…}` in a value. */
+export const listFileReferences = (ref: string): string[] =>
+  Array.from(ref.matchAll(REFERENCE)).flatMap(([, inner = '']) => /^file:(.+)$/.exec(inner)?.[1] ?? [])
+
 /** Returns true if a value has a `${command:NAME}`, so that its result may change at any time. */
 export const hasCommandReference = (ref: string): boolean => listCommandReferences(ref).length > 0
 

@@ -6,7 +6,7 @@
  */
 import { randomBytes } from 'node:crypto'
 import { createReadStream } from 'node:fs'
-import { link, mkdir, open, readdir, readFile, rename, rm, rmdir, stat, writeFile } from 'node:fs/promises'
+import { link, open, readdir, readFile, rename, rm, rmdir, stat, writeFile } from 'node:fs/promises'
 import { dirname, join, resolve } from 'node:path'
 import { type ErrorCode, hasErrnoCode, HoldfastError, ignoreErrno, messageOf } from '../../../core/errors.ts'
 import { inspectFileSystem, silentMountError } from '../../../util/filesystem/mounts.ts'
@@ -27,6 +27,7 @@ import {
 } from '../store.ts'
 import { ifMissing } from '../../../util/filesystem/missing-files.ts'
 import { folder as description } from './config.ts'
+import { createFolders, inheritOwner } from '../../../util/filesystem/ownership.ts'
 
 /** Opens the store of a configured repository. */
 export const openBackend = ({ path }: { path: string }) => createFolderStore(path)
@@ -139,6 +140,12 @@ const CODE_BY_ERRNO: Record<string, ErrorCode> = {
  */
 export function toFolderStoreError(error: unknown, action: string, object: string, next?: string): unknown {
   if (error instanceof HoldfastError || (error instanceof Error && error.name === 'AbortError')) return error
+  if ((error as NodeJS.ErrnoException).syscall === 'link' && hasErrnoCode(error, 'EPERM', 'ENOTSUP', 'ENOSYS'))
+    return new HoldfastError('STORE_UNSUPPORTED', `Cannot ${action} ${object}: the file system has no hard links`, {
+      object,
+      cause: error,
+      next: 'use a file system with hard links, such as ext4, XFS or NFS, or reach the NAS by ssh:// or s3://. exFAT, FAT and some SMB shares have none',
+    })
   const code = CODE_BY_ERRNO[(error as NodeJS.ErrnoException).code ?? ''] ?? 'STORE_UNREACHABLE'
   return new HoldfastError(code, `Cannot ${action} ${object}: ${messageOf(error)}`, { object, next, cause: error })
 }
@@ -230,7 +237,7 @@ const STALE_MS = 24 * 3600 * 1000
 
 /** Writes an object atomically, by writing a staging file and then moving that file to the target path. */
 async function putFile(root: string, target: string, body: Buffer, ifAbsent: boolean): Promise<'created' | 'exists'> {
-  await mkdir(join(root, STAGING_DIR), { recursive: true })
+  await createFolders(join(root, STAGING_DIR))
   const file = join(root, STAGING_DIR, `${STAGING_FILE_PREFIX}${randomBytes(8).toString('hex')}`)
   try {
     await writeSynced(file, body, 0o640)
@@ -250,6 +257,7 @@ async function publishFile(
   target: string,
   ifAbsent: boolean,
 ): Promise<'created' | 'exists'> {
+  await inheritOwner(file)
   for (;;) {
     // Throws if the repository was removed. Otherwise, its directory would be created again.
     await stat(file)
@@ -270,7 +278,7 @@ async function publishFile(
 }
 
 async function createSyncedFolders(root: string, dir: string): Promise<void> {
-  const first = await mkdir(dir, { recursive: true })
+  const [first] = await createFolders(dir)
   if (first === undefined) return
   for (let at = dir; at.startsWith(root); at = dirname(at)) {
     await syncFolder(at)
@@ -321,7 +329,7 @@ async function startUpload(root: string, store: string, key: string, target: str
   const id = `${Date.now()}-${randomBytes(8).toString('hex')}`
   const dir = join(root, STAGING_DIR, id)
   try {
-    await mkdir(dir, { recursive: true })
+    await createFolders(dir)
     await writeSynced(
       join(dir, UPLOAD_METADATA_FILE),
       JSON.stringify({ key, started: new Date().toISOString() }),

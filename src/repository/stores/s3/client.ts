@@ -7,6 +7,7 @@ import { errors, HoldfastError, messageOf } from '../../../core/errors.ts'
 import { readCaFile, TLS_ERROR_CODE, TRANSIENT_STATUSES } from '../http.ts'
 import { objectNotFoundError, type ObjectInfo } from '../store.ts'
 import { isArchiveClass } from '../../../core/retention/storage-classes.ts'
+import { getAwsProxyOptions } from '../../../util/network/proxy.ts'
 
 /** The client and settings shared by all requests to one bucket. */
 export interface S3Context {
@@ -67,9 +68,13 @@ const IDLE_MS = 60_000
  * @throws CONFIG_INVALID if `caFile` cannot be read.
  */
 export function createS3Client(options: S3Options, connectMs = CONNECT_MS): S3Client {
+  const { bucket, region, endpoint } = options
+  const urls = endpoint ? [endpoint] : ['s3', `${bucket}.s3`].map((host) => `https://${host}.${region}.amazonaws.com`)
+  const proxy = getAwsProxyOptions(region, ...urls.filter((url) => URL.canParse(url)))
+
   // A restore keeps one download open for each backup of a chain. With a limit on sockets, two restores could wait for
   // each other for ever.
-  const agent = { keepAlive: true, maxSockets: Number.POSITIVE_INFINITY, maxFreeSockets: 16 }
+  const agent = { ...proxy, keepAlive: true, maxSockets: Number.POSITIVE_INFINITY, maxFreeSockets: 16 }
   const client = new S3Client({
     region: options.region,
     ...(options.endpoint ? { endpoint: options.endpoint, forcePathStyle: true } : {}),
@@ -109,6 +114,14 @@ function leaveBodiesUnsigned(client: S3Client): void {
   )
 }
 
+/** S3 sends the errors about tokens with the status 400. */
+const REJECTED_KEY_ERRORS = new Set([
+  'InvalidAccessKeyId',
+  'SignatureDoesNotMatch',
+  'ExpiredToken',
+  'InvalidToken',
+  'TokenRefreshRequired',
+])
 const CLOCK_SKEW_ERRORS = new Set(['RequestTimeTooSkewed', 'RequestExpired'])
 
 /** Extracts the name, message, HTTP status and socket error code from an SDK error. */
@@ -147,10 +160,10 @@ export function toS3StoreError(error: unknown, store: string, action: string, ke
   if (name === 'NoSuchBucket')
     return errors.notFound(text, { ...options, next: 'create the bucket, or correct repositories.*.bucket' })
   if (name === 'InvalidObjectState') return errors.pointArchived(text, options)
-  if (name === 'InvalidAccessKeyId' || name === 'SignatureDoesNotMatch')
+  if (REJECTED_KEY_ERRORS.has(name))
     return errors.storeDenied(text, {
       ...options,
-      next: 'correct accessKeyId and secretAccessKey; the key may be revoked',
+      next: 'correct accessKeyId and secretAccessKey; the key may be revoked or expired',
     })
   if (status === 403 && action === 'delete')
     return errors.storeDenied(text, {

@@ -45,7 +45,7 @@ import {
   validateObjectKey,
 } from '../store.ts'
 import { s3, type S3RepositoryConfig } from './config.ts'
-import { hasCommandReference, resolveSecret } from '../../../util/settings/secrets.ts'
+import { hasCommandReference, listFileReferences, resolveSecret } from '../../../util/settings/secrets.ts'
 import { errors } from '../../../core/errors.ts'
 
 /** The minimum size that S3 requires of every part except the last. */
@@ -71,7 +71,8 @@ async function resolveCredentials({ bucket, accessKeyId, secretAccessKey }: S3Re
     secretAccessKey: await resolveSecret(secretAccessKey),
   })
   const credentials = await resolve()
-  if (![accessKeyId, secretAccessKey].some(hasCommandReference)) return credentials
+  const canChange = (value: string) => hasCommandReference(value) || listFileReferences(value).length > 0
+  if (![accessKeyId, secretAccessKey].some(canChange)) return credentials
   // The SDK asks for expired credentials again before each request, and `resolveSecret` decides when a command runs.
   return async () => ({ ...(await resolve()), expiration: new Date() })
 }
