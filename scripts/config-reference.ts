@@ -41,7 +41,6 @@ required. If a section has several types, the keys common to all types come firs
 - **Durations** are a number and \`s\`, \`m\`, \`h\` or \`d\`.
 - **Calendars** are \`Sun 02:00\`, \`Mon-Sat 02:00\`, \`Mon,Thu 22:30\`, \`daily 03:30\`, \`weekly\`, \`monthly 1 04:00\`, \`hourly\`, \`hourly :15\` or
   \`every 30m\`. Cron lines work too, such as \`"0 2 * * 1-6"\` or \`"*/15 8-18 * * *"\`. They can select either weekdays, or days and months.
-  Other cron lines, such as those with a list or range of hours, are refused.
 - **Relative paths** are resolved against the folder of \`holdfast.yaml\`.
 - **Schedules** have fixed names: \`full\`, \`incremental\`, \`differential\`, \`snapshot\` and \`scheduled\` create a backup of that kind, and
   \`logical\` one of the kind \`scheduled\`. \`verify\` verifies the newest backup completely, \`retention\` applies the retention rules, and

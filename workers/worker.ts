@@ -64,7 +64,7 @@ import { findSandboxProblem } from '../src/util/process/sandbox.ts'
 import { createSemaphore, type Semaphore } from '../src/util/concurrency/semaphore.ts'
 import { loadInventories } from '../src/config/discovery/load-inventories.ts'
 import { explainHiddenObjects } from '../src/repository/undelete.ts'
-import { NO_SANDBOX_RISK, NO_SANDBOX_SUFFIX } from '../src/temporal/task-queues.ts'
+import { describeSandboxProblem, formatSandboxSuffix } from '../src/temporal/task-queues.ts'
 import {
   connectionSettings,
   missingNamespace,
@@ -169,8 +169,8 @@ export async function startWorker(
   // A worker must start even if the probe fails. Each later use of the sandbox then repeats the probe, and reports its
   // error.
   const sandboxProblem = await findSandboxProblem().catch(() => undefined)
-  if (sandboxProblem) logger('worker').warn(sandboxProblem, `This worker has no sandbox. ${NO_SANDBOX_RISK}`)
-  const identity = `${PROCESS_IDENTITY}${sandboxProblem ? NO_SANDBOX_SUFFIX : ''}`
+  if (sandboxProblem) logger('worker').warn(sandboxProblem, `This worker has ${describeSandboxProblem(sandboxProblem)}`)
+  const identity = `${PROCESS_IDENTITY}${sandboxProblem ? formatSandboxSuffix(sandboxProblem) : ''}`
   // Starts first, because an old primary must be fenced even if Temporal is unreachable.
   let stopGroupWatch = startGroupWatch(config, roles)
   const connection = await connectWorker(settings, { abandoned, isPatient: hasSite(config, roles) }).catch(

@@ -2,6 +2,7 @@
  * Restores a recovery point to a new instance or into a folder, and records the instance so that it can be listed and
  * can expire.
  */
+import { hostname } from 'node:os'
 import { resolveRestorePath } from '../../src/config/allowed-paths.ts'
 import type { PitrTarget } from '../../src/contract/inputs.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
@@ -75,7 +76,8 @@ export async function restoreToNewInstance(
           next: `${error.next}. To skip the tables that refer to the requested ones, add --no-related-tables`,
         })
       })
-    const { target, bytes, notes, warnings = [] } = restored
+    const { target, bytes, warnings = [] } = restored
+    const notes = addPodNote(restored.notes)
     const stoppedAt = replay && restored.stoppedAt
     if (replay && !stoppedAt)
       throw errors.targetNotReached(
@@ -135,4 +137,12 @@ export function getRestoredDataTime(
 ): string | undefined {
   if (options.sequence !== undefined) return undefined
   return options.endOfLog ? lastCommit : (options.time ?? consistency.dataTime ?? consistency.time)
+}
+
+/** Under the Helm chart, adds the command that reaches the instance. Kubernetes authenticates its user. */
+function addPodNote(notes: string[] | undefined): string[] | undefined {
+  const namespace = process.env['HOLDFAST_POD_NAMESPACE']
+  if (!namespace) return notes
+  const exec = `kubectl exec -it --namespace ${namespace} ${hostname()} -- <command>`
+  return [...(notes ?? []), `the instance stops with its pod. To run a command there: ${exec}`]
 }

@@ -14,6 +14,8 @@ import { readPosition } from '../../src/failover/site.ts'
 import { ifMissing } from '../../src/util/filesystem/missing-files.ts'
 import {
   callPatroni,
+  changeClusterConfig,
+  listLostHosts,
   readClusterConfig,
   readMember,
   requestPatroni,
@@ -28,7 +30,8 @@ import { connectToNode, getSourceConfigOnHost } from '../backup/source-host.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import type { Services } from '../runtime/services.ts'
 
-type SourceRef = { source: string }
+/** `lost` has the hosts of the nodes that the restore leaves out, because they are down. */
+type SourceRef = { source: string; lost?: string[] }
 
 /** Covers a fast shutdown with its checkpoint, and the start. */
 const RESTART_TIMEOUT_MS = 600_000
@@ -40,19 +43,25 @@ export type PatroniActivities = ReturnType<typeof createPatroniActivities>
 /** Creates the activities of a restore in place on a Patroni cluster. */
 export function createPatroniActivities({ config }: Services) {
   const onNode = <Input extends SourceRef, Result>(step: (node: LocalNode, input: Input) => Promise<Result>) =>
-    withContext(async (input: Input, context) => step(await openLocalNode(config, input.source, context), input))
+    withContext(async (input: Input, context) => step(await openLocalNode(config, input, context), input))
   return {
     /**
      * Proves that the node is on this machine. `directory` identifies its data directory, and changes if a restore
      * replaces it.
      */
-    inspectPatroniNode: onNode(async ({ node, cluster }, _: SourceRef) => {
+    inspectPatroniNode: onNode(async ({ node, nodes, cluster }, _: SourceRef) => {
       await requireLocalServer(cluster)
-      return { isPaused: Boolean((await readMember(node)).pause), directory: await identifyDirectory(cluster.dataDir) }
+      return {
+        isPaused: Boolean((await readMember(node)).pause),
+        directory: await identifyDirectory(cluster.dataDir),
+        lost: await listLostHosts(nodes),
+      }
     }),
 
     /** @throws SOURCE_UNFIT if another node has become the leader since the restore began. */
-    pausePatroni: onNode(async ({ nodes, cluster }, _: SourceRef) => {
+    pausePatroni: onNode(async ({ node, nodes, cluster }, { lost = [] }: SourceRef) => {
+      // A lost node returns on the old timeline, where it is ahead of every other replica.
+      if (lost.length > 0) await changeClusterConfig(node, { check_timeline: true })
       await setPaused(nodes, true)
       await requireReplaceableServer(cluster, { isPaused: true })
     }),
@@ -125,11 +134,13 @@ export function createPatroniActivities({ config }: Services) {
 
 type LocalNode = Awaited<ReturnType<typeof openLocalNode>>
 
-async function openLocalNode(config: Services['config'], source: string, context: AttemptContext) {
+async function openLocalNode(config: Services['config'], { source, lost = [] }: SourceRef, context: AttemptContext) {
   const { host, signal } = context
   const settings = getSourceConfigOnHost(config, source, host)
   const { patroni, nodes: listed = [] } = isCluster(settings) ? settings : {}
-  const nodes = patroni ? listed.map((node) => ({ ...node, patroni, signal })) : []
+  const nodes = patroni
+    ? listed.filter((node) => !lost.includes(node.host)).map((node) => ({ ...node, patroni, signal }))
+    : []
   const node = nodes.find((candidate) => candidate.host === host)
   if (!node || !isCluster(settings))
     throw errors.configInvalid(
@@ -144,7 +155,9 @@ async function openLocalNode(config: Services['config'], source: string, context
   return { node, nodes, others: nodes.filter((other) => other !== node), cluster, context, connect }
 }
 
-const identifyDirectory = (path: string) => lstat(path).then(({ ino }) => String(ino), ifMissing(undefined))
+/** A data directory that is a mount point keeps its own inode in a restore. */
+const identifyDirectory = (path: string) =>
+  lstat(join(path, 'global')).then(({ ino }) => String(ino), ifMissing(undefined))
 
 /** Patroni passes the port on the command line, and `buildPgCtlCommands` does not. */
 const isStartedByHoldfast = async ({ cluster }: LocalNode): Promise<boolean> =>

@@ -82,6 +82,11 @@ export const ERRORS = {
   KEY_MISSING: entry(false, EXIT.refused, 'give the worker an age identity that matches a recipient in the manifest'),
   KEY_WRONG: entry(false, EXIT.refused, 'give the worker an age identity that matches a recipient in the manifest'),
   SPACE_SHORT: entry(false, EXIT.failed, 'free up disk space, or choose another folder'),
+  MEMORY_SHORT: entry(
+    true,
+    EXIT.failed,
+    "raise the memory limit of the worker's container or unit, or use a larger host",
+  ),
   REPOSITORY_FULL: entry(
     false,
     EXIT.refused,
@@ -104,7 +109,11 @@ export const ERRORS = {
   ),
   SOURCE_UNFIT: entry(false, EXIT.failed, 'fix the reported problem on the source, then start the run again'),
   VERSION_UNFIT: entry(false, EXIT.failed, 'install client programs of the same version as the server, or newer'),
-  VERIFY_FAILED: entry(false, EXIT.integrity, 'read which checks failed (holdfast point show), then take a new backup'),
+  VERIFY_FAILED: entry(
+    false,
+    EXIT.integrity,
+    'read which checks failed (holdfast point show <source> <id>), then take a new backup',
+  ),
   NOT_VERIFIABLE: entry(false, EXIT.failed, 'fix the reported cause, then verify again'),
   ARCHIVE_UNHEALTHY: entry(false, EXIT.failed, 'repair archive_command, then run: holdfast doctor'),
   TARGET_OUT_OF_RANGE: entry(

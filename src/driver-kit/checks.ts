@@ -66,11 +66,11 @@ export async function runCheck(
 }
 
 /**
- * Rethrows the error of a check if the job was cancelled, or if the worker lacks a program. Neither says anything about
- * the backup, and a failed check would make restores avoid it.
+ * Rethrows the error of a check if the job was cancelled, or if the worker lacks a program or memory. That says
+ * nothing about the backup, and a failed check would make restores avoid it.
  */
 export function rethrowWorkerError(error: unknown, signal: AbortSignal): void {
-  if (signal.aborted || hasErrorCode(error, 'TOOL_MISSING')) throw error
+  if (signal.aborted || hasErrorCode(error, 'TOOL_MISSING', 'MEMORY_SHORT')) throw error
 }
 
 /**

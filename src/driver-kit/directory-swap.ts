@@ -3,18 +3,32 @@
  *
  * A crash between the renames leaves no directory at the live path. A journal file therefore records the swap, so that
  * a retry can finish it or a rollback can undo it. An empty live directory is overwritten and not kept.
+ *
+ * A mount point cannot be renamed, so its entries are moved instead: see `SwapTarget.mountPoint`.
  */
-import { lstat, mkdir, readdir, realpath } from 'node:fs/promises'
+import { lstat, mkdir, readdir, realpath, rmdir, stat } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
-import { errors, messageOf } from '../core/errors.ts'
+import { amendError, errors, hasErrorCode, ignoreErrno, messageOf } from '../core/errors.ts'
 import type { DriverContext } from '../core/progress.ts'
 import { readMountTable } from '../util/filesystem/mounts.ts'
 import { run } from '../util/process/run.ts'
+import { requireProgram } from '../util/process/command.ts'
 import { until } from '../util/concurrency/wait.ts'
 import { openJournal, renameDurably } from '../util/filesystem/durable-files.ts'
 import { ifMissing, pathExists } from '../util/filesystem/missing-files.ts'
 import type { ConfirmedJob } from './driver.ts'
-import { type LinkedDirectory, swapLinkedDirectory, undoLinkedDirectory } from './linked-directory.ts'
+import {
+  discardRestoredEntries,
+  type EntrySwap,
+  listKeptPaths,
+  type LinkedDirectory,
+  moveOldEntriesBack,
+  moveOldEntriesOut,
+  moveRestoredEntriesIn,
+  swapLinkedDirectory,
+  undoLinkedDirectory,
+} from './entry-swap.ts'
+import { copyAttributes } from './site-files.ts'
 import { syncFileSystem } from './scratch-dir.ts'
 
 /**
@@ -24,13 +38,19 @@ import { syncFileSystem } from './scratch-dir.ts'
 export interface SwapTarget {
   path: string
   /**
+   * Set if `path` is a mount point. Its entries are then moved one by one. The engine must neither start without
+   * `keyEntry`, nor initialize a directory that is not empty. `workDir` is the entry that holds the journal, the staging
+   * directories and the old data, and must not match `dataPattern`.
+   */
+  mountPoint?: Required<Pick<EntrySwap, 'dataPattern' | 'keyEntry'>> & { workDir: string }
+  /**
    * Idempotent commands that stop and start the service that uses the directory. If absent, the service must already be
    * stopped.
    */
   service?: { stop: readonly string[]; start: readonly string[]; cwd?: string; user?: string }
   /**
    * The path prefix of this restore's staging directories. The prefix must place them in the same parent as the live
-   * directory.
+   * directory, or in the `workDir` of a mount point.
    */
   stagingPrefix: string
   removeStagingDir(dir: string): Promise<void>
@@ -44,11 +64,10 @@ export interface SwapTarget {
   /** How long the processes may take to exit after the stop command has returned. */
   stopTimeoutMs: number
   /**
-   * Returns the path of the server's PID file if the server's processes are not visible to the worker, for example
-   * because they run in another container. The restore calls this method before the stop command, and considers the
-   * server stopped once the file is gone.
+   * Throws SOURCE_LOCKED if a server that `findUsers` cannot see, as in another container, may use the directory. With
+   * `wait`, the stop command has run, and the server gets time to exit.
    */
-  findHiddenPidFile?(): Promise<string | undefined>
+  requireNoHiddenUser?(dir: string, wait?: { signal?: AbortSignal }): Promise<void>
   /**
    * Returns true if the service may already have written to the restored directory. A rollback then leaves that
    * directory in place, so that the writes are not lost. If this method is absent, a rollback assumes that there were
@@ -69,7 +88,7 @@ export interface SwapTarget {
 
 /**
  * Identifies a staged directory by its inode, which a rename does not change. The swap rejects a directory with any
- * other inode.
+ * other inode. For a mount point, the inodes are those of the key entry.
  */
 export interface StagedDirectory {
   path: string
@@ -87,8 +106,10 @@ export interface StagedDirectory {
  * Opens the journal file for a swap of the live directory `path`. The journal records the staged directory and the path
  * to which the old directory is moved (`kept`), so that a retry or rollback can find both.
  */
-export const openSwapJournal = (path: string) =>
-  openJournal<{ staged: StagedDirectory; kept: string }>(`${path}.restore-under-way`)
+export const openSwapJournal = (path: string, mountPoint?: SwapTarget['mountPoint']) =>
+  openJournal<{ staged: StagedDirectory; kept: string }>(
+    mountPoint ? join(mountPoint.workDir, 'restore-under-way') : `${path}.restore-under-way`,
+  )
 
 /**
  * Creates a staging directory next to the live directory, and calls `fill` to restore the data into it. First undoes
@@ -103,17 +124,22 @@ export async function stageDirectory<T extends { path: string }>(
   context: DriverContext,
   fill: (dir: string) => Promise<T>,
 ): Promise<T & StagedDirectory> {
-  await mkdir(dirname(target.path), { recursive: true, mode: 0o755 })
+  await mkdir(dirname(target.stagingPrefix), { recursive: true, mode: 0o755 })
   await context.requireCurrent?.()
   // A service that cannot start on the old data must not prevent the restore that replaces this data.
-  if ((await undoSwap(target, context.signal)) !== undefined) await openSwapJournal(target.path).remove()
+  if ((await undoSwap(target, context.signal)) !== undefined)
+    await openSwapJournal(target.path, target.mountPoint).remove()
   await removeStagingDirs(target)
   // Each attempt uses its own name, so that a stale attempt that resumes cannot write into the new staging directory.
   const dir = `${target.stagingPrefix}${crypto.randomUUID().slice(0, 8)}`
   try {
     const staged = await fill(dir)
     await syncFileSystem(staged.path)
-    return { ...staged, inode: String((await lstat(staged.path)).ino), replacedInode: await readInode(target.path) }
+    return {
+      ...staged,
+      inode: String((await lstat(getKeyPath(target, staged.path))).ino),
+      replacedInode: await readInode(target, target.path),
+    }
   } catch (error) {
     // The rollback repeats a removal that fails here.
     await target.removeStagingDir(dir).catch(() => {})
@@ -165,10 +191,10 @@ async function beginSwap(
   job: Pick<ConfirmedJob<unknown>, 'requireConfirmed'>,
 ) {
   const { path } = target
-  const journal = openSwapJournal(path)
+  const journal = openSwapJournal(path, target.mountPoint)
   const earlier = await journal.read()
-  if (!earlier || !(await hasContents(earlier.kept))) await job.requireConfirmed()
-  else if (await hasContents(path))
+  if (!earlier || !(await hasContents(target, earlier.kept))) await job.requireConfirmed()
+  else if (await hasContents(target, path))
     throw errors.storeConflict(
       `Cannot replace ${path}: another program has recreated it; the old data is at ${earlier.kept}`,
       {
@@ -176,7 +202,7 @@ async function beginSwap(
         next: 'stop the program that created it, move the folder away, and start the restore again',
       },
     )
-  if ((await readInode(staged.path)) !== staged.inode)
+  if ((await readInode(target, staged.path)) !== staged.inode)
     throw errors.notFound(`Cannot replace ${path}: ${staged.path} is missing, or belongs to another attempt`, {
       object: staged.path,
       next: 'start the restore again',
@@ -192,45 +218,63 @@ async function beginSwap(
  * @throws SOURCE_LOCKED if a process still uses the old directory, because that process would keep serving old data.
  *   The first rename is undone.
  */
-async function renameIntoPlace(
-  { path, findUsers, keepSiteFiles }: SwapTarget,
-  staged: StagedDirectory,
-  kept: string,
-): Promise<void> {
-  if (await hasContents(path)) {
+async function renameIntoPlace(target: SwapTarget, staged: StagedDirectory, kept: string): Promise<void> {
+  const { path, keepSiteFiles } = target
+  const entries = toEntrySwap(target, staged, kept)
+  if (await hasContents(target, path)) {
     await keepSiteFiles?.(staged.path)
     await syncFileSystem(staged.path)
     // Another attempt may have done the swap while this attempt was suspended.
-    if (await isSwapped({ path }, staged)) return
-    await renameDurably(path, kept)
+    if (await isSwapped(target, staged)) return
+    if (!entries) await renameDurably(path, kept)
   }
-  const [user] = await findUsers(kept)
-  if (user) {
-    await moveOldDirectoryBack(path, staged, kept)
-    throw errors.sourceLocked(
-      `Cannot replace ${path}: ${user.name} (pid ${user.pid}) opened it after the server was stopped`,
-      {
-        object: path,
-        retryable: false,
-        next: 'disable automatic restarts, such as a supervisor or Restart= in a systemd unit, then start the restore again',
-      },
-    )
+  if (entries) await moveOldEntriesOut(entries)
+
+  try {
+    await requireStillUnused(target, kept)
+  } catch (error) {
+    // In a mount point, the server may be the new one of another attempt. So only a rollback may move entries back.
+    if (await isSwapped(target, staged)) return
+    if (!entries) await moveOldDirectoryBack(target, staged, kept)
+    throw error
   }
-  // No directory is at the live path now, so no server can start on a mix of old and restored files.
+
+  // No data is at the live path now, so no server can start on a mix of old and restored files.
   for (const link of staged.links ?? []) await swapLinkedDirectory(link, kept)
-  await renameDurably(staged.path, path)
+  if (!entries) return renameDurably(staged.path, path)
+  // A new volume lacks the owner and the mode that the server requires.
+  await copyAttributes(await stat(staged.path), path)
+  await moveRestoredEntriesIn(entries)
 }
 
-async function moveOldDirectoryBack(path: string, { links = [] }: StagedDirectory, kept: string): Promise<void> {
-  for (const link of links) await undoLinkedDirectory(link, kept)
-  await renameDurably(kept, path)
+async function requireStillUnused({ path, mountPoint, findUsers, requireNoHiddenUser }: SwapTarget, kept: string) {
+  const [user] = await findUsers(mountPoint ? path : kept)
+  if (!user) return requireNoHiddenUser?.(kept)
+  throw errors.sourceLocked(
+    `Cannot replace ${path}: ${user.name} (pid ${user.pid}) opened it after the server was stopped`,
+    {
+      object: path,
+      retryable: false,
+      next: 'disable automatic restarts, such as a supervisor or Restart= in a systemd unit, then start the restore again',
+    },
+  )
+}
+
+const toEntrySwap = ({ path, mountPoint }: SwapTarget, staged: StagedDirectory, kept: string): EntrySwap | undefined =>
+  mountPoint && { ...mountPoint, target: path, staged: staged.path, kept }
+
+async function moveOldDirectoryBack(target: SwapTarget, staged: StagedDirectory, kept: string): Promise<void> {
+  const entries = toEntrySwap(target, staged, kept)
+  if (entries) await discardRestoredEntries(entries)
+  for (const link of staged.links ?? []) await undoLinkedDirectory(link, kept)
+  await (entries ? moveOldEntriesBack(entries) : renameDurably(kept, target.path))
 }
 
 async function findOldDirectory(target: SwapTarget, { replacedInode }: StagedDirectory): Promise<string | undefined> {
-  const journal = await openSwapJournal(target.path).read()
-  if (journal) return (await pathExists(journal.kept)) ? journal.kept : undefined
+  const journal = await openSwapJournal(target.path, target.mountPoint).read()
+  if (journal) return (await hasContents(target, journal.kept)) ? journal.kept : undefined
   for (const dir of await listPathsWithPrefix(target.keptPrefix))
-    if ((await readInode(dir)) === replacedInode) return dir
+    if (replacedInode && (await readInode(target, dir)) === replacedInode) return dir
   return undefined
 }
 
@@ -243,6 +287,7 @@ async function findOldDirectory(target: SwapTarget, { replacedInode }: StagedDir
 export async function rollBackSwap(target: SwapTarget): Promise<void> {
   const problem = await undoSwap(target)
   await removeStagingDirs(target)
+  await removeEmptyWorkDir(target)
   if (problem !== undefined)
     throw errors.processFailed(`Cannot restart the program that uses ${target.path}: ${problem}`, {
       object: target.path,
@@ -255,7 +300,7 @@ export async function rollBackSwap(target: SwapTarget): Promise<void> {
  */
 async function undoSwap(target: SwapTarget, signal?: AbortSignal): Promise<string | undefined> {
   const { path, mayHaveWrites } = target
-  const journal = openSwapJournal(path)
+  const journal = openSwapJournal(path, target.mountPoint)
   const swap = await journal.read()
   if (!swap) return undefined
   if (mayHaveWrites && (await isSwapped(target, swap.staged))) {
@@ -263,18 +308,36 @@ async function undoSwap(target: SwapTarget, signal?: AbortSignal): Promise<strin
       await journal.remove()
       return undefined
     }
-    await stopService(target, signal)
+    await stopService(target, signal).catch((error: unknown) => {
+      if (!hasErrorCode(error, 'SOURCE_LOCKED')) throw error
+      const message = `${error.message}. The rollback has run the stop command, and the old data is still at ${swap.kept}`
+      throw amendError(error, { message })
+    })
     // Another attempt may have rolled back while this attempt was suspended.
     if (!(await isSwapped(target, swap.staged))) return undefined
     // The server may have begun to accept writes just before the stop. In that case the new directory stays and is
     // started again.
-    if (!(await mayHaveWrites())) await renameDurably(path, swap.staged.path)
+    const entries = toEntrySwap(target, swap.staged, swap.kept)
+    if (!(await mayHaveWrites()))
+      await (entries ? discardRestoredEntries(entries) : renameDurably(path, swap.staged.path))
   }
-  if ((await hasContents(swap.kept)) && !(await hasContents(path)))
-    await moveOldDirectoryBack(path, swap.staged, swap.kept)
-  const problem = (await hasContents(path)) ? await tryStartService(target, signal) : undefined
+
+  // In a mount point, this also stops a stale attempt that is about to move the first entry.
+  const isVacant = !(await hasContents(target, path))
+  if (
+    target.mountPoint ? isVacant || !(await pathExists(swap.kept)) : isVacant && (await hasContents(target, swap.kept))
+  )
+    await moveOldDirectoryBack(target, swap.staged, swap.kept)
+  const problem = (await hasContents(target, path)) ? await tryStartService(target, signal) : undefined
   if (problem === undefined) await journal.remove()
   return problem
+}
+
+/** Removes the work directory of a mount point after a swap or a rollback, unless it has old data or a journal. */
+export async function removeEmptyWorkDir({ path, mountPoint, keptPrefix }: SwapTarget): Promise<void> {
+  if (!mountPoint || (await openSwapJournal(path, mountPoint).read())) return
+  for (const dir of [...(await listPathsWithPrefix(keptPrefix)), mountPoint.workDir])
+    await rmdir(dir).catch(ignoreErrno('ENOENT', 'ENOTEMPTY'))
 }
 
 async function removeStagingDirs(target: SwapTarget): Promise<void> {
@@ -295,12 +358,13 @@ export async function listMountPoints(path: string): Promise<string[]> {
 
 /**
  * Throws SOURCE_UNFIT if the live directory is or contains a mount point. A rename would fail, or take the mount to the
- * old directory.
+ * old directory. With `mayBeMountPoint`, only the mount points below the directory count.
  */
-export async function requireNoMountPoint(path: string): Promise<void> {
-  const [mount] = await listMountPoints(path)
+export async function requireNoMountPoint(path: string, { mayBeMountPoint = false } = {}): Promise<void> {
+  const root = await realpath(path).catch(ifMissing(undefined))
+  const mount = (await listMountPoints(path)).find((found) => !mayBeMountPoint || found !== root)
   if (mount === undefined) return
-  const isRoot = mount === (await realpath(path))
+  const isRoot = mount === root
   throw errors.sourceUnfit(
     `Cannot replace ${path}: ${isRoot ? 'it' : mount} is a mount point, which a rename cannot keep in place`,
     {
@@ -313,9 +377,9 @@ export async function requireNoMountPoint(path: string): Promise<void> {
 }
 
 /** Throws SOURCE_LOCKED, with the names of the processes, if the live directory is in use. */
-export async function requireUnused({ path, findUsers, stopHint }: SwapTarget): Promise<void> {
+async function requireUnused({ path, findUsers, requireNoHiddenUser, stopHint }: SwapTarget): Promise<void> {
   const users = (await findUsers(path)).map(({ name, pid }) => `${name} (pid ${pid})`)
-  if (users.length === 0) return
+  if (users.length === 0) return requireNoHiddenUser?.(path)
   throw errors.sourceLocked(`Cannot replace ${path}: it is in use by ${users.join(', ')}`, {
     object: path,
     retryable: false,
@@ -330,15 +394,27 @@ export async function requireUnused({ path, findUsers, stopHint }: SwapTarget): 
 async function stopService(target: SwapTarget, signal: AbortSignal | undefined): Promise<void> {
   const { path, service } = target
   if (!service) return requireUnused(target)
-  const pidFile = await target.findHiddenPidFile?.()
   await runServiceCommand(service.stop, service, signal)
-  const isStopped = async () => (await target.findUsers(path)).length === 0 && !(pidFile && (await pathExists(pidFile)))
+  const isStopped = async () => (await target.findUsers(path)).length === 0
   try {
     await until(isStopped, { timeoutMs: target.stopTimeoutMs, label: `the program that uses ${path} to exit`, signal })
   } catch (error) {
     await requireUnused(target)
     throw error
   }
+  await target.requireNoHiddenUser?.(path, { signal })
+}
+
+/**
+ * Requires that the worker has the programs that stop and start the service, or that the directory is unused if there
+ * is no service.
+ *
+ * @throws TOOL_MISSING or SOURCE_LOCKED
+ */
+export async function requireStoppable(target: SwapTarget): Promise<void> {
+  const { service } = target
+  if (!service) return requireUnused(target)
+  for (const [program = ''] of [service.stop, service.start]) requireProgram({ program, cwd: service.cwd })
 }
 
 /**
@@ -368,14 +444,18 @@ async function runServiceCommand(
   await run({ program, args, cwd, user }, { timeoutMs: SERVICE_COMMAND_TIMEOUT_MS, signal })
 }
 
-const readInode = (path: string): Promise<string | undefined> =>
-  lstat(path).then(({ ino }) => String(ino), ifMissing(undefined))
+/** Returns the path that stands for the data in `dir`: the directory itself, or the key entry for a mount point. */
+const getKeyPath = ({ mountPoint }: SwapTarget, dir: string): string => join(dir, mountPoint?.keyEntry ?? '')
 
-const isSwapped = async ({ path }: Pick<SwapTarget, 'path'>, { inode }: StagedDirectory): Promise<boolean> =>
-  (await readInode(path)) === inode
+const readInode = (target: SwapTarget, dir: string): Promise<string | undefined> =>
+  lstat(getKeyPath(target, dir)).then(({ ino }) => String(ino), ifMissing(undefined))
 
-/** Returns true if the path exists and is not an empty directory. */
-async function hasContents(path: string): Promise<boolean> {
+const isSwapped = async (target: SwapTarget, { inode }: StagedDirectory): Promise<boolean> =>
+  (await readInode(target, target.path)) === inode
+
+/** Returns true if the key path of `dir` exists and is not an empty directory. */
+async function hasContents(target: SwapTarget, dir: string): Promise<boolean> {
+  const path = getKeyPath(target, dir)
   const stats = await lstat(path).catch(ifMissing(undefined))
   return stats !== undefined && (!stats.isDirectory() || (await readdir(path)).length > 0)
 }
@@ -383,7 +463,7 @@ async function hasContents(path: string): Promise<boolean> {
 async function findUnusedPath(preferred: string): Promise<string> {
   for (let number = 1; ; number += 1) {
     const path = number === 1 ? preferred : `${preferred}-${number}`
-    if (!(await pathExists(path))) return path
+    if (!(await Promise.all(listKeptPaths(path).map(pathExists))).includes(true)) return path
   }
 }
 

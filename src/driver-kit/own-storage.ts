@@ -76,7 +76,7 @@ export function createOwnKeyTest(own: OwnStorage, bucket: string): (key: string)
  * Returns the path of the first of Holdfast's folders that is `dir` or lies below it. Does not follow links below
  * `dir`.
  */
-async function findOwnFolder(own: OwnStorage, dir: string): Promise<string | undefined> {
+async function findOwnFolder(own: OwnStorage, dir: string, skipped?: string): Promise<string | undefined> {
   const root = await realpath(dir).catch(() => dir)
   const configured = (await listOwnFolders(own)).find((path) =>
     [dir, root].some((parent) => `${path}/`.startsWith(`${parent}/`)),
@@ -87,14 +87,19 @@ async function findOwnFolder(own: OwnStorage, dir: string): Promise<string | und
     const entries = await readdir(folder, { withFileTypes: true }).catch(() => [])
     if (hasOwnMarker((marker) => entries.some(({ name }) => name === marker))) return folder
     if (entries.some(({ name }) => isPgBackRestKey(own, join(folder, name)))) return folder
-    for (const entry of entries) if (entry.isDirectory()) folders.push(join(folder, entry.name))
+    for (const entry of entries)
+      if (entry.isDirectory() && entry.name !== skipped) folders.push(join(folder, entry.name))
   }
   return undefined
 }
 
-/** Throws SOURCE_UNFIT if a directory that a restore would move away contains Holdfast's own storage. */
-export async function requireNoOwnStorage(own: OwnStorage | undefined, dir: string): Promise<void> {
-  const folder = await findOwnFolder(own ?? NO_OWN_STORAGE, dir)
+/**
+ * Throws SOURCE_UNFIT if a directory that a restore would move away contains Holdfast's own storage.
+ *
+ * @param skipped - The name of a subdirectory that the restore does not move.
+ */
+export async function requireNoOwnStorage(own: OwnStorage | undefined, dir: string, skipped?: string): Promise<void> {
+  const folder = await findOwnFolder(own ?? NO_OWN_STORAGE, dir, skipped)
   if (folder === undefined) return
   throw errors.sourceUnfit(`Cannot replace ${dir}: the restore would move Holdfast's own storage in ${folder} away`, {
     object: folder,

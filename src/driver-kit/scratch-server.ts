@@ -30,7 +30,7 @@ export interface ServerJob {
 /** The command of a server, which must stay in the foreground, and the resources that it needs besides `serverDir`. */
 export interface ServerCommand
   extends Pick<Command, 'program' | 'args'>,
-    Pick<Sandbox, 'readable' | 'writable' | 'listens'> {
+    Pick<Sandbox, 'readable' | 'writable' | 'listens' | 'hasInternalPorts'> {
   /**
    * Files that the worker wrote for the server. They are mounted read-only, and a root worker makes `SCRATCH_USER`
    * their owner.
@@ -95,7 +95,7 @@ export async function ensureServer({ dir, signal }: ServerJob, server: ScratchSe
 async function startServer({ dir, signal }: ServerJob, { prepare, isTied, trusted }: ScratchServer): Promise<void> {
   const home = serverDir(dir)
   await mkdir(home, { recursive: true, mode: 0o700 })
-  const { program, args, inputs = [], readable = [], writable = [], listens } = await prepare()
+  const { program, args, inputs = [], readable = [], writable = [], ...network } = await prepare()
   // The marker identifies the server even if it changes its working directory.
   let command: Command = { program, args, cwd: dir, env: { HOME: home, ...markerEnv(dir) }, ...trusted }
   if (!trusted) {
@@ -104,7 +104,7 @@ async function startServer({ dir, signal }: ServerJob, { prepare, isTied, truste
       dir: home,
       writable,
       readable: [...inputs, ...readable],
-      listens,
+      ...network,
       outlivesWorker: !isTied,
     })
   }

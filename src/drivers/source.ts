@@ -8,6 +8,7 @@ import { errors, hasErrorCode, HoldfastError, messageOf } from '../core/errors.t
 import { createSilentContext, type DriverContext } from '../core/progress.ts'
 import type { Manifest } from '../core/records/schemas.ts'
 import { requireResponsive } from '../util/filesystem/mounts.ts'
+import { watchMemoryKills } from '../util/process/memory.ts'
 import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
 import type { ConfirmedJob, Driver, InPlace, LiveTarget, RestoreOption } from '../driver-kit/driver.ts'
@@ -21,6 +22,7 @@ import type {
   SourceContext,
   VerifyJob,
 } from '../driver-kit/job.ts'
+import { formatFailedCheck } from '../driver-kit/checks.ts'
 import { requireConfirmed } from '../driver-kit/confirm-in-place.ts'
 import { requireFreeSpace } from '../util/filesystem/free-space.ts'
 import {
@@ -83,7 +85,7 @@ export function openSource<C extends { driver: string }>(driver: Driver<C>, sour
     preflight: (context: DriverContext) => runLiveJob(context, driver.preflight),
     mark: async (context: DriverContext, label: string) => runJob(context, async (job) => driver.mark?.(job, label)),
     backup: (context: DriverContext, request: BackupRequest, sink: ArtifactSink) =>
-      runLiveJob(context, (job) => driver.backup({ ...job, request, sink })),
+      runLiveJob(context, (job) => explainMemoryKills(() => driver.backup({ ...job, request, sink }))),
     /**
      * Removes the leftovers of an earlier attempt, and restores to a new instance. A failed restore leaves nothing
      * behind.
@@ -96,17 +98,27 @@ export function openSource<C extends { driver: string }>(driver: Driver<C>, sour
       await createMarkedDir(dir)
       await onCreated?.()
       const restore = { manifest, artifacts: withSpaceCheck(artifacts), dir, options, stopAt: to, ...flags }
-      return runJob(context, (job) => driver.restore({ ...job, ...restore })).catch(async (error: unknown) => {
-        await destroy({ dir }).catch(reportFailedRemoval(error, dir))
-        throw error
-      })
+      return runJob(context, (job) => explainMemoryKills(() => driver.restore({ ...job, ...restore }))).catch(
+        async (error: unknown) => {
+          await destroy({ dir }).catch(reportFailedRemoval(error, dir))
+          throw error
+        },
+      )
     },
-    verify: (
+    async verify(
       context: DriverContext,
       manifest: Manifest,
       instance: RestoredInstance,
       scope: Pick<VerifyJob<C>, 'depth' | 'checks' | 'artifacts'>,
-    ) => runJob(context, (job) => driver.verify({ ...job, ...scope, manifest, instance, dir: instance.dir })),
+    ) {
+      const requireNoKill = await watchMemoryKills()
+      const checks = await runJob(context, (job) =>
+        explainMemoryKills(() => driver.verify({ ...job, ...scope, manifest, instance, dir: instance.dir })),
+      )
+      const failed = checks.find(({ ok }) => !ok)
+      if (failed) await requireNoKill(formatFailedCheck(failed))
+      return checks
+    },
     /** Stops a restored instance and removes its directory. Idempotent, and also works after a partial restore. */
     destroy,
     inPlace: driver.inPlace && openInPlace(source, driver, driver.inPlace),
@@ -189,7 +201,7 @@ function openInPlace<C extends { driver: string }>(
     diff: diff && ((request: Omit<InPlaceRequest, 'dir'>) => runStep({ ...request, dir: '' }, '', diff)),
     async stage(request: InPlaceRequest) {
       await ensureMarkedDir(request.dir)
-      return runStep(request, '', inPlace.stage)
+      return runStep(request, '', (job) => explainMemoryKills(() => inPlace.stage(job)))
     },
     async commit(request: InPlaceRequest, confirm: string, staged: unknown) {
       await ensureMarkedDir(request.dir)
@@ -231,6 +243,16 @@ function createJobRunner<C>(source: SourceContext<C>, { usesLiveData = false } =
       })
     }
   }
+}
+
+/** Runs an operation that changes no live data. Its failure becomes MEMORY_SHORT if a killed program can explain it. */
+async function explainMemoryKills<T>(operation: () => Promise<T>): Promise<T> {
+  const requireNoKill = await watchMemoryKills()
+  return operation().catch(async (error: unknown) => {
+    if (hasErrorCode(error, 'PROCESS_FAILED', 'INTEGRITY', 'VERIFY_FAILED', 'SOURCE_UNREACHABLE'))
+      await requireNoKill(error.message)
+    throw error
+  })
 }
 
 type Method = (...args: unknown[]) => Promise<unknown>

@@ -5,6 +5,8 @@ import { CONTROL_QUEUE, DATA_QUEUE, hostQueue, isDataWorker } from '../contract/
 import { formatList } from '../core/format.ts'
 import { listGroupServers } from '../config/nodes.ts'
 import { getTraits } from '../drivers/registry.ts'
+import { describeLandlock } from '../util/process/landlock.ts'
+import type { SandboxProblem } from '../util/process/sandbox.ts'
 
 /** A task queue that the configuration requires. */
 interface RequiredQueue {
@@ -19,15 +21,27 @@ export interface QueueStatus extends RequiredQueue {
   workers: number
   /** The host names of the machines on which a worker of the queue has no sandbox. */
   withoutSandbox?: string[]
+  /** The machines on which a worker has only Landlock, with the version of its interface. */
+  withLandlock?: { machine: string; abi: number }[]
 }
 
+const NO_SANDBOX_SUFFIX = '/no-sandbox'
+const LANDLOCK_SUFFIX = '/landlock-'
+
 /**
- * Ends the process name of a worker that cannot create a sandbox. A poller's identity reaches every client, and expires
- * with its worker.
+ * Returns the end of the process name of a worker that cannot use bubblewrap. A poller's identity reaches every client,
+ * and expires with its worker.
  */
-export const NO_SANDBOX_SUFFIX = '/no-sandbox'
-/** Describes the exposure of a machine without a sandbox. */
-export const NO_SANDBOX_RISK =
+export const formatSandboxSuffix = ({ landlockAbi }: SandboxProblem): string =>
+  landlockAbi ? `${LANDLOCK_SUFFIX}${landlockAbi}` : NO_SANDBOX_SUFFIX
+
+/** Describes the sandbox and the exposure of a machine that cannot use bubblewrap. */
+export const describeSandboxProblem = ({ reason, landlockAbi }: SandboxProblem): string =>
+  landlockAbi
+    ? `Landlock instead of bubblewrap. ${describeLandlock(landlockAbi)}`
+    : `no sandbox (${reason}). ${NO_SANDBOX_RISK}`
+
+const NO_SANDBOX_RISK =
   "Code in restored data can reach the worker's keys, files and network, and under holdfast up every local user can restore and delete"
 
 /** The numeric value of the enum member TASK_QUEUE_TYPE_ACTIVITY in Temporal's API. */
@@ -126,20 +140,44 @@ export function inspectQueues(client: Client, config: Config, now: number): Prom
       )
       const exposed = workers.filter(({ processName }) => processName.endsWith(NO_SANDBOX_SUFFIX))
       const withoutSandbox = exposed.map(({ processName }) => toMachineName(processName))
-      return { queue, roles, sources, workers: workers.length, ...(exposed.length > 0 && { withoutSandbox }) }
+      const withLandlock = workers.flatMap(({ processName }) => {
+        const abi = Number(processName.split(LANDLOCK_SUFFIX)[1])
+        return abi ? { machine: toMachineName(processName), abi } : []
+      })
+      return {
+        queue,
+        roles,
+        sources,
+        workers: workers.length,
+        ...(exposed.length > 0 && { withoutSandbox }),
+        ...(withLandlock.length > 0 && { withLandlock }),
+      }
     }),
   )
 }
 
 /**
- * Returns a warning about the workers that have no sandbox, or undefined if all have one. It does not affect the
- * health.
+ * Returns a warning about the workers with the weakest sandbox, or undefined if all have bubblewrap. It does not
+ * affect the health.
  */
-export function describeMissingSandboxes(queues: readonly QueueStatus[]): { detail: string; next: string } | undefined {
+export function describeMissingSandboxes(
+  queues: readonly QueueStatus[],
+): { detail: string; next: string; isAdvice?: boolean } | undefined {
   const machines = [...new Set(queues.flatMap(({ withoutSandbox = [] }) => withoutSandbox))].sort()
-  if (machines.length === 0) return undefined
+  if (machines.length === 0) return describeLandlockWorkers(queues)
   return {
     detail: `Holdfast has no sandbox on ${formatList(machines)}. ${NO_SANDBOX_RISK}`,
     next: "install bubblewrap there, allow user namespaces (docs/running.md#the-sandbox), and restart Holdfast. The worker's log has the cause",
+  }
+}
+
+function describeLandlockWorkers(queues: readonly QueueStatus[]) {
+  const workers = queues.flatMap(({ withLandlock = [] }) => withLandlock)
+  if (workers.length === 0) return undefined
+  const machines = [...new Set(workers.map(({ machine }) => machine))].sort()
+  return {
+    detail: `The sandbox on ${formatList(machines)} is Landlock. ${describeLandlock(Math.min(...workers.map(({ abi }) => abi)))}`,
+    next: 'give only administrators access there, or allow bubblewrap (docs/containers.md#the-sandbox)',
+    isAdvice: true,
   }
 }

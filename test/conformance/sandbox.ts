@@ -12,6 +12,7 @@ import { INSTANCE_RECORD_FILE } from '../../src/driver-kit/scratch-dir.ts'
 import type { DRIVERS } from '../../src/drivers/registry.ts'
 import { processesIn } from '../../src/util/process/find-processes.ts'
 import { run } from '../../src/util/process/run.ts'
+import { findSandboxProblem } from '../../src/util/process/sandbox.ts'
 
 /**
  * Whether Holdfast starts a server for a restored instance. A driver that is added to the registry does not compile
@@ -53,6 +54,13 @@ export async function expectSandboxed(driver: string, { dir }: RestoredInstance)
   for (const { pid, name } of await processesIn(dir)) {
     const environment = await readFile(`/proc/${pid}/environ`, 'utf8').catch(() => '')
     expect.soft(environment.includes(MARKER_VARIABLE), `${name} has the worker's environment`).toBe(false)
+  }
+
+  // No process can join the Landlock domain of another one, so landlock.test.ts tests those rules.
+  if ((await findSandboxProblem())?.landlockAbi) {
+    for (const pid of servers)
+      expect(await readFile(`/proc/${pid}/status`, 'utf8')).toMatch(/CapPrm:\s0{15}[02].*NoNewPrivs:\s1.*Seccomp:\s2/s)
+    return
   }
   for (const pid of servers) {
     expect.soft(await readFile(`/proc/${pid}/status`, 'utf8'), 'the server runs as root').not.toMatch(/^Uid:.*\b0\b/m)

@@ -8,7 +8,7 @@ import type { BackupResult } from '../../src/contract/results.ts'
 import type { Warning } from '../../src/core/warnings.ts'
 import { runChecks } from '../../src/monitoring/doctor/doctor.ts'
 import { requireReplaceableServer } from '../../src/drivers/postgres-physical/replaceable-server.ts'
-import { type PatroniNode, readMember } from '../../src/postgres/patroni/api.ts'
+import { listLostHosts, type PatroniNode, readClusterConfig, readMember } from '../../src/postgres/patroni/api.ts'
 import { answer, holdfast } from '../support/cli.ts'
 import {
   buildSource,
@@ -21,6 +21,7 @@ import {
   type TestNode,
 } from '../support/patroni.ts'
 import type { Overview } from '../../src/monitoring/status/health.ts'
+import { describeMissingWorkers } from '../../src/temporal/runs/missing-workers.ts'
 
 const LONG = { timeout: 600_000 }
 
@@ -175,3 +176,42 @@ test(
     expect(await backUp('incremental')).toMatchObject({ verification: { ok: true } })
   },
 )
+
+test(
+  "a restore that waits for a replica's worker says that the data is restored and Patroni is paused",
+  LONG,
+  async () => {
+    const input = {
+      source: 'shop',
+      inPlace: true,
+      recoveryPoint: 'latest',
+      safetyBackup: false,
+      requestedBy: 'ana',
+      confirm: await readFingerprint(),
+    }
+    const handle = await app.start('restore', input)
+    const pendingActivity = async () => (await handle.describe()).raw.pendingActivities?.[0]?.activityType?.name
+    await expect.poll(pendingActivity, { ...POLL, interval: 50 }).toMatch(/commitRestore|returnToPatroni/)
+    await app.stopWorker(replica)
+    await expect
+      .poll(async () => String(await describeMissingWorkers(handle)), POLL)
+      .toContain('The data is already restored, and Patroni is still paused')
+    await app.startWorker(replica)
+    await handle.result()
+  },
+)
+
+test('a restore in place leaves out a replica that is down, and keeps Patroni from electing it', LONG, async () => {
+  await app.stopWorker(replica)
+  await replica.supervise('stop')
+  await expect.poll(() => listLostHosts([leader.api, replica.api]), POLL).toEqual([replica.host])
+  await leader.query('insert into writes values (6)')
+
+  const args = ['--config', app.configFile, 'restore', 'shop', '--in-place', '--confirm', await readFingerprint()]
+  expect((await answer(args, 3))['warnings']).toEqual([
+    { id: 'step-failed', message: expect.stringContaining(`${replica.host} was down, and still has the old data`) },
+  ])
+  expect(await listIds(leader)).toEqual([1, 2, 3, 5])
+  expect(await readClusterConfig(leader.api)).toMatchObject({ check_timeline: true })
+  expect((await readMember(leader.api)).pause).toBeUndefined()
+})

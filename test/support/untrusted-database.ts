@@ -6,7 +6,7 @@
 import { existsSync } from 'node:fs'
 import { chmod, mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
-import { join } from 'node:path'
+import { dirname, join } from 'node:path'
 import { type Cluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { Source } from '../../src/drivers/source.ts'
@@ -26,11 +26,11 @@ const VARIABLE = 'HOLDFAST_TEST_MARKER'
 const buildProbe = (cluster: Cluster, shared: string) =>
   [
     'id -un',
-    `[ -r ${shared}/key ] && echo key`,
+    `cat ${shared}/key >/dev/null 2>&1 && echo key`,
     `touch ${shared}/marker 2>/dev/null`,
     `[ -n "$${VARIABLE}" ] && echo environment`,
-    `[ -e ${cluster.dataDir} ] && echo live-data`,
-    `${POSTGRES_BIN}/pg_isready -q -h 127.0.0.1 -p ${cluster.port} && echo network`,
+    `ls ${dirname(cluster.dataDir)} >/dev/null 2>&1 && echo live-data`,
+    `${POSTGRES_BIN}/pg_isready -q -U app -h 127.0.0.1 -p ${cluster.port} && echo network`,
     'true',
   ].join('; ')
 

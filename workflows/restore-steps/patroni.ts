@@ -17,11 +17,15 @@ export async function preparePatroniForRestore(
   { run, request: { source }, host: leader = '' }: RestoreJob,
   hosts: string[],
 ) {
-  const replicas = hosts.filter((host) => host !== leader)
   const on = (host: string) => dataWorker(host, 'restore')
-  const inspect = (host: string) => on(host).inspectPatroniNode({ source }, host)
-  const [before] = await run.step(['check', 'Patroni'], () => Promise.all([inspect(leader), ...replicas.map(inspect)]))
-  const byHand = `Patroni stays paused, so it does not fail over. Run patronictl reinit --force for ${replicas.join(' and ') || 'each replica'}, wait until patronictl list shows each streaming on the timeline of ${leader}, and only then run patronictl resume`
+  const inspectNodes = async () => {
+    const { lost, ...before } = await on(leader).inspectPatroniNode({ source }, leader)
+    const replicas = hosts.filter((host) => host !== leader && !lost.includes(host))
+    await Promise.all(replicas.map((host) => on(host).inspectPatroniNode({ source, lost }, host)))
+    return { before, lost, replicas }
+  }
+  let { before, lost, replicas } = await run.step(['check', 'Patroni'], inspectNodes)
+  const byHand = `Patroni stays paused, so it does not fail over. Run patronictl reinit --force for ${hosts.filter((host) => host !== leader).join(' and ') || 'each replica'}, wait until patronictl list shows each streaming on the timeline of ${leader}, and only then run patronictl resume`
 
   let isPaused = false
   run.onRollback('resumePatroni', async () => {
@@ -43,8 +47,10 @@ export async function preparePatroniForRestore(
   return {
     /** Pauses Patroni and stops the replicas. Call this method right before the restore replaces the leader's data. */
     async pause(): Promise<void> {
+      // A node may have returned while the data was staged.
+      if (lost.length > 0) ({ lost, replicas } = await inspectNodes())
       isPaused = true
-      await run.step('pausePatroni', () => on(leader).pausePatroni({ source }, leader))
+      await run.step('pausePatroni', () => on(leader).pausePatroni({ source, lost }, leader))
       for (const host of replicas) await run.step(['stop', host], () => on(host).stopReplica({ source }, host))
     },
 
@@ -64,10 +70,15 @@ export async function preparePatroniForRestore(
         run.step(['rebuild', host], () => on(host).reinitializeReplica({ source, leader }, host), { describe })
       if (failure === undefined) await Promise.all(replicas.map((host) => rebuild(host).catch(recordFailure)))
       const resume = () =>
-        run.step('resumePatroni', () => on(leader).resumePatroni({ source }, leader)).catch(recordFailure)
+        run.step('resumePatroni', () => on(leader).resumePatroni({ source, lost }, leader)).catch(recordFailure)
       const resumed = failure === undefined ? await resume() : undefined
       isPaused = false
-      if (!resumed) run.warn('step-failed', `${failure}. ${byHand}`)
+      for (const host of lost)
+        run.warn(
+          'step-failed',
+          `${host} was down, and still has the old data. Empty its data directory before it returns, or run patronictl reinit --force for it at once. check_timeline is now set, so that Patroni does not elect it`,
+        )
+      if (!resumed) run.warn('step-failed', `${failure}. ${leader} has the restored data. ${byHand}`)
       else if (resumed.lacksSynchronous)
         run.warn('settings', 'Patroni is resumed, but no replica is synchronous yet: see patronictl list')
     },

@@ -112,7 +112,14 @@ async function runInit(context: CommandContext, options: InitOptions): Promise<v
   const isServerMissing = !server && connection !== false
   const isFrequent = frequent ?? (server !== undefined && (await askForFrequentBackups(context)))
   await ensureBackupPrograms()
-  const installation = await createInstallation(files, server, { isFrequent, location, isOneByOne: options.oneByOne })
+  // A mounted secret can be replaced later, so its contents are not copied.
+  const connectionFile = /^\$\{file:(\/[^}]+)\}$/.exec(connection || '')?.[1]
+  const installation = await createInstallation(files, server, {
+    isFrequent,
+    location,
+    connectionFile,
+    isOneByOne: options.oneByOne,
+  })
   const { address, version, provider, databases, warnings } = server ?? {}
   context.output.result(
     { ...installation, isFrequent, server: server && { address, version, provider, databases, warnings } },

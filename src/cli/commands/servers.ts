@@ -13,7 +13,7 @@ import { resolveStateDir } from '../../util/process/state-lock.ts'
 import { takeReadinessNotifier } from '../../util/process/systemd.ts'
 import { createSignInLink, findPageUrl, SIGN_IN_LINK_TERMS } from '../../web/sessions.ts'
 import { DEFAULT_WEB_PORT, temporalUiUrl } from '../../contract/urls.ts'
-import { NO_SANDBOX_RISK } from '../../temporal/task-queues.ts'
+import { describeSandboxProblem } from '../../temporal/task-queues.ts'
 import { planSchedules } from '../../temporal/schedules.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import {
@@ -117,8 +117,12 @@ function runUp({ wiring, options, output }: CommandContext, values: OptionValues
         `Sign in:   ${link ? `${link.url} (${SIGN_IN_LINK_TERMS})` : 'holdfast sign-in prints a link'}`,
         `Temporal:  ${address}${info.uiUrl ? ` and ${temporalUiUrl(info.uiUrl, namespace)}` : ''}, ${problem ? 'open to all users of this machine' : 'only for this user and root'}; state in ${info.stateFile}`,
         problem &&
-          `Warning:   no sandbox (${problem.reason}). ${NO_SANDBOX_RISK}\n  next: ${problem.next}; then restart`,
-        notifyReady ? undefined : 'Ctrl-C stops it. To keep it running, also after a reboot: holdfast service install',
+          (problem.landlockAbi
+            ? `Sandbox:   ${describeSandboxProblem(problem)}`
+            : `Warning:   ${describeSandboxProblem(problem)}\n  next: ${problem.next}; then restart`),
+        notifyReady || process.env['HOLDFAST_IN_CONTAINER']
+          ? undefined
+          : 'Ctrl-C stops it. To keep it running, also after a reboot: holdfast service install',
       ])
       await notifyReady?.()
     },

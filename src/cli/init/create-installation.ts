@@ -25,7 +25,12 @@ import { initRepository, openStore } from '../../repository/stores/open.ts'
 
 type InitPaths = Awaited<ReturnType<typeof planInitPaths>>
 
-type InstallationOptions = { isFrequent?: boolean; isOneByOne?: boolean; location?: NewLocation }
+type InstallationOptions = {
+  isFrequent?: boolean
+  isOneByOne?: boolean
+  location?: NewLocation
+  connectionFile?: string
+}
 
 /**
  * Resolves the paths of the files that `init` writes. `keys` is a directory, by default `keys` next to the
@@ -53,7 +58,7 @@ export async function planInitPaths(options: { config: string; keys?: string }) 
  *
  * @param options - With `isFrequent`, the databases are backed up every 15 minutes instead of once a day. `location`
  *   replaces the folder `repository` next to the configuration file. With `isOneByOne`, each database gets its own
- *   entry instead.
+ *   entry instead. With `connectionFile`, the configuration refers to that file, which has the connection string.
  * @returns The paths and public keys, the sources, and the advice to print. A password file is set only if its login
  *   has a password.
  */
@@ -66,6 +71,7 @@ export async function createInstallation(
   const {
     isFrequent,
     isOneByOne,
+    connectionFile,
     location = parseNewLocation(`folder:${join(dirname(config), 'repository')}`),
   } = options
   // This goes first, so that wrong credentials leave no files that would prevent another attempt.
@@ -80,21 +86,21 @@ export async function createInstallation(
   const repository = formatRepositoryLocation(location.config)
   await createFolder(dirname(config))
   for (const folder of options.location ? [keys] : [repository, keys]) await createFolder(folder, 0o700)
+  const repositoryId = await initRepository(location.config)
   await writeNewFile(identityFile, identity, 0o600)
   await checkAgeKeys([recipient], identityFile).catch(async (error: unknown) => {
     await rm(identityFile)
     throw error
   })
   await writeNewFile(signingKeyFile, privateKeyPem, 0o600)
-  const passwordFile = await storePassword(server?.params, files.passwordFile)
+  const passwordFile = await storePassword(connectionFile ? undefined : server?.params, files.passwordFile)
   const restorePasswordFile = await storePassword(server?.restoreLogin, files.restorePasswordFile)
-  const repositoryId = await initRepository(location.config)
   const settings = Object.entries(await storeCredentials(location, keys, 'hot'))
     .map(([key, value]) => `    ${key}: ${key === 'type' ? value : JSON.stringify(value)}`)
     .join('\n')
   const policy = isFrequent ? FREQUENT_POLICY : DAILY_POLICY
   const sources = server
-    ? renderSourcesYaml(server, isOneByOne ? databases : undefined, files, policy)
+    ? renderSourcesYaml(server, isOneByOne ? databases : undefined, { ...files, connectionFile }, policy)
     : renderSourceEntry('orders', EXAMPLE_CONNECTION, policy)
   const installation = { config, repository, repositoryId, identityFile, signingKeyFile, recipient, publicKey }
   await writeNewFile(config, renderConfigTemplate({ ...installation, keyId, sources, settings }), 0o644)
@@ -114,6 +120,7 @@ export async function createInstallation(
 }
 
 function nextSteps(config: string, hasServer: boolean): string[] {
+  if (process.env['HOLDFAST_IN_CONTAINER']) return []
   const configFlag = resolve(DEFAULT_CONFIG_FILE) === config ? '' : ` --config ${quoteShellArg(config)}`
   // If Holdfast runs from a clone, `holdfast` may not be on PATH.
   const holdfast = process.env['HOLDFAST_COMMAND'] ?? 'holdfast'
@@ -182,11 +189,11 @@ const formatLogin = ({ password, ...params }: ConnectionParams, passwordFile: st
 function renderSourcesYaml(
   server: DiscoveredServer,
   listed: readonly NamedDatabase[] | undefined,
-  files: InitPaths,
+  files: InitPaths & { connectionFile?: string },
   policy: string,
 ): string {
   const { params, restoreLogin, superuser } = server
-  const connection = formatLogin(params, files.passwordFile)
+  const connection = files.connectionFile ? `\${file:${files.connectionFile}}` : formatLogin(params, files.passwordFile)
   const login = {
     superuser,
     restore: restoreLogin && JSON.stringify(formatLogin(restoreLogin, files.restorePasswordFile)),

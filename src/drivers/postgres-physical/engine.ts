@@ -106,12 +106,6 @@ export interface WalArchive {
    * was opened for.
    */
   archive(systemId?: string): Promise<WalArchiveListing>
-  /**
-   * Calls `use`, and meanwhile serves archived WAL to the `restore_command` of a recovering server. If the archive
-   * becomes unreadable, aborts the signal passed to `use`. If the `restore_command` reads the archive directly, only
-   * watches the archive.
-   */
-  serveWal<T>(workDir: string, signal: AbortSignal, use: (signal: AbortSignal) => Promise<T>): Promise<T>
 }
 
 /** The directories of a restored cluster. */
@@ -135,6 +129,9 @@ export interface RestorableBackup {
    * recovery settings.
    */
   restoreFiles(dirs: InstanceDirs, context: DriverContext): Promise<void>
-  /** Returns the `restore_command` of a server that is restored in place. It contains no secrets. */
-  restoreCommand(dirs: InstanceDirs): string
+  /**
+   * Returns a `restore_command` that needs no worker, for a server that the operator starts after a restore in place. It
+   * contains no secrets. An engine without this method needs `service`.
+   */
+  restoreCommand?(dirs: InstanceDirs): string
 }

@@ -12,10 +12,12 @@ import type { Manifest } from '../../core/records/schemas.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { parseLsn } from '../../core/wal/lsns.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
-import { queryValue } from '../../postgres/connection/client.ts'
+import { type Client, queryValue, withClient } from '../../postgres/connection/client.ts'
+import { identifyServer, isServerIn } from '../../postgres/server/server-identity.ts'
 import { editConfigFile, reloadConfigFiles } from '../../postgres/server/config-files.ts'
+import { readServerState } from '../../postgres/server/server-state.ts'
 import { estimateLoss } from '../../postgres/restore/estimate-loss.ts'
-import { giveTreeToPostgres, stopInstance } from '../../postgres/instance/isolated-instance.ts'
+import { giveToPostgres, giveTreeToPostgres, stopInstance } from '../../postgres/instance/isolated-instance.ts'
 import { readLastReplayedCommit } from '../../postgres/replication/last-replayed-commit.ts'
 import { parseMajorVersion, readDataDirVersion } from '../../postgres/programs.ts'
 import { addLiftLines } from '../../postgres/replication/standby-names.ts'
@@ -26,7 +28,8 @@ import { requireChecksPassed } from '../../driver-kit/checks.ts'
 import {
   openSwapJournal,
   requireNoMountPoint,
-  requireUnused,
+  removeEmptyWorkDir,
+  requireStoppable,
   rollBackSwap,
   type StagedDirectory,
   stageDirectory,
@@ -49,7 +52,8 @@ import {
   addPgCtlService,
   findLiveBinDir,
   getLiveCluster,
-  isInOtherContainer,
+  inspectLiveCluster,
+  requireWritableAsOwner,
   readClusterFingerprint,
   type ServerStartResult,
   startServer,
@@ -63,12 +67,14 @@ import {
   planInPlaceRecovery,
   removeRecoverySettings,
 } from './in-place-recovery.ts'
+import { installWalExchange, LIVE_RESTORE_COMMAND, createLiveWalServer, removeWalExchange } from './live-wal.ts'
 import { requireReplaceableServer } from './replaceable-server.ts'
 import { describeEmptyTables, listRestoreWarnings, requireSpace, restoreAndReplay } from './restore.ts'
 import {
   describeSiteFiles,
   hasCluster,
   keepSiteFiles,
+  MOUNT_WORK_DIR,
   removeHoldingDirs,
   requireReplaceableLinks,
   stageLinks,
@@ -81,7 +87,7 @@ import {
 } from './subscriptions.ts'
 import { diagnoseStart, requireStartable } from './trial-start.ts'
 import { verify } from './verify.ts'
-import { listMemberSlots } from '../../postgres/patroni/api.ts'
+import { listLostHosts, listMemberSlots } from '../../postgres/patroni/api.ts'
 
 type InPlaceJob = RestoreJob<PhysicalSourceConfig>
 
@@ -98,6 +104,8 @@ interface StagedCluster extends StagedDirectory {
   stoppedAt: BranchPoint
   /** True if the cluster starts without logical replication workers, because it may have enabled subscriptions. */
   holdsSubscriptions: boolean
+  /** True if the service is known to run its server in the worker's namespaces. */
+  isServerLocal: boolean
   /** Notes on the site's files and links, for the result of the commit. */
   notes: string[]
 }
@@ -110,19 +118,25 @@ export const createInPlace = (engine: PhysicalEngine): InPlace<PhysicalSourceCon
   diff: estimateLoss,
   stage: async (job) => stage(engine, await addPgCtlService(job)),
   commit: async (job, staged) => commit(engine, await addPgCtlService(job), staged),
-  rollback: async (job) => rollBackSwap(toSwapTarget(getLiveCluster(await addPgCtlService(job)), job.manifest.id)),
+  rollback: async (job) =>
+    rollBackSwap(toSwapTarget(await inspectLiveCluster(await addPgCtlService(job)), job.manifest.id)),
 })
 
 async function identify(job: Job<PhysicalSourceConfig>): Promise<LiveTarget> {
-  const cluster = getLiveCluster(job)
+  const cluster = await inspectLiveCluster(job)
   const fingerprint = await readClusterFingerprint(cluster)
   if (fingerprint.endsWith(':absent'))
     return { fingerprint, name: 'the empty location of the cluster', condition: 'this is the restore destination' }
   const routineEffects = ['it loses all writes after the recovery target']
-  const replicas = (cluster.patroniNodes ?? []).filter(({ host }) => host !== cluster.host).map(({ host }) => host)
+  const { patroniNodes = [] } = cluster
+  const lost = await listLostHosts(patroniNodes)
+  const replicas = patroniNodes.map(({ host }) => host).filter((host) => host !== cluster.host && !lost.includes(host))
   if (replicas.length > 0)
     routineEffects.push(`Patroni is paused, and ${replicas.join(' and ')} must copy all data again before it resumes`)
   const effects = await describeReplicationEffects(cluster.dataDir, job)
+  effects.push(
+    ...lost.map((host) => `${host} is down and keeps the old data, so empty its data directory before it returns`),
+  )
   return {
     fingerprint,
     name: `the cluster in ${cluster.dataDir}`,
@@ -132,10 +146,11 @@ async function identify(job: Job<PhysicalSourceConfig>): Promise<LiveTarget> {
   }
 }
 
-async function check(engine: PhysicalEngine, job: Omit<InPlaceJob, 'dir'>): Promise<void> {
+async function check(engine: PhysicalEngine, job: Omit<InPlaceJob, 'dir'>): Promise<string[]> {
   const { manifest } = job
-  const cluster = getLiveCluster(job)
+  const cluster = await inspectLiveCluster(job)
   const { dataDir } = cluster
+  await requireWritableAsOwner(cluster)
   // This rejects a directory that cannot be replaced, before the checks below misread it.
   await readClusterFingerprint(cluster)
   await requireReplaceableServer(cluster)
@@ -145,12 +160,16 @@ async function check(engine: PhysicalEngine, job: Omit<InPlaceJob, 'dir'>): Prom
       object: dataDir,
       next: 'restore the primary in place, then rebuild this standby',
     })
-  await requireNoMountPoint(dataDir)
-  await requireNoOwnStorage(job.ownStorage, dataDir)
+  await requireNoMountPoint(dataDir, { mayBeMountPoint: true })
+  await requireNoOwnStorage(job.ownStorage, dataDir, MOUNT_WORK_DIR)
   await requireReplaceableLinks(dataDir)
   await requireSameMajorVersion(dataDir, manifest)
-  await requireSpace(dirname(dataDir), manifest.sizeBytes, 'move the data directory to a larger disk')
-  if (!cluster.service) await requireUnused(toSwapTarget(cluster, manifest.id))
+  await requireSpace(
+    cluster.mountPoint ? dataDir : dirname(dataDir),
+    manifest.sizeBytes,
+    'move the data directory to a larger disk',
+  )
+  await requireStoppable(toSwapTarget(cluster, manifest.id))
   // External tablespaces cannot be restored, because their directories still hold the files of the live cluster.
   const [tablespace] = (await engine.listTablespaces?.(job, manifest)) ?? []
   if (tablespace !== undefined)
@@ -160,6 +179,11 @@ async function check(engine: PhysicalEngine, job: Omit<InPlaceJob, 'dir'>): Prom
     })
   await requireContinuableArchive(engine, job)
   await planInPlaceRecovery(engine.openArchive(job, job.manifest.consistency.systemId), job)
+
+  if ((await readServerState(dataDir)) !== 'hidden' || (await identifyServer(cluster.connection, dataDir))) return []
+  return [
+    `${dataDir}/postmaster.pid belongs to a server that the worker can neither see nor reach. If that server was killed, remove the file, or the restore fails after staging`,
+  ]
 }
 
 /**
@@ -177,10 +201,12 @@ async function requireSameMajorVersion(dataDir: string, { source, id, versions }
 }
 
 async function stage(engine: PhysicalEngine, job: InPlaceJob) {
-  const cluster = getLiveCluster(job)
+  const cluster = await inspectLiveCluster(job)
   const { osUser } = cluster
   const { warnings, ...staged } = await stageDirectory(toSwapTarget(cluster, job.manifest.id), job, async (dir) => {
     const target = await planInPlaceRecovery(engine.openArchive(job, job.manifest.consistency.systemId), job)
+    // The server reads all of its directory after a crash. A new volume belongs to root.
+    if (cluster.mountPoint) for (const path of [cluster.dataDir, dirname(dir)]) await giveToPostgres(path, osUser)
     const backup = await engine.openBackup(job, true)
     const restored = await restoreAndReplay({ ...job, dir, stopAt: target.stagingTarget }, backup)
     const { dataDir: path, workDir } = restored.dirs
@@ -192,33 +218,42 @@ async function stage(engine: PhysicalEngine, job: InPlaceJob) {
     await stopInstance({ dataDir: path })
     await giveTreeToPostgres(dir, osUser)
 
-    const restoreCommand = (dataDir: string) =>
-      restored.guard(buildStrictRestoreCommand(backup.restoreCommand({ dataDir, workDir }), restored.bundledWalDir), {
-        mayLackNode: true,
-      })
+    // A server that the operator starts later cannot get its WAL from the worker.
+    const ownCommand = !cluster.service && backup.restoreCommand?.({ dataDir: cluster.dataDir, workDir })
+    const restoreCommand = ownCommand
+      ? restored.guard(buildStrictRestoreCommand(ownCommand, restored.bundledWalDir), { mayLackNode: true })
+      : LIVE_RESTORE_COMMAND
+    await installWalExchange(path, osUser)
     const version = job.manifest.versions['postgresql']
-    await configureStagedCluster(
-      dir,
-      { osUser, version },
-      target.liveRecovery ?? restored.recovery,
-      restoreCommand(cluster.dataDir),
-    )
+    await configureStagedCluster(dir, { osUser, version }, target.liveRecovery ?? restored.recovery, restoreCommand)
     const fileNotes = await describeSiteFiles(cluster.dataDir, path)
     if (await hasCluster(cluster.dataDir)) await keepSiteFiles(cluster.dataDir, path, osUser, { skipLarge: true })
 
-    const runTrial = async (signal: AbortSignal) => {
+    const serverState = await readServerState(cluster.dataDir)
+    const runTrial = async () => {
       job.onProgress({ phase: 'trial start' })
-      return requireStartable({ cluster, target, signal }, dir, {
-        restoreCommand,
-        isSiteVisible: !(await isInOtherContainer(cluster)),
+      const serveWal = createLiveWalServer(job, backup.archive, dir)
+      return requireStartable({ cluster, target, signal: job.signal }, dir, {
+        serveWal,
+        isSiteVisible: serverState !== 'hidden',
       })
     }
-    const warnings = job.config.trialStart ? await backup.archive.serveWal(workDir, job.signal, runTrial) : []
+    const warnings = job.config.trialStart ? await runTrial() : []
     const holdsSubscriptions = await needsHold()
     if (holdsSubscriptions) await addSubscriptionHold(path, osUser)
     const { links, notes } = await stageLinks(cluster.dataDir, path, job.signal)
     const stoppedAt = { lsn: restored.stoppedAt.lsn, timeline: restored.stoppedAt.timeline }
-    return { path, target, stoppedAt, links, holdsSubscriptions, notes: [...fileNotes, ...notes], warnings }
+    const isServerLocal = serverState === 'local' || cluster.patroniNodes !== undefined
+    return {
+      path,
+      target,
+      stoppedAt,
+      links,
+      holdsSubscriptions,
+      isServerLocal,
+      notes: [...fileNotes, ...notes],
+      warnings,
+    }
   })
   return {
     database: cluster.dataDir,
@@ -244,33 +279,33 @@ async function commit(
   job: ConfirmedJob<PhysicalSourceConfig>,
   staged: StagedCluster,
 ): Promise<InPlaceCommitResult> {
-  const cluster = getLiveCluster(job)
+  const cluster = await inspectLiveCluster(job)
   const { dataDir } = cluster
   const stagingDir = dirname(staged.path)
-  const archive = engine.openArchive(job, job.manifest.consistency.systemId)
-  const { keptAs, replacedAt, started } = await archive.serveWal(
-    join(stagingDir, 'engine'),
-    job.signal,
-    async (signal) => {
-      const swap = {
-        ...toSwapTarget(cluster, job.manifest.id),
-        keepSiteFiles: (path: string) => keepSiteFiles(dataDir, path, cluster.osUser),
-      }
-      // Staging can take hours, so the server is checked again before it is stopped.
-      const requireConfirmed = () =>
-        job.requireConfirmed().then(() => requireReplaceableServer(cluster, { isPaused: true }))
-      const keptAs = await swapDirectory(swap, staged, { ...job, signal, requireConfirmed })
-      const diagnose = () => diagnoseStart({ cluster, target: staged.target, signal }, keptAs)
-      return {
-        keptAs,
-        // The recovery of the new server can take long, and loses no writes.
-        replacedAt: new Date().toISOString(),
-        started:
-          cluster.service &&
-          (await startServer(cluster, job.manifest.consistency.systemId, { ...job, signal }, diagnose)),
-      }
-    },
-  )
+  const { systemId } = job.manifest.consistency
+  const archive = engine.openArchive(job, systemId)
+  const serveWal = createLiveWalServer(job, archive, stagingDir)
+
+  const swap = {
+    ...toSwapTarget(cluster, job.manifest.id),
+    keepSiteFiles: (path: string) => keepSiteFiles(dataDir, path, cluster.osUser),
+  }
+  // Staging can take hours, so the archive and the server are checked again before the server is stopped.
+  const requireConfirmed = async () => {
+    await archive.archive(systemId)
+    await job.requireConfirmed()
+    await requireReplaceableServer(cluster, { isPaused: true })
+  }
+  const keptAs = await swapDirectory(swap, staged, { ...job, requireConfirmed })
+  // The recovery of the new server can take long, and loses no writes.
+  const replacedAt = new Date().toISOString()
+
+  const start = (signal: AbortSignal) => {
+    const diagnose = () => diagnoseStart({ cluster, target: staged.target, signal }, keptAs)
+    return startServer(cluster, systemId, { ...job, signal }, staged.isServerLocal ? diagnose : undefined)
+  }
+  const started = cluster.service && (await serveWal(dataDir, start))
+  await removeWalExchange(dataDir)
   const recovery =
     started && (await finishRecovery(job, openPresentArchive(engine, job), { ...staged, keptAs }, started))
   const warnings =
@@ -284,12 +319,15 @@ async function commit(
     (started && 'lsn' in started
       ? await disableSubscriptions(cluster)
       : describeHeldSubscriptions('Holdfast has not connected to the server'))
-  await openSwapJournal(dataDir).remove()
+
+  await openSwapJournal(dataDir, cluster.mountPoint).remove()
   await removeHoldingDirs(dataDir, stagingDir)
   await unlinkShortPath(stagingDir)
   // If the server was not started, its recovery still needs the staging directory. Delete without checking for
   // Holdfast's marker file, which a killed attempt may already have removed.
   if (started) await rm(stagingDir, { recursive: true, force: true, maxRetries: 5 })
+  await removeEmptyWorkDir(swap)
+
   const keptDirs = [keptAs ?? '', ...(staged.links ?? []).map(({ kept }) => kept)]
   const notes = [
     recovery?.isAtTarget &&
@@ -339,7 +377,7 @@ async function finishRecovery(
   await removeRecoverySettings(dataDir, osUser)
   // A leftover signal file would make the next start another recovery.
   await rm(join(dataDir, 'recovery.signal'), { force: true })
-  await reloadConfigFiles(dataDir)
+  await reloadSettings(job)
 
   const branch = await readBranchPoint(dataDir, await findLiveBinDir(cluster), osUser)
   const shortfall = checkBranchPoint(dataDir, swapped, branch)
@@ -421,10 +459,23 @@ async function liftStandbyNames(job: InPlaceJob): Promise<Warning[]> {
   const names = await queryValue(job.connection, 'show synchronous_standby_names')
   if (names === '' || job.config.patroni) return []
   await editConfigFile(join(dataDir, 'postgresql.auto.conf'), osUser, (text) => addLiftLines(text, names))
-  await reloadConfigFiles(dataDir)
+  if (!(await reloadSettings(job)))
+    return toWarnings(
+      'settings',
+      'commits wait for the old standbys until the server reads its settings again; run as a superuser: select pg_reload_conf()',
+    )
   if (job.config.group !== undefined) return []
   const fix = `when they stream again, run: alter system set synchronous_standby_names = '${names.replaceAll("'", "''")}'; select pg_reload_conf()`
   return toWarnings('settings', `synchronous_standby_names is lifted, so commits do not wait for standbys; ${fix}`)
+}
+
+/** Makes the server read its settings again. Returns false if the worker can neither signal it nor ask it to. */
+async function reloadSettings(job: InPlaceJob): Promise<boolean> {
+  const { dataDir } = getLiveCluster(job)
+  if ((await readServerState(dataDir)) !== 'hidden') return reloadConfigFiles(dataDir).then(() => true)
+  const reload = async (client: Client) =>
+    (await isServerIn(client, dataDir)) && queryValue<boolean>(client, 'select pg_catalog.pg_reload_conf()')
+  return withClient(job.connection, {}, reload).catch(() => false)
 }
 
 /**

@@ -38,11 +38,18 @@ export async function installGuard({ dataDir, workDir }: InstanceDirs, osUser?: 
   const existingSegments = (await readdir(folder))
     .filter((name) => /^[0-9A-F]{24}$/.test(name))
     .map((name) => join(folder, name))
-  await run({ program: node, args: [program, ...existingSegments], env: { NODE_OPTIONS: '' }, user, cwd: '/' })
+  await runGuard(workDir, existingSegments, osUser)
   const [interpreter, script] = [node, program].map(quoteCommandWord)
   // Exit code 255 stops the server. PostgreSQL would treat an ordinary failure of the script as the end of the archive.
   return (restoreCommand, { mayLackNode } = { mayLackNode: false }) =>
     `(${restoreCommand}) && { ${mayLackNode ? `[ ! -x ${interpreter} ] || ` : ''}NODE_OPTIONS= ${interpreter} ${script} "%p" || exit 255; }`
+}
+
+/** Runs the installed script on WAL files that belong to `osUser`. */
+export async function runGuard(workDir: string, files: string[], osUser: string | undefined): Promise<void> {
+  const program = existsSync(join(workDir, 'node')) ? join(workDir, 'node') : process.execPath
+  const args = [join(workDir, GUARD), ...files]
+  await run({ program, args, env: { NODE_OPTIONS: '' }, user: resolvePostgresUser(osUser), cwd: '/' })
 }
 
 /** Returns the paths that the script needs in a sandbox, after `installGuard`. */

@@ -2,23 +2,26 @@
  * Operations on the live cluster during a restore in place: identifying its data directory, preparing the directory
  * swap, and starting its server.
  */
-import { lstat, readdir, rm, stat } from 'node:fs/promises'
-import { dirname, join } from 'node:path'
+import { access, constants, lstat, readdir, realpath, rm, stat } from 'node:fs/promises'
+import { basename, dirname, join } from 'node:path'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { queryRow, queryValue, withClient } from '../../postgres/connection/client.ts'
 import { destroyInstance, resolvePostgresUser, stopInstance } from '../../postgres/instance/isolated-instance.ts'
 import { findBinDir, readDataDirVersion } from '../../postgres/programs.ts'
 import { isServerIn } from '../../postgres/server/server-identity.ts'
+import { readServerState, requireNoHiddenServer, watchForStandstill } from '../../postgres/server/server-state.ts'
+import { resolveRunAsUser } from '../../util/process/launch.ts'
+import { listKeptPaths } from '../../driver-kit/entry-swap.ts'
 import { processesIn } from '../../util/process/find-processes.ts'
 import { until } from '../../util/concurrency/wait.ts'
 import { ifMissing, pathExists } from '../../util/filesystem/missing-files.ts'
 import type { SourceContext } from '../../driver-kit/job.ts'
-import { openSwapJournal, type SwapTarget, tryStartService } from '../../driver-kit/directory-swap.ts'
+import { listMountPoints, openSwapJournal, type SwapTarget, tryStartService } from '../../driver-kit/directory-swap.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import { type ControlFileFields, readControlData } from './recovery-settings.ts'
 import { REPLAY_TIMEOUT_MS } from './replay.ts'
-import { removeHoldingDirs } from './site-layout.ts'
+import { hasCluster, MOUNT_DATA_PATTERN, MOUNT_WORK_DIR, removeHoldingDirs } from './site-layout.ts'
 import { type StartFailure, TRIAL_SUFFIX } from './trial-start.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
 import type { PatroniNode } from '../../postgres/patroni/api.ts'
@@ -26,7 +29,7 @@ import { buildPgCtlCommands } from '../../postgres/patroni/pg-ctl.ts'
 
 export interface LiveCluster
   extends Pick<PhysicalSourceConfig, 'binDir' | 'osUser' | 'configDir'>,
-    Pick<SwapTarget, 'service'> {
+    Pick<SwapTarget, 'service' | 'mountPoint'> {
   host: string
   dataDir: string
   connection: string
@@ -57,6 +60,45 @@ export function getLiveCluster({
   }
 }
 
+/** Like `getLiveCluster`, but also finds out whether the data directory is a mount point, which a swap must know. */
+export async function inspectLiveCluster(source: Parameters<typeof getLiveCluster>[0]): Promise<LiveCluster> {
+  const cluster = getLiveCluster(source)
+  const { dataDir } = cluster
+  const found = await lstat(dataDir).catch(ifMissing(undefined))
+  if (!found?.isDirectory()) return cluster
+  // A Btrfs subvolume has its own device, but no line in the mount table.
+  const isMountPoint =
+    found.dev !== (await stat(dirname(dataDir))).dev ||
+    (await listMountPoints(dataDir)).includes(await realpath(dataDir))
+  const mountPoint = { workDir: join(dataDir, MOUNT_WORK_DIR), dataPattern: MOUNT_DATA_PATTERN, keyEntry: 'global' }
+  return isMountPoint ? { ...cluster, mountPoint } : cluster
+}
+
+/**
+ * Requires that the worker can write the restored files, and that they will belong to the server's user, whose ID may
+ * differ between containers.
+ *
+ * @throws SOURCE_UNFIT
+ */
+export async function requireWritableAsOwner({ dataDir, mountPoint, osUser }: LiveCluster): Promise<void> {
+  const refuse = (reason: string, next: string) =>
+    errors.sourceUnfit(`Cannot restore ${dataDir} in place: ${reason}`, { object: dataDir, next })
+  const folder = mountPoint ? dataDir : dirname(dataDir)
+  await access(folder, constants.W_OK)
+    .catch(ifMissing(undefined))
+    .catch((error: unknown) => {
+      throw refuse(messageOf(error), `mount ${folder} with write access, and let the worker's user write to it`)
+    })
+
+  const uid = resolveRunAsUser(resolvePostgresUser(osUser))?.uid ?? process.getuid?.()
+  const owner = (await hasCluster(dataDir)) ? (await stat(dataDir)).uid : uid
+  if (owner !== uid)
+    throw refuse(
+      `it belongs to the user ID ${owner}, but the restored files would belong to ${uid}`,
+      `run the worker with the user ID ${owner}, or run it as root and set osUser to that user`,
+    )
+}
+
 /**
  * Gives the job of a Patroni node the commands that stop and start its server while Patroni is paused. Returns other
  * jobs unchanged.
@@ -73,19 +115,21 @@ export async function addPgCtlService<J extends { config: PhysicalSourceConfig; 
 
 /** Returns the parameters for swapping the live data directory with the restored directory of recovery point `id`. */
 export function toSwapTarget(cluster: LiveCluster, id: string): SwapTarget {
-  const { dataDir } = cluster
+  const { dataDir, mountPoint } = cluster
+  const prefix = mountPoint ? join(mountPoint.workDir, basename(dataDir)) : dataDir
   return {
     path: dataDir,
+    mountPoint,
     service: cluster.service,
-    stagingPrefix: `${dataDir}.${id}-`,
+    stagingPrefix: `${prefix}.${id}-`,
     removeStagingDir: (dir) => removeStagingDir(dataDir, dir),
-    keptPrefix: `${dataDir}.before-`,
+    keptPrefix: `${prefix}.before-`,
     keptSuffix: id,
-    findUsers: processesIn,
+    findUsers: listServerProcesses,
     stopHint:
       'stop the server, then start the restore with --no-safety-backup; or set service.stop and service.start of the source',
     stopTimeoutMs: 120_000,
-    findHiddenPidFile: async () => ((await isInOtherContainer(cluster)) ? join(dataDir, 'postmaster.pid') : undefined),
+    requireNoHiddenUser: requireNoHiddenServer,
     mayHaveWrites: async () => !(await hasSignalFile(dataDir)) || (await hasLeftRecovery(cluster)),
   }
 }
@@ -99,14 +143,9 @@ async function removeStagingDir(dataDir: string, dir: string): Promise<void> {
   await destroyInstance(dir)
 }
 
-/** Returns true if the server answers although none of its processes is visible. */
-export const isInOtherContainer = async (cluster: LiveCluster): Promise<boolean> =>
-  !(await isRunning(cluster.dataDir)) && (await isAnswering(cluster))
-
-const isRunning = async (dataDir: string): Promise<boolean> => (await processesIn(dataDir)).length > 0
-
-const isAnswering = ({ connection }: LiveCluster): Promise<boolean> =>
-  queryValue<boolean>(connection, 'select true').catch(() => false)
+/** Lists the processes in a data directory, except the temporary servers of a restore. */
+const listServerProcesses = async (dataDir: string) =>
+  (await processesIn(dataDir)).filter(({ cwd }) => !cwd.includes(`/${MOUNT_WORK_DIR}/`))
 
 /** Returns true if a file requests recovery. PostgreSQL removes the file before it accepts writes. */
 const hasSignalFile = async (dataDir: string): Promise<boolean> =>
@@ -124,8 +163,8 @@ async function hasLeftRecovery(cluster: LiveCluster): Promise<boolean> {
 /**
  * Returns the system identifier of the cluster in the data directory, or undefined if the directory is missing or
  * empty.
- * @throws SOURCE_UNFIT if the path is a link or a mount point, was disabled (fenced) by a failover, or holds files that
- *   are not a cluster.
+ * @throws SOURCE_UNFIT if the path is a link, was disabled (fenced) by a failover, or holds files that are not a
+ *   cluster.
  */
 async function readSystemId(cluster: LiveCluster): Promise<string | undefined> {
   const { dataDir } = cluster
@@ -134,9 +173,8 @@ async function readSystemId(cluster: LiveCluster): Promise<string | undefined> {
   const found = await lstat(dataDir).catch(ifMissing(undefined))
   if (!found) return undefined
   if (!found.isDirectory()) throw unfit('is not a folder', 'set dataDir to the folder itself, not to a link')
-  if (found.dev !== (await stat(dirname(dataDir))).dev)
-    throw unfit('is a mount point, and cannot be replaced', 'set dataDir to a folder below it')
-  if ((await readdir(dataDir)).length === 0) return undefined
+  const isData = (name: string) => !cluster.mountPoint || new RegExp(MOUNT_DATA_PATTERN).test(name)
+  if (!(await readdir(dataDir)).some(isData)) return undefined
   if (await pathExists(join(dataDir, 'global/pg_control.fenced')))
     throw unfit(
       'was fenced by a failover',
@@ -161,21 +199,33 @@ export const findLiveBinDir = async ({ dataDir, binDir }: LiveCluster): Promise<
  * confirms this fingerprint before a restore overwrites the cluster.
  */
 export async function readClusterFingerprint(cluster: LiveCluster): Promise<string> {
-  let systemId = await readSystemId(cluster)
-  // An interrupted restore may have moved the data directory. Read the moved directory, so that the fingerprint stays
-  // the same.
-  const swap = systemId === undefined && (await openSwapJournal(cluster.dataDir).read())
-  if (swap) systemId = await readSystemId({ ...cluster, dataDir: swap.kept })
-  return `${cluster.host}:${cluster.dataDir}:${systemId ?? 'absent'}`
+  const { host, dataDir, mountPoint } = cluster
+  const swap = await openSwapJournal(dataDir, mountPoint).read()
+  const isHalfSwapped = mountPoint && swap && !(await hasCluster(dataDir))
+  let systemId = isHalfSwapped ? undefined : await readSystemId(cluster)
+
+  // An interrupted restore may have moved the old cluster. Read it there, so that the fingerprint stays the same.
+  for (const dir of swap ? listKeptPaths(swap.kept) : []) {
+    if (systemId !== undefined || !(await hasCluster(dir))) continue
+    const hasVersion = await pathExists(join(dir, 'PG_VERSION'))
+    const binDir = await findLiveBinDir(hasVersion ? { ...cluster, dataDir: dir } : cluster)
+    systemId = await readSystemId({ ...cluster, dataDir: dir, binDir })
+  }
+  return `${host}:${dataDir}:${systemId ?? 'absent'}`
 }
 
-/** How long to wait for a PostgreSQL process to appear. A start command may return before the server has started. */
-const PROCESS_START_TIMEOUT_MS = 30_000
+/**
+ * How long to wait for a server to appear, because a start command may return earlier. A pod must be scheduled and get
+ * its volume and image, and Kubernetes delays a restart by up to five minutes.
+ */
+const START_TIMEOUT_MS = { local: 30_000, other: 360_000 }
+/** How long a recovery may go without a change of any file, if the worker cannot see whether its server is alive. */
+const STANDSTILL_MS = 600_000
 /**
  * How long to retry connecting after recovery has ended. All connection slots may be taken, or the host name or virtual
- * IP address may not point to the server yet.
+ * IP address may not point to the server yet. A Kubernetes Service waits for the readiness probe.
  */
-const CONNECT_RETRY_MS = 10_000
+const CONNECT_RETRY_MS = { local: 10_000, hidden: 120_000 }
 /** SQLSTATE with which the server rejects connections until recovery has ended. */
 const STARTING_UP = '57P03'
 
@@ -193,7 +243,8 @@ export type ServerStartResult = WritablePosition | { unconfirmed: string }
 /**
  * Starts the server and waits until it has finished recovery and accepts writes.
  *
- * @param diagnose - Finds out why a server that is still in recovery has exited.
+ * @param diagnose - Finds out why a server that is still in recovery has exited. Pass it only if the service
+ *   is known to run its server in the worker's namespaces.
  * @throws PROCESS_FAILED if the server does not stay up. The error is retryable only if the next start may have another
  *   outcome.
  * @throws TARGET_NOT_REACHED if the server was started as a standby, or pauses its replay.
@@ -211,29 +262,38 @@ export async function startServer(
   // A supervisor may report a long recovery as a failed start, so the command's failure counts only if the server does
   // not stay up.
   const startError = await tryStartService(cluster, signal)
+  const startTimeoutMs = diagnose ? START_TIMEOUT_MS.local : START_TIMEOUT_MS.other
+  const isAtStandstill = watchForStandstill(dataDir, STANDSTILL_MS)
+  const startedAt = Date.now()
   let wasRunning = false
-  let lastSeenRunningAt = Date.now()
   let lastRecoveringAt = Date.now()
   const probe = async () => {
     onProgress({ phase: 'recovery' })
     const result = await probeWrites(cluster, systemId).catch(toProbeFailure)
     const hasStarted = (await readStartTime()) !== previousStart
-    const hasPidFile = await pathExists(join(dataDir, 'postmaster.pid'))
-    const [hasSignal, isUp] = await Promise.all([hasSignalFile(dataDir), isRunning(dataDir)])
-    const mayBeOpen = hasPidFile && ('lsn' in result || !result.isStartingUp)
-    const isRecovered = !hasSignal || (mayBeOpen && (await hasLeftRecovery(cluster)))
+    const state = await readServerState(dataDir)
+    const mayBeOpen = state !== 'stopped' && ('lsn' in result || !result.isStartingUp)
+    const isRecovered = !(await hasSignalFile(dataDir)) || (mayBeOpen && (await hasLeftRecovery(cluster)))
     if (!isRecovered) await requireRecoveryCanEnd(dataDir, 'isPaused' in result)
     if (isRecovered && 'lsn' in result) return result
+
+    // A recovered server that Holdfast cannot reach may still have other clients.
     const { reason, isPermanent, isStartingUp } = 'lsn' in result ? OTHER_SERVER_ANSWERS : result
-    wasRunning ||= isUp && hasPidFile
-    // The processes of a server in another container are not visible.
-    if (isUp || (hasPidFile && isStartingUp)) lastSeenRunningAt = Date.now()
-    if (!isRecovered || !isUp || isStartingUp) lastRecoveringAt = Date.now()
-    else if (isPermanent || Date.now() - lastRecoveringAt > CONNECT_RETRY_MS) return { unconfirmed: reason }
-    const hasExited = !isUp && (wasRunning || (!hasPidFile && (hasStarted || startError !== undefined)))
-    if (!hasExited && Date.now() - lastSeenRunningAt < PROCESS_START_TIMEOUT_MS) return false
-    const failure = isRecovered ? undefined : await diagnose?.()
-    const cause = failure?.log ?? startError ?? (hasExited ? 'the server exited' : reason)
+    if (!isRecovered || state === 'stopped' || isStartingUp) lastRecoveringAt = Date.now()
+    else if (isPermanent || Date.now() - lastRecoveringAt > CONNECT_RETRY_MS[state]) return { unconfirmed: reason }
+
+    // Behind a readiness probe, a recovering server does not answer, so only its files show that it works.
+    wasRunning ||= state !== 'stopped'
+    if (state === 'local' || (state === 'hidden' && (isStartingUp || !(await isAtStandstill())))) return false
+    const hasExited = state === 'stopped' && (wasRunning || hasStarted || startError !== undefined)
+    if (state === 'stopped' && !hasExited && Date.now() - startedAt < startTimeoutMs) return false
+
+    const failure = state === 'stopped' && !isRecovered ? await diagnose?.() : undefined
+    const silence =
+      state === 'hidden'
+        ? `it has changed no file for ${STANDSTILL_MS / 1000} s, and does not answer: ${reason}`
+        : `no server started there within ${startTimeoutMs / 1000} s`
+    const cause = failure?.log ?? startError ?? (hasExited ? 'the server exited' : silence)
     throw errors.processFailed(`Cannot start PostgreSQL on ${dataDir}: ${cause}`, {
       object: dataDir,
       // A recovered cluster is never rolled back, so only a retry can start it again.

@@ -13,7 +13,13 @@ import { processesIn } from '../../util/process/find-processes.ts'
 import type { LiveCluster } from './live-cluster.ts'
 import { getBastion } from '../../postgres/connection/configured-connection.ts'
 import { pathExists } from '../../util/filesystem/missing-files.ts'
-import { callPatroni, checkMembersListed, readMember, requireControl } from '../../postgres/patroni/api.ts'
+import {
+  callPatroni,
+  checkMembersListed,
+  listLostHosts,
+  readMember,
+  requireControl,
+} from '../../postgres/patroni/api.ts'
 
 /**
  * Requires that a restore in place may replace the cluster. Changes nothing.
@@ -59,12 +65,14 @@ async function requireControlledPatroni(
 ): Promise<void> {
   const refuse = (reason: string, next: string) =>
     errors.sourceUnfit(`Cannot restore ${dataDir} in place: ${reason}`, { object: dataDir, next })
-  for (const node of patroniNodes) {
+  const lost = await listLostHosts(patroniNodes)
+  const members = patroniNodes.filter((node) => node.host === host || !lost.includes(node.host))
+  for (const node of members) {
     await requireControl(node).catch((error: unknown) => {
       if (!hasErrorCode(error, 'SOURCE_UNREACHABLE')) throw error
       throw refuse(
         error.message,
-        `start it. If ${node.host} is lost, remove it from nodes, and empty its data directory before it returns`,
+        `start it. If ${node.host} is a lost replica, start the restore again when its PostgreSQL is stopped and patronictl list no longer shows it`,
       )
     })
     if (mustBePaused && !(await readMember(node)).pause)
@@ -76,7 +84,7 @@ async function requireControlledPatroni(
       )
   }
 
-  const unlisted = patroniNodes[0] && (await checkMembersListed(patroniNodes[0], patroniNodes))
+  const unlisted = members[0] && (await checkMembersListed(members[0], members))
   if (unlisted) throw refuse(unlisted, 'list every member under nodes, and run a worker on each')
   if (
     !configDir &&

@@ -11,7 +11,7 @@ import { run } from '../../util/process/run.ts'
 import { ifMissing, pathExists } from '../../util/filesystem/missing-files.ts'
 import { listMountPoints } from '../../driver-kit/directory-swap.ts'
 import { requireFreeSpace } from '../../util/filesystem/free-space.ts'
-import type { LinkedDirectory } from '../../driver-kit/linked-directory.ts'
+import type { LinkedDirectory } from '../../driver-kit/entry-swap.ts'
 import { syncFileSystem } from '../../driver-kit/scratch-dir.ts'
 import {
   copyAttributes,
@@ -42,8 +42,24 @@ const CLUSTER_ENTRIES = new Set(
 /** The server cannot start without these files, so the backup's copy is used if the live directory lacks one. */
 const REQUIRED_FILES = ['postgresql.conf', 'pg_hba.conf', 'pg_ident.conf']
 
+/**
+ * The folder in a mounted data directory that holds the staged cluster and the old one. pg_basebackup and pgBackRest
+ * skip every name that begins with `pgsql_tmp`, while the server deletes such names only below `base` and tablespaces.
+ *
+ * @see https://www.postgresql.org/docs/current/continuous-archiving.html#BACKUP-LOWLEVEL-BASE-BACKUP-DATA
+ */
+export const MOUNT_WORK_DIR = 'pgsql_tmp_holdfast'
+/** The folder in a data directory through which its server gets WAL from the worker. */
+export const WAL_EXCHANGE_DIR = 'pgsql_tmp_holdfast_wal'
+/** Matches the entries of a mounted data directory that belong to its cluster. */
+export const MOUNT_DATA_PATTERN = `^(?!lost\\+found$|${MOUNT_WORK_DIR}$)`
+
 // postgresql.auto.conf is a site file too, but is merged with the recovery settings.
-const listOwnFiles = (dir: string) => listSiteFiles(dir, (name) => CLUSTER_ENTRIES.has(name) || name === AUTO_CONF)
+const listOwnFiles = (dir: string) =>
+  listSiteFiles(
+    dir,
+    (name) => CLUSTER_ENTRIES.has(name) || [AUTO_CONF, MOUNT_WORK_DIR, WAL_EXCHANGE_DIR, 'lost+found'].includes(name),
+  )
 
 /** Returns true if the live data directory still holds a cluster. */
 export const hasCluster = (dataDir: string): Promise<boolean> => pathExists(join(dataDir, 'global'))

@@ -19,6 +19,7 @@ import { findProgram } from '../../util/process/command.ts'
 import { run } from '../../util/process/run.ts'
 import { ifMissing, pathExists } from '../../util/filesystem/missing-files.ts'
 import type { InPlaceRecoveryTarget } from './in-place-recovery.ts'
+import { LIVE_RESTORE_COMMAND, type LiveWalServer } from './live-wal.ts'
 import { REPLAY_TIMEOUT_MS } from './replay.ts'
 
 /** The suffix that turns the path of a staging directory into the path of its cluster during the trial. */
@@ -43,7 +44,6 @@ export interface StartFailure {
  * Test-starts the staged cluster in `<stagingDir>/data` while the live server may be running. It gets a private socket
  * and little memory.
  *
- * @param options.restoreCommand - Returns the `restore_command` for a server in the given directory.
  * @param options.isSiteVisible - False if the live server runs in another container, whose files and libraries the
  *   worker may lack.
  * @returns Warnings, if the trial was not possible or not conclusive.
@@ -53,7 +53,7 @@ export interface StartFailure {
 export async function requireStartable(
   trial: Trial,
   stagingDir: string,
-  { restoreCommand, isSiteVisible }: { restoreCommand(dataDir: string): string; isSiteVisible: boolean },
+  { serveWal, isSiteVisible }: { serveWal: LiveWalServer; isSiteVisible: boolean },
 ): Promise<string[]> {
   const { dataDir } = trial.cluster
   const staged = join(stagingDir, 'data')
@@ -68,10 +68,11 @@ export async function requireStartable(
     unix_socket_directories: scratchSocketDir(stagingDir),
     shared_buffers: '128MB',
     huge_pages: 'off',
-    restore_command: restoreCommand(dir),
+    restore_command: LIVE_RESTORE_COMMAND,
   }
   await rename(staged, dir)
-  const failure = await runServer(trial, dir, dataDir, settings, REPLAY_TIMEOUT_MS).finally(async () => {
+  const start = (signal: AbortSignal) => runServer({ ...trial, signal }, dir, dataDir, settings, REPLAY_TIMEOUT_MS)
+  const failure = await serveWal(dir, start).finally(async () => {
     await stopInstance({ dataDir: dir })
     await rename(dir, staged)
   })
@@ -100,6 +101,9 @@ const DIAGNOSIS_TIMEOUT_MS = 10_000
 /**
  * Repeats the failed start of a swapped cluster with the site's real addresses and memory settings, because the log of
  * the service may be anywhere. The cluster must still be in recovery. Returns undefined if the failure does not repeat.
+ *
+ * The service must run its server in the worker's own namespaces. Otherwise PostgreSQL's lock file would not keep the
+ * two servers apart, and the worker's log would not explain the service's failure.
  *
  * @param keptDir - The replaced data directory, if there was one.
  */

@@ -37,6 +37,7 @@ import { buildInventory } from './inventory.ts'
 import { graphInventoryKey, type GraphName, graphPart, listGraphs } from './manifest.ts'
 import { checkRdb, fetchByReplication, linkOrCopy, RDB_PART, rdbPath, saveToFile } from './rdb.ts'
 import { startScratch, withScratch } from './restore.ts'
+import { requireMemory } from '../../util/process/memory.ts'
 
 type RedisBackupJob = BackupJob<RedisSourceConfig>
 
@@ -89,6 +90,8 @@ async function backUpInDirectory(job: RedisBackupJob, dir: string): Promise<Back
   const omissions = createOmissions()
   const users = config.acl ? await withLiveServer(job, dumpUsers) : undefined
   if (!users) omissions.add(excludedBy('acl'), ['ACL users'])
+  // A retry may run on another worker than the preflight did.
+  if (config.load) await requireMemory(usedMemory || 0, `test the backup of ${job.source} in a temporary server`)
   const inventory = config.load ? await loadAndInspect(job, dir, after.databases) : undefined
   await withLiveServer(job, async (live) => {
     await requireRdbMatchesServer(live, { before, after, inventory: inventory ?? { rdb } })

@@ -90,8 +90,10 @@ const shape = z.strictObject({
   acl: z.boolean().default(true).describe('also back up the ACL users, with the hashes of their passwords'),
   address: z
     .string()
-    .default('127.0.0.1')
-    .describe('address of this worker that the server can reach. Needed to restore in place'),
+    .optional()
+    .describe(
+      'address of this worker that the server connects to during a restore in place. The default is the address from which the worker reaches the server',
+    ),
 })
 
 /** Schema of a source with `driver: redis`. `fetch: folder` requires `host` and `dataDir`. */

@@ -1,7 +1,8 @@
 /** Read-only checks that a Redis backup can succeed. */
 import { access, constants } from 'node:fs/promises'
-import { freemem } from 'node:os'
 import { errors } from '../../core/errors.ts'
+import { formatBytes } from '../../core/format.ts'
+import { readAvailableMemory } from '../../util/process/memory.ts'
 import type { PreflightResult, SourcePreflightCheck } from '../../driver-kit/job.ts'
 import { adviceCheck, requiredCheck, warningCheck } from '../../driver-kit/checks.ts'
 import {
@@ -39,7 +40,7 @@ export async function preflight(job: RedisJob): Promise<PreflightResult> {
 
     const checks = checkTopology(info)
     if (Object.keys(modules).length > 0) checks.push(checkModules(job, Object.keys(modules)))
-    if (config.load) checks.push(checkWorkerMemory(Number(info['used_memory'])))
+    if (config.load) checks.push(await checkWorkerMemory(Number(info['used_memory'])))
     checks.push(checkLastSave(address, info, await getWriteRefusal(client)))
     if (config.fetch === 'folder') checks.push(await checkDataDir(config.dataDir))
     else if (await canTransferBlockWrites(client, engine)) checks.push(DISK_TRANSFER_ADVICE)
@@ -96,9 +97,9 @@ function checkModules({ config }: RedisJob, names: string[]): SourcePreflightChe
   return { name: 'modules', ok, required: config.load, detail, next }
 }
 
-function checkWorkerMemory(needed: number): SourcePreflightCheck {
-  const free = freemem()
-  const detail = `testing the backup needs about ${needed} bytes of memory, and the worker has ${free}`
+async function checkWorkerMemory(needed: number): Promise<SourcePreflightCheck> {
+  const free = await readAvailableMemory()
+  const detail = `testing the backup needs about ${formatBytes(needed)} of memory, and the worker has ${formatBytes(free)}`
   const next = 'use a worker with more memory, or set load: false, which defers the load test to verification'
   return requiredCheck('memory', free > needed, detail, next)
 }

@@ -40,11 +40,13 @@ import {
   openLinkFile,
   type RedisRestoreJob,
   type ReplicationLink,
+  requireMemoryToLoad,
   startScratch,
   withScratch,
 } from './restore.ts'
 import { buildSentinelReminders, requireNoFailover } from './sentinel.ts'
 import { compareWithManifest, inspectRdb, verify } from './verify.ts'
+import { ADDRESS_ADVICE, chooseWorkerAddress } from './worker-address.ts'
 
 type CheckJob = Omit<RedisRestoreJob, 'dir'>
 
@@ -58,6 +60,8 @@ const RESTORE_PASSWORD_PREFIX = 'holdfast-'
  * would request it forever and refuse writes meanwhile.
  */
 const MAX_FULL_SYNCS = 3
+/** How long the live server may stay without a connection to the scratch server. It refuses writes meanwhile. */
+const CONNECT_TIMEOUT_MS = 30_000
 
 /** Checks that the live server can replicate the recovery point from a scratch server on this worker. */
 export async function checkServer(job: CheckJob): Promise<void> {
@@ -81,6 +85,7 @@ export async function checkServer(job: CheckJob): Promise<void> {
     await requireNoFailover(job, client)
     await requireSettings(job, client)
     await requireVersions(job, client, info)
+    await chooseLink(client, config.address)
     const needed = Number(manifest.consistency['usedMemory'] ?? 0)
     const limit = Number(info['maxmemory'])
     if (limit > 0 && needed > limit)
@@ -92,6 +97,7 @@ export async function checkServer(job: CheckJob): Promise<void> {
         },
       )
   })
+  await requireMemoryToLoad(manifest)
   // Two RDB files are needed: the recovery point's, and the live server's for the comparison.
   await requireFreeSpace(config.scratchDir ?? tmpdir(), 2 * manifest.sizeBytes, 'restore in place')
 }
@@ -213,7 +219,8 @@ async function requireModules(job: RedisRestoreJob): Promise<void> {
  * the backup. Uses the live server's replication credentials (`masteruser`, `masterauth`) if configured, and otherwise
  * generates a password.
  */
-async function chooseLink(live: RedisClient, address: string): Promise<ReplicationLink> {
+async function chooseLink(live: RedisClient, configured: string | undefined): Promise<ReplicationLink> {
+  const address = await chooseWorkerAddress(live, configured)
   const [port = 0] = await findFreePorts(1, address).catch((cause: unknown) => {
     const next = 'set "address" to an address of this worker that the server can reach'
     throw errors.configInvalid(`Cannot listen on ${address}: ${messageOf(cause)}`, { object: 'address', cause, next })
@@ -312,6 +319,7 @@ async function awaitSynced(
   live: RedisClient,
   earlierSyncs: number,
 ): Promise<void> {
+  let lastContactAt = Date.now()
   const isSynced = async () => {
     onProgress({ phase: 'replicate' })
     const info = await readInfo(live, 'replication')
@@ -325,6 +333,15 @@ async function awaitSynced(
         `Cannot restore in place: the live server failed ${MAX_FULL_SYNCS} times to load the restored data`,
         'check the server log: the server needs a writable data directory with space for the RDB file. Check its keys, because a failed load may have discarded them. Then start the restore again',
       )
+
+    // A server that loads the data does not talk to its master.
+    if (master.info['connected_slaves'] !== '0' || info['master_sync_in_progress'] === '1') lastContactAt = Date.now()
+    else if (Date.now() - lastContactAt > CONNECT_TIMEOUT_MS)
+      refuse(
+        `Cannot restore in place: the live server did not connect to this worker at ${master.address}, port ${master.port}, for ${CONNECT_TIMEOUT_MS / 1000} s`,
+        ADDRESS_ADVICE,
+      )
+
     const isLinked = info['master_link_status'] === 'up' && info['master_replid'] === master.info['master_replid']
     return isLinked && Number(info['slave_repl_offset']) >= Number(master.info['master_repl_offset'])
   }

@@ -4,6 +4,7 @@ import { join } from 'node:path'
 import { HoldfastError, hasErrorCode, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import { requireMemory } from '../../util/process/memory.ts'
 import { findSandboxProblem } from '../../util/process/sandbox.ts'
 import { openJournal } from '../../util/filesystem/durable-files.ts'
 import { pathExists } from '../../util/filesystem/missing-files.ts'
@@ -16,6 +17,7 @@ import type { RedisSourceConfig } from './config.ts'
 import { importGraph } from './graph-export.ts'
 import { selectGraphs } from './manifest.ts'
 import { checkRdb, RDB_PART, rdbPath } from './rdb.ts'
+import { copyLargeFile } from '../../util/concurrency/watchdog.ts'
 
 export type RedisRestoreJob = RestoreJob<RedisSourceConfig>
 
@@ -24,6 +26,7 @@ export async function restore(job: RedisRestoreJob): Promise<RestoreOutput> {
   let notes: string[] | undefined
   if (job.options.parts) await restoreGraphs(job)
   else {
+    await requireMemoryToLoad(manifest)
     await downloadRdb(job)
     const counting = job.promote ? describeExpiredKeys(job) : undefined
     await startScratch(job, { databases: getDatabaseCount(manifest) }).catch((error: unknown) => {
@@ -58,6 +61,10 @@ export async function describeExpiredKeys({ config, manifest, dir, signal }: Red
     return [`keys that have expired since the backup are missing, and could not be counted: ${messageOf(error)}`]
   }
 }
+
+/** Throws MEMORY_SHORT if a scratch server with the data of a recovery point would exceed the container's limit. */
+export const requireMemoryToLoad = ({ id, consistency }: Manifest): Promise<void> =>
+  requireMemory(Number(consistency['usedMemory'] ?? 0), `load ${id} into a temporary server`)
 
 export async function downloadRdb({ manifest, artifacts, dir, onProgress }: RedisRestoreJob): Promise<void> {
   onProgress({ phase: 'download' })
@@ -127,9 +134,10 @@ export async function ensureScratch(job: RedisServerJob, isTied = false): Promis
     const listen = await openLinkFile(dir).read()
     await mkdir(socketDir(dir), { recursive: true, mode: 0o700 })
     // The server gets the file read-only, because a backup uploads it afterwards, and it may be a hard link to the live
-    // server's file.
+    // server's file. Only bubblewrap can protect a file in a writable folder.
     const rdb = rdbPath(serverDir(dir))
-    if ((await pathExists(rdbPath(dir))) && !(await pathExists(rdb))) await link(rdbPath(dir), rdb)
+    if ((await pathExists(rdbPath(dir))) && !(await pathExists(rdb)))
+      await ((await findSandboxProblem()) ? copyLargeFile : link)(rdbPath(dir), rdb)
     return {
       program: config.programs.server,
       args: [configPath(dir)],

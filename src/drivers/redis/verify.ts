@@ -11,7 +11,7 @@ import type { RedisSourceConfig } from './config.ts'
 import { queryRows } from './graph-read.ts'
 import { buildInventory } from './inventory.ts'
 import { checkRdb, rdbPath } from './rdb.ts'
-import { ensureScratch, getDatabaseCount, startScratch, withScratch } from './restore.ts'
+import { ensureScratch, getDatabaseCount, requireMemoryToLoad, startScratch, withScratch } from './restore.ts'
 import { verifyGraphExports } from './verify-exports.ts'
 
 type RedisVerifyJob = Omit<VerifyJob<RedisSourceConfig>, 'instance'>
@@ -85,6 +85,7 @@ export async function inspectRdb(
 ): Promise<Inventory> {
   const dir = join(job.dir, subdirectory)
   return withServerDir(dir, async () => {
+    await requireMemoryToLoad(job.manifest)
     await write(rdbPath(dir))
     await startScratch({ ...job, dir }, { databases: getDatabaseCount(job.manifest), isTied: true })
     return withScratch(dir, (client) => buildInventory(job, client, job.depth))

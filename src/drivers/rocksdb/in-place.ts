@@ -15,7 +15,7 @@ import type { RestoreJob } from '../../driver-kit/job.ts'
 import {
   openSwapJournal,
   requireNoMountPoint,
-  requireUnused,
+  requireStoppable,
   rollBackSwap,
   type StagedDirectory,
   type SwapTarget,
@@ -58,7 +58,7 @@ export const inPlace: InPlace<RocksdbSourceConfig, StagedDirectory> = {
     await requireNoOwnStorage(job.ownStorage, target.path)
     await requireFreeSpace(dirname(target.path), job.manifest.sizeBytes, `restore ${path}`)
     // A configured service or dependent application is stopped later, just before the swap.
-    if (!service && applications.length === 0) await requireUnused(target)
+    if (service || applications.length === 0) await requireStoppable(target)
     return (await hasOptions(path))
       ? []
       : [

@@ -37,7 +37,7 @@ export function ensureScratch(job: TemporalScratchJob): Promise<void> {
     const flags = Object.entries(options).flatMap(([name, value]) => [`--${name}`, String(value)])
     await writeFile(addressPath(dir), `127.0.0.1:${port}`)
     const args = ['server', 'start-dev', '--headless', '--log-level', 'error', '--namespace', namespace, ...flags]
-    return { program: config.programs.temporal, args, listens: [{ port }] }
+    return { program: config.programs.temporal, args, listens: [{ port }], hasInternalPorts: true }
   }
   const isReady = (session: NamespaceSession) => readSearchAttributes({ ...session, namespace }).then(() => true)
   return ensureServer(job, {

@@ -52,6 +52,7 @@ import { resolveConnection } from '../../postgres/connection/configured-connecti
 import { listGroupServers, listSiteServers, pointToServer, type SiteServer } from '../../config/nodes.ts'
 import { checkMembersListed, getPatroniUrl, type PatroniNode, requireControl } from '../../postgres/patroni/api.ts'
 import type { NodeConfig, PatroniConfig } from '../../postgres/patroni/config.ts'
+import { formatLoginName, requireLoginAllowed } from '../../postgres/privileges/temporary-login.ts'
 
 const PREFLIGHT_MS = 120_000
 
@@ -257,12 +258,8 @@ export async function checkServers(
     await checkPatroniMembers(name, nodes, patroni, recorder)
     await recorder.guard(name, 'connection', async () => {
       for (const server of await listSourceServers(config, name, source)) await checkServer(server, recorder)
-      // A whole cluster is restored without a superuser, and the sites of a failover group have their own addresses.
-      if (
-        !findSourceGroup(config, name) &&
-        listSourceNodes(config, name).length === 0 &&
-        (source.restore || !isCluster(source))
-      )
+      // The sites of a failover group have their own addresses.
+      if (!findSourceGroup(config, name) && listSourceNodes(config, name).length === 0)
         await recorder.guard(name, 'restore login', () => checkRestoreLogin(config, name, source, recorder))
     })
   }
@@ -341,13 +338,21 @@ async function checkRestoreLogin(
   source: PostgresSourceConfig,
   recorder: DoctorRecorder,
 ): Promise<void> {
+  // A whole cluster is restored without a superuser.
+  const loadsDumps = !isCluster(source)
+  if (!loadsDumps && !source.restore) return
+
   const { config, secret } = await applyRestoreLogin(access, source, { source: name })
-  const sql = `select current_user::text as role, rolsuper or rolcreatedb and pg_has_role(datdba, 'usage') as ok
+  const sql = `select current_user::text as role, rolsuper or rolcreatedb and pg_has_role(datdba, 'usage') as ok,
+      rolsuper as "isSuperuser", datname::text as database
     from pg_roles, pg_database where rolname = current_user and datname = current_database()`
-  const { role, ok } = await queryRow<{ role: string; ok: boolean }>(
-    await selectServer(await resolveConnection(config, secret), { role: 'prefer-primary' }),
-    sql,
-  )
+  const connection = await selectServer(await resolveConnection(config, secret), { role: 'prefer-primary' })
+  type Login = { role: string; ok: boolean; isSuperuser: boolean; database: string }
+  const { role, ok, isSuperuser, database } = await queryRow<Login>(connection, sql)
+
+  // A superuser never loads a dump itself.
+  if (isSuperuser && loadsDumps) await requireLoginAllowed(connection, formatLoginName(database))
+
   const detail = ok
     ? `restores log in as ${role}`
     : `${role} lacks CREATEDB or the owner's rights, so it cannot restore the database in place`

@@ -6,7 +6,7 @@ import type { RequiredProgram } from '../../driver-kit/driver.ts'
 import { loadDriver } from '../../drivers/registry.ts'
 import { run } from '../../util/process/run.ts'
 import { findSandboxProblem } from '../../util/process/sandbox.ts'
-import { NO_SANDBOX_RISK } from '../../temporal/task-queues.ts'
+import { describeSandboxProblem } from '../../temporal/task-queues.ts'
 import type { DoctorRecorder } from './report.ts'
 import { locateRepository } from '../../repository/stores/registry.ts'
 
@@ -22,7 +22,12 @@ export async function checkTools(config: Config, recorder: DoctorRecorder): Prom
   )
   await Promise.all(checks)
   const problem = await findSandboxProblem()
-  if (problem) recorder.fail('bwrap', 'sandbox', `${problem.reason}. ${NO_SANDBOX_RISK}`, problem.next)
+  if (problem)
+    recorder.record('bwrap', 'sandbox', {
+      detail: describeSandboxProblem(problem),
+      next: problem.next,
+      isAdvice: problem.landlockAbi !== undefined,
+    })
   else recorder.pass('bwrap', 'sandbox', 'this user can create a sandbox for restored data')
   recorder.all.sort((a, b) => (a.object < b.object ? -1 : 1))
 }

@@ -23,6 +23,7 @@ import { lookUpOsUser, SCRATCH_USER } from '../../util/process/launch.ts'
 import { createUsageProbe, sendSignal } from '../../util/process/procfs.ts'
 import { run } from '../../util/process/run.ts'
 import { findSandboxProblem, type Sandbox, sandboxed } from '../../util/process/sandbox.ts'
+import { findAbandonedSharedMemory } from '../server/server-state.ts'
 import { until } from '../../util/concurrency/wait.ts'
 import { currentWatchdog } from '../../util/concurrency/watchdog.ts'
 import { ifMissing, pathExists } from '../../util/filesystem/missing-files.ts'
@@ -248,16 +249,8 @@ async function readPidFile(dataDir: string): Promise<string[] | undefined> {
  * postmaster.pid.
  */
 async function removeSharedMemory(pidFile: string[] | undefined): Promise<void> {
-  // Line 7 of the pid file has the segment's key and ID.
-  const [, segmentKey, segmentId] = /^\s*(\d+)\s+(\d+)/.exec(pidFile?.[6] ?? '') ?? []
-  if (segmentId === undefined) return
-  const table = await readFile('/proc/sysvipc/shm', 'utf8').catch(() => '')
-  for (const line of table.split('\n').slice(1)) {
-    const [key, id, , , , , attached] = line.trim().split(/\s+/)
-    // Segment ids are reused, so also require the same key and no attached process.
-    if (id === segmentId && Number(key) === (Number(segmentKey) | 0) && attached === '0')
-      await run({ program: 'ipcrm', args: ['-m', id] }, { accept: [0, 1] })
-  }
+  const id = await findAbandonedSharedMemory(pidFile ?? [])
+  if (id) await run({ program: 'ipcrm', args: ['-m', id] }, { accept: [0, 1] })
 }
 
 /** The file in the data directory that holds the settings from `saveScratchSettings`. */

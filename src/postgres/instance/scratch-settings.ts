@@ -4,8 +4,8 @@
  * contact other systems.
  */
 import { readdir, readFile, rm } from 'node:fs/promises'
-import { totalmem } from 'node:os'
 import { join } from 'node:path'
+import { getMemoryLimit } from '../../util/process/memory.ts'
 import { errors } from '../../core/errors.ts'
 import type { RestoreJob, SourcePreflightCheck } from '../../driver-kit/job.ts'
 import { adviceCheck, noteCheck } from '../../driver-kit/checks.ts'
@@ -208,7 +208,7 @@ const MIN_LOCKS_PER_CONNECTION = 2048
 export function chooseSizes(
   source: RecordedSettings['sizes'],
   { dataBytes, connections }: { dataBytes: number; connections?: number },
-  memoryBytes = Math.min(totalmem(), process.constrainedMemory() || Number.POSITIVE_INFINITY),
+  memoryBytes = getMemoryLimit(),
 ): ServerSettings {
   const memory = memoryBytes / 1024
   const limit = (kB: number, share: number) => `${Math.floor(Math.min(kB, memory / share, 2 ** 31 - 1))}kB`

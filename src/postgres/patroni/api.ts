@@ -6,7 +6,7 @@
  */
 import { readFile } from 'node:fs/promises'
 import { isIPv6 } from 'node:net'
-import { until } from '../../util/concurrency/wait.ts'
+import { isPortOpen, until } from '../../util/concurrency/wait.ts'
 import { errors } from '../../core/errors.ts'
 import { parseJsonObject, readCaFile, requestText } from '../../util/network/http.ts'
 import type { NodeConfig, PatroniConfig } from './config.ts'
@@ -14,6 +14,8 @@ import { resolveSecret } from '../../util/settings/secrets.ts'
 
 /** A node, and the access to its REST API. */
 export interface PatroniNode extends Pick<NodeConfig, 'host' | 'address' | 'patroniUrl'> {
+  /** The port of PostgreSQL; by default 5432. */
+  port?: number
   patroni: PatroniConfig
   signal?: AbortSignal
 }
@@ -144,6 +146,22 @@ export async function checkMembersListed(
   // A node that does not answer may be one of these members.
   if (unlisted.length <= names.filter((name) => name === undefined).length) return undefined
   return `the Patroni cluster has members that are not listed under nodes: ${unlisted.join(', ')}`
+}
+
+/**
+ * Returns the hosts of the nodes that are down: neither Patroni nor PostgreSQL answers, and their membership has
+ * expired. Returns none if any member is silent, because it may still run.
+ */
+export async function listLostHosts(nodes: readonly PatroniNode[]): Promise<string[]> {
+  const names = await readMemberNames(nodes)
+  const answering = nodes.filter((_, index) => names[index] !== undefined)
+  if (!answering[0] || answering.length === nodes.length || (await checkMembersListed(answering[0], answering)))
+    return []
+
+  const lost: string[] = []
+  for (const { host, address, port = 5432 } of nodes.filter((node) => !answering.includes(node)))
+    if (!(await isPortOpen(address, port))) lost.push(host)
+  return lost
 }
 
 /** Returns the names of the replication slots that Patroni creates for these nodes. Omits nodes that do not answer. */

@@ -44,7 +44,7 @@ export async function requireLoginAllowed(connection: string, role: string): Pro
         `Cannot restore in place: the data is loaded by a temporary role without superuser rights, which the server does not let log in: ${messageOf(error.cause)}`,
         {
           object: role,
-          next: `put the line '${type} all ${quoteIdentifier(role)}${address} scram-sha-256' first in pg_hba.conf, and run: select pg_reload_conf()`,
+          next: `put the line '${type} all ${quoteIdentifier(role)}${address} scram-sha-256' first in pg_hba.conf, and run: select pg_reload_conf(). If Patroni or an operator writes that file, add the line to its pg_hba setting instead`,
         },
       )
     },

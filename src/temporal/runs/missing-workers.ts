@@ -34,11 +34,30 @@ export async function describeMissingWorkers(handle: WorkflowHandle, now = Date.
   const payload = events[0]?.workflowExecutionStartedEventAttributes?.input?.payloads?.[0]
   const input = payload && defaultPayloadConverter.fromPayload<{ source?: string; recoveryPoint?: string }>(payload)
   const restore = toRestoreScope(type, input)
-  const alternative = restore ? `. ${formatOfflineAdvice(restore, input?.source, input?.recoveryPoint)}` : ''
+  const progress = describeRestoreProgress(events)
+  const alternative = restore
+    ? `. ${progress ?? formatOfflineAdvice(restore, input?.source, input?.recoveryPoint)}`
+    : ''
   return [...new Set(hosts)]
     .filter((host) => !isDataWorker(host))
     .map(
       (host) =>
         `Waiting for a worker on the host ${host}. Start it there: holdfast worker --roles host:${host}${alternative}`,
     )
+}
+
+type HistoryEvents = NonNullable<Awaited<ReturnType<WorkflowHandle['fetchHistory']>>['events']>
+
+/** Describes the changes that a restore in place has made so far. Undefined if there are none to report. */
+function describeRestoreProgress(events: HistoryEvents): string | undefined {
+  const completedIds = events.map((event) => String(event.activityTaskCompletedEventAttributes?.scheduledEventId))
+  const hasCompleted = (name: string) =>
+    events.some(
+      ({ eventId, activityTaskScheduledEventAttributes: task }) =>
+        task?.activityType?.name === name && completedIds.includes(String(eventId)),
+    )
+  const isRestored = hasCompleted('commitRestore')
+  const isPaused = hasCompleted('pausePatroni') && !hasCompleted('resumePatroni')
+  if (!isPaused) return isRestored ? 'The data is already restored' : undefined
+  return `The data is ${isRestored ? 'already' : 'not yet'} restored, and Patroni is still paused, so it does not fail over. If that host is lost, see docs/patroni.md#restore-in-place`
 }

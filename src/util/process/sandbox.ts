@@ -1,16 +1,20 @@
 /**
  * Runs a program on untrusted data in a bubblewrap sandbox. The program sees its own folder and the system's programs,
- * but not the worker's environment, files, processes or network. SECURITY.md has the threat model.
+ * but not the worker's environment, files, processes or network. SECURITY.md has the threat model. Where bubblewrap
+ * cannot create its namespaces, Landlock takes its place.
  *
  * @see https://github.com/containers/bubblewrap
  */
-import { existsSync, realpathSync } from 'node:fs'
+import { existsSync, realpathSync, rmSync } from 'node:fs'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { hasErrorCode, messageOf } from '../../core/errors.ts'
 import { cacheDir, type Command, requireProgram } from './command.ts'
 import { resolveRunAsUser, SCRATCH_PASSWD_ENTRY, SCRATCH_USER } from './launch.ts'
 import { run } from './run.ts'
+import { confineWithLandlock, probeLandlock } from './landlock.ts'
+import { buildSeccompFilter } from './seccomp.ts'
+import { createProcessTempDir } from '../filesystem/process-temp-dir.ts'
 
 /**
  * A TCP port on an IPv4 loopback address, by default 127.0.0.1. It has the same address inside and outside of the
@@ -40,16 +44,25 @@ export interface Sandbox {
   listens?: readonly Endpoint[]
   /** The ports of the host that the program may connect to. */
   peers?: readonly Endpoint[]
+  /** The folders with Unix sockets that the program may connect to. */
+  sockets?: readonly string[]
+  /** If true, the parts of the server call each other at ports that it chooses itself. */
+  hasInternalPorts?: boolean
   /** If true, the sandbox is not killed when its parent exits. */
   outlivesWorker?: boolean
-  /** If true, a root worker runs the command as root. */
+  /**
+   * If true, a root worker runs the command as root. Such a program is trusted, and its sandbox only keeps other users
+   * out, so Landlock is not used for it.
+   */
   keepsRoot?: boolean
 }
 
-/** Why this process cannot create a sandbox, and how to fix that. */
+/** Why this process cannot use bubblewrap, and how to fix that. Programs then share the worker's namespaces. */
 export interface SandboxProblem {
   reason: string
   next: string
+  /** The version of Landlock that confines the programs instead. If absent, there is no sandbox. */
+  landlockAbi?: number
 }
 
 /**
@@ -72,16 +85,6 @@ const SYSTEM_PATHS = [
 ]
 
 /**
- * The seccomp architecture and the forbidden system calls: symlink, mknod, io_uring (which can do the same) and the
- * kernel's keyring. The worker opens paths in the sandbox's folder, so a symbolic link or a named pipe there could
- * redirect or block it.
- */
-const FORBIDDEN_CALLS: Partial<Record<string, [number, number[]]>> = {
-  x64: [0xc000003e, [88, 266, 133, 259, 425, 248, 249, 250]],
-  arm64: [0xc00000b7, [36, 33, 425, 217, 218, 219]],
-}
-
-/**
  * Returns a command that runs `command` in a sandbox, with no environment but `command.env`. A root worker runs it as
  * `command.user` or `SCRATCH_USER`, and the caller must give that user the folder. PID files in the folder have the
  * PIDs of the sandbox's own namespace.
@@ -94,7 +97,10 @@ const FORBIDDEN_CALLS: Partial<Record<string, [number, number[]]>> = {
 export async function sandboxed(command: Command, sandbox: Sandbox): Promise<Command> {
   const mode = await findMode()
   const resolved = { ...command, program: requireProgram(command), cwd: sandbox.dir, env: emptyEnvironment(command) }
-  return 'reason' in mode ? resolved : { ...wrap(resolved, sandbox, mode), displayed: command }
+  if (!('reason' in mode)) return { ...wrap(resolved, sandbox, mode), displayed: command }
+  if (!mode.landlockAbi || sandbox.keepsRoot) return resolved
+  // Only `command.user` changes the user. Without a mount namespace, another one could not pass root's private folders.
+  return { ...confine(resolved, sandbox, mode.landlockAbi), displayed: command }
 }
 
 /**
@@ -105,21 +111,44 @@ export async function sandboxed(command: Command, sandbox: Sandbox): Promise<Com
 export async function sandboxedReader(command: Command, path: string): Promise<Command> {
   const mode = await findMode()
   const resolved = { ...command, program: requireProgram(command), env: emptyEnvironment(command) }
+  if ('reason' in mode && mode.landlockAbi) {
+    const sandbox = { dir: await ensureReadersTempDir(), readable: [path] }
+    return { ...confine(resolved, sandbox, mode.landlockAbi), displayed: command }
+  }
   if ('reason' in mode || (process.getuid?.() === 0 && !mode.isPrivileged)) return resolved
   return { ...wrap(resolved, { readable: [path], keepsRoot: true }, { ...mode, hasProc: false }), displayed: command }
 }
 
-/** Returns the reason why programs run without a sandbox, or undefined if the sandbox works. */
+let readersTempDir: string | undefined
+
+/** Returns the folder for the temporary files of readers under Landlock, such as those of a sort in SQLite. */
+async function ensureReadersTempDir(): Promise<string> {
+  // The system may delete an old temporary folder.
+  if (readersTempDir && existsSync(readersTempDir)) return readersTempDir
+  const dir = await createProcessTempDir('readers')
+  process.once('exit', () => rmSync(dir, { recursive: true, force: true }))
+  readersTempDir = dir
+  return dir
+}
+
+/** Returns the reason why programs run without bubblewrap, or undefined if it works. */
 export async function findSandboxProblem(): Promise<SandboxProblem | undefined> {
   const mode = await findMode()
   return 'reason' in mode ? mode : undefined
 }
 
-let workingMode: Mode | undefined
+let workingMode: Mode | SandboxProblem | undefined
 
 /** Finds the first mode that works. A failure is not cached, so that a fix needs no restart of the worker. */
 async function findMode(): Promise<Mode | SandboxProblem> {
   if (workingMode) return workingMode
+  const mode = await probeBubblewrap()
+  if ('reason' in mode) mode.landlockAbi = await probeLandlock(SYSTEM_PATHS)
+  if (!('reason' in mode) || mode.landlockAbi) workingMode = mode
+  return mode
+}
+
+async function probeBubblewrap(): Promise<Mode | SandboxProblem> {
   let reason = ''
   for (const isPrivileged of process.getuid?.() === 0 ? [true, false] : [false])
     for (const hasProc of [true, false]) {
@@ -128,10 +157,7 @@ async function findMode(): Promise<Mode | SandboxProblem> {
         const { exitCode, stderr } = await run(wrap({ program: '/bin/true', args: [] }, undefined, mode), {
           accept: [0, 1, 126, 127],
         })
-        if (exitCode === 0) {
-          workingMode = mode
-          return mode
-        }
+        if (exitCode === 0) return mode
         reason = stderr.trim()
       } catch (error) {
         // A temporary failure, such as a lack of processes, must not turn the sandbox off.
@@ -195,7 +221,7 @@ function wrap(command: Command, sandbox: Partial<Sandbox> | undefined, { isPrivi
 
   // bubblewrap reads /etc/passwd and the seccomp filter from file descriptors 8 and 9, so a shell opens them first.
   const passwdInput = `8< <(printf '%s\\n' "$(</etc/passwd)" ${SCRATCH_PASSWD_ENTRY})`
-  const filterInput = `9< <(printf '${buildSeccompFilter()}')`
+  const filterInput = `9< <(printf '${buildSeccompFilter().replace(/../g, '\\x$&')}')`
   const openInputs = [
     requireProgram({ program: 'bash' }),
     '--norc',
@@ -220,7 +246,21 @@ function wrap(command: Command, sandbox: Partial<Sandbox> | undefined, { isPrivi
   return { ...command, program, args, user: undefined, hasBulkOutput: false }
 }
 
-function buildMounts(programs: string[], sandbox: Partial<Sandbox> | undefined): string[] {
+/** Translates a sandbox to a Landlock policy. There is no private /tmp, so the working directory takes its place. */
+function confine(command: Command, sandbox: Sandbox, abi: number): Command {
+  const toPorts = (endpoints: readonly Endpoint[] = []) => endpoints.map(({ port }) => port)
+  const policy = {
+    ...sandbox,
+    ...listPaths([command.program], sandbox),
+    listens: toPorts(sandbox.listens),
+    peers: toPorts(sandbox.peers),
+  }
+  // Node accepts a missing openssl.cnf, but not a forbidden one.
+  const env = { ...command.env, TMPDIR: sandbox.dir, OPENSSL_CONF: '/dev/null' }
+  return confineWithLandlock({ ...command, env }, policy, abi)
+}
+
+function listPaths(programs: string[], sandbox: Partial<Sandbox> | undefined) {
   const writable = (sandbox?.dir ? [sandbox.dir, ...(sandbox.writable ?? [])] : []).flatMap((path) => [
     path,
     realpathSync(path),
@@ -229,7 +269,12 @@ function buildMounts(programs: string[], sandbox: Partial<Sandbox> | undefined):
   const installed = programs
     .flatMap(listInstallationPaths)
     .filter((path) => !writable.some((dir) => isInside(dir, path)))
-  const readable = [...SYSTEM_PATHS, ...installed, ...(sandbox?.readable ?? [])].filter(existsSync)
+  const readable = [...SYSTEM_PATHS, ...installed, ...(sandbox?.readable ?? []), ...(sandbox?.sockets ?? [])]
+  return { writable, readable: readable.filter(existsSync) }
+}
+
+function buildMounts(programs: string[], sandbox: Partial<Sandbox> | undefined): string[] {
+  const { writable, readable } = listPaths(programs, sandbox)
   const mounts: string[] = []
   const roots: string[] = []
   // A parent is mounted before its children.
@@ -273,35 +318,4 @@ function buildForwarders({ listens = [], peers = [] }: Partial<Sandbox> = {}): {
     return routes.length > 0 ? [process.execPath, script, side, JSON.stringify(routes)] : []
   }
   return { hostSide: build('host', listens, peers), sandboxSide: build('sandbox', peers, listens) }
-}
-
-/**
- * Returns a BPF program, as escapes for printf, that makes the forbidden calls and all calls of other architectures
- * fail with EPERM.
- *
- * @see https://docs.kernel.org/userspace-api/seccomp_filter.html
- */
-function buildSeccompFilter(): string {
-  const [architecture, calls] = FORBIDDEN_CALLS[process.arch] ?? [0, []]
-  const load = 0x20
-  const ifEqual = 0x15
-  const ifAtLeast = 0x35
-  const exit = 0x06
-  const allow = 0x7fff0000
-  const refuse = 0x00050001
-  const firstX32Call = 0x40000000
-  // An instruction has a code, the distances to jump if its condition is true and false, and an operand.
-  const instructions: [number, number, number, number][] = [
-    [load, 0, 0, 4],
-    [ifEqual, 0, calls.length + 3, architecture],
-    [load, 0, 0, 0],
-    [ifAtLeast, calls.length + 1, 0, firstX32Call],
-    ...calls.map((call, index): [number, number, number, number] => [ifEqual, calls.length - index, 0, call]),
-    [exit, 0, 0, allow],
-    [exit, 0, 0, refuse],
-  ]
-  const words = Uint32Array.from(
-    instructions.flatMap(([code, ifTrue, ifFalse, operand]) => [code | (ifTrue << 16) | (ifFalse << 24), operand]),
-  )
-  return Buffer.from(words.buffer).toString('hex').replace(/../g, '\\x$&')
 }

@@ -359,13 +359,12 @@ describe('restoring in place on a host that lost its cluster', () => {
     const choice = { endOfLog: true }
     const { staged } = await live.stage(manifest, choice)
     const away = `${source.configFile}.away`
-    await rename(source.configFile, away)
-    const failure = {
-      code: 'PROCESS_FAILED',
-      retryable: true,
-      message: expect.stringContaining('could not restore file'),
-    }
-    await expect(live.commit(manifest, confirm, staged)).rejects.toMatchObject(failure)
+    const start = ['sh', '-c', `mv ${source.configFile} ${away}; exec "$@"`, 'sh', ...service().start]
+    const failure = { message: expect.stringContaining(source.configFile) }
+    await expect(liveOf({ service: { ...service(), start } }).commit(manifest, confirm, staged)).rejects.toMatchObject(
+      failure,
+    )
+    expect(await readdir(dataDir)).toContain('recovery.signal')
     await rename(away, source.configFile)
     const done = await live.commit(manifest, confirm, staged)
     expect(done.warnings).toBeUndefined()

@@ -19,7 +19,7 @@ import {
   readClusterFingerprint,
   toSwapTarget,
 } from '../../../src/drivers/postgres-physical/live-cluster.ts'
-import { stageLinks } from '../../../src/drivers/postgres-physical/site-layout.ts'
+import { MOUNT_DATA_PATTERN, MOUNT_WORK_DIR, stageLinks } from '../../../src/drivers/postgres-physical/site-layout.ts'
 import { createMarkedDir } from '../../../src/driver-kit/scratch-dir.ts'
 import { startDaemon } from '../../../src/util/process/run.ts'
 import { processesIn } from '../../../src/util/process/find-processes.ts'
@@ -156,6 +156,33 @@ describe('rollback', () => {
   })
 })
 
+/**
+ * Makes the rename with the given number throw after it took effect, as a kill would. Returns false if `step` has
+ * fewer renames. With `meanwhile`, the rename waits for that function instead, as in a suspended attempt.
+ */
+async function interrupt(
+  number: number,
+  step: () => Promise<unknown>,
+  meanwhile = (): Promise<unknown> => Promise.reject(new Error('interrupted')),
+): Promise<boolean> {
+  const { rename } = fs
+  let count = 0
+  fs.rename = async (from, to) => {
+    await rename(from, to)
+    if (++count === number) await meanwhile()
+  }
+  syncBuiltinESMExports()
+  try {
+    await step()
+  } catch (error) {
+    if (count !== number) throw error
+  } finally {
+    fs.rename = rename
+    syncBuiltinESMExports()
+  }
+  return count >= number
+}
+
 describe('a linked pg_wal', () => {
   const SEGMENTS = ['000000010000000000000001', '000000010000000000000002']
   const wal = () => join(root, 'wal')
@@ -177,29 +204,6 @@ describe('a linked pg_wal', () => {
     await writeFile(join(wal(), 'README'), 'site')
     const { links } = await stageLinks(dataDir, copy, quiet().signal)
     staged = { path: copy, inode: String((await stat(copy)).ino), links }
-  }
-
-  /**
-   * Makes the rename with the given number throw after it took effect, as a kill would. Returns false if `step` has
-   * fewer renames.
-   */
-  async function interrupt(number: number, step: () => Promise<unknown>): Promise<boolean> {
-    const { rename } = fs
-    let count = 0
-    fs.rename = async (from, to) => {
-      await rename(from, to)
-      if (++count === number) throw new Error('interrupted')
-    }
-    syncBuiltinESMExports()
-    try {
-      await step()
-    } catch (error) {
-      if (count !== number) throw error
-    } finally {
-      fs.rename = rename
-      syncBuiltinESMExports()
-    }
-    return count >= number
   }
 
   it('has the restored WAL after a retry, wherever the swap was interrupted, and the old cluster keeps its own', async () => {
@@ -231,4 +235,90 @@ describe('a linked pg_wal', () => {
       expect((await readdir(root)).sort()).toEqual(['data', 'disk', 'pg_controldata', 'wal'])
     }
   })
+})
+
+describe('a data directory that is a mount point', () => {
+  const ENTRIES = ['base', 'global', 'pg_wal', 'pg_xact']
+  const readVersions = (dir: string) =>
+    Promise.all(ENTRIES.map((name) => nameIn(join(dir, name)).catch(() => 'missing')))
+  const all = (version: string) => ENTRIES.map(() => version)
+
+  async function prepare(): Promise<void> {
+    for (const name of await readdir(root))
+      if (name !== 'pg_controldata') await rm(join(root, name), { recursive: true })
+    const workDir = join(dataDir, MOUNT_WORK_DIR)
+    place.mountPoint = { workDir, dataPattern: MOUNT_DATA_PATTERN, keyEntry: 'global' }
+    copy = join(workDir, 'data.p-1234', 'data')
+    await createMarkedDir(dirname(copy))
+    await Promise.all([cluster(dataDir, 'old'), cluster(copy, 'new', ['recovery.signal'])])
+    for (const path of [join(root, 'disk'), join(dataDir, 'lost+found')]) await mkdir(path)
+    await symlink('../disk', join(dataDir, 'pg_xact'))
+    for (const name of ENTRIES)
+      await Promise.all([cluster(join(dataDir, name), 'old'), cluster(join(copy, name), 'new')])
+    const { links } = await stageLinks(dataDir, copy, quiet().signal)
+    staged = { path: copy, inode: String((await stat(join(copy, 'global'))).ino), links }
+  }
+
+  /** A server needs `global` to start, so that entry may be present only together with the rest of its cluster. */
+  async function expectNoMixedCluster(): Promise<void> {
+    const version = await nameIn(join(dataDir, 'global')).catch(() => undefined)
+    if (version) expect(await readVersions(dataDir)).toEqual(all(version))
+    expect(await readClusterFingerprint(place)).toBe(`db1:${dataDir}:7`)
+  }
+
+  it('resumes after an interruption at any rename, and keeps the old cluster', async () => {
+    for (let number = 1, wasInterrupted = true; wasInterrupted; number++) {
+      await prepare()
+      wasInterrupted = await interrupt(number, () => swap(place))
+      await expectNoMixedCluster()
+      const old = (await swap(place)) ?? ''
+      expect([await readVersions(dataDir), await readVersions(old)], `rename ${number}`).toEqual([
+        all('new'),
+        all('old'),
+      ])
+      expect(await readdir(dataDir)).toContain('lost+found')
+    }
+  })
+
+  it.each(['new', 'old'])(
+    'keeps the %s cluster of a later attempt if a stale one resumes after any rename',
+    async (version) => {
+      for (let number = 2, wasSuspended = true; wasSuspended; number++) {
+        await prepare()
+        const servers: { pid: number; name: string }[] = []
+        const target = { ...toSwapTarget(place, 'p'), findUsers: async () => servers }
+        const stale = () =>
+          swapDirectory(target, staged, { ...quiet(), requireConfirmed: async () => {} }).catch(() => {})
+        wasSuspended = await interrupt(number, stale, async () => {
+          await (version === 'new' ? swap(place) : rollBackSwap(toSwapTarget(place, 'p')))
+          servers.push({ pid: 1, name: 'postgres' })
+        })
+        if (wasSuspended) expect(await readVersions(dataDir), `rename ${number}`).toEqual(all(version))
+      }
+    },
+  )
+
+  it('rolls back, wherever the swap and the rollback were interrupted', async () => {
+    for (let number = 1, wasInterrupted = true; wasInterrupted; number++) {
+      await prepare()
+      wasInterrupted = await interrupt(number, () => swap(place))
+      while (await interrupt(1, () => rollBackSwap(toSwapTarget(place, 'p')))) await expectNoMixedCluster()
+      expect(await readVersions(dataDir), `rename ${number}`).toEqual(all('old'))
+      expect((await readdir(dataDir)).sort()).toEqual([...ENTRIES, 'lost+found', 'name'].sort())
+    }
+  })
+})
+
+it('does not replace the directory of a server that it cannot see, unless the machine has restarted since', async () => {
+  await cluster(dataDir, 'old')
+  const writePidFile = (startedAt: number) =>
+    writeFile(join(dataDir, 'postmaster.pid'), `${process.pid}\n/elsewhere\n${startedAt}\n`)
+  await writePidFile(Math.ceil(Date.now() / 1000))
+  await expect(swap(place)).rejects.toMatchObject({
+    code: 'SOURCE_LOCKED',
+    message: expect.stringContaining('cannot see'),
+  })
+  expect(await nameIn(dataDir)).toBe('old')
+  await writePidFile(1)
+  expect(await swap(place)).toBe(kept)
 })

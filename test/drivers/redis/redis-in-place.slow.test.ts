@@ -159,6 +159,17 @@ describe('restoring Redis in place', () => {
     expect(await running()).toEqual([])
   })
 
+  it('gives up without a retry if the server never connects, and the rollback keeps its data', async () => {
+    const staged = await stage()
+    // Stands in for a firewall.
+    const link = await openLinkFile(restoreDir()).read()
+    await openLinkFile(restoreDir()).write({ password: '', ...link, address: '127.0.0.1', port: 1 })
+    const failure = { retryable: false, message: expect.stringContaining('did not connect to this worker') }
+    await expect(commit(await live().fingerprint(), staged)).rejects.toMatchObject(failure)
+    await live().rollback(manifest)
+    expect(await ask(server.url, 'GETSET', 'later', 'writable')).toBe('goes')
+  })
+
   it('leaves the server read-only if its data differs from the manifest', async () => {
     const confirm = await live().fingerprint()
     const staged = await stage()

@@ -158,7 +158,7 @@ export async function loadEnvironment(load: LoadJob, { withoutTriggers = false, 
 export async function sandboxLoader({ isIsolated, dir, connection }: LoadJob, command: Command): Promise<Command> {
   if (!isIsolated) return command
   await giveTreeToPostgres(dir, SCRATCH_USER)
-  return sandboxPostgres(command, { dir, readable: [parseConnection(connection)['host'] ?? dir] })
+  return sandboxPostgres(command, { dir, sockets: [parseConnection(connection)['host'] ?? dir] })
 }
 
 /**

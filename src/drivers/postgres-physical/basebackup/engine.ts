@@ -32,7 +32,6 @@ import {
   readRecoverableWindows,
   selectBasesSince,
 } from './wal-archive.ts'
-import { walRequestCommand } from './serve-wal.ts'
 
 export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
   capabilities: { increments: 'native' },
@@ -58,11 +57,10 @@ export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
     return {
       archive: needsArchive
         ? openPushedArchive(job, job.manifest.consistency.systemId, archive)
-        : openEmptyArchive(job, archive, segmentBytes),
+        : openEmptyArchive(archive, segmentBytes),
       role,
       database,
       restoreFiles: (dirs) => restoreFiles(job, dirs),
-      restoreCommand: ({ workDir }) => walRequestCommand(workDir),
     }
   },
   describeRestore: (manifest) => (listBackupArchives(manifest).length > 1 ? [MAPS_REMOVED_NOTE] : []),

@@ -7,6 +7,7 @@
 import { chmod, readdir, rename, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
+import { ignoreErrno } from '../../../core/errors.ts'
 import { parseSegmentName, segmentName } from '../../../core/wal/lsns.ts'
 import { giveToPostgres, makePostgresFolder } from '../../../postgres/instance/isolated-instance.ts'
 import { pathExists } from '../../../util/filesystem/missing-files.ts'
@@ -58,13 +59,17 @@ export async function installWalRequestScript(workDir: string, osUser: string | 
 /** Returns the directory in which the server creates its requests. */
 export const walRequestDir = (workDir: string): string => join(workDir, FOLDER)
 
-export const walRequestCommand = (workDir: string): string => `${quoteCommandWord(join(workDir, PROGRAM))} %f "%p"`
+/** Returns the `restore_command`. It names the shell, because a volume may be mounted with `noexec`. */
+export const walRequestCommand = (workDir: string): string =>
+  `/bin/sh ${quoteCommandWord(join(workDir, PROGRAM))} %f "%p"`
 
 /**
  * The WAL archive to deliver files from, and the operating system user that must be able to read the delivered files.
  */
 interface ServedArchive extends Pick<WalArchive, 'archive' | 'archiveGet'> {
   osUser?: string
+  /** If true, the server waits for the next attempt when this one ends. Otherwise its requests fail from then on. */
+  isResumable?: boolean
 }
 
 /** Answers WAL requests while `use` runs. The signal passed to `use` aborts if the archive cannot be read. */
@@ -79,7 +84,7 @@ export async function serveWal<T>(
   if (!(await pathExists(folder))) return use(signal)
   const failed = new AbortController()
   const ended = new AbortController()
-  await writeFile(join(folder, SERVING_MARKER), '')
+  await writeFile(join(folder, SERVING_MARKER), '', { flag: 'wx' }).catch(ignoreErrno('EEXIST'))
   const answering = answerRequests(folder, archive, AbortSignal.any([signal, ended.signal])).catch((error: unknown) =>
     failed.abort(error),
   )
@@ -90,7 +95,7 @@ export async function serveWal<T>(
   } finally {
     ended.abort()
     await answering
-    await rm(join(folder, SERVING_MARKER), { force: true })
+    if (!archive.isResumable) await rm(join(folder, SERVING_MARKER), { force: true })
   }
 }
 

@@ -32,7 +32,6 @@ import {
   type PhysicalBackup,
   pitrBaseFromManifest,
 } from '../pitr-bases.ts'
-import { serveWal } from './serve-wal.ts'
 
 type BasebackupSource = SourceContext<BasebackupConfig>
 
@@ -54,7 +53,7 @@ export function openPushedArchive(
 ): WalArchive {
   let opened: FetchableWalArchive | undefined
   const open = async () => (opened ??= await openStoredArchive(source, name))
-  return withServing(source, {
+  return {
     name,
     archive: async (id = systemId) =>
       readPostgresArchive(await open(), selectClusterFiles(await listIdentifiedWalFiles(await open()), id)),
@@ -65,28 +64,18 @@ export function openPushedArchive(
       )
       return found !== undefined
     },
-  })
+  }
 }
 
 /**
  * Returns an empty WAL archive, for a restore that needs only the WAL in its recovery point. Such a restore then works
  * even if the real archive is unreachable.
  */
-export const openEmptyArchive = (
-  source: BasebackupSource,
-  name: string,
-  segmentBytes = DEFAULT_SEGMENT_BYTES,
-): WalArchive =>
-  withServing(source, {
-    name,
-    archive: async () => ({ segmentBytes, segments: [], histories: {} }),
-    hasWal: async () => false,
-    archiveGet: async () => false,
-  })
-
-const withServing = ({ config }: BasebackupSource, archive: Omit<WalArchive, 'serveWal'>): WalArchive => ({
-  ...archive,
-  serveWal: (workDir, signal, use) => serveWal({ ...archive, osUser: config.osUser }, workDir, signal, use),
+export const openEmptyArchive = (name: string, segmentBytes = DEFAULT_SEGMENT_BYTES): WalArchive => ({
+  name,
+  archive: async () => ({ segmentBytes, segments: [], histories: {} }),
+  hasWal: async () => false,
+  archiveGet: async () => false,
 })
 
 /**

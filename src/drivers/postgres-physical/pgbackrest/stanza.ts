@@ -40,8 +40,6 @@ export function openStanza(location: StanzaLocation) {
   return {
     name: location.stanza,
     info: client.info,
-    serveWal: <T>(_: string, signal: AbortSignal, use: (signal: AbortSignal) => Promise<T>) =>
-      client.supervise(signal, use),
     /** Reads the configuration of the stanza, which includes secrets. */
     settings: () => readStanzaSettings(location.pgbackrestConfig, location.stanza),
     version: async () =>

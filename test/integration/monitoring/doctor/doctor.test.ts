@@ -7,7 +7,7 @@ import { checkConfig, checkSecrets } from '../../../../src/monitoring/doctor/key
 import { createDoctorRecorder, type DoctorCheck, formatDoctorReport } from '../../../../src/monitoring/doctor/report.ts'
 import { checkRepositories } from '../../../../src/monitoring/doctor/repositories-and-temporal.ts'
 import { locateSources } from '../../../../src/monitoring/doctor/source-locations.ts'
-import { checkClockOffset, checkSources } from '../../../../src/monitoring/doctor/sources.ts'
+import { checkClockOffset, checkServers, checkSources } from '../../../../src/monitoring/doctor/sources.ts'
 import { listRequiredQueues } from '../../../../src/temporal/task-queues.ts'
 import { checkPostgresTls, checkTemporalTls, checkUrlTls } from '../../../../src/monitoring/doctor/tls.ts'
 import { checkTools, listRequiredTools } from '../../../../src/monitoring/doctor/tools.ts'
@@ -16,6 +16,7 @@ import { parseConfig } from '../../../../src/config/load.ts'
 import type { Config } from '../../../../src/config/schema.ts'
 import { HoldfastError } from '../../../../src/core/errors.ts'
 import { makeIdentity } from '../../../support/age.ts'
+import { createCluster } from '../../../../scripts/toolbox/postgres.ts'
 
 let dir: string
 let config: Config
@@ -381,4 +382,15 @@ describe('doctor clock check', () => {
     })
     expect(checkClockOffset({ server: 8_000, sent: 10_000, answered: 10_200 }).detail).toContain('behind')
   })
+})
+
+it('reports a pg_hba.conf that would refuse the temporary login of a restore in place', async () => {
+  const cluster = await createCluster({ start: false })
+  onTestFinished(() => cluster.destroy())
+  await writeFile(join(cluster.dataDir, 'pg_hba.conf'), 'local all postgres trust\nhost all postgres all trust\n')
+  await cluster.start()
+  const sources = { orders: { ...config.sources['orders'], connection: cluster.connection() } } as Config['sources']
+  expect(failedChecks(await runChecks(checkServers, { ...config, sources }))).toContainEqual(
+    expect.objectContaining({ name: 'restore login', next: expect.stringMatching(/holdfast_load_postgres.*Patroni/) }),
+  )
 })
