@@ -23,15 +23,17 @@ RUN groupadd --gid 999 postgres \
  && apt-get install --yes --no-install-recommends \
       $(for version in $POSTGRES_VERSIONS; do echo "postgresql-$version postgresql-$version-cron postgresql-$version-pgvector postgresql-$version-postgis-3"; done) \
       age bind9-dnsutils bubblewrap git gnupg kubectl libgomp1 locales-all nats-server openssh-client openssl pgbackrest \
-      redis-server redis-tools rocksdb-tools sqlite3 tini valkey-server zstd \
+      redis-server redis-tools rocksdb-tools socat sqlite3 tini valkey-server zstd \
  && rm -rf /var/lib/apt/lists/* /etc/ssl/private/ssl-cert-snakeoil.key
 
 COPY --from=docker.io/temporalio/temporal:1.9.1 /usr/local/bin/temporal /usr/local/bin/temporal
 
 RUN --mount=type=bind,from=package,source=/source/release,target=/mnt dpkg --install /mnt/holdfast_*.deb
 
+COPY deploy/image/entrypoint.sh /usr/local/bin/holdfast-entrypoint
+
 USER 999:999
 WORKDIR /var/lib/holdfast
 # Restored instances outlive the process that started them, so an init process must reap them.
-ENTRYPOINT ["tini", "--", "holdfast"]
-CMD ["worker"]
+ENTRYPOINT ["tini", "--", "holdfast-entrypoint"]
+CMD ["up", "--host", "0.0.0.0"]

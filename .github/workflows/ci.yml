@@ -86,14 +86,27 @@ jobs:
     steps:
       - uses: actions/checkout@v7.0.1
         with: { persist-credentials: false }
-      # Ubuntu restricts the user namespaces that the sandbox needs.
-      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: docker compose up --build --wait
-      - run: docker compose exec server holdfast doctor --only tools
-      - run: docker compose exec server holdfast backup shop --verify full
-      - run: for version in 14 15 16 17 18; do docker compose exec server "/usr/lib/postgresql/$version/bin/postgres" --version; done
+      - run: docker compose exec backup holdfast doctor --only tools
+      - run: docker compose exec backup holdfast backup shop --verify full
+      - run: for version in 14 15 16 17 18; do docker compose exec backup "/usr/lib/postgresql/$version/bin/postgres" --version; done
       - if: failure()
         run: docker compose logs
+
+  # The runner has Docker and kind.
+  kubernetes:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v7.0.1
+        with: { persist-credentials: false }
+      - run: sudo apt-get install --yes age
+      - run: docker build --build-arg POSTGRES_VERSIONS=17 --tag localhost/holdfast:test .
+      - run: docker build --file scripts/kubernetes/servers.Dockerfile --tag localhost/holdfast-servers:test scripts/kubernetes
+      - run: kind create cluster --kubeconfig "$RUNNER_TEMP/kubeconfig"
+      - run: kind load docker-image localhost/holdfast:test localhost/holdfast-servers:test
+      - run: npm run kubernetes -- --kubeconfig "$RUNNER_TEMP/kubeconfig" --context kind-kind
 
   # Scans the SBOM, which lists exactly the libraries that a release contains.
   audit:

@@ -27,7 +27,7 @@ sources:
     driver: postgres-physical
     connection: ${file:/run/secrets/mind-dsn}
     host: postgres
-    dataDir: /var/lib/postgresql/data/pgdata # a folder inside the volume: a mount point cannot be replaced
+    dataDir: /var/lib/postgresql/data/pgdata
     service: # the worker runs in its own pod, with the same volume
       stop: [kubectl, scale, statefulset/postgres, --replicas=0, -n, mind-production]
       start: [kubectl, scale, statefulset/postgres, --replicas=1, -n, mind-production]

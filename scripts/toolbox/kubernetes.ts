@@ -9,6 +9,8 @@ import { freePort } from './ports.ts'
 import { createServerDir, type Server, startServer } from './server.ts'
 
 export interface KubernetesServer extends Server {
+  /** A temporary folder that is removed with the server. */
+  dir: string
   /** Writes a kubeconfig file for the holder of `token`, and returns its path. */
   writeKubeconfig(name: string, token: string): Promise<string>
   /** Runs kubectl as the cluster's administrator. */
@@ -78,5 +80,5 @@ export async function startKubernetes(): Promise<KubernetesServer> {
       (await isPortOpen('127.0.0.1', port)) && kubectl('get', '--raw', '/readyz').then(Boolean, () => false),
     cleanUp: etcd.stop,
   })
-  return { ...server, writeKubeconfig, kubectl }
+  return { ...server, dir, writeKubeconfig, kubectl }
 }

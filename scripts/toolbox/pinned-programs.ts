@@ -62,6 +62,12 @@ export const OPTIONAL_PINNED = {
       sha256: '1d64241b9bc5bd6513094543b98e19ce80918b9df392cee6e001aebaafadcc8e',
     },
   },
+  helm: {
+    conda: {
+      name: 'kubernetes-helm==4.2.0',
+      sha256: '3ffe57d53a8e727ac8c896efad0c2cd334bda2aa9d79332a0b63beccbbff693b',
+    },
+  },
   etcd: {
     conda: { name: 'etcd==3.4.16', sha256: '0ecaf7feef2caa0eb0d9f7fb5054c40a54d269167020ec870f8697617361e8a4' },
   },
@@ -98,3 +104,9 @@ export const BENCH_PINNED = {
     conda: { name: 'restic==0.18.1', sha256: '1e2d4fe6361205cc1e40282284fe616f504999368f5bed1a5791b670a63f451c' },
   },
 } satisfies Record<string, ToolboxOrigins>
+
+/** The conda-forge package with the kubelet and kube-proxy, in the version of `kube-apiserver`. */
+export const KUBERNETES_NODE = {
+  name: 'kubernetes-node==1.34.3',
+  sha256: 'd1f62e267993e810823d9feecd9937b0295115d285a703e345630a9df4131c16',
+}

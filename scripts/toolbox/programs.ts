@@ -245,6 +245,18 @@ export const DISASTER_PROGRAMS: readonly ToolboxProgram[] = [
   ...HAPROXY,
 ]
 
+const PATCHELF = debianPrograms({ patchelf: ['patchelf'] })
+const selectPrograms = (...names: string[]) =>
+  [...QUICKSTART_PROGRAMS, ...ENGINES, ...OPTIONAL].filter(({ name }) => names.includes(name))
+
+/** The programs that `npm run kubernetes` always needs, and those that it needs for a cluster of its own. */
+export const KUBERNETES_CLIENTS = selectPrograms('kubectl', 'helm', 'age-keygen')
+export const KUBERNETES_NODE_PROGRAMS = [
+  ...selectPrograms('etcd', 'temporal', 'weed', 'mmdebstrap', 'openssl'),
+  ...debianPrograms(CONTAINER_DEBIAN),
+  ...PATCHELF,
+]
+
 /** The programs that a benchmark installs when it is selected. No test needs them. */
 export const BENCH_PROGRAMS: readonly ToolboxProgram[] = pinnedPrograms(BENCH_PINNED)
 
@@ -255,6 +267,7 @@ export const PROGRAMS: readonly ToolboxProgram[] = [
   ...OPTIONAL,
   ...BENCH_PROGRAMS,
   ...HAPROXY,
+  ...PATCHELF,
   ...releasePrograms(MATRIX_RELEASES),
 ]
 

@@ -3,19 +3,19 @@
  * and the image has only Debian's PostgreSQL, so that the test needs neither a registry nor PostgreSQL's own packages.
  * The GitHub workflow builds the real image.
  */
-import { mkdir, mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
+import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { findProgram, lookUpProgram } from '../../scripts/toolbox/find.ts'
-import { ensureNodeStandIn, openPodman, type Podman } from '../../scripts/toolbox/podman.ts'
+import { openPodman, type Podman } from '../../scripts/toolbox/podman.ts'
 import { listRequiredTools } from '../../src/monitoring/doctor/tools.ts'
 import { loadConfig } from '../../src/config/load.ts'
 import { run } from '../../src/util/process/run.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
+import { buildImages, IMAGES, ROOT } from '../../scripts/kubernetes/images.ts'
 
-const ROOT = join(import.meta.dirname, '../..')
-const IMAGE = 'docker.io/library/holdfast'
+const IMAGE = IMAGES.holdfast
 const WAIT = { timeout: 240_000, interval: 1_000 }
 
 describe.skipIf(process.getuid?.() !== 0 || !['podman', 'mmdebstrap', 'docker-compose'].every(lookUpProgram))(
@@ -24,35 +24,14 @@ describe.skipIf(process.getuid?.() !== 0 || !['podman', 'mmdebstrap', 'docker-co
     let dir: string
     let podman: Podman
 
-    /**
-     * Removes everything but the base images from Podman's storage, which is in the cache directory and outlives a
-     * killed test run.
-     */
-    async function removeImageAndContainers(): Promise<void> {
-      await podman?.run('image', 'rm', '--force', '--ignore', IMAGE)
-      await podman?.run('image', 'prune', '--force', '--external')
-    }
-
     beforeAll(async () => {
       dir = await mkdtemp(join(tmpdir(), 'image-'))
       podman = await openPodman(dir)
-      await removeImageAndContainers()
-      const [node = '', debian = '', temporal = ''] =
-        (await readFile(join(ROOT, 'Dockerfile'), 'utf8')).match(/docker\.io\/\S+/g) ?? []
-      await ensureNodeStandIn(podman, node)
-      await podman.run('tag', node, debian)
-      // The real program is mounted over this file, because copying it into each layer would take long.
-      await podman.ensureImage(temporal, async (root) => {
-        await mkdir(join(root, 'usr/local/bin'), { recursive: true })
-        await writeFile(join(root, 'usr/local/bin/temporal'), '', { mode: 0o755 })
-      })
-      // Without --layers=false, Podman would archive the result of every step for a cache that is never used.
-      const options = ['--pull-never', '--layers=false', '--network=host', '--build-arg', 'POSTGRES_VERSIONS=17']
-      await podman.run('build', ...options, '--tag', IMAGE, ROOT)
+      // Podman's storage is in the cache directory, and keeps the containers of a killed test run.
+      await podman.run('rm', '--force', '--ignore', 'holdfast-backup-1', 'holdfast-db-1')
+      await buildImages(podman, dir)
     }, 1_800_000)
-    afterAll(async () => {
-      await removeImageAndContainers().finally(() => rm(dir, { recursive: true, force: true }))
-    })
+    afterAll(() => rm(dir, { recursive: true, force: true }))
 
     it('runs without root, and has the programs that the example configurations need', async () => {
       const examples = ['meridian', 'mind-v5', 'mnx-event-store', 'resonant-genesis']
@@ -93,7 +72,7 @@ describe.skipIf(process.getuid?.() !== 0 || !['podman', 'mmdebstrap', 'docker-co
       await writeFile(
         override,
         JSON.stringify({
-          services: { server: { volumes: [`${findProgram('temporal')}:/usr/local/bin/temporal:ro`] } },
+          services: { backup: { image: IMAGE }, db: { image: IMAGES.servers } },
         }),
       )
       const files = ['--file', join(ROOT, 'docker-compose.yml'), '--file', override]
@@ -105,7 +84,7 @@ describe.skipIf(process.getuid?.() !== 0 || !['podman', 'mmdebstrap', 'docker-co
         (await run({ program: 'nsenter', args: ['--target', `${engine.pid}`, '--net', ...args] })).stdout
       // Not through the API, where each call would leave a process behind for five minutes.
       const holdfast = async (...args: string[]) =>
-        JSON.parse((await podman.run('exec', 'holdfast-server-1', 'holdfast', '--json', ...args)).stdout)
+        JSON.parse((await podman.run('exec', 'holdfast-backup-1', 'holdfast', '--json', ...args)).stdout)
 
       const up = async () => {
         let isDone = false
@@ -114,7 +93,7 @@ describe.skipIf(process.getuid?.() !== 0 || !['podman', 'mmdebstrap', 'docker-co
         })
         // Without systemd, Podman does not run health checks by itself.
         const runHealthChecks = async () => {
-          for (const name of ['sample', 'server'])
+          for (const name of ['db', 'backup'])
             await podman.run('healthcheck', 'run', `holdfast-${name}-1`).catch(() => {})
           return isDone
         }
@@ -126,10 +105,10 @@ describe.skipIf(process.getuid?.() !== 0 || !['podman', 'mmdebstrap', 'docker-co
         })
       }
       await up()
-      await expect.poll(() => compose('logs', 'server'), WAIT).toContain('shop: the first backup is verified')
-      expect(await compose('logs', 'server')).not.toContain('sign-in/link')
+      await expect.poll(() => compose('logs', 'backup'), WAIT).toContain('shop: the first backup is verified')
+      expect(await compose('logs', 'backup')).not.toContain('sign-in/link')
       // Temporal and restored data use the same sandbox.
-      expect(await compose('logs', 'server')).toContain('only for this user and root')
+      expect(await compose('logs', 'backup')).toContain('only for this user and root')
       const { url: link } = await holdfast('sign-in')
       expect(link).toContain('https://localhost:8600/sign-in/link')
       expect(await onHost('curl', '--fail', '--silent', '--insecure', link)).toContain('Sign in')

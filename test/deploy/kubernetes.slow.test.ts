@@ -1,4 +1,5 @@
-/** Applies deploy/kubernetes to a real API server, which runs no pods. */
+/** Applies the Helm chart to a real API server, which runs no pods. `npm run kubernetes` runs them. */
+import { writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, vi } from 'vitest'
 import { findProgram, lookUpProgram } from '../../scripts/toolbox/find.ts'
@@ -11,14 +12,24 @@ import { run } from '../../src/util/process/run.ts'
 import { listRequiredQueues } from '../../src/temporal/task-queues.ts'
 import { planSchedules } from '../../src/temporal/schedules.ts'
 
-const MANIFESTS = join(import.meta.dirname, '../../deploy/kubernetes')
+const ROOT = join(import.meta.dirname, '../..')
+const EXAMPLE = `--values=${join(ROOT, 'deploy/helm/example-values.yaml')}`
 const NAMESPACE = 'mind-production'
 
-describe.skipIf(!['kube-apiserver', 'etcd', 'kubectl'].every(lookUpProgram))('the Kubernetes manifests', () => {
+describe.skipIf(!['kube-apiserver', 'etcd', 'kubectl', 'helm'].every(lookUpProgram))('the Helm chart', () => {
   let server: KubernetesServer
   let config: Config
   const kubectl = async (...args: string[]) => (await server.kubectl('--namespace', NAMESPACE, ...args)).stdout
   const get = (object: string, path: string) => kubectl('get', object, '--output', `jsonpath={${path}}`)
+  const render = async (...options: string[]) => {
+    const args = ['template', 'holdfast', join(ROOT, 'deploy/helm'), '--namespace', NAMESPACE, ...options]
+    return (await run({ program: findProgram('helm'), args })).stdout
+  }
+  async function apply(manifests: string, ...options: string[]): Promise<void> {
+    const file = join(server.dir, 'manifests.yaml')
+    await writeFile(file, manifests)
+    await kubectl('apply', '--validate=strict', '--warnings-as-errors', '--filename', file, ...options)
+  }
 
   beforeAll(async () => {
     server = await startKubernetes()
@@ -26,7 +37,7 @@ describe.skipIf(!['kube-apiserver', 'etcd', 'kubectl'].every(lookUpProgram))('th
     await kubectl('create', 'deployment', 'mind-api', '--image', 'mind-api', '--replicas', '5')
     // The server enforces this level only for pods. For a Deployment it warns, which `apply` then treats as an error.
     await kubectl('label', 'namespace', NAMESPACE, 'pod-security.kubernetes.io/warn=restricted')
-    await kubectl('apply', '--validate=strict', '--warnings-as-errors', '--filename', MANIFESTS)
+    await apply(await render(EXAMPLE))
     config = parseConfig(await get('configmap/holdfast', '.data.holdfast\\.yaml'), 'holdfast.yaml')
   })
   afterAll(async () => {
@@ -34,7 +45,28 @@ describe.skipIf(!['kube-apiserver', 'etcd', 'kubectl'].every(lookUpProgram))('th
     await server?.stop()
   })
 
-  it('have the schedules of the three CronJobs', () => {
+  it('passes the level restricted as a single pod, and publishes only the page', async () => {
+    const options = ['--set=repository=s3://backups,ingress.enabled=true,ingress.host=holdfast.example.com']
+    await apply(await render(...options), '--dry-run=server')
+    const manifests = await render(...options, '--set=serviceMonitor.enabled=true')
+    expect(manifests).toContain('kind: ServiceMonitor')
+    expect(manifests).not.toContain('7233')
+  })
+
+  it.each([
+    ['secret=holdfast', '--set repository='],
+    ['repositry=s3://backups', 'repositry'],
+    ['temporal.address=temporal:7233', 'needs config'],
+  ])('refuses the values %s', (values, message) => expect(render(`--set=${values}`)).rejects.toThrow(message))
+
+  it('refuses a worker that could not be scheduled while its server is stopped', async () => {
+    const affinity = 'hostWorkers.postgres.pod.affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution'
+    await expect(render(EXAMPLE, `--set=${affinity}[0].topologyKey=node`)).rejects.toThrow(
+      'must not require another pod',
+    )
+  })
+
+  it('has the schedules of the three CronJobs', () => {
     const backups = planSchedules(config).filter(({ workflowType }) => workflowType === 'backup')
     expect(backups.map(({ summary }) => summary)).toEqual([
       'scheduled of graph, hourly UTC',
@@ -43,7 +75,7 @@ describe.skipIf(!['kube-apiserver', 'etcd', 'kubectl'].every(lookUpProgram))('th
     ])
   })
 
-  it('run a worker for every role that the configuration needs', async () => {
+  it('runs a worker for every role that the configuration needs', async () => {
     const roles = await get(
       'deployments,statefulsets',
       '.items[*].spec.template.spec.containers[?(@.name=="worker")].args[2]',
@@ -56,7 +88,7 @@ describe.skipIf(!['kube-apiserver', 'etcd', 'kubectl'].every(lookUpProgram))('th
     expect(await get('statefulset/holdfast-data', '.spec.replicas')).toBe('2')
   })
 
-  it('let the worker stop and start the application, but not read secrets or scale anything else', async () => {
+  it('lets the worker stop and start the application, but not read secrets or scale anything else', async () => {
     const kubeconfig = await server.writeKubeconfig('worker', (await kubectl('create', 'token', 'holdfast')).trim())
     vi.stubEnv('KUBECONFIG', kubeconfig)
     vi.stubEnv('HOME', dirname(kubeconfig))
