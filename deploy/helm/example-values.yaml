@@ -9,7 +9,12 @@ pod:
   initContainers:
     - name: falkordb
       image: docker.io/falkordb/falkordb:v4.18.11
-      command: [sh, -c, "cp -L /usr/local/bin/redis-server /usr/local/bin/redis-check-rdb /var/lib/falkordb/bin/falkordb.so /opt/falkordb"]
+      command:
+        [
+          sh,
+          -c,
+          "cp -L /usr/local/bin/redis-server /usr/local/bin/redis-check-rdb /var/lib/falkordb/bin/falkordb.so /opt/falkordb",
+        ]
       securityContext: { allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } }
       volumeMounts: [{ name: falkordb, mountPath: /opt/falkordb }]
   volumes: [{ name: falkordb, emptyDir: {} }]
