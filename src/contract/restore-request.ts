@@ -66,6 +66,12 @@ function buildFields() {
       .boolean()
       .optional()
       .describe('false: do not also restore the tables that refer to `tables` by foreign keys'),
+    where: name
+      .max(10_000)
+      .optional()
+      .describe('an SQL condition that selects the rows of `tables`, like user_id = 7; it is recorded with the run'),
+    revert: names.describe('PostgreSQL dumps: prepare to put the old values of these columns of one table back'),
+    allRows: flag.describe('also load the rows of large `tables` that the live database still has'),
     skipUnrestorable: flag.describe(
       'go on without damaged files, or without the objects that PostgreSQL rejects, and list them',
     ),
@@ -137,6 +143,9 @@ const EXCLUSIONS: [RestoreField[], RestoreField[], string?][] = [
 /** Each of these fields needs one of the listed fields. */
 const REQUIREMENTS: [RestoreField, RestoreField[]][] = [
   ['relatedTables', ['tables']],
+  ['where', ['tables']],
+  ['revert', ['tables']],
+  ['allRows', ['tables']],
   ['confirm', ['inPlace', 'server']],
   ['safetyBackup', ['inPlace', 'server']],
   ['server', ['into']],
@@ -204,6 +213,9 @@ const COMMAND_OPTIONS: Partial<Record<RestoreField, string>> = {
   parts: '--part',
   tables: '--table',
   relatedTables: '--no-related-tables',
+  where: '--where',
+  revert: '--revert',
+  allRows: '--all-rows',
   into: '--into',
   roles: '--role',
   acceptDifferences: '--accept-difference',
