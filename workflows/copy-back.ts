@@ -7,20 +7,28 @@ import { findInstanceHost } from './lib/instance-host.ts'
 import { unlessEmpty } from './lib/run-state.ts'
 import { withLocks } from './lib/with-locks.ts'
 import { takeClosingBackup } from './restore-steps/closing-backup.ts'
+import { takeSafetyBackup } from './restore-steps/protect-source.ts'
+import { toErrorCode, workflowFailure } from './lib/failure.ts'
 
 /**
  * Copies tables from a restored instance into the live database. Runs on the instance's host, and waits for the lock of
- * the source. A copy-back only adds rows and tables, so it waits for a confirmation only if `review` is set. A backup
- * of the repaired data ends the run.
+ * the source. A copy-back that only adds rows and tables waits for a confirmation only if `review` is set. A revert
+ * changes live rows, so it needs a confirmation and takes a safety backup. A backup of the repaired data ends the run.
  */
 export const copyBack = defineWorkflow('copyBack', {
   kind: 'copy back',
   async execute(input, run) {
-    const { source, tables } = input
+    const { source, tables, revert } = input
     const host = await findInstanceHost(input)
     const worker = dataWorker(host, 'restore')
-    if (input.review && input.into === undefined)
-      await awaitConfirmation(run, input, () => worker.previewCopyBack(input, tables.join(', ')))
+
+    // With a fingerprint, the preview only checks the request before the safety backup.
+    let { confirm } = input
+    const preview = () => worker.previewCopyBack(input, tables.join(', '))
+    if (confirm) await run.step('preview', preview)
+    else if (revert || (input.review && input.into === undefined))
+      confirm = (await awaitConfirmation(run, input, preview)).fingerprint
+
     // The lock prevents a concurrent restore in place from replacing the database.
     const lock = {
       resources: [`source/${source}`],
@@ -28,10 +36,14 @@ export const copyBack = defineWorkflow('copyBack', {
       wait: true,
       description: `copy-back to ${source}`,
     }
-    const result = await withLocks(run, lock, () => {
+    const result = await withLocks(run, lock, async () => {
+      const description = `before the revert of ${tables[0]} by ${input.requestedBy}`
+      const safetyBackup = revert && (await takeSafetyBackup(run, { source, description }, toSafetyBackupError))
       run.phase('copy back')
-      return run.step('copyBack', () => worker.copyBack(input, tables.join(', ')))
+      const copied = await run.step('copyBack', () => worker.copyBack({ ...input, confirm }, tables.join(', ')))
+      return { ...copied, safetyBackup }
     })
+    run.notes.push(...(result.notes ?? []))
     run.addWarnings(result.warnings)
 
     const closingBackup =
@@ -39,3 +51,12 @@ export const copyBack = defineWorkflow('copyBack', {
     return { ...result, closingBackup, notes: unlessEmpty(run.notes), warnings: run.warnings }
   },
 })
+
+const toSafetyBackupError = ({ code, reason, next }: { code: string; reason: string; next?: string }): Error =>
+  workflowFailure(
+    toErrorCode(code, 'PROCESS_FAILED'),
+    `No value was reverted, because the safety backup cannot be taken: ${reason}`,
+    {
+      next: `${next ?? 'fix that, then copy back again'}. To get the old rows without a backup, replace --revert with --into NAME`,
+    },
+  )

@@ -4,29 +4,35 @@ import { join } from 'node:path'
 import { isPostgres, type SourceConfig } from '../../src/config/schema.ts'
 import type { Preview } from '../../src/contract/decisions.ts'
 import type { CopyBackInput } from '../../src/contract/inputs.ts'
-import type { CopyBackResult, LostDependents, RestoredTable } from '../../src/contract/results.ts'
+import type { CopyBackResult, LostDependents, RestoredTable, RestoreReport } from '../../src/contract/results.ts'
 import type { Manifest } from '../../src/core/records/schemas.ts'
 import { getTraits, loadDriver } from '../../src/drivers/registry.ts'
-import { copyTablesBack, notRestoredError } from '../../src/restore/tables/copy-tables.ts'
+import { copyTablesBack, type CopyTablesOptions, notRestoredError } from '../../src/restore/tables/copy-tables.ts'
 import { previewTables, type TablesPreview } from '../../src/restore/tables/preview.ts'
 import { listReferencingTables } from '../../src/restore/tables/related-tables.ts'
 import { hasRestoredRows, withLiveSession } from '../../src/postgres/restore/restore-sessions.ts'
-import { formatCopyBackCommand } from '../../src/core/shell.ts'
+import { formatCopyBackCommand, formatRevertOptions } from '../../src/core/shell.ts'
 import { errors } from '../../src/core/errors.ts'
 import { recordRepair } from '../../src/restore/record-repair.ts'
 import { toWarnings, type Warning } from '../../src/core/warnings.ts'
-import { withContext, withProgress } from '../runtime/heartbeat-context.ts'
+import { type AttemptContext, withContext, withProgress } from '../runtime/heartbeat-context.ts'
 import { describeCopyBackPreview } from './describe-preview.ts'
 import { instanceDir } from './instance-dirs.ts'
 import { requireNotStopped } from './instances.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
-import { unquoteKeywords } from '../../src/core/sql-lexer.ts'
+import { parseQualifiedName, unquoteKeywords } from '../../src/core/sql-lexer.ts'
+import { formatRestoreCommand } from '../../src/contract/restore-request.ts'
+import { describeRevert } from '../../src/contract/table-preview.ts'
+import { formatShortList } from '../../src/core/format.ts'
+import { matchTables } from '../../src/core/points/table-history.ts'
+import { writeSamples } from '../../src/restore/tables/sample-file.ts'
+import { getRowsDir } from './table-rows.ts'
 
 /**
  * The JSON file that is stored with a restored database, for copying its tables to the live database later. `source`
  * names the backed-up source, to prevent copying tables into a different source's database.
  */
-interface InstanceMetadata {
+interface InstanceMetadata extends Pick<CopyTablesOptions, 'where' | 'conditionTables' | 'omittedRows' | 'revert'> {
   source: string
   connection: string
   recoveryPoint?: string
@@ -43,54 +49,36 @@ const getTableSuffix = (instance: string): string => instance.replace(/^(?:pitr|
 export function createCopyBackActivities(services: Services) {
   return {
     /** Compares the restored tables with the live tables, and describes what a copy-back would change now. */
-    previewCopyBack: withContext(async (input: CopyBackInput, { signal }): Promise<Preview> => {
-      const { source, instance, credentials, dependents } = input
-      const { binDir, metadata } = await openInstance(services, source, instance)
-      const restored = { restored: metadata.connection, restoredTables: metadata.restoredTables, binDir }
-      const live = () => services.liveConnection(source, { credentials })
-      const preview = await previewTables(
-        { ...restored, live, dependents, suffix: getTableSuffix(instance), signal },
-        input.tables,
-      )
-      const hasNoRows = ({ name }: { name: string }) => !hasRestoredRows(metadata, name)
+    previewCopyBack: withContext(async (input: CopyBackInput, context): Promise<Preview> => {
+      const scope = await openInstance(services, input, context)
+      const preview = await previewTables({ ...scope, dependents: input.dependents }, input.tables)
+      const hasNoRows = ({ name }: { name: string }) => !hasRestoredRows(scope, name)
       const missing = preview.unknown[0] ?? preview.tables.find(hasNoRows)?.name
       if (missing !== undefined) throw notRestoredError(missing)
-      return describeCopyBackPreview(input, preview, metadata.dataTime)
+      return describeCopyBackPreview(input, preview, scope)
     }),
 
-    async copyBack({
-      source,
-      instance,
-      tables,
-      into,
-      dependents,
-      triggers,
-      credentials,
-    }: CopyBackInput): Promise<CopyBackResult> {
-      return withProgress(async ({ signal, runId, requireCurrent, onProgress }) => {
-        const { dir, binDir, metadata } = await openInstance(services, source, instance)
-        onProgress({ phase: 'copy back' })
+    async copyBack(input: CopyBackInput): Promise<CopyBackResult> {
+      const { source, instance, tables, into, dependents, triggers } = input
+      return withProgress(async (context) => {
+        const scope = await openInstance(services, input, context)
+        context.onProgress({ phase: 'copy back' })
         const copied = await copyTablesBack({
-          restored: metadata.connection,
-          restoredTables: metadata.restoredTables,
-          live: () => services.liveConnection(source, { credentials }),
-          binDir,
+          ...scope,
           tables,
           into,
           dependents,
           triggers,
-          suffix: getTableSuffix(instance),
-          receipt: join(dir, `copy-back-${runId}.json`),
-          beforeCommit: requireCurrent,
-          signal,
+          receipt: join(instanceDir(services, source, instance), `copy-back-${context.runId}.json`),
+          beforeCommit: context.requireCurrent,
         })
         const changed = copied.tables.filter(
-          ({ method, rows }) => method === 'recreate' || (method === 'merge' && rows > 0),
+          ({ method, rows }) => method === 'recreate' || (method !== 'new table' && rows > 0),
         )
         if (changed.length === 0 && !copied.createdDependents?.length) return { source, instance, ...copied }
 
         const repaired = changed.length > 0 ? changed.map(({ target }) => target) : tables
-        const warnings = await recordRepair(services, source, { from: metadata.recoveryPoint, tables: repaired })
+        const warnings = await recordRepair(services, source, { from: scope.recoveryPoint, tables: repaired })
         return { source, instance, ...copied, isRepair: true, warnings: [...copied.warnings, ...warnings] }
       })
     },
@@ -99,7 +87,9 @@ export function createCopyBackActivities(services: Services) {
 /** The activity that copies tables from a restored database into the live database. */
 export type CopyBackActivities = ReturnType<typeof createCopyBackActivities>
 
-async function openInstance(services: Services, source: string, instance: string) {
+/** Checks that a request fits its instance, and returns what its preview and its copy need. */
+async function openInstance(services: Services, input: CopyBackInput, context: AttemptContext) {
+  const { source, instance, credentials } = input
   const dir = instanceDir(services, source, instance)
   const config = getSourceConfig(services.config, source)
   await requireNotStopped(dir)
@@ -112,10 +102,53 @@ async function openInstance(services: Services, source: string, instance: string
         next: 'use the command that the restore printed',
       },
     )
-  return { dir, binDir: getTraits(config).binDir, metadata }
+  if (input.into === undefined) requireSameRevert(input, metadata.revert)
+  return {
+    ...metadata,
+    revert: input.revert && metadata.revert,
+    fingerprint: input.revert && (await identifyLiveDatabase(services, input, context)),
+    restored: metadata.connection,
+    live: () => services.liveConnection(source, { credentials }),
+    dir: getRowsDir(dir),
+    binDir: getTraits(config).binDir,
+    suffix: getTableSuffix(instance),
+    runId: context.runId,
+    signal: context.signal,
+  }
 }
 
-interface RestoredInstance extends Pick<InstanceMetadata, 'recoveryPoint' | 'dataTime'> {
+/** A request must name what it reverts, because that decides whether its run asks and takes a safety backup. */
+function requireSameRevert({ source, instance, tables, revert }: CopyBackInput, saved: InstanceMetadata['revert']) {
+  const normalize = (names: string[] = []) => JSON.stringify([...new Set(names)].map(parseQualifiedName).sort())
+  const isSameTable = !saved || tables.every((table) => matchTables(table, [saved.table]).length > 0)
+  if (isSameTable && normalize(revert) === normalize(saved?.columns)) return
+  const purpose = saved ? `only to revert ${saved.columns.join(', ')} of ${saved.table}` : 'without --revert'
+  throw errors.inputInvalid(`Cannot copy this back from ${instance}: it was restored ${purpose}`, {
+    object: instance,
+    next: saved
+      ? formatCopyBackCommand(source, instance, [saved.table], ...formatRevertOptions(saved.columns))
+      : formatRestoreCommand({ source, recoveryPoint: 'latest', tables, revert }),
+  })
+}
+
+/**
+ * Returns the fingerprint that also confirms a restore in place.
+ *
+ * @throws CONFIRM_MISMATCH if the request has another one.
+ */
+async function identifyLiveDatabase(services: Services, input: CopyBackInput, context: AttemptContext) {
+  const { source, credentials, confirm } = input
+  const { inPlace } = await services.driver(source, context.host, { credentials })
+  const fingerprint = await inPlace?.fingerprint(context)
+  if (!confirm || confirm === fingerprint) return fingerprint
+  throw errors.confirmMismatch(
+    `The confirmation ${confirm} is wrong: the database of ${source} has the fingerprint ${fingerprint}`,
+    { object: source, next: 'leave out --confirm to see a preview', details: { fingerprint } },
+  )
+}
+
+interface RestoredInstance
+  extends Pick<InstanceMetadata, 'recoveryPoint' | 'dataTime' | 'where' | 'omittedRows' | 'revert'> {
   source: string
   instance: string
   connection: string
@@ -165,31 +198,54 @@ export async function listRelatedTables(
 export async function prepareCopyBack(
   services: Services,
   restored: RestoredInstance,
-): Promise<LostDependents & { tables: RestoredTable[]; warnings: Warning[] }> {
-  const { source, instance, connection, recoveryPoint, dataTime, signal } = restored
+): Promise<
+  LostDependents &
+    Pick<RestoreReport, 'revert' | 'samplesDir' | 'notes'> & { tables: RestoredTable[]; warnings: Warning[] }
+> {
+  const { instance, tables: names, relatedTables = [], signal, ...origin } = restored
+  const { source, connection, revert } = origin
   const config = getSourceConfig(services.config, source)
   if (!isPostgres(config)) return { tables: [], warnings: [] }
-  const related = (await isPartial(config)) ? (restored.relatedTables ?? []) : undefined
-  const databases = {
+  const dir = instanceDir(services, source, instance)
+  const scope = {
+    ...origin,
     restored: connection,
-    restoredTables: related,
+    restoredTables: (await isPartial(config)) ? relatedTables : undefined,
+    live: () => services.liveConnection(source),
+    hasRestoreLogin: config.restore !== undefined,
+    dir: getRowsDir(dir),
     binDir: config.binDir,
     suffix: getTableSuffix(instance),
     signal,
   }
-  const { tables, unknown, restoredTables, ...dependents }: TablesPreview = restored.tables
-    ? await previewTables(
-        { ...databases, live: () => services.liveConnection(source), hasRestoreLogin: config.restore !== undefined },
-        restored.tables,
-      )
-    : { tables: [], unknown: [] }
-  const metadata: InstanceMetadata = { source, connection, recoveryPoint, dataTime, restoredTables }
-  await writeFile(join(instanceDir(services, source, instance), METADATA_FILE), JSON.stringify(metadata))
+  const { tables, unknown, samples, restoredTables, conditionTables, ...dependents }: TablesPreview = names
+    ? await previewTables(scope, names)
+    : { tables: [], unknown: [], samples: [] }
+
+  const metadata: InstanceMetadata = { ...origin, restoredTables, conditionTables }
+  await writeFile(join(dir, METADATA_FILE), JSON.stringify(metadata))
+  if (samples.length > 0) await writeSamples(dir, samples)
+
+  const options = formatRevertOptions(revert?.columns)
   return {
     ...dependents,
-    tables: tables.map((table) => ({ ...table, copyBack: formatCopyBackCommand(source, instance, [table.name]) })),
+    tables: tables.map((table) => ({
+      ...table,
+      copyBack: formatCopyBackCommand(source, instance, [table.name], ...options),
+    })),
+    revert: revert?.columns,
+    samplesDir: samples.length > 0 ? dir : undefined,
+    notes: describeInstance(metadata),
     warnings: toWarnings('not-restored', ...unknown.map(describeUnknownTable)),
   }
+}
+
+function describeInstance({ revert, recoveryPoint = '', omittedRows = {} }: InstanceMetadata): string[] {
+  const notes = revert ? [describeRevert(recoveryPoint, revert)] : []
+  const partial = formatShortList(Object.keys(omittedRows))
+  if (partial)
+    notes.push(`Only the rows that the repair needs were loaded for ${partial}. To query all, add --all-rows`)
+  return notes
 }
 
 const describeUnknownTable = (name: string) =>

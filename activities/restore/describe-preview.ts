@@ -8,6 +8,13 @@ import type { LiveTarget, RestoreDiff } from '../../src/driver-kit/driver.ts'
 import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
 import { formatChangeLines } from '../../src/driver-kit/confirm-in-place.ts'
 import type { TablesPreview } from '../../src/restore/tables/preview.ts'
+import type { SavedRevert } from '../../src/restore/tables/revert.ts'
+import {
+  describeRevert,
+  listPreviewRemarks,
+  listPreviewTriggers,
+  tabulatePreview,
+} from '../../src/contract/table-preview.ts'
 
 interface InPlaceFacts {
   manifest: Manifest
@@ -22,6 +29,9 @@ interface InPlaceFacts {
    */
   difference?: RestoreDiff | string
 }
+
+const SAFETY_BACKUP =
+  'A safety backup of the live data is taken first. It does not contain writes that arrive after it.'
 
 /** Builds the preview of a restore in place. */
 export function describeRestorePreview({
@@ -78,9 +88,7 @@ export function describeRestorePreview({
         'Nothing more: the database does not exist, so no safety backup is needed. The writes after the backup do not come back.',
       ],
     }
-  const protection = isBackedUp
-    ? 'A safety backup of the live data is taken first. It does not contain writes that arrive after it.'
-    : 'NO SAFETY BACKUP of this data is taken.'
+  const protection = isBackedUp ? SAFETY_BACKUP : 'NO SAFETY BACKUP of this data is taken.'
   if (typeof difference !== 'object') {
     const notListed = difference === undefined ? [] : [`The changes are not listed: ${difference}.`]
     return { ...preview, loss: [describeLostChanges(options, age), ...notListed, protection] }
@@ -123,27 +131,46 @@ export const listItemsAtRisk = ({ changed, removed, changes }: RestoreDiff, isBa
 export function describeCopyBackPreview(
   input: CopyBackInput,
   { tables, dependents = [] }: TablesPreview,
-  dataTime?: string,
+  {
+    dataTime,
+    recoveryPoint = '',
+    revert,
+    fingerprint,
+  }: { dataTime?: string; recoveryPoint?: string; revert?: SavedRevert; fingerprint?: string },
 ): Preview {
-  const copied = input.dependents === 'only' ? [] : tables.filter(({ isRelated }) => !isRelated)
+  const copied = input.dependents === 'only' ? [] : tables.filter(({ lostWith }) => !lostWith)
   const subject = `${input.dependents === 'only' ? 'the dependent objects of ' : ''}${input.tables.join(', ')}`
-  return {
-    action: `Copy ${subject} from ${input.instance} into the live database of ${input.source}`,
-    loss: [
-      `Rows that were written after ${dataTime ?? 'the backup'} and deleted since are not in the backup, and stay lost.`,
-      'The copy-back itself removes nothing: it only adds rows, tables and their dependent objects.',
-    ],
+  const triggers = listPreviewTriggers(copied).join(', ')
+  const preview = {
+    table: copied.length > 0 ? tabulatePreview(copied, revert !== undefined) : undefined,
     details: [
-      ...copied.flatMap(({ name, changes = [] }) => changes.map((change) => `${name}: ${change}`)),
+      ...listPreviewRemarks(copied),
       ...(input.dependents ? dependents.map((name) => `Recreates ${name}`) : []),
     ],
     notes: [
-      ...tables.flatMap(({ name, isRelated }) =>
-        isRelated ? `${name} has lost rows too, and is not copied back.` : [],
+      ...(triggers ? [`These triggers ${input.triggers ? 'fire' : 'do not fire'}: ${triggers}`] : []),
+      ...tables.flatMap(({ name, lostWith, isUnchanged }) =>
+        lostWith && !isUnchanged ? `${name} has lost rows too, and is not copied back.` : [],
       ),
       ...(!input.dependents && dependents.length > 0
         ? [`These dependent objects are not recreated: ${dependents.join(', ')}`]
         : []),
+    ],
+  }
+  if (revert)
+    return {
+      ...preview,
+      action: `Revert ${revert.columns.join(', ')} of ${revert.table} in the live database of ${input.source}`,
+      loss: [describeRevert(recoveryPoint, revert), SAFETY_BACKUP],
+      fingerprint,
+      atRisk: { count: copied[0]?.counts?.restored ?? 0, removed: 0, names: [], isBackedUp: true },
+    }
+  return {
+    ...preview,
+    action: `Copy ${subject} from ${input.instance} into the live database of ${input.source}`,
+    loss: [
+      `Rows that were written after ${dataTime ?? 'the backup'} and deleted since are not in the backup, and stay lost.`,
+      'The copy-back itself removes nothing: it only adds rows, tables and their dependent objects.',
     ],
   }
 }

@@ -9,12 +9,13 @@ import type { RestoreReport } from '../../src/contract/results.ts'
 import { amendError, errors, hasErrorCode } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
-import type { InPlaceRequest } from '../../src/drivers/source.ts'
+import { type InPlaceRequest, requireRevertSupport } from '../../src/drivers/source.ts'
 import type { AttemptContext } from '../runtime/heartbeat-context.ts'
 import type { RecoveryPointRef, Services } from '../runtime/services.ts'
 import { listRelatedTables, prepareCopyBack } from './copy-back.ts'
 import { withAttemptInstance } from './instance-dirs.ts'
 import { recordInstance, recordUnfinishedInstance } from './instance-records.ts'
+import { limitRestoredRows, type RowRequest, saveRevertedValues } from './table-rows.ts'
 
 /** Requests that a restore replays the WAL after its recovery point, up to a target. */
 export interface ReplayRequest {
@@ -28,7 +29,7 @@ export interface ReplayRequest {
 }
 
 /** The fields of a restore's input that concern a new instance. */
-export interface NewInstanceInput extends RecoveryPointRef {
+export interface NewInstanceInput extends RecoveryPointRef, RowRequest {
   instance: string
   /** If false, the tables that refer to the requested tables are not restored. */
   relatedTables?: boolean
@@ -53,39 +54,35 @@ export async function restoreToNewInstance(
     dir: baseDir,
   }: Required<InPlaceRequest> & { context: AttemptContext },
 ): Promise<RestoreReport> {
-  const { source, id, replay, owner } = input
+  const { source, id, replay, owner, where, revert } = input
   const { host, signal } = context
   const { tables, into } = requested
   const driver = await services.repositoryDriver(source, host, input.repository)
+  if (revert) requireRevertSupport(source, driver, replay !== undefined)
 
   // A copy-back also needs the tables that lost rows by cascade. A folder must be one that the configuration allows.
   const options = { ...requested }
   const relatedTables =
-    tables && input.relatedTables !== false ? await listRelatedTables(services, manifest, tables, signal) : []
+    tables && input.relatedTables !== false && !revert
+      ? await listRelatedTables(services, manifest, tables, signal)
+      : []
   if (tables) options.tables = [...tables, ...relatedTables]
   if (into !== undefined && !driver.isIntoName) options.into = await resolveRestorePath(services.config, into)
+  const limit = tables && limitRestoredRows(services, manifest, { ...input, tables, relatedTables }, signal)
 
   return withAttemptInstance(context, driver, { dir: baseDir, instance: input.instance }, async ({ dir, instance }) => {
     const onCreated = () => recordUnfinishedInstance(context, source, id, dir)
     const to = replay && { timeline: replay.timeline, ...replay.target }
-    const restored = await driver
-      .restore(context, manifest, artifacts, { dir, onCreated, options, to, promote: replay?.promote ?? true })
-      .catch((error: unknown) => {
-        if (relatedTables.length === 0 || !hasErrorCode(error, 'SPACE_SHORT')) throw error
-        throw amendError(error, {
-          next: `${error.next}. To skip the tables that refer to the requested ones, add --no-related-tables`,
-        })
+    const request = { dir, onCreated, options, to, promote: replay?.promote ?? true, filterRows: limit?.filterRows }
+    const restored = await driver.restore(context, manifest, artifacts, request).catch((error: unknown) => {
+      if (relatedTables.length === 0 || !hasErrorCode(error, 'SPACE_SHORT')) throw error
+      throw amendError(error, {
+        next: `${error.next}. To skip the tables that refer to the requested ones, add --no-related-tables`,
       })
+    })
     const { target, bytes, warnings = [] } = restored
-    const notes = addPodNote(restored.notes)
     const stoppedAt = replay && restored.stoppedAt
-    if (replay && !stoppedAt)
-      throw errors.targetNotReached(
-        'Cannot confirm the recovery target: the database does not report where replay stopped',
-        {
-          object: source,
-        },
-      )
+    if (replay && !stoppedAt) throw unknownStopError(source)
 
     // The report shows what a copy-back of the requested tables would change.
     const { connection, database, connect } = target
@@ -100,8 +97,12 @@ export async function restoreToNewInstance(
       connection,
       tables: compared,
       relatedTables,
+      where,
+      omittedRows: await limit?.countOmittedRows(connection),
+      revert: revert && tables && (await saveRevertedValues(services, { ...input, tables }, manifest, target, signal)),
       signal,
     })
+    const notes = [...(restored.notes ?? []), ...(preview.notes ?? []), ...listPodNotes()]
 
     // The record makes the instance appear in listings, and starts its time to live.
     const destination = target.kind === 'new-instance' && into !== undefined ? connection : undefined
@@ -117,7 +118,8 @@ export async function restoreToNewInstance(
     })
     return {
       ...preview,
-      ...{ source, id, instance, host, expiresAt, destination, connection, connect, database, bytes, stoppedAt, notes },
+      ...{ source, id, instance, host, expiresAt, destination, connection, connect, database, bytes, stoppedAt },
+      notes: notes.length > 0 ? notes : undefined,
       target: 'new-instance',
       dataTime,
       tables: compared && preview.tables,
@@ -125,6 +127,11 @@ export async function restoreToNewInstance(
     }
   })
 }
+
+const unknownStopError = (source: string) =>
+  errors.targetNotReached('Cannot confirm the recovery target: the database does not report where replay stopped', {
+    object: source,
+  })
 
 /**
  * Returns the time up to which a restore contains the writes of the source, or undefined if the restore stops at an
@@ -139,10 +146,10 @@ export function getRestoredDataTime(
   return options.endOfLog ? lastCommit : (options.time ?? consistency.dataTime ?? consistency.time)
 }
 
-/** Under the Helm chart, adds the command that reaches the instance. Kubernetes authenticates its user. */
-function addPodNote(notes: string[] | undefined): string[] | undefined {
+/** Under the Helm chart, returns the command that reaches the instance. Kubernetes authenticates its user. */
+function listPodNotes(): string[] {
   const namespace = process.env['HOLDFAST_POD_NAMESPACE']
-  if (!namespace) return notes
+  if (!namespace) return []
   const exec = `kubectl exec -it --namespace ${namespace} ${hostname()} -- <command>`
-  return [...(notes ?? []), `the instance stops with its pod. To run a command there: ${exec}`]
+  return [`the instance stops with its pod. To run a command there: ${exec}`]
 }

@@ -28,6 +28,7 @@ import {
   requireSameDriver,
 } from '../runtime/services.ts'
 import { recordTimeline } from './record-timeline.ts'
+import { createSearchActivities } from './table-rows.ts'
 
 interface RestorePointRef extends RecoveryPointRef, Pick<RestoreAccess, 'credentials'> {
   destination: RestoreDestination
@@ -60,6 +61,7 @@ export function createRestoreActivities(services: Services) {
   }
   return {
     ...createPreviewActivities(services),
+    ...createSearchActivities(services),
     ...createServerActivities(services),
 
     /**

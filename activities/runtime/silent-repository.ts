@@ -4,7 +4,7 @@ import type { Config } from '../../src/config/schema.ts'
 import { amendError, hasErrorCode } from '../../src/core/errors.ts'
 
 /** The activities that workflows call through `withReplicaFallback`. */
-const FALLBACK_ACTIVITIES = ['previewRestore', 'checkRestore', 'verifyPoint', 'stageRestore']
+const FALLBACK_ACTIVITIES = ['searchBackups', 'previewRestore', 'checkRestore', 'verifyPoint', 'stageRestore']
 /** The activities that a backup waits for, and whose work the next backup makes up for. */
 const DEFERRABLE_ACTIVITIES = ['discard', 'discardBackup', 'planReplication']
 

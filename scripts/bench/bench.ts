@@ -20,6 +20,8 @@ export interface Bench {
    * checkout.
    */
   command?: string
+  /** The path of the `holdfast` command of an earlier build, which the benchmark `repair` compares with. */
+  baseline?: string
   cores: number
   add(row: BenchRow): void
 }

@@ -18,6 +18,7 @@ import { benchStatus } from './status.ts'
 import { benchTables } from './tables.ts'
 import { benchTenants } from './tenants.ts'
 import { benchWarmStandby } from './warm-standby.ts'
+import { benchRepair, REPAIR_PARTS } from './repair.ts'
 
 export interface BenchGroup {
   parts: readonly string[]
@@ -46,6 +47,7 @@ export const GROUPS: readonly BenchGroup[] = [
   { parts: RESTIC_PARTS, run: benchRestic },
   { parts: DAY_PARTS, run: benchDay },
   { parts: ['warm-standby'], run: benchWarmStandby },
+  { parts: REPAIR_PARTS, run: benchRepair },
   { parts: ['tables'], run: benchTables },
   {
     parts: ['large'],

@@ -13,7 +13,7 @@ import { GROUPS, PARTS } from './groups.ts'
 import { type BenchRow, formatResults } from './rows.ts'
 import { parseBenchSize } from './size.ts'
 
-const USAGE = `npm run bench [-- --json FILE] [--size 1GB] [--stream 2GB] [--sources 500] [--rounds 3] [--command PATH] [--only ${PARTS.join(',')}]`
+const USAGE = `npm run bench [-- --json FILE] [--size 1GB] [--stream 2GB] [--sources 500] [--rounds 3] [--command PATH] [--baseline PATH] [--only ${PARTS.join(',')}]`
 const started = Date.now()
 const say = (line: string) =>
   void process.stdout.write(`${((Date.now() - started) / 1000).toFixed(0).padStart(5)} s  ${line}\n`)
@@ -29,6 +29,7 @@ async function main(): Promise<number> {
       sources: { type: 'string', default: '500' },
       rounds: { type: 'string', default: '3' },
       command: { type: 'string' },
+      baseline: { type: 'string' },
       only: { type: 'string', default: PARTS.join(',') },
       help: { type: 'boolean', default: false },
     },
@@ -52,7 +53,7 @@ async function main(): Promise<number> {
     process.on(signal, () => abort.abort(new Error(`stopped by ${signal}`)))
   const rows: BenchRow[] = []
   const failed = await runGroups(
-    { size, stream, sources, rounds, command: values.command && resolve(values.command), signal: abort.signal },
+    { size, stream, sources, rounds, command: values.command && resolve(values.command), baseline: values.baseline && resolve(values.baseline), signal: abort.signal },
     only,
     rows,
   )
@@ -66,7 +67,7 @@ function defaultStreamBytes(size = 0): number {
   return Math.min(Math.max(2 * size, 5e8), 5e9)
 }
 
-type BenchSettings = Pick<Bench, 'size' | 'stream' | 'sources' | 'rounds' | 'command' | 'signal'>
+type BenchSettings = Pick<Bench, 'size' | 'stream' | 'sources' | 'rounds' | 'command' | 'baseline' | 'signal'>
 
 /**
  * Runs the benchmarks named in `only`, and appends their results to `rows`. Each group of benchmarks starts its own

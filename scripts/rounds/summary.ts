@@ -1,5 +1,5 @@
 /** Compares the outages of Holdfast and of the script, and formats the results of the rounds. */
-import { formatColumns } from '../../src/cli/output.ts'
+import { formatColumns } from '../../src/core/format.ts'
 import { median } from '../bench/rows.ts'
 import type { ClientOutage } from './measure-switch.ts'
 import type { RoundReport } from './round.ts'

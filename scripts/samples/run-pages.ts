@@ -124,13 +124,13 @@ const RESTORED_TABLES: RestoreReport = {
   bytes: 4e8,
   expiresAt: secondsAgo(-86_400),
   tables: [
-    { name: 'public.invoices', rows: 18_204, copyBack: '', changes: ['100 rows are missing, and would be inserted'] },
+    { name: 'public.invoices', rows: 18_204, copyBack: '', counts: { lost: 105, restored: 100, edited: 2 } },
     {
       name: 'public.invoice_lines',
       rows: 54_612,
       copyBack: '',
-      changes: ['300 rows are missing, and would be inserted'],
-      isRelated: true,
+      counts: { lost: 300, restored: 300, edited: 0 },
+      lostWith: 'public.invoices',
     },
   ],
 }

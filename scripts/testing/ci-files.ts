@@ -11,6 +11,8 @@ const DATA_LOSS_GUARDS = [
   'table-restore/copy-back-definitions',
   'table-restore/copy-back-safety',
   'table-restore/copy-back-triggers',
+  'table-restore/revert',
+  'table-restore/select-rows',
   'drivers/files/files-backup',
   'drivers/files/files-delta',
   'drivers/files/files-edges',

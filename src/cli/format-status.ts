@@ -1,6 +1,13 @@
 /** Formats the state of sources, replicas and repositories for the terminal. */
 import { getWindowStart } from '../core/wal/pitr-plan.ts'
-import { formatBytes, formatConfigSize, formatDuration, formatShortList, formatTimeSpan } from '../core/format.ts'
+import {
+  formatColumns,
+  formatBytes,
+  formatConfigSize,
+  formatDuration,
+  formatShortList,
+  formatTimeSpan,
+} from '../core/format.ts'
 import type { RepositoryUsage } from '../core/retention/quota.ts'
 import type { CatalogListing } from '../repository/catalog/list.ts'
 import {
@@ -17,7 +24,6 @@ import {
   type SourceStatus,
 } from '../monitoring/status/recovery-objectives.ts'
 import type { SourceStats } from '../monitoring/status/growth-stats.ts'
-import { formatColumns } from './output.ts'
 import { formatSiteLoss } from '../monitoring/status/site-loss.ts'
 import { formatDifferences } from '../contract/warm-standby.ts'
 import { formatStandbyStatus } from '../monitoring/status/warm-standbys.ts'

@@ -79,14 +79,3 @@ export function createOutput(
     },
   }
 }
-
-/** Formats rows as left-aligned columns. The first row determines the number of columns. */
-export function formatColumns(rows: readonly (readonly string[])[]): string[] {
-  const widths = (rows[0] ?? []).map((_, column) => Math.max(...rows.map((row) => row[column]?.length ?? 0)))
-  return rows.map((row) =>
-    row
-      .map((cell, column) => cell.padEnd(widths[column] ?? 0))
-      .join('  ')
-      .trimEnd(),
-  )
-}

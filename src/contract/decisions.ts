@@ -34,6 +34,8 @@ export interface Preview {
    * list.
    */
   changes?: { items: { change: 'added' | 'changed' | 'removed'; name: string; reason?: string }[]; unlisted: number }
+  /** The rows that a copy-back would write, as headings followed by the cells of each table. */
+  table?: string[][]
   /** Identifies the system that would be changed. A confirmation is valid only while this value stays the same. */
   fingerprint?: string
   /** Absent if the driver cannot list the affected items. */

@@ -129,7 +129,7 @@ export const WORKFLOWS = {
     example: { source: 'orders', target: { time: '2026-01-15T12:00:00Z' } },
   },
   copyBack: {
-    description: 'Copy dropped tables or missing rows from a restored instance into the live database',
+    description: 'Copy dropped tables, missing rows or old values from a restored instance into the live database',
     get schema() {
       return discardInput
         .extend({
@@ -149,6 +149,12 @@ export const WORKFLOWS = {
             .boolean()
             .default(true)
             .describe('false: fire no triggers and check no foreign keys; needs a superuser'),
+          revert: z
+            .array(z.string().min(1))
+            .min(1)
+            .optional()
+            .describe('put the old values of these columns back, as the restore has prepared; changes live rows'),
+          confirm,
           credentials,
           review: z
             .boolean()
@@ -160,6 +166,14 @@ export const WORKFLOWS = {
         .refine(({ into, tables }) => into === undefined || tables.length === 1, {
           error: 'a new table can be created from only one table',
           path: ['into'],
+        })
+        .refine(({ revert, into, dependents, tables }) => !revert || (!into && !dependents && tables.length === 1), {
+          error: 'a revert takes one table, and neither into nor dependents',
+          path: ['revert'],
+        })
+        .refine(({ revert, confirm }) => revert || !confirm, {
+          error: 'only a revert takes a fingerprint',
+          path: ['confirm'],
         })
     },
     example: { source: 'orders', instance: 'restore-0a1b2c3d4e5f', tables: ['public.orders'], requestedBy: 'ana' },

@@ -34,6 +34,7 @@ const LONG_ACTIVITIES = [
   'movePoints',
   'verifyPoint',
   'verifyInstance',
+  'searchBackups',
   'stageRestore',
   'rotateKeys',
   'snapshot',

@@ -16,6 +16,7 @@ import {
   scenario,
   source,
 } from './input-fields.ts'
+import { findConditionProblem } from '../core/row-condition.ts'
 
 /** How a restore treats the existing data of its destination: it refuses that data, replaces it, or adds to it. */
 export const RESTORE_MODES = ['empty', 'replace', 'upsert'] as const
@@ -181,6 +182,14 @@ export function findRestoreConflict(request: Partial<RestoreInput>, label: (fiel
     const needed = others.map((other) => label(other)).join(' or ')
     if (used.has(field) && !findUsed(others)) return refuse(field, `needs ${needed}`, `, or add ${needed}`)
   }
+  if (request.revert && request.tables?.length !== 1)
+    return refuse('revert', 'takes the columns of one table', ', or name one table')
+  const problem = findConditionProblem(request.where ?? '')
+  if (problem)
+    return {
+      ...refuse('where', problem),
+      next: 'write one condition on the columns of the table, like user_id in (7, 8)',
+    }
   return undefined
 }
 

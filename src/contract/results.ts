@@ -134,6 +134,10 @@ interface InstanceReport extends LostDependents {
   connect?: string
   /** The time up to which the restored data has the writes of the source (ISO 8601). Absent if it is unknown. */
   dataTime?: string
+  /** The SQL names of the columns that a copy-back would revert. */
+  revert?: string[]
+  /** The folder on the worker that has sample rows. The rows themselves are never part of a result. */
+  samplesDir?: string
   /** Information and follow-up actions for the operator. */
   notes?: string[]
   /**
@@ -179,20 +183,26 @@ export interface RestoredTable {
   rows: number
   copyBack: string
   /**
-   * A preview of the changes that copying this table back would make in the live database. Only set for tables that the
-   * user requested.
+   * The rows of the backup that the live table has `lost`, those of them that a copy-back would restore, and those that
+   * it leaves alone because they were `edited` since. Absent if the rows were not compared.
    */
+  counts?: { lost: number; restored: number; edited: number }
+  /** Sentences about a copy-back of this table, besides its counts. */
   changes?: string[]
-  /** True if the user did not request the table, but it lost rows together with a requested table. */
-  isRelated?: true
+  /** The triggers of the live table that a copy-back would fire. */
+  triggers?: string[]
+  /** True if a copy-back would change nothing. */
+  isUnchanged?: true
+  /** Set if the user did not request the table, but it lost rows together with the table of this name. */
+  lostWith?: string
 }
 
 export interface CopiedTable {
   name: string
   /** The live table that received the rows. */
   target: string
-  method: 'recreate' | 'merge' | 'new table'
-  /** Number of inserted rows. */
+  method: 'recreate' | 'merge' | 'new table' | 'revert'
+  /** Number of inserted or reverted rows. */
   rows: number
 }
 
@@ -207,6 +217,8 @@ export interface CopyBackResult extends LostDependents {
   createdDependents?: string[]
   /** True if the copy-back changed a table of the application, or its dependent objects. */
   isRepair?: true
+  /** The ID of the backup before a revert. */
+  safetyBackup?: string
   /** The ID of the backup after the repair. Absent if it failed or still runs. */
   closingBackup?: string
   notes?: string[]

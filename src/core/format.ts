@@ -182,3 +182,14 @@ export const formatFirstNames = (names: readonly string[], limit: number): strin
 /** Joins the first `limit` items and the number of the others with `separator`, like `a; b; and 4 more`. */
 export const formatTruncatedList = (items: readonly string[], separator: string, limit = 3): string =>
   items.slice(0, limit).join(separator) + (items.length > limit ? `${separator}and ${items.length - limit} more` : '')
+
+/** Formats rows as left-aligned columns. The first row determines the number of columns. */
+export function formatColumns(rows: readonly (readonly string[])[]): string[] {
+  const widths = (rows[0] ?? []).map((_, column) => Math.max(...rows.map((row) => row[column]?.length ?? 0)))
+  return rows.map((row) =>
+    row
+      .map((cell, column) => cell.padEnd(widths[column] ?? 0))
+      .join('  ')
+      .trimEnd(),
+  )
+}

@@ -44,6 +44,10 @@ export const formatCopyBackCommand = (
     ...flags,
   ].join(' ')
 
+/** Returns the options that revert these columns. */
+export const formatRevertOptions = (columns: readonly string[] = []): string[] =>
+  columns.map((name) => `--revert ${quoteShellArg(name)}`)
+
 /** Describes the roles that can restore a PostgreSQL database in place. */
 export const RESTORE_ROLE = 'a superuser, or an owner of the database with CREATEDB'
 

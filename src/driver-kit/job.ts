@@ -84,7 +84,20 @@ export interface RestoreJob<C> extends ScratchJob<C> {
   depth?: 'restore' | 'full'
   /** True after a total loss. The option `into` may then name the source's own location, which has no live data. */
   isSourceLost?: boolean
+  /** Limits the rows that a restore of selected tables loads. Small tables are always loaded whole. */
+  filterRows?: RowFilter
 }
+
+/**
+ * Receives a table of a dump, with its SQL name, its column list and its COPY text. Returns the rows to load, without an
+ * end-of-data marker, or undefined to load all rows.
+ */
+export type RowFilter = (table: {
+  name: string
+  columns: string
+  bytes: number
+  read(): AsyncIterable<Buffer>
+}) => Promise<AsyncIterable<Buffer> | undefined>
 
 /** The arguments of `Driver.verify`: the restored instance, and the manifest to compare it with. */
 export interface VerifyJob<C> extends ScratchJob<C> {

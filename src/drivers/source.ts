@@ -51,7 +51,7 @@ export interface InPlaceRequest {
 }
 
 /** The directory, options and point-in-time target of a restore to a new instance. */
-interface NewInstanceRequest extends Pick<RestoreJob<unknown>, 'promote' | 'depth' | 'isSourceLost'> {
+interface NewInstanceRequest extends Pick<RestoreJob<unknown>, 'promote' | 'depth' | 'isSourceLost' | 'filterRows'> {
   dir: string
   options?: DriverRestoreOptions
   to?: ReplayStopTarget
@@ -330,4 +330,17 @@ export function refuseUnsupportedOptions<C extends { driver: string }>(
       next: `remove the option${supported.length > 0 ? `; supported options: ${supported.join(', ')}` : ' to restore the whole recovery point'}`,
     },
   )
+}
+
+/** Throws INPUT_INVALID unless the backups of a source have rows that can be compared without a restore. */
+export function requireRevertSupport(
+  source: string,
+  { restoreOptions }: Pick<Driver<never>, 'restoreOptions'>,
+  replays = false,
+): void {
+  if (restoreOptions?.includes('tables') && !replays) return
+  throw errors.inputInvalid(`Cannot revert values of ${source}: a revert compares two dumps, and replays no log`, {
+    object: source,
+    next: 'name a source with dumps, or get the old rows in a new table: replace --revert with --into NAME',
+  })
 }

@@ -10,7 +10,7 @@ import type { Client } from '../postgres/connection/client.ts'
 import { RowDigest, addRowDigests } from '../postgres/verify/row-digest.ts'
 import { skipOutsideSelection, withLoadSession } from '../drivers/postgres-logical/load/load-job.ts'
 import { readEntries } from '../drivers/postgres-logical/load/plan-load.ts'
-import { type RowFile, type TableDifference, diffRows, digestRowFiles, readRowFiles } from './diff-rows.ts'
+import { type RowFile, type TableDifference, diffRows, digestRowFiles, readRowFiles } from '../drivers/postgres-logical/dump/diff-rows.ts'
 import type { StandbyLoad } from './standby-load.ts'
 import { type Standby, recordPoint, removeOtherPoints, savePoint } from './standby-record.ts'
 import {

@@ -17,7 +17,7 @@ import { queryRow } from '../postgres/connection/client.ts'
 import { quoteLiteral } from '../postgres/sql/quote.ts'
 import { quoteWords } from '../postgres/sql/sql-text.ts'
 import { readRecordedSource } from '../drivers/postgres-logical/database-info.ts'
-import { readRowFiles } from './diff-rows.ts'
+import { readRowFiles } from '../drivers/postgres-logical/dump/diff-rows.ts'
 import { withLoadSession } from '../drivers/postgres-logical/load/load-job.ts'
 
 /**

@@ -200,6 +200,7 @@ const decision = z.object({
     notes: names.optional(),
     background: names.optional().describe('facts that hold for every request of this kind'),
     details: names.optional(),
+    table: z.array(names).optional().describe('the rows of a copy-back: headings, then the counts of each table'),
     fingerprint: text.optional(),
   }),
 })
@@ -255,6 +256,12 @@ export const runResponse = z
     input: z.record(text, z.unknown()).optional(),
     origin: z.object({ startedBy: text, reason: text, schedule: text, parent: text }).partial().optional(),
     result: z.unknown().optional().describe('the result of the workflow, which depends on its type'),
+    samples: z
+      .array(z.object({ table: text, columns: z.array(text), rows: z.array(z.array(text)) }))
+      .optional()
+      .describe(
+        'sample rows of a table restore; only for an admin, and only if the server can read the disk of the worker',
+      ),
     failure: z
       .object({
         code: text,

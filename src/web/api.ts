@@ -35,6 +35,7 @@ import type { OpenedServices } from '../monitoring/status/opened-services.ts'
 import { addOpenApi, describeStream } from './openapi.ts'
 import { startRunAs } from './start-run.ts'
 import { getUpdateBodySchema, updateRunAs } from './update-run.ts'
+import { showRunTo } from './run-rows.ts'
 
 /** The dependencies of the route handlers. */
 export interface WebContext {
@@ -192,7 +193,9 @@ function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebConte
     params: runParamsSchema,
     response: { 200: responses.runResponse },
   }
-  api.get('/api/v1/runs/:run', { schema: show }, async ({ params: { run } }) => describeRunNow(await client(), run))
+  api.get('/api/v1/runs/:run', { schema: show }, async ({ params: { run }, person }) =>
+    showRunTo(person, await describeRunNow(await client(), run)),
+  )
 
   const events = {
     tags: RUN_TAGS,
@@ -298,7 +301,7 @@ async function streamRunEvents(
   let shown = ''
   try {
     while (!raw.destroyed) {
-      const state = await describeRun(client, run)
+      const state = await showRunTo(reply.request.person, await describeRun(client, run))
       const now = JSON.stringify(state)
       const ended = state.endedAt !== undefined
       if (now !== shown) await send(ended ? 'end' : 'progress', now)

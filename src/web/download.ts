@@ -14,7 +14,7 @@ import { actionBar, figureList, linkButton, notice, pageHeading, panel, renderTi
 import { selectField } from './pages/forms.ts'
 import { renderPage, sendHtml } from './pages/layout.ts'
 import { nameSchema } from './pages/lists.ts'
-import { hasRole, type Principal } from './roles.ts'
+import { canReadRows, type Principal } from './roles.ts'
 import { sourcePagePath } from '../contract/urls.ts'
 import { getFormat } from '../drivers/registry.ts'
 
@@ -40,7 +40,7 @@ const ROUTE_OPTIONS = { config: { role: 'admin' }, exposeHeadRoute: false } as c
  * repository.
  */
 export const canDownload = (person: Principal, { label }: Pick<PointSummary, 'label'>): boolean =>
-  hasRole(person, 'admin') && !person.agent && label === undefined
+  canReadRows(person) && label === undefined
 
 /**
  * Registers the API route, and the page with its form. `server` must be the scope of the API, which validates Zod

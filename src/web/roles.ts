@@ -44,6 +44,8 @@ export function requireRoleForInput(person: Principal, type: WorkflowType, input
     requireRole(person, 'admin', 'replace live data without a safety backup')
   // Either can give the code of a backup the rights of another role.
   if (roles || createRoles) requireRole(person, 'admin', 'choose or create the roles of a restore')
+  // The counts of a preview reveal the values that a condition tests.
+  if (input['where'] !== undefined) requireRole(person, 'admin', 'select rows by a condition')
   if (acceptDifferences) requireRole(person, 'admin', 'accept rows that differ from the backup')
   // The worker sends them to the application's admin API with its own credentials.
   if (Object.keys(parameters ?? {}).length > 0)
@@ -59,6 +61,9 @@ export const roleToUpdate = (update: UpdateName): Role => (APPROVER_UPDATES.incl
 
 /** Returns true if the user's role is at least the role `needed`. */
 export const hasRole = ({ role }: Principal, needed: Role): boolean => ROLES.indexOf(role) >= ROLES.indexOf(needed)
+
+/** Returns true if the user may see the data in backups: by a download, in sample rows, or through a condition. */
+export const canReadRows = (person: Principal): boolean => hasRole(person, 'admin') && !person.agent
 
 /**
  * Checks the role of a user.

@@ -40,6 +40,7 @@ const orderOf = (tables: string[], more: Partial<CopyTablesOptions> = {}): CopyT
     triggers: true,
   },
   binDir: cluster.binDir,
+  dir: newReceipt(),
   ...{ signal: new AbortController().signal, receipt: newReceipt(), beforeCommit: async () => {}, ...more },
 })
 
@@ -48,6 +49,13 @@ export const copyBack = (tables: string | string[], more?: Partial<CopyTablesOpt
 export const previewNamedTables = (...names: string[]) => previewTables(orderOf(names), names)
 export const previewDependents = async (name: string) =>
   (await previewTables(orderOf([name], { dependents: 'with' }), [name])).dependents
-/** Returns the preview of changes that a user sees before copying the table back. */
-export const preview = async (name: string, more?: Partial<CopyTablesOptions>) =>
-  (await previewTables(orderOf([name], more), [name])).tables[0]?.changes.join('\n')
+export const previewWith = (name: string, more?: Partial<CopyTablesOptions>) =>
+  previewTables(orderOf([name], more), [name])
+
+/** Returns the preview of one table as text: the counts, the remarks and the triggers. */
+export async function preview(name: string, more?: Partial<CopyTablesOptions>) {
+  const [table] = (await previewWith(name, more)).tables
+  const { counts, changes = [], triggers = [] } = table ?? {}
+  const numbers = counts ? [`${counts.restored} of ${counts.lost} come back, ${counts.edited} edited`] : []
+  return table && [...numbers, ...changes, ...triggers.map((trigger) => `fires ${trigger}`)].join('\n')
+}

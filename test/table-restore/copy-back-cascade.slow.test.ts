@@ -3,7 +3,8 @@
  */
 import { describe, expect, it } from 'vitest'
 import { withClient } from '../../src/postgres/connection/client.ts'
-import { listReferencingTables } from '../../src/restore/tables/related-tables.ts'
+import type { TablesPreview } from '../../src/restore/tables/preview.ts'
+import { describeRelatedLoss, listReferencingTables } from '../../src/restore/tables/related-tables.ts'
 import {
   cluster,
   copyBack,
@@ -19,6 +20,9 @@ import { connect } from '../support/session.ts'
 import { warningsOf } from '../support/warnings.ts'
 
 useDatabases()
+
+const describeLoss = ({ name, lostWith = '', counts }: TablesPreview['tables'][number]) =>
+ describeRelatedLoss({ name, parent: lostWith, rows: counts?.restored ?? 0 })
 
 describe('rows that were lost by cascade', () => {
   const INVOICES = `create table invoices (id int primary key); insert into invoices select generate_series(1, 200);
@@ -36,7 +40,7 @@ describe('rows that were lost by cascade', () => {
     )
     expect(referencing).toEqual(['public.lines', 'public.notes', 'public.taxes'])
     const { tables } = await previewNamedTables('invoices')
-    expect(tables.slice(1).map(({ changes }) => changes[0])).toEqual([
+    expect(tables.slice(1).map(describeLoss)).toEqual([
       'public.lines lost 300 rows together with public.invoices',
       'public.taxes lost 1 row together with public.lines',
     ])
@@ -85,7 +89,7 @@ describe('rows that were lost by cascade', () => {
       `delete from "a.b"."User, ""x" where mail = 'ana@x'; delete from "order" where id = 3`,
     )
     const { tables } = await previewNamedTables('"a.b"."User, ""x"')
-    expect(tables.slice(1).map(({ changes }) => changes[0])).toEqual([
+    expect(tables.slice(1).map(describeLoss)).toEqual([
       'public."order" lost 1 row together with "a.b"."User, ""x"',
       `public."größe's" lost 1 row together with public."order"`,
       `public.p lost 1 row together with public."größe's"`,

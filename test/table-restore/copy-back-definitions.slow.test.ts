@@ -54,14 +54,14 @@ describe('rows that violate a constraint of the live database', () => {
     await mistake(`${TABLE}; ${before}`, `delete from t; ${since}`)
     const text = await preview('t')
     expect(text).toContain(`would be refused: ${violation}.`)
-    expect(text).not.toContain('inserts')
+    expect(text).toMatch(/^0 of \d+ come back/)
     await expect(copyBack('t')).rejects.toMatchObject({ code: 'SOURCE_UNFIT', next: expect.stringContaining('--into') })
     expect((await copyBack('t', { into: 'before' })).tables).toMatchObject([{ rows: 3 }])
   })
 
   it('do not matter if the live table still has them', async () => {
     await mistake(`${TABLE}; ${DOMAIN}; alter table t add not null n not valid`, 'delete from t where id = 1')
-    expect(await preview('t')).toMatch(/^Copying it back inserts 1 row [^\n]*$/)
+    expect(await preview('t')).toBe('1 of 1 come back, 0 edited')
   })
 
   it('are counted for a dropped table if the constraint belongs to a domain', async () => {
@@ -159,7 +159,7 @@ describe('a backup of PostgreSQL 15', () => {
   it('is merged if names have become keywords', async () => {
     const options = { ...(await upgrade(KEYWORDS, `${KEYWORDS}; delete from "system_user"."json"`)), restoredTables }
     await live('alter table "system_user"."json" alter v type text')
-    expect(await preview('system_user.json', options)).toMatch(/^Copying it back inserts 2 rows [^\n]*$/)
+    expect(await preview('system_user.json', options)).toBe('2 of 2 come back, 0 edited')
     const { tables, relatedTables = [] } = await copyBack('system_user.json', options)
     expect([tables, relatedTables.length]).toMatchObject([[{ method: 'merge', rows: 2 }], 1])
     expect(await copyBack(relatedTables, options)).toMatchObject({
@@ -220,7 +220,7 @@ describe('a condition that PostgreSQL prints differently after a restore', () =>
   ])('is a change only if its meaning differs (%s)', async (condition, warnings) => {
     await mistake(TABLE, `delete from t; ${define(condition)}`)
     await cluster.query(RESTORED, 'copy')
-    expect(await preview('t')).toMatch(/^Copying it back inserts 1 row [^\n]*$/)
+    expect(await preview('t')).toBe('1 of 1 come back, 0 edited')
     expect((await copyBack('t', { into: 'before' })).warnings).toEqual(warnings)
   })
 })

@@ -17,7 +17,7 @@ describe('triggers and rules of the live table', () => {
        create trigger off after insert on t execute function was_f(); alter table t disable trigger off;
        create trigger gone after delete on t execute function was_f()`,
     )
-    expect(await preview('t')).toMatch(/--no-triggers: "Is"$/)
+    expect(await preview('t')).toMatch(/fires "Is"$/)
     await copyBack('t', { triggers: false })
     expect([await values('select id from t order by 1'), await values('select * from seen')]).toEqual([['1', '2'], []])
     await live('delete from t where id = 2')
@@ -86,7 +86,7 @@ describe('triggers and rules of the live table', () => {
       'create table t (id int primary key) partition by range (id); create table t1 partition of t for values from (0) to (10)',
       trigger('part', 'null').replace('on t for', 'on t1 for'),
     )
-    expect(await preview('t')).toMatch(/--no-triggers: part$/)
+    expect(await preview('t')).toMatch(/fires part$/)
   })
 
   it.each([

@@ -101,7 +101,7 @@ describe('copy-back of a table with a key', () => {
       ORDERS,
       `delete from orders where id between 10 and 900; update orders set v = 'new' where id = 1; insert into orders (v) values ('since')`,
     )
-    expect(await preview('orders')).toMatch(/inserts 891 rows .* key \(id\)\nIt skips 1 changed row[^\n]*$/)
+    expect(await preview('orders')).toBe('891 of 891 come back, 1 edited')
     for (const rows of [891, 0])
       expect(await copyBack('orders')).toMatchObject({ tables: [{ method: 'merge', rows }], warnings: [] })
     expect(await values('select count(*), min(id), max(id) from orders')).toEqual(['1201 1 1201'])
@@ -235,7 +235,7 @@ describe('copy-back of a table with a key', () => {
 it('refuses to write to a read-only live database', async () => {
   await mistake('create table t (id int primary key); insert into t values (1)', 'delete from t')
   await cluster.query('alter database live set default_transaction_read_only = on')
-  expect(await preview('t')).toContain('inserts 1 row')
+  expect(await preview('t')).toContain('1 of 1 come back')
   await expect(copyBack('t')).rejects.toMatchObject({
     code: 'SOURCE_UNFIT',
     message: expect.stringContaining('read-only transaction'),
@@ -287,7 +287,7 @@ it('neither the preview nor the copy-back runs functions with which the database
   await cluster.query('create database live template copy')
   await cluster.query('alter database live set search_path = traps, pg_catalog, public')
   await live('set search_path = public; delete from trapped where id = 2')
-  expect(await preview('trapped')).toContain('inserts 1 row')
+  expect(await preview('trapped')).toContain('1 of 1 come back')
   await copyBack('trapped')
   await copyBack('trapped', { into: 'other' })
   await live('drop table public.trapped cascade')

@@ -7,7 +7,7 @@ import { requireNamedPoint } from '../lib/retry-on-replica.ts'
 import { withWorkerFallback } from '../lib/retry-on-worker.ts'
 import type { Run } from '../lib/run-state.ts'
 import { deferPreemption, withLocks } from '../lib/with-locks.ts'
-import { holdApplications, takeSafetyBackup } from './protect-source.ts'
+import { holdApplications, safetyBackupError, takeSafetyBackup } from './protect-source.ts'
 import { replacesSourceData, resolveRestoreJob, type RestoreJob, type RestoreRequest } from './request.ts'
 import { checkRequest, checkStoredObjects, type RestorePoint, selectPoint } from './select-and-check.ts'
 import {
@@ -71,7 +71,9 @@ async function runSteps(job: RestoreJob) {
       // Applications stop before the safety backup, so that it contains their last writes.
       restartApplications = await holdApplications(run, dependents?.applications ?? [], group ?? source)
       if (patroniHosts) patroni = await preparePatroniForRestore(job, patroniHosts)
-      if (request.safetyBackup && !isMissing) safetyBackup = await takeSafetyBackup(job, id)
+      const backup = { source, description: `before the restore of ${id} by ${request.requestedBy}` }
+      if (request.safetyBackup && !isMissing)
+        safetyBackup = await takeSafetyBackup(run, backup, (cause) => safetyBackupError(request, id, cause))
     },
 
     stage: (point) => stageData(job, point, area),

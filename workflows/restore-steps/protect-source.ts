@@ -12,7 +12,7 @@ import { createApplicationHold } from '../lib/application-holds.ts'
 import { runChild } from '../lib/define-workflow.ts'
 import { toErrorCode, tolerate, workflowFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run-state.ts'
-import type { RestoreJob, RestoreRequest } from './request.ts'
+import type { RestoreRequest } from './request.ts'
 
 /**
  * Keeps other runs from starting the applications. A rollback releases them.
@@ -89,13 +89,16 @@ function runStepAfterCommit<T>(run: Run, step: Step, action: () => Promise<T>): 
 }
 
 /** Backs up the live data that is about to be replaced, and returns the id of that recovery point. */
-export async function takeSafetyBackup({ run, request }: RestoreJob, id: string): Promise<string> {
+export async function takeSafetyBackup(
+  run: Run,
+  input: { source: string; description: string },
+  toError: (cause: { code: string; reason: string; next?: string }) => Error,
+): Promise<string> {
   run.phase('safety backup')
-  const description = `before the restore of ${id} by ${request.requestedBy}`
-  const backUp = () => runChild('backup', 'safety', { source: request.source, kind: 'pre_restore', description })
+  const backUp = () => runChild('backup', 'safety', { ...input, kind: 'pre_restore' })
   const backup = await run.step('safetyBackup', backUp, { describe: ({ id }) => id }).catch(
     tolerate((failure) => {
-      throw safetyBackupError(request, id, failure)
+      throw toError(failure)
     }),
   )
   if (backup.repository) run.addWarnings(attributeWarnings('safety backup', backup.warnings))

@@ -44,13 +44,35 @@ export async function selectPoint(job: RestoreJob): Promise<RestorePoint> {
         notAfter,
         tables,
       })
-  const { fallbackWarning, warnings, note, ...selected } = await selection
+  const { fallbackWarning, warnings, note, ...selected } = await searchBackups(job, await selection)
   await requireReadable({ source, ...selected })
 
   run.warn('replica-used', fallbackWarning)
   run.addWarnings(warnings)
   if (note && !run.notes.includes(note)) run.notes.push(note)
   return { ...selected, source, isFixed: repository !== undefined }
+}
+
+type ResolvedPoint = Awaited<ReturnType<typeof resolvePoint>>
+
+/** Replaces the default choice of a dump if the request names the lost rows or columns, which no manifest shows. */
+async function searchBackups(job: RestoreJob, chosen: ResolvedPoint): Promise<ResolvedPoint> {
+  const { run, request, host, format } = job
+  const { source, recoveryPoint, notAfter, tables, where, revert } = request
+  if (!tables || !(where || revert) || recoveryPoint !== 'latest' || notAfter !== undefined) return chosen
+  if (format !== 'dump') {
+    run.notes.push('Only dumps are searched for the matching rows. To choose the moment before their loss, add --time')
+    return chosen
+  }
+
+  const point = { source, id: chosen.id, repository: chosen.repository, isFixed: request.repository !== undefined }
+  const search = (repository?: string) =>
+    dataWorker(host, 'restore').searchBackups({ source, id: chosen.id, repository, tables, where, revert }, tables[0])
+  const { result } = await run.step('searchBackups', () => withReplicaFallback(run, point, search))
+  run.notes.push(...result.notes)
+  run.addWarnings(result.warnings)
+  if (result.id === undefined) return chosen
+  return resolvePoint(job, { source, recoveryPoint: result.id, usable: true, repository: request.repository })
 }
 
 /** Checks the options, the preconditions of the driver and the confirmation. */

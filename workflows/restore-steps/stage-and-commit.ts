@@ -46,7 +46,7 @@ export const rollBackData = (job: RestoreJob, point: RestorePoint, area: Staging
  */
 export async function stageData(job: RestoreJob, point: RestorePoint, area: StagingArea) {
   const { run, request, host } = job
-  const { destination, relatedTables, requestedBy: owner = getStartedBy() } = request
+  const { destination, relatedTables, where, revert, allRows, requestedBy: owner = getStartedBy() } = request
   const replay = request.replay && { ...request.replay, timeline: point.timeline }
   const name = `${replay ? 'pitr' : 'restore'}-${workflowInfo().runId.slice(-12)}${'r'.repeat(area.restarts)}`
 
@@ -59,7 +59,7 @@ export async function stageData(job: RestoreJob, point: RestorePoint, area: Stag
     // Uses a new instance name per repository, so that a stale attempt cannot delete the new instance.
     area.instance = attempts === 0 ? name : `${name}${attempts}`
     attempts += 1
-    const input = { ...locateStagedData(job, point, area), relatedTables, owner, replay }
+    const input = { ...locateStagedData(job, point, area), relatedTables, where, revert, allRows, owner, replay }
     return dataWorker(host, 'restore').stageRestore(
       input,
       replay ? JSON.stringify(replay.target) : `${point.id} ${destination.kind}`,

@@ -3,12 +3,11 @@ import type { OptionValues } from 'commander'
 import { loadConfig } from '../../config/load.ts'
 import { ROLES } from '../../contract/queues-and-roles.ts'
 import { errors } from '../../core/errors.ts'
-import { parseDurationSeconds } from '../../core/format.ts'
+import { formatColumns, parseDurationSeconds } from '../../core/format.ts'
 import { createSignInLink, findPageUrl, SIGN_IN_LINK_TERMS } from '../../web/sessions.ts'
 import { createToken, readTokens, revokeToken } from '../../web/tokens.ts'
 import { byOption, type CommandContext, oneOf } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { formatColumns } from '../output.ts'
 
 const getTokensFile = async ({ options }: CommandContext): Promise<string> =>
   (await loadConfig(options.config)).access.tokensFile

@@ -1,9 +1,8 @@
 /** Implements `database`, for the databases that server sources have discovered. */
 import { requireInventories } from '../../config/discovery/server-sources.ts'
-import { printable } from '../../core/format.ts'
+import { formatColumns, printable } from '../../core/format.ts'
 import { loadCommandConfig } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { formatColumns } from '../output.ts'
 
 /** Registers `database list`. */
 export function addDatabaseCommands(program: CliCommand): void {

@@ -8,7 +8,7 @@ import { DRILL_SCOPES } from '../../contract/drills.ts'
 import type { WorkflowResult } from '../../contract/results.ts'
 import { DRILL_UPDATES } from '../../contract/updates-and-signals.ts'
 import { errors, EXIT } from '../../core/errors.ts'
-import { formatLocalTime } from '../../core/format.ts'
+import { formatColumns, formatLocalTime } from '../../core/format.ts'
 import { reportPagePath } from '../../contract/urls.ts'
 import { createDrillInspector, describeDrillState } from '../../monitoring/status/drills.ts'
 import { findFirstDrillStarts } from '../../monitoring/status/read-temporal.ts'
@@ -27,7 +27,6 @@ import {
 } from '../context.ts'
 import { formatRunPhase, runAndPrint } from '../follow.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { formatColumns } from '../output.ts'
 
 /** The `--next` option, for commands that change a drill before its notice. */
 export const NEXT_OPTION = [

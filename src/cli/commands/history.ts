@@ -3,14 +3,13 @@
  * not need Temporal.
  */
 import { EXIT } from '../../core/errors.ts'
-import { printable } from '../../core/format.ts'
+import { formatColumns, printable } from '../../core/format.ts'
 import { formatTableRestoreCommand } from '../../core/shell.ts'
 import { describeTableLoss } from '../../core/retention/table-shrinks.ts'
 import { describeTableState, readTableReport } from '../../monitoring/status/table-report.ts'
 import { AS_OF_OPTION, withServices } from '../context.ts'
 import { formatUntrustedRecords } from '../format-status.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { formatColumns } from '../output.ts'
 
 /** Registers `history` as a subcommand of `point`. */
 export function addHistoryCommand(point: CliCommand): void {

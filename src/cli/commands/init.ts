@@ -7,7 +7,7 @@ import { saveRepositoryId } from '../../config/edit-repository.ts'
 import { repositoryId } from '../../repository/config.ts'
 import { formatRepositoryLocation, URL_FORMATS } from '../../repository/stores/registry.ts'
 import { resolveArgumentSecret } from '../../util/settings/secrets.ts'
-import { formatBytes, printable } from '../../core/format.ts'
+import { formatColumns, formatBytes, printable } from '../../core/format.ts'
 import { errors, EXIT, messageOf } from '../../core/errors.ts'
 import { findBinDir } from '../../postgres/programs.ts'
 import { ensureBackupPrograms } from '../../util/programs/required-programs.ts'
@@ -30,7 +30,6 @@ import {
   INIT_EXAMPLE,
 } from '../../monitoring/doctor/find-server-and-databases.ts'
 import { parseNewLocation } from '../../repository/new-location.ts'
-import { formatColumns } from '../output.ts'
 import { formatWarnings } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 

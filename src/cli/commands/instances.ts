@@ -33,9 +33,14 @@ export function addInstanceCommands(program: CliCommand): void {
     .description('list, keep and discard restored instances, or copy tables from one')
   instances
     .command('copy-back <source> <instance>')
-    .description('copy dropped tables or missing rows from a restored instance')
+    .description('copy dropped tables, missing rows or old values from a restored instance')
     .requiredOption('--table <name>', 'copy this table into the live database; repeatable', collectRepeated)
     .option('--into <name>', 'copy all rows into this new table, and leave the live table unchanged')
+    .option(
+      '--revert <column>',
+      'put the old values of this column back, after a safety backup; repeatable',
+      collectRepeated,
+    )
     .option('--with-dependents', 'also recreate the views, keys and other objects dropped with the tables')
     .addOption(
       new Option('--only-dependents', 'recreate only those objects, for tables that exist again').conflicts([
@@ -45,15 +50,11 @@ export function addInstanceCommands(program: CliCommand): void {
     )
     .option('--no-triggers', 'skip triggers; a superuser also skips foreign key checks')
     .option(...CREDENTIALS_OPTION)
-    .option('--yes', 'do not show a preview and ask')
+    .option('--yes', 'do not show a preview and ask; --revert needs --confirm instead')
+    .option(...CONFIRM_OPTION)
     .option(...REASON_OPTION)
     .addOption(byOption())
-    .startsWorkflow('copyBack', undefined, ({ table, withDependents, onlyDependents, yes, ...input }) => ({
-      ...input,
-      tables: table,
-      review: !yes,
-      dependents: onlyDependents ? 'only' : withDependents && 'with',
-    }))
+    .startsWorkflow('copyBack', undefined, toCopyBackInput)
   instances
     .command('list [source]')
     .description('list the restored instances of all hosts, and when they expire')
@@ -79,6 +80,15 @@ export function addInstanceCommands(program: CliCommand): void {
       if (keptDatabase) await runAndPrint(context, 'dropKeptDatabase', { ...input, database: instance }, {})
       else await runAndPrint(context, 'discardInstance', { ...input, instance }, {})
     })
+}
+
+function toCopyBackInput({ table, withDependents, onlyDependents, yes, ...input }: OptionValues) {
+  if (yes && input['revert'] && !input['confirm'])
+    throw errors.inputInvalid('--yes does not confirm a revert, because a revert changes live rows', {
+      object: '--yes',
+      next: 'leave --yes out to see a preview. In a script, pass the fingerprint from that preview with --confirm',
+    })
+  return { ...input, tables: table, review: !yes, dependents: onlyDependents ? 'only' : withDependents && 'with' }
 }
 
 async function printKeptDatabases(context: CommandContext, { source }: OptionValues): Promise<void> {

@@ -5,6 +5,7 @@ import type { ImportResult, ReplicationReport } from '../../contract/results.ts'
 import { describePages } from '../../core/points/page-report.ts'
 import { describeParents } from '../../core/points/delta-policy.ts'
 import {
+  formatColumns,
   abbreviateRecipient,
   formatBytes,
   formatLocalTime,
@@ -52,7 +53,6 @@ import {
   withServices,
 } from '../context.ts'
 import { formatReplicas, formatRetiredSources, formatSourceStats, formatUntrustedRecords } from '../format-status.ts'
-import { formatColumns } from '../output.ts'
 import { addDiffCommand } from './diff.ts'
 import { addHistoryCommand } from './history.ts'
 import { describeFork, FORK_LABELS } from '../../core/points/forked-history.ts'

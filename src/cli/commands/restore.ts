@@ -44,6 +44,7 @@ import {
 } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
 import { addInstanceCommands, CREDENTIALS_OPTION } from './instances.ts'
+import { readSamples } from '../../restore/tables/sample-file.ts'
 
 /** The options that describe the machine of an offline restore, and are not part of the request. */
 interface OfflineFlags {
@@ -64,6 +65,8 @@ const RESTORE_EXAMPLES = `
 Examples:
   holdfast restore orders                               # to a new instance
   holdfast restore orders --table public.invoices       # from before it shrank
+  holdfast restore orders --table items --where 'shop = 7'
+  holdfast restore orders --table items --revert price  # undo an UPDATE
   holdfast restore orders --target lsn=16/B374D848      # up to a WAL position
   holdfast restore orders --in-place                    # over the live data
   holdfast restore orders --server staging --into copy  # to a server
@@ -83,6 +86,13 @@ export function addRestoreCommands(program: CliCommand): void {
     .option('--in-place', 'replace the live data, after a preview, a confirmation and a safety backup')
     .optionsGroup('What to restore (by default, everything):')
     .option('--table <name>', 'restore this table, and show what a copy-back would change; repeatable', collectRepeated)
+    .option('--where <condition>', "only the rows of --table that match, like 'user_id = 7'; it is recorded")
+    .option(
+      '--revert <column>',
+      'prepare to put the old values of this column of --table back; repeatable',
+      collectRepeated,
+    )
+    .option('--all-rows', 'also load the rows of a large --table that the live table still has')
     .option('--no-related-tables', 'do not also restore the tables that refer to --table by foreign keys')
     .option(
       '--part <name>',
@@ -225,15 +235,20 @@ async function runRestore(context: CommandContext, request: RestoreInput, flags:
 
   // An invalid copy-back is refused before the restore creates an instance.
   const copyBack = tables && into !== undefined ? { source, tables, into, requestedBy, reason, credentials } : undefined
-  const input = copyBack ? { ...request, into: undefined, credentials: undefined, relatedTables: false } : request
+  const input = copyBack
+    ? { ...request, into: undefined, credentials: undefined, relatedTables: false, allRows: true as const }
+    : request
   const type = validateRequest(input)
   if (copyBack && copyBack.tables.length > 1)
     throw refuse('--into', 'takes the rows of one table only', 'name one --table')
+  if (copyBack && request.revert) throw refuse('--revert', 'cannot be combined with --into')
   if (copyBack) validateWorkflowInput('copyBack', { ...copyBack, instance: 'pending' })
 
   const restored = await runWorkflow(context, type, input)
-  if (!copyBack || !restored.tables?.length)
-    return context.output.result(restored, formatWorkflowResult(type, restored))
+  if (!copyBack || !restored.tables?.length) {
+    const report = { ...restored, samples: await readSamples(restored) }
+    return context.output.result(report, formatWorkflowResult(type, report))
+  }
 
   const instance = { source, instance: restored.instance, host: restored.host }
   const copied = await runWorkflow(context, 'copyBack', { ...copyBack, ...instance }).catch((error: unknown) => {

@@ -13,7 +13,7 @@ import {
   SCENARIO_OPTION,
   withServices,
 } from '../context.ts'
-import { formatColumns } from '../output.ts'
+import { formatColumns } from '../../core/format.ts'
 import { EXIT, messageOf } from '../../core/errors.ts'
 import type { Warning } from '../../core/warnings.ts'
 

@@ -9,7 +9,7 @@ import { listRecipients, openSigner } from '../../repository/key-files.ts'
 import { loadConfig } from '../../config/load.ts'
 import { getConfigEntry, getSegmentNamePattern, listArchiveOwners } from '../../config/lookup.ts'
 import type { Config } from '../../config/schema.ts'
-import { formatBytes, parseDurationSeconds } from '../../core/format.ts'
+import { formatColumns, formatBytes, parseDurationSeconds } from '../../core/format.ts'
 import { errors, EXIT, messageOf } from '../../core/errors.ts'
 import { createFailure } from '../../temporal/runs/plain-failure.ts'
 import { openStore } from '../../repository/stores/open.ts'
@@ -23,7 +23,7 @@ import { type FetchableWalArchive, parseWalName, qualifyWalName } from '../../re
 import { pushWal } from '../../repository/wal/push.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { AS_OF_OPTION, type CommandContext } from '../context.ts'
-import { type CommandOutput, formatColumns } from '../output.ts'
+import type { CommandOutput } from '../output.ts'
 
 /** The exit code that PostgreSQL interprets as "the file is not in the archive". */
 const EXIT_NOT_ARCHIVED = 1

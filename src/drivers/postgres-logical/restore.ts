@@ -92,6 +92,8 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
     isSuperuser: true,
     isIsolated: true,
     tables,
+    // The increments of an event store build on the rows of its base.
+    filterRows: config.events ? undefined : job.filterRows,
   }
   const providerOnly = new Set(readRecordedSource(manifest).providerOnly)
   load.shouldSkip = (entry) => providerOnly.has(describeEntry(entry))

@@ -156,11 +156,11 @@ export async function withoutUserCode<T>(restored: Client, read: () => Promise<T
 }
 
 /**
- * Returns an SQL expression that formats the given columns of the table alias `t` as one text value. Avoids a cast,
+ * Returns an SQL expression that formats the given columns of a table alias as one text value. Avoids a cast,
  * because a table's owner can redefine casts.
  */
-export const buildRowTextSql = (columns: readonly string[]): string =>
-  `textin(record_out(row(${columns.map((name) => `t.${name}`).join(', ')})))`
+export const buildRowTextSql = (columns: readonly string[], alias = 't'): string =>
+  `textin(record_out(row(${columns.map((name) => `${alias}.${name}`).join(', ')})))`
 
 export const countRows = async (restored: Client, from: string): Promise<number> =>
   Number(await withoutUserCode(restored, () => queryColumn(restored, `select count(*) from ${from}`)))

@@ -5,15 +5,8 @@
 import { errors } from '../../core/errors.ts'
 import { formatRestoreLoginHint } from '../../core/shell.ts'
 import { type Client, queryColumn, queryRow } from '../../postgres/connection/client.ts'
-import { withTablesOnly } from '../../postgres/connection/session-settings.ts'
 import { appendIdentifierSuffix } from '../../postgres/sql/quote.ts'
 import { IS_SAFE_TO_QUERY_SQL } from '../../postgres/privileges/user-code.ts'
-import {
-  buildRowTextSql,
-  generateTempName,
-  type TableRestoreSessions,
-  transferRows,
-} from '../../postgres/restore/restore-sessions.ts'
 import { findTable, type TableInfo } from './table-info.ts'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
 
@@ -30,7 +23,9 @@ export type TableRestorePlan = { table: TableInfo; target: string } & (
    */
   | { way: 'new table'; reason?: string }
 )
-type MergePlan = Extract<TableRestorePlan, { way: 'merge' }>
+
+/** `key` is empty if the table has no unique key, and equal rows are counted. */
+export type MergePlan = Extract<TableRestorePlan, { way: 'merge' }>
 
 export interface NewTableNaming {
   /** The name of the new table, as the user typed it. */
@@ -39,15 +34,21 @@ export interface NewTableNaming {
   suffix: string
 }
 
+/**
+ * Chooses the strategy for one table. Without a key, an updated row looks like a missing one. Such a table is therefore
+ * merged only with `allowsNoKey`, which says that a condition or a foreign key selects the rows.
+ */
 export async function planTableRestore(
   live: Client,
   table: TableInfo,
-  { into, suffix }: NewTableNaming,
+  { into, suffix, allowsNoKey }: NewTableNaming & { allowsNoKey?: boolean },
 ): Promise<TableRestorePlan> {
   if (into !== undefined) return { way: 'new table', table, target: await qualifyTableName(live, table, into) }
   const existing = await findTable(live, table.name)
   if (!existing) return { way: 'recreate', table, target: table.name }
-  const key = table.keys.find((columns) => existing.keys.some((other) => other.join() === columns.join()))
+  const key =
+    table.keys.find((columns) => existing.keys.some((other) => other.join() === columns.join())) ??
+    (allowsNoKey && !hasInheritance(table) && !hasInheritance(existing) ? [] : undefined)
   let reason = key ? findMergeProblem(table, existing) : 'the table has no unique key to match rows by'
   // COPY cannot read a generated column.
   const isKeyGenerated = existing.columns.some(({ name, isGenerated }) => isGenerated && key?.includes(name))
@@ -62,7 +63,11 @@ export async function planTableRestore(
   return { way: 'new table', table, target: `${table.schema}.${name}`, reason }
 }
 
-function findMergeProblem({ columns }: TableInfo, existing: TableInfo): string | undefined {
+/** Returns true if a table has children that PostgreSQL does not route inserted rows to. */
+export const hasInheritance = ({ tree, isPartitioned }: TableInfo): boolean => tree.length > 1 && !isPartitioned
+
+/** Returns the reason why the values of these restored columns cannot be written to the live table, if there is one. */
+export function findMergeProblem({ columns }: Pick<TableInfo, 'columns'>, existing: TableInfo): string | undefined {
   if (existing.rules.length > 0) return `the live table has rules (${existing.rules.join(', ')})`
   const dropped = columns.filter(({ name }) => !existing.columns.some((column) => column.name === name))
   if (dropped.length > 0) return `the live table no longer has the column ${dropped.map(({ name }) => name).join(', ')}`
@@ -76,7 +81,7 @@ function findMergeProblem({ columns }: TableInfo, existing: TableInfo): string |
  * Maps a column type to its family, such as `integer` for `bigint`. A conversion within a family either preserves the
  * value or fails. Other conversions may round the value or shift its time zone.
  */
-const getTypeFamily = (type: string): string =>
+export const getTypeFamily = (type: string): string =>
   unquoteKeywords(type)
     .replace(/^(?:smallint|bigint)$/, 'integer')
     .replace(/^character varying(?:\(\d+\))?/, 'text')
@@ -91,41 +96,8 @@ async function qualifyTableName(live: Client, { schema }: TableInfo, into: strin
 }
 
 /** Lists the tables in `$1` that hold rows, if a query on any table in `$1` may run user-defined code. */
-const PARTS_WITH_USER_CODE_SQL = `select oid::regclass::text from pg_class where oid = any($1::regclass[]) and relkind <> 'p'
+export const PARTS_WITH_USER_CODE_SQL = `select oid::regclass::text from pg_class where oid = any($1::regclass[]) and relkind <> 'p'
   and exists (select from pg_class c where c.oid = any($1::regclass[]) and not ${IS_SAFE_TO_QUERY_SQL})`
-
-/**
- * Compares the rows of a restored table with the live table. The comparison runs on the restored instance, so that the
- * live table is read only once and never written.
- *
- * @returns FROM clauses, with the alias `t`, for the restored rows that are missing from the live table and for the
- *   changed rows. They are valid until the session ends.
- */
-export async function compareRows({ restored, live }: TableRestoreSessions, { table, existing, key }: MergePlan) {
-  // Skip generated columns, because reading a virtual column would run an expression that the table owner controls.
-  const isStored = (name: string) => existing.columns.some((column) => column.name === name && !column.isGenerated)
-  const stored = table.columns.map(({ name }) => name).filter(isStored)
-  const digest = `hashtextextended(${buildRowTextSql(stored)} collate "C", 0)`
-  const liveRows = `pg_temp.${generateTempName()}`
-  // Never committed, because an instance with a committed change does not expire.
-  await restored.query(`begin; create temporary table ${liveRows} (key text collate "C", digest int8)`)
-  const select = `select ${buildRowTextSql(key)}, ${digest}`
-  const parts = await queryColumn(live, PARTS_WITH_USER_CODE_SQL, existing.tree)
-  if (parts.length === 0)
-    await withTablesOnly(live, () => transferRows(live, `(${select} from ${table.name} t)`, restored, liveRows))
-  else {
-    // Unlike a query, COPY of a table is not planned. It transfers whole rows, so it is used only if necessary.
-    await restored.query(`create temporary table ${liveRows}_text (${stored.map((name) => `${name} text`).join(', ')})`)
-    for (const part of parts) await transferRows(live, `${part} (${stored.join(', ')})`, restored, `${liveRows}_text`)
-    await restored.query(`insert into ${liveRows} ${select} from ${liveRows}_text t; drop table ${liveRows}_text`)
-  }
-  await restored.query(`analyze ${liveRows}`)
-  const sameKey = `select from ${liveRows} l where l.key = ${buildRowTextSql(key)}`
-  return {
-    missing: `${table.name} t where not exists (${sameKey})`,
-    changed: `${table.name} t where exists (${sameKey} and l.digest <> ${digest})`,
-  }
-}
 
 /** Returns the role whose privileges are used to write the rows. */
 export const getTargetOwner = (plan: TableRestorePlan): string =>

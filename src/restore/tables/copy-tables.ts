@@ -11,14 +11,22 @@ import { NO_EVENT_TRIGGERS } from '../../postgres/connection/session-settings.ts
 import { analyzeTables } from './analyze.ts'
 import { addForeignKeys, validateCheckConstraints } from './constraints.ts'
 import { buildTableDdl } from './ddl.ts'
-import { type NewTableNaming, planTableRestore, requireOwnerPrivileges } from './choose-strategy.ts'
+import { type NewTableNaming, requireOwnerPrivileges } from './choose-strategy.ts'
 import { createDependents } from './create-dependents.ts'
 import { describeDependents, findLostDependents } from './find-dependents.ts'
-import { findRelatedLosses } from './related-tables.ts'
+import { planRevert, type SavedRevert, selectRevertedRows } from './revert.ts'
+import {
+  createEmptySelection,
+  listOmittedRelatedTables,
+  planSelectedTable,
+  type RowSelection,
+  selectRows,
+  type TableRestoreScope,
+} from './select-rows.ts'
+import { describeRelatedLoss } from './related-tables.ts'
 import { advanceSequences } from './sequences.ts'
 import {
   hasRestoredRows,
-  type TableRestoreDatabases,
   type TableRestoreSessions,
   toSuperuserConnection,
   withSessions,
@@ -35,7 +43,7 @@ import {
 } from './transaction.ts'
 import { withoutViolatedDomains } from './violations.ts'
 
-export interface CopyTablesOptions extends TableRestoreDatabases, NewTableNaming, TransactionOptions {
+export interface CopyTablesOptions extends TableRestoreScope, NewTableNaming, TransactionOptions {
   /** Table names as the user typed them. */
   tables: readonly string[]
   /**
@@ -43,6 +51,8 @@ export interface CopyTablesOptions extends TableRestoreDatabases, NewTableNaming
    * copied.
    */
   dependents?: 'with' | 'only'
+  /** If set, puts old values back instead of inserting rows. */
+  revert?: SavedRevert
 }
 
 /**
@@ -74,7 +84,9 @@ async function copyTables(sessions: TableRestoreSessions, options: CopyTablesOpt
     const failures = [...(await addForeignKeys(sessions, table)), ...(await validateCheckConstraints(live, table))]
     copied.warnings.push(...toWarnings('restored-differently', ...failures))
   }
-  const filled = copied.tables.filter(({ method, rows }) => method !== 'merge' || rows > 0).map(({ target }) => target)
+  const filled = copied.tables
+    .filter(({ method, rows }) => rows > 0 || (method !== 'merge' && method !== 'revert'))
+    .map(({ target }) => target)
   // ANALYZE includes the partitions of a table, but before PostgreSQL 18 not its inheritance children.
   const children = recreated.flatMap(({ isPartitioned, tree }) => (isPartitioned ? [] : tree))
   copied.warnings.push(...toWarnings('statistics', ...(await analyzeTables(live, [...filled, ...children]))))
@@ -131,13 +143,16 @@ async function resolveTables(restored: Client, options: CopyTablesOptions): Prom
 
 async function planAndWrite(sessions: TableRestoreSessions, tables: readonly TableInfo[], options: CopyTablesOptions) {
   const { live } = sessions
-  const { triggers } = options
+  const { triggers, revert, into } = options
   const isSuperuser = (await queryValue(live, 'show is_superuser')) === 'on'
-  // The related rows are found through the missing rows, so this check must precede the copy.
-  const related = await findRelatedLosses(options, options.into === undefined ? tables : [])
+
+  // The related rows are found through the missing rows, so the selection must precede the copy.
+  const selection = revert || into !== undefined ? createEmptySelection() : await selectRows(options, tables)
   const planned: (Omit<PreparedTable, 'rows'> & { selections: RowsToCopy[] })[] = []
   for (const table of tables) {
-    const plan = await withoutViolatedDomains(sessions, await planTableRestore(live, table, options))
+    const plan = revert
+      ? await planRevert(live, table, revert)
+      : await withoutViolatedDomains(sessions, await planSelectedTable(sessions, options, selection, table))
     await requireOwnerPrivileges(live, plan)
     if (!triggers && plan.way === 'merge' && plan.existing.hasReplicaTriggers)
       throw errors.sourceUnfit(
@@ -150,25 +165,45 @@ async function planAndWrite(sessions: TableRestoreSessions, tables: readonly Tab
     planned.push({
       plan,
       ...(await buildTableDdl(sessions, plan, options)),
-      selections: await selectRowsToCopy(sessions, plan),
+      selections:
+        revert && plan.way === 'merge'
+          ? [await selectRevertedRows(sessions, plan, revert)]
+          : await selectRowsToCopy(sessions, options, selection, plan),
     })
   }
   const allRows = planned.flatMap(({ selections }) => selections)
   if (isSuperuser) await requireLiveDiskSpace(sessions, allRows)
+
   // Up to this line, the live database was only read.
   if (isSuperuser) await live.query(NO_EVENT_TRIGGERS)
   const altersTriggers =
     !isSuperuser && !triggers && (await live.query(NO_EVENT_TRIGGERS).then(() => false, isPermissionDenied))
   const all: PreparedTable[] = []
   for (const { selections, ...table } of planned)
-    all.push({ ...table, rows: await Array.fromAsync(selections, (rows) => stageRows(sessions, rows)) })
-  for (const { plan } of all) await advanceSequences(sessions, plan)
-  const warnings = [
-    ...toWarnings('not-restored', ...related.tables.map(({ loss }) => `${loss}, and was not copied back`)),
-    ...related.warnings,
-  ]
-  const relatedTables = related.tables.length > 0 ? related.tables.map(({ table }) => table.name) : undefined
-  return writeTables(live, all, { ...options, isSuperuser, altersTriggers, losses: { warnings, relatedTables } })
+    all.push({
+      ...table,
+      rows: await Array.fromAsync(selections, (rows) => rows.stage?.() ?? stageRows(sessions, rows)),
+    })
+  if (!revert) for (const { plan } of all) await advanceSequences(sessions, plan)
+
+  const hasRows = all.some(({ rows }) => rows.some(({ count }) => count > 0))
+  const losses = hasRows ? listRemainingLosses(selection, tables) : { warnings: [] }
+  return writeTables(live, all, {
+    ...options,
+    isSuperuser,
+    altersTriggers,
+    losses,
+    event: revert ? 'update' : 'insert',
+  })
+}
+
+function listRemainingLosses(selection: RowSelection, tables: readonly TableInfo[]) {
+  const left = listOmittedRelatedTables(selection, tables)
+  const messages = left.map((table) => `${describeRelatedLoss(table)}, and was not copied back`)
+  return {
+    warnings: [...toWarnings('not-restored', ...messages), ...selection.warnings],
+    relatedTables: left.length > 0 ? left.map(({ name }) => name) : undefined,
+  }
 }
 
 function isPermissionDenied(error: pg.DatabaseError): true {
@@ -192,7 +227,9 @@ function rethrowDatabaseError(error: unknown, tables: readonly string[]): never 
   if (!(error instanceof pg.DatabaseError) || /^(?:08|57P)/.test(error.code ?? '')) throw error
   const { code = '' } = error
   const object = tables.join(', ')
-  const message = `Cannot copy ${object} back, and no row was written: ${messageOf(error)}`
+  // The message of a data exception can quote a value, which must not reach the history of the run.
+  const reason = code.startsWith('22') ? messageOf(error).replace(/".*"/s, '"…"') : messageOf(error)
+  const message = `Cannot copy ${object} back, and no row was written: ${reason}`
   if (['55P03', '40P01'].includes(code)) throw errors.sourceLocked(message, { object })
   throw errors.sourceUnfit(message, {
     object,

@@ -7,15 +7,12 @@ import { hasErrorCode, messageOf } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import { formatWarning } from '../../core/warnings.ts'
 import { findPartitionChanges } from './changed-partitions.ts'
-import { compareRows, planTableRestore, requireOwnerPrivileges, type TableRestorePlan } from './choose-strategy.ts'
+import { requireOwnerPrivileges, type TableRestorePlan } from './choose-strategy.ts'
 import type { CopyTablesOptions } from './copy-tables.ts'
 import { describeDependents, findLostDependents } from './find-dependents.ts'
 import { describePublications, planPublications } from './publications.ts'
-import { findRelatedLosses } from './related-tables.ts'
-import { requireNoReusedKeys } from './sequences.ts'
 import {
   countRows,
-  type TableRestoreDatabases,
   type TableRestoreSessions,
   toSuperuserConnection,
   withRestoredSession,
@@ -24,15 +21,38 @@ import {
 import { findTable, listUserTables, rereadTables, type TableInfo } from './table-info.ts'
 import { INTO_HINT } from './transaction.ts'
 import { findViolations, type Violation } from './violations.ts'
+import { unquoteKeywords } from '../../core/sql-lexer.ts'
+import { matchCondition } from './condition.ts'
+import { planRevert, previewRevert } from './revert.ts'
+import { readSampleRows } from './sample-rows.ts'
+import type { SampleRows } from '../../contract/table-preview.ts'
+import {
+  countOmittedRows,
+  createEmptySelection,
+  findRowsToMerge,
+  getCondition,
+  listOmittedRelatedTables,
+  planSelectedTable,
+  type RowSelection,
+  selectRows,
+  type TableRestoreScope,
+} from './select-rows.ts'
+
+type TablePreview = Omit<RestoredTable, 'copyBack'> & { changes: string[] }
+type PreviewScope = TableRestoreScope & Pick<CopyTablesOptions, 'dependents' | 'revert'>
 
 /** The preview of a copy-back. */
 export interface TablesPreview extends LostDependents {
   /** The named tables, followed by the tables that lost rows together with them. */
-  tables: (Omit<RestoredTable, 'copyBack'> & { changes: string[] })[]
+  tables: TablePreview[]
+  /** Some of the rows that would be written. They must not become part of an activity's result. */
+  samples: SampleRows[]
   /** The names that match no restored table. */
   unknown: string[]
   /** The tables that have rows in the instance, if the restore was limited to some tables. */
   restoredTables?: string[]
+  /** The tables and partitions that the condition applies to. */
+  conditionTables?: readonly string[]
 }
 
 /**
@@ -43,11 +63,9 @@ export interface TablesPreview extends LostDependents {
  * @param input - `restoredTables`, if set, lists the tables that were restored in addition to `names`. If `dependents`
  *   is set, the lost objects of all named tables are listed, because the copy recreates them even for a table that
  *   still exists.
+ * @throws INPUT_INVALID if the condition is invalid, or a column cannot be reverted.
  */
-export async function previewTables(
-  input: TableRestoreDatabases & Pick<CopyTablesOptions, 'dependents'>,
-  names: readonly string[],
-): Promise<TablesPreview> {
+export async function previewTables(input: PreviewScope, names: readonly string[]): Promise<TablesPreview> {
   const connection = await toSuperuserConnection(input.restored)
   return withRestoredSession(connection, input.signal, async (restored) => {
     const named: TableInfo[] = []
@@ -57,53 +75,71 @@ export async function previewTables(
       if (!table) unknown.push(typed)
       else if (!named.some(({ name }) => name === table.name)) named.push(table)
     }
-    const restoredTables = input.restoredTables && [...named.flatMap(({ tree }) => tree), ...input.restoredTables]
-    const databases = { ...input, restored: connection, restoredTables }
-    const preview: TablesPreview = { tables: [], unknown, restoredTables }
-    const add = async (name: string, changes: string[], isRelated?: true) =>
-      preview.tables.push({ name, rows: await countRows(restored, name), changes, isRelated })
-    if (names.length === 0) for (const name of await listUserTables(restored)) await add(name, [])
+    const members = named.flatMap(({ tree }) => tree)
+    const restoredTables = input.restoredTables && [...members, ...input.restoredTables]
+    const { conditionTables = members.map(unquoteKeywords) } = input
+    const scope = { ...input, restored: connection, restoredTables, conditionTables }
+    const preview: TablesPreview = { tables: [], samples: [], unknown, restoredTables, conditionTables }
+    if (names.length === 0)
+      for (const name of await listUserTables(restored))
+        preview.tables.push({ name, rows: await countRows(restored, name), changes: [] })
+    if (named.length === 0) return preview
 
-    const ways = new Map<TableInfo, TableRestorePlan['way'] | undefined>()
-    for (const table of named) {
-      const { way, changes } = await previewChanges(databases, table)
-      ways.set(table, way)
-      await add(table.name, changes)
+    // A wrong condition is an error even while the live database is down.
+    for (const table of named)
+      await matchCondition(restored, table, getCondition(scope, table), `${table.name} t where false`)
+
+    // If the selection fails, the preview of each table reports its own reason.
+    const selection = scope.revert ? createEmptySelection() : await selectRows(scope, named).catch(createEmptySelection)
+    const withDependents: TableInfo[] = []
+    const add = async (table: TableInfo, lostWith?: string) => {
+      const { way, sample, ...found } = await previewChanges(scope, selection, table)
+      const rows = (await countRows(restored, table.name)) + countOmittedRows(scope, table)
+      preview.tables.push({ name: table.name, rows, ...found, lostWith })
+      if (sample?.rows.length) preview.samples.push(sample)
+      if (!lostWith && (input.dependents || way === 'recreate')) withDependents.push(table)
     }
-    const merged = named.filter((table) => ways.get(table) === 'merge')
-    const withDependents = named.filter((table) => input.dependents || ways.get(table) === 'recreate')
+    for (const table of named) await add(table)
+    for (const { name, parent } of listOmittedRelatedTables(selection, named))
+      for (const table of await rereadTables(restored, [{ name }])) await add(table, parent)
     const remarks = preview.tables[0]?.changes ?? []
-    if (merged.length > 0) {
-      const related = await findRelatedLosses(databases, named)
-      remarks.push(...related.warnings.map(formatWarning))
-      for (const { table, loss } of related.tables)
-        await add(table.name, [loss, ...(await previewChanges(databases, table)).changes], true)
-    }
+    remarks.push(...selection.warnings.map(formatWarning))
+
     if (withDependents.length === 0) return preview
-    const dependents = await withSessions(databases, async (sessions) =>
-      findLostDependents(sessions, await rereadTables(sessions.restored, withDependents), databases),
+    const dependents = await withSessions(scope, async (sessions) =>
+      findLostDependents(sessions, await rereadTables(sessions.restored, withDependents), scope),
     ).catch((error) => {
       if (input.signal.aborted) throw error
       remarks.push(`Cannot list the objects that were dropped with the table: ${messageOf(error)}`)
       return []
     })
-    return { ...preview, ...describeDependents(dependents, databases) }
+    return { ...preview, ...describeDependents(dependents, scope) }
   })
 }
 
-async function previewChanges(databases: TableRestoreDatabases, table: TableInfo) {
-  const preview: { way?: TableRestorePlan['way']; changes: string[] } = { changes: [] }
+interface PlanPreview extends Pick<TablePreview, 'changes' | 'counts' | 'isUnchanged' | 'triggers'> {
+  way?: TableRestorePlan['way']
+  sample?: SampleRows
+}
+
+async function previewChanges(scope: PreviewScope, selection: RowSelection, table: TableInfo): Promise<PlanPreview> {
+  const preview: PlanPreview = { changes: [] }
   try {
-    await withSessions(databases, async (sessions) => {
+    await withSessions(scope, async (sessions) => {
       const [reread = table] = await rereadTables(sessions.restored, [table])
-      const plan = await planTableRestore(sessions.live, reread, { suffix: databases.suffix })
+      const plan = await (scope.revert
+        ? planRevert(sessions.live, reread, scope.revert)
+        : planSelectedTable(sessions, scope, selection, reread))
       preview.way = plan.way
       const publications = describePublications(await planPublications(sessions, plan))
-      preview.changes.push(...(await describePlan(sessions, plan)), ...publications)
-      if (!databases.hasRestoreLogin) await requireOwnerPrivileges(sessions.live, plan)
+      Object.assign(preview, await describePlan(sessions, scope, selection, plan))
+      preview.changes.push(...publications)
+
+      if (plan.way === 'merge' && plan.existing.triggers.length > 0) preview.triggers = plan.existing.triggers
+      if (!scope.hasRestoreLogin && !preview.isUnchanged) await requireOwnerPrivileges(sessions.live, plan)
     })
   } catch (error) {
-    if (databases.signal.aborted) throw error
+    if (scope.signal.aborted || hasErrorCode(error, 'INPUT_INVALID')) throw error
     const isUnfit = hasErrorCode(error, 'SOURCE_UNFIT')
     preview.changes.push(
       isUnfit ? `${error.message}. First ${error.next}` : `Cannot compare it with the live table: ${messageOf(error)}`,
@@ -112,49 +148,53 @@ async function previewChanges(databases: TableRestoreDatabases, table: TableInfo
   return preview
 }
 
-async function describePlan(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<string[]> {
+async function describePlan(
+  sessions: TableRestoreSessions,
+  scope: PreviewScope,
+  selection: RowSelection,
+  plan: TableRestorePlan,
+): Promise<PlanPreview> {
+  const { restored } = sessions
+  const { table } = plan
   if (plan.way === 'new table')
-    return [`Copying it back creates ${plan.target} and does not change the live table, because ${plan.reason}`]
-  if (plan.way === 'recreate')
-    return describeOutcome(
-      'The table is missing from the live database. Copying it back recreates it with its indexes, triggers, privileges and policies',
-      await findViolations(sessions, plan, `${plan.table.name} t`),
+    return {
+      changes: [`Copying it back creates ${plan.target} and does not change the live table, because ${plan.reason}`],
+    }
+  if (plan.way === 'recreate') {
+    const all = `${table.name} t`
+    const from = `${all} where ${await matchCondition(restored, table, getCondition(scope, table), all)}`
+    const counts = { lost: await countRows(restored, all), restored: await countRows(restored, from), edited: 0 }
+    const remark = 'The table is missing from the live database. Copying it back recreates it with its indexes, triggers, privileges and policies'
+    return describeRows(sessions, plan, from, counts, [remark])
+  }
+  if (scope.revert) return previewRevert(sessions, plan, scope.revert)
+
+  const { missing, changed, unselected } = await findRowsToMerge(sessions, scope, selection, plan)
+  const count = await countRows(restored, missing)
+  const counts = { lost: count + unselected, restored: count, edited: changed }
+  if (count === 0) return { counts, changes: [], isUnchanged: true }
+  const changes: string[] = []
+  const partitions = await findPartitionChanges(sessions, plan, missing)
+  if (partitions)
+    changes.push(
+      `${partitions.description}. The copy-back is refused if these rows fit no partition other than a default`,
     )
-  const rows = await compareRows(sessions, plan)
-  await requireNoReusedKeys(sessions, plan, rows.changed)
-  const missing = await countRows(sessions.restored, rows.missing)
-  const changed = await countRows(sessions.restored, rows.changed)
-  const { triggers } = plan.existing
-  const partitions = await findPartitionChanges(sessions, plan, rows.missing)
-  return [
-    ...describeOutcome(
-      `Copying it back inserts ${plural(missing, 'row')} that the live table lacks, matched by the key (${plan.key.join(', ')})`,
-      missing > 0 ? await findViolations(sessions, plan, rows.missing) : [],
-    ),
-    ...(changed > 0
-      ? [`It skips ${plural(changed, 'changed row')}. To get the old values in a new table, add --into NAME`]
-      : []),
-    ...(partitions
-      ? [`${partitions.description}. The copy-back is refused if these rows fit no partition other than a default`]
-      : []),
-    ...(triggers.length > 0 ? [`These triggers fire, unless you add --no-triggers: ${triggers.join(', ')}`] : []),
-  ]
+  if (plan.key.length === 0 && getCondition(scope, table).where !== undefined)
+    changes.push('It has no unique key, so equal rows are counted, and a row that was edited counts as lost')
+  return describeRows(sessions, plan, missing, counts, changes)
 }
 
-/**
- * Returns the sentence `success` with the constraints that could not be evaluated, or else the reason why the copy-back
- * would fail.
- */
-function describeOutcome(success: string, violations: readonly Violation[]): string[] {
+/** Adds a sample and the constraints that could not be evaluated, or else the reason why the copy-back would fail. */
+async function describeRows(sessions: TableRestoreSessions, plan: TableRestorePlan, from: string, counts: NonNullable<PlanPreview['counts']>, remarks: readonly string[]): Promise<PlanPreview> {
+  const violations = await findViolations(sessions, plan, from)
   const counted = violations.flatMap(({ name, rows }) =>
     rows ? `${plural(rows, 'row')} ${rows === 1 ? 'violates' : 'violate'} ${name}` : [],
   )
-  if (counted.length > 0)
-    return [`Copying it back would be refused: ${counted.join(', ')}. Drop such a constraint first. ${INTO_HINT}`]
-  return [
-    success,
-    ...violations.map(
-      ({ name }) => `The copy-back is refused if a row violates ${name}, which is NOT VALID and was not checked`,
-    ),
-  ]
+  const refusal = `Copying it back would be refused: ${counted.join(', ')}. Drop such a constraint first. ${INTO_HINT}`
+  if (counted.length > 0) return { counts: { ...counts, restored: 0 }, changes: [refusal] }
+
+  const unchecked = violations.map(
+    ({ name }) => `The copy-back is refused if a row violates ${name}, which is NOT VALID and was not checked`,
+  )
+  return { counts, changes: [...remarks, ...unchecked], sample: await readSampleRows(sessions.restored, plan.table, from) }
 }

@@ -6,27 +6,31 @@
  * same check covers ON DELETE CASCADE, TRUNCATE … CASCADE, and applications that delete the referencing rows
  * themselves.
  */
-import { messageOf } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
-import { quoteShellArg } from '../../core/shell.ts'
+import { formatRevertOptions, quoteShellArg } from '../../core/shell.ts'
 import type { Warning } from '../../core/warnings.ts'
 import { type Client, queryRows } from '../../postgres/connection/client.ts'
-import { compareRows, planTableRestore } from './choose-strategy.ts'
 import {
   buildRowTextSql,
   countRows,
   hasRestoredRows,
   type TableRestoreDatabases,
   type TableRestoreSessions,
-  withSessions,
 } from '../../postgres/restore/restore-sessions.ts'
-import { findTable, rereadTables, type TableInfo } from './table-info.ts'
+import { getTypeFamily } from './choose-strategy.ts'
+import { hasPlainEquality, readLiveRows } from './compare-rows.ts'
+import type { LossTracker, MissingRows } from './loss-tracker.ts'
+import { findTable, pickColumns, type TableInfo } from './table-info.ts'
+import { FIRST_USER_OID } from '../../postgres/restore/dependencies.ts'
 
-interface IncomingKey {
+interface LiveForeignKey {
+  parent: string
   /** The referencing table. */
   child: string
   columns: string[]
   referencedColumns: string[]
+  /** The SQL condition under which the row `t` of the child refers to the row `p` of the parent. */
+  match: string
   /** The ON DELETE action, if it changes the referencing rows instead of deleting them. */
   resetAction: 'SET NULL' | 'SET DEFAULT' | null
 }
@@ -34,14 +38,31 @@ interface IncomingKey {
 const buildColumnsSql = (table: string, numbers: string) => `array(select quote_ident(attname)
   from unnest(${numbers}) with ordinality key (number, at) join pg_attribute on (attrelid, attnum) = (${table}, number) order by at)`
 
-const INCOMING_KEYS_SQL = `select conrelid::regclass::text as child, ${buildColumnsSql('conrelid', 'conkey')} as columns,
-    ${buildColumnsSql('confrelid', 'confkey')} as "referencedColumns",
-    case confdeltype when 'n' then 'SET NULL' when 'd' then 'SET DEFAULT' end as "resetAction"
-  from pg_constraint where contype = 'f' and conparentid = 0 and confrelid in (
-    select to_regclass($1) union select relid from pg_partition_tree(to_regclass($1)) union select pg_partition_ancestors(to_regclass($1)))
-  order by 1, conname`
+/**
+ * Uses the operators of the foreign key, because equal keys can differ as text, like 'A' and 'a' in citext. Compares the
+ * text if an operator is polymorphic, or if a cast could run user-defined code.
+ */
+const MATCH_SQL = `select string_agg(case when l.typtype = 'b' and not exists (select from pg_cast join pg_proc f on f.oid = castfunc
+      where casttarget in (oprleft, oprright) and f.oid >= ${FIRST_USER_OID} and prolang not in (12, 13))
+    then format('p.%I::%s.%I %s operator(%s.%s) t.%I::%s.%I', p.attname, l.typnamespace::regnamespace, l.typname,
+      'collate ' || nullif(p.attcollation, 0)::regcollation::text, oprnamespace::regnamespace, oprname, c.attname, r.typnamespace::regnamespace, r.typname)
+    else format('num_nulls(t.%2$I) = 0 and textin(record_out(row(p.%1$I))) = textin(record_out(row(t.%2$I)))', p.attname, c.attname) end, ' and ')
+  from unnest(confkey, conkey, conpfeqop) pair (referenced, referencing, equality) join pg_operator o on o.oid = equality
+    join pg_attribute p on (p.attrelid, p.attnum) = (confrelid, referenced) join pg_type l on l.oid = oprleft
+    join pg_attribute c on (c.attrelid, c.attnum) = (conrelid, referencing) join pg_type r on r.oid = oprright`
 
-const listIncomingKeys = (live: Client, table: string) => queryRows<IncomingKey>(live, INCOMING_KEYS_SQL, table)
+const buildKeysSql = (
+  side: 'conrelid' | 'confrelid',
+) => `select confrelid::regclass::text as parent, conrelid::regclass::text as child,
+    ${buildColumnsSql('conrelid', 'conkey')} as columns, ${buildColumnsSql('confrelid', 'confkey')} as "referencedColumns",
+    (${MATCH_SQL}) as match, case confdeltype when 'n' then 'SET NULL' when 'd' then 'SET DEFAULT' end as "resetAction"
+  from pg_constraint where contype = 'f' and conparentid = 0 and ${side} in (
+    select to_regclass($1) union select relid from pg_partition_tree(to_regclass($1)) union select pg_partition_ancestors(to_regclass($1)))
+  order by 2, conname`
+
+/** Lists the foreign keys that refer to a table, to its partitions or to its partitioned ancestors. */
+export const listIncomingKeys = (client: Client, table: string) =>
+  queryRows<LiveForeignKey>(client, buildKeysSql('confrelid'), table)
 
 /**
  * Returns the live tables that refer to the named tables, directly or indirectly. No table refers to a dropped table.
@@ -57,145 +78,126 @@ export async function listReferencingTables(live: Client, typedNames: readonly s
   return [...found].slice(namedCount)
 }
 
-/** The losses that copying only the requested tables would not repair. */
-interface RelatedLosses {
-  /** The tables with missing rows that can be copied back, each with a sentence that describes the loss. */
-  tables: { table: TableInfo; loss: string }[]
-  /** The losses that a copy-back cannot repair, or that could not be checked. */
-  warnings: Warning[]
+/** A table that lost rows together with the rows of `parent` that come back. */
+export interface RelatedTable {
+  name: string
+  parent: string
+  rows: number
 }
+
+/** Describes the loss of a related table in a sentence without a full stop. */
+export const describeRelatedLoss = ({ name, parent, rows }: RelatedTable): string =>
+  `${name} lost ${plural(rows, 'row')} together with ${parent}`
 
 /**
- * Finds the rows of other tables that were deleted or unlinked together with the missing rows of `tables`. Does not
- * write to the live database. Uses its own sessions and returns an error as a warning, so that an unreadable table does
- * not prevent the copy-back.
+ * Selects in `tracker` the missing rows whose parent comes back, starting from the selected rows of `requested`.
+ *
+ * @returns The other tables with such rows, and warnings about the losses that a copy-back cannot repair or check.
  */
-export async function findRelatedLosses(
-  databases: TableRestoreDatabases,
-  tables: readonly TableInfo[],
-): Promise<RelatedLosses> {
-  const losses: RelatedLosses = { tables: [], warnings: [] }
-  await withSessions(databases, async (sessions) =>
-    collectLosses(sessions, await rereadTables(sessions.restored, tables), databases, losses),
-  ).catch((error: unknown) => {
-    if (databases.signal.aborted) throw error
-    losses.warnings.push({
-      id: 'not-checked',
-      message: `cannot check whether related tables lost rows too: ${messageOf(error)}`,
-    })
-  })
-  return losses
-}
-
-async function collectLosses(
+export async function selectRelatedRows(
   sessions: TableRestoreSessions,
+  databases: TableRestoreDatabases & { where?: string },
+  tracker: LossTracker,
   requested: readonly TableInfo[],
-  databases: TableRestoreDatabases,
-  losses: RelatedLosses,
-): Promise<void> {
-  const findMissing = createMissingRowFinder(sessions)
-  const covered = new Set(requested.flatMap(({ tree }) => tree))
-  const queue = [...requested]
+): Promise<{ related: RelatedTable[]; warnings: Warning[] }> {
+  const isRequested = (name: string) => requested.some(({ tree }) => tree.includes(name))
+  const related = new Map<string, RelatedTable>()
+  const warnings = new Map<string, Warning>()
+
+  // A table is visited again whenever it gains rows, because foreign keys can form cycles.
+  const queue = requested.filter(({ name }) => tracker.find(name)?.selectedCount)
   for (const parent of queue)
     for (const key of await listIncomingKeys(sessions.live, parent.name)) {
-      if (covered.has(key.child) && !key.resetAction) continue
-      const missing = await findMissing(parent)
-      if (requested.includes(parent) && !missing?.count) break
       const child = await findTable(sessions.restored, key.child)
       if (!child || !hasColumns(child, key.columns) || !hasColumns(parent, key.referencedColumns)) continue
+      const warn = (id: Warning['id'], message: string) => warnings.set(JSON.stringify(key), { id, message })
       const option = `--table ${quoteShellArg(child.name)}`
-      if (!missing) {
-        const reason = `the rows of ${parent.name} cannot be matched with the live table`
-        losses.warnings.push({
-          id: 'not-checked',
-          message: `${child.name} refers to ${parent.name} and may have lost rows too, but ${reason}. To check, add ${option}`,
-        })
+      const parentRows = tracker.find(parent.name)
+      if (!parentRows || !hasRestoredRows(databases, child.name)) {
+        const advice = parentRows
+          ? `. To check, restore it with ${option}`
+          : `, but the rows of ${parent.name} cannot be matched with the live table. To check, add ${option}`
+        if (!isRequested(child.name))
+          warn('not-checked', `${child.name} refers to ${parent.name} and may have lost rows too${advice}`)
         continue
       }
-      if (!hasRestoredRows(databases, child.name)) {
-        losses.warnings.push({
-          id: 'not-checked',
-          message: `${child.name} refers to ${parent.name} and may have lost rows too. To check, restore it with ${option}`,
-        })
-        continue
-      }
-      const { deleted, unlinked, isTruncated } = await countLostRows(sessions, findMissing, {
-        key,
-        parent,
-        child,
-        missing,
-      })
-      if (unlinked > 0)
-        losses.warnings.push({
-          id: 'not-restored',
-          message: `ON DELETE ${key.resetAction} changed ${key.columns.join(', ')} in ${plural(unlinked, 'row')} of ${child.name}, and a copy-back never changes live rows. To get the old values in a new table, copy back ${option} --into NAME`,
-        })
-      if (covered.has(child.name) || (deleted === 0 && !isTruncated)) continue
-      for (const name of child.tree) covered.add(name)
-      queue.push(child)
-      if (deleted > 0)
-        losses.tables.push({
-          table: child,
-          loss: `${child.name} lost ${plural(deleted, 'row')} together with ${parent.name}`,
-        })
+
+      const mayBeTruncated = parentRows.isEmptied && databases.where === undefined
+      const found = await followKey(sessions, tracker, { key, child, parentRows, mayBeTruncated })
+      if (found.unlinked > 0)
+        warn(
+          'not-restored',
+          `ON DELETE ${key.resetAction} changed ${key.columns.join(', ')} in ${plural(found.unlinked, 'row')} of ${child.name}. After the copy-back, restore ${option} ${formatRevertOptions(key.columns).join(' ')}`,
+        )
+      const isNew = !isRequested(child.name) && !related.has(child.name) && (found.deleted > 0 || found.isTruncated)
+      if (isNew) related.set(child.name, { name: child.name, parent: parent.name, rows: found.deleted })
+      if (isNew || found.added > 0) queue.push(child)
     }
+
+  await deselectOrphans(sessions, tracker, [...related.keys()])
+  for (const table of related.values()) table.rows = tracker.find(table.name)?.selectedCount ?? table.rows
+  return { related: [...related.values()], warnings: [...warnings.values()] }
 }
 
-const hasColumns = ({ columns }: TableInfo, names: readonly string[]) =>
-  names.every((name) => columns.some((column) => column.name === name))
+const hasColumns = (table: TableInfo, names: readonly string[]) => pickColumns(table, names).length === names.length
 
-/** The restored rows that a live table lacks. */
-interface MissingRows {
-  /** A FROM clause with the alias `t` that ends in a WHERE condition. */
-  from: string
-  count: number
-  /** True if the live table has none of the restored rows. */
-  isEmptied: boolean
-}
-type MissingRowFinder = (table: TableInfo) => Promise<MissingRows | undefined>
+/** Returns an SQL condition for the rows `t` that refer to a row that comes back. */
+const refersToSql = ({ referencedColumns, match }: LiveForeignKey, { selected }: MissingRows): string =>
+  `exists (select from (select ${referencedColumns.map((name) => `t.${name}`).join(', ')} from ${selected}) p where ${match})`
 
-/**
- * Returns a function that compares each table with the live table once. It returns undefined if the rows cannot be
- * matched by a key.
- */
-function createMissingRowFinder(sessions: TableRestoreSessions): MissingRowFinder {
-  const compare: MissingRowFinder = async (table) => {
-    const plan = await planTableRestore(sessions.live, table, { suffix: '' })
-    if (plan.way !== 'merge') return undefined
-    const { missing: from } = await compareRows(sessions, plan)
-    const count = await countRows(sessions.restored, from)
-    return { from, count, isEmptied: count === (await countRows(sessions.restored, table.name)) }
-  }
-  const results = new Map<string, MissingRows | undefined>()
-  return async (table) => {
-    if (!results.has(table.name)) results.set(table.name, await compare(table))
-    return results.get(table.name)
-  }
-}
-
-/**
- * Counts the rows of `child` that referred to the `missing` rows of the referenced table, and are now deleted or
- * unlinked.
- */
-async function countLostRows(
+/** Selects the missing rows of `child` that refer to the selected rows of its parent, and counts the unlinked rows. */
+async function followKey(
   { restored }: TableRestoreSessions,
-  findMissing: MissingRowFinder,
-  { key, parent, child, missing }: { key: IncomingKey; parent: TableInfo; child: TableInfo; missing: MissingRows },
+  tracker: LossTracker,
+  link: { key: LiveForeignKey; child: TableInfo; parentRows: MissingRows; mayBeTruncated: boolean },
 ) {
-  const childKey = buildRowTextSql(key.columns)
-  const parentKey = buildRowTextSql(key.referencedColumns)
-  const refersToMissing = `${childKey} in (select ${parentKey} from ${missing.from})`
-  // Equal keys can differ as text, like 'A' and 'a' in citext. A missing row with such a key may have referred to a
-  // missing row.
-  const isUnmatched = `row(${key.columns.map((name) => `t.${name}`).join(', ')}) is not null
-    and not exists (select from (select ${parentKey} from ${parent.name} t) p (key) where p.key = ${childKey})`
-  const hasUnmatched = (await countRows(restored, `${child.name} t where ${isUnmatched}`)) > 0
-  const referring = await countRows(restored, `${child.name} t where ${refersToMissing}`)
-  const own = referring > 0 || hasUnmatched || missing.isEmptied ? await findMissing(child) : undefined
+  const { key, child, parentRows, mayBeTruncated } = link
+  const refers = refersToSql(key, parentRows)
+  const referring = await countRows(restored, `${child.name} t where ${refers}`)
+  const own =
+    referring > 0 || mayBeTruncated ? await tracker.compare(child, { allowsNoKey: !key.resetAction }) : undefined
+
   // TRUNCATE … CASCADE also removes rows whose foreign key is null, and continues through empty tables.
-  if (missing.isEmptied && own?.isEmptied) return { deleted: own.count, unlinked: 0, isTruncated: true }
-  const deletedWithoutKey = key.resetAction ? 0 : referring
-  const deleted = own ? await countRows(restored, `${own.from} and ${refersToMissing}`) : deletedWithoutKey
-  const unmatched = own && hasUnmatched ? await countRows(restored, `${own.from} and ${isUnmatched}`) : 0
-  return { deleted: deleted + unmatched, unlinked: key.resetAction ? referring - deleted : 0, isTruncated: false }
+  if (mayBeTruncated && own?.isEmptied)
+    return { added: await own.mark(true, 'true'), deleted: own.count, unlinked: 0, isTruncated: true }
+
+  // Without a key, an unlinked row looks like a missing one.
+  if (key.resetAction && !own?.plan.key.length) return { added: 0, deleted: 0, unlinked: referring }
+  const deleted = own ? await countRows(restored, `${own.missing} and ${refers}`) : referring
+  return { added: (await own?.mark(true, refers)) ?? 0, deleted, unlinked: key.resetAction ? referring - deleted : 0 }
+}
+
+/** Deselects the rows that also refer to a row that stays lost, because the live database would refuse them. */
+async function deselectOrphans(sessions: TableRestoreSessions, tracker: LossTracker, tables: readonly string[]) {
+  let removed: number
+  do {
+    removed = 0
+    for (const rows of tables.flatMap((name) => tracker.find(name) ?? []))
+      for (const key of await queryRows<LiveForeignKey>(sessions.live, buildKeysSql('conrelid'), rows.plan.target)) {
+        const isOrphan = await findOrphans(sessions, key, rows, tracker.find(key.parent))
+        if (isOrphan) removed += await rows.mark(false, isOrphan)
+      }
+  } while (removed > 0)
+}
+
+/** Returns an SQL condition for the selected rows whose parent neither exists nor comes back, if that can be checked. */
+async function findOrphans(
+  sessions: TableRestoreSessions,
+  key: LiveForeignKey,
+  { plan, selected }: MissingRows,
+  parentRows: MissingRows | undefined,
+): Promise<string | undefined> {
+  const parent = await findTable(sessions.live, key.parent)
+  if (!parent || key.child !== plan.target || (!parentRows && parent.isPartitioned)) return undefined
+  const own = pickColumns(plan.table, key.columns)
+  const referenced = pickColumns(parent, key.referencedColumns)
+  const listTypes = (columns: typeof own) => columns.map(({ type }) => getTypeFamily(type)).join()
+  if (!own.every(hasPlainEquality) || listTypes(own) !== listTypes(referenced)) return undefined
+
+  const values = key.columns.map((name) => `t.${name}`).join(', ')
+  const needsParent = `num_nulls(${values}) = 0 and not ${parentRows ? refersToSql(key, parentRows) : 'false'}`
+  const from = `(select distinct ${values} from ${selected} and ${needsParent}) t (${key.referencedColumns.join(', ')})`
+  if ((await countRows(sessions.restored, from)) === 0) return undefined
+  const parents = await readLiveRows(sessions, parent, { from, key: referenced, isUnique: true })
+  return `${needsParent} and not exists (select from ${parents} l where l.key = ${buildRowTextSql(key.columns)})`
 }

@@ -6,7 +6,7 @@ import { errors } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import { queryColumn, queryRows } from '../../postgres/connection/client.ts'
 import type { TableRestorePlan } from './choose-strategy.ts'
-import { countRows, type TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
+import type { TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
 import type { TableInfo } from './table-info.ts'
 
 /** Query for the sequences that supply column values to the tables in `$1` and to their partitioned ancestors. */
@@ -60,24 +60,26 @@ async function findRestartedSequences(sessions: TableRestoreSessions, { table }:
   return found
 }
 
+/** Returns true if a live sequence of the table is behind its value in the backup. */
+export const hasRestartedSequence = async (sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<boolean> =>
+  (await findRestartedSequences(sessions, plan)).length > 0
+
 /**
  * Checks that a live table has not reused the keys of the rows to be restored. Keys can be reused if the table's
  * sequence was reset after the backup. Merging the backup into such a table would confuse old rows with unrelated new
  * rows.
  *
- * @param changed - SQL that selects the rows that have the same key but different values in the backup and the live
- *   table.
- * @throws SOURCE_UNFIT if a sequence was reset and `changed` returns rows.
+ * @param changed - The number of rows that have the same key but different values in the backup and the live table.
+ * @throws SOURCE_UNFIT if a sequence was reset and `changed` is not zero.
  */
 export async function requireNoReusedKeys(
   sessions: TableRestoreSessions,
   plan: TableRestorePlan,
-  changed: string,
+  changed: number,
 ): Promise<void> {
   const [sequence] = await findRestartedSequences(sessions, plan)
-  const count = sequence ? await countRows(sessions.restored, changed) : 0
-  if (count === 0) return
-  const reason = `${sequence?.name} was restarted, and the live table has ${plural(count, 'new row')} with reused keys`
+  if (!sequence || changed === 0) return
+  const reason = `${sequence.name} was restarted, and the live table has ${plural(changed, 'new row')} with reused keys`
   throw errors.sourceUnfit(`Cannot merge the rows of ${plan.target}: ${reason}`, {
     object: plan.target,
     next: 'change the keys of the new rows, or restore the old rows to a new table: --into NAME',

@@ -8,8 +8,7 @@ import { queryColumn } from '../../postgres/connection/client.ts'
 import { readTablespaceFreeSpace } from '../../postgres/server/server-space.ts'
 import { quoteIdentifier } from '../../postgres/sql/quote.ts'
 import { findPartitionChanges, type PartitionChanges } from './changed-partitions.ts'
-import { compareRows, type TableRestorePlan } from './choose-strategy.ts'
-import { requireNoReusedKeys } from './sequences.ts'
+import type { TableRestorePlan } from './choose-strategy.ts'
 import {
   buildRowTextSql,
   generateTempName,
@@ -18,11 +17,14 @@ import {
   withoutUserCode,
 } from '../../postgres/restore/restore-sessions.ts'
 import { findTable, type TableColumn, type TableInfo } from './table-info.ts'
+import { buildDigestSql } from './compare-rows.ts'
+import { matchCondition } from './condition.ts'
+import { findRowsToMerge, getCondition, type RowSelection, type TableRestoreScope } from './select-rows.ts'
 
 export interface StagedRows {
   count: number
-  /** The statement that inserts the staged rows into the target table. */
-  insert: string
+  /** The statements that write the staged rows to the target table. The last one affects each written row. */
+  statements: string[]
   /**
    * A query that returns one row for each staged row that the open transaction has not written to the target table with
    * the same values.
@@ -35,25 +37,34 @@ export interface RowsToCopy {
   /** A FROM clause that selects the rows in the restored instance, with the table alias `t`. */
   from: string
   to: TableInfo
-  isMerged?: boolean
+  /** If true, a row is skipped if a live row has the same unique value. */
+  skipsConflicts?: boolean
+  /** Replaces {@link stageRows} for rows that are not inserted. */
+  stage?(): Promise<StagedRows>
   partitionChanges?: PartitionChanges
 }
 
 /** Determines which restored rows to copy. Returns one entry for each live table that receives rows. */
-export async function selectRowsToCopy(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<RowsToCopy[]> {
+export async function selectRowsToCopy(
+  sessions: TableRestoreSessions,
+  scope: TableRestoreScope,
+  selection: RowSelection,
+  plan: TableRestorePlan,
+): Promise<RowsToCopy[]> {
   const { table, target } = plan
-  if (plan.way === 'new table') {
-    const columns = table.columns.filter(({ virtualExpression }) => virtualExpression === null)
-    return [{ from: `${table.name} t`, to: { ...table, name: target, columns } }]
-  }
   if (plan.way === 'merge') {
     const columns = getWritableColumns(plan.existing).filter(({ name }) =>
       table.columns.some((column) => column.name === name),
     )
-    const { missing, changed } = await compareRows(sessions, plan)
-    await requireNoReusedKeys(sessions, plan, changed)
+    const { missing } = await findRowsToMerge(sessions, scope, selection, plan)
     const partitionChanges = await findPartitionChanges(sessions, plan, missing)
-    return [{ from: missing, to: { ...plan.existing, columns }, isMerged: true, partitionChanges }]
+    return [{ from: missing, to: { ...plan.existing, columns }, skipsConflicts: plan.key.length > 0, partitionChanges }]
+  }
+
+  const matches = await matchCondition(sessions.restored, table, getCondition(scope, table), `${table.name} t`)
+  if (plan.way === 'new table') {
+    const columns = table.columns.filter(({ virtualExpression }) => virtualExpression === null)
+    return [{ from: `${table.name} t where ${matches}`, to: { ...table, name: target, columns } }]
   }
   const all: RowsToCopy[] = []
   // PostgreSQL routes inserted rows to partitions, but not to inheritance children.
@@ -61,7 +72,7 @@ export async function selectRowsToCopy(sessions: TableRestoreSessions, plan: Tab
     const member = await findTable(sessions.restored, name)
     if (member)
       all.push({
-        from: `${member.isPartitioned ? '' : 'only '}${name} t`,
+        from: `${member.isPartitioned ? '' : 'only '}${name} t where ${matches}`,
         to: { ...table, name, columns: getWritableColumns(member) },
       })
   }
@@ -77,27 +88,41 @@ const getWritableColumns = ({ columns }: TableInfo): TableColumn[] => columns.fi
  * Run the INSERT as the table's owner, because the conversion evaluates domain constraints, which may contain untrusted
  * code.
  */
-export async function stageRows({ restored, live }: TableRestoreSessions, rows: RowsToCopy): Promise<StagedRows> {
-  const { from, to, isMerged, partitionChanges } = rows
+export async function stageRows(sessions: TableRestoreSessions, rows: RowsToCopy): Promise<StagedRows> {
+  const { from, to, skipsConflicts, partitionChanges } = rows
+  const { fill, values, findDifferences } = await createStagingTable(sessions, to)
+  const columnList = to.columns.length > 0 ? `(${to.columns.map(({ name }) => name).join(', ')})` : ''
+  const insert = `insert into ${to.name} ${columnList} overriding system value ${values}`
+  const statements = [skipsConflicts ? `${insert} on conflict do nothing` : insert]
+  return { count: await fill(from), findDifferences, partitionChanges, statements }
+}
+
+/** Creates a temporary table in the live database, with one line of text for each row that has the columns of `to`. */
+export async function createStagingTable({ restored, live }: TableRestoreSessions, to: TableInfo) {
   const { name, columns, bareOwner } = to
   const lines = `pg_temp.${generateTempName()}`
   const names = columns.map((column) => column.name)
-  await live.query(`create table ${lines} (line text); grant select on ${lines} to ${quoteIdentifier(bareOwner)};
-    create type ${lines}_row as (${columns.map((column) => `${column.name} ${column.type}`).join(', ')})`)
-  const count = await withoutUserCode(restored, () =>
-    transferRows(restored, `(select ${buildRowTextSql(names)} from ${from})`, live, lines),
-  )
+  await live.query(`create table ${lines} (line text); grant select, insert on ${lines} to ${quoteIdentifier(bareOwner)};
+    create type ${lines}_row as (${formatColumnDefinitions(columns)})`)
   const values = `select (r).* from (select line::${lines}_row as r from ${lines} offset 0) parsed`
-  const columnList = names.length > 0 ? `(${names.join(', ')})` : ''
-  const digest = `hashtextextended(${buildRowTextSql(names)} collate "C", 0)`
+  const digest = buildDigestSql(names)
   return {
-    count,
+    lines,
+    /** A query that converts the lines to the types of the columns. */
+    values,
     // The age of a row is at most zero if this transaction, a subtransaction or a later transaction wrote it.
     findDifferences: `select ${digest} from (${values}) t except all select ${digest} from ${name} t where age(t.xmin) <= 0`,
-    partitionChanges,
-    insert: `insert into ${name} ${columnList} overriding system value ${values}${isMerged ? ' on conflict do nothing' : ''}`,
+    /** Adds the restored rows of a FROM clause with the alias `t`, and returns their number. */
+    fill: (from: string) =>
+      withoutUserCode(restored, () =>
+        transferRows(restored, `(select ${buildRowTextSql(names)} from ${from})`, live, lines),
+      ),
   }
 }
+
+/** Formats columns as in CREATE TABLE. */
+export const formatColumnDefinitions = (columns: readonly TableColumn[]): string =>
+  columns.map(({ name, type }) => `${name} ${type}`).join(', ')
 
 /**
  * Estimated disk usage as a multiple of the row size: the temporary table, the target table, its indexes, and the WAL

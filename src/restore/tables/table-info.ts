@@ -2,6 +2,7 @@
 import { type Client, queryColumn, queryRow } from '../../postgres/connection/client.ts'
 import { FIRST_USER_OID } from '../../postgres/restore/dependencies.ts'
 import { USER_SEARCH_PATH } from '../../postgres/connection/session-settings.ts'
+import { unquoteKeywords } from '../../core/sql-lexer.ts'
 
 /** The description of a table from the system catalogs. Names are quoted for SQL, except `bareName` and `bareOwner`. */
 export interface TableInfo {
@@ -14,7 +15,7 @@ export interface TableInfo {
   /** True if row-level security also applies to the owner. */
   forcesPolicies: boolean
   /**
-   * True if an INSERT trigger is ENABLE ALWAYS or ENABLE REPLICA, and so fires in a session that has triggers disabled.
+   * True if a trigger of the copy is ENABLE ALWAYS or ENABLE REPLICA, and so fires even if triggers are disabled.
    */
   hasReplicaTriggers: boolean
   /**
@@ -29,7 +30,7 @@ export interface TableInfo {
   keys: string[][]
   /** The sequences that the table's columns own. */
   sequences: string[]
-  /** Triggers that fire on INSERT. */
+  /** The triggers that fire on INSERT, or on the event that was passed to `findTable`. */
   triggers: string[]
   /** Names of the table's rewrite rules (CREATE RULE) that make PostgreSQL reject INSERT … ON CONFLICT. */
   rules: string[]
@@ -53,6 +54,10 @@ export interface TableColumn {
   domain: { name: string; baseType: string; hasBuiltInBase: boolean } | null
 }
 
+/** The bits of `pg_trigger.tgtype` for the statements of a copy-back. */
+export const TRIGGER_EVENTS = { insert: 4, update: 16 }
+export type TriggerEvent = keyof typeof TRIGGER_EVENTS
+
 const USER_TABLES_SQL = `select c.oid::regclass::text from pg_class c join pg_namespace n on n.oid = c.relnamespace
   where c.relkind in ('r', 'p') and n.nspname !~ '^pg_' and n.nspname <> 'information_schema'`
 
@@ -64,7 +69,11 @@ export const listUserTables = (client: Client): Promise<string[]> =>
  * Resolves a table name typed by the user. An unqualified name matches the only table of that name, or else the first
  * on the search path.
  */
-export async function findTable(client: Client, typed: string): Promise<TableInfo | undefined> {
+export async function findTable(
+  client: Client,
+  typed: string,
+  event: TriggerEvent = 'insert',
+): Promise<TableInfo | undefined> {
   const [parts = []] = await queryColumn<string[]>(client, 'select parse_ident($1)', typed).catch(
     (error: { code?: string }) => {
       // The input is not a valid identifier, for example because of an unclosed quote.
@@ -85,12 +94,18 @@ export async function findTable(client: Client, typed: string): Promise<TableInf
           ...values,
         )
       : all
-  return name === undefined ? undefined : (await client.query<TableInfo>(TABLE_INFO_SQL, [name])).rows[0]
+  return name === undefined
+    ? undefined
+    : (await client.query<TableInfo>(TABLE_INFO_SQL, [name, TRIGGER_EVENTS[event]])).rows[0]
 }
 
 /** Reads the descriptions of tables again in another session, which may quote names differently. */
-export const rereadTables = (client: Client, tables: readonly TableInfo[]): Promise<TableInfo[]> =>
-  Array.fromAsync(tables, ({ name }) => queryRow<TableInfo>(client, TABLE_INFO_SQL, name))
+export const rereadTables = (client: Client, tables: readonly { name: string }[]): Promise<TableInfo[]> =>
+  Array.fromAsync(tables, ({ name }) => queryRow<TableInfo>(client, TABLE_INFO_SQL, name, TRIGGER_EVENTS.insert))
+
+/** Returns the columns with these SQL names, in that order. Leaves out the names that the table lacks. */
+export const pickColumns = ({ columns }: TableInfo, names: readonly string[]): TableColumn[] =>
+  names.flatMap((name) => columns.find((column) => unquoteKeywords(column.name) === unquoteKeywords(name)) ?? [])
 
 /**
  * Query for the unique keys of a table that INSERT … ON CONFLICT can use to match restored rows with live rows.
@@ -122,7 +137,7 @@ const TABLE_INFO_SQL = `with recursive tree (oid) as (
   )
   select c.oid::regclass::text as name, c.relnamespace::regnamespace::text as schema, c.relname as "bareName",
     pg_get_userbyid(c.relowner) as "bareOwner", c.relkind = 'p' as "isPartitioned", c.relrowsecurity and c.relforcerowsecurity as "forcesPolicies",
-    exists (select from pg_trigger t where t.tgrelid in (table tree) and t.tgenabled in ('A', 'R') and t.tgtype & 4 <> 0) as "hasReplicaTriggers",
+    exists (select from pg_trigger t where t.tgrelid in (table tree) and t.tgenabled in ('A', 'R') and t.tgtype & $2::int <> 0) as "hasReplicaTriggers",
     exists (select from pg_inherits h join pg_partitioned_table p on p.partrelid = h.inhparent where h.inhrelid = c.oid and (p.partdefid <> 0
       or exists (select from pg_constraint k where k.contype = 'f' and p.partrelid in (k.conrelid, k.confrelid)))) as "attachBlocksOthers",
     array(select oid::regclass::text from tree) as tree,
@@ -136,7 +151,7 @@ const TABLE_INFO_SQL = `with recursive tree (oid) as (
       where d.classid = 'pg_class'::regclass and d.refclassid = 'pg_class'::regclass and d.refobjid in (table tree) and d.deptype in ('a', 'i')
       order by 1) as sequences,
     array(select distinct quote_ident(t.tgname) || case t.tgenabled when 'A' then ' (ENABLE ALWAYS)' else '' end from pg_trigger t
-      where t.tgrelid in (table tree) and not t.tgisinternal and t.tgenabled in ('O', 'A') and t.tgtype & 4 <> 0 order by 1) as triggers,
+      where t.tgrelid in (table tree) and not t.tgisinternal and t.tgenabled in ('O', 'A') and t.tgtype & $2::int <> 0 order by 1) as triggers,
     array(select quote_ident(w.rulename) from pg_rewrite w
       where w.ev_class = c.oid and (w.ev_type = '2' or w.ev_type = '3' and w.ev_enabled in ('O', 'A')) order by 1) as rules,
     array(select distinct k.confrelid::regclass::text from pg_constraint k where k.contype = 'f' and k.conrelid in (table tree)) as references

@@ -19,6 +19,7 @@ import { fireDeferredTriggers, grantTemporarySchemaAccess, runAsOwner } from '..
 import { LIVE_LOCK_TIMEOUT } from '../../postgres/restore/restore-sessions.ts'
 import type { StagedRows } from './stage-rows.ts'
 import { changedRowsError, disableTriggers, findLiveTriggers, requireNoRelatedInserts } from './triggers.ts'
+import type { TriggerEvent } from './table-info.ts'
 
 export type CopiedTables = Omit<CopyBackResult, 'source' | 'instance'>
 
@@ -40,6 +41,8 @@ export interface TransactionOptions {
 
 interface WriteTablesOptions extends TransactionOptions {
   isSuperuser: boolean
+  /** `update` for a revert. */
+  event: TriggerEvent
   /** True if the session cannot turn triggers off, so that they must be disabled on the tables. */
   altersTriggers: boolean
   /**
@@ -77,9 +80,10 @@ export async function writeTables(
     ? await disableTriggers(
         live,
         all.map(({ plan }) => plan),
+        options.event,
       )
     : []
-  const copied = await insertRows(live, all, options)
+  const copied = await writeRows(live, all, options)
   for (const sql of enableTriggers) await live.query(sql)
   if (options.triggers) await requireSameRows(live, all, options)
   for (const table of all) {
@@ -127,33 +131,36 @@ async function applyAccess(live: Client, prepared: PreparedTable): Promise<Warni
   return applyGrants(live, prepared)
 }
 
-async function insertRows(
+async function writeRows(
   live: Client,
   all: readonly PreparedTable[],
-  { isSuperuser, triggers, losses }: WriteTablesOptions,
+  { isSuperuser, triggers, losses, event }: WriteTablesOptions,
 ) {
   const copied: CopiedTables = { ...losses, tables: [] }
   const owners = all.map(({ plan }) => getTargetOwner(plan))
   for (const [at, { plan, rows }] of all.entries()) {
-    const { table, target, way: method } = plan
+    const { table, target } = plan
+    const method = event === 'update' ? 'revert' : plan.way
     const owner = getTargetOwner(plan)
     const options = { enableTriggers: isSuperuser && triggers, bypassPolicies: isSuperuser && forcesPolicies(plan) }
-    let inserted = 0
-    for (const { insert, partitionChanges } of rows) {
-      const run = () => runAsOwner(live, owner, [insert], options)
-      inserted += await (partitionChanges ? insertOutsideDefaults(live, partitionChanges, run) : run())
+    let written = 0
+    for (const { statements, partitionChanges } of rows) {
+      const run = () => runAsOwner(live, owner, statements, options)
+      written += await (partitionChanges ? insertOutsideDefaults(live, partitionChanges, run) : run())
       if (partitionChanges) copied.warnings.push({ id: 'restored-differently', message: partitionChanges.description })
     }
     // Fire deferred triggers as late as possible, because deferred foreign keys may form a cycle.
     if (owners[at + 1] !== owner) await fireDeferredTriggers(live, owner, options)
-    const skipped = rows.reduce((sum, { count }) => sum + count, 0) - inserted
+    const skipped = rows.reduce((sum, { count }) => sum + count, 0) - written
     const reason = 'a live row has the same unique value'
-    if (skipped > 0)
+    if (skipped > 0 && method === 'revert')
+      copied.notes = [`${plural(skipped, 'row')} of ${target} had been edited or deleted since, and stayed so`]
+    else if (skipped > 0)
       copied.warnings.push({
         id: 'not-restored',
         message: `${plural(skipped, 'row')} of ${target} could not be inserted: ${reason}. ${INTO_HINT}`,
       })
-    copied.tables.push({ name: table.name, target, method, rows: inserted })
+    copied.tables.push({ name: table.name, target, method, rows: written })
   }
   return copied
 }

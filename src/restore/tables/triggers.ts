@@ -7,17 +7,22 @@ import { plural } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { type Client, queryColumn } from '../../postgres/connection/client.ts'
 import type { TableRestorePlan } from './choose-strategy.ts'
+import { TRIGGER_EVENTS, type TriggerEvent } from './table-info.ts'
 
 /**
- * Disables the insert triggers of the live tables, which their owner may do without being a superuser. Other sessions
+ * Disables the triggers of the live tables, which their owner may do without being a superuser. Other sessions
  * never see them disabled, but cannot write to these tables until the transaction ends.
  *
  * @returns The statements that enable the triggers again.
  */
-export async function disableTriggers(live: Client, plans: readonly TableRestorePlan[]): Promise<string[]> {
+export async function disableTriggers(
+  live: Client,
+  plans: readonly TableRestorePlan[],
+  event: TriggerEvent,
+): Promise<string[]> {
   const { rows } = await live.query<{ table: string; name: string }>(
     `select tgrelid::regclass::text as table, quote_ident(tgname) as name from pg_trigger
-     where tgrelid = any($1::regclass[]) and not tgisinternal and tgenabled = 'O' and tgtype & 4 <> 0`,
+     where tgrelid = any($1::regclass[]) and not tgisinternal and tgenabled = 'O' and tgtype & ${TRIGGER_EVENTS[event]} <> 0`,
     [plans.flatMap((plan) => (plan.way === 'merge' ? plan.existing.tree : []))],
   )
   for (const { table, name } of rows) await live.query(`alter table only ${table} disable trigger ${name}`)
@@ -30,7 +35,7 @@ interface LiveTriggers {
   next: string
 }
 
-/** Returns the insert triggers of the live tables. A new table gets its triggers after its rows. */
+/** Returns the triggers of the live tables. A new table gets its triggers after its rows. */
 export function findLiveTriggers(plans: readonly TableRestorePlan[]): LiveTriggers {
   const tables = plans.flatMap((plan) => (plan.way === 'merge' ? [plan.existing] : []))
   const into = 'add --into NAME to get the rows in a new table'

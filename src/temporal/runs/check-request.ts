@@ -22,7 +22,7 @@ import { quoteShellArg } from '../../core/shell.ts'
 import { suggestName } from '../../core/spelling.ts'
 import { countTableRows, matchTables } from '../../core/points/table-history.ts'
 import { loadDriver, getTraits } from '../../drivers/registry.ts'
-import { refuseUnsupportedOptions } from '../../drivers/source.ts'
+import { refuseUnsupportedOptions, requireRevertSupport } from '../../drivers/source.ts'
 import type { Catalog, CatalogProvider } from '../../repository/catalog/catalog.ts'
 import {
   addRetiredSource,
@@ -153,6 +153,7 @@ async function requireFittingOptions(
       `Cannot restore a table of ${source}: it is not a PostgreSQL source`,
       'choose what to restore with --part',
     )
+  if (request.revert) requireRevertSupport(source, driver)
 
   const options = selectsBaseBackup(request) ? {} : { ...toDriverOptions(request), time: undefined }
   refuseUnsupportedOptions({ source, config }, driver, options, server !== undefined || inPlace)

@@ -14,6 +14,7 @@ import { errors, messageOf } from '../../core/errors.ts'
 import type { Progress } from '../../core/progress.ts'
 import { type Failure, toFailure } from './convert-failure.ts'
 import type { WarmStandbyState } from '../../contract/warm-standby.ts'
+import type { SampleRows } from '../../contract/table-preview.ts'
 
 /** A run as Temporal lists it. */
 export interface RunListing {
@@ -62,6 +63,8 @@ export interface RunDescription extends Pick<RunListing, 'workflowId' | 'type' |
   failure?: Failure
   /** The workflow result, with the shape that src/contract/results.ts defines for the type. */
   result?: unknown
+  /** Sample rows of a table restore. Only the server adds them, for a user who may see rows. */
+  samples?: SampleRows[]
   /** The progress of the running activities, including those of child runs. */
   progress?: ActivityProgress[]
   view?: RunView

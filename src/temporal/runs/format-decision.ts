@@ -2,7 +2,7 @@
  * Formats a request that waits for a person, with the same facts for the page, the terminal, notifications and agents.
  */
 import type { PendingDecision } from '../../contract/decisions.ts'
-import { formatDuration, formatLocalTime } from '../../core/format.ts'
+import { formatColumns, formatDuration, formatLocalTime } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 
 /**
@@ -45,13 +45,14 @@ export function summarizeDecision({ requestedBy, reason, expiresAt, preview }: P
  * @param isBrief - True to leave out the facts that hold for every request of this kind.
  */
 export function formatDecision(decision: PendingDecision, { isBrief = false } = {}): string[] {
-  const { action, loss, details = [], notes = [], background = [], fingerprint } = decision.preview
+  const { action, loss, table = [], details = [], notes = [], background = [], fingerprint } = decision.preview
   const section = (label: string, text: string[]) =>
     text.length > 1 ? [`  ${label}:`, ...text.map((line) => `    ${line}`)] : text.map((line) => `  ${label}: ${line}`)
   const facts = listRequestFacts(decision).map(([label, text]) => `${label}: ${text}`)
   const lines = [
     ...(decision.notice ? [decision.notice, ''] : []),
     action,
+    ...formatColumns(table).map((line) => `  ${line}`),
     ...section('Before you confirm', notes),
     ...section(formatLossHeading(decision), loss),
     ...section(decision.kind === 'approval' ? 'Plan' : 'Changes', details),

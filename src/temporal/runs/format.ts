@@ -10,7 +10,6 @@ import type {
   PruneSummary,
   RecoveryReport,
   RestoreReport,
-  RestoredTable,
   RetentionReport,
   SiteRecoveryResult,
   VerificationResult,
@@ -19,6 +18,7 @@ import type {
 import {
   capitalize,
   formatBytes,
+  formatColumns,
   formatDuration,
   formatLocalTime,
   formatStopPosition,
@@ -28,11 +28,19 @@ import {
 } from '../../core/format.ts'
 import { formatMeasurement, type RecoveryMeasurement } from '../../core/measurement.ts'
 import { omissionLines } from '../../core/points/omissions.ts'
-import { formatConnectCommand, formatCopyBackCommand } from '../../core/shell.ts'
+import { formatConnectCommand, formatCopyBackCommand, formatRevertOptions } from '../../core/shell.ts'
 import { formatWarning, type Warning } from '../../core/warnings.ts'
 import type { RunListing } from './describe.ts'
 import { formatDrillReport } from './format-drill.ts'
 import { type WarmStandbyUpdate, formatDifferences } from '../../contract/warm-standby.ts'
+import {
+  hasPreview,
+  listPreviewRemarks,
+  listPreviewTriggers,
+  listTablesToCopyBack,
+  type SampleRows,
+  tabulatePreview,
+} from '../../contract/table-preview.ts'
 
 /** Lines of output. Undefined entries are skipped. */
 export type Lines = (string | undefined)[]
@@ -71,9 +79,11 @@ const RESULT_FORMATTERS: { [T in WorkflowType]?: (result: WorkflowResults[T]) =>
 export function formatWorkflowResult(type: string, result: unknown): string[] {
   const format = RESULT_FORMATTERS[type as WorkflowType] as ((result: unknown) => Lines) | undefined
   if (result === undefined || !format) return []
-  const { measurement, target } = result as { measurement?: RecoveryMeasurement; target?: unknown }
+  const { measurement, target, tables } = result as Partial<RestoreReport> & { measurement?: RecoveryMeasurement }
   const isCopy = type === 'pointInTimeRecovery' || (type === 'restore' && target !== 'in-place')
-  const measured = measurement ? formatMeasurement(measurement, isCopy) : []
+  // A preview ends with its command, unless the user has asked for a scenario or an objective was missed.
+  const isRoutine = !measurement?.scenario && measurement?.rto.met !== false && measurement?.rpo.met !== false
+  const measured = !measurement || (isRoutine && tables?.some(hasPreview)) ? [] : formatMeasurement(measurement, isCopy)
   return [...format(result).filter((line) => line !== undefined), ...measured]
 }
 
@@ -159,12 +169,17 @@ export function describeDestination({ target, database, server }: RestoreReport)
 function formatRestoreReport(report: RestoreReport | RecoveryReport): Lines {
   const { repository, warnings, host, connection, connect, notes = [] } = report
   const isRecovery = 'base' in report
-  return [
+  const heading = [
     isRecovery
       ? `recovered from ${report.base} ${repository ? `in ${repository} ` : ''}to ${formatStopPosition(report.stoppedAt)} in ${report.seconds.toFixed(1)} s`
       : `restored ${report.id} ${repository ? `from ${repository} ` : ''}${describeDestination(report)}`,
     ...formatWarnings(warnings),
     connection && `connect${formatHostSuffix(host)}: ${formatConnectCommand({ connect, connection })}`,
+  ]
+  if (report.tables?.some(hasPreview))
+    return [...heading, formatDiscardHint(report), ...notes, '', ...formatPreview(report)]
+  return [
+    ...heading,
     ...formatRestoredTables(report),
     isRecovery ? undefined : report.safetyBackup && `safety backup ${report.safetyBackup}`,
     isRecovery ? undefined : formatClosingBackup(report),
@@ -174,23 +189,39 @@ function formatRestoreReport(report: RestoreReport | RecoveryReport): Lines {
   ]
 }
 
-/**
- * Formats the restored tables and the command that copies them into the live database. One command covers all tables,
- * so that they are copied in one transaction.
- */
-function formatRestoredTables(report: RestoreReport | RecoveryReport): string[] {
-  const { source, instance, tables = [], dependents } = report
+/** Lists the tables of an instance for which the user has requested no preview. */
+function formatRestoredTables({ source, instance, tables = [] }: RestoreReport | RecoveryReport): string[] {
   if (tables.length === 0) return []
-  const changedTables = listTablesToCopyBack(tables)
-  const flags = dependents ? ['--with-dependents'] : []
   return [
-    ...tables.flatMap(({ name, rows, changes = [] }) => [
-      `${name}: ${plural(rows, 'row')}`,
-      ...changes.map((change) => `  ${change}`),
-    ]),
-    ...formatDependents(report),
+    ...tables.map(({ name, rows }) => `${name}: ${plural(rows, 'row')}`),
     'the live database was not changed',
-    `to copy back: ${formatCopyBackCommand(source, instance, changedTables.length > 0 ? changedTables : ['NAME'], ...flags)}`,
+    `to copy back: ${formatCopyBackCommand(source, instance, ['NAME'])}`,
+  ]
+}
+
+/** Formats the preview of a copy-back. One command covers all tables, so that they are copied in one transaction. */
+function formatPreview(report: (RestoreReport | RecoveryReport) & { samples?: SampleRows[] }): Lines {
+  const { source, instance, tables = [], dependents, revert, samples = [] } = report
+  const offered = listTablesToCopyBack(tables)
+  const options = dependents ? ['--with-dependents'] : formatRevertOptions(revert)
+  const triggers = listPreviewTriggers(tables).join(', ')
+  const hasEdits = !revert && tables.some(({ counts }) => counts?.edited)
+  const nothing = hasEdits
+    ? 'no requested row is missing. To put the old values of edited rows back, add --revert COLUMN'
+    : `nothing to copy back: no requested ${revert ? 'value can be reverted' : 'row differs from the live table'}`
+  return [
+    ...formatColumns(tabulatePreview(tables, revert !== undefined)),
+    ...listPreviewRemarks(tables),
+    triggers ? `These triggers fire, unless you add --no-triggers: ${triggers}` : undefined,
+    ...formatDependents(report),
+    ...samples.flatMap(({ table, columns, rows }) => [
+      '',
+      `sample of ${printable(table)}:`,
+      ...formatColumns([columns, ...rows]).map((line) => `  ${line}`),
+    ]),
+    '',
+    offered.length > 0 ? 'the live database was not changed' : nothing,
+    offered.length > 0 ? `to copy back: ${formatCopyBackCommand(source, instance, offered, ...options)}` : undefined,
   ]
 }
 
@@ -202,13 +233,6 @@ const formatDependents = ({ dependents = [], dependentsSql }: LostDependents): s
         dependentsSql.replace(/^(?=.)/gm, '  '),
       ]
 
-/**
- * Returns the names of the restored tables to offer for copying into the live database: those whose preview lists at
- * least one change.
- */
-export const listTablesToCopyBack = (tables: readonly RestoredTable[] = []): string[] =>
-  tables.filter(({ changes }) => changes?.length).map(({ name }) => name)
-
 /** Formats the result of copying restored tables into the live database. */
 export function formatCopyBackResult(result: CopyBackResult): Lines {
   const { source, instance, tables, relatedTables, dependents, warnings } = result
@@ -216,6 +240,7 @@ export function formatCopyBackResult(result: CopyBackResult): Lines {
   return [
     ...describeCopiedObjects(result),
     ...formatWarnings(warnings),
+    result.safetyBackup && `safety backup ${result.safetyBackup}`,
     formatClosingBackup(result),
     ...(result.notes ?? []),
     ...formatDependents(result),
@@ -231,11 +256,12 @@ const formatClosingBackup = ({ closingBackup }: { closingBackup?: string }): str
 
 /** Returns one line for each table that a copy-back wrote and each dependent object that it created. */
 export const describeCopiedObjects = ({ tables, createdDependents = [] }: CopyBackResult): string[] => [
-  ...tables.map(({ method, target, rows }) =>
-    method === 'merge'
+  ...tables.map(({ method, target, rows }) => {
+    if (method === 'revert') return `reverted ${plural(rows, 'row')} of ${target}`
+    return method === 'merge'
       ? `inserted ${plural(rows, 'missing row')} into ${target}`
-      : `created ${target} with ${plural(rows, 'row')}`,
-  ),
+      : `created ${target} with ${plural(rows, 'row')}`
+  }),
   ...createdDependents.map((name) => `created the ${name}`),
 ]
 

@@ -17,6 +17,7 @@ import {
   unwrapRunResult,
 } from './tool-helpers.ts'
 import { readSourceWindows } from '../../monitoring/status/recovery-windows.ts'
+import { showRunTo } from '../run-rows.ts'
 
 /** Registers `recovery.status`, `recovery.plan`, `backup.diff` and `failover.readiness`. */
 export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
@@ -31,7 +32,8 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
     },
     annotations: READ_ONLY,
     async handle({ source: name, run }) {
-      if (run !== undefined) return describeRun(await context.client(), run)
+      if (run !== undefined)
+        return showRunTo({ ...context.person, agent: true }, await describeRun(await context.client(), run))
       const { at, health, reasons, sources, groups, waiting, problems } = await context.overview()
       const selected = name === undefined ? undefined : resolveSourceName(config, name)
       // Omit `days`, which only feeds the calendar of the web UI.

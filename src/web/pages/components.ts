@@ -129,6 +129,14 @@ export function renderTable(label: string, headings: readonly string[], rows: re
   return html`<div class="scroll" tabindex="0" role="group" aria-label="${label}"><table><thead><tr>!${head}</tr></thead><tbody>!${body}</tbody></table></div>`
 }
 
+/** Renders a table of plain text, whose first row has the headings. */
+export const renderTextTable = (label: string, [headings = [], ...rows]: readonly (readonly string[])[]): string =>
+  renderTable(
+    label,
+    headings,
+    rows.map((cells) => cells.map((cell) => html`${cell}`)),
+  )
+
 export const OUTCOME_BADGES: Record<RunListing['outcome'], readonly [Tone, label: string]> = {
   running: ['info', 'Running'],
   waiting: ['warn', 'Waiting for an operator'],

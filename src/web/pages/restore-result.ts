@@ -1,12 +1,21 @@
 /** Renders the results of restores to a new instance and of copy-backs, with the forms for the next steps. */
 import { html } from 'ghtml'
 import type { CopyBackResult, LostDependents, RecoveryReport, RestoreReport } from '../../contract/results.ts'
-import { formatRowCount, formatStopPosition, plural } from '../../core/format.ts'
+import { formatStopPosition, plural } from '../../core/format.ts'
 import { formatConnectCommand } from '../../core/shell.ts'
 import type { RunDescription } from '../../temporal/runs/describe.ts'
-import { badge, bulletList, figureList, notice, panel, paragraphs, renderTime } from './components.ts'
-import { type FormContext, inputField, optionalCredentials, selectField, startForm } from './forms.ts'
+import { bulletList, figureList, notice, panel, paragraphs, renderTextTable, renderTime } from './components.ts'
+import { checkbox, type FormContext, inputField, optionalCredentials, selectField, startForm } from './forms.ts'
 import { renderConnectCommand, renderDestinationNote, renderInstanceActions } from './instances.ts'
+import {
+  hasPreview,
+  listPreviewRemarks,
+  listPreviewTriggers,
+  listTablesToCopyBack,
+  tabulatePreview,
+} from '../../contract/table-preview.ts'
+import { canReadRows } from '../roles.ts'
+import { tableHistoryUrl } from './table-history.ts'
 
 type InstanceReport = RestoreReport | RecoveryReport
 
@@ -14,14 +23,49 @@ type InstanceReport = RestoreReport | RecoveryReport
  * Renders what a user can do after a run that created or used a restored instance. Returns an empty string for all
  * other runs.
  */
-export function renderRestoreResult({ type, input = {}, result }: RunDescription, context: FormContext): string {
+export function renderRestoreResult(
+  { type, input = {}, result, samples }: RunDescription,
+  context: FormContext,
+): string {
   if (result === undefined) return ''
   if (type === 'copyBack') return renderCopyBackResult(result as CopyBackResult, input, context)
   const report = result as InstanceReport
   if (type !== 'pointInTimeRecovery' && (type !== 'restore' || report.target !== 'new-instance')) return ''
-  // The notes of a table restore belong to its preview, because they say which recovery point was chosen.
-  const notes = report.tables?.length && report.notes?.length ? notice('info', undefined, paragraphs(report.notes)) : ''
-  return notes + renderCopyBackOffer(report, input, context) + renderInstanceReport(report, context)
+  return (
+    renderPreview(report, input, samples, context) +
+    renderCopyBackOffer(report, input, context) +
+    renderInstanceReport(report, context)
+  )
+}
+
+/** Renders what a copy-back would change. The notes belong here, because they say which recovery point was chosen. */
+function renderPreview(
+  report: InstanceReport,
+  input: RunInput,
+  samples: RunDescription['samples'],
+  { person }: FormContext,
+): string {
+  const { source, tables = [], notes = [], revert, samplesDir } = report
+  const [first] = tables.filter(hasPreview)
+  if (!first) return tables.length > 0 && notes.length > 0 ? notice('info', undefined, paragraphs(notes)) : ''
+  const remarks = listPreviewRemarks(tables)
+  const history = html`<p><a href="${tableHistoryUrl(source, first.name)}">Choose another backup of ${first.name}</a></p>`
+  const unavailable = canReadRows(person)
+    ? 'The sample rows are gone, or are on the disk of another host.'
+    : 'Only an admin can see sample rows.'
+  return [
+    panel('What a copy-back changes', renderTextTable('Rows', tabulatePreview(tables, revert !== undefined))),
+    remarks.length > 0 ? notice('warn', undefined, bulletList(remarks)) : '',
+    notice('info', undefined, [
+      input['where'] === undefined ? '' : html`<p>Condition: <code>${String(input['where'])}</code></p>`,
+      paragraphs(notes),
+      history,
+      samplesDir && !samples ? html`<p class="quiet">${unavailable}</p>` : '',
+    ]),
+    ...(samples ?? []).map(({ table, columns, rows }) =>
+      panel(`Sample of ${table}`, renderTextTable(`Sample of ${table}`, [columns, ...rows])),
+    ),
+  ].join('')
 }
 
 function renderInstanceReport(report: InstanceReport, context: FormContext): string {
@@ -64,12 +108,12 @@ const buildCopyBackInput = (
  * selected.
  */
 function renderCopyBackOffer(report: InstanceReport, input: RunInput, context: FormContext): string {
-  const tables = (report.tables ?? []).filter(({ changes }) => changes?.length)
+  const tables = (report.tables ?? []).filter(hasPreview)
   if (tables.length === 0) return ''
-  const choices = tables.map(({ name, rows, changes = [], isRelated }) => {
-    const title = html`<b>${name}</b> <span class="quiet">${formatRowCount(rows)} in the backup</span> !${isRelated ? badge('warn', 'Lost rows by cascade') : ''}`
-    return renderOffer('tables[]', name, title, bulletList(changes))
-  })
+  const offered = listTablesToCopyBack(tables)
+  const choices = offered.map((name) => renderOffer('tables[]', name, html`<b>${name}</b>`, ''))
+  const triggers = listPreviewTriggers(tables).join(', ')
+  if (triggers) choices.push(checkbox('triggers', `Do not fire these triggers: ${triggers}`, 'false'))
   if (report.dependents) {
     const title = html`<b>Recreate ${plural(report.dependents.length, 'dependent object')}</b> <span class="quiet">with their owners and privileges</span>`
     choices.push(renderOffer('dependents', 'with', title, renderDependents(report)))
@@ -80,7 +124,7 @@ function renderCopyBackOffer(report: InstanceReport, input: RunInput, context: F
     context,
     'copyBack',
     'Copy back to the live database',
-    { ...hidden, review: 'true' },
+    { ...hidden, review: 'true', ...(report.revert && { revert: JSON.stringify(report.revert) }) },
     choices.join('') + login,
   )
   const names = tables.map(({ name }) => [name, name] as const)
@@ -89,7 +133,9 @@ function renderCopyBackOffer(report: InstanceReport, input: RunInput, context: F
     inputField('into', 'New table', { required: true, hint: 'Like orders_before.' })
   const newTable = startForm(context, 'copyBack', 'Create the new table', hidden, newTableFields, 'second')
   return panel('Copy back', [
-    form || html`<fieldset class="offers" disabled>!${choices}</fieldset>`,
+    offered.length === 0
+      ? html`<p>There is nothing to copy back.</p>`
+      : form || html`<fieldset class="offers" disabled>!${choices}</fieldset>`,
     newTable && html`<details><summary>Or copy all rows of one table into a new table</summary>!${newTable}</details>`,
   ])
 }

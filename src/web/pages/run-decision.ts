@@ -7,7 +7,16 @@ import type { RunDescription } from '../../temporal/runs/describe.ts'
 import { formatLossHeading, listRequestFacts } from '../../temporal/runs/format-decision.ts'
 import { hasRole, roleToStart, type UpdateName } from '../roles.ts'
 import { runPagePath } from '../../contract/urls.ts'
-import { badge, bulletList, foldDetails, notice, panel, paragraphs, renderTable } from './components.ts'
+import {
+  badge,
+  bulletList,
+  foldDetails,
+  notice,
+  panel,
+  paragraphs,
+  renderTable,
+  renderTextTable,
+} from './components.ts'
 import { type FormContext, inputField, type UpdateButton, updateForm } from './forms.ts'
 
 /** Renders the pending decision of a run, or an empty string if there is none. */
@@ -31,7 +40,7 @@ const CHANGE_BADGES = {
  * folded.
  */
 function renderRequest(decision: PendingDecision): string {
-  const { action, changes, details = [], notes = [], background = [], loss, fingerprint } = decision.preview
+  const { action, changes, table, details = [], notes = [], background = [], loss, fingerprint } = decision.preview
   const section = (title: string, lines: string[]) =>
     lines.length > 0 ? html`<div><h3>${title}</h3>!${bulletList(lines)}</div>` : ''
   const rows =
@@ -41,6 +50,7 @@ function renderRequest(decision: PendingDecision): string {
   return [
     decision.notice && html`<p class="problem">${decision.notice}</p>`,
     html`<p class="action"><b>${action}.</b></p>`,
+    table && panel(undefined, renderTextTable('Rows', table)),
     notes.length > 0 && notice('warn', 'Before you confirm', bulletList(notes)),
     section(formatLossHeading(decision), loss),
     rows.length > 0

@@ -10,7 +10,7 @@ import { formatLocalTime, formatTimeSpan } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { needsAbort } from '../../temporal/runs/control.ts'
 import { describeRunNow, type RunDescription } from '../../temporal/runs/describe.ts'
-import { listTablesToCopyBack, runName } from '../../temporal/runs/format.ts'
+import { runName } from '../../temporal/runs/format.ts'
 import type { WebContext } from '../api.ts'
 import { hasRole } from '../roles.ts'
 import { reportPagePath, runApiPath, runPagePath, temporalUiUrl } from '../../contract/urls.ts'
@@ -34,11 +34,13 @@ import { renderRestoreResult } from './restore-result.ts'
 import { renderDecision } from './run-decision.ts'
 import { renderResult } from './run-result.ts'
 import { renderProgress, renderSteps } from './run-steps.ts'
+import { listTablesToCopyBack } from '../../contract/table-preview.ts'
+import { showRunTo } from '../run-rows.ts'
 
 /** Registers the route of a run's page. */
 export function addRunPage(server: FastifyInstance, { state, config, client }: WebContext): void {
   server.get<{ Params: { run: string } }>('/runs/:run', async ({ params, person }, reply) => {
-    const run = await describeRunNow(await client(), params.run)
+    const run = await showRunTo(person, await describeRunNow(await client(), params.run))
     // Invalidate the cached overview, so that the next page reflects the result of this run.
     if (run.endedAt !== undefined) state.expire(Date.parse(run.endedAt))
     return sendHtml(reply, runPage(run, { person, once: new Date().toISOString() }, config.temporal))

@@ -275,7 +275,7 @@ describe('a query on a table whose index reaches code through a type', () => {
         ...{
           triggers: true,
           signal: contextFor().signal,
-          receipt: join(root, 'receipt'),
+          dir: join(root, 'rows'), receipt: join(root, 'receipt'),
           beforeCommit: async () => {},
         },
       })

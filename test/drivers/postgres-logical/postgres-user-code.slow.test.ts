@@ -36,7 +36,7 @@ it.each(['id + who()', 'by_path(id)'])(
       `${TABLE}; create statistics s on (${expression}), note from t; analyze t`,
       'set role app; delete from t where id = 1',
     )
-    expect(await preview('t')).toMatch(/^Copying it back inserts 1 row [^\n]*$/)
+    expect(await preview('t')).toBe('1 of 1 come back, 0 edited')
     expect(await copyBack('t')).toMatchObject({ warnings: [], tables: [{ rows: 1 }] })
     expect(await cluster.query('select stxname from pg_statistic_ext', 'copy')).toHaveLength(1)
   },

@@ -1,6 +1,6 @@
 import { describe, expect, it } from 'vitest'
-import { formatBytes } from '../../../src/core/format.ts'
-import { formatColumns, createOutput } from '../../../src/cli/output.ts'
+import { formatColumns, formatBytes } from '../../../src/core/format.ts'
+import { createOutput } from '../../../src/cli/output.ts'
 import { Detached } from '../../../src/cli/context.ts'
 import { formatRunPhase, formatStep } from '../../../src/cli/follow.ts'
 import { formatProgress } from '../../../src/temporal/runs/describe.ts'

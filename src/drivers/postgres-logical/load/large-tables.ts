@@ -7,18 +7,30 @@ import { pipeline } from 'node:stream/promises'
 import { from as copyFrom } from 'pg-copy-streams'
 import { errors, HoldfastError } from '../../../core/errors.ts'
 import { type Client, closeSession, connect } from '../../../postgres/connection/client.ts'
-import { hasInserts, isLoadedDirectly, loadTargetName, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
+import {
+  hasInserts,
+  isLoadedDirectly,
+  loadTargetName,
+  parseCopyTarget,
+  type TocEntry,
+} from '../../../postgres/backup/dump-toc.ts'
 import { forEachConcurrently, runAllOrStop } from '../../../util/concurrency/parallel.ts'
 import { readRanges } from '../../../repository/delta/segments.ts'
 import { getSplitSizes } from '../config.ts'
 import { findSplitArchive } from '../dump/split-archive.ts'
 import type { LoadJob } from './load-job.ts'
+import { NO_EVENT_TRIGGERS } from '../../../postgres/connection/session-settings.ts'
 
 interface LargeTable {
   entry: TocEntry
   /** The size of the table's COPY text. */
   bytes: number
   read(): AsyncIterable<Buffer>
+}
+
+interface LoadSetup {
+  encodingSql: string
+  hasKeys: boolean
 }
 
 /** Returns the large tables among the entries of a pg_dump archive, largest first. */
@@ -37,10 +49,10 @@ function selectLargeTables({ manifest, artifacts, config }: LoadJob, entries: re
 }
 
 /**
- * Loads the large tables among the entries, with at most `load.jobs` sessions at a time. No foreign key may refer to
- * these tables yet.
+ * Loads the large tables among the entries, with at most `load.jobs` sessions at a time.
  *
- * @param encodingSql - The archive's statement that sets the client encoding.
+ * @param setup - `encodingSql` is the archive's statement that sets the client encoding. `hasKeys` must be true if
+ *   foreign keys exist already. They are then not checked, which needs a superuser.
  * @returns The entries that were loaded. The other tables are still empty, and a later pg_restore run retries them and
  *   reports the reason.
  * @throws INTEGRITY or a store error if a download fails.
@@ -48,12 +60,12 @@ function selectLargeTables({ manifest, artifacts, config }: LoadJob, entries: re
 export async function loadLargeTables(
   load: LoadJob,
   entries: readonly TocEntry[],
-  encodingSql: string,
+  setup: LoadSetup,
 ): Promise<Set<TocEntry>> {
   const tables = selectLargeTables(load, entries)
   const loaded = new Set<TocEntry>()
   const loadWith = (sessions: number) => async (table: LargeTable) =>
-    (await loadTable(load, table, sessions, encodingSql)) && loaded.add(table.entry)
+    (await loadTable(load, table, sessions, setup)) && loaded.add(table.entry)
   // A table with much more than one job's share of the data is spread over all sessions, which would otherwise be idle.
   const share = tables.reduce((sum, { bytes }) => sum + bytes, 0) / load.jobs
   const { spread = [], single = [] } = Object.groupBy(tables, ({ bytes }) =>
@@ -67,16 +79,17 @@ export async function loadLargeTables(
 /** Loads one table through parallel COPY sessions, which commit only after the last object's digest has matched. */
 async function loadTable(
   load: LoadJob,
-  { entry, read }: LargeTable,
+  { entry, ...text }: LargeTable,
   sessionCount: number,
-  encodingSql: string,
+  { encodingSql, hasKeys }: LoadSetup,
 ): Promise<boolean> {
   // With FREEZE, later index builds and VACUUM do not rewrite every page. It requires a TRUNCATE in the same
   // transaction.
-  const freezes = sessionCount === 1 && isLoadedDirectly(entry)
-  const begin = `${encodingSql} set xmloption = content; begin read write; ${freezes ? `truncate only ${loadTargetName(entry)}` : ''}`
+  const freezes = sessionCount === 1 && isLoadedDirectly(entry) && !hasKeys
+  const begin = `${encodingSql} ${hasKeys ? NO_EVENT_TRIGGERS : ''}; set xmloption = content; begin read write; ${freezes ? `truncate only ${loadTargetName(entry)}` : ''}`
   const copy = freezes ? entry.copy.replace(/;\n$/, ' (FREEZE)') : entry.copy
-  const batches = readRowBatches(read())
+  const filtered = isLoadedDirectly(entry) && (await load.filterRows?.({ ...parseCopyTarget(entry.copy), ...text }))
+  const batches = filtered ? batchWholeLines(filtered, BATCH_BYTES) : readRowBatches(text.read())
   const failed = new AbortController()
   const sessions: Client[] = []
   const fill = (client: Client) => async () => {

@@ -210,21 +210,23 @@ async function sortNotNullConstraints(load: LoadJob, entries: readonly TocEntry[
   return [...new Set([...rows.flatMap(({ index }) => constraints[index] ?? []), ...entries])]
 }
 
+/** Loads the large tables among `selected`, and returns the entries that remain for pg_restore. */
+async function streamLargeTables(load: LoadJob, archive: LocalArchive, selected: readonly TocEntry[], hasKeys = false) {
+  // The tables of extensions already have rows and unique indexes. They must not be truncated, and parallel sessions
+  // could deadlock on them.
+  const extensionData = new Set(listExtensionData(archive.entries))
+  const candidates = selected.filter((entry) => !load.shouldSkip?.(entry) && !extensionData.has(entry))
+  const encodingSql = archive.entries.find(({ kind }) => kind === 'ENCODING')?.sql ?? ''
+  const loaded = await loadLargeTables(load, candidates, { encodingSql, hasKeys })
+  return selected.filter((entry) => !loaded.has(entry))
+}
+
 async function restoreRows(
   load: LoadJob,
   archive: LocalArchive,
   selected: readonly TocEntry[],
 ): Promise<LoadProblem[]> {
-  // The tables of extensions already have rows and unique indexes. They must not be truncated, and parallel sessions
-  // could deadlock on them.
-  const extensionData = new Set(listExtensionData(archive.entries))
-  const candidates = selected.filter((entry) => !load.shouldSkip?.(entry) && !extensionData.has(entry))
-  const loaded = await loadLargeTables(
-    load,
-    candidates,
-    archive.entries.find(({ kind }) => kind === 'ENCODING')?.sql ?? '',
-  )
-  const remaining = selected.filter((entry) => !loaded.has(entry))
+  const remaining = await streamLargeTables(load, archive, selected)
   return [
     ...(await runRestorePass(load, archive, { section: 'data', entries: remaining })),
     ...(await runRestorePass(load, archive, { section: 'post-data', entries: remaining })),
@@ -244,9 +246,11 @@ async function restoreKeysFirst(
   selected: readonly TocEntry[],
 ): Promise<LoadProblem[]> {
   const { keys = [], rest = [] } = Object.groupBy(selected, (entry) => (isIndexOrConstraint(entry) ? 'keys' : 'rest'))
+  const problems = await runRestorePass(load, archive, { section: 'post-data', entries: keys })
+  const remaining = load.filterRows ? await streamLargeTables(load, archive, rest, true) : rest
   return [
-    ...(await runRestorePass(load, archive, { section: 'post-data', entries: keys })),
-    ...(await runRestorePass(load, archive, { section: 'data', entries: rest, withoutTriggers: true })),
+    ...problems,
+    ...(await runRestorePass(load, archive, { section: 'data', entries: remaining, withoutTriggers: true })),
     ...(await runRestorePass(load, archive, { section: 'post-data', entries: rest })),
   ]
 }

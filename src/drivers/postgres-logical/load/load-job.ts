@@ -41,7 +41,10 @@ export interface LoadLogin extends TemporaryLogin, AdminStatements {
 }
 
 export interface LoadJob
-  extends Pick<RestoreJob<LogicalSourceConfig>, 'config' | 'manifest' | 'artifacts' | 'signal' | 'onProgress'> {
+  extends Pick<
+    RestoreJob<LogicalSourceConfig>,
+    'config' | 'manifest' | 'artifacts' | 'signal' | 'onProgress' | 'filterRows'
+  > {
   binDir: string
   /**
    * The administrator's connection to any database of the server. The administrator is a superuser, or has CREATEDB.

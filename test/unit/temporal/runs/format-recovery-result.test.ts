@@ -19,10 +19,9 @@ it('a recovery report prints runnable commands, and only a warning for a table t
   expect(lines.slice(1)).toEqual([
     'warning: the restored database has no table nope',
     'connect: psql "host=/tmp"',
-    'public.kept: 5 rows',
-    '  It is gone',
+    'to remove the restored instance: holdfast instance discard shop pitr-1',
+'','Table        In the backup  Lost  Come back  Stay lost  Edited since','public.kept  5              -     -          -          -','public.kept: It is gone','',
     'the live database was not changed',
     `to copy back: ${copyBack}`,
-    'to remove the restored instance: holdfast instance discard shop pitr-1',
   ])
 })

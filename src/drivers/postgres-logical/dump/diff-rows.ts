@@ -3,14 +3,14 @@ import { hash } from 'node:crypto'
 import { createReadStream } from 'node:fs'
 import { mkdir, open } from 'node:fs/promises'
 import { join } from 'node:path'
-import { noteProgress } from '../util/concurrency/watchdog.ts'
-import { errors } from '../core/errors.ts'
-import { readFreeBytes } from '../util/filesystem/free-space.ts'
-import { RowDigest } from '../postgres/verify/row-digest.ts'
-import { ByteReader } from '../util/process/byte-reader.ts'
-import type { ByteRange } from '../repository/delta/instructions.ts'
-import { batchWholeLines } from '../drivers/postgres-logical/load/large-tables.ts'
-import type { StoredRows, TableRange } from '../drivers/postgres-logical/dump/stored-rows.ts'
+import { noteProgress } from '../../../util/concurrency/watchdog.ts'
+import { errors } from '../../../core/errors.ts'
+import { readFreeBytes } from '../../../util/filesystem/free-space.ts'
+import { RowDigest, addRowDigests } from '../../../postgres/verify/row-digest.ts'
+import { ByteReader } from '../../../util/process/byte-reader.ts'
+import type { ByteRange } from '../../../repository/delta/instructions.ts'
+import { batchWholeLines } from '../load/large-tables.ts'
+import type { StoredRows, TableRange } from './stored-rows.ts'
 
 /** COPY text of several tables. `parts` divides it in order, and each part has whole rows of one table. */
 interface TableText {
@@ -58,7 +58,7 @@ export async function diffRows(
   let files: RowFile[][] = []
 
   for (let round = 0, bytes = countBytes(texts); round < MAX_ROUNDS; round += 1) {
-    const sums = new Int32Array(2 ** Math.min(MAX_BUCKET_BITS, Math.max(12, Math.ceil(Math.log2(bytes / 16)))))
+    const sums = createBuckets(bytes)
     const scanBoth = (visit: (side: number) => RowVisitor, name?: string) =>
       runBoth(
         texts.map((text, side) => scanRows(text, { round, sums }, visit(side), name && join(dir, `${name}-${side}`))),
@@ -66,11 +66,10 @@ export async function diffRows(
 
     // Reading a range decrypts and decompresses its whole object, which should happen only once.
     const isCopied = round === 0 && bytes <= Math.min(MAX_COPIED_BYTES, (await readFreeBytes(dir)) / 4)
-    const addRows = (side: number) => (bucket: number, hash: number) => {
-      sums[bucket] = (sums[bucket] as number) + (side === 0 ? hash : -hash)
-      return true
-    }
-    const copies = await scanBoth(addRows, isCopied ? 'copy' : undefined)
+    const copies = await scanBoth(
+      (side) => addToBuckets(sums, side === 0 ? 1 : -1, true),
+      isCopied ? 'copy' : undefined,
+    )
     if (isCopied) texts = copies.map(toText)
 
     files = await scanBoth(() => (bucket) => sums[bucket] !== 0, `round-${round % 2}`)
@@ -87,6 +86,49 @@ export async function diffRows(
       { deleted: deleted?.get(table) ?? [], inserted: inserted?.get(table) ?? [] },
     ]),
   )
+}
+
+const createBuckets = (bytes: number) =>
+  new Int32Array(2 ** Math.min(MAX_BUCKET_BITS, Math.max(12, Math.ceil(Math.log2(bytes / 16)))))
+
+const addToBuckets =
+  (sums: Int32Array, sign: number, isWritten: boolean): RowVisitor =>
+  (bucket, hash) => {
+    sums[bucket] = (sums[bucket] as number) + sign * hash
+    return isWritten
+  }
+
+/**
+ * Runs one round of {@link diffRows} without files, for a caller that needs only one side of the difference. Reads
+ * `other` once, and `text` twice.
+ *
+ * @returns The rows of `text` that `other` does not have equally often, and the few that share a bucket with a
+ *   difference.
+ */
+export async function subtractRows(
+  text: { bytes: number; read(): AsyncIterable<Buffer> },
+  other: AsyncIterable<Buffer>,
+): Promise<AsyncIterable<Buffer>> {
+  const buckets = { sums: createBuckets(text.bytes), salt: 0x85ebca6b }
+  const add = async (rows: AsyncIterable<Buffer>, sign: number) => {
+    for await (const _ of visitRows(rows, buckets, addToBuckets(buckets.sums, sign, false)));
+  }
+  await runBoth([add(text.read(), 1), add(other, -1)])
+  return (async function* () {
+    yield* visitRows(text.read(), buckets, (bucket) => buckets.sums[bucket] !== 0)
+  })()
+}
+
+/** The rows of a table according to a manifest. */
+type TableDigest = { rows?: number; digest?: string } | undefined
+
+/** Returns true if the difference, by default none, turns the first state of a table into the second. */
+export function explainsChange(before: TableDigest, after: TableDigest, difference?: TableDifference): boolean {
+  const add = ({ rows = 0, digest = '' } = {}, files: RowFile[] = []) => {
+    const sum = digestRowFiles(files)
+    return `${rows + sum.rows} ${addRowDigests(digest, sum.digest())}`
+  }
+  return add(before, difference?.inserted) === add(after, difference?.deleted)
 }
 
 /** Waits for all scans even if one fails, so that none writes to a folder that is being removed. */
@@ -127,7 +169,6 @@ async function scanRows(
   visit: RowVisitor,
   path = '',
 ) {
-  const shift = 32 - Math.log2(sums.length)
   const chunks = text.read()[Symbol.asyncIterator]()
   const reader = new ByteReader({ [Symbol.asyncIterator]: () => chunks }, () =>
     errors.integrity('The dump ends in the middle of a table'),
@@ -139,14 +180,9 @@ async function scanRows(
     for (const { table, bytes } of text.parts) {
       // Equal rows of different tables must not cancel each other.
       const salt = hash('sha256', `${round} ${table}`, 'buffer').readInt32LE()
-      const scanned = new RowDigest()
       const start = files.at(-1)?.end ?? 0
       const written = { table, path, start, end: start, digest: new RowDigest() }
-      for await (const batch of batchWholeLines(reader.stream(bytes), BATCH_BYTES)) {
-        const selected = filterRows(batch, scanned, (one, two) =>
-          visit((Math.imul(one ^ salt, 0x9e3779b1) + Math.imul(two, salt | 1)) >>> shift, one | 1),
-        )
-        noteProgress()
+      for await (const selected of visitRows(reader.stream(bytes), { sums, salt }, visit)) {
         if (!file) continue
         await file.writeFile(selected)
         written.digest.updateFrom(selected)
@@ -158,6 +194,24 @@ async function scanRows(
     return files
   } finally {
     await Promise.all([chunks.return?.(), file?.close()])
+  }
+}
+
+/** Passes each row of one table to `visit`, and yields the selected rows in batches. */
+async function* visitRows(
+  text: AsyncIterable<Buffer>,
+  { sums, salt }: { sums: Int32Array; salt: number },
+  visit: RowVisitor,
+) {
+  const shift = 32 - Math.log2(sums.length)
+  const scanned = new RowDigest()
+  for await (const batch of batchWholeLines(text, BATCH_BYTES)) {
+    const selected = filterRows(batch, scanned, (one, two) =>
+      visit((Math.imul(one ^ salt, 0x9e3779b1) + Math.imul(two, salt | 1)) >>> shift, one | 1),
+    )
+    noteProgress()
+    // A reader that collects small results must not keep their whole batches in memory.
+    if (selected.length > 0) yield selected.length < batch.length / 2 ? Buffer.from(selected) : selected
   }
 }
 

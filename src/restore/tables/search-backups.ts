@@ -1,0 +1,186 @@
+/** Searches the dumps of a source for the interval in which the requested rows or values were lost. */
+import pg from 'pg'
+import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
+import { formatRowCount, plural, printable } from '../../core/format.ts'
+import type { TableState } from '../../core/points/table-history.ts'
+import type { ReadablePoint } from '../../drivers/postgres-logical/dump/stored-rows.ts'
+import type { Client } from '../../postgres/connection/client.ts'
+import {
+  buildRowTextSql,
+  countRows,
+  withLiveSession,
+  withRestoredSession,
+  withSessions,
+} from '../../postgres/restore/restore-sessions.ts'
+import { planTableRestore } from './choose-strategy.ts'
+import { buildSurplusSql, compareRows } from './compare-rows.ts'
+import { matchCondition } from './condition.ts'
+import { notRestoredError } from './copy-tables.ts'
+import { diffTableStates } from './diff-backups.ts'
+import {
+  compareRevert,
+  loadRevert,
+  planRevert,
+  resolveRevertedColumns,
+  type SavedRevert,
+  saveRevert,
+} from './revert.ts'
+import type { TableRestoreScope } from './select-rows.ts'
+import { findTable, type TableInfo } from './table-info.ts'
+
+/** A request for the rows or values of one table. The instance needs only the definition of that table. */
+export interface LossQuery extends TableRestoreScope {
+  table: string
+  /** The columns to revert, as the user typed them. If undefined, the request is for missing rows. */
+  columns?: readonly string[]
+  openPoint(id: string): Promise<ReadablePoint>
+}
+
+/** Two consecutive states of a table. Without `to`, the second is the live table. */
+interface Interval<State = TableState> {
+  from: State
+  to?: State
+}
+
+/** The number of the newest intervals that are searched, and of the older ones in which the most rows changed. */
+const SEARCHED = { newest: 6, older: 6 }
+
+/** Chooses the intervals to search, oldest first. Skips those in which the counters show no such change. */
+export function chooseIntervals(states: readonly TableState[], change: 'updated' | 'deleted'): Interval[] {
+  const estimate = ({ from, to }: Interval) =>
+    Math.max(to?.activity?.[change] ?? 0, change === 'deleted' ? (from.rows ?? 0) - (to?.rows ?? 0) : 0)
+  const all = states.map((from, index) => ({ from, to: states[index + 1] })).filter(({ from }) => from.rows)
+  const older = all
+    .slice(0, -SEARCHED.newest)
+    .filter((interval) => estimate(interval) > 0 || !interval.to?.activity)
+    .sort((a, b) => estimate(a) - estimate(b))
+  const chosen = new Set([...older.slice(-SEARCHED.older), ...all.slice(-SEARCHED.newest)])
+  return all.filter((interval) => chosen.has(interval))
+}
+
+async function requireTable(restored: Client, name: string): Promise<TableInfo> {
+  const table = await findTable(restored, name)
+  if (!table) throw notRestoredError(name)
+  return table
+}
+
+/** Returns FROM clauses for the matching rows that an interval removed or changed, and for their replacements. */
+async function diffInterval(
+  restored: Client,
+  query: LossQuery,
+  table: TableInfo,
+  { from, to }: Interval<{ id: string }>,
+) {
+  const points = [await query.openPoint(from.id), to && (await query.openPoint(to.id))] as const
+  const { before, after } = await diffTableStates(restored, query, table, points)
+  return {
+    before: `${before} t where ${await matchCondition(restored, table, query, `${before} t`)}`,
+    after: `${after} t`,
+  }
+}
+
+/** The server's message can quote a row, which must not reach the history of the run. */
+const describeFailure = (error: unknown): string =>
+  error instanceof pg.DatabaseError && !/^(?:42|5)/.test(error.code ?? '')
+    ? `the rows do not fit the definition of the table (SQLSTATE ${error.code})`
+    : messageOf(error)
+
+/**
+ * Saves the values of the requested columns that changed in an interval.
+ *
+ * @throws INPUT_INVALID if the condition is invalid, or a column cannot be reverted.
+ * @throws SOURCE_UNFIT if the two states cannot be compared.
+ */
+export function prepareRevert(query: LossQuery, interval: Interval<{ id: string }>): Promise<SavedRevert> {
+  const after = interval.to?.id
+  return withRestoredSession(query.restored, query.signal, async (restored) => {
+    const table = await requireTable(restored, query.table)
+    const names = await resolveRevertedColumns(restored, table, query.columns ?? [])
+    const path = await saveRevert(restored, names, await diffInterval(restored, query, table, interval), query.dir)
+    return { ...names, table: table.name, path, after }
+  }).catch((error: unknown) => {
+    if (!(error instanceof pg.DatabaseError)) throw error
+    throw errors.sourceUnfit(
+      `Cannot compare ${query.table} in ${interval.from.id} with ${after ?? 'the live table'}: ${describeFailure(error)}`,
+      { object: query.table, next: 'get the old rows in a new table: replace --revert with --into NAME' },
+    )
+  })
+}
+
+/** Counts the rows that a repair of an interval would bring back, and those that have their old values again. */
+async function measureLoss(restored: Client, live: Client | undefined, query: LossQuery, interval: Interval) {
+  const table = await requireTable(restored, query.table)
+  const count = (from: string) => countRows(restored, from)
+  if (query.columns) {
+    const revert = await prepareRevert(query, interval)
+    if (!live) return { rows: await count(await loadRevert(restored, table, revert)), repaired: 0 }
+    const { all, lost, wrong } = await compareRevert({ restored, live }, await planRevert(live, table, revert), revert)
+    return { rows: await count(wrong), repaired: (await count(all)) - (await count(lost)) }
+  }
+
+  const { before, after } = await diffInterval(restored, query, table, interval)
+  const key = table.keys[0] ?? table.columns.flatMap(({ name, isGenerated }) => (isGenerated ? [] : name))
+  const lost = buildSurplusSql(before, key, `(select ${buildRowTextSql(key)} as key from ${after})`)
+  const plan = live && (await planTableRestore(live, table, { suffix: '' }))
+  const missing = live && plan?.way === 'merge' ? (await compareRows({ restored, live }, plan, lost)).missing : lost
+  return { rows: await count(missing), repaired: 0 }
+}
+
+/**
+ * Proposes the recovery point from just before the largest loss that is not repaired yet. Works while the live database
+ * is down.
+ *
+ * @param states - The history of the table in the recovery points that a restore may choose, oldest first.
+ * @returns The ID, unless nothing was lost, a note on what was searched, and the intervals that could not be compared.
+ * @throws INPUT_INVALID if the condition is invalid, or a column cannot be reverted.
+ */
+export async function searchBackups(query: LossQuery, states: readonly TableState[]) {
+  const { signal, columns } = query
+  await withRestoredSession(query.restored, signal, async (restored) => {
+    const table = await requireTable(restored, query.table)
+    if (columns) await resolveRevertedColumns(restored, table, columns)
+    await matchCondition(restored, table, query, `${table.name} t`)
+  })
+  const isLiveUp = await query
+    .live()
+    .then((connection) => withLiveSession(connection, signal, async () => true))
+    .catch(() => false)
+
+  // Each interval gets new sessions, because an error leaves them unusable.
+  const measured: (Interval & { rows: number })[] = []
+  const problems: string[] = []
+  let repairedBefore = 0
+  for (const interval of chooseIntervals(states, columns ? 'updated' : 'deleted'))
+    try {
+      const { rows, repaired } = await (isLiveUp
+        ? withSessions(query, ({ restored, live }) => measureLoss(restored, live, query, interval))
+        : withRestoredSession(query.restored, signal, (restored) => measureLoss(restored, undefined, query, interval)))
+      // An earlier revert has changed many values too, and must not be proposed as the mistake.
+      measured.push({ ...interval, rows: rows - (interval.to?.kind === 'post_restore' ? repairedBefore : 0) })
+      repairedBefore = Math.max(repairedBefore, repaired)
+    } catch (error) {
+      if (signal.aborted || hasErrorCode(error, 'STORE_UNREACHABLE', 'SPACE_SHORT')) throw error
+      problems.push(`the changes after ${interval.from.id} were not searched: ${describeFailure(error)}`)
+    }
+
+  const losses = measured
+    .filter(({ rows }) => rows > 0)
+    .reverse()
+    .sort((a, b) => b.rows - a.rows)
+  return { id: losses[0]?.from.id, notes: describeSearch(query, measured, losses[0]), problems }
+}
+
+function describeSearch(
+  { table, columns }: LossQuery,
+  measured: readonly (Interval & { rows: number })[],
+  largest: (Interval & { rows: number }) | undefined,
+): string[] {
+  const change = columns ? 'changed' : 'were lost'
+  const searched = measured.map(({ from, rows }) => (rows > 0 ? `${from.id} (${formatRowCount(rows)})` : from.id))
+  return [
+    largest
+      ? `${largest.from.id} was chosen, because the most matching rows of ${printable(table)} ${change} after it`
+      : `No matching rows of ${printable(table)} ${change} after the searched backups, or they are back`,
+    `Searched the changes after ${plural(measured.length, 'backup')}: ${searched.join(', ')}`,
+  ]
+}
