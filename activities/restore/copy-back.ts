@@ -200,7 +200,7 @@ export async function prepareCopyBack(
   restored: RestoredInstance,
 ): Promise<
   LostDependents &
-    Pick<RestoreReport, 'revert' | 'samplesDir' | 'notes'> & { tables: RestoredTable[]; warnings: Warning[] }
+    Pick<RestoreReport, 'revert' | 'partialTables' | 'samplesDir' | 'notes'> & { tables: RestoredTable[]; warnings: Warning[] }
 > {
   const { instance, tables: names, relatedTables = [], signal, ...origin } = restored
   const { source, connection, revert } = origin
@@ -226,6 +226,7 @@ export async function prepareCopyBack(
   await writeFile(join(dir, METADATA_FILE), JSON.stringify(metadata))
   if (samples.length > 0) await writeSamples(dir, samples)
 
+  const partialTables = Object.keys(origin.omittedRows ?? {})
   const options = formatRevertOptions(revert?.columns)
   return {
     ...dependents,
@@ -235,17 +236,10 @@ export async function prepareCopyBack(
     })),
     revert: revert?.columns,
     samplesDir: samples.length > 0 ? dir : undefined,
-    notes: describeInstance(metadata),
+    partialTables: partialTables.length > 0 ? partialTables : undefined,
+    notes: revert && [describeRevert(origin.recoveryPoint ?? '', revert)],
     warnings: toWarnings('not-restored', ...unknown.map(describeUnknownTable)),
   }
-}
-
-function describeInstance({ revert, recoveryPoint = '', omittedRows = {} }: InstanceMetadata): string[] {
-  const notes = revert ? [describeRevert(recoveryPoint, revert)] : []
-  const partial = formatShortList(Object.keys(omittedRows))
-  if (partial)
-    notes.push(`Only the rows that the repair needs were loaded for ${partial}. To query all, add --all-rows`)
-  return notes
 }
 
 const describeUnknownTable = (name: string) =>

@@ -136,6 +136,8 @@ interface InstanceReport extends LostDependents {
   dataTime?: string
   /** The SQL names of the columns that a copy-back would revert. */
   revert?: string[]
+  /** The tables and partitions of which only the rows that the repair needs were loaded. */
+  partialTables?: string[]
   /** The folder on the worker that has sample rows. The rows themselves are never part of a result. */
   samplesDir?: string
   /** Information and follow-up actions for the operator. */

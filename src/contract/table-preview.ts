@@ -19,7 +19,7 @@ export const listTablesToCopyBack = (tables: readonly RestoredTable[] = []): str
 
 /** Returns the headings, followed by the cells of each table. The numbers are rows. */
 export function tabulatePreview(tables: readonly Omit<RestoredTable, 'copyBack'>[], isRevert: boolean): string[][] {
-  const outcome = isRevert ? ['Changed', 'Reverted', 'Not reverted'] : ['Lost', 'Come back', 'Stay lost']
+  const outcome = isRevert ? ['Changed', 'Change back', 'Stay changed'] : ['Lost', 'Come back', 'Stay lost']
   const cells = tables.map(({ name, rows, counts, lostWith }) => {
     const numbers = [rows, counts?.lost, counts?.restored, counts && counts.lost - counts.restored, counts?.edited]
     const label = lostWith === undefined ? name : `${name} (with ${lostWith})`
@@ -38,4 +38,4 @@ export const listPreviewTriggers = (tables: readonly Omit<RestoredTable, 'copyBa
 
 /** Says which edits a revert undoes. `after` is the second recovery point, or undefined for the live table. */
 export const describeRevert = (before: string, { columns, after }: { columns: string[]; after?: string }): string =>
-  `Every edit of ${printable(columns.join(', '))} between ${before} and ${after ?? 'the restore'} is reverted, even if it was intended. Later edits stay.`
+  `Every edit of ${printable(columns.join(', '))} between ${before} and ${after ?? 'the first preview'} is reverted, even if it was intended. Later edits stay.`

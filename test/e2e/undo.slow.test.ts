@@ -28,7 +28,7 @@ beforeAll(async () => {
   await backUp()
   await sql('delete from contacts where id = 7')
   good = await backUp()
-  await sql(`delete from contacts where owner = 7 or id < 6; update orders set note = 'wrong'`)
+  await sql(`delete from contacts where owner = 7 or id < 6; insert into orders values (0); update orders set note = 'wrong'`)
   for (const round of [1, 2, 3]) {
     await sql(`insert into contacts (owner, name) select 9, 'new' from generate_series(1, 70)`)
     await backUp()
@@ -40,7 +40,6 @@ afterAll(() => shop.close())
 it("finds one user's rows three backups later, and brings back only those", SLOW, async () => {
   const request = ['restore', 'shop', '--table', 'contacts', '--where', 'owner = 7']
   const { code, stdout } = await cli(...request)
-  console.log(stdout)
   expect([code, stdout]).toEqual([0, expect.stringContaining(`${good} was chosen`)])
   expect(stdout).toMatch(/^public.contacts +23,999 +64 +59 +5 +0\npublic.alarms .* +47,998 +128 +118 +10 /m)
   expect(stdout).toContain('private-')
@@ -64,16 +63,15 @@ it('loads only the differing rows of a large table, unless all are requested', S
 
 it('reverts an UPDATE after a confirmation and a safety backup, and keeps later edits', SLOW, async () => {
   const { stdout } = await cli('restore', 'shop', '--table', 'orders', '--revert', 'note')
-  console.log(stdout)
   expect(stdout).toMatch(/^public.orders +1,000 +1,000 +997 +3 +3$/m)
+  expect(stdout).toContain('The backup lacks 1 newer row')
   const command = parseCommand(stdout)
   expect((await cli(...command, '--yes')).stderr).toContain('--yes does not confirm a revert')
   expect((await cli(...command.slice(0, -2), '--yes')).stderr).toContain('was restored only to revert note')
   const [, fingerprint = ''] = /has the fingerprint (\S+)$/m.exec((await cli(...command, '--confirm', 'other')).stderr) ?? []
-  expect(await count(`orders where note = 'wrong'`)).toBe(997)
+  expect(await count(`orders where note = 'wrong'`)).toBe(998)
 
   const reverted = await cli(...command, '--confirm', fingerprint)
-  console.log(reverted)
   expect(reverted).toMatchObject({ code: 0, stdout: expect.stringMatching(/reverted 997 rows.*safety backup/s) })
   expect([await count('orders where note = md5(id::text)'), await count(`orders where note = 'edited'`)]).toEqual([997, 3])
 
@@ -104,10 +102,8 @@ it('reverts a mistake that no backup has on the page, and shows rows and conditi
   const tab = await signIn(browser, shop.page.url, shop.tokens.admin)
   await tab.goto(page)
   await expectAccessible(tab)
-  await tab.screenshot({ path: '/tmp/s1.png', fullPage: true })
   await tab.getByRole('button', { name: 'Copy back to the live database' }).click()
   await tab.getByText('A safety backup of the live data is taken first').waitFor({ timeout: 120_000 })
-  await tab.screenshot({ path: '/tmp/s2.png', fullPage: true })
   await tab.getByRole('button', { name: 'Yes, copy it back' }).click()
   await tab.getByRole('heading', { name: /has succeeded/ }).waitFor({ timeout: 120_000 })
   expect(await sql('select distinct owner from contacts where name is null')).toEqual([{ owner: 12 }])

@@ -3,7 +3,7 @@
  * the live value still equals the second.
  */
 import { errors } from '../../core/errors.ts'
-import { printable } from '../../core/format.ts'
+import { plural, printable } from '../../core/format.ts'
 import { parseQualifiedName, unquoteIdentifier, unquoteKeywords } from '../../core/sql-lexer.ts'
 import { type Client, queryColumn } from '../../postgres/connection/client.ts'
 import { buildRowTextSql, countRows, type TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
@@ -28,6 +28,8 @@ export interface SavedRevert extends RevertedColumns {
   path: string
   /** The recovery point with the wrong values. Undefined if they were read from the live table. */
   after?: string
+  /** The number of rows that only the second state has. Their old values are unknown. */
+  newRows?: number
 }
 
 /** The name of the column that holds the wrong value for the reverted column with this index. */
@@ -151,12 +153,13 @@ export async function previewRevert(sessions: TableRestoreSessions, plan: MergeP
   const count = (from: string) => countRows(sessions.restored, from)
   const { lost, wrong, edited } = await compareRevert(sessions, plan, revert)
   const counts = { lost: await count(lost), restored: await count(wrong), edited: await count(edited) }
-  if (counts.restored === 0) return { counts, changes: [], isUnchanged: true as const }
+  const changes = revert.newRows ? [`The backup lacks ${plural(revert.newRows, 'newer row')}, which may have wrong values too`] : []
+  if (counts.restored === 0) return { counts, changes, isUnchanged: true as const }
 
   const columns = listSavedColumns(plan.table, revert)
   const sample = await readSampleRows(sessions.restored, { name: plan.target, columns }, wrong)
   const labels = [...revert.key, ...revert.columns.flatMap((name) => [`${name} before`, `${name} after`])]
-  return { counts, changes: [], sample: { ...sample, columns: labels.slice(0, sample.columns.length).map(printable) } }
+  return { counts, changes, sample: { ...sample, columns: labels.slice(0, sample.columns.length).map(printable) } }
 }
 
 /** Returns the rows of a revert for the transaction of a copy-back. */

@@ -76,8 +76,13 @@ async function diffInterval(
   return {
     before: `${before} t where ${await matchCondition(restored, table, query, `${before} t`)}`,
     after: `${after} t`,
+    unfiltered: `${before} t`,
   }
 }
+
+/** Returns a FROM clause for the rows of `from` whose key is not in `other`. */
+const subtractKeys = (from: string, key: readonly string[], other: string): string =>
+  buildSurplusSql(from, key, `(select ${buildRowTextSql(key)} as key from ${other})`)
 
 /** The server's message can quote a row, which must not reach the history of the run. */
 const describeFailure = (error: unknown): string =>
@@ -96,8 +101,10 @@ export function prepareRevert(query: LossQuery, interval: Interval<{ id: string 
   return withRestoredSession(query.restored, query.signal, async (restored) => {
     const table = await requireTable(restored, query.table)
     const names = await resolveRevertedColumns(restored, table, query.columns ?? [])
-    const path = await saveRevert(restored, names, await diffInterval(restored, query, table, interval), query.dir)
-    return { ...names, table: table.name, path, after }
+    const states = await diffInterval(restored, query, table, interval)
+    const path = await saveRevert(restored, names, states, query.dir)
+    const newRows = await countRows(restored, subtractKeys(`${states.after} where true`, names.key, states.unfiltered))
+    return { ...names, table: table.name, path, after, newRows }
   }).catch((error: unknown) => {
     if (!(error instanceof pg.DatabaseError)) throw error
     throw errors.sourceUnfit(
@@ -120,7 +127,7 @@ async function measureLoss(restored: Client, live: Client | undefined, query: Lo
 
   const { before, after } = await diffInterval(restored, query, table, interval)
   const key = table.keys[0] ?? table.columns.flatMap(({ name, isGenerated }) => (isGenerated ? [] : name))
-  const lost = buildSurplusSql(before, key, `(select ${buildRowTextSql(key)} as key from ${after})`)
+  const lost = subtractKeys(before, key, after)
   const plan = live && (await planTableRestore(live, table, { suffix: '' }))
   const missing = live && plan?.way === 'merge' ? (await compareRows({ restored, live }, plan, lost)).missing : lost
   return { rows: await count(missing), repaired: 0 }

@@ -1,7 +1,7 @@
 /** Renders the results of restores to a new instance and of copy-backs, with the forms for the next steps. */
 import { html } from 'ghtml'
 import type { CopyBackResult, LostDependents, RecoveryReport, RestoreReport } from '../../contract/results.ts'
-import { formatStopPosition, plural } from '../../core/format.ts'
+import { formatShortList, formatStopPosition, plural } from '../../core/format.ts'
 import { formatConnectCommand } from '../../core/shell.ts'
 import type { RunDescription } from '../../temporal/runs/describe.ts'
 import { bulletList, figureList, notice, panel, paragraphs, renderTextTable, renderTime } from './components.ts'
@@ -77,6 +77,7 @@ function renderInstanceReport(report: InstanceReport, context: FormContext): str
       html`<code>${'base' in report ? report.base : report.id}</code>!${repository && html` <span class="quiet">in ${repository}</span>`}`,
     ],
   ]
+  if (report.partialTables) figures.push(['Loaded only in part', html`${formatShortList(report.partialTables)}`])
   if (report.stoppedAt) figures.push(['Recovered to', html`${formatStopPosition(report.stoppedAt)}`])
   if (expiresAt && !destination) figures.push(['Expires unless it is kept', renderTime(expiresAt)])
   return panel('Restored instance', [
@@ -131,13 +132,21 @@ function renderCopyBackOffer(report: InstanceReport, input: RunInput, context: F
   const newTableFields =
     selectField('tables[]', 'Table', names) +
     inputField('into', 'New table', { required: true, hint: 'Like orders_before.' })
-  const newTable = startForm(context, 'copyBack', 'Create the new table', hidden, newTableFields, 'second')
+  const newTable = report.partialTables ? renderAllRowsForm(report, input, context) : startForm(context, 'copyBack', 'Create the new table', hidden, newTableFields, 'second')
   return panel('Copy back', [
     offered.length === 0
       ? html`<p>There is nothing to copy back.</p>`
       : form || html`<fieldset class="offers" disabled>!${choices}</fieldset>`,
     newTable && html`<details><summary>Or copy all rows of one table into a new table</summary>!${newTable}</details>`,
   ])
+}
+
+/** Renders the form that repeats a table restore, and loads the rows that the live tables still have too. */
+function renderAllRowsForm(report: InstanceReport, { tables, reason = '' }: RunInput, context: FormContext): string {
+  const recoveryPoint = 'base' in report ? report.base : report.id
+  const request = { source: report.source, recoveryPoint, tables: JSON.stringify(tables), reason: String(reason), allRows: 'true' }
+  const explanation = html`<p>This instance has only the rows that the repair needs.</p>`
+  return startForm(context, 'restore', 'Restore all rows first', request, explanation, 'second')
 }
 
 const renderOffer = (name: string, value: string, title: string, details: string): string =>
