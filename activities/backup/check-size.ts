@@ -1,5 +1,5 @@
 /** Compares the size of a new backup, and the rows of its tables, with the earlier backups of its source. */
-import type { Manifest, PointSummary, TableWatch } from '../../src/core/records/schemas.ts'
+import type { Manifest, PointSummary, Repair, TableWatch } from '../../src/core/records/schemas.ts'
 import { listRepairs } from '../../src/core/points/repairs.ts'
 import {
   checkShrink,
@@ -7,7 +7,7 @@ import {
   type MeasuredPoint,
   type TableFindings,
 } from '../../src/core/retention/shrink.ts'
-import { countRootRows } from '../../src/core/points/table-history.ts'
+import { countRootRows, findRootTable } from '../../src/core/points/table-history.ts'
 import {
   findAcceptedSize,
   isRoutineDecline,
@@ -16,8 +16,10 @@ import {
 } from '../../src/core/retention/table-shrinks.ts'
 import { ignoreErrorCodes } from '../../src/core/errors.ts'
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
+import { groupCounters } from '../../src/core/points/table-activity.ts'
+import { watchWrites } from '../../src/core/retention/table-changes.ts'
 
-type NewBackup = MeasuredPoint & Pick<Manifest, 'source' | 'content'>
+type NewBackup = MeasuredPoint & Pick<Manifest, 'source' | 'content'> & Pick<Manifest['consistency'], 'counters'>
 
 /**
  * Returns the fields of a new manifest that record a loss of data. Reads the previous manifest, and two more if
@@ -44,6 +46,7 @@ export async function checkSize(
         id: pointId,
         at: manifest.createdAt,
         rows: countRootRows(manifest.content),
+        counters: groupCounters(manifest.content, manifest.consistency.counters),
         watch: manifest.tableWatch,
       }
     )
@@ -54,14 +57,16 @@ export async function checkSize(
   if (!content || !previous || threshold === undefined) return checkShrink(backup, points, threshold)
 
   const rows = countRootRows(content)
-  const tableWatch: TableWatch = await watchTables({
-    current: { id, at: createdAt, rows },
-    previous,
+  const current = { id, at: createdAt, rows, counters: groupCounters(content, backup.counters) }
+  const compared = { current, previous, acceptedUpTo: findAcceptedSize(points) }
+  const sizes = await watchTables({
+    ...compared,
     threshold,
     readBaseline: () => readCounts(selectBaseline(earlier, createdAt)?.id),
     repairedAt: kind === 'post_restore' ? createdAt : listRepairs(points)[0]?.at,
-    acceptedUpTo: findAcceptedSize(points),
   })
+  const repairs = listRepairsSince(previous.at, backup, points)
+  const tableWatch: TableWatch = { ...sizes, writes: watchWrites({ ...compared, shrinks: sizes.shrinks, repairs }) }
 
   // Whether a queue explains a new shrink of the whole source depends on the backup that the source was compared with.
   const tables: TableFindings = { rows, shrinks: tableWatch.shrinks }
@@ -70,4 +75,19 @@ export async function checkSize(
   const reference = isNew ? await readCounts(checked.shrink?.heldId) : undefined
   const isRoutine = reference && isRoutineDecline(reference.rows, rows, tableWatch, threshold)
   return { ...(isRoutine ? checkShrink(backup, points, undefined, tables) : checked), tableWatch }
+}
+
+/** Lists the repairs between the time `since` and a new backup, with the root table in place of each partition. */
+function listRepairsSince(
+  since: string,
+  { kind, createdAt, content }: NewBackup,
+  points: readonly PointSummary[],
+): Repair[] {
+  const repairs = listRepairs(points).filter(({ at }) => Date.parse(at) > Date.parse(since))
+  // The record of a repair is missing if the repository was unreachable.
+  if (repairs.length === 0 && kind === 'post_restore') return [{ at: createdAt }]
+  return repairs.map((repair) => ({
+    ...repair,
+    tables: repair.tables?.map((table) => findRootTable(table, content?.partitionParents)),
+  }))
 }

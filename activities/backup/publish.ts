@@ -24,6 +24,7 @@ import { isActivityAbandoned, requireCurrentAttempt } from '../runtime/stale-att
 import { recordPageViolation } from '../verify/record-result.ts'
 import { describeFork } from '../../src/core/points/forked-history.ts'
 import { toWarnings, type Warning } from '../../src/core/warnings.ts'
+import { adviseOnTableChange, listTableChanges } from '../../src/core/retention/table-changes.ts'
 
 /**
  * Identifies a staging record, which describes an uploaded but unpublished backup. `digest` is the record's hash, and
@@ -50,7 +51,7 @@ interface Publication {
   parents?: string[]
   /** A sudden drop in the source's size that no operator has accepted yet. */
   shrink?: Shrink
-  /** Sentences about the tables that have shrunk in this backup without an alarm. */
+  /** Sentences about the tables that have shrunk or changed unusually in this backup without an alarm. */
   shrinkNotes?: string[]
   /** False if retention would have nothing to do now. */
   isRetentionDue?: boolean
@@ -99,7 +100,7 @@ export function createPublishActivities(services: Services) {
       const threshold = staged.imported ? undefined : parseShrinkThreshold(shrinkThreshold)
       const { reference, startedAt: createdAt, sizeBytes, content } = staged
       const measured = { source, id, kind, driver, label: reference?.label, createdAt, sizeBytes, counts, content }
-      const guard = await checkSize(catalog, measured, points, threshold)
+      const guard = await checkSize(catalog, { ...measured, counters: staged.consistency.counters }, points, threshold)
       const keys = listStoredObjects(staged).flatMap(({ key }) => (parsePointKey(key)?.id === id ? [] : key))
       const parents = staged.delta?.parents ?? [...resolveParentIds(source, dependsOn, points), ...listOwnerIds(keys)]
       // The locks were first extended when the base was selected.
@@ -178,7 +179,11 @@ function describePublished(points: readonly PointSummary[], id: string): Publica
   const forkWarning =
     fork && `${fork}. Check that the source connects to the current primary: holdfast point list ${point?.source}`
   const shrunken = listOtherTableShrinks(points).filter((shrink) => shrink.id === id)
-  const shrinkNotes = point && describeTableShrinks(point.source, shrunken)
+  const changes = listTableChanges(points).filter((change) => change.id === id)
+  const shrinkNotes = point && [
+    ...describeTableShrinks(point.source, shrunken),
+    ...changes.map((change) => adviseOnTableChange(point.source, change)),
+  ]
   return { id, parents: point?.parents, shrink: findUnacceptedShrink(points), shrinkNotes, forkWarning }
 }
 

@@ -50,6 +50,7 @@ import {
 import type { Preview } from '../../src/contract/decisions.ts'
 import { formatBytes, formatTimeSpan, plural, printable } from '../../src/core/format.ts'
 import { type DeletionOutcome, pointHeldError, pointNeededError } from '../../src/repository/catalog/delete.ts'
+import { describeTableChange, listHoldingChanges } from '../../src/core/retention/table-changes.ts'
 
 interface PlanRequest {
   source: string
@@ -337,14 +338,15 @@ function refuseIfShrinkHold(action: string, source: string, id: string, points: 
   const shrink = findUnacceptedShrink(points)
   const table = listTableShrinks(points).find(({ heldId }) => heldId === id)
   const subject = findShrinkHold(points)?.id === id ? source : table?.table
-  if (subject === undefined) return
-  throw errors.pointProtected(
-    `Cannot ${action} ${id}: it is on hold because ${subject} shrank, and the shrink is not accepted yet`,
-    {
-      object: id,
-      next: acceptShrinkCommand(source, shrink ?? { heldId: id }),
-    },
-  )
+  const change = listHoldingChanges(points).find(({ heldId }) => heldId === id)
+  const cause = subject
+    ? `${subject} shrank, and the shrink`
+    : change && `${describeTableChange(change)}, and the change`
+  if (cause === undefined) return
+  throw errors.pointProtected(`Cannot ${action} ${id}: it is on hold because ${cause} is not accepted yet`, {
+    object: id,
+    next: acceptShrinkCommand(source, shrink ?? table ?? listTableShrinks(points)[0] ?? { heldId: id }),
+  })
 }
 
 /**
@@ -512,10 +514,11 @@ async function acceptShrink(
   const shrink = findUnacceptedShrink(all)
   const newest = findNewestPoint(points)
   const second = threshold === undefined ? undefined : findSecondShrink(points, threshold)
-  // An acceptance covers all losses, so it must name the backup of the alarm if there is one.
+  // An acceptance covers all losses, so it must name the backup of the most serious kind of loss.
+  const tables = listTableShrinks(all)
   const heldIds = shrink
     ? [shrink.heldId, findShrinkHold(all)?.id, second?.heldId]
-    : listTableShrinks(all).map(({ heldId }) => heldId)
+    : (tables.length > 0 ? tables : listHoldingChanges(all)).map(({ heldId }) => heldId)
   if (newest && heldIds.includes(id)) {
     if (second && second.heldId !== id)
       throw errors.confirmMismatch(
@@ -539,9 +542,10 @@ async function acceptShrink(
   }
   for (const point of points.filter(({ shrinkAcceptedUpTo, createdAt }) => shrinkAcceptedUpTo === createdAt))
     if ((await catalog.listHolds(source, point.id)).some((hold) => hold.acceptsShrink === id && hold.at === at)) return
+  const open = shrink ?? tables[0]
   throw errors.notFound(`Cannot accept a shrink of ${source}: no unaccepted shrink holds ${id}`, {
     object: id,
-    next: shrink ? acceptShrinkCommand(source, shrink) : 'holdfast status',
+    next: open ? acceptShrinkCommand(source, open) : 'holdfast status',
   })
 }
 

@@ -142,6 +142,7 @@ const TABLES = ['invoices', 'customers', 'invoice_lines', 'products'].map((name,
   name: `public.${name}`,
   rows: 18_204 * (at + 1),
   isMissing: at === 0,
+  marks: at === 1 ? ['About 620 rows deleted'] : undefined,
 }))
 const WINDOW = {
   timeline: 1,
@@ -154,7 +155,7 @@ const RESTORE_FORM = {
   source: 'orders',
   points,
   selected: { id: POINT, warnings: [] },
-  tables: { tables: TABLES, isCompared: true },
+  tables: { tables: TABLES, isCompared: true, canPropose: true, canSelectRows: true, canRevert: true },
 }
 
 /** The function that renders each view, by name. */

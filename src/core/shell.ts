@@ -59,6 +59,10 @@ export const formatRestoreLoginHint = (role: string, source = 'SOURCE'): string 
 export const formatTableRestoreCommand = (source: string, id: string, ...tables: string[]): string =>
   [`holdfast restore ${source} ${id}`, ...tables.map(quoteShellArg)].join(' --table ')
 
+/** Returns the command that puts old values of a table back. The user must fill in the column. */
+export const formatRevertCommand = (source: string, table: string): string =>
+  `holdfast restore ${source} --table ${quoteShellArg(table)} --revert COLUMN`
+
 /** Returns the command that shows a table in all recovery points. */
 export const formatTableHistoryCommand = (source: string, table: string): string =>
   `holdfast point history ${source} ${quoteShellArg(table)}`

@@ -84,7 +84,7 @@ it('brings deleted rows back with two commands, three backups later, and ends wi
   const good = await makeMistake()
   expect((await cli('status')).stdout).toContain(`shop: public.orders shrank from 1,000 rows to 0`)
   expect((await cli('point', 'history', 'shop', 'orders')).stdout).toMatch(
-    new RegExp(`${good} .* 1,000\\s+\\n.* 0 +lost 1,000 rows|${good} .* 1,000\\n.* 0 +lost 1,000 rows`),
+    new RegExp(`${good} +\\S+ +1,000 .*\\n.* 0 +0 +0 +1,000 +lost 1,000 rows`),
   )
 
   const restored = await cli('restore', 'shop', '--table', 'public.orders')

@@ -59,6 +59,7 @@ import { describeFork, FORK_LABELS } from '../../core/points/forked-history.ts'
 import { formatWarning } from '../../core/warnings.ts'
 import { describeNewerRecords } from '../../core/points/verification-failures.ts'
 import type { VerificationRecord } from '../../core/records/verification-record.ts'
+import { adviseOnTableChange, listTableChanges } from '../../core/retention/table-changes.ts'
 
 /** Registers `point` and its subcommands. */
 export function addPointCommands(program: CliCommand): void {
@@ -205,6 +206,9 @@ function showPoint(
         ...describeTableShrinks(
           source,
           listOtherTableShrinks(points).filter(({ heldId }) => heldId === id),
+        ),
+        ...listTableChanges(points).flatMap((change) =>
+          change.heldId === id ? adviseOnTableChange(source, change) : [],
         ),
         ...verifications.flatMap(formatVerificationRecord),
         ...holds.map(formatHold),

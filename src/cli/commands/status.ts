@@ -27,6 +27,7 @@ import {
   formatRecoveryWindows,
   formatWarmStandby,
 } from '../format-status.ts'
+import { adviseOnTableChange } from '../../core/retention/table-changes.ts'
 
 /**
  * The data that `holdfast status` prints. `slotWaits` maps the workflow ID of each run that waits for a concurrency
@@ -111,6 +112,9 @@ export function showStatus(
     ...formatSiteLosses(overview.sources),
     ...sources.flatMap(({ source, tableShrinks = [] }) =>
       describeTableShrinks(source, tableShrinks).map((line) => `${source}: ${line}`),
+    ),
+    ...sources.flatMap(({ source, tableChanges = [] }) =>
+      tableChanges.map((change) => `${source}: ${adviseOnTableChange(source, change)}`),
     ),
     ...repositories.flatMap((usage) => [formatRepositoryUsage(usage), formatProjection(usage)]),
     ...overview.drills.map((status) => `drill ${status.drill}: ${describeDrillState(status, Date.parse(overview.at))}`),

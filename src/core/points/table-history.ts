@@ -3,6 +3,8 @@ import { errors } from '../errors.ts'
 import { formatShortList, printable } from '../format.ts'
 import type { DatabaseContent, PointSummary } from '../records/schemas.ts'
 import { parseQualifiedName, unquoteKeywords } from '../sql-lexer.ts'
+import type { RowCounters, TableChange } from '../records/table-activity.ts'
+import { computeActivity, groupCounters, type TableActivity, type TableCounters } from './table-activity.ts'
 
 /** The number of rows by table. The keys are qualified SQL names. */
 export type RowCounts = ReadonlyMap<string, number>
@@ -31,6 +33,12 @@ export const countRootRows = (content: Tables): RowCounts =>
 function lookUpTables<T>(entries: Iterable<[string, T]>): (table: string) => T | undefined {
   const byName = new Map([...entries].map(([name, value]) => [unquoteKeywords(name), value]))
   return (table) => byName.get(unquoteKeywords(table))
+}
+
+/** Returns the normalized name of the table at the top of a partition's tree, or of the table itself. */
+export function findRootTable(table: string, partitionParents: Tables['partitionParents'] = {}): string {
+  const parent = lookUpTables(Object.entries(partitionParents))(table)
+  return parent === undefined ? unquoteKeywords(table) : findRootTable(parent, partitionParents)
 }
 
 /**
@@ -85,24 +93,32 @@ export interface TableState extends Pick<PointSummary, 'id' | 'kind' | 'createdA
   rows?: number
   /** The changes of the columns since the previous recovery point. */
   changes: string[]
+  /** The writes since the previous state of this history. Absent if they are unknown. */
+  activity?: TableActivity
 }
 
 /** The history of a table, oldest first. */
 export interface TableHistory {
   table: string
   states: TableState[]
+  /** The unusual deletions and updates that are neither accepted, repaired nor expired. */
+  unusualChanges?: TableChange[]
 }
 
-/** The rows and columns in one manifest of each table that matches a typed name. */
-export type TableFacts = Map<string, { rows: number; columns?: Columns }>
+/** The rows, columns and counters in one manifest of each table that matches a typed name. */
+export type TableFacts = Map<string, { rows: number; columns?: Columns; counters?: TableCounters }>
 
 /** Extracts the facts about a table from a manifest's content, so that the manifest need not stay in memory. */
-export function extractTableFacts(content: DatabaseContent, typed: string): TableFacts {
+export function extractTableFacts(content: DatabaseContent, typed: string, counters?: RowCounters): TableFacts {
+  const grouped = groupCounters(content, counters)
   const counts = countTableRows(content)
   const getColumns = lookUpTables(Object.entries(content.columns ?? {}))
   const names = matchTables(typed, counts.keys())
   return new Map(
-    names.map((name) => [unquoteKeywords(name), { rows: counts.get(name) ?? 0, columns: getColumns(name) }]),
+    names.map((name) => [
+      unquoteKeywords(name),
+      { rows: counts.get(name) ?? 0, columns: getColumns(name), counters: grouped.get(unquoteKeywords(name)) },
+    ]),
   )
 }
 
@@ -126,11 +142,12 @@ export function buildTableHistory(
     })
 
   let earlierColumns: Columns | undefined
-  const states = points.map(({ id, kind, createdAt, fork, facts }) => {
-    const { rows, columns } = facts.get(table) ?? {}
+  const states = points.map(({ id, kind, createdAt, fork, facts }, index) => {
+    const { rows, columns, counters } = facts.get(table) ?? {}
     const changes = listColumnChanges(earlierColumns, columns)
     earlierColumns = columns ?? earlierColumns
-    return { id, kind, createdAt, fork, rows, changes }
+    const activity = computeActivity(points[index - 1]?.facts.get(table)?.counters, counters)
+    return { id, kind, createdAt, fork, rows, changes, activity }
   })
   return { table, states }
 }
@@ -145,7 +162,13 @@ export interface TableDrop {
   before: number
   after: number
   isDropped?: true
+  /** The rows of an unusual deletion, if new rows hide some of them in the row count. */
+  deleted?: number
 }
+
+/** Returns the unusual changes that happened between two states of a table. */
+export const listChangesBetween = (changes: readonly TableChange[], from: TableState, to: TableState): TableChange[] =>
+  changes.filter(({ at }) => Date.parse(at) > Date.parse(from.createdAt) && Date.parse(at) <= Date.parse(to.createdAt))
 
 /** Returns true if most rows were lost, and more than a handful. */
 export const isLargeDrop = ({ before, after, isDropped }: TableDrop): boolean =>
@@ -153,19 +176,24 @@ export const isLargeDrop = ({ before, after, isDropped }: TableDrop): boolean =>
 
 /**
  * Finds the loss that a person who restores a table most likely wants to undo: the latest loss that is not negligible.
- * Losses that a repair has undone do not count.
+ * An unusual deletion is a loss even if the row count rose. Losses that a repair has undone do not count.
  *
  * @param history - Only the recovery points that a restore may choose.
  * @param live - The state of the live table, if it is known. `rows` is absent if the table is missing.
  * @param now - Epoch milliseconds.
- * @returns That loss, and the largest other one if it matters too. Undefined if the table never shrank.
+ * @returns That loss, and the largest other one if it matters too. Undefined if no loss is known.
  */
-export function findLikelyMistake({ table, states }: TableHistory, live: { rows?: number } | undefined, now: number) {
-  const countLost = ({ before, after }: TableDrop) => before - after
+export function findLikelyMistake(
+  { table, states, unusualChanges = [] }: TableHistory,
+  live: { rows?: number } | undefined,
+  now: number,
+) {
+  const countLost = ({ before, after, deleted }: TableDrop) => deleted ?? before - after
+  const deletions = unusualChanges.filter(({ kind }) => kind === 'deleted')
   const drops = states.flatMap((from, index): TableDrop[] => {
     const to = states[index + 1]
     const next = to ?? live
-    if (from.rows === undefined || !next || (next.rows ?? -1) >= from.rows) return []
+    if (from.rows === undefined || !next) return []
     const drop = {
       table,
       from,
@@ -174,6 +202,10 @@ export function findLikelyMistake({ table, states }: TableHistory, live: { rows?
       after: next.rows ?? 0,
       isDropped: next.rows === undefined || undefined,
     }
+    const deleted = to ? listChangesBetween(deletions, from, to).reduce((sum, { rows }) => sum + rows, 0) : 0
+    if (deleted > Math.max(0, countLost(drop))) return [{ ...drop, deleted }]
+    if ((next.rows ?? -1) >= from.rows) return []
+
     const isRepaired = ({ kind, rows = -1 }: TableState) =>
       kind === 'post_restore' && rows >= drop.before - countLost(drop) / 10
     return states.slice(index + 1).some(isRepaired) ? [] : [drop]

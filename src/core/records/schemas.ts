@@ -9,6 +9,7 @@ import { type PageReport, pageReportSchema } from '../points/page-report.ts'
 import { POINT_KINDS } from '../points/ids.ts'
 import type { VerificationDepth } from '../points/verification-depths.ts'
 import type { WarningId } from '../warnings.ts'
+import { type ListedTableChange, rowCountersSchema, writeHistorySchema } from './table-activity.ts'
 
 const bytes = z.number().int().nonnegative()
 /** A time in ISO 8601 with `Z` or a UTC offset. */
@@ -210,6 +211,7 @@ const tableWatchSchema = z.object({
   /** For each table whose rows went down and up again: when that last happened. */
   volatile: z.record(z.string(), isoTime),
   shrinks: z.array(tableShrinkSchema),
+  writes: writeHistorySchema.optional(),
 })
 /** The history of the sizes of a database's tables. See table-shrinks.ts. */
 export type TableWatch = z.infer<typeof tableWatchSchema>
@@ -345,6 +347,7 @@ export const manifestSchema = defineRecord('manifest', {
     restorePoint: z.string().optional(),
     snapshot: z.string().optional(),
     pages: pageReportSchema.optional(),
+    counters: rowCountersSchema.optional(),
   }),
   content: contentSchema.optional(),
   inventory: inventorySchema.optional(),
@@ -476,6 +479,8 @@ export interface PointSummary
   repairs?: Repair[]
   /** The shrunken tables that held a backup when this one was published. Use `listTableShrinks`. */
   tableShrinks?: TableShrink[]
+  /** The unusual deletions and updates when this backup was published. Use `listTableChanges`. */
+  tableChanges?: ListedTableChange[]
   /** The time (ISO 8601) of the last hold record with `acceptsGap`. */
   gapAcceptedAt?: string
   promotion?: Hold['promotion']

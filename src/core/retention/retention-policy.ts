@@ -166,7 +166,7 @@ function collectKeepReasons(
   const shrinkHold = findShrinkHold(all)
   keep(shrinkHold, 'held until the shrink of the source is accepted')
   const tableHolds = listShrinkHolds(all).filter((point) => point !== shrinkHold)
-  for (const point of tableHolds) keep(point, 'held because a table shrank')
+  for (const point of tableHolds) keep(point, 'held because a table shrank or changed unusually')
   for (const point of points) if (point.held && point !== shrinkHold && !tableHolds.includes(point)) keep(point, 'held')
   const awaitingReturn = new Set(rules.awaitingReturn)
   for (const point of points)

@@ -21,6 +21,7 @@ import {
   TABLE_HOLDS,
 } from './table-shrinks.ts'
 import { toWarnings, type Warning } from '../warnings.ts'
+import { listHoldingChanges } from './table-changes.ts'
 
 const HOUR_MS = 3_600_000
 const DAY_MS = 24 * HOUR_MS
@@ -137,9 +138,10 @@ export function findShrinkHold(points: readonly PointSummary[]): PointSummary | 
   return points.find(({ id }) => id === shrink.heldId) ?? earlier[0]
 }
 
-/** Returns the backups of one source in one repository that are held because the source or one of its tables shrank. */
+/** Returns the backups of one source in one repository that are held for a shrink or an unusual change. */
 export function listShrinkHolds(points: readonly PointSummary[]): PointSummary[] {
-  const ids = [findShrinkHold(points)?.id, ...listTableShrinks(points).map(({ heldId }) => heldId)]
+  const marks = [...listTableShrinks(points), ...listHoldingChanges(points)]
+  const ids = [findShrinkHold(points)?.id, ...marks.map(({ heldId }) => heldId)]
   return points.filter(({ id }) => ids.includes(id))
 }
 

@@ -7,21 +7,23 @@ import { formatRowCount, printable } from '../format.ts'
 import type { PointSummary, TableShrink, TableWatch } from '../records/schemas.ts'
 import { isFutureDated, newestFirst } from '../points/selection-rules.ts'
 import type { RowCounts } from '../points/table-history.ts'
+import type { TableCounters } from '../points/table-activity.ts'
 
 const DAY_MS = 86_400_000
 /** A shrink can count as unusual only after this many backups, which span at least this time. */
-const MIN_HISTORY = { backups: 6, ms: DAY_MS / 2 }
+export const MIN_HISTORY = { backups: 6, ms: DAY_MS / 2 }
 /** A table with fewer rows may be a lock or a cursor, and never raises an alarm. */
-const MIN_ROWS = 10
+export const MIN_ROWS = 10
 /** The fraction of its largest recent size at which a table counts as complete. */
 export const NEARLY_COMPLETE = 0.9
 /** How long a table counts as volatile after its rows went down and up again. Covers a weekly cleanup. */
 const VOLATILE_MS = 8 * DAY_MS
 /** How long a shrink is remembered. Covers two runs of a monthly cleanup. */
-const MEMORY_MS = 70 * DAY_MS
-const MAX_REMEMBERED = 500
+export const MEMORY_MS = 70 * DAY_MS
+/** The most shrinks, and the most unusual changes, in one manifest. */
+export const MAX_REMEMBERED = 500
 
-/** The limits of the holds that shrunken tables cause without an alarm. */
+/** The limits of the holds that shrunken tables and unusual changes cause without an alarm. */
 export const TABLE_HOLDS = { days: 14, points: 3, tables: 10 }
 
 /**
@@ -32,9 +34,11 @@ export interface CountedPoint {
   id: string
   at: string
   rows: RowCounts
+  counters?: ReadonlyMap<string, TableCounters>
 }
 
-interface WatchInput {
+/** A new backup, and the history to compare it with. */
+export interface WatchInput {
   current: CountedPoint
   previous: CountedPoint & { watch?: TableWatch }
   /** Reads the backup that `selectBaseline` chose. Called only if a table has shrunk. */
@@ -46,7 +50,8 @@ interface WatchInput {
   acceptedUpTo?: string
 }
 
-const elapsedMs = (from: string, to: string): number => Date.parse(to) - Date.parse(from)
+/** Returns the milliseconds between two times in ISO 8601. */
+export const elapsedMs = (from: string, to: string): number => Date.parse(to) - Date.parse(from)
 const countLost = ({ before, after }: TableShrink): number => before - after
 
 /**
@@ -56,9 +61,17 @@ const countLost = ({ before, after }: TableShrink): number => before - after
 export const selectBaseline = (earlier: readonly PointSummary[], at: string): PointSummary | undefined =>
   earlier.slice(MIN_HISTORY.backups - 1).find(({ createdAt }) => elapsedMs(createdAt, at) >= DAY_MS) ?? earlier.at(-1)
 
+/** Returns true if a shrink or an unusual change has expired, or an operator has accepted it. */
+export const isHoldOver = (
+  { at }: { at: string },
+  { current, acceptedUpTo }: Pick<WatchInput, 'current' | 'acceptedUpTo'>,
+): boolean =>
+  elapsedMs(at, current.at) > TABLE_HOLDS.days * DAY_MS ||
+  (acceptedUpTo !== undefined && elapsedMs(at, acceptedUpTo) >= 0)
+
 /** Compares the tables of a new backup with their history, and returns the history for its manifest. */
 export async function watchTables(input: WatchInput): Promise<TableWatch> {
-  const { current, previous, repairedAt, acceptedUpTo } = input
+  const { current, previous, repairedAt } = input
   const { backups = 1, shrinks: remembered = [] } = previous.watch ?? {}
 
   // A repaired loss was a mistake, so it says nothing about the habits of its table.
@@ -66,12 +79,9 @@ export async function watchTables(input: WatchInput): Promise<TableWatch> {
     repairedAt !== undefined &&
     elapsedMs(at, repairedAt) > 0 &&
     (current.rows.get(table) ?? 0) >= before * NEARLY_COMPLETE
-  const isOver = ({ at }: TableShrink) =>
-    elapsedMs(at, current.at) > TABLE_HOLDS.days * DAY_MS ||
-    (acceptedUpTo !== undefined && elapsedMs(at, acceptedUpTo) >= 0)
   let shrinks = remembered
     .filter((shrink) => elapsedMs(shrink.at, current.at) <= MEMORY_MS && !isRepaired(shrink))
-    .map((shrink): TableShrink => (isOver(shrink) ? { ...shrink, isClosed: true } : shrink))
+    .map((shrink): TableShrink => (isHoldOver(shrink, input) ? { ...shrink, isClosed: true } : shrink))
 
   const { losses, peaks, volatile } = compareWithPeaks(input)
   const baseline = losses.length > 0 ? await input.readBaseline() : undefined
@@ -222,18 +232,25 @@ export const findAcceptedSize = (points: readonly PointSummary[]): string | unde
  * Returns the shrunken tables of one source that are neither accepted nor repaired. `heldId` is a recovery point among
  * `points`.
  */
-export function listTableShrinks(points: readonly PointSummary[], now = Date.now()): TableShrink[] {
-  if (!points.some(({ tableShrinks }) => tableShrinks)) return []
+export const listTableShrinks = (points: readonly PointSummary[], now = Date.now()): TableShrink[] =>
+  listOpenMarks(points, ({ tableShrinks }) => tableShrinks, now)
+
+/** Returns the shrinks or changes that `getMarks` finds in the newest regular backup, without the accepted ones. */
+export function listOpenMarks<Point extends PointSummary, Mark extends { at: string; heldId: string }>(
+  points: readonly Point[],
+  getMarks: (point: Point) => Mark[] | undefined,
+  now = Date.now(),
+): Mark[] {
+  if (!points.some(getMarks)) return []
   const current = points.filter((point) => point.kind !== 'pre_restore' && !isAbandonedPoint(point)).sort(newestFirst)
-  const { tableShrinks = [] } = current.find((point) => !isFutureDated(point, now)) ?? {}
+  const newest = current.find((point) => !isFutureDated(point, now))
   const accepted = findAcceptedSize(points)
-  return tableShrinks.flatMap((shrink) => {
-    if (accepted !== undefined && elapsedMs(shrink.at, accepted) >= 0) return []
-    // A replica repository may lack the backup that the shrink names.
+  return ((newest && getMarks(newest)) ?? []).flatMap((mark) => {
+    if (accepted !== undefined && elapsedMs(mark.at, accepted) >= 0) return []
+    // A replica repository may lack the backup that the mark names.
     const held =
-      current.find(({ id }) => id === shrink.heldId) ??
-      current.find(({ createdAt }) => elapsedMs(createdAt, shrink.at) > 0)
-    return held ? { ...shrink, heldId: held.id } : []
+      current.find(({ id }) => id === mark.heldId) ?? current.find(({ createdAt }) => elapsedMs(createdAt, mark.at) > 0)
+    return held ? [{ ...mark, heldId: held.id }] : []
   })
 }
 

@@ -70,6 +70,7 @@ import {
   withoutLockQueue,
 } from './dump/table-locks.ts'
 import { readTimelinePosition } from '../../postgres/replication/timeline-position.ts'
+import { readRowCounters, selectRowCounters } from '../../postgres/backup/row-counters.ts'
 
 /**
  * Operations on the exported PostgreSQL snapshot of a running backup. The event store driver uses them to dump
@@ -180,10 +181,7 @@ async function backUpSnapshot(
   const signal = AbortSignal.any([backup.signal, failed.signal])
   const omissions = createOmissions()
   const { binDir } = await resolveDumpPrograms(config, monitor)
-  const info = await readDatabaseInfo(monitor)
-  const settings = await readServerSettings(monitor, config.verify.checks, { withDatabase: true })
-  const position = await readTimelinePosition(monitor, connection, signal)
-  const standby = info.replica ? await readStandbyDataTime(monitor, signal) : undefined
+  const { info, settings, position, standby, counters } = await readServerState(monitor, backup, signal)
 
   return withReaders(connection, { signal, applicationName }, async ({ clients: [reader], snapshot, time, lsn }) => {
     await requireOneServer([monitor, reader], connection)
@@ -281,11 +279,25 @@ async function backUpSnapshot(
         snapshot,
         ...source,
         pages: pageReport,
+        counters: counters && selectRowCounters(counters, Object.keys(stats.tables)),
         preloads: preloads?.filter((name) => !skippedExtensions.includes(name)),
         ...toHistoryFields(info, position, lsn),
       },
     }
   })
+}
+
+/** Reads the facts about the server that a backup records, and that do not depend on its snapshot. */
+async function readServerState(
+  monitor: Client,
+  { connection, config }: BackupJob<LogicalSourceConfig>,
+  signal: AbortSignal,
+) {
+  const info = await readDatabaseInfo(monitor)
+  const settings = await readServerSettings(monitor, config.verify.checks, { withDatabase: true })
+  const position = await readTimelinePosition(monitor, connection, signal)
+  const standby = info.replica ? await readStandbyDataTime(monitor, signal) : undefined
+  return { info, settings, position, standby, counters: await readRowCounters(monitor) }
 }
 
 /** The monitor's checks of locks and definitions would be worthless on another server than the snapshot's. */

@@ -11,6 +11,8 @@ import { findNewestPoint, newestFirst, findNewestVerifiedOrApplied } from '../..
 import { findUnclearedFailures } from '../../core/points/verification-failures.ts'
 import { getDataTime, type PointSummary, type Shrink, type TableShrink } from '../../core/records/schemas.ts'
 import { findUnacceptedShrink, listOtherTableShrinks } from '../../core/retention/shrink.ts'
+import { listTableChanges } from '../../core/retention/table-changes.ts'
+import type { ListedTableChange } from '../../core/records/table-activity.ts'
 
 /**
  * The status of one source. `newest` and `newestVerified` are the IDs of the newest and the newest verified recovery
@@ -31,6 +33,8 @@ export interface SourceStatus extends ObjectiveStatus {
   shrink?: Shrink
   /** The tables that have lost most of their rows without an alarm. Each holds a recovery point. */
   tableShrinks?: TableShrink[]
+  /** The unusual deletions and updates in tables. They do not affect the health of the source. */
+  tableChanges?: ListedTableChange[]
   /** Set while skipping pages is turned off because a full backup found it unsafe. */
   pageViolation?: PageViolation
   /**
@@ -52,6 +56,7 @@ export function computeSourceStatus(
   const newest = findNewestPoint(points)
   const failed = findUnclearedFailures(points).map(({ id }) => id)
   const tableShrinks = listOtherTableShrinks(points)
+  const tableChanges = listTableChanges(points)
   const age = newest && (now - Date.parse(getDataTime(newest))) / 1000
   return {
     source,
@@ -62,6 +67,7 @@ export function computeSourceStatus(
     failed: failed.length > 0 ? failed : undefined,
     shrink: findUnacceptedShrink(points),
     tableShrinks: tableShrinks.length > 0 ? tableShrinks : undefined,
+    tableChanges: tableChanges.length > 0 ? tableChanges : undefined,
     pageViolation: points.find(({ kind }) => canBeBase(kind))?.pages?.violation,
     fresh: freshness === undefined ? undefined : age !== undefined && age <= parseDurationSeconds(freshness),
   }

@@ -4,10 +4,11 @@ import { errors } from '../../core/errors.ts'
 import { FORK_LABELS } from '../../core/points/forked-history.ts'
 import { formatRowCount, formatShortList } from '../../core/format.ts'
 import { findNewestPoint } from '../../core/points/selection-rules.ts'
-import { findLikelyMistake, type TableState } from '../../core/points/table-history.ts'
+import { findLikelyMistake, listChangesBetween, type TableState } from '../../core/points/table-history.ts'
 import { isProposable, readTableHistories } from '../../repository/catalog/table-history.ts'
 import { listRecoveryPoints, type LocatedPoint } from './list-points.ts'
 import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
+import type { TableChange } from '../../core/records/table-activity.ts'
 
 /**
  * Returns the history of a table over all repositories of its source, and in `drop` the loss that a table restore would
@@ -56,14 +57,22 @@ export async function readTableReport(services: CatalogProvider, config: Config,
   return { source, ...history, drop: findLikelyMistake({ ...history, states }, undefined, Date.now())?.drop, problems }
 }
 
+/** Formats the inserted, updated and deleted rows of a state as three cells. `?` stands for an unknown number. */
+export const formatActivity = ({ activity }: TableState): string[] =>
+  [activity?.inserted, activity?.updated, activity?.deleted].map((rows) => rows?.toLocaleString('en') ?? '?')
+
 /** Describes what is remarkable about a table in one recovery point, compared with the one before. */
 export function describeTableState(
-  { kind, fork, rows, changes }: TableState,
+  state: TableState,
   previous: TableState | undefined,
+  unusualChanges: readonly TableChange[],
 ): string[] {
+  const { kind, fork, rows, changes } = state
+  const unusual = previous ? listChangesBetween(unusualChanges, previous, state) : []
   const lost = (previous?.rows ?? 0) - (rows ?? 0)
   const remarks = [
     lost > 0 && `lost ${formatRowCount(lost)}`,
+    ...new Set(unusual.map((change) => `unusually many rows ${change.kind}`)),
     ...changes,
     kind === 'pre_restore' && 'safety backup of replaced data',
     kind === 'post_restore' && 'after a repair',

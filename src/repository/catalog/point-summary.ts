@@ -15,6 +15,7 @@ import { selectHoldingShrinks } from '../../core/retention/table-shrinks.ts'
 import { hasManualHold } from './annotations.ts'
 import { listRestoreNeeds } from '../../core/points/restore-needs.ts'
 import type { VerificationRecord } from '../../core/records/verification-record.ts'
+import { selectListedChanges } from '../../core/retention/table-changes.ts'
 
 /**
  * Matches the ID of a run that a schedule started, and of its children. Temporal appends the due time. The API cannot
@@ -29,6 +30,7 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
   const sightings = [rival, ...holds.map(({ sighting }) => sighting)].filter((sighting) => sighting !== undefined)
   const repairs = [...(manifest.repairs ?? []), ...holds.flatMap(({ repair }) => repair ?? [])]
   const tableShrinks = selectHoldingShrinks(manifest.tableWatch?.shrinks ?? [])
+  const tableChanges = selectListedChanges(manifest.tableWatch, tableShrinks)
   const verification = combineVerifications(verifications.filter(({ method }) => !method))
   const applied = verifications.findLast(({ method }) => method)
   return {
@@ -64,6 +66,7 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
       ? manifest.createdAt
       : manifest.shrinkAcceptedUpTo,
     tableShrinks: tableShrinks.length > 0 ? tableShrinks : undefined,
+    tableChanges: tableChanges.length > 0 ? tableChanges : undefined,
     repairs: repairs.length > 0 ? repairs : undefined,
     gap: manifest.gap,
     gapAcceptedAt: holds.findLast(({ acceptsGap }) => acceptsGap)?.at,

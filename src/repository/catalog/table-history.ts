@@ -13,8 +13,9 @@ import {
   type TableDrop,
   type TableHistory,
 } from '../../core/points/table-history.ts'
-import { describeTableLoss } from '../../core/retention/table-shrinks.ts'
+import { listOpenMarks } from '../../core/retention/table-shrinks.ts'
 import { describeVerificationFailure } from '../../core/points/verification-failures.ts'
+import { adviseOnTableChange, describeTableDrop } from '../../core/retention/table-changes.ts'
 
 /** Returns undefined if the recovery point was pruned since it was listed. */
 type ManifestReader<Point> = (point: Point) => Promise<Manifest | undefined>
@@ -33,12 +34,17 @@ export async function readTableHistories<Point extends PointSummary>(
 ): Promise<TableHistory[]> {
   const oldestFirst = points.toSorted(newestFirst).reverse()
   const read = await mapConcurrently(oldestFirst, async (point) => {
-    const { content } = (await readManifest(point)) ?? {}
-    return content ? [{ point, facts: tables.map((table) => extractTableFacts(content, table)) }] : []
+    const { content, consistency, tableWatch } = (await readManifest(point)) ?? {}
+    if (!content) return []
+    const facts = tables.map((table) => extractTableFacts(content, table, consistency?.counters))
+    const changes = tableWatch?.writes?.changes.filter(({ table }) => facts.some((found) => found.has(table)))
+    return [{ ...point, facts, changes }]
   })
-  return tables.flatMap((table, index) => {
-    const recorded = read.flat().map(({ point, facts }) => ({ ...point, facts: facts[index] ?? new Map() }))
-    return buildTableHistory(table, recorded) ?? []
+  const changes = listOpenMarks(read.flat(), (point) => point.changes)
+  return tables.flatMap((typed, index) => {
+    const recorded = read.flat().map((point) => ({ ...point, facts: point.facts[index] ?? new Map() }))
+    const history = buildTableHistory(typed, recorded)
+    return history ? { ...history, unusualChanges: changes.filter(({ table }) => table === history.table) } : []
   })
 }
 
@@ -55,10 +61,10 @@ export const isProposable = (point: PointSummary, points: readonly PointSummary[
 type LiveTableReader = (table: string) => Promise<{ rows?: number } | undefined>
 
 /**
- * Proposes the last recovery point from before the tables shrank or vanished.
+ * Proposes the last recovery point from before the tables shrank, vanished or had an unusual deletion.
  *
  * @returns The ID of the recovery point, and a note with the reason. If no table has lost rows, at most a note about
- *   changed columns.
+ *   changed columns or an unusual update.
  */
 export async function proposeTablePoint(
   points: readonly PointSummary[],
@@ -80,7 +86,11 @@ export async function proposeTablePoint(
   const mistakes = found.flat().sort((a, b) => newestFirst(a.drop.from, b.drop.from))
   const { drop, other } = mistakes.findLast(({ drop }) => isLargeDrop(drop)) ?? mistakes[0] ?? {}
   const source = points[0]?.source ?? ''
-  if (!drop) return { note: histories.flatMap((history) => describeColumnChange(source, history) ?? [])[0] }
+  if (!drop) {
+    const update = histories.flatMap(({ unusualChanges = [] }) => unusualChanges).find(({ kind }) => kind === 'updated')
+    const [columnNote] = histories.flatMap((history) => describeColumnChange(source, history) ?? [])
+    return { note: update ? adviseOnTableChange(source, update) : columnNote }
+  }
 
   const history = formatTableHistoryCommand(source, drop.table)
   const alternative = other ? ` Also, ${describeDrop(other)}; ${other.from.id} has those rows.` : ''
@@ -99,6 +109,6 @@ function describeColumnChange(source: string, { table, states }: TableHistory): 
 }
 
 const describeDrop = (drop: TableDrop): string =>
-  `${describeTableLoss(drop)} between ${formatTime(drop.from.createdAt)} and ${drop.to ? formatTime(drop.to.createdAt) : 'now'}`
+  `${describeTableDrop(drop)} between ${formatTime(drop.from.createdAt)} and ${drop.to ? formatTime(drop.to.createdAt) : 'now'}`
 
 const formatTime = (at: string): string => `${new Date(at).toISOString().slice(0, 19).replace('T', ' ')} UTC`

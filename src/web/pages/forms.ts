@@ -80,17 +80,18 @@ interface FieldOptions {
   value?: string
   placeholder?: string
   required?: boolean
+  autofocus?: boolean
   hint?: string
 }
 
 export function inputField(
   name: string,
   label: string,
-  { type = 'text', required = false, hint, value, placeholder }: FieldOptions = {},
+  { type = 'text', required = false, autofocus, hint, value, placeholder }: FieldOptions = {},
 ): string {
   // A browser keeps the other entries, so that they are still there when the user returns to a refused form.
   const isSecret = type === 'password' || name === 'credentials'
-  const attributes = `${type === 'datetime-local' ? ' step="1"' : ''}${required ? ' required' : ''}${isSecret ? ' autocomplete="off"' : ''}`
+  const attributes = `${type === 'datetime-local' ? ' step="1"' : ''}${required ? ' required' : ''}${autofocus ? ' autofocus' : ''}${isSecret ? ' autocomplete="off"' : ''}`
   const input = html`<label>${label}<input name="${name}" type="${type}"!${value && html` value="${value}"`}!${placeholder && html` placeholder="${placeholder}"`}!${attributes}></label>`
   return hint === undefined ? input : html`!${input}<p class="quiet hint">${hint}</p>`
 }

@@ -149,17 +149,20 @@ const HOLD_ACTIONS = {
   acceptShrink: {
     label: 'Release',
     input: { acceptShrink: 'true' },
-    effect: 'This is the last backup from before the source shrank. Release it only if the loss of data was intended.',
+    effect:
+      'This is the last backup from before data was lost or changed. Release it only if all marked changes were intended.',
   },
 }
 
 /** Renders a button that asks for the reason of a hold or release. */
 function renderHoldDialog(
   { source, id, held }: LocatedPoint,
-  { shrink, tableShrinks = [] }: SourceOverview,
+  { shrink, tableShrinks = [], tableChanges = [] }: SourceOverview,
   context: FormContext,
 ): string {
-  const isShrinkHold = [shrink, ...tableShrinks].some((found) => found?.heldId === id)
+  const isShrinkHold = [shrink, ...tableShrinks, ...tableChanges.filter(({ isHeld }) => isHeld)].some(
+    (found) => found?.heldId === id,
+  )
   const { label, input, effect } = HOLD_ACTIONS[isShrinkHold ? 'acceptShrink' : held ? 'release' : 'hold']
   const reason = inputField('reason', 'Reason', { required: true })
   const form = startForm(

@@ -7,7 +7,6 @@ import { formatBytes, formatLocalTime, formatTimeSpan, getLocalTimeZone, plural 
 import { getWindowStart, type RecoveryWindows } from '../../core/wal/pitr-plan.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
 import { findVerifiedAlternative, newestFirst } from '../../core/points/selection-rules.ts'
-import { listTableShrinks } from '../../core/retention/table-shrinks.ts'
 import { formatWarning } from '../../core/warnings.ts'
 import { type ResolvedPoint, chooseRecoveryPoint, listChoiceWarnings } from '../../restore/choose-point.ts'
 import { openSourceRepositories } from '../../restore/source-repositories.ts'
@@ -32,7 +31,9 @@ import { renderPage, sendHtml } from './layout.ts'
 import { renderKind, verificationBadge } from './recovery-points.ts'
 import { readTableChoices, renderTablePicker, type TableChoices } from './restore-tables.ts'
 import { readSourceWindows } from '../../monitoring/status/recovery-windows.ts'
-import { getTraits, loadDriver } from '../../drivers/registry.ts'
+import { getFormat, getTraits, loadDriver } from '../../drivers/registry.ts'
+import { canDownload } from '../download.ts'
+import { listTableMarks, type RestoreFormQuery } from './table-changes.ts'
 
 /** The data that the restore page shows. */
 interface RestorePageData {
@@ -62,11 +63,11 @@ interface RestorePageData {
   windowProblem?: string
 }
 
-type RestoreRequest = { Params: { name: string }; Querystring: { point?: string; time?: string; table?: string } }
+type RestoreRequest = { Params: { name: string }; Querystring: RestoreFormQuery & { time?: string } }
 
 /**
- * Registers the restore page. `?point=ID` selects a recovery point, `?table=NAME` a table, and `?time` switches to
- * point-in-time recovery.
+ * Registers the restore page. `?point=ID` selects a recovery point, `?table=NAME` a table, `?revert` asks for its
+ * columns, and `?time` switches to point-in-time recovery.
  */
 export function addRestorePage(server: FastifyInstance, context: WebContext): void {
   const { services } = context
@@ -86,10 +87,17 @@ export function addRestorePage(server: FastifyInstance, context: WebContext): vo
       recoveryPoint: point,
     })
     const selected = await (point === 'latest' ? choosing.catch(ignoreErrorCodes('NOT_FOUND')) : choosing)
-    const shrinks = point === 'latest' ? listTableShrinks(points) : []
+    const marks = listTableMarks(points)
     const hasTables = selected && !retired && getTraits(settings).canRestoreTables && canRestore(form)
-    const listed = hasTables ? await readTableChoices(context, { source, id: selected.id }, shrinks) : undefined
-    const tables = listed && { ...listed, selected: query.table, canPropose: point === 'latest' }
+    const listed = hasTables ? await readTableChoices(context, { source, id: selected.id }, marks) : undefined
+    const tables = listed && {
+      ...listed,
+      selected: query.table,
+      canPropose: point === 'latest',
+      canSelectRows: canDownload(person, {}),
+      canRevert: getFormat(settings) === 'dump',
+      isRevert: query.revert !== undefined,
+    }
     const { inPlace } = await loadDriver(settings)
     const servers = inPlace?.restoreOptions?.includes('server') ? Object.keys(config.servers) : []
     return sendHtml(
@@ -143,10 +151,12 @@ export function restorePage(data: RestorePageData, context: FormContext): string
 const MAX_POINTS_LISTED = 15
 
 function renderPointChoice(data: RestorePageData, now: number): string {
-  const { source, points, selected } = data
+  const { source, points, selected, tables } = data
+  const tableQuery =
+    tables?.selected && `&table=${encodeURIComponent(tables.selected)}${tables.isRevert ? '&revert=true' : ''}`
   const point = points.find(({ id }) => id === selected?.id)
   const link = (id: string, text: string) =>
-    html`<a href="${sourcePagePath(source)}/restore?point=${encodeURIComponent(id)}">!${text}</a>`
+    html`<a href="${sourcePagePath(source)}/restore?point=${encodeURIComponent(id)}${tableQuery}">!${text}</a>`
   const rows = points
     .slice(0, MAX_POINTS_LISTED)
     .map((other) => [
@@ -177,12 +187,14 @@ function renderPointChoice(data: RestorePageData, now: number): string {
   const verifiedNote =
     verified &&
     html`<p>This recovery point is not verified yet. The newest verified one is from !${link(verified.id, renderTime(verified.createdAt))}, and lacks the writes since then.</p>`
-  return panel('Recovery point', [
+  const details = [
     figures,
     ...listChoiceWarnings(selected).map((warning) => notice('warn', undefined, html`<p>${formatWarning(warning)}</p>`)),
     verifiedNote ? notice('info', undefined, verifiedNote) : '',
-    points.length > 1 ? others : '',
-  ])
+  ].join('')
+  // The style sheet shows the part that applies to the selected scope.
+  const byScope = html`<div class="default-point">!${details}</div><p class="proposed-point"><b>Chosen for the tables that you select.</b> Holdfast uses the last recovery point before their rows were lost or changed, or the newest if it finds no such change. The preview names it before anything is copied back.</p>`
+  return panel('Recovery point', [tables?.canPropose ? byScope : details, points.length > 1 ? others : ''])
 }
 
 function renderWindows(data: RestorePageData, now: number): string {
@@ -230,7 +242,7 @@ function renderForm(data: RestorePageData, context: FormContext): string {
       html`<p>Restoring needs the role operator. The command is: !${commandSnippet(`holdfast restore ${source} ${selected.id}`)}</p>`,
     )
   const isTableRepair =
-    tables?.tables.some(({ isMissing, shrankFrom }) => isMissing || shrankFrom || tables.selected) === true
+    tables?.tables.some(({ isMissing, marks }) => isMissing || (marks && tables.canPropose) || tables.selected) === true
   const choices = [
     renderScope(
       'new-instance',
@@ -310,6 +322,8 @@ export function applyRestoreScope({ scope, ...input }: Record<string, unknown>):
     tables,
     relatedTables,
     proposesPoint,
+    where,
+    revert,
     credentials,
     safetyBackup,
     skipUnrestorable,
@@ -327,6 +341,8 @@ export function applyRestoreScope({ scope, ...input }: Record<string, unknown>):
     ...shared,
     ...(proposesPoint !== undefined && { recoveryPoint: 'latest' }),
     tables,
+    ...(where !== undefined && { where }),
+    ...(revert !== undefined && { revert }),
     ...(relatedTables === false && { relatedTables }),
   }
 }

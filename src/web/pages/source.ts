@@ -24,8 +24,9 @@ import { addRetiredSource, findRetiredSource } from '../../config/discovery/reti
 import type { WebContext } from '../api.ts'
 import { getEventsUrl } from '../live-updates.ts'
 import { sourcePagePath } from '../../contract/urls.ts'
-import { dayCalendar, toLocalDay } from './calendar.ts'
+import { dayCalendar, dayStrip, toLocalDay } from './calendar.ts'
 import {
+  badge,
   commandSnippet,
   emptyState,
   figureList,
@@ -46,7 +47,7 @@ import { retentionPanel, schedulesPanel } from './policies.ts'
 import { pointPlots, type PointQuery, pointQuerySchema, pointsPanel, pointsUrl } from './recovery-points.ts'
 import { retiredSourcePage } from './retired-source.ts'
 import { latestRunsPanel } from './runs.ts'
-import { renderTableShrinks, tableHistoryUrl } from './table-history.ts'
+import { listTableMarks, tableChangesPanel } from './table-changes.ts'
 import { getFormat } from '../../drivers/registry.ts'
 
 interface SourcePageData {
@@ -135,20 +136,24 @@ function sourcePage(data: SourcePageData, context: FormContext): string {
   const settings = config.sources[name]
   const newSources = findNewSources(overview)
   const tone = newSources.has(name) ? 'neutral' : getHealthTone(health)
+  const marks = listTableMarks(points)
+  const changedTables = new Set(marks.map(({ table }) => table)).size
   const heading = pageHeading(name, {
     parent: ['Sources', '/'],
-    status: newSources.has(name) ? newSourceBadge(newSources.get(name)) : healthBadge(health),
+    status: [
+      newSources.has(name) ? newSourceBadge(newSources.get(name)) : healthBadge(health),
+      changedTables === 0 ? '' : badge('warn', `Unusual changes in ${plural(changedTables, 'table')}`),
+    ],
     description: html`${driver}${problem ? '' : `, ${plural(points.length, 'recovery point')}`}`,
     actions: renderActions(source, context),
   })
   const keptDatabases = html`<p class="quiet"><a href="${sourcePagePath(name)}/kept-databases">Databases that restores in place have kept</a></p>`
-  const tables = html`<p class="quiet"><a href="${tableHistoryUrl(name)}">Tables, and their rows over time</a></p>`
   const hasTables = points.some(({ counts }) => counts?.['rows'] !== undefined)
   const unreadable =
     problem && panel('Recovery points', emptyState('The recovery points cannot be read', html`${problem}`))
   const main = html`!${heading}!${reasons.length === 0 ? '' : notice(tone, undefined, renderReasons(reasons, context))}
-!${renderTableShrinks(name, source.tableShrinks)}!${localBackupAdvisory(data.hasNoRemoteCopy ? [name] : [])}
-!${panel(undefined, [figureList(listSourceFigures(source, now)), renderLocations(source, config), hasTables ? tables : '', getFormat(source) === 'dump' ? keptDatabases : ''])}
+!${hasTables ? tableChangesPanel(name, marks) : ''}!${localBackupAdvisory(data.hasNoRemoteCopy ? [name] : [])}
+!${panel(undefined, [figureList(listSourceFigures(source, now)), renderLocations(source, config), getFormat(source) === 'dump' ? keptDatabases : ''])}
 !${unreadable ?? pointsPanel(data, context)}!${omissionsPanel(data.omissions)}
 !${pointPlots(points)}!${points.length === 0 ? '' : calendarPanel(source, points, now)}
 <div class="columns">!${data.schedules}!${settings && retentionPanel(settings)}</div>
@@ -193,7 +198,10 @@ function calendarPanel({ source, days }: SourceOverview, points: readonly Locate
     if (daysWithPoints.has(day)) return pointsUrl(source, { day })
     return state === 'failed' ? withQuery('/runs', { source, outcome: 'failed' }) : undefined
   })
-  return panel('Last three months', calendar)
+  return panel('Last three months', [
+    dayStrip(days),
+    html`<details><summary>Calendar</summary><div class="folded">!${calendar}</div></details>`,
+  ])
 }
 
 function omissionsPanel(omissions: readonly Omission[]): string {

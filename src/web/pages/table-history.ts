@@ -3,24 +3,16 @@ import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { sourcePagePath } from '../../contract/urls.ts'
 import { formatRowCount, plural } from '../../core/format.ts'
-import type { TableShrink } from '../../core/records/schemas.ts'
 import { findNewestPoint } from '../../core/points/selection-rules.ts'
-import { describeTableLoss, listTableShrinks } from '../../core/retention/table-shrinks.ts'
+import { describeTableChange, describeTableDrop } from '../../core/retention/table-changes.ts'
 import { listRecoveryPoints, openPoint } from '../../monitoring/status/list-points.ts'
-import { describeTableState, readTableReport } from '../../monitoring/status/table-report.ts'
+import { describeTableState, formatActivity, readTableReport } from '../../monitoring/status/table-report.ts'
 import type { WebContext } from '../api.ts'
 import { emptyState, linkButton, notice, pageHeading, panel, renderTable, renderTime } from './components.ts'
 import { renderPage, sendHtml } from './layout.ts'
-import { withQuery } from './lists.ts'
 import { renderPlot } from './recovery-points.ts'
-import { buildTableChoices, renderShrinkBadge } from './restore-tables.ts'
-
-/** Returns the URL of a table's history, or of the list of tables. */
-export const tableHistoryUrl = (source: string, table?: string): string =>
-  withQuery(`${sourcePagePath(source)}/tables`, { table })
-
-const restoreUrl = (source: string, point: string, table: string) =>
-  withQuery(`${sourcePagePath(source)}/restore`, { point, table })
+import { buildTableChoices, renderMarkBadges } from './restore-tables.ts'
+import { listTableMarks, repairButton, restoreFormUrl, tableHistoryUrl } from './table-changes.ts'
 
 /** Registers the page. `?table=NAME` selects a table. */
 export function addTableHistoryPage(server: FastifyInstance, { config, services }: WebContext): void {
@@ -29,12 +21,10 @@ export function addTableHistoryPage(server: FastifyInstance, { config, services 
     const newest = findNewestPoint(points)
     const content = newest && (await openPoint(services, config, newest)).manifest.content
     if (!content) return panel(undefined, emptyState('No tables are known', 'The newest backup does not record any.'))
-    const rows = buildTableChoices(content, undefined, listTableShrinks(points)).tables.map(
-      ({ name, rows, shrankFrom }) => [
-        html`<a href="${tableHistoryUrl(source, name)}">${name}</a> !${renderShrinkBadge(shrankFrom)}`,
-        formatRowCount(rows),
-      ],
-    )
+    const rows = buildTableChoices(content, undefined, listTableMarks(points)).tables.map(({ name, rows, marks }) => [
+      html`<a href="${tableHistoryUrl(source, name)}">${name}</a> !${renderMarkBadges(marks)}`,
+      formatRowCount(rows),
+    ])
     return panel('Tables of the newest backup', renderTable('Tables', ['Table', 'Rows'], rows))
   }
 
@@ -53,41 +43,56 @@ export function addTableHistoryPage(server: FastifyInstance, { config, services 
 }
 
 const MAX_LISTED_CHANGES = 100
+const NEWEST_STATES_LISTED = 10
 
-function renderHistory({ source, table, states, drop }: Awaited<ReturnType<typeof readTableReport>>): string {
+function renderHistory({
+  source,
+  table,
+  states,
+  drop,
+  unusualChanges = [],
+}: Awaited<ReturnType<typeof readTableReport>>): string {
   const loss =
     drop &&
     notice('warn', undefined, [
-      html`<p>${describeTableLoss(drop)} after the backup of !${renderTime(drop.from.createdAt)}.</p>`,
-      linkButton('Restore it from that backup', restoreUrl(source, drop.from.id, table), 'primary'),
+      html`<p>After the backup of !${renderTime(drop.from.createdAt)}, ${describeTableDrop(drop)}.</p>`,
+      linkButton('Restore it from that backup', restoreFormUrl(source, { point: drop.from.id, table }), 'primary'),
     ])
+  const others = unusualChanges
+    .filter(({ kind, heldId }) => kind === 'updated' || heldId !== drop?.from.id)
+    .map((change) =>
+      notice('warn', undefined, [
+        html`<p>After the backup of !${renderTime(change.since)}, ${describeTableChange(change)}.</p>`,
+        repairButton(source, change),
+      ]),
+    )
 
   const series = { label: 'Rows', points: states.map(({ createdAt, rows = 0 }) => ({ createdAt, value: rows })) }
   const plot = renderPlot('Rows', `Rows of ${table} in ${plural(states.length, 'recovery point')}`, 'rows', [series])
 
-  // The plot shows the steady growth. The list has each change, and the state before it.
-  const remarks = states.map((state, index) => describeTableState(state, states[index - 1]))
-  const rows = states.flatMap(({ id, createdAt, rows }, index) => {
-    if (index > 0 && remarks[index]?.length === 0 && remarks[index + 1]?.length === 0) return []
+  // The plot shows the steady growth. The list has the newest states, each remarkable change, and the state before it.
+  const remarks = states.map((state, index) => describeTableState(state, states[index - 1], unusualChanges))
+  const rows = states.flatMap((state, index) => {
+    const { id, createdAt, rows } = state
+    const isOld = index < states.length - NEWEST_STATES_LISTED
+    if (index > 0 && isOld && remarks[index]?.length === 0 && remarks[index + 1]?.length === 0) return []
     const taken = html`<b>!${renderTime(createdAt)}</b><small class="quiet">${id}</small>`
-    const restore = rows === undefined ? '' : linkButton('Restore', restoreUrl(source, id, table))
+    const restore = rows === undefined ? '' : linkButton('Restore', restoreFormUrl(source, { point: id, table }))
     return [
-      [taken, rows === undefined ? 'Missing' : formatRowCount(rows), html`${remarks[index]?.join('; ')}`, restore],
+      [
+        taken,
+        rows === undefined ? 'Missing' : formatRowCount(rows),
+        ...formatActivity(state),
+        html`${remarks[index]?.join('; ')}`,
+        restore,
+      ],
     ]
   })
   const changes = renderTable(
     'Changes',
-    ['Recovery point', 'Rows', 'Changes', 'Actions'],
+    ['Recovery point', 'Rows', 'Inserted', 'Updated', 'Deleted', 'Changes', 'Actions'],
     rows.reverse().slice(0, MAX_LISTED_CHANGES),
   )
-  return (loss ?? '') + plot + panel('Lost rows and changed columns', changes)
-}
-
-/** Renders the tables that have shrunk without an alarm, for the page of their source. */
-export function renderTableShrinks(source: string, shrinks: readonly TableShrink[] = []): string {
-  const lines = shrinks.map(
-    (shrink) =>
-      html`<p><a href="${tableHistoryUrl(source, shrink.table)}">${describeTableLoss(shrink)}</a> in the backup of !${renderTime(shrink.at)}. An earlier backup is on hold.</p>`,
-  )
-  return lines.length === 0 ? '' : notice('info', undefined, lines)
+  const legend = html`<p class="quiet">Inserted, updated and deleted rows are approximate, and counted since the previous recovery point. A question mark means that PostgreSQL's statistics do not cover that time.</p>`
+  return (loss ?? '') + others.join('') + plot + panel('Changes of rows and columns', [changes, legend])
 }

@@ -77,6 +77,30 @@ describe('the restore page', () => {
     expect(() => submit('tables', [''])).toThrow('No table is selected')
   })
 
+  it('offers a condition and columns only where they apply, and sends them only for tables', () => {
+    const listFields = (options: object) =>
+      restorePage(
+        { source: 'shop', points: [point], selected, tables: { tables: [], isCompared: true, ...options } },
+        act,
+      ).match(/(?<=name=")(where|revert)/g)
+    expect(listFields({ canSelectRows: true })).toEqual(['where'])
+    expect(listFields({ canRevert: true })).toEqual(['revert'])
+    const fields = {
+      recoveryPoint: point.id,
+      proposesPoint: 'true',
+      'tables[]': 't',
+      where: 'id in (1, 2)',
+      'revert[]': 'a, b',
+    }
+    expect(parseFormInput('restore', { scope: 'tables', ...fields })).toEqual({
+      recoveryPoint: 'latest',
+      tables: ['t'],
+      where: 'id in (1, 2)',
+      revert: ['a', 'b'],
+    })
+    expect(parseFormInput('restore', { scope: 'new-instance', ...fields })).toEqual({ recoveryPoint: point.id })
+  })
+
   it('lets only an admin restore in place without a safety backup', () => {
     const render = (role: 'admin' | 'operator') =>
       restorePage({ source: 'shop', points: [point], selected }, { ...act, person: { ...act.person, role } })
