@@ -46,6 +46,8 @@ export interface SourceTraits {
   nodes?: readonly { host: string; address: string }[]
   /** True if single tables can be copied back into the live database. */
   canRestoreTables?: boolean
+  /** True if a table restore can put the old values of columns back. */
+  canRevertColumns?: boolean
   /** How far back point-in-time recovery must reach, such as `7d`. */
   pitrWindow?: string
   /** True if the driver says when the next backup is due. */

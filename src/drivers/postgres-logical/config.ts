@@ -278,4 +278,7 @@ export function listParts({ parts, events }: LogicalSourceConfig): PartName[] {
 }
 
 /** The entry of this driver in the registry. */
-export const logical = describeDriver(logicalSource, 'dump', getPostgresTraits)
+export const logical = describeDriver(logicalSource, 'dump', (source) => ({
+  ...getPostgresTraits(source),
+  canRevertColumns: true,
+}))

@@ -31,7 +31,7 @@ import { renderPage, sendHtml } from './layout.ts'
 import { renderKind, verificationBadge } from './recovery-points.ts'
 import { readTableChoices, renderTablePicker, type TableChoices } from './restore-tables.ts'
 import { readSourceWindows } from '../../monitoring/status/recovery-windows.ts'
-import { getFormat, getTraits, loadDriver } from '../../drivers/registry.ts'
+import { getTraits, loadDriver } from '../../drivers/registry.ts'
 import { canDownload } from '../download.ts'
 import { listTableMarks, type RestoreFormQuery } from './table-changes.ts'
 
@@ -95,7 +95,7 @@ export function addRestorePage(server: FastifyInstance, context: WebContext): vo
       selected: query.table,
       canPropose: point === 'latest',
       canSelectRows: canDownload(person, {}),
-      canRevert: getFormat(settings) === 'dump',
+      canRevert: getTraits(settings).canRevertColumns,
       isRevert: query.revert !== undefined,
     }
     const { inPlace } = await loadDriver(settings)
