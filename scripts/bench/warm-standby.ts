@@ -23,6 +23,8 @@ const SOURCE = 'orders'
 const BACKUPS_PER_DAY = 96
 const POLL_MS = 50
 const MAX_RESIDENT_MB = 250
+/** A fifth of the bytes that an update with deleted rows read at 1 GB before the standby had a key index. */
+const MAX_READ_MB = 30
 /**
  * The disk space for the source, the standby, the verification, their WAL and the repository, as a multiple of
  * `--size`.
@@ -43,7 +45,18 @@ const SCHEMA_SQL = `create role app login; create role backup login bypassrls in
   alter database ${DATABASE} owner to app; alter function log_order owner to app;
   ${['customers', 'orders', 'events', 'audit'].map((table) => `alter table ${table} owner to app`).join('; ')}`
 
+const SCATTERED_ROWS = 50
+/** Selects rows of `events` at equal distances. Each `phase` between 0 and 1 selects other rows. */
+const formatScatteredRows = (phase: number): string =>
+  `id = any(array(select ((n - ${phase}) * (select max(id) from events) / ${SCATTERED_ROWS})::bigint from generate_series(1, ${SCATTERED_ROWS}) n))`
+const formatUpdateSql = (phase: number): string =>
+  `update events set at = at + interval '1 second' where ${formatScatteredRows(phase)}`
+const MIXED_SQL = `${formatUpdateSql(0.5)}; delete from events where ${formatScatteredRows(0.75)};
+  insert into events select -id, order_id, at, payload from events where id between 1 and ${SCATTERED_ROWS}`
+
 interface MeasuredStandby {
+  /** The first load, and the updates after scattered changes without and with deleted rows. */
+  reads: Record<'load' | 'updates' | 'mixed', WarmStandbyUpdate>
   /** The update that applied the difference. */
   update: WarmStandbyUpdate
   /** The seconds from the start of the promote command until the first write, and until its end. */
@@ -91,8 +104,8 @@ async function flush({ dir, signal }: Bench, server: Cluster): Promise<void> {
 }
 
 /**
- * Loads a standby, applies the changes of 15 minutes, stops the source, and promotes. With `dumpFile`, also dumps the
- * same data there.
+ * Loads a standby, applies the changes of 15 minutes and scattered changes, stops the source, and promotes. With
+ * `dumpFile`, also dumps the same data there.
  */
 async function measureStandby(
   bench: Bench,
@@ -112,14 +125,23 @@ async function measureStandby(
   const readPeak = () => readResidentMb(workerPid, 'VmHWM')
 
   say('taking a backup, verifying it from scratch, and loading the standby')
-  say(`the load took ${(await backUp(holdfast, '--verify', 'full')).seconds} s`)
+  const first = await backUp(holdfast, '--verify', 'full')
+  say(`the load ${describeReads(first)}`)
   const load = readPeak()
+  const applyChanges = async (name: string) => {
+    await flush(bench, server)
+    const update = await backUp(holdfast)
+    if (update.method !== 'difference' || !update.isVerified)
+      throw new Error(`The update has not applied and verified a difference: ${JSON.stringify(update)}`)
+    say(`the difference after ${name} ${describeReads(update)}`)
+    return update
+  }
   await workload.advanceDay?.(1, BACKUPS_PER_DAY)
-  await flush(bench, server)
-  const update = await backUp(holdfast)
-  if (update.method !== 'difference' || !update.isVerified)
-    throw new Error(`The update has not applied and verified a difference: ${JSON.stringify(update)}`)
-  say(`the difference took ${update.seconds} s`)
+  const update = await applyChanges('15 minutes')
+  await source.query(formatUpdateSql(0.25), DATABASE)
+  const updates = await applyChanges('scattered updates')
+  await source.query(MIXED_SQL, DATABASE)
+  const mixed = await applyChanges('scattered updates, inserts and deletes')
   const difference = readPeak()
 
   if (dumpFile) await runClient(bench, source, 'pg_dump', ['-Fc', '-Z0', '-f', dumpFile])
@@ -127,7 +149,13 @@ async function measureStandby(
   await flush(bench, server)
   const promotion = await measurePromotion(holdfast, server)
   say(`promotion: ${describePromotion({ update, promotion })}`)
-  return { server, update, promotion, peakMb: { load, difference, promotion: readPeak() } }
+  return {
+    server,
+    update,
+    promotion,
+    reads: { load: first, updates, mixed },
+    peakMb: { load, difference, promotion: readPeak() },
+  }
 }
 
 /** Starts Temporal and two workers. As in the memory benchmarks, the measured worker has only the role `data`. */
@@ -202,6 +230,9 @@ async function insertOrder({ address, port }: Cluster): Promise<void> {
   }
 }
 
+const toReadMb = ({ readBytes = Number.NaN }: WarmStandbyUpdate): number => round(readBytes / 1e6, 1)
+const describeReads = (update: WarmStandbyUpdate): string => `read ${toReadMb(update)} MB in ${update.seconds} s`
+
 const describePromotion = ({ update, promotion }: Pick<MeasuredStandby, 'update' | 'promotion'>): string =>
   `first write after ${promotion.firstWrite} s, estimated ${update.promotionSeconds} s; the command ended after ${promotion.total} s`
 
@@ -229,6 +260,14 @@ function report({ add }: Bench, full: MeasuredStandby, tenth: MeasuredStandby, r
     2,
     small,
   )
+  add({
+    name: `warm standby, MB read for ${SCATTERED_ROWS} updates, inserts and deletes each`,
+    against: 'no baseline; the stored bytes that the update reports',
+    value: toReadMb(full.reads.mixed),
+    goal: MAX_READ_MB,
+    goalText: `${MAX_READ_MB} MB`,
+    limit: `it took ${full.reads.mixed.seconds} s; the updates alone ${describeReads(full.reads.updates)}; the load ${describeReads(full.reads.load)}`,
+  })
   add({
     name: 'warm standby, peak resident memory of the data worker in MB',
     against: 'no baseline; the peak that the kernel reports for the worker process',

@@ -49,6 +49,8 @@ export interface WarmStandbyUpdate extends WarmStandbyState {
   /** The numbers of rows of a difference. An updated row counts in both. */
   deleted?: number
   inserted?: number
+  /** The stored bytes of backups that were read, from the repository or the worker's cache. Repeated reads count. */
+  readBytes?: number
   /** When all rows were last compared with the backup (ISO 8601). */
   comparedAt: string
   /** True if the applied recovery point counts as verified for the status and the RPO. */

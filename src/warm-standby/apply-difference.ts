@@ -11,6 +11,7 @@ import { RowDigest, addRowDigests } from '../postgres/verify/row-digest.ts'
 import { skipOutsideSelection, withLoadSession } from '../drivers/postgres-logical/load/load-job.ts'
 import { readEntries } from '../drivers/postgres-logical/load/plan-load.ts'
 import { type RowFile, type TableDifference, diffRows, digestRowFiles, readRowFiles } from './diff-rows.ts'
+import { readIndexedRows } from './key-index.ts'
 import type { StandbyLoad } from './standby-load.ts'
 import { type Standby, recordPoint, removeOtherPoints, savePoint } from './standby-record.ts'
 import {
@@ -108,6 +109,11 @@ async function findDifferences(
   const hasNotShrunk = ({ table }: TableRange) => (after[table]?.rows ?? 0) >= (before[table]?.rows ?? 0)
   const replaced = await readReplacedRows(opened, next, added.filter(hasNotShrunk))
   await compare('keys', [replaced, next], [replaced.blocks, added.filter(({ table }) => replaced.tables.has(table))])
+
+  // The new backup lacks the keys of deleted rows, but the key index has them.
+  const remaining = removed.filter(({ table }) => unexplained.has(table))
+  const indexed = await readIndexedRows(opened, old, remaining)
+  await compare('index', [indexed, next], [indexed.blocks, added.filter(({ table }) => indexed.tables.has(table))])
   await compare('ranges', [old, next], [removed, added])
 
   // A range can begin inside a long row. The digests show that, and such a table is compared as a whole.

@@ -120,10 +120,14 @@ export async function openPoint(
   const [store, catalog] = await Promise.all([services.store(repository), services.catalog(repository)])
   const { manifest, digest: manifestDigest } = await catalog.readManifest(source, id)
   const { identityFile } = services.config.encryption
+  let readBytes = 0
+  const onBytes = (count: number) => {
+    readBytes += count
+  }
   const read = (from: StoreReader) =>
-    createArtifactSource({ store: from, identityFile, findHeaders: catalog.headers(), signal })
+    createArtifactSource({ store: from, identityFile, findHeaders: catalog.headers(), signal, onBytes })
   const cachedArtifacts = cacheDir === undefined ? undefined : read(createCachingReader(store, cacheDir))
-  return { point: { manifest, artifacts: read(store), cachedArtifacts }, manifestDigest }
+  return { point: { manifest, artifacts: read(store), cachedArtifacts }, manifestDigest, getReadBytes: () => readBytes }
 }
 
 /** Returns the folder with the cached objects of a standby. */
@@ -139,10 +143,10 @@ export async function applyPoint(
   locked: LockedStandby,
   standby: Standby | undefined,
   { id, repository, check }: Pick<ReachablePoint, 'id' | 'repository'> & { check: 'never' | 'due' | 'now' },
-): Promise<StandbyMove & { manifestDigest: string }> {
+): Promise<StandbyMove & { manifestDigest: string; readBytes: number }> {
   const cacheDir = getCacheDir(locked)
   const hasCache = !getLocalPath(services.config.repositories[repository]) && (await ensureOwnDir(cacheDir))
-  const { point, manifestDigest } = await openPoint(
+  const { point, manifestDigest, getReadBytes } = await openPoint(
     services,
     locked,
     { id, repository },
@@ -153,7 +157,7 @@ export async function applyPoint(
 
   // A damaged file in the cache is one reason for a rebuild.
   if (hasCache) await pruneCache(cacheDir, move.method === 'rebuild' ? [] : listStoredObjects(point.manifest))
-  return { ...move, manifestDigest }
+  return { ...move, manifestDigest, readBytes: getReadBytes() }
 }
 
 /**

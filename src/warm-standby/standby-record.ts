@@ -77,14 +77,17 @@ export interface Standby {
 const STATE = `${STANDBY_SCHEMA}.state`
 const FILES = `${STANDBY_SCHEMA}.files`
 const CRASH_PROBE = `${STANDBY_SCHEMA}.crash_probe`
+/** The table of key-index.ts, as SQL. It is created on first use. */
+export const KEY_INDEX = `${STANDBY_SCHEMA}.key_index`
 /** The tables of the record, as SQL. */
-export const RECORD_TABLES = [STATE, FILES, CRASH_PROBE]
+export const RECORD_TABLES = [STATE, FILES, CRASH_PROBE, KEY_INDEX]
 
 const SAVED_ROLES = [TOC_ROLE, 'database', 'globals', 'settings', VALIDATIONS_PART]
 /** A part's name is never empty. */
 const MANIFEST_FILE = ''
 
-const asAdmin = <T>(target: LoadTarget, use: (client: Client) => Promise<T>) =>
+/** Runs `use` in a session of the administrator, who owns the record. */
+export const asAdmin = <T>(target: LoadTarget, use: (client: Client) => Promise<T>) =>
   withLoadSession({ ...target, login: undefined }, use)
 
 /** Adds the record to a database that has the rows of `point`. */

@@ -24,6 +24,7 @@ import { loadDatabase, openDefinitions } from '../drivers/postgres-logical/load/
 import { findDatabaseOid } from '../drivers/postgres-logical/restore-target.ts'
 import { applySearchPaths } from '../drivers/postgres-logical/stage-database.ts'
 import { type AppliedRows, applyDifference } from './apply-difference.ts'
+import { updateKeyIndex } from './key-index.ts'
 import {
   type StandbyLoad,
   compareStandby,
@@ -132,8 +133,10 @@ export async function moveStandby(
   point: ReadablePoint,
   check: 'never' | 'due' | 'now',
 ): Promise<StandbyMove> {
+  // No update follows a promotion.
+  const needsKeyIndex = check !== 'never'
   const rebuild = async (reason: string): Promise<StandbyMove> => ({
-    standby: await rebuildStandby(locked, point, standby),
+    standby: await rebuildStandby(locked, point, standby, needsKeyIndex),
     method: 'rebuild',
     reason,
   })
@@ -170,6 +173,7 @@ export async function moveStandby(
         notes: [...notes, ...opened.notes],
         comparedAt: isDue ? new Date().toISOString() : comparedAt,
       })
+      if (needsKeyIndex && !isCurrent) await updateKeyIndex(opened, point.cachedArtifacts ?? point.artifacts)
       return applied
     },
   )
@@ -192,11 +196,19 @@ async function findChanges(opened: StandbyLoad, { details }: Standby): Promise<s
 }
 
 /** Loads a new standby beside the old one, which stays usable until the new one has been compared with the backup. */
-async function rebuildStandby(locked: LockedStandby, point: ReadablePoint, old: Standby | undefined): Promise<Standby> {
+async function rebuildStandby(
+  locked: LockedStandby,
+  point: ReadablePoint,
+  old: Standby | undefined,
+  needsKeyIndex: boolean,
+): Promise<Standby> {
   const { connection, source, onProgress } = locked
   const staging = createTemporaryName(source)
   try {
-    await withStandbyLoad(locked, { point, into: staging }, (opened) => loadStandby(locked, opened, old))
+    await withStandbyLoad(locked, { point, into: staging }, async (opened) => {
+      await loadStandby(locked, opened, old)
+      if (needsKeyIndex) await updateKeyIndex(opened, point.artifacts)
+    })
 
     // Only the holder of the lock may replace the standby.
     const oid = (await findDatabaseOid(connection, staging)) ?? ''

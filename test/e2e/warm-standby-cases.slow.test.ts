@@ -22,6 +22,10 @@ let s3: S3Server
 let receiver: HttpReceiver
 
 const ITEMS_SQL = `create table items (id int primary key, name text); insert into items select n, 'item ' || n from generate_series(1, 100) n`
+/** A table of 7 MB after compression. Its key is not its first column, and does not follow the order of the rows. */
+const TOKENS_SQL = `create table tokens (n int, "Realm" text, secret text, id uuid, primary key (id, "Realm"));
+  insert into tokens select n, e'é\\t' || n % 3, md5('a' || n) || md5('b' || n) || md5('c' || n), md5(n::text)::uuid
+  from generate_series(1, 100000) n`
 const PLAIN_SOURCES = [
   'schema',
   'tampered',
@@ -32,6 +36,8 @@ const PLAIN_SOURCES = [
   'unfit',
   'drilled',
   'keyed',
+  'indexed',
+  'misindexed',
   'killed',
 ]
 
@@ -101,6 +107,43 @@ describe('the update of a warm standby', () => {
     await lab.write('keyed', `update orders set note = 'new' where id in (7, 20000)`)
     expect(await lab.backUp('keyed')).toMatchObject({ method: 'difference', deleted: 2, inserted: 2 })
     await expectEqualAfterPromotion('keyed')
+  })
+
+  it('reads only the changed parts of a table that lost rows, also after updates and a full backup', async () => {
+    await lab.write('indexed', TOKENS_SQL)
+    const { backup, update } = await lab.startBackup('indexed')
+    await update.result()
+
+    for (const round of [0, 1, 2, 3]) {
+      if (round === 2) await lab.backUp('indexed', '--kind', 'full')
+      // The deleted rows include the last row, and the row that the previous round has updated.
+      await lab.write(
+        'indexed',
+        `delete from tokens where n in (${1 + round}, ${20000 + 3000 * round}, ${50000 + round}, ${100000 - round});
+        update tokens set secret = 'new' where n = ${50001 + round};
+        insert into tokens select 0, '', null, gen_random_uuid() from generate_series(1, ${2 * round})`,
+      )
+      const applied = await lab.backUp('indexed')
+      expect(applied).toMatchObject({ method: 'difference', deleted: 5, inserted: 1 + 2 * round })
+      expect(applied.readBytes).toBeGreaterThan(0)
+      expect(applied.readBytes).toBeLessThan(0.1 * backup.storedBytes)
+    }
+    await expectEqualAfterPromotion('indexed')
+  })
+
+  it('reads the previous backup if the key index is wrong or missing', async () => {
+    await loadStandby('misindexed', TOKENS_SQL)
+    const index = 'holdfast_standby.key_index'
+    const damages = [
+      `update ${index} set keys = (select keys from ${index} where end_offset > 2e6 order by end_offset limit 1)`,
+      `drop table ${index}`,
+    ]
+    for (const [round, sql] of damages.entries()) {
+      await lab.dr.query(sql, 'holdfast_standby_misindexed')
+      await lab.write('misindexed', `delete from tokens where n = ${50000 + 9000 * round}`)
+      expect(await lab.backUp('misindexed')).toMatchObject({ method: 'difference', deleted: 1, inserted: 0 })
+    }
+    await expectEqualAfterPromotion('misindexed')
   })
 
   it('rebuilds after a change of the schema or of large objects, and says why', async () => {
