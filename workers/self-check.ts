@@ -7,6 +7,7 @@ import type { IncidentThread } from '../src/contract/notify.ts'
 import { messageOf } from '../src/core/errors.ts'
 import { formatShortList } from '../src/core/format.ts'
 import { listDueMessages, updateThreads } from '../src/monitoring/notify/due-messages.ts'
+import { formatResolvedTitle } from '../src/monitoring/notify/format.ts'
 import type { Incident } from '../src/monitoring/notify/incidents.ts'
 import { send } from '../src/monitoring/notify/send.ts'
 import { formatDiskProblem, inspectDisk, inspectDisks } from '../src/monitoring/status/disks.ts'
@@ -136,7 +137,7 @@ function createNotifier(report: SelfCheckOptions['report']) {
     for (const { id, text, endedAt } of incidents)
       if (endedAt || !open.some((thread) => thread.id === id)) report(text.summary)
     for (const { id, title } of open)
-      if (!incidents.some((incident) => incident.id === id)) report(`Resolved: ${title}`)
+      if (!incidents.some((incident) => incident.id === id)) report(formatResolvedTitle(title))
     threads = updateThreads(
       { since: '', threads, ended: {} },
       { at, incidents, isUnknown: () => false },

@@ -11,6 +11,8 @@ import { isDegrading } from '../src/core/points/omissions.ts'
 import type { VerificationDepth } from '../src/core/records/schemas.ts'
 import { shrinkWarning } from '../src/core/retention/shrink.ts'
 import { formatWarning } from '../src/core/warnings.ts'
+import { ERRORS } from '../src/core/errors.ts'
+import { fillKnownNames } from '../src/core/shell.ts'
 import { backupWorkers, lookup } from './lib/activity-options.ts'
 import { describeMissingRecord } from './lib/audit.ts'
 import { defineWorkflow, runChild, startChildRun } from './lib/define-workflow.ts'
@@ -403,7 +405,10 @@ async function withinBackupWindow<T>(run: Run, source: string, body: () => Promi
   } catch (error) {
     if (!isCancellation(error) || Date.now() < Date.parse(closesAt)) throw error
     const message = `the backup of ${source} did not finish before its backup window closed at ${closesAt}`
-    throw workflowFailure('WINDOW_CLOSED', message, { object: source })
+    throw workflowFailure('WINDOW_CLOSED', message, {
+      object: source,
+      next: fillKnownNames(ERRORS.WINDOW_CLOSED.next, { source }),
+    })
   }
 }
 

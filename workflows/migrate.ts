@@ -3,6 +3,8 @@ import { CancellationScope, isCancellation } from '@temporalio/workflow'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import { formatRestoreCommand } from '../src/contract/restore-request.ts'
 import { omissionWarnings } from '../src/core/points/omissions.ts'
+import { ERRORS } from '../src/core/errors.ts'
+import { fillKnownNames } from '../src/core/shell.ts'
 import { control, type DataWorker, dataWorker } from './lib/activity-options.ts'
 import { defineWorkflow, runChild } from './lib/define-workflow.ts'
 import { rootFailure, workflowFailure } from './lib/failure.ts'
@@ -40,7 +42,10 @@ export const migrate = defineWorkflow('migrate', {
     const { id: recoveryPoint, verification } = backup
     if (verification?.ok === false) {
       const message = `Cannot migrate ${source}: the verification of ${recoveryPoint} failed, so a failed migration could not be rolled back`
-      throw workflowFailure('VERIFY_FAILED', message, { object: recoveryPoint })
+      throw workflowFailure('VERIFY_FAILED', message, {
+        object: recoveryPoint,
+        next: fillKnownNames(ERRORS.VERIFY_FAILED.next, { source, id: recoveryPoint }),
+      })
     }
     run.addWarnings([...backup.warnings, ...omissionWarnings(backup.omissions)])
 

@@ -3,7 +3,8 @@ import { workflowInfo } from '@temporalio/workflow'
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { VerificationResult } from '../src/contract/results.ts'
 import { isRestoreDepth, type VerificationDepth } from '../src/core/points/verification-depths.ts'
-import { doubleQuote, formatAcceptHint } from '../src/core/shell.ts'
+import { fillKnownNames, doubleQuote, formatAcceptHint } from '../src/core/shell.ts'
+import { ERRORS } from '../src/core/errors.ts'
 import { findRepositoryWorker } from './lib/activity-options.ts'
 import { describeMissingRecord, getStartedBy } from './lib/audit.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
@@ -106,6 +107,6 @@ function verificationError(source: string, verification: VerificationResult) {
   return workflowFailure('VERIFY_FAILED', `The verification of ${source} ${id} failed: ${problems.join('; ')}`, {
     object: id,
     details: { verification },
-    next: advice.filter(Boolean).join('; or ') || undefined,
+    next: advice.filter(Boolean).join('; or ') || fillKnownNames(ERRORS.VERIFY_FAILED.next, { source, id }),
   })
 }

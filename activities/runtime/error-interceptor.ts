@@ -3,6 +3,7 @@ import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from
 import { ApplicationFailure, CancelledFailure } from '@temporalio/common'
 import { CompleteAsyncError, Context } from '@temporalio/activity'
 import { amendError, asFailure, explainFullDisk, HoldfastError, messageOf } from '../../src/core/errors.ts'
+import { fillKnownNames } from '../../src/core/shell.ts'
 
 /**
  * Converts an error to an `ApplicationFailure` with the same code, affected object and advice for the operator. An
@@ -27,11 +28,10 @@ export function toFailure(error: unknown): unknown {
   })
 }
 
-/** Replaces the placeholder `<group>` in an error's advice, if the activity's input names a failover group. */
-function fillGroupName(error: unknown, input: unknown): unknown {
-  const group = (input as { group?: unknown } | undefined)?.group
-  if (typeof group !== 'string' || !(error instanceof HoldfastError)) return error
-  return amendError(error, { next: error.next.replaceAll('<group>', () => group), cause: error.cause })
+/** Replaces the placeholders in an error's advice with the names in the activity's input. */
+function fillErrorAdvice(error: unknown, input: unknown): unknown {
+  if (!(error instanceof HoldfastError)) return error
+  return amendError(error, { next: fillKnownNames(error.next, input), cause: error.cause })
 }
 
 /**
@@ -48,7 +48,7 @@ export class ErrorInterceptor implements ActivityInboundCallsInterceptor {
       if (cancellationSignal.aborted && cancellationSignal.reason instanceof CancelledFailure)
         throw cancellationSignal.reason
       throw toFailure(
-        error instanceof ApplicationFailure ? error : fillGroupName(explainFullDisk(error), input.args[0]),
+        error instanceof ApplicationFailure ? error : fillErrorAdvice(explainFullDisk(error), input.args[0]),
       )
     }
   }

@@ -217,7 +217,7 @@ export const SAMPLE_INSTALLATIONS = {
   unused: { config: LOCAL_CONFIG, points: [], runs: [] },
   starting: {
     config: LOCAL_CONFIG,
-    points: dailyPoints('blog', 1, 1, 4e7, () => ({ kind: 'manual' })),
+    points: dailyPoints('blog', 1, 1, 4e7, () => ({ kind: 'initial' })),
     runs: [sampleRun('backup', 'crm', 0.5, 0, 'running'), sampleRun('backup', 'blog', 1, 9)],
   },
 } satisfies Record<string, SampleInstallation>

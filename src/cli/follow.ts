@@ -188,7 +188,8 @@ async function showProgressUntilEnd(context: CommandContext, handle: WorkflowHan
         const commands = formatRunCommands(listRunCommands(handle.workflowId, view)).join('\n')
         if (commands !== '' && commands !== shownCommands) output.note(commands)
         shownCommands = commands
-        output.progress([formatRunPhase(view), progress].filter(Boolean).join(': '))
+        const line = [formatRunPhase(view, { hasPhaseName: output.live }), progress].filter(Boolean).join(': ')
+        if (line) output.progress(line)
       }
     }
     if (!hasEnded) throw new Detached(handle.workflowId)
@@ -256,8 +257,12 @@ export function formatStep({ status, seconds, detail, ...step }: StepView): stri
 export const formatRunCommands = (commands: string[]): string[] =>
   commands.length > 0 ? ['Possible now:', ...commands.map((command) => `  ${command}`)] : []
 
-/** Formats the current phase of a run, or the approval or event that it waits for. */
-export function formatRunPhase(view: RunView): string {
+/**
+ * Formats the current phase of a run, or the approval or event that it waits for.
+ *
+ * @param hasPhaseName - If false, a step is shown without the name of its phase, and the text is empty between steps.
+ */
+export function formatRunPhase(view: RunView, { hasPhaseName = true } = {}): string {
   if (view.decision?.kind === 'confirmation') return 'waiting for a confirmation'
   if (view.awaiting)
     return `waiting for you: ${view.awaiting.subject}: ${view.awaiting.reason} (${view.awaiting.actions.join(', ')})`
@@ -267,5 +272,7 @@ export function formatRunPhase(view: RunView): string {
   if (view.blockedBy) return `${view.phase}: waiting for ${view.blockedBy}`
   const running = view.steps.findLast((step) => step.status === 'running')
   if (running?.detail && DRILL_WAITING_PHASES.includes(view.phase)) return `${getStepTitle(running)}: ${running.detail}`
-  return [view.paused ? 'paused' : view.phase, running && getStepTitle(running)].filter(Boolean).join(': ')
+  return [view.paused ? 'paused' : hasPhaseName && view.phase, running && getStepTitle(running)]
+    .filter(Boolean)
+    .join(': ')
 }

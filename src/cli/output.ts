@@ -7,11 +7,14 @@ import type { Failure } from '../temporal/runs/convert-failure.ts'
 export interface CommandOutput {
   /** True in an interactive terminal, where the progress line can be overwritten. */
   readonly live: boolean
-  /** Writes the result to stdout: `value` with `--json`, otherwise `lines`. Call it once per command. */
+  /**
+   * Writes the result to stdout: `value` with `--json`, otherwise `lines`, without the notes that were already
+   * printed. Call it once per command.
+   */
   result(value: unknown, lines: readonly (string | undefined)[]): void
   /**
    * Shows the current activity. A terminal overwrites the previous progress line; a pipe receives each distinct line
-   * once.
+   * once, after a label.
    */
   progress(line: string): void
   /**
@@ -28,6 +31,10 @@ export interface Streams {
   err: Pick<NodeJS.WriteStream, 'write' | 'isTTY' | 'columns'>
 }
 
+const NOTE_LABEL = /^[\s-]*note: /i
+/** Returns the text of a note without the label, indentation, case and period, which differ between its formats. */
+const normalizeNote = (line: string): string => line.replace(NOTE_LABEL, '').trim().replace(/\.$/, '').toLowerCase()
+
 export function createOutput(
   json: boolean,
   streams: Streams = { out: process.stdout, err: process.stderr },
@@ -35,6 +42,7 @@ export function createOutput(
   const { out, err } = streams
   const live = Boolean(err.isTTY) && !json
   const printed = new Set<string>()
+  const printedNotes = new Set<string>()
   let shown = ''
   const clear = () => {
     if (shown) err.write('\r\x1b[K')
@@ -43,6 +51,7 @@ export function createOutput(
   const line = (text: string) => {
     clear()
     err.write(`${text}\n`)
+    for (const each of text.split('\n')) if (NOTE_LABEL.test(each)) printedNotes.add(normalizeNote(each))
   }
   const once = (text: string) => {
     if (json || printed.has(text)) return
@@ -53,12 +62,12 @@ export function createOutput(
     live,
     result(value, lines) {
       clear()
-      const text = lines.filter((each) => each !== undefined).join('\n')
+      const text = lines.filter((each) => each !== undefined && !printedNotes.has(normalizeNote(each))).join('\n')
       if (json) out.write(`${JSON.stringify(value ?? null, null, 2)}\n`)
       else if (text) out.write(`${text}\n`)
     },
     progress(text) {
-      if (!live) return once(text)
+      if (!live) return once(`Progress: ${text}`)
       if (text === shown) return
       // Truncate to the terminal width, because a wrapped line cannot be overwritten.
       const fitting = text.replaceAll(/\s+/g, ' ').slice(0, Math.max(20, (err.columns || 120) - 1))

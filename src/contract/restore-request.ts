@@ -57,7 +57,7 @@ function buildFields() {
       .record(name, name)
       .optional()
       .describe('the role that replaces each role of the source; * stands for all that cannot be kept'),
-    createRoles: flag.describe('create the roles of the source that the server lacks'),
+    createRoles: flag.describe('create the roles that the database uses and the server lacks'),
 
     // Which parts
     parts: names.describe('restore only these parts of the recovery point'),

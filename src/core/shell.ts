@@ -51,7 +51,7 @@ export const RESTORE_ROLE = 'a superuser, or an owner of the database with CREAT
  * Returns the advice for a restore whose PostgreSQL role lacks privileges. `role` describes a sufficient role, like
  * `a superuser`.
  */
-export const formatRestoreLoginHint = (role: string, source = 'SOURCE'): string =>
+export const formatRestoreLoginHint = (role: string, source = '<source>'): string =>
   `set sources.${source}.restore.connection in holdfast.yaml (for a discovered database, in the source with allDatabases) to the login of ${role}, like "user=NAME password='\${file:/path}'". ` +
   `For one run, write user=NAME password=… to the file credentials/${source} next to holdfast.yaml, and pass the credentials '\${file:${source}}'`
 
@@ -92,4 +92,17 @@ export function parseNameValuePairs(pairs: string[], option: string, example: st
       return [pair.slice(0, at), pair.slice(at + 1)]
     }),
   )
+}
+
+/**
+ * Replaces the placeholders `<source>`, `<source> <id>` and `<group>` in advice.
+ *
+ * @param input - The input of an activity or a run. A placeholder stays unless the input has a string of its name.
+ */
+export function fillKnownNames(advice: string, input: unknown): string {
+  // Without the source before it, `<id>` is not a recovery point.
+  return advice.replaceAll(/<(?:source|group)>|(?<=<source> )<id>/g, (placeholder) => {
+    const value = (input as Record<string, unknown> | undefined)?.[placeholder.slice(1, -1)]
+    return typeof value === 'string' ? quoteShellArg(value) : placeholder
+  })
 }

@@ -106,7 +106,7 @@ async function requireReadable(from: Store): Promise<void> {
       {
         object: from.name,
         details: { unreadable },
-        next: 'run "holdfast verify SOURCE ID --retrieve" for each recovery point, then repeat the command. --json lists all',
+        next: `run "holdfast verify ${unreadable[0]} --retrieve", likewise for any other recovery point, then repeat the command. --json lists all`,
       },
     )
 }

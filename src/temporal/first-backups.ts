@@ -80,7 +80,13 @@ async function backUpIfNew(
     if (await hasRecoveryPoint(source)) return
     if (settings.windows && !getWindowState(parseWindows(settings.windows), new Date()).open)
       return report(`${source}: its backup window is closed, so its schedule will take the first backup`)
-    const input: WorkflowInput<'backup'> = { source, description: 'first backup', verify: 'full', wait: true }
+    const input: WorkflowInput<'backup'> = {
+      source,
+      kind: 'initial',
+      description: 'first backup',
+      verify: 'full',
+      wait: true,
+    }
     await client.workflow.start('backup', {
       taskQueue: CONTROL_QUEUE,
       workflowId,

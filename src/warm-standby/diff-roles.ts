@@ -6,6 +6,7 @@ import { collectReachable } from '../postgres/restore/dependencies.ts'
 import type { DatabaseSetting } from '../postgres/server/server-settings.ts'
 import { quoteIdentifier, quoteLiteral } from '../postgres/sql/quote.ts'
 import { formatSettingStatement, formatVisibleSetting } from '../drivers/postgres-logical/database-properties.ts'
+import type { PointName } from '../drivers/postgres-logical/load/load-problems.ts'
 import { listGroups } from '../drivers/postgres-logical/load/plan-roles.ts'
 import {
   PRIVILEGED_ATTRIBUTES,
@@ -24,6 +25,11 @@ export interface RoleCatalog {
   memberships: readonly (RoleMembership & { grantors?: string[] | null })[]
   /** The settings of roles for all databases. Undefined if they are unknown. */
   settings: readonly DatabaseSetting[] | undefined
+}
+
+/** The roles of a recovery point. */
+export interface BackupRoles extends RoleCatalog {
+  point: PointName
 }
 
 /** The roles of the standby's server. */
@@ -55,7 +61,7 @@ export interface RoleDifference {
 const DEFAULT_ATTRIBUTES: RoleAttributes = { flags: ['INHERIT'], connectionLimit: -1, validUntil: 'infinity' }
 
 /** Returns the differences of the role `role`, in the order in which their statements must run. */
-export function diffRole(role: string, backup: RoleCatalog, server: ServerRoles): RoleDifference[] {
+export function diffRole(role: string, backup: BackupRoles, server: ServerRoles): RoleDifference[] {
   const others = [diffAttributes, diffMemberships, diffSettings].flatMap((diff) => diff(role, backup, server))
   if (server.roles.has(role)) return others
   if (!backup.roles.has(role)) return []
@@ -127,7 +133,7 @@ function diffMemberships(role: string, backup: RoleCatalog, server: ServerRoles)
   })
 }
 
-function diffSettings(role: string, backup: RoleCatalog, server: ServerRoles): RoleDifference[] {
+function diffSettings(role: string, backup: BackupRoles, server: ServerRoles): RoleDifference[] {
   if (!backup.settings || !backup.roles.has(role)) return []
   const listByName = ({ settings = [] }: RoleCatalog) =>
     new Map(settings.filter((setting) => setting.role === role).map((setting) => [setting.name, setting]))
@@ -146,7 +152,7 @@ function diffSettings(role: string, backup: RoleCatalog, server: ServerRoles): R
       ...common,
       problem,
       statement: formatSettingStatement(wanted),
-      visibleStatement: formatVisibleSetting(wanted),
+      visibleStatement: formatVisibleSetting(backup.point, wanted),
     }
   })
 }

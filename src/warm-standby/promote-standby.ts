@@ -269,7 +269,13 @@ export async function openStandby(locked: LockedStandby, standby: Standby): Prom
   const { connection, signal } = locked
   const planned = await planStandbyLoad(locked, standby.point, standby.database, true)
   const { job, target, rights, plan, recorded } = planned
-  const database = { connection, database: standby.database, signal, isSuperuser: rights.isSuperuser }
+  const database = {
+    connection,
+    database: standby.database,
+    signal,
+    isSuperuser: rights.isSuperuser,
+    manifest: job.manifest,
+  }
 
   await resetSearchPaths(database, plan.properties.settings, target.role)
   const allowed = plan.properties.settings.filter((setting) => !plan.rejectedSettings.includes(setting))
@@ -347,7 +353,11 @@ export async function commitPromotion(
   // An earlier attempt may have opened the database.
   const standby = await readStandby(locked, database)
   const warnings = standby ? await openStandby(locked, standby) : []
-  warnings.push(...(await runExtensionSteps({ connection, database, signal }, 'startJobs')).map(toProblemWarning))
+  warnings.push(
+    ...(await runExtensionSteps({ connection, database, signal }, 'startJobs')).map((problem) =>
+      toProblemWarning(problem),
+    ),
+  )
   return [...warnings, ...(await testWrite(locked, database))]
 }
 

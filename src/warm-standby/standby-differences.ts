@@ -18,15 +18,15 @@ import type { LockedStandby } from './standby-server.ts'
  * Returns a warning, with the statement that repairs it, for each setting that the login may not give to the promoted
  * database.
  */
-export function describeRejectedSettings({ plan, properties, recorded, target }: PlannedStandbyLoad): Warning[] {
+export function describeRejectedSettings({ job, plan, properties, recorded, target }: PlannedStandbyLoad): Warning[] {
   const describe = (setting: DatabaseSetting) => {
     const { role, name } = setting
     const subject = `the promoted database lacks the setting ${name}${role === null ? '' : ` of the role ${role}`}, because the login may not set it`
     // A role's setting for all databases can be repaired at once. Any other setting needs the final database.
     const isSame = (other: DatabaseSetting) => other.role === role && other.name === name
     return recorded.database?.roleSettings?.some(isSame) && !properties.settings.some(isSame)
-      ? `${subject}. A superuser can run: ${formatVisibleSetting(setting)}`
-      : `${subject}. After the promotion, a superuser can run: ${formatVisibleSetting(setting, target.live)}`
+      ? `${subject}. A superuser can run: ${formatVisibleSetting(job.manifest, setting)}`
+      : `${subject}. After the promotion, a superuser can run: ${formatVisibleSetting(job.manifest, setting, target.live)}`
   }
   return toWarnings('settings', ...plan.rejectedSettings.map(describe))
 }

@@ -14,7 +14,7 @@ import {
   readMemberships,
   readRoleAttributes,
 } from '../drivers/postgres-logical/load/roles-and-database.ts'
-import { type RoleCatalog, type RoleDifference, type ServerRoles, diffRole } from './diff-roles.ts'
+import { type BackupRoles, type RoleCatalog, type RoleDifference, type ServerRoles, diffRole } from './diff-roles.ts'
 import { ensureMarker } from './marker-role.ts'
 import type { PlannedStandbyLoad } from './standby-load.ts'
 import {
@@ -96,7 +96,7 @@ const ignoreRejection = (error: unknown): undefined => {
 async function readBackupRoles(
   client: Client,
   { job, plan, recorded }: PlannedStandbyLoad,
-): Promise<RoleCatalog | undefined> {
+): Promise<BackupRoles | undefined> {
   const [roles, memberships] = [await readRoleAttributes(job), await readMemberships(job)]
   if (!memberships) return undefined
 
@@ -112,6 +112,7 @@ async function readBackupRoles(
     .filter(({ group }) => !group.startsWith(MARKER_PREFIX))
     .map((membership) => ({ ...membership, group: plan.mapping.roles.get(membership.group) ?? membership.group }))
   return {
+    point: job.manifest,
     roles,
     memberships: mapped.filter(({ group, member }) => group !== member),
     settings: recorded.database?.roleSettings,

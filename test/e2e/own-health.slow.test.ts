@@ -99,7 +99,7 @@ describe.runIf(process.getuid?.() === 0)("Holdfast's own health", { timeout: 400
 
     await answer(cli('apply'))
     expect(await answer(cli('prune', 'site'))).toMatchObject([{ delete: planned?.delete }])
-    await expect.poll(readMessages, WAIT).toContain('This incident is resolved: Temporal lost its state')
+    await expect.poll(readMessages, WAIT).toContain('This incident is over. The problem was: Temporal lost its state')
   })
 
   it('is unhealthy while a schedule is missing, and says so itself if the notifier is missing', async () => {
@@ -150,7 +150,7 @@ describe.runIf(process.getuid?.() === 0)("Holdfast's own health", { timeout: 400
     } finally {
       process.kill(pid, 'SIGCONT')
     }
-    await expect.poll(readMessages, WAIT).toContain('This incident is resolved')
+    await expect.poll(readMessages, WAIT).toContain('This incident is over')
     expect(await readHealth()).toBe(200)
   })
 

@@ -158,5 +158,6 @@ test('the message about a first backup says that it is incomplete, and what it l
     })()
     await expect.poll(() => messages).toHaveLength(3)
     expect(messages[1]).toMatch(/verified, but INCOMPLETE .*\n {2}warning: left out \(unreadable\): uploads/)
+    expect(await stage.client.workflow.getHandle('backup/orders/first').result()).toMatchObject({ kind: 'initial' })
   })
 })

@@ -134,7 +134,7 @@ test('notifies each channel once when an incident opens and once when it resolve
     expect(mail.mails.map((one) => headerOf(one, 'Subject'))).toEqual([NEVER])
     await backUp()
     for (let looks = 0; looks < 2; looks++) await runOnce(handle)
-    expect(posts()).toEqual([NEVER, `Resolved: ${NEVER}`])
+    expect(posts()).toEqual([NEVER, `Resolved (was: ${NEVER})`])
     expect(mail.mails.map((one) => headerOf(one, 'Subject'))).toEqual([NEVER, `Re: ${NEVER}`])
   })
 })
@@ -152,7 +152,7 @@ test('one run repeats its check while there is nothing to send, and ends after a
     })
     await backUp()
     expect(await run.result()).toMatchObject({ outcome: 'success' })
-    expect(posts()).toEqual([NEVER, `Resolved: ${NEVER}`])
+    expect(posts()).toEqual([NEVER, `Resolved (was: ${NEVER})`])
   })
 })
 

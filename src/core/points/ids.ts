@@ -1,12 +1,13 @@
 /** Kinds and IDs of recovery points. An ID contains its creation time and kind, and sorts chronologically. */
 
 /**
- * Why a backup was taken. `pre_restore` is the safety backup before a restore in place, and `post_restore` the backup
- * after a repair. The driver chooses how.
+ * Why a backup was taken. `initial` is the automatic first backup of a source, `pre_restore` the safety backup before
+ * a restore in place, and `post_restore` the backup after a repair. The driver chooses how.
  */
 const REASONS = [
   'manual',
   'scheduled',
+  'initial',
   'snapshot',
   'pre_migration',
   'pre_restore',

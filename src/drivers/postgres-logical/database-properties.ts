@@ -10,7 +10,7 @@ import {
   splitLibraryList,
 } from '../../postgres/server/server-settings.ts'
 import { quoteIdentifier, quoteLiteral } from '../../postgres/sql/quote.ts'
-import { formatUnpackCommand } from './load/load-problems.ts'
+import { type PointName, formatUnpackCommand } from './load/load-problems.ts'
 import { type LoadJob, type LoadTarget, withLoadSession } from './load/load-job.ts'
 
 const selectSettingsSql = (
@@ -58,9 +58,9 @@ export const formatSettingStatement = (setting: DatabaseSetting, database?: stri
  * Like {@link formatSettingStatement}, for a message. The value of a custom parameter is withheld, because it can be a
  * secret.
  */
-export const formatVisibleSetting = (setting: DatabaseSetting, database?: string): string =>
+export const formatVisibleSetting = (point: PointName, setting: DatabaseSetting, database?: string): string =>
   setting.name.includes('.')
-    ? `${formatSettingSql(setting, database, "'…'")}. To get the value, read the file "settings" after: ${formatUnpackCommand()}`
+    ? `${formatSettingSql(setting, database, "'…'")}. To get the value, read the file "settings" after: ${formatUnpackCommand(point)}`
     : formatSettingStatement(setting, database)
 
 /** Makes a setting the default in a database, and throws the server's error if that fails. Needs a transaction. */
@@ -85,6 +85,7 @@ async function runSettingStatement(client: Client, setting: DatabaseSetting, sql
  * can be a secret.
  */
 export function describeRejectedSetting(
+  point: PointName,
   setting: DatabaseSetting,
   database: string,
   verb: 'lacks' | 'will lack',
@@ -94,7 +95,7 @@ export function describeRejectedSetting(
   const repair = formatSettingSql(setting, database, "'…'")
   const cause = reason ?? `the login may not ${role === null ? 'set it' : 'set it for that role'}`
   const when = reason === undefined ? 'After the restore' : 'If the server comes to accept it'
-  return `the restored database ${verb} the setting ${name}${role === null ? '' : ` of the role ${role}`}, because ${cause}. ${when}, a superuser can run: ${repair}. To get the value, read the file "settings" after: ${formatUnpackCommand()}`
+  return `the restored database ${verb} the setting ${name}${role === null ? '' : ` of the role ${role}`}, because ${cause}. ${when}, a superuser can run: ${repair}. To get the value, read the file "settings" after: ${formatUnpackCommand(point)}`
 }
 
 /**
@@ -103,7 +104,7 @@ export function describeRejectedSetting(
  * @param finalName - The name of the database in the warnings.
  */
 export function applyDatabaseSettings(
-  target: LoadTarget,
+  target: LoadTarget & { manifest: PointName },
   settings: readonly DatabaseSetting[],
   finalName: string,
 ): Promise<string[]> {
@@ -114,7 +115,7 @@ export function applyDatabaseSettings(
       await applySetting(client, target.database, setting).catch((error: unknown) => {
         if (!(error instanceof pg.DatabaseError)) throw error
         const reason = error.code === '42501' ? undefined : `this server rejects it (SQLSTATE ${error.code})`
-        warnings.push(describeRejectedSetting(setting, finalName, 'lacks', reason))
+        warnings.push(describeRejectedSetting(target.manifest, setting, finalName, 'lacks', reason))
       })
       // After an error, this rolls the transaction back.
       await client.query('commit')
@@ -129,7 +130,7 @@ export function applyDatabaseSettings(
  * @param firstSql - A statement that runs in the transaction that grants the privileges.
  */
 export async function applyDatabaseProperties(
-  target: LoadTarget & Pick<LoadJob, 'isSuperuser'>,
+  target: LoadTarget & { manifest: PointName } & Pick<LoadJob, 'isSuperuser'>,
   properties: DatabaseProperties,
   finalName: string,
   firstSql = '',

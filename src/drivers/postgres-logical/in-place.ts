@@ -211,7 +211,7 @@ async function commitStagingDatabase(
   const isNew = ({ kind, name }: IncompleteObject) =>
     !incompleteBefore.some((old) => old.kind === kind && old.name === name)
   const warnings = (await listIncompleteObjects(connection, backup)).filter(isNew).map(toIncompleteWarning)
-  warnings.push(...(await startJobs()).map(toProblemWarning), ...replicas.warnings)
+  warnings.push(...(await startJobs()).map((problem) => toProblemWarning(problem, job.manifest)), ...replicas.warnings)
   const notes = keptAs
     ? [
         `the old database is kept as ${keptAs}${isCopy ? '' : ' with all writes since the backup'}, and refuses connections`,

@@ -9,7 +9,14 @@ import { describeEntry, type TocEntry } from '../../postgres/backup/dump-toc.ts'
 import { listOmittedExtensions } from './load/extension-steps.ts'
 import { SKIP_HINT } from './load/load-job.ts'
 import type { LoadPlan } from './load/load-plan.ts'
-import { formatProblem, isLoss, type LoadProblem, type Loss, toProblemWarning } from './load/load-problems.ts'
+import {
+  formatProblem,
+  isLoss,
+  type LoadProblem,
+  type Loss,
+  type PointName,
+  toProblemWarning,
+} from './load/load-problems.ts'
 import { isDenied, isUndefined } from './load/server-errors.ts'
 import type { TargetJob } from './restore-target.ts'
 import { unquoteIdentifier, unquoteKeywords } from '../../core/sql-lexer.ts'
@@ -77,7 +84,7 @@ function findOptionalEntry({ optional }: ExpectedLosses, loss: Loss): TocEntry |
  * Returns the warnings about lost objects. The plan's warning about an object that needs a superuser also covers its
  * dependents.
  */
-function describeLosses(plan: ExpectedLosses, losses: readonly Loss[]): string[] {
+function describeLosses(plan: ExpectedLosses, losses: readonly Loss[], point: PointName): string[] {
   const causes = losses
     .filter((loss) => loss.kind !== 'missing-dependents')
     .map((loss) => {
@@ -89,7 +96,7 @@ function describeLosses(plan: ExpectedLosses, losses: readonly Loss[]): string[]
     if (refusal) return refusal.warning
     const isDependent =
       entry && (covered.has(entry) || isUndefined(loss.error) || loss.error.kind === 'undefined-operator')
-    return isDependent ? [] : formatProblem(loss)
+    return isDependent ? [] : formatProblem(loss, point)
   })
   return [...new Set(warnings)]
 }
@@ -172,13 +179,17 @@ export function requireComplete(
   )
   const { verdict, allowed, excused, failed } = assessCompleteness(plan, problems, relevant)
 
-  const warnings = toWarnings('not-restored', ...describeLosses(plan, problems.filter(isLoss)))
+  const warnings = toWarnings('not-restored', ...describeLosses(plan, problems.filter(isLoss), manifest))
   if (excused.length > 0)
     warnings.push({
       id: 'not-restored',
       message: `left out with their extension: ${excused.map(({ name }) => name).join(', ')}`,
     })
-  warnings.push(...problems.filter(({ kind }) => kind === 'extension-step-failed').map(toProblemWarning))
+  warnings.push(
+    ...problems
+      .filter(({ kind }) => kind === 'extension-step-failed')
+      .map((problem) => toProblemWarning(problem, manifest)),
+  )
   warnings.push(
     ...toWarnings(
       'restored-differently',
@@ -188,7 +199,9 @@ export function requireComplete(
   if (verdict === 'complete') return warnings
 
   if (verdict === 'skippable' && options.skipUnrestorable) {
-    const dependents = problems.filter(({ kind }) => kind === 'missing-dependents').map(toProblemWarning)
+    const dependents = problems
+      .filter(({ kind }) => kind === 'missing-dependents')
+      .map((problem) => toProblemWarning(problem, manifest))
     const differences = failed.filter(({ id }) => id !== 'columns').map(formatFailedCheck)
     return [...warnings, ...dependents, ...toWarnings('restored-differently', ...differences)]
   }
@@ -196,7 +209,7 @@ export function requireComplete(
   // An allowed loss may be the reason why a check has failed.
   const harmless = new Set<LoadProblem>(failed.length > 0 ? [] : allowed)
   const reasons = [
-    ...problems.filter((problem) => !harmless.has(problem)).map(formatProblem),
+    ...problems.filter((problem) => !harmless.has(problem)).map((problem) => formatProblem(problem, manifest)),
     ...failed.map(formatFailedCheck),
   ]
   const object = `${manifest.source}/${manifest.id}`

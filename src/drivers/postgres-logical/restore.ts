@@ -106,7 +106,11 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   const fail = (error: unknown) => throwLoadFailure(job, error, setup.notes)
   const roleWarnings = await loadRoles(load).catch(fail)
   const problems = await loadDatabase(load, () => restoreSearchPath(load)).catch(fail)
-  const warnings = [...toWarnings('settings', ...setup.warnings), ...roleWarnings, ...problems.map(toProblemWarning)]
+  const warnings = [
+    ...toWarnings('settings', ...setup.warnings),
+    ...roleWarnings,
+    ...problems.map((problem) => toProblemWarning(problem, manifest)),
+  ]
   // A verification reports only warnings, and a setting that was not recorded may be their cause.
   const lacksSetting = problems.some((problem) => 'error' in problem && isAboutMissingSetting(problem.error.message))
   if (lacksSetting) warnings.push(...toWarnings('settings', ...setup.notes))

@@ -163,7 +163,7 @@ function updateThread(
 
 /** Returns the closing text for an incident that is no longer observed. */
 function createResolvedText({ title, customers, text: { path, owner } }: IncidentThread): IncidentText {
-  const summary = customers ? 'The interruption is over.' : `This incident is resolved: ${title}.`
+  const summary = customers ? 'The interruption is over.' : `This incident is over. The problem was: ${title}.`
   return { summary, path, owner }
 }
 

@@ -22,9 +22,14 @@ const EVENT_PREFIXES = { opened: '', changed: 'Update: ', ended: 'Resolved: ', a
 export const formatSubject = ({ severity, title, customers, event }: NotificationMessage): string =>
   customers || event === 'announced' ? toSingleLine(title) : `[${severity}] ${toSingleLine(title)}`
 
+/** Announces the end of an incident. Its title states the problem in the present tense, so it is marked as past. */
+export const formatResolvedTitle = (title: string): string => `Resolved (was: ${title})`
+
 /** Returns the subject with a prefix that marks updates and resolved incidents. */
 const formatHeadline = (message: NotificationMessage): string =>
-  `${EVENT_PREFIXES[message.event]}${formatSubject(message)}`
+  message.event === 'ended'
+    ? formatResolvedTitle(formatSubject(message))
+    : `${EVENT_PREFIXES[message.event]}${formatSubject(message)}`
 
 /** Returns the text of a message: the event, its impact, the commands to run, the contacts and the times. */
 export function formatBody(message: NotificationMessage): string {

@@ -41,7 +41,10 @@ function listRules({ user = '', dbname = user }: ConnectionParams): Rule[] {
     ),
     permanent(/^28000 .*certificate/, `set sslcert and sslkey to a client certificate for ${role}`),
     permanent(/^28/, `correct the user in the connection, or run as a superuser: create role ${role} login`),
-    permanent(/^3D000 /, 'correct the database name. If the database was dropped: holdfast restore SOURCE --in-place'),
+    permanent(
+      /^3D000 /,
+      'correct the database name. If the database was dropped: holdfast restore <source> --in-place',
+    ),
     permanent(
       /^08P01 no such database/,
       `correct the database name, or add ${database} to the databases of the connection pooler`,

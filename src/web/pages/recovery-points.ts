@@ -23,6 +23,7 @@ const MAX_PLOTTED_POINTS = 500
 
 export const KIND_LABELS: Record<PointKind, string> = {
   manual: 'Manual',
+  initial: 'Initial',
   scheduled: 'Scheduled',
   snapshot: 'Snapshot',
   full: 'Full',

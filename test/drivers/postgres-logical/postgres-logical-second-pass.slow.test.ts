@@ -148,7 +148,7 @@ it('row data in a script with INSERT statements is never run as SQL', async () =
     database: 'loaded',
     dir: root,
   } as LoadJob
-  expect((await loadScript(load, file)).map(formatProblem)).toEqual([
+  expect((await loadScript(load, file)).map((problem) => formatProblem(problem))).toEqual([
     expect.stringMatching(/^letters_n_fkey is NOT VALID/),
   ])
   const ask = `select to_regclass('was_run') as run, relrowsecurity from pg_class where relname = 'up'`

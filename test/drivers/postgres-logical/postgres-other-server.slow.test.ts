@@ -361,7 +361,9 @@ describe('the application afterwards', () => {
       'readme',
       'grant select on pg_file_settings to backup; grant execute on function pg_show_all_file_settings() to backup',
     )
-    expect((await second.copy(manifest, 'readme')).warnings).toEqual([])
+    const copy = await second.copy(manifest, 'readme')
+    expect(copy.warnings).toEqual([])
+    expect(copy.limits.join('\n')).not.toMatch(/file_settings|policies of backup/)
     const { warnings, limits } = await runInPlace(inPlaceAs('admin', 'readme'), manifest)
     expect(warnings).toEqual([])
     expect(limits).toContainEqual(containing('GRANT SELECT ON TABLE pg_catalog.pg_file_settings TO backup;'))

@@ -43,7 +43,7 @@ async function writeScript(sql: string): Promise<string> {
 
 beforeAll(async () => {
   await openLogicalCases()
-  await cluster.query(`${OWNED_ROLES_SQL}; create role boss superuser`)
+  await cluster.query(`${OWNED_ROLES_SQL}; create role boss superuser in role reader; create role unrelated login`)
   await cluster.query('create database shop owner app strategy file_copy')
   await cluster.query(
     `${OWNED_SCHEMA_SQL}; grant connect on database shop to reader; alter role web in database shop set work_mem = '9MB'`,
@@ -195,7 +195,7 @@ it('recognises a server through another address', async () => {
   ])
 })
 
-it('creates the roles of the source on request, with passwords and memberships but without superusers', async () => {
+it('creates the roles of the database on request, with passwords and memberships but without superusers', async () => {
   await expect(stepsAs('tester').preview(manifest, into('x', { createRoles: true }))).rejects.toThrow(
     'tester may not create the roles',
   )
@@ -204,4 +204,5 @@ it('creates the roles of the source on request, with passwords and memberships b
   const sql = `select pg_has_role('web', 'reader', 'member') as member, (select rolsuper from pg_roles where rolname = 'boss') as superuser,
     (select rolcanlogin and rolpassword is not null from pg_authid where rolname = 'app') as password`
   expect(await staging.query(sql)).toEqual([{ member: true, superuser: false, password: true }])
+  expect(await staging.query(`select from pg_roles where rolname = 'unrelated'`)).toEqual([])
 })

@@ -15,8 +15,23 @@ describe('in a pipe', () => {
     output.settled('  done dump')
     output.settled('  done dump')
     output.result({ id: 'x' }, ['x is taken'])
-    expect(caught.stderr).toBe('capture\ncapture: dump\n  done dump\n')
+    expect(caught.stderr).toBe('Progress: capture\nProgress: capture: dump\n  done dump\n')
     expect(caught.stdout).toBe('x is taken\n')
+  })
+
+  it('does not repeat a note in the result, unless it has become a warning', () => {
+    const caught = catchStreams()
+    const output = createOutput(false, caught)
+    output.settled('  note: roles are created')
+    output.note('Preview\n  Note: jobs are paused.')
+    output.result({}, [
+      'Restored',
+      'roles are created',
+      'note: jobs are paused',
+      'note: new',
+      'warning: jobs are paused',
+    ])
+    expect(caught.stdout).toBe('Restored\nnote: new\nwarning: jobs are paused\n')
   })
 })
 
@@ -83,6 +98,8 @@ describe('the progress of a run', () => {
       { id: 'fence', subject: 'east', name: 'fence east', status: 'running' } as const,
     ]
     expect(formatRunPhase({ ...view, steps })).toBe('fence: Fence east')
+    expect(formatRunPhase({ ...view, steps }, { hasPhaseName: false })).toBe('Fence east')
+    expect(formatRunPhase({ ...view, steps: [] }, { hasPhaseName: false })).toBe('')
     expect(formatRunPhase({ ...view, steps, paused: true })).toBe('paused: Fence east')
   })
 

@@ -1,8 +1,12 @@
 /** Defines the problems that a load of a dump reports, and formats them for people. Performs no I/O. */
+import type { Manifest } from '../../../core/records/schemas.ts'
 import type { Warning } from '../../../core/warnings.ts'
 import { describeEntry, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
 import { isDenied, isUndefined, type ServerError } from './server-errors.ts'
 import { formatFirstNames } from '../../../core/format.ts'
+
+/** The names that identify a recovery point in a command. */
+export type PointName = Pick<Manifest, 'source' | 'id'>
 
 /** A definition or table data that the server rejected. */
 export interface MissingObject {
@@ -62,13 +66,13 @@ export function toLosses(objects: readonly MissingObject[]): Loss[] {
 }
 
 /** Returns the warning for a problem. */
-export const toProblemWarning = (problem: LoadProblem): Warning => ({
+export const toProblemWarning = (problem: LoadProblem, point?: PointName): Warning => ({
   id: isLoss(problem) ? 'not-restored' : 'restored-differently',
-  message: formatProblem(problem),
+  message: formatProblem(problem, point),
 })
 
-/** Describes a problem in one sentence, for a warning or an error. */
-export function formatProblem(problem: LoadProblem): string {
+/** Describes a problem in one sentence, for a warning or an error. Without `point`, advice has no command. */
+export function formatProblem(problem: LoadProblem, point?: PointName): string {
   if (problem.kind === 'missing-dependents') {
     // The server's error shows whether the dependency is another missing object, or something that this version lacks.
     const names = [...new Set(problem.objects.map((object) => `${describeObject(object)} (${object.error.message})`))]
@@ -78,7 +82,7 @@ export function formatProblem(problem: LoadProblem): string {
   const { message } = problem.error
   switch (problem.kind) {
     case 'missing-object':
-      return `missing: ${describeObject(problem)}: ${message}; ${suggestFix(problem)}`
+      return `missing: ${describeObject(problem)}: ${message}; ${suggestFix(problem, point)}`
     case 'missing-table-part': {
       const { entry, part, replacement } = problem
       const result = replacement
@@ -102,7 +106,7 @@ function describeObject({ entry, statement, table }: MissingObject): string {
   return statement?.split('\n')[0]?.slice(0, 100) ?? (table === undefined ? 'a part of the dump' : `rows of ${table}`)
 }
 
-function suggestFix({ statement = '', error }: MissingObject): string {
+function suggestFix({ statement = '', error }: MissingObject, point?: PointName): string {
   if (error.kind === 'parameter-denied')
     return `on PostgreSQL 15 or later, a superuser can allow it: grant set on parameter ${/".*"/.exec(error.message)?.[0]} to LOGIN`
   if (statement.startsWith('CREATE EXTENSION '))
@@ -114,9 +118,9 @@ function suggestFix({ statement = '', error }: MissingObject): string {
     return 'the temporary role of a restore in place may not call a revoked function that is SECURITY DEFINER or can have side effects'
   if (error.kind === 'duplicate-rows') return 'remove the duplicate rows, then create it again'
   if (error.kind === 'undefined-role') return 'create this role, then restore again'
-  return `to add it by hand, get the dump as a file: ${formatUnpackCommand()}`
+  return `to add it by hand, get the dump as a file${point ? `: ${formatUnpackCommand(point)}` : ''}`
 }
 
-/** Returns the command that writes the files of a recovery point to a folder. Upper-case words are placeholders. */
-export const formatUnpackCommand = ({ source, id } = { source: 'SOURCE', id: 'RECOVERY_POINT' }): string =>
+/** Returns the command that writes the files of a recovery point to a folder. The user chooses FOLDER. */
+export const formatUnpackCommand = ({ source, id }: PointName): string =>
   `holdfast restore ${source} ${id} --offline --into FOLDER`

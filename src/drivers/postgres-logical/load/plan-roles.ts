@@ -34,7 +34,17 @@ interface UsedRoles {
   all: Set<string>
 }
 
-function listUsedRoles({ job, properties }: PlanRequest, { entries, leftOut, optional }: LoadPlan): UsedRoles {
+/**
+ * Returns true for the grants that let a backup role read the server's configuration files. A copy is not backed up, so
+ * their loss is not reported there.
+ */
+const isBackupGrant = (entry: TocEntry): boolean =>
+  isCatalogGrant(entry) && /\bpg_(?:show_all_)?file_settings\b/.test(entry.name)
+
+const isCatalogGrant = ({ kind, schema, sql }: TocEntry): boolean =>
+  kind === 'ACL' && schema === 'pg_catalog' && /^(?:GRANT .*\n)+$/.test(sql)
+
+function listUsedRoles({ job, properties, target }: PlanRequest, { entries, leftOut, optional }: LoadPlan): UsedRoles {
   const { database } = readRecordedSource(job.manifest)
   const loaded = entries.filter((entry) => !leftOut.has(entry) && !/^DATABASE/.test(entry.kind))
   const listOwners = (all: TocEntry[]) => all.flatMap(({ owner }) => owner || [])
@@ -43,11 +53,17 @@ function listUsedRoles({ job, properties }: PlanRequest, { entries, leftOut, opt
   // An imported SQL script has no entries.
   const [scriptOwners = [], scriptRoles = []] = entries.length === 0 ? [database.owners, database.roles] : []
   const owners = new Set([properties.owner, ...scriptOwners, ...listOwners(loaded.filter(isOwned))])
-  const named = loaded.flatMap(({ kind, sql }) => (/ACL$|^POLICY|^USER MAPPING/.test(kind) ? listRoles(sql) : []))
+  const listNamed = (all: TocEntry[]) =>
+    all.flatMap(({ kind, sql }) => (/ACL$|^POLICY|^USER MAPPING/.test(kind) ? listRoles(sql) : []))
+  const named = listNamed(loaded.filter((entry) => !(target.isCopy && isBackupGrant(entry))))
   const ofDatabase = [...(properties.grants ?? []), ...properties.settings].flatMap(({ role }) => role ?? [])
   const grantees = new Set([...named, ...ofDatabase, ...scriptRoles])
   const others = listOwners(loaded.filter(({ kind }) => !/^(?:ACL|COMMENT)$/.test(kind)))
-  return { owners, grantees, all: new Set([...owners, ...others, ...grantees]) }
+  return {
+    owners,
+    grantees,
+    all: new Set([...owners, ...others, ...grantees, ...listNamed(loaded.filter(isBackupGrant))]),
+  }
 }
 
 /**
@@ -164,7 +180,7 @@ function planNewRoles(
   const used = plan.usedRoles
   const isWanted = (role: string) => {
     if (used.has(role) || (!target.isCopy && rights.isSuperuser)) return true
-    return !reserved.includes(role) && (target.isCopy || related.has(role))
+    return !reserved.includes(role) && related.has(role)
   }
   if (createsRoles) plan.newRoles = missing.filter(isWanted)
 
@@ -176,6 +192,8 @@ function planNewRoles(
     plan.notes.push(
       `these roles of the source are missing, and are not created: ${others.join(', ')}. For their definitions, read the file "globals" after: ${formatUnpackCommand(job.manifest)}`,
     )
+  else if (others.length > 0 && createsRoles)
+    plan.notes.push(`these roles are not created, because the database does not use them: ${formatShortList(others)}`)
   if (plan.newRoles.length === 0 || rights.canCreateRoles) return []
   return [
     {
@@ -393,11 +411,12 @@ function leaveOutUnassignable({ target, rights }: PlanRequest, plan: LoadPlan): 
 
   // Such grants serve tools, like the backup role's on pg_file_settings. A lost REVOKE would widen access, and stays a
   // warning.
-  const isCatalogGrant = ({ kind, schema, sql }: TocEntry) =>
-    kind === 'ACL' && schema === 'pg_catalog' && /^(?:GRANT .*\n)+$/.test(sql)
   const catalogGrants = rights.isSuperuser ? [] : entries.filter(isCatalogGrant)
   for (const entry of catalogGrants) leftOut.add(entry)
-  const grants = catalogGrants.flatMap(({ sql }) => sql.trim().split('\n').map(mapSql)).filter(Boolean)
+  const grants = catalogGrants
+    .filter((entry) => !(target.isCopy && isBackupGrant(entry)))
+    .flatMap(({ sql }) => sql.trim().split('\n').map(mapSql))
+    .filter(Boolean)
   if (grants.length > 0)
     plan.notes.push(`only a superuser can repeat these grants on system objects, in the database: ${grants.join(' ')}`)
 }

@@ -44,7 +44,9 @@ export async function planProperties(request: PlanRequest, plan: LoadPlan): Prom
     const allowed = await trySettings(target.server, tried)
     plan.rejectedSettings = settings.filter((_, index) => !allowed[index])
     plan.risks.push(
-      ...plan.rejectedSettings.map((setting) => describeRejectedSetting(setting, target.live, 'will lack')),
+      ...plan.rejectedSettings.map((setting) =>
+        describeRejectedSetting(request.job.manifest, setting, target.live, 'will lack'),
+      ),
     )
   }
   return { ...properties, owner, grants: grants ?? null, settings }

@@ -63,7 +63,7 @@ export async function runCopyScript(load: LoadJob & { login: LoadLogin }, path: 
     for (const name of names) await emptyView(client, name)
     return names.map((name) => `REFRESH MATERIALIZED VIEW ${name};`)
   })
-  return (await refreshViews(load, views)).map(toProblemWarning)
+  return (await refreshViews(load, views)).map((problem) => toProblemWarning(problem))
 }
 
 /** Pauses the scheduled jobs of extensions. Returns a note with the statement that resumes them. */

@@ -111,7 +111,7 @@ describe('Slack', () => {
     expect(first?.body.text).toMatch(
       /^\[P2\] orders: the last backup failed\n\norders: the last backup failed: the bucket/,
     )
-    expect(second?.body.text).toMatch(/^Resolved: \[P2\] orders/)
+    expect(second?.body.text).toMatch(/^Resolved \(was: \[P2\] orders/)
     for (const one of [first, second]) expect(one?.body.text).toContain('Incident source/orders abc123')
   })
 
