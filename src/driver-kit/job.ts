@@ -204,7 +204,7 @@ export interface DriverRestoreOptions {
   server?: ServerDestination
   /** The role that replaces each role of the source. The key `*` stands for all roles that cannot be kept. */
   roles?: Record<string, string>
-  /** If true, a restore to a server creates the roles of the source that the server lacks. */
+  /** If true, a restore to a server creates the roles that the database uses and the server lacks. */
   createRoles?: boolean
   /**
    * If true, leaves out the damaged files of a recovery point, or the objects that PostgreSQL rejects, and lists them
