@@ -60,7 +60,7 @@ const STEPS = [
  * has a scheduled or second recovery point. The page cannot tell whether the kit has left this machine.
  */
 export function firstSteps({ sources, groups, health }: Overview, newSources: NewSources): string {
-  const isYoung = sources.every(({ points, newest = '_manual' }) => points <= 1 && newest.endsWith('_manual'))
+  const isYoung = sources.every(({ points, newest = '_initial' }) => points <= 1 && /_(?:initial|manual)$/.test(newest))
   // Unlike INVOCATION_ID, this does not match a process in a terminal that systemd started.
   const isService = process.env['SYSTEMD_EXEC_PID'] === String(process.pid)
   const current = [sources.length + groups.length > 0, newSources.size === 0, isService, false].indexOf(false)

@@ -35,5 +35,5 @@ test('prints the final steps even if the run ends between two polls', async () =
   const streams = catchStreams()
   const context = { output: createOutput(false, streams) } as CommandContext
   expect(await followRun(context, runThatEnds())).toBe('a point')
-  expect(streams.stderr).toBe('capture: Backup\n  done     Backup 0.2 s\n')
+  expect(streams.stderr).toBe('Progress: Backup\n  done     Backup 0.2 s\n')
 })
