@@ -11,11 +11,12 @@ import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
 import { type InPlaceRequest, requireRevertSupport } from '../../src/drivers/source.ts'
 import type { AttemptContext } from '../runtime/heartbeat-context.ts'
-import type { RecoveryPointRef, Services } from '../runtime/services.ts'
+import { getSourceConfig, type RecoveryPointRef, type Services } from '../runtime/services.ts'
 import { listRelatedTables, prepareCopyBack } from './copy-back.ts'
 import { withAttemptInstance } from './instance-dirs.ts'
 import { recordInstance, recordUnfinishedInstance } from './instance-records.ts'
 import { limitRestoredRows, type RowRequest, saveRevertedValues } from './table-rows.ts'
+import { getTraits } from '../../src/drivers/registry.ts'
 
 /** Requests that a restore replays the WAL after its recovery point, up to a target. */
 export interface ReplayRequest {
@@ -58,7 +59,7 @@ export async function restoreToNewInstance(
   const { host, signal } = context
   const { tables, into } = requested
   const driver = await services.repositoryDriver(source, host, input.repository)
-  if (revert) requireRevertSupport(source, driver, replay !== undefined)
+  if (revert) requireRevertSupport(source, getTraits(getSourceConfig(services.config, source)), replay !== undefined)
 
   // A copy-back also needs the tables that lost rows by cascade. A folder must be one that the configuration allows.
   const options = { ...requested }

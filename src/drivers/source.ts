@@ -335,10 +335,10 @@ export function refuseUnsupportedOptions<C extends { driver: string }>(
 /** Throws INPUT_INVALID unless the backups of a source have rows that can be compared without a restore. */
 export function requireRevertSupport(
   source: string,
-  { restoreOptions }: Pick<Driver<never>, 'restoreOptions'>,
+  { canRevertColumns }: { canRevertColumns?: boolean },
   replays = false,
 ): void {
-  if (restoreOptions?.includes('tables') && !replays) return
+  if (canRevertColumns && !replays) return
   throw errors.inputInvalid(`Cannot revert values of ${source}: a revert compares two dumps, and replays no log`, {
     object: source,
     next: 'name a source with dumps, or get the old rows in a new table: replace --revert with --into NAME',

@@ -10,7 +10,8 @@ import type { Client } from '../postgres/connection/client.ts'
 import { RowDigest, addRowDigests } from '../postgres/verify/row-digest.ts'
 import { skipOutsideSelection, withLoadSession } from '../drivers/postgres-logical/load/load-job.ts'
 import { readEntries } from '../drivers/postgres-logical/load/plan-load.ts'
-import { type RowFile, type TableDifference, diffRows, digestRowFiles, readRowFiles } from '../drivers/postgres-logical/dump/diff-rows.ts'
+import { type RowFile, type TableDifference, diffRows, digestRowFiles, explainsChange, readRowFiles } from '../drivers/postgres-logical/dump/diff-rows.ts'
+import { readIndexedRows } from './key-index.ts'
 import type { StandbyLoad } from './standby-load.ts'
 import { type Standby, recordPoint, removeOtherPoints, savePoint } from './standby-record.ts'
 import {
@@ -78,14 +79,7 @@ async function findDifferences(
   const { job, load, plan } = opened
   const [before = {}, after = {}] = [point, job].map(({ manifest }) => manifest.content?.tables)
   const differences = new Map<string, TableDifference>()
-  const isExplained = (table: string) => {
-    const { deleted = [], inserted = [] } = differences.get(table) ?? {}
-    const add = ({ rows = 0, digest = '' } = {}, files: RowFile[]) => {
-      const sum = digestRowFiles(files)
-      return `${rows + sum.rows} ${addRowDigests(digest, sum.digest())}`
-    }
-    return add(before[table], inserted) === add(after[table], deleted)
-  }
+  const isExplained = (table: string) => explainsChange(before[table], after[table], differences.get(table))
   let unexplained = new Set(
     Object.keys(after).filter((table) => !isExplained(table) && !details.missingTables.includes(table)),
   )
@@ -108,6 +102,11 @@ async function findDifferences(
   const hasNotShrunk = ({ table }: TableRange) => (after[table]?.rows ?? 0) >= (before[table]?.rows ?? 0)
   const replaced = await readReplacedRows(opened, next, added.filter(hasNotShrunk))
   await compare('keys', [replaced, next], [replaced.blocks, added.filter(({ table }) => replaced.tables.has(table))])
+
+  // The new backup lacks the keys of deleted rows, but the key index has them.
+  const remaining = removed.filter(({ table }) => unexplained.has(table))
+  const indexed = await readIndexedRows(opened, old, remaining)
+  await compare('index', [indexed, next], [indexed.blocks, added.filter(({ table }) => indexed.tables.has(table))])
   await compare('ranges', [old, next], [removed, added])
 
   // A range can begin inside a long row. The digests show that, and such a table is compared as a whole.

@@ -125,7 +125,7 @@ export function addRestoreCommands(program: CliCommand): void {
     .option(...CREDENTIALS_OPTION)
     .optionsGroup('Adapting a PostgreSQL database to its server:')
     .option('--role <old=new>', "give a role's objects to another role; repeatable", collectRepeated)
-    .option('--create-roles', 'create the roles of the source that the server lacks')
+    .option('--create-roles', 'create the roles that the database uses and the server lacks')
     .optionsGroup('Where to read from:')
     .option('--repository <name>', 'read from this repository; with --offline, also a URL such as s3://bucket/prefix')
     .option(...AS_OF_OPTION)

@@ -153,7 +153,7 @@ async function requireFittingOptions(
       `Cannot restore a table of ${source}: it is not a PostgreSQL source`,
       'choose what to restore with --part',
     )
-  if (request.revert) requireRevertSupport(source, driver)
+  if (request.revert) requireRevertSupport(source, getTraits(config))
 
   const options = selectsBaseBackup(request) ? {} : { ...toDriverOptions(request), time: undefined }
   refuseUnsupportedOptions({ source, config }, driver, options, server !== undefined || inPlace)

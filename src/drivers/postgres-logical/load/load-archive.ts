@@ -178,7 +178,7 @@ export async function restoreContents(load: LoadJob, archive: LocalArchive): Pro
   // A table restore would take missing rows for an empty table.
   const lost = problems.find(hasLostRows)
   if (lost !== undefined)
-    throw errors.sourceUnfit(`Cannot restore ${load.tables.join(', ')}: ${formatProblem(lost)}`, {
+    throw errors.sourceUnfit(`Cannot restore ${load.tables.join(', ')}: ${formatProblem(lost, load.manifest)}`, {
       object: load.manifest.id,
       next: 'fix the reported problem, or restore another recovery point',
     })
