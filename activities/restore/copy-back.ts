@@ -23,7 +23,6 @@ import { type Services, getSourceConfig } from '../runtime/services.ts'
 import { parseQualifiedName, unquoteKeywords } from '../../src/core/sql-lexer.ts'
 import { formatRestoreCommand } from '../../src/contract/restore-request.ts'
 import { describeRevert } from '../../src/contract/table-preview.ts'
-import { formatShortList } from '../../src/core/format.ts'
 import { matchTables } from '../../src/core/points/table-history.ts'
 import { writeSamples } from '../../src/restore/tables/sample-file.ts'
 import { getRowsDir } from './table-rows.ts'
@@ -200,7 +199,10 @@ export async function prepareCopyBack(
   restored: RestoredInstance,
 ): Promise<
   LostDependents &
-    Pick<RestoreReport, 'revert' | 'partialTables' | 'samplesDir' | 'notes'> & { tables: RestoredTable[]; warnings: Warning[] }
+    Pick<RestoreReport, 'revert' | 'partialTables' | 'samplesDir' | 'notes'> & {
+      tables: RestoredTable[]
+      warnings: Warning[]
+    }
 > {
   const { instance, tables: names, relatedTables = [], signal, ...origin } = restored
   const { source, connection, revert } = origin

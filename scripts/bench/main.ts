@@ -53,7 +53,15 @@ async function main(): Promise<number> {
     process.on(signal, () => abort.abort(new Error(`stopped by ${signal}`)))
   const rows: BenchRow[] = []
   const failed = await runGroups(
-    { size, stream, sources, rounds, command: values.command && resolve(values.command), baseline: values.baseline && resolve(values.baseline), signal: abort.signal },
+    {
+      size,
+      stream,
+      sources,
+      rounds,
+      command: values.command && resolve(values.command),
+      baseline: values.baseline && resolve(values.baseline),
+      signal: abort.signal,
+    },
     only,
     rows,
   )

@@ -57,7 +57,12 @@ async function prepareRepair(
       ended = holdfast
         .run('instance', 'copy-back', 'shop', instance, '--table', TABLE, '--yes')
         .then(() => holdfast.run('instance', 'discard', 'shop', instance))
-      const committed = until(isRepaired, { timeoutMs: 3_600_000, everyMs: 250, label: 'the commit', signal: bench.signal })
+      const committed = until(isRepaired, {
+        timeoutMs: 3_600_000,
+        everyMs: 250,
+        label: 'the commit',
+        signal: bench.signal,
+      })
       await Promise.race([committed, ended.then(() => committed)])
       peaks.push(readResidentMb(holdfast.pid, 'VmHWM'))
     },
@@ -71,13 +76,15 @@ export async function benchRepair(bench: Bench, selected: readonly string[]): Pr
   const cluster = await createSource(bench, 'source', bench.size)
   const current = await prepareRepair(bench, 'current', cluster, installed)
   const variants = [current]
-  if (bench.baseline) variants.push(await prepareRepair(bench, 'baseline', cluster, { ...installed, holdfast: bench.baseline }))
+  if (bench.baseline)
+    variants.push(await prepareRepair(bench, 'baseline', cluster, { ...installed, holdfast: bench.baseline }))
   const { seconds } = await measureInRounds(variants, { ...bench, warm: false })
 
   const name = `repair of ${DELETED_ROWS} deleted rows`
   const limit = `the restore reads the live table once and the dump twice, in ${round(median(seconds['current preview'] ?? []), 1)} s`
   const labels = { name, against: 'the build of --baseline', limit }
-  if (bench.baseline) bench.add(buildComparisonRow(labels, seconds['current'] ?? [], seconds['baseline'] ?? [], { factor: 0.25 }))
+  if (bench.baseline)
+    bench.add(buildComparisonRow(labels, seconds['current'] ?? [], seconds['baseline'] ?? [], { factor: 0.25 }))
   else bench.say(`${limit}. To compare the time with another build, add --baseline PATH`)
   if (!selected.includes('repair-memory')) return
 

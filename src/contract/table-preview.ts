@@ -34,7 +34,9 @@ export const listPreviewRemarks = (tables: readonly Omit<RestoredTable, 'copyBac
 
 /** Returns the triggers that a copy-back would fire, like `audit on public.orders`. */
 export const listPreviewTriggers = (tables: readonly Omit<RestoredTable, 'copyBack'>[]): string[] =>
-  tables.filter(({ isUnchanged }) => !isUnchanged).flatMap(({ name, triggers = [] }) => triggers.map((trigger) => printable(`${trigger} on ${name}`)))
+  tables
+    .filter(({ isUnchanged }) => !isUnchanged)
+    .flatMap(({ name, triggers = [] }) => triggers.map((trigger) => printable(`${trigger} on ${name}`)))
 
 /** Says which edits a revert undoes. `after` is the second recovery point, or undefined for the live table. */
 export const describeRevert = (before: string, { columns, after }: { columns: string[]; after?: string }): string =>

@@ -7,10 +7,17 @@ import { from as copyFrom, to as copyTo } from 'pg-copy-streams'
 import { LOCAL_IO_MS, allowSilence } from '../util/concurrency/watchdog.ts'
 import { hasErrorCode } from '../core/errors.ts'
 import type { Client } from '../postgres/connection/client.ts'
-import { RowDigest, addRowDigests } from '../postgres/verify/row-digest.ts'
+import { RowDigest } from '../postgres/verify/row-digest.ts'
 import { skipOutsideSelection, withLoadSession } from '../drivers/postgres-logical/load/load-job.ts'
 import { readEntries } from '../drivers/postgres-logical/load/plan-load.ts'
-import { type RowFile, type TableDifference, diffRows, digestRowFiles, explainsChange, readRowFiles } from '../drivers/postgres-logical/dump/diff-rows.ts'
+import {
+  type RowFile,
+  type TableDifference,
+  diffRows,
+  digestRowFiles,
+  explainsChange,
+  readRowFiles,
+} from '../drivers/postgres-logical/dump/diff-rows.ts'
 import { readIndexedRows } from './key-index.ts'
 import type { StandbyLoad } from './standby-load.ts'
 import { type Standby, recordPoint, removeOtherPoints, savePoint } from './standby-record.ts'

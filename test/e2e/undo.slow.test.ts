@@ -28,7 +28,9 @@ beforeAll(async () => {
   await backUp()
   await sql('delete from contacts where id = 7')
   good = await backUp()
-  await sql(`delete from contacts where owner = 7 or id < 6; insert into orders values (0); update orders set note = 'wrong'`)
+  await sql(
+    `delete from contacts where owner = 7 or id < 6; insert into orders values (0); update orders set note = 'wrong'`,
+  )
   for (const round of [1, 2, 3]) {
     await sql(`insert into contacts (owner, name) select 9, 'new' from generate_series(1, 70)`)
     await backUp()
@@ -53,7 +55,16 @@ it("finds one user's rows three backups later, and brings back only those", SLOW
 
 it('loads only the differing rows of a large table, unless all are requested', SLOW, async () => {
   const countLoaded = async (...options: string[]) => {
-    const { stdout } = await cli('restore', 'shop', good, '--table', 'contacts', '--no-related-tables', '--json', ...options)
+    const { stdout } = await cli(
+      'restore',
+      'shop',
+      good,
+      '--table',
+      'contacts',
+      '--no-related-tables',
+      '--json',
+      ...options,
+    )
     const { connection = '' } = JSON.parse(stdout) as RestoreReport
     return Number(await queryColumn(connection, 'select count(*) from public.contacts'))
   }
@@ -68,46 +79,53 @@ it('reverts an UPDATE after a confirmation and a safety backup, and keeps later 
   const command = parseCommand(stdout)
   expect((await cli(...command, '--yes')).stderr).toContain('--yes does not confirm a revert')
   expect((await cli(...command.slice(0, -2), '--yes')).stderr).toContain('was restored only to revert note')
-  const [, fingerprint = ''] = /has the fingerprint (\S+)$/m.exec((await cli(...command, '--confirm', 'other')).stderr) ?? []
+  const [, fingerprint = ''] =
+    /has the fingerprint (\S+)$/m.exec((await cli(...command, '--confirm', 'other')).stderr) ?? []
   expect(await count(`orders where note = 'wrong'`)).toBe(998)
 
   const reverted = await cli(...command, '--confirm', fingerprint)
   expect(reverted).toMatchObject({ code: 0, stdout: expect.stringMatching(/reverted 997 rows.*safety backup/s) })
-  expect([await count('orders where note = md5(id::text)'), await count(`orders where note = 'edited'`)]).toEqual([997, 3])
+  expect([await count('orders where note = md5(id::text)'), await count(`orders where note = 'edited'`)]).toEqual([
+    997, 3,
+  ])
 
   // The repair has changed as many values as the mistake.
   expect((await cli('restore', 'shop', '--table', 'orders', '--revert', 'note')).stdout).not.toMatch(/ 99\d /)
 })
 
-it('reverts a mistake that no backup has on the page, and shows rows and conditions only to an admin', SLOW, async () => {
-  await sql(`update contacts set name = null where owner in (11, 12)`)
-  const call = (token: string, path: string, body?: object) =>
-    fetch(new URL(path, shop.page.url), {
-      headers: { authorization: `Bearer ${token}`, 'content-type': 'application/json' },
-      ...(body && { method: 'POST', body: JSON.stringify(body) }),
-    })
-  const request = { source: 'shop', tables: ['contacts'], where: 'owner = 11', revert: ['name'] }
-  expect((await call(shop.tokens.op, '/api/v1/admin/restore', request)).status).toBe(403)
-  const started = await call(shop.tokens.admin, '/api/v1/admin/restore', request)
-  const { run, status } = (await started.json()) as Record<'run' | 'status', string>
-  await shop.stack.client.workflow.getHandle(run).result()
-  const page = `/runs/${encodeURIComponent(run)}`
-  for (const path of [status, `${status}/events`, page]) {
-    expect(await (await call(shop.tokens.admin, path)).text()).toMatch(/owner .{1,6} 11.*private-/s)
-    expect(await (await call(shop.tokens.op, path)).text()).not.toMatch(/owner .{1,6} 11|private-/)
-  }
+it(
+  'reverts a mistake that no backup has on the page, and shows rows and conditions only to an admin',
+  SLOW,
+  async () => {
+    await sql(`update contacts set name = null where owner in (11, 12)`)
+    const call = (token: string, path: string, body?: object) =>
+      fetch(new URL(path, shop.page.url), {
+        headers: { authorization: `Bearer ${token}`, 'content-type': 'application/json' },
+        ...(body && { method: 'POST', body: JSON.stringify(body) }),
+      })
+    const request = { source: 'shop', tables: ['contacts'], where: 'owner = 11', revert: ['name'] }
+    expect((await call(shop.tokens.op, '/api/v1/admin/restore', request)).status).toBe(403)
+    const started = await call(shop.tokens.admin, '/api/v1/admin/restore', request)
+    const { run, status } = (await started.json()) as Record<'run' | 'status', string>
+    await shop.stack.client.workflow.getHandle(run).result()
+    const page = `/runs/${encodeURIComponent(run)}`
+    for (const path of [status, `${status}/events`, page]) {
+      expect(await (await call(shop.tokens.admin, path)).text()).toMatch(/owner .{1,6} 11.*private-/s)
+      expect(await (await call(shop.tokens.op, path)).text()).not.toMatch(/owner .{1,6} 11|private-/)
+    }
 
-  const browser = await openBrowser()
-  onTestFinished(() => browser.close())
-  const tab = await signIn(browser, shop.page.url, shop.tokens.admin)
-  await tab.goto(page)
-  await expectAccessible(tab)
-  await tab.getByRole('button', { name: 'Copy back to the live database' }).click()
-  await tab.getByText('A safety backup of the live data is taken first').waitFor({ timeout: 120_000 })
-  await tab.getByRole('button', { name: 'Yes, copy it back' }).click()
-  await tab.getByRole('heading', { name: /has succeeded/ }).waitFor({ timeout: 120_000 })
-  expect(await sql('select distinct owner from contacts where name is null')).toEqual([{ owner: 12 }])
-})
+    const browser = await openBrowser()
+    onTestFinished(() => browser.close())
+    const tab = await signIn(browser, shop.page.url, shop.tokens.admin)
+    await tab.goto(page)
+    await expectAccessible(tab)
+    await tab.getByRole('button', { name: 'Copy back to the live database' }).click()
+    await tab.getByText('A safety backup of the live data is taken first').waitFor({ timeout: 120_000 })
+    await tab.getByRole('button', { name: 'Yes, copy it back' }).click()
+    await tab.getByRole('heading', { name: /has succeeded/ }).waitFor({ timeout: 120_000 })
+    expect(await sql('select distinct owner from contacts where name is null')).toEqual([{ owner: 12 }])
+  },
+)
 
 it('has put no row into the history of a run', async () => {
   const payloads: string[] = []

@@ -22,7 +22,7 @@ import { warningsOf } from '../support/warnings.ts'
 useDatabases()
 
 const describeLoss = ({ name, lostWith = '', counts }: TablesPreview['tables'][number]) =>
- describeRelatedLoss({ name, parent: lostWith, rows: counts?.restored ?? 0 })
+  describeRelatedLoss({ name, parent: lostWith, rows: counts?.restored ?? 0 })
 
 describe('rows that were lost by cascade', () => {
   const INVOICES = `create table invoices (id int primary key); insert into invoices select generate_series(1, 200);

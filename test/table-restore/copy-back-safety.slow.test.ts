@@ -66,7 +66,9 @@ describe('privileges in a copy-back', () => {
          grant create on schema public to app; set role app; create index on t (by_path(id)); create index on t ((id + who()))`,
         `set role app; ${sql}`,
       )
-      expect(await preview('t')).toMatch(/^(1 of 1 come back, 0 edited|3 of 3 come back, 0 edited\nThe table is missing.*)$/)
+      expect(await preview('t')).toMatch(
+        /^(1 of 1 come back, 0 edited|3 of 3 come back, 0 edited\nThe table is missing.*)$/,
+      )
       expect(await copyBack('t')).toMatchObject({ warnings: [] })
       expect(await values('set role app; select count(*) from t')).toEqual(['3'])
     },

@@ -25,9 +25,12 @@ const listRows = () => values('select t::text from t order by id')
 
 it('keeps later edits, deletions and insertions, column by column, and changes nothing in a repeat', async () => {
   const options = await makeMistake(RECORDS, `content = 'x', ttl = 0`, ['Content', 'ttl'])
-  await live(`update t set content = 'edited' where id = 2; delete from t where id = 4; insert into t values (6, 'x', 0)`)
+  await live(
+    `update t set content = 'edited' where id = 2; delete from t where id = 4; insert into t values (6, 'x', 0)`,
+  )
   expect(await preview('t', options)).toBe('3 of 4 come back, 1 edited')
-  for (const rows of [3, 0]) expect(await copyBack('t', options)).toMatchObject({ tables: [{ method: 'revert', rows }], warnings: [] })
+  for (const rows of [3, 0])
+    expect(await copyBack('t', options)).toMatchObject({ tables: [{ method: 'revert', rows }], warnings: [] })
   expect(await listRows()).toEqual(['(1,a,1)', '(2,edited,2)', '(3,,3)', '(5,x,0)', '(6,x,0)'])
 })
 
@@ -40,7 +43,10 @@ it('writes nothing while a row is locked, and then keeps the edit of that transa
   expect(await values('select distinct content from t')).toEqual(['x'])
 
   await writer.query('commit')
-  expect(await copyBack('t', options)).toMatchObject({ tables: [{ rows: 3 }], notes: [expect.stringMatching(/^1 row /)] })
+  expect(await copyBack('t', options)).toMatchObject({
+    tables: [{ rows: 3 }],
+    notes: [expect.stringMatching(/^1 row /)],
+  })
 })
 
 it('compares types without equality, and matches keys that are null or of an extension', async () => {
@@ -74,14 +80,17 @@ it('refuses a column that is referenced only in the live database', async () => 
   await expect(copyBack('t', options)).rejects.toThrow('a foreign key of public.child refers to ttl')
 })
 
-it.each(['postgres', 'app'])('writes nothing if a trigger changes a reverted value, unless %s turns triggers off', async (user) => {
-  const { revert } = await makeMistake(RECORDS, `content = 'x'`, ['content'])
-  await live(`alter role app login;
+it.each(['postgres', 'app'])(
+  'writes nothing if a trigger changes a reverted value, unless %s turns triggers off',
+  async (user) => {
+    const { revert } = await makeMistake(RECORDS, `content = 'x'`, ['content'])
+    await live(`alter role app login;
     create function shout() returns trigger language plpgsql as 'begin new.content = upper(new.content); return new; end';
     create trigger shout before update on t for each row execute function shout()`)
-  const options = { revert, live: async () => `${cluster.connection('live')} user=${user}` }
-  expect(await preview('t', options)).toMatch(/fires shout$/)
-  await expect(copyBack('t', options)).rejects.toMatchObject({ next: expect.stringContaining('--no-triggers') })
-  await copyBack('t', { ...options, triggers: false })
-  expect((await listRows())[0]).toBe('(1,a,1)')
-})
+    const options = { revert, live: async () => `${cluster.connection('live')} user=${user}` }
+    expect(await preview('t', options)).toMatch(/fires shout$/)
+    await expect(copyBack('t', options)).rejects.toMatchObject({ next: expect.stringContaining('--no-triggers') })
+    await copyBack('t', { ...options, triggers: false })
+    expect((await listRows())[0]).toBe('(1,a,1)')
+  },
+)

@@ -1,7 +1,17 @@
 /** Tests that a copy-back brings back only the selected rows, and the rows that refer to them. */
 import { describe, expect, it } from 'vitest'
 import type { CopyTablesOptions } from '../../src/restore/tables/copy-tables.ts'
-import { cluster, copyBack, live, mistake, newReceipt, preview, previewWith, useDatabases, values } from '../support/copy-back.ts'
+import {
+  cluster,
+  copyBack,
+  live,
+  mistake,
+  newReceipt,
+  preview,
+  previewWith,
+  useDatabases,
+  values,
+} from '../support/copy-back.ts'
 
 useDatabases()
 
@@ -39,7 +49,10 @@ describe('a condition', () => {
     const { copy } = await restore('contacts', { where: 'owner = 7' })
     await live(`delete from contacts where id = 27; insert into contacts values (17, 7, 'typed again')`)
     expect(await copy()).toEqual([1])
-    expect(await values('select name from contacts where id in (7, 17, 27) order by id')).toEqual(['name-7', 'typed again'])
+    expect(await values('select name from contacts where id in (7, 17, 27) order by id')).toEqual([
+      'name-7',
+      'typed again',
+    ])
   })
 
   it('offers nothing if no matching row is missing', async () => {
@@ -73,7 +86,10 @@ describe('a condition', () => {
     const writer = `create function write_row() returns bool language sql security definer
       as 'insert into public.contacts values (0) returning true'`
     await mistake(`${CONTACTS}; ${writer}`, 'delete from contacts')
-    await expect(preview('contacts', { where })).rejects.toMatchObject({ code: 'INPUT_INVALID', message: expect.stringMatching(message) })
+    await expect(preview('contacts', { where })).rejects.toMatchObject({
+      code: 'INPUT_INVALID',
+      message: expect.stringMatching(message),
+    })
     expect(await cluster.query(`select from pg_roles where rolname ~ '^holdfast'`)).toEqual([])
   })
 })
@@ -100,7 +116,10 @@ describe('related tables', () => {
       `delete from contacts where id = 7; delete from alarms where contact = 8; update alarms set data = '1'`,
     )
     const { copy } = await restore('contacts')
-    expect([await copy(), await copy('second')]).toEqual([[1, 3], [0, 0]])
+    expect([await copy(), await copy('second')]).toEqual([
+      [1, 3],
+      [0, 0],
+    ])
     expect(await values('select contact, count(*) from alarms group by 1 order by 1')).toEqual(['7 3', '9 1'])
   })
 

@@ -35,6 +35,9 @@ export const readColumnTypes = async (client: Client): Promise<Record<string, Co
 
 /** The time that counting may take in all. */
 const COUNT_TIMEOUT_MS = 3_000
+/** A table with more rows cannot be counted in that time. */
+const MAX_COUNTED_ROWS = 3_000_000
+const NEWLINE = 10
 
 /**
  * Counts the rows of tables, in order, until the time is up. Skips a table that is locked, unreadable or subject to row
@@ -55,7 +58,7 @@ export async function countLiveRows(client: Client, tables: readonly string[]): 
     const copy = client.query(copyTo(`copy ${table} to stdout (encoding 'SQL_ASCII')`))
     let rows = 0
     const countLines = (chunk: Buffer, _: unknown, done: () => void) => {
-      for (let at = chunk.indexOf('\n'); at >= 0; at = chunk.indexOf('\n', at + 1)) rows += 1
+      for (let at = chunk.indexOf(NEWLINE); at >= 0; at = chunk.indexOf(NEWLINE, at + 1)) rows += 1
       done()
     }
     await pipeline(copy, new Writable({ write: countLines })).then(
@@ -97,7 +100,7 @@ export function readLiveTable(
     const stored = tree.filter(({ kind }) => kind !== 'p')
     const counts = await countLiveRows(
       client,
-      stored.map(({ name }) => name),
+      stored.flatMap(({ name, estimate, hasStatistics }) => (hasStatistics && estimate > MAX_COUNTED_ROWS ? [] : name)),
     )
     if (stored.some(({ name, hasStatistics }) => !counts.has(name) && !hasStatistics)) return undefined
     return { rows: stored.reduce((sum, { name, estimate }) => sum + (counts.get(name) ?? 2 * estimate), 0) }

@@ -20,7 +20,7 @@ import {
 } from '../../postgres/restore/restore-sessions.ts'
 import { findTable, listUserTables, rereadTables, type TableInfo } from './table-info.ts'
 import { INTO_HINT } from './transaction.ts'
-import { findViolations, type Violation } from './violations.ts'
+import { findViolations } from './violations.ts'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
 import { matchCondition } from './condition.ts'
 import { planRevert, previewRevert } from './revert.ts'
@@ -164,7 +164,8 @@ async function describePlan(
     const all = `${table.name} t`
     const from = `${all} where ${await matchCondition(restored, table, getCondition(scope, table), all)}`
     const counts = { lost: await countRows(restored, all), restored: await countRows(restored, from), edited: 0 }
-    const remark = 'The table is missing from the live database. Copying it back recreates it with its indexes, triggers, privileges and policies'
+    const remark =
+      'The table is missing from the live database. Copying it back recreates it with its indexes, triggers, privileges and policies'
     return describeRows(sessions, plan, from, counts, [remark])
   }
   if (scope.revert) return previewRevert(sessions, plan, scope.revert)
@@ -185,7 +186,13 @@ async function describePlan(
 }
 
 /** Adds a sample and the constraints that could not be evaluated, or else the reason why the copy-back would fail. */
-async function describeRows(sessions: TableRestoreSessions, plan: TableRestorePlan, from: string, counts: NonNullable<PlanPreview['counts']>, remarks: readonly string[]): Promise<PlanPreview> {
+async function describeRows(
+  sessions: TableRestoreSessions,
+  plan: TableRestorePlan,
+  from: string,
+  counts: NonNullable<PlanPreview['counts']>,
+  remarks: readonly string[],
+): Promise<PlanPreview> {
   const violations = await findViolations(sessions, plan, from)
   const counted = violations.flatMap(({ name, rows }) =>
     rows ? `${plural(rows, 'row')} ${rows === 1 ? 'violates' : 'violate'} ${name}` : [],
@@ -196,5 +203,9 @@ async function describeRows(sessions: TableRestoreSessions, plan: TableRestorePl
   const unchecked = violations.map(
     ({ name }) => `The copy-back is refused if a row violates ${name}, which is NOT VALID and was not checked`,
   )
-  return { counts, changes: [...remarks, ...unchecked], sample: await readSampleRows(sessions.restored, plan.table, from) }
+  return {
+    counts,
+    changes: [...remarks, ...unchecked],
+    sample: await readSampleRows(sessions.restored, plan.table, from),
+  }
 }

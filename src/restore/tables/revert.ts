@@ -153,7 +153,9 @@ export async function previewRevert(sessions: TableRestoreSessions, plan: MergeP
   const count = (from: string) => countRows(sessions.restored, from)
   const { lost, wrong, edited } = await compareRevert(sessions, plan, revert)
   const counts = { lost: await count(lost), restored: await count(wrong), edited: await count(edited) }
-  const changes = revert.newRows ? [`The backup lacks ${plural(revert.newRows, 'newer row')}, which may have wrong values too`] : []
+  const changes = revert.newRows
+    ? [`The backup lacks ${plural(revert.newRows, 'newer row')}, which may have wrong values too`]
+    : []
   if (counts.restored === 0) return { counts, changes, isUnchanged: true as const }
 
   const columns = listSavedColumns(plan.table, revert)

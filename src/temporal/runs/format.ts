@@ -176,7 +176,8 @@ function formatRestoreReport(report: RestoreReport | RecoveryReport): Lines {
       : `restored ${report.id} ${repository ? `from ${repository} ` : ''}${describeDestination(report)}`,
     ...formatWarnings(warnings),
     connection && `connect${formatHostSuffix(host)}: ${formatConnectCommand({ connect, connection })}`,
- report.partialTables && `the instance has only a part of ${formatShortList(report.partialTables)}; to query all rows, add --all-rows`,
+    report.partialTables &&
+      `the instance has only a part of ${formatShortList(report.partialTables)}; to query all rows, add --all-rows`,
   ]
   if (report.tables?.some(hasPreview))
     return [...heading, formatDiscardHint(report), ...notes, '', ...formatPreview(report)]

@@ -15,7 +15,7 @@ import {
   tabulatePreview,
 } from '../../contract/table-preview.ts'
 import { canReadRows } from '../roles.ts'
-import { tableHistoryUrl } from './table-history.ts'
+import { tableHistoryUrl } from './table-changes.ts'
 
 type InstanceReport = RestoreReport | RecoveryReport
 
@@ -132,7 +132,9 @@ function renderCopyBackOffer(report: InstanceReport, input: RunInput, context: F
   const newTableFields =
     selectField('tables[]', 'Table', names) +
     inputField('into', 'New table', { required: true, hint: 'Like orders_before.' })
-  const newTable = report.partialTables ? renderAllRowsForm(report, input, context) : startForm(context, 'copyBack', 'Create the new table', hidden, newTableFields, 'second')
+  const newTable = report.partialTables
+    ? renderAllRowsForm(report, input, context)
+    : startForm(context, 'copyBack', 'Create the new table', hidden, newTableFields, 'second')
   return panel('Copy back', [
     offered.length === 0
       ? html`<p>There is nothing to copy back.</p>`
@@ -144,7 +146,13 @@ function renderCopyBackOffer(report: InstanceReport, input: RunInput, context: F
 /** Renders the form that repeats a table restore, and loads the rows that the live tables still have too. */
 function renderAllRowsForm(report: InstanceReport, { tables, reason = '' }: RunInput, context: FormContext): string {
   const recoveryPoint = 'base' in report ? report.base : report.id
-  const request = { source: report.source, recoveryPoint, tables: JSON.stringify(tables), reason: String(reason), allRows: 'true' }
+  const request = {
+    source: report.source,
+    recoveryPoint,
+    tables: JSON.stringify(tables),
+    reason: String(reason),
+    allRows: 'true',
+  }
   const explanation = html`<p>This instance has only the rows that the repair needs.</p>`
   return startForm(context, 'restore', 'Restore all rows first', request, explanation, 'second')
 }

@@ -64,7 +64,12 @@ describe.skipIf(!lookUpProgram('pg_cron.so'))('a database with pg_cron (needs it
         suffix: '',
         triggers: true,
       },
-      ...{ signal: contextFor().signal, dir: join(dir, 'rows'), receipt: join(dir, 'receipt'), beforeCommit: async () => {} },
+      ...{
+        signal: contextFor().signal,
+        dir: join(dir, 'rows'),
+        receipt: join(dir, 'receipt'),
+        beforeCommit: async () => {},
+      },
     }).finally(() => driver().destroy({ dir }))
     await ask(`select cron.schedule('0 0 29 2 *', 'select 2')`)
     expect(await ask('select command from cron.job order by jobid')).toEqual([

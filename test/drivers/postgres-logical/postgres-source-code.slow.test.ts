@@ -275,7 +275,8 @@ describe('a query on a table whose index reaches code through a type', () => {
         ...{
           triggers: true,
           signal: contextFor().signal,
-          dir: join(root, 'rows'), receipt: join(root, 'receipt'),
+          dir: join(root, 'rows'),
+          receipt: join(root, 'receipt'),
           beforeCommit: async () => {},
         },
       })

@@ -93,7 +93,8 @@ describe('tables and columns with the names of these queries', () => {
       suffix: '0a1b2c',
       triggers: true,
       signal: new AbortController().signal,
-      dir: join(root, randomUUID()), receipt: join(root, randomUUID()),
+      dir: join(root, randomUUID()),
+      receipt: join(root, randomUUID()),
       beforeCommit: async () => {},
     })
     expect([warnings, await measure('live')]).toEqual([[], await measure('original')])

@@ -20,7 +20,11 @@ it('a recovery report prints runnable commands, and only a warning for a table t
     'warning: the restored database has no table nope',
     'connect: psql "host=/tmp"',
     'to remove the restored instance: holdfast instance discard shop pitr-1',
-'','Table        In the backup  Lost  Come back  Stay lost  Edited since','public.kept  5              -     -          -          -','public.kept: It is gone','',
+    '',
+    'Table        In the backup  Lost  Come back  Stay lost  Edited since',
+    'public.kept  5              -     -          -          -',
+    'public.kept: It is gone',
+    '',
     'the live database was not changed',
     `to copy back: ${copyBack}`,
   ])
