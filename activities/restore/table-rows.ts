@@ -140,7 +140,8 @@ export const createSearchActivities = (services: Services) => ({
         const query = toLossQuery(services, request, target, signal)
         const { problems, ...found } = await searchBackups(query, history.states)
         await driver.destroy({ dir })
-        return { ...found, warnings: toWarnings('not-checked', ...problems) }
+        // The default choice follows the row counts, which say nothing about a column.
+        return { ...found, id: found.id ?? (request.revert && id), warnings: toWarnings('not-checked', ...problems) }
       })
     },
   ),

@@ -222,6 +222,30 @@ describe('with a real source', () => {
     await see('was removed.')
   })
 
+  it('copies a row of a large table back without triggers, and restores all its rows on request', async () => {
+    await cluster.query(
+      `create table pages (id int primary key, body text); insert into pages select generate_series(1, 50), repeat('.', 100000);
+       create function skip() returns trigger language plpgsql as 'begin return null; end';
+       create trigger skip before insert on pages for each row execute function skip()`,
+      'shop',
+    )
+    await stack.run('backup', { source: 'shop' })
+    await cluster.query('delete from pages where id = 1', 'shop')
+    await tab.goto('/sources/shop/restore?table=public.pages')
+    await submit('Restore')
+    await tab.getByLabel('Do not fire these triggers').check()
+    const restoreUrl = tab.url()
+    await submit('Copy back to the live database')
+    await submit('Yes, copy it back')
+    await see('inserted 1 missing row into public.pages')
+
+    await tab.goto(restoreUrl)
+    await tab.getByText('Or copy all rows').click()
+    await submit('Restore all rows first')
+    await see('There is nothing to copy back')
+    expect(await tab.getByText('Loaded only in part').count()).toBe(0)
+  })
+
   it('copies back a dropped table, and then its view', async () => {
     await cluster.query('drop table orders cascade', 'shop')
     await tab.goto('/sources/shop/restore')

@@ -127,6 +127,18 @@ it(
   },
 )
 
+it('does not take a repair by hand for the mistake', SLOW, async () => {
+  await sql(
+    'create table prices (id int primary key, price int); insert into prices select n, n from generate_series(1, 100) n',
+  )
+  const before = await backUp()
+  await sql('update prices set price = 0')
+  await backUp()
+  await sql('update prices set price = id where id > 10')
+  const { id, tables } = await shop.stack.run('restore', { source: 'shop', tables: ['prices'], revert: ['price'] })
+  expect([id, tables?.[0]?.counts?.restored]).toEqual([before, 10])
+})
+
 it('has put no row into the history of a run', async () => {
   const payloads: string[] = []
   const collect = (value: unknown): void => {

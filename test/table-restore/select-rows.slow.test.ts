@@ -81,6 +81,7 @@ describe('a condition', () => {
     [`set_config('role', 'postgres', false) > ''`, /42501/],
     ['write_row()', /25006/],
     ['name::int = 1', /fails for a row, with SQLSTATE 22P02$/],
+    ['name = "ana@example.com"', /column "…" does not exist/],
     ['ownr = 7', /column "ownr" does not exist/],
   ])('%s is refused, and its message has no row', async (where, message) => {
     const writer = `create function write_row() returns bool language sql security definer

@@ -18,6 +18,10 @@ interface RowCondition {
 /** Returns an SQL condition for the rows of the alias `t` that `marks` lists in its columns `relation` and `address`. */
 export const isMarkedSql = (marks: string): string => `(t.tableoid, t.ctid) in (select relation, address from ${marks})`
 
+/** Every viewer can read the error of a run, so of the quoted parts of a condition it keeps only plain names. */
+const hideValues = (message: string): string =>
+  message.replace(/"[^"]*"/g, (quoted) => (/^"[a-z_]\w*"$/.test(quoted) ? quoted : '"…"'))
+
 /**
  * Finds the rows that match a condition.
  *
@@ -54,7 +58,7 @@ export async function matchCondition(restored: Client, table: TableInfo, { where
 
     await restored.query('set transaction read only')
     await withOwnerSettings(restored, async () => {
-      await restored.query(call(`${select} limit 0`)).catch(refuse(({ message }) => message))
+      await restored.query(call(`${select} limit 0`)).catch(refuse(({ message }) => hideValues(message)))
       path = await saveRows(restored, `(${call(select)})`, dir).catch(
         refuse(({ code }) => `the condition fails for a row, with SQLSTATE ${code}`),
       )

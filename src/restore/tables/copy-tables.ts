@@ -75,8 +75,7 @@ async function copyTables(sessions: TableRestoreSessions, options: CopyTablesOpt
   const committed =
     options.dependents === 'only' ? { tables: [], warnings: [] } : await findCommittedResult(live, options.receipt)
   const copied: CopiedTables =
-    committed ??
-    (await planAndWrite(sessions, tables, options).catch((error) => rethrowDatabaseError(error, options.tables)))
+    committed ?? (await planAndWrite(sessions, tables, options).catch((error) => rethrowDatabaseError(error, options)))
   const recreated = tables.filter(({ name }) =>
     copied.tables.some((result) => result.name === name && result.method === 'recreate'),
   )
@@ -222,7 +221,10 @@ const HINTS_BY_SQLSTATE: Record<string, string> = {
   '42501': `grant the missing privilege to the table's owner. If a superuser is required, ${formatRestoreLoginHint('a superuser')}`,
 }
 
-function rethrowDatabaseError(error: unknown, tables: readonly string[]): never {
+const REVERT_CONSTRAINT_HINT =
+  'some old values violate that constraint now. Remove the conflict, or restore again with a --where that excludes them'
+
+function rethrowDatabaseError(error: unknown, { tables, revert }: CopyTablesOptions): never {
   // After a lost connection, the commit may have succeeded. The next attempt checks the receipt.
   if (!(error instanceof pg.DatabaseError) || /^(?:08|57P)/.test(error.code ?? '')) throw error
   const { code = '' } = error
@@ -231,9 +233,10 @@ function rethrowDatabaseError(error: unknown, tables: readonly string[]): never 
   const reason = code.startsWith('22') ? messageOf(error).replace(/".*"/s, '"…"') : messageOf(error)
   const message = `Cannot copy ${object} back, and no row was written: ${reason}`
   if (['55P03', '40P01'].includes(code)) throw errors.sourceLocked(message, { object })
+  const hint = revert && code.startsWith('23') ? REVERT_CONSTRAINT_HINT : HINTS_BY_SQLSTATE[code]
   throw errors.sourceUnfit(message, {
     object,
-    next: HINTS_BY_SQLSTATE[code] ?? `fix the cause in the live database. ${INTO_HINT}`,
+    next: hint ?? `fix the cause in the live database. ${INTO_HINT}`,
     details: { needsLogin: code === '42501' },
   })
 }

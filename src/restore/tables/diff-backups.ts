@@ -35,6 +35,7 @@ import { hasInheritance } from './choose-strategy.ts'
 import { createTempTable, saveRows } from './row-files.ts'
 import type { TableRestoreScope } from './select-rows.ts'
 import { findTable, type TableInfo } from './table-info.ts'
+import { requireFreeSpace } from '../../util/filesystem/free-space.ts'
 
 type LiveAccess = Pick<TableRestoreScope, 'live' | 'signal'>
 
@@ -175,6 +176,8 @@ export async function diffTableStates(
   try {
     const first = await openDumpedTable(earlier, table)
     const dumped = later && (await openDumpedTable(later, table))
+    const bytes = first.blocks.reduce((sum, { start, end }) => sum + end - start, 0)
+    if (!dumped) await requireFreeSpace(dir, 2 * bytes, `compare ${table.name} with the live table`)
     const second = dumped ?? (await dumpLiveTable(scope, table, first.format, dir))
     const found = await (dumped
       ? diffDumps([first, dumped], dir)

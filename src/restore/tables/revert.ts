@@ -64,7 +64,7 @@ export async function resolveRevertedColumns(
   typedNames: readonly string[],
 ): Promise<RevertedColumns> {
   const [key] = table.keys
-  if (!key) throw refuse(table, 'it has no unique key to match rows by')
+  if (!key) throw refuse(table, 'it has no unique key to match rows by, or has a deferrable key or inheriting tables')
   const incoming = await listIncomingKeys(client, table.name)
   const identitySql = `select quote_ident(attname) from pg_attribute where attrelid = $1::regclass and attidentity = 'a'`
   const identities = await queryColumn(client, identitySql, table.name)
@@ -138,7 +138,7 @@ export async function compareRevert(sessions: TableRestoreSessions, plan: MergeP
       const [old, wrong] = [buildDigestSql([name]), buildDigestSql([getWrongName(index)])]
       return `${old} <> ${wrong} and ${test(`l.digest_${index}`, old, wrong)}`
     })
-    return `${all} left join ${liveRows} l on l.key = ${buildRowTextSql(plan.key)} where ${tests.join(' or ')}`
+    return `${all} left join ${liveRows} l on l.key = ${buildRowTextSql(plan.key)} where (${tests.join(' or ')})`
   }
   return {
     all,
@@ -146,6 +146,15 @@ export async function compareRevert(sessions: TableRestoreSessions, plan: MergeP
     wrong: whereAny((live, _, wrong) => `${live} = ${wrong}`),
     edited: whereAny((live, old, wrong) => `${live} not in (${old}, ${wrong})`),
   }
+}
+
+/** Returns an SQL condition for the saved rows `t` whose change has only undone the change in `earlier`. */
+export async function buildUndoesSql(restored: Client, table: TableInfo, earlier: SavedRevert): Promise<string> {
+  const [key = [], old = []] = [earlier.key, earlier.columns].map((names) =>
+    pickColumns(table, names).map(({ name }) => name),
+  )
+  const rows = `select ${buildDigestSql([...key, ...old])} from ${await loadRevert(restored, table, earlier)}`
+  return `exists (select from (${rows}) e (digest) where e.digest = ${buildDigestSql([...key, ...old.map((_, index) => getWrongName(index))])})`
 }
 
 /** Counts the rows that a revert would change and leave, and reads a sample. */
@@ -209,5 +218,5 @@ async function stageRevert(
     `insert into ${result.lines} select ${buildRowTextSql([...key, ...names])} from (${locked}) t`,
     `update ${target} t set ${names.map((name) => `${name} = s.${name}`).join(', ')} from (${result.values}) s where ${sameKey}`,
   ]
-  return { count, statements, findDifferences: result.findDifferences }
+  return { count, statements, findDifferences: result.buildDifferencesSql(searchable) }
 }

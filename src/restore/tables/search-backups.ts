@@ -18,6 +18,7 @@ import { matchCondition } from './condition.ts'
 import { notRestoredError } from './copy-tables.ts'
 import { diffTableStates } from './diff-backups.ts'
 import {
+  buildUndoesSql,
   compareRevert,
   loadRevert,
   planRevert,
@@ -114,23 +115,49 @@ export function prepareRevert(query: LossQuery, interval: Interval<{ id: string 
   })
 }
 
-/** Counts the rows that a repair of an interval would bring back, and those that have their old values again. */
-async function measureLoss(restored: Client, live: Client | undefined, query: LossQuery, interval: Interval) {
+/** The loss in one interval. `rows` would come back, and `repaired` rows are back already. */
+interface MeasuredLoss extends Interval {
+  rows: number
+  repaired: number
+  revert?: SavedRevert
+}
+
+/** A number of rows is negligible next to one that is this many times as large. */
+const NEGLIGIBLE_FACTOR = 10
+
+async function measureLoss(
+  { restored, live }: { restored: Client; live?: Client },
+  query: LossQuery,
+  interval: Interval,
+  earlier: readonly MeasuredLoss[],
+) {
   const table = await requireTable(restored, query.table)
   const count = (from: string) => countRows(restored, from)
   if (query.columns) {
     const revert = await prepareRevert(query, interval)
     if (!live) return { rows: await count(await loadRevert(restored, table, revert)), repaired: 0 }
     const { all, lost, wrong } = await compareRevert({ restored, live }, await planRevert(live, table, revert), revert)
-    return { rows: await count(wrong), repaired: (await count(all)) - (await count(lost)) }
+
+    // The repair of an earlier mistake has changed many values too, and must not be proposed as a mistake itself.
+    const changed = await count(wrong)
+    let from = wrong
+    for (const { repaired, revert: undone } of earlier)
+      if (undone && repaired > 0 && changed * NEGLIGIBLE_FACTOR >= repaired)
+        from += ` and not ${await buildUndoesSql(restored, table, undone)}`
+    return {
+      revert,
+      rows: from === wrong ? changed : await count(from),
+      repaired: (await count(all)) - (await count(lost)),
+    }
   }
 
   const { before, after } = await diffInterval(restored, query, table, interval)
   const key = table.keys[0] ?? table.columns.flatMap(({ name, isGenerated }) => (isGenerated ? [] : name))
   const lost = subtractKeys(before, key, after)
-  const plan = live && (await planTableRestore(live, table, { suffix: '' }))
+  const plan = live && (await planTableRestore(live, table, { suffix: '', allowsNoKey: true }))
   const missing = live && plan?.way === 'merge' ? (await compareRows({ restored, live }, plan, lost)).missing : lost
-  return { rows: await count(missing), repaired: 0 }
+  const rows = await count(missing)
+  return { rows, repaired: (await count(lost)) - rows }
 }
 
 /**
@@ -154,17 +181,16 @@ export async function searchBackups(query: LossQuery, states: readonly TableStat
     .catch(() => false)
 
   // Each interval gets new sessions, because an error leaves them unusable.
-  const measured: (Interval & { rows: number })[] = []
+  const measured: MeasuredLoss[] = []
   const problems: string[] = []
-  let repairedBefore = 0
   for (const interval of chooseIntervals(states, columns ? 'updated' : 'deleted'))
     try {
-      const { rows, repaired } = await (isLiveUp
-        ? withSessions(query, ({ restored, live }) => measureLoss(restored, live, query, interval))
-        : withRestoredSession(query.restored, signal, (restored) => measureLoss(restored, undefined, query, interval)))
-      // An earlier revert has changed many values too, and must not be proposed as the mistake.
-      measured.push({ ...interval, rows: rows - (interval.to?.kind === 'post_restore' ? repairedBefore : 0) })
-      repairedBefore = Math.max(repairedBefore, repaired)
+      const loss = await (isLiveUp
+        ? withSessions(query, (sessions) => measureLoss(sessions, query, interval, measured))
+        : withRestoredSession(query.restored, signal, (restored) =>
+            measureLoss({ restored }, query, interval, measured),
+          ))
+      measured.push({ ...interval, ...loss })
     } catch (error) {
       if (signal.aborted || hasErrorCode(error, 'STORE_UNREACHABLE', 'SPACE_SHORT')) throw error
       problems.push(`the changes after ${interval.from.id} were not searched: ${describeFailure(error)}`)
@@ -174,20 +200,27 @@ export async function searchBackups(query: LossQuery, states: readonly TableStat
     .filter(({ rows }) => rows > 0)
     .reverse()
     .sort((a, b) => b.rows - a.rows)
-  return { id: losses[0]?.from.id, notes: describeSearch(query, measured, losses[0]), problems }
+  return { id: losses[0]?.from.id, notes: describeSearch(query, measured, losses), problems }
 }
 
 function describeSearch(
   { table, columns }: LossQuery,
-  measured: readonly (Interval & { rows: number })[],
-  largest: (Interval & { rows: number }) | undefined,
+  measured: readonly MeasuredLoss[],
+  [largest, second]: readonly MeasuredLoss[],
 ): string[] {
-  const change = columns ? 'changed' : 'were lost'
-  const searched = measured.map(({ from, rows }) => (rows > 0 ? `${from.id} (${formatRowCount(rows)})` : from.id))
-  return [
-    largest
-      ? `${largest.from.id} was chosen, because the most matching rows of ${printable(table)} ${change} after it`
-      : `No matching rows of ${printable(table)} ${change} after the searched backups, or they are back`,
-    `Searched the changes after ${plural(measured.length, 'backup')}: ${searched.join(', ')}`,
-  ]
+  const subject = `matching rows of ${printable(table)} ${columns ? 'changed' : 'were lost'}`
+  const ids = measured.map(({ from, rows }) => (rows > 0 ? `${from.id} (${formatRowCount(rows)})` : from.id))
+  const searched = `Searched the changes after ${plural(measured.length, 'backup')}: ${ids.join(', ')}`
+  if (!largest) return [searched, `No ${subject} after these backups, or they are back`]
+
+  const notes = [searched, `${largest.from.id} was chosen, because the most ${subject} after it`]
+  const larger = measured.find((loss) => loss !== largest && loss.repaired > largest.rows)
+  if (larger)
+    notes.push(`The larger change after ${larger.from.id} is repaired already. Check that this one was a mistake too`)
+  // A statement that runs in batches can span a backup.
+  if (second && second.rows * NEGLIGIBLE_FACTOR >= largest.rows)
+    notes.push(
+      `The change of ${formatRowCount(second.rows)} after ${second.from.id} may be part of the mistake. If so, repeat this restore after the copy-back`,
+    )
+  return notes
 }

@@ -16,8 +16,8 @@ import {
   transferRows,
   withoutUserCode,
 } from '../../postgres/restore/restore-sessions.ts'
-import { findTable, type TableColumn, type TableInfo } from './table-info.ts'
-import { buildDigestSql } from './compare-rows.ts'
+import { findTable, pickColumns, type TableColumn, type TableInfo } from './table-info.ts'
+import { buildDigestSql, listSearchableColumns } from './compare-rows.ts'
 import { matchCondition } from './condition.ts'
 import { findRowsToMerge, getCondition, type RowSelection, type TableRestoreScope } from './select-rows.ts'
 
@@ -37,8 +37,8 @@ export interface RowsToCopy {
   /** A FROM clause that selects the rows in the restored instance, with the table alias `t`. */
   from: string
   to: TableInfo
-  /** If true, a row is skipped if a live row has the same unique value. */
-  skipsConflicts?: boolean
+  /** The key of a merge. If it is not empty, a row is skipped if a live row has the same unique value. */
+  key?: string[]
   /** Replaces {@link stageRows} for rows that are not inserted. */
   stage?(): Promise<StagedRows>
   partitionChanges?: PartitionChanges
@@ -58,7 +58,7 @@ export async function selectRowsToCopy(
     )
     const { missing } = await findRowsToMerge(sessions, scope, selection, plan)
     const partitionChanges = await findPartitionChanges(sessions, plan, missing)
-    return [{ from: missing, to: { ...plan.existing, columns }, skipsConflicts: plan.key.length > 0, partitionChanges }]
+    return [{ from: missing, to: { ...plan.existing, columns }, key: plan.key, partitionChanges }]
   }
 
   const matches = await matchCondition(sessions.restored, table, getCondition(scope, table), `${table.name} t`)
@@ -89,11 +89,14 @@ const getWritableColumns = ({ columns }: TableInfo): TableColumn[] => columns.fi
  * code.
  */
 export async function stageRows(sessions: TableRestoreSessions, rows: RowsToCopy): Promise<StagedRows> {
-  const { from, to, skipsConflicts, partitionChanges } = rows
-  const { fill, values, findDifferences } = await createStagingTable(sessions, to)
+  const { from, to, key = [], partitionChanges } = rows
+  const { fill, values, buildDifferencesSql } = await createStagingTable(sessions, to)
   const columnList = to.columns.length > 0 ? `(${to.columns.map(({ name }) => name).join(', ')})` : ''
   const insert = `insert into ${to.name} ${columnList} overriding system value ${values}`
-  const statements = [skipsConflicts ? `${insert} on conflict do nothing` : insert]
+  const statements = [key.length > 0 ? `${insert} on conflict do nothing` : insert]
+  const findDifferences = buildDifferencesSql(
+    await listSearchableColumns(sessions.restored, pickColumns(to, key), from),
+  )
   return { count: await fill(from), findDifferences, partitionChanges, statements }
 }
 
@@ -110,8 +113,13 @@ export async function createStagingTable({ restored, live }: TableRestoreSession
     lines,
     /** A query that converts the lines to the types of the columns. */
     values,
-    // The age of a row is at most zero if this transaction, a subtransaction or a later transaction wrote it.
-    findDifferences: `select ${digest} from (${values}) t except all select ${digest} from ${name} t where age(t.xmin) <= 0`,
+    /** Returns the query `findDifferences` of {@link StagedRows}. With key columns, it can use an index. */
+    buildDifferencesSql(key: readonly TableColumn[]) {
+      const sameKey = ['true', ...key.map(({ name }) => `t.${name} operator(pg_catalog.=) s.${name}`)].join(' and ')
+      // The age of a row is at most zero if this transaction, a subtransaction or a later transaction wrote it.
+      return `select ${digest} from (${values}) t except all
+        select ${digest} from ${name} t where age(t.xmin) <= 0 and exists (select from (${values}) s where ${sameKey})`
+    },
     /** Adds the restored rows of a FROM clause with the alias `t`, and returns their number. */
     fill: (from: string) =>
       withoutUserCode(restored, () =>

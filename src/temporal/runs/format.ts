@@ -82,10 +82,12 @@ export function formatWorkflowResult(type: string, result: unknown): string[] {
   if (result === undefined || !format) return []
   const { measurement, target, tables } = result as Partial<RestoreReport> & { measurement?: RecoveryMeasurement }
   const isCopy = type === 'pointInTimeRecovery' || (type === 'restore' && target !== 'in-place')
-  // A preview ends with its command, unless the user has asked for a scenario or an objective was missed.
-  const isRoutine = !measurement?.scenario && measurement?.rto.met !== false && measurement?.rpo.met !== false
-  const measured = !measurement || (isRoutine && tables?.some(hasPreview)) ? [] : formatMeasurement(measurement, isCopy)
-  return [...format(result).filter((line) => line !== undefined), ...measured]
+  const measured = measurement ? formatMeasurement(measurement, isCopy) : []
+  const lines = format(result).filter((line) => line !== undefined)
+  if (!tables?.some(hasPreview)) return [...lines, ...measured]
+
+  // A preview ends with its command. Its duration matters only if it has an objective.
+  return lines.toSpliced(1, 0, ...measured.slice(measurement?.rto.objectiveSeconds === undefined ? 1 : 0))
 }
 
 /** Says in one sentence what an update did to a warm standby. */

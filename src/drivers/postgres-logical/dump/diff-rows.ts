@@ -2,10 +2,10 @@
 import { hash } from 'node:crypto'
 import { createReadStream } from 'node:fs'
 import { mkdir, open } from 'node:fs/promises'
-import { join } from 'node:path'
+import { dirname, join } from 'node:path'
 import { noteProgress } from '../../../util/concurrency/watchdog.ts'
 import { errors } from '../../../core/errors.ts'
-import { readFreeBytes } from '../../../util/filesystem/free-space.ts'
+import { readFreeBytes, requireFreeSpace } from '../../../util/filesystem/free-space.ts'
 import { RowDigest, addRowDigests } from '../../../postgres/verify/row-digest.ts'
 import { ByteReader } from '../../../util/process/byte-reader.ts'
 import type { ByteRange } from '../../../repository/delta/instructions.ts'
@@ -184,6 +184,8 @@ async function scanRows(
       const written = { table, path, start, end: start, digest: new RowDigest() }
       for await (const selected of visitRows(reader.stream(bytes), { sums, salt }, visit)) {
         if (!file) continue
+        // The size of the difference is not known in advance, and the disk may be that of the live server.
+        await requireFreeSpace(dirname(path), 16 * selected.length, 'compare the rows of two backups')
         await file.writeFile(selected)
         written.digest.updateFrom(selected)
         written.end += selected.length
