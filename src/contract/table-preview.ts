@@ -36,7 +36,7 @@ export const listPreviewRemarks = (tables: readonly Omit<RestoredTable, 'copyBac
 export const listPreviewTriggers = (tables: readonly Omit<RestoredTable, 'copyBack'>[]): string[] =>
   tables
     .filter(({ isUnchanged }) => !isUnchanged)
-    .flatMap(({ name, triggers = [] }) => triggers.map((trigger) => printable(`${trigger} on ${name}`)))
+    .flatMap(({ name, triggers = [] }) => (triggers.length > 0 ? printable(`${triggers.join(', ')} on ${name}`) : []))
 
 /** Says which edits a revert undoes. `after` is the second recovery point, or undefined for the live table. */
 export const describeRevert = (before: string, { columns, after }: { columns: string[]; after?: string }): string =>

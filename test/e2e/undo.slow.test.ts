@@ -90,7 +90,9 @@ it('reverts an UPDATE after a confirmation and a safety backup, and keeps later 
   ])
 
   // The repair has changed as many values as the mistake.
-  expect((await cli('restore', 'shop', '--table', 'orders', '--revert', 'note')).stdout).not.toMatch(/ 99\d /)
+  expect((await cli('restore', 'shop', '--table', 'orders', '--revert', 'note')).stdout).toContain(
+    'nothing to copy back',
+  )
 })
 
 it(
@@ -135,7 +137,12 @@ it('does not take a repair by hand for the mistake', SLOW, async () => {
   await sql('update prices set price = 0')
   await backUp()
   await sql('update prices set price = id where id > 10')
-  const { id, tables } = await shop.stack.run('restore', { source: 'shop', tables: ['prices'], revert: ['price'] })
+  const { id, tables } = await shop.stack.run('restore', {
+    source: 'shop',
+    tables: ['prices'],
+    revert: ['price'],
+    requestedBy: 'ana',
+  })
   expect([id, tables?.[0]?.counts?.restored]).toEqual([before, 10])
 })
 

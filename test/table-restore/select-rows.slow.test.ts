@@ -124,6 +124,26 @@ describe('related tables', () => {
     expect(await values('select contact, count(*) from alarms group by 1 order by 1')).toEqual(['7 3', '9 1'])
   })
 
+  const EVENTS = `${CONTACTS}; create table events (id serial primary key, contact int references contacts on delete cascade);
+    insert into events (contact) values (7)`
+
+  it('do not get their rows twice, from the backup and from a trigger', async () => {
+    await mistake(
+      `${EVENTS}; create function log() returns trigger language plpgsql as 'begin insert into events (contact) values (new.id); return new; end';
+       create trigger log after insert on contacts for each row execute function log()`,
+      'delete from contacts where id = 7',
+    )
+    await expect((await restore('contacts')).copy()).rejects.toMatchObject({
+      next: expect.stringContaining('--no-triggers'),
+    })
+    expect(await values('table events')).toEqual([])
+  })
+
+  it('name their missing parent if they are requested alone', async () => {
+    await mistake(EVENTS, 'delete from contacts where id = 7')
+    expect(await preview('events')).toContain('Restore public.contacts first: it lacks the parent of 1 row')
+  })
+
   it('include the descendants in the same table', async () => {
     await mistake(
       `create type kind as enum ('a');

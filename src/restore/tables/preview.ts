@@ -37,6 +37,7 @@ import {
   selectRows,
   type TableRestoreScope,
 } from './select-rows.ts'
+import { describeMissingParents } from './related-tables.ts'
 
 type TablePreview = Omit<RestoredTable, 'copyBack'> & { changes: string[] }
 type PreviewScope = TableRestoreScope & Pick<CopyTablesOptions, 'dependents' | 'revert'>
@@ -174,7 +175,8 @@ async function describePlan(
   const count = await countRows(restored, missing)
   const counts = { lost: count + unselected, restored: count, edited: changed }
   if (count === 0) return { counts, changes: [], isUnchanged: true }
-  const changes: string[] = []
+  const isRestored = (name: string) => name === table.name || unquoteKeywords(name) in selection.rows
+  const changes = await describeMissingParents(sessions, { plan, selected: missing }, isRestored)
   const partitions = await findPartitionChanges(sessions, plan, missing)
   if (partitions)
     changes.push(

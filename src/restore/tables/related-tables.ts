@@ -184,7 +184,7 @@ async function deselectOrphans(sessions: TableRestoreSessions, tracker: LossTrac
 async function findOrphans(
   sessions: TableRestoreSessions,
   key: LiveForeignKey,
-  { plan, selected }: MissingRows,
+  { plan, selected }: Pick<MissingRows, 'plan' | 'selected'>,
   parentRows: MissingRows | undefined,
 ): Promise<string | undefined> {
   const parent = await findTable(sessions.live, key.parent)
@@ -200,4 +200,22 @@ async function findOrphans(
   if ((await countRows(sessions.restored, from)) === 0) return undefined
   const parents = await readLiveRows(sessions, parent, { from, key: referenced, isUnique: true })
   return `${needsParent} and not exists (select from ${parents} l where l.key = ${buildRowTextSql(key.columns)})`
+}
+
+/** Returns a sentence for each parent that lacks rows which the selected rows refer to, unless it is restored too. */
+export async function describeMissingParents(
+  sessions: TableRestoreSessions,
+  rows: Pick<MissingRows, 'plan' | 'selected'>,
+  isRestored: (table: string) => boolean,
+): Promise<string[]> {
+  const sentences: string[] = []
+  for (const key of await queryRows<LiveForeignKey>(sessions.live, buildKeysSql('conrelid'), rows.plan.target)) {
+    const isOrphan = !isRestored(key.parent) && (await findOrphans(sessions, key, rows, undefined))
+    const count = isOrphan ? await countRows(sessions.restored, `${rows.selected} and ${isOrphan}`) : 0
+    if (count > 0)
+      sentences.push(
+        `Restore ${key.parent} first: it lacks the parent of ${plural(count, 'row')}, so the copy-back would be refused`,
+      )
+  }
+  return sentences
 }

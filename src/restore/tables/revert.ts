@@ -148,13 +148,17 @@ export async function compareRevert(sessions: TableRestoreSessions, plan: MergeP
   }
 }
 
-/** Returns an SQL condition for the saved rows `t` whose change has only undone the change in `earlier`. */
-export async function buildUndoesSql(restored: Client, table: TableInfo, earlier: SavedRevert): Promise<string> {
-  const [key = [], old = []] = [earlier.key, earlier.columns].map((names) =>
-    pickColumns(table, names).map(({ name }) => name),
-  )
-  const rows = `select ${buildDigestSql([...key, ...old])} from ${await loadRevert(restored, table, earlier)}`
-  return `exists (select from (${rows}) e (digest) where e.digest = ${buildDigestSql([...key, ...old.map((_, index) => getWrongName(index))])})`
+/**
+ * Returns an SQL condition for the saved rows `t` whose change has put back the old values of `earlier`.
+ *
+ * @param isMistake - If true, the condition holds for every change that has replaced the values that `earlier` wrote.
+ */
+export async function buildUndoesSql(restored: Client, table: TableInfo, earlier: SavedRevert, isMistake: boolean) {
+  const key = pickColumns(table, earlier.key).map(({ name }) => name)
+  const old = buildDigestSql([...key, ...pickColumns(table, earlier.columns).map(({ name }) => name)])
+  const wrong = buildDigestSql([...key, ...earlier.columns.map((_, index) => getWrongName(index))])
+  const rows = `select ${isMistake ? wrong : old} from ${await loadRevert(restored, table, earlier)}`
+  return `exists (select from (${rows}) e (digest) where e.digest = ${isMistake ? old : wrong})`
 }
 
 /** Counts the rows that a revert would change and leave, and reads a sample. */
@@ -169,7 +173,7 @@ export async function previewRevert(sessions: TableRestoreSessions, plan: MergeP
 
   const columns = listSavedColumns(plan.table, revert)
   const sample = await readSampleRows(sessions.restored, { name: plan.target, columns }, wrong)
-  const labels = [...revert.key, ...revert.columns.flatMap((name) => [`${name} before`, `${name} after`])]
+  const labels = [...revert.key, ...revert.columns.flatMap((name) => [`${name} to restore`, `${name} to replace`])]
   return { counts, changes, sample: { ...sample, columns: labels.slice(0, sample.columns.length).map(printable) } }
 }
 

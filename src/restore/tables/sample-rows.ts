@@ -5,7 +5,7 @@ import { withoutUserCode } from '../../postgres/restore/restore-sessions.ts'
 import type { SampleRows } from '../../contract/table-preview.ts'
 import type { TableInfo } from './table-info.ts'
 
-const LIMITS = { rows: 3, columns: 7, characters: 24 }
+const LIMITS = { rows: 3, columns: 7, lineLength: 160 }
 
 /** Returns the first columns of the first rows of `from`, which is a FROM clause with the alias `t`. */
 export async function readSampleRows(
@@ -21,7 +21,8 @@ export async function readSampleRows(
   )
   const sql = `select array[${values.join(', ')}]::text[] from ${from} limit ${LIMITS.rows}`
   const rows = await withoutUserCode(restored, () => queryColumn<string[]>(restored, sql))
+  const width = Math.floor(LIMITS.lineLength / columns.length)
   const shorten = ([...characters]: string) =>
-    printable(characters.slice(0, LIMITS.characters).join('')) + (characters.length > LIMITS.characters ? '…' : '')
+    printable(characters.slice(0, width).join('')) + (characters.length > width ? '…' : '')
   return { table: table.name, columns: columns.map(printable), rows: rows.map((row) => row.map(shorten)) }
 }

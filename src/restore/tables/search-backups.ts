@@ -119,6 +119,9 @@ export function prepareRevert(query: LossQuery, interval: Interval<{ id: string 
 interface MeasuredLoss extends Interval {
   rows: number
   repaired: number
+  isMostlyRepaired?: boolean
+  /** The number of changed rows that do not count, because they correct an earlier change. */
+  corrections?: number
   revert?: SavedRevert
 }
 
@@ -141,14 +144,13 @@ async function measureLoss(
     // The repair of an earlier mistake has changed many values too, and must not be proposed as a mistake itself.
     const changed = await count(wrong)
     let from = wrong
-    for (const { repaired, revert: undone } of earlier)
-      if (undone && repaired > 0 && changed * NEGLIGIBLE_FACTOR >= repaired)
-        from += ` and not ${await buildUndoesSql(restored, table, undone)}`
-    return {
-      revert,
-      rows: from === wrong ? changed : await count(from),
-      repaired: (await count(all)) - (await count(lost)),
-    }
+    for (const { repaired, revert: undone, isMostlyRepaired = false } of earlier)
+      if (undone && repaired > 0 && changed > 0)
+        from += ` and not ${await buildUndoesSql(restored, table, undone, isMostlyRepaired)}`
+    const rows = from === wrong ? changed : await count(from)
+    const remaining = await count(lost)
+    const repaired = (await count(all)) - remaining
+    return { revert, rows, repaired, isMostlyRepaired: repaired > remaining, corrections: changed - rows }
   }
 
   const { before, after } = await diffInterval(restored, query, table, interval)
@@ -211,9 +213,17 @@ function describeSearch(
   const subject = `matching rows of ${printable(table)} ${columns ? 'changed' : 'were lost'}`
   const ids = measured.map(({ from, rows }) => (rows > 0 ? `${from.id} (${formatRowCount(rows)})` : from.id))
   const searched = `Searched the changes after ${plural(measured.length, 'backup')}: ${ids.join(', ')}`
-  if (!largest) return [searched, `No ${subject} after these backups, or they are back`]
+  const choice = largest
+    ? `${largest.from.id} was chosen, because the most ${subject} after it`
+    : `No ${subject} after these backups, or they are back`
+  const notes = [searched, choice]
+  const repair = measured.findLast(({ corrections = 0 }) => corrections > (largest?.rows ?? 0))
+  if (repair)
+    notes.push(
+      `The change after ${repair.from.id} undoes an earlier one, and counts as a repair. If it was the mistake, name that recovery point`,
+    )
+  if (!largest) return notes
 
-  const notes = [searched, `${largest.from.id} was chosen, because the most ${subject} after it`]
   const larger = measured.find((loss) => loss !== largest && loss.repaired > largest.rows)
   if (larger)
     notes.push(`The larger change after ${larger.from.id} is repaired already. Check that this one was a mistake too`)

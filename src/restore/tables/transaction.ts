@@ -85,7 +85,7 @@ export async function writeTables(
     : []
   const copied = await writeRows(live, all, options)
   for (const sql of enableTriggers) await live.query(sql)
-  if (options.triggers) await requireSameRows(live, all, options)
+  if (options.triggers) await requireSameRows(live, all, copied, options)
   for (const table of all) {
     await runAsOwner(live, getTargetOwner(table.plan), table.afterRows, { isDefinition: true })
     copied.warnings.push(...table.warnings, ...(await applyAccess(live, table)))
@@ -174,7 +174,8 @@ const forcesPolicies = (plan: TableRestorePlan): boolean => plan.way === 'merge'
 async function requireSameRows(
   live: Client,
   all: readonly PreparedTable[],
-  { isSuperuser, losses }: WriteTablesOptions,
+  { tables, relatedTables = [] }: CopiedTables,
+  { isSuperuser }: WriteTablesOptions,
 ): Promise<void> {
   const triggers = findLiveTriggers(all.map(({ plan }) => plan))
   if (triggers.names.length === 0) return
@@ -185,7 +186,8 @@ async function requireSameRows(
       })
       if (count > 0) throw changedRowsError(plan.target, count, triggers)
     }
-  await requireNoRelatedInserts(live, losses.relatedTables ?? [], triggers)
+  const merged = tables.filter(({ method, rows }) => method === 'merge' && rows > 0)
+  await requireNoRelatedInserts(live, [...merged, ...relatedTables.map((target) => ({ target, rows: 0 }))], triggers)
 }
 
 /**

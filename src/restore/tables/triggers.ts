@@ -56,24 +56,31 @@ export const changedRowsError = (table: string, count: number, triggers: LiveTri
   )
 
 /**
- * Throws SOURCE_UNFIT if a trigger has filled a related table, because the new rows could block a later copy-back of
- * its lost rows.
+ * Throws SOURCE_UNFIT if a trigger has filled a table that lost rows too. The new rows could duplicate the lost rows, or
+ * block their copy-back.
+ *
+ * @param related - Those tables, with the number of rows that this copy-back has inserted itself.
  */
 export async function requireNoRelatedInserts(
   live: Client,
-  related: readonly string[],
+  related: readonly { target: string; rows: number }[],
   triggers: LiveTriggers,
 ): Promise<void> {
   const [table] = await queryColumn(
     live,
-    `select name from unnest($1::text[]) name where exists (
-       select from (select to_regclass(name) union select relid from pg_partition_tree(to_regclass(name))) part (oid)
-       where pg_stat_get_xact_tuples_inserted(part.oid) > 0)`,
-    related,
+    `select name from unnest($1::text[], $2::int8[]) expected (name, count) where count < (
+       select sum(pg_stat_get_xact_tuples_inserted(part.oid))
+       from (select to_regclass(name) union select relid from pg_partition_tree(to_regclass(name))) part (oid))`,
+    related.map(({ target }) => target),
+    related.map(({ rows }) => rows),
   )
   if (table === undefined) return
+  const isCopied = related.some(({ target, rows }) => target === table && rows > 0)
   throw errors.sourceUnfit(
     `Cannot copy back, and no row was written: ${table} has lost rows too, and one of these triggers would insert other rows into it: ${triggers.names.join(', ')}`,
-    { object: table, next: `${triggers.next}. Also copy back --table ${quoteShellArg(table)}` },
+    {
+      object: table,
+      next: isCopied ? triggers.next : `${triggers.next}. Also copy back --table ${quoteShellArg(table)}`,
+    },
   )
 }
