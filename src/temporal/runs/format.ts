@@ -84,7 +84,7 @@ export function formatWorkflowResult(type: string, result: unknown): string[] {
   const isCopy = type === 'pointInTimeRecovery' || (type === 'restore' && target !== 'in-place')
   const measured = measurement ? formatMeasurement(measurement, isCopy) : []
   const lines = format(result).filter((line) => line !== undefined)
-  if (!tables?.some(hasPreview)) return [...lines, ...measured]
+  if (!isCopy || !tables?.some(hasPreview)) return [...lines, ...measured]
 
   // A preview ends with its command. Its duration matters only if it has an objective.
   return lines.toSpliced(1, 0, ...measured.slice(measurement?.rto.objectiveSeconds === undefined ? 1 : 0))
