@@ -19,6 +19,7 @@ import { benchTables } from './tables.ts'
 import { benchTenants } from './tenants.ts'
 import { benchWarmStandby } from './warm-standby.ts'
 import { benchRepair, REPAIR_PARTS } from './repair.ts'
+import { benchWal } from './wal.ts'
 
 export interface BenchGroup {
   parts: readonly string[]
@@ -48,6 +49,7 @@ export const GROUPS: readonly BenchGroup[] = [
   { parts: DAY_PARTS, run: benchDay },
   { parts: ['warm-standby'], run: benchWarmStandby },
   { parts: REPAIR_PARTS, run: benchRepair },
+  { parts: ['wal'], run: benchWal },
   { parts: ['tables'], run: benchTables },
   {
     parts: ['large'],

@@ -24,6 +24,7 @@ import { pushWal } from '../../repository/wal/push.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { AS_OF_OPTION, type CommandContext } from '../context.ts'
 import type { CommandOutput } from '../output.ts'
+import { fetchAhead, openWalSpool, pushAhead, type WalSpool } from '../../repository/wal/spool.ts'
 
 /** The exit code that PostgreSQL interprets as "the file is not in the archive". */
 const EXIT_NOT_ARCHIVED = 1
@@ -63,18 +64,24 @@ interface OpenedArchive {
   config: Config
   output: CommandOutput
   signal: AbortSignal
+  spool: WalSpool | undefined
 }
 
-async function pushFile({ wal, config, output, signal }: OpenedArchive, { path }: OptionValues): Promise<number> {
+async function pushFile(
+  { wal, config, output, signal, spool }: OpenedArchive,
+  { path }: OptionValues,
+): Promise<number> {
   const recipients = listRecipients(config.encryption)
   const { compressionLevel } = getConfigEntry('archive', config.archives, wal.archive)
   const signer = await openSigner(config.signing)
-  output.result(await pushWal({ ...wal, signer, recipients, compressionLevel }, path, signal), [])
+  const archive = { ...wal, signer, recipients, compressionLevel }
+  output.result(await pushWal(archive, path, signal), [])
+  if (spool) await pushAhead(spool, archive, path, signal)
   return EXIT.ok
 }
 
 async function fetchFile(
-  { wal, output, signal }: OpenedArchive,
+  { wal, output, signal, spool }: OpenedArchive,
   { archive, name, destination }: OptionValues,
 ): Promise<number> {
   // PostgreSQL runs restore_command in the data directory. pg_rewind runs it elsewhere, but with a destination in
@@ -83,6 +90,7 @@ async function fetchFile(
   const record = await fetchWal(wal, qualifyWalName(name, systemId), destination, signal)
   if (record) {
     output.result({ name, destination, plainBytes: record.artifact.plainBytes }, [])
+    if (spool) await fetchAhead(spool, wal, { ...record, systemId, destination }, signal)
     return EXIT.ok
   }
   const failure = createFailure('NOT_FOUND', `${archive} has no ${name}`, {
@@ -239,7 +247,8 @@ function withArchive(use: (opened: OpenedArchive, values: OptionValues) => Promi
         verifier: createVerifier(config.signing.publicKeys),
         identityFile: config.encryption.identityFile,
       }
-      return await use({ wal, config, output, signal: controller.signal }, values)
+      const spool = await openWalSpool(options.config)
+      return await use({ wal, config, output, spool, signal: controller.signal }, values)
     } catch (error) {
       if (!controller.signal.aborted) throw error
       const exitCode = 128 + signalNumber

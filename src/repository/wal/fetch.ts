@@ -47,7 +47,7 @@ export async function fetchWal(
   const tempPath = `${destination}${TEMP_FILE_INFIX}${process.pid}-${randomBytes(4).toString('hex')}`
   await removeStaleTempFiles(destination)
   try {
-    await writeVerifiedFile(archive, record, tempPath, signal)
+    await writeVerifiedFile(archive, record, tempPath, { signal, isDurable: true })
     await rename(tempPath, destination)
     return record
   } catch (error) {
@@ -68,11 +68,16 @@ export async function hasWalObjects({
   return false
 }
 
-async function writeVerifiedFile(
+/**
+ * Writes the content of an archived file to the new file `path`. After an error, that file may be incomplete.
+ *
+ * @throws INTEGRITY if the content differs from the record.
+ */
+export async function writeVerifiedFile(
   archive: FetchableWalArchive,
   { artifact }: WalRecord,
   path: string,
-  signal?: AbortSignal,
+  { signal, isDurable }: { signal?: AbortSignal; isDurable: boolean },
 ) {
   const source = createArtifactSource({ store: archive.store, identityFile: archive.identityFile, signal })
   const hasher = new Blake3Hasher()
@@ -92,7 +97,7 @@ async function writeVerifiedFile(
         },
       )
     }
-    await file.sync()
+    if (isDurable) await file.sync()
   } finally {
     plain.destroy()
     await file.close()

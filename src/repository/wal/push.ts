@@ -22,6 +22,7 @@ import {
   walRecordSchema,
 } from './layout.ts'
 import { readWalFileSystemId } from './system-id.ts'
+import { forEachConcurrently } from '../../util/concurrency/parallel.ts'
 
 export interface WritableWalArchive extends ReadableWalArchive {
   store: Store
@@ -70,7 +71,36 @@ const estimateMaxStoredBytes = (bytes: number): number => bytes + Math.ceil(byte
  * @throws STORE_CONFLICT if the same cluster has archived different content under the same name. That content is kept.
  * @throws INPUT_INVALID if the file is unreadable, is a truncated segment, or changes during the push.
  */
-export async function pushWal(archive: WritableWalArchive, path: string, signal?: AbortSignal): Promise<WalPushResult> {
+export const pushWal = (archive: WritableWalArchive, path: string, signal?: AbortSignal): Promise<WalPushResult> =>
+  pushFile(archive, path, { signal })
+
+/** The number of WAL files that are transferred at once. It hides the latency of a remote store. */
+export const WAL_CONCURRENCY = 6
+
+/**
+ * Like {@link pushWal} for several files. Their data is uploaded concurrently, but a record is written only after the
+ * file before it is archived. So neither a failure nor a killed process leaves a gap.
+ */
+export async function pushWalInOrder(
+  archive: WritableWalArchive,
+  paths: readonly string[],
+  { signal, onArchived }: { signal: AbortSignal; onArchived(path: string): Promise<unknown> },
+): Promise<void> {
+  let last: Promise<unknown> | undefined
+  await forEachConcurrently(paths, WAL_CONCURRENCY, (path) => {
+    const predecessor = last
+    last = pushFile(archive, path, { signal, predecessor })
+      .then(() => predecessor)
+      .then(() => onArchived(path))
+    return last
+  })
+}
+
+async function pushFile(
+  archive: WritableWalArchive,
+  path: string,
+  options: Pick<PushJob, 'signal' | 'predecessor'>,
+): Promise<WalPushResult> {
   const fileName = parseWalName(basename(path))
   const store = tolerateDeniedCleanup(archive.store)
   // Check the ID first, so that a file found in the wrong repository does not count as archived.
@@ -83,7 +113,7 @@ export async function pushWal(archive: WritableWalArchive, path: string, signal?
   try {
     const size = await validateWalFileSize(file, path, fileName)
     const name = { ...fileName, systemId: await readWalFileSystemId(path, fileName) }
-    const job = { archive: { ...archive, store }, name, file, path, signal }
+    const job = { archive: { ...archive, store }, name, file, path, ...options }
     const pushed = (await compareWithArchived(job)) ?? (await compareWithUnlabeled(job)) ?? (await archiveFile(job))
     if (size > MAX_SINGLE_REQUEST_BYTES) await abortPendingUploads(store, walFilePrefix(archive.archive, name))
     const { plainBytes, storedBytes } = pushed.record.artifact
@@ -101,6 +131,8 @@ interface PushJob {
   file: FileHandle
   path: string
   signal: AbortSignal | undefined
+  /** The record is written only after this promise has resolved. */
+  predecessor?: Promise<unknown>
 }
 
 async function archiveFile(job: PushJob): Promise<PushOutcome> {
@@ -122,7 +154,11 @@ async function archiveFile(job: PushJob): Promise<PushOutcome> {
   return compareWithWinner(job)
 }
 
-async function createSignedWalRecord({ archive, name, file, signal }: PushJob, artifact: WalRecord['artifact']) {
+async function createSignedWalRecord(
+  { archive, name, file, signal, predecessor }: PushJob,
+  artifact: WalRecord['artifact'],
+) {
+  await predecessor
   signal?.throwIfAborted()
   const record: WalRecord = {
     format: 'holdfast/v1',

@@ -53,7 +53,8 @@ export async function openFailoverLane(stage: CrashStage): Promise<FailoverLane>
     const shop = { ...settings['sources'].shop, schedules: {}, verify: {} }
     settings['sources'] = {
       [KEEP_ALL_SOURCE]: { ...shop, retention: { keepLast: 1_000 } },
-      [KEEP_LAST_SOURCE]: { ...shop, retention: { keepLast: 1 } },
+      // Otherwise, the recovery window would keep the oldest backup.
+      [KEEP_LAST_SOURCE]: { ...shop, retention: { keepLast: 1 }, pitrWindow: '1s' },
     }
   })
   const context: ScenarioContext = { stage, lane, folders: await listSiteFolders(stack) }
