@@ -88,6 +88,7 @@ import {
 import { openTracing, type Tracing } from './tracing.ts'
 import { loadWorkflowBundle } from './workflow-bundle.ts'
 import { createWarmStandbyActivities } from '../activities/restore/warm-standby.ts'
+import { createWalStreamActivities } from '../activities/backup/stream-wal.ts'
 
 export interface WorkerRoles {
   control: boolean
@@ -198,7 +199,7 @@ export async function startWorker(
   const workers = new Map<string, { worker: Worker; running: Promise<void> }>()
   const stopping = Promise.withResolvers<void>()
   const shutdown = new AbortController()
-  const watchActivities = createWatchActivities(client, () => generations.current.services.config, shutdown.signal)
+  const lasting = createLastingActivities(() => generations.current.services, shutdown.signal)
   const stop = () => {
     stopping.resolve()
     shutdown.abort()
@@ -219,7 +220,7 @@ export async function startWorker(
     const shared = { ...WORKER_SETTINGS, connection, identity, namespace: config.temporal.namespace }
     const create = async (queue: TaskQueue) => {
       const { activities, ...options } = await buildQueueOptions(queue, generations, tracing, reloader.refreshSources)
-      return Worker.create({ ...shared, ...options, activities: { ...activities, ...watchActivities } })
+      return Worker.create({ ...shared, ...options, activities: { ...activities, ...lasting } })
     }
     const missing = queues.filter(({ name, identity = name }) => !workers.has(identity))
     const creating = missing.map(async (queue) => ({ key: queue.identity ?? queue.name, worker: await create(queue) }))
@@ -269,6 +270,12 @@ export async function startWorker(
     },
   }
 }
+
+/** Creates the activities that never end, and so follow each reload of the configuration. */
+const createLastingActivities = (getServices: () => WiredServices, stopping: AbortSignal) => ({
+  ...createWatchActivities(getServices().client, () => getServices().config, stopping),
+  ...createWalStreamActivities(getServices, stopping),
+})
 
 /**
  * Returns the two functions that replace the configuration of a worker, and its current roles. They call `apply` one at

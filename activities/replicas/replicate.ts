@@ -32,6 +32,8 @@ import { getSourceConfig, openSourceRepository, type Services } from '../runtime
 import { partitionByReadability, type PendingRetrieval } from '../restore/retrieve-archived.ts'
 import { needsUpgrade } from '../../src/repository/catalog/signed-records.ts'
 import { getTraits } from '../../src/drivers/registry.ts'
+import { selectSupersededPieces } from '../../src/repository/wal/pieces.ts'
+import { deleteSupersededPieces } from '../../src/repository/wal/prune.ts'
 
 interface ReplicationRoute {
   source: string
@@ -285,12 +287,14 @@ async function replicateWalArchive(
     for (const { name } of destination.files) damaged.delete(name)
     if (damaged.size === 0 && !destination.missing) break
   }
+  await deleteSupersededPieces({ archive, store: destination.store, verifier }, destination.files)
   const problems = describeWalProblems(archive, destination, damaged)
   return { ...report, ...(problems.length > 0 && { problems }) }
 }
 
 function listMissingSegments(origin: WalArchiveAnalysis, destination: WalArchiveAnalysis): string[] {
-  const unneeded = new Set([...origin.prunable, ...destination.files.map(({ name }) => name)])
+  const covered = [...destination.files, ...selectSupersededPieces([...origin.files, ...destination.files])]
+  const unneeded = new Set([...origin.prunable, ...covered.map(({ name }) => name)])
   return origin.files.map(({ name }) => name).filter((name) => !unneeded.has(name))
 }
 

@@ -28,6 +28,7 @@ import type { WalPrunePlan, WalPruneReport } from '../../src/core/wal/wal-retent
 import { getTraits } from '../../src/drivers/registry.ts'
 import { isAbandonedPoint } from '../../src/core/points/forked-history.ts'
 import { createVerifier } from '../../src/repository/catalog/signing.ts'
+import { selectSupersededPieces } from '../../src/repository/wal/pieces.ts'
 
 /** Identifies a `holdfast wal push` archive of a source. */
 interface WalArchiveLocation {
@@ -326,7 +327,8 @@ async function excludeUnreplicated(
     const { points, untrusted } = await mergeInventories([...current, readFormerSourcePoints(services, location, to)])
     const replicaPlan = (await createPlanner(services, location, points))(analysis.files)
     if (untrusted.length === 0 && replicaPlan.skipReason !== undefined) continue
-    const replicated = (await listWalFiles({ archive, store: await services.store(to) })).files.map(({ name }) => name)
+    const { files } = await listWalFiles({ archive, store: await services.store(to) })
+    const replicated = [...files, ...selectSupersededPieces(analysis.files)].map(({ name }) => name)
     const dispensable = new Set([...replicated, ...(untrusted.length > 0 ? [] : replicaPlan.prunable)])
     const firstNeeded = prunable.findIndex((name) => !dispensable.has(name))
     if (firstNeeded < 0) continue

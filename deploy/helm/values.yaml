@@ -12,6 +12,9 @@ secret: holdfast
 # Where the first start creates the repository, like s3://bucket/prefix.
 repository: ""
 
+# If true, the first start also sets up WAL streaming. Prepare the server as in docs/streaming.md.
+continuous: false
+
 # Environment variables, such as AWS_REGION, AWS_ENDPOINT_URL or https_proxy.
 env: {}
 

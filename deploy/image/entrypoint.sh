@@ -29,6 +29,12 @@ initialize() {
     done
   fi
 
+  case ${HOLDFAST_CONTINUOUS:-false} in
+    true | 1) options+=(--continuous) ;;
+    false | 0) ;;
+    *) echo "Cannot start: HOLDFAST_CONTINUOUS must be true or false" >&2 && exit 2 ;;
+  esac
+
   # The keys of an interrupted first start would make init refuse. Any other keys must make it refuse.
   if [ -e .initializing ] && [ -e keys ]; then mv keys "keys.unused-$(date +%s)"; fi
   [ -e keys ] || touch .initializing

@@ -7,6 +7,7 @@ const DATA_LOSS_GUARDS = [
   'chaos/workflows',
   'conformance/deltas',
   'drivers/postgres-physical/archive-expiry',
+  'drivers/postgres-physical/wal-streaming',
   'table-restore/copy-back',
   'table-restore/copy-back-definitions',
   'table-restore/copy-back-safety',

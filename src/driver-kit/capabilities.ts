@@ -13,6 +13,7 @@ import type { BackupRequest, Job, ReplayStopTarget, SnapshotHandle, SourceContex
 import type { BackupOutput } from '../core/records/driver-results.ts'
 import type { WalPrunePlan } from '../core/wal/wal-retention.ts'
 import type { Warning } from '../core/warnings.ts'
+import type { WritableWalArchive } from '../repository/wal/push.ts'
 
 /**
  * The capability of engines that first write a backup to a local file or snapshot. The driver's `backup` method uploads
@@ -38,6 +39,20 @@ export interface Snapshots<C> {
  */
 export type StoredPointLister = () => Promise<{ label?: string; readManifest(): Promise<Manifest | undefined> }[]>
 
+/** The end of the streamed WAL in an archive. From the segment `firstWal` up to `lsn`, the archive has no gap. */
+export type StreamedPosition = { systemId: string; timeline: number; lsn: string; firstWal: string }
+
+/** The destination of streamed WAL, and the callbacks that report on the stream. */
+export interface WalStreamRequest {
+  archive: WritableWalArchive
+  /** The replication slot that keeps the WAL on the server until it is stored. */
+  slot: string
+  signal: AbortSignal
+  /** Called after each upload, and repeatedly while the server is idle. */
+  onStored(position: StreamedPosition): void
+  onSlotChecked(warning: string | undefined): void
+}
+
 /** The point-in-time recovery capability, for engines that can replay a log up to a target position. */
 export interface PointInTime<C> {
   /**
@@ -61,6 +76,8 @@ export interface PointInTime<C> {
    * reached.
    */
   findArchiverFailure?(source: SourceContext<C>, signal: AbortSignal): Promise<string | undefined>
+  /** Streams the live server's WAL until the server stops. Throws if the connection or the store fails. */
+  streamWal?(source: SourceContext<C>, request: WalStreamRequest): Promise<void>
   /** Ends the current WAL segment, waits until the segment is archived, and returns its name. */
   switchWal?(source: SourceContext<C>): Promise<string>
   /** Copies missed WAL, up to the segment `last`, between the repositories that the server archives to. */

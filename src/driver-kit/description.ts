@@ -40,6 +40,8 @@ export interface SourceTraits {
   engineRepositories?: EngineRepository[]
   /** The archives of `holdfast wal push`: the current one first, then the source's earlier archives. */
   archives?: string[]
+  /** The archive into which a worker streams the server's WAL. */
+  streamedArchive?: string
   /** True if the server archives its PostgreSQL WAL for this source, so that a restore starts a new timeline. */
   archivesWal?: boolean
   /** The servers among which the primary moves, each with the host of its worker. */

@@ -30,6 +30,7 @@ import { readOwnership } from './notices.ts'
 import { clockChangeSpec, describeMovedRun } from './daylight-saving.ts'
 import { getTraits } from '../drivers/registry.ts'
 import { ignoreMissingWorkflow } from './group-watch.ts'
+import { reconcileWalStreams } from './wal-streams.ts'
 
 /** A Temporal schedule that the configuration requires. */
 export interface DesiredSchedule {
@@ -283,7 +284,7 @@ const getOwner = ({ action }: ScheduleDescription): string[] =>
   (action.memo?.[OWNER_MEMO_KEY] as string[] | undefined) ?? []
 
 /**
- * Applies the configured schedules and returns the changes. With `dryRun`, only computes them.
+ * Applies the configured schedules and WAL streams, and returns the changes. With `dryRun`, only computes them.
  *
  * A paused schedule stays paused. An obsolete schedule is deleted only if it has the Holdfast prefix and uses the
  * control task queue.
@@ -333,6 +334,7 @@ export async function reconcileSchedules(
       await updateSchedule(client, id, definition)
   }
   if (!dryRun) for (const id of changes.delete) await remove(id)
+  for (const [id, change] of await reconcileWalStreams(client, config, { dryRun })) changes[change].push(id)
   return changes
 }
 

@@ -1,6 +1,6 @@
 /**
  * `npm run freeze`: writes the frozen repositories and histories of the current version. It needs root, and refuses
- * once that version has a tag. With `--only repositories` or `--only histories`, it keeps the other part.
+ * once that version has a tag. `--only` names one part to write: repositories, pieces or histories.
  */
 import { spawnSync } from 'node:child_process'
 import { cp, mkdir, readdir, rm, writeFile } from 'node:fs/promises'
@@ -31,7 +31,8 @@ async function freezeRepositories(): Promise<void> {
   try {
     const [home, staged] = [await createAccessibleTempDir('frozen-'), await createAccessibleTempDir('frozen-')]
     for (const folder of [home, staged]) cleanup.add(() => rm(folder, { recursive: true, force: true }))
-    await writeRepositories(staged, home, cleanup)
+    if (only !== 'pieces') await writeRepositories(staged, home, cleanup)
+    if (only !== 'repositories') await (await import('./write-pieces.ts')).writePieces(join(staged, 'pieces'))
     for (const name of await readdir(staged)) await replace(name, join(staged, name))
   } finally {
     await cleanup.end()
@@ -43,8 +44,8 @@ async function replace(name: string, source: string): Promise<void> {
   await cp(source, join(dir, name), { recursive: true })
 }
 
-if (only !== undefined && only !== 'repositories' && only !== 'histories')
-  fail('--only takes repositories or histories')
+if (only !== undefined && !['repositories', 'pieces', 'histories'].includes(only))
+  fail('--only takes repositories, pieces or histories')
 if (await isTagged(VERSION, process.cwd()))
   fail(
     `Version ${VERSION} has a tag, so its frozen files must never change. Fix the code that cannot read them, or set a new version first.`,
@@ -58,6 +59,6 @@ if (only !== 'histories' && hostname() !== HOST_NAME) {
 
 await mkdir(dir, { recursive: true })
 if (only !== 'histories') await freezeRepositories()
-if (only !== 'repositories') await replace('histories', join(import.meta.dirname, '../replay/histories'))
+if ((only ?? 'histories') === 'histories') await replace('histories', join(import.meta.dirname, '../replay/histories'))
 await writeFile(join(dir, CHECKSUM_FILE), listChecksums(dir))
 process.stdout.write(`wrote the frozen files of version ${VERSION}. Check them: npm run test:slow -- frozen\n`)

@@ -1,5 +1,6 @@
 /** Checks that the frozen files are unchanged, and that this version can read all their records. */
-import { mkdtemp, readFile, rm } from 'node:fs/promises'
+import { hash } from 'node:crypto'
+import { cp, mkdtemp, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { describe, expect, it, onTestFinished } from 'vitest'
@@ -10,6 +11,9 @@ import { createCatalog } from '../../src/repository/catalog/catalog.ts'
 import { createVerifier } from '../../src/repository/catalog/signing.ts'
 import { createFolderStore } from '../../src/repository/stores/folder/store.ts'
 import { CHECKSUM_FILE, FROZEN_VERSIONS, getFrozenDir, isTagged, listChecksums, readFrozenContents } from './frozen.ts'
+import { fetchWal } from '../../src/repository/wal/fetch.ts'
+import { commandOf } from '../support/format.ts'
+import type { FrozenPieces } from './write-pieces.ts'
 
 /** No registry has the servers of these drivers. */
 const DRIVERS_WITH_STAND_INS = ['qdrant', 'raft-cluster']
@@ -45,6 +49,23 @@ describe.each(FROZEN_VERSIONS)('the frozen files of %s', (version) => {
     expect(await catalog.listKeyRotations('orders', chains[1]?.id ?? '')).toHaveLength(1)
     expect(points.filter(({ held }) => held)).toMatchObject([{ source: 'note' }])
     expect(await catalog.listSets()).toMatchObject([{ set: 'notes', complete: true }])
+  })
+
+  it("have pieces that Holdfast and stock tools join to the server's own segment", async () => {
+    const copy = await mkdtemp(join(tmpdir(), 'holdfast-pieces-'))
+    onTestFinished(() => rm(copy, { recursive: true }))
+    const pieces = join(dir, 'pieces')
+    const { segment, sha256, publicKeys }: FrozenPieces = JSON.parse(await readFile(join(pieces, 'contents.json'), 'utf8'))
+    const identityFile = join(copy, 'identity.txt')
+    await cp(join(pieces, 'identity.txt'), identityFile)
+    await cp(join(pieces, 'holdfast/wal/v1/shop'), copy, { recursive: true })
+
+    const archive = { archive: 'shop', store: await createFolderStore(pieces), verifier: createVerifier(publicKeys) }
+    await fetchWal({ ...archive, identityFile }, segment, join(copy, 'fetched'))
+    const [SYSTEM_ID = '', NAME = ''] = segment.split('/')
+    const args = ['-euo', 'pipefail', '-c', await commandOf('wal-pieces')]
+    await run({ program: 'bash', args, cwd: copy, env: { SYSTEM_ID, NAME, TO: 'joined' } })
+    for (const name of ['fetched', 'joined']) expect(hash('sha256', await readFile(join(copy, name)))).toBe(sha256)
   })
 
   it('have an intact audit log', async () => {

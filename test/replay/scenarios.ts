@@ -215,6 +215,13 @@ function recoveries(): Scenario[] {
       meanwhile: async (run) => void (await run.cancel()),
       ends: 'CANCELLED',
     },
+    {
+      name: 'streamWal',
+      type: 'streamWal',
+      input: { source: 'shop', slot: 'holdfast_0123456789ab' },
+      fakes: { receiveWal: () => Promise.reject(new Error('the worker stops')), dropWalSlot: async () => undefined },
+      meanwhile: (run) => run.signal('remove'),
+    },
     { name: 'watchGroups', type: 'watchGroups', input: {}, fakes: { probeGroups: async () => undefined } },
     {
       name: 'recordFence',

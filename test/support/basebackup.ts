@@ -43,11 +43,14 @@ export const listStored =
 export interface BasebackupOptions extends Pick<ClusterOptions, 'version' | 'settings' | 'initdb'> {
   /** Keeps template0 and template1. They are two thirds of the files that each backup and restore copies. */
   keepTemplates?: boolean
+  /** If true, the server archives nothing, and the test must stream its WAL. */
+  stream?: boolean
 }
 
 /** WAL segments have 1 MB unless `initdb` is given. Each archived segment starts a Node process, so write little. */
 export async function createBasebackupSource({
   keepTemplates,
+  stream,
   settings,
   ...options
 }: BasebackupOptions = {}): Promise<BasebackupSource> {
@@ -60,8 +63,7 @@ export async function createBasebackupSource({
   const cluster = await createCluster({
     dir: join(root, 'primary'),
     settings: {
-      archive_mode: 'on',
-      archive_command: archiveCommand(file),
+      ...(!stream && { archive_mode: 'on', archive_command: archiveCommand(file) }),
       wal_keep_size: '0',
       autovacuum: 'off',
       ...settings,
@@ -77,7 +79,7 @@ export async function createBasebackupSource({
     engine: 'basebackup',
     connection: 'unused',
     repository: 'hot',
-    wal: { archive: ARCHIVE },
+    wal: { archive: ARCHIVE, stream },
     binDir: cluster.binDir,
     startFast: true,
     barrier: true,

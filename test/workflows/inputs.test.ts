@@ -40,6 +40,7 @@ test('every workflow that an operator starts has a schema and an example', () =>
       'listInstances',
       'readWindows',
       'recordFence',
+      'streamWal',
       'watchGroups',
       'livenessProbe',
       'expectedRecords',

@@ -32,6 +32,7 @@ import {
 import { parseNewLocation } from '../../repository/new-location.ts'
 import { formatWarnings } from '../../temporal/runs/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
+import { CLUSTER_SOURCE, requireStreamableServer } from '../init/continuous.ts'
 
 const SETTING_OPTION = [
   '--setting <key=value>',
@@ -52,6 +53,7 @@ export function addInitCommands(program: CliCommand): void {
     .option('--keys <folder>', 'new folder for the keys (default: "keys" next to the configuration)')
     .option('--frequent', 'back up every 15 minutes, and verify once a day (default: ask on a terminal)')
     .option('--no-frequent', 'back up once a day, and verify every backup')
+    .option('--continuous', 'also stream the WAL, to recover the server to any second')
     .option('--one-by-one', 'list each database as a source; later databases then get no backup')
     .handle(runInit)
 
@@ -90,11 +92,12 @@ interface InitOptions {
   restoreConnection?: string
   /** Undefined if the user passed neither `--frequent` nor `--no-frequent`. */
   frequent?: boolean
+  continuous?: boolean
   oneByOne?: boolean
 }
 
 async function runInit(context: CommandContext, options: InitOptions): Promise<void> {
-  const { keys, connection, restoreConnection, frequent, repository, setting } = options
+  const { keys, connection, restoreConnection, frequent, continuous: isContinuous, repository, setting } = options
   if (setting && repository === undefined)
     throw errors.inputInvalid('--setting needs --repository', { object: '--setting', next: 'add --repository <url>' })
   const location = repository === undefined ? undefined : parseNewLocation(repository, setting)
@@ -108,22 +111,34 @@ async function runInit(context: CommandContext, options: InitOptions): Promise<v
       throw errors.inputInvalid('--restore-connection needs a server', { object: '--connection', next: INIT_EXAMPLE })
     server = await addRestoreLogin(server, await readConnectionOption(restoreConnection))
   }
+  if (isContinuous) {
+    if (!server)
+      throw errors.inputInvalid('--continuous needs a server', { object: '--connection', next: INIT_EXAMPLE })
+    await requireStreamableServer(server)
+  }
   const isServerMissing = !server && connection !== false
-  const isFrequent = frequent ?? (server !== undefined && (await askForFrequentBackups(context)))
+  const isFrequent = frequent ?? (server !== undefined && !isContinuous && (await askForFrequentBackups(context)))
   await ensureBackupPrograms()
   // A mounted secret can be replaced later, so its contents are not copied.
   const connectionFile = /^\$\{file:(\/[^}]+)\}$/.exec(connection || '')?.[1]
   const installation = await createInstallation(files, server, {
     isFrequent,
+    isContinuous,
     location,
     connectionFile,
     isOneByOne: options.oneByOne,
   })
   const { address, version, provider, databases, warnings } = server ?? {}
   context.output.result(
-    { ...installation, isFrequent, server: server && { address, version, provider, databases, warnings } },
+    {
+      ...installation,
+      isFrequent,
+      isContinuous,
+      server: server && { address, version, provider, databases, warnings },
+    },
     [
-      ...(server ? await formatServerSummary(server, installation.sources) : []),
+      ...(server ? formatServerSummary(server, installation.sources) : []),
+      ...(server ? await warnAboutMissingPrograms(server.version, { newer: !isContinuous }) : []),
       isServerMissing
         ? `Found no PostgreSQL server on this machine. To have the sources filled in, remove the new files and run ${INIT_EXAMPLE}`
         : undefined,
@@ -131,6 +146,9 @@ async function runInit(context: CommandContext, options: InitOptions): Promise<v
       isFrequent
         ? 'Each database is backed up every 15 minutes. Its first backup is verified by a restore, and then one backup a day'
         : 'Each database is backed up and verified once a day. For a backup every 15 minutes, see docs/sources.md#frequent-backups',
+      isContinuous
+        ? `The source ${CLUSTER_SOURCE} streams the WAL, with a replication slot, and takes a base backup each day: see docs/streaming.md`
+        : undefined,
       server && !options.oneByOne
         ? 'A database that is created later gets the same backups, without a change of the configuration'
         : undefined,
@@ -174,10 +192,7 @@ function describeRestoreLogin({ params, restoreLogin, superuser, canCreateDataba
   return `${params['user']} can back up, but not restore in place or copy tables back. For that, fill in restore.connection in the configuration`
 }
 
-async function formatServerSummary(
-  server: DiscoveredServer,
-  sources: { source: string; database: string }[],
-): Promise<string[]> {
+function formatServerSummary(server: DiscoveredServer, sources: { source: string; database: string }[]): string[] {
   const { address, version, provider, databases, warnings } = server
   const rows = databases.map(({ name, bytes: size, leftOut }) => [
     `  ${printable(name)}`,
@@ -191,7 +206,6 @@ async function formatServerSummary(
     ...formatColumns(rows),
     describeRestoreLogin(server),
     ...formatWarnings(warnings),
-    ...(await warnAboutMissingPrograms(version)),
   ]
 }
 
@@ -199,9 +213,9 @@ async function formatServerSummary(
  * Returns a warning if the PostgreSQL programs for this version are missing. Backups need `pg_dump`, and verification
  * needs the server programs.
  */
-async function warnAboutMissingPrograms(version: string): Promise<string[]> {
+async function warnAboutMissingPrograms(version: string, { newer }: { newer: boolean }): Promise<string[]> {
   try {
-    await findBinDir({ version, newer: true, server: true })
+    await findBinDir({ version, newer, server: true })
     return []
   } catch (error) {
     return [`warning: ${messageOf(error)}`, `  ${(error as { next?: string }).next}`]

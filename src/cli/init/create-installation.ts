@@ -21,11 +21,14 @@ import { formatRepositoryLocation } from '../../repository/stores/registry.ts'
 import type { DiscoveredDatabase, DiscoveredServer } from '../../monitoring/doctor/find-server-and-databases.ts'
 import { initNewLocation, type NewLocation, parseNewLocation, storeCredentials } from '../../repository/new-location.ts'
 import { initRepository, openStore } from '../../repository/stores/open.ts'
+import { ARCHIVES_YAML, CLUSTER_SOURCE, renderClusterSource, selectAdminDatabase } from './continuous.ts'
 
 type InitPaths = Awaited<ReturnType<typeof planInitPaths>>
 
 type InstallationOptions = {
   isFrequent?: boolean
+  /** Adds a source with base backups and WAL streaming. */
+  isContinuous?: boolean
   isOneByOne?: boolean
   location?: NewLocation
   connectionFile?: string
@@ -98,11 +101,16 @@ export async function createInstallation(
     .map(([key, value]) => `    ${key}: ${key === 'type' ? value : JSON.stringify(value)}`)
     .join('\n')
   const policy = isFrequent ? FREQUENT_POLICY : DAILY_POLICY
-  const sources = server
+  let sources = server
     ? renderSourcesYaml(server, isOneByOne ? databases : undefined, { ...files, connectionFile }, policy)
     : renderSourceEntry('orders', EXAMPLE_CONNECTION, policy)
+  const archives = server && options.isContinuous ? ARCHIVES_YAML : ''
+  if (server && archives) {
+    const connection = formatBackupLogin(server, { ...files, connectionFile })
+    sources += renderClusterSource(appendDatabase(connection, selectAdminDatabase(server)))
+  }
   const installation = { config, repository, repositoryId, identityFile, signingKeyFile, recipient, publicKey }
-  await writeNewFile(config, renderConfigTemplate({ ...installation, keyId, sources, settings }), 0o644)
+  await writeNewFile(config, renderConfigTemplate({ ...installation, keyId, archives, sources, settings }), 0o644)
   if (server && !isOneByOne) await recordDatabases(config, databases)
   return {
     ...installation,
@@ -159,7 +167,7 @@ const CONFIG_SOURCE = 'holdfast-config'
 /** Assigns a valid, unique source name to each database that is backed up. */
 export async function nameSources(databases: readonly DiscoveredDatabase[]): Promise<NamedDatabase[]> {
   const selected = databases.filter(({ leftOut }) => leftOut === undefined)
-  const isFree = (source: string) => source !== SERVER_SOURCE && source !== CONFIG_SOURCE
+  const isFree = (source: string) => ![SERVER_SOURCE, CLUSTER_SOURCE, CONFIG_SOURCE].includes(source)
   const names = await assignSourceNames(
     selected.map(({ name }) => name),
     isFree,
@@ -184,6 +192,9 @@ async function recordDatabases(file: string, databases: readonly NamedDatabase[]
 const formatLogin = ({ password, ...params }: ConnectionParams, passwordFile: string): string =>
   formatConnection(params) + (password ? ` password='\${file:${passwordFile}}'` : '')
 
+const formatBackupLogin = ({ params }: DiscoveredServer, files: InitPaths & { connectionFile?: string }): string =>
+  files.connectionFile ? `\${file:${files.connectionFile}}` : formatLogin(params, files.passwordFile)
+
 /** Renders the YAML entries of the `sources` section: one for the server, or one for each of `listed`. */
 function renderSourcesYaml(
   server: DiscoveredServer,
@@ -191,8 +202,8 @@ function renderSourcesYaml(
   files: InitPaths & { connectionFile?: string },
   policy: string,
 ): string {
-  const { params, restoreLogin, superuser } = server
-  const connection = files.connectionFile ? `\${file:${files.connectionFile}}` : formatLogin(params, files.passwordFile)
+  const { restoreLogin, superuser } = server
+  const connection = formatBackupLogin(server, files)
   const login = {
     superuser,
     restore: restoreLogin && JSON.stringify(formatLogin(restoreLogin, files.restorePasswordFile)),
@@ -270,6 +281,7 @@ type TemplateValues = Record<
   | 'signingKeyFile'
   | 'publicKey'
   | 'keyId'
+  | 'archives'
   | 'sources',
   string
 >
@@ -300,7 +312,7 @@ signing:
   publicKeys:
     ${values.keyId}: ${quoted(values.publicKey)}
 
-sources:
+${values.archives}sources:
 ${values.sources}
   ${CONFIG_SOURCE}:               # this file itself
     driver: files                # any folder; files that look like secrets are left out

@@ -105,8 +105,8 @@ export function parseHistory(text: string): TimelineFork[] {
 /** A JSON-serializable listing of a WAL archive. */
 export interface WalArchiveListing {
   segmentBytes: number
-  /** The complete WAL segments in the archive, in any order. */
-  segments: { wal: string; storedAt: string; bytes?: number }[]
+  /** The WAL segments in the archive, in any order. If only the start of one was streamed, `endOffset` is its length. */
+  segments: { wal: string; storedAt: string; bytes?: number; endOffset?: number }[]
   /** The ancestors of each timeline. Timeline 1 has none. */
   histories: Record<number, TimelineFork[]>
 }
@@ -150,28 +150,53 @@ export interface SegmentRange {
   first: WalSegmentId
   last: WalSegmentId
   lastStoredAt: string
+  /** The position after the last stored byte. It is inside `last` if that segment is incomplete. */
+  endLsn: bigint
 }
 
 /** Returns the contiguous ranges of archived segments in the timeline's history, oldest first. */
 export function listContiguousRanges(timeline: number, archive: WalArchiveListing): SegmentRange[] {
   const spans = listTimelineSpans(timeline, archive)
-  const byNumber = new Map<number, { segment: WalSegmentId; storedAt: string }>()
-  for (const { wal, storedAt } of archive.segments) {
+  const byNumber = new Map<number, { segment: WalSegmentId; storedAt: string; endOffset: number }>()
+  for (const { wal, storedAt, endOffset = archive.segmentBytes } of archive.segments) {
     const segment = parseSegmentName(wal, archive.segmentBytes)
     if (
       !segment ||
       !spans.some((s) => s.timeline === segment.timeline && s.from <= segment.number && segment.number <= s.to)
     )
       continue
-    byNumber.set(segment.number, { segment, storedAt })
+    byNumber.set(segment.number, { segment, storedAt, endOffset })
   }
   const ranges: SegmentRange[] = []
-  for (const [number, { segment, storedAt }] of [...byNumber].sort(([a], [b]) => a - b)) {
+  for (const [number, { segment, storedAt, endOffset }] of [...byNumber].sort(([a], [b]) => a - b)) {
     const open = ranges.at(-1)
-    if (open && open.last.number === number - 1) Object.assign(open, { last: segment, lastStoredAt: storedAt })
-    else ranges.push({ first: segment, last: segment, lastStoredAt: storedAt })
+    const start = segmentEnd(number - 1, archive.segmentBytes)
+    const end = { last: segment, lastStoredAt: storedAt, endLsn: start + BigInt(endOffset) }
+    if (open?.endLsn === start) Object.assign(open, end)
+    else ranges.push({ first: segment, ...end })
   }
   return ranges
+}
+
+/**
+ * Removes each incomplete segment whose bytes are all in a child timeline's copy of that segment. The last segment before
+ * a promotion stays incomplete for ever, and would otherwise look like a second history.
+ */
+export function omitContinuedSegments(archive: WalArchiveListing): WalArchiveListing {
+  const { segments, histories, segmentBytes } = archive
+  const isContinued = ({ wal, endOffset }: WalArchiveListing['segments'][number]) => {
+    const segment = endOffset !== undefined && parseSegmentName(wal, segmentBytes)
+    if (!segment) return false
+    const end = segmentEnd(segment.number - 1, segmentBytes) + BigInt(endOffset)
+    const includesAll = ({ timeline, lsn }: TimelineFork) => timeline === segment.timeline && parseLsn(lsn) >= end
+    return segments.some(
+      (copy) =>
+        copy.wal.endsWith(wal.slice(8)) &&
+        (copy.endOffset ?? segmentBytes) >= endOffset &&
+        histories[parseSegmentTimeline(copy.wal)]?.some(includesAll),
+    )
+  }
+  return { ...archive, segments: segments.filter((segment) => !isContinued(segment)) }
 }
 
 /** Returns the name of the timeline's highest archived segment, or undefined if it has none. */

@@ -16,7 +16,6 @@ import {
   type SegmentRange,
   listContiguousRanges,
   type WalSegmentId,
-  segmentEnd,
   segmentName,
   segmentNumberAt,
   listTimelineSpans,
@@ -142,7 +141,7 @@ export function computePitrWindows(
         continue
       gaps.push({
         timeline,
-        missing: after.first.number - range.last.number - 1,
+        missing: after.first.number - segmentNumberAt(range.endLsn, archive.segmentBytes),
         afterWal: segmentName(range.last, archive.segmentBytes),
         beforeWal: segmentName(after.first, archive.segmentBytes),
         expired,
@@ -243,7 +242,7 @@ function findCandidates(
     const [first] = usable
     if (!first) continue
     const window = buildWindow(timeline, range, first, archive)
-    const base = selectBaseInRange(goal, usable, range, range === ranges.at(-1), archive)
+    const base = selectBaseInRange(goal, usable, range, range === ranges.at(-1))
     if (base) return [{ timeline, base, window }]
     oldestBase ??= { timeline, base: first, window }
   }
@@ -257,14 +256,13 @@ function selectBaseInRange(
   usable: PitrBase[],
   range: SegmentRange,
   isLastRange: boolean,
-  archive: WalArchiveListing,
 ): PitrBase | undefined {
   switch (goal.kind) {
     case 'time':
       if (goal.at >= Date.parse(range.lastStoredAt) + WHOLE_SECOND_MS) return undefined
       return usable.findLast((base) => Date.parse(base.stoppedAt) + WHOLE_SECOND_MS <= goal.at)
     case 'lsn':
-      if (goal.lsn > segmentEnd(range.last.number, archive.segmentBytes)) return undefined
+      if (goal.lsn > range.endLsn) return undefined
       return usable.findLast((base) => parseLsn(base.lsnStop) <= goal.lsn)
     // The end of the log is only reachable in the last range. Otherwise replay would stop at a gap and treat it as the
     // end of the WAL.
@@ -363,7 +361,7 @@ function buildWindow(
     timeline,
     from: { lsn: first.lsnStop, time: first.stoppedAt, label: first.label },
     to: {
-      lsn: formatLsn(segmentEnd(range.last.number, archive.segmentBytes)),
+      lsn: formatLsn(range.endLsn),
       time: range.lastStoredAt,
       wal: segmentName(range.last, archive.segmentBytes),
     },

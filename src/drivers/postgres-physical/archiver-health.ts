@@ -188,7 +188,7 @@ const MAX_ARCHIVE_FAILURES = 3
  */
 export function switchWalAndAwaitArchive(
   job: DriverContext & { connection: string },
-  archive: Pick<WalArchive, 'hasWal'>,
+  archive: Pick<WalArchive, 'hasWal' | 'isStreamed'>,
 ): Promise<string> {
   return withClient(job.connection, {}, async (client) => {
     const before = await readArchiverStats(client)
@@ -201,10 +201,11 @@ export function switchWalAndAwaitArchive(
     const notArchivedError = (reason: string) =>
       errors.archiveUnhealthy(`the WAL segment ${wal} did not reach the archive: ${reason}`, {
         object: wal,
-        next: ARCHIVER_HINT,
+        next: archive.isStreamed ? 'see why the WAL is not streamed: holdfast status' : ARCHIVER_HINT,
       })
     const isArchived = async () => {
       job.onProgress({ phase: `archive ${wal}` })
+      if (archive.isStreamed) return archive.hasWal(wal)
       const { last, failures, failedWal } = await readArchiverStats(client)
       // `last` is null if the last archived file is not a segment, such as a backup history file. Only the archive can
       // answer then.

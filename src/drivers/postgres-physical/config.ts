@@ -76,9 +76,13 @@ export const basebackupSource = z.strictObject({
   schedules: buildSchedulesSchema('full', 'incremental', 'walSwitch'),
   wal: z
     .strictObject({
-      archive: name.describe(
-        'name of the archive, defined under archives, that archive_command writes to with holdfast wal push',
-      ),
+      archive: name.describe('name of the archive, defined under archives, that receives the WAL'),
+      stream: z
+        .boolean()
+        .optional()
+        .describe(
+          'receive the WAL over a replication connection. Otherwise archive_command must run holdfast wal push',
+        ),
       previousArchives: z.array(name).default([]).describe('archives that the source wrote to earlier'),
     })
     .describe('the WAL archive'),
@@ -116,6 +120,6 @@ export const physical = describeDriver(physicalSource, 'cluster', (source) => ({
   archivesWal: true,
   nodes: source.nodes,
   ...(source.engine === 'basebackup'
-    ? { archives: listArchives(source.wal) }
+    ? { archives: listArchives(source.wal), streamedArchive: source.wal.stream ? source.wal.archive : undefined }
     : { engineRepositories: listPgbackrestRepositories(source) }),
 }))

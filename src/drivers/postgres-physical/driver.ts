@@ -81,8 +81,10 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
         const archive = engine.openArchive(source, await readSystemId(source.connection))
         return switchWalAndAwaitArchive({ ...source, ...createSilentContext() }, archive)
       },
-      findArchiverFailure: ({ connection }, signal) =>
-        findArchiverFailure(connection, engine.describeArchiver(config), signal),
+      async findArchiverFailure({ connection }, signal) {
+        const archiver = engine.describeArchiver(config)
+        return archiver && findArchiverFailure(connection, archiver, signal)
+      },
       ...engine.pointInTime,
     },
   }

@@ -27,7 +27,8 @@ export interface PhysicalEngine<C = PhysicalSourceConfig> {
   programs: RequiredProgram[]
   /** The programs that the engine needs in PostgreSQL's `binDir`. */
   serverPrograms: string[]
-  describeArchiver(config: C): ArchiverDescription
+  /** Returns undefined if the WAL is streamed. */
+  describeArchiver(config: C): ArchiverDescription | undefined
   /**
    * Runs the preflight checks that are specific to the backup engine, and returns them with the versions of its
    * programs.
@@ -93,6 +94,8 @@ export interface ClusterSummary {
 export interface WalArchive {
   /** The name of the pgBackRest stanza or of Holdfast's WAL archive. */
   readonly name: string
+  /** True if a worker streams the WAL into the archive, and not the server's `archive_command`. */
+  readonly isStreamed?: boolean
   /**
    * Copies a WAL segment or history file from the archive to the path `to`. Returns false if the archive lacks the
    * file. The operating system user that runs the backup engine must own the target directory.
@@ -100,6 +103,7 @@ export interface WalArchive {
    * @param restored - Reads the WAL of this restored cluster, because the live cluster may be lost or upgraded.
    */
   archiveGet(wal: string, to: string, restored?: InstanceDirs): Promise<boolean>
+  /** Returns true if the archive has the whole file. */
   hasWal(wal: string): Promise<boolean>
   /**
    * Lists the archived WAL of the cluster with the given system identifier. Defaults to the cluster that the archive

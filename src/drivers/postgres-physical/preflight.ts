@@ -11,11 +11,13 @@ import { adviceCheck, requiredCheck, warningCheck } from '../../driver-kit/check
 import { checkArchiveHealth, readArchiveHealth } from './archiver-health.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import type { ClusterSummary, PhysicalEngine } from './engine.ts'
+import { checkStreaming } from '../../postgres/replication/stream-slot.ts'
 
 export function preflight(engine: PhysicalEngine, job: Job<PhysicalSourceConfig>): Promise<PreflightResult> {
   const { config, connection, signal } = job
   const rpo = config.objectives?.rpo
   const rpoSeconds = rpo === undefined ? undefined : parseDurationSeconds(rpo)
+  const archiver = engine.describeArchiver(config)
   return withClient(connection, { isDirect: true }, async (client) => {
     const server = await describeCluster(client)
     const { versions, checks } = await engine.preflight(job, client, server)
@@ -31,7 +33,9 @@ export function preflight(engine: PhysicalEngine, job: Job<PhysicalSourceConfig>
       },
       estimateBytes: server.bytes,
       checks: [
-        ...checkArchiveHealth(await readArchiveHealth(client), { ...engine.describeArchiver(config), rpoSeconds }),
+        ...(archiver
+          ? checkArchiveHealth(await readArchiveHealth(client), { ...archiver, rpoSeconds })
+          : await checkStreaming(client, connection, signal)),
         ...checks,
         adviceCheck('data_checksums', server.hasChecksums, checksums, 'stop the cluster and run pg_checksums --enable'),
         await checkCollations(client),
@@ -65,10 +69,10 @@ export const describeCluster = (target: Client | string): Promise<ClusterSummary
  * Checks that the role may call the server functions that a backup uses. Only `pg_switch_wal` is required. The other
  * functions only enable additional verification checks.
  */
-async function checkFunctionPrivileges(client: Client, barrier: boolean): Promise<SourcePreflightCheck[]> {
+export async function checkFunctionPrivileges(client: Client, barrier: boolean): Promise<SourcePreflightCheck[]> {
   const functions = ['pg_create_restore_point(text)', 'pg_switch_wal()', ...(barrier ? ['pg_export_snapshot()'] : [])]
   const { rows } = await client.query<{ name: string; role: string; isGranted: boolean }>(
-    `select name, current_user as role, has_function_privilege('pg_catalog.' || name, 'execute') as "isGranted" from unnest($1::text[]) as name`,
+    `select name, quote_ident(current_user) as role, has_function_privilege('pg_catalog.' || name, 'execute') as "isGranted" from unnest($1::text[]) as name`,
     [functions],
   )
   return rows.map(({ name, role, isGranted }) => {

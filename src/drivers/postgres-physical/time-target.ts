@@ -13,6 +13,7 @@ import type { PitrBase } from '../../core/wal/pitr-plan.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import {
   formatLsn,
+  listContiguousRanges,
   parseLsn,
   segmentEnd,
   segmentName,
@@ -122,12 +123,16 @@ async function openSegmentReader(search: ArchivedWal) {
   const { segmentBytes } = listing
   const nameOf = (number: number) => segmentNameInHistory(number, timeline, listing)
   const pathOf = (number: number) => join(walDir, nameOf(number))
+  // The search must not read past a gap, nor into the zeros with which a streamed, incomplete segment is padded.
+  const first = segmentNumberBefore(parseLsn(search.base.lsnStop), segmentBytes)
+  const walEnd = listContiguousRanges(timeline, listing).find(({ last }) => last.number >= first)?.endLsn ?? 0n
   const kept: number[] = []
   const scanned = new Map<number, TransactionRecord[]>()
   await makePostgresFolder(walDir, osUser)
 
   async function download(number: number): Promise<boolean> {
     if (kept.includes(number)) return true
+    if (segmentEnd(number - 1, segmentBytes) >= walEnd) return false
     search.signal.throwIfAborted()
     search.onProgress({ phase: `search ${nameOf(number)}`, parts: scanned.size })
     if (!(await search.fetch(nameOf(number), pathOf(number)))) return false
@@ -155,10 +160,11 @@ async function openSegmentReader(search: ArchivedWal) {
     for (let each = number; each <= segmentNumberBefore(end, segmentBytes); each++)
       if (await download(each)) files.set(segmentName({ timeline, number: each }, segmentBytes), pathOf(each))
       else end = segmentEnd(each - 1, segmentBytes)
+    if (end > walEnd) end = walEnd
     const output = await dumpTransactions(search, files, start, end).catch(async (error: unknown) => {
       if (!hasErrorCode(error, 'PROCESS_FAILED') || error.details['exitCode'] !== 1) throw error
       // No record starts in a segment that holds only the rest of a large record, or the rest of a 24-byte WAL switch.
-      const mayBeEmpty = continued > 0 && (continued < 24 || continued > 0.97 * segmentBytes)
+      const mayBeEmpty = end < next || (continued > 0 && (continued < 24 || continued > 0.97 * segmentBytes))
       if (mayBeEmpty && /could not find a valid record/.test(error.message)) return ''
       throw errors.integrity(`Cannot read the archived WAL segment ${nameOf(number)}: ${error.details['stderr']}`, {
         object: nameOf(number),

@@ -31,6 +31,7 @@ import { createArchiverProbe, type LiveDrivers } from './archiver-failures.ts'
 import { countWorkers } from '../../temporal/task-queues.ts'
 import { getTraits } from '../../drivers/registry.ts'
 import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
+import { findStreamFailure, findWalStream } from '../../temporal/wal-streams.ts'
 
 /** Opens the operations of a source's driver that only read from a repository. See `Services.repositoryDriver`. */
 export interface WalDrivers {
@@ -357,6 +358,15 @@ function createArchiverInspector(options: CollectorOptions, cacheMs: number) {
     const settings = getSourceConfig(config, source)
     const { archivesWal, engineRepositories } = getTraits(settings)
     if (!client || !archivesWal || engineRepositories || findSourceGroup(config, source)) return undefined
+    const stream = findWalStream(config, source)
+    if (stream) {
+      const read = async () => {
+        const temporal = await client()
+        return temporal.withDeadline(Date.now() + 3_000, () => findStreamFailure(temporal, stream))
+      }
+      return isOffline ? undefined : read().catch(() => cache.get(source)?.failure)
+    }
+
     // The address of a source with its own worker may be valid only on that worker's machine.
     const hosts = listSourceHosts(config, source)
     if (hosts.length === 0) return probe(source)
@@ -368,7 +378,7 @@ function createArchiverInspector(options: CollectorOptions, cacheMs: number) {
   return async (source: string, request: InspectionRequest = {}): Promise<string | undefined> => {
     const { now = Date.now() } = request
     const cached = cache.get(source)
-    if (cached && now - cached.askedAt < cacheMs) return cached.failure
+    if (cached && now - cached.askedAt < cacheMs && !findWalStream(config, source)) return cached.failure
     const failure = await ask(source, request)
     cache.set(source, { askedAt: now, failure })
     return failure

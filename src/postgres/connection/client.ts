@@ -47,6 +47,8 @@ export interface ConnectOptions {
   isDirect?: boolean
   /** If true, opens a WAL sender, which accepts replication commands. It has none of the fixed settings. */
   isReplication?: boolean
+  /** Opens a WAL sender that belongs to no database, with this `wal_sender_timeout`. */
+  physicalReplication?: { timeout: string }
   timeoutMs?: number
   /** Signal that closes the session's socket when aborted, even during a query. */
   signal?: AbortSignal
@@ -176,6 +178,7 @@ async function connectToServer(
     ...tunnel,
     application_name: sessionName(connection, options),
     ...(options.isReplication && { replication: 'database' }),
+    ...(options.physicalReplication && { replication: 'true' }),
   }
   const timeoutMs = config.connectionTimeoutMillis
   const open = (startup: string | undefined, begin?: BeginSession) =>
@@ -184,6 +187,7 @@ async function connectToServer(
       { ...config, options: startup },
       { signal: options.signal, server: describeConnection(connection), begin },
     )
+  if (options.physicalReplication) return open(`-c wal_sender_timeout=${options.physicalReplication.timeout}`)
   if (options.isPooled || options.isReplication) return open(undefined)
   try {
     return await open(startupOptions(params), async (client) => {

@@ -10,6 +10,7 @@ import { createArtifactSource } from '../stream/artifact-source.ts'
 import { type ArchivedWalFile, listWalFiles } from './files.ts'
 import { findWalRecord, parseWalName, qualifyWalName, type ReadableWalArchive, type WalRecord } from './layout.ts'
 import { parseSegmentSystemId, SEGMENT_HEADER_BYTES } from './system-id.ts'
+import { parsePieceName } from './pieces.ts'
 
 /** A WAL archive, with the decryption key if this machine has it. */
 export type IdentifiableWalArchive = ReadableWalArchive & { identityFile?: string }
@@ -157,7 +158,9 @@ export function findOnlyCluster(
   name: string,
   archive: string,
 ): string | undefined {
-  const systemIds = listSystemIds(files.filter((file) => parseWalName(file.name).name === name))
+  const matches = (file: IdentifiedWalFile) =>
+    parseWalName(parsePieceName(file.name)?.segment ?? file.name).name === name
+  const systemIds = listSystemIds(files.filter(matches))
   if (systemIds.length <= 1) return systemIds[0]
   throw errors.targetAmbiguous(`${archive} has a file ${name} for each of the clusters ${systemIds.join(' and ')}`, {
     object: name,

@@ -1,11 +1,13 @@
 /** Fetches and validates archived WAL files. */
 import { randomBytes } from 'node:crypto'
+import { createWriteStream } from 'node:fs'
+import { pipeline } from 'node:stream/promises'
 import { open, readdir, rename, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { hasErrnoCode, errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { processExists } from '../../util/process/procfs.ts'
-import { createArtifactSource } from '../stream/artifact-source.ts'
+import { createArtifactSource, DOWNLOAD_CONCURRENCY } from '../stream/artifact-source.ts'
 import { findClusterWalRecord, findOnlyCluster, listIdentifiedWalFiles } from './clusters.ts'
 import {
   archivePrefix,
@@ -14,12 +16,15 @@ import {
   type WalRecord,
   type FetchableWalArchive,
 } from './layout.ts'
+import { readPieceChain } from './pieces.ts'
+import { forEachConcurrently } from '../../util/concurrency/parallel.ts'
 
 /**
- * Writes an archived file to `destination` atomically, after checking its digests.
+ * Writes an archived file to `destination` atomically, after checking its digests. A segment that has only pieces is
+ * joined from them, and padded with zeros.
  *
  * @param name - A file name, or `<system identifier>/<file name>` to select a PostgreSQL cluster.
- * @returns The file's record, or undefined if the file is not archived.
+ * @returns The record of the file or of its last piece, or undefined if the file is not archived.
  * @throws NOT_FOUND if the archive is empty, so that an unmounted disk is not mistaken for the end of the WAL.
  * @throws TARGET_AMBIGUOUS if `name` selects no cluster, and several clusters have the file.
  * @throws INTEGRITY or SIGNATURE_INVALID if the file or its record is damaged.
@@ -35,21 +40,39 @@ export async function fetchWal(
     file.kind === 'other'
       ? undefined
       : (file.systemId ?? findOnlyCluster(await listIdentifiedWalFiles(archive), name, archive.archive))
-  const record = await findClusterWalRecord(archive, file.name, systemId)
-  if (!record) {
-    // Only a listing reveals an empty archive, because a missing bucket and a missing object give the same error.
-    if (await hasWalObjects(archive)) return undefined
-    throw errors.notFound(`the archive ${archive.archive} is empty`, {
-      object: archivePrefix(archive.archive),
-      next: 'mount its disk, or correct the bucket, the prefix or the path of the repository',
-    })
+  const fetchWhole = async () => {
+    const record = await findClusterWalRecord(archive, file.name, systemId)
+    return record && fetchParts(archive, [{ record, from: 0 }], destination, signal)
   }
+  // A receiver may store the whole segment and delete its pieces at any moment.
+  const fetchPieces = async () => {
+    const pieces = readPieceChain(archive, file.name, systemId)
+    const joined = pieces.then((parts) => fetchParts(archive, parts, destination, signal))
+    await joined.catch(() => {})
+    return (await fetchWhole()) ?? joined
+  }
+  const record = (await fetchWhole()) ?? (file.kind === 'segment' ? await fetchPieces() : undefined)
+
+  // Only a listing reveals an empty archive, because a missing bucket and a missing object give the same error.
+  if (record || (await hasWalObjects(archive))) return record
+  throw errors.notFound(`the archive ${archive.archive} is empty`, {
+    object: archivePrefix(archive.archive),
+    next: 'mount its disk, or correct the bucket, the prefix or the path of the repository',
+  })
+}
+
+/** An archived file, and the offset of its content in the fetched file. */
+type FilePart = { record: WalRecord; from: number }
+
+/** Returns the record of the last part. Without parts, writes nothing. */
+async function fetchParts(archive: FetchableWalArchive, parts: FilePart[], destination: string, signal?: AbortSignal) {
+  if (parts.length === 0) return undefined
   const tempPath = `${destination}${TEMP_FILE_INFIX}${process.pid}-${randomBytes(4).toString('hex')}`
   await removeStaleTempFiles(destination)
   try {
-    await writeVerifiedFile(archive, record, tempPath, { signal, isDurable: true })
+    await writeVerifiedFile(archive, parts, tempPath, { signal, isDurable: true })
     await rename(tempPath, destination)
-    return record
+    return parts.at(-1)?.record
   } catch (error) {
     throw error instanceof HoldfastError ? error : toWriteError(destination, error, signal)
   } finally {
@@ -69,37 +92,36 @@ export async function hasWalObjects({
 }
 
 /**
- * Writes the content of an archived file to the new file `path`. After an error, that file may be incomplete.
+ * Writes the content of archived files to the new file `path`. After an error, that file may be incomplete.
  *
- * @throws INTEGRITY if the content differs from the record.
+ * @throws INTEGRITY if a content differs from its record.
  */
 export async function writeVerifiedFile(
-  archive: FetchableWalArchive,
-  { artifact }: WalRecord,
+  { store, identityFile }: FetchableWalArchive,
+  parts: FilePart[],
   path: string,
   { signal, isDurable }: { signal?: AbortSignal; isDurable: boolean },
 ) {
-  const source = createArtifactSource({ store: archive.store, identityFile: archive.identityFile, signal })
-  const hasher = new Blake3Hasher()
-  const plain = await source.read(artifact)
+  const source = createArtifactSource({ store, identityFile, signal })
+  const writePart = async ({ record: { artifact }, from }: FilePart) => {
+    const hasher = new Blake3Hasher()
+    const plain = await source.read(artifact)
+    const written = pipeline(plain, createWriteStream(path, { flags: 'r+', start: from, highWaterMark: 1 << 20 }))
+    plain.on('data', (chunk: Buffer) => hasher.update(chunk))
+    await written
+    const digest = hasher.digest('hex')
+    if (digest === artifact.contentBlake3) return
+    const message = `${artifact.key} is damaged: its BLAKE3 is ${digest}, and its record says ${artifact.contentBlake3}`
+    throw errors.integrity(message, { object: artifact.key })
+  }
+
   const file = await open(path, 'wx', 0o600)
   try {
-    for await (const chunk of plain as AsyncIterable<Buffer>) {
-      hasher.update(chunk)
-      await file.writeFile(chunk)
-    }
-    const digest = hasher.digest('hex')
-    if (digest !== artifact.contentBlake3) {
-      throw errors.integrity(
-        `${artifact.key} is damaged: its BLAKE3 is ${digest}, and its record says ${artifact.contentBlake3}`,
-        {
-          object: artifact.key,
-        },
-      )
-    }
+    await forEachConcurrently(parts, DOWNLOAD_CONCURRENCY, writePart)
+    const segmentBytes = parts[0]?.record.segmentBytes
+    if (segmentBytes) await file.truncate(segmentBytes)
     if (isDurable) await file.sync()
   } finally {
-    plain.destroy()
     await file.close()
   }
 }

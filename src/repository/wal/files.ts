@@ -18,10 +18,15 @@ export interface ArchivedWalFile {
 /**
  * Lists the files of a WAL archive. `files` has the completely archived files, and `unrecorded` the files with data but
  * no signed record.
+ *
+ * @param prefix - Lists only the keys with this prefix.
  */
-export async function listWalFiles({ archive, store }: Pick<ReadableWalArchive, 'archive' | 'store'>) {
+export async function listWalFiles(
+  { archive, store }: Pick<ReadableWalArchive, 'archive' | 'store'>,
+  prefix = archivePrefix(archive),
+) {
   const found = new Map<string, ArchivedWalFile & { record?: Date }>()
-  for await (const { key, size, modified } of store.list(archivePrefix(archive))) {
+  for await (const { key, size, modified } of store.list(prefix)) {
     const parsed = parseWalKey(archive, key)
     if (!parsed || !isWalKey(key)) continue
     const entry = found.get(parsed.name) ?? { name: parsed.name, archivedAt: modified, storedBytes: 0, objects: [] }

@@ -16,6 +16,7 @@ import {
   listContiguousRanges,
   listTimelineSpans,
   segmentName,
+  segmentNumberAt,
   type WalArchiveListing,
 } from '../../core/wal/lsns.ts'
 
@@ -42,7 +43,7 @@ export function findWalGaps(archive: WalArchiveListing): WalGap[] {
     for (const [index, { first }] of ranges.entries()) {
       const before = ranges[index - 1]
       if (!before) continue
-      const from = before.last.number + 1
+      const from = segmentNumberAt(before.endLsn, archive.segmentBytes)
       const to = first.number - 1
       gaps.set(`${nameAt(from)} ${nameAt(to)}`, { from: nameAt(from), to: nameAt(to), segments: to - from + 1 })
     }

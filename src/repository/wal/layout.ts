@@ -16,7 +16,7 @@ const RECORD_FILE = 'wal.json'
 const OTHER_FOLDER = 'other'
 const MAX_NAME_LENGTH = 200
 
-type WalKind = 'segment' | 'partial' | 'backup' | 'history' | 'other'
+type WalKind = 'segment' | 'partial' | 'piece' | 'backup' | 'history' | 'other'
 
 export interface WalName {
   name: string
@@ -30,6 +30,7 @@ export interface WalName {
 const NAME_PATTERNS: [WalKind, RegExp][] = [
   ['segment', /^[0-9A-F]{24}$/],
   ['partial', /^[0-9A-F]{24}\.partial$/],
+  ['piece', /^[0-9A-F]{24}\.[0-9A-F]{8}-[0-9A-F]{8}\.piece$/],
   ['backup', /^[0-9A-F]{24}\.[0-9A-F]{8}\.backup$/],
   ['history', /^[0-9A-F]{8}\.history$/],
 ]
@@ -97,6 +98,8 @@ export const walRecordSchema = defineRecord('wal', {
   /** The file's modification time. Everything logged up to that time is in this file or an earlier one. */
   writtenAt: z.iso.datetime({ offset: true }),
   holdfastVersion: z.string(),
+  /** The size of the whole segment, if the file is a piece of one. */
+  segmentBytes: z.number().int().optional(),
   /**
    * Describes the encrypted object that holds the WAL file. Must include the digest and size of the plaintext, so that
    * a repeated upload of the file can be compared with the first. Ciphertexts cannot be compared, because they differ

@@ -1,12 +1,18 @@
 /** Lists the contents of a WAL archive: its timelines, gaps and damaged records. */
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
-import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, parseSegmentTimeline } from '../../core/wal/lsns.ts'
+import {
+  type WalArchiveListing,
+  DEFAULT_SEGMENT_BYTES,
+  omitContinuedSegments,
+  parseSegmentTimeline,
+} from '../../core/wal/lsns.ts'
 import { type IdentifiableWalArchive, identifyWalFiles, listSystemIds, selectClusterFiles } from './clusters.ts'
 import { type ArchivedWalFile, listWalFiles } from './files.ts'
 import { findWalRecord, parseWalName, qualifyWalName, type ReadableWalArchive, walRecordKey } from './layout.ts'
 import { detectSeries, type SegmentSeries, findWalGaps, type WalGap } from './gaps.ts'
 import { compareKeys } from '../stores/store.ts'
 import { type CatalogProblem, readOrReport } from '../catalog/signed-records.ts'
+import { listPieceChains } from './pieces.ts'
 
 export { type ArchivedWalFile, listWalFiles }
 
@@ -31,8 +37,8 @@ export interface WalArchiveSummary {
   /** The time at which the newest file was archived, or null if the archive is empty. */
   newestAt: string | null
   /**
-   * The number of files other than complete PostgreSQL segments: partial segments, backup labels, history files and
-   * non-PostgreSQL files.
+   * The number of files other than complete PostgreSQL segments: partial segments, pieces, backup labels, history
+   * files and non-PostgreSQL files.
    */
   others: number
   /** The WAL segments of databases other than PostgreSQL, grouped into series of consecutively numbered file names. */
@@ -114,7 +120,7 @@ export async function readPostgresArchive(
   readable = files,
 ): Promise<WalArchiveListing> {
   // All segments have the same size, which is fixed when the cluster is created.
-  const newest = readable.findLast(isSegment)
+  const newest = readable.findLast(isSegment) ?? listPieceChains(readable)[0]?.[0]
   const record = newest && (await findWalRecord(archive, parseWalName(newest.name)))
   const histories: WalArchiveListing['histories'] = {}
   for (const name of getFileNames(readable).map(parseWalName)) {
@@ -122,13 +128,13 @@ export async function readPostgresArchive(
     const history = (await findWalRecord(archive, name))?.history
     if (history) histories[name.timeline] = history
   }
-  return {
-    segmentBytes: record?.artifact.plainBytes ?? DEFAULT_SEGMENT_BYTES,
-    segments: files
-      .filter(isSegment)
-      .map(({ name, archivedAt }) => ({ wal: parseWalName(name).name, storedAt: archivedAt.toISOString() })),
-    histories,
-  }
+  const segmentBytes = record?.segmentBytes ?? record?.artifact.plainBytes ?? DEFAULT_SEGMENT_BYTES
+  const describe = (name: string, at: Date) => ({ wal: parseWalName(name).name, storedAt: at.toISOString() })
+  const whole = files.filter(isSegment).map(({ name, archivedAt }) => describe(name, archivedAt))
+  const open = listPieceChains(files)
+    .flatMap((chain) => chain.slice(-1))
+    .map(({ segment, archivedAt, to }) => ({ ...describe(segment, archivedAt), endOffset: to }))
+  return omitContinuedSegments({ segmentBytes, segments: [...whole, ...open], histories })
 }
 
 const getFileNames = (files: readonly ArchivedWalFile[]): string[] => files.map(({ name }) => name)

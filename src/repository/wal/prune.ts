@@ -4,6 +4,8 @@ import { type Store, compareKeys } from '../stores/store.ts'
 import { findOnlyCluster, type IdentifiedWalFile, selectClusterFiles } from './clusters.ts'
 import type { ArchivedWalFile } from './files.ts'
 import { parseWalName, walRecordKey, findWalRecord, type ReadableWalArchive } from './layout.ts'
+import { selectSupersededPieces } from './pieces.ts'
+import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 
 /**
  * Returns the files that precede the oldest segment to keep, in deletion order.
@@ -77,6 +79,21 @@ export async function deleteWalFiles(
     onRemoved?.(index + 1)
   }
   return undefined
+}
+
+/**
+ * Deletes the pieces whose whole segment is among `files`, which must be a listing of this store. Pieces that are locked
+ * or that these credentials may not delete are left to retention.
+ */
+export async function deleteSupersededPieces(
+  archive: ReadableWalArchive & { store: Store },
+  files: readonly ArchivedWalFile[],
+): Promise<void> {
+  // Under an object lock, there can be thousands. If the oldest one is locked, so are the others.
+  const [oldest, ...others] = selectSupersededPieces(files)
+  const remove = (piece: ArchivedWalFile) => deleteWalFiles(archive, [piece])
+  const removeAll = async () => oldest && ((await remove(oldest)) ?? mapConcurrently(others, remove))
+  await removeAll().catch(ignoreErrorCodes('STORE_DENIED'))
 }
 
 /** The age at which an unfinished WAL upload is considered abandoned. */

@@ -48,7 +48,8 @@ interface WalPushResult {
 }
 
 const SHARED_ARCHIVE_HINT = 'find out which other server uses this archive, and give each server its own'
-const DIVERGED_CLUSTER_HINT =
+/** The advice if a cluster has two histories on one timeline. */
+export const DIVERGED_CLUSTER_HINT =
   'either an older copy of the data directory was put back, or a copy of this cluster runs on another server. To keep the data of this server, give it a new archive and take a full backup: see "When a file conflicts" in docs/wal.md'
 
 const MIB = 1024 * 1024
@@ -73,6 +74,19 @@ const estimateMaxStoredBytes = (bytes: number): number => bytes + Math.ceil(byte
  */
 export const pushWal = (archive: WritableWalArchive, path: string, signal?: AbortSignal): Promise<WalPushResult> =>
   pushFile(archive, path, { signal })
+
+/** The cluster that a receiver streams from. */
+export interface StreamedCluster {
+  systemId: string
+  segmentBytes: number
+}
+
+/** Like {@link pushWal}, for a segment, piece or history file that is not in a data directory. */
+export const pushStreamedWal = (
+  archive: WritableWalArchive,
+  path: string,
+  from: StreamedCluster & { signal: AbortSignal },
+) => pushFile(archive, path, { signal: from.signal, cluster: from })
 
 /** The number of WAL files that are transferred at once. It hides the latency of a remote store. */
 export const WAL_CONCURRENCY = 6
@@ -99,7 +113,7 @@ export async function pushWalInOrder(
 async function pushFile(
   archive: WritableWalArchive,
   path: string,
-  options: Pick<PushJob, 'signal' | 'predecessor'>,
+  options: Pick<PushJob, 'signal' | 'predecessor' | 'cluster'>,
 ): Promise<WalPushResult> {
   const fileName = parseWalName(basename(path))
   const store = tolerateDeniedCleanup(archive.store)
@@ -112,7 +126,7 @@ async function pushFile(
   })
   try {
     const size = await validateWalFileSize(file, path, fileName)
-    const name = { ...fileName, systemId: await readWalFileSystemId(path, fileName) }
+    const name = { ...fileName, systemId: options.cluster?.systemId ?? (await readWalFileSystemId(path, fileName)) }
     const job = { archive: { ...archive, store }, name, file, path, ...options }
     const pushed = (await compareWithArchived(job)) ?? (await compareWithUnlabeled(job)) ?? (await archiveFile(job))
     if (size > MAX_SINGLE_REQUEST_BYTES) await abortPendingUploads(store, walFilePrefix(archive.archive, name))
@@ -133,6 +147,7 @@ interface PushJob {
   signal: AbortSignal | undefined
   /** The record is written only after this promise has resolved. */
   predecessor?: Promise<unknown>
+  cluster?: StreamedCluster
 }
 
 async function archiveFile(job: PushJob): Promise<PushOutcome> {
@@ -155,7 +170,7 @@ async function archiveFile(job: PushJob): Promise<PushOutcome> {
 }
 
 async function createSignedWalRecord(
-  { archive, name, file, signal, predecessor }: PushJob,
+  { archive, name, file, signal, predecessor, cluster }: PushJob,
   artifact: WalRecord['artifact'],
 ) {
   await predecessor
@@ -169,6 +184,7 @@ async function createSignedWalRecord(
     archivedAt: new Date().toISOString(),
     writtenAt: (await file.stat()).mtime.toISOString(),
     holdfastVersion: VERSION,
+    segmentBytes: name.kind === 'piece' ? cluster?.segmentBytes : undefined,
     artifact,
     encryption: { recipients: [...archive.recipients] },
     history: name.kind === 'history' ? parseHistory(await text(readFromStart(file))) : undefined,
@@ -225,7 +241,7 @@ async function compareWithWinner(job: PushJob, cause?: unknown): Promise<PushOut
  */
 async function compareWithUnlabeled(job: PushJob): Promise<PushOutcome | undefined> {
   const { systemId, ...name } = job.name
-  if (systemId === undefined) return undefined
+  if (systemId === undefined || name.kind === 'piece') return undefined
   try {
     return await compareWithArchived({ ...job, name })
   } catch (error) {

@@ -39,6 +39,7 @@ export async function replicateWal(
         done.segments += 1
         done.bytes += size
       } catch (error) {
+        if (await isDeletedPiece(from, name)) return
         if (!isUnusableRecordError(error)) throw error
         unusable.push({ name, message: error.message })
       }
@@ -46,6 +47,12 @@ export async function replicateWal(
     options.onProgress?.({ phase: `replicate ${from.archive}`, bytes: done.bytes, parts: done.segments })
   }
   return { ...done, unusable }
+}
+
+/** A receiver deletes pieces as soon as it has stored their whole segment, which the next replication copies. */
+async function isDeletedPiece({ archive, store }: ReadableWalArchive, name: string): Promise<boolean> {
+  const file = parseWalName(name)
+  return file.kind === 'piece' && !(await store.head(walRecordKey(archive, file)))
 }
 
 async function replicateWalFile(

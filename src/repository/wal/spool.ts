@@ -92,7 +92,7 @@ export function fetchAhead(
       hasEnded ||= !record
       if (!record) return
       // No fsync is needed: PostgreSQL syncs a restored segment, and deletes the spool after a crash.
-      await writeVerifiedFile(archive, record, join(spool.dir, next), { signal, isDurable: false })
+      await writeVerifiedFile(archive, [{ record, from: 0 }], join(spool.dir, next), { signal, isDurable: false })
       await writeReceipt(next)
     })
   })

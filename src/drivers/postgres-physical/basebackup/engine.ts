@@ -1,5 +1,5 @@
 /**
- * The engine that uses only pg_basebackup and pg_combinebackup, with `holdfast wal push` as the WAL archiver.
+ * The engine that uses only pg_basebackup and pg_combinebackup. The WAL is streamed, or sent by `holdfast wal push`.
  *
  * The backup files are artifacts of the recovery point, so they are replicated, pruned and encrypted like all other
  * artifacts.
@@ -32,18 +32,22 @@ import {
   readRecoverableWindows,
   selectBasesSince,
 } from './wal-archive.ts'
+import { streamWal } from './stream-wal.ts'
 
 export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
   capabilities: { increments: 'native' },
   programs: [{ program: 'tar', purpose: 'archives and unpacks folders' }],
   serverPrograms: ['pg_basebackup'],
-  describeArchiver: ({ wal }) => ({
-    command: `holdfast --config /etc/holdfast/holdfast.yaml wal push ${wal.archive} "%p"`,
-    program: 'wal push',
-  }),
+  describeArchiver: ({ wal }) =>
+    wal.stream
+      ? undefined
+      : {
+          command: `holdfast --config /etc/holdfast/holdfast.yaml wal push ${wal.archive} "%p"`,
+          program: 'wal push',
+        },
   preflight: async ({ config }, client, { version }) => ({
     versions: {},
-    checks: await checkSupport(client, config, version),
+    checks: await checkBasebackupSupport(client, config, version),
   }),
   backup,
   openArchive: openPushedArchive,
@@ -79,6 +83,7 @@ export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
       const { label, timeline } = selectBaseAcrossSystems((await Promise.all(systems)).flat(), target)
       return { label, timeline, pointId: label }
     },
+    streamWal,
     window: readRecoverableWindows,
     planWalPruning: ({ config }, retention) => planWalPruning(config, retention),
     async findBases(_, { window, points }) {
@@ -91,9 +96,10 @@ export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
 /** First major version of PostgreSQL that supports incremental backups. */
 const FIRST_INCREMENTAL_VERSION = 17
 
-async function checkSupport(
+/** Checks that pg_basebackup can back up the server with the session's role. */
+export async function checkBasebackupSupport(
   client: Client,
-  { schedules }: BasebackupConfig,
+  { schedules }: Pick<BasebackupConfig, 'schedules'>,
   version: string,
 ): Promise<SourcePreflightCheck[]> {
   type Support = {
@@ -105,7 +111,7 @@ async function checkSupport(
   }
   const { role, canReplicate, senders, tablespaces, summaries } = await queryRow<Support>(
     client,
-    `select current_user as role, (select rolsuper or rolreplication from pg_roles where rolname = current_user) as "canReplicate",
+    `select quote_ident(current_user) as role, (select rolsuper or rolreplication from pg_roles where rolname = current_user) as "canReplicate",
       current_setting('max_wal_senders')::int as senders, current_setting('summarize_wal', true) as summaries,
       (select string_agg(spcname::text, ', ') from pg_tablespace where pg_tablespace_location(oid) <> '') as tablespaces`,
   )

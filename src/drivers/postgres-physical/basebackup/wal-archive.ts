@@ -32,6 +32,7 @@ import {
   type PhysicalBackup,
   pitrBaseFromManifest,
 } from '../pitr-bases.ts'
+import { readPieceChain } from '../../../repository/wal/pieces.ts'
 
 type BasebackupSource = SourceContext<BasebackupConfig>
 
@@ -55,6 +56,7 @@ export function openPushedArchive(
   const open = async () => (opened ??= await openStoredArchive(source, name))
   return {
     name,
+    isStreamed: source.config.wal.stream,
     archive: async (id = systemId) =>
       readPostgresArchive(await open(), selectClusterFiles(await listIdentifiedWalFiles(await open()), id)),
     hasWal: async (wal) => (await findClusterWalRecord(await open(), wal, systemId)) !== undefined,
@@ -135,8 +137,10 @@ export async function readRecoverableWindows(
   )
   const found = computeWindowsAcrossSystems(await readClusterHistories(archive, manifests.flat()))
   // In a replica repository, the listing has the time of the replication, which would overstate the window.
-  for (const { systemId, from, to } of archive.replicaRepository === undefined ? [] : found.windows)
-    to.time = (await findClusterWalRecord(archive, to.wal, systemId))?.archivedAt ?? from.time
+  for (const { systemId, from, to } of archive.replicaRepository === undefined ? [] : found.windows) {
+    const whole = await findClusterWalRecord(archive, to.wal, systemId)
+    to.time = (whole ?? (await readPieceChain(archive, to.wal, systemId)).at(-1)?.record)?.archivedAt ?? from.time
+  }
   return found
 }
 

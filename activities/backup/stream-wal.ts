@@ -1,0 +1,188 @@
+/** The activities of the workflow `streamWal`. The receiver outlives reloads, and reports its state by heartbeats. */
+import { setTimeout as delay } from 'node:timers/promises'
+import { Context } from '@temporalio/activity'
+import { WorkflowExecutionAlreadyStartedError } from '@temporalio/client'
+import { ApplicationFailure } from '@temporalio/common'
+import { getConfigEntry } from '../../src/config/lookup.ts'
+import type { WorkflowInput } from '../../src/contract/inputs.ts'
+import { CONTROL_QUEUE } from '../../src/contract/queues-and-roles.ts'
+import type { WalStream, WalStreamState } from '../../src/contract/wal-stream.ts'
+import { errors, HoldfastError, messageOf } from '../../src/core/errors.ts'
+import { parseLsn } from '../../src/core/wal/lsns.ts'
+import type { StreamedPosition } from '../../src/driver-kit/capabilities.ts'
+import { getTraits } from '../../src/drivers/registry.ts'
+import { createStoredPointLister } from '../../src/monitoring/status/recovery-windows.ts'
+import { withClient } from '../../src/postgres/connection/client.ts'
+import { dropSlot } from '../../src/postgres/replication/stream-slot.ts'
+import { createVerifier } from '../../src/repository/catalog/signing.ts'
+import { listRecipients, openSigner } from '../../src/repository/key-files.ts'
+import { findWalStream } from '../../src/temporal/wal-streams.ts'
+import { redact } from '../../src/util/logging/redaction.ts'
+import { waitAtMost } from '../../src/util/process/output.ts'
+import { reportProgress } from '../runtime/heartbeat-context.ts'
+import { getSourceConfig, type Services } from '../runtime/services.ts'
+
+/** A connection without progress is replaced. The limit then doubles, so that a slow upload can finish. */
+const STALL_MS = { first: 40_000, last: 640_000 }
+const RETRY_MS = { transient: 2_000, permanent: 15_000 }
+
+/**
+ * Creates the activities.
+ *
+ * @param getServices - Returns the services of the current configuration.
+ * @param stopping - Ends the attempt, so that it does not delay the shutdown of the worker.
+ */
+export function createWalStreamActivities(getServices: () => Services, stopping: AbortSignal) {
+  /** By slot. The server of a removed source is known only to the last configuration that streamed from it. */
+  const lastServices = new Map<string, Services>()
+  return {
+    /** Streams until it is cancelled, and connects again after every failure. */
+    async receiveWal(stream: WalStream): Promise<void> {
+      const activity = Context.current()
+      const signal = AbortSignal.any([stopping, activity.cancellationSignal])
+      const { activeAt, lsn, failure } = (activity.info.heartbeatDetails ?? {}) as WalStreamState
+      const state: WalStreamState = { activeAt, lsn, failure }
+      const publish = (change: WalStreamState) => {
+        for (const key of ['failure', 'slotWarning'] as const)
+          if (change[key] && !state[key]) activity.log.warn(`WAL streaming of ${stream.source}: ${change[key]}`)
+        reportProgress(activity, { phase: 'stream WAL', ...Object.assign(state, change) })
+      }
+      publish({})
+
+      const patience = { stallMs: STALL_MS.first }
+      while (!signal.aborted) {
+        const services = getServices()
+        const isObsolete = () => signal.aborted || getServices() !== services
+        let pauseMs = RETRY_MS.transient
+        try {
+          requireStream(services, stream)
+          lastServices.set(stream.slot, services)
+          await superviseConnection({ services, stream, publish, isObsolete, patience })
+        } catch (error) {
+          const isPermanent = error instanceof HoldfastError && !error.retryable
+          if (isPermanent) pauseMs = RETRY_MS.permanent
+          if (!isObsolete()) publish({ failure: redact(messageOf(error) + (isPermanent ? ` (${error.next})` : '')) })
+        }
+        if (!isObsolete()) await delay(pauseMs, undefined, { signal }).catch(() => {})
+      }
+      if (!stopping.aborted) activity.cancellationSignal.throwIfAborted()
+      throw ApplicationFailure.create({ message: 'The worker stops streaming', category: 'BENIGN' })
+    },
+
+    /** Drops the slot of a removed stream. Throws NOT_FOUND, with the statement, if its server is no longer known. */
+    async dropWalSlot({ source, slot }: WalStream): Promise<void> {
+      const services = lastServices.get(slot) ?? getServices()
+      if (!Object.hasOwn(services.config.sources, source))
+        throw errors.notFound(
+          `Cannot drop the replication slot of ${source}, which is no longer configured. Run on its server: select pg_drop_replication_slot('${slot}')`,
+          { object: slot, next: 'drop the slot, which keeps WAL up to max_slot_wal_keep_size' },
+        )
+      const signal = AbortSignal.timeout(STALL_MS.first)
+      await withClient(await services.liveConnection(source), { signal }, (client) => dropSlot(client, slot))
+      lastServices.delete(slot)
+    },
+  }
+}
+
+/** The activities of the `streamWal` workflow. */
+export type WalStreamActivities = ReturnType<typeof createWalStreamActivities>
+
+function requireStream({ config }: Services, { source, slot }: WalStream): void {
+  if (findWalStream(config, source)?.slot !== slot)
+    throw errors.configInvalid(`the configuration of this worker does not stream the WAL of ${source}`, {
+      next: 'give all workers the same holdfast.yaml, and run holdfast apply',
+    })
+  // The WAL of an empty replacement server would hide the end of the lost server's WAL.
+  if (getSourceConfig(config, source).awaitingRecovery)
+    throw errors.configInvalid(`${source} awaits its recovery`, { next: 'afterwards, remove awaitingRecovery' })
+}
+
+interface SupervisedStream {
+  services: Services
+  stream: WalStream
+  publish(change: WalStreamState): void
+  isObsolete(): boolean
+  patience: { stallMs: number }
+}
+
+/** Streams over one connection until it ends or is obsolete. Throws if it fails or makes no progress. */
+async function superviseConnection({ services, stream, publish, isObsolete, patience }: SupervisedStream) {
+  const { source, slot } = stream
+  const ended = new AbortController()
+  let activeAt = performance.now()
+  let checkedWal: string | undefined
+
+  const onStored = (position: StreamedPosition) => {
+    if (ended.signal.aborted) return
+    activeAt = performance.now()
+    publish({ activeAt: new Date().toISOString(), lsn: position.lsn, failure: undefined })
+    if (checkedWal === position.firstWal) return
+    checkedWal = position.firstWal
+    backUpAfterGap(services, source, position).catch(async () => {
+      await delay(STALL_MS.first, undefined, { ref: false })
+      checkedWal = undefined
+    })
+  }
+  const onSlotChecked = (warning: string | undefined) => publish({ slotWarning: warning && redact(warning) })
+  const streaming = (async () => {
+    const archive = await openArchive(services, source)
+    const { pointInTime } = await services.driver(source)
+    await pointInTime?.streamWal?.({ archive, slot, signal: ended.signal, onStored, onSlotChecked })
+  })()
+
+  // A request to a silent disk cannot be cancelled, so the connection is abandoned if it does not end.
+  const interrupted = Promise.withResolvers<void>()
+  const timer = setInterval(() => {
+    if (isObsolete()) return interrupted.resolve()
+    if (performance.now() - activeAt < patience.stallMs) return
+    interrupted.reject(new Error(`the receiver made no progress for ${patience.stallMs / 1000} s, and was restarted`))
+    patience.stallMs = Math.min(2 * patience.stallMs, STALL_MS.last)
+  }, 500)
+  try {
+    await Promise.race([streaming, interrupted.promise])
+  } finally {
+    clearInterval(timer)
+    ended.abort()
+    await waitAtMost(RETRY_MS.transient, Promise.allSettled([streaming]))
+  }
+}
+
+async function openArchive({ config, store }: Services, source: string) {
+  const archive = getTraits(getSourceConfig(config, source)).streamedArchive ?? ''
+  const { repository, compressionLevel } = getConfigEntry('archive', config.archives, archive)
+  return {
+    archive,
+    compressionLevel,
+    store: await store(repository),
+    verifier: createVerifier(config.signing.publicKeys),
+    signer: await openSigner(config.signing),
+    recipients: listRecipients(config.encryption),
+    identityFile: config.encryption.identityFile,
+  }
+}
+
+/** Starts one base backup if no recovery window reaches the streamed WAL: after a gap, or for a new cluster. */
+async function backUpAfterGap(services: Services, source: string, position: StreamedPosition): Promise<void> {
+  const listPoints = createStoredPointLister(services, source, [getSourceConfig(services.config, source).repository])
+  if ((await listPoints()).length === 0) return
+  const found = await (await services.repositoryDriver(source)).pointInTime?.window?.(listPoints)
+  const isCovered = found?.windows.some(
+    ({ systemId, timeline, to }) =>
+      systemId === position.systemId && timeline === position.timeline && parseLsn(to.lsn) >= parseLsn(position.lsn),
+  )
+  if (isCovered) return
+
+  const description = `no earlier backup leads to the WAL from ${position.firstWal} on`
+  const input: WorkflowInput<'backup'> = { source, kind: 'full', verify: 'full', wait: true, description }
+  await services.client.workflow
+    .start('backup', {
+      taskQueue: CONTROL_QUEUE,
+      workflowId: `backup/${source}/gap-${position.systemId}-${position.firstWal}`,
+      workflowIdReusePolicy: 'REJECT_DUPLICATE',
+      args: [input],
+      memo: { startedBy: 'WAL streaming' },
+    })
+    .catch((error: unknown) => {
+      if (!(error instanceof WorkflowExecutionAlreadyStartedError)) throw error
+    })
+}

@@ -1,0 +1,86 @@
+/** The part of `init --continuous` that checks the server and writes the source whose WAL is streamed. */
+import { errors } from '../../core/errors.ts'
+import type { DiscoveredServer } from '../../monitoring/doctor/find-server-and-databases.ts'
+import { formatConnection, queryRow, withClient } from '../../postgres/connection/client.ts'
+import { checkStreaming } from '../../postgres/replication/stream-slot.ts'
+import { requiredCheck } from '../../driver-kit/checks.ts'
+
+/** The name of the source, and of its WAL archive. */
+export const CLUSTER_SOURCE = 'whole-server'
+
+/** Returns the database for the source's sessions. `postgres` is preferred, because it is never dropped. */
+export function selectAdminDatabase({ databases }: DiscoveredServer): string {
+  const found = databases.find(({ name, isUnreadable }) => name === 'postgres' && !isUnreadable)
+  return (found ?? databases.find(({ leftOut }) => leftOut === undefined))?.name ?? 'postgres'
+}
+
+/**
+ * Checks that a server allows base backups and WAL streaming. Changes nothing.
+ *
+ * @throws SOURCE_UNFIT with all changes that its administrator must make.
+ */
+export async function requireStreamableServer(server: DiscoveredServer): Promise<void> {
+  const { address: object, provider, params, version } = server
+  if (provider)
+    throw errors.sourceUnfit(`Cannot stream the WAL of ${object}: ${provider} allows no physical replication`, {
+      object,
+      next: 'use --frequent instead of --continuous, which backs up every 15 minutes',
+    })
+
+  // Other commands start without loading the driver.
+  const { checkBasebackupSupport } = await import('../../drivers/postgres-physical/basebackup/engine.ts')
+  const { checkFunctionPrivileges } = await import('../../drivers/postgres-physical/preflight.ts')
+  const dbname = selectAdminDatabase(server)
+  const connection = formatConnection({ ...params, dbname })
+  const checks = await withClient(connection, { isDirect: true }, async (client) => {
+    const { role, isPrimary, canSeeSizes } = await queryRow<{ role: string; isPrimary: boolean; canSeeSizes: boolean }>(
+      client,
+      `select quote_ident(current_user) as role, not pg_is_in_recovery() as "isPrimary",
+        pg_has_role('pg_read_all_stats', 'usage') or bool_and(has_database_privilege(d.oid, 'connect')) as "canSeeSizes"
+       from pg_database d`,
+    )
+    return [
+      requiredCheck('primary', isPrimary, 'the server is a standby', 'connect to its primary'),
+      requiredCheck(
+        'sizes',
+        canSeeSizes,
+        `${role} may not read all database sizes`,
+        `grant pg_read_all_stats to ${role}`,
+      ),
+      ...(await checkBasebackupSupport(client, { schedules: {} }, version)),
+      ...(await checkFunctionPrivileges(client, false)),
+      ...(await checkStreaming(client, connection, AbortSignal.timeout(30_000))),
+    ]
+  })
+
+  const steps = checks.flatMap(({ ok, detail, next }) => (ok ? [] : `\n  - ${detail}\n      ${next}`))
+  if (steps.length > 0)
+    throw errors.sourceUnfit(`Cannot stream the WAL of ${object} yet. Nothing was written.${steps.join('')}`, {
+      object,
+      next: `make these changes as a superuser, in the database ${dbname}, and repeat the command. If you may not, use --frequent instead of --continuous`,
+    })
+}
+
+/** The section `archives` of the configuration. */
+export const ARCHIVES_YAML = `archives:
+  ${CLUSTER_SOURCE}: { repository: hot, keepWithin: 7d }
+
+`
+
+/** Renders the entry of `sources`. */
+export const renderClusterSource = (connection: string): string => `
+  ${CLUSTER_SOURCE}:                  # all databases, also excluded ones, for recovery to any moment: docs/streaming.md
+    driver: postgres-physical
+    engine: basebackup
+    connection: ${JSON.stringify(connection)}
+    repository: hot
+    wal: { archive: ${CLUSTER_SOURCE}, stream: true }
+    pitrWindow: 7d               # how far back that reaches; the base backups of this time are kept
+    startFast: true              # a base backup begins with an immediate checkpoint
+    schedules:
+      full:      { calendar: "daily 02:00" }
+      retention: { calendar: "daily 05:00" }
+    retention: { keepLast: 2 }
+    autoVerify: true
+    freshness: 25h
+`

@@ -1,0 +1,229 @@
+/** Streams the WAL of a primary into its archive. The archive alone says where to resume. */
+import { mkdtemp, rm, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { errors, hasErrorCode, HoldfastError, messageOf } from '../../../core/errors.ts'
+import {
+  formatLsn,
+  listContiguousRanges,
+  listTimelineSpans,
+  parseHistory,
+  parseLsn,
+  segmentEnd,
+  segmentName,
+  segmentNumberAt,
+  type WalArchiveListing,
+} from '../../../core/wal/lsns.ts'
+import type { WalStreamRequest } from '../../../driver-kit/capabilities.ts'
+import { type Client, queryRow, queryValue, withClient } from '../../../postgres/connection/client.ts'
+import { holdWal } from '../../../postgres/replication/stream-slot.ts'
+import { historyFileName } from '../../../postgres/replication/wal-files.ts'
+import {
+  identifySystem,
+  readTimelineHistory,
+  receiveWal,
+  withWalSender,
+} from '../../../postgres/replication/wal-receiver.ts'
+import { listIdentifiedWalFiles, selectClusterFiles } from '../../../repository/wal/clusters.ts'
+import { readPostgresArchive } from '../../../repository/wal/list.ts'
+import { deleteSupersededPieces } from '../../../repository/wal/prune.ts'
+import { DIVERGED_CLUSTER_HINT, pushStreamedWal } from '../../../repository/wal/push.ts'
+import { createProcessTempDir } from '../../../util/filesystem/process-temp-dir.ts'
+import { SegmentWriter } from './segment-writer.ts'
+
+/** With the time to notice and upload it, a commit is stored within ten seconds. */
+const PIECE_INTERVAL_MS = 8_000
+/** A segment with this many pieces is ended, because a recovery downloads each piece separately. */
+const MAX_PIECES = 100
+const SLOT_INTERVAL_MS = 30_000
+const UNDEFINED_FILE = '58P01'
+
+type StreamJob = WalStreamRequest & { connection: string; dir: string }
+type StreamedServer = Awaited<ReturnType<typeof identifySystem>> & { segmentBytes: number }
+
+const isMissingFile = (error: unknown) => (error as { code?: string }).code === UNDEFINED_FILE
+
+/**
+ * Streams until the server shuts down. WAL that the server has already removed is skipped, which leaves a gap.
+ *
+ * @throws STORE_CONFLICT if the archive has other WAL of the same cluster and timeline.
+ * @throws SOURCE_UNREACHABLE if the server is a standby, or the error of a lost connection or of the store.
+ */
+export async function streamWal({ connection }: { connection: string }, request: WalStreamRequest): Promise<void> {
+  const job = { ...request, connection, dir: await createProcessTempDir('wal') }
+  try {
+    // The slot comes first, because it must keep the WAL especially while the repository is unreachable.
+    const segmentBytes = await withSession(job, (client) => preparePrimary(job, client))
+    const server = { ...(await withWalSender(connection, job.signal, identifySystem)), segmentBytes }
+    const listing = await prepareArchive(job, server)
+
+    const range = listContiguousRanges(server.timeline, listing).at(-1)
+    if (range && range.endLsn > (await withWalSender(connection, job.signal, identifySystem)).lsn)
+      throw errors.storeConflict(
+        `Cannot stream the WAL: ${job.archive.archive} has timeline ${server.timeline} up to ${formatLsn(range.endLsn)}, but the server is only at ${formatLsn(server.lsn)}`,
+        { object: job.archive.archive, next: DIVERGED_CLUSTER_HINT },
+      )
+
+    // The last stored segment is received again if the server still has it, to prove that both have the same history.
+    const starts = range ? [range.last.number, segmentNumberAt(range.endLsn, segmentBytes)] : []
+    for (const start of new Set(starts))
+      if (await streamFrom(job, server, listing, { start, first: range?.first.number ?? start })) return
+    const start = segmentNumberAt(await withSession(job, (client) => readOldestLsn(client, job.slot)), segmentBytes)
+    await streamFrom(job, server, listing, { start, first: start })
+  } finally {
+    await rm(job.dir, { recursive: true, force: true })
+  }
+}
+
+/** Sessions are short, because an open one would prevent a restore in place of its database. */
+const withSession = <T>({ connection, signal }: StreamJob, use: (client: Client) => Promise<T>) =>
+  withClient(connection, { signal }, use)
+
+/** Creates the slot if necessary, and returns the segment size in bytes. */
+async function preparePrimary(job: StreamJob, client: Client): Promise<number> {
+  const { isStandby, segmentBytes } = await queryRow<{ isStandby: boolean; segmentBytes: number }>(
+    client,
+    `select pg_is_in_recovery() as "isStandby", s.setting::int as "segmentBytes"
+     from pg_settings s where s.name = 'wal_segment_size'`,
+  )
+  if (isStandby)
+    throw errors.sourceUnreachable('Cannot stream the WAL: the server is in recovery', {
+      next: 'if it is a standby, name the primary in the connection, or list all hosts there',
+    })
+  job.onSlotChecked((await holdWal(client, job.slot)).warning)
+  return segmentBytes
+}
+
+/** Returns the oldest position whose WAL the server is known to have. */
+async function readOldestLsn(client: Client, slot: string): Promise<bigint> {
+  const sql = `select least(c.redo_lsn, (select r.restart_lsn from pg_replication_slots r
+    where r.slot_name = $1 and r.wal_status <> 'lost'))::text from pg_control_checkpoint() c`
+  return parseLsn(await queryValue(client, sql, slot))
+}
+
+/** Stores the history files of the server's timeline and its ancestors, and lists the archived WAL of its cluster. */
+async function prepareArchive(job: StreamJob, server: StreamedServer): Promise<WalArchiveListing> {
+  const { archive, signal } = job
+  await archive.store.checkId?.()
+  const files = selectClusterFiles(await listIdentifiedWalFiles(archive), server.systemId)
+  await deleteSupersededPieces(archive, files)
+  const { segments, histories } = await readPostgresArchive(archive, files)
+
+  const storeHistory = async (timeline: number) => {
+    const path = join(job.dir, historyFileName(timeline))
+    const text = await withWalSender(job.connection, signal, (sender) => readTimelineHistory(sender, timeline))
+    await writeFile(path, text)
+    await pushStreamedWal(archive, path, { ...server, signal })
+    histories[timeline] = parseHistory(text)
+  }
+  // The current file is stored even if it exists, which fails if another server has used this timeline.
+  if (server.timeline > 1) await storeHistory(server.timeline)
+  for (const { timeline } of histories[server.timeline] ?? [])
+    if (timeline > 1 && !histories[timeline])
+      await storeHistory(timeline).catch((error: unknown) => isMissingFile(error) || Promise.reject(error))
+  return { segments, histories, segmentBytes: server.segmentBytes }
+}
+
+/**
+ * Streams each timeline of the server's history, from the segment `start` on. Returns false if the server has removed
+ * that segment. `first` is the segment from which the archive then has no gap.
+ */
+async function streamFrom(
+  job: StreamJob,
+  server: StreamedServer,
+  listing: WalArchiveListing,
+  { start, first }: { start: number; first: number },
+): Promise<boolean> {
+  const { systemId, segmentBytes } = server
+  const firstWal = segmentName({ timeline: server.timeline, number: first }, segmentBytes)
+  let hasAdvanced = false
+  for (const { timeline, from, to } of listTimelineSpans(server.timeline, listing).filter(({ to }) => to >= start)) {
+    const onStored = (lsn: bigint) => {
+      hasAdvanced ||= lsn > segmentEnd(start, segmentBytes)
+      job.onStored({ systemId, timeline, lsn: formatLsn(lsn), firstWal })
+    }
+    try {
+      const span = { timeline, from: Math.max(from, start), to, onStored }
+      if (!(await withWalSender(job.connection, job.signal, (sender) => streamSpan(job, sender, server, span)))) break
+    } catch (error) {
+      // After progress, the listing is outdated, and the next call must plan again.
+      if (hasAdvanced || !isMissingFile(error)) throw error
+      return false
+    }
+  }
+  return true
+}
+
+/** Streams the segments `from` to `to` of one timeline. Returns false if the server stops or changes before `to`. */
+async function streamSpan(
+  job: StreamJob,
+  sender: Client,
+  server: StreamedServer,
+  { timeline, from, to, onStored }: { timeline: number; from: number; to: number; onStored(lsn: bigint): void },
+): Promise<boolean> {
+  const present = await identifySystem(sender)
+  if (present.systemId !== server.systemId || present.timeline !== server.timeline) return false
+
+  const options = { ...job, ...server, dir: await mkdtemp(join(job.dir, 'span-')) }
+  let number = from
+  let writer = new SegmentWriter(options, { timeline, number })
+  await writer.resume()
+  const keepSlot = createSlotKeeper(job, server)
+  const startLsn = writer.storedLsn
+  let reportedLsn = startLsn
+  let pieceDueAt = performance.now() + 1_000
+
+  const append = async (bytes: Buffer) => {
+    for (let rest = bytes; rest.length > 0 && number <= to; ) {
+      const { room } = writer
+      await writer.append(rest.subarray(0, room))
+      rest = rest.subarray(room)
+      if (writer.room === 0) writer = new SegmentWriter(options, { timeline, number: ++number })
+    }
+  }
+
+  const messages = receiveWal(sender, { timeline, from: startLsn, getStoredLsn: () => writer.storedLsn })
+  try {
+    for await (const { bytes, isUrgent } of messages) {
+      await append(bytes)
+      if (number > to) return true
+
+      const now = performance.now()
+      const isDue = isUrgent || now >= pieceDueAt
+      if (isDue && (await writer.storePiece())) pieceDueAt = now + PIECE_INTERVAL_MS
+      // An idle stream reports its position again, as a sign of life.
+      if (writer.storedLsn > (isDue ? startLsn : reportedLsn)) {
+        reportedLsn = writer.storedLsn
+        onStored(reportedLsn)
+        if (!isUrgent) await keepSlot(writer)
+      }
+    }
+    return false
+  } catch (error) {
+    // If the server was lost, this may be the only copy of its last commits.
+    if (!(error instanceof HoldfastError) && !job.signal.aborted) await writer.storePiece()
+    throw error
+  }
+}
+
+/** Returns a function that releases the stored WAL on the server, and ends a segment that has too many pieces. */
+function createSlotKeeper(job: StreamJob, { segmentBytes }: StreamedServer) {
+  let last = { segment: -1, at: 0 }
+  return async ({ storedLsn, pieceCount }: SegmentWriter): Promise<void> => {
+    const segment = segmentNumberAt(storedLsn, segmentBytes)
+    if (performance.now() - last.at < (segment === last.segment ? SLOT_INTERVAL_MS : 1_000)) return
+    last = { segment, at: performance.now() }
+
+    const update = async (client: Client) => {
+      // The slot keeps the segment of the last stored byte, which the next receiver compares.
+      const { isCreated, warning } = await holdWal(client, job.slot, storedLsn - 1n)
+      const dropped = `the slot ${job.slot} was dropped or invalidated. Patroni drops it unless ignore_slots names it`
+      job.onSlotChecked(isCreated ? dropped : warning)
+      if (pieceCount >= MAX_PIECES) await client.query('select pg_switch_wal()')
+    }
+    // A server that is out of connections or shutting down still sends WAL.
+    await withSession(job, update).catch((error: unknown) => {
+      if (!hasErrorCode(error, 'SOURCE_UNREACHABLE') || !error.retryable)
+        job.onSlotChecked(`cannot maintain the slot ${job.slot}: ${messageOf(error)}`)
+    })
+  }
+}

@@ -1,0 +1,71 @@
+/** Starts and removes the workflows that stream WAL, and reads their state. */
+import { hash } from 'node:crypto'
+import type { Client } from '@temporalio/client'
+import type { Config } from '../config/schema.ts'
+import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
+import { REMOVE_STREAM_SIGNAL, STREAM_WAL, type WalStream, type WalStreamState } from '../contract/wal-stream.ts'
+import { getTraits } from '../drivers/registry.ts'
+import { ignoreMissingWorkflow } from './group-watch.ts'
+import { readActivityProgress } from './runs/describe.ts'
+
+/** Incidents are checked once a minute, so a stuck receiver is reported within two. */
+const MAX_SILENCE_MS = 45_000
+
+/** Returns the stream that the configuration asks for, or undefined if the source is unknown or does not stream. */
+export function findWalStream({ sources, archives, repositories }: Config, source: string): WalStream | undefined {
+  const settings = sources[source]
+  const { streamedArchive: archive, nodes } = settings ? getTraits(settings) : {}
+  if (archive === undefined) return undefined
+  // The repository ID keeps the slots of two installations apart.
+  const owner = [repositories[archives[archive]?.repository ?? '']?.id, archive, source].join()
+  return { source, slot: `holdfast_${hash('sha256', owner).slice(0, 12)}`, host: nodes ? undefined : settings?.host }
+}
+
+const getWorkflowId = ({ source, slot }: WalStream) => `${STREAM_WAL}/${source}/${slot}`
+
+/** Returns undefined unless the workflow runs, and was not told to drop its slot. */
+async function describeActive({ workflow }: Client, workflowId: string) {
+  const run = await workflow.getHandle(workflowId).describe().catch(ignoreMissingWorkflow)
+  return run?.status.name === 'RUNNING' && !run.memo?.['isRemoved'] ? run : undefined
+}
+
+/**
+ * Starts the configured streams, and removes all others with their slots. Idempotent.
+ *
+ * @returns The workflow IDs, each with its change. With `dryRun`, nothing is changed.
+ */
+export async function reconcileWalStreams(client: Client, config: Config, { dryRun }: { dryRun: boolean }) {
+  const changes: [id: string, change: 'create' | 'update' | 'delete' | 'unchanged'][] = []
+  const streams = Object.keys(config.sources).flatMap((source) => findWalStream(config, source) ?? [])
+  for (const stream of streams) {
+    const workflowId = getWorkflowId(stream)
+    const run = await describeActive(client, workflowId)
+    const host = stream.host ?? ''
+    const change = !run ? 'create' : run.memo?.['host'] === host ? 'unchanged' : 'update'
+    changes.push([workflowId, change])
+    if (dryRun || change === 'unchanged') continue
+    const options = { workflowId, taskQueue: CONTROL_QUEUE, args: [stream], memo: { host } }
+    await client.workflow.start(STREAM_WAL, { ...options, workflowIdConflictPolicy: 'TERMINATE_EXISTING' })
+  }
+
+  const query = `WorkflowType = '${STREAM_WAL}' AND ExecutionStatus = 'Running'`
+  for await (const { workflowId } of client.workflow.list({ query })) {
+    if (streams.map(getWorkflowId).includes(workflowId) || !(await describeActive(client, workflowId))) continue
+    changes.push([workflowId, 'delete'])
+    if (!dryRun) await client.workflow.getHandle(workflowId).signal(REMOVE_STREAM_SIGNAL).catch(ignoreMissingWorkflow)
+  }
+  return changes
+}
+
+/**
+ * Returns the reason why the WAL of a stream does not reach the repository, or soon may not. Returns undefined if it
+ * does. Throws if Temporal cannot be reached.
+ */
+export async function findStreamFailure(client: Client, stream: WalStream, now = Date.now()) {
+  const run = await describeActive(client, getWorkflowId(stream))
+  if (!run) return 'WAL streaming is not started: run holdfast up, or holdfast apply'
+  const [state = {}] = readActivityProgress(run) as WalStreamState[]
+  const { activeAt = run.startTime.toISOString(), failure, slotWarning } = state
+  if (now - Date.parse(activeAt) <= MAX_SILENCE_MS) return slotWarning
+  return [`no WAL was streamed since ${activeAt}`, failure, slotWarning].filter(Boolean).join('; ')
+}

@@ -1,0 +1,128 @@
+/**
+ * Streams through random faults while a client logs its commits, and compares recoveries to random moments with that log.
+ * By default, each fault happens once. HOLDFAST_TEST_MINUTES repeats them, and HOLDFAST_TEST_SEED repeats a run.
+ */
+import { readdir, rename } from 'node:fs/promises'
+import { join } from 'node:path'
+import { setTimeout as delay } from 'node:timers/promises'
+import { expect, it, onTestFinished } from 'vitest'
+import { createRandom } from '../../scripts/rounds/random.ts'
+import { getWindowStart } from '../../src/core/wal/pitr-plan.ts'
+import { type ContinuousInstallation, openContinuous } from '../support/continuous.ts'
+import { loseSlot, promoteInPlace } from '../support/wal-stream.ts'
+
+const SEED = Number(process.env['HOLDFAST_TEST_SEED'] ?? Date.now() % 1_000_000)
+const DURATION_MS = Number(process.env['HOLDFAST_TEST_MINUTES'] ?? 0) * 60_000
+const MOMENTS = DURATION_MS > 0 ? 20 : 3
+const WAIT = { timeout: 300_000, interval: 1_000 }
+
+/** Inserts about ten rows a second. The index in `log` is the row's ID. Without `committedAt`, the outcome is unknown. */
+function startClient({ cluster }: ContinuousInstallation) {
+  const log: { sentAt: number; committedAt?: number }[] = []
+  let isStopped = false
+  const running = (async () => {
+    while (await delay(100, !isStopped)) {
+      const entry = { sentAt: Date.now() }
+      await cluster.query(`insert into invoices values (${log.push(entry) - 1}, repeat('x', 1500))`, 'orders').then(
+        () => Object.assign(entry, { committedAt: Date.now() }),
+        () => {},
+      )
+    }
+  })()
+  return {
+    log,
+    awaitWrites: (count: number) => expect.poll(() => log.length, WAIT).toBeGreaterThan(log.length + count),
+    async stop() {
+      isStopped = true
+      await running
+    },
+  }
+}
+
+function listFaults(site: ContinuousInstallation, client: ReturnType<typeof startClient>) {
+  const { cluster } = site
+  const repository = join(site.home, 'repository')
+  return Object.entries({
+    'killed worker': () => site.kill().then(site.start),
+    restart: () => cluster.stop().then(cluster.start),
+    crash: () => cluster.stop('immediate').then(cluster.start),
+    promotion: () => promoteInPlace(cluster),
+    async 'unreachable store'() {
+      await rename(repository, `${repository}-away`)
+      await client.awaitWrites(100)
+      await rename(`${repository}-away`, repository)
+    },
+    async 'lost slot'() {
+      await site.kill()
+      await loseSlot(cluster)
+      for (let round = 0; round < 10; round++) {
+        await cluster.query(`select pg_logical_emit_message(true, 'test', repeat('x', 8000000))`)
+        await cluster.query('checkpoint')
+      }
+      expect(
+        (await readdir(join(cluster.dataDir, 'pg_wal'))).filter(({ length }) => length === 24).length,
+      ).toBeLessThan(40)
+      await site.start()
+    },
+  })
+}
+
+/** Waits until a recovery window reaches the present, which needs a new base backup after a gap. */
+async function awaitProtection(site: ContinuousInstallation): Promise<void> {
+  const since = new Date().toISOString()
+  await site.catchUp()
+  const isProtected = async () => (await site.readStatus()).window?.windows.some(({ to }) => to.time > since)
+  await expect.poll(isProtected, WAIT).toBe(true)
+  await expect.poll(async () => JSON.parse((await site.cli('status', '--json')).stdout).running, WAIT).toEqual([])
+}
+
+it.each(DURATION_MS > 0 ? ([15, 18] as const) : ([18] as const))(
+  `recovers PostgreSQL %i to random moments, with the seed ${SEED}`,
+  { timeout: DURATION_MS + 1_800_000 },
+  async (version) => {
+    const random = createRandom(SEED + version)
+    const site = await openContinuous({ version: version === 15 ? undefined : version })
+    onTestFinished(site.close)
+    await site.install()
+    const client = startClient(site)
+    onTestFinished(client.stop)
+
+    const counts: Record<string, number> = {}
+    for (const end = Date.now() + DURATION_MS; Date.now() < end || Object.keys(counts).length === 0; )
+      for (const faults = listFaults(site, client); faults.length > 0; )
+        for (const [name, inject] of faults.splice(random(faults.length), 1)) {
+          await client.awaitWrites(random(60))
+          await inject()
+          await awaitProtection(site)
+          counts[name] = (counts[name] ?? 0) + 1
+        }
+
+    // The worker and the server are lost at once.
+    await client.awaitWrites(random(80))
+    await site.kill()
+    const lostAt = Date.now()
+    await site.cluster.destroy()
+    await client.stop()
+    await site.start()
+
+    const compare = (ids: number[], at: number) => {
+      const found = new Set(ids)
+      const isWrong = ({ sentAt, committedAt = Infinity }: (typeof client.log)[number], id: number) =>
+        found.has(id) ? sentAt > at : committedAt < at
+      expect(client.log.filter(isWrong), new Date(at).toISOString()).toEqual([])
+    }
+    const last = await site.recover('--target', 'end-of-log')
+    const recoveredUntil = client.log[last.at(-1) ?? 0]?.sentAt ?? 0
+    compare(last, recoveredUntil)
+
+    const { windows = [], gaps = [] } = (await site.readStatus()).window ?? {}
+    for (let moment = 0; moment < MOMENTS; moment++)
+      for (const window of windows.slice(random(windows.length)).slice(0, 1)) {
+        const from = Date.parse(getWindowStart(window))
+        const at = from + random(Date.parse(window.to.time) - from)
+        compare(await site.recover('--time', new Date(at).toISOString()), at)
+      }
+    const summary = { version, ...counts, gaps: gaps.length, commits: last.length, lostMs: lostAt - recoveredUntil }
+    process.stdout.write(`${JSON.stringify(summary)}\n`)
+  },
+)

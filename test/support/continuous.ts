@@ -1,0 +1,87 @@
+/** An installation of `init --continuous`, on a server that has a backup role and segments of 1 MB. */
+import { readFile, rm, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { parse, stringify } from 'yaml'
+import { freePort } from '../../scripts/toolbox/ports.ts'
+import { type ClusterOptions, createAccessibleTempDir, createCluster } from '../../scripts/toolbox/postgres.ts'
+import type { RestoreReport } from '../../src/contract/results.ts'
+import type { RecoveryWindows } from '../../src/core/wal/pitr-plan.ts'
+import { queryColumn, withDatabase } from '../../src/postgres/connection/client.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
+import { holdfast } from './cli.ts'
+import { postponeInitSchedules } from './postpone-schedules.ts'
+import { type RunningUp, startServer } from './up.ts'
+
+export const SOURCE = 'whole-server'
+export type ContinuousInstallation = Awaited<ReturnType<typeof openContinuous>>
+
+export async function openContinuous({ version }: Pick<ClusterOptions, 'version'> = {}) {
+  const home = await createAccessibleTempDir('hf-home-')
+  const file = join(home, 'holdfast.yaml')
+  const settings = { wal_keep_size: '0', min_wal_size: '4MB', max_wal_size: '16MB' }
+  const cluster = await createCluster({ version, dbname: 'orders', initdb: ['--wal-segsize=1'], settings })
+  await cluster.query('create role backup login bypassrls in role pg_read_all_data, pg_read_all_settings')
+  await cluster.query('create table invoices (id int primary key, note text)', 'orders')
+  let up: RunningUp | undefined
+
+  const cli = (...args: string[]) => holdfast(['--config', file, ...args])
+  const init = () => cli('init', '--continuous', '--connection', `postgres://backup@127.0.0.1:${cluster.port}/`)
+  const editConfig = async (change: (config: ReturnType<typeof parse>) => void) => {
+    const config = parse(await readFile(file, 'utf8'))
+    change(config)
+    await writeFile(file, stringify(config))
+  }
+  const start = async () => (up = await startServer(['--config', file, 'up', '--port', String(await freePort())]))
+
+  return {
+    ...{ home, cluster, cli, init, editConfig, start },
+    kill: async () => up?.stop('SIGKILL'),
+
+    /** Prepares the server as the manual says, and waits for the first backups. */
+    async install() {
+      const manual = await readFile(join(import.meta.dirname, '../../docs/streaming.md'), 'utf8')
+      const statements = /```sql\n(.*?)```/s.exec(manual)?.[1]?.replace('10GB', '16MB').split('\n') ?? []
+      for (const statement of [...statements, 'select pg_reload_conf()']) await cluster.query(statement)
+      await until(async () => (await init()).code === 0, { timeoutMs: 60_000, label: 'init to accept the server' })
+      await postponeInitSchedules(file)
+      const address = `127.0.0.1:${await freePort()}`
+      await editConfig((config) => {
+        config.temporal.address = address
+        for (const name of [SOURCE, 'all-databases']) config.sources[name].binDir = cluster.binDir
+      })
+      await (await start()).waitFor('The first backups are done')
+    },
+
+    async readStatus(): Promise<{ health: string; window?: RecoveryWindows }> {
+      const { sources } = JSON.parse((await cli('status', '--json')).stdout)
+      return sources.find(({ source }: { source: string }) => source === SOURCE)
+    },
+
+    /** Waits until the receiver has stored all WAL that the server has now. */
+    async catchUp() {
+      const [row] = await cluster.query('select pg_current_wal_flush_lsn() as lsn')
+      const sql = `select from pg_stat_replication where write_lsn >= '${row?.['lsn']}'`
+      await until(async () => (await cluster.query(sql)).length > 0, {
+        timeoutMs: 180_000,
+        everyMs: 500,
+        label: 'the WAL',
+      })
+    },
+
+    /** Restores to a new instance, and returns the IDs of its invoices. */
+    async recover(...target: string[]): Promise<number[]> {
+      const { stdout } = await cli('restore', SOURCE, '--json', ...target)
+      const { connection, instance = '' } = JSON.parse(stdout) as RestoreReport
+      if (!connection) throw new Error(stdout)
+      const ids = await queryColumn(withDatabase(connection, 'orders'), 'select id from public.invoices order by id')
+      await cli('instance', 'discard', SOURCE, instance)
+      return ids.map(Number)
+    },
+
+    async close() {
+      await up?.stop('SIGTERM')
+      await cluster.destroy()
+      await rm(home, { recursive: true, force: true })
+    },
+  }
+}
