@@ -36,7 +36,7 @@ describe('init --continuous', { timeout: 400_000 }, () => {
   it('verifies a base backup, and recovers an idle server to a time after its last commit', async () => {
     await site.install()
     await sql('insert into invoices values (1)')
-    expect(await site.readStatus()).toMatchObject({ health: 'ok' })
+    expect(await site.readStatus()).toMatchObject({ health: 'recoverable' })
     expect(await site.recover('--time', new Date().toISOString())).toEqual([1])
   })
 
@@ -47,7 +47,7 @@ describe('init --continuous', { timeout: 400_000 }, () => {
       .poll(async () => (await site.cli('status')).stdout, WAIT)
       .toMatch(/no WAL was streamed since.*replication/is)
     await sql('alter role backup replication')
-    await expect.poll(site.readStatus, WAIT).toMatchObject({ health: 'ok' })
+    await expect.poll(site.readStatus, WAIT).toMatchObject({ health: 'recoverable' })
   })
 
   it('starts a base backup after a killed worker has lost its slot', async () => {
