@@ -60,6 +60,7 @@ import type { BackupFormat } from '../../src/core/records/driver-results.ts'
 import { isAbandonedPoint } from '../../src/core/points/forked-history.ts'
 import { toWarnings } from '../../src/core/warnings.ts'
 import { limitPreflights, type PreflightInput, runPreflight } from './preflight.ts'
+import { findClusterSource } from '../../src/config/cluster-source.ts'
 
 /** Where and how the activities of a source run. Without `host`, any data worker runs them. */
 export interface ResolvedSource {
@@ -90,6 +91,8 @@ export interface ResolvedSource {
   isBackedUpSeparately?: boolean
   /** True if the driver can restore only its backups, and no moment between them. Set only for a restore. */
   lacksReplay?: true
+  /** With `lacksReplay`, the physical source that archives the WAL of the same server. */
+  clusterSource?: string
   /** The objectives of a restore. Set only if `resolveSource` was called with `repositoryOnly` or `inPlace`. */
   objectives?: RecoveryObjectives
 }
@@ -139,10 +142,9 @@ export function createBackupActivities(services: Services) {
       }
       const serverHost =
         input.server === undefined ? undefined : getConfigEntry('server', config.servers, input.server).host
-      const lacksReplay =
-        (repositoryOnly || inPlace) && !(await loadDriver(configured)).pointInTime?.plan ? (true as const) : undefined
+      const forRestore = (repositoryOnly || inPlace) && { objectives, ...(await describeReplay(services, source)) }
       if (repositoryOnly)
-        return { ...common, objectives, lacksReplay, host: serverHost ?? (await resolveRepositoryHost(config, source)) }
+        return { ...common, ...forRestore, host: serverHost ?? (await resolveRepositoryHost(config, source)) }
       const host = await (inPlace ? resolveRestoreHost : awaitLiveHost)(config, source)
       const onHost = getSourceConfigOnHost(config, source, host)
       const { nodes, patroni } = isCluster(onHost) ? onHost : {}
@@ -150,8 +152,7 @@ export function createBackupActivities(services: Services) {
         const group = findGroupOfPhysicalSource(config, source)?.[0]
         return {
           ...common,
-          objectives,
-          lacksReplay,
+          ...forRestore,
           host,
           group,
           patroniHosts: patroni && nodes?.map((node) => node.host),
@@ -253,6 +254,14 @@ export function createBackupActivities(services: Services) {
 
     ...createPublishActivities(services),
   }
+}
+
+async function describeReplay(
+  { config }: Services,
+  source: string,
+): Promise<Pick<ResolvedSource, 'lacksReplay' | 'clusterSource'>> {
+  const { pointInTime } = await loadDriver(getSourceConfig(config, source))
+  return pointInTime?.plan ? {} : { lacksReplay: true, clusterSource: await findClusterSource(config, source) }
 }
 
 const DUE_CHECK_CACHE_MS = 3_600_000

@@ -18,6 +18,7 @@ import { ignoreErrorCodes } from '../../src/core/errors.ts'
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { groupCounters } from '../../src/core/points/table-activity.ts'
 import { watchWrites } from '../../src/core/retention/table-changes.ts'
+import { isRegularBackup } from '../../src/core/points/ids.ts'
 
 type NewBackup = MeasuredPoint & Pick<Manifest, 'source' | 'content'> & Pick<Manifest['consistency'], 'counters'>
 
@@ -53,7 +54,7 @@ export async function checkSize(
   }
   const earlier = listComparableBackups(backup, points).filter(({ counts }) => counts?.['rows'] !== undefined)
   const previous =
-    content && threshold !== undefined && kind !== 'pre_restore' ? await readCounts(earlier[0]?.id) : undefined
+    content && threshold !== undefined && isRegularBackup({ kind }) ? await readCounts(earlier[0]?.id) : undefined
   if (!content || !previous || threshold === undefined) return checkShrink(backup, points, threshold)
 
   const rows = countRootRows(content)

@@ -6,7 +6,7 @@ import { listRecipients } from '../../src/repository/key-files.ts'
 import { findBackupInterval, findVerificationInterval } from '../../src/config/merge-retention-settings.ts'
 import { advanceGap } from '../../src/core/retention/backup-gap.ts'
 import { errors } from '../../src/core/errors.ts'
-import type { PointKind } from '../../src/core/points/ids.ts'
+import { isRegularBackup, type PointKind } from '../../src/core/points/ids.ts'
 import { listStoredObjects, type Manifest, type PointSummary, type Shrink } from '../../src/core/records/schemas.ts'
 import { listRepairsToCarry } from '../../src/core/points/repairs.ts'
 import {
@@ -126,9 +126,10 @@ export function createPublishActivities(services: Services) {
         counts,
         ...guard,
         repairs: listRepairsToCarry(points),
-        gap: staged.imported
-          ? undefined
-          : advanceGap(points, staged.startedAt, findBackupInterval(configured, input.repository)),
+        gap:
+          staged.imported || kind === 'recovered'
+            ? undefined
+            : advanceGap(points, staged.startedAt, findBackupInterval(configured, input.repository)),
         artifacts: staged.artifacts,
         chunkIndex: staged.chunkIndex,
         reference: staged.reference,
@@ -175,7 +176,7 @@ export function createPublishActivities(services: Services) {
 /** Describes the published recovery point `id`, given all recovery points of its source. */
 function describePublished(points: readonly PointSummary[], id: string): Publication {
   const point = points.find((candidate) => candidate.id === id)
-  const fork = point && point.kind !== 'pre_restore' ? describeFork(point) : undefined
+  const fork = point && isRegularBackup(point) ? describeFork(point) : undefined
   const forkWarning =
     fork && `${fork}. Check that the source connects to the current primary: holdfast point list ${point?.source}`
   const shrunken = listOtherTableShrinks(points).filter((shrink) => shrink.id === id)

@@ -2,8 +2,8 @@
 import type { ItemsAtRisk, Preview } from '../../src/contract/decisions.ts'
 import type { CopyBackInput } from '../../src/contract/inputs.ts'
 import { formatTimeSpan, printable } from '../../src/core/format.ts'
-import { omittedNames } from '../../src/core/points/omissions.ts'
-import type { Manifest } from '../../src/core/records/schemas.ts'
+import { findEmptiedTables, omittedNames } from '../../src/core/points/omissions.ts'
+import { getHistoryTime, type Manifest } from '../../src/core/records/schemas.ts'
 import type { LiveTarget, RestoreDiff } from '../../src/driver-kit/driver.ts'
 import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
 import { formatChangeLines } from '../../src/driver-kit/confirm-in-place.ts'
@@ -42,8 +42,13 @@ export function describeRestorePreview({
   limits = [],
   difference,
 }: InPlaceFacts): Preview {
-  const { id, createdAt, omissions = [] } = manifest
-  const age = formatTimeSpan(createdAt)
+  const { id, kind, omissions = [] } = manifest
+  const age = formatTimeSpan(getHistoryTime(manifest))
+  const origin = `${id}, ${kind === 'recovered' ? 'the state of' : 'taken'} ${age} ago`
+  const emptied = findEmptiedTables(manifest)
+  const lostRows = emptied
+    ? [[`ALL ROWS of the unlogged tables ${omittedNames(emptied)}`, emptied.next ?? []].flat().join('. ')]
+    : []
   // The target and the limits describe the others.
   const {
     server: _server,
@@ -61,7 +66,7 @@ export function describeRestorePreview({
     id === 'role-passwords' ? 'passwords' : 'omitted',
   )
   const preview = {
-    action: `Restore ${id}, taken ${age} ago, over ${target.name}${choices.length > 0 ? ` (${choices.join('; ')})` : ''}`,
+    action: `Restore ${origin}, over ${target.name}${choices.length > 0 ? ` (${choices.join('; ')})` : ''}`,
     fingerprint: target.fingerprint,
     notes: [
       ...(target.effects ?? []).map((effect) => `Effect: ${effect}.`),
@@ -83,7 +88,7 @@ export function describeRestorePreview({
   if (target.isMissing)
     return {
       ...preview,
-      action: `Create ${target.name} from ${id}, taken ${age} ago`,
+      action: `Create ${target.name} from ${origin}`,
       loss: [
         'Nothing more: the database does not exist, so no safety backup is needed. The writes after the backup do not come back.',
       ],
@@ -91,14 +96,14 @@ export function describeRestorePreview({
   const protection = isBackedUp ? SAFETY_BACKUP : 'NO SAFETY BACKUP of this data is taken.'
   if (typeof difference !== 'object') {
     const notListed = difference === undefined ? [] : [`The changes are not listed: ${difference}.`]
-    return { ...preview, loss: [describeLostChanges(options, age), ...notListed, protection] }
+    return { ...preview, loss: [describeLostChanges(options, age), ...lostRows, ...notListed, protection] }
   }
   const { added, changed, removed, same, changes, estimate } = difference
   const unlisted = added + changed + removed - changes.length
   const totals = `The restore would overwrite ${changed} and remove ${removed} items. It would add ${added} and leave ${same}.`
   return {
     ...preview,
-    loss: [...(estimate ? [describeLostChanges(options, age), ...estimate] : [totals]), protection],
+    loss: [...(estimate ? [describeLostChanges(options, age), ...estimate] : [totals]), ...lostRows, protection],
     details: [...formatChangeLines(difference).map(printable), ...(unlisted > 0 ? [`and ${unlisted} more`] : [])],
     changes: { items: changes.map((item) => ({ ...item, name: printable(item.name) })), unlisted },
     atRisk: listItemsAtRisk(difference, isBackedUp),

@@ -29,6 +29,9 @@ import {
 } from '../runtime/services.ts'
 import { recordTimeline } from './record-timeline.ts'
 import { createSearchActivities } from './table-rows.ts'
+import { createWalDumpActivities } from './dump-from-wal.ts'
+import { findEmptiedTables } from '../../src/core/points/omissions.ts'
+import type { Omission } from '../../src/core/records/schemas.ts'
 
 interface RestorePointRef extends RecoveryPointRef, Pick<RestoreAccess, 'credentials'> {
   destination: RestoreDestination
@@ -46,6 +49,8 @@ export interface RestorePreconditions {
   limits?: string[]
   /** True if a restore in place finds no live data, because the database was dropped. */
   isMissing?: boolean
+  /** The unlogged tables that a restore in place would empty. */
+  emptied?: Omission
 }
 
 /** Creates the activities of the restore workflow. */
@@ -63,6 +68,7 @@ export function createRestoreActivities(services: Services) {
     ...createPreviewActivities(services),
     ...createSearchActivities(services),
     ...createServerActivities(services),
+    ...createWalDumpActivities(services),
 
     /**
      * Validates a restore request before anything changes. For a live destination, also checks that the operator
@@ -98,6 +104,7 @@ export function createRestoreActivities(services: Services) {
           dependents,
           postChecks: inPlace.postChecks.map(({ name }) => name),
           isMissing: target?.isMissing || undefined,
+          emptied: target?.isMissing ? undefined : findEmptiedTables(request.manifest),
         }
       },
     ),

@@ -3,7 +3,7 @@ import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import type { RestoreInput } from '../../src/contract/restore-request.ts'
 import { newestFirst } from '../../src/core/points/selection-rules.ts'
-import type { Manifest } from '../../src/core/records/schemas.ts'
+import { getHistoryTime, type Manifest } from '../../src/core/records/schemas.ts'
 import { unquoteKeywords } from '../../src/core/sql-lexer.ts'
 import { toWarnings, type Warning } from '../../src/core/warnings.ts'
 import type { RowFilter } from '../../src/driver-kit/job.ts'
@@ -106,7 +106,8 @@ export async function saveRevertedValues(
 ) {
   const { points } = await listCandidates(services, request)
   const to = points.find(
-    ({ createdAt, counts }) => Date.parse(createdAt) > Date.parse(restored.createdAt) && counts?.['rows'] !== undefined,
+    ({ createdAt, counts }) =>
+      Date.parse(createdAt) > Date.parse(getHistoryTime(restored)) && counts?.['rows'] !== undefined,
   )
   return prepareRevert(toLossQuery(services, request, instance, signal), { from: request, to })
 }

@@ -25,7 +25,14 @@ const log = logger('worker')
 /** The activities whose result gets the worker's name as `host`, because later steps need the same machine. */
 const LOCATED_ACTIVITIES = ['snapshot', 'stageRestore', 'findInstance', 'findBackups', 'planMigration']
 const BACKUP_ACTIVITIES = ['snapshot', 'dump', 'removeSnapshot']
-const JOURNALED_ACTIVITIES = [...BACKUP_ACTIVITIES, 'verifyPoint', 'searchBackups', 'stageRestore', 'commitRestore']
+const JOURNALED_ACTIVITIES = [
+  ...BACKUP_ACTIVITIES,
+  'verifyPoint',
+  'searchBackups',
+  'dumpFromWal',
+  'stageRestore',
+  'commitRestore',
+]
 
 interface JournalEntry {
   /** The address and namespace of Temporal. Several installations can share /tmp. */

@@ -105,7 +105,7 @@ export const pitrTarget = z
 const INTERNAL_VALUES: Record<string, unknown[]> = {
   isReadBack: [true],
   discardOldData: [true],
-  kind: ['pre_restore', 'post_restore', 'post_failover'],
+  kind: ['pre_restore', 'recovered', 'post_restore', 'post_failover'],
   tags: [FALLBACK_TAG, IMPORTED_TAG],
 }
 

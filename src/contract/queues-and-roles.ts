@@ -30,6 +30,7 @@ const LONG_ACTIVITIES = [
   'replicatePoint',
   'cloneGroup',
   'dump',
+  'dumpFromWal',
   'findBackups',
   'movePoints',
   'verifyPoint',

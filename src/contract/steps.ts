@@ -36,6 +36,7 @@ const STEP_TITLES = {
   walSwitch: 'Archive a WAL segment',
 
   // Restores and migrations
+  dumpFromWal: "Recover the database from its server's WAL",
   searchBackups: 'Search the backups for the loss',
   checkRequest: 'Check the request',
   checkObjects: 'Check the stored objects',

@@ -4,6 +4,7 @@ import type { PointSummary, Shrink } from './records/schemas.ts'
 import { isFutureDated, newestFirst } from './points/selection-rules.ts'
 import { findUnacceptedShrink } from './retention/shrink.ts'
 import { describeVerificationFailure, isDamaged } from './points/verification-failures.ts'
+import { isRegularBackup } from './points/ids.ts'
 
 /**
  * Returns the backups that a standby applies by itself, newest first. `shrink` holds back all backups since the source
@@ -16,7 +17,8 @@ export function listApplicablePoints(
   const shrink = findUnacceptedShrink(points)
   const isApplicable = (point: PointSummary) =>
     // An imported dump has no digests, and a safety backup has data that was replaced on purpose.
-    !['imported', 'pre_restore'].includes(point.kind) &&
+    point.kind !== 'imported' &&
+    isRegularBackup(point) &&
     !isAbandonedPoint(point) &&
     !isFutureDated(point, now) &&
     describeVerificationFailure(point, points) === undefined &&

@@ -50,6 +50,8 @@ export interface SourceTraits {
   canRestoreTables?: boolean
   /** True if a table restore can put the old values of columns back. */
   canRevertColumns?: boolean
+  /** True if a restore to a time can use the WAL that another source archives for the same server. */
+  canUseServerWal?: boolean
   /** How far back point-in-time recovery must reach, such as `7d`. */
   pitrWindow?: string
   /** True if the driver says when the next backup is due. */

@@ -27,7 +27,7 @@ const rulesOfKind = z
 
 // Safety backups (`pre_restore`) have a fixed retention period: see `SAFETY_BACKUP_DAYS`.
 const kinds = z
-  .partialRecord(z.enum(POINT_KINDS).exclude(['pre_restore']), rulesOfKind)
+  .partialRecord(z.enum(POINT_KINDS).exclude(['pre_restore', 'recovered']), rulesOfKind)
   .default({})
   .describe('rules per kind of backup, which replace the general rules for that kind')
 

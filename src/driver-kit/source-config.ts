@@ -35,7 +35,7 @@ const replicaTarget = z.union([
       .array(z.enum(POINT_KINDS))
       .min(1)
       .optional()
-      .describe('replicate only these kinds of backups; by default all except pre_restore'),
+      .describe('replicate only these kinds of backups; by default all except pre_restore and recovered'),
     newest: z.number().int().positive().optional().describe('replicate only this number of the newest recovery points'),
     schedule: replicaSchedule.optional().describe('when to replicate; by default after each backup'),
     wal: z

@@ -5,12 +5,13 @@
 import { getSourceConfig, listSourceRepositories } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'
 import { messageOf } from '../core/errors.ts'
-import type { Manifest, Repair, Hold } from '../core/records/schemas.ts'
+import { getHistoryTime, type Manifest, type Repair, type Hold } from '../core/records/schemas.ts'
 import { isFutureDated, newestFirst } from '../core/points/selection-rules.ts'
 import type { Warning } from '../core/warnings.ts'
 import type { DriverRestoreOptions } from '../driver-kit/job.ts'
 import type { Catalog } from '../repository/catalog/catalog.ts'
 import { withRepositoryTimeout } from '../config/select-readable-replica.ts'
+import { isRegularBackup } from '../core/points/ids.ts'
 
 interface Repositories {
   config: Config
@@ -19,9 +20,10 @@ interface Repositories {
 
 /** Describes a restore in place as a repair. Only a restore of everything makes the later recovery points obsolete. */
 export function toRepair(
-  { id, createdAt }: Pick<Manifest, 'id' | 'createdAt'>,
+  manifest: Pick<Manifest, 'id' | 'createdAt'> & Partial<Manifest>,
   options: DriverRestoreOptions,
 ): Omit<Repair, 'at'> {
+  const [id, createdAt] = [manifest.id, getHistoryTime(manifest)]
   const { parts, mode, time, sequence, endOfLog } = options
   if (parts || mode === 'upsert' || endOfLog) return { from: id }
   return time !== undefined || sequence !== undefined
@@ -67,7 +69,7 @@ export async function recordNote(
   const store = async (repository: string) => {
     const { points } = await (await repositories.catalog(repository)).scan(source)
     const [newest] = points
-      .filter((point) => point.kind !== 'pre_restore' && !isFutureDated(point, Date.now()))
+      .filter((point) => isRegularBackup(point) && !isFutureDated(point, Date.now()))
       .sort(newestFirst)
     if (!newest) return
     const hold = { source, id: newest.id, held: false, actor: 'holdfast', ...note }

@@ -16,6 +16,7 @@ import type { CatalogListing } from '../repository/catalog/list.ts'
 import { compareKeys } from '../repository/stores/store.ts'
 import { type RepositoryFailure, tryRepositories } from '../repository/try-repositories.ts'
 import type { PointLister } from './source-repositories.ts'
+import { isRegularBackup } from '../core/points/ids.ts'
 
 /** Describes the repository and the storage class in which a recovery point was found. */
 export interface PointOrigin {
@@ -158,7 +159,7 @@ export async function rankRepository(
   const isCandidate = (point: PointSummary) =>
     faults?.has(point.id) ? !describeVerificationFailure(point, points) : isOwn || isFallbackPoint(point)
   const marked = await lister.markAcrossRepositories(points)
-  return findNewestPoint(marked.filter((point) => point.kind !== 'pre_restore' && isCandidate(point)))?.createdAt ?? ''
+  return findNewestPoint(marked.filter((point) => isRegularBackup(point) && isCandidate(point)))?.createdAt ?? ''
 }
 
 /**

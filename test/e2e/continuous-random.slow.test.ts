@@ -116,13 +116,27 @@ it.each(DURATION_MS > 0 ? ([15, 18] as const) : ([18] as const))(
     compare(last, recoveredUntil)
 
     const { windows = [], gaps = [] } = (await site.readStatus()).window ?? {}
-    for (let moment = 0; moment < MOMENTS; moment++)
+    let refused = 0
+    for (let compared = 0; compared < MOMENTS; )
       for (const window of windows.slice(random(windows.length)).slice(0, 1)) {
         const from = Date.parse(getWindowStart(window))
         const at = from + random(Date.parse(window.to.time) - from)
-        compare(await site.recover('--time', new Date(at).toISOString()), at)
+        // A window ends with its last upload. A time between its last commit and that upload is refused.
+        const ids = await site.recover('--time', new Date(at).toISOString()).catch((error: unknown) => {
+          if (!String(error).includes('WAL ends before the target') || ++refused > MOMENTS) throw error
+        })
+        if (!ids) continue
+        compare(ids, at)
+        compared++
       }
-    const summary = { version, ...counts, gaps: gaps.length, commits: last.length, lostMs: lostAt - recoveredUntil }
+    const summary = {
+      version,
+      ...counts,
+      refused,
+      gaps: gaps.length,
+      commits: last.length,
+      lostMs: lostAt - recoveredUntil,
+    }
     process.stdout.write(`${JSON.stringify(summary)}\n`)
   },
 )

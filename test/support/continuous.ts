@@ -25,7 +25,15 @@ export async function openContinuous({ version }: Pick<ClusterOptions, 'version'
   let up: RunningUp | undefined
 
   const cli = (...args: string[]) => holdfast(['--config', file, ...args])
-  const init = () => cli('init', '--continuous', '--connection', `postgres://backup@127.0.0.1:${cluster.port}/`)
+  const init = () =>
+    cli(
+      'init',
+      '--continuous',
+      '--restore-connection',
+      'user=postgres',
+      '--connection',
+      `postgres://backup@127.0.0.1:${cluster.port}/`,
+    )
   const editConfig = async (change: (config: ReturnType<typeof parse>) => void) => {
     const config = parse(await readFile(file, 'utf8'))
     change(config)
@@ -38,7 +46,7 @@ export async function openContinuous({ version }: Pick<ClusterOptions, 'version'
     kill: async () => up?.stop('SIGKILL'),
 
     /** Prepares the server as the manual says, and waits for the first backups. */
-    async install() {
+    async install(adjust: Parameters<typeof editConfig>[0] = () => {}) {
       const manual = await readFile(join(import.meta.dirname, '../../docs/streaming.md'), 'utf8')
       const statements = /```sql\n(.*?)```/s.exec(manual)?.[1]?.replace('10GB', '16MB').split('\n') ?? []
       for (const statement of [...statements, 'select pg_reload_conf()']) await cluster.query(statement)
@@ -48,6 +56,7 @@ export async function openContinuous({ version }: Pick<ClusterOptions, 'version'
       await editConfig((config) => {
         config.temporal.address = address
         for (const name of [SOURCE, 'all-databases']) config.sources[name].binDir = cluster.binDir
+        adjust(config)
       })
       await (await start()).waitFor('The first backups are done')
     },
@@ -76,6 +85,11 @@ export async function openContinuous({ version }: Pick<ClusterOptions, 'version'
       const ids = await queryColumn(withDatabase(connection, 'orders'), 'select id from public.invoices order by id')
       await cli('instance', 'discard', SOURCE, instance)
       return ids.map(Number)
+    },
+
+    async discardInstances(source: string) {
+      const { instances } = JSON.parse((await cli('instance', 'list', source, '--json')).stdout)
+      for (const { instance } of instances) await cli('instance', 'discard', source, instance)
     },
 
     async close() {

@@ -14,6 +14,8 @@ export interface RestoreRequest extends RestoreInput {
   replay?: ReplayRequest
   /** The requested time (ISO 8601), if it only selects the backup. */
   notAfter?: string
+  /** The requested timeline, for a dump that is recovered from WAL. */
+  timeline?: number
   /** Set if a person has confirmed a preview. `atRisk` has the items that it showed. */
   confirmedPreview?: { atRisk?: ItemsAtRisk }
 }
@@ -39,7 +41,8 @@ export async function resolveRestoreJob(run: Run, request: RestoreRequest): Prom
 /** Decides what the target of a request means. Without WAL, a time selects the last backup before it. */
 function applyTarget(request: RestoreRequest, { lacksReplay }: ResolvedSource): RestoreRequest {
   const { target, ...rest } = request
-  if (lacksReplay && target?.time !== undefined) return { ...rest, notAfter: target.time, replay: undefined }
+  if (lacksReplay && target?.time !== undefined)
+    return { ...rest, notAfter: target.time, timeline: target.timeline, replay: undefined }
   // A point-in-time recovery restores all tables, and passes its target in `replay`.
   return request.replay ? { ...rest, tables: undefined } : request
 }

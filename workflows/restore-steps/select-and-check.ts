@@ -8,6 +8,9 @@ import { workflowFailure } from '../lib/failure.ts'
 import { type PointLocation, resolvePoint, withReplicaFallback } from '../lib/retry-on-replica.ts'
 import { safetyBackupError } from './protect-source.ts'
 import { type RestoreJob, toActivityInput } from './request.ts'
+import { dumpFromWal } from './dump-from-wal.ts'
+import { formatRestoreCommand } from '../../src/contract/restore-request.ts'
+import { omittedNames } from '../../src/core/points/omissions.ts'
 
 /** The recovery point of a restore, with the results of its selection and checks. */
 export interface RestorePoint extends PointLocation, RestorePreconditions {
@@ -37,7 +40,7 @@ export async function selectPoint(job: RestoreJob): Promise<RestorePoint> {
       )
     : resolvePoint(job, {
         source,
-        recoveryPoint,
+        recoveryPoint: (job.clusterSource && (await dumpFromWal(job))) ?? recoveryPoint,
         usable: true,
         repository,
         replaysWal: endOfLog ?? time !== undefined,
@@ -86,12 +89,29 @@ export async function checkRequest({ run, request, host }: RestoreJob, point: Re
       id,
     ),
   )
+  requireAcceptedLoss(request, id, result)
   run.setStep('checkRequest', 'done', id)
 
   // A preview has shown the limits already.
   const limits = request.confirmedPreview ? [] : (result.limits ?? [])
   for (const [index, limit] of limits.entries()) run.setStep(['note', String(index + 1)], 'done', limit)
   return { ...point, ...result, repository }
+}
+
+/** Throws NOT_READY if a restore would empty unlogged tables that neither a confirmed preview nor the request names. */
+function requireAcceptedLoss(request: RestoreJob['request'], id: string, { emptied }: RestorePreconditions): void {
+  const { confirmedPreview, acceptDifferences = [] } = request
+  const unaccepted = emptied?.names.filter((name) => !acceptDifferences.includes(name)) ?? []
+  if (!emptied || confirmedPreview || unaccepted.length === 0) return
+  const accepting = { ...request, recoveryPoint: id, acceptDifferences: [...acceptDifferences, ...unaccepted] }
+  throw workflowFailure(
+    'NOT_READY',
+    `Nothing was replaced: the restore would empty ${omittedNames(emptied)}, because ${emptied.reason}`,
+    {
+      object: id,
+      next: [`to accept that: ${formatRestoreCommand(accepting)}`, emptied.next ?? []].flat().join('\n'),
+    },
+  )
 }
 
 /**

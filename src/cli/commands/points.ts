@@ -265,6 +265,12 @@ async function requireSigningKey(context: CommandContext, id: string): Promise<v
   })
 }
 
+function describeKind({ kind, fork, dataTime }: PointSummary): string {
+  if (kind === 'pre_restore') return 'safety backup of replaced data'
+  if (kind === 'recovered' && dataTime) return `recovered as of ${formatLocalTime(dataTime, 'seconds')}`
+  return fork ? `${kind}, ${FORK_LABELS[fork.state]}` : kind
+}
+
 function formatPointTable(points: PointWithCost[]): string[] {
   const verification = ({ verification: last, verified, applied }: PointSummary) => {
     if (applied?.isVerified && !verified) return 'applied to standby'
@@ -274,11 +280,7 @@ function formatPointTable(points: PointWithCost[]): string[] {
     point.source,
     point.id,
     formatLocalTime(point.createdAt, 'seconds'),
-    point.kind === 'pre_restore'
-      ? 'safety backup of replaced data'
-      : point.fork
-        ? `${point.kind}, ${FORK_LABELS[point.fork.state]}`
-        : point.kind,
+    describeKind(point),
     formatBytes(point.storedBytes),
     formatFreedBytes(point),
     ...(point.hasNewerRecords ? ['unknown', 'unknown'] : [verification(point), point.held ? 'held' : '']),
@@ -316,7 +318,11 @@ function formatManifest(manifest: Manifest): Lines {
       `${delta}; a restore reads ${formatBytes(listStoredObjects(manifest).reduce((sum, { storedBytes }) => sum + storedBytes, 0))}`,
     ...describePages(manifest.sizeBytes, consistency.pages),
     `consistent at ${[consistency.lsn, consistency.restorePoint, consistency.time].filter(Boolean).join(', ')}`,
-    ...(consistency.dataTime ? [`read from a replica that had all writes up to ${consistency.dataTime}`] : []),
+    ...(consistency.dataTime
+      ? [
+          `read from a ${manifest.kind === 'recovered' ? 'recovery' : 'replica'} that had all writes up to ${consistency.dataTime}`,
+        ]
+      : []),
     reference && `engine ${reference.engine}: ${reference.label}, WAL ${reference.walStart} to ${reference.walStop}`,
     ...manifest.artifacts.map((artifact) => formatArtifact(artifact, manifest.id)),
     chunkIndex && `chunk index for later deltas: ${formatBytes(chunkIndex.storedBytes)}`,

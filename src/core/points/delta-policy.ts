@@ -23,7 +23,7 @@ export interface DeltaSettings {
  * The kinds that are neither deltas nor bases. A safety backup may soon be the only copy of the data, and has its own
  * retention.
  */
-const ISOLATED_KINDS: readonly PointKind[] = ['pre_restore', 'pre_migration', 'imported']
+const ISOLATED_KINDS: readonly PointKind[] = ['pre_restore', 'recovered', 'pre_migration', 'imported']
 
 /** Returns true if later backups may build on a full backup of this kind. */
 export const canBeBase = (kind: PointKind): boolean => !ISOLATED_KINDS.includes(kind)

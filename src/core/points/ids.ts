@@ -2,7 +2,8 @@
 
 /**
  * Why a backup was taken. `initial` is the automatic first backup of a source, `pre_restore` the safety backup before
- * a restore in place, and `post_restore` the backup after a repair. The driver chooses how.
+ * a restore in place, and `post_restore` the backup after a repair. `recovered` is a dump that a restore has made from
+ * the server's WAL. The driver chooses how.
  */
 const REASONS = [
   'manual',
@@ -14,12 +15,20 @@ const REASONS = [
   'post_restore',
   'post_failover',
   'imported',
+  'recovered',
 ] as const
 /** How a backup must be taken. The `isScheduled` of its recovery point then says why. */
 const METHODS = ['full', 'incremental', 'differential'] as const
 /** The kinds of recovery points, by which retention groups them. A kind is either a reason or a method. */
 export const POINT_KINDS = [...REASONS, ...METHODS] as const
 export type PointKind = (typeof POINT_KINDS)[number]
+
+/**
+ * Returns false for the backups that a restore makes for itself. They do not show the course of the source, so they are
+ * used only by name, and are kept for a fixed time.
+ */
+export const isRegularBackup = ({ kind }: { kind: PointKind }): boolean =>
+  kind !== 'pre_restore' && kind !== 'recovered'
 
 /** Returns the method that a kind asks for, or undefined if the kind is a reason. */
 export const getRequestedMethod = (kind: PointKind) => METHODS.find((method) => method === kind)

@@ -1,6 +1,6 @@
 /** Records and formats omissions: data of a source that a backup does not contain, with the reason. */
 import { printable } from '../format.ts'
-import type { Omission } from '../records/schemas.ts'
+import type { Manifest, Omission } from '../records/schemas.ts'
 import type { Warning } from '../warnings.ts'
 
 /**
@@ -90,3 +90,7 @@ export const omissionLines = (omissions: readonly Omission[] = []): string[] =>
  */
 export const omissionWarnings = (omissions: readonly Omission[] = []): Warning[] =>
   omissions.filter(isDegrading).map((omission) => ({ id: 'left-out', message: describeOmission(omission) }))
+
+/** Returns the unlogged tables that are empty in a dump because it was recovered from WAL, if there are any. */
+export const findEmptiedTables = ({ kind, omissions }: Manifest): Omission | undefined =>
+  kind === 'recovered' ? omissions?.find(({ id }) => id === 'unlogged-rows') : undefined

@@ -6,6 +6,7 @@ import { formatShortList } from '../format.ts'
 import type { ForkMark, PointSummary, Repair } from '../records/schemas.ts'
 import { describeVerificationFailure } from './verification-failures.ts'
 import { toWarnings, type Warning } from '../warnings.ts'
+import { isRegularBackup } from './ids.ts'
 
 /**
  * Returns the repairs of one source that are in effect, newest first. A restore in place undoes the repairs since its
@@ -43,7 +44,7 @@ const isReplacedBy = ({ createdAt }: PointSummary, { replacesAfter, at }: Repair
  * Returns a mark for each recovery point whose data a restore in place has replaced. `points` are those of one source.
  */
 export function findReplacedPoints(points: readonly PointSummary[]): Map<PointSummary, ForkMark> {
-  const regular = points.filter(({ kind }) => kind !== 'pre_restore')
+  const regular = points.filter(isRegularBackup)
   return new Map(
     listRepairs(points).flatMap((repair) =>
       regular
@@ -79,7 +80,7 @@ export function warnIfLacksRepair(
     return []
 
   const hasRepair = (point: PointSummary) =>
-    point.kind !== 'pre_restore' &&
+    isRegularBackup(point) &&
     Date.parse(point.createdAt) >= Date.parse(repair.at) &&
     !describeVerificationFailure(point, points)
   if (points.some(hasRepair)) return []

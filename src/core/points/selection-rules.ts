@@ -6,6 +6,7 @@ import { describeFork, isAbandonedPoint } from './forked-history.ts'
 import { formatTimeSpan } from '../format.ts'
 import { findReplacedPoints, warnIfLacksRepair } from './repairs.ts'
 import { dedupeWarnings, toWarnings, type Warning } from '../warnings.ts'
+import { isRegularBackup } from './ids.ts'
 
 /** Comparator that sorts recovery points from newest to oldest. For equal times, the greater ID comes first. */
 export function newestFirst(
@@ -32,12 +33,12 @@ export const isFutureDated = ({ createdAt }: Pick<PointSummary, 'createdAt'>, no
  */
 export function findNewestPoint(points: readonly PointSummary[]): PointSummary | undefined {
   const sorted = points.filter((point) => !isAbandonedPoint(point)).sort(newestFirst)
-  return sorted.find(({ kind }) => kind !== 'pre_restore') ?? sorted[0]
+  return sorted.find(isRegularBackup) ?? sorted[0]
 }
 
 /** Returns the newest verified recovery point that is not a safety backup. */
 export const findNewestVerified = (points: readonly PointSummary[]): PointSummary | undefined =>
-  findNewestPoint(points.filter((point) => point.verified && point.kind !== 'pre_restore'))
+  findNewestPoint(points.filter((point) => point.verified && isRegularBackup(point)))
 
 /**
  * Like {@link findNewestVerified}, but a recovery point that a warm standby has applied counts too. Only for the status
@@ -47,7 +48,7 @@ export const findNewestVerifiedOrApplied = (points: readonly PointSummary[]): Po
   findNewestPoint(
     points.filter(
       (point) =>
-        point.kind !== 'pre_restore' &&
+        isRegularBackup(point) &&
         (point.verified || (point.applied?.isVerified && !describeVerificationFailure(point, points))),
     ),
   )
@@ -75,9 +76,8 @@ export function selectDefaultPoint(
   points: readonly PointSummary[],
   now = Number.POSITIVE_INFINITY,
 ): PointSelection | undefined {
-  const { regular = [], abandoned = [] } = Object.groupBy(
-    points.filter(({ kind }) => kind !== 'pre_restore'),
-    (point) => (isAbandonedPoint(point) ? 'abandoned' : 'regular'),
+  const { regular = [], abandoned = [] } = Object.groupBy(points.filter(isRegularBackup), (point) =>
+    isAbandonedPoint(point) ? 'abandoned' : 'regular',
   )
   const isFuture = (point: PointSummary) => isFutureDated(point, now)
   const sorted = regular.toSorted((a, b) => Number(isFuture(a)) - Number(isFuture(b)) || newestFirst(a, b))
@@ -125,13 +125,13 @@ function listPointsAt(points: readonly PointSummary[], time: string): PointSumma
       ...point,
       fork: replaced.get(point) ?? (point.fork?.state === 'replaced' ? undefined : point.fork),
     }))
-    .filter((point) => point.kind !== 'pre_restore' && isPast(getDataTime(point)))
+    .filter((point) => isRegularBackup(point) && isPast(getDataTime(point)))
 }
 
 /**
  * Selects the newest usable backup at or before `time` (ISO 8601), for a source whose later writes cannot be replayed.
  *
- * @param requested - `latest`, or the ID that an earlier call returned.
+ * @param requested - `latest`, the ID that an earlier call returned, or that of a dump that was recovered from WAL.
  * @throws TARGET_OUT_OF_RANGE if no backup is that old, or if the time is in the future.
  * @throws INPUT_INVALID if `requested` is another recovery point.
  */
@@ -140,15 +140,18 @@ export function choosePointAt(
   time: string,
   requested = 'latest',
 ): PointSelection & { note: string } {
+  const recovered = points.find(({ id, kind }) => id === requested && kind === 'recovered')
+  if (recovered && Date.parse(getDataTime(recovered)) <= Date.parse(time)) {
+    const note = `${requested} is the database as of ${getDataTime(recovered)}, recovered from the WAL of its server`
+    return { id: requested, warnings: listPointWarnings(recovered, points), note }
+  }
+
   const earlier = listPointsAt(points, time)
   requireDefaultPoint(earlier)
   const choice = selectDefaultPoint(earlier)
   const point = points.find(({ id }) => id === choice?.id)
   if (!choice || !point) {
-    const oldest = points
-      .filter(({ kind }) => kind !== 'pre_restore')
-      .sort(newestFirst)
-      .at(-1)
+    const oldest = points.filter(isRegularBackup).sort(newestFirst).at(-1)
     throw errors.targetOutOfRange(
       `There is no backup at or before ${time}${oldest ? `. The oldest is from ${oldest.createdAt}` : ''}`,
       {
@@ -192,7 +195,7 @@ export function describeUnverifiedChoice(id: string, points: readonly PointSumma
 
 /** Throws NOT_FOUND if all backups of a source, apart from safety backups, are on abandoned timelines. */
 function refuseOnlyAbandoned(points: readonly PointSummary[]): void {
-  const regular = points.filter(({ kind }) => kind !== 'pre_restore').sort(newestFirst)
+  const regular = points.filter(isRegularBackup).sort(newestFirst)
   const [newest] = regular
   if (!newest || !regular.every(isAbandonedPoint)) return
   throw errors.notFound(`${newest.source} has no recovery point in its current history: ${describeFork(newest)}`, {
@@ -208,7 +211,7 @@ function refuseOnlyAbandoned(points: readonly PointSummary[]): void {
 export function requireDefaultPoint(points: readonly PointSummary[]): void {
   refuseOnlyAbandoned(points)
   const newest = findNewestPoint(points)
-  if (newest?.kind !== 'pre_restore') return
+  if (!newest || isRegularBackup(newest)) return
   throw errors.notFound(`${newest.source} has only safety backups, which hold data that a restore replaced`, {
     object: 'latest',
     next: `to use the newest safety backup, name it as the recovery point: ${newest.id}`,

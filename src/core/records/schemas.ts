@@ -560,3 +560,11 @@ export interface PointSummary
  */
 export const getDataTime = ({ dataTime, createdAt }: Pick<PointSummary, 'dataTime' | 'createdAt'>): string =>
   dataTime !== undefined && Date.parse(dataTime) < Date.parse(createdAt) ? dataTime : createdAt
+
+/** Returns the time at which a backup belongs in the history of its source (ISO 8601). */
+export const getHistoryTime = ({
+  kind,
+  createdAt,
+  consistency,
+}: Pick<Manifest, 'createdAt'> & Partial<Manifest>): string =>
+  (kind === 'recovered' && consistency?.dataTime) || createdAt

@@ -14,7 +14,9 @@ const getDay = ({ createdAt }: Pick<PointSummary, 'createdAt'>): number => Math.
 
 /** Returns the recovery points of one source that show when it was backed up, newest first. */
 export const listDatedBackups = (points: readonly PointSummary[], now: number): PointSummary[] =>
-  points.filter((point) => !point.tags.includes(IMPORTED_TAG) && !isFutureDated(point, now)).sort(newestFirst)
+  points
+    .filter((point) => point.kind !== 'recovered' && !point.tags.includes(IMPORTED_TAG) && !isFutureDated(point, now))
+    .sort(newestFirst)
 
 /**
  * Returns the open gap of a source, if any: a time without a backup of more than two days and more than twice the usual

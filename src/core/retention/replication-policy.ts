@@ -1,5 +1,5 @@
 /** Decides which recovery points to replicate, and since when a replica lags behind. */
-import { FALLBACK_TAG, type PointKind } from '../points/ids.ts'
+import { isRegularBackup, FALLBACK_TAG, type PointKind } from '../points/ids.ts'
 import { indexPoints } from '../points/point-index.ts'
 import { newestFirst, findNewestPoint } from '../points/selection-rules.ts'
 import { describeVerificationFailure, isDamaged } from '../points/verification-failures.ts'
@@ -112,7 +112,7 @@ export function selectPointsToReturn(
 }
 
 const isReplicatedKind = (kind: PointKind, kinds: ReplicationRules['kinds']) =>
-  kinds ? kinds.includes(kind) : kind !== 'pre_restore'
+  kinds ? kinds.includes(kind) : isRegularBackup({ kind })
 
 /**
  * Returns the time (ISO 8601) at which a replica repository fell behind the source's own repository. Returns undefined

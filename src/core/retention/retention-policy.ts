@@ -3,7 +3,7 @@
  * run.
  */
 import { parseDurationSeconds } from '../format.ts'
-import { IMPORTED_TAG, type PointKind } from '../points/ids.ts'
+import { isRegularBackup, IMPORTED_TAG, type PointKind } from '../points/ids.ts'
 import { indexPoints, listDependents } from '../points/point-index.ts'
 import { isFutureDated, newestFirst } from '../points/selection-rules.ts'
 import { describeVerificationFailure, getDepthRank } from '../points/verification-failures.ts'
@@ -172,16 +172,20 @@ function collectKeepReasons(
   for (const point of points)
     if (awaitingReturn.has(point.id)) keep(point, "not yet copied to the source's own repository")
   for (const point of points)
-    if (point.kind === 'pre_restore' && ageSeconds(point.createdAt, now) <= SAFETY_BACKUP_DAYS * 86_400)
-      keep(point, `safety backup of the last ${SAFETY_BACKUP_DAYS} days`)
+    if (!isRegularBackup(point) && ageSeconds(point.createdAt, now) <= SAFETY_BACKUP_DAYS * 86_400)
+      keep(point, `${nameIrregular(point)} of the last ${SAFETY_BACKUP_DAYS} days`)
   if (rules.isAgeSuspended)
     for (const point of points) if (!kept.has(point) && hasAgeRule(point, rules)) keep(point, 'deletion by age waits')
   if (withDependencies) keepDependencies(all, kept, keep)
   return kept
 }
 
+const nameIrregular = ({ kind }: PointSummary) => (kind === 'recovered' ? 'dump from WAL' : 'safety backup')
+
 const hasAgeRule = ({ kind }: PointSummary, rules: RetentionRules): boolean =>
-  kind === 'pre_restore' || rules.pitrWindow !== undefined || (rules.kinds?.[kind] ?? rules).keepWithin !== undefined
+  !isRegularBackup({ kind }) ||
+  rules.pitrWindow !== undefined ||
+  (rules.kinds?.[kind] ?? rules).keepWithin !== undefined
 
 /**
  * Returns all recovery points, and those of each history that may be the current one, with the suffix for their
@@ -230,7 +234,7 @@ function* selectByRules(
   rules: RetentionRules,
   now: Date,
 ): Iterable<[PointSummary | undefined, string]> {
-  const regular = points.filter((point) => point.kind !== 'pre_restore')
+  const regular = points.filter(isRegularBackup)
   yield [regular[0], 'newest']
   yield [regular.find((point) => point.verified) ?? points.find((point) => point.verified), 'newest verified']
   yield [selectIndependentPoint(regular), 'the newer base backup has not been read back by a verification']
@@ -273,7 +277,7 @@ function selectIndependentPoint(points: PointSummary[]): PointSummary | undefine
 function selectWindowBases(points: readonly PointSummary[], window: string, now: Date): Set<PointSummary> {
   const isOlder = (point: PointSummary) => ageSeconds(point.completedAt, now) >= parseDurationSeconds(window)
   const isUsable = (point: PointSummary) => describeVerificationFailure(point, points) === undefined
-  const older = points.filter((point) => point.kind !== 'pre_restore' && isOlder(point))
+  const older = points.filter((point) => isRegularBackup(point) && isOlder(point))
   const newest = older.find(({ verification }) => verification?.ok !== false) ?? older[0]
   const base =
     older.find(isUsable) ??
@@ -348,7 +352,7 @@ function keepDependencies(
 }
 
 function reasonToDelete(point: PointSummary): string {
-  if (point.kind === 'pre_restore') return `safety backup older than ${SAFETY_BACKUP_DAYS} days`
+  if (!isRegularBackup(point)) return `${nameIrregular(point)} older than ${SAFETY_BACKUP_DAYS} days`
   return point.verification?.ok === false ? 'its verification failed, and no rule keeps it' : 'no rule keeps it'
 }
 

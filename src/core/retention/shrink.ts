@@ -22,6 +22,7 @@ import {
 } from './table-shrinks.ts'
 import { toWarnings, type Warning } from '../warnings.ts'
 import { listHoldingChanges } from './table-changes.ts'
+import { isRegularBackup } from '../points/ids.ts'
 
 const HOUR_MS = 3_600_000
 const DAY_MS = 24 * HOUR_MS
@@ -65,7 +66,7 @@ export function checkShrink(
 
   // Do not check the safety backup before a restore: the user is about to replace that data, often because it was
   // deleted.
-  const isChecked = threshold !== undefined && point.kind !== 'pre_restore'
+  const isChecked = threshold !== undefined && isRegularBackup(point)
   const ofSource = isChecked && !open ? detectShrink(point, points, threshold) : undefined
 
   // A table that shrank during an earlier alarm raises its own when that one ends.
@@ -110,7 +111,7 @@ function isRepaired(
   const followsRepair =
     point.kind === 'post_restore' || listRepairs(points).some((repair) => Date.parse(repair.at) > Date.parse(at))
   const size = table === undefined ? getSizesByUnit(point)[unit] : tables?.rows.get(table)
-  return followsRepair && point.kind !== 'pre_restore' && size !== undefined && size >= before * NEARLY_COMPLETE
+  return followsRepair && isRegularBackup(point) && size !== undefined && size >= before * NEARLY_COMPLETE
 }
 
 /**
@@ -367,7 +368,7 @@ const getSizesByUnit = ({ counts, sizeBytes }: MeasuredPoint): Record<string, nu
 
 /** Returns the regular backups of the current history, newest first. */
 const listCurrentBackups = (points: readonly PointSummary[]): PointSummary[] =>
-  points.filter((point) => point.kind !== 'pre_restore' && !isAbandonedPoint(point)).sort(newestFirst)
+  points.filter((point) => isRegularBackup(point) && !isAbandonedPoint(point)).sort(newestFirst)
 
 function findLastAcceptance(points: readonly PointSummary[]): string | undefined {
   return points

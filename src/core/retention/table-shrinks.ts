@@ -8,6 +8,7 @@ import type { PointSummary, TableShrink, TableWatch } from '../records/schemas.t
 import { isFutureDated, newestFirst } from '../points/selection-rules.ts'
 import type { RowCounts } from '../points/table-history.ts'
 import type { TableCounters } from '../points/table-activity.ts'
+import { isRegularBackup } from '../points/ids.ts'
 
 const DAY_MS = 86_400_000
 /** A shrink can count as unusual only after this many backups, which span at least this time. */
@@ -242,7 +243,7 @@ export function listOpenMarks<Point extends PointSummary, Mark extends { at: str
   now = Date.now(),
 ): Mark[] {
   if (!points.some(getMarks)) return []
-  const current = points.filter((point) => point.kind !== 'pre_restore' && !isAbandonedPoint(point)).sort(newestFirst)
+  const current = points.filter((point) => isRegularBackup(point) && !isAbandonedPoint(point)).sort(newestFirst)
   const newest = current.find((point) => !isFutureDated(point, now))
   const accepted = findAcceptedSize(points)
   return ((newest && getMarks(newest)) ?? []).flatMap((mark) => {

@@ -281,4 +281,5 @@ export function listParts({ parts, events }: LogicalSourceConfig): PartName[] {
 export const logical = describeDriver(logicalSource, 'dump', (source) => ({
   ...getPostgresTraits(source),
   canRevertColumns: true,
+  canUseServerWal: source.events === undefined,
 }))

@@ -7,7 +7,7 @@ import { basename, join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { z } from 'zod'
 import { errors, HoldfastError, hasErrorCode, messageOf } from '../../core/errors.ts'
-import { IMPORTED_TAG, POINT_KINDS, type PointKind } from '../../core/points/ids.ts'
+import { isRegularBackup, IMPORTED_TAG, POINT_KINDS, type PointKind } from '../../core/points/ids.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import { readChunks } from '../../util/concurrency/watchdog.ts'
 import { isSystemCallError, requireAbsolutePaths, statImportPath } from '../../driver-kit/import-files.ts'
@@ -101,7 +101,9 @@ function toPointKind(backupType: string): PointKind {
   const normalize = (text: string) => text.toLowerCase().replace(/[^a-z]/g, '')
   // The kind `pre_restore` is not imported, because retention would treat it as a Holdfast safety backup and prune it
   // early.
-  return POINT_KINDS.find((kind) => normalize(kind) === normalize(backupType) && kind !== 'pre_restore') ?? 'imported'
+  return (
+    POINT_KINDS.find((kind) => normalize(kind) === normalize(backupType) && isRegularBackup({ kind })) ?? 'imported'
+  )
 }
 
 /**

@@ -37,7 +37,12 @@ export function findUnresolvedBackupFailure(
   })?.workflowId
 }
 
-const PARTIAL_BACKUP_KINDS: readonly PointSummary['kind'][] = ['incremental', 'differential', 'pre_restore']
+const PARTIAL_BACKUP_KINDS: readonly PointSummary['kind'][] = [
+  'incremental',
+  'differential',
+  'pre_restore',
+  'recovered',
+]
 
 type FailedRunsInput = {
   runs: RunListing[]

@@ -2,7 +2,7 @@
 import type { SourceConfig } from '../../config/schema.ts'
 import { getMaxBackupAge } from '../../driver-kit/source-config.ts'
 import { formatBytes, parseDurationSeconds, parseSizeBytes } from '../../core/format.ts'
-import type { PointKind } from '../../core/points/ids.ts'
+import { isRegularBackup, type PointKind } from '../../core/points/ids.ts'
 import { newestFirst } from '../../core/points/selection-rules.ts'
 import { findUnclearedFailures } from '../../core/points/verification-failures.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
@@ -64,7 +64,7 @@ const SMALL_BYTES = 1_000_000
  * The kinds of backup that never raise a growth alert. The size of incremental and differential backups depends on the
  * write volume, and safety backups and imports occur irregularly.
  */
-const IRREGULAR_KINDS: readonly PointKind[] = ['incremental', 'differential', 'pre_restore', 'imported']
+const IRREGULAR_KINDS: readonly PointKind[] = ['incremental', 'differential', 'pre_restore', 'recovered', 'imported']
 
 function shrinkAlerts(points: readonly PointSummary[]): string[] {
   const shrink = findUnacceptedShrink(points)
@@ -106,7 +106,7 @@ function thresholdAlerts(
     alerts.push(`No backup in ${parseDurationSeconds(freshness) / 3600} hours!`)
   // Without automatic verification, unverified recovery points are expected. Safety backups are never verified
   // automatically.
-  const unverified = points.filter(({ verified, kind }) => !verified && kind !== 'pre_restore').length
+  const unverified = points.filter(({ verified, kind }) => !verified && isRegularBackup({ kind })).length
   if (autoVerify && unverified > 0) alerts.push(`${unverified} unverified backups`)
   if (sizeLimit !== undefined && stored > parseSizeBytes(sizeLimit))
     alerts.push(`Backup size ${(stored / GB).toFixed(2)}GB exceeds threshold`)

@@ -32,6 +32,7 @@ import { countWorkers } from '../../temporal/task-queues.ts'
 import { getTraits } from '../../drivers/registry.ts'
 import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
 import { findStreamFailure, findWalStream } from '../../temporal/wal-streams.ts'
+import { findClusterSource } from '../../config/cluster-source.ts'
 
 /** Opens the operations of a source's driver that only read from a repository. See `Services.repositoryDriver`. */
 export interface WalDrivers {
@@ -385,6 +386,8 @@ function createArchiverInspector(options: CollectorOptions, cacheMs: number) {
   }
 }
 
-/** Reads the current recovery windows of a source, without a cache. */
-export const readSourceWindows = async (options: CollectorOptions, source: string): Promise<WalInspection> =>
-  combineInspections(await createWalInspector(options)(source, { skipsArchiver: true }))
+/** Reads the current recovery windows of a source, without a cache. A dump source has those of its server. */
+export async function readSourceWindows(options: CollectorOptions, source: string): Promise<WalInspection> {
+  const archiving = (await findClusterSource(options.config, source)) ?? source
+  return combineInspections(await createWalInspector(options)(archiving, { skipsArchiver: true }))
+}

@@ -74,6 +74,7 @@ export function describeTableState(
     lost > 0 && `lost ${formatRowCount(lost)}`,
     ...new Set(unusual.map((change) => `unusually many rows ${change.kind}`)),
     ...changes,
+    kind === 'recovered' && 'an earlier time, recovered from WAL',
     kind === 'pre_restore' && 'safety backup of replaced data',
     kind === 'post_restore' && 'after a repair',
     fork && FORK_LABELS[fork.state],

@@ -162,7 +162,8 @@ function parsePattern(pattern: string): string[] {
   return parts
 }
 
-const UNLOGGED_TABLES_SQL = `select format('%I.%I', n.nspname, c.relname) from pg_class c join pg_namespace n on n.oid = c.relnamespace
+/** Query for the qualified, quoted names of the unlogged tables. */
+export const UNLOGGED_TABLES_SQL = `select format('%I.%I', n.nspname, c.relname) from pg_class c join pg_namespace n on n.oid = c.relnamespace
   where c.relkind = 'r' and c.relpersistence = 'u' order by 1`
 
 /**

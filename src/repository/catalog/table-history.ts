@@ -16,6 +16,7 @@ import {
 import { listOpenMarks } from '../../core/retention/table-shrinks.ts'
 import { describeVerificationFailure } from '../../core/points/verification-failures.ts'
 import { adviseOnTableChange, describeTableDrop } from '../../core/retention/table-changes.ts'
+import { isRegularBackup } from '../../core/points/ids.ts'
 
 /** Returns undefined if the recovery point was pruned since it was listed. */
 type ManifestReader<Point> = (point: Point) => Promise<Manifest | undefined>
@@ -50,7 +51,7 @@ export async function readTableHistories<Point extends PointSummary>(
 
 /** Returns true if a table restore may choose the recovery point. */
 export const isProposable = (point: PointSummary, points: readonly PointSummary[]): boolean =>
-  point.kind !== 'pre_restore' &&
+  isRegularBackup(point) &&
   !isAbandonedPoint(point) &&
   !isFutureDated(point, Date.now()) &&
   !describeVerificationFailure(point, points)

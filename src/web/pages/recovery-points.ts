@@ -30,6 +30,7 @@ export const KIND_LABELS: Record<PointKind, string> = {
   incremental: 'Incremental',
   differential: 'Differential',
   pre_migration: 'Before a migration',
+  recovered: 'Recovered from WAL',
   pre_restore: 'Safety backup',
   post_restore: 'After a repair',
   post_failover: 'After a failover',
@@ -102,7 +103,9 @@ function renderRow(point: PointWithCost, source: SourceOverview, context: FormCo
  * Renders the kind of a recovery point, and its base. A safety backup stands out, because it holds the data that a
  * restore replaced.
  */
-export function renderKind({ kind, parents, fork }: LocatedPoint): string {
+export function renderKind({ kind, parents, fork, dataTime }: LocatedPoint): string {
+  if (kind === 'recovered' && dataTime)
+    return html`${KIND_LABELS[kind]} <small class="quiet">as of !${renderTime(dataTime)}</small>`
   if (kind === 'pre_restore')
     return html`!${badge('warn', KIND_LABELS[kind])} <small class="quiet">of replaced data</small>`
   if (fork) return html`${KIND_LABELS[kind]} !${badge('warn', FORK_LABELS[fork.state])}`

@@ -61,6 +61,8 @@ interface RestorePageData {
   windows?: RecoveryWindows
   /** The error message if the point-in-time recovery windows could not be read. */
   windowProblem?: string
+  /** True if a time becomes a dump, which every kind of restore can load. */
+  canUseServerWal?: boolean
 }
 
 type RestoreRequest = { Params: { name: string }; Querystring: RestoreFormQuery & { time?: string } }
@@ -103,7 +105,16 @@ export function addRestorePage(server: FastifyInstance, context: WebContext): vo
     return sendHtml(
       reply,
       restorePage(
-        { source, points, selected, tables, servers, isPointInTime: query.time !== undefined, ...choices },
+        {
+          source,
+          points,
+          selected,
+          tables,
+          servers,
+          canUseServerWal: getTraits(settings).canUseServerWal,
+          isPointInTime: query.time !== undefined,
+          ...choices,
+        },
         form,
       ),
     )
@@ -243,6 +254,7 @@ function renderForm(data: RestorePageData, context: FormContext): string {
     )
   const isTableRepair =
     tables?.tables.some(({ isMissing, marks }) => isMissing || (marks && tables.canPropose) || tables.selected) === true
+  const isInstanceOnly = isPointInTime && !data.canUseServerWal
   const choices = [
     renderScope(
       'new-instance',
@@ -259,7 +271,7 @@ function renderForm(data: RestorePageData, context: FormContext): string {
           renderTablePicker(tables, isPointInTime === true),
         )
       : '',
-    servers.length > 0 && !isPointInTime
+    servers.length > 0 && !isInstanceOnly
       ? renderScope(
           'server',
           'To a server',
@@ -272,7 +284,7 @@ function renderForm(data: RestorePageData, context: FormContext): string {
           ) + inputField('into', 'Database', { value: `${source}_copy` }),
         )
       : '',
-    isPointInTime || isRetired
+    isInstanceOnly || isRetired
       ? ''
       : renderScope(
           'in-place',
@@ -300,7 +312,7 @@ function renderForm(data: RestorePageData, context: FormContext): string {
     inputField('reason', 'Reason', { hint: 'Optional. It is shown with the run and stored in the audit log.' }),
   ].join('')
   const form = isPointInTime
-    ? startForm(context, 'pointInTimeRecovery', 'Restore to this time', { source }, fields)
+    ? startForm(context, isInstanceOnly ? 'pointInTimeRecovery' : 'restore', 'Restore to this time', { source }, fields)
     : startForm(context, 'restore', 'Restore', { source, recoveryPoint: selected.id }, fields)
   return panel('What to restore', form)
 }

@@ -1,0 +1,95 @@
+/** Restores one database to a time between its dumps, from the streamed WAL of its server. The tests build on each other. */
+import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
+import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
+import { queryColumn } from '../../src/postgres/connection/client.ts'
+import { openBrowser } from '../support/browser.ts'
+import { type ContinuousInstallation, openContinuous } from '../support/continuous.ts'
+
+let site: ContinuousInstallation
+let staging: Cluster
+let time: string
+
+const sql = (text: string, database = 'orders') => site.cluster.query(text, database)
+const listIds = (cluster = site.cluster, database = 'orders') =>
+  queryColumn(cluster.connection(database), 'select id from public.invoices order by id')
+const restore = (...args: string[]) => site.cli('restore', 'orders', ...args)
+const runPrinted = (text: string, label: string, ...more: string[]) =>
+  site.cli(...(new RegExp(`${label}: holdfast (.*)`).exec(text)?.[1]?.split(' ') ?? [text]), ...more)
+
+beforeAll(async () => {
+  site = await openContinuous()
+  staging = await createCluster()
+  await sql('create database billing')
+  await sql('create unlogged table sessions as select 1 as id; create table noise as select 1 as id')
+  await site.install((config) => {
+    config.sources['all-databases'].allDatabases.settings = { orders: { excludeTables: ['public.noise'] } }
+    config.servers = { staging: { connection: staging.connection() } }
+  })
+  await sql('insert into invoices values (1), (2)')
+  time = String((await sql(`select to_json(clock_timestamp()) #>> '{}' as now`))[0]?.['now'])
+  await sql('delete from invoices where id = 2; insert into invoices values (3)')
+  await sql('create table later as select 1 as id', 'billing')
+}, 400_000)
+afterAll(async () => {
+  await site?.discardInstances('orders').finally(site.close)
+  await staging?.destroy()
+})
+
+describe('restore --time of a dump source', { timeout: 400_000 }, () => {
+  it('brings back a row that no dump has, and does not make that moment the default', async () => {
+    const { stdout } = await restore('--table', 'public.invoices', '--time', time)
+    expect(stdout).toContain('recovered from the WAL')
+    expect(JSON.parse((await restore('--json')).stdout).id).toMatch(/_initial$/)
+    expect(await runPrinted(stdout, 'to copy back', '--yes')).toMatchObject({ code: 0 })
+    expect(await listIds()).toEqual([1, 2, 3])
+  })
+
+  it('copies the moment to a server, without the excluded table, and names the unlogged one', async () => {
+    const { stdout, stderr } = await restore('--time', time, '--server', 'staging', '--into', 'copy')
+    expect(stdout + stderr).toMatch(/unlogged.*public.sessions/)
+    expect(await listIds(staging, 'copy')).toEqual([1, 2])
+    expect(await staging.query(`select from pg_class where relname = 'noise'`, 'copy')).toEqual([])
+  })
+
+  it('replaces only this database, and only after the loss of unlogged rows was accepted', async () => {
+    await sql('drop table noise')
+    const [row] = await sql(
+      `select system_identifier || '/orders/' || oid as f from pg_control_system(), pg_database where datname = 'orders'`,
+    )
+    const { stderr } = await restore('--time', time, '--in-place', '--confirm', String(row?.['f']))
+    expect(stderr).toMatch(/would empty public.sessions.*use the dump: holdfast restore orders \w+_initial/s)
+    expect(await listIds()).toEqual([1, 2, 3])
+
+    const accepted = await runPrinted(stderr, 'to accept that')
+    expect(await listIds(), accepted.stderr).toEqual([1, 2])
+    expect(await sql('table later', 'billing')).toHaveLength(1)
+    // The backup after the copy-back is older than the recovered dump, but newer than its data.
+    expect((await site.cli('point', 'list', 'orders')).stdout).toMatch(/post_restore, .*replaced/)
+  })
+
+  it('offers the window on the page, whose preview names the unlogged table', async () => {
+    const browser = await openBrowser()
+    onTestFinished(() => browser.close())
+    const page = await browser.newPage()
+    const link = /http\S+/.exec((await site.cli('sign-in')).stdout)?.[0] ?? ''
+    await page.request.post(new URL('/sign-in/link', link).href, {
+      form: Object.fromEntries(new URL(link).searchParams),
+    })
+    await page.goto(new URL('/sources/orders/restore?time', link).href)
+    await page.getByLabel('Target time').fill(new Date().toLocaleString('sv').replace(' ', 'T').replace(/:00$/, ''))
+    await page.getByText('In place', { exact: true }).click()
+    await page.getByRole('button', { name: 'Restore to this time' }).click()
+    await page.getByText('ALL ROWS of the unlogged tables public.sessions').waitFor({ timeout: 180_000 })
+  })
+
+  it('recovers up to the last streamed commit after the server was lost, with a warning', async () => {
+    await sql('insert into invoices values (4)')
+    await site.catchUp()
+    await site.cluster.destroy()
+    for (const into of ['first', 'second']) {
+      const { code, stdout } = await restore('--time', new Date().toISOString(), '--server', 'staging', '--into', into)
+      expect([code, stdout]).toEqual([3, expect.stringContaining('The last commit in the WAL')])
+      expect(await listIds(staging, into)).toEqual([1, 2, 4])
+    }
+  })
+})
