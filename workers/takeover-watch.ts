@@ -29,6 +29,7 @@ import { listAnnouncements } from './announce.ts'
 import { repeat } from './background-tasks.ts'
 import { openServices } from './services.ts'
 import { getLocalPath } from '../src/repository/stores/registry.ts'
+import { terminateWalStreams } from '../src/temporal/wal-streams.ts'
 
 const log = logger('takeover')
 
@@ -139,6 +140,7 @@ async function stopControlPlane(server: Config['temporal'], takeover: Takeover, 
 
     const { replacedBy } = await writeOwnership(client, { replacedBy: takeover })
     if (!replacedBy) return
+    await terminateWalStreams(client)
     if ((await deleteActiveSchedules(client, onDeleted)) === 0) return
     log.warn(takeover, summary)
     report?.(`${summary}\n  next: stop this installation. If the other one is gone: holdfast take-over --here`)

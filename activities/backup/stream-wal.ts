@@ -6,10 +6,9 @@ import { ApplicationFailure } from '@temporalio/common'
 import { getConfigEntry } from '../../src/config/lookup.ts'
 import type { WorkflowInput } from '../../src/contract/inputs.ts'
 import { CONTROL_QUEUE } from '../../src/contract/queues-and-roles.ts'
-import type { WalStream, WalStreamState } from '../../src/contract/wal-stream.ts'
+import type { StreamedPosition, WalStream, WalStreamState } from '../../src/contract/wal-stream.ts'
 import { errors, HoldfastError, messageOf } from '../../src/core/errors.ts'
 import { parseLsn } from '../../src/core/wal/lsns.ts'
-import type { StreamedPosition } from '../../src/driver-kit/capabilities.ts'
 import { getTraits } from '../../src/drivers/registry.ts'
 import { createStoredPointLister } from '../../src/monitoring/status/recovery-windows.ts'
 import { withClient } from '../../src/postgres/connection/client.ts'
@@ -21,10 +20,11 @@ import { redact } from '../../src/util/logging/redaction.ts'
 import { waitAtMost } from '../../src/util/process/output.ts'
 import { reportProgress } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, type Services } from '../runtime/services.ts'
+import type { WalStreamRequest } from '../../src/driver-kit/capabilities.ts'
 
 /** A connection without progress is replaced. The limit then doubles, so that a slow upload can finish. */
 const STALL_MS = { first: 40_000, last: 640_000 }
-const RETRY_MS = { transient: 2_000, permanent: 15_000 }
+const RETRY_MS = { transient: 2_000, permanent: 15_000, backup: 3_600_000 }
 
 /**
  * Creates the activities.
@@ -40,8 +40,8 @@ export function createWalStreamActivities(getServices: () => Services, stopping:
     async receiveWal(stream: WalStream): Promise<void> {
       const activity = Context.current()
       const signal = AbortSignal.any([stopping, activity.cancellationSignal])
-      const { activeAt, lsn, failure } = (activity.info.heartbeatDetails ?? {}) as WalStreamState
-      const state: WalStreamState = { activeAt, lsn, failure }
+      const { activeAt, position, failure } = (activity.info.heartbeatDetails ?? {}) as WalStreamState
+      const state: WalStreamState = { activeAt, position, failure }
       const publish = (change: WalStreamState) => {
         for (const key of ['failure', 'slotWarning'] as const)
           if (change[key] && !state[key]) activity.log.warn(`WAL streaming of ${stream.source}: ${change[key]}`)
@@ -50,6 +50,17 @@ export function createWalStreamActivities(getServices: () => Services, stopping:
       publish({})
 
       const patience = { stallMs: STALL_MS.first }
+      const ensureBaseBackup = createGapCheck(getServices, stream.source)
+      const onStored = (stored: StreamedPosition) => {
+        // Each connection first compares the last stored WAL, which succeeds even if the store refuses writes.
+        if (stored.lsn === state.position?.lsn && !stored.completeAt) return
+        if (stored.completeAt) patience.stallMs = STALL_MS.first
+        const { completeAt = state.position?.completeAt } = stored
+        publish({ activeAt: new Date().toISOString(), position: { ...stored, completeAt }, failure: undefined })
+        ensureBaseBackup(stored)
+      }
+      const onSlotChecked = (warning: string | undefined) => publish({ slotWarning: warning && redact(warning) })
+
       while (!signal.aborted) {
         const services = getServices()
         const isObsolete = () => signal.aborted || getServices() !== services
@@ -57,7 +68,7 @@ export function createWalStreamActivities(getServices: () => Services, stopping:
         try {
           requireStream(services, stream)
           lastServices.set(stream.slot, services)
-          await superviseConnection({ services, stream, publish, isObsolete, patience })
+          await superviseConnection({ services, stream, onStored, onSlotChecked, isObsolete, patience })
         } catch (error) {
           const isPermanent = error instanceof HoldfastError && !error.retryable
           if (isPermanent) pauseMs = RETRY_MS.permanent
@@ -75,8 +86,11 @@ export function createWalStreamActivities(getServices: () => Services, stopping:
       if (!Object.hasOwn(services.config.sources, source))
         throw errors.notFound(
           `Cannot drop the replication slot of ${source}, which is no longer configured. Run on its server: select pg_drop_replication_slot('${slot}')`,
-          { object: slot, next: 'drop the slot, which keeps WAL up to max_slot_wal_keep_size' },
+          // Another data worker may know the server.
+          { object: slot, retryable: true, next: 'drop the slot, which keeps WAL up to max_slot_wal_keep_size' },
         )
+      // In a rehearsal with the recovery kit, the slot is that of the original installation.
+      if (getSourceConfig(services.config, source).awaitingRecovery) return
       const signal = AbortSignal.timeout(STALL_MS.first)
       await withClient(await services.liveConnection(source), { signal }, (client) => dropSlot(client, slot))
       lastServices.delete(slot)
@@ -97,37 +111,28 @@ function requireStream({ config }: Services, { source, slot }: WalStream): void 
     throw errors.configInvalid(`${source} awaits its recovery`, { next: 'afterwards, remove awaitingRecovery' })
 }
 
-interface SupervisedStream {
+interface SupervisedStream extends Pick<WalStreamRequest, 'onStored' | 'onSlotChecked'> {
   services: Services
   stream: WalStream
-  publish(change: WalStreamState): void
   isObsolete(): boolean
   patience: { stallMs: number }
 }
 
 /** Streams over one connection until it ends or is obsolete. Throws if it fails or makes no progress. */
-async function superviseConnection({ services, stream, publish, isObsolete, patience }: SupervisedStream) {
+async function superviseConnection({ services, stream, isObsolete, patience, ...callbacks }: SupervisedStream) {
   const { source, slot } = stream
   const ended = new AbortController()
   let activeAt = performance.now()
-  let checkedWal: string | undefined
 
   const onStored = (position: StreamedPosition) => {
     if (ended.signal.aborted) return
     activeAt = performance.now()
-    publish({ activeAt: new Date().toISOString(), lsn: position.lsn, failure: undefined })
-    if (checkedWal === position.firstWal) return
-    checkedWal = position.firstWal
-    backUpAfterGap(services, source, position).catch(async () => {
-      await delay(STALL_MS.first, undefined, { ref: false })
-      checkedWal = undefined
-    })
+    callbacks.onStored(position)
   }
-  const onSlotChecked = (warning: string | undefined) => publish({ slotWarning: warning && redact(warning) })
   const streaming = (async () => {
     const archive = await openArchive(services, source)
     const { pointInTime } = await services.driver(source)
-    await pointInTime?.streamWal?.({ archive, slot, signal: ended.signal, onStored, onSlotChecked })
+    await pointInTime?.streamWal?.({ ...callbacks, archive, slot, signal: ended.signal, onStored })
   })()
 
   // A request to a silent disk cannot be cancelled, so the connection is abandoned if it does not end.
@@ -161,16 +166,35 @@ async function openArchive({ config, store }: Services, source: string) {
   }
 }
 
-/** Starts one base backup if no recovery window reaches the streamed WAL: after a gap, or for a new cluster. */
-async function backUpAfterGap(services: Services, source: string, position: StreamedPosition): Promise<void> {
+/** Returns a function that runs `backUpAfterGap` in the background for each new range of WAL, until that has a backup. */
+function createGapCheck(getServices: () => Services, source: string) {
+  let last = { range: '', dueAt: 0 }
+  return (position: StreamedPosition): void => {
+    const range = `${position.systemId}-${position.firstWal}`
+    if (range === last.range && performance.now() < last.dueAt) return
+    const check = { range, dueAt: Number.POSITIVE_INFINITY }
+    last = check
+    const repeatAfter = (ms: number) => Object.assign(check, { dueAt: performance.now() + ms })
+    backUpAfterGap(getServices(), source, position).then(
+      (isCovered) => isCovered || repeatAfter(RETRY_MS.backup),
+      () => repeatAfter(RETRY_MS.permanent),
+    )
+  }
+}
+
+/**
+ * Returns true if a recovery window reaches the streamed WAL. Otherwise starts a base backup, unless the source has none
+ * yet or one is running for this range.
+ */
+async function backUpAfterGap(services: Services, source: string, position: StreamedPosition): Promise<boolean> {
   const listPoints = createStoredPointLister(services, source, [getSourceConfig(services.config, source).repository])
-  if ((await listPoints()).length === 0) return
+  if ((await listPoints()).length === 0) return false
   const found = await (await services.repositoryDriver(source)).pointInTime?.window?.(listPoints)
   const isCovered = found?.windows.some(
     ({ systemId, timeline, to }) =>
       systemId === position.systemId && timeline === position.timeline && parseLsn(to.lsn) >= parseLsn(position.lsn),
   )
-  if (isCovered) return
+  if (isCovered) return true
 
   const description = `no earlier backup leads to the WAL from ${position.firstWal} on`
   const input: WorkflowInput<'backup'> = { source, kind: 'full', verify: 'full', wait: true, description }
@@ -178,11 +202,12 @@ async function backUpAfterGap(services: Services, source: string, position: Stre
     .start('backup', {
       taskQueue: CONTROL_QUEUE,
       workflowId: `backup/${source}/gap-${position.systemId}-${position.firstWal}`,
-      workflowIdReusePolicy: 'REJECT_DUPLICATE',
+      workflowIdReusePolicy: 'ALLOW_DUPLICATE_FAILED_ONLY',
       args: [input],
       memo: { startedBy: 'WAL streaming' },
     })
     .catch((error: unknown) => {
       if (!(error instanceof WorkflowExecutionAlreadyStartedError)) throw error
     })
+  return false
 }

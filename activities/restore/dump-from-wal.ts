@@ -52,7 +52,7 @@ interface MomentPlan {
   warnings: Warning[]
 }
 
-type DumpRequest = ReplayPlan & { source: string; id: string; time: string; instance: string; dumpId?: string }
+type DumpRequest = ReplayPlan & RecoveryPointRef & { time: string; instance: string; dumpId?: string }
 
 /** Creates the activities. They must run on the host of the physical source, if it has one. */
 export const createWalDumpActivities = (services: Services) => ({
@@ -75,11 +75,7 @@ export const createWalDumpActivities = (services: Services) => ({
         return { connection: target.connection, dataTime }
       }
 
-      // Only a later commit proves that a time was reached, and a lost server writes none.
-      const recovered = await recover(request.target).catch((error: unknown) => {
-        if (!hasErrorCode(error, 'TARGET_NOT_REACHED') || !error.details['isEndOfWal']) throw error
-        return recover({ endOfLog: true, timeline: request.target.timeline })
-      })
+      const recovered = await recoverUpTo(request, recover)
       const { dataTime } = recovered
       if (Date.parse(dataTime) > Date.parse(request.time))
         throw errors.targetNotReached(`The WAL has grown past ${request.time} during the recovery`, {
@@ -93,6 +89,22 @@ export const createWalDumpActivities = (services: Services) => ({
   }),
 })
 
+/** Recovers to the target or, if the WAL has no later commit that proves its arrival there, as far as the WAL goes. */
+async function recoverUpTo<T>({ target, time }: DumpRequest, recover: (to: PitrTarget) => Promise<T>): Promise<T> {
+  // The end of the WAL is refused at once if a gap follows.
+  const { timeline } = target
+  const recoverAll = () => recover({ endOfLog: true, timeline }).catch(ignoreErrorCodes('TARGET_OUT_OF_RANGE'))
+  try {
+    return (target.time !== time && (await recoverAll())) || (await recover(target))
+  } catch (error) {
+    if (!hasErrorCode(error, 'TARGET_NOT_REACHED') || !error.details['isEndOfWal']) throw error
+    const lastCommit = Date.parse(String(error.details['lastCommit']))
+    const all = await recoverAll()
+    if (!all && Number.isNaN(lastCommit)) throw error
+    return all ?? recover({ time: new Date(lastCommit - 1).toISOString(), timeline })
+  }
+}
+
 async function planMoment(services: Services, query: MomentQuery, context: AttemptContext): Promise<MomentPlan> {
   const { source, cluster, time } = query
   const readManifest = async (point: RecoveryPointRef) =>
@@ -102,14 +114,24 @@ async function planMoment(services: Services, query: MomentQuery, context: Attem
   )
   const dump = chosen && (await readManifest({ source, ...chosen }))
 
-  try {
-    const { target, ...found } = await selectTarget(services, query, dump, context.host)
+  const planFor = async (at: string, switchWal: boolean | undefined): Promise<MomentPlan> => {
+    const target = { time: at, timeline: query.timeline }
+    const found = await findBaseBackup(services, { source: cluster, target, switchWal }, context.host)
     const base = { source: cluster, id: found.id, repository: found.repository }
     const { systemId } = (await readManifest(base)).consistency
     if ((dump?.consistency.systemId ?? systemId) !== systemId)
       throw errors.targetOutOfRange(`it belongs to another cluster than ${dump?.id}`)
     const replay = { base, target: { ...target, timeline: found.timeline } }
     return { replay, dumpId: dump?.id, warnings: listChoiceWarnings(found) }
+  }
+
+  try {
+    return await planFor(time, query.switchWal).catch(async (error: unknown) => {
+      const isPastWindow = hasErrorCode(error, 'TARGET_OUT_OF_RANGE') && Date.parse(time) <= Date.now()
+      const end = isPastWindow && (await findWindowEndBefore(services, query, dump, context.host))
+      if (!end) throw error
+      return planFor(end, false)
+    })
   } catch (error) {
     if (!(error instanceof HoldfastError) || hasErrorCode(error, 'TARGET_AMBIGUOUS', 'CANCELLED')) throw error
     const note = `The WAL of ${cluster} is not used: ${error.message}`
@@ -118,29 +140,23 @@ async function planMoment(services: Services, query: MomentQuery, context: Attem
   }
 }
 
-/** Selects the time itself or, if all WAL is older but newer than the dump, the end of the WAL. */
-async function selectTarget(services: Services, query: MomentQuery, dump: Manifest | undefined, host?: string) {
-  const { cluster: source, time, timeline } = query
-  const select = async (target: PitrTarget, switchWal?: boolean) => ({
-    ...(await findBaseBackup(services, { source, target, switchWal }, host)),
-    target,
-  })
-  return select({ time, timeline }, query.switchWal).catch(async (error: unknown) => {
-    if (!hasErrorCode(error, 'TARGET_OUT_OF_RANGE') || Date.parse(time) > Date.now()) throw error
-    const repositories = listSourceRepositories(getSourceConfig(services.config, source))
-    const { pointInTime } = await services.repositoryDriver(source, host)
-    const found = await pointInTime?.window?.(createStoredPointLister(services, source, repositories))
-    const end = Math.max(0, ...(found?.windows.map(getWindowEnd) ?? []))
-    if (end > Date.parse(time) || end <= (dump ? Date.parse(dump.createdAt) : 0)) throw error
-    return select({ endOfLog: true, timeline }, false)
-  })
+/** Returns the last end of a recovery window between the dump and the time, as after the loss of the server. */
+async function findWindowEndBefore(services: Services, { cluster, time }: MomentQuery, dump?: Manifest, host?: string) {
+  const repositories = listSourceRepositories(getSourceConfig(services.config, cluster))
+  const { pointInTime } = await services.repositoryDriver(cluster, host)
+  const { windows = [] } = (await pointInTime?.window?.(createStoredPointLister(services, cluster, repositories))) ?? {}
+  const ends = windows
+    .filter(({ systemId, isBackupOnly }) => !isBackupOnly && (dump?.consistency.systemId ?? systemId) === systemId)
+    .map(getWindowEnd)
+    .filter((end) => end <= Date.parse(time) && (!dump || end > Date.parse(dump.createdAt)))
+  return ends.length > 0 ? new Date(Math.max(...ends)).toISOString() : undefined
 }
 
 /** Runs the source's own driver on the instance, so that its exclusions apply. */
 async function dumpDatabase(
   services: Services,
   context: AttemptContext,
-  { source, id, dumpId }: DumpRequest,
+  { source, id, repository, dumpId }: DumpRequest,
   instance: { connection: string; dataTime: string },
 ) {
   const config = getSourceConfig(services.config, source)
@@ -156,7 +172,7 @@ async function dumpDatabase(
   const driver = openSource(await loadDriver(config), { source, config, connection, secret: resolveSecret })
   const { versions } = await driver.preflight(context)
 
-  return stageBackup(services, context, { source, id }, async (createSink) => {
+  return stageBackup(services, context, { source, id, repository }, async (createSink) => {
     const startedAt = new Date().toISOString()
     const output = await driver.backup(context, { id, kind: 'recovered', attempt: context.attempt }, createSink())
     const emptied = createOmissions()

@@ -15,6 +15,7 @@ import {
   createPgbackrestInspector,
   createStoredPointLister,
 } from '../../src/monitoring/status/recovery-windows.ts'
+import { findWalStream } from '../../src/temporal/wal-streams.ts'
 
 interface InstanceRef {
   source: string
@@ -137,6 +138,8 @@ export async function findBaseBackup(
 export async function trySwitchWal(services: Services, source: string): Promise<boolean> {
   // An earlier state of the archive never gets the segment.
   if (services.config.asOf) return false
+  // Nor does the archive of a source whose streaming waits for its recovery.
+  if (services.config.sources[source]?.awaitingRecovery && findWalStream(services.config, source)) return false
   try {
     return (await (await services.driver(source)).pointInTime?.switchWal?.()) !== undefined
   } catch {

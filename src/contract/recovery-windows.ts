@@ -1,5 +1,6 @@
 /** The recovery windows that the worker of a database host reports. */
 import type { RecoveryWindows } from '../core/wal/pitr-plan.ts'
+import type { StreamedPosition } from './wal-stream.ts'
 
 /**
  * The time ranges that archived WAL can recover to. `inspectedAt` is the time when the archive was read, in epoch
@@ -7,6 +8,8 @@ import type { RecoveryWindows } from '../core/wal/pitr-plan.ts'
  */
 export interface ObservedWindows extends RecoveryWindows {
   inspectedAt: number
+  /** The receiver's position, if the WAL is streamed into this repository. It may be newer than the windows. */
+  streamed?: StreamedPosition
 }
 
 /**

@@ -4,6 +4,9 @@ export const STREAM_WAL = 'streamWal'
 /** Ends the streaming and drops its slot. A cancellation leaves the slot. */
 export const REMOVE_STREAM_SIGNAL = 'remove'
 
+/** The `application_name` of a receiver. */
+export const WAL_RECEIVER_NAME = 'holdfast wal stream'
+
 /** A source that streams, its replication slot, and the host whose worker receives the WAL, if it needs a certain one. */
 export interface WalStream {
   source: string
@@ -11,12 +14,21 @@ export interface WalStream {
   host?: string
 }
 
+/** The end of the streamed WAL in an archive. From the segment `firstWal` up to `lsn`, the archive has no gap. */
+export interface StreamedPosition {
+  systemId: string
+  timeline: number
+  lsn: string
+  firstWal: string
+  /** The archive has all WAL that the server had at this time (ISO 8601). Absent until the receiver has caught up. */
+  completeAt?: string
+}
+
 /** The state of a receiver, as its heartbeat carries it. */
 export interface WalStreamState {
-  /** When WAL was last stored, or the server last confirmed that it has none to send (ISO 8601). */
+  /** When new WAL was last stored, or the server last confirmed that it has none to send (ISO 8601). */
   activeAt?: string
-  /** The end of the stored WAL. */
-  lsn?: string
+  position?: StreamedPosition
   /** The error that ended the last connection. */
   failure?: string
   slotWarning?: string

@@ -14,6 +14,7 @@ import type { BackupOutput } from '../core/records/driver-results.ts'
 import type { WalPrunePlan } from '../core/wal/wal-retention.ts'
 import type { Warning } from '../core/warnings.ts'
 import type { WritableWalArchive } from '../repository/wal/push.ts'
+import type { StreamedPosition } from '../contract/wal-stream.ts'
 
 /**
  * The capability of engines that first write a backup to a local file or snapshot. The driver's `backup` method uploads
@@ -38,9 +39,6 @@ export interface Snapshots<C> {
  * returns undefined if the recovery point was deleted in the meantime.
  */
 export type StoredPointLister = () => Promise<{ label?: string; readManifest(): Promise<Manifest | undefined> }[]>
-
-/** The end of the streamed WAL in an archive. From the segment `firstWal` up to `lsn`, the archive has no gap. */
-export type StreamedPosition = { systemId: string; timeline: number; lsn: string; firstWal: string }
 
 /** The destination of streamed WAL, and the callbacks that report on the stream. */
 export interface WalStreamRequest {

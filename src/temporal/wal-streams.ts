@@ -10,6 +10,9 @@ import { readActivityProgress } from './runs/describe.ts'
 
 /** Incidents are checked once a minute, so a stuck receiver is reported within two. */
 const MAX_SILENCE_MS = 45_000
+/** A bulk load may outrun the uploads for a while. */
+const MAX_LAG_MS = 300_000
+const RUNNING_QUERY = `WorkflowType = '${STREAM_WAL}' AND ExecutionStatus = 'Running'`
 
 /** Returns the stream that the configuration asks for, or undefined if the source is unknown or does not stream. */
 export function findWalStream({ sources, archives, repositories }: Config, source: string): WalStream | undefined {
@@ -48,8 +51,7 @@ export async function reconcileWalStreams(client: Client, config: Config, { dryR
     await client.workflow.start(STREAM_WAL, { ...options, workflowIdConflictPolicy: 'TERMINATE_EXISTING' })
   }
 
-  const query = `WorkflowType = '${STREAM_WAL}' AND ExecutionStatus = 'Running'`
-  for await (const { workflowId } of client.workflow.list({ query })) {
+  for await (const { workflowId } of client.workflow.list({ query: RUNNING_QUERY })) {
     if (streams.map(getWorkflowId).includes(workflowId) || !(await describeActive(client, workflowId))) continue
     changes.push([workflowId, 'delete'])
     if (!dryRun) await client.workflow.getHandle(workflowId).signal(REMOVE_STREAM_SIGNAL).catch(ignoreMissingWorkflow)
@@ -57,15 +59,28 @@ export async function reconcileWalStreams(client: Client, config: Config, { dryR
   return changes
 }
 
-/**
- * Returns the reason why the WAL of a stream does not reach the repository, or soon may not. Returns undefined if it
- * does. Throws if Temporal cannot be reached.
- */
-export async function findStreamFailure(client: Client, stream: WalStream, now = Date.now()) {
+/** Ends all streams, and leaves their slots to the control plane that has taken over. */
+export async function terminateWalStreams({ workflow }: Client): Promise<void> {
+  for await (const { workflowId } of workflow.list({ query: RUNNING_QUERY }))
+    await workflow.getHandle(workflowId).terminate('another control plane has taken over').catch(ignoreMissingWorkflow)
+}
+
+/** The position of a stream, and the reason why its WAL does not reach the repository, or soon may not. */
+export type StreamHealth = Pick<WalStreamState, 'position' | 'failure'>
+
+/** Reads the receiver's last heartbeat. Throws if Temporal cannot be reached. */
+export async function readStreamHealth(client: Client, stream: WalStream): Promise<StreamHealth> {
   const run = await describeActive(client, getWorkflowId(stream))
-  if (!run) return 'WAL streaming is not started: run holdfast up, or holdfast apply'
+  if (!run) return { failure: 'WAL streaming is not started: run holdfast up, or holdfast apply' }
   const [state = {}] = readActivityProgress(run) as WalStreamState[]
-  const { activeAt = run.startTime.toISOString(), failure, slotWarning } = state
-  if (now - Date.parse(activeAt) <= MAX_SILENCE_MS) return slotWarning
-  return [`no WAL was streamed since ${activeAt}`, failure, slotWarning].filter(Boolean).join('; ')
+  const startedAt = run.startTime.toISOString()
+  const { activeAt = startedAt, position, failure, slotWarning } = state
+  const { completeAt = startedAt } = position ?? {}
+
+  const problems = []
+  if (Date.now() - Date.parse(activeAt) > MAX_SILENCE_MS)
+    problems.push(`no WAL was streamed since ${activeAt}`, failure)
+  else if (Date.now() - Date.parse(completeAt) > MAX_LAG_MS)
+    problems.push(`streaming is behind the server, and has stored all WAL only up to ${completeAt}`)
+  return { position, failure: [...problems, slotWarning].filter(Boolean).join('; ') || undefined }
 }

@@ -4,6 +4,7 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { type ContinuousInstallation, openContinuous, SOURCE } from '../support/continuous.ts'
 import { loseSlot } from '../support/wal-stream.ts'
+import { loadConfig } from '../../src/config/load.ts'
 
 const WAIT = { timeout: 180_000, interval: 2_000 }
 let site: ContinuousInstallation
@@ -40,13 +41,15 @@ describe('init --continuous', { timeout: 400_000 }, () => {
     expect(await site.recover('--time', new Date().toISOString())).toEqual([1])
   })
 
-  it('reports a receiver that cannot connect, with the reason, and resumes by itself', async () => {
-    await sql('alter role backup noreplication')
-    await sql('select pg_terminate_backend(pid) from pg_stat_replication')
-    await expect
-      .poll(async () => (await site.cli('status')).stdout, WAIT)
-      .toMatch(/no WAL was streamed since.*replication/is)
-    await sql('alter role backup replication')
+  it('reports a receiver that can read the archive but not add to it, and resumes by itself', async () => {
+    const setRecipients = async (recipients: string[]) =>
+      site.editConfig(({ encryption }) => Object.assign(encryption, { recipients }))
+    const { recipients } = (await loadConfig(join(site.home, 'holdfast.yaml'))).encryption
+    // age rejects the checksum of this key.
+    await setRecipients([`age1${'q'.repeat(58)}`])
+    const writeAndReport = () => sql(`update invoices set note = ''`).then(() => site.cli('status'))
+    await expect.poll(async () => (await writeAndReport()).stdout, WAIT).toMatch(/no WAL was streamed since.*age/s)
+    await setRecipients(recipients)
     await expect.poll(site.readStatus, WAIT).toMatchObject({ health: 'recoverable' })
   })
 

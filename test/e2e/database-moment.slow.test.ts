@@ -86,10 +86,19 @@ describe('restore --time of a dump source', { timeout: 400_000 }, () => {
     await sql('insert into invoices values (4)')
     await site.catchUp()
     await site.cluster.destroy()
-    for (const into of ['first', 'second']) {
-      const { code, stdout } = await restore('--time', new Date().toISOString(), '--server', 'staging', '--into', into)
-      expect([code, stdout]).toEqual([3, expect.stringContaining('The last commit in the WAL')])
-      expect(await listIds(staging, into)).toEqual([1, 2, 4])
-    }
+    const { code, stdout } = await restore('--time', new Date().toISOString(), '--server', 'staging', '--into', 'last')
+    expect([code, stdout]).toEqual([3, expect.stringContaining('leads only to')])
+    expect(await listIds(staging, 'last')).toEqual([1, 2, 4])
+  })
+
+  it('backs up an empty server that has taken its place, and still recovers the last commit of the lost one', async () => {
+    const replacement = await createCluster({ port: site.cluster.port, settings: { max_slot_wal_keep_size: '1GB' } })
+    onTestFinished(() => replacement.destroy())
+    await replacement.query('create role backup login superuser')
+    await expect
+      .poll(site.readStatus, { timeout: 180_000, interval: 2_000 })
+      .toMatchObject({ window: { windows: [{}, {}] } })
+    await restore('--time', new Date().toISOString(), '--server', 'staging', '--into', 'again')
+    expect(await listIds(staging, 'again')).toEqual([1, 2, 4])
   })
 })

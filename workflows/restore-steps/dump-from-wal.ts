@@ -2,7 +2,7 @@
 import { isCancellation, workflowInfo } from '@temporalio/workflow'
 import { formatTimeSpan } from '../../src/core/format.ts'
 import { cleanupWorker, control, controlCleanup, findRepositoryWorker } from '../lib/activity-options.ts'
-import { rootFailure, toErrorCode, workflowFailure } from '../lib/failure.ts'
+import { rootFailure, toErrorCode, tolerate, workflowFailure } from '../lib/failure.ts'
 import { withLocks } from '../lib/with-locks.ts'
 import type { RestoreJob } from './request.ts'
 
@@ -28,7 +28,8 @@ export async function dumpFromWal(job: RestoreJob): Promise<string | undefined> 
   })
 }
 
-async function recoverAndPublish({ run, request }: RestoreJob, cluster: string, time: string) {
+async function recoverAndPublish(job: RestoreJob, cluster: string, time: string) {
+  const { run, request } = job
   const { source, timeline, switchWal } = request
   const { host, worker } = await findRepositoryWorker(cluster, 'restore')
   const { replay, dumpId, note, warnings } = await worker.planDumpFromWal({
@@ -40,24 +41,36 @@ async function recoverAndPublish({ run, request }: RestoreJob, cluster: string, 
   })
   run.addWarnings(warnings)
   if (note) run.notes.push(note)
-  if (!replay) return undefined
+  const point = replay && (await reservePoint(job))
+  if (!point) return undefined
 
   const { workflowId, runId } = workflowInfo()
   const instance = `pitr-${runId.slice(-12)}w`
-  const kind = 'recovered'
-  const { id } = await control.reserveId({ source, kind, at: new Date().toISOString() })
-  run.onRollback('discard', () => controlCleanup.discard({ source, id }))
+  run.onRollback('discard', () => controlCleanup.discard(point))
   // A data worker removes the instance of a failed run by itself.
   if (host) run.onRollback('discardInstance', () => cleanupWorker(host).discardInstance({ source: cluster, instance }))
-  const dump = () => worker.dumpFromWal({ ...replay, source, id, time, instance, dumpId }, time)
+  const dump = () => worker.dumpFromWal({ ...replay, ...point, time, instance, dumpId }, time)
   const { dataTime, ...staged } = await run.step('dumpFromWal', dump)
 
   const description = `recovered from the WAL of ${cluster}`
-  await control.publish({ ...staged, source, id, kind, tags: [], description, workflowId, runId })
+  await control.publish({ ...staged, ...point, kind: 'recovered', tags: [], description, workflowId, runId })
   if (Date.parse(dataTime) < Date.parse(time))
     run.warn(
       'wal-missing',
-      `The last commit in the WAL of ${cluster} is from ${dataTime}. Any writes of the following ${formatTimeSpan(dataTime, time)} are missing`,
+      `The WAL of ${cluster} leads only to ${dataTime}. Any writes of the following ${formatTimeSpan(dataTime, time)} are missing`,
     )
-  return id
+  return point.id
+}
+
+/** Reserves the dump's ID in the first repository that accepts writes. Returns undefined, with a warning, if none does. */
+async function reservePoint({ run, request: { source }, repositories = [] }: RestoreJob) {
+  const reasons: string[] = []
+  for (const repository of [undefined, ...repositories.slice(1)]) {
+    const reserved = await control
+      .reserveId({ source, repository, kind: 'recovered', at: new Date().toISOString() })
+      .catch(tolerate(({ reason }) => void reasons.push(reason)))
+    if (reserved) return { source, repository, id: reserved.id }
+  }
+  run.warn('wal-missing', `The WAL is not used, because no repository can store the recovered database: ${reasons[0]}`)
+  return undefined
 }

@@ -24,6 +24,7 @@ import { STORE_INDEPENDENT_SETTINGS } from '../../repository/config.ts'
 import { formatWarnings } from '../../temporal/runs/format.ts'
 import { type CommandContext, withClientOf, withInterruptSignal } from '../context.ts'
 import { type NewLocation, parseNewLocation, storeCredentials } from '../../repository/new-location.ts'
+import { getTraits } from '../../drivers/registry.ts'
 
 interface MoveRequest {
   name: string
@@ -192,7 +193,10 @@ function listUnmoved({ sources, archives }: Config, name: string, { site }: Repo
   const physical = Object.entries(sources).filter(([, source]) =>
     listEngineRepositories(source).some(({ repository }) => repository === name),
   )
-  const ownArchives = Object.entries(archives).filter(([, { repository }]) => repository === name)
+  const streamed = Object.values(sources).map((source) => getTraits(source).streamedArchive)
+  const ownArchives = Object.entries(archives).filter(
+    ([archive, { repository }]) => repository === name && !streamed.includes(archive),
+  )
   return [
     ...physical.map(([source]) => `pgBackRest's own repository for ${source} was not moved. Do not delete it`),
     ...ownArchives.map(

@@ -18,7 +18,7 @@ import { deleteWalFiles, selectWalFilesBefore } from '../../repository/wal/prune
 import { listIdentifiedWalFiles } from '../../repository/wal/clusters.ts'
 import { getDataDirOfWalFile, readDataDirSystemId } from '../../repository/wal/system-id.ts'
 import { summarizeWalArchive, type WalArchiveSummary } from '../../repository/wal/list.ts'
-import { fetchWal } from '../../repository/wal/fetch.ts'
+import { discardIfLocalIsLonger, fetchWal } from '../../repository/wal/fetch.ts'
 import { type FetchableWalArchive, parseWalName, qualifyWalName } from '../../repository/wal/layout.ts'
 import { pushWal } from '../../repository/wal/push.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
@@ -88,7 +88,7 @@ async function fetchFile(
   // pg_wal.
   const systemId = (await readDataDirSystemId(getDataDirOfWalFile(destination))) ?? (await readDataDirSystemId('.'))
   const record = await fetchWal(wal, qualifyWalName(name, systemId), destination, signal)
-  if (record) {
+  if (record && !(await discardIfLocalIsLonger(record, destination))) {
     output.result({ name, destination, plainBytes: record.artifact.plainBytes }, [])
     if (spool) await fetchAhead(spool, wal, { ...record, systemId, destination }, signal)
     return EXIT.ok

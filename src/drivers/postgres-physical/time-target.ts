@@ -108,7 +108,7 @@ const notReachedError = (target: string, missing: string, last: TransactionRecor
     `the archived WAL ends before the target ${target}: ${last ? `its last transaction is from ${last.time}, and ` : ''}the archive does not have ${missing}`,
     {
       object: missing,
-      details: { isEndOfWal: true },
+      details: { isEndOfWal: true, lastCommit: last?.time },
       next: 'choose an earlier target, or --target end-of-log, which gives the same state if nothing was committed since',
     },
   )

@@ -19,6 +19,7 @@ import { readJson, writeDurably } from '../../util/filesystem/durable-files.ts'
 import { readSiteSetting } from '../archive-status.ts'
 import { ensureEpochFolder, epochFolder } from '../epoch.ts'
 import { type Site, withSite } from '../site.ts'
+import { WAL_RECEIVER_NAME } from '../../contract/wal-stream.ts'
 
 /** `remote_write` is not accepted, because it does not wait until the standby has flushed the commit. */
 const WAITING_LEVELS = `('on', 'true', 'yes', '1', 'remote_apply')`
@@ -28,7 +29,7 @@ const STATE_SQL = `select coalesce(nullif(current_setting('synchronous_standby_n
     current_setting('cluster_name') as "clusterName", (select setting from pg_settings where name = 'primary_conninfo') as conninfo,
     (select coalesce(json_agg(json_build_object('name', r.application_name, 'isStreaming', r.state = 'streaming',
         'isOtherSite', exists (select from pg_replication_slots where slot_name = $1 and active_pid = r.pid))), '[]')
-      from pg_stat_replication r) as standbys,
+      from pg_stat_replication r where r.application_name <> '${WAL_RECEIVER_NAME}') as standbys,
     array(select format('synchronous_commit is %s', setting) from pg_settings
         where name = 'synchronous_commit' and setting not in ${WAITING_LEVELS}
       union all select format('the synchronous_commit of the server is hidden by a setting of the %s', source) from pg_settings

@@ -139,7 +139,12 @@ function estimateLossSeconds(point: PointSummary, wal: ObservedWindows | undefin
   const [last] = ends
   if (!wal || !last) return sincePoint
   const isUnbroken = countWalGaps(wal) === 0 || Date.parse(point.completedAt) >= Date.parse(last.from.time)
-  return isUnbroken ? Math.min(sincePoint, Math.max(0, (now - getWindowEnd(last)) / 1000)) : sincePoint
+
+  // The time of an upload says too little about a stream: an idle server causes none, and a backlog has old WAL.
+  const { systemId, timeline, firstWal = '', completeAt } = wal.streamed ?? {}
+  const isContinued = systemId === last.systemId && timeline === last.timeline && firstWal <= last.to.wal
+  const end = completeAt && isContinued ? Date.parse(completeAt) : getWindowEnd(last)
+  return isUnbroken ? Math.min(sincePoint, Math.max(0, (now - end) / 1000)) : sincePoint
 }
 
 /**

@@ -31,8 +31,9 @@ import { createArchiverProbe, type LiveDrivers } from './archiver-failures.ts'
 import { countWorkers } from '../../temporal/task-queues.ts'
 import { getTraits } from '../../drivers/registry.ts'
 import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
-import { findStreamFailure, findWalStream } from '../../temporal/wal-streams.ts'
+import { findWalStream, readStreamHealth, type StreamHealth } from '../../temporal/wal-streams.ts'
 import { findClusterSource } from '../../config/cluster-source.ts'
+import type { WalStream } from '../../contract/wal-stream.ts'
 
 /** Opens the operations of a source's driver that only read from a repository. See `Services.repositoryDriver`. */
 export interface WalDrivers {
@@ -261,6 +262,7 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
   const { config, services } = options
   const inspectPgbackrest = createPgbackrestInspector()
   const inspectArchiver = createArchiverInspector(options, hostCacheMs)
+  const inspectStream = createStreamInspector(options)
   const cache = new Map<string, { key: string; expiresAt: number; found: WalInspections }>()
 
   const readFromHosts = async (
@@ -335,11 +337,19 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
   }
 
   return async (source: string, request: InspectionRequest = {}): Promise<WalInspections> => {
-    const [archived, failure] = await Promise.all([
+    const stream = findWalStream(config, source)
+    const askArchiver = async (): Promise<StreamHealth> =>
+      stream ? inspectStream(stream, request) : { failure: await inspectArchiver(source, request) }
+    const [archived, health] = await Promise.all([
       readCached(source, request),
-      request.skipsArchiver ? undefined : inspectArchiver(source, request),
+      request.skipsArchiver ? undefined : askArchiver(),
     ])
-    const found = addArchiverFailure(archived, failure)
+    const found = { ...addArchiverFailure(archived, health?.failure) }
+
+    // The position says nothing about a replica.
+    const own = locateWal(getSourceConfig(config, source))?.all[0] ?? ''
+    if (health?.position && found[own]?.wal)
+      found[own] = { ...found[own], wal: { ...found[own].wal, streamed: health.position } }
     return findSourceGroup(config, source) ? markReplacedWindows(found, request.group) : found
   }
 }
@@ -359,15 +369,6 @@ function createArchiverInspector(options: CollectorOptions, cacheMs: number) {
     const settings = getSourceConfig(config, source)
     const { archivesWal, engineRepositories } = getTraits(settings)
     if (!client || !archivesWal || engineRepositories || findSourceGroup(config, source)) return undefined
-    const stream = findWalStream(config, source)
-    if (stream) {
-      const read = async () => {
-        const temporal = await client()
-        return temporal.withDeadline(Date.now() + 3_000, () => findStreamFailure(temporal, stream))
-      }
-      return isOffline ? undefined : read().catch(() => cache.get(source)?.failure)
-    }
-
     // The address of a source with its own worker may be valid only on that worker's machine.
     const hosts = listSourceHosts(config, source)
     if (hosts.length === 0) return probe(source)
@@ -379,10 +380,26 @@ function createArchiverInspector(options: CollectorOptions, cacheMs: number) {
   return async (source: string, request: InspectionRequest = {}): Promise<string | undefined> => {
     const { now = Date.now() } = request
     const cached = cache.get(source)
-    if (cached && now - cached.askedAt < cacheMs && !findWalStream(config, source)) return cached.failure
+    if (cached && now - cached.askedAt < cacheMs) return cached.failure
     const failure = await ask(source, request)
     cache.set(source, { askedAt: now, failure })
     return failure
+  }
+}
+
+/** Returns a function that reads the health of a WAL stream. If Temporal does not answer, the last result stays. */
+function createStreamInspector({ client }: CollectorOptions) {
+  const last = new Map<string, StreamHealth | undefined>()
+  return async (stream: WalStream, { isOffline }: InspectionRequest): Promise<StreamHealth> => {
+    const read = async () => {
+      const temporal = await client?.()
+      last.set(
+        stream.source,
+        await temporal?.withDeadline(Date.now() + 3_000, () => readStreamHealth(temporal, stream)),
+      )
+    }
+    if (!isOffline) await read().catch(() => {})
+    return last.get(stream.source) ?? {}
   }
 }
 

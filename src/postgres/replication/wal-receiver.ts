@@ -7,6 +7,7 @@ import { errors } from '../../core/errors.ts'
 import { formatLsn, parseLsn } from '../../core/wal/lsns.ts'
 import { waitAtMost } from '../../util/process/output.ts'
 import { type Client, withClient } from '../connection/client.ts'
+import { WAL_RECEIVER_NAME } from '../../contract/wal-stream.ts'
 
 /** The server ends the connection if the receiver is silent for this long, and so delays its shutdown no longer. */
 const SENDER_TIMEOUT = '30s'
@@ -21,7 +22,7 @@ const POSTGRES_EPOCH_MS = Date.UTC(2000, 0, 1)
 export const withWalSender = <T>(connection: string, signal: AbortSignal, use: (sender: Client) => Promise<T>) =>
   withClient(
     connection,
-    { signal, applicationName: 'holdfast wal stream', physicalReplication: { timeout: SENDER_TIMEOUT } },
+    { signal, applicationName: WAL_RECEIVER_NAME, physicalReplication: { timeout: SENDER_TIMEOUT } },
     use,
   )
 
@@ -38,6 +39,8 @@ export const readTimelineHistory = async (sender: Client, timeline: number): Pro
 /** A message from the server. `bytes` continues the WAL, and is empty in a keepalive. */
 interface WalMessage {
   bytes: Buffer
+  /** The server had WAL at least up to this position. */
+  serverLsn: bigint
   /** True if the server waits for a confirmation of all that it has sent, as it does during a shutdown. */
   isUrgent: boolean
 }
@@ -110,9 +113,10 @@ export async function* receiveWal(
 
 /** Decodes an XLogData message, which must begin at `position`, or a keepalive. */
 function decodeMessage(message: Buffer, position: bigint): WalMessage {
-  if (message.toString('latin1', 0, 1) !== 'w') return { bytes: Buffer.alloc(0), isUrgent: message[17] === 1 }
+  if (message.toString('latin1', 0, 1) !== 'w')
+    return { bytes: Buffer.alloc(0), serverLsn: message.readBigUInt64BE(1), isUrgent: message[17] === 1 }
   const start = message.readBigUInt64BE(1)
-  if (start === position) return { bytes: message.subarray(25), isUrgent: false }
+  if (start === position) return { bytes: message.subarray(25), serverLsn: message.readBigUInt64BE(9), isUrgent: false }
   throw errors.integrity(`The server sent the WAL at ${formatLsn(start)} instead of ${formatLsn(position)}`)
 }
 

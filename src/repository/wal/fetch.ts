@@ -2,7 +2,7 @@
 import { randomBytes } from 'node:crypto'
 import { createWriteStream } from 'node:fs'
 import { pipeline } from 'node:stream/promises'
-import { open, readdir, rename, rm } from 'node:fs/promises'
+import { open, readdir, readFile, rename, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { hasErrnoCode, errors, HoldfastError, messageOf } from '../../core/errors.ts'
@@ -16,8 +16,9 @@ import {
   type WalRecord,
   type FetchableWalArchive,
 } from './layout.ts'
-import { readPieceChain } from './pieces.ts'
+import { parsePieceName, readPieceChain } from './pieces.ts'
 import { forEachConcurrently } from '../../util/concurrency/parallel.ts'
+import { ifMissing } from '../../util/filesystem/missing-files.ts'
 
 /**
  * Writes an archived file to `destination` atomically, after checking its digests. A segment that has only pieces is
@@ -78,6 +79,20 @@ async function fetchParts(archive: FetchableWalArchive, parts: FilePart[], desti
   } finally {
     await rm(tempPath, { force: true })
   }
+}
+
+/**
+ * Removes a segment that was joined from pieces, if its directory already has that segment with the same start and
+ * further bytes. PostgreSQL would replace the longer file, such as a standby's own. Returns true if it was removed.
+ */
+export async function discardIfLocalIsLonger({ name }: WalRecord, destination: string): Promise<boolean> {
+  const piece = parsePieceName(name)
+  const local = piece && (await readFile(join(dirname(destination), piece.segment)).catch(ifMissing(undefined)))
+  if (!local) return false
+  const joined = await readFile(destination)
+  if (local.equals(joined) || !local.subarray(0, piece.to).equals(joined.subarray(0, piece.to))) return false
+  await rm(destination)
+  return true
 }
 
 const TEMP_FILE_INFIX = '.holdfast-'

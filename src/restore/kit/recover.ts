@@ -1,6 +1,6 @@
 /** Plans and runs the restores of an installation that was rebuilt from a recovery kit. */
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
-import { getSourceConfig } from '../../config/lookup.ts'
+import { listSourceRepositories, getSourceConfig } from '../../config/lookup.ts'
 import type { Config } from '../../config/schema.ts'
 import { listWrittenSources } from '../../config/discovery/server-sources.ts'
 import { HoldfastError, amendError, messageOf } from '../../core/errors.ts'
@@ -20,6 +20,7 @@ import {
   recoverSource,
 } from './recover-source.ts'
 import { getTraits } from '../../drivers/registry.ts'
+import { createStoredPointLister } from '../../monitoring/status/recovery-windows.ts'
 
 /** Returns the operations of one run of `recover`. Call `close` afterwards. */
 export function openRecovery(installation: RecoveredInstallation) {
@@ -73,6 +74,8 @@ export function openRecovery(installation: RecoveredInstallation) {
           return { ...planned, error }
         }
       })
+      for (const { name } of waiting)
+        warnings.push(...(await warnAboutStreamedWal(installation, name, [...listings.keys()])))
       return { plan, warnings }
     },
 
@@ -106,6 +109,25 @@ export function openRecovery(installation: RecoveredInstallation) {
       for (const repositories of opened) repositories.close()
     },
   }
+}
+
+/** Returns a warning if a source has streamed WAL, which only a running installation can replay. */
+async function warnAboutStreamedWal(
+  { config, services }: RecoveredInstallation,
+  source: string,
+  readable: string[],
+): Promise<Warning[]> {
+  const settings = getSourceConfig(config, source)
+  if (!getTraits(settings).streamedArchive) return []
+  const repositories = listSourceRepositories(settings).filter((name) => readable.includes(name))
+  const listPoints = createStoredPointLister(services, source, repositories)
+  const read = async () => (await services.repositoryDriver(source)).pointInTime?.window?.(listPoints)
+  const end = (await read().catch(() => undefined))?.windows
+    .map(({ to }) => to.time)
+    .sort()
+    .at(-1)
+  const message = `The restored databases lack the writes after their dumps, which the WAL of ${source} has${end ? ` up to ${end}` : ''}. Before any application starts, follow "After a total loss" in docs/streaming.md`
+  return [{ id: 'wal-missing', message }]
 }
 
 function adviseWithoutSet(error: unknown): never {

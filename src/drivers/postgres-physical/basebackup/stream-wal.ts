@@ -25,7 +25,6 @@ import {
 } from '../../../postgres/replication/wal-receiver.ts'
 import { listIdentifiedWalFiles, selectClusterFiles } from '../../../repository/wal/clusters.ts'
 import { readPostgresArchive } from '../../../repository/wal/list.ts'
-import { deleteSupersededPieces } from '../../../repository/wal/prune.ts'
 import { DIVERGED_CLUSTER_HINT, pushStreamedWal } from '../../../repository/wal/push.ts'
 import { createProcessTempDir } from '../../../util/filesystem/process-temp-dir.ts'
 import { SegmentWriter } from './segment-writer.ts'
@@ -105,7 +104,6 @@ async function prepareArchive(job: StreamJob, server: StreamedServer): Promise<W
   const { archive, signal } = job
   await archive.store.checkId?.()
   const files = selectClusterFiles(await listIdentifiedWalFiles(archive), server.systemId)
-  await deleteSupersededPieces(archive, files)
   const { segments, histories } = await readPostgresArchive(archive, files)
 
   const storeHistory = async (timeline: number) => {
@@ -137,9 +135,9 @@ async function streamFrom(
   const firstWal = segmentName({ timeline: server.timeline, number: first }, segmentBytes)
   let hasAdvanced = false
   for (const { timeline, from, to } of listTimelineSpans(server.timeline, listing).filter(({ to }) => to >= start)) {
-    const onStored = (lsn: bigint) => {
+    const onStored = (lsn: bigint, completeAt?: string) => {
       hasAdvanced ||= lsn > segmentEnd(start, segmentBytes)
-      job.onStored({ systemId, timeline, lsn: formatLsn(lsn), firstWal })
+      job.onStored({ systemId, timeline, lsn: formatLsn(lsn), firstWal, completeAt })
     }
     try {
       const span = { timeline, from: Math.max(from, start), to, onStored }
@@ -153,12 +151,14 @@ async function streamFrom(
   return true
 }
 
+type StreamedSpan = { timeline: number; from: number; to: number; onStored(lsn: bigint, completeAt?: string): void }
+
 /** Streams the segments `from` to `to` of one timeline. Returns false if the server stops or changes before `to`. */
 async function streamSpan(
   job: StreamJob,
   sender: Client,
   server: StreamedServer,
-  { timeline, from, to, onStored }: { timeline: number; from: number; to: number; onStored(lsn: bigint): void },
+  { timeline, from, to, onStored }: StreamedSpan,
 ): Promise<boolean> {
   const present = await identifySystem(sender)
   if (present.systemId !== server.systemId || present.timeline !== server.timeline) return false
@@ -168,6 +168,7 @@ async function streamSpan(
   let writer = new SegmentWriter(options, { timeline, number })
   await writer.resume()
   const keepSlot = createSlotKeeper(job, server)
+  const lag = createLagTracker(present.lsn)
   const startLsn = writer.storedLsn
   let reportedLsn = startLsn
   let pieceDueAt = performance.now() + 1_000
@@ -183,7 +184,8 @@ async function streamSpan(
 
   const messages = receiveWal(sender, { timeline, from: startLsn, getStoredLsn: () => writer.storedLsn })
   try {
-    for await (const { bytes, isUrgent } of messages) {
+    for await (const { bytes, serverLsn, isUrgent } of messages) {
+      lag.observe(serverLsn)
       await append(bytes)
       if (number > to) return true
 
@@ -193,7 +195,7 @@ async function streamSpan(
       // An idle stream reports its position again, as a sign of life.
       if (writer.storedLsn > (isDue ? startLsn : reportedLsn)) {
         reportedLsn = writer.storedLsn
-        onStored(reportedLsn)
+        onStored(reportedLsn, lag.getCompleteAt(reportedLsn))
         if (!isUrgent) await keepSlot(writer)
       }
     }
@@ -202,6 +204,24 @@ async function streamSpan(
     // If the server was lost, this may be the only copy of its last commits.
     if (!(error instanceof HoldfastError) && !job.signal.aborted) await writer.storePiece()
     throw error
+  }
+}
+
+/** Remembers when the server was seen at two positions: its newest one, and an earlier one that is not stored yet. */
+function createLagTracker(firstLsn: bigint) {
+  let newest = { lsn: firstLsn, at: new Date() }
+  let awaited = newest
+  let completeAt: string | undefined
+  return {
+    observe(lsn: bigint) {
+      if (lsn >= newest.lsn) newest = { lsn, at: new Date() }
+    },
+    getCompleteAt(storedLsn: bigint) {
+      if (storedLsn < awaited.lsn) return completeAt
+      completeAt = (storedLsn < newest.lsn ? awaited : newest).at.toISOString()
+      awaited = newest
+      return completeAt
+    },
   }
 }
 

@@ -3,7 +3,7 @@ import { randomBytes } from 'node:crypto'
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, expect, it } from 'vitest'
-import { fetchWal } from '../../../../src/repository/wal/fetch.ts'
+import { discardIfLocalIsLonger, fetchWal } from '../../../../src/repository/wal/fetch.ts'
 import { listWalFiles, summarizeWalArchive } from '../../../../src/repository/wal/list.ts'
 import { formatPieceName } from '../../../../src/repository/wal/pieces.ts'
 import { deleteSupersededPieces } from '../../../../src/repository/wal/prune.ts'
@@ -79,4 +79,13 @@ it('replicates pieces, and skips one that was deleted after the listing', async 
   const names = [...(await listNames()), `7/${formatPieceName({ segment: SEGMENT, from: 100, to: 200 })}`]
   expect(await replicateWal(archive, replica, names, {})).toMatchObject({ segments: 1, unusable: [] })
   await expectFetched(100, under.on(replica))
+})
+
+it.each([
+  ['yields to a longer local copy', BODY, true],
+  ['replaces a recycled file of the same name', randomBytes(MIB), false],
+])('a joined segment %s', async (_, local, isDiscarded) => {
+  const destination = join(await under.file(SEGMENT, local), '../RECOVERYXLOG')
+  const record = await fetchWal(archive, SEGMENT, destination)
+  expect(record && (await discardIfLocalIsLonger(record, destination))).toBe(isDiscarded)
 })
