@@ -5,7 +5,7 @@ export const STREAM_WAL = 'streamWal'
 export const REMOVE_STREAM_SIGNAL = 'remove'
 
 /** The `application_name` of a receiver. */
-export const WAL_RECEIVER_NAME = 'holdfast wal stream'
+export const WAL_RECEIVER_NAME = 'holdfast WAL receiver'
 
 /** A source that streams, its replication slot, and the host whose worker receives the WAL, if it needs a certain one. */
 export interface WalStream {

@@ -13,5 +13,6 @@ export const archiveSchema = z.strictObject({
     .describe(
       'how long to keep WAL segments; by default forever. Segments that a recovery point needs are kept longer',
     ),
-  compressionLevel: z.number().int().min(1).max(19).default(3).describe('zstd compression level'),
+  // In the WAL benchmark, level 3 is slower than level 1, and compresses no better.
+  compressionLevel: z.number().int().min(1).max(19).default(1).describe('zstd compression level'),
 })

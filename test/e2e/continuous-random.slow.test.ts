@@ -5,16 +5,17 @@
 import { readdir, rename } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { expect, it, onTestFinished } from 'vitest'
+import { expect, it } from 'vitest'
 import { createRandom } from '../../scripts/rounds/random.ts'
 import { getWindowStart } from '../../src/core/wal/pitr-plan.ts'
 import { type ContinuousInstallation, openContinuous } from '../support/continuous.ts'
 import { loseSlot, promoteInPlace } from '../support/wal-stream.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 
 const SEED = Number(process.env['HOLDFAST_TEST_SEED'] ?? Date.now() % 1_000_000)
 const DURATION_MS = Number(process.env['HOLDFAST_TEST_MINUTES'] ?? 0) * 60_000
 const MOMENTS = DURATION_MS > 0 ? 20 : 3
-const WAIT = { timeout: 300_000, interval: 1_000 }
+const WAIT = { timeoutMs: 300_000, everyMs: 1_000 }
 
 /** Inserts about ten rows a second. The index in `log` is the row's ID. Without `committedAt`, the outcome is unknown. */
 function startClient({ cluster }: ContinuousInstallation) {
@@ -31,7 +32,8 @@ function startClient({ cluster }: ContinuousInstallation) {
   })()
   return {
     log,
-    awaitWrites: (count: number) => expect.poll(() => log.length, WAIT).toBeGreaterThan(log.length + count),
+    awaitWrites: (count: number, from = log.length) =>
+      until(() => log.length > from + count, { ...WAIT, label: 'writes' }),
     async stop() {
       isStopped = true
       await running
@@ -72,14 +74,15 @@ async function awaitProtection(site: ContinuousInstallation): Promise<void> {
   const since = new Date().toISOString()
   await site.catchUp()
   const isProtected = async () => (await site.readStatus()).window?.windows.some(({ to }) => to.time > since)
-  await expect.poll(isProtected, WAIT).toBe(true)
-  await expect.poll(async () => JSON.parse((await site.cli('status', '--json')).stdout).running, WAIT).toEqual([])
+  await until(isProtected, { ...WAIT, label: 'a window that reaches the present' })
+  const isIdle = async () => JSON.parse((await site.cli('status', '--json')).stdout).running.length === 0
+  await until(isIdle, { ...WAIT, label: 'the end of the base backup' })
 }
 
-it.each(DURATION_MS > 0 ? ([15, 18] as const) : ([18] as const))(
+it.concurrent.for(DURATION_MS > 0 ? ([15, 18] as const) : ([18] as const))(
   `recovers PostgreSQL %i to random moments, with the seed ${SEED}`,
   { timeout: DURATION_MS + 1_800_000 },
-  async (version) => {
+  async (version, { onTestFinished }) => {
     const random = createRandom(SEED + version)
     const site = await openContinuous({ version: version === 15 ? undefined : version })
     onTestFinished(site.close)

@@ -20,12 +20,14 @@ beforeAll(async () => {
   site = await openContinuous()
   staging = await createCluster()
   await sql('create database billing')
-  await sql('create unlogged table sessions as select 1 as id; create table noise as select 1 as id')
+  await sql('create unlogged table sessions as select 1 as id')
+  await sql('create table noise (id int); create table invoices (id int)', 'billing')
   await site.install((config) => {
-    config.sources['all-databases'].allDatabases.settings = { orders: { excludeTables: ['public.noise'] } }
+    config.sources['all-databases'].allDatabases.settings = { billing: { excludeTables: ['public.noise'] } }
     config.servers = { staging: { connection: staging.connection() } }
   })
   await sql('insert into invoices values (1), (2)')
+  await sql('insert into invoices values (7)', 'billing')
   time = String((await sql(`select to_json(clock_timestamp()) #>> '{}' as now`))[0]?.['now'])
   await sql('delete from invoices where id = 2; insert into invoices values (3)')
   await sql('create table later as select 1 as id', 'billing')
@@ -44,15 +46,13 @@ describe('restore --time of a dump source', { timeout: 400_000 }, () => {
     expect(await listIds()).toEqual([1, 2, 3])
   })
 
-  it('copies the moment to a server, without the excluded table, and names the unlogged one', async () => {
-    const { stdout, stderr } = await restore('--time', time, '--server', 'staging', '--into', 'copy')
-    expect(stdout + stderr).toMatch(/unlogged.*public.sessions/)
-    expect(await listIds(staging, 'copy')).toEqual([1, 2])
+  it('copies the moment to a server, without the excluded table', async () => {
+    await site.cli('restore', 'billing', '--time', time, '--server', 'staging', '--into', 'copy')
+    expect(await listIds(staging, 'copy')).toEqual([7])
     expect(await staging.query(`select from pg_class where relname = 'noise'`, 'copy')).toEqual([])
   })
 
   it('replaces only this database, and only after the loss of unlogged rows was accepted', async () => {
-    await sql('drop table noise')
     const [row] = await sql(
       `select system_identifier || '/orders/' || oid as f from pg_control_system(), pg_database where datname = 'orders'`,
     )

@@ -58,7 +58,9 @@ export async function openContinuous({ version }: Pick<ClusterOptions, 'version'
         for (const name of [SOURCE, 'all-databases']) config.sources[name].binDir = cluster.binDir
         adjust(config)
       })
-      await (await start()).waitFor('The first backups are done')
+      const { waitFor, output } = await start()
+      await waitFor('The first backups ')
+      if (!output().includes('The first backups are done')) throw new Error(output())
     },
 
     async readStatus(): Promise<{ health: string; window?: RecoveryWindows }> {

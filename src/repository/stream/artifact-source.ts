@@ -77,6 +77,14 @@ export function createArtifactSource(options: ArtifactSourceOptions): ArtifactSo
 }
 
 /**
+ * Writes the content of a compressed object to an open file, without passing it through this process. After an error,
+ * the file may be incomplete. Throws the errors of {@link createArtifactSource}.
+ */
+export async function decompressInto(options: ArtifactSourceOptions, object: StoredObject, fd: number): Promise<void> {
+  await Array.fromAsync(await startReadPipeline(options, object, [], fd))
+}
+
+/**
  * Pipes the decrypted and decompressed artifact through the commands `into`. Returns the last command's output as text,
  * truncated to 64 stream chunks to limit memory use.
  */
@@ -123,6 +131,7 @@ async function startReadPipeline(
   options: ArtifactSourceOptions,
   artifact: StoredObject,
   into: Command[],
+  stdoutFd?: number,
 ): Promise<AsyncIterable<Buffer>> {
   const stages = [...(await buildDecodeCommands(options, artifact)), ...into]
   await requireStoredObject(options.store, artifact)
@@ -147,7 +156,7 @@ async function startReadPipeline(
       artifact.encryption === 'age' && identityFile && findHeaders
         ? await substituteDecryptableHeader(source.stream, await findHeaders(artifact), { identityFile, signal })
         : source.stream
-    return readOutput(startChain(stages, { stdin, signal }))
+    return readOutput(startChain(stages, { stdin, signal, stdoutFd }))
   } catch (error) {
     source.stream.destroy()
     throw error

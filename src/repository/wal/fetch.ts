@@ -1,13 +1,14 @@
 /** Fetches and validates archived WAL files. */
 import { randomBytes } from 'node:crypto'
 import { createWriteStream } from 'node:fs'
+import { buffer } from 'node:stream/consumers'
 import { pipeline } from 'node:stream/promises'
 import { open, readdir, readFile, rename, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
-import { Blake3Hasher } from '@napi-rs/blake-hash'
+import { blake3 } from '@napi-rs/blake-hash'
 import { hasErrnoCode, errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { processExists } from '../../util/process/procfs.ts'
-import { createArtifactSource, DOWNLOAD_CONCURRENCY } from '../stream/artifact-source.ts'
+import { createArtifactSource, decompressInto, DOWNLOAD_CONCURRENCY } from '../stream/artifact-source.ts'
 import { findClusterWalRecord, findOnlyCluster, listIdentifiedWalFiles } from './clusters.ts'
 import {
   archivePrefix,
@@ -19,6 +20,7 @@ import {
 import { parsePieceName, readPieceChain } from './pieces.ts'
 import { forEachConcurrently } from '../../util/concurrency/parallel.ts'
 import { ifMissing } from '../../util/filesystem/missing-files.ts'
+import { digestOfFile } from '../../util/filesystem/digest.ts'
 
 /**
  * Writes an archived file to `destination` atomically, after checking its digests. A segment that has only pieces is
@@ -117,28 +119,32 @@ export async function writeVerifiedFile(
   path: string,
   { signal, isDurable }: { signal?: AbortSignal; isDurable: boolean },
 ) {
-  const source = createArtifactSource({ store, identityFile, signal })
-  const writePart = async ({ record: { artifact }, from }: FilePart) => {
-    const hasher = new Blake3Hasher()
-    const plain = await source.read(artifact)
-    const written = pipeline(plain, createWriteStream(path, { flags: 'r+', start: from, highWaterMark: 1 << 20 }))
-    plain.on('data', (chunk: Buffer) => hasher.update(chunk))
-    await written
-    const digest = hasher.digest('hex')
-    if (digest === artifact.contentBlake3) return
-    const message = `${artifact.key} is damaged: its BLAKE3 is ${digest}, and its record says ${artifact.contentBlake3}`
-    throw errors.integrity(message, { object: artifact.key })
+  const options = { store, identityFile, signal }
+  const file = await open(path, 'wx', 0o600)
+  const writePart = async ({ record: { artifact, segmentBytes }, from }: FilePart) => {
+    if (segmentBytes === undefined) {
+      await decompressInto(options, artifact, file.fd)
+      return requireDigest(artifact, await digestOfFile(path, signal))
+    }
+    const piece = await buffer(await createArtifactSource(options).read(artifact))
+    requireDigest(artifact, blake3(piece).toString('hex'))
+    await pipeline([piece], createWriteStream(path, { flags: 'r+', start: from }))
+    await file.truncate(segmentBytes)
   }
 
-  const file = await open(path, 'wx', 0o600)
   try {
     await forEachConcurrently(parts, DOWNLOAD_CONCURRENCY, writePart)
-    const segmentBytes = parts[0]?.record.segmentBytes
-    if (segmentBytes) await file.truncate(segmentBytes)
     if (isDurable) await file.sync()
   } finally {
     await file.close()
   }
+}
+
+function requireDigest({ key, contentBlake3 }: WalRecord['artifact'], digest: string): void {
+  if (digest !== contentBlake3)
+    throw errors.integrity(`${key} is damaged: its BLAKE3 is ${digest}, and its record says ${contentBlake3}`, {
+      object: key,
+    })
 }
 
 /** Removes the temporary files of killed fetches. Keeps those whose process is still running. */

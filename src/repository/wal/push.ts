@@ -1,9 +1,7 @@
 /** Archives one WAL file. This module is loaded in a new process for every segment, so keep its imports light. */
 import { randomBytes } from 'node:crypto'
-import { type FileHandle, open } from 'node:fs/promises'
+import { type FileHandle, open, stat } from 'node:fs/promises'
 import { basename } from 'node:path'
-import { text } from 'node:stream/consumers'
-import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { signRecord } from '../catalog/signed-records.ts'
 import type { Signer } from '../catalog/signing.ts'
 import { errors, messageOf, hasErrorCode, isIntegrityError } from '../../core/errors.ts'
@@ -23,6 +21,7 @@ import {
 } from './layout.ts'
 import { readWalFileSystemId } from './system-id.ts'
 import { forEachConcurrently } from '../../util/concurrency/parallel.ts'
+import { digestOfFile } from '../../util/filesystem/digest.ts'
 
 export interface WritableWalArchive extends ReadableWalArchive {
   store: Store
@@ -187,7 +186,7 @@ async function createSignedWalRecord(
     segmentBytes: name.kind === 'piece' ? cluster?.segmentBytes : undefined,
     artifact,
     encryption: { recipients: [...archive.recipients] },
-    history: name.kind === 'history' ? parseHistory(await text(readFromStart(file))) : undefined,
+    history: name.kind === 'history' ? parseHistory(await file.readFile('utf8')) : undefined,
   }
   return { record, bytes: signRecord(archive, walRecordSchema, record).bytes }
 }
@@ -208,10 +207,11 @@ async function storeContent(job: PushJob): Promise<{ artifact: WalRecord['artifa
   })
   const part = randomBytes(8).toString('hex')
   try {
-    const stream = readFromStart(file)
-    const artifact = await sink.storeStream({ part, role: 'wal', required: true, stream })
-    const after = await file.stat()
-    if (before.size !== after.size || before.mtimeMs !== after.mtimeMs) {
+    // Reading the file twice is cheaper than passing it to zstd through this process.
+    const content = { contentBlake3: await digestOfFile(path, signal), plainBytes: before.size }
+    const artifact = { ...(await sink.storeFile({ part, role: 'wal', required: true, file: path })), ...content }
+    const after = await stat(path).catch(() => undefined)
+    if (before.ino !== after?.ino || before.size !== after.size || before.mtimeMs !== after.mtimeMs) {
       await archive.store.delete(artifact.key)
       throw errors.inputInvalid(`Cannot archive ${path}: it changed while it was read`, {
         object: path,
@@ -263,7 +263,7 @@ async function compareWithArchived(job: PushJob): Promise<PushOutcome | undefine
     objects.some(({ key }) => key === walRecordKey(archive, job.name)) && (await findWalRecord(job.archive, job.name))
   if (!record) return undefined
   const { name, archivedAt, artifact } = record
-  const digest = await hashFile(job.file)
+  const digest = await digestOfFile(job.path)
   if (digest !== artifact.contentBlake3) {
     throw errors.storeConflict(
       `Cannot archive ${name}: ${archive} already has a different file of that name, archived at ${archivedAt} with BLAKE3 ${artifact.contentBlake3}; this one has ${digest}`,
@@ -295,12 +295,4 @@ async function validateWalFileSize(file: FileHandle, path: string, { kind }: Wal
   if (stats.isFile() && hasValidSize) return stats.size
   const problem = stats.isFile() ? `is not a whole WAL segment: it has ${stats.size} bytes` : 'is not a file'
   throw errors.inputInvalid(`${path} ${problem}`, { object: path, next: 'archive whole segments only' })
-}
-
-const readFromStart = (file: FileHandle) => file.createReadStream({ start: 0, autoClose: false, highWaterMark: MIB })
-
-async function hashFile(file: FileHandle): Promise<string> {
-  const hasher = new Blake3Hasher()
-  for await (const chunk of readFromStart(file)) hasher.update(chunk as Buffer)
-  return hasher.digest('hex')
 }

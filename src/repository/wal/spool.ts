@@ -2,7 +2,7 @@
  * Lets `wal push` and `wal fetch` work ahead of PostgreSQL, which asks for one segment at a time.
  *
  * After its own segment, a command transfers the following ones concurrently, and leaves a receipt for each in a spool
- * directory. scripts/holdfast answers PostgreSQL's next calls from these receipts, without starting Node.
+ * directory. The launcher (scripts/holdfast) answers the next calls from these receipts, without starting Node.
  *
  * The spool is among PostgreSQL's temporary files, which backups skip and a restart deletes. No process stays behind,
  * because a postmaster that is process 1 of a container would adopt it, and take its failure for a crash.
@@ -36,7 +36,7 @@ export interface WalSpool {
 }
 
 /**
- * Empties the spool that scripts/holdfast has named in the environment. Returns undefined if there is none, such as for
+ * Empties the spool that the launcher has named in the environment. Returns undefined if there is none, such as for
  * a command that runs outside a data directory.
  */
 export async function openWalSpool(configFile: string): Promise<WalSpool | undefined> {
@@ -112,7 +112,7 @@ async function workAhead(spool: WalSpool, stop: AbortSignal, work: (signal: Abor
  * the path of the configuration, and the state of the configuration and, for one of `paths`, of that file.
  */
 async function prepareReceipts({ dir, call, configFile }: WalSpool, paths: string[]) {
-  // scripts/holdfast runs the same command. Every write to a file changes its ctime, which no program can set back.
+  // The launcher runs the same command. Every write to a file changes its ctime, which no program can set back.
   const { stdout } = await run({
     program: 'stat',
     args: ['-L', '-c', '%d:%i:%s:%.9Z', '--', configFile, ...paths],

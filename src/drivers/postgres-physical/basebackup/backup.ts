@@ -25,8 +25,10 @@ const SCRATCH_PREFIX = 'holdfast-basebackup-'
 export async function backup(job: Omit<BasebackupJob, 'dir'>): Promise<BackupOutput> {
   const root = job.config.scratchDir ?? tmpdir()
   await removeAbandonedDirs(root, SCRATCH_PREFIX)
-  // All attempts use the same directory, so a retry removes the leftovers of a killed attempt.
-  const dir = join(root, `${SCRATCH_PREFIX}${job.source}-${job.request.id}`)
+  // All attempts use the same directory, so a retry removes the leftovers of a killed attempt. Another installation
+  // on this machine may back up a source of the same name in the same second.
+  const runName = buildRunName({ ...job, name: job.source }, job.request.id)
+  const dir = join(root, `${SCRATCH_PREFIX}${job.source}-${runName}`)
   await rm(dir, { recursive: true, force: true })
   await mkdir(dir, { recursive: true, mode: 0o700 })
   const releaseDir = keepDirAlive(dir)

@@ -38,7 +38,7 @@ describe('for any history and rules, retention', () => {
         const good = points.filter((one) => one.source === source && one.verified)
         if (good.length > 0) expect(good.some(({ id }) => !gone.has(id))).toBe(true)
         const newest = good
-          .filter(({ kind }) => kind !== 'pre_restore')
+          .filter(({ kind }) => !['pre_restore', 'recovered'].includes(kind))
           .sort((a, b) => (a.createdAt < b.createdAt ? 1 : -1))[0]
         if (newest && good.filter(({ createdAt }) => createdAt === newest.createdAt).length === 1)
           expect(gone.has(newest.id)).toBe(false)
@@ -69,7 +69,7 @@ describe('for any history and rules, retention', () => {
         ...own.map(([name, { keepLast = 0 }]) => ({ keepLast, has: (kind: string) => kind === name })),
         {
           keepLast: rules.keepLast ?? 0,
-          has: (kind: string) => kind !== 'pre_restore' && !own.some(([name]) => name === kind),
+          has: (kind: string) => !['pre_restore', 'recovered'].includes(kind) && !own.some(([name]) => name === kind),
         },
       ]
       for (const source of SOURCES)
@@ -105,7 +105,7 @@ describe('for any history and rules, retention', () => {
       const begins = NOW.getTime() - Number.parseInt(pitrWindow, 10) * 86_400_000
       const kept = new Set(ids(planned(points, rules).keep))
       for (const source of SOURCES) {
-        const own = points.filter((one) => one.source === source && one.kind !== 'pre_restore')
+        const own = points.filter((one) => one.source === source && !['pre_restore', 'recovered'].includes(one.kind))
         const older = own.filter(({ completedAt }) => Date.parse(completedAt) <= begins)
         const sound = older.filter(({ verification }) => verification?.ok !== false)
         const bases = sound.length > 0 ? sound : older
