@@ -58,6 +58,8 @@ async function runSinglePod(bed: Bed): Promise<void> {
   say('helm upgrade kept the backups, and published only the page')
 
   await namespace.helm('uninstall', 'holdfast', '--wait', '--cascade=foreground')
+  // Helm can return before the deletion has ended, and would then install into the terminating Deployment.
+  await kubectl('delete', 'deployment/holdfast', '--ignore-not-found', '--cascade=foreground', '--wait')
   await install(values)
   await holdfast('verify', 'shop')
   say('helm uninstall kept the keys and the backups')
