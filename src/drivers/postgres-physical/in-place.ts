@@ -239,6 +239,10 @@ async function stage(engine: PhysicalEngine, job: InPlaceJob) {
       })
     }
     const warnings = job.config.trialStart ? await runTrial() : []
+    // The trial leaves its last segments behind. A streamed one may be incomplete, and would hide later commits.
+    await removeWalExchange(path)
+    await installWalExchange(path, osUser)
+
     const holdsSubscriptions = await needsHold()
     if (holdsSubscriptions) await addSubscriptionHold(path, osUser)
     const { links, notes } = await stageLinks(cluster.dataDir, path, job.signal)

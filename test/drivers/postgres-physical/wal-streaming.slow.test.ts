@@ -122,12 +122,15 @@ it('splits the window at a gap after the slot was lost, and goes on with a new s
 
 it('keeps the last commits of the old server in a restore in place, and streams the new timeline', async () => {
   const receiver = receive()
+  // The trial start reads the open segment, which then grows.
+  await sql('create table other ()')
+  await receiver.catchUp()
   const live = bindInPlace(source.driver, source.artifacts, source.scratch())
   const confirm = await live.fingerprint()
   const { staged } = await live.stage(full, { endOfLog: true })
-  await receiver.catchUp()
   await insert(7)
   expect((await live.commit(full, confirm, staged)).warnings).toBeUndefined()
+  expect(await sql('select from orders where id = 7')).toHaveLength(1)
   await insert(8)
   await receiver.catchUp()
   expect(await recover({ endOfLog: true })).toEqual([1, 2, 3, 4, 5, 6, 7, 8])
