@@ -15,7 +15,9 @@ import {
   createPgbackrestInspector,
   createStoredPointLister,
 } from '../../src/monitoring/status/recovery-windows.ts'
-import { findWalStream } from '../../src/temporal/wal-streams.ts'
+import { findWalStream, readStreamHealth } from '../../src/temporal/wal-streams.ts'
+import { withRepositoryTimeout } from '../../src/config/select-readable-replica.ts'
+import { getTraits } from '../../src/drivers/registry.ts'
 
 interface InstanceRef {
   source: string
@@ -138,11 +140,26 @@ export async function findBaseBackup(
 export async function trySwitchWal(services: Services, source: string): Promise<boolean> {
   // An earlier state of the archive never gets the segment.
   if (services.config.asOf) return false
-  // Nor does the archive of a source whose streaming waits for its recovery.
-  if (services.config.sources[source]?.awaitingRecovery && findWalStream(services.config, source)) return false
   try {
+    if (await isStreamInterrupted(services, source)) return false
     return (await (await services.driver(source)).pointInTime?.switchWal?.()) !== undefined
   } catch {
     return false
   }
+}
+
+/**
+ * Returns true if a source streams its WAL, but a switched segment would not arrive now. Unlike `archive_command`, a
+ * receiver does not tell the server of its failures. Throws if the archive's repository is unavailable.
+ */
+async function isStreamInterrupted({ config, client, store }: Services, source: string): Promise<boolean> {
+  const stream = findWalStream(config, source)
+  if (!stream) return false
+  const settings = getSourceConfig(config, source)
+  const repository = config.archives[getTraits(settings).streamedArchive ?? '']?.repository ?? settings.repository
+  await withRepositoryTimeout(
+    store(repository).then((opened) => opened.checkId?.()),
+    repository,
+  )
+  return settings.awaitingRecovery === true || (await readStreamHealth(client, stream)).isStopped === true
 }

@@ -66,21 +66,21 @@ export async function terminateWalStreams({ workflow }: Client): Promise<void> {
 }
 
 /** The position of a stream, and the reason why its WAL does not reach the repository, or soon may not. */
-export type StreamHealth = Pick<WalStreamState, 'position' | 'failure'>
+export type StreamHealth = Pick<WalStreamState, 'position' | 'failure'> & { isStopped?: boolean }
 
 /** Reads the receiver's last heartbeat. Throws if Temporal cannot be reached. */
 export async function readStreamHealth(client: Client, stream: WalStream): Promise<StreamHealth> {
   const run = await describeActive(client, getWorkflowId(stream))
-  if (!run) return { failure: 'WAL streaming is not started: run holdfast up, or holdfast apply' }
+  if (!run) return { isStopped: true, failure: 'WAL streaming is not started: run holdfast up, or holdfast apply' }
   const [state = {}] = readActivityProgress(run) as WalStreamState[]
   const startedAt = run.startTime.toISOString()
   const { activeAt = startedAt, position, failure, slotWarning } = state
   const { completeAt = startedAt } = position ?? {}
 
   const problems = []
-  if (Date.now() - Date.parse(activeAt) > MAX_SILENCE_MS)
-    problems.push(`no WAL was streamed since ${activeAt}`, failure)
+  const isStopped = Date.now() - Date.parse(activeAt) > MAX_SILENCE_MS
+  if (isStopped) problems.push(`no WAL was streamed since ${activeAt}`, failure)
   else if (Date.now() - Date.parse(completeAt) > MAX_LAG_MS)
     problems.push(`streaming is behind the server, and has stored all WAL only up to ${completeAt}`)
-  return { position, failure: [...problems, slotWarning].filter(Boolean).join('; ') || undefined }
+  return { position, isStopped, failure: [...problems, slotWarning].filter(Boolean).join('; ') || undefined }
 }

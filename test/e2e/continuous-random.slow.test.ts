@@ -7,7 +7,6 @@ import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { expect, it } from 'vitest'
 import { createRandom } from '../../scripts/rounds/random.ts'
-import { getWindowStart } from '../../src/core/wal/pitr-plan.ts'
 import { type ContinuousInstallation, openContinuous } from '../support/continuous.ts'
 import { loseSlot, promoteInPlace } from '../support/wal-stream.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
@@ -119,27 +118,33 @@ it.concurrent.for(DURATION_MS > 0 ? ([15, 18] as const) : ([18] as const))(
     compare(last, recoveredUntil)
 
     const { windows = [], gaps = [] } = (await site.readStatus()).window ?? {}
-    let refused = 0
-    for (let compared = 0; compared < MOMENTS; )
-      for (const window of windows.slice(random(windows.length)).slice(0, 1)) {
-        const from = Date.parse(getWindowStart(window))
-        const at = from + random(Date.parse(window.to.time) - from)
-        // A window ends with its last upload. A time between its last commit and that upload is refused.
-        const ids = await site.recover('--time', new Date(at).toISOString()).catch((error: unknown) => {
-          if (!String(error).includes('WAL ends before the target') || ++refused > MOMENTS) throw error
-        })
-        if (!ids) continue
-        compare(ids, at)
-        compared++
-      }
+    const isReported = (at: number) =>
+      windows.some((window) => Date.parse(window.from.time) + 1_000 <= at && at <= Date.parse(window.to.time))
+    const startedAt = client.log[0]?.sentAt ?? 0
+    const refusals: string[] = []
+    let compared = 0
+    while (compared < MOMENTS && refusals.length < MOMENTS) {
+      const at = startedAt + random(lostAt - startedAt)
+      if (!isReported(at)) continue
+      const ids = await site
+        .recover('--time', new Date(at).toISOString())
+        .catch((error) => void refusals.push(String(error)))
+      if (!ids) continue
+      compare(ids, at)
+      compared++
+    }
     const summary = {
       version,
       ...counts,
-      refused,
+      refusals,
       gaps: gaps.length,
       commits: last.length,
       lostMs: lostAt - recoveredUntil,
     }
     process.stdout.write(`${JSON.stringify(summary)}\n`)
+
+    // A window ends with its last upload. A time between its last commit and that upload is refused.
+    expect(refusals.filter((error) => !error.includes('WAL ends before the target'))).toEqual([])
+    expect(compared).toBe(MOMENTS)
   },
 )

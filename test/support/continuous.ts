@@ -81,9 +81,9 @@ export async function openContinuous({ version }: Pick<ClusterOptions, 'version'
 
     /** Restores to a new instance, and returns the IDs of its invoices. */
     async recover(...target: string[]): Promise<number[]> {
-      const { stdout } = await cli('restore', SOURCE, '--json', ...target)
-      const { connection, instance = '' } = JSON.parse(stdout) as RestoreReport
-      if (!connection) throw new Error(stdout)
+      const { stdout, stderr } = await cli('restore', SOURCE, '--json', ...target)
+      if (stdout === '') throw new Error(stderr)
+      const { connection = '', instance = '' } = JSON.parse(stdout) as RestoreReport
       const ids = await queryColumn(withDatabase(connection, 'orders'), 'select id from public.invoices order by id')
       await cli('instance', 'discard', SOURCE, instance)
       return ids.map(Number)

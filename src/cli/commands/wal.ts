@@ -169,6 +169,8 @@ function formatArchiveContents({
   series,
   unread,
   others,
+  pieces = 0,
+  newestAt,
   unrecorded,
   unreadable,
 }: WalArchiveSummary): string[] {
@@ -183,7 +185,7 @@ function formatArchiveContents({
   const table = [['timeline', 'first', 'last', 'segments', 'stored', 'last archived'], ...rows]
   const clusters = ['cluster', ...timelines.flatMap(({ systemId }) => systemId ?? [])]
   if (clusters.length > 1) for (const [index, row] of table.entries()) row.unshift(clusters[index] ?? '')
-  const rest = others - unread - series.reduce((sum, { files }) => sum + files, 0)
+  const rest = others - pieces - unread - series.reduce((sum, { files }) => sum + files, 0)
   return [
     ...(rows.length > 0 ? formatColumns(table) : []),
     ...gaps.map(
@@ -195,6 +197,7 @@ function formatArchiveContents({
     ...(unread > 0
       ? [`${unread} files without numbers in their names: Holdfast cannot tell whether any are missing`]
       : []),
+    ...(pieces > 0 ? [`${pieces} streamed pieces of segments; the last upload was at ${newestAt}`] : []),
     ...(rest > 0 ? [`${rest} other files`] : []),
     ...(unrecorded > 0
       ? [`${unrecorded} unfinished files: they are being archived now, or the process that archived them was killed`]

@@ -33,9 +33,11 @@ export async function requireStreamableServer(server: DiscoveredServer): Promise
   const dbname = selectAdminDatabase(server)
   const connection = formatConnection({ ...params, dbname })
   const checks = await withClient(connection, { isDirect: true }, async (client) => {
-    const { role, isPrimary, canSeeSizes } = await queryRow<{ role: string; isPrimary: boolean; canSeeSizes: boolean }>(
+    type Facts = { role: string } & Record<'isPrimary' | 'canSeeSizes' | 'canCheckpoint', boolean>
+    const { role, isPrimary, canSeeSizes, canCheckpoint } = await queryRow<Facts>(
       client,
       `select quote_ident(current_user) as role, not pg_is_in_recovery() as "isPrimary",
+        coalesce(pg_has_role(to_regrole('pg_checkpoint')::oid, 'usage'), true) as "canCheckpoint",
         pg_has_role('pg_read_all_stats', 'usage') or bool_and(has_database_privilege(d.oid, 'connect')) as "canSeeSizes"
        from pg_database d`,
     )
@@ -46,6 +48,12 @@ export async function requireStreamableServer(server: DiscoveredServer): Promise
         canSeeSizes,
         `${role} may not read all database sizes`,
         `grant pg_read_all_stats to ${role}`,
+      ),
+      requiredCheck(
+        'checkpoint',
+        canCheckpoint,
+        `${role} may not run the checkpoint after a promotion`,
+        `grant pg_checkpoint to ${role}`,
       ),
       ...(await checkBasebackupSupport(client, { schedules: {} }, version)),
       ...(await checkFunctionPrivileges(client, false)),

@@ -395,7 +395,10 @@ export async function compareDefinitions(
 export const describeOmittedData = ({ omissions = [] }: Manifest): string[] =>
   omissions
     .filter(({ id, cause }) => cause === 'unavailable' && id !== 'role-passwords' && id !== 'separate-dump')
-    .map((omission) => `the restored database lacks ${omittedNames(omission)} (${omission.reason})`)
+    .map(
+      (omission) =>
+        `the restored database lacks ${omission.id === 'unlogged-rows' ? 'the rows of ' : ''}${omittedNames(omission)} (${omission.reason})`,
+    )
 
 /**
  * Returns warnings about omitted data, and about the tables that extensions have in the live database but not in the

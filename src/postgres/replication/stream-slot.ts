@@ -8,7 +8,7 @@ import { type Client, queryRow } from '../connection/client.ts'
 import { identifySystem, withWalSender } from './wal-receiver.ts'
 
 const LIMIT_SQL = `(select s.setting::float8 * 1024 * 1024 from pg_settings s where s.name = 'max_slot_wal_keep_size')`
-const SET_LIMIT = "alter system set max_slot_wal_keep_size = '10GB'; select pg_reload_conf();"
+const SET_LIMIT = "alter system set max_slot_wal_keep_size = '10GB'; then select pg_reload_conf()"
 
 /** The SQLSTATEs with which a change of the slot fails if a second receiver has just made the same change. */
 const CONCURRENT_CHANGES = ['42710', '42704', '55006', '55000']

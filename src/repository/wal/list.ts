@@ -41,6 +41,8 @@ export interface WalArchiveSummary {
    * files and non-PostgreSQL files.
    */
   others: number
+  /** The number of pieces among `others`, if there are any. */
+  pieces?: number
   /** The WAL segments of databases other than PostgreSQL, grouped into series of consecutively numbered file names. */
   series: SegmentSeries[]
   /**
@@ -100,6 +102,7 @@ export async function summarizeWalArchive(
     gaps: clusters.flatMap(({ gaps }) => gaps),
     newestAt: findNewestArchiveTime(files),
     others: files.length - segments.length,
+    pieces: files.filter(({ name }) => parseWalName(name).kind === 'piece').length || undefined,
     series,
     unread: unread.length,
     unrecorded: unrecorded.length,

@@ -126,7 +126,7 @@ async function warnAboutStreamedWal(
     .map(({ to }) => to.time)
     .sort()
     .at(-1)
-  const message = `The restored databases lack the writes after their dumps, which the WAL of ${source} has${end ? ` up to ${end}` : ''}. Before any application starts, follow "After a total loss" in docs/streaming.md`
+  const message = `The restored databases lack the writes after their dumps, which the WAL of ${source} has${end ? ` (its last upload was at ${end})` : ''}. Before any application starts, follow "After a total loss" in docs/streaming.md`
   return [{ id: 'wal-missing', message }]
 }
 

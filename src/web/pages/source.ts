@@ -83,10 +83,11 @@ export function addSourcePage(server: FastifyInstance, context: WebContext): voi
     try {
       const listing = await listPointsWithForks(context, source)
       const points = listing.points.toSorted(newestFirst)
+      const newest = points.find(({ kind }) => kind !== 'recovered')
       return {
         points,
         byRepository: listing.byRepository,
-        omissions: points[0]?.omitted ? await readOmissions(services, config, points[0]) : [],
+        omissions: newest?.omitted ? await readOmissions(services, config, newest) : [],
       }
     } catch (error) {
       return { ...NO_POINTS, problem: messageOf(error) }
