@@ -61,7 +61,7 @@ const keepRules: fc.Arbitrary<KeepRules> = fc.record({
   yearly: count(4),
   keepWithin: days(400),
 })
-const kinds = POINT_KINDS.filter((kind) => kind !== 'pre_restore')
+const kinds = POINT_KINDS.filter((kind) => kind !== 'pre_restore' && kind !== 'recovered')
 
 export const anyRules: fc.Arbitrary<RetentionRules> = fc
   .tuple(keepRules, fc.dictionary(fc.constantFrom(...kinds), keepRules, { maxKeys: 4 }), days(60))
