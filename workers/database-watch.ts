@@ -13,9 +13,9 @@ import { openServices } from './services.ts'
  * Lists the databases of the server sources, and returns the current configuration. The status shows a failure to list
  * them.
  */
-export async function runDiscovery(client: Client, previous: Config): Promise<Config> {
+export async function runDiscovery(client: Client, previous: Config, isReadDue = true): Promise<Config> {
   const services = openServices({ ...previous, sources: listWrittenSources(previous) })
-  const { config, problems } = await discoverDatabases(previous, services).finally(services.close)
+  const { config, problems } = await discoverDatabases(previous, services, isReadDue).finally(services.close)
   const notice = redact(problems.join('; '))
   if (notice !== ((await readNotices(client)).discoveryFailed ?? ''))
     await writeNotice(client, 'discoveryFailed', notice)

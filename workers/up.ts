@@ -16,7 +16,11 @@ import { ensureBackupPrograms } from '../src/util/programs/required-programs.ts'
 import { checkListenAddress, type RunningWebServer, startWebServer } from '../src/web/listen.ts'
 import { describeLostState } from '../src/monitoring/status/lost-state.ts'
 import { type EmbeddedServer, startEmbeddedServer } from '../src/temporal/embedded-server.ts'
-import { DISCOVERY_INTERVAL_MS, loadInventories } from '../src/config/discovery/load-inventories.ts'
+import {
+  createInventoryTimer,
+  DISCOVERY_INTERVAL_MS,
+  loadInventories,
+} from '../src/config/discovery/load-inventories.ts'
 import { syncDatabaseSchedules } from '../src/temporal/database-schedules.ts'
 import { readNotices, writeNotice } from '../src/temporal/notices.ts'
 import { toFailure } from '../src/temporal/runs/convert-failure.ts'
@@ -210,6 +214,8 @@ async function publishConfig(
   })
 }
 
+const isTimeToRead = createInventoryTimer()
+
 /**
  * Applies the new and dropped databases of the server sources to the running parts. Returns the sources that need a
  * first backup.
@@ -224,7 +230,7 @@ async function followDatabases(
   const before = installation.config
   if (!before.serverSources) return []
   // A silent server must not delay a reload of the file, so only the result waits for its turn.
-  const config = await runDiscovery(client, before)
+  const config = await runDiscovery(client, before, isTimeToRead(before))
   return changing.run(async () => {
     if (signal.aborted || installation.config !== before) return []
     if (config !== before) await applyConfig(installation, config, options.report)

@@ -6,7 +6,11 @@ import { hasErrorCode } from '../src/core/errors.ts'
 import { logger } from '../src/util/logging/logger.ts'
 import { resolveStateDir } from '../src/util/process/state-lock.ts'
 import { selectTemporal } from '../src/temporal/control-plane.ts'
-import { DISCOVERY_INTERVAL_MS, loadInventories } from '../src/config/discovery/load-inventories.ts'
+import {
+  createInventoryTimer,
+  DISCOVERY_INTERVAL_MS,
+  loadInventories,
+} from '../src/config/discovery/load-inventories.ts'
 import { syncDatabaseSchedules } from '../src/temporal/database-schedules.ts'
 import { requireOwnNamespace } from '../src/temporal/schedules.ts'
 import {
@@ -94,9 +98,12 @@ async function serveTemporal(
 function followDatabases(worker: RunningWorker, isControl: boolean, signal: AbortSignal): Promise<void> {
   const { client, getConfig } = worker
   const queueFirstBackups = openFirstBackupQueue({ client, getConfig, signal, report: (message) => log.info(message) })
+  const isTimeToRead = createInventoryTimer()
   return repeat('discover databases', DISCOVERY_INTERVAL_MS, signal, async () => {
-    if (isControl) await runDiscovery(client, getConfig())
-    await worker.refreshSources()
+    const known = getConfig()
+    const isReadDue = isTimeToRead(known)
+    const found = isControl ? await runDiscovery(client, known, isReadDue) : known
+    if (isReadDue || found !== known) await worker.refreshSources()
     if (isControl && !signal.aborted) queueFirstBackups(await syncDatabaseSchedules(client, getConfig()))
   })
 }

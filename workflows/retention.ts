@@ -11,6 +11,7 @@ import {
   countEntries,
   RETENTION_SAMPLE_SIZE,
   sampleReport,
+  toDeletionRecord,
 } from '../src/contract/retention-report.ts'
 import { isRetentionDegraded } from '../src/core/retention/retention-policy.ts'
 import { control, type DataWorker, dataWorker, findRepositoryWorker } from './lib/activity-options.ts'
@@ -157,7 +158,7 @@ async function deleteInBatches(
   const deleteBatch = async (batch: RetentionReport) => {
     if (batch.delete.length === 0) return batch
     const done = await worker.deletePoints(batch, `${batch.delete.length} recovery points of ${source}`)
-    await record(done)
+    await record(toDeletionRecord(done))
     return done
   }
   let report = await deleteBatch(plan)

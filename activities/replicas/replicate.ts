@@ -268,7 +268,8 @@ async function replicateWalArchive(
   { signal, onProgress }: AttemptContext,
 ): Promise<WalArchiveReplicationReport> {
   // No `before` is passed, so even recent segments are skipped if no recovery point needs them.
-  const analyze = (repository: string) => analyzeWalArchive(services, { source, archive, repository }, points)
+  const analyze = (repository: string, canUseCache = true) =>
+    analyzeWalArchive(services, { source, archive, repository, canUseCache }, points)
   const verifier = createVerifier(services.config.signing.publicKeys)
   const options = { signal, onProgress, bandwidth: services.limits(to).bandwidth }
   const damaged = new Map<string, string>()
@@ -284,6 +285,9 @@ async function replicateWalArchive(
     report.bytes += sent.bytes
     for (const { name, message } of sent.unusable) damaged.set(name, damaged.get(name) ?? message)
     if (sent.segments > 0) destination = await analyze(to)
+    // Only a complete listing shows a segment that has filled an old gap.
+    const listedCount = missing.length - listMissingSegments(origin, destination).length
+    if (listedCount < sent.segments) destination = await analyze(to, false)
     for (const { name } of destination.files) damaged.delete(name)
     if (damaged.size === 0 && !destination.missing) break
   }

@@ -29,6 +29,7 @@ import { getTraits } from '../../src/drivers/registry.ts'
 import { isAbandonedPoint } from '../../src/core/points/forked-history.ts'
 import { createVerifier } from '../../src/repository/catalog/signing.ts'
 import { selectSupersededPieces } from '../../src/repository/wal/pieces.ts'
+import type { ReadableWalArchive } from '../../src/repository/wal/layout.ts'
 
 /** Identifies a `holdfast wal push` archive of a source. */
 interface WalArchiveLocation {
@@ -90,7 +91,13 @@ export function createWalPruneActivities(services: Services) {
         const inventory = await readArchiveDependents(services, request, prunedIds)
         const blocker = await findPruneBlocker(services, request, inventory, context)
         if (blocker !== undefined) return { ...empty, skipReason: blocker, unhealthy: true }
-        const analysis = await analyzeWalArchive(services, request, inventory.remaining, retentionCutoff(keep))
+        // Every replication plans a pruning. The deletion lists the whole archive, and decides again.
+        const analysis = await analyzeWalArchive(
+          services,
+          { ...request, canUseCache: true },
+          inventory.remaining,
+          retentionCutoff(keep),
+        )
         if (analysis.skipReason !== undefined) return { ...empty, skipReason: analysis.skipReason }
         try {
           const { prunable, needed } = await excludeUnreplicated(services, request, analysis)
@@ -349,7 +356,7 @@ export type WalArchiveAnalysis = Awaited<ReturnType<typeof analyzeWalArchive>>
  */
 export async function analyzeWalArchive(
   services: Services,
-  location: WalArchiveLocation,
+  location: WalArchiveLocation & Pick<ReadableWalArchive, 'canUseCache'>,
   points: AssessedPoint[],
   before?: Date,
 ) {
@@ -357,7 +364,7 @@ export async function analyzeWalArchive(
   if (!repository) throw unknownArchiveError(location)
   const planPruning = await createPlanner(services, location, points, before)
   const store = await services.store(repository)
-  const { files, unrecorded } = await listWalFiles({ archive: location.archive, store })
+  const { files, unrecorded } = await listWalFiles({ ...location, store })
   return { store, files, unrecorded, ...planPruning(files) }
 }
 

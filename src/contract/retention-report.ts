@@ -69,3 +69,12 @@ export function addBatch(report: RetentionReport, batch: RetentionReport): Reten
     postponed: batch.postponed,
   }
 }
+
+/**
+ * Returns the audit record of a batch: what was deleted and why, and which of those deletions were refused. The kept
+ * recovery points are only counted, because their list would be most of the audit log.
+ */
+export function toDeletionRecord(report: RetentionReport) {
+  const { source, repository, locked, held, withDependents } = report
+  return { source, repository, delete: report.delete, locked, held, withDependents, kept: countEntries(report, 'keep') }
+}

@@ -39,14 +39,16 @@ interface DiscoveryServices {
  * Gives each new database a source, and marks the databases that were dropped or have come back. Only a server's answer
  * changes its inventory. Safe to run in several processes at once. Never throws.
  *
+ * @param isReadDue - If false, the repositories are used only if a server differs from its known inventory.
  * @returns The current configuration, which is `previous` itself if nothing has changed, and a message for each server
  *   that was not checked.
  */
 export async function discoverDatabases(
   previous: Config,
   services: DiscoveryServices,
+  isReadDue = true,
 ): Promise<{ config: Config; problems: string[] }> {
-  let config = await loadInventories(previous)
+  let config = isReadDue ? await loadInventories(previous) : previous
   const problems: string[] = []
   for (const [name, server] of config.serverSources ?? []) {
     // After a total loss, the server's databases are not back yet.
@@ -54,7 +56,7 @@ export async function discoverDatabases(
     try {
       const entries = await planInventory(config, services, name, server)
       const isChanged = !isDeepStrictEqual(entries, server.inventory?.databases)
-      config = await saveInventory(config, services, name, isChanged ? entries : undefined)
+      if (isChanged || isReadDue) config = await saveInventory(config, services, name, isChanged ? entries : undefined)
     } catch (error) {
       if (hasErrorCode(error, 'BUSY')) config = await loadInventories(config)
       else problems.push(`${name}: ${messageOf(error)}`)

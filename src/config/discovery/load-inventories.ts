@@ -12,10 +12,30 @@ import { messageOf } from '../../core/errors.ts'
 import { type DatabaseInventory, findInventory } from '../../repository/catalog/database-inventory.ts'
 import { createVerifier } from '../../repository/catalog/signing.ts'
 import { openStore } from '../../repository/stores/open.ts'
+import { getCapabilities } from '../../repository/stores/registry.ts'
 
 /** How often a running process looks for new and dropped databases. */
 export const DISCOVERY_INTERVAL_MS = 30_000
 const READ_TIMEOUT_MS = 8_000
+/** How often it reads the inventories from object storage, which charges for requests. */
+const METERED_INTERVAL_MS = 900_000
+
+/**
+ * Returns a function for a loop that runs every {@link DISCOVERY_INTERVAL_MS}, which says whether this round should read
+ * the inventories. They are read in each round while a change by another process is expected: the first inventory, or
+ * the acceptance of a drop.
+ */
+export function createInventoryTimer(): (config: Config) => boolean {
+  let readAt = 0
+  return ({ serverSources = new Map(), repositories }) => {
+    const canWait = ({ settings, inventory }: ServerSource) =>
+      getCapabilities(repositories[settings.repository]).isObjectStorage &&
+      inventory?.databases.every(({ droppedAt, dropAccepted }) => !droppedAt || dropAccepted)
+    if (Math.abs(Date.now() - readAt) < METERED_INTERVAL_MS && [...serverSources.values()].every(canWait)) return false
+    readAt = Date.now()
+    return true
+  }
+}
 
 /**
  * Returns the configuration with a source for each database that the repositories record. Returns `config` itself if

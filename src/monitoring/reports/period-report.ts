@@ -6,12 +6,11 @@ import type { Config } from '../../config/schema.ts'
 import { capitalize, formatDuration, formatTruncatedList, plural } from '../../core/format.ts'
 import { runName } from '../../temporal/runs/format.ts'
 import type { RepositoryOpener } from '../../repository/catalog/audit-replication.ts'
-import { describeChain, listIntegrityProblems, verifyAuditLogs, isChainDamaged } from './audit-integrity.ts'
+import { describeChain, listIntegrityProblems, isChainDamaged } from './audit-integrity.ts'
 import { findDatabasesWithoutSource, readSourceCoverage } from './backup-coverage.ts'
 import { formatUtcTime, type Report, type ReportDocument, type ReportSection, type RichText } from './document.ts'
 import type { Period } from './period.ts'
 import {
-  CLOCK_MARGIN_MS,
   listRecoveries,
   readPeriodRuns,
   summarizeBackups,
@@ -48,11 +47,10 @@ export async function buildPeriodReport(services: RepositoryOpener, config: Conf
 type Evidence = Awaited<ReturnType<typeof collectEvidence>>
 
 async function collectEvidence(services: RepositoryOpener, config: Config, period: Period) {
-  const [{ runs, recordedSince }, sources, otherDatabases, auditLog] = await Promise.all([
+  const [{ runs, auditLog, recordedSince }, sources, otherDatabases] = await Promise.all([
     readPeriodRuns(services, config, period),
     readSourceCoverage(services, config),
     findDatabasesWithoutSource(config),
-    verifyAuditLogs(services, config, { storedSince: period.since - CLOCK_MARGIN_MS }),
   ])
   const recorded = { ...period, since: recordedSince }
   const tests = compareTestsWithSchedules(config, runs, recorded)

@@ -5,11 +5,11 @@ import type { Config } from '../../config/schema.ts'
 import { isPartOfDrill } from '../../contract/drills.ts'
 import { REPORTED_WORKFLOWS } from '../../contract/run-trace.ts'
 import type { AuditRecord } from '../../core/records/audit-record.ts'
-import { listAuditRecords, readAuditRecords } from '../status/audit-records.ts'
 import type { Period } from './period.ts'
 import { VERIFICATION_DEPTHS } from '../../core/points/verification-depths.ts'
 import { getDepthRank } from '../../core/points/verification-failures.ts'
-import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
+import type { RepositoryOpener } from '../../repository/catalog/audit-replication.ts'
+import { verifyAuditLogs } from './audit-integrity.ts'
 
 const optional = <T extends z.ZodType>(schema: T) => schema.optional().catch(undefined)
 const text = optional(z.string())
@@ -38,28 +38,26 @@ export type PeriodRun = Pick<AuditRecord, 'workflow' | 'subject' | 'workflowId' 
   z.infer<typeof detailsSchema> & { at: number; result: 'passed' | 'failed' | 'cancelled' }
 
 /**
- * Reads the runs that ended in a period, oldest first, with one request per record. Invalid records are left out.
+ * Reads the runs that ended in a period, oldest first, with one request per stored record. Skips invalid records.
  *
- * @returns The `runs`, and `recordedSince`: the start of the period or, if the audit log begins later, the time of its
- *   first record.
+ * @returns The `runs`, the result of verifying their records (`auditLog`), and `recordedSince`: the start of the period
+ *   or, if the audit log begins later, the time of its first record.
  */
-export async function readPeriodRuns(services: CatalogProvider, config: Config, { since, until }: Period) {
-  const { keys } = await listAuditRecords(services, config)
-  const candidates = keys.filter(({ storedAt }) => storedAt >= since - CLOCK_MARGIN_MS)
-  // A retry in another repository can store a second record of a run.
+export async function readPeriodRuns(services: RepositoryOpener, config: Config, { since, until }: Period) {
+  // Each repository has a copy of a record, and a retry in another repository can store a second record of a run.
   const runs = new Map<string, PeriodRun>()
-  let firstAt = candidates.length < keys.length ? since : until
-  for await (const { record } of readAuditRecords(services, candidates)) {
-    if (!record) continue
+  let firstAt = until
+  const onRecord = (record: AuditRecord) => {
     const run = toPeriodRun(record)
     firstAt = Math.min(firstAt, run.at)
     if (since <= run.at && run.at < until) runs.set(`${record.runId}/${record.subject}/${record.outcome}`, run)
   }
-  return { runs: [...runs.values()].sort((a, b) => a.at - b.at), recordedSince: Math.max(since, firstAt) }
+  const auditLog = await verifyAuditLogs(services, config, { onRecord, storedSince: since - CLOCK_MARGIN_MS })
+  return { runs: [...runs.values()].sort((a, b) => a.at - b.at), auditLog, recordedSince: Math.max(since, firstAt) }
 }
 
 /** A record is stored after its time. The margin allows for a store whose clock is behind. */
-export const CLOCK_MARGIN_MS = 86_400_000
+const CLOCK_MARGIN_MS = 86_400_000
 
 const NO_END = 'end not recorded'
 

@@ -18,9 +18,13 @@ interface AuditListing<Key extends AuditKey> {
   unreachable: Record<string, string>
 }
 
-/** Lists all audit records without reading them. */
-export const listAuditRecords = (services: CatalogProvider, config: Config): Promise<AuditListing<AuditKey>> =>
-  listAcrossRepositories(services, config, (catalog) => catalog.listAuditKeys())
+/** Lists the audit records without reading them: all, or the `newest` so many of each chain. */
+export const listAuditRecords = (
+  services: CatalogProvider,
+  config: Config,
+  newest?: number,
+): Promise<AuditListing<AuditKey>> =>
+  listAcrossRepositories(services, config, (catalog) => catalog.listAuditKeys(newest))
 
 /**
  * Lists the records of drills, failovers, failbacks and restores with their workflow and run ID, without reading them.

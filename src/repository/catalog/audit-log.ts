@@ -10,15 +10,7 @@ import { type AuditRecord, auditRecordSchema } from '../../core/records/audit-re
 import { readObject, type StoreReader } from '../stores/store.ts'
 import { canonicalBytes, blake3Hex } from './signing.ts'
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
-import {
-  AUDIT_INDEX_ROOT,
-  AUDIT_ROOT,
-  auditLogPrefix,
-  auditRecordKey,
-  listAuditNumbers,
-  listOwnObjects,
-  parseAuditKey,
-} from './layout.ts'
+import { AUDIT_INDEX_ROOT, auditLogPrefix, auditRecordKey, listAuditNumbers, listOwnObjects } from './layout.ts'
 import type { AuditLink, CachingContext } from './memory-cache.ts'
 import { parseSignedRecord, signRecord, type CatalogReadContext, needsUpgrade } from './signed-records.ts'
 
@@ -221,23 +213,6 @@ export interface AuditKey {
    * grows.
    */
   storedAt: number
-}
-
-/** Lists the records of all writers without reading them. Each writer's records are listed newest first. */
-export async function listAuditKeys({ store }: CatalogReadContext): Promise<AuditKey[]> {
-  const keys: AuditKey[] = []
-  for (const { key, modified } of (await listOwnObjects(store, AUDIT_ROOT)).reverse()) {
-    const position = parseAuditKey(key)
-    if (!position) continue
-    // Copying a repository can change modification times, which must not reorder a chain.
-    const successor = keys.at(-1)
-    const storedAt = Math.min(
-      modified.getTime(),
-      successor?.writer === position.writer ? successor.storedAt : Number.POSITIVE_INFINITY,
-    )
-    keys.push({ ...position, storedAt })
-  }
-  return keys
 }
 
 /**

@@ -9,7 +9,7 @@ import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { logger } from '../../util/logging/logger.ts'
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { withoutWatchdog } from '../../util/concurrency/watchdog.ts'
-import { type AuditKey, getLocalAuditWriter, mergeAuditKeys, type NewAuditRecord } from './audit-log.ts'
+import { type AuditKey, getLocalAuditWriter, type Located, mergeAuditKeys, type NewAuditRecord } from './audit-log.ts'
 import type { Catalog } from './catalog.ts'
 import type { Store } from '../stores/store.ts'
 import { tryRepositories } from '../try-repositories.ts'
@@ -32,12 +32,18 @@ const COMPARE_WAIT_MS = 10_000
  * How often the repositories are compared if this process knows of no missing copy. Other processes may have left one.
  */
 const COMPARE_INTERVAL_MS = 3_600_000
+/** The number of records at the end of each chain that such a comparison covers. */
+const COMPARED_RECORDS = 500
+/** How often the whole logs are compared. */
+const FULL_PASS_INTERVAL_MS = 7 * 24 * 3_600_000
 
 /**
  * The time at which each repository was last compared with the others, by repository ID. Removed if the repository
  * misses a record.
  */
 const comparedAt = new Map<string | undefined, number>()
+/** The same for the whole log. Removed if a comparison could not copy everything. */
+const fullPassAt = new Map<string | undefined, number>()
 /**
  * The ID checks in progress, by repository ID. Callers share them, so that only the first one waits for a silent
  * repository.
@@ -99,15 +105,44 @@ export async function catchUpAuditLogs(
   for (const name of all)
     if (answering.includes(name)) comparedAt.set(getId(name), Date.now())
     else comparedAt.delete(getId(name))
-  const list = async (name: string) => [name, await (await services.catalog(name)).listAuditKeys()] as const
-  const listings = await mapConcurrently(answering, list).catch((error: unknown) => {
-    for (const name of answering) comparedAt.delete(getId(name))
-    throw error
+
+  // The ends of the chains are enough, unless a repository lacks even the oldest of those records.
+  const list = (newest?: number) =>
+    listMergedKeys(services, answering, newest).catch((error: unknown) => {
+      for (const name of answering) comparedAt.delete(getId(name))
+      throw error
+    })
+  const isFullPassDue = answering.some(
+    (name) => Date.now() - (fullPassAt.get(getId(name)) ?? 0) > FULL_PASS_INTERVAL_MS,
+  )
+  const recent = isFullPassDue ? undefined : selectComparable(await list(COMPARED_RECORDS), answering.length)
+  const keys = recent ?? (await list())
+
+  await mapConcurrently(answering, async (name) => {
+    const missing = keys.filter(({ repositories }) => !repositories.includes(name))
+    if (!(await copyRecords(services, config, name, missing, signal))) fullPassAt.delete(getId(name))
+    else if (!recent) fullPassAt.set(getId(name), Date.now())
   })
-  // Oldest first, because readers order the records by their modification time.
-  const keys = mergeAuditKeys(listings).reverse()
-  const listMissing = (name: string) => keys.filter(({ repositories }) => !repositories.includes(name))
-  await mapConcurrently(answering, (name) => copyRecords(services, config, name, listMissing(name), signal))
+}
+
+/** Lists the records of several repositories oldest first, because readers order copies by their modification time. */
+async function listMergedKeys(services: RepositoryOpener, names: string[], newest?: number): Promise<Located[]> {
+  const list = async (name: string) => [name, await (await services.catalog(name)).listAuditKeys(newest)] as const
+  return mergeAuditKeys(await mapConcurrently(names, list)).reverse()
+}
+
+/**
+ * Returns the records that the shortened listings of all repositories cover. Returns undefined if a repository may also
+ * lack earlier records.
+ */
+function selectComparable(keys: Located[], repositoryCount: number): Located[] | undefined {
+  const chains = [...Map.groupBy(keys, ({ writer }) => writer).values()].map((chain) =>
+    chain.sort((a, b) => a.number - b.number).slice(-COMPARED_RECORDS),
+  )
+  const isCovered = (chain: Located[]) =>
+    chain.length < COMPARED_RECORDS || chain[0]?.repositories.length === repositoryCount
+  const covered = new Set(chains.flat())
+  return chains.every(isCovered) ? keys.filter((key) => covered.has(key)) : undefined
 }
 
 /**
@@ -147,7 +182,7 @@ async function waitInSteps(ms: number): Promise<void> {
 
 /**
  * Copies records to the repository `to`. A failure is logged, because the records are safe in their repositories and
- * are copied later.
+ * are copied later. Returns false after a failure.
  */
 async function copyRecords(
   services: RepositoryOpener,
@@ -155,13 +190,14 @@ async function copyRecords(
   to: string,
   keys: (AuditPosition & { repositories: string[] })[],
   signal?: AbortSignal,
-): Promise<void> {
+): Promise<boolean> {
   try {
     const catalog = await services.catalog(to)
     await mapConcurrently(keys, async ({ writer, number, repositories }) => {
       for (const from of repositories)
         if (signal?.aborted || (await catalog.copyAuditRecord(await services.store(from), writer, number))) return
     })
+    return true
   } catch (error) {
     // A repository that refuses writes is not listed again before the next regular comparison.
     if (hasErrorCode(error, 'STORE_UNREACHABLE')) comparedAt.delete(config.repositories[to]?.id)
@@ -169,5 +205,6 @@ async function copyRecords(
       { repository: to, error: messageOf(error) },
       'cannot copy audit records; they are copied later',
     )
+    return false
   }
 }

@@ -14,7 +14,6 @@ import {
 import {
   appendAuditRecord,
   copyAuditRecord,
-  listAuditKeys,
   listIndexedAuditKeys,
   readAuditEntry,
   readAuditTail,
@@ -46,6 +45,7 @@ import { publishBackup } from './publish-backup.ts'
 import { listPromotions, recordPromotion } from './signed-promotions.ts'
 import { requireSigner } from './signed-records.ts'
 import { findTakeover, recordTakeover } from './takeover-records.ts'
+import { listAuditKeys } from './audit-listing.ts'
 
 /** Operations on the recovery points, recovery sets and audit log of one repository. */
 export type Catalog = ReturnType<typeof createCatalog>

@@ -43,6 +43,9 @@ const deletionSchema = defineRecord('deletion', {
  */
 const AUDIT_WINDOW = 1000
 
+/** Up to this number of recovery points, their deletions are listed one by one. The deletions of a source only grow. */
+const MAX_LISTED_OWNERS = 100
+
 /** Returns the recovery point ID or the audit writer of a relative key. */
 const getOwner = (key: string): string => key.split('/')[0] ?? ''
 
@@ -105,9 +108,9 @@ export async function omitDeleted(context: CachingContext, scope: string, keys: 
   if (keys.length === 0) return []
   const prefix = `${DELETIONS_ROOT}${scope}/`
   const owners = new Set(keys.map(getOwner))
-  const candidates = (await listOwnObjects(context.store, prefix)).filter(({ key }) =>
-    owners.has(getOwner(key.slice(prefix.length))),
-  )
+  const prefixes = owners.size > MAX_LISTED_OWNERS ? [prefix] : [...owners].map((owner) => `${prefix}${owner}/`)
+  const listings = await mapConcurrently(prefixes, (below) => listOwnObjects(context.store, below))
+  const candidates = listings.flat().filter(({ key }) => owners.has(getOwner(key.slice(prefix.length))))
   const signed = await mapConcurrently(candidates, async ({ key }) => {
     const record = await findValidRecord(context, deletionSchema, key)
     return record && record.repositoryId === context.repositoryId && record.scope === scope ? record.keys : []

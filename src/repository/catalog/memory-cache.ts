@@ -20,6 +20,8 @@ export interface CatalogCache {
   index?: IndexGeneration
   /** The latest records of each writer's audit chain, oldest first. */
   auditTails: Map<string, AuditLink[]>
+  /** The number of a record near the end of each long audit chain, by writer. */
+  lateAuditRecords: Map<string, number>
   /** The missing audit records whose loss an operator has accepted. */
   acceptedAuditGaps: Set<string>
   /** Serializes the appends to the audit log. Concurrent appends would compete for the same number. */
@@ -36,6 +38,7 @@ export interface CatalogCache {
 export const createCatalogCache = (): CatalogCache => ({
   sources: new Map(),
   auditTails: new Map(),
+  lateAuditRecords: new Map(),
   acceptedAuditGaps: new Set(),
   auditLock: createSemaphore(1),
 })

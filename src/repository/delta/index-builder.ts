@@ -11,7 +11,7 @@ import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records/schemas.ts'
 import type { StoreReader } from '../stores/store.ts'
-import { downloadArtifact, requireStoredObject } from '../stream/download.ts'
+import { readImmutableObject } from '../stream/object-cache.ts'
 
 /**
  * The entries of an object describe its content in order. Each has 12 bytes and a little-endian 32-bit value:
@@ -247,11 +247,7 @@ export class IndexBuilder {
  * @throws KEY_WRONG if it was written with another secret.
  */
 export async function downloadIndex(store: StoreReader, chunkIndex: Artifact, secret: Buffer, signal?: AbortSignal) {
-  await requireStoredObject(store, chunkIndex)
-  const stored = Buffer.allocUnsafeSlow(chunkIndex.storedBytes)
-  let filled = 0
-  for await (const chunk of downloadArtifact(store, chunkIndex, { signal }).stream as AsyncIterable<Buffer>)
-    filled += chunk.subarray(0, stored.length - filled).copy(stored, filled)
+  const stored = await readImmutableObject(store, chunkIndex, signal)
   const decipher = createDecipheriv('aes-256-ctr', deriveKey(secret, 'encryption'), stored.subarray(0, IV_BYTES))
   const plain = stored.subarray(IV_BYTES)
   for (let at = 0; at < plain.length; ) at += decipher.update(plain.subarray(at, at + 65_536)).copy(plain, at)

@@ -9,7 +9,10 @@ import { pipeline } from 'node:stream/promises'
 import type { StoredObject } from '../../core/records/schemas.ts'
 import { readDiskSpace } from '../../util/filesystem/free-space.ts'
 import { pathExists } from '../../util/filesystem/missing-files.ts'
-import type { StoreReader } from '../stores/store.ts'
+import type { Store, StoreReader } from '../stores/store.ts'
+import { blake3Hex } from '../catalog/signing.ts'
+import { readCached, writeCached } from '../disk-cache.ts'
+import { downloadArtifact, requireStoredObject } from './download.ts'
 
 /** An object is not kept if that would leave less than this fraction of the disk free. */
 const RESERVED_FRACTION = 0.2
@@ -42,4 +45,27 @@ export function createCachingReader(store: StoreReader, dir: string): StoreReade
 export async function pruneCache(dir: string, kept: readonly StoredObject[]): Promise<void> {
   const names = new Set(kept.map(({ key }) => toFileName(key)))
   for (const name of await readdir(dir)) if (!names.has(name)) await rm(join(dir, name), { force: true })
+}
+
+/**
+ * Reads an object into memory, from this machine's cache if that has the right digest. The store's metadata is always
+ * checked. Verifications, checks and repairs must not use this function.
+ *
+ * @throws INTEGRITY if the stored object is missing or differs.
+ */
+export async function readImmutableObject(
+  store: StoreReader & Pick<Store, 'peer'>,
+  object: StoredObject,
+  signal?: AbortSignal,
+): Promise<Buffer> {
+  await requireStoredObject(store, object)
+  const cached = store.peer && (await readCached(object.blake3))
+  if (cached && blake3Hex(cached) === object.blake3) return cached
+
+  const bytes = Buffer.allocUnsafeSlow(object.storedBytes)
+  let filled = 0
+  for await (const chunk of downloadArtifact(store, object, { signal }).stream as AsyncIterable<Buffer>)
+    filled += chunk.subarray(0, bytes.length - filled).copy(bytes, filled)
+  if (store.peer) await writeCached(object.blake3, bytes)
+  return bytes
 }

@@ -1,5 +1,6 @@
 /** Lists the files of a WAL archive, without reading them. */
 import { archivePrefix, isWalKey, parseWalKey, type ReadableWalArchive } from './layout.ts'
+import { listArchiveObjects } from './cached-listing.ts'
 
 /** A file in a WAL archive, as derived from the store's listing. */
 export interface ArchivedWalFile {
@@ -22,11 +23,11 @@ export interface ArchivedWalFile {
  * @param prefix - Lists only the keys with this prefix.
  */
 export async function listWalFiles(
-  { archive, store }: Pick<ReadableWalArchive, 'archive' | 'store'>,
+  { archive, store, canUseCache }: Omit<ReadableWalArchive, 'verifier'>,
   prefix = archivePrefix(archive),
 ) {
   const found = new Map<string, ArchivedWalFile & { record?: Date }>()
-  for await (const { key, size, modified } of store.list(prefix)) {
+  for (const { key, size, modified } of await listArchiveObjects(store, prefix, canUseCache)) {
     const parsed = parseWalKey(archive, key)
     if (!parsed || !isWalKey(key)) continue
     const entry = found.get(parsed.name) ?? { name: parsed.name, archivedAt: modified, storedBytes: 0, objects: [] }

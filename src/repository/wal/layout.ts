@@ -120,6 +120,8 @@ export interface ReadableWalArchive {
   archive: string
   store: StoreReader
   verifier: Verifier
+  /** If true, a listing may take the middle of a long timeline from a cache. See `listArchiveObjects`. */
+  canUseCache?: boolean
 }
 
 /** A WAL archive with the identity needed to decrypt its files. */

@@ -4,7 +4,7 @@
  */
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { type ReplicateObjectsOptions, replicateObjects } from '../catalog/replicate-objects.ts'
-import { errors, isUnusableRecordError } from '../../core/errors.ts'
+import { errors, hasErrorCode, isUnusableRecordError } from '../../core/errors.ts'
 import { type Store, putOnce } from '../stores/store.ts'
 import { parseWalName, type ReadableWalArchive, walRecordKey, readWalRecord } from './layout.ts'
 
@@ -40,7 +40,8 @@ export async function replicateWal(
         done.bytes += size
       } catch (error) {
         if (await isDeletedPiece(from, name)) return
-        if (!isUnusableRecordError(error)) throw error
+        // A cached listing can name a segment that was lost since.
+        if (!isUnusableRecordError(error) && !hasErrorCode(error, 'NOT_FOUND')) throw error
         unusable.push({ name, message: error.message })
       }
     })

@@ -21,11 +21,13 @@ const PAGE_SIZE = 25
 export function addAuditPage(server: FastifyInstance, { config, services }: WebContext): void {
   server.get('/audit', async ({ query, person }, reply) => {
     const { page } = parseQuery(z.object({ page: pageNumber }), query)
-    const { keys, unreachable } = await listAuditRecords(services, config)
+    const { keys, unreachable } = await listAuditRecords(services, config, page * PAGE_SIZE + 1)
     const notices = Object.entries(unreachable).map(([repository, message]) =>
       notice('warn', `The records in ${repository} cannot be read`, html`<p>${message}</p>`),
     )
-    const { items, pager } = paginate(keys, page, PAGE_SIZE, (page) => withQuery('/audit', { page }))
+    const { items, pager } = paginate(keys, page, PAGE_SIZE, (page) => withQuery('/audit', { page }), {
+      isPartial: true,
+    })
     const entries = await Promise.all(items.map((key) => readChainedRecord(services, key)))
     const table = renderTable('Audit log', ['What', 'Outcome', 'When', 'Who', 'Signature'], entries.map(renderRow))
     const list = keys.length === 0 ? emptyState('No audit records') : table + pager

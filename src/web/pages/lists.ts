@@ -54,12 +54,21 @@ export function pager(summary: string, { newer, older }: { newer?: string | fals
 
 /**
  * Returns one page of a list, and the HTML of its pager. A page beyond the end becomes the last page, because the list
- * may have become shorter since the link was made.
+ * may have become shorter since the link was made. With `isPartial`, `all` may end after this page, so no total is shown.
  */
-export function paginate<T>(all: readonly T[], page: number, pageSize: number, getUrl: (page: number) => string) {
+export function paginate<T>(
+  all: readonly T[],
+  page: number,
+  pageSize: number,
+  getUrl: (page: number) => string,
+  { isPartial = false } = {},
+) {
   const current = Math.max(1, Math.min(page, Math.ceil(all.length / pageSize)))
   const start = (current - 1) * pageSize
   const end = Math.min(current * pageSize, all.length)
   const links = { newer: current > 1 && getUrl(current - 1), older: end < all.length && getUrl(current + 1) }
-  return { items: all.slice(start, end), pager: pager(`${start + 1} to ${end} of ${all.length}`, links) }
+  return {
+    items: all.slice(start, end),
+    pager: pager(`${start + 1} to ${end}${isPartial ? '' : ` of ${all.length}`}`, links),
+  }
 }

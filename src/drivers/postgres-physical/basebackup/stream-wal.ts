@@ -103,7 +103,7 @@ async function readOldestLsn(client: Client, slot: string): Promise<bigint> {
 async function prepareArchive(job: StreamJob, server: StreamedServer): Promise<WalArchiveListing> {
   const { archive, signal } = job
   await archive.store.checkId?.()
-  const files = selectClusterFiles(await listIdentifiedWalFiles(archive), server.systemId)
+  const files = selectClusterFiles(await listIdentifiedWalFiles({ ...archive, canUseCache: true }), server.systemId)
   const { segments, histories } = await readPostgresArchive(archive, files)
 
   const storeHistory = async (timeline: number) => {

@@ -135,7 +135,13 @@ export async function readRecoverableWindows(
     (await listPoints?.()) ?? [],
     async (point) => (await point.readManifest()) ?? [],
   )
-  const found = computeWindowsAcrossSystems(await readClusterHistories(archive, manifests.flat()))
+
+  // A gap in a cached listing may have been filled since.
+  const read = async (canUseCache: boolean) =>
+    computeWindowsAcrossSystems(await readClusterHistories({ ...archive, canUseCache }, manifests.flat()))
+  const cached = await read(true)
+  const found = cached.gaps.length > 0 ? await read(false) : cached
+
   // In a replica repository, the listing has the time of the replication, which would overstate the window.
   for (const { systemId, from, to } of archive.replicaRepository === undefined ? [] : found.windows) {
     const whole = await findClusterWalRecord(archive, to.wal, systemId)
