@@ -89,6 +89,7 @@ import { openTracing, type Tracing } from './tracing.ts'
 import { loadWorkflowBundle } from './workflow-bundle.ts'
 import { createWarmStandbyActivities } from '../activities/restore/warm-standby.ts'
 import { createWalStreamActivities } from '../activities/backup/stream-wal.ts'
+import { createRepositoryCheckActivities } from '../activities/verify/check-repository.ts'
 
 export interface WorkerRoles {
   control: boolean
@@ -389,6 +390,7 @@ function createActivities(services: WiredServices, audit: AuditActivities) {
     ...createVerifyActivities(services),
     ...createRetentionActivities(services),
     ...createKeyActivities(services),
+    ...createRepositoryCheckActivities(services),
     ...createPitrActivities(services),
     ...createRehearsalActivities(services),
     ...createRestoreActivities(services),

@@ -6,7 +6,12 @@ import { listOwnerIds } from '../../src/repository/catalog/layout.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
 import { describeHiddenChanges, type PageViolation, SKIPPED_PAGES_CHECK } from '../../src/core/points/page-report.ts'
 import { listStoredObjects, type PointSummary } from '../../src/core/records/schemas.ts'
-import { getDepthRank } from '../../src/core/points/verification-failures.ts'
+import {
+  getDepthRank,
+  isDamaged,
+  omitRepairedFailures,
+  REPAIRED_CHECK,
+} from '../../src/core/points/verification-failures.ts'
 import { mapConcurrently } from '../../src/util/concurrency/parallel.ts'
 import type { VerificationRecord } from '../../src/core/records/verification-record.ts'
 
@@ -87,6 +92,31 @@ export async function recordDamage(
   const outcomes = await mapConcurrently(candidates, ({ id }) => writeIfPossible(() => mark(id)))
   // NOT_FOUND means that the recovery point was deleted in the meantime.
   return outcomes.map(({ written, error }) => error ?? written).find((error) => error && error.code !== 'NOT_FOUND')
+}
+
+/**
+ * Withdraws the marks of the damaged recovery points whose objects are all `intact` again. A failure that may have
+ * another cause stays, unless one of its objects is among the `repaired` ones. Idempotent.
+ */
+export async function clearDamage(
+  catalog: Catalog,
+  { intact, repaired }: Record<'intact' | 'repaired', ReadonlySet<string>>,
+  run: Pick<VerificationRecord, 'source' | 'depth' | 'workflowId' | 'runId'>,
+): Promise<void> {
+  const clear = async ({ source, id }: PointSummary) => {
+    const { manifest, digest: manifestDigest } = await catalog.readManifest(source, id)
+    const keys = listStoredObjects(manifest).map(({ key }) => key)
+    if (!keys.every((key) => intact.has(key))) return
+
+    // The data of a pgBackRest backup was not read.
+    const earlier = omitRepairedFailures(await catalog.listVerifications(source, id)).flatMap(({ checks }) => checks)
+    const isRepaired = !manifest.reference && keys.some((key) => repaired.has(key))
+    if (!isRepaired && earlier.some((check) => !check.ok && check.id !== 'stored-object')) return
+    const checks = [{ id: REPAIRED_CHECK, name: 'stored objects', ok: true, expected: 'intact', actual: 'intact' }]
+    await recordVerification(catalog, { ...run, id, manifestDigest, checks, seconds: 0 })
+  }
+  const marked = (await catalog.listPoints(run.source)).filter(isDamaged)
+  await mapConcurrently(marked, (point) => writeIfPossible(() => clear(point)))
 }
 
 /**

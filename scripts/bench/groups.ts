@@ -20,6 +20,7 @@ import { benchTenants } from './tenants.ts'
 import { benchWarmStandby } from './warm-standby.ts'
 import { benchRepair, REPAIR_PARTS } from './repair.ts'
 import { benchWal } from './wal.ts'
+import { benchYear } from './year.ts'
 
 export interface BenchGroup {
   parts: readonly string[]
@@ -50,6 +51,7 @@ export const GROUPS: readonly BenchGroup[] = [
   { parts: ['warm-standby'], run: benchWarmStandby },
   { parts: REPAIR_PARTS, run: benchRepair },
   { parts: ['wal'], run: benchWal },
+  { parts: ['year'], run: benchYear },
   { parts: ['tables'], run: benchTables },
   {
     parts: ['large'],

@@ -42,8 +42,10 @@ export async function benchS3Requests(bench: Bench, installed: InstalledPackage,
   await countBackups(bench, installation, proxy.count)
 }
 
+/** A request to S3: `LIST` or its HTTP method, and the bytes of the response's body. */
+export type CountedRequest = { kind: string; bytes: number }
 /** Runs an action, and returns the S3 requests that were sent meanwhile. */
-type RequestCounter = (action: () => Promise<unknown>) => Promise<string[]>
+type RequestCounter = (action: () => Promise<unknown>) => Promise<CountedRequest[]>
 
 async function countAtRest(
   { say, signal, rounds, add }: Bench,
@@ -86,7 +88,7 @@ async function countAtRest(
 async function countBackups({ rounds, add }: Bench, { backUp }: Installation, count: RequestCounter): Promise<void> {
   // The median is used, because the notifier's requests can coincide with a backup.
   const countTypical = async (source: TinySource) => {
-    const samples: string[][] = []
+    const samples: CountedRequest[][] = []
     for (let sample = 0; sample < 2 * rounds + 1; sample++) samples.push(await count(() => backUp(source)))
     return samples.find(({ length }) => length === median(samples.map((requests) => requests.length))) ?? []
   }
@@ -101,8 +103,8 @@ async function countBackups({ rounds, add }: Bench, { backUp }: Installation, co
   })
 }
 
-const describeRequests = (requests: string[]): string =>
-  [...Map.groupBy(requests, (kind) => kind)].map(([kind, { length }]) => `${length} ${kind}`).join(', ') ||
+export const describeRequests = (requests: CountedRequest[]): string =>
+  [...Map.groupBy(requests, ({ kind }) => kind)].map(([kind, { length }]) => `${length} ${kind}`).join(', ') ||
   'no requests'
 
 /** Starts an HTTP proxy in front of the S3 server on `port`. */
@@ -110,12 +112,17 @@ export async function startCountingProxy(
   { cleanup }: Bench,
   port: number,
 ): Promise<{ endpoint: string; count: RequestCounter }> {
-  const requests: string[] = []
+  const requests: CountedRequest[] = []
   const server = createServer((incoming, outgoing) => {
     const { method = '', url = '', headers } = incoming
-    requests.push(url.includes('prefix=') ? 'LIST' : method)
+    const counted = { kind: url.includes('prefix=') ? 'LIST' : method, bytes: 0 }
+    requests.push(counted)
     const forwarded = request({ host: '127.0.0.1', port, method, path: url, headers }, (answer) =>
-      answer.pipe(outgoing.writeHead(answer.statusCode ?? 502, answer.headers)),
+      answer
+        .on('data', (chunk: Buffer) => {
+          counted.bytes += chunk.length
+        })
+        .pipe(outgoing.writeHead(answer.statusCode ?? 502, answer.headers)),
     )
     incoming.pipe(forwarded.once('error', () => outgoing.destroy()))
   })

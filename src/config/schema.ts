@@ -64,6 +64,13 @@ export const configSchema = z.strictObject({
     )
     .default({})
     .describe('the site of each host. The host of a site of a failover group needs no entry'),
+  repositoryCheck: z
+    .strictObject({
+      calendar: z
+        .string()
+        .describe('when to check all repositories, and read a thirteenth of their data, like "Sun 06:00" (UTC)'),
+    })
+    .optional(),
   encryption: z.strictObject({
     recipients: z
       .array(z.string().regex(/^age1/, 'an age recipient begins with age1'))

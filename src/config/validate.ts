@@ -64,6 +64,7 @@ export function validateSemantics(config: unknown, report: Report): void {
   const { channels, severities } = asFields(notifications)
   for (const [severity, rule] of asEntries(severities))
     checkReferences(['notifications', 'severities', severity, 'channels'], rule.channels, 'channel', channels, report)
+  checkSyntax(['repositoryCheck', 'calendar'], asFields(sections.repositoryCheck).calendar, parseCalendar, report)
   checkSyntax(['encryption', 'check'], asFields(encryption).check, parseCalendar, report)
   const { recipients, breakGlass } = asFields(encryption)
   if (hasMixedRecipientTypes([...asList(recipients), breakGlass].filter((entry) => typeof entry === 'string')))

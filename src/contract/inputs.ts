@@ -467,6 +467,17 @@ export const WORKFLOWS = {
     },
     example: { source: 'orders' },
   },
+  checkRepository: {
+    description: 'Check the records and the data of repositories, and optionally repair them from replicas',
+    get schema() {
+      return publicInput({
+        repository: repository.describe('by default all repositories'),
+        read: z.enum(['all', 'part', 'none']).default('all').describe('the data to read; part is the next thirteenth'),
+        repair: z.boolean().default(false).describe('replace damaged and missing objects by intact copies'),
+      })
+    },
+    example: { repository: 'hot', read: 'part' },
+  },
   notify: {
     description: 'Send notifications about new, changed and resolved incidents',
     get schema() {

@@ -28,6 +28,8 @@ const LONG_ACTIVITIES = [
   'importBackup',
   'replicateWalArchives',
   'replicatePoint',
+  'checkScope',
+  'repairScope',
   'cloneGroup',
   'dump',
   'dumpFromWal',

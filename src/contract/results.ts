@@ -13,6 +13,7 @@ import type { NotifyState } from './notify.ts'
 import type { WalPruneReport } from '../core/wal/wal-retention.ts'
 import type { Warning } from '../core/warnings.ts'
 import type { WarmStandbyPromotion, WarmStandbyUpdate } from './warm-standby.ts'
+import type { RepositoryCheck } from './repository-check.ts'
 
 /** The result of one backup. */
 export interface BackupResult {
@@ -538,6 +539,7 @@ export interface WorkflowResults {
   importBackups: ImportResult & RunCompletion
   rotateKeys: { sources: RotationReport[] } & RunCompletion
   checkKeys: { sources: KeyCheck[] } & RunCompletion
+  checkRepository: { repositories: RepositoryCheck[]; warnings: Warning[] } & RunCompletion
   notify: NotifyState & Pick<RunCompletion, 'outcome'>
   walSwitch: { segment: string; repositories?: WalCatchUp[]; warnings?: Warning[] }
 }

@@ -35,8 +35,8 @@ import { reconcileWalStreams } from './wal-streams.ts'
 /** A Temporal schedule that the configuration requires. */
 export interface DesiredSchedule {
   /**
-   * The schedule ID: `holdfast/<source or group>/<name>`. The global schedules are `holdfast/keys` and
-   * `holdfast/incidents`.
+   * The schedule ID: `holdfast/<source or group>/<name>`. The global schedules are `holdfast/keys`,
+   * `holdfast/repositories` and `holdfast/incidents`.
    */
   id: string
   workflowType: keyof typeof POLICY
@@ -82,6 +82,7 @@ const POLICY = {
   retention: { catchupWindow: '1 day', jitter: '10 minutes' },
   walSwitch: { catchupWindow: '5 minutes', jitter: '10 seconds' },
   checkKeys: { catchupWindow: '7 days', jitter: '10 minutes' },
+  checkRepository: { catchupWindow: '7 days', jitter: '10 minutes' },
   evaluateReadiness: { catchupWindow: '5 minutes', jitter: '1 minute' },
   drill: { catchupWindow: '7 days', jitter: '1 second' },
   notify: { catchupWindow: '1 minute', jitter: '1 second' },
@@ -165,6 +166,13 @@ function* draftSchedules(config: Config): Generator<ScheduleDraft> {
   }
   if (encryption.check !== false && (serverSources || Object.keys(sources).length > 0))
     yield { subject: 'keys', workflowType: 'checkKeys', input: {}, calendar: encryption.check }
+  if (config.repositoryCheck)
+    yield {
+      subject: 'repositories',
+      workflowType: 'checkRepository',
+      input: { read: 'part' },
+      ...config.repositoryCheck,
+    }
 
   const hasPings =
     notifications.heartbeat !== undefined || Object.values(sources).some(({ ping }) => ping !== undefined)

@@ -436,6 +436,7 @@ function points(): Scenario[] {
       fakes: sourceFakes(),
     },
     { name: 'rotateKeys', type: 'rotateKeys', input: {}, fakes: sourceFakes() },
+    { name: 'checkRepository', type: 'checkRepository', input: { repair: true }, fakes: sourceFakes() },
     { name: 'checkKeys', type: 'checkKeys', input: {}, fakes: sourceFakes() },
     {
       name: 'checkKeys-failed',

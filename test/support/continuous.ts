@@ -11,6 +11,11 @@ import { until } from '../../src/util/concurrency/wait.ts'
 import { holdfast } from './cli.ts'
 import { postponeInitSchedules } from './postpone-schedules.ts'
 import { type RunningUp, startServer } from './up.ts'
+import type { Cleanup } from '../../scripts/quickstart/stack.ts'
+import { startS3 } from '../../scripts/toolbox/s3.ts'
+import { repositorySchema } from '../../src/repository/config.ts'
+import { initRepository } from '../../src/repository/stores/open.ts'
+import { createVersionedBucket } from './thief.ts'
 
 export const SOURCE = 'whole-server'
 export type ContinuousInstallation = Awaited<ReturnType<typeof openContinuous>>
@@ -100,4 +105,15 @@ export async function openContinuous({ version }: Pick<ClusterOptions, 'version'
       await rm(home, { recursive: true, force: true })
     },
   }
+}
+
+/** Starts an S3 server with a versioned bucket that is a repository. `settings` is its entry in holdfast.yaml. */
+export async function startBucket(cleanup: Cleanup, { isLocked }: { isLocked: boolean }) {
+  const server = await startS3({ program: 'versitygw', tls: false })
+  cleanup.add(() => server.stop())
+  const bucket = await createVersionedBucket(server, 'backups', isLocked)
+  cleanup.add(async () => bucket.close())
+  const { endpoint, accessKeyId, secretAccessKey } = server
+  const location = { type: 's3', bucket: 'backups', region: 'us-east-1', endpoint, accessKeyId, secretAccessKey }
+  return { ...bucket, settings: { ...location, id: await initRepository(repositorySchema.parse(location)) } }
 }

@@ -15,8 +15,8 @@ export function postponeSchedules(config: AdjustableConfig): void {
     for (const schedule of Object.values(schedules)) schedule.calendar = calendar
 }
 
-/** Moves the daily schedules in a configuration that `holdfast init` wrote to twelve hours from now. */
+/** Moves the daily and weekly schedules in a configuration that `holdfast init` wrote to twelve hours from now. */
 export async function postponeInitSchedules(file: string): Promise<void> {
   const text = await readFile(file, 'utf8')
-  await writeFile(file, text.replaceAll(/daily \d\d:\d\d/g, getPostponedCalendar()))
+  await writeFile(file, text.replaceAll(/(daily|Sun) \d\d:\d\d/g, getPostponedCalendar()))
 }

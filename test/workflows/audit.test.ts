@@ -194,13 +194,16 @@ test('records a retention run only if it deleted something', async () => {
   })
   const planRetention = async ({ source }: { source: string }) => ({
     source,
-    keep: [],
+    keep: [{ id: 'newer', reasons: ['newest'] }],
     delete: [{ id: POINT, reason: 'no rule keeps it' }],
     locked: [],
     held: [],
   })
   await recording({ planRetention }, async (told) => {
     await (await start('retention', { source: 'orders' })).result()
-    expect(told).toMatchObject([{ workflow: 'retention', outcome: 'success', report: { delete: [{ id: POINT }] } }])
+    expect(told).toMatchObject([
+      { workflow: 'retention', outcome: 'success', report: { delete: [{ id: POINT }], kept: 1 } },
+    ])
+    expect(told[0]?.report).not.toHaveProperty('keep')
   })
 })

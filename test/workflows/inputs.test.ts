@@ -117,7 +117,13 @@ describe('a run fails before any activity and names the invalid input', () => {
 
   test('with no input, if input is required', async () => {
     const needy = TYPES.filter((type) => !WORKFLOWS[type].schema.safeParse({}).success)
-    expect(TYPES.filter((type) => !needy.includes(type))).toEqual(['retention', 'rotateKeys', 'checkKeys', 'notify'])
+    expect(TYPES.filter((type) => !needy.includes(type))).toEqual([
+      'retention',
+      'rotateKeys',
+      'checkKeys',
+      'checkRepository',
+      'notify',
+    ])
     await stage.play(sourceFakes(), async () => {
       await Promise.all(needy.map((type) => expectInvalid(type, [], `at ${Object.keys(exampleOf(type))[0]}`)))
       expect(stage.ran).toEqual([])

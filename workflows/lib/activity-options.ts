@@ -46,6 +46,7 @@ import {
 import { recordFailedHost, rootFailure, workflowFailure } from './failure.ts'
 import type { WarmStandbyActivities } from '../../activities/restore/warm-standby.ts'
 import { addRunContext, getScratchGroup } from './run-context.ts'
+import type { RepositoryCheckActivities } from '../../activities/verify/check-repository.ts'
 
 type DataActivities = ApplicationActivities &
   BackupActivities &
@@ -59,6 +60,7 @@ type DataActivities = ApplicationActivities &
   PitrActivities &
   RehearsalActivities &
   ReplicationActivities &
+  RepositoryCheckActivities &
   RestoreActivities &
   RetentionActivities &
   SetActivities &

@@ -1,6 +1,6 @@
 /** Implements the commands that initialize an installation: `init`, `repository init` and `repository attach`. */
 import { dirname } from 'node:path'
-import { InvalidArgumentError } from 'commander'
+import { InvalidArgumentError, Option } from 'commander'
 import { loadConfig } from '../../config/load.ts'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { saveRepositoryId } from '../../config/edit-repository.ts'
@@ -19,7 +19,7 @@ import {
 } from '../../repository/stores/open.ts'
 import { repositoryMovedError } from '../../repository/stores/repository-id.ts'
 import { prompt } from '../confirm.ts'
-import { AS_OF_OPTION, collectRepeated, type CommandContext, EarlyExit } from '../context.ts'
+import { AS_OF_OPTION, collectRepeated, type CommandContext, DETACH_OPTION, EarlyExit } from '../context.ts'
 import { runMove } from './move.ts'
 import { runUndelete } from './undelete.ts'
 import { createInstallation, planInitPaths } from '../init/create-installation.ts'
@@ -57,7 +57,7 @@ export function addInitCommands(program: CliCommand): void {
     .option('--one-by-one', 'list each database as a source; later databases then get no backup')
     .handle(runInit)
 
-  const repository = program.command('repository').description('create, attach, move or undelete a repository')
+  const repository = program.command('repository').description('create, attach, check, move or undelete a repository')
   repository
     .command('init <name>')
     .description('create a new repository, and write its ID into the configuration')
@@ -68,6 +68,17 @@ export function addInitCommands(program: CliCommand): void {
     .description('write the ID of an existing repository into the configuration')
     .option('--force', 'let a store that the repository was moved from accept writes again')
     .handle(runRepositoryAttach)
+  repository
+    .command('check [repository]')
+    .description('find damaged and missing objects, in one repository or in all')
+    .addOption(
+      new Option('--read <data>', 'data to read; part is the next thirteenth')
+        .choices(['all', 'part', 'none'])
+        .default('all'),
+    )
+    .option('--repair', 'replace damaged and missing objects by intact copies from replicas', false)
+    .option(...DETACH_OPTION)
+    .startsWorkflow('checkRepository')
   repository
     .command('move <name> <url>')
     .description('move all history to another store')

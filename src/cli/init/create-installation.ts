@@ -246,7 +246,7 @@ const DAILY_POLICY = `    schedules:
     freshness: 25h               # holdfast status reports STALE if the newest backup is older`
 
 /** Has no retention schedule, because retention runs after each backup that lets a recovery point expire. */
-const FREQUENT_POLICY = `    schedules:
+export const FREQUENT_POLICY = `    schedules:
       logical: { calendar: "every 15m" }     # stores the changes since the last full backup, which is at most a week old
       verify:  { calendar: "daily 03:30" }   # restores the newest backup to a private instance and compares it
     retention: { keepWithin: 6h, hourly: 24, daily: 7, weekly: 4, monthly: 12 }
@@ -300,6 +300,8 @@ repositories:
   hot:                           # stores the recovery points. To move them: holdfast repository move hot s3://bucket/prefix
 ${values.settings}
     id: ${values.repositoryId}   # writes are refused if the store has another ID, or none
+
+repositoryCheck: { calendar: "Sun 06:00" }   # looks for damage, and reads all stored data once in 13 weeks
 
 encryption:
   recipients: [${values.recipient}]

@@ -4,6 +4,7 @@
 import { indexPoints } from './point-index.ts'
 import type { PointSummary } from '../records/schemas.ts'
 import { isRestoreDepth, VERIFICATION_DEPTHS, type VerificationDepth } from './verification-depths.ts'
+import type { VerificationRecord } from '../records/verification-record.ts'
 
 /**
  * Returns a message if the recovery point failed verification, or if it is unverified and a dependency failed.
@@ -80,3 +81,18 @@ export function findUnclearedFailures(points: readonly PointSummary[]): PointSum
  */
 export const isDamaged = ({ verification }: PointSummary): boolean =>
   verification?.ok === false && !isRestoreDepth(verification.depth)
+
+/** The ID of the check which says that all objects of a damaged recovery point have their signed digests again. */
+export const REPAIRED_CHECK = 'repaired'
+
+/**
+ * Returns the records, oldest first, as if repaired damage had never occurred. The objects are then those that earlier
+ * verifications have tested, so their results count again. A failed test restore is never omitted.
+ */
+export function omitRepairedFailures(records: readonly VerificationRecord[]): VerificationRecord[] {
+  const isRepair = ({ checks }: VerificationRecord) => checks.some(({ id }) => id === REPAIRED_CHECK)
+  const lastRepair = records.findLastIndex(isRepair)
+  return records.filter(
+    (record, at) => !isRepair(record) && (at > lastRepair || record.ok || isRestoreDepth(record.depth)),
+  )
+}

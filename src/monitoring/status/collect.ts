@@ -30,6 +30,7 @@ import { createKeyedCache } from '../../util/concurrency/cache.ts'
 import { describeWarmStandby } from './warm-standbys.ts'
 import { findMissingPrograms } from './missing-programs.ts'
 import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
+import { createDamageFinder } from './repository-damage.ts'
 
 export type { CollectorOptions }
 
@@ -52,6 +53,7 @@ export function createOverviewCollector(
   const inspectWal = createWalInspector({ config, services, client }, hostCacheMs)
   const inspectDrills = createDrillInspector(services, config)
   const findMissing = createMissingRecordFinder(services, config)
+  const findDamage = createDamageFinder(services, config)
   const findUnlisted = createUnlistedDatabaseFinder(config)
 
   return async () => {
@@ -85,11 +87,9 @@ export function createOverviewCollector(
     }
     const hasTemporal = client && temporalState.temporal === undefined
     const missingRecords = hasTemporal && (await mapConcurrently(Object.keys(config.repositories), checkRecords)).flat()
+    const damage = await findDamage(listing.byRepository, temporalState.runs, unreachable)
     const mismatched = sortIdFailures(failedIds, unreachable)
-    const unusable = [
-      ...unreachable.keys(),
-      ...mismatched.flatMap(({ repository, needsUpgrade }) => (needsUpgrade ? [] : repository)),
-    ]
+    const unusable = [...unreachable.keys(), ...mismatched.flatMap(nameIfUnreadable)]
     const copies = Map.groupBy([...listing.byRepository.values()].flat(), ({ source }) => source)
     // The list of the latest runs is limited, so an older failure may be missing from it.
     const runs = [...temporalState.runs, ...temporalState.failures]
@@ -143,6 +143,7 @@ export function createOverviewCollector(
       repositories: addProjections(config, listing).filter(({ repository }) => !unreachable.has(repository)),
       unreachable: Object.fromEntries(unreachable),
       mismatched,
+      damage,
       missingRecords: missingRecords || undefined,
       missingPrograms: missingPrograms.length > 0 ? missingPrograms : undefined,
       ...temporalState,
@@ -170,6 +171,10 @@ async function checkRepositoryIds({ config, services, client }: CollectorOptions
   })
   return failures.flat()
 }
+
+/** A repository that admits only newer writers can still be read. */
+const nameIfUnreadable = ({ repository, needsUpgrade }: { repository: string; needsUpgrade?: true }) =>
+  needsUpgrade ? [] : repository
 
 /** Returns the repositories that answer but refuse writes, and adds the other failures to `unreachable`. */
 function sortIdFailures(failedIds: Awaited<ReturnType<typeof checkRepositoryIds>>, unreachable: Map<string, string>) {

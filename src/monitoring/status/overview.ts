@@ -37,6 +37,7 @@ import type { SiteLoss } from './site-loss.ts'
 import type { UnlistedDatabases } from './unlisted-databases.ts'
 import type { WarmStandbyStatus } from '../../contract/warm-standby.ts'
 import type { MissingPrograms } from './missing-programs.ts'
+import type { RepositoryDamage } from './repository-damage.ts'
 
 /**
  * The backup activity of one day. If several states apply, the precedence is `failed`, `verified`, `backup`, `none`.
@@ -120,6 +121,8 @@ export interface Observations {
   mismatched?: { repository: string; message: string; needsUpgrade?: true }[]
   /** The records that are gone without a signed deletion. Absent if Temporal was not read. */
   missingRecords?: MissingRecords[]
+  /** The repositories with known damage. Absent if there are none. */
+  damage?: RepositoryDamage[]
   /** The recovery points that no worker has the software to restore. Absent if there are none. */
   missingPrograms?: MissingPrograms[]
   groups: GroupOverview[]

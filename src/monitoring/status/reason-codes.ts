@@ -73,6 +73,7 @@ export const REASONS = {
   repositoryMismatch: { health: 'failing', kind: 'repository', topic: 'repository' },
   repositoryFull: { health: 'failing', kind: 'repository', topic: 'repository' },
   repositoryNearlyFull: { health: 'degraded', kind: 'repository', topic: 'repository' },
+  repositoryDamaged: { health: 'degraded', kind: 'repository', topic: 'damage' },
   recordsUntrusted: { health: 'degraded', kind: 'records', topic: 'records' },
   upgradeRequired: { health: 'degraded', kind: 'records', topic: 'upgrade' },
   keyCheckFailed: { health: 'failing', kind: 'failing', topic: 'keys' },

@@ -1,11 +1,19 @@
 /** The health problems of repositories and their records. Performs no I/O. */
 import { formatTruncatedList, plural } from '../../core/format.ts'
 import type { Observations } from './overview.ts'
+import { formatRepairCommand } from '../../contract/repository-check.ts'
 
 const DOCTOR = 'holdfast doctor --only repositories'
 
 /** Yields the problems of all repositories, each with the sources that it `affects`. */
-export function* repositoryReasons({ sources, unreachable, mismatched = [], repositories, problems }: Observations) {
+export function* repositoryReasons({
+  sources,
+  unreachable,
+  mismatched = [],
+  repositories,
+  problems,
+  damage = [],
+}: Observations) {
   const scope = (subject: string) => ({
     subject,
     affects: sources.filter((facts) => facts.repositories?.includes(subject)).map(({ source }) => source),
@@ -31,6 +39,17 @@ export function* repositoryReasons({ sources, unreachable, mismatched = [], repo
         text: `The repository ${name} is above its warning limit`,
       } as const
   }
+  for (const { repository: subject, points, keys } of damage)
+    yield {
+      subject,
+      affects: points.map((point) => point.split('/')[0] ?? ''),
+      code: 'repositoryDamaged',
+      text: `The repository ${subject} has damaged or missing objects`,
+      detail: [points.length > 0 && `They affect ${formatTruncatedList(points, ', ')}`, formatRecords(keys)]
+        .filter(Boolean)
+        .join('. '),
+      command: formatRepairCommand(subject),
+    } as const
 
   const { newer, untrusted } = Object.groupBy(problems, ({ code }) =>
     code === 'UPGRADE_REQUIRED' ? 'newer' : 'untrusted',

@@ -46,6 +46,7 @@ import { listPromotions, recordPromotion } from './signed-promotions.ts'
 import { requireSigner } from './signed-records.ts'
 import { findTakeover, recordTakeover } from './takeover-records.ts'
 import { listAuditKeys } from './audit-listing.ts'
+import { findLastCheck, recordCheck } from './check-records.ts'
 
 /** Operations on the recovery points, recovery sets and audit log of one repository. */
 export type Catalog = ReturnType<typeof createCatalog>
@@ -139,6 +140,9 @@ export function createCatalog(context: CachingContext) {
 
     appendInventory: bindAdding(appendInventory),
     copyInventory: bindAdding(copyInventory),
+
+    recordCheck: bindAdding(recordCheck),
+    findLastCheck: bind(findLastCheck),
 
     recordKit: bindAdding(recordKit),
     findNewestKit: bind(findNewestKit),

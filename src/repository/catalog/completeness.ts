@@ -180,8 +180,8 @@ export async function requireComplete(
  * Returns the keys of the expected recovery sets that are gone without a signed deletion. Sends no request if none is
  * expected.
  */
-export async function findMissingSets(context: CachingContext, expected: ExpectedRecords): Promise<string[]> {
-  const keys = new Set(Object.keys(expected))
+export async function findMissingSets(context: CachingContext, expected?: ExpectedRecords): Promise<string[]> {
+  const keys = new Set(Object.keys(expected ?? (await context.witness?.read(SETS_SCOPE)) ?? {}))
   if (keys.size > 0)
     for await (const { key } of context.store.list(SETS_PREFIX)) keys.delete(key.slice(SETS_PREFIX.length))
   return omitDeleted(context, SETS_SCOPE, [...keys].sort())

@@ -63,6 +63,9 @@ export const AUDIT_INDEX_ROOT = 'holdfast/audit/v1/index/'
 export const DELETIONS_ROOT = 'holdfast/audit/v1/deletions/'
 export const INVENTORIES_ROOT = 'holdfast/databases/v1/'
 export const KITS_PREFIX = 'holdfast/kits/v1/'
+export const CHECKS_PREFIX = 'holdfast/checks/v1/'
+/** The bytes of the objects that a repair has replaced. Holdfast never reads or deletes them. */
+export const DAMAGED_ROOT = 'holdfast/damaged/v1/'
 export const TAKEOVERS_PREFIX = 'holdfast/takeovers/v1/'
 export const PROMOTIONS_ROOT = 'holdfast/promotions/v1/'
 /** Returns the object key of a numbered record. The number is padded with zeros, so that keys sort in numeric order. */
@@ -167,6 +170,8 @@ const OTHER_KEYS: [prefix: string, pattern: RegExp][] = [
   [DELETIONS_ROOT, /^[\w-]+\/[\w-]+(\.json)?\/[0-9a-f]{32}\.json$/],
   [INVENTORIES_ROOT, /^[\w-]+\/\d{12}\.json$/],
   [KITS_PREFIX, new RegExp(`^${TIMESTAMPED_NAME}$`)],
+  [CHECKS_PREFIX, new RegExp(`^${TIMESTAMPED_NAME}$`)],
+  [DAMAGED_ROOT, /^\d{8}T\d{9}Z-\d+\/holdfast(\/[^./][^/]*)+$/],
   [TAKEOVERS_PREFIX, new RegExp(`^\\d{12}\\.${TIMESTAMPED_NAME}$`)],
   [PROMOTIONS_ROOT, /^[\w-]+\/\d+-[0-9a-f]{16}\.json$/],
   [PROBE_ROOT, /^\d+-[0-9a-f]{8}\/[\w/-]+$/],

@@ -2,7 +2,12 @@
  * Summarizes the records of a recovery point, and decides whether it counts as verified. See also `SUMMARY_VERSION` in
  * list.ts.
  */
-import { clearsFailure, getDepthRank, type VerificationOutcome } from '../../core/points/verification-failures.ts'
+import {
+  clearsFailure,
+  getDepthRank,
+  omitRepairedFailures,
+  type VerificationOutcome,
+} from '../../core/points/verification-failures.ts'
 import {
   type Hold,
   isRestoreDepth,
@@ -31,7 +36,7 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
   const repairs = [...(manifest.repairs ?? []), ...holds.flatMap(({ repair }) => repair ?? [])]
   const tableShrinks = selectHoldingShrinks(manifest.tableWatch?.shrinks ?? [])
   const tableChanges = selectListedChanges(manifest.tableWatch, tableShrinks)
-  const verification = combineVerifications(verifications.filter(({ method }) => !method))
+  const verification = combineVerifications(omitRepairedFailures(verifications).filter(({ method }) => !method))
   const applied = verifications.findLast(({ method }) => method)
   return {
     source: manifest.source,

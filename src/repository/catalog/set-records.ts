@@ -1,7 +1,6 @@
 /** Reads and writes recovery set records, which are stored in every repository that has a member of the set. */
 import { errors, type HoldfastError, isUnusableRecordError } from '../../core/errors.ts'
 import { type SetRecord, setRecordSchema } from '../../core/points/sets.ts'
-import { SETS_SCOPE } from '../../contract/expected-records.ts'
 import { findMissingSets } from './completeness.ts'
 import { listOwnObjects, SETS_PREFIX } from './layout.ts'
 import {
@@ -53,7 +52,7 @@ export async function readSet(context: CatalogReadContext, key: string): Promise
  *   without a signed deletion.
  */
 export async function listSets(context: CatalogContext, set?: string, onInvalid?: (error: HoldfastError) => void) {
-  for (const key of await findMissingSets(context, (await context.witness?.read(SETS_SCOPE)) ?? {}))
+  for (const key of await findMissingSets(context))
     onInvalid?.(
       errors.integrity(`${SETS_PREFIX}${key} is missing, and has no signed deletion`, {
         object: key,

@@ -12,6 +12,8 @@ export interface ArchivedWalFile {
    */
   archivedAt: Date
   storedBytes: number
+  /** The storage class of the data. Absent for the store's default class. */
+  storageClass?: string
   /** Keys of the file's data objects, excluding its record. */
   objects: string[]
 }
@@ -27,7 +29,7 @@ export async function listWalFiles(
   prefix = archivePrefix(archive),
 ) {
   const found = new Map<string, ArchivedWalFile & { record?: Date }>()
-  for (const { key, size, modified } of await listArchiveObjects(store, prefix, canUseCache)) {
+  for (const { key, size, modified, storageClass } of await listArchiveObjects(store, prefix, canUseCache)) {
     const parsed = parseWalKey(archive, key)
     if (!parsed || !isWalKey(key)) continue
     const entry = found.get(parsed.name) ?? { name: parsed.name, archivedAt: modified, storedBytes: 0, objects: [] }
@@ -36,6 +38,7 @@ export async function listWalFiles(
     else {
       entry.storedBytes += size
       entry.objects.push(key)
+      if (storageClass) entry.storageClass = storageClass
     }
     if (modified > entry.archivedAt) entry.archivedAt = modified
   }

@@ -10,7 +10,7 @@ import { type StoreReader, findKeyProblem } from '../stores/store.ts'
  * The key prefix of all WAL archives. Recovery points have a different prefix, so that listing them does not scan WAL
  * segments.
  */
-const WAL_ROOT = 'holdfast/wal/v1/'
+export const WAL_ROOT = 'holdfast/wal/v1/'
 const RECORD_FILE = 'wal.json'
 /** The folder for files whose names are not PostgreSQL WAL names. */
 const OTHER_FOLDER = 'other'

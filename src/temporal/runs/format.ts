@@ -42,6 +42,7 @@ import {
   type SampleRows,
   tabulatePreview,
 } from '../../contract/table-preview.ts'
+import { formatRepositoryCheck } from '../../contract/repository-check.ts'
 
 /** Lines of output. Undefined entries are skipped. */
 export type Lines = (string | undefined)[]
@@ -54,6 +55,10 @@ const RESULT_FORMATTERS: { [T in WorkflowType]?: (result: WorkflowResults[T]) =>
   copyBack: (result) => [...formatCopyBackResult(result), formatDiscardHint(result)],
   recoverSite: formatSiteRecovery,
   deleteRecoveryPoint: formatDeletion,
+  checkRepository: ({ repositories, warnings }) => [
+    ...repositories.flatMap(formatRepositoryCheck),
+    ...formatWarnings(warnings),
+  ],
   discardInstance: ({ discarded, host }) => [`discarded ${discarded}${formatHostSuffix(host)}`],
   keepInstance: (result) => [`${result.instance} no longer expires`, formatDiscardHint(result)],
   dropKeptDatabase: ({ database }) => [`dropped the database ${database}`],
@@ -314,6 +319,7 @@ function formatDeletion({ delete: points, locked, held, withDependents = [] }: R
 const DISPLAY_NAMES: Record<string, string> = {
   backupSet: 'Backup of the set',
   checkKeys: 'Key check',
+  checkRepository: 'Repository check',
   deleteRecoveryPoint: 'Deletion of a recovery point',
   copyBack: 'Copy-back',
   replicate: 'Replication',

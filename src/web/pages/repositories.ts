@@ -38,6 +38,7 @@ const MAX_REPLICAS_SHOWN = 10
 const PROBLEM_LABELS: Record<string, string> = {
   repositoryUnreachable: 'Unreachable',
   repositoryMismatch: 'Wrong repository',
+  repositoryDamaged: 'Damaged',
   repositoryFull: 'Full',
   repositoryNearlyFull: 'Nearly full',
 }

@@ -25,6 +25,7 @@ import {
   describeStandbyUpdate,
 } from '../../temporal/runs/format.ts'
 import { bulletList, commandSnippet, foldDetails, notice, type Tone } from './components.ts'
+import { formatRepositoryCheck } from '../../contract/repository-check.ts'
 
 /**
  * The sentence about a result, without a full stop, followed by the problems that the result's `warnings` field does
@@ -116,6 +117,10 @@ const SUMMARIES: { [T in WorkflowType]: (result: WorkflowResults[T]) => ResultSu
   ],
   checkKeys: ({ sources }) => [
     `A recovery point was decrypted for ${sources.filter(({ point }) => point).length} of ${plural(sources.length, 'source')}`,
+  ],
+  checkRepository: ({ repositories }) => [
+    `The check of ${repositories.map(({ repository }) => repository).join(', ')} is complete`,
+    ...repositories.flatMap(formatRepositoryCheck),
   ],
   notify: () => ['The incidents were checked'],
   walSwitch: ({ segment }) => [`The WAL segment ${segment} was ended`],

@@ -36,6 +36,7 @@ const POSTGRES = [
 /** Scenarios that manage existing recovery points. */
 const CATALOG = [
   ['catalog', 'replicate'],
+  ['catalog', 'checkRepository'],
   ['catalog', 'rotateKeys'],
   ['catalog', 'checkKeys'],
   ['catalog', 'holdRecoveryPoint'],

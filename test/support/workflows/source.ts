@@ -7,6 +7,7 @@ import { viewQuery } from '../../../src/contract/updates-and-signals.ts'
 import { asFailure } from '../../../src/core/errors.ts'
 import { until } from '../../../src/util/concurrency/wait.ts'
 import type { Fakes } from './stage.ts'
+import { sumCheckCounts } from '../../../src/contract/repository-check.ts'
 
 export const POINT = '20260115_120000_manual'
 export const FINGERPRINT = 'shop@127.0.0.2:5432/7301'
@@ -76,6 +77,7 @@ export function sourceFakes(own: Fakes = {}): Fakes {
       formerRecipients: {},
       problems: [],
     }),
+    ...CHECK_FAKES,
     checkKeys: async ({ source }) => ({ source, point: POINT, part: 'database', extent: 'whole' }),
     switchWal: async () => ({ segment: '000000010000000000000003' }),
     checkRestore: async ({ destination, confirm }) => {
@@ -216,4 +218,25 @@ export async function awaitFailureDetails(result: Promise<unknown>): Promise<Fai
   if (!(at instanceof ApplicationFailure)) return { code: (at as Error).name, message: (at as Error).message }
   const details = at.details?.[0] as { object?: string; next?: string } | undefined
   return { code: at.type ?? '', message: at.message, object: details?.object, next: details?.next }
+}
+
+/** A repository with a damaged chunk index, which a repair replaces. */
+const CHECK_FAKES: Fakes = {
+  listRepositories: async () => [{ repository: 'hot' }],
+  planCheck: async () => ({
+    lastPart: 0,
+    scopes: [{ scope: { kind: 'source', name: 'orders' }, sources: ['orders'] }],
+  }),
+  checkScope: async ({ scope }) => {
+    const damage = [
+      { key: 'chunk-index', problem: 'chunk-index is missing', points: [], pointCount: 0, isNeeded: false },
+    ]
+    return { scope: { ...scope, damage, damageCount: 1 }, counts: sumCheckCounts([]) }
+  },
+  repairScope: async ({ scope }) => ({
+    scope: { ...scope, damage: [], damageCount: 0 },
+    repaired: [{ key: 'chunk-index', from: 'dr' }],
+    repairedCount: 1,
+  }),
+  recordCheck: async () => ({}),
 }

@@ -10,7 +10,7 @@ import { findProgram } from '../../../../scripts/toolbox/find.ts'
 import type { Scenario } from '../scenario.ts'
 import type { CrashStage, Settings } from '../stage.ts'
 import { importScenario } from './import.ts'
-import { replicas } from './replication.ts'
+import { repair, replicas } from './replication.ts'
 import { keyCheck, rotation } from './keys.ts'
 import { instanceProblems } from '../checks/instances.ts'
 import type { SourceUnderTest } from './common.ts'
@@ -55,6 +55,7 @@ export async function openCatalogLane(stage: CrashStage): Promise<Scenario[]> {
   const addIdentity = (identity: string) => appendFile(identityFile, identity)
   return [
     replicas(subject('copied'), REPLICA_REPOSITORY),
+    repair(subject('copied'), REPLICA_REPOSITORY),
     rotation(subject('sealed'), { dir, addIdentity }),
     keyCheck(subject('sealed')),
     hold(subject('marked')),

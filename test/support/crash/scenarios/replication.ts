@@ -43,6 +43,28 @@ export const replicas = (subject: SourceUnderTest, to: string): Scenario => ({
   },
 })
 
+/** A repair must bring back a manifest and a data object of a replica, wherever it is interrupted. */
+export const repair = (subject: SourceUnderTest, repository: string): Scenario => ({
+  name: 'checkRepository',
+  lane: subject.lane,
+  async prepare() {
+    const { lane, source } = subject
+    const id = await takeBackup(subject)
+    const [own, store] = [await lane.services.catalog('hot'), await lane.services.store(repository)]
+    await own.replicatePoint(store, source, id)
+    const { manifest, key } = await own.readManifest(source, id)
+    for (const damaged of [key, manifest.artifacts[0]?.key ?? ''])
+      await store.put(damaged, Buffer.from('damaged'), { ifAbsent: false })
+    return {
+      start: workflowStarter(lane, 'checkRepository', { repository, repair: true }),
+      compare: async (crashed) => [
+        ...(await repositoryProblems(lane, source, [id], repository)),
+        ...(await commonProblems(subject, crashed)),
+      ],
+    }
+  },
+})
+
 /**
  * Checks that the replica has all annotations (holds, key rotations and so on) and exactly one successful `read`
  * verification.

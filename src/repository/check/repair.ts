@@ -1,0 +1,158 @@
+/**
+ * Replaces a damaged or missing object by a validated copy from another repository. The caller must hold the lock that
+ * keeps retention away.
+ */
+import { Readable } from 'node:stream'
+import type { RepairedObject } from '../../contract/repository-check.ts'
+import { errors, hasErrorCode, ignoreErrorCodes, messageOf } from '../../core/errors.ts'
+import { formatKeyTimestamp } from '../../core/points/ids.ts'
+import type { StoredObject } from '../../core/records/schemas.ts'
+import type { RepositoryOpener } from '../catalog/audit-replication.ts'
+import { DAMAGED_ROOT } from '../catalog/layout.ts'
+import { abortPendingUploads, type ObjectInfo, readObject, type Store, tolerateDeniedCleanup } from '../stores/store.ts'
+import { downloadArtifact } from '../stream/download.ts'
+import { type BandwidthLimiter, uploadStream } from '../stream/multipart-upload.ts'
+import { tryRepositories } from '../try-repositories.ts'
+import { type CheckedRecord, findFault, type InspectionOptions, readData } from './inspection.ts'
+
+/** The repository to repair, and the others. */
+export interface RepairJob extends InspectionOptions {
+  repositories: RepositoryOpener
+  /** The names of all other repositories. */
+  others: string[]
+  bandwidth?: BandwidthLimiter
+  /** Throws if this attempt is stale. A newer one may have repaired the object. */
+  requireCurrent(): Promise<void>
+  /** Receives each object that was written and read back. */
+  onRepaired(object: RepairedObject): void
+}
+
+/** The damaged versions of one object that are removed before the repair gives up. */
+const MAX_VERSIONS = 10
+
+/**
+ * Repairs a data object, or a record with the data that it needs. Idempotent. Does nothing if the object is intact.
+ *
+ * @throws NOT_FOUND if no other repository has an intact copy.
+ * @throws POINT_PROTECTED if the record was or may have been deleted on purpose.
+ * @throws OBJECT_LOCKED or STORE_DENIED if the store forbids the repair.
+ */
+export const repairObject = (job: RepairJob, target: CheckedRecord | StoredObject): Promise<void> =>
+  'validate' in target ? repairRecord(job, target) : repairData(job, target)
+
+async function repairData(job: RepairJob, object: StoredObject): Promise<void> {
+  const { store, signal, intact } = job
+  const { key } = object
+  const read = (from: Store) => {
+    let bytes = 0
+    return readData(from, object, signal, (more) => {
+      bytes += more
+      job.onProgress({ phase: 'repair', bytes })
+    })
+  }
+  if (!intact.has(key) && (await findFault(key, read(store)))) {
+    const { from, copy } = await findCopy(job, key, (other) => read(other).then(() => other))
+    const write = () => upload(job, key, async () => downloadArtifact(copy, object, { signal }).stream)
+    await replace(job, { key, from }, () => read(store), write)
+  }
+  intact.add(key)
+}
+
+async function repairRecord(job: RepairJob, { key, validate, deletion }: CheckedRecord): Promise<void> {
+  if (deletion) await refuseRevival(job, deletion)
+
+  // The bytes that are validated must be those that are written.
+  const { from, copy } = await findCopy(job, key, async (other) => {
+    const bytes = await readObject(other, key)
+    const store = { ...other, get: async () => Readable.from([bytes]) }
+    return { bytes, objects: await validate({ store, verifier: job.verifier }) }
+  })
+
+  // As in a backup, the record is written after its data.
+  for (const object of copy.objects) await repairData(job, object).catch(ignoreErrorCodes('POINT_ARCHIVED'))
+  await replace(
+    job,
+    { key, from },
+    () => validate(job),
+    () => job.store.put(key, copy.bytes, { ifAbsent: true }),
+  )
+}
+
+/** Throws POINT_PROTECTED unless every other repository answers, and has no deletion record for this record. */
+async function refuseRevival({ repositories, others }: RepairJob, { scope, key }: { scope: string; key: string }) {
+  const { found, failures } = await tryRepositories(others, async (name) => {
+    const catalog = await repositories.catalog(name)
+    await catalog.checkRepositoryId()
+    return (await catalog.omitDeleted(scope, [key])).length === 0 ? name : undefined
+  })
+  if (found) throw errors.pointProtected(`${found} has a signed record of its deletion`, { object: key })
+  for (const { repository, error } of failures)
+    throw errors.pointProtected(`it is unknown whether ${repository} has a record of its deletion: ${error.message}`)
+}
+
+/** Returns the first other repository for which `read` succeeds, with its result. */
+async function findCopy<Copy>({ repositories, others }: RepairJob, key: string, read: (store: Store) => Promise<Copy>) {
+  const { found, failures } = await tryRepositories(others, async (from) => ({
+    from,
+    copy: await read(await repositories.store(from)),
+  }))
+  if (found) return found
+  const reasons = failures.map(({ repository, error }) => `${repository}: ${error.message}`)
+  throw errors.notFound(`no intact copy was found (${reasons.join('; ') || 'there is no other repository'})`, {
+    object: key,
+  })
+}
+
+/** Removes the damaged object, writes the copy, and reads it back. `read` throws unless the stored object is intact. */
+async function replace(
+  job: RepairJob,
+  { key, from }: RepairedObject,
+  read: () => Promise<unknown>,
+  write: () => Promise<unknown>,
+): Promise<void> {
+  let savedAs: string | undefined
+  // In a versioned bucket, a deletion can uncover an earlier version, which may be intact or damaged too.
+  for (let changes = 0; changes <= MAX_VERSIONS; changes++) {
+    const fault = await findFault(key, read())
+    if (!fault) return changes > 0 ? job.onRepaired({ key, from, savedAs }) : undefined
+    const damaged = fault.isMissing ? undefined : await job.store.head(key)
+    if (damaged) savedAs = await setAside(job, damaged)
+    else await job.requireCurrent().then(write)
+  }
+  throw errors.integrity(`it is still damaged after it was replaced. Check the storage of ${job.store.name}`, {
+    object: key,
+  })
+}
+
+/** Saves the bytes of a damaged object, deletes it, and returns the key of the saved bytes. */
+async function setAside(job: RepairJob, { key, modified, size }: ObjectInfo): Promise<string> {
+  const { store, signal } = job
+  const fallback = 'Restores use the replica meanwhile'
+  const lockedError = () => errors.objectLocked(`an object lock forbids its replacement. ${fallback}`, { object: key })
+  if (await store.locks?.isLocked(key)) throw lockedError()
+
+  const savedAs = `${DAMAGED_ROOT}${formatKeyTimestamp(modified)}-${size}/${key}`
+  try {
+    if (!(await store.head(savedAs))) await upload(job, savedAs, () => store.get(key, { signal }))
+  } catch (cause) {
+    if (signal.aborted) throw cause
+    throw errors.storeDenied(`its damaged bytes cannot be saved first: ${messageOf(cause)}. ${fallback}`, { cause })
+  }
+
+  // The witness is not told of the deletion, so that an interruption leaves a record that is known to be missing.
+  await job.requireCurrent()
+  const outcome = await store.delete(key, { isExpected: true, isBatched: true }).catch((cause: unknown) => {
+    throw hasErrorCode(cause, 'STORE_DENIED') ? errors.storeDenied(`${cause.message}. ${fallback}`, { cause }) : cause
+  })
+  if (outcome === 'locked') throw lockedError()
+  return savedAs
+}
+
+/** Uploads an object, unless another attempt is faster. */
+async function upload({ store, signal, bandwidth, onProgress }: RepairJob, key: string, open: () => Promise<Readable>) {
+  await abortPendingUploads(tolerateDeniedCleanup(store), key)
+  const onStored = ({ bytes }: { bytes: number }) => onProgress({ phase: 'repair', bytes })
+  await uploadStream(store, key, await open(), { signal, bandwidth, onStored }).catch(
+    ignoreErrorCodes('STORE_CONFLICT'),
+  )
+}
