@@ -41,11 +41,15 @@ jobs:
       - if: github.event_name == 'schedule'
         run: npm run test:all -- --shard ${{ matrix.shard }}/3
 
-  # Backs up and restores the databases of real applications. See docs/applications.md.
-  applications:
+  # The long scenarios. See docs/testing.md.
+  scenarios:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 240
+    strategy:
+      fail-fast: false
+      matrix:
+        script: [applications, mischief, disasters, matrix]
     container:
       image: node:20-bookworm
       options: --init --privileged --volume /tmp --shm-size 1g
@@ -56,7 +60,8 @@ jobs:
         with: { persist-credentials: false }
       - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39 # v3
         with: { init-shell: none }
-      - run: npm run applications
+      - run: git config --global --add safe.directory "$PWD"
+      - run: npm run ${{ matrix.script }}
 
   # The other suites test the Qdrant driver against a stand-in.
   qdrant:

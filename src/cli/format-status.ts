@@ -27,6 +27,7 @@ import type { SourceStats } from '../monitoring/status/growth-stats.ts'
 import { formatSiteLoss } from '../monitoring/status/site-loss.ts'
 import { formatDifferences } from '../contract/warm-standby.ts'
 import { formatStandbyStatus } from '../monitoring/status/warm-standbys.ts'
+import { formatMonthlyTraffic } from '../core/retention/monthly-traffic.ts'
 
 /**
  * Formats a table with the health, the newest recovery point and the newest verified one of each source. `now` is in
@@ -102,13 +103,14 @@ export function formatRepositoryUsage({ repository, usedBytes, warnBytes, maxByt
 /** Formats the projected size of a repository, for the line below its usage. Returns undefined without a projection. */
 export function formatProjection({ repository, projection }: RepositoryUsage): string | undefined {
   if (!projection) return undefined
-  const { bytes, exceedsMax, unprojectedSources } = projection
+  const { bytes, exceedsMax, unprojectedSources, monthly } = projection
   return [
     `  projected: about ${formatConfigSize(bytes)} with the present schedules and retention`,
     unprojectedSources.length > 0 ? `, not counting future backups of ${formatShortList(unprojectedSources)}` : '',
     exceedsMax
       ? `\n  WARNING that exceeds the limit. Keep fewer recovery points, or raise repositories.${repository}.limit.max`
       : '',
+    monthly ? `\n  traffic: ${formatMonthlyTraffic(monthly)}, without WAL and restores` : '',
   ].join('')
 }
 

@@ -103,6 +103,10 @@ const projection = z
     bytes: z.number(),
     exceedsMax: z.boolean(),
     unprojectedSources: names.describe('they count with their present size'),
+    monthly: z
+      .object({ downloadBytes: z.number(), requests: z.number() })
+      .optional()
+      .describe('estimated traffic of object storage in 30 days, without WAL and restores'),
   })
   .describe('the size that the repository reaches with the present schedules, retention and sizes of the sources')
 

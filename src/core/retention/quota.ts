@@ -8,6 +8,7 @@ import type { PointKind } from '../points/ids.ts'
 import { newestFirst } from '../points/selection-rules.ts'
 import { findUnclearedFailures } from '../points/verification-failures.ts'
 import type { PointSummary } from '../records/schemas.ts'
+import type { MonthlyTraffic } from './monthly-traffic.ts'
 
 /** The `limit` setting of a repository, with sizes like `80GB`. */
 interface RepositoryLimit {
@@ -37,6 +38,8 @@ export interface RepositoryUsage {
     exceedsMax: boolean
     /** The sources that count with their present size, because they have no backup schedule or too few backups. */
     unprojectedSources: string[]
+    /** Set only for object storage. Leaves out WAL, restores, drills and the unprojected sources. */
+    monthly?: MonthlyTraffic
   }
 }
 

@@ -1,5 +1,11 @@
 /** Calculates what the deletion of a recovery point frees, and how large a repository will become. Performs no I/O. */
-import { getMemberName, listReplicaTargets, listSourceRepositories } from '../../config/lookup.ts'
+import {
+  findWarmStandby,
+  getMemberName,
+  listReplicaTargets,
+  listSourceRepositories,
+  type ReplicaSettings,
+} from '../../config/lookup.ts'
 import { resolvePruningRules, resolveRetentionRules } from '../../config/merge-retention-settings.ts'
 import type { Config, SourceConfig } from '../../config/schema.ts'
 import { isDropped } from '../../config/discovery/server-sources.ts'
@@ -11,10 +17,20 @@ import type { PointSummary } from '../../core/records/schemas.ts'
 import { isFallbackPoint } from '../../core/retention/replication-policy.ts'
 import { projectRetainedBytes } from '../../core/retention/retained-size.ts'
 import { selectKeptByRules } from '../../core/retention/retention-policy.ts'
-import { parseCalendar } from '../../core/time/schedule-calendar.ts'
+import { listRunTimes, longestInterval, parseCalendar } from '../../core/time/schedule-calendar.ts'
 import { listShrinkHolds } from '../../core/retention/shrink.ts'
 import { findUnclearedFailures } from '../../core/points/verification-failures.ts'
 import type { LocatedPoint, PointListing } from './list-points.ts'
+import { CHECK_PARTS } from '../../contract/repository-check.ts'
+import {
+  type MonthlyTraffic,
+  projectSourceTraffic,
+  type ReadPattern,
+  sumMonthlyTraffic,
+} from '../../core/retention/monthly-traffic.ts'
+import { getCapabilities } from '../../repository/stores/registry.ts'
+
+const DAY_MS = 86_400_000
 
 /** A recovery point with the space that its deletion frees. */
 export type PointWithCost = LocatedPoint & {
@@ -135,6 +151,7 @@ export function addProjections(
       listSourceRepositories(settings).includes(repository),
     )
     const unprojectedSources: string[] = []
+    const traffic: MonthlyTraffic[] = []
     let bytes = usage.usedBytes
     for (const [source, settings] of sources) {
       const period = predictBackups(
@@ -157,10 +174,39 @@ export function addProjections(
         autoVerify || replica?.verify === 'read' || (schedules.verify ?? verify.restore ?? verify.read) !== undefined
       bytes += projectRetainedBytes(period, resolveRetentionRules(settings, repository), { ...replica, isRead })
       bytes += sumStoredBytes(onHold) - sumStoredBytes(points)
+      traffic.push(projectSourceTraffic(period, describeReads(settings, replica)))
     }
     if (unprojectedSources.length === sources.length) return usage
-    return { ...usage, projection: { bytes, exceedsMax: bytes > maxBytes, unprojectedSources } }
+
+    const { repositoryCheck, repositories } = config
+    const check = repositoryCheck && { bytes: bytes / CHECK_PARTS, intervalMs: getIntervalMs(repositoryCheck.calendar) }
+    const monthly = getCapabilities(repositories[repository]).isObjectStorage
+      ? sumMonthlyTraffic(traffic, check)
+      : undefined
+    return { ...usage, projection: { bytes, exceedsMax: bytes > maxBytes, unprojectedSources, monthly } }
   })
+}
+
+/** Returns the mean time between the runs of a calendar. */
+function getIntervalMs(text: string): number {
+  const calendar = parseCalendar(text)
+  if (calendar.dayOfMonth) return longestInterval(calendar) * 1000
+  const week = Array.from({ length: 7 }, (_, day) => listRunTimes(calendar, day * DAY_MS)).flat()
+  return (7 * DAY_MS) / week.length
+}
+
+/** Describes the reads of a source's backups in its own repository, or in that of `replica`. */
+function describeReads(settings: SourceConfig, replica: ReplicaSettings | undefined): ReadPattern {
+  if (replica) {
+    const readBackMs = Math.max(DAY_MS, replica.schedule ? getIntervalMs(replica.schedule.calendar) : 0)
+    return replica.verify === 'read' ? { chainReadsMs: [readBackMs], copies: 1 } : { chainReadsMs: [], copies: 0 }
+  }
+  const { autoVerify, schedules, verify } = settings
+  const calendars = [schedules.verify?.calendar, verify.restore, verify.read].filter((text) => text !== undefined)
+  return {
+    chainReadsMs: [...calendars.map(getIntervalMs), ...(autoVerify ? [0] : [])],
+    copies: listReplicaTargets(settings).length + (findWarmStandby(settings) ? 1 : 0),
+  }
 }
 
 /** Returns the schedules that determine which backups of a source a repository holds. */

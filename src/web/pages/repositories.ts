@@ -33,6 +33,7 @@ import type { FormContext } from './forms.ts'
 import { localBackupAdvisory, renderReasons } from './health.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { withQuery } from './lists.ts'
+import { formatMonthlyTraffic } from '../../core/retention/monthly-traffic.ts'
 
 const MAX_REPLICAS_SHOWN = 10
 const PROBLEM_LABELS: Record<string, string> = {
@@ -90,9 +91,12 @@ function repositoryCard(
       countLink(sources.filter((source) => listReplicaTargets(source).some(({ to }) => to === name)).length),
     ],
   ])
+  const monthly = usage?.projection?.monthly
+  const traffic =
+    monthly && html`<p class="quiet">Projected traffic: ${formatMonthlyTraffic(monthly)}, without WAL and restores.</p>`
   const status = badge(tone, PROBLEM_LABELS[worst?.code ?? ''] ?? 'Reachable')
   const body = html`<p><code class="command">${formatRepositoryLocation(settings)}</code></p>
-!${renderReasons(problems, context)}!${figures}!${usage && usageBar(usage)}!${replicaTable(name, overview)}`
+!${renderReasons(problems, context)}!${figures}!${traffic}!${usage && usageBar(usage)}!${replicaTable(name, overview)}`
   return card(tone, { title: html`${name}`, subtitle: STORES[settings.type].label, status }, body)
 }
 

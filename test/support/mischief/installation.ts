@@ -1,4 +1,7 @@
-/** An installation for `npm run mischief`: `holdfast up`, a PostgreSQL database, a folder, and two repositories. */
+/**
+ * An installation for `npm run mischief`: `holdfast up`, a PostgreSQL database with streamed WAL and a warm standby, a
+ * folder, a repository on a small disk, and a replica in S3.
+ */
 import { chmod, mkdir, mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -11,8 +14,12 @@ import { holdfast } from '../cli.ts'
 import { mountSmallDisk } from '../disks.ts'
 import { getPostponedCalendar } from '../postpone-schedules.ts'
 import { startServer } from '../up.ts'
+import { startS3 } from '../../../scripts/toolbox/s3.ts'
+import { startFlakyProxy } from '../flaky-proxy.ts'
 
 export const SOURCES = ['shop', 'site'] as const
+/** The source that streams the WAL of the database's server. */
+export const CLUSTER = 'cluster'
 export type SourceName = (typeof SOURCES)[number]
 export type Installation = Awaited<ReturnType<typeof createInstallation>>
 
@@ -33,6 +40,27 @@ const SCHEMA = `
   create table tags (id int primary key, name text);
   insert into tags select id, 'tag ' || id from generate_series(1, 50) id`
 
+const WAL_SETTINGS = { max_slot_wal_keep_size: '1GB', wal_keep_size: '0', min_wal_size: '4MB', max_wal_size: '32MB' }
+
+/** Starts an S3 server behind a proxy that can inject faults. Its objects are the files in `folder`. */
+async function startFailingBucket(cleanups: (() => unknown)[]) {
+  const server = await startS3({ program: 'versitygw', tls: false })
+  cleanups.push(() => server.stop())
+  await server.createBucket('backups')
+  const proxy = await startFlakyProxy(server.endpoint)
+  cleanups.push(proxy.stop)
+  const { accessKeyId, secretAccessKey } = server
+  const settings = {
+    type: 's3',
+    bucket: 'backups',
+    region: 'us-east-1',
+    endpoint: proxy.endpoint,
+    accessKeyId,
+    secretAccessKey,
+  }
+  return { proxy, settings, folder: join(server.dir, 'data', 'backups') }
+}
+
 /**
  * Creates the installation, without starting Holdfast. Needs root, for the disks that can be filled.
  *
@@ -47,11 +75,14 @@ export async function createInstallation(
   cleanups.push(() => rm(dir, { recursive: true, force: true }))
   await chmod(dir, 0o755)
   const [file, root] = [join(dir, 'holdfast.yaml'), join(dir, 'site')]
-  const folders = { hot: join(dir, 'hot'), dr: join(dir, 'dr'), scratch: join(dir, 'scratch') }
+  const bucket = await startFailingBucket(cleanups)
+  const folders = { hot: join(dir, 'hot'), dr: bucket.folder, scratch: join(dir, 'scratch') }
   const disks = { hot: mountSmallDisk(folders.hot, '300m'), scratch: mountSmallDisk(folders.scratch, '500m') }
   cleanups.push(disks.hot.unmount, disks.scratch.unmount)
-  const cluster = await createCluster({ dbname: 'shop' })
+  const cluster = await createCluster({ dbname: 'shop', initdb: ['--wal-segsize=1'], settings: WAL_SETTINGS })
   cleanups.push(() => cluster.destroy())
+  const standby = await createCluster()
+  cleanups.push(() => standby.destroy())
   await cluster.query(SCHEMA, 'shop')
   await mkdir(root)
 
@@ -81,9 +112,24 @@ export async function createInstallation(
   const address = `127.0.0.1:${await freePort()}`
   await editConfig((config) => {
     config.temporal = { address }
-    config.repositories = { hot: { type: 'folder', path: folders.hot }, dr: { type: 'folder', path: folders.dr } }
+    config.repositories = { hot: { type: 'folder', path: folders.hot }, dr: bucket.settings }
+    config.repositoryCheck = schedule
+    config.archives = { [CLUSTER]: { repository: 'hot' } }
+    config.servers = { standby: { connection: standby.connection('postgres') } }
+    const physical = { driver: 'postgres-physical', engine: 'basebackup', startFast: true }
     config.sources = {
-      shop: { ...settings, driver: 'postgres-logical', connection: cluster.connection('shop') },
+      shop: {
+        ...settings,
+        driver: 'postgres-logical',
+        connection: cluster.connection('shop'),
+        warmStandby: { server: 'standby' },
+      },
+      [CLUSTER]: {
+        ...settings,
+        ...physical,
+        connection: cluster.connection('postgres'),
+        wal: { archive: CLUSTER, stream: true },
+      },
       site: { ...settings, driver: 'files', root, exclude: ['*.tmp'] },
     }
   })
@@ -93,9 +139,9 @@ export async function createInstallation(
   let up: Awaited<ReturnType<typeof startServer>> | undefined
   cleanups.push(() => up?.stop('SIGTERM'))
   return {
-    ...{ dir, root, folders, disks, cluster, command },
+    ...{ dir, root, folders, disks, cluster, standby, command, s3: bucket.proxy },
     async start() {
-      up = await startServer(['up', '--no-schedules', '--config', file, '--port', port])
+      up = await startServer(['up', '--no-schedules', '--config', file, '--port', port, '--state-dir', join(dir, 'state')])
     },
     kill: async () => void (await up?.stop('SIGKILL')),
     /** Changes the configuration file, and waits until `holdfast up` has applied it. */

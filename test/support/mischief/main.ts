@@ -6,7 +6,7 @@ import { readFile } from 'node:fs/promises'
 import { parseArgs } from 'node:util'
 import fc from 'fast-check'
 import { messageOf } from '../../../src/core/errors.ts'
-import { type CommandResult, createInstallation, SOURCES } from './installation.ts'
+import { CLUSTER, type CommandResult, createInstallation, SOURCES } from './installation.ts'
 import { Oracle } from './oracle.ts'
 import { fillSources, type Step, stepArbitrary, toCommand } from './steps.ts'
 
@@ -60,10 +60,12 @@ try {
   oracle.installation = await createInstallation(onCommand, cleanups)
   await fillSources(oracle)
   await oracle.installation.start()
-  for (const source of SOURCES) {
+  await oracle.installation.command('apply')
+  for (const source of [...SOURCES, CLUSTER]) {
     const { isDone, text } = await oracle.installation.command('backup', source, '--verify', 'full')
     if (!isDone) throw new Error(`The first backup of ${source} failed: ${text}`)
   }
+  oracle.markMoment()
   await oracle.check()
   const onStart = (step: Step) =>
     say(`${String(done.push(step)).padStart(4)} ${step.action} ${step.source} ${step.choice}`)

@@ -2,14 +2,15 @@
  * The model of `npm run mischief`: its own copy of every state that each source had, and the checks of Holdfast's
  * claims against them.
  */
+import { existsSync } from 'node:fs'
 import { readdir, readFile, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { deflateSync, inflateSync } from 'node:zlib'
 import type { RestoreReport } from '../../../src/contract/results.ts'
 import type { PointSummary } from '../../../src/core/records/schemas.ts'
-import { withClient } from '../../../src/postgres/connection/client.ts'
+import { withClient, withDatabase } from '../../../src/postgres/connection/client.ts'
 import type { Overview } from '../../../src/monitoring/status/health.ts'
-import { type CommandResult, type Installation, SOURCES, type SourceName } from './installation.ts'
+import { CLUSTER, type CommandResult, type Installation, SOURCES, type SourceName } from './installation.ts'
 
 /**
  * The contents of a source as compressed text, and the period in epoch milliseconds in which the source may have had
@@ -65,6 +66,10 @@ const readDatabase = (connection: string): Promise<Buffer> =>
 
 export class Oracle {
   readonly damages: Damage[] = []
+  /** Files that other programs have put into a repository, and that must stay. */
+  readonly foreignFiles = new Set<string>()
+  /** Times between two steps, each with the state that the database had then. */
+  readonly moments: { time: string; states: State[] }[] = []
   /** The number of restores that were compared with the model. */
   comparisons = 0
   /** The most parents that a recovery point had whose restore was compared. */
@@ -163,6 +168,33 @@ export class Oracle {
     this.#compare(what, await this.#read(source), [...(isDone ? [] : before), ...this.#findStates(source, id)])
   }
 
+  markMoment = (): void =>
+    void this.moments.push({ time: new Date().toISOString(), states: this.#states.shop.slice(-1) })
+
+  /** Recovers the server from its WAL. A failure is accepted only for a time after the reported window. */
+  async recover({ time, states }: Oracle['moments'][number]): Promise<void> {
+    const { command, awaitIdle } = this.installation
+    const end = (await awaitIdle()).sources.find(({ source }) => source === CLUSTER)?.window?.windows.at(-1)?.to.time
+    const { isDone, value, text } = await command<RestoreReport>('restore', CLUSTER, '--time', time)
+    if (!isDone && end !== undefined && Date.parse(end) < Date.parse(time)) return
+    if (!isDone) throw new Error(`The window ends at ${end}, but the recovery to ${time} fails: ${text}`)
+    this.#compare(
+      `The recovery to ${time}`,
+      await this.#read('shop', withDatabase(value.connection ?? '', 'shop')),
+      states,
+    )
+    await command('instance', 'discard', CLUSTER, value.instance)
+  }
+
+  /** Updates the warm standby. If that succeeds, the standby must have the state of the recovery point that it names. */
+  async updateStandby(): Promise<void> {
+    const { command, standby } = this.installation
+    const { isDone, value } = await command<{ recoveryPoint: string }>('warm-standby', 'update', 'shop')
+    if (!isDone) return
+    const contents = await this.#read('shop', standby.connection('holdfast_standby_shop'))
+    this.#compare(`The warm standby at ${value.recoveryPoint}`, contents, this.#findStates('shop', value.recoveryPoint))
+  }
+
   /** Checks the invariants. Throws an error that describes the first violation. */
   async check(): Promise<void> {
     for (const source of SOURCES) {
@@ -172,6 +204,7 @@ export class Oracle {
       if (waiting.length > 0) await this.listPoints(source)
       else while (!(await this.#checkClaims(source, await this.installation.awaitIdle())));
     }
+    for (const file of this.foreignFiles) if (!existsSync(file)) throw new Error(`The foreign file ${file} was deleted`)
     if (this.#bugs.length > 0) throw new Error(`An error blames a bug: ${this.#bugs[0]}`)
   }
 

@@ -9,7 +9,7 @@ import { findProgram } from '../../../scripts/toolbox/find.ts'
 import { withClient } from '../../../src/postgres/connection/client.ts'
 import { run } from '../../../src/util/process/run.ts'
 import { until } from '../../../src/util/concurrency/wait.ts'
-import { SOURCES, type SourceName } from './installation.ts'
+import { CLUSTER, SOURCES, type SourceName } from './installation.ts'
 import type { Oracle } from './oracle.ts'
 
 /** Each action derives its details from the number `choice`. */
@@ -166,7 +166,12 @@ const rotateKey: Action = async (oracle) => {
   await reconfigure(({ encryption }) => Object.assign(encryption, { recipients: identity.match(/age1\w+/) }))
   const results = [await command('keys', 'rotate')]
   for (const source of SOURCES) results.push(await command('point', 'replicate', source))
-  if (results.every(({ value }) => value['outcome'] === 'success')) await writeFile(identityFile, identity)
+  if (results.every(({ value }) => value['outcome'] === 'success')) {
+    await writeFile(identityFile, identity)
+    // A rotation does not cover archived WAL, so a recovery now needs a new base backup.
+    await command('backup', CLUSTER)
+    oracle.moments.length = 0
+  }
   for (const source of SOURCES) oracle.recheck(source)
 }
 
@@ -174,7 +179,9 @@ const damageObject: Action = async (oracle, source, choice) => {
   const repository = pick(['hot', 'hot', 'hot', 'dr'] as const, choice, 40)
   const folder = oracle.installation.folders[repository]
   const pattern = join(folder, 'holdfast/v1', source, pick(['*/data/**/*.age', '*/data/**/*.age', '**'], choice, 41))
-  const files = (await Array.fromAsync(glob(pattern, { withFileTypes: true }))).filter((entry) => entry.isFile())
+  const files = (await Array.fromAsync(glob(pattern, { withFileTypes: true }))).filter(
+    (entry) => entry.isFile() && !FOREIGN_NAMES.includes(entry.name),
+  )
   const keys = files.map(({ parentPath, name }) => relative(folder, join(parentPath, name))).sort()
   // The output of a command does not always say which copy of an object is damaged.
   const key = pick(
@@ -204,7 +211,75 @@ const repairObjects: Action = async ({ damages, installation: { folders } }) => 
   }
 }
 
-const RUNS = [backUp, backUp, verify, restoreInPlace, replicate, prune]
+/** A repair that succeeds must have left no damaged data in a published recovery point. */
+const checkAndRepair: Action = async (oracle) => {
+  const { command, folders } = oracle.installation
+  const { isDone } = await command('repository', 'check', '--repair')
+  for (const damage of isDone ? oracle.damages.filter(({ key }) => key.endsWith('.age')) : []) {
+    const path = join(folders[damage.repository as 'hot'], damage.key)
+    const manifest = await readFile(path.replace(/^(.*\/v1\/[^/]+\/[^/]+)\/.*/, '$1/manifest.json'), 'utf8').catch(
+      () => '',
+    )
+    if (manifest.includes(damage.key) && !damage.original.equals(await readFile(path)))
+      throw new Error(`The repair succeeded, but ${damage.key} is still damaged in ${damage.repository}`)
+    if (manifest) oracle.damages.splice(oracle.damages.indexOf(damage), 1)
+  }
+  for (const source of SOURCES) oracle.recheck(source)
+}
+
+const recoverToMoment: Action = (oracle, _source, choice) => oracle.recover(pick(oracle.moments, choice, 80))
+
+/** Damages a replicated WAL segment, which a recovery must then take from the replica, and a repair must put back. */
+const damageWal: Action = async (oracle, source, choice) => {
+  const { command, folders } = oracle.installation
+  await command('point', 'replicate', CLUSTER)
+  const keys = await Array.fromAsync(glob('holdfast/wal/**/*.age', { cwd: folders.dr }))
+  const key = pick(keys.filter((name) => !name.includes('.piece')).sort(), choice, 81)
+  if (!key) return
+  const path = join(folders.hot, key)
+  const original = await readFile(path)
+  await writeFile(path, original.toReversed())
+  await recoverToMoment(oracle, source, choice)
+  await checkAndRepair(oracle, source, choice)
+  if (!original.equals(await readFile(path))) throw new Error(`The repair has left ${key} damaged`)
+}
+
+const updateStandby: Action = (oracle) => oracle.updateStandby()
+
+const FOREIGN_NAMES = ['.DS_Store', 'Thumbs.db', 'manifest (conflicted copy).json', '._manifest.json']
+
+const addForeignFile: Action = async ({ installation: { folders }, foreignFiles }, _source, choice) => {
+  const pattern = join(
+    pick([folders.hot, folders.dr], choice, 90),
+    'holdfast',
+    pick(['v1', 'v1', 'wal', 'audit'], choice, 91),
+    '**/',
+  )
+  const folder = pick((await Array.fromAsync(glob(pattern))).sort(), choice, 92)
+  if (!folder) return
+  const file = join(folder, pick(FOREIGN_NAMES, choice, 93))
+  await mkdir(folder, { recursive: true })
+  await writeFile(file, 'foreign')
+  foreignFiles.add(file)
+}
+
+const loseTemporalState: Action = async ({ installation: { dir, awaitIdle, kill, start, command } }) => {
+  await awaitIdle()
+  await kill()
+  await rm(join(dir, 'state'), { recursive: true, maxRetries: 5 })
+  await start()
+  await command('apply')
+}
+
+const RUNS = [backUp, backUp, verify, restoreInPlace, replicate, prune, checkAndRepair]
+
+const failS3DuringRun: Action = async (oracle, source, choice) => {
+  const state = { isFailing: true, requests: 0 }
+  const matches = () => state.isFailing && pick([true, ...Array(20).fill(false)], choice, state.requests++)
+  oracle.installation.s3.failNext(matches, pick(['busy', 'denied', 'lost reply', 'cut'], choice, 95), 8)
+  await pick([replicate, replicate, verify, restore, prune, checkAndRepair], choice, 96)(oracle, source, choice)
+  state.isFailing = false
+}
 
 const killDuringRun: Action = async (oracle, source, choice) => {
   const { kill, start } = oracle.installation
@@ -252,6 +327,13 @@ const ACTIONS = {
   rotateKey: [rotateKey, 2],
   damageObject: [damageObject, 5],
   repairObjects: [repairObjects, 1],
+  checkAndRepair: [checkAndRepair, 3],
+  recoverToMoment: [recoverToMoment, 3],
+  damageWal: [damageWal, 2],
+  updateStandby: [updateStandby, 3],
+  addForeignFile: [addForeignFile, 3],
+  loseTemporalState: [loseTemporalState, 2],
+  failS3DuringRun: [failS3DuringRun, 4],
   killDuringRun: [killDuringRun, 2],
   fillDiskDuringRun: [fillDiskDuringRun, 4],
 } as const satisfies Record<string, [Action, number]>
@@ -280,6 +362,7 @@ export const toCommand = (
   async run(oracle) {
     onStart(step)
     await ACTIONS[step.action][0](oracle, step.source, step.choice)
+    oracle.markMoment()
     await oracle.check()
   },
 })

@@ -182,3 +182,25 @@ it('counts holds, retired sources and sources without a projection with their pr
     /about 1\.2kB .*future backups of uploads\n.*exceeds the limit.*repositories\.hot\.limit\.max/,
   )
 })
+
+it('estimates the monthly downloads of verifications, replicas and checks, but only for object storage', () => {
+  const project = (settings: object, more?: object) => {
+    const repositories = { hot: { type: 's3', bucket: 'hot' }, dr: { type: 'folder', path: '/dr' } }
+    const source = { ...DAILY, autoVerify: false, ...settings }
+    const simulation = simulateSchedule(source, { ...APPENDS, increments: 'none' }, { repositories, ...more })
+    simulation.run(3)
+    return simulation.project()
+  }
+  const getBytes = ({ hot }: ReturnType<typeof project>) => hot?.projection?.monthly?.downloadBytes ?? 0
+  const countFullReads = (settings: object, more?: object) =>
+    (getBytes(project(settings, more)) - getBytes(project({}))) / FULL_BYTES
+  expect(countFullReads({ autoVerify: true })).toBeCloseTo(30, 0)
+  expect(countFullReads({ verify: { read: 'Mon-Fri 02:00' } })).toBeCloseTo(21, -0.5)
+  expect(countFullReads({ replicas: ['dr'] })).toBeCloseTo(30, 0)
+  expect(countFullReads({}, { repositoryCheck: { calendar: 'weekly' } })).toBeCloseTo(7, -0.5)
+  const { hot, dr } = project({ replicas: ['dr'] })
+  expect(formatProjection(hot as RepositoryUsage)).toMatch(
+    /traffic: about .*B of downloads and [\d,]+ requests a month/,
+  )
+  expect(dr?.projection).toMatchObject({ monthly: undefined })
+})
