@@ -19,6 +19,9 @@ import { withLocks } from './lib/with-locks.ts'
 /** The entries that the scopes of a repository share in each list, which keeps the result below Temporal's limit. */
 const MAX_LISTED = 200
 
+/** The errors after which the other scopes of a repository are not tried. */
+const INTERRUPTING_CODES = ['STORE_UNREACHABLE', 'WORKER_UNREACHABLE', 'REPOSITORY_MISMATCH', 'PREEMPTED']
+
 /**
  * Checks one repository or all. The outcome is degraded if only objects are damaged that no recovery needs.
  *
@@ -36,8 +39,12 @@ export const checkRepository = defineWorkflow('checkRepository', {
     const repositories: RepositoryCheck[] = []
     const failures: unknown[] = []
     for (const target of await control.listRepositories({ repository: input.repository })) {
+      // Each check continues from the result of the last one.
+      const { repository: name } = target
+      const lock = { resources: [`check/${name}`], wait: true, description: `check of ${name}` }
+      const check = () => withLocks(run, { ...lock, operation: 'retention' }, () => checkOne(run, input, target))
       try {
-        repositories.push(await run.step(['named', target.repository], () => checkOne(run, input, target)))
+        repositories.push(await run.step(['named', name], check))
       } catch (error) {
         if (isCancellation(error)) throw error
         failures.push(error)
@@ -82,9 +89,9 @@ async function checkOne(
     repairedCount: 0,
   }
 
-  // Only the repair takes a lock, so that nothing waits for hours of reading.
+  // Only the repair locks recovery points, so that no restore waits for hours of reading.
   const repairScope = async (scope: ScopeDamage, sources: string[]) => {
-    const resources = [`repair/${repository}`, ...sources.map((source) => `points/${source}`)]
+    const resources = sources.map((source) => `points/${source}`)
     const lock = { resources, operation: 'retention', wait: true, yieldsToRestore: true } as const
     const done = await withLocks(run, { ...lock, description: `repair of ${repository}` }, () =>
       dataWorker(plan.pruneHost ?? host, 'verify').repairScope({ ...request, scope, extent: 'none' }, scope.name),
@@ -93,16 +100,31 @@ async function checkOne(
     check.repairedCount += done.repairedCount
     return done.scope
   }
+
+  // A scope that cannot be checked keeps its known damage.
+  let failure: unknown
+  let isInterrupted = false
   for (const { scope: known, sources } of plan.scopes) {
-    const { scope: found, counts } = await worker.checkScope({ ...request, scope: known, extent }, known.name)
-    Object.assign(check, sumCheckCounts([check, counts]))
-    const scope = repair && found.damageCount > 0 ? await repairScope(found, sources) : found
-    if (scope.damageCount > 0) check.damaged.push(scope)
+    let scope = known
+    try {
+      if (isInterrupted) continue
+      const found = await worker.checkScope({ ...request, scope, extent }, scope.name)
+      Object.assign(check, sumCheckCounts([check, found.counts]))
+      scope = found.scope
+      if (repair && scope.damageCount > 0) scope = await repairScope(scope, sources)
+    } catch (error) {
+      if (isCancellation(error)) throw error
+      failure ??= error
+      isInterrupted = INTERRUPTING_CODES.includes(rootFailure(error).code)
+    } finally {
+      if (scope.damageCount > 0) check.damaged.push(scope)
+    }
   }
 
-  const lastPart = typeof extent === 'number' ? extent : plan.lastPart
+  const lastPart = typeof extent === 'number' && !isInterrupted ? extent : plan.lastPart
   const at = new Date().toISOString()
   const { problem } = await control.recordCheck({ repository, at, lastPart, damaged: check.damaged }, repository)
   run.warn('not-recorded', problem && `the status will not show this result for ${repository}: ${problem}`)
+  if (failure) throw failure
   return check
 }

@@ -24,6 +24,8 @@ import { resolveRepositoryHost } from '../backup/source-host.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import { openSourceRepository, type Services } from '../runtime/services.ts'
 import { clearDamage, recordDamage } from './record-result.ts'
+import { isDamaged } from '../../src/core/points/verification-failures.ts'
+import type { PointSummary } from '../../src/core/records/schemas.ts'
 
 interface ScopeRequest {
   repository: string
@@ -134,7 +136,8 @@ async function openScope(
     repositoryId: repositories[repository]?.id,
     verifier: createVerifier(signing.publicKeys),
     // Only a complete read finds the known damage again that the list had no room for.
-    extent: damageCount > damage.length && damage.some(({ isMissing }) => !isMissing) ? 'all' : extent,
+    extent:
+      damageCount > damage.length && damage.some(({ isMissing, isMarked }) => !isMissing && !isMarked) ? 'all' : extent,
     suspects: new Set(damage.map(({ key }) => key)),
     intact: new Set(),
     signal,
@@ -161,7 +164,12 @@ async function listArchiveUsers(services: Services, { catalog }: InspectionOptio
     const points = await catalog.listPoints(source)
     return points.length > 0 ? points : (await openSourceRepository(services, source)).catalog.listPoints(source)
   })
-  return (await Promise.all(listings)).flat()
+  const current = (await Promise.all(listings)).flat()
+
+  // A source may have used the archive before it was renamed.
+  const isFormer = ({ source, driver }: PointSummary) =>
+    !services.config.sources[source] && driver === current[0]?.driver
+  return [...current, ...(await catalog.listPoints()).filter(isFormer)]
 }
 
 /** Updates the marks of the recovery points, and returns the worst damage of a scope. */
@@ -174,12 +182,13 @@ async function concludeScope(
 ): Promise<ScopeDamage> {
   const data = found.filter(({ target, isNeeded }) => isNeeded && !('validate' in target))
   const marks = new Map(data.map(({ target, problem }) => [target.key, problem]))
-  let hasMarks = false
+  const marked = new Set<string>()
   if (kind === 'source') {
     const run = { source: name, depth: 'read', workflowId, runId } as const
     await requireCurrent()
     await clearDamage(catalog, { intact, repaired: new Set([...known, ...repaired].map(({ key }) => key)) }, run)
-    hasMarks = (await recordDamage(catalog, marks, run)) === undefined
+    await recordDamage(catalog, marks, run)
+    for (const { id } of (await catalog.listPoints(name)).filter(isDamaged)) marked.add(`${name}/${id}`)
   }
 
   const rank = ({ isNeeded, isMissing }: FoundDamage) => (isNeeded ? 0 : 2) + (isMissing ? 1 : 0)
@@ -189,7 +198,7 @@ async function concludeScope(
     key,
     points: points.slice(0, MAX_LISTED_POINTS),
     pointCount: points.length,
-    isMarked: (hasMarks && marks.has(key)) || undefined,
+    isMarked: (marked.size > 0 && marks.has(key) && points.every((point) => marked.has(point))) || undefined,
   }))
   return { kind, name, damage, damageCount: found.length }
 }
@@ -199,6 +208,7 @@ async function repairScope(services: Services, request: ScopeRequest, context: A
   const repaired: RepairedObject[] = []
   const job: RepairJob = {
     ...(await openScope(services, request, context)),
+    isRepair: true,
     repositories: services,
     others: Object.keys(services.config.repositories).filter((name) => name !== request.repository),
     bandwidth: services.limits(request.repository).bandwidth,

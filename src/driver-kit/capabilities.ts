@@ -68,7 +68,12 @@ export interface PointInTime<C> {
    * @param listPoints - Lists the stored recovery points, at which windows can start. If omitted, an engine with its
    *   own repository counts all backups in that repository.
    */
-  window?(source: SourceContext<C>, listPoints?: StoredPointLister): Promise<RecoveryWindows>
+  window?(
+    source: SourceContext<C>,
+    listPoints?: StoredPointLister,
+    /** If true, the result may miss a gap that has appeared in older WAL within the last day. */
+    canUseCache?: boolean,
+  ): Promise<RecoveryWindows>
   /**
    * Asks the live server whether it archives its WAL. Returns the reason if it does not. Throws if the server cannot be
    * reached.

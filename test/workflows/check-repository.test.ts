@@ -1,4 +1,5 @@
 /** Tests `repository check` and its repair, with the real activities on in-memory repositories. */
+import { Readable } from 'node:stream'
 import { afterAll, beforeAll, describe, expect, it, vi } from 'vitest'
 import { createRepositoryCheckActivities } from '../../activities/verify/check-repository.ts'
 import { CHECK_PARTS, type RepositoryCheck } from '../../src/contract/repository-check.ts'
@@ -16,7 +17,7 @@ import { type ArchiveUnderTest, createArchive } from '../support/archive.ts'
 import { addPoint, buildTestVerificationRecord, keysIn, rewriteRecord, signer, verifier } from '../support/catalog.ts'
 import { createDeltaSource, source } from '../support/delta-source.ts'
 import { createMemoryStore } from '../support/memory-store.ts'
-import { sourceFakes } from '../support/workflows/source.ts'
+import { nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -168,6 +169,21 @@ describe('a check', () => {
       expect(await keysIn(hot, 'holdfast/audit/')).toEqual(await keysIn(dr, 'holdfast/audit/'))
     }),
   )
+
+  it(
+    'records the damage of the other sources if one cannot be read',
+    onSite(async ({ hot, full, check, readStatus }) => {
+      const { id } = await addPoint(hot, '20250101_000000_manual', { source: 'retired' })
+      await corrupt(hot, manifestKey('retired', id))
+      const { get } = hot
+      hot.get = (key, options) =>
+        key === manifestKey(source, full.id)
+          ? Promise.reject(nonRetryableFailure('STORE_DENIED', 'denied'))
+          : get(key, options)
+      await expect(check()).rejects.toMatchObject({ type: 'STORE_DENIED' })
+      expect(await readStatus()).toMatchObject([{ points: [`retired/${id}`] }])
+    }),
+  )
 })
 
 describe('a repair', () => {
@@ -261,9 +277,25 @@ describe('a repair', () => {
 
       expect(await check()).toMatchObject({ outcome: 'INTEGRITY' })
       expect(await readStatus()).toMatchObject([{ keys: [keys[0], keys[7], keys[3]] }])
+      // An interrupted repair leaves a record missing, here without a gap.
+      await hot.delete(keys[7] ?? '')
       expect(await check({ repair: true, read: 'none' })).toMatchObject({ outcome: 'success', repairedCount: 4 })
       for (const key of keys) expect(await readObject(hot, key)).toEqual(await readObject(dr, key))
       expect(await readStatus()).toBeUndefined()
+    }),
+  )
+
+  it(
+    'keeps an object that only seemed damaged',
+    onSite(async ({ hot, middle, repair }) => {
+      const { get } = hot
+      const remove = vi.spyOn(hot, 'delete')
+      // The check, the first pass of the repair and its own two reads get wrong bytes.
+      let wrongReads = 4
+      hot.get = async (key, options) =>
+        key === middle.key && wrongReads-- > 0 ? Readable.from([Buffer.from('wrong')]) : get(key, options)
+      expect(await repair()).toMatchObject({ outcome: 'success' })
+      expect([remove.mock.calls.length, (await keysIn(hot, DAMAGED_ROOT)).length]).toEqual([0, 1])
     }),
   )
 

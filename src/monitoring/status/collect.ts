@@ -99,12 +99,8 @@ export function createOverviewCollector(
         const { driver, objectives, repository } = settings
         const freshness = getMaxBackupAge(settings)
         const group = findCurrentTimeline(config, source, temporalState)
-        const inspections = await inspectWal(source, {
-          now,
-          unusable,
-          group,
-          isOffline: temporalState.temporal !== undefined,
-        })
+        const isOffline = temporalState.temporal !== undefined
+        const inspections = await inspectWal(source, { now, unusable, group, isOffline, canUseCache: true })
         const points = omitSecondBackups(markListedPoints(listing, source, inspections), repository).toSorted(
           newestFirst,
         )

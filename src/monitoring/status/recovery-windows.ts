@@ -224,6 +224,8 @@ interface InspectionRequest {
   isOffline?: boolean
   /** True if the caller does not need `archiverFailure`, so that it need not wait for the live server. */
   skipsArchiver?: boolean
+  /** True for the routine status, which may take the middle of a long archive from a cached listing. */
+  canUseCache?: boolean
   /**
    * For a source in a failover group: the timeline of the primary, and the start of the last switch (ISO 8601), as far
    * as they are known.
@@ -280,7 +282,7 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
   const readArchive = (
     source: string,
     repositories: string[],
-    { now, unusable = [] }: InspectionRequest,
+    { now, unusable = [], canUseCache }: InspectionRequest,
   ): Promise<WalInspections> => {
     const catalogs = listSourceRepositories(getSourceConfig(config, source)).filter((name) => !unusable.includes(name))
     // Without sites, it does not matter which repository has the WAL.
@@ -292,7 +294,7 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
         source,
         isSeparate && catalogs.includes(repository) ? [repository] : catalogs,
       )
-      return inspect(async () => (await open()).pointInTime?.window?.(listPoints), now)
+      return inspect(async () => (await open()).pointInTime?.window?.(listPoints, canUseCache), now)
     })
   }
 

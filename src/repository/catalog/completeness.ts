@@ -191,8 +191,12 @@ export async function findMissingSets(context: CachingContext, expected?: Expect
  * Returns the keys among the newest records of each chain that are gone without a signed deletion. One request per
  * chain.
  */
-export async function findMissingAuditRecords(context: CachingContext, heads: ExpectedRecords): Promise<string[]> {
-  const { store, cache } = context
+export async function findMissingAuditRecords(
+  context: CachingContext,
+  expectedHeads?: ExpectedRecords,
+): Promise<string[]> {
+  const { store, cache, witness } = context
+  const heads = expectedHeads ?? (await witness?.read(AUDIT_SCOPE)) ?? {}
   const gaps = await mapConcurrently(Object.entries(heads), async ([writer, head]) => {
     const last = Number.parseInt(head, 10)
     const skipped = Math.max(0, last - AUDIT_WINDOW)

@@ -42,6 +42,8 @@ export interface InspectionOptions extends CatalogReadContext, Pick<DriverContex
   suspects: Set<string>
   /** The data objects that were read and are intact. Later passes of the same repair do not read them again. */
   intact: Set<string>
+  /** True in a repair, whose earlier attempt may have been interrupted after it removed a damaged record. */
+  isRepair?: boolean
 }
 
 /** One pass over a scope. It always reads from the store, and never from a cache. */
@@ -135,10 +137,10 @@ export async function findFault(key: string, read: Promise<unknown>): Promise<Ob
 const isDiskError = (error: unknown): boolean =>
   error instanceof Error && (hasErrnoCode(error, 'EIO') || isDiskError(error.cause))
 
-/** Returns the damage without the records whose deletion was signed, in the scope of that name. */
+/** Returns the damage without the missing records whose deletion was signed, in the scope of that name. */
 export async function omitDeletedRecords(catalog: Catalog, scope: string, all: FoundDamage[]): Promise<FoundDamage[]> {
-  const getKeys = ({ target }: FoundDamage) =>
-    'validate' in target && target.deletion?.scope === scope ? [target.deletion.key] : []
+  const getKeys = ({ target, isMissing }: FoundDamage) =>
+    isMissing && 'validate' in target && target.deletion?.scope === scope ? [target.deletion.key] : []
   const unsigned = new Set(await catalog.omitDeleted(scope, all.flatMap(getKeys)))
   return all.filter((damage) => getKeys(damage).every((key) => unsigned.has(key)))
 }

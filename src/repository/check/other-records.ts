@@ -72,7 +72,9 @@ async function* listDueKeys(
   { store, catalog, repositoryId, isDue }: Inspection,
   { prefix, scope, isLog }: RecordFolder,
 ) {
-  if (scope === SETS_SCOPE) yield* (await catalog.findMissingSets()).map((key) => prefix + key)
+  const lost = new Set<string>()
+  if (scope === SETS_SCOPE) for (const key of await catalog.findMissingSets()) lost.add(prefix + key)
+  if (scope === AUDIT_SCOPE) for (const key of await catalog.findMissingAuditRecords()) lost.add(prefix + key)
 
   let previous: ReturnType<typeof parseAuditKey>
   for await (const { key } of store.list(prefix)) {
@@ -83,10 +85,11 @@ async function* listDueKeys(
     const position = parseAuditKey(key)
     if (position && position.writer === previous?.writer && isHomeOfChain(repositoryId, position.writer)) {
       const end = Math.min(position.number, previous.number + MAX_GAP_RECORDS)
-      for (let number = previous.number + 1; number < end; number++) yield auditRecordKey(position.writer, number)
+      for (let number = previous.number + 1; number < end; number++) lost.add(auditRecordKey(position.writer, number))
     }
     previous = position
   }
+  yield* lost
 }
 
 async function readAuditRecord(context: CatalogReadContext, key: string): Promise<void> {

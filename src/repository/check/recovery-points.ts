@@ -36,7 +36,7 @@ export async function checkRecoveryPoints(inspection: Inspection, source: string
 
   // The manifests name the data objects, and the other manifests that must exist.
   const needs: Dependencies = { dependents: new Map(), objects: new Map() }
-  const keys = new Set([...listed.keys(), ...lost, ...suspects])
+  const keys = new Set([...listed.keys(), ...lost, ...(inspection.isRepair ? suspects : [])])
   const faults = await checkRecords(inspection, [...keys], needs)
   const parents = [...needs.dependents.keys()].map((id) => manifestKey(source, id)).filter((key) => !keys.has(key))
   faults.push(...(await checkRecords(inspection, parents, needs)))

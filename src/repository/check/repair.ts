@@ -53,7 +53,7 @@ async function repairData(job: RepairJob, object: StoredObject): Promise<void> {
   if (!intact.has(key) && (await findFault(key, read(store)))) {
     const { from, copy } = await findCopy(job, key, (other) => read(other).then(() => other))
     const write = () => upload(job, key, async () => downloadArtifact(copy, object, { signal }).stream)
-    await replace(job, { key, from }, () => read(store), write)
+    await replace(job, { key, from }, read, write)
   }
   intact.add(key)
 }
@@ -73,7 +73,7 @@ async function repairRecord(job: RepairJob, { key, validate, deletion }: Checked
   await replace(
     job,
     { key, from },
-    () => validate(job),
+    (store) => validate({ ...job, store }),
     () => job.store.put(key, copy.bytes, { ifAbsent: true }),
   )
 }
@@ -107,16 +107,16 @@ async function findCopy<Copy>({ repositories, others }: RepairJob, key: string, 
 async function replace(
   job: RepairJob,
   { key, from }: RepairedObject,
-  read: () => Promise<unknown>,
+  read: (store: Store) => Promise<unknown>,
   write: () => Promise<unknown>,
 ): Promise<void> {
   let savedAs: string | undefined
   // In a versioned bucket, a deletion can uncover an earlier version, which may be intact or damaged too.
   for (let changes = 0; changes <= MAX_VERSIONS; changes++) {
-    const fault = await findFault(key, read())
+    const fault = await findFault(key, read(job.store))
     if (!fault) return changes > 0 ? job.onRepaired({ key, from, savedAs }) : undefined
     const damaged = fault.isMissing ? undefined : await job.store.head(key)
-    if (damaged) savedAs = await setAside(job, damaged)
+    if (damaged) savedAs = await setAside(job, damaged, read)
     else await job.requireCurrent().then(write)
   }
   throw errors.integrity(`it is still damaged after it was replaced. Check the storage of ${job.store.name}`, {
@@ -125,7 +125,11 @@ async function replace(
 }
 
 /** Saves the bytes of a damaged object, deletes it, and returns the key of the saved bytes. */
-async function setAside(job: RepairJob, { key, modified, size }: ObjectInfo): Promise<string> {
+async function setAside(
+  job: RepairJob,
+  { key, modified, size }: ObjectInfo,
+  read: (store: Store) => Promise<unknown>,
+): Promise<string> {
   const { store, signal } = job
   const fallback = 'Restores use the replica meanwhile'
   const lockedError = () => errors.objectLocked(`an object lock forbids its replacement. ${fallback}`, { object: key })
@@ -138,6 +142,10 @@ async function setAside(job: RepairJob, { key, modified, size }: ObjectInfo): Pr
     if (signal.aborted) throw cause
     throw errors.storeDenied(`its damaged bytes cannot be saved first: ${messageOf(cause)}. ${fallback}`, { cause })
   }
+
+  // A read can fail by chance, and a replication may have replaced the object meanwhile.
+  const isConfirmed = await findFault(key, read({ ...store, get: (_, options) => store.get(savedAs, options) }))
+  if (!isConfirmed || (await store.head(key))?.modified.getTime() !== modified.getTime()) return savedAs
 
   // The witness is not told of the deletion, so that an interruption leaves a record that is known to be missing.
   await job.requireCurrent()

@@ -14,7 +14,7 @@ const MAX_UNCACHED_OBJECTS = 2_000
 /** The objects at the end of a timeline that are listed again. Covers concurrent uploads, and the pieces of a segment. */
 const TAIL_OBJECTS = 300
 
-type PagedReader = StoreReader & Partial<Pick<Store, 'listPage' | 'peer'>>
+type PagedReader = StoreReader & Partial<Pick<Store, 'listPage' | 'peer' | 'name'>>
 
 interface CachedListing {
   /** The start of the last complete listing, in epoch milliseconds. */
@@ -31,7 +31,7 @@ interface CachedListing {
 export async function listArchiveObjects(store: PagedReader, prefix: string, canUseCache = false) {
   const { listPage, peer } = store
   if (!listPage || !peer) return listObjects(store, prefix)
-  const name = `listing ${peer.key} ${prefix}`
+  const name = `listing ${peer.key} ${store.name} ${prefix}`
   const cached = canUseCache ? await loadListing(name) : undefined
   const completeAt = cached?.completeAt ?? Date.now()
   const objects = await (cached ? listAround(listPage, prefix, cached.objects) : listObjects(store, prefix))

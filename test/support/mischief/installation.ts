@@ -16,6 +16,8 @@ import { getPostponedCalendar } from '../postpone-schedules.ts'
 import { startServer } from '../up.ts'
 import { startS3 } from '../../../scripts/toolbox/s3.ts'
 import { startFlakyProxy } from '../flaky-proxy.ts'
+import { ensureToolbox } from '../../../scripts/toolbox/ensure.ts'
+import { OPTIONAL } from '../../../scripts/toolbox/programs.ts'
 
 export const SOURCES = ['shop', 'site'] as const
 /** The source that streams the WAL of the database's server. */
@@ -44,6 +46,7 @@ const WAL_SETTINGS = { max_slot_wal_keep_size: '1GB', wal_keep_size: '0', min_wa
 
 /** Starts an S3 server behind a proxy that can inject faults. Its objects are the files in `folder`. */
 async function startFailingBucket(cleanups: (() => unknown)[]) {
+  await ensureToolbox({ only: OPTIONAL.filter(({ name }) => name === 'versitygw') })
   const server = await startS3({ program: 'versitygw', tls: false })
   cleanups.push(() => server.stop())
   await server.createBucket('backups')
@@ -141,7 +144,16 @@ export async function createInstallation(
   return {
     ...{ dir, root, folders, disks, cluster, standby, command, s3: bucket.proxy },
     async start() {
-      up = await startServer(['up', '--no-schedules', '--config', file, '--port', port, '--state-dir', join(dir, 'state')])
+      up = await startServer([
+        'up',
+        '--no-schedules',
+        '--config',
+        file,
+        '--port',
+        port,
+        '--state-dir',
+        join(dir, 'state'),
+      ])
     },
     kill: async () => void (await up?.stop('SIGKILL')),
     /** Changes the configuration file, and waits until `holdfast up` has applied it. */

@@ -129,6 +129,7 @@ const findLastArchived = <File extends ArchivedWalFile>(files: readonly File[]):
 export async function readRecoverableWindows(
   source: BasebackupSource,
   listPoints?: StoredPointLister,
+  canUseCache = false,
 ): Promise<RecoveryWindows> {
   const archive = await openStoredArchive(source, source.config.wal.archive)
   const manifests = await mapConcurrently(
@@ -137,10 +138,10 @@ export async function readRecoverableWindows(
   )
 
   // A gap in a cached listing may have been filled since.
-  const read = async (canUseCache: boolean) =>
-    computeWindowsAcrossSystems(await readClusterHistories({ ...archive, canUseCache }, manifests.flat()))
-  const cached = await read(true)
-  const found = cached.gaps.length > 0 ? await read(false) : cached
+  const read = async (from: FetchableWalArchive) =>
+    computeWindowsAcrossSystems(await readClusterHistories(from, manifests.flat()))
+  const first = await read({ ...archive, canUseCache })
+  const found = canUseCache && first.gaps.some(({ expired }) => !expired) ? await read(archive) : first
 
   // In a replica repository, the listing has the time of the replication, which would overstate the window.
   for (const { systemId, from, to } of archive.replicaRepository === undefined ? [] : found.windows) {
