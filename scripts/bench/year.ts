@@ -25,6 +25,8 @@ import { BUCKET, DATABASE } from './names.ts'
 import { createDumpWorkload } from './restic-workloads.ts'
 import { buildBytesRow, round } from './rows.ts'
 import { type CountedRequest, describeRequests, startCountingProxy } from './s3-requests.ts'
+import { loadInventories } from '../../src/config/discovery/load-inventories.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 
 /** The minutes at rest in each round. Three rounds cover the longest interval of the routine reads. */
 const REST_MINUTES = 5
@@ -102,7 +104,12 @@ async function configureInstallation(
   const backUp = (...args: string[]) => configured.run<BackupResult>('backup', DATABASE, ...args)
   return {
     config: await loadConfig(file),
-    start: () => configured.start(['up', '--port', String(port), '--no-schedules'], ' is up with '),
+    async start() {
+      const up = await configured.start(['up', '--port', String(port), '--no-schedules'], ' is up with ')
+      const isDiscovered = async () => (await loadInventories(await loadConfig(file))).sources[DATABASE] !== undefined
+      await until(isDiscovered, { timeoutMs: 300_000, everyMs: 1_000, label: 'the discovery of the database' })
+      return up
+    },
     backUp,
     /** Changes one row, and returns the requests of the next backup. */
     async countDelta() {

@@ -60,13 +60,11 @@ it('finds and repairs a full backup, a middle delta, a manifest and a WAL segmen
   await corrupt(`v1/orders/${ids[2]}/data/**/*.delta*`)
   await corrupt(`wal/**/${segments[1]}/*.age`)
   const found = await site.cli('repository', 'check')
-  console.log(found.stdout, found.stderr, (await site.cli('status')).stdout) // SHOW
   expect(found).toMatchObject({ code: EXIT.integrity, stderr: expect.stringContaining('hot: 4 objects damaged') })
   expect(found.stderr).toContain(`It affects ${SOURCE}/`)
   expect((await site.cli('status')).stdout).toContain('holdfast repository check hot --repair --read none')
 
   const repair = await site.cli('repository', 'check', 'hot', '--repair', '--read', 'none')
-  console.log(repair.stdout, repair.stderr, (await site.cli('status')).stdout) // SHOW
   expect(repair).toMatchObject({ code: 0, stdout: expect.stringContaining('hot: no damage left') })
   expect(await site.cli('status')).toMatchObject({ code: 0 })
   for (const id of ids)

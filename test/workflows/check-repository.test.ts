@@ -180,7 +180,7 @@ describe('a check', () => {
         key === manifestKey(source, full.id)
           ? Promise.reject(nonRetryableFailure('STORE_DENIED', 'denied'))
           : get(key, options)
-      await expect(check()).rejects.toMatchObject({ type: 'STORE_DENIED' })
+      await expect(check()).rejects.toMatchObject({ cause: { type: 'STORE_DENIED' } })
       expect(await readStatus()).toMatchObject([{ points: [`retired/${id}`] }])
     }),
   )

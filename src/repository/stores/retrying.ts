@@ -36,6 +36,7 @@ export function createRetryingStore(store: Store, retryOptions: BackoffOptions =
 
   return {
     name: store.name,
+    peer: store.peer,
     capabilities: store.capabilities,
     minPartBytes: store.minPartBytes,
     list: (prefix) => list(`list ${prefix}`, () => store.list(prefix), 'key'),

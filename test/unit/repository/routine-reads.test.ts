@@ -16,6 +16,7 @@ import { listArchiveObjects } from '../../../src/repository/wal/cached-listing.t
 import { cachingCatalogOn, putArtifact } from '../../support/catalog.ts'
 import { startTestsAt } from '../../support/clock.ts'
 import { createMemoryStore } from '../../support/memory-store.ts'
+import { createRetryingStore } from '../../../src/repository/stores/retrying.ts'
 
 const HOUR_MS = 3_600_000
 let home: string
@@ -125,7 +126,7 @@ describe('the cache', () => {
   it('saves a download only if its digest is right, and the store still has the object', async () => {
     const store = createBucket()
     const object = await putArtifact(store, 'orders', '20250101_000000_manual', 'index', Buffer.from('content'))
-    const read = async () => [String(await readImmutableObject(store, object)), store.get.mock.calls.length]
+    const read = async () => [String(await readImmutableObject(createRetryingStore(store), object)), store.get.mock.calls.length]
     await read()
     expect(await read()).toEqual(['content', 1])
     await damageCache()
