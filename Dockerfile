@@ -28,6 +28,8 @@ RUN groupadd --gid 999 postgres \
 
 COPY --from=docker.io/temporalio/temporal:1.9.1 /usr/local/bin/temporal /usr/local/bin/temporal
 
+# Some versions of Podman reuse a cached RUN step although its mounted files changed. The checksums invalidate that cache.
+COPY --from=package /source/release/SHA256SUMS /usr/local/share/holdfast/SHA256SUMS
 RUN --mount=type=bind,from=package,source=/source/release,target=/mnt dpkg --install /mnt/holdfast_*.deb
 
 COPY deploy/image/entrypoint.sh /usr/local/bin/holdfast-entrypoint
