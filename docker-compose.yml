@@ -10,7 +10,7 @@ services:
     image: holdfast
     build: . # remove this line in your own file
     restart: unless-stopped
-    depends_on: { db: { condition: service_healthy } }
+    depends_on: { db: { condition: service_healthy } } # remove this line if your database is elsewhere
     environment:
       HOLDFAST_CONNECTION: postgres://postgres:demo-only@db/
     hostname: localhost # for the sign-in link
